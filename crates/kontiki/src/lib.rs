@@ -161,10 +161,10 @@ pub mod host_parts {
     pub use crate::{
         multi::{Assembled, Executor, FrameSink, HostLane, Job, JobQueue, Network, Pool},
         runtime::{
-            driver::Resources,
+            driver::{Resources, WorkerEvent},
             event_loop::{Next, Runnable},
             mailbox::defer_deliveries,
-            stepped::{Proposal, SteppedNode},
+            stepped::{Proposal, SteppedNode, SteppedWorkers},
         },
     };
 }

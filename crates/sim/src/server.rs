@@ -156,7 +156,7 @@ fn finish_load(
 fn overrun_minority(world: &World, nodes: &[NodeId]) -> Vec<NodeId> {
     let is_overrun = |id: &NodeId| {
         let process = world.node(*id).process.as_ref();
-        let kv = process.and_then(|process| process.applier.machine().kv.as_ref());
+        let kv = process.and_then(|process| process.machine().kv.as_ref());
         kv.is_some_and(|kv| kv.store().is_full())
     };
     let (overrun, others): (Vec<_>, Vec<_>) = nodes.iter().copied().partition(is_overrun);

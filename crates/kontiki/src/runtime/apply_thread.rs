@@ -18,11 +18,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kontiki_raft::{Apply, Payload};
+use kontiki_raft::{Apply, Payload, Timestamp};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::{
-    NodeIdentity, StateMachine,
+    Clock, NodeIdentity, StateMachine,
     api::handle::applying_for,
     node_logic::{Applier, ApplyEvent, ApplyJob, SpaceSource},
     runtime::{driver::WorkerEvent, log_thread::Space},
@@ -48,7 +48,9 @@ pub(crate) struct ApplyWorker<S: StateMachine> {
     /// Where snapshots are written.
     pub(crate) writer: Option<Sender<Frozen<S::Snapshot>>>,
     /// When to retry a snapshot that failed on a full disk.
-    pub(crate) retry_at: Option<Instant>,
+    pub(crate) retry_at: Option<Timestamp>,
+    /// The clock that the thread's waits follow, which the node's clock need not be.
+    pub(crate) clock: Arc<dyn Clock>,
     pub(crate) inline_limit: InlineLimit,
 }
 
@@ -73,7 +75,7 @@ struct Shared<S: StateMachine> {
 }
 
 /// The node has stopped or must stop.
-struct Stop;
+pub(super) struct Stop;
 
 /// Creates the apply thread's state and its job handle.
 pub(crate) fn apply_thread<S: StateMachine>(
@@ -160,7 +162,7 @@ impl<S: StateMachine> ApplyWorker<S> {
     }
 
     /// Runs a job and all jobs queued behind it.
-    fn turn(
+    pub(super) fn turn(
         &mut self,
         first: Option<ApplyJob<S>>,
         mut next: impl FnMut() -> Option<ApplyJob<S>>,
@@ -168,34 +170,38 @@ impl<S: StateMachine> ApplyWorker<S> {
         let _applying = applying_for(self.identity);
         let mut done = Vec::new();
         let mut job = first;
-        let (began, mut commands) = (Instant::now(), 0);
+        let (began, mut commands) = (self.clock.now(), 0);
         while let Some(one) = job {
             if let ApplyJob::Apply { what: Apply::Entries(entries), .. } = &one {
                 commands += entries.len();
             }
             // Under load the queue never drains, and on a full disk the job may block.
-            self.space.set(SpaceSource::Machine, self.applier.is_storage_full());
+            self.report_space();
             self.applier.step(one, &mut done);
             self.send_events(&mut done)?;
             job = next();
         }
-        if self.retry_at.take_if(|at| *at <= Instant::now()).is_some() {
+        if self.retry_at.take_if(|at| *at <= self.clock.now()).is_some() {
             self.applier.retry(&mut done);
         }
         self.applier.flush(&mut done);
-        self.inline_limit.record(commands, began.elapsed());
+        self.inline_limit.record(commands, self.clock.now() - began);
         self.send_events(&mut done)?;
         if let Some(idle_timeout) = self.applier.retry_after() {
-            self.retry_at.get_or_insert_with(|| Instant::now() + idle_timeout);
+            self.retry_at.get_or_insert_with(|| self.clock.now() + idle_timeout);
         }
-        self.space.set(SpaceSource::Machine, self.applier.is_storage_full());
+        self.report_space();
         Ok(())
+    }
+
+    pub(super) fn report_space(&self) {
+        self.space.set(SpaceSource::Machine, self.applier.is_storage_full());
     }
 
     /// Time until the next retry or free space check, if any.
     fn idle_timeout(&self) -> Option<Duration> {
         match self.retry_at {
-            Some(at) => Some(at.saturating_duration_since(Instant::now())),
+            Some(at) => Some(at - self.clock.now()),
             None => self.applier.machine().durable_applied().map(|_| SPACE_INTERVAL),
         }
     }

@@ -73,27 +73,37 @@ pub(crate) const PART: &str = "log";
 impl<E: From<LogEvent>> LogLoop<E> {
     pub(crate) fn into_runner(self) -> LogRunner<E> {
         let Self { log, jobs, events, space, upkeep, syncs } = self;
-        let is_nonblocking = log.is_nonblocking();
-        let worker = LogWorker::new(TimedLog { log, syncs });
-        let (reports, next) = (Vec::new(), LogNext::Wait);
-        LogRunner { worker, is_nonblocking, jobs, events, space, upkeep, reports, next }
+        LogRunner::new(TimedLog { log, syncs }, jobs, events, space, upkeep, UPKEEP_BYTES)
     }
 }
 
 /// A running [`LogLoop`].
 #[derive(Debug)]
-pub(crate) struct LogRunner<E> {
-    worker: LogWorker<TimedLog>,
-    is_nonblocking: bool,
-    jobs: Receiver<LogJob>,
+pub(crate) struct LogRunner<E, L = TimedLog> {
+    pub(super) worker: LogWorker<L>,
+    pub(super) jobs: Receiver<LogJob>,
     events: UnboundedSender<E>,
     space: Arc<Space<E>>,
     upkeep: Option<SyncSender<()>>,
+    /// The bytes written between two wakeups of `upkeep`.
+    upkeep_bytes: usize,
     reports: Vec<LogEvent>,
     next: LogNext,
 }
 
-impl<E: From<LogEvent>> LogRunner<E> {
+impl<E: From<LogEvent>, L: LogWriter> LogRunner<E, L> {
+    pub(super) fn new(
+        log: L,
+        jobs: Receiver<LogJob>,
+        events: UnboundedSender<E>,
+        space: Arc<Space<E>>,
+        upkeep: Option<SyncSender<()>>,
+        upkeep_bytes: usize,
+    ) -> Self {
+        let (worker, reports, next) = (LogWorker::new(log), Vec::new(), LogNext::Wait);
+        Self { worker, jobs, events, space, upkeep, upkeep_bytes, reports, next }
+    }
+
     /// Runs until the channel closes or the log fails.
     pub(crate) fn run(mut self) {
         loop {
@@ -111,15 +121,21 @@ impl<E: From<LogEvent>> LogRunner<E> {
                 LogNext::Sync => None,
                 LogNext::Stop => return,
             };
-            job.into_iter().for_each(|job| self.worker.add(job));
-            while self.next != LogNext::Sync
-                && self.worker.has_room()
-                && let Ok(job) = self.jobs.try_recv()
-            {
-                self.worker.add(job);
-            }
-            self.step();
+            self.turn(job);
         }
+    }
+
+    /// Syncs the previous write, or writes `first` and the jobs that are queued behind it.
+    pub(super) fn turn(&mut self, first: Option<LogJob>) -> LogNext {
+        first.into_iter().for_each(|job| self.worker.add(job));
+        while self.next != LogNext::Sync
+            && self.worker.has_room()
+            && let Ok(job) = self.jobs.try_recv()
+        {
+            self.worker.add(job);
+        }
+        self.step();
+        self.next
     }
 
     fn step(&mut self) {
@@ -131,7 +147,7 @@ impl<E: From<LogEvent>> LogRunner<E> {
                 report => drop(self.events.send(E::from(report))),
             }
         }
-        if self.next != LogNext::Sync && self.worker.takes_upkeep(UPKEEP_BYTES) {
+        if self.next != LogNext::Sync && self.worker.takes_upkeep(self.upkeep_bytes) {
             wake(self.upkeep.as_ref());
         }
     }
@@ -151,11 +167,11 @@ pub(crate) struct LogJobs<E> {
 
 impl<E: From<LogEvent>> LogJobs<E> {
     pub(crate) fn new(
-        runner: LogRunner<E>,
+        mut runner: LogRunner<E>,
         jobs: Sender<LogJob>,
         thread: Sender<LogRunner<E>>,
     ) -> Self {
-        let is_nonblocking = runner.is_nonblocking;
+        let is_nonblocking = runner.worker.log().log.is_nonblocking();
         let mut this = Self { inline: Some(Box::new(runner)), jobs, thread };
         if !is_nonblocking {
             this.move_to_thread();
@@ -199,7 +215,7 @@ fn wake(upkeep: Option<&SyncSender<()>>) {
 
 /// Measures how long each sync takes.
 #[derive(Debug)]
-struct TimedLog {
+pub(crate) struct TimedLog {
     log: Box<dyn LogWriter>,
     syncs: Histogram,
 }
@@ -251,11 +267,7 @@ pub(crate) fn run_upkeep<E: From<LogEvent>>(
     space: &Space<E>,
 ) {
     loop {
-        let next = upkeep_step(&mut *upkeep);
-        if next != UpkeepNext::Again {
-            space.set(SpaceSource::Upkeep, next == UpkeepNext::Retry);
-        }
-        let woken = match next {
+        let woken = match upkeep_turn(&mut *upkeep, space) {
             // Check for shutdown between steps.
             UpkeepNext::Again => match wakes.try_recv() {
                 Err(TryRecvError::Disconnected) => return,
@@ -268,6 +280,18 @@ pub(crate) fn run_upkeep<E: From<LogEvent>>(
             return;
         }
     }
+}
+
+/// Runs one step of maintenance, and reports whether it found the disk full.
+pub(super) fn upkeep_turn<E: From<LogEvent>>(
+    upkeep: &mut dyn Upkeep,
+    space: &Space<E>,
+) -> UpkeepNext {
+    let next = upkeep_step(upkeep);
+    if next != UpkeepNext::Again {
+        space.set(SpaceSource::Upkeep, next == UpkeepNext::Retry);
+    }
+    next
 }
 
 #[cfg(test)]

@@ -500,6 +500,7 @@ impl<R: Send + 'static> Spawner<'_, R> {
             space: of_machine,
             writer,
             retry_at: None,
+            clock: Arc::new(MonotonicClock::new()),
             inline_limit: apply_thread::InlineLimit::default(),
         });
         self.spawn(apply_thread::PART, move || thread.run())?;

@@ -3,25 +3,28 @@
 //! The caller supplies the time, delivers each input, and runs the turns. Requests pass through the
 //! handle and its queue, and their results are the ones that an application receives.
 
+mod workers;
+
 use std::{
-    fmt, io,
+    fmt,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::Instant,
 };
 
-use kontiki_raft::{Bytes, NodeId, SnapshotMeta, Status, Term, Timestamp};
+use kontiki_raft::{Bytes, NodeId, Status, Term, Timestamp};
 
 use super::driver::{Driver, DriverParts, Resources, WorkerEvent};
 use crate::{
     Applied, AppliedHash, BoxFuture, Clock, Event, NodeIdentity, ProposeError, Raft, Replica,
     RequestId, StateMachine,
     api::handle::QueueBudget,
-    node_logic::{ApplyEvent, Comparison, LogEvent, Node, NodeSettings, Reply, Start, StoredEvent},
+    node_logic::{Comparison, LogEvent, Node, NodeSettings, Reply, Start},
     transport::{Delivery, Notice},
 };
+
+pub use workers::SteppedWorkers;
 
 /// The result of a proposal, which may belong to a client session.
 pub type Proposal<R> = BoxFuture<'static, Result<Applied<Reply<R>>, ProposeError>>;
@@ -51,6 +54,11 @@ impl<S: StateMachine> SteppedNode<S> {
             meters: None,
         });
         Self { driver, raft: Raft::new(handle), clock }
+    }
+
+    /// Returns the node's identity.
+    pub fn identity(&self) -> NodeIdentity {
+        self.driver.identity
     }
 
     /// Returns the application's handle.
@@ -91,9 +99,9 @@ impl<S: StateMachine> SteppedNode<S> {
             Event::Message { from, message } => {
                 return self.driver.on_message(now, Delivery { from, message, _room: None });
             }
-            Event::Purged { upto } => return self.on_log(now, LogEvent::Purged { upto }),
+            Event::Purged { upto } => return self.on_worker(now, LogEvent::Purged { upto }),
             Event::StorageSpace { is_full } => {
-                return self.on_log(now, LogEvent::Space { is_full });
+                return self.on_worker(now, LogEvent::Space { is_full });
             }
             Event::PeerUnreachable { id } => Notice::Unreachable(id),
             Event::NotSent(envelope) => Notice::NotSent(envelope),
@@ -110,25 +118,9 @@ impl<S: StateMachine> SteppedNode<S> {
         self.driver.on_notice(now, Notice::Hashes { from, hashes });
     }
 
-    /// Delivers the result of a log job.
-    pub fn on_log(&mut self, now: Timestamp, event: LogEvent) {
-        self.driver.on_internal(now, WorkerEvent::Log(event));
-    }
-
-    /// Delivers the result of a stored read.
-    pub fn on_stored(&mut self, now: Timestamp, event: StoredEvent) {
-        self.driver.on_internal(now, WorkerEvent::Stored(event));
-    }
-
-    /// Delivers the result of a state machine job.
-    pub fn on_apply(&mut self, now: Timestamp, event: ApplyEvent<S::Response>) {
-        // Only metrics use the completion time, and this node has none.
-        self.driver.on_internal(now, WorkerEvent::Apply(event, Instant::now()));
-    }
-
-    /// Delivers the result of writing a snapshot.
-    pub fn on_snapshot(&mut self, now: Timestamp, result: io::Result<SnapshotMeta>) {
-        self.driver.on_internal(now, WorkerEvent::Snapshot(result));
+    /// Delivers an event from a worker.
+    pub fn on_worker(&mut self, now: Timestamp, event: impl Into<WorkerEvent<S::Response>>) {
+        self.driver.on_internal(now, event.into());
     }
 
     /// Returns the node's current status.

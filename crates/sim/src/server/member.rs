@@ -63,7 +63,7 @@ fn status(world: &World, id: NodeId) -> Status {
 
 impl Member {
     pub(super) fn start(world: &World, id: NodeId) -> Self {
-        let machine = process(world, id).applier.machine().application.as_deref();
+        let machine = process(world, id).machine().application.as_deref();
         let hosted =
             machine.and_then(|machine| (machine as &dyn Any).downcast_ref::<ServerMachine>());
         let hosted = hosted.expect("the simulation has created the state machine").clone();

@@ -8,14 +8,14 @@ use std::{
 
 use kontiki::{
     Applied, Batch, Bytes, ChangeSet, Command, EntryId, EntryTimes, Index, Membership, NodeId,
-    ProposeError, ReadError, ReadMode, SoftState, StateHash, StateMachine as _, Status,
-    TransferError,
+    ProposeError, ReadError, ReadMode, SnapshotWriter as _, SoftState, StateHash,
+    StateMachine as _, Status, TransferError,
 };
 use kontiki_server::simulation::{BoxFuture, Machine, NodeInfo, Replication, Reply};
 use tokio::sync::{oneshot, watch};
 
 use super::executor::{RpcId, Scheduler, lock};
-use crate::world::application::ApplicationMachine;
+use crate::world::{application::ApplicationMachine, machine::SimSnapshot};
 
 /// A request that waits to be passed to the node.
 pub(super) enum NodeRequest {
@@ -103,6 +103,11 @@ impl ApplicationMachine for ServerMachine {
                 }
             },
         )
+    }
+
+    fn snapshot(&mut self) -> io::Result<SimSnapshot> {
+        let snapshot = self.machine.state_machine().snapshot()?;
+        Ok(SimSnapshot::new(move |to| snapshot.write_to(to)))
     }
 
     fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()> {

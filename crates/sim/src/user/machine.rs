@@ -14,7 +14,7 @@ use kontiki::{Batch, Bytes, Command, EntryId, Index, Membership, NodeId, StateHa
 use super::instance::{Instance, Program, Value, apply_one};
 use crate::{
     Draws,
-    world::{Checked, application::ApplicationMachine},
+    world::{Checked, application::ApplicationMachine, machine::SimSnapshot},
 };
 
 /// Longer values are truncated in messages.
@@ -217,10 +217,12 @@ impl ApplicationMachine for UserMachine {
         Ok(())
     }
 
-    fn snapshot(&mut self) -> Option<io::Result<Vec<u8>>> {
+    fn snapshot(&mut self) -> io::Result<SimSnapshot> {
         let mut snapshot = None;
         self.checked(|machine, _| machine.instance.snapshot().map(|bytes| snapshot = Some(bytes)));
-        Some(snapshot.ok_or_else(|| io::Error::other("the state machine has failed")))
+        snapshot
+            .map(SimSnapshot::of_bytes)
+            .ok_or_else(|| io::Error::other("the state machine has failed"))
     }
 
     fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()> {

@@ -216,7 +216,7 @@ impl Run {
 }
 
 fn machine(world: &World, id: NodeId) -> Option<&UserMachine> {
-    let application = world.node(id).process.as_ref()?.applier.machine().application.as_deref()?;
+    let application = world.node(id).process.as_ref()?.machine().application.as_deref()?;
     (application as &dyn Any).downcast_ref().filter(|it: &&UserMachine| !it.has_failed)
 }
 

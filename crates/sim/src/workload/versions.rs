@@ -191,7 +191,7 @@ impl World {
     /// Describes each server's view of its peers' versions.
     pub(crate) fn describe_versions(&self) -> String {
         let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
-        let levels: Vec<_> = processes.map(|p| &p.applier.machine().features.levels).collect();
+        let levels: Vec<_> = processes.map(|p| &p.machine().features.levels).collect();
         format!("{levels:?}, {:?}", self.versions)
     }
 
@@ -200,7 +200,7 @@ impl World {
         let (_, membership) = self.invariants.committed_membership();
         let runs_new = |id: NodeId| {
             let process = self.nodes.get(place(id)).and_then(|node| node.process.as_ref());
-            process.is_some_and(|p| p.applier.machine().features.levels.known() == NEW)
+            process.is_some_and(|p| p.machine().features.levels.known() == NEW)
         };
         self.versions.is_past |= membership.members.iter().all(|member| runs_new(member.id));
     }
@@ -220,7 +220,7 @@ impl World {
     /// Announces a node's level at startup, after a snapshot and on request.
     fn announce(&mut self, id: NodeId) -> Result<(), Failure> {
         let Some(process) = &self.nodes[place(id)].process else { return Ok(()) };
-        let features = &process.applier.machine().features;
+        let features = &process.machine().features;
         let mut announcer = self.versions.announcers.get(&id).copied().unwrap_or_default();
         if (announcer.incarnation, announcer.restored) != (process.incarnation, features.restored) {
             let (incarnation, restored) = (process.incarnation, features.restored);
@@ -256,7 +256,7 @@ impl World {
     fn raise_level(&mut self, id: NodeId) -> Result<(), Failure> {
         let Some(process) = &self.nodes[place(id)].process else { return Ok(()) };
         let status = process.node.status();
-        let levels = &process.applier.machine().features.levels;
+        let levels = &process.machine().features.levels;
         let members = &status.membership.members;
         let Some(level) = levels.due(members.iter().map(|member| member.id)) else { return Ok(()) };
         let update = |member: &Member| {

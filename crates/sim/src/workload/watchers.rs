@@ -147,7 +147,7 @@ impl World {
     fn serving(&self, id: NodeId) -> Option<(&Kv, u64)> {
         let node = self.nodes.get(place(id)).filter(|node| node.held.is_none())?;
         let process = node.process.as_ref()?;
-        let kv = process.applier.machine().kv.as_ref().filter(|kv| !kv.has_failed)?;
+        let kv = process.machine().kv.as_ref().filter(|kv| !kv.has_failed)?;
         Some((kv, process.incarnation))
     }
 }

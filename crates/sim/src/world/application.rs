@@ -11,7 +11,7 @@ use kontiki_raft::{Bytes, Entry, EntryId, Membership, NodeId, Term};
 #[cfg(feature = "store")]
 use kontiki_store::Store;
 
-use super::{Checked, World, node::Asked};
+use super::{Checked, World, machine::SimSnapshot, node::Asked};
 use crate::{
     Ask,
     report::trace::Failure,
@@ -115,10 +115,7 @@ pub(crate) trait ApplicationMachine: Any + fmt::Debug + Send {
     /// Applies commands, each given with its entry and request number.
     fn apply(&mut self, commands: &[(EntryId, u64, Bytes)], upto: EntryId) -> io::Result<()>;
 
-    /// Returns `None` if the state is in the node's store.
-    fn snapshot(&mut self) -> Option<io::Result<Vec<u8>>> {
-        None
-    }
+    fn snapshot(&mut self) -> io::Result<SimSnapshot>;
 
     fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()>;
 

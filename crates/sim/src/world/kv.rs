@@ -8,13 +8,14 @@ use std::{collections::BTreeMap, io, ops::ControlFlow, path::Path, sync::Arc, ti
 use kontiki::StateHash;
 use kontiki_disk::Disk;
 use kontiki_raft::{EntryId, Index};
+pub(crate) use kontiki_store::Fatal;
+use kontiki_store::StoreSnapshot;
 use kontiki_store::{
     Bytes, CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, LeaseExpiry,
     LeaseResponse, OpenError, Outcome, PutRequest, QuickHash, RangeRequest, ReadBounds, Request,
     RequestOp, Response, ResponseOp, RestoreError, Store, StoreCommand, StoreError, StoreOptions,
     TxnRequest,
 };
-pub(crate) use kontiki_store::{Fatal, StoreSnapshot};
 
 use crate::{
     workload::command::{Action, Command, Stamp, take_word},
@@ -317,7 +318,11 @@ impl Kv {
     /// Flushes the store. Returns whether the disk is full.
     pub(crate) fn flush(&self) -> Result<bool, Fatal> {
         self.store.flush()?;
-        Ok(self.store.is_full())
+        Ok(self.is_full())
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.store.is_full()
     }
 
     /// Runs one compaction step. Returns whether more remain.

@@ -23,7 +23,7 @@ use crate::{
     },
     world::{
         application::{ApplicationMachine, ENVELOPE_WITHOUT_SPACE, open_envelope},
-        kv::{Fatal, Kv, StoreSnapshot},
+        kv::{Fatal, Kv},
         rng::splitmix,
     },
 };
@@ -413,14 +413,17 @@ impl StateMachine for SimMachine {
     }
 
     fn snapshot(&mut self) -> io::Result<SimSnapshot> {
-        if let Some(snapshot) = self.application.as_mut().and_then(|it| it.snapshot()) {
-            return snapshot.map(SimSnapshot::Content);
+        if let Some(application) = &mut self.application {
+            return application.snapshot();
         }
         match &self.kv {
-            Some(kv) => kv.snapshot().map(SimSnapshot::Store).map_err(io::Error::other),
+            Some(kv) => {
+                let snapshot = kv.snapshot().map_err(io::Error::other)?;
+                Ok(SimSnapshot::new(move |to| snapshot.write_to(to)))
+            }
             None => {
                 let rows = self.saved.map(|_| encode_rows(&self.session_rows)).unwrap_or_default();
-                Ok(SimSnapshot::Content([rows, self.content.encode()].concat()))
+                Ok(SimSnapshot::of_bytes([rows, self.content.encode()].concat()))
             }
         }
     }
@@ -464,7 +467,8 @@ impl StateMachine for SimMachine {
     }
 
     fn is_storage_full(&self) -> bool {
-        self.application.as_ref().is_some_and(|application| application.is_storage_full())
+        self.kv.as_ref().is_some_and(Kv::is_full)
+            || self.application.as_ref().is_some_and(|application| application.is_storage_full())
     }
 
     fn durable_applied(&self) -> Option<Index> {
@@ -490,19 +494,32 @@ fn decode_rows(bytes: &mut &[u8]) -> Option<BTreeMap<Vec<u8>, Vec<u8>>> {
     (0..rows).map(|_| Some((part()?, part()?))).collect()
 }
 
-/// A point-in-time view of the state.
-#[derive(Debug)]
-pub(crate) enum SimSnapshot {
-    Content(Vec<u8>),
-    Store(StoreSnapshot),
+type WriteFn = Box<dyn FnOnce(&mut dyn io::Write) -> io::Result<()> + Send>;
+
+/// A frozen state of any type.
+pub(crate) struct SimSnapshot(WriteFn);
+
+impl SimSnapshot {
+    pub(crate) fn new(
+        write: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static,
+    ) -> Self {
+        Self(Box::new(write))
+    }
+
+    pub(crate) fn of_bytes(bytes: Vec<u8>) -> Self {
+        Self::new(move |to| to.write_all(&bytes))
+    }
 }
 
 impl SnapshotWriter for SimSnapshot {
     fn write_to(self, to: &mut dyn io::Write) -> io::Result<()> {
-        match self {
-            Self::Content(bytes) => to.write_all(&bytes),
-            Self::Store(snapshot) => snapshot.write_to(to),
-        }
+        self.0(to)
+    }
+}
+
+impl std::fmt::Debug for SimSnapshot {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SimSnapshot").finish_non_exhaustive()
     }
 }
 

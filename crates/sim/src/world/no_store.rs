@@ -87,6 +87,10 @@ impl Kv {
         match self.never {}
     }
 
+    pub(crate) fn is_full(&self) -> bool {
+        match self.never {}
+    }
+
     pub(crate) fn durable_applied(&self) -> Index {
         match self.never {}
     }

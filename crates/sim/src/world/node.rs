@@ -9,10 +9,10 @@ use std::{
 
 use kontiki::{
     Event, RequestId,
-    host_parts::SteppedNode,
-    node_logic::{Applier, ApplyJob, LogWorker, SpaceSources, StoredRead},
+    host_parts::{SteppedNode, SteppedWorkers},
+    node_logic::{ApplyJob, StoredRead},
 };
-use kontiki_log::{LogReader, Snapshots, SpareMaker};
+use kontiki_log::{LogReader, Snapshots};
 use kontiki_raft::{
     Bytes, ChangeSet, EntryId, Index, Membership, NodeId, ReadMode, Role, StoreId, Term, Timestamp,
 };
@@ -105,11 +105,9 @@ pub(crate) struct Process {
     /// The production driver and handle.
     pub(crate) node: SteppedNode<SimMachine>,
     pub(crate) calls: Calls,
-    pub(crate) log: LogWorker<WatchedLog>,
+    /// The production workers, which own the log and the state machine.
+    pub(crate) workers: SteppedWorkers<SimMachine, WatchedLog>,
     pub(crate) reader: LogReader,
-    pub(crate) spares: SpareMaker,
-    /// The apply worker and its state machine.
-    pub(crate) applier: Applier<SimMachine>,
     /// The apply worker's log reader.
     pub(crate) apply_reader: Arc<WatchedReader>,
     pub(crate) snapshots: Snapshots,
@@ -137,8 +135,6 @@ pub(crate) struct Process {
     pub(crate) lease: Option<u64>,
     /// A sync is in progress.
     pub(crate) is_syncing: bool,
-    /// Which components find the disk full.
-    pub(crate) space: SpaceSources,
     /// The last request to expire leases.
     #[cfg_attr(not(feature = "store"), expect(dead_code, reason = "only a store has key leases"))]
     pub(crate) expiring: Option<u64>,
@@ -147,17 +143,25 @@ pub(crate) struct Process {
 impl Process {
     /// Returns the state machine's applied index.
     pub(crate) fn applied(&self) -> Index {
-        self.applier.position().applied.index
+        self.workers.applier().position().applied.index
+    }
+
+    pub(crate) fn machine(&self) -> &SimMachine {
+        self.workers.applier().machine()
+    }
+
+    pub(crate) fn machine_mut(&mut self) -> &mut SimMachine {
+        self.workers.applier_mut().machine_mut()
     }
 
     /// The store, if the state is kept in one.
     pub(crate) fn kv(&mut self) -> Option<&mut Kv> {
-        self.applier.machine_mut().kv.as_mut()
+        self.machine_mut().kv.as_mut()
     }
 
     /// The store has failed, and the process exits soon.
     pub(crate) fn has_failed_store(&self) -> bool {
-        self.applier.machine().kv.as_ref().is_some_and(|kv| kv.has_failed)
+        self.machine().kv.as_ref().is_some_and(|kv| kv.has_failed)
     }
 }
 

@@ -283,7 +283,7 @@ impl World {
             Output::SoftState(_) => Ok(()), // recorded before the checks ran
             Output::Completed(changed_at) => self.on_completed(id, changed_at),
             // The process exits soon.
-            Output::Stop(Fault::Log(error)) if self.process(id)?.log.has_failed() => {
+            Output::Stop(Fault::Log(error)) if self.process(id)?.workers.has_log_failed() => {
                 if !self.node(id).disk.has_failed() {
                     return Err(format!(
                         "{id} reported a disk failure, but none was injected: {error}"

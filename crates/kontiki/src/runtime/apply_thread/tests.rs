@@ -7,7 +7,7 @@ use tokio::sync::mpsc::unbounded_channel;
 
 use super::*;
 use crate::{
-    Command, LogFailure, LogReader, NodeIdentity,
+    Command, LogFailure, LogReader, MonotonicClock, NodeIdentity,
     node_logic::{ApplierParts, Position},
 };
 
@@ -60,6 +60,7 @@ fn apply(jobs: &[&[&'static str]]) -> Vec<(Bytes, bool)> {
         events,
         writer: None,
         retry_at: None,
+        clock: Arc::new(MonotonicClock::new()),
         inline_limit: InlineLimit::default(),
     });
     let mut index = 0;

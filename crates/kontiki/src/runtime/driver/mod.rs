@@ -34,13 +34,20 @@ use crate::{
 pub(crate) use actions::Waiter;
 
 /// An event from a worker thread.
-pub(crate) enum WorkerEvent<R> {
+#[derive(Debug)]
+#[expect(clippy::exhaustive_enums, reason = "a runner that overlooks an event must not compile")]
+pub enum WorkerEvent<R> {
+    /// The result of a log job, or a change in free space.
     Log(LogEvent),
+    /// The result of a stored read.
     Stored(StoredEvent),
-    /// Includes the completion time.
+    /// The result of a state machine job, and its completion time.
     Apply(ApplyEvent<R>, Instant),
+    /// The result of writing a snapshot.
     Snapshot(io::Result<SnapshotMeta>),
+    /// A worker has panicked.
     Panicked {
+        /// The name of the worker.
         part: &'static str,
     },
 }

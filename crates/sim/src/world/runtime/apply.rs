@@ -8,6 +8,7 @@ use std::{
 
 use kontiki::{
     Fault, LogFailure, LogReader, RequestId,
+    host_parts::WorkerEvent,
     node_logic::{ApplyEvent, ApplyJob, Frozen},
     with_causes,
 };
@@ -103,10 +104,9 @@ impl World {
     /// Runs the next job, or all queued jobs.
     pub(super) fn on_applied(&mut self, id: NodeId) -> Checked {
         #[cfg(feature = "store")]
-        self.report_store_space(id)?;
-        #[cfg(feature = "store")]
         if self.wait_for_flush(id)? {
-            return Ok(());
+            self.process(id)?.workers.report_space();
+            return self.deliver_events(id);
         }
         let count = self.node(id).apply_count;
         let takes_all = self.dice.chance(500_000, Stream::Apply, !id.get(), count);
@@ -117,15 +117,12 @@ impl World {
         if process.has_failed_store() {
             return Ok(()); // the process is about to exit
         }
-        let mut events = Vec::new();
-        for job in jobs {
-            if let ApplyJob::Apply { what: Apply::Entries(entries), .. } = &job {
+        for job in &jobs {
+            if let ApplyJob::Apply { what: Apply::Entries(entries), .. } = job {
                 entries.iter().try_for_each(|entry| self.invariants.on_applied(id, entry))?;
             }
-            self.process(id)?.applier.step(job, &mut events);
         }
-        self.process(id)?.applier.flush(&mut events);
-        self.after_apply(id, events)?;
+        self.run_apply(id, jobs)?;
         if is_more {
             self.schedule_apply(id);
         }
@@ -139,18 +136,18 @@ impl World {
         if process.has_failed_store() {
             return Ok(());
         }
-        let mut events = Vec::new();
-        process.applier.retry(&mut events);
-        process.applier.flush(&mut events);
-        self.after_apply(id, events)
+        self.run_apply(id, Vec::new())
     }
 
-    /// Checks the worker's results and reports them to the node.
-    fn after_apply(&mut self, id: NodeId, events: Vec<ApplyEvent<u64>>) -> Checked {
+    /// Runs a turn of the worker, checks its results and reports them to the node.
+    pub(super) fn run_apply(&mut self, id: NodeId, jobs: Vec<ApplyJob<SimMachine>>) -> Checked {
+        let now = self.now;
         let process = self.process(id)?;
+        process.workers.run_apply(process.clock.at(now), jobs);
+        let events = process.workers.take_events();
         let read = process.apply_reader.take();
-        let steps = mem::take(&mut process.applier.machine_mut().steps);
-        let frozen = process.applier.take_frozen();
+        let steps = mem::take(&mut process.machine_mut().steps);
+        let frozen = process.workers.take_frozen();
         read.iter().try_for_each(|entry| self.invariants.on_applied(id, entry))?;
         for Step { at, command, digest } in steps {
             self.invariants.assert_command(id, at, &command)?;
@@ -160,19 +157,19 @@ impl World {
         let (mut has_failed, mut applied_bytes) = (false, 0);
         for event in events {
             match &event {
-                ApplyEvent::Applied { upto, bytes, .. } => {
+                WorkerEvent::Apply(ApplyEvent::Applied { upto, bytes, .. }, _) => {
                     applied_bytes += bytes;
                     self.note(Note::Applied { node: id, upto: *upto });
                     self.maybe_save(id)?;
                     self.maybe_flush(id)?;
                 }
-                ApplyEvent::Restored { meta, .. } => self.on_restored(id, meta)?,
-                ApplyEvent::Hashed(_) | ApplyEvent::NotFrozen(_) => {}
-                ApplyEvent::Failed(_) => has_failed = true,
+                WorkerEvent::Apply(ApplyEvent::Restored { meta, .. }, _) => {
+                    self.on_restored(id, meta)?;
+                }
+                WorkerEvent::Apply(ApplyEvent::Failed(_), _) => has_failed = true,
+                _ => {}
             }
-            let now = self.now;
-            let process = self.process(id)?;
-            process.node.on_apply(process.clock.at(now), event);
+            self.deliver_event(id, event)?;
         }
         if has_failed {
             return Ok(()); // the process exits soon
@@ -181,8 +178,6 @@ impl World {
         if let Some(frozen) = frozen {
             self.on_frozen(id, frozen)?;
         }
-        #[cfg(feature = "store")]
-        self.report_store_space(id)?;
         self.maybe_retry_restore(id)?;
         self.maybe_snapshot(id, applied_bytes)
     }
@@ -190,7 +185,7 @@ impl World {
     /// Checks the state, sessions and applied index against the reference model.
     pub(super) fn assert_state(&self, id: NodeId) -> Checked {
         let Some(process) = self.node(id).process.as_ref() else { return Ok(()) };
-        let (applier, applied) = (&process.applier, process.applied());
+        let (applier, applied) = (process.workers.applier(), process.applied());
         if applied != applier.machine().content.applied {
             return Err(format!(
                 "{id} reports applied index {applied}, but its state machine differs"
@@ -256,12 +251,12 @@ impl World {
     fn maybe_retry_restore(&mut self, id: NodeId) -> Checked {
         let now = self.now;
         let process = self.process(id)?;
-        let Some(pause) = process.applier.retry_after().filter(|_| !process.is_retrying) else {
+        let Some(at) = process.workers.retry_at().filter(|_| !process.is_retrying) else {
             return Ok(());
         };
         process.is_retrying = true;
-        let incarnation = process.incarnation;
-        self.schedule(now + nanos(pause), id, NodeEvent::RetryRestore { incarnation });
+        let (incarnation, at) = (process.incarnation, process.clock.when(at).max(now));
+        self.schedule(at, id, NodeEvent::RetryRestore { incarnation });
         Ok(())
     }
 
@@ -277,7 +272,7 @@ impl World {
     /// Saves the state and the client sessions atomically.
     pub(super) fn save(&mut self, id: NodeId) -> Checked {
         if self.setup.machine == MachineKind::Durable {
-            let applier = &mut self.process(id)?.applier;
+            let applier = self.process(id)?.workers.applier_mut();
             let content = applier.machine().content.clone();
             applier.machine_mut().saved = Some(content.applied);
             let session_rows = applier.machine().session_rows.clone();

@@ -185,7 +185,7 @@ impl World {
         };
         let process = self.process(id)?;
         let applied = process.applied();
-        let value = match process.applier.machine().value(key) {
+        let value = match process.machine().value(key) {
             Ok(value) => value,
             Err(fatal) => {
                 self.requests.close(id, now, number, Outcome::Unknown)?;

@@ -29,7 +29,7 @@ impl World {
 
     /// Checks that a reported divergence was injected.
     pub(super) fn check_diverged(&mut self, id: NodeId, at: Index) -> Checked {
-        if self.process(id)?.applier.machine().flip != Flip::Done {
+        if self.process(id)?.machine().flip != Flip::Done {
             return Err(format!("{id} falsely reported its own divergence at {at}"));
         }
         self.node_mut(id).has_diverged = true;
@@ -39,7 +39,7 @@ impl World {
     /// Makes this node misapply its next command.
     pub(crate) fn flip(&mut self, id: NodeId) {
         if let Some(process) = &mut self.node_mut(id).process {
-            process.applier.machine_mut().flip = Flip::Next;
+            process.machine_mut().flip = Flip::Next;
         }
     }
 

@@ -5,10 +5,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use kontiki::{
-    StateMachine as _,
-    node_logic::{FULL_RETRY, SpaceSource},
-};
+use kontiki::node_logic::FULL_RETRY;
 use kontiki_raft::{Index, NodeId};
 use kontiki_store::{Fatal, OpenError, StoreOptions};
 
@@ -216,7 +213,9 @@ impl World {
         let node = self.node_mut(id);
         node.kv_durable = node.kv_durable.max(durable);
         self.store_flushes += 1;
-        self.report_store_space(id)?;
+        if self.process(id)?.to_apply.is_empty() {
+            self.run_apply(id, Vec::new())?; // the periodic check of an idle worker
+        }
         if is_full {
             self.schedule_flush(id, nanos(FULL_RETRY))?;
         } else if is_busy {
@@ -228,14 +227,6 @@ impl World {
             return self.audit_running(id);
         }
         Ok(())
-    }
-
-    /// Reports whether the store or its application considers the disk full.
-    pub(super) fn report_store_space(&mut self, id: NodeId) -> Checked {
-        let machine = self.process(id)?.applier.machine();
-        let Some(kv) = &machine.kv else { return Ok(()) };
-        let is_full = kv.store().is_full() || machine.is_storage_full();
-        self.set_space(id, SpaceSource::Machine, is_full)
     }
 
     /// Postpones the next apply job while the store applies backpressure. Returns whether it does.
@@ -254,13 +245,13 @@ impl World {
 
     pub(super) fn audit_running(&mut self, id: NodeId) -> Checked {
         // Moved out to allow borrowing `self`.
-        let machine = self.process(id)?.applier.machine_mut();
+        let machine = self.process(id)?.machine_mut();
         if machine.flip == Flip::Done {
             return Ok(());
         }
         let Some(kv) = machine.kv.take() else { return Ok(()) };
         let audited = self.audit_kv(id, &kv);
-        self.process(id)?.applier.machine_mut().kv = Some(kv);
+        self.process(id)?.machine_mut().kv = Some(kv);
         audited
     }
 
@@ -285,7 +276,7 @@ impl World {
         }
         let count = self.count(id);
         let Some(process) = &self.node(id).process else { return };
-        let kv = process.applier.machine().kv.as_ref();
+        let kv = process.machine().kv.as_ref();
         let Some(kv) = kv.filter(|kv| !kv.has_failed) else { return };
         if self.dice.chance(500_000, Stream::Crash, !id.get(), count) {
             let ops = self.dice.below(INTERRUPTED_OPS, Stream::Crash, id.get(), !count);

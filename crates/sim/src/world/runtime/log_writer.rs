@@ -4,10 +4,8 @@ use std::{mem, time::Duration};
 
 use kontiki::{
     Event,
-    node_logic::{
-        FULL_RETRY, LogEvent, LogJob, LogNext, SpaceSource, StoredRead, UPKEEP_RETRY, UpkeepNext,
-        upkeep_step,
-    },
+    host_parts::WorkerEvent,
+    node_logic::{FULL_RETRY, LogEvent, LogJob, LogNext, StoredRead, UPKEEP_RETRY, UpkeepNext},
 };
 use kontiki_raft::{EntryId, NodeId};
 
@@ -23,11 +21,11 @@ const PURGE_DELAY: Duration = Duration::from_millis(1);
 impl World {
     /// Submits a log job. It waits if a sync is in progress.
     pub(super) fn submit_log(&mut self, id: NodeId, job: LogJob) -> Checked {
-        let log = &mut self.process(id)?.log;
+        let workers = &mut self.process(id)?.workers;
         if matches!(job, LogJob::Write(_)) {
-            log.log().expect_write();
+            workers.log().expect_write();
         }
-        log.add(job);
+        workers.submit_log(job);
         self.maybe_step_log(id)
     }
 
@@ -35,18 +33,15 @@ impl World {
         if self.process(id)?.is_syncing { Ok(()) } else { self.step_log(id) }
     }
 
-    /// Runs one step of the log worker and schedules the next.
+    /// Runs the log worker until it must sync or wait, and schedules its next turn.
     pub(super) fn step_log(&mut self, id: NodeId) -> Checked {
         let process = self.process(id)?;
         process.is_syncing = false;
-        let (incarnation, mut events) = (process.incarnation, Vec::new());
-        let next = process.log.step(&mut events);
-        for done in process.log.log().take_done() {
+        let (incarnation, next) = (process.incarnation, process.workers.run_log());
+        for done in process.workers.log().take_done() {
             self.check_log_operation(id, done)?;
         }
-        for event in events {
-            self.on_log_event(id, event)?;
-        }
+        self.deliver_events(id)?;
         match next {
             LogNext::Wait | LogNext::Stop => {}
             LogNext::Sync => {
@@ -64,8 +59,7 @@ impl World {
                 }
             }
         }
-        let upkeep_after = usize::try_from(self.setup.log.segment_bytes / 16).unwrap_or(usize::MAX);
-        if self.process(id)?.log.takes_upkeep(upkeep_after) {
+        if self.process(id)?.workers.take_upkeep_wakeup() {
             let delay = self.small_delay(id, Stream::Housekeeping);
             return self.maybe_fill_spare(id, delay);
         }
@@ -100,32 +94,26 @@ impl World {
         Ok(())
     }
 
-    fn on_log_event(&mut self, id: NodeId, event: LogEvent) -> Checked {
-        let now = self.now;
-        let process = self.process(id)?;
-        match event {
-            LogEvent::Purged { upto } => {
-                let (incarnation, event) = (process.incarnation, Event::Purged { upto });
-                self.schedule(
-                    now + nanos(PURGE_DELAY),
-                    id,
-                    NodeEvent::Event { incarnation, event },
-                );
-            }
-            LogEvent::Space { is_full } => return self.set_space(id, SpaceSource::Log, is_full),
-            event => process.node.on_log(process.clock.at(now), event),
-        }
-        Ok(())
+    /// Passes the workers' events to the node.
+    pub(super) fn deliver_events(&mut self, id: NodeId) -> Checked {
+        let events = self.process(id)?.workers.take_events();
+        events.into_iter().try_for_each(|event| self.deliver_event(id, event))
     }
 
-    /// Records whether one component finds the disk full.
-    pub(super) fn set_space(&mut self, id: NodeId, source: SpaceSource, is_full: bool) -> Checked {
-        let Some(is_full) = self.process(id)?.space.set(source, is_full) else { return Ok(()) };
-        if is_full {
+    pub(super) fn deliver_event(&mut self, id: NodeId, event: WorkerEvent<u64>) -> Checked {
+        if matches!(event, WorkerEvent::Log(LogEvent::Space { is_full: true })) {
             self.full_disks += 1;
             self.note(Note::Full { node: id });
         }
-        self.handle(id, Event::StorageSpace { is_full })
+        let now = self.now;
+        let process = self.process(id)?;
+        if let WorkerEvent::Log(LogEvent::Purged { upto }) = event {
+            let (incarnation, event) = (process.incarnation, Event::Purged { upto });
+            self.schedule(now + nanos(PURGE_DELAY), id, NodeEvent::Event { incarnation, event });
+        } else {
+            process.node.on_worker(process.clock.at(now), event);
+        }
+        Ok(())
     }
 
     fn sync_delay(&mut self, id: NodeId) -> u64 {
@@ -153,21 +141,21 @@ impl World {
     pub(super) fn on_fill_spare(&mut self, id: NodeId) -> Checked {
         let process = self.process(id)?;
         process.is_filling = false;
-        let next = upkeep_step(&mut process.spares);
+        let next = process.workers.run_upkeep();
         if next == UpkeepNext::Again {
             let delay = self.small_delay(id, Stream::Housekeeping);
             return self.maybe_fill_spare(id, delay);
         }
+        self.deliver_events(id)?;
         let is_full = next == UpkeepNext::Retry;
-        self.set_space(id, SpaceSource::Upkeep, is_full)?;
         if is_full { self.maybe_fill_spare(id, nanos(UPKEEP_RETRY)) } else { Ok(()) }
     }
 
     pub(super) fn on_stored_read(&mut self, id: NodeId, read: StoredRead) -> Checked {
         let now = self.now;
         let process = self.process(id)?;
-        if !process.log.has_failed() {
-            process.node.on_stored(process.clock.at(now), read.run(&process.reader));
+        if !process.workers.has_log_failed() {
+            process.node.on_worker(process.clock.at(now), read.run(&process.reader));
             self.stored_reads += 1;
         }
         Ok(())

@@ -175,7 +175,7 @@ impl World {
     /// The index up to which the files preserve the state. Used to check the snapshot scheduler.
     pub(super) fn survives_upto(&mut self, id: NodeId) -> Checked<Index> {
         let process = self.process(id)?;
-        let saved = process.applier.machine().durable_applied().unwrap_or(Index::ZERO);
+        let saved = process.machine().durable_applied().unwrap_or(Index::ZERO);
         let newest = process.snapshots.newest().map_or(Index::ZERO, |info| info.meta.last.index);
         // A received snapshot counts only once it is restored.
         Ok(saved.max(newest).min(process.applied()))
@@ -223,7 +223,7 @@ impl World {
     ) -> Checked {
         let now = self.now;
         let process = self.process(id)?;
-        process.node.on_snapshot(process.clock.at(now), result);
+        process.node.on_worker(process.clock.at(now), result);
         Ok(())
     }
 
@@ -451,7 +451,7 @@ impl World {
     // ---------------------------------------------------------------------- receiving
 
     fn on_offer(&mut self, id: NodeId, from: NodeId, number: u64, bytes: &[u8]) -> Checked {
-        if self.process(id)?.log.has_failed() {
+        if self.process(id)?.workers.has_log_failed() {
             return Ok(());
         }
         let mut received = Received::default();

@@ -9,10 +9,9 @@ use std::{
 
 use kontiki::{
     LogReader, NodeIdentity, Replica, StartError,
-    host_parts::SteppedNode,
+    host_parts::{SteppedNode, SteppedWorkers},
     node_logic::{
-        Applier, ApplierParts, LogWorker, NodeSettings, Position, SessionCodec, Sessions,
-        SpaceSources, Start, recover,
+        Applier, ApplierParts, NodeSettings, Position, SessionCodec, Sessions, Start, recover,
     },
     with_causes,
 };
@@ -52,6 +51,7 @@ impl Found {
         machine: SimMachine,
         sessions: Option<Sessions<u64>>,
         position: Position,
+        setup: &Setup,
     ) -> Process {
         let Self {
             incarnation,
@@ -73,15 +73,17 @@ impl Found {
             snapshots: Some(snapshots.clone()),
         };
         let applier = Applier::with_window(parts, WINDOW);
+        let upkeep_bytes = usize::try_from(setup.log.segment_bytes / 16).unwrap_or(usize::MAX);
+        let (reader, spares) = (log.reader(), Box::new(log.spares()));
+        let log = WatchedLog::new(log);
+        let workers = SteppedWorkers::new(node.identity(), log, (spares, upkeep_bytes), applier);
         Process {
             incarnation,
             clock,
             node,
             calls: Calls::default(),
-            reader: log.reader(),
-            spares: log.spares(),
-            log: LogWorker::new(WatchedLog::new(log)),
-            applier,
+            workers,
+            reader,
             apply_reader,
             snapshots,
             transfers,
@@ -97,7 +99,6 @@ impl Found {
             met: BTreeMap::new(),
             lease: None,
             is_syncing: false,
-            space: SpaceSources::default(),
             expiring: None,
         }
     }
@@ -173,7 +174,8 @@ impl World {
             store,
             membership,
         };
-        server.process = Some(found.process(machine, sessions, position));
+        let process = found.process(machine, sessions, position, &self.setup);
+        self.node_mut(id).process = Some(process);
         self.after_restart(id)?;
         self.finish(id)
     }
