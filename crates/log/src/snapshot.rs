@@ -215,6 +215,12 @@ impl Snapshots {
         self.state().files.values().next_back().cloned()
     }
 
+    /// Returns whether the snapshot that ends at `last` exists and is not quarantined.
+    #[must_use]
+    pub fn contains(&self, last: EntryId) -> bool {
+        self.state().files.contains_key(&key(last))
+    }
+
     /// Returns all snapshots, oldest first.
     #[must_use]
     pub fn list(&self) -> Vec<SnapshotInfo> {
@@ -293,7 +299,7 @@ impl Snapshots {
     ///
     /// Same as [`reader`](Self::reader).
     pub fn source(&self, last: EntryId) -> Result<SnapshotSource, LogError> {
-        if !self.state().files.contains_key(&key(last)) {
+        if !self.contains(last) {
             return Err(LogError::NoSnapshot { last });
         }
         SnapshotSource::open(self.disk(), self.path(last))
@@ -309,7 +315,7 @@ impl Snapshots {
     /// Returns [`LogError::NoSpace`] or another I/O error.
     pub fn receive(&self, offer: &SnapshotInfo) -> Result<Receiving, LogError> {
         let last = offer.meta.last;
-        if self.state().files.contains_key(&key(last)) {
+        if self.contains(last) {
             match self.verify(last) {
                 Ok(()) => return Ok(Receiving::Here),
                 Err(error) if error.is_damage() => {}

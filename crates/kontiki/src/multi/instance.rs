@@ -19,7 +19,8 @@ use kontiki_log::{
     shared::{GroupId, GroupReader},
 };
 use kontiki_raft::{
-    Apply, Bytes, Envelope, Index, Membership, NodeId, RaftCore, Session, SoftState, Timestamp,
+    Apply, Bytes, EntryId, Envelope, Index, Membership, NodeId, RaftCore, Session, SoftState,
+    Timestamp,
 };
 use tokio::sync::watch;
 use tracing::Span;
@@ -510,6 +511,10 @@ impl<S: StateMachine> Resources<S> for Shared<'_, S> {
     fn read_stored(&mut self, read: StoredRead) {
         let read = move |files: &GroupFiles| read.run(&*files.0.log);
         self.outputs.jobs.push((Pool::Io, reporting(self.files, self.returned, "reads", read)));
+    }
+
+    fn has_snapshot(&self, last: EntryId) -> bool {
+        self.files.snapshots().contains(last)
     }
 
     fn send_snapshot(&mut self, transfer: SnapshotTransfer) {

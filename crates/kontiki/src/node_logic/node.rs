@@ -465,6 +465,13 @@ impl<S: StateMachine, W> Node<S, W> {
         self.comparison.hear(from, hashes);
     }
 
+    /// Fails a transfer whose snapshot no longer exists. The core retries it with a new snapshot.
+    pub(crate) fn on_snapshot_missing(&mut self, now: Timestamp, transfer: &SnapshotTransfer) {
+        let SnapshotTransfer { to, session, last, .. } = *transfer;
+        self.scheduler.forget(last.index);
+        self.handle(now, Event::SnapshotSent { to, session, sent: None });
+    }
+
     /// Handles the result of writing a snapshot.
     pub fn on_snapshot(&mut self, now: Timestamp, result: io::Result<SnapshotMeta>) {
         self.scheduler.on_written(now, result);

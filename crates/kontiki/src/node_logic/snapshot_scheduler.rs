@@ -101,6 +101,11 @@ impl<R> SnapshotScheduler<R> {
         self.newest.as_ref().map_or(Index::ZERO, |meta| meta.last.index)
     }
 
+    /// Stops using the snapshots up to `upto`, whose files are gone. The next request creates one.
+    pub(super) fn forget(&mut self, upto: Index) {
+        self.newest.take_if(|meta| meta.last.index <= upto);
+    }
+
     /// Records applied entries, and starts a snapshot if one is due.
     pub(super) fn on_applied(&mut self, now: Timestamp, upto: Index, bytes: u64) {
         self.applied_index = self.applied_index.max(upto);

@@ -208,6 +208,10 @@ impl<S: StateMachine> Resources<S> for Dedicated<S> {
         drop(self.threads.stored.send(read));
     }
 
+    fn has_snapshot(&self, last: EntryId) -> bool {
+        self.snapshots.as_ref().is_some_and(|files| files.contains(last))
+    }
+
     fn send_snapshot(&mut self, transfer: SnapshotTransfer) {
         self.links.send_snapshot(transfer);
     }

@@ -1,6 +1,6 @@
 //! Tests snapshots of an in-memory state machine, log purging, and recovery from both.
 
-use std::{fs, sync::atomic::Ordering, time::Duration};
+use std::{fs, path::PathBuf, sync::atomic::Ordering, time::Duration};
 
 use kontiki::{
     Builder, Compaction, Index, Isolation, ProposeError, Raft, ReadError, Rejection, SnapshotError,
@@ -303,36 +303,9 @@ async fn queued_snapshots_are_kept_until_they_are_restored() {
 #[tokio::test]
 async fn a_snapshot_waits_for_space() {
     let cluster = Cluster::new(3);
-    let start = async |id: u64, machine: &Durable| {
-        let compaction =
-            Compaction { snapshot_after_bytes: 100_000, keep_bytes: 0, slow_follower_bytes_max: 1 };
-        let builder = Raft::builder(id, machine.clone())
-            .data_dir(cluster.data_dir(id))
-            .bootstrap(cluster.members.clone())
-            .log_options(small_log())
-            .compaction(compaction)
-            .request_timeout(Duration::from_secs(2))
-            .tune(quick)
-            .tune(|config| (config.purge_entries_min, config.log_keep_bytes) = (10, 0));
-        builder.start().await.ok()
-    };
-    let machines = [Durable::default(), Durable::default(), Durable::default()];
-    let mut nodes = Vec::new();
-    for (id, machine) in (1..).zip(&machines) {
-        nodes.push(start(id, machine).await.unwrap());
-    }
-    let away = nodes.remove((leader(&nodes).await + 1) % 3);
-    let id = away.identity().id.get();
-    let machine = &machines[usize::try_from(id).unwrap() - 1];
-    away.shutdown().await.unwrap();
-    let at = leader(&nodes).await;
-    for _ in 0..400 {
-        nodes[at].propose(vec![7; 4000]).await.unwrap();
-    }
-    eventually("the log is purged", || async {
-        (Index(100) < nodes[at].status().await.unwrap().log_start.index).then_some(())
-    })
-    .await;
+    let start = async |id: u64, machine: &Durable| start_persistent(&cluster, id, machine).await;
+    let (_nodes, id, machine) = leave_one_behind(&cluster).await;
+    let machine = &machine;
 
     machine.1.store(true, Ordering::Relaxed);
     let back = eventually("it starts", || start(id, machine)).await;
@@ -366,4 +339,65 @@ async fn a_snapshot_waits_for_space() {
     })
     .await;
     back.shutdown().await.unwrap();
+}
+
+async fn start_persistent(cluster: &Cluster, id: u64, machine: &Durable) -> Option<Raft<Durable>> {
+    let compaction =
+        Compaction { snapshot_after_bytes: 100_000, keep_bytes: 0, slow_follower_bytes_max: 1 };
+    let builder = Raft::builder(id, machine.clone())
+        .data_dir(cluster.data_dir(id))
+        .bootstrap(cluster.members.clone())
+        .log_options(small_log())
+        .compaction(compaction)
+        .request_timeout(Duration::from_secs(2))
+        .tune(quick)
+        .tune(|config| (config.purge_entries_min, config.log_keep_bytes) = (10, 0));
+    builder.start().await.ok()
+}
+
+/// Stops one of three persistent nodes, and purges the entries that it needs. Returns the running
+/// nodes, and the ID and the state machine of the stopped one.
+async fn leave_one_behind(cluster: &Cluster) -> (Vec<Raft<Durable>>, u64, Durable) {
+    let machines = [Durable::default(), Durable::default(), Durable::default()];
+    let mut nodes = Vec::new();
+    for (id, machine) in (1..).zip(&machines) {
+        nodes.push(start_persistent(cluster, id, machine).await.unwrap());
+    }
+    let away = nodes.remove((leader(&nodes).await + 1) % 3);
+    let id = away.identity().id.get();
+    away.shutdown().await.unwrap();
+    let at = leader(&nodes).await;
+    for _ in 0..400 {
+        nodes[at].propose(vec![7; 4000]).await.unwrap();
+    }
+    eventually("the log is purged", || async {
+        (Index(100) < nodes[at].status().await.unwrap().log_start.index).then_some(())
+    })
+    .await;
+    (nodes, id, machines[usize::try_from(id).unwrap() - 1].clone())
+}
+
+fn snapshot_files(cluster: &Cluster, id: u64) -> Vec<PathBuf> {
+    let files = fs::read_dir(cluster.data_dir(id).join("snapshot")).unwrap();
+    let paths = files.map(|file| file.unwrap().path());
+    paths.filter(|path| path.extension().is_some_and(|it| it == "snap")).collect()
+}
+
+#[tokio::test]
+async fn an_idle_leader_replaces_a_corrupt_snapshot() {
+    let cluster = Cluster::new(3);
+    let (nodes, id, machine) = leave_one_behind(&cluster).await;
+    let node = &nodes[leader(&nodes).await];
+    node.snapshot_now().await.unwrap();
+    let path = snapshot_files(&cluster, node.identity().id.get()).pop().unwrap();
+    let mut bytes = fs::read(&path).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(&path, bytes).unwrap();
+
+    let _back = eventually("it starts", || start_persistent(&cluster, id, &machine)).await;
+    eventually("the follower has caught up", || async {
+        (machine.0.lock().unwrap().1.len() == 400).then_some(())
+    })
+    .await;
 }

@@ -170,7 +170,7 @@ impl World {
     pub(crate) fn finish(&mut self, id: NodeId) -> Checked {
         let (now, is_strict) = (self.now, self.has_strict_log_limit);
         let process = self.process(id)?;
-        let mut outputs = Outputs::new((!is_strict).then(|| process.snapshots.clone()));
+        let mut outputs = Outputs::new(process.snapshots.clone(), is_strict);
         process.node.turn(process.clock.at(now), &mut outputs);
         // Record writes before running the checks, so that the trace shows the offending one.
         for output in &outputs.list {

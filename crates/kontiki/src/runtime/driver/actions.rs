@@ -46,6 +46,9 @@ impl<S: StateMachine> Driver<S> {
                 resources.apply(job);
             }
             NodeAction::ReadStored(read) => resources.read_stored(read),
+            NodeAction::SendSnapshot(transfer) if !resources.has_snapshot(transfer.last) => {
+                self.node.on_snapshot_missing(now, &transfer);
+            }
             NodeAction::SendSnapshot(transfer) => {
                 let (to, at) = (transfer.to, transfer.last);
                 tracing::info!(

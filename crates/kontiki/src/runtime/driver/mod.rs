@@ -17,7 +17,7 @@ use std::{
 };
 
 use kontiki_raft::{
-    Envelope, Index, Membership, NodeId, Session, SnapshotMeta, SoftState, Timestamp,
+    EntryId, Envelope, Index, Membership, NodeId, Session, SnapshotMeta, SoftState, Timestamp,
 };
 use tokio::sync::{mpsc, watch};
 
@@ -88,6 +88,9 @@ pub trait Resources<S: StateMachine> {
 
     /// Queues a read of entries that are no longer cached.
     fn read_stored(&mut self, read: StoredRead);
+
+    /// Returns whether the snapshot that ends at `last` is stored. A corrupt one is quarantined.
+    fn has_snapshot(&self, last: EntryId) -> bool;
 
     /// Starts a snapshot transfer.
     fn send_snapshot(&mut self, transfer: SnapshotTransfer);

@@ -35,13 +35,13 @@ pub(super) struct Outputs {
     pub(super) list: Vec<Output>,
     /// The entry of the membership that the driver is about to announce.
     membership_at: Option<EntryId>,
-    /// `None` if the log's size limit is strict.
-    snapshots: Option<Snapshots>,
+    snapshots: Snapshots,
+    has_strict_log_limit: bool,
 }
 
 impl Outputs {
-    pub(super) fn new(snapshots: Option<Snapshots>) -> Self {
-        Self { list: Vec::new(), membership_at: None, snapshots }
+    pub(super) fn new(snapshots: Snapshots, has_strict_log_limit: bool) -> Self {
+        Self { list: Vec::new(), membership_at: None, snapshots, has_strict_log_limit }
     }
 }
 
@@ -63,12 +63,16 @@ impl Resources<SimMachine> for Outputs {
         self.list.push(Output::ReadStored(read));
     }
 
+    fn has_snapshot(&self, last: EntryId) -> bool {
+        self.snapshots.contains(last)
+    }
+
     fn send_snapshot(&mut self, transfer: SnapshotTransfer) {
         self.list.push(Output::SendSnapshot(transfer));
     }
 
     fn snapshot_bytes(&self) -> Option<u64> {
-        Some(self.snapshots.as_ref()?.newest()?.bytes)
+        self.snapshots.newest().filter(|_| !self.has_strict_log_limit).map(|info| info.bytes)
     }
 
     fn cancel_snapshot(&mut self, to: NodeId, session: Session) {
