@@ -216,7 +216,7 @@ pub(super) struct TypedInstance<S: StateMachine> {
     queue: Vec<ApplyJob<S>>,
     capture: Capture,
     returned: Mailbox<Returned<S>>,
-    /// When to run the state machine without a job, because its disk is full.
+    /// When to run the state machine without a job, to check its free space or its durable index.
     check_at: Option<Timestamp>,
     is_machine_full: bool,
     /// Whether the node was last told that the disk is full.
@@ -408,7 +408,9 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
     }
 
     fn compact(&mut self, now: Timestamp, upto: Index, urgency: PurgeUrgency) {
-        self.driver.node.compact(now, upto, urgency);
+        if self.driver.node.compact(now, upto, urgency) {
+            self.check_at = Some(now); // it may have flushed since its last batch
+        }
     }
 
     fn awaits_snapshot(&self) -> bool {

@@ -83,6 +83,8 @@ pub enum ApplyEvent<R> {
         /// The last index that the state machine has made durable.
         durable: Index,
     },
+    /// The state machine has made earlier entries durable, up to this index.
+    Durable(Index),
     /// The state was hashed for comparison with other members.
     Hashed(AppliedHash),
     /// The state could not be captured for a snapshot.
@@ -159,6 +161,8 @@ pub struct Applier<S: StateMachine> {
     /// Jobs deferred until the stalled snapshot is restored.
     deferred: VecDeque<ApplyJob<S>>,
     watches: Vec<WatchFn<S>>,
+    /// The durable index in the latest event.
+    reported_durable: Index,
     has_failed: bool,
 }
 
@@ -186,6 +190,7 @@ impl<S: StateMachine> Applier<S> {
         let applied = parts.position.applied.index;
         Self {
             window: HashWindow::after(applied, length.max(1), parts.machine.state_hash()),
+            reported_durable: parts.machine.durable_applied().unwrap_or(Index::ZERO),
             parts,
             entries: Vec::new(),
             bytes: 0,
@@ -254,12 +259,19 @@ impl<S: StateMachine> Applier<S> {
         self.note_end(done, events);
     }
 
-    /// Applies the buffered entries.
+    /// Applies the buffered entries. If there are none, reports what the state machine has made
+    /// durable in the background.
     pub fn flush(&mut self, events: &mut Events<S>) {
-        if !self.has_failed {
-            let done = self.apply_collected(events);
-            self.note_end(done, events);
+        if self.has_failed {
+            return;
         }
+        if self.entries.is_empty() {
+            let before = self.reported_durable;
+            let durable = self.report_durable();
+            return events.extend((before < durable).then_some(ApplyEvent::Durable(durable)));
+        }
+        let done = self.apply_collected(events);
+        self.note_end(done, events);
     }
 
     /// Retries a snapshot restore that failed on a full disk, then runs the deferred jobs.
@@ -387,7 +399,7 @@ impl<S: StateMachine> Applier<S> {
             }
             rest = after;
         }
-        let durable = self.durable();
+        let durable = self.report_durable();
         let responses = std::mem::take(&mut self.responses);
         events.push(ApplyEvent::Applied { upto, durable, bytes, responses });
         self.run_watches();
@@ -582,7 +594,7 @@ impl<S: StateMachine> Applier<S> {
         let membership = Some(Arc::clone(&meta.membership));
         parts.position = Position { applied: at, membership, has_state: true };
         self.begin_window();
-        let durable = self.durable();
+        let durable = self.report_durable();
         events.push(ApplyEvent::Restored { meta, durable });
         self.run_watches();
         Ok(())
@@ -611,8 +623,10 @@ impl<S: StateMachine> Applier<S> {
         })
     }
 
-    fn durable(&self) -> Index {
-        self.parts.machine.durable_applied().unwrap_or(Index::ZERO)
+    /// Returns the durable index for an event.
+    fn report_durable(&mut self) -> Index {
+        self.reported_durable = self.parts.machine.durable_applied().unwrap_or(Index::ZERO);
+        self.reported_durable
     }
 }
 

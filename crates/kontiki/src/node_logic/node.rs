@@ -310,8 +310,9 @@ impl<S: StateMachine, W> Node<S, W> {
         self.scheduler.request(waiter);
     }
 
-    /// Purges the log up to `upto`, after taking a snapshot if that is necessary.
-    pub(crate) fn compact(&mut self, now: Timestamp, upto: Index, urgency: PurgeUrgency) {
+    /// Purges the log up to `upto`, after taking a snapshot if that is necessary. Returns whether
+    /// the purge waits for a persistent state machine to flush entries that it has applied.
+    pub(crate) fn compact(&mut self, now: Timestamp, upto: Index, urgency: PurgeUrgency) -> bool {
         let upto = match urgency {
             PurgeUrgency::Optional => upto.min(self.replica.core().unneeded_index()),
             PurgeUrgency::Required | PurgeUrgency::Overdue => upto,
@@ -322,6 +323,7 @@ impl<S: StateMachine, W> Node<S, W> {
         if self.machine_durable < upto && (self.scheduler.is_in_memory() || is_late) {
             self.scheduler.cover(now, upto);
         }
+        !self.scheduler.is_in_memory() && self.machine_durable < upto.min(self.applied_index)
     }
 
     /// Gives the driver access to quiescence and throttling, which need no request tracking.
@@ -454,6 +456,7 @@ impl<S: StateMachine, W> Node<S, W> {
                 self.scheduler.on_restored(&meta);
                 self.note_applied(now, meta.last.index, durable);
             }
+            ApplyEvent::Durable(durable) => self.note_applied(now, self.applied_index, durable),
             ApplyEvent::Hashed(hash) => self.on_hashes(self.replica.id(), vec![hash]),
             ApplyEvent::NotFrozen(error) => self.on_snapshot(now, Err(error)),
             ApplyEvent::Failed(fault) => self.fail(fault),

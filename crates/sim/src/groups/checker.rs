@@ -25,6 +25,10 @@ pub(super) struct State {
 pub(super) struct Workload {
     pub(super) costs: Costs,
     pub(super) is_blocked: bool,
+    /// Whether a persistent state machine defers its flushes.
+    pub(super) defers_flushes: bool,
+    /// The state that the next flush makes durable.
+    pub(super) unflushed: Option<State>,
     pub(super) snapshots_taken: u64,
 }
 

@@ -125,10 +125,15 @@ impl Ledger {
         lock(&self.checker).workload_of(self.replica).costs
     }
 
-    fn store(&mut self, applied: Index) {
+    fn store(&mut self, applied: Index, may_defer: bool) {
         self.state.applied = applied;
         if self.is_persistent {
-            lock(&self.checker).stored.insert(self.replica, self.state);
+            let mut checker = lock(&self.checker);
+            let workload = checker.workload_of(self.replica);
+            workload.unflushed = (may_defer && workload.defers_flushes).then_some(self.state);
+            if workload.unflushed.is_none() {
+                checker.stored.insert(self.replica, self.state);
+            }
         }
     }
 }
@@ -148,7 +153,7 @@ impl StateMachine for Ledger {
 
     fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(u64)) -> io::Result<()> {
         batch.commands.iter().for_each(|command| respond(self.apply(*command)));
-        self.store(batch.upto.index);
+        self.store(batch.upto.index, true);
         self.meter.add_time(self.costs().apply);
         let mut checker = lock(&self.checker);
         if checker.workload_of(self.replica).is_blocked {
@@ -159,7 +164,8 @@ impl StateMachine for Ledger {
     }
 
     fn durable_applied(&self) -> Option<Index> {
-        self.is_persistent.then_some(self.state.applied)
+        let stored = || lock(&self.checker).stored.get(&self.replica).copied().unwrap_or_default();
+        self.is_persistent.then(|| stored().applied)
     }
 
     fn state_hash(&self) -> Option<StateHash> {
@@ -188,7 +194,7 @@ impl StateMachine for Ledger {
         io::copy(from, &mut io::sink())?;
         self.meter.add_time(self.costs().restore);
         [self.state.count, self.state.hash] = fields.map(u64::from_le_bytes);
-        self.store(at.index);
+        self.store(at.index, false);
         lock(&self.checker).count("snapshots restored");
         Ok(())
     }

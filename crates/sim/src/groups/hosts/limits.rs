@@ -58,6 +58,19 @@ impl Hosts {
         self.resume_blocked(host, GroupId(group));
     }
 
+    /// Makes a persistent replica keep its batches in memory until [`flush`](Self::flush).
+    pub fn defer_flushes(&mut self, host: u64, group: u64) {
+        lock(&self.checker).workload_of((host, GroupId(group))).defers_flushes = true;
+    }
+
+    /// Makes the deferred batches of a replica durable, as a background thread would.
+    pub fn flush(&mut self, host: u64, group: u64) {
+        let (replica, mut checker) = ((host, GroupId(group)), lock(&self.checker));
+        if let Some(state) = checker.workload_of(replica).unflushed.take() {
+            checker.stored.insert(replica, state);
+        }
+    }
+
     /// Returns how many snapshots a group's state machine has taken on one host.
     pub fn snapshots_taken(&self, host: u64, group: u64) -> u64 {
         lock(&self.checker).workload_of((host, GroupId(group))).snapshots_taken

@@ -65,6 +65,39 @@ fn a_disk_that_is_full_of_applied_entries_recovers() {
     }
 }
 
+/// Fills the disks with entries that a persistent state machine has applied, but not flushed.
+fn full_of_unflushed_entries() -> Cluster {
+    let mut cluster = cluster(PERSISTENT, 1, 1 << 30);
+    (1..=3).for_each(|host| cluster.hosts.defer_flushes(host, 1));
+    (0..100).for_each(|_| write_eventually(&mut cluster, 1, 1));
+    for host in 1..=3 {
+        let disk = cluster.hosts.disk(host);
+        disk.set_capacity(disk.used() + 200_000);
+    }
+    assert!((0..20).any(|_| is_no_space(&cluster.write_bytes(1, 1, COMMAND_BYTES))));
+    cluster.run(3_000);
+    (1..=3).for_each(|host| assert!(cluster.status(host).is_storage_full));
+    cluster
+}
+
+#[test]
+fn a_full_disk_recovers_when_a_state_machine_flushes_after_its_last_batch() {
+    let mut cluster = full_of_unflushed_entries();
+    (1..=3).for_each(|host| cluster.hosts.flush(host, 1));
+    cluster.run(4_000);
+    (1..=3).for_each(|host| assert!(!cluster.status(host).is_storage_full));
+    assert_eq!(cluster.hosts.coverage().get("snapshots taken"), None);
+}
+
+#[test]
+fn a_full_disk_recovers_through_a_snapshot_if_a_state_machine_never_flushes() {
+    let mut cluster = full_of_unflushed_entries();
+    write_eventually(&mut cluster, 1, 1);
+    let count = cluster.count(1, 1);
+    restart_all(&mut cluster);
+    (1..=3).for_each(|host| assert_eq!(cluster.count(host, 1), count));
+}
+
 #[test]
 fn after_a_burst_and_a_restart_on_full_disks_groups_serve_reads_and_can_be_deleted() {
     let mut cluster = cluster(IN_MEMORY, 8, 1 << 30);
