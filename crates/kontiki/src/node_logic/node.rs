@@ -489,6 +489,26 @@ impl<S: StateMachine, W> Node<S, W> {
         self.settle_snapshots();
     }
 
+    /// Removes the snapshots that a persistent state machine has superseded, once the log no longer
+    /// continues from them or the disk is full. They would otherwise fill this disk before those of
+    /// the peers.
+    fn maybe_remove_snapshots(&mut self, now: Timestamp) {
+        let last = self.scheduler.durable_index();
+        if last == Index::ZERO || self.machine_durable < last {
+            return;
+        }
+        let Status { log_start, is_storage_full, progress, .. } = self.status();
+        // A transfer can resume only from the same file, and a full leader cannot write another.
+        let is_needed = progress.iter().any(|it| {
+            let is_behind = it.match_index < log_start.index || it.report.needs_snapshot.is_some();
+            is_behind && now < it.acked_at + self.settings.request_timeout
+        });
+        if !is_needed && (is_storage_full || last < log_start.index) {
+            self.scheduler.forget(last);
+            self.actions.push(NodeAction::Apply(ApplyJob::RemoveSnapshots(last)));
+        }
+    }
+
     /// Allows the removal of snapshots that a received one has replaced.
     fn settle_snapshots(&mut self) {
         if self.scheduler.has_unsettled() {
@@ -531,6 +551,7 @@ impl<S: StateMachine, W> Node<S, W> {
         let lost = self.replica.take_lost().map(LogJob::Lost);
         self.actions.extend(lost.map(NodeAction::Log));
         self.take_orders(now);
+        self.maybe_remove_snapshots(now);
         self.settle_promotions(now);
         if !self.replica.has_forwarded() {
             self.unclaimed.clear();

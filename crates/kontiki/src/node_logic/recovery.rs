@@ -110,7 +110,13 @@ pub fn recover<S: StateMachine>(
 /// Deletes all snapshots of a diverged node, because they may contain the diverged state. If a
 /// deletion fails, the state is compared again after the next start.
 pub fn remove_snapshots(snapshots: &Snapshots) {
-    for SnapshotInfo { meta, .. } in snapshots.list() {
+    remove_snapshots_upto(snapshots, Index(u64::MAX));
+}
+
+/// Deletes the snapshots that end at or before `upto`, and logs any failure.
+pub(super) fn remove_snapshots_upto(snapshots: &Snapshots, upto: Index) {
+    let all = snapshots.list().into_iter();
+    for SnapshotInfo { meta, .. } in all.filter(|info| info.meta.last.index <= upto) {
         if let Err(error) = snapshots.remove(meta.last) {
             tracing::error!(
                 target: targets::RECOVERY,

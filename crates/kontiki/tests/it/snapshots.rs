@@ -401,3 +401,45 @@ async fn an_idle_leader_replaces_a_corrupt_snapshot() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_persistent_machine_keeps_no_snapshot_that_the_log_has_passed() {
+    let cluster = Cluster::new(3);
+    let (mut nodes, id, machine) = leave_one_behind(&cluster).await;
+    nodes.push(eventually("it starts", || start_persistent(&cluster, id, &machine)).await);
+    eventually("the follower has caught up", || async {
+        (machine.0.lock().unwrap().1.len() == 400).then_some(())
+    })
+    .await;
+    let count = || (1..=3).map(|id| snapshot_files(&cluster, id).len()).sum::<usize>();
+    assert_ne!(count(), 0);
+    eventually("the snapshots are removed", || async {
+        for _ in 0..10 {
+            drop(nodes[0].propose(vec![7; 4000]).await);
+        }
+        (count() == 0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_full_disk_frees_the_snapshot_of_a_persistent_machine() {
+    let (cluster, machine) = (Cluster::new(1), Durable::default());
+    let node = start_persistent(&cluster, 1, &machine).await.unwrap();
+    node.propose("one").await.unwrap();
+    let first = node.snapshot_now().await.unwrap();
+    assert_eq!(snapshot_files(&cluster, 1).len(), 1);
+    machine.1.store(true, Ordering::Relaxed);
+    eventually("the snapshot is removed", || async {
+        snapshot_files(&cluster, 1).is_empty().then_some(())
+    })
+    .await;
+
+    machine.1.store(false, Ordering::Relaxed);
+    eventually("the disk has space", || async {
+        (!node.status().await.unwrap().is_storage_full).then_some(())
+    })
+    .await;
+    assert_eq!(node.snapshot_now().await.unwrap(), first);
+    assert_eq!(snapshot_files(&cluster, 1).len(), 1);
+}

@@ -1,8 +1,8 @@
 //! Removes snapshot files that the store has superseded.
 //!
-//! The Raft node keeps its two latest snapshots, and sends the latest one for as long as its log
-//! continues from it. A server needs neither once its store is durable beyond them. They would take
-//! the space that the next snapshot needs, and may be far larger than the current data.
+//! While its disk has space, the Raft node keeps and sends its latest snapshot for as long as its
+//! log continues from it. That snapshot may be far larger than the current data, so a restart
+//! removes it, together with any partly received one.
 
 use std::path::Path;
 
