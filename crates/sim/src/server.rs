@@ -132,10 +132,14 @@ fn finish_load(
         }
         let overrun = overrun_minority(world, connected);
         overrun_for = if overrun.is_empty() { Duration::ZERO } else { overrun_for + POLL_INTERVAL };
-        // The guarantee does not cover a member that is full while a quorum has space. The manual
-        // replaces such a member. A larger disk has the same effect.
+        // A member that is full while a quorum has space cannot reach the deletions in its log.
+        // The manual resynchronizes it from an empty store.
         if STUCK_TIMEOUT <= overrun_for {
-            overrun.into_iter().for_each(|id| world.disk(id).set_capacity(u64::MAX));
+            overrun_for = Duration::ZERO;
+            for id in overrun {
+                world.discard_state(id)?;
+                world.start(id)?;
+            }
             cluster.stable_since.set(Some(world.now()));
         }
         let is_lagging = needs_snapshot(world, connected);
