@@ -17,7 +17,7 @@ use kontiki_log::{
         SharedLog, SharedLogUsage,
     },
 };
-use kontiki_raft::{Bytes, HardState, Index, Recovered, Timestamp, WriteBatch};
+use kontiki_raft::{Bytes, Index, Recovered, Timestamp, WriteBatch};
 use metrics::Histogram;
 
 pub(super) use self::{admission::Admission, purges::Hold};
@@ -176,7 +176,7 @@ impl LogWriter {
             LogRequest::Job(group, job) => {
                 let queued = self.queued.entry(group).or_default();
                 let before = queued.bytes();
-                queued.jobs.add(job);
+                queued.add(job);
                 self.received_bytes += queued.bytes() - before;
             }
             LogRequest::Create(spec) => self.creating.push(spec),
@@ -315,11 +315,12 @@ impl LogWriter {
             if groups.is_empty() && may_catch_up {
                 groups = self.select(space.catch_up_bytes, 0, true);
             }
-            if groups.is_empty() {
+            let began = self.clock.now();
+            if !groups.is_empty() {
+                self.log.write(&queue::writes_of(&self.queued, &groups))?;
+            } else if !self.write_prefix(space.entry_bytes)? {
                 break;
             }
-            let began = self.clock.now();
-            self.log.write(&queue::writes_of(&self.queued, &groups))?;
             self.syncs.record((self.clock.now() - began).as_secs_f64());
             self.complete(groups);
             self.inbox.push(Input::Log(std::mem::take(&mut self.reports)));
@@ -328,6 +329,21 @@ impl LogWriter {
             }
         }
         Ok(())
+    }
+
+    /// Writes the start of a queue that exceeds `space_bytes`. Its group can then apply and purge
+    /// those entries, which frees the space for the rest. Returns whether it wrote anything.
+    fn write_prefix(&mut self, space_bytes: u64) -> Result<bool, LogError> {
+        for (&group, queued) in self.queued.iter_mut().filter(|it| !self.purges.is_held(*it.0)) {
+            let Some(batches) = queued.prefix(space_bytes.min(WRITE_BYTES_MAX as u64)) else {
+                continue;
+            };
+            self.log.write(&[GroupWrite { group, batches, lost: None, purge: None }])?;
+            let written = queued.remove_prefix();
+            self.report_written(group, written);
+            return Ok(true);
+        }
+        Ok(false)
     }
 
     /// Writes the short queues that let a group serve reads or free space, using the reserve.
@@ -362,7 +378,11 @@ impl LogWriter {
             total += bytes;
             total - bytes <= frame_bytes && total <= space_bytes
         };
-        candidates.into_iter().take_while(fits).map(|(_, group)| group).collect()
+        let groups: Vec<GroupId> = candidates.into_iter().take_while(fits).map(|it| it.1).collect();
+        for group in &groups {
+            self.queued.entry(*group).and_modify(Queued::note_attempt);
+        }
+        groups
     }
 
     /// Reports that the whole queues of `groups` are durable.
@@ -376,10 +396,8 @@ impl LogWriter {
 
     /// Writes everything that may use the reserve: purges, terms, votes and jobs without entries.
     fn write_essential(&mut self) -> Result<(), LogError> {
-        let vote_of = |queued: &Queued| {
-            let vote = queued.jobs.hard_state().map(|it| HardState { commit: Index::ZERO, ..it });
-            vote.filter(|vote| queued.jobs.last().is_some() && queued.voted != Some(*vote))
-        };
+        let vote_of =
+            |queued: &Queued| queued.unwritten_vote().filter(|_| queued.jobs.last().is_some());
         let votes: BTreeMap<GroupId, [WriteBatch; 1]> = self
             .queued
             .iter()

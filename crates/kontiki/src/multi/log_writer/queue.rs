@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use kontiki_log::shared::{GroupId, GroupWrite};
-use kontiki_raft::{Bytes, HardState, Payload};
+use kontiki_raft::{Bytes, Entry, HardState, Index, Payload, WriteBatch, WriteTicket};
 
-use crate::node_logic::log_worker::Waiting;
+use crate::node_logic::{LogJob, log_worker::Waiting};
 
 #[derive(Default)]
 pub(super) struct Queued {
@@ -14,9 +14,62 @@ pub(super) struct Queued {
     pub(super) voted: Option<HardState>,
     /// The number of leading batches that are known not to be urgent.
     ordinary_count: usize,
+    /// The tickets of all batches but the last, whose ticket is in `jobs`.
+    earlier_tickets: Vec<WriteTicket>,
+    /// The number of leading batches that a failed write may still complete. They stay together.
+    attempted_count: usize,
 }
 
 impl Queued {
+    pub(super) fn add(&mut self, job: LogJob) {
+        if matches!(job, LogJob::Write(_)) {
+            self.earlier_tickets.extend(self.jobs.ticket.take());
+        }
+        self.jobs.add(job);
+    }
+
+    /// Records that the whole queue is about to be written.
+    pub(super) fn note_attempt(&mut self) {
+        self.attempted_count = self.jobs.batches.len();
+    }
+
+    /// The latest term and vote, with commit index 0, unless they were written ahead of the entries.
+    pub(super) fn unwritten_vote(&self) -> Option<HardState> {
+        let vote = self.jobs.hard_state().map(|it| HardState { commit: Index::ZERO, ..it });
+        vote.filter(|vote| self.voted != Some(*vote))
+    }
+
+    /// Prepares the longest proper prefix whose entries fit into `bytes_max` for a write. Call
+    /// [`remove_prefix`](Self::remove_prefix) once the returned batches are durable.
+    pub(super) fn prefix(&mut self, bytes_max: u64) -> Option<&[WriteBatch]> {
+        let mut total = 0;
+        let fits = |batch: &&WriteBatch| {
+            total += batch_bytes(batch) as u64;
+            total <= bytes_max
+        };
+        let count = self.jobs.batches[..self.earlier_tickets.len()].iter().take_while(fits).count();
+        if count < self.attempted_count.max(1) || self.unwritten_vote().is_some() {
+            return None;
+        }
+        self.attempted_count = count;
+        let batches = &mut self.jobs.batches[..count];
+        // An earlier term or vote must not replace the one that is already durable.
+        for state in batches.iter_mut().filter_map(|batch| batch.hard_state.as_mut()) {
+            *state = HardState { commit: state.commit, ..self.voted.unwrap_or(*state) };
+        }
+        Some(batches)
+    }
+
+    /// Removes and returns the latest [`prefix`](Self::prefix).
+    pub(super) fn remove_prefix(&mut self) -> Waiting {
+        let count = std::mem::take(&mut self.attempted_count);
+        let batches: Vec<WriteBatch> = self.jobs.batches.drain(..count).collect();
+        self.jobs.bytes -= batches.iter().map(batch_bytes).sum::<usize>();
+        self.ordinary_count = self.ordinary_count.saturating_sub(count);
+        let ticket = self.earlier_tickets.drain(..count).reduce(WriteTicket::merge);
+        Waiting { batches, ticket, ..Waiting::default() }
+    }
+
     /// The size of the entries.
     pub(super) fn bytes(&self) -> u64 {
         self.jobs.bytes as u64
@@ -44,6 +97,10 @@ impl Queued {
         }
         false
     }
+}
+
+fn batch_bytes(batch: &WriteBatch) -> usize {
+    batch.entries.iter().map(Entry::byte_len).sum()
 }
 
 pub(super) fn writes_of<'a>(

@@ -65,6 +65,21 @@ fn a_disk_that_is_full_of_applied_entries_recovers() {
     }
 }
 
+#[test]
+fn a_follower_writes_a_backlog_that_is_larger_than_its_disk() {
+    for kind in [IN_MEMORY, PERSISTENT] {
+        let mut cluster = cluster(kind, 1, 1 << 30);
+        let leader = cluster.leader(1);
+        let follower = after(leader);
+        cluster.hosts.disk(follower).set_capacity(MIB);
+        cluster.hosts.set_disk_bandwidth(follower, 0);
+        (0..100).for_each(|_| write_eventually(&mut cluster, leader, 1));
+        cluster.hosts.set_disk_bandwidth(follower, u64::MAX);
+        cluster.run(30_000);
+        assert_eq!(cluster.count(follower, 1), 100, "{kind}");
+    }
+}
+
 /// Fills the disks with entries that a persistent state machine has applied, but not flushed.
 fn full_of_unflushed_entries() -> Cluster {
     let mut cluster = cluster(PERSISTENT, 1, 1 << 30);
