@@ -44,6 +44,11 @@ impl Gauge {
         Arc::strong_count(&self.tokens) - 1
     }
 
+    /// Stops counting the existing objects.
+    pub(super) fn reset(&mut self) {
+        self.tokens = Arc::default();
+    }
+
     pub(super) fn token(&mut self) -> Arc<()> {
         self.max = self.max.max(self.now() + 1);
         Arc::clone(&self.tokens)

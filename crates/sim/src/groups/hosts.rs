@@ -276,6 +276,8 @@ impl Hosts {
 
     fn end_process(&mut self, host: u64, has_lost_power: bool) {
         lock(&self.checker).replicas.on_process_end(host, has_lost_power);
+        // The event queue may still hold jobs of the process.
+        lock(&self.checker).frozen_on(host).reset();
         let machine = self.machine(host);
         (machine.running, machine.paused_until) = (None, Timestamp(0));
         machine.disk_queue.clear();

@@ -37,6 +37,9 @@ pub(super) const BUSY_BYTES_MAX: u64 = 16_000;
 /// Below this memory budget, one command of a quiet group may exceed its share.
 const FAIR_BUDGET_MIN: u64 = 1 << 18;
 
+/// The bytes that an entry counts in addition to its command.
+const ENTRY_OVERHEAD: u64 = 32;
+
 /// A request that is retried until it succeeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Request {
@@ -213,7 +216,10 @@ impl Load {
         lock(&self.client.checker).require(!was_steady || !is_busy || is_exempt, || {
             format!("guarantee C: {group} has one small request at a time, but rejects it as busy")
         });
-        if impaired.are_disks_full { Ok(()) } else { Err(error.to_string()) }
+        // A blocked replica keeps the budget forever, and the reserve admits only small commands.
+        let is_too_large = self.settings.memory_budget / 8 < bytes + ENTRY_OVERHEAD;
+        let is_allowed = is_busy && is_too_large && !impaired.blocked.is_empty();
+        if impaired.are_disks_full || is_allowed { Ok(()) } else { Err(error.to_string()) }
     }
 
     pub(super) fn move_replica(
