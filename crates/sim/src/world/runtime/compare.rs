@@ -48,7 +48,7 @@ impl World {
         self.node(id).has_diverged
     }
 
-    /// Stops a diverged node and removes its state. Its log remains.
+    /// Stops a node and removes its state. Its log remains.
     ///
     /// # Errors
     ///
