@@ -4,7 +4,8 @@
 //! reply for each request. Instead, it tracks the last index at which its log matches the leader's,
 //! and derives the reply from that index and the durable index when the reply is sent. This
 //! coalesces acknowledgements, and makes it impossible to acknowledge entries that have since been
-//! truncated (pitfall B7, CCF #5674).
+//! truncated (pitfall B7, CCF #5674). A request that fails the consistency check is rejected with
+//! its own reply.
 
 use crate::{
     AppendEntries, AppendEntriesReply, AppendResult, Body, EntryId, Index, NodeId, Payload,

@@ -5,8 +5,10 @@
 //! leader therefore retains those entries until the follower is within the normal retention again.
 //!
 //! If the disks and the link are faster than the write rate, each of the three steps adds less than
-//! the snapshot's size to the log. The additional retention is limited to that, so a follower that
-//! is too slow cannot fill the leader's disk.
+//! the snapshot's size to the log. The additional retention is therefore limited to three times the
+//! size reported through [`RaftCore::set_snapshot_bytes`], so a follower that is too slow cannot
+//! fill the leader's disk. It does not apply while the follower is unresponsive or either disk is
+//! full.
 
 use crate::{Index, ProgressState, RaftCore, Timestamp, node::Node, replicate::Leading};
 

@@ -1,17 +1,18 @@
 //! Membership changes: how they enter the log and how the leader drives them (§6, thesis §4).
 //!
 //! At most one change is in progress, and none starts before the leader has committed an entry in
-//! its term (pitfall B1). A change of voters is confirmed like a linearizable read: a quorum of the
-//! old voters and a quorum of the new voters must acknowledge a round that started after the
-//! request. Earlier acknowledgements may be stale, and a newly elected leader has none.
+//! its term (pitfall B1). A requested change of voters is confirmed like a linearizable read: a
+//! quorum of the old voters and a quorum of the new voters must acknowledge a round that started
+//! after the request. Earlier acknowledgements may be stale, and a newly elected leader has none.
 //!
 //! Every leader performs the remaining steps automatically, so a leader change does not interrupt
 //! them (pitfall M1). The leader:
 //!
 //! - leaves a joint membership once it is committed,
-//! - promotes learners that have caught up,
+//! - promotes learners that are marked for automatic promotion and have stayed caught up for an
+//!   election timeout,
 //! - records the store IDs of its peers, and
-//! - steps down when it is no longer a voter.
+//! - transfers leadership, or else steps down, when it is no longer a voter.
 
 use std::sync::Arc;
 
@@ -150,7 +151,7 @@ impl Leading {
         }
     }
 
-    /// Rejects the undecided change when the leader steps down. The change is not in the log. A
+    /// Rejects the pending change when the leader steps down. The change is not in the log. A
     /// forwarding follower gets no reply, because it detects the leader change itself.
     pub(crate) fn reject_requested_change(&self, node: &mut Node, leader: Option<NodeId>) {
         if let Some(RequestedChange { requester: Requester::Here(id), .. }) = self.requested_change

@@ -6,23 +6,30 @@
 //! committed with this node's copy, and the node could now vote for a candidate that lacks it. The
 //! node may also have lost its term and vote, and could vote twice in one term. Corrupt data is
 //! never read, because the log is recovered only up to the corrupt range. The danger lies in the
-//! forgotten acknowledgements and votes.
+//! lost acknowledgements and votes.
 //!
 //! # Repair
 //!
 //! 1. The corrupt node neither votes nor campaigns. It still accepts entries and snapshots. Every
-//!    reply reports the corruption with a random incarnation ID that changes at each restart.
+//!    append reply reports the corruption with a random incarnation ID that changes at each
+//!    restart.
 //! 2. When the leader sees a new incarnation ID, it resets the follower's progress, starts a new
-//!    replication session, and excludes the follower from commit and read quorums.
+//!    replication session, and excludes the follower from commit and read quorums. Replies from
+//!    earlier sessions are ignored, so a delayed acknowledgement cannot restore the old match
+//!    index.
 //! 3. Once the follower is replicating again and a quorum of intact voters has acknowledged a later
-//!    round, the leader campaigns again. It skips at least 2^20 terms, to pass any term in which
-//!    the corrupt node could have voted. This election overrides leader stickiness.
+//!    round, the leader campaigns again. It skips a random number of terms between 2^20 and 2^21,
+//!    to pass any term in which the corrupt node could have voted. This election overrides leader
+//!    stickiness. It waits for the no-op entry to commit and for any leadership transfer to end.
 //! 4. In the new term, the leader counts the follower's acknowledgements again. It sends a
 //!    [`Readmission`] with the incarnation ID and its last index when the follower first replied in
 //!    that term.
 //! 5. When the follower has durably stored the log up to that index, and up to its own applied
 //!    index, it clears the corruption marker. If it has not voted in the current term, it records a
 //!    vote for the leader. It is then an ordinary member again.
+//!
+//! A corrupt learner is repaired in the same way. If the leader changes during a repair, the new
+//! leader starts again at step 2.
 //!
 //! ```text
 //!   term 2          n1 leads; n3 reports corruption. It may have voted in term 3 or 4.
@@ -35,7 +42,11 @@
 //! intersects every quorum that committed an entry with the help of the lost copy, so the leader
 //! has all such entries (Leader Completeness). Once the follower has copied that log, it has every
 //! entry that its lost acknowledgements could have committed. Its lost votes belong to terms that
-//! are over. Repair requires a quorum of intact voters; without one, the node keeps waiting.
+//! are over. That last claim is probabilistic (see `TERMS_SKIPPED_MIN`).
+//!
+//! Repair requires a quorum of intact voters; without one, the node keeps waiting. A corrupt voter
+//! in a cluster of two voters is therefore never readmitted. A corrupt node that has never had a
+//! peer fails to start.
 //!
 //! # Loss detection
 //!

@@ -5,7 +5,9 @@
 //! effects, delay them or run them concurrently.
 //!
 //! The driver must execute writes in order, apply entries in order, and return a [`WriteTicket`]
-//! only once its write is durable. Messages are the only effects that it may drop.
+//! only once its write is durable. On a full disk, it may persist the term and vote ahead of
+//! earlier entries (see [`WriteTicket::hard_state_only`]). Messages are the only effects that it
+//! may drop.
 
 use std::{fmt, ops::RangeInclusive, sync::Arc};
 

@@ -4,7 +4,7 @@
 //! When its randomized election timeout expires, a node first runs a pre-vote. Only if a quorum
 //! grants it does the node increment its term, vote for itself and request real votes. A
 //! partitioned node therefore cannot depose the leader when it reconnects, and terms increase only
-//! when needed.
+//! when needed. A node with a corrupt log or a stalled disk does not campaign.
 //!
 //! A vote is durable before it is sent (thesis §3.8). The same applies to a candidate's own vote,
 //! which counts only once it is durable.
@@ -14,14 +14,16 @@
 //! For one election timeout after receiving an append or heartbeat from its leader, a node rejects
 //! vote and pre-vote requests without adopting their term, and does not campaign. A leader rejects
 //! them in the same way until one election timeout after the latest round that a quorum
-//! acknowledged, and then steps down (check-quorum). This keeps a node that cannot reach a live
-//! leader from deposing it. Lease reads depend on it for safety (see `read`).
+//! acknowledged, and then steps down (check-quorum). After quiescence, that timeout starts when the
+//! leader wakes. This keeps a node that cannot reach a live leader from deposing it. Lease reads
+//! depend on it for safety (see `read`). A higher term in any other message is still adopted.
 //!
 //! - Stickiness is not persisted, so a restarted node observes it for one election timeout. The
-//!   wait is skipped only if no leader can be relying on it: on a new node, or on a node that was
-//!   already the only voter.
-//! - A [`VoteKind::Transfer`] election overrides stickiness, because the leader itself initiates
-//!   it: to transfer leadership (see `transfer`), or to skip terms for corruption repair.
+//!   wait is skipped only if no leader can be relying on it: on a new node, or on an intact node
+//!   that was the only voter before its current term and voted for itself in it.
+//! - A [`VoteKind::Transfer`] election skips the pre-vote and overrides stickiness, because the
+//!   leader itself initiates it: to transfer leadership (see `transfer`), or to skip terms for
+//!   corruption repair. The leader serves no lease reads in either case.
 //! - A high priority or a broken connection to the leader shortens the election delay, but never to
 //!   less than the stickiness period.
 
@@ -293,9 +295,9 @@ impl Node {
         self.election_deadline = self.election_deadline.min(deadline);
     }
 
-    /// Restarts the election timer after quiescence. It counts from the latest evidence of the
-    /// leader, or else a woken node would reject votes although the leader is long gone. An expired
-    /// timer gets a short random delay, because several nodes may wake at the same time.
+    /// Restarts the election timer after quiescence. It counts from the last leader contact, or
+    /// else a woken node would reject votes although the leader is long gone. An expired timer gets
+    /// a short random delay, because several nodes may wake at the same time.
     pub(crate) fn resume_election(&mut self, leader_seen: Option<Timestamp>) {
         let timeout = self.config.election_timeout;
         if let Some(seen) = leader_seen {

@@ -1,4 +1,4 @@
-//! Skips the heartbeats of a busy leader, whose entries serve the same purpose.
+//! Optionally skips the heartbeats of a busy leader, whose entries serve the same purpose.
 
 use crate::{ProgressState, RaftCore, Timestamp, node::Node, replicate::Leading};
 

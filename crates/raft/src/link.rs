@@ -15,7 +15,8 @@
 //! The leader therefore declares entries lost only if they are still missing in the reply to a
 //! round that was sent a timeout later. The timeout is based on TCP's retransmission timeout (RFC
 //! 6298), and grows with the size of the message and with recent delivery times. It restarts
-//! whenever entries arrive, doubles after each retransmission, and is capped at [`WAIT_MAX`].
+//! whenever entries arrive, doubles after each retransmission up to [`DOUBLINGS_MAX`] times, and is
+//! capped at [`WAIT_MAX`].
 //!
 //! A spurious timeout is cheap: if several messages are in flight, only the newest entry is resent
 //! (a tail loss probe, RFC 8985). If earlier entries were lost, the follower rejects the probe,

@@ -45,7 +45,7 @@ pub(crate) struct Node {
     pub(crate) skips_heartbeats: bool,
     /// See [`RaftCore::evict_eagerly`](crate::RaftCore::evict_eagerly).
     pub(crate) evicts_eagerly: bool,
-    /// Set while the timers are suspended: the time of the latest evidence of the leader.
+    /// Set while the timers are suspended: the time of the last leader contact.
     pub(crate) quiescent: Option<Timestamp>,
     /// The highest committed index known to be durable on every member.
     pub(crate) held_by_all: Index,

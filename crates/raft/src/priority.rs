@@ -6,7 +6,9 @@
 //!
 //! A node with a flapping network or disk must not disrupt the cluster each time it recovers. Every
 //! node therefore tracks which nodes have lost leadership. Such a node must stay caught up for a
-//! probation period before leadership is transferred back, and the period doubles with each loss.
+//! probation period before leadership is transferred back, and the period doubles with each loss,
+//! up to a limit. A failed transfer counts as a loss for its target. A long tenure as the leader
+//! resets the period.
 
 use std::{collections::BTreeMap, time::Duration};
 

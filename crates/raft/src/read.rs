@@ -4,10 +4,12 @@
 //! leader *after* that. The confirmation is a quorum's acknowledgement of a later heartbeat round,
 //! which all pending reads share. A round that was already in flight does not count (pitfall R3),
 //! and no read is confirmed before the leader has committed an entry in its term (pitfall R1). A
-//! lease read skips the round while the leader stickiness of a quorum rules out another leader.
+//! lease read skips the round while the leader stickiness of a quorum rules out another leader. The
+//! lease is shortened by the configured clock drift, and is suspended during a leadership transfer.
 //!
 //! A follower batches its reads, requests a read index from the leader under a batch ID that is
-//! never reused (pitfalls R2, R5), and serves the reads from its own state machine.
+//! never reused (pitfalls R2, R5), and serves the reads from its own state machine. It handles
+//! lease reads in the same way.
 
 use std::{
     collections::{BTreeMap, VecDeque},

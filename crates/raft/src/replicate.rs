@@ -3,9 +3,10 @@
 //! Entries are sent as soon as they are proposed, concurrently with the leader's own disk write
 //! (thesis §10.2.1). They are pipelined within a window that is limited in messages and bytes.
 //!
-//! Append requests carry a *round*, their send time, which the reply echoes. The latest round that
-//! a quorum has acknowledged is the latest time at which this node is known to have been the
-//! leader. Check-quorum (thesis §6.2), ReadIndex and leases (thesis §6.4) all depend on it.
+//! Append requests carry a *round*, their send time, which the reply echoes. (A commit index update
+//! has no round and requests no reply.) The latest round that a quorum has acknowledged is the
+//! latest time at which this node is known to have been the leader. Check-quorum (thesis §6.2),
+//! ReadIndex and leases (thesis §6.4) all depend on it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -38,7 +39,7 @@ pub(crate) struct Leading {
     woken_at: Timestamp,
     pub(crate) reads: Reads,
     pub(crate) transfer: Option<Transfer>,
-    /// The undecided membership change. There is at most one.
+    /// The pending membership change. There is at most one.
     pub(crate) requested_change: Option<RequestedChange>,
     /// The index and size of each uncommitted entry of this term.
     uncommitted: VecDeque<(Index, usize)>,

@@ -4,9 +4,11 @@
 //! its driver to send the latest snapshot, and continues to send heartbeats. Only the follower's
 //! own reply advances its match index, regardless of the transfer's result (pitfall M11).
 //!
-//! The follower's driver reports a snapshot once it is complete, verified and durable. The core
-//! then resets the log in one atomic write. A crash before that write is durable leaves the old log
-//! and state, and a crash afterwards leaves the new ones, never a mixture (pitfall M10).
+//! The follower's driver reports a snapshot once it is complete, verified and durable. If the log
+//! already contains the snapshot's last entry, the core keeps the log. A snapshot that ends before
+//! the start of the log is ignored. Otherwise, the core resets the log in one atomic write. A crash
+//! before that write is durable leaves the old log and state, and a crash afterwards leaves the new
+//! ones, never a mixture (pitfall M10).
 
 use crate::{
     EntryId, Index, NodeId, ProgressState, RaftCore, Session, SnapshotEffect, SnapshotMeta,

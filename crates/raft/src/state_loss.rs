@@ -3,9 +3,10 @@
 //! At startup, the log may begin after the state machine's applied index. This happens when the
 //! state machine's files were corrupt and were quarantined, and the entries that produced them have
 //! been purged. The node still has its term, vote and log, so it has broken no Raft guarantee. It
-//! votes, acknowledges entries and counts in every quorum as usual, but it cannot apply entries.
+//! votes, acknowledges entries and counts in every quorum as usual, but it cannot apply entries. If
+//! it is the only member, no peer can send a snapshot, so it fails to start.
 //!
-//! Each reply reports the minimum snapshot index that the node needs, and the leader sends a
+//! Each append reply reports the minimum snapshot index that the node needs, and the leader sends a
 //! snapshot even though the logs match. The snapshot ends at or after the start of the log. The
 //! state machine installs it and then applies the remaining entries.
 //!
