@@ -382,7 +382,8 @@ impl RaftCore {
     }
 
     /// Returns whether leader stickiness is in effect: within the last election timeout, this node
-    /// has heard from a leader or restarted, or, as the leader, has been acknowledged by a quorum.
+    /// has received an append from a leader or restarted, or, as the leader, has been acknowledged
+    /// by a quorum.
     fn is_sticky(&self) -> bool {
         let leading = self.state.leading();
         let until = leading.map(|leading| leading.quorum_expires(&self.node));

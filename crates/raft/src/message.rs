@@ -32,7 +32,7 @@ pub enum Body {
     AppendEntries(AppendEntries),
     /// The response to `AppendEntries`.
     AppendEntriesReply(AppendEntriesReply),
-    /// Tells the target of a leadership transfer to campaign immediately (thesis §3.10).
+    /// Instructs the target of a leadership transfer to campaign immediately (thesis §3.10).
     TimeoutNow {
         /// The leader's last log entry, which the receiver must have.
         last: EntryId,

@@ -1,4 +1,4 @@
-//! The event loop: the single task that runs a host's groups.
+//! The event loop: the single task that runs the groups of a standalone node or a host.
 //!
 //! The loop never blocks. Blocking work runs on other threads.
 
@@ -29,7 +29,7 @@ pub enum Next {
     Stop,
 }
 
-/// Runs `host` until it stops.
+/// Runs a [`Runnable`] until it stops.
 pub(crate) async fn run(host: &mut (impl Runnable + ?Sized), clock: &dyn Clock) {
     let mut timer = Timer { clock, armed: None };
     loop {

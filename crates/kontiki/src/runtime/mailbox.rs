@@ -23,8 +23,8 @@ thread_local! {
     static DEFERRED: RefCell<Option<Vec<Delivery>>> = const { RefCell::new(None) };
 }
 
-/// Runs `work`, and withholds everything that it sends to other threads of a host. Calling the
-/// returned functions in order delivers it. The simulator uses this to give a job a duration.
+/// Runs `work`, and withholds everything that it sends to other threads through a mailbox. Calling
+/// the returned functions in order delivers it. The simulator uses this to give a job a duration.
 pub fn defer_deliveries<T>(work: impl FnOnce() -> T) -> (T, Vec<Box<dyn FnOnce() + Send>>) {
     /// Ends the deferral even if `work` panics.
     struct Reset;

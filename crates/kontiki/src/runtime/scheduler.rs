@@ -1,7 +1,7 @@
-//! Decides which of a host's groups run, with a ready queue and a deadline heap.
+//! Decides which groups run, with a ready queue and a deadline heap.
 //!
-//! A group runs when it is woken, when the host hands it an input, or when its deadline passes. A
-//! group without a deadline costs nothing.
+//! A group runs when it is woken, when it receives an input, or when its deadline passes. A group
+//! without a deadline costs nothing.
 
 use std::{
     cmp::Reverse,
@@ -15,7 +15,7 @@ use kontiki_raft::Timestamp;
 
 use super::{event_loop::Next, mailbox::Mailbox};
 
-/// The maximum number of groups per round, so that the host's own work is not delayed.
+/// The maximum number of groups per round, so that the event loop's other work is not delayed.
 const ROUND_MAX: usize = 1024;
 
 pub(crate) struct Scheduler<G> {

@@ -1,4 +1,4 @@
-//! A standalone node: a host with one group, which has its own threads, log and transport.
+//! A standalone node: a single group with its own threads, log and transport.
 
 use std::{
     sync::{Arc, mpsc::Sender},
@@ -48,7 +48,7 @@ pub(crate) struct Dedicated<S: StateMachine> {
     pub(crate) has_strict_log_limit: bool,
 }
 
-/// The only group of a standalone host.
+/// The only group of a standalone node.
 pub(crate) struct Standalone<S: StateMachine> {
     driver: Driver<S>,
     resources: Dedicated<S>,

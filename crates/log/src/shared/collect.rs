@@ -1,9 +1,10 @@
 //! Garbage collection: frees the oldest segment by moving or purging the data that pins it.
 //!
 //! A small log is copied forward as one checkpoint. The writer builds the copy from its current
-//! index, so it cannot overtake a truncation or a deletion. A larger group is asked to purge what no
-//! replica needs. If the segment stays pinned, the segments are [rewritten](super::rewrite) instead.
-//! Segments are deleted oldest first, and only after their replacements are durable.
+//! index, so the copy cannot undo a truncation or a deletion. A larger group receives a request to
+//! purge the entries that no replica needs. If the segment stays pinned, the segments are
+//! [rewritten](super::rewrite) instead. Segments are deleted oldest first, and only after their
+//! replacements are durable.
 
 use std::ops::RangeInclusive;
 
@@ -29,16 +30,17 @@ const STEP_BYTES_MAX: u64 = 1 << 20;
 /// An upper bound of the header, padding and seal of a rewritten segment.
 const REWRITE_OVERHEAD_BYTES: u64 = 3 * BLOCK_BYTES;
 
-/// A generous estimate of the space for one group's restated log start.
+/// A conservative estimate of the space needed to re-append one group's log start.
 const RESTATEMENT_BYTES: u64 = 512;
 
-/// Rewritten segments are merged once there are this many more than their size justifies.
+/// Rewritten segments are merged once their count exceeds the count expected for their total size
+/// by more than this.
 const SPARSE_SEGMENTS_MAX: u64 = 16;
 
 /// The lowest possible pin.
 const FIRST: (u32, GroupId) = (0, GroupId(0));
 
-/// How much space the log may use.
+/// The space limits of the log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pressure {
     /// The size limit of the log.
@@ -59,7 +61,7 @@ pub(super) struct Collector {
     merge_checked_in: u32,
 }
 
-/// One visit of all groups that pin the oldest segment.
+/// One pass over all groups that pin the oldest segment.
 #[derive(Clone, Copy, Debug)]
 struct Pass {
     oldest: u32,
@@ -67,7 +69,8 @@ struct Pass {
     began_in: u32,
     /// The next pin to visit, or `None` at the end.
     next: Option<(u32, GroupId)>,
-    /// Whether segments are rewritten after the visit, because waiting for purges is not enough.
+    /// Whether segments are rewritten after the pass, because purges alone do not free enough
+    /// space.
     may_rewrite: bool,
 }
 
@@ -156,14 +159,15 @@ impl Collector {
         let garbage = (index.file_bytes() - frames.free_bytes()).saturating_sub(live);
         let below_limit = pressure.limit.saturating_sub(live + segment_bytes);
         let tolerated = match pressure.is_disk_full {
-            // Restated log starts must not count as garbage, or they would be moved forever.
+            // Re-appended log starts must not count as garbage, or they would be moved forever.
             true => RESTATEMENT_BYTES * index.groups().len() as u64 + segment_bytes / 4,
             false => live.min(below_limit).max(2 * segment_bytes),
         };
         (oldest < frames.position.segment.number && tolerated < garbage).then_some(oldest)
     }
 
-    /// Adds the section that unpins segment `oldest` for `group`, or asks the group to purge.
+    /// Adds the section that unpins segment `oldest` for `group`, or returns a purge request for
+    /// the group.
     fn release(
         &self,
         group: GroupId,
@@ -270,7 +274,7 @@ impl Collector {
     ) -> Result<bool, LogError> {
         match rewrite.step()? {
             Progress::More => self.rewrite = Some(rewrite),
-            // A replica may have been found damaged since the rewrite began.
+            // Corruption may have been detected in a replica since the rewrite began.
             Progress::Done if self.restate(rewrite.number(), frames)? => {
                 rewrite.install(&frames.maker)?;
             }
@@ -302,10 +306,10 @@ impl Collector {
         result
     }
 
-    /// Writes again whatever a rewrite of `segment` would lose, which is everything but entries.
-    /// Returns `false` if the disk is too full.
+    /// Re-appends the metadata that a rewrite of `segment` would discard. A rewrite keeps only
+    /// entries. Returns `false` if the disk is too full.
     fn restate(&self, segment: u32, frames: &mut FrameWriter) -> Result<bool, LogError> {
-        // The truncation of a damaged log may exist only in memory.
+        // The truncation of a corrupt log may exist only in memory.
         let is_needed = |log: &GroupLog| log.start_segment <= segment || log.is_damaged();
         let index = self.index.lock();
         let needed = index.groups().iter().filter(|(_, log)| is_needed(log));
@@ -328,7 +332,7 @@ fn restatement(log: &GroupLog) -> Head {
     Head { start: Some(log.start.clone()), ..log.head() }
 }
 
-/// Returns `false`, without writing, if `body` would take the space that is left for votes.
+/// Returns `false`, without writing, if `body` would use the space that is reserved for votes.
 fn append_if_fits(frames: &mut FrameWriter, body: Body) -> Result<bool, LogError> {
     let has_capacity = frames.has_capacity_for(&body, 0);
     if has_capacity {

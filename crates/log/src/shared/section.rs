@@ -28,7 +28,7 @@ pub(super) struct Head {
     pub(super) damaged: Option<RangeInclusive<Index>>,
     /// Whether the section holds the replica's whole log, and so replaces all earlier sections.
     pub(super) is_checkpoint: bool,
-    /// The start of the log, if it moves or is restated. Always present in a checkpoint.
+    /// The start of the log, if it moves or is re-appended. Always present in a checkpoint.
     pub(super) start: Option<Start>,
     /// The index of the first entry. Existing entries from this index on are removed.
     pub(super) first: Index,

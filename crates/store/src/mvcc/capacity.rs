@@ -81,8 +81,8 @@ impl State {
         self.limits.segment_bytes.saturating_sub(fixed)
     }
 
-    /// Makes room in the open frame for `bytes` of records and new table entries. This may end
-    /// the frame, so a command must call it before it changes anything.
+    /// Reserves capacity in the open frame for `bytes` of records and new table entries. This may
+    /// end the frame, so a command must call it before it changes anything.
     pub(crate) fn reserve(&mut self, bytes: u64) -> Result<(), StoreError> {
         if self.command_bytes_max() < bytes {
             return Err(StoreError::WriteTooLarge);
@@ -118,7 +118,7 @@ impl State {
         }
     }
 
-    /// Whether the segment has room for `bytes`, padding and the largest possible trailer.
+    /// Whether the segment has capacity for `bytes`, padding and the largest possible trailer.
     fn fits(&self, bytes: u64) -> bool {
         let trailer = self.tables.listing_bytes() + self.tables.changed_bytes();
         self.tail.offset() + bytes + FRAME_ALIGN as u64 + trailer <= self.limits.segment_bytes

@@ -122,7 +122,7 @@ fn mix(value: u64) -> u64 {
 
 impl Shared {
     /// Returns whether an event at or before `compact_revision` must be retained. Returns `None` if
-    /// the compact revision has changed, because the index can then no longer tell.
+    /// the compact revision has changed, because the index then no longer has that information.
     pub(crate) fn retains(
         &self,
         event: &Event<'_>,

@@ -168,7 +168,7 @@ impl Client {
 }
 
 /// Events are ordered, unique, complete and grouped by revision, and have their previous values,
-/// regardless of the consumer's pace and the buffer size.
+/// regardless of the consumer's read rate and the buffer size.
 #[test]
 fn every_watcher_receives_each_event_exactly_once() {
     let (mut behind, mut idle) = (0, 0);

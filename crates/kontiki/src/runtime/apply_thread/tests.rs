@@ -1,4 +1,4 @@
-//! Who applies what, and in which order.
+//! Tests of which commands are applied inline or on the apply thread, and of their order.
 
 use std::{io, ops::RangeInclusive, thread};
 
@@ -11,7 +11,7 @@ use crate::{
     node_logic::{ApplierParts, Position},
 };
 
-/// Which commands it was given, and whether by the apply thread.
+/// Records each applied command, and whether it ran on the apply thread.
 #[derive(Clone, Debug, Default)]
 struct Diary(Arc<Mutex<Vec<(Bytes, bool)>>>);
 
@@ -46,7 +46,7 @@ impl LogReader for NoLog {
     }
 }
 
-/// Jobs with these commands are handed over, one after the other, before the thread begins.
+/// Submits these jobs in order before the apply thread starts, and returns the applied commands.
 fn apply(jobs: &[&[&'static str]]) -> Vec<(Bytes, bool)> {
     let diary = Diary::default();
     let position = Position { applied: EntryId::ZERO, membership: None, has_state: true };

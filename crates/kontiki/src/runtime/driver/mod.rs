@@ -1,6 +1,7 @@
-//! The driver of one group: connects a [`Node`] to its handles and to its host's resources.
+//! The driver of one group: connects a [`Node`] to its handles and to the resources of its owner,
+//! which is a standalone node or a [`Host`](crate::Host).
 //!
-//! In each turn, the host passes in all queued inputs, and the driver polls the node once and
+//! In each turn, the owner passes in all queued inputs, and the driver polls the node once and
 //! dispatches its actions to the log, the state machine, the transport and callers. A whole batch
 //! thus shares one `fdatasync`, one message per follower and one wakeup.
 
@@ -70,8 +71,8 @@ impl<R> From<io::Result<SnapshotMeta>> for WorkerEvent<R> {
     }
 }
 
-/// The log, state machine and transport that a host provides to one group. No method may block.
-/// Each corresponds to a [`NodeAction`].
+/// The log, state machine and transport that a standalone node or a host provides to one group. No
+/// method may block. Each corresponds to a [`NodeAction`].
 pub trait Resources<S: StateMachine> {
     /// Sends a message, or drops it.
     fn send(&mut self, envelope: Envelope);
@@ -211,7 +212,7 @@ impl<S: StateMachine> Driver<S> {
         (driver, handle)
     }
 
-    /// Runs one turn and returns its time. `take_inputs` passes in the host's inputs, which must
+    /// Runs one turn and returns its time. `take_inputs` passes in the owner's inputs, which must
     /// have arrived before this call.
     pub(crate) fn turn(
         &mut self,

@@ -1,4 +1,4 @@
-//! What the log thread does with the writes that it is given.
+//! Tests of write batching, ordering and failure handling in the log thread.
 
 use std::{ops::RangeInclusive, sync::mpsc};
 
@@ -12,8 +12,8 @@ use tokio::sync::mpsc::unbounded_channel;
 use super::*;
 use crate::{Action, Event, Replica, RequestId};
 
-/// A log that only counts, and fails at the sync of this number. It has room for a write
-/// after as many purges.
+/// A log that counts writes and syncs. Sync number `fails_at` fails. Writes fail with a full disk
+/// until `purges_needed` purges have run.
 #[derive(Clone, Debug, Default)]
 struct Counts {
     counts: Arc<Mutex<(usize, usize)>>,
@@ -49,8 +49,8 @@ impl LogWriter for Counts {
     }
 }
 
-/// A leader without peers, and the writes it asks for: its term and vote, its first entry
-/// and one command after the other, none of them durable yet.
+/// Returns a single-node leader and `count` pending writes: its no-op entry, then one command per
+/// write. Its term and vote are already durable.
 fn writes(count: u64) -> (Replica, Vec<LogWrite>) {
     let genesis = Membership::of_voters([(NodeId(1), "n1")]);
     let recovered = Recovered {
@@ -78,7 +78,7 @@ fn writes(count: u64) -> (Replica, Vec<LogWrite>) {
         replica.poll(now, &mut actions);
         for action in actions.drain(..) {
             match action {
-                // Term and vote have to be durable before it leads.
+                // The term and vote must be durable before the node becomes the leader.
                 Action::Write(write) if write.batch.entries.is_empty() => {
                     replica.handle(now, Event::Persisted(write.ticket));
                 }
@@ -109,7 +109,7 @@ fn log_loop(
     }
 }
 
-/// Runs the log thread over `jobs` and returns what it said.
+/// Runs the log thread over `jobs` and returns its events.
 fn run(log: &Counts, jobs: impl IntoIterator<Item = LogJob>) -> Vec<LogEvent> {
     let (sender, jobs_of_log) = mpsc::channel();
     jobs.into_iter().for_each(|job| sender.send(job).unwrap());
@@ -148,7 +148,7 @@ fn after_a_failed_sync_nothing_is_written_any_more() {
     assert_eq!(log.get(), (1, 1));
 }
 
-/// Pitfall D14: a full disk is told of, and nothing of what waits for it is lost.
+/// Pitfall D14: a full disk is reported, and no pending write is lost.
 #[test]
 fn a_write_that_finds_no_space_is_tried_again_until_there_is_some() {
     let (_, mut writes) = writes(3);
@@ -194,7 +194,7 @@ fn a_purge_is_told_after_the_write_that_came_with_it() {
     );
 }
 
-/// Keeps what it is given, in order. Has no room for the first `refusals` writes.
+/// A log that records its writes in order. The first `refusals` writes fail with a full disk.
 #[derive(Clone, Debug, Default)]
 struct Keeps {
     kept: Arc<Mutex<Vec<WriteBatch>>>,
@@ -221,7 +221,7 @@ impl LogWriter for Keeps {
     }
 }
 
-/// A follower votes in term 1, gets an entry of it, and votes in term 2: three writes.
+/// A follower votes in term 1, receives an entry of that term, and votes in term 2: three writes.
 fn votes_and_entries() -> (Replica, Vec<LogWrite>) {
     let voters = [(NodeId(1), "a"), (NodeId(2), "b"), (NodeId(3), "c")];
     let recovered = Recovered {
@@ -244,7 +244,7 @@ fn votes_and_entries() -> (Replica, Vec<LogWrite>) {
         entries: vec![Entry::new(first, Payload::Blank)],
     });
     let mut writes = Vec::new();
-    // The last one comes when the loyalty to n2 is over.
+    // The last request arrives after leader stickiness for n2 has expired.
     let late = Timestamp(10_000_000_000);
     for (now, from, term, body) in [
         (Timestamp(0), 2, 1, vote(1, EntryId::ZERO)),
@@ -263,7 +263,7 @@ fn votes_and_entries() -> (Replica, Vec<LogWrite>) {
     (replica, writes)
 }
 
-/// Pitfall B8. However writes are gathered, and however often a full disk holds them up.
+/// Pitfall B8. The order is independent of batching and of retries on a full disk.
 #[test]
 fn votes_and_entries_reach_the_log_in_the_order_in_which_they_were_asked_for() {
     for refusals in 0..3 {
@@ -284,12 +284,12 @@ fn votes_and_entries_reach_the_log_in_the_order_in_which_they_were_asked_for() {
     }
 }
 
-/// A log without room for entries.
+/// A log without space for entries.
 #[derive(Debug, Default)]
 struct Full {
-    /// The term and vote that it was given alone.
+    /// The hard state that was written without entries.
     alone: Option<HardState>,
-    /// It takes a write, and finds out when it is to sync it.
+    /// Whether the write succeeds and only the sync reports the full disk.
     is_late: bool,
 }
 
@@ -316,7 +316,7 @@ impl LogWriter for Full {
     }
 }
 
-/// The leader may be dead, and the cluster may need this vote to elect another.
+/// The leader may have failed, and the cluster may need this vote to elect another.
 #[test]
 fn a_vote_does_not_wait_for_the_space_that_entries_need() {
     for is_late in [false, true] {
@@ -353,7 +353,7 @@ fn vote_on_a_full_disk(is_late: bool) {
     assert_eq!(replica.status().durable_index, Index(0), "the entry waits");
 }
 
-/// A log that has no room to note what was lost, until it has.
+/// A log that cannot persist a corruption marker until `has_room` is set.
 #[derive(Debug, Default)]
 struct NoRoomForNotes {
     has_room: bool,
@@ -382,8 +382,8 @@ impl LogWriter for NoRoomForNotes {
     }
 }
 
-/// What was lost is noted when there is room, unless a leader has given it back by then: a note
-/// that came after the repair would outlive it.
+/// The corruption marker is persisted once there is space, unless the log was repaired first. A
+/// marker written after the repair would be stale.
 #[test]
 fn a_loss_that_was_repaired_is_not_noted_any_more() {
     for is_repaired in [false, true] {
