@@ -376,7 +376,7 @@ mod tests {
     const TABLE: &str = include_str!("../tests/data/refusals.txt");
 
     #[test]
-    fn every_refusal_has_etcds_code_and_text() {
+    fn every_rejection_has_etcds_code_and_text() {
         let mut expected: Vec<&str> = TABLE.lines().filter(|line| !line.starts_with('#')).collect();
         let mut actual: Vec<String> = Refusal::ALL
             .iter()

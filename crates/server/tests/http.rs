@@ -105,7 +105,7 @@ fn metrics_may_have_a_port_of_their_own() {
 }
 
 #[test]
-fn only_hosts_on_the_list_are_answered() {
+fn only_allowlisted_hosts_are_served() {
     run(async {
         let dir = tempfile::tempdir().unwrap();
         let mut options = ServerOptions::default();
@@ -175,7 +175,7 @@ fn assert_each_has_help(body: &str) {
 
 /// The library tells of each peer, and the page shows it.
 #[test]
-fn what_waits_for_a_peer_and_how_long_it_takes_is_at_metrics() {
+fn peer_queue_and_latency_metrics_are_exported() {
     kontiki_server::metrics::install();
     run(async {
         let mut cluster = Cluster::start(3).await;
@@ -208,7 +208,7 @@ fn what_waits_for_a_peer_and_how_long_it_takes_is_at_metrics() {
 }
 
 #[test]
-fn metrics_are_told_under_etcds_names() {
+fn metrics_are_exported_under_etcds_names() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         let mut client = cluster.client(0).await;

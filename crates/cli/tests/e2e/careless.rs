@@ -32,7 +32,7 @@ async fn put_much(client: &mut Client) {
 /// Clients keep connections open and say nothing, more than the server may have files. It goes on
 /// writing, compacts, lets other members in, and new clients too.
 #[test]
-fn idle_clients_take_no_file_that_the_server_needs() {
+fn idle_clients_do_not_exhaust_file_descriptors() {
     let _alone = alone();
     run(async {
         let mut servers = Servers::unstarted();
@@ -101,7 +101,7 @@ fn check_budget(endpoint: &str) -> u64 {
 
 /// 40 clients want 60 MB each, 2.4 GB, and read nothing of it.
 #[test]
-fn answers_that_nobody_reads_are_bounded() {
+fn unread_responses_are_bounded() {
     let _alone = alone();
     run(async {
         let (servers, mut client) = with_large_values().await;
@@ -125,7 +125,7 @@ fn answers_that_nobody_reads_are_bounded() {
 
 /// The memory of an answer counts until the client has taken it, also as JSON.
 #[test]
-fn json_that_nobody_reads_is_counted() {
+fn unread_json_responses_count_towards_client_memory() {
     let _alone = alone();
     run(async {
         let (servers, _) = with_large_values().await;

@@ -77,7 +77,7 @@ fn certificates_identify_users_by_default() {
 }
 
 #[test]
-fn certificates_identify_nobody_if_client_cert_auth_is_false() {
+fn certificates_do_not_authenticate_if_client_cert_auth_is_false() {
     let _shared = shared();
     for source in [Source::Flag("--client-cert-auth=false"), Source::Variable, Source::File] {
         assert!(!run(certificate_is_root(source)), "{source:?}");

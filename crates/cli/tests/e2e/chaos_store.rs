@@ -14,7 +14,7 @@ use crate::{
 /// The store is damaged while the server is down. It comes up by itself, says so, serves nothing
 /// of what is damaged, and is as good as any when the others have given it all back.
 #[test]
-fn flipped_bytes_in_the_store_are_found_and_its_data_fetched_anew() {
+fn store_corruption_is_detected_and_the_store_is_resynchronized() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();

@@ -86,7 +86,7 @@ fn sigterm_hands_the_leadership_over_and_exits_with_0() {
 
 /// Pitfall M7: a server that lost its disk has forgotten its votes and its log.
 #[test]
-fn a_server_whose_disk_was_wiped_is_refused_and_told_what_to_do() {
+fn a_server_with_a_wiped_disk_is_rejected_with_a_remedy() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
@@ -107,7 +107,7 @@ fn a_server_whose_disk_was_wiped_is_refused_and_told_what_to_do() {
 }
 
 #[test]
-fn a_second_process_on_a_data_directory_is_refused() {
+fn a_second_process_on_a_data_directory_is_rejected() {
     let _shared = shared();
     run(async {
         let servers = Servers::three().await;
@@ -134,7 +134,7 @@ fn a_second_process_on_a_data_directory_is_refused() {
 
 /// Its stderr is a pipe that is full, and nobody reads.
 #[test]
-fn a_server_does_not_wait_for_who_reads_its_log() {
+fn a_server_does_not_block_on_its_log_output() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;

@@ -22,7 +22,7 @@ fn ask(endpoint: &str, args: &[&str]) -> String {
 }
 
 #[test]
-fn the_client_commands_print_what_etcdctl_prints() {
+fn client_command_output_matches_etcdctl() {
     let _shared = shared();
     run(async {
         let servers = Servers::three().await;
@@ -64,7 +64,7 @@ fn the_client_commands_print_what_etcdctl_prints() {
 }
 
 #[test]
-fn each_endpoint_is_asked_in_the_words_of_etcdctl() {
+fn endpoint_command_output_matches_etcdctl() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
@@ -118,7 +118,7 @@ fn each_endpoint_is_asked_in_the_words_of_etcdctl() {
 }
 
 #[test]
-fn a_check_ends_when_nothing_is_written_any_more() {
+fn a_check_ends_when_writes_are_rejected() {
     let _alone = alone();
     run(async {
         let mut servers = Servers::unstarted();
@@ -173,7 +173,7 @@ fn leases_and_locks_are_commands_too() {
 }
 
 #[test]
-fn who_watches_is_told_of_writes_and_of_leaders() {
+fn watch_commands_print_writes_and_leader_changes() {
     let _shared = shared();
     run(async {
         let servers = Servers::three().await;
@@ -251,7 +251,7 @@ fn a_lock_outlives_the_server_that_gave_it_and_is_never_held_twice() {
 
 /// Lines on stdin say what is watched. One that the server refuses ends nothing else.
 #[test]
-fn several_keys_are_watched_at_once_with_what_is_typed() {
+fn an_interactive_watch_covers_several_keys() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
@@ -284,7 +284,7 @@ fn several_keys_are_watched_at_once_with_what_is_typed() {
 
 /// A process that hangs takes connections, too.
 #[test]
-fn a_server_that_says_nothing_is_passed_over() {
+fn an_unresponsive_server_is_skipped() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
@@ -359,7 +359,7 @@ fn a_lost_quorum_is_shown_and_logged() {
 
 /// As systemd sees it: told when a server has started, and not to start it again once it is removed.
 #[test]
-fn a_removed_server_ends_as_it_was_asked_to() {
+fn a_removed_server_shuts_down_cleanly() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
@@ -403,7 +403,7 @@ fn a_new_member_has_a_name_of_its_own() {
 
 /// Whoever names the wrong one of two would stop the cluster with the next step.
 #[test]
-fn who_is_needed_is_not_replaced_unless_that_is_meant() {
+fn replacing_a_member_needed_for_quorum_requires_an_override() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
@@ -445,7 +445,7 @@ fn a_transaction_is_read_from_stdin() {
 }
 
 #[test]
-fn the_benchmark_counts_what_it_does() {
+fn the_benchmark_reports_its_operations() {
     let _alone = alone();
     run(async {
         let servers = Servers::three().await;

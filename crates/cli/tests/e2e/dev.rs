@@ -82,7 +82,7 @@ fn free_base_port(count: usize) -> u16 {
 }
 
 #[test]
-fn dev_serves_survives_its_leaders_death_and_goes_on_with_its_data() {
+fn dev_serves_survives_a_leader_crash_and_restarts_with_its_data() {
     let _alone = alone();
     run(async {
         let dir = directory();
@@ -213,7 +213,7 @@ fn servers_come_and_go_while_dev_runs() {
 
 /// README's tour: the leader dies, a server is added, and another one is to be replaced.
 #[test]
-fn no_order_takes_the_majority() {
+fn no_dev_command_causes_quorum_loss() {
     let _shared = shared();
     run(async {
         let dir = directory();
@@ -268,7 +268,7 @@ fn servers_do_not_outlive_a_dev_that_is_killed() {
 }
 
 #[test]
-fn dev_names_a_port_that_is_taken_before_it_starts_anything() {
+fn dev_reports_a_port_in_use_before_it_starts_any_server() {
     let base = free_base_port(3);
     let _taken = TcpListener::bind(("127.0.0.1", base + 11)).unwrap();
     let dir = directory();

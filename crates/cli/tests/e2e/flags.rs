@@ -123,7 +123,7 @@ const OLD_FLAGS_OF_ETCD: &str = "\
 
 /// So that command lines, unit files and manifests start unchanged.
 #[test]
-fn every_flag_of_etcd_is_taken() {
+fn every_etcd_flag_is_accepted() {
     let flags = FLAGS_OF_ETCD.split_whitespace().chain(OLD_FLAGS_OF_ETCD.split_whitespace());
     let flags: Vec<String> = flags.map(|name| format!("--{name}")).collect();
     // One that nobody knows ends it at once, and all that are not known are named with it.
@@ -198,7 +198,7 @@ fn a_variable_that_is_empty_is_not_set() {
 }
 
 #[test]
-fn flags_of_etcd_that_change_nothing_here_are_taken() {
+fn etcd_flags_without_effect_are_accepted() {
     let output = Command::new(binary())
         .args(["serve", "--data-dir", "/dev/null/nowhere", "-snapshot-count=10000", "--pre-vote"])
         .args(["--strict-reconfig-check=false", "--logger", "zap", "--initial-cluster"])
@@ -215,7 +215,7 @@ fn flags_of_etcd_that_change_nothing_here_are_taken() {
 }
 
 #[test]
-fn a_variable_of_ours_that_is_not_known_is_told_of() {
+fn an_unknown_kontiki_variable_is_reported() {
     let output = Command::new(binary())
         .args(["serve", "--data-dir", "/dev/null/nowhere"])
         .env("KONTIKI_ELECTION_TIMOUT", "2000")
@@ -227,7 +227,7 @@ fn a_variable_of_ours_that_is_not_known_is_told_of() {
 }
 
 #[test]
-fn a_port_that_is_taken_is_told_with_its_flag() {
+fn a_port_in_use_is_reported_with_its_flag() {
     let dir = directory();
     for (flag, other) in [
         ("--listen-peer-urls", "--listen-client-urls"),

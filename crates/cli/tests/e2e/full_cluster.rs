@@ -22,7 +22,7 @@ fn alarms(servers: &Servers, index: usize) -> Vec<String> {
 }
 
 #[test]
-fn full_servers_take_deletions_and_compaction() {
+fn full_servers_accept_deletions_and_compaction() {
     let _alone = alone();
     run(async {
         let mut servers = Servers::three().await;
@@ -73,7 +73,7 @@ fn full_servers_take_deletions_and_compaction() {
 }
 
 #[test]
-fn old_history_is_forgotten_by_itself() {
+fn old_history_is_compacted_automatically() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();

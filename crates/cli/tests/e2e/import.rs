@@ -235,7 +235,7 @@ fn a_cluster_in_use_is_copied_and_followed() {
 }
 
 #[test]
-fn an_import_goes_on_after_it_was_killed_and_after_a_compaction() {
+fn an_import_resumes_after_a_kill_and_after_a_compaction() {
     // At level 3, the destination cannot preserve revisions.
     resumes_and_survives_compaction(
         &["--feature-level-max=3"],
@@ -401,7 +401,7 @@ async fn without(method: &'static str, behind: u16) -> u16 {
 }
 
 #[test]
-fn an_older_source_asks_for_users_too() {
+fn an_import_from_an_older_source_supports_authentication() {
     let _shared = shared();
     run(async {
         let dir = directory();
@@ -429,7 +429,7 @@ fn an_older_source_asks_for_users_too() {
 }
 
 #[test]
-fn a_mirror_repeats_what_is_written() {
+fn a_mirror_replicates_writes() {
     let _shared = shared();
     run(async {
         let dir = directory();

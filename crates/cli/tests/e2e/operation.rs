@@ -17,7 +17,7 @@ fn slow_requests(servers: &Servers, index: usize) -> Vec<Value> {
 }
 
 #[test]
-fn a_slow_request_says_where_its_time_has_gone() {
+fn a_slow_request_logs_its_latency_breakdown() {
     let _alone = alone();
     run(async {
         let mut servers = Servers::unstarted();
@@ -53,7 +53,7 @@ fn a_slow_request_says_where_its_time_has_gone() {
 }
 
 #[test]
-fn top_shows_who_asks_for_the_most() {
+fn top_shows_the_heaviest_clients() {
     let _alone = alone();
     run(async {
         let servers = Servers::three().await;

@@ -76,7 +76,7 @@ fn slow_and_vanished_watchers_hold_a_bounded_number_of_events() {
 
 /// A client that reconnects resumes all its watchers at once, on one stream.
 #[test]
-fn history_is_read_no_faster_than_the_client_takes_it() {
+fn history_is_read_no_faster_than_the_client_consumes_it() {
     const WATCHERS: u64 = 200;
     /// Events in the client's HTTP/2 window and in the queues of the stream, with a margin.
     const IN_FLIGHT_MAX: u64 = 20;

@@ -20,7 +20,7 @@ fn told(args: &[&str]) -> String {
 }
 
 #[test]
-fn commands_speak_tls_and_say_what_is_wrong_with_it() {
+fn commands_use_tls_and_report_tls_errors() {
     let _shared = shared();
     run(async {
         let dir = directory();
@@ -60,7 +60,7 @@ fn commands_speak_tls_and_say_what_is_wrong_with_it() {
 
 /// In TLS 1.3 the client has done its part before the server looks at its certificate.
 #[test]
-fn a_client_whose_certificate_is_refused_hears_why_and_what_to_do() {
+fn a_rejected_client_certificate_is_reported_with_cause_and_remedy() {
     let _shared = shared();
     run(async {
         let dir = directory();
@@ -129,7 +129,7 @@ fn names_show_what_a_terminal_would_obey(says: &impl Fn(&str) -> String) {
 
 /// Over TLS, as it should be.
 #[test]
-fn users_are_made_and_asked_for() {
+fn users_are_created_and_authentication_is_required() {
     let _shared = shared();
     run(async {
         let dir = directory();
@@ -212,7 +212,7 @@ fn assert_auth_output_formats(says: &dyn Fn(&str) -> String) {
 }
 
 #[test]
-fn a_server_names_what_is_wrong_with_its_certificates() {
+fn a_server_reports_certificate_errors() {
     for (args, why) in [
         (&["--listen-client-urls", "https://127.0.0.1:0"][..], "set --cert-file and --key-file"),
         (&["--listen-peer-urls", "https://127.0.0.1:0"], "set --peer-cert-file"),

@@ -25,7 +25,7 @@ fn events(text: &str) -> usize {
 }
 
 #[test]
-fn a_part_of_the_labs_is_asked_for_in_either_case() {
+fn lab_part_selection_is_case_insensitive() {
     for part in ["2A", "2a"] {
         let table = printed(&["labs", part, "--runs", "1"]);
         let scenarios: Vec<&str> =
@@ -55,7 +55,7 @@ fn a_replay_can_be_traced() {
 }
 
 #[test]
-fn a_run_is_drawn_and_written_down_where_it_is_asked_for() {
+fn a_run_is_rendered_and_traced_to_the_requested_paths() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let (page, trace, log) = (path("run.html"), path("run.jsonl"), path("run.log"));
@@ -96,7 +96,7 @@ fn all_runs_of_the_labs_have_a_report() {
 }
 
 #[test]
-fn what_cannot_be_drawn_is_refused_before_anything_runs() {
+fn invalid_rendering_options_are_rejected_before_the_run() {
     for (args, told) in [
         (&["sim", "--open"][..], "require --replay"),
         (&["labs", "2A", "--picture", "/nowhere/run.html"], "cannot write /nowhere/run.html"),

@@ -123,7 +123,7 @@ mod tests {
 
     /// A leader is suspended for an hour: its lease is over when it wakes up.
     #[tokio::test(start_paused = true)]
-    async fn time_goes_on_while_the_machine_is_suspended() {
+    async fn time_advances_while_the_machine_is_suspended() {
         static SUSPENDED: AtomicU64 = AtomicU64::new(7);
         let clock = MonotonicClock::with(|| SUSPENDED.load(Ordering::Relaxed));
         assert_eq!(clock.now(), Timestamp(0));
@@ -154,7 +154,7 @@ mod tests {
 
     /// A program that asks for 500, as was advised, gets a lease that holds all the same.
     #[test]
-    fn a_lease_allows_for_what_time_services_do() {
+    fn a_lease_allows_for_clock_slewing() {
         assert_eq!(
             [0, 1, 500, 10_000, 300_000].map(lease_drift),
             [0, 100_000, 100_000, 100_000, 300_000]

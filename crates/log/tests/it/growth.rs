@@ -62,7 +62,7 @@ fn limit_spares(disk: &MemoryDisk, kibibytes: u64) {
 }
 
 #[test]
-fn an_empty_log_takes_at_most_twelve_mebibytes() {
+fn an_empty_log_uses_at_most_twelve_mebibytes() {
     for segment_bytes in [LogOptions::default().segment_bytes, 256 << 20] {
         let disk = MemoryDisk::volatile();
         for _ in 0..2 {

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cache_takes_a_quarter_and_no_more_than_a_gibibyte() {
+    fn the_cache_uses_a_quarter_of_memory_up_to_a_gibibyte() {
         assert_eq!(cache_bytes(Some(1 << 30)), 256 << 20);
         assert_eq!(cache_bytes(Some(64 << 30)), 1 << 30);
         assert_eq!(cache_bytes(None), 256 << 20);

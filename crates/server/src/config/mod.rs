@@ -512,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_joins_asks_the_others() {
+    fn a_joining_member_contacts_its_peers() {
         let mut config = three();
         config.initial_cluster_state = "existing".to_owned();
         let others = vec!["h1:2380".to_owned(), "h3:2380".to_owned()];
@@ -532,7 +532,7 @@ mod tests {
 
     /// Multi-line values in YAML and systemd unit files look like this.
     #[test]
-    fn blanks_around_urls_and_commas_too_many_are_not_seen() {
+    fn whitespace_and_extra_commas_in_url_lists_are_ignored() {
         let mut config = three();
         config.initial_cluster =
             "a = http://h1:2380 ,\n b=http://h2:2380/, c=http://h3:2380,".into();
@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_setting_is_refused_in_the_words_of_its_flag() {
+    fn an_invalid_setting_is_rejected_with_its_flag_name() {
         let cases: &[(Change, &str)] = &[
             (|c| c.name.clear(), "--name: must not be empty"),
             (
@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_bound_is_refused_in_the_words_of_its_flag() {
+    fn an_invalid_limit_is_rejected_with_its_flag_name() {
         assert_refused(&[
             (|c| c.max_request_bytes = 0, "--max-request-bytes: must be from 1 to 33554432"),
             (

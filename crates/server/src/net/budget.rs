@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_keeps_its_memory_until_its_last_piece_has_left() {
+    async fn a_response_holds_its_memory_until_its_last_chunk_is_sent() {
         let budget = budget();
         let share = budget.share();
         let charge = share.take(10 * MIB).await.unwrap();
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_large_leaves_room_for_others() {
+    async fn large_requests_leave_capacity_for_other_connections() {
         let budget = budget();
         let greedy: Vec<Share> = (0..4).map(|_| budget.share()).collect();
         let mut taken = Vec::new();
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn streams_leave_room_for_what_is_small() {
+    async fn streams_leave_capacity_for_small_requests() {
         let budget = budget();
         let watchers: Vec<Share> = (0..100).map(|_| budget.share()).collect();
         let held: Vec<_> =
@@ -383,7 +383,7 @@ mod tests {
 
     /// The limit applies across connections.
     #[tokio::test(start_paused = true)]
-    async fn a_user_leaves_room_for_others() {
+    async fn a_user_leaves_capacity_for_other_users() {
         let (budget, ann, bob) = (budget(), UserMemory::default(), UserMemory::default());
         let connections: Vec<Share> = (0..4).map(|_| budget.share()).collect();
         let of_ann: Vec<Share> = connections.iter().map(|share| share.of_user(&ann)).collect();
@@ -399,7 +399,7 @@ mod tests {
 
     /// All API servers of a Kubernetes cluster are one user.
     #[tokio::test(start_paused = true)]
-    async fn small_calls_of_a_user_do_not_wait_for_large_ones() {
+    async fn small_requests_of_a_user_do_not_wait_for_large_ones() {
         let (budget, ann) = (budget(), UserMemory::default());
         let connect = || budget.share().of_user(&ann);
         let _lists: Vec<_> = std::iter::from_fn(|| connect().try_take(10 * MIB)).collect();
@@ -408,7 +408,7 @@ mod tests {
 
     /// Otherwise the request could never succeed.
     #[tokio::test]
-    async fn whoever_needs_more_than_there_is_gets_all_of_it() {
+    async fn a_request_larger_than_the_budget_gets_the_whole_budget() {
         let budget = budget();
         let charge = budget.share().take(usize::MAX).await.unwrap();
         assert_eq!(budget.usage().1, 60 * MIB);
@@ -419,7 +419,7 @@ mod tests {
 
     /// Shutdown waits for a client that is reading a large response.
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_takes_its_answers_is_not_quiet() {
+    async fn a_client_that_reads_its_responses_is_not_idle() {
         let share = budget().share();
         let charge = share.take(MIB).await.unwrap();
         let _response = share.hold(Bytes::from(vec![7; MIB]), charge);
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_takes_nothing_of_its_answers_has_stalled() {
+    async fn a_client_that_does_not_read_its_responses_is_stalled() {
         let share = budget().share();
         let is_stalled = async |timeout| time::timeout(timeout, share.stalled()).await.is_ok();
         assert!(!is_stalled(STALL_TIMEOUT * 5).await, "nothing waits for it");

@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_has_been_idle_for_longest_makes_room() {
+    async fn the_longest_idle_connection_is_evicted() {
         let connections = Arc::new(Connections::with_files(Some(100)));
         let mut clients = Vec::new();
         for _ in 0..75 - 20 {

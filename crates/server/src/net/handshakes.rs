@@ -68,7 +68,7 @@ mod tests {
 
     /// A thousand handshakes are spread over half a second. A single one does not wait.
     #[tokio::test(start_paused = true)]
-    async fn many_handshakes_take_turns() {
+    async fn concurrent_handshakes_are_throttled() {
         let handshakes = Handshakes::new();
         let began = Instant::now();
         handshakes.run(async {}).await;
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_time_that_the_client_takes_counts_against_it() {
+    async fn only_client_time_counts_towards_the_handshake_timeout() {
         let handshakes = Handshakes::new();
         for (answers_after, expected) in [(TIMEOUT / 2, Some(())), (TIMEOUT * 2, None)] {
             while handshakes.reserve() < Instant::now() + TIMEOUT * 3 {}

@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn proper_calls_pass_as_they_are() {
+    fn valid_requests_pass_through_unchanged() {
         let call = call("host:2379", &[("te", "trailers"), ("token", "a")]);
         let stream = two_calls(&call, &call);
         for size in 1..stream.len() {
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_forbidden_is_taken_out() {
+    fn forbidden_header_fields_are_removed() {
         let token = ("token", "a");
         let sanitized = call("localhost", &[("te", "trailers"), token]);
         let authorities =
@@ -452,7 +452,7 @@ mod tests {
 
     /// Neither endless continuations nor HPACK expansion are buffered.
     #[test]
-    fn what_is_collected_has_a_bound() {
+    fn header_buffering_is_bounded() {
         let mut endless = [PREFACE, &frame(HEADERS, 0, &[])].concat();
         endless.extend(frame(CONTINUATION, 0, &[0; FRAME_BYTES_MAX]).repeat(80));
         let (mut filter, mut out) = (Filter::default(), BytesMut::new());
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_panics_on_what_is_no_http() {
+    fn non_http_input_causes_no_panic() {
         let mut random = 1_u64;
         let mut byte = || {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

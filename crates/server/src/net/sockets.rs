@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_sent_to_everywhere() {
+    fn a_wildcard_url_is_not_advertised() {
         for (url, sent_to) in [
             ("http://0.0.0.0:2379", "http://10.0.0.1:2379"),
             ("http://[::]:2379/", "http://10.0.0.1:2379"),
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn everywhere_covers_what_else_is_named() {
+    async fn a_wildcard_listener_covers_other_listed_addresses() {
         let port = free_port();
         let named =
             [format!("127.0.0.1:{port}"), format!("0.0.0.0:{port}"), format!("[::]:{port}")];
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_that_is_taken_is_an_error() {
+    async fn a_port_in_use_is_an_error() {
         let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap().to_string();
         let (named, error) = listen(&addresses(&[&address])).await.unwrap_err();
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_sent_to_nowhere() {
+    fn a_wildcard_address_is_replaced_with_the_host_name() {
         assert_eq!(reachable("0.0.0.0:2379".parse().unwrap(), "host"), "host:2379");
         assert_eq!(reachable("[::]:2379".parse().unwrap(), "[::1]"), "[::1]:2379");
         assert_eq!(reachable("10.0.0.1:2379".parse().unwrap(), "host"), "10.0.0.1:2379");

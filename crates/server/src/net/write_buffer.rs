@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_turn_writes_is_sent_at_once() {
+    async fn the_writes_of_one_turn_are_coalesced() {
         let mut buffer = WriteBuffer::new(Counting(Vec::new()));
         let (held, kept) = (buffer.share(), buffer.share());
         let connection = pin!(async move {
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_takes_nothing_holds_up_what_is_written_next() {
+    async fn a_client_that_does_not_read_blocks_later_writes() {
         let (near, mut far) = duplex(1_000);
         let mut buffer = WriteBuffer::new(near);
         let held = buffer.share();

@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_told_from_another_one_with_its_directory() {
+    fn a_data_directory_of_another_member_is_detected() {
         let is_refused = |config: ServerConfig| {
             let with = check_owner(&config, Some(&card("n2")), &of_n2()).is_err();
             assert_eq!(check_owner(&config, None, &of_n2()).is_err(), with, "as of 0.1.0");
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_address_that_is_new_is_told() {
+    fn only_a_changed_address_is_published() {
         let moved = |url: &str, card: Option<&Card>| {
             moved_to(&config("n2", url, BOTH), card, &of_n2()).is_some()
         };
@@ -314,7 +314,7 @@ mod tests {
 
     /// Three new servers that all wait for a cluster which nobody makes.
     #[tokio::test]
-    async fn who_joins_and_finds_nobody_is_told_of_new() {
+    async fn a_join_without_reachable_peers_suggests_cluster_state_new() {
         let others = ["127.0.0.1:1".to_owned()];
         let own = ["127.0.0.1:2".to_owned()];
         let error = join(&others, &own, (NEW_WANTS_NEW, Duration::ZERO), None).await.unwrap_err();

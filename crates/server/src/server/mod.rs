@@ -537,7 +537,7 @@ mod tests {
 
     /// Corrupt data is never served, and is reported even without writes.
     #[tokio::test]
-    async fn damage_that_a_read_meets_ends_the_server() {
+    async fn corruption_found_by_a_read_stops_the_server() {
         let dir = tempfile::tempdir().unwrap();
         let config = ServerConfig {
             data_dir: dir.path().join("data"),
@@ -555,7 +555,7 @@ mod tests {
 
     /// A leader must not retry a corrupt snapshot forever.
     #[tokio::test]
-    async fn damage_that_a_snapshot_meets_is_heard_of() {
+    async fn corruption_found_by_a_snapshot_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let options =
             StoreOptions { value_cache_bytes: 0, background: false, ..StoreOptions::default() };
@@ -581,7 +581,7 @@ mod tests {
 
     /// An idle server must also stop when its store fails.
     #[tokio::test]
-    async fn a_failed_store_is_heard_of_without_a_write() {
+    async fn a_store_failure_is_reported_without_a_write() {
         let dir = tempfile::tempdir().unwrap();
         let options =
             StoreOptions { value_cache_bytes: 0, background: false, ..StoreOptions::default() };

@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_of_nobody_is_refused() {
+    fn a_directory_without_an_identity_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let refused = Rebuild::new(dir.path().to_owned()).run().unwrap_err();
         assert!(refused.to_string().ends_with("is not a Kontiki data directory"));

@@ -334,7 +334,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_stops_a_restore_keeps_its_kind_and_its_damage() {
+    fn a_restore_error_preserves_its_kind_and_corruption_details() {
         let full = Arc::new(io::Error::from(ErrorKind::StorageFull));
         let full = Fatal::Io { op: "restore", source: full };
         assert_eq!(restore_failed(full.into()).kind(), ErrorKind::StorageFull);

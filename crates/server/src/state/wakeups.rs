@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_writer_is_answered_before_watchers_go_on() {
+    async fn the_write_response_is_sent_before_watchers_wake() {
         let (wakeups, said) = (Arc::new(Wakeups::default()), Arc::default());
         tokio::spawn(Arc::clone(&wakeups).dispatch(System::current()));
         let streams = ["first", "second"].map(|name| stream(name, &said));

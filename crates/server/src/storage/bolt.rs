@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn written_data_round_trips() {
         let many: Vec<(Vec<u8>, Vec<u8>)> = (0..20_000_u32)
             .map(|number| (number.to_be_bytes().to_vec(), vec![7; (number % 97) as usize]))
             .chain([(vec![255; 9], vec![8; 50_000])])
@@ -440,7 +440,7 @@ mod tests {
 
     /// Backup files are untrusted input.
     #[test]
-    fn a_damaged_file_is_an_error_and_no_panic() {
+    fn a_corrupt_file_returns_an_error_without_panicking() {
         let mut writer = BoltWriter::default();
         for number in 0..500_u32 {
             writer.put(number.to_be_bytes().to_vec(), vec![1; 20]).unwrap();

@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn the_directory_of_another_program_is_refused_with_its_name() {
+    fn another_programs_directory_is_rejected_and_identified() {
         for (made, expected) in
             [("member/snap", "an etcd data"), ("member/wal", "an etcd data"), ("other", "")]
         {
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_system_of_a_network_is_told_from_a_local_one() {
+    fn a_network_file_system_is_distinguished_from_a_local_one() {
         let mounts = "22 1 8:1 / / rw - ext4 /dev/sda1 rw\n\
                       30 22 0:40 / /srv/a\\040b rw shared:1 - nfs4 host:/x rw\n\
                       31 30 8:2 / /srv/a\\040b/raft rw - xfs /dev/sdb rw\n\
@@ -421,7 +421,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn a_file_system_without_locks_is_named_with_the_call() {
+    fn the_error_for_unsupported_locks_names_the_path_and_syscall() {
         for errno in [22, 95, 38, 37] {
             let error =
                 check_locks(&Lockless(errno), Path::new("/srv/kv")).unwrap_err().to_string();

@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_is_moved_file_by_file_and_never_onto_another() {
+    fn quarantine_moves_each_file_and_never_overwrites_an_earlier_store() {
         let dir = tempfile::tempdir().unwrap();
         let store = dir.path().join("store");
         for round in 1..=2 {
@@ -266,7 +266,7 @@ mod tests {
 
     /// Renames cannot leave the volume, so the new store must tolerate the quarantine directory.
     #[test]
-    fn a_store_on_a_volume_of_its_own_is_set_aside_within_it() {
+    fn a_store_on_its_own_volume_is_quarantined_within_it() {
         let dir = tempfile::tempdir().unwrap();
         let store = dir.path().join("store");
         fs::create_dir_all(store.join("lost+found")).unwrap();
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_again_and_again_is_a_dying_disk() {
+    fn repeated_corruption_is_treated_as_a_failing_disk() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_dir(dir.path());
         for round in 1..=4 {
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn only_damage_is_repaired() {
+    fn only_corruption_is_repaired() {
         let corrupt = Fatal::Corrupt { file: "1.seg".into(), offset: 7, what: "a test".to_owned() };
         let io = Fatal::Io { op: "read", source: Arc::new(io::Error::other("a test")) };
         assert!(damage_of(&ServerFault::Store(corrupt.clone())).is_some());

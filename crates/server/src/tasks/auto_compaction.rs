@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_forgotten_is_not_forgotten_again() {
+    fn a_compacted_revision_is_not_compacted_again() {
         let mut schedule = Schedule::new(AutoCompaction::Revision(NonZeroU64::MIN));
         assert_eq!(schedule.poll(Timestamp(0), 1, -1), None, "an empty store");
         assert_eq!(schedule.poll(Timestamp(0), 9, 8), None);

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_keeps_the_feature_level_low_is_told_when_it_lasts() {
+    fn members_that_persistently_limit_the_feature_level_are_reported() {
         let mut news = LevelNews::default();
         let start = Duration::ZERO;
         let mut take = |level, held_back: Option<&str>, seconds| {

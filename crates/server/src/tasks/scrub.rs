@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pass_takes_a_day_and_never_much_of_the_disk() {
+    fn a_pass_lasts_a_day_and_limits_its_disk_bandwidth() {
         let hours = |bytes: u64| {
             let pass = delay(bytes) * u32::try_from(bytes / CHUNK_BYTES).unwrap();
             pass.as_secs() / 3600

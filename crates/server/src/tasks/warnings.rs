@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_quorum_is_told_once_and_its_end_once() {
+    fn quorum_loss_and_recovery_are_each_reported_once() {
         let (led, lost) = (Moment { has_leader: true, ..Moment::default() }, Moment::default());
         let mut moments = vec![lost.clone(); 3]; // a normal election causes no warning
         moments.push(led.clone());
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stalled_disk_is_told_once_and_its_end_once() {
+    fn a_disk_stall_and_its_recovery_are_each_reported_once() {
         let idle = Moment { has_leader: true, ..Moment::default() };
         let stalled = Moment { oldest_write: Some(at(101)), ..idle.clone() };
         let mut moments = vec![idle.clone()];
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_peer_is_told_once_and_its_end_once() {
+    fn an_unresponsive_peer_and_its_recovery_are_each_reported_once() {
         let leads = |acked_at: [u64; 2]| Moment {
             has_leader: true,
             peers: vec![(NodeId(2), at(acked_at[0])), (NodeId(3), at(acked_at[1]))],

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_asks_for_much_is_found_among_many() {
+    fn a_heavy_hitter_is_found_among_many_clients() {
         let mut sketch = HeavyHitters::default();
         let one = Load { requests: 1, ..Load::default() };
         for number in 0..100_000_u32 {

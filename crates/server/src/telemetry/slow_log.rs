@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn when_many_are_slow_a_few_are_told_of() {
+    fn slow_request_logging_is_rate_limited() {
         let log = SlowLog::new(ms(300), ms(100));
         let now = Instant::now();
         let logged = (0..1_000).filter(|_| log.admit(now).is_some()).count();

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_is_of_the_last_seconds() {
+    fn the_report_covers_only_the_last_seconds() {
         let top = Top::new();
         let began = top.windows.lock().unwrap().began;
         let notes = Notes {

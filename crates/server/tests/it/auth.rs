@@ -46,7 +46,7 @@ async fn set_up(cluster: &Cluster) -> Client {
 }
 
 #[test]
-fn users_do_what_their_roles_allow_at_every_server() {
+fn role_permissions_are_enforced_on_every_server() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(3).await;
         let mut root = set_up(&cluster).await;
@@ -160,7 +160,7 @@ fn tokens_are_jwt_where_there_are_keys() {
 
 /// It would lock everybody out.
 #[test]
-fn users_are_not_asked_for_while_root_cannot_log_in() {
+fn authentication_cannot_be_enabled_while_root_cannot_log_in() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(1).await;
         let mut client = Client::connect([cluster.endpoint(0)], None).await.unwrap();

@@ -149,7 +149,7 @@ fn a_downgrade_is_possible_until_the_feature_level_rises() {
 }
 
 #[test]
-fn a_quota_leaves_room_for_deletions_and_compaction() {
+fn a_quota_leaves_capacity_for_deletions_and_compaction() {
     run(async {
         let cluster = Cluster::configured(1, |_| {});
         let mut options = ServerOptions::default();
@@ -184,7 +184,7 @@ fn a_quota_leaves_room_for_deletions_and_compaction() {
 }
 
 #[test]
-fn what_makes_no_sense_here_says_so() {
+fn inapplicable_requests_return_an_error() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         let mut client = etcd_client(cluster.endpoint(0)).await;
@@ -203,7 +203,7 @@ fn what_makes_no_sense_here_says_so() {
 }
 
 #[test]
-fn every_server_takes_writes_and_reads_what_any_other_acknowledged() {
+fn every_server_accepts_writes_and_reads_all_acknowledged_writes() {
     run(async {
         let mut cluster = Cluster::start(3).await;
         let mut clients = Vec::new();
@@ -226,7 +226,7 @@ fn every_server_takes_writes_and_reads_what_any_other_acknowledged() {
 }
 
 #[test]
-fn the_servers_agree_on_who_they_are() {
+fn the_servers_agree_on_the_membership() {
     run(async {
         let mut cluster = Cluster::start(3).await;
         let mut lists = Vec::new();
@@ -306,7 +306,7 @@ fn servers_with_the_same_data_have_the_same_hash() {
 
 /// As load balancers do that want to send nothing more to a server that is about to go.
 #[test]
-fn whoever_watches_the_health_of_a_server_hears_that_it_stops() {
+fn a_health_watcher_is_notified_of_shutdown() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         let endpoint = Endpoint::from_shared(format!("http://{}", cluster.endpoint(0))).unwrap();
@@ -346,7 +346,7 @@ fn a_leader_that_is_stopped_hands_over_and_comes_back() {
 }
 
 #[test]
-fn a_server_without_a_quorum_serves_what_is_asked_of_it_alone() {
+fn a_server_without_a_quorum_serves_local_requests() {
     run(async {
         let mut cluster = Cluster::start(3).await;
         let mut client = cluster.client(0).await;
@@ -389,7 +389,7 @@ fn a_server_without_a_quorum_serves_what_is_asked_of_it_alone() {
 }
 
 #[test]
-fn a_server_that_comes_back_has_what_it_had() {
+fn a_restarted_server_keeps_its_data() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         let mut client = cluster.client(0).await;
@@ -476,7 +476,7 @@ fn a_server_that_was_away_for_too_long_gets_a_snapshot() {
 }
 
 #[test]
-fn a_server_that_cannot_start_says_why() {
+fn a_server_that_cannot_start_reports_the_cause() {
     run(async {
         let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap();

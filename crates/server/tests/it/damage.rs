@@ -122,7 +122,7 @@ async fn purged(cluster: &Cluster, count: usize) {
 }
 
 #[test]
-fn a_damaged_store_is_fetched_from_the_others() {
+fn a_corrupt_store_is_resynchronized_from_peers() {
     run(async {
         let mut cluster = Cluster::configured(3, forgetful);
         for at in 0..3 {
@@ -160,7 +160,7 @@ fn a_damaged_store_is_fetched_from_the_others() {
 
 /// A firewall lets it reach the others, and not them it. They have purged what it has missed.
 #[test]
-fn a_server_that_nobody_can_connect_to_gets_its_snapshot() {
+fn a_server_without_inbound_connectivity_receives_its_snapshot() {
     run(async {
         let listen = format!("http://127.0.0.1:{}", crate::harness::free_ports(1)[0]);
         let mut cluster = Cluster::configured(3, |config| {
@@ -216,7 +216,7 @@ fn a_server_alone_fetches_its_store_from_its_log_or_not_at_all() {
 
 /// What is in its store is the beginning of what was there, and nobody is up to send the rest.
 #[test]
-fn a_server_without_its_state_serves_nothing_and_says_so() {
+fn a_server_without_its_state_rejects_requests_with_the_cause() {
     run(async {
         let mut cluster = purged_cluster().await;
         cluster.stop_all().await;
@@ -289,7 +289,7 @@ async fn is_repaired(mut cluster: Cluster) {
 
 /// A store in which something has changed since it was closed, and of which all is read.
 #[test]
-fn damage_that_is_found_at_the_start_is_repaired_as_well() {
+fn corruption_found_at_startup_is_also_repaired() {
     run(async {
         let (cluster, files) = stopped().await;
         for checkpoint in of_kind(&files, "ck") {
@@ -308,7 +308,7 @@ fn damage_that_is_found_at_the_start_is_repaired_as_well() {
 
 /// It opens, for its checkpoint is whole, and nobody asks for what is damaged.
 #[test]
-fn damage_that_no_client_meets_is_found_and_repaired() {
+fn latent_corruption_is_detected_and_repaired() {
     run(async {
         let (mut cluster, files) = stopped().await;
         damage_value(of_kind(&files, "seg").next().unwrap());
@@ -325,7 +325,7 @@ fn damage_that_no_client_meets_is_found_and_repaired() {
 
 /// It has the only copy, and most of that is good.
 #[test]
-fn a_lone_server_goes_on_with_damage_that_no_client_meets() {
+fn a_lone_server_continues_with_latent_corruption() {
     run(async {
         let mut cluster = Cluster::configured(1, forgetful);
         cluster.launch(0).await;
@@ -365,7 +365,7 @@ fn nothing_is_torn_after_a_stop_in_order() {
 
 /// The only server there is: its log is damaged, and its store has everything.
 #[test]
-fn a_lone_server_with_a_damaged_log_goes_on_with_what_its_store_has() {
+fn a_lone_server_with_a_corrupt_log_recovers_from_its_store() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         fill(&cluster, 20).await;
@@ -396,7 +396,7 @@ fn a_lone_server_with_a_damaged_log_goes_on_with_what_its_store_has() {
 
 /// Somebody has emptied the directory, or the disk under it is gone.
 #[test]
-fn a_lone_server_without_its_log_goes_on_with_what_its_store_has() {
+fn a_lone_server_without_its_log_recovers_from_its_store() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         fill(&cluster, 20).await;
@@ -440,7 +440,7 @@ fn exchange_store(cluster: &Cluster, at: usize) {
 
 /// Every checksum of its store is right, and only the others can tell.
 #[test]
-fn a_store_that_differs_from_those_of_a_quorum_is_fetched_anew() {
+fn a_store_that_diverges_from_a_quorum_is_resynchronized() {
     run(async {
         let mut cluster = purged_cluster().await;
         cluster.stop(2).await;
@@ -473,7 +473,7 @@ fn copy_dir(from: &Path, to: &Path) {
 /// Two of three are set back to older copies, and give their entries the ids that those had which
 /// they have lost: only the states can tell.
 #[test]
-fn a_server_with_writes_that_the_others_have_lost_is_told_to_keep_them() {
+fn a_server_with_writes_that_its_peers_lost_stops_and_preserves_them() {
     run(async {
         let mut cluster = Cluster::start(3).await;
         fill(&cluster, 3).await;

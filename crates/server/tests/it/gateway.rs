@@ -90,7 +90,7 @@ fn keys_and_leases_are_json() {
 }
 
 #[test]
-fn a_watch_is_a_line_for_each_answer() {
+fn a_watch_streams_one_line_per_response() {
     runtime().block_on(async {
         let cluster = Cluster::start(1).await;
         let to = cluster.server(0).client_addresses()[0];
@@ -122,7 +122,7 @@ fn a_watch_is_a_line_for_each_answer() {
 
 /// Whoever reads a web page must not lend it his way to the server.
 #[test]
-fn a_web_page_of_somewhere_else_is_refused() {
+fn a_cross_origin_request_is_rejected() {
     runtime().block_on(async {
         let cluster = Cluster::start(1).await;
         let to = cluster.server(0).client_addresses()[0];
@@ -157,7 +157,7 @@ fn head_of(to: SocketAddr, method: &str, origin: &str) -> String {
 
 /// A browser asks for leave first, and shows the page nothing without it.
 #[test]
-fn a_web_page_that_is_allowed_may_read_the_answer() {
+fn an_allowed_origin_may_read_the_response() {
     runtime().block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let mut options = ServerOptions::default();

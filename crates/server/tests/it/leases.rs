@@ -25,7 +25,7 @@ async fn until_gone(client: &mut Client, key: &str) -> Duration {
 }
 
 #[test]
-fn a_lease_is_granted_renewed_asked_about_and_revoked() {
+fn a_lease_is_granted_renewed_queried_and_revoked() {
     runtime().block_on(async {
         let cluster = Cluster::start(1).await;
         let mut client = client(&cluster, 0).await;
@@ -136,7 +136,7 @@ fn a_lock_is_held_by_one_at_a_time() {
 }
 
 #[test]
-fn an_election_has_one_winner_whom_others_can_see() {
+fn an_election_has_one_observable_leader() {
     runtime().block_on(async {
         let cluster = Cluster::start(1).await;
         let (mut one, mut two) = (client(&cluster, 0).await, client(&cluster, 0).await);
@@ -193,7 +193,7 @@ async fn next_number(observer: &mut ObserveStream) -> u8 {
 
 /// There are more than the server keeps in memory for watchers.
 #[test]
-fn a_slow_observer_hears_every_proclamation() {
+fn a_slow_observer_receives_every_proclamation() {
     runtime().block_on(async {
         let cluster = Cluster::start(1).await;
         let (mut observer, ..) = observer_behind(&cluster, 50).await;
@@ -204,7 +204,7 @@ fn a_slow_observer_hears_every_proclamation() {
 }
 
 #[test]
-fn an_observer_goes_on_when_what_it_has_missed_is_compacted() {
+fn an_observer_continues_when_its_missed_events_are_compacted() {
     runtime().block_on(async {
         let cluster = Cluster::start(1).await;
         let (mut observer, mut winner, as_leader) = observer_behind(&cluster, 50).await;

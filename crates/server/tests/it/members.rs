@@ -68,7 +68,7 @@ fn refused(code: Code, text: &str) -> Refused {
 /// The foot-gun of etcd: a server that nobody reaches must not cost a cluster its quorum, be
 /// the cluster as small as it may.
 #[test]
-fn a_server_that_nobody_reaches_stays_a_learner() {
+fn an_unreachable_server_stays_a_learner() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         let mut client = cluster.client(0).await;
@@ -92,7 +92,7 @@ fn a_server_that_nobody_reaches_stays_a_learner() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_in_etcds_words() {
+fn invalid_member_requests_are_rejected_with_etcds_errors() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         let mut client = cluster.client(0).await;
@@ -305,7 +305,7 @@ fn a_learner_serves_clients() {
 
 /// Who everyone is stands in the log: names and ids survive, whatever the flags say later.
 #[test]
-fn a_voter_is_removed_and_the_others_go_on() {
+fn a_voter_is_removed_and_its_peers_continue() {
     run(async {
         let mut cluster = Cluster::start(3).await;
         let before = list(&mut cluster.client(0).await).await;
@@ -327,7 +327,7 @@ fn a_voter_is_removed_and_the_others_go_on() {
 
 /// Nobody could tell it when it was removed. Without a word it would ask for votes for ever.
 #[test]
-fn a_server_that_was_down_when_it_was_removed_hears_of_it() {
+fn a_server_removed_while_down_is_notified() {
     run(async {
         for is_learner in [false, true] {
             let mut cluster = Cluster::start(2).await;

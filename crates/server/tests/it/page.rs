@@ -145,7 +145,7 @@ fn a_page_can_be_off_or_for_reading() {
 }
 
 #[test]
-fn pages_of_members_see_what_a_server_does_and_others_do_not() {
+fn only_member_origins_may_read_server_activity() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(3).await;
         let to = [0, 1].map(|at| cluster.server(at).client_addresses()[0]);
@@ -185,7 +185,7 @@ fn pages_of_members_see_what_a_server_does_and_others_do_not() {
 }
 
 #[test]
-fn with_users_only_they_see_what_a_server_does() {
+fn with_authentication_only_users_may_read_server_activity() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(1).await;
         let to = cluster.server(0).client_addresses()[0];

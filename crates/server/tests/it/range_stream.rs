@@ -39,7 +39,7 @@ fn all() -> pb::RangeRequest {
 }
 
 #[test]
-fn the_pieces_of_a_range_are_the_answer_to_it() {
+fn the_chunks_of_a_range_stream_equal_the_range_response() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(1).await;
         let mut client = filled(&mut cluster).await;
@@ -101,7 +101,7 @@ fn the_pieces_of_a_range_are_the_answer_to_it() {
 }
 
 #[test]
-fn what_is_written_meanwhile_does_not_show_and_compaction_ends_it() {
+fn a_range_stream_excludes_concurrent_writes_and_ends_on_compaction() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(1).await;
         let mut client = filled(&mut cluster).await;

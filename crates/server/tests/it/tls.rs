@@ -167,7 +167,7 @@ fn a_cluster_moves_to_tls_one_server_at_a_time() {
 }
 
 #[test]
-fn a_server_makes_its_own_certificate_when_it_is_told_to() {
+fn a_server_generates_its_own_certificate_if_configured() {
     runtime().block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let config = secured(&crate::harness::alone(&dir));

@@ -47,7 +47,7 @@ fn told(response: &pb::WatchResponse) -> (i64, Vec<String>) {
 }
 
 #[test]
-fn writes_are_told_in_order_to_who_wants_them() {
+fn writes_are_delivered_in_order_to_matching_watchers() {
     runtime().block_on(async {
         let cluster = Cluster::start(1).await;
         let mut client = cluster.client(0).await;
@@ -90,7 +90,7 @@ fn writes_are_told_in_order_to_who_wants_them() {
 }
 
 #[test]
-fn what_is_wrong_with_a_watcher_is_told_as_etcd_does() {
+fn watcher_errors_match_etcd() {
     runtime().block_on(async {
         let cluster = Cluster::start(1).await;
         let mut client = cluster.client(0).await;
@@ -139,7 +139,7 @@ fn what_is_wrong_with_a_watcher_is_told_as_etcd_does() {
 }
 
 #[test]
-fn filters_leave_out_what_they_name() {
+fn filters_exclude_their_event_types() {
     runtime().block_on(async {
         let cluster = Cluster::start(1).await;
         let mut client = cluster.client(0).await;
@@ -160,7 +160,7 @@ fn filters_leave_out_what_they_name() {
 
 /// Kubernetes asks every 100 ms, and its latency is that of every cached list.
 #[test]
-fn progress_is_told_after_all_events_up_to_it() {
+fn a_progress_notification_follows_all_earlier_events() {
     runtime().block_on(async {
         let cluster = Cluster::start(1).await;
         let mut client = cluster.client(0).await;
@@ -190,7 +190,7 @@ fn progress_is_told_after_all_events_up_to_it() {
 }
 
 #[test]
-fn a_quiet_watcher_hears_how_far_it_is() {
+fn an_idle_watcher_receives_progress_notifications() {
     runtime().block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let mut options = ServerOptions::default();
@@ -228,7 +228,7 @@ fn a_quiet_watcher_hears_how_far_it_is() {
 }
 
 #[test]
-fn a_large_answer_comes_in_fragments_to_who_wants_them() {
+fn a_large_response_is_fragmented_on_request() {
     runtime().block_on(async {
         let cluster = Cluster::configured(1, |config| config.max_request_bytes = 300_000);
         let mut cluster = cluster;
@@ -257,7 +257,7 @@ fn a_large_answer_comes_in_fragments_to_who_wants_them() {
 
 /// A client that goes to another server hears what it has missed, and nothing twice.
 #[test]
-fn any_server_goes_on_where_another_has_left_off() {
+fn a_watch_resumes_on_any_server() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(3).await;
         let mut client = cluster.client(0).await;

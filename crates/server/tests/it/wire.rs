@@ -146,7 +146,7 @@ fn call_with_fields(to: SocketAddr, fields: &[(&'static str, &'static str)]) -> 
 
 /// etcd looks at none of these. gRPC for C++ and Python, Go's client 3.5.0 and proxies send them.
 #[test]
-fn header_fields_that_etcd_does_not_look_at_are_no_reason_to_refuse() {
+fn header_fields_that_etcd_ignores_are_accepted() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         let to = cluster.server(0).client_addresses()[0];
@@ -172,7 +172,7 @@ fn header_fields_that_etcd_does_not_look_at_are_no_reason_to_refuse() {
 
 /// Not compared with etcd 3.5.1, which crashes on a sort target that it does not know.
 #[test]
-fn a_sort_option_that_nobody_has_defined_is_refused() {
+fn an_undefined_sort_option_is_rejected() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         let mut client = cluster.client(0).await;
@@ -193,7 +193,7 @@ fn a_sort_option_that_nobody_has_defined_is_refused() {
 }
 
 #[test]
-fn bytes_that_are_no_request_are_refused() {
+fn malformed_request_bytes_are_rejected() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         let mut client = cluster.client(0).await;
@@ -227,7 +227,7 @@ fn bytes_that_are_no_request_are_refused() {
 }
 
 #[test]
-fn a_request_that_is_not_grpc_is_not_taken_for_one() {
+fn a_non_grpc_request_is_not_handled_as_grpc() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         let stream = tokio::net::TcpStream::connect(cluster.server(0).client_addresses()[0]);

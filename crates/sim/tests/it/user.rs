@@ -192,7 +192,7 @@ fn a_field_that_is_missing_from_the_snapshot_is_found() {
 }
 
 #[test]
-fn a_changed_command_encoding_is_found() {
+fn a_changed_command_encoding_is_detected() {
     let renamed =
         check(Renamed::default).commands(|rng| RenamedOrder::Hold { number: rng.below(20) });
     fails(renamed.upgrade_from(seats::<NONE>()), "cannot decode the command");

@@ -78,7 +78,7 @@ fn deleting_nothing_keeps_the_revision() {
 }
 
 #[test]
-fn a_deletion_takes_one_revision_for_all_its_keys() {
+fn a_deletion_uses_one_revision_for_all_its_keys() {
     let store = store();
     for key in ["c", "a", "b", "d"] {
         apply_put(&store, key, key);

@@ -87,7 +87,7 @@ fn each_dependency_has_a_reason() {
 }
 
 #[test]
-fn every_crate_takes_the_lints() {
+fn every_crate_inherits_the_workspace_lints() {
     for manifest in manifests() {
         assert!(
             manifest.section("lints").any(|line| line == "workspace = true"),

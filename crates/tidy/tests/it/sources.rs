@@ -8,7 +8,7 @@ fn is_tidy(file: &File) -> bool {
 }
 
 #[test]
-fn every_module_says_what_it_owns() {
+fn every_module_has_a_header() {
     for file in sources() {
         let first = file.text.lines().next().unwrap_or_default();
         assert!(first.starts_with("//! "), "{} does not begin with `//! `", file.path);
@@ -66,7 +66,7 @@ fn tests_of_logic_do_not_sleep() {
 
 /// The protocol and the whole node around it take time, chance and files as arguments.
 #[test]
-fn what_is_deterministic_has_no_world() {
+fn deterministic_code_uses_no_io_clock_or_randomness() {
     let banned = [
         "Instant",
         "SystemTime",

@@ -14,7 +14,7 @@ async fn peer_urls(client: &mut Client) -> Vec<String> {
 }
 
 #[test]
-fn a_server_that_has_moved_tells_the_cluster_itself() {
+fn a_server_publishes_its_new_peer_address() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
@@ -65,7 +65,7 @@ fn most_servers_may_move_at_once() {
 
 /// What an operator has said later counts, though the flags still say the old address.
 #[test]
-fn an_address_that_was_updated_is_not_taken_back_by_old_flags() {
+fn old_flags_do_not_revert_an_updated_address() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;

@@ -116,7 +116,7 @@ fn probes_respond_within_a_second_after_quorum_loss() {
 }
 
 #[test]
-fn a_watch_from_now_skips_what_a_restarted_member_has_missed() {
+fn a_watch_from_now_skips_events_that_a_restarted_member_missed() {
     let _shared = shared();
     run(async {
         let (mut servers, links) = proxied_cluster(&[]).await;

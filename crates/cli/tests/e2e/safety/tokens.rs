@@ -126,7 +126,7 @@ fn a_watch_outlives_its_token() {
 }
 
 #[test]
-fn a_restore_revives_no_token() {
+fn a_restore_does_not_revalidate_old_tokens() {
     let _shared = shared();
     run(async {
         let (mut servers, root, _key) = jwt_cluster().await;

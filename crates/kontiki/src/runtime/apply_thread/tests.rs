@@ -87,14 +87,14 @@ fn apply(jobs: &[&[&'static str]]) -> Vec<(Bytes, bool)> {
 }
 
 #[test]
-fn what_is_brief_is_applied_at_once_and_overtakes_nothing() {
+fn brief_commands_are_applied_inline_and_in_order() {
     let applied = apply(&[&["brief 1", "brief 2"], &["long 3"], &["brief 4"]]);
     let expected = [("brief 1", false), ("brief 2", false), ("long 3", true), ("brief 4", true)];
     assert_eq!(applied, expected.map(|(command, by)| (Bytes::from_static(command.as_bytes()), by)));
 }
 
 #[test]
-fn many_commands_are_left_to_the_thread_and_so_are_those_with_a_long_one() {
+fn large_jobs_and_jobs_with_a_slow_command_run_on_the_apply_thread() {
     for job in [&["brief"; inline_limit::COMMANDS_MIN + 1][..], &["brief", "long"]] {
         assert!(apply(&[job]).iter().all(|(_, is_thread)| *is_thread), "{job:?}");
     }

@@ -120,7 +120,7 @@ fn run(log: &Counts, jobs: impl IntoIterator<Item = LogJob>) -> Vec<LogEvent> {
 }
 
 #[test]
-fn one_sync_pays_for_all_that_waits() {
+fn one_sync_covers_all_queued_writes() {
     let (mut replica, writes) = writes(10);
     let log = Counts::default();
     let mut events = run(&log, writes.into_iter().map(LogJob::Write));
@@ -135,7 +135,7 @@ fn one_sync_pays_for_all_that_waits() {
 
 /// Pitfall D4.
 #[test]
-fn after_a_failed_sync_nothing_is_written_any_more() {
+fn a_failed_sync_stops_all_writes() {
     let (_, mut writes) = writes(3);
     let log = Counts { fails_at: Some(1), ..Counts::default() };
     let (sender, receiver) = mpsc::channel();
@@ -150,7 +150,7 @@ fn after_a_failed_sync_nothing_is_written_any_more() {
 
 /// Pitfall D14: a full disk is reported, and no pending write is lost.
 #[test]
-fn a_write_that_finds_no_space_is_tried_again_until_there_is_some() {
+fn a_write_to_a_full_disk_is_retried_until_space_is_freed() {
     let (_, mut writes) = writes(3);
     let log = Counts { purges_needed: 1, ..Counts::default() };
     let upto = EntryId::new(1, 1);
@@ -183,7 +183,7 @@ fn a_write_that_finds_no_space_is_tried_again_until_there_is_some() {
 }
 
 #[test]
-fn a_purge_is_told_after_the_write_that_came_with_it() {
+fn a_purge_is_reported_after_the_write_in_its_batch() {
     let (_, mut writes) = writes(1);
     let log = Counts::default();
     let upto = EntryId::new(1, 1);
@@ -265,7 +265,7 @@ fn votes_and_entries() -> (Replica, Vec<LogWrite>) {
 
 /// Pitfall B8. The order is independent of batching and of retries on a full disk.
 #[test]
-fn votes_and_entries_reach_the_log_in_the_order_in_which_they_were_asked_for() {
+fn votes_and_entries_are_written_in_submission_order() {
     for refusals in 0..3 {
         let (_, writes) = votes_and_entries();
         let asked: Vec<WriteBatch> = writes.iter().map(|write| write.batch.clone()).collect();
@@ -318,7 +318,7 @@ impl LogWriter for Full {
 
 /// The leader may have failed, and the cluster may need this vote to elect another.
 #[test]
-fn a_vote_does_not_wait_for_the_space_that_entries_need() {
+fn a_vote_is_persisted_while_entries_wait_for_disk_space() {
     for is_late in [false, true] {
         vote_on_a_full_disk(is_late);
     }
@@ -385,7 +385,7 @@ impl LogWriter for NoRoomForNotes {
 /// The corruption marker is persisted once there is space, unless the log was repaired first. A
 /// marker written after the repair would be stale.
 #[test]
-fn a_loss_that_was_repaired_is_not_noted_any_more() {
+fn a_repaired_loss_writes_no_corruption_marker() {
     for is_repaired in [false, true] {
         let (_, mut writes) = writes(1);
         let mut write = writes.remove(0);

@@ -182,7 +182,7 @@ fn is_permitted(who: Privilege, required: Privilege) -> bool {
 }
 
 #[tokio::test]
-async fn each_method_asks_for_what_it_needs() {
+async fn each_method_requires_its_permission() {
     let names: Vec<_> =
         ROWS.iter().map(|(it, rows)| (*it, rows.iter().map(|row| row.0).collect())).collect();
     let all: Vec<(&str, Vec<&str>)> = API.iter().map(|(it, all)| (*it, all.to_vec())).collect();
@@ -240,7 +240,7 @@ async fn post(server: &RunningServer, token: &str, path: &str) -> String {
 }
 
 #[tokio::test]
-async fn each_path_of_the_json_api_asks_for_the_same() {
+async fn each_json_api_path_requires_the_permission_of_its_method() {
     let dir = tempfile::tempdir().unwrap();
     let (server, ..) = start(&dir).await;
     let mut tokens = Vec::new();
@@ -268,7 +268,7 @@ async fn each_path_of_the_json_api_asks_for_the_same() {
 
 /// Covers nested operations and implicit accesses, the subjects of two security advisories in 2026.
 #[test]
-fn all_that_a_transaction_touches_is_asked_for() {
+fn a_transaction_requires_permission_for_every_key_it_accesses() {
     let put = |key: &'static str| pb::RequestOp {
         request: Some(pb::request_op::Request::RequestPut(pb::PutRequest {
             key: key.into(),

@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_there_is_known() {
+    fn only_existing_paths_are_known() {
         for path in ["/health", "/livez", "/livez/serializable_read", "/readyz/non_learner"] {
             assert!(is_known(path), "{path}");
         }

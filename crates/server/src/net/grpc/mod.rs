@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_the_same_however_it_is_cut() {
+    fn a_message_decodes_the_same_however_it_is_split() {
         let frame = encode(&request(), 100).unwrap();
         for size in 1..=frame.len() {
             let pieces = frame.chunks(size).map(Bytes::copy_from_slice);
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_is_not_one_message_is_refused() {
+    fn a_frame_that_is_not_one_message_is_rejected() {
         let frame = encode(&request(), 100).unwrap();
         let doubled = Bytes::from([&frame[..], &frame[..]].concat());
         let compressed = Bytes::from([&[1], &frame[1..]].concat());
@@ -506,7 +506,7 @@ mod tests {
 
     /// The limit applies after decompression.
     #[test]
-    fn a_request_that_grows_too_large_is_refused() {
+    fn a_request_that_grows_too_large_is_rejected() {
         let refused = receive_encoded([gzipped(&vec![0; (2 << 20) + 1])], "gzip").unwrap_err();
         assert_eq!(refused.code(), Code::ResourceExhausted);
         let text = "grpc: received message after decompression larger than max 2097152";
@@ -515,7 +515,7 @@ mod tests {
 
     /// The length prefix is checked before the message is buffered.
     #[test]
-    fn the_refusal_of_a_large_message_names_both_sizes() {
+    fn the_error_for_an_oversized_message_includes_both_sizes() {
         let status = receive_pieces([Bytes::from_static(&[0, 1, 0, 0, 0])]).unwrap_err();
         assert_eq!(
             status.message(),
@@ -525,7 +525,7 @@ mod tests {
 
     /// A range can exceed the message limit, which must not cause a panic.
     #[test]
-    fn an_answer_that_is_too_large_is_refused() {
+    fn an_oversized_response_is_rejected() {
         let length = request().encoded_len();
         assert!(encode(&request(), length).is_ok());
         let status = encode(&request(), length - 1).unwrap_err();

@@ -53,7 +53,7 @@ fn founded() -> (MemberRegistry, Membership) {
 
 /// What the flags say and what is derived from the membership are the same members.
 #[test]
-fn the_first_members_keep_their_ids_when_they_are_followed() {
+fn initial_members_keep_their_ids_when_the_membership_is_applied() {
     let (registry, membership) = founded();
     let (before, ids) = (registry.members(), registry.ids());
     registry.follow(AT, &membership);
@@ -72,7 +72,7 @@ fn a_server_knows_where_clients_reach_it_before_the_log_does() {
 
 /// Each member tells of its own alarms; this one's are what it knows itself.
 #[test]
-fn alarms_are_those_that_each_member_has_told_of() {
+fn alarms_reflect_the_reports_of_each_member() {
     let (registry, _) = founded();
     let (me, other) = (registry.me().id, registry.members()[1].id);
     let corrupt = Alarms { corrupt: true, ..Alarms::default() };
@@ -93,7 +93,7 @@ fn alarms_are_those_that_each_member_has_told_of() {
 
 /// A server that joins knows neither the token nor who the first members were.
 #[test]
-fn records_tell_a_newcomer_who_everyone_is() {
+fn records_identify_all_members_to_a_new_member() {
     let (registry, mut membership) = founded();
     for change in registry.unrecorded(&registry.members()) {
         let Change::Update { id, context, .. } = change else { panic!("{change:?}") };
@@ -143,7 +143,7 @@ fn a_cluster_that_was_rebuilt_has_its_new_id_for_ever() {
 }
 
 #[test]
-fn whoever_is_missing_from_a_later_membership_was_removed() {
+fn a_member_missing_from_a_later_membership_is_removed() {
     let (registry, membership) = founded();
     registry.follow(AT, &membership);
     let mut later = membership;
@@ -161,7 +161,7 @@ fn whoever_is_missing_from_a_later_membership_was_removed() {
 /// Until the joint membership is left its quorum needs both halves: a server that stopped
 /// when it read that it is to go could take the quorum with it.
 #[test]
-fn whoever_is_leaving_is_not_removed_yet() {
+fn a_leaving_member_is_not_removed_yet() {
     let (registry, membership) = founded();
     registry.follow(AT, &membership);
     let mut joint = membership;
@@ -180,7 +180,7 @@ fn whoever_is_leaving_is_not_removed_yet() {
 
 /// What is only in the log may be cut from it.
 #[test]
-fn a_removal_that_is_not_committed_removes_nobody() {
+fn an_uncommitted_removal_removes_no_member() {
     let (registry, membership) = founded();
     let mut later = membership.clone();
     later.members.remove(0);
@@ -196,7 +196,7 @@ fn a_removal_that_is_not_committed_removes_nobody() {
 
 /// A damaged log may end where this server was a learner still.
 #[test]
-fn a_server_refuses_nobody_as_a_learner_before_that_is_certain() {
+fn a_server_rejects_no_request_as_a_learner_until_its_role_is_confirmed() {
     let (registry, mut membership) = founded();
     membership.members[0].role = MemberRole::Learner { promotion: Promotion::ByHand };
     registry.expect(&membership);
@@ -206,7 +206,7 @@ fn a_server_refuses_nobody_as_a_learner_before_that_is_certain() {
 }
 
 #[test]
-fn a_member_is_called_what_it_says_until_the_log_knows() {
+fn a_member_uses_its_self_reported_name_until_the_log_records_one() {
     let (registry, mut membership) = founded();
     let newcomer = registry.newcomer(vec!["http://c:2380".to_owned()], Duration::ZERO);
     let mut third = membership.members[0].clone();
@@ -268,7 +268,7 @@ fn the_log_has_the_client_urls_once_all_members_know_that() {
 
 /// An older program, or one that is told to stay at a lower level.
 #[test]
-fn a_server_that_the_cluster_has_outgrown_says_what_to_start() {
+fn an_outdated_server_reports_the_required_version() {
     let (registry, mut membership) = founded();
     registry.limit_level(1);
     registry.follow(AT, &membership);

@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_are_counted_by_method_and_code() {
+    fn requests_are_counted_by_method_and_code() {
         let methods = Methods::new(&[("etcdserverpb.KV", &["Put", "Range"])]);
         assert!(methods.get("/made/up").is_none());
         let put = methods.get("/etcdserverpb.KV/Put").unwrap();

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_says_its_version_and_cannot_fill_the_page() {
+    fn client_versions_are_recorded_with_bounded_cardinality() {
         let versions = ClientVersions::default();
         for said in [Some("3.7"), Some("3.7"), None, Some("3\"} 1"), Some("")] {
             versions.count(said, false);

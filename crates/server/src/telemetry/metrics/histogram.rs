@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_counts_in_all_buckets_that_hold_it() {
+    fn histogram_buckets_are_cumulative() {
         let times = CallTimes::default();
         assert!(times.is_empty());
         for millis in [5, 6, 60_000] {

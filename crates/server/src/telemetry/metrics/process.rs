@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_linux_says_is_read() {
+    fn linux_process_statistics_are_parsed() {
         let stat = "7 (a) (b c) S 1 7 7 0 -1 4 90 0 0 0 250 50 0 0 20 0 4 0 66 9 9";
         assert_eq!(cpu_seconds(stat), Some(3.0));
         assert_eq!(start_seconds(stat), Some(0.66));

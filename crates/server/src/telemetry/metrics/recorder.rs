@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_reported_is_shown_as_prometheus_reads_it() {
+    fn metrics_are_rendered_in_the_prometheus_format() {
         let recorder = Recorder::default();
         metrics::with_local_recorder(&recorder, || {
             metrics::describe_histogram!("kontiki_log_sync_seconds", "Time of a sync.");

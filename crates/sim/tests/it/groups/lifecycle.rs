@@ -349,7 +349,7 @@ fn a_removed_replica_reports_its_removal() {
 }
 
 #[test]
-fn a_replica_without_a_leader_asks_any_host_that_returns() {
+fn a_replica_without_a_leader_queries_any_host_that_returns() {
     let mut cluster = Cluster::new(6);
     cluster.create_all(1);
     cluster.isolate(3);

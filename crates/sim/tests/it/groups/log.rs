@@ -263,7 +263,7 @@ fn a_power_failure_at_any_operation_loses_nothing_while_segments_are_rewritten()
 }
 
 #[test]
-fn corruption_or_loss_of_a_rewritten_segment_is_noticed() {
+fn corruption_or_loss_of_a_rewritten_segment_is_detected() {
     let disk = SimDisk::new();
     let mut script = Script::new(&disk, 7);
     script.pin_and_churn(60).unwrap();
@@ -361,7 +361,7 @@ fn corruption_at_the_end_of_the_log_affects_all_groups_and_is_remembered() {
 }
 
 #[test]
-fn a_missing_or_truncated_segment_is_noticed() {
+fn a_missing_or_truncated_segment_is_detected() {
     let (disk, model) = filled();
     for path in segments(&disk) {
         let (missing, truncated) = (disk.fork(), disk.fork());

@@ -58,7 +58,7 @@ fn followers_count_the_timeout_from_the_last_heartbeat_of_a_dead_host() {
 }
 
 #[test]
-fn a_restart_between_two_heartbeats_is_noticed() {
+fn a_restart_between_two_heartbeats_is_detected() {
     let mut cluster = Cluster::idle(1);
     let restarted = cluster.leader(1);
     cluster.hosts.crash(restarted);
@@ -174,7 +174,7 @@ fn cut_link(cluster: &mut Cluster, a: u64, b: u64) {
 }
 
 #[test]
-fn a_cut_link_to_one_follower_causes_no_election() {
+fn a_partitioned_link_to_one_follower_causes_no_election() {
     let mut cluster = Cluster::idle(12);
     let leaders = |cluster: &Cluster| (1..=12).map(|it| cluster.leaders(it)).collect::<Vec<_>>();
     let before = leaders(&cluster);

@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_answer_in_a_transaction_is_taken_apart_as_well() {
+    fn a_large_response_in_a_transaction_is_also_chunked() {
         use pb::response_op::Response::{ResponsePut, ResponseRange};
         let op = |response| pb::ResponseOp { response: Some(response) };
         let responses = vec![
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_is_refused() {
+    fn a_malformed_message_is_rejected() {
         let kind = method_at("/kv/range").unwrap().output();
         for bytes in [&[0x0a, 9, 1][..], &[0x0a], &[0x0b], &[0x20]] {
             let mut json = Json::of(kind.clone(), Bytes::copy_from_slice(bytes));

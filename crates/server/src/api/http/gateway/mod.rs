@@ -308,7 +308,7 @@ mod tests {
     use super::{json::translate, request::encode, *};
 
     #[test]
-    fn every_path_leads_to_a_method_and_every_method_has_one() {
+    fn every_path_maps_to_a_method_and_every_method_has_a_path() {
         for (path, name) in PATHS {
             assert!(method_at(path).is_some_and(|method| method.full_name() == *name), "{path}");
         }
