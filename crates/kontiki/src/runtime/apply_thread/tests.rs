@@ -1,4 +1,4 @@
-//! Who applies what, and in which order.
+//! Tests of which commands are applied inline or on the apply thread, and of their order.
 
 use std::{io, ops::RangeInclusive, thread};
 
@@ -11,7 +11,7 @@ use crate::{
     node_logic::{ApplierParts, Position},
 };
 
-/// Which commands it was given, and whether by the apply thread.
+/// Records each applied command, and whether it ran on the apply thread.
 #[derive(Clone, Debug, Default)]
 struct Diary(Arc<Mutex<Vec<(Bytes, bool)>>>);
 
@@ -46,7 +46,7 @@ impl LogReader for NoLog {
     }
 }
 
-/// Jobs with these commands are handed over, one after the other, before the thread begins.
+/// Submits these jobs in order before the apply thread starts, and returns the applied commands.
 fn apply(jobs: &[&[&'static str]]) -> Vec<(Bytes, bool)> {
     let diary = Diary::default();
     let position = Position { applied: EntryId::ZERO, membership: None, has_state: true };
@@ -87,14 +87,14 @@ fn apply(jobs: &[&[&'static str]]) -> Vec<(Bytes, bool)> {
 }
 
 #[test]
-fn what_is_brief_is_applied_at_once_and_overtakes_nothing() {
+fn brief_commands_are_applied_inline_and_in_order() {
     let applied = apply(&[&["brief 1", "brief 2"], &["long 3"], &["brief 4"]]);
     let expected = [("brief 1", false), ("brief 2", false), ("long 3", true), ("brief 4", true)];
     assert_eq!(applied, expected.map(|(command, by)| (Bytes::from_static(command.as_bytes()), by)));
 }
 
 #[test]
-fn many_commands_are_left_to_the_thread_and_so_are_those_with_a_long_one() {
+fn large_jobs_and_jobs_with_a_slow_command_run_on_the_apply_thread() {
     for job in [&["brief"; inline_limit::COMMANDS_MIN + 1][..], &["brief", "long"]] {
         assert!(apply(&[job]).iter().all(|(_, is_thread)| *is_thread), "{job:?}");
     }
