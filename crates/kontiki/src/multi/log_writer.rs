@@ -317,8 +317,8 @@ impl LogWriter {
             }
             let began = self.clock.now();
             if !groups.is_empty() {
-                self.log.write(&queue::writes_of(&self.queued, &groups))?;
-            } else if !self.write_prefix(space.entry_bytes)? {
+                self.write_whole(&groups, SharedLog::write)?;
+            } else if !self.write_prefix(space.entry_bytes, frame_bytes)? {
                 break;
             }
             self.syncs.record((self.clock.now() - began).as_secs_f64());
@@ -333,13 +333,18 @@ impl LogWriter {
 
     /// Writes the start of a queue that exceeds `space_bytes`. Its group can then apply and purge
     /// those entries, which frees the space for the rest. Returns whether it wrote anything.
-    fn write_prefix(&mut self, space_bytes: u64) -> Result<bool, LogError> {
+    fn write_prefix(&mut self, space_bytes: u64, frame_bytes: u64) -> Result<bool, LogError> {
         for (&group, queued) in self.queued.iter_mut().filter(|it| !self.purges.is_held(*it.0)) {
-            let Some(batches) = queued.prefix(space_bytes.min(WRITE_BYTES_MAX as u64)) else {
+            let Some(batches) = queued.prefix(space_bytes, frame_bytes) else {
                 continue;
             };
-            self.log.write(&[GroupWrite { group, batches, lost: None, purge: None }])?;
-            let written = queued.remove_prefix();
+            let count = batches.len();
+            let result = self.log.write(&[GroupWrite { group, batches, lost: None, purge: None }]);
+            if result.is_err() && self.log.has_unfinished_frame() {
+                queued.note_unfinished(count);
+            }
+            result?;
+            let written = queued.remove_prefix(count);
             self.report_written(group, written);
             return Ok(true);
         }
@@ -352,9 +357,7 @@ impl LogWriter {
             (space.segment_bytes / RESERVED_FRAME_DIVISOR).max(RESERVED_FRAME_BYTES_MIN);
         loop {
             let groups = self.select(bytes_max, bytes_max, true);
-            if groups.is_empty()
-                || !self.log.write_reserved(&queue::writes_of(&self.queued, &groups))?
-            {
+            if groups.is_empty() || !self.write_whole(&groups, SharedLog::write_reserved)? {
                 return Ok(());
             }
             self.complete(groups);
@@ -378,11 +381,22 @@ impl LogWriter {
             total += bytes;
             total - bytes <= frame_bytes && total <= space_bytes
         };
-        let groups: Vec<GroupId> = candidates.into_iter().take_while(fits).map(|it| it.1).collect();
-        for group in &groups {
-            self.queued.entry(*group).and_modify(Queued::note_attempt);
+        candidates.into_iter().take_while(fits).map(|(_, group)| group).collect()
+    }
+
+    /// Passes the whole queues of `groups` to `write`.
+    fn write_whole<T>(
+        &mut self,
+        groups: &[GroupId],
+        write: impl FnOnce(&mut SharedLog, &[GroupWrite<'_>]) -> Result<T, LogError>,
+    ) -> Result<T, LogError> {
+        let result = write(&mut self.log, &queue::writes_of(&self.queued, groups));
+        if result.is_err() && self.log.has_unfinished_frame() {
+            for &group in groups {
+                self.queued.entry(group).and_modify(|it| it.note_unfinished(it.jobs.batches.len()));
+            }
         }
-        groups
+        result
     }
 
     /// Reports that the whole queues of `groups` are durable.

@@ -242,6 +242,10 @@ impl FrameWriter {
         self.finish()
     }
 
+    pub(super) fn is_unfinished(&self) -> bool {
+        self.unfinished.is_some()
+    }
+
     /// Completes the frame that is being written, if any.
     pub(super) fn finish(&mut self) -> Result<(), LogError> {
         let Some(frame) = &self.unfinished else { return Ok(()) };

@@ -354,6 +354,12 @@ impl SharedLog {
         }
     }
 
+    /// Returns whether a frame has found the disk full, and will be completed by the next write.
+    #[must_use]
+    pub fn has_unfinished_frame(&self) -> bool {
+        self.frames.is_unfinished()
+    }
+
     /// Returns the purges that the size limit requires and that have not happened yet.
     pub fn pending_purges(&mut self) -> Vec<PendingPurge> {
         self.quota.pending(&self.index.lock())

@@ -17,7 +17,7 @@ pub(super) struct Queued {
     /// The tickets of all batches but the last, whose ticket is in `jobs`.
     earlier_tickets: Vec<WriteTicket>,
     /// The number of leading batches that a failed write may still complete. They stay together.
-    attempted_count: usize,
+    unfinished_count: usize,
 }
 
 impl Queued {
@@ -28,9 +28,9 @@ impl Queued {
         self.jobs.add(job);
     }
 
-    /// Records that the whole queue is about to be written.
-    pub(super) fn note_attempt(&mut self) {
-        self.attempted_count = self.jobs.batches.len();
+    /// Records that a failed write of the first `count` batches may still be completed.
+    pub(super) fn note_unfinished(&mut self, count: usize) {
+        self.unfinished_count = self.unfinished_count.max(count);
     }
 
     /// The latest term and vote, with commit index 0, unless they were written ahead of the entries.
@@ -39,19 +39,23 @@ impl Queued {
         vote.filter(|vote| self.voted != Some(*vote))
     }
 
-    /// Prepares the longest proper prefix whose entries fit into `bytes_max` for a write. Call
-    /// [`remove_prefix`](Self::remove_prefix) once the returned batches are durable.
-    pub(super) fn prefix(&mut self, bytes_max: u64) -> Option<&[WriteBatch]> {
-        let mut total = 0;
-        let fits = |batch: &&WriteBatch| {
-            total += batch_bytes(batch) as u64;
-            total <= bytes_max
+    /// Prepares a proper prefix of the batches for a write. It fits into `space_bytes`, and exceeds
+    /// `frame_bytes` only if it cannot be shorter.
+    pub(super) fn prefix(&mut self, space_bytes: u64, frame_bytes: u64) -> Option<&[WriteBatch]> {
+        let count_within = |bytes_max: u64| {
+            let mut total = 0;
+            let fits = |batch: &&WriteBatch| {
+                total += batch_bytes(batch) as u64;
+                total <= bytes_max
+            };
+            self.jobs.batches[..self.earlier_tickets.len()].iter().take_while(fits).count()
         };
-        let count = self.jobs.batches[..self.earlier_tickets.len()].iter().take_while(fits).count();
-        if count < self.attempted_count.max(1) || self.unwritten_vote().is_some() {
+        let count = count_within(space_bytes.min(frame_bytes)).max(self.unfinished_count).max(1);
+        // The vote and the record of lost entries are written first.
+        let must_wait = self.unwritten_vote().is_some() || self.jobs.lost.is_some();
+        if count_within(space_bytes) < count || must_wait {
             return None;
         }
-        self.attempted_count = count;
         let batches = &mut self.jobs.batches[..count];
         // An earlier term or vote must not replace the one that is already durable.
         for state in batches.iter_mut().filter_map(|batch| batch.hard_state.as_mut()) {
@@ -60,9 +64,9 @@ impl Queued {
         Some(batches)
     }
 
-    /// Removes and returns the latest [`prefix`](Self::prefix).
-    pub(super) fn remove_prefix(&mut self) -> Waiting {
-        let count = std::mem::take(&mut self.attempted_count);
+    /// Removes and returns a durable [`prefix`](Self::prefix) of `count` batches.
+    pub(super) fn remove_prefix(&mut self, count: usize) -> Waiting {
+        self.unfinished_count = 0;
         let batches: Vec<WriteBatch> = self.jobs.batches.drain(..count).collect();
         self.jobs.bytes -= batches.iter().map(batch_bytes).sum::<usize>();
         self.ordinary_count = self.ordinary_count.saturating_sub(count);
