@@ -45,9 +45,6 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(1);
 /// Snapshots have the rest of the reserve to themselves for this long after the disk has filled up.
 const CATCH_UP_AFTER: Duration = Duration::from_secs(2);
 
-/// Once the disk has been full for this long, unflushed entries are covered by snapshots.
-const OVERDUE_AFTER: Duration = Duration::from_secs(10);
-
 /// A frame takes at most half of a segment, but may always have this size.
 const FRAME_BYTES_MIN: u64 = 32 << 10;
 
@@ -269,11 +266,10 @@ impl LogWriter {
         if has_more {
             self.note_write();
         }
-        let is_overdue = self.low_since.is_some_and(|since| since + OVERDUE_AFTER <= now);
-        let required = if is_overdue { PurgeUrgency::Overdue } else { PurgeUrgency::Required };
         self.reports.extend(requests.iter().map(
             |&PurgeRequest { group, upto, is_required, .. }| {
-                let urgency = if is_required { required } else { PurgeUrgency::Optional };
+                let urgency =
+                    if is_required { PurgeUrgency::Required } else { PurgeUrgency::Optional };
                 LogReport::Compact(group, upto, urgency)
             },
         ));

@@ -37,6 +37,9 @@ const STORED_READS_MAX: usize = 64;
 /// The interval between state hash comparisons.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A required purge uses a snapshot if a persistent state machine flushes nothing for this long.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// An instruction for the driver, which can execute it immediately. Each worker's jobs must keep
 /// their order. Only messages may be dropped. `W` is the reply handle of a request.
 ///
@@ -129,6 +132,8 @@ pub struct Node<S: StateMachine, W> {
     applied_index: Index,
     /// The last applied index that the state machine has made durable.
     machine_durable: Index,
+    /// Since when a required purge has waited for that index to advance.
+    unflushed_since: Option<Timestamp>,
     soft_state: SoftState,
     /// Counts the reads queued for the state machine. Each holds a clone.
     queued_reads: Arc<()>,
@@ -177,6 +182,7 @@ impl<S: StateMachine, W> Node<S, W> {
             compare_at: Timestamp(0),
             applied_index,
             machine_durable: if is_in_memory { Index::ZERO } else { applied_index },
+            unflushed_since: None,
             soft_state: replica.status().soft_state,
             queued_reads: Arc::new(()),
             stored_reads: 0,
@@ -319,11 +325,17 @@ impl<S: StateMachine, W> Node<S, W> {
         };
         self.core_mut().request_purge(upto);
         // A persistent state machine normally makes the entries durable without a snapshot.
-        let is_late = urgency == PurgeUrgency::Overdue && upto <= self.applied_index;
+        let awaits_flush =
+            !self.scheduler.is_in_memory() && self.machine_durable < upto.min(self.applied_index);
+        let is_stalled = awaits_flush
+            && urgency != PurgeUrgency::Optional
+            && *self.unflushed_since.get_or_insert(now) + FLUSH_TIMEOUT <= now;
+        let is_late =
+            is_stalled || (urgency == PurgeUrgency::Overdue && upto <= self.applied_index);
         if self.machine_durable < upto && (self.scheduler.is_in_memory() || is_late) {
             self.scheduler.cover(now, upto);
         }
-        !self.scheduler.is_in_memory() && self.machine_durable < upto.min(self.applied_index)
+        awaits_flush
     }
 
     /// Gives the driver access to quiescence and throttling, which need no request tracking.
@@ -484,7 +496,9 @@ impl<S: StateMachine, W> Node<S, W> {
     /// Records that the state machine has applied the log up to `upto`.
     fn note_applied(&mut self, now: Timestamp, upto: Index, durable: Index) {
         self.applied_index = upto;
-        self.machine_durable = durable;
+        if std::mem::replace(&mut self.machine_durable, durable) < durable {
+            self.unflushed_since = None;
+        }
         self.report_applied(now);
         self.settle_snapshots();
     }
