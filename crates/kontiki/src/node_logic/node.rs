@@ -507,6 +507,10 @@ impl<S: StateMachine, W> Node<S, W> {
     /// continues from them or the disk is full. They would otherwise fill this disk before those of
     /// the peers.
     fn maybe_remove_snapshots(&mut self, now: Timestamp) {
+        if self.scheduler.is_in_memory() {
+            return;
+        }
+        self.scheduler.take_received();
         let last = self.scheduler.durable_index();
         if last == Index::ZERO || self.machine_durable < last {
             return;

@@ -156,7 +156,7 @@ impl<R> SnapshotScheduler<R> {
 
     /// Adopts the received snapshot if the state machine has reached its last entry by applying the
     /// log.
-    fn take_received(&mut self) {
+    pub(super) fn take_received(&mut self) {
         let applied_index = self.applied_index;
         if let Some(meta) = self.received.take_if(|meta| meta.last.index <= applied_index) {
             self.keep(meta);
