@@ -85,12 +85,14 @@ fn full_of_unflushed_entries() -> Cluster {
     let mut cluster = cluster(PERSISTENT, 1, 1 << 30);
     (1..=3).for_each(|host| cluster.hosts.defer_flushes(host, 1));
     (0..100).for_each(|_| write_eventually(&mut cluster, 1, 1));
-    for host in 1..=3 {
-        let disk = cluster.hosts.disk(host);
-        disk.set_capacity(disk.used() + 200_000);
+    // Rewriting the segments frees some space after the first round.
+    for _ in 0..2 {
+        for host in 1..=3 {
+            let disk = cluster.hosts.disk(host);
+            disk.set_capacity(disk.used());
+        }
+        cluster.run(2_000);
     }
-    assert!((0..20).any(|_| is_no_space(&cluster.write_bytes(1, 1, COMMAND_BYTES))));
-    cluster.run(3_000);
     (1..=3).for_each(|host| assert!(cluster.status(host).is_storage_full));
     cluster
 }
