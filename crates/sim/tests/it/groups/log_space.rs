@@ -89,7 +89,7 @@ fn full_of_unflushed_entries() -> Cluster {
     for _ in 0..2 {
         for host in 1..=3 {
             let disk = cluster.hosts.disk(host);
-            disk.set_capacity(disk.used());
+            disk.set_capacity(disk.used() + 20_000); // enough for a snapshot
         }
         cluster.run(2_000);
     }
