@@ -32,7 +32,7 @@ use crate::{
     api::handle::{Phase, applying_for},
     node_logic::{
         Allowance, Applier, ApplyEvent, ApplyJob, LogEvent, LogJob, PurgeUrgency, StoredRead,
-        remove_snapshots,
+        remove_snapshots, remove_snapshots_upto,
     },
     runtime::{
         apply_thread,
@@ -534,6 +534,11 @@ impl<S: StateMachine> Resources<S> for Shared<'_, S> {
     fn settle_snapshots(&mut self, durable: Index) {
         let settle = self.files.job(move |files| files.snapshots().settle(durable));
         self.outputs.jobs.push((Pool::Io, settle));
+    }
+
+    fn remove_snapshots(&mut self, upto: Index) {
+        let remove = self.files.job(move |files| remove_snapshots_upto(files.snapshots(), upto));
+        self.outputs.jobs.push((Pool::Io, remove));
     }
 
     fn send_hashes(&mut self, hashes: Vec<AppliedHash>) {

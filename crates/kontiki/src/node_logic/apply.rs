@@ -10,7 +10,7 @@ use kontiki_raft::{
     Apply, Bytes, Entry, EntryId, Index, Membership, Payload, Rejection, SnapshotMeta, Term,
 };
 
-use super::{AppliedHash, applied_hash::HashWindow, recovery::remove_snapshots_upto};
+use super::{AppliedHash, applied_hash::HashWindow};
 use crate::{
     Batch, Command, Fault, LogFailure, LogReader, ReadError, RequestId, SessionBatch, SessionId,
     SessionRefusal, SessionStep, SessionTable, StateMachine,
@@ -46,8 +46,6 @@ pub enum ApplyJob<S> {
     Freeze,
     /// Hash the state now, before the end of the current window.
     Hash,
-    /// Remove the snapshot files up to this index, which the durable state has superseded.
-    RemoveSnapshots(Index),
 }
 
 impl<S> fmt::Debug for ApplyJob<S> {
@@ -59,7 +57,6 @@ impl<S> fmt::Debug for ApplyJob<S> {
             Self::Membership(at, _) => f.debug_tuple("Membership").field(at).finish(),
             Self::Freeze => f.write_str("Freeze"),
             Self::Hash => f.write_str("Hash"),
-            Self::RemoveSnapshots(upto) => f.debug_tuple("RemoveSnapshots").field(upto).finish(),
         }
     }
 }
@@ -254,9 +251,7 @@ impl<S: StateMachine> Applier<S> {
         if self.has_failed {
             return;
         }
-        if self.stalled.is_some()
-            && !matches!(job, ApplyJob::Read(_) | ApplyJob::RemoveSnapshots(_))
-        {
+        if self.stalled.is_some() && !matches!(job, ApplyJob::Read(_)) {
             self.deferred.push_back(job);
             return;
         }
@@ -344,10 +339,6 @@ impl<S: StateMachine> Applier<S> {
                     Ok(frozen) => self.frozen = Some(frozen),
                     Err(error) => events.push(ApplyEvent::NotFrozen(error)),
                 }
-                Ok(())
-            }
-            ApplyJob::RemoveSnapshots(upto) => {
-                self.parts.snapshots.iter().for_each(|files| remove_snapshots_upto(files, upto));
                 Ok(())
             }
             ApplyJob::Hash => {

@@ -34,7 +34,7 @@ pub use log_worker::{
 pub(crate) use node::PurgeUrgency;
 pub use node::{Node, NodeAction, NodeSettings};
 pub use observation::{Observation, Observer};
-pub use recovery::{Start, recover, remove_snapshots};
+pub use recovery::{Start, recover, remove_snapshots, remove_snapshots_upto};
 pub use space::{SpaceSource, SpaceSources};
 pub use stored_read::{StoredEvent, StoredRead};
 

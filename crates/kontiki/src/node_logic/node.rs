@@ -59,6 +59,7 @@ pub enum NodeAction<S: StateMachine, W> {
         session: Session,
     },
     SettleSnapshots(Index),
+    RemoveSnapshots(Index),
     TellHashes(Vec<AppliedHash>),
     Membership(EntryId, Arc<Membership>),
     SoftState(SoftState),
@@ -523,7 +524,7 @@ impl<S: StateMachine, W> Node<S, W> {
         });
         if !is_needed && (is_storage_full || last < log_start.index) {
             self.scheduler.forget(last);
-            self.actions.push(NodeAction::Apply(ApplyJob::RemoveSnapshots(last)));
+            self.actions.push(NodeAction::RemoveSnapshots(last));
         }
     }
 

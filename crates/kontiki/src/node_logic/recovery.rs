@@ -114,7 +114,7 @@ pub fn remove_snapshots(snapshots: &Snapshots) {
 }
 
 /// Deletes the snapshots that end at or before `upto`, and logs any failure.
-pub(super) fn remove_snapshots_upto(snapshots: &Snapshots, upto: Index) {
+pub fn remove_snapshots_upto(snapshots: &Snapshots, upto: Index) {
     let all = snapshots.list().into_iter();
     for SnapshotInfo { meta, .. } in all.filter(|info| info.meta.last.index <= upto) {
         if let Err(error) = snapshots.remove(meta.last) {

@@ -8,7 +8,7 @@ use std::{
 
 use kontiki_log::{Snapshots, shared::GroupId};
 use kontiki_raft::{EntryId, Envelope, Index, Membership, NodeId, Session, Timestamp};
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, task::JoinSet};
 
 use super::{
     apply_thread::ApplyJobs,
@@ -20,7 +20,7 @@ use super::{
 use crate::{
     AppliedHash, Clock, Fault, Inbox, KnownStores, Links, SnapshotTransfer, StateMachine, Status,
     api::handle::Phase,
-    node_logic::{ApplyJob, LogJob, StoredRead, remove_snapshots},
+    node_logic::{ApplyJob, LogJob, StoredRead, remove_snapshots, remove_snapshots_upto},
     transport::InboxReceiver,
 };
 
@@ -45,6 +45,8 @@ pub(crate) struct Dedicated<S: StateMachine> {
     pub(crate) links: Box<dyn Links>,
     pub(crate) threads: Threads<S>,
     pub(crate) snapshots: Option<Snapshots>,
+    /// The snapshot removals in flight.
+    pub(crate) removals: JoinSet<()>,
     pub(crate) has_strict_log_limit: bool,
 }
 
@@ -158,8 +160,9 @@ impl<S: StateMachine> Standalone<S> {
     async fn stop(self) {
         let (fault, phase) = self.driver.stop();
         drop(self.sources);
-        let Dedicated { links, threads, snapshots, .. } = self.resources;
+        let Dedicated { links, threads, snapshots, mut removals, .. } = self.resources;
         links.close().await;
+        while removals.join_next().await.is_some() {}
         if let Some(stores_write) = self.stores_write {
             // A panic was printed, and nothing else depends on it.
             drop(stores_write.await);
@@ -228,6 +231,13 @@ impl<S: StateMachine> Resources<S> for Dedicated<S> {
     fn settle_snapshots(&mut self, durable: Index) {
         if let Some(files) = &self.snapshots {
             files.settle(durable);
+        }
+    }
+
+    fn remove_snapshots(&mut self, upto: Index) {
+        if let Some(files) = self.snapshots.clone() {
+            while self.removals.try_join_next().is_some() {}
+            self.removals.spawn_blocking(move || remove_snapshots_upto(&files, upto));
         }
     }
 

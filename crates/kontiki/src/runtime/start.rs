@@ -336,7 +336,8 @@ impl<S: StateMachine> Ready<S> {
             Driver::new(DriverParts { node, identity, clock: Arc::clone(&clock), room, meters });
         let sources = Sources { internal, outlet, _keep: (events, inbox) };
         let has_strict_log_limit = self.has_strict_log_limit;
-        let resources = Dedicated { links, threads, snapshots, has_strict_log_limit };
+        let removals = tokio::task::JoinSet::new();
+        let resources = Dedicated { links, threads, snapshots, removals, has_strict_log_limit };
         let group = Standalone::new(driver, resources, sources, known_stores);
         tokio::spawn(group.run(clock).instrument(span));
         let Self { session_limits, extension, .. } = self;

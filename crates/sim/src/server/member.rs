@@ -10,8 +10,8 @@ use std::{
 };
 
 use kontiki::{
-    Applied, Bytes, EntryId, Index, NodeId, NodeIdentity, ProposeError, ReadError, Rejection,
-    Status,
+    Applied, Bytes, Disk as _, EntryId, Index, NodeId, NodeIdentity, ProposeError, ReadError,
+    Rejection, Status,
 };
 use kontiki_server::simulation::{GUARDS_LEVEL, Handlers, Machine};
 
@@ -25,6 +25,7 @@ use crate::{
     world::{
         CLUSTER_ID,
         application::{ENVELOPE, ENVELOPE_WITHOUT_SPACE},
+        data_dir,
         node::Process,
     },
 };
@@ -93,7 +94,12 @@ impl Member {
         let Self { id, disk, hosted, applied, .. } = self;
         let (used, capacity, store) =
             (disk.used(), disk.capacity(), hosted.machine.describe_store());
-        format!("{id} has applied {applied} and uses {used} of {capacity} bytes, with {store}")
+        let dir = data_dir(*id).join("snapshot");
+        let snapshots = disk.list(&dir).unwrap_or_default();
+        format!(
+            "{id} has applied {applied} and uses {used} of {capacity} bytes, with {store}, and \
+             the snapshot files {snapshots:?}"
+        )
     }
 
     /// Publishes the state of the node to the server and the checkers. Returns false if a real

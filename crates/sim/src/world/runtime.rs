@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use kontiki::{
     Event, Fault,
-    node_logic::{ApplyJob, LogJob},
+    node_logic::{ApplyJob, LogJob, remove_snapshots_upto},
 };
 use kontiki_raft::{Body, Envelope, LogWrite, Message, NodeId, Role};
 
@@ -277,6 +277,10 @@ impl World {
             Output::SendHashes(hashes) => self.send_hashes(id, &hashes),
             Output::SettleSnapshots(durable) => {
                 self.process(id)?.snapshots.settle(durable);
+                Ok(())
+            }
+            Output::RemoveSnapshots(upto) => {
+                remove_snapshots_upto(&self.process(id)?.snapshots, upto);
                 Ok(())
             }
             Output::Membership(at, membership) => self.on_membership(id, at, membership),

@@ -63,6 +63,7 @@ impl<S: StateMachine> Driver<S> {
             NodeAction::CancelSnapshot { to, session } => resources.cancel_snapshot(to, session),
             NodeAction::TellHashes(hashes) => resources.send_hashes(hashes),
             NodeAction::SettleSnapshots(durable) => resources.settle_snapshots(durable),
+            NodeAction::RemoveSnapshots(upto) => resources.remove_snapshots(upto),
             NodeAction::Membership(at, membership) => {
                 let members = membership.members.len();
                 tracing::info!(

@@ -108,6 +108,10 @@ pub trait Resources<S: StateMachine> {
     /// Lets received snapshots up to `durable` replace older ones.
     fn settle_snapshots(&mut self, durable: Index);
 
+    /// Deletes the snapshots up to `upto`. This must not wait for the state machine, which may be
+    /// waiting for their space.
+    fn remove_snapshots(&mut self, upto: Index);
+
     /// Sends state hashes to the peers.
     fn send_hashes(&mut self, hashes: Vec<AppliedHash>);
 

@@ -22,6 +22,7 @@ pub(super) enum Output {
     SendSnapshot(SnapshotTransfer),
     CancelSnapshot(NodeId, Session),
     SettleSnapshots(Index),
+    RemoveSnapshots(Index),
     SendHashes(Vec<AppliedHash>),
     Membership(EntryId, Arc<Membership>),
     SoftState(SoftState),
@@ -81,6 +82,10 @@ impl Resources<SimMachine> for Outputs {
 
     fn settle_snapshots(&mut self, durable: Index) {
         self.list.push(Output::SettleSnapshots(durable));
+    }
+
+    fn remove_snapshots(&mut self, upto: Index) {
+        self.list.push(Output::RemoveSnapshots(upto));
     }
 
     fn send_hashes(&mut self, hashes: Vec<AppliedHash>) {
