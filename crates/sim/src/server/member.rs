@@ -10,8 +10,8 @@ use std::{
 };
 
 use kontiki::{
-    Applied, Bytes, Disk as _, EntryId, Index, NodeId, NodeIdentity, ProposeError, ReadError,
-    Rejection, Status,
+    Applied, Bytes, EntryId, Index, NodeId, NodeIdentity, ProposeError, ReadError, Rejection,
+    Status,
 };
 use kontiki_server::simulation::{GUARDS_LEVEL, Handlers, Machine};
 
@@ -25,7 +25,6 @@ use crate::{
     world::{
         CLUSTER_ID,
         application::{ENVELOPE, ENVELOPE_WITHOUT_SPACE},
-        data_dir,
         node::Process,
     },
 };
@@ -94,11 +93,13 @@ impl Member {
         let Self { id, disk, hosted, applied, .. } = self;
         let (used, capacity, store) =
             (disk.used(), disk.capacity(), hosted.machine.describe_store());
-        let dir = data_dir(*id).join("snapshot");
-        let snapshots = disk.list(&dir).unwrap_or_default();
+        let mut sizes: BTreeMap<String, usize> = BTreeMap::new();
+        for path in disk.files() {
+            let kind = path.extension().unwrap_or_default().to_string_lossy().into_owned();
+            *sizes.entry(kind).or_default() += disk.content(&path).len();
+        }
         format!(
-            "{id} has applied {applied} and uses {used} of {capacity} bytes, with {store}, and \
-             the snapshot files {snapshots:?}"
+            "{id} has applied {applied} and uses {used} of {capacity} bytes {sizes:?}, with {store}"
         )
     }
 
