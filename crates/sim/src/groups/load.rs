@@ -130,6 +130,10 @@ impl Load {
         !self.shared.has_ended.get()
     }
 
+    fn is_large(&self, group: GroupId) -> bool {
+        0 < self.settings.snapshot_bytes && LARGE_GROUPS.contains(&group.0)
+    }
+
     /// Returns a random running replica that no permanent fault affects.
     fn replica(&mut self, group: GroupId) -> Option<(Host, Raft<Ledger>)> {
         let impaired = self.shared.impaired.borrow();
@@ -137,9 +141,19 @@ impl Load {
         let healthy = handles.iter().filter(|(id, _)| {
             !impaired.hosts.contains(*id) && !impaired.blocked.contains(&(**id, group))
         });
-        let replicas: Vec<_> = healthy
+        let mut replicas: Vec<_> = healthy
             .filter_map(|(_, host)| Some((host.clone(), host.group::<Ledger>(group).ok()?)))
             .collect();
+        // A request waits on a learner until it has its snapshot. That would pause the very load
+        // under which it must catch up.
+        if self.is_large(group) {
+            let members = lock(&self.client.checker).replicas.members(group);
+            let is_voter =
+                |host: &Host| members.iter().any(|it| it.host == host.id().0 && !it.is_learner);
+            if replicas.iter().any(|(host, _)| is_voter(host)) {
+                replicas.retain(|(host, _)| is_voter(host));
+            }
+        }
         (!replicas.is_empty()).then(|| self.client.draws.pick(&replicas).clone())
     }
 
@@ -172,10 +186,9 @@ impl Load {
 
     /// Writes and reads with one request at a time. Long pauses let some groups quiesce.
     async fn use_group(mut self, group: GroupId) {
+        let is_large = self.is_large(group);
         let draws = &mut self.client.draws;
-        let (millis, bytes) = match 0 < self.settings.snapshot_bytes
-            && LARGE_GROUPS.contains(&group.0)
-        {
+        let (millis, bytes) = match is_large {
             true => (draws.within(150..=500), self.settings.quiet_bytes),
             false => {
                 (draws.log_uniform(400..=20_000), draws.log_uniform(8..=self.settings.quiet_bytes))
