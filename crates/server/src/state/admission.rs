@@ -5,9 +5,9 @@
 //! [write window](crate::storage::reserve::Reserve::write_window), and queues the rest in order of
 //! arrival. Commands that need no space bypass the queue.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
-use kontiki::{Applied, Bytes, ProposeError, Rejection};
+use kontiki::{Applied, Bytes, Index, ProposeError, Rejection};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::state::{command::LogCommand, machine::Reply, service::Service};
@@ -22,13 +22,20 @@ const UNLIMITED_BYTES: u64 = 256 << 20;
 /// A canceled proposal with fewer permits releases them at once.
 const LINGERING_PERMITS_MIN: u32 = PERMITS / 64;
 
+/// How often a member checks whether proposals with an unknown outcome are resolved.
+const POLLS_PER_TIMEOUT: u32 = 4;
+
 /// The permits of the write window.
 #[derive(Debug)]
-pub(crate) struct WriteWindow(Arc<Semaphore>);
+pub(crate) struct WriteWindow {
+    permits: Arc<Semaphore>,
+    /// The permits of recent proposals with an unknown outcome. One task releases them all.
+    unresolved: Arc<Mutex<Option<OwnedSemaphorePermit>>>,
+}
 
 impl Default for WriteWindow {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(PERMITS as usize)))
+        Self { permits: Arc::new(Semaphore::new(PERMITS as usize)), unresolved: Arc::default() }
     }
 }
 
@@ -69,8 +76,35 @@ impl Service {
         let permit = permit.map_err(ProposeError::Rejected)?;
         let mut admission = Admission { service: self, permit };
         let result = self.raft.propose(command).await;
-        admission.permit = None;
+        let is_unknown = matches!(result, Err(ProposeError::Unknown { .. }));
+        if let Some(permit) = admission.permit.take().filter(|_| is_unknown) {
+            self.release_when_resolved(permit);
+        }
         result
+    }
+
+    /// Keeps `permit` until the entries in the local log are committed or overwritten. Otherwise,
+    /// each timeout or leader change would add another window of entries that no disk can reject.
+    fn release_when_resolved(&self, permit: OwnedSemaphorePermit) {
+        let shared = Arc::clone(&self.write_window.unresolved);
+        match &mut *shared.lock().unwrap_or_else(PoisonError::into_inner) {
+            Some(earlier) => return earlier.merge(permit),
+            empty => *empty = Some(permit),
+        }
+        let (env, raft) = (Arc::clone(&self.env), Arc::clone(&self.raft));
+        let interval = self.settings.timing.election_timeout / POLLS_PER_TIMEOUT;
+        self.env.spawn(Box::pin(async move {
+            env.sleep(interval).await;
+            let _permits = shared.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let mut last = Index(u64::MAX);
+            while let Ok(status) = raft.status().await {
+                last = last.min(status.last.index);
+                if last <= status.commit_index && status.soft_state.leader.is_some() {
+                    return;
+                }
+                env.sleep(interval).await;
+            }
+        }));
     }
 
     async fn acquire_window(
@@ -88,7 +122,7 @@ impl Service {
         // A write that exceeds the window runs alone.
         let permits = (growth.min(window) * u64::from(PERMITS)).div_ceil(window);
         let permits = u32::try_from(permits).unwrap_or(PERMITS);
-        let acquire = Arc::clone(&self.write_window.0).acquire_many_owned(permits);
+        let acquire = Arc::clone(&self.write_window.permits).acquire_many_owned(permits);
         let permit = self.env.timeout(self.settings.timing.request_timeout, acquire).await;
         permit.and_then(Result::ok).map(Some).ok_or(Rejection::Busy)
     }
