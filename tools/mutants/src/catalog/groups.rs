@@ -204,4 +204,16 @@ pub(super) const MUTANTS: &[Mutant] = &[
             ),
         ],
     ),
+    host(
+        "groups: purge the entries that a snapshot's receiver needs (regression)",
+        &[("Node::compact", "upto.min(self.replica.core().unneeded_index())", "upto")],
+    ),
+    host(
+        "groups: keep no-op and membership entries out of the reserve (regression)",
+        &[("Queued::is_urgent", "if has_urgent {", "if false && has_urgent {")],
+    ),
+    host(
+        "groups: write a queue only as a whole (regression)",
+        &[("Queued::prefix", "< count || must_wait", "< count || must_wait || true")],
+    ),
 ];
