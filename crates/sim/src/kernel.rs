@@ -6,7 +6,9 @@ mod channel;
 mod events;
 mod meter;
 mod minimize;
+#[cfg_attr(not(feature = "server"), expect(dead_code, reason = "the server uses all methods"))]
 mod tasks;
+#[cfg(feature = "server")]
 mod threads;
 mod timers;
 
@@ -17,6 +19,7 @@ pub(crate) use events::{EventId, EventQueue};
 pub(crate) use meter::{Meter, MeteredDisk, Usage};
 pub(crate) use minimize::{Candidate, Search};
 pub(crate) use tasks::{Tasks, Wakeups};
+#[cfg(feature = "server")]
 pub(crate) use threads::ThreadPool;
 pub(crate) use timers::Timers;
 
