@@ -179,7 +179,7 @@ async fn the_membership_is_unknown_until_a_corrupt_log_is_repaired() {
     let _second = start(2).await.unwrap();
     let _third = start(3).await.unwrap();
     is_repaired(&first).await;
-    eventually("it is told", || async { recorded.lock().unwrap().first().copied() }).await;
+    eventually("it is reported", || async { recorded.lock().unwrap().first().copied() }).await;
     assert_eq!(recorded.lock().unwrap()[0], 4);
     assert_eq!(first.snapshot_now().await.unwrap().membership.members.len(), 4);
 }
