@@ -59,10 +59,7 @@ pub(crate) fn spawn(shared: Arc<Shared>) -> io::Result<JoinHandle<()>> {
     spawn_thread("store-writer", move || {
         // The error is recorded in `shared`.
         if run(&shared).is_err() {
-            debug_assert!(
-                shared.check().is_err(),
-                "the writer error must be recorded in the store"
-            );
+            assert!(shared.check().is_err(), "the writer error must be recorded in the store");
         }
     })
 }
