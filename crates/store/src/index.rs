@@ -27,7 +27,7 @@ use crate::{
     },
     mvcc::hash::key_hash,
     storage::{
-        record::{Revision, Version},
+        record::{HEADER_BYTES, Revision, Version},
         segment::Location,
     },
 };
@@ -53,6 +53,8 @@ pub(crate) struct KeyIndex {
     keys: SortedMap<KeyEntry>,
     /// The number of keys whose newest version is a tombstone.
     deleted: usize,
+    /// The total length of all keys.
+    key_bytes: usize,
     /// The total length of the keys whose newest version is not a tombstone.
     live_key_bytes: usize,
     /// The sum of [`KeyEntry::hash`] over all keys. It does not cover values.
@@ -393,6 +395,7 @@ impl KeyIndex {
         Self {
             keys: SortedMap::new(),
             deleted: 0,
+            key_bytes: 0,
             live_key_bytes: 0,
             hash: 0,
             hot_bytes: 0,
@@ -407,13 +410,14 @@ impl KeyIndex {
         hot_bytes_max: usize,
     ) -> Self {
         let keys = SortedMap::from_sorted(entries);
-        let (mut deleted, mut live_key_bytes, mut hash) = (0, 0, 0_u64);
+        let (mut deleted, mut key_bytes, mut live_key_bytes, mut hash) = (0, 0, 0, 0_u64);
         for (key, entry) in keys.iter() {
+            key_bytes += key.len();
             deleted += usize::from(entry.newest.is_tombstone());
             live_key_bytes += entry.live_key_bytes(key);
             hash = hash.wrapping_add(entry.hash(key));
         }
-        Self { keys, deleted, live_key_bytes, hash, hot_bytes: 0, hot_bytes_max, hand: None }
+        Self { keys, deleted, key_bytes, live_key_bytes, hash, ..Self::new(hot_bytes_max) }
     }
 
     /// A hash of all keys and their newest versions, excluding values. It depends neither on the
@@ -445,6 +449,7 @@ impl KeyIndex {
             }
             Entry::Vacant(vacant) => {
                 self.deleted += usize::from(version.is_tombstone());
+                self.key_bytes += key.len();
                 let entry = vacant.insert(KeyEntry::new(version, location, None));
                 self.live_key_bytes += entry.live_key_bytes(key);
                 self.hash = self.hash.wrapping_add(entry.hash(key));
@@ -541,6 +546,7 @@ impl KeyIndex {
             }
             Entry::Vacant(vacant) => {
                 let version = Version { at, create_revision: at.main, version: 1, lease };
+                self.key_bytes += key.len();
                 vacant.insert(KeyEntry::new(&version, write(&version), value.map(Box::from)))
             }
         };
@@ -575,6 +581,11 @@ impl KeyIndex {
     /// The total length of the live keys.
     pub(crate) fn live_key_bytes(&self) -> usize {
         self.live_key_bytes
+    }
+
+    /// The total size of the tombstones that are the newest version of their key.
+    pub(crate) fn tombstone_bytes(&self) -> u64 {
+        (self.deleted * HEADER_BYTES + self.key_bytes - self.live_key_bytes) as u64
     }
 
     /// The number of live keys between two bounds, if it can be computed without visiting them.
@@ -632,14 +643,18 @@ impl KeyIndex {
         obsolete: &mut Vec<Location>,
     ) -> Option<Key> {
         let start = cursor.map_or(Bound::Unbounded, Bound::Excluded);
-        let mut deleted = 0;
-        let last = self.keys.retain_range((start, Bound::Unbounded), keys_max, |_, entry| {
+        let (mut deleted, mut key_bytes) = (0, 0);
+        let last = self.keys.retain_range((start, Bound::Unbounded), keys_max, |key, entry| {
             // Only deleted keys are removed, and they have no cached value.
             let remains = entry.compact(compact_revision, obsolete);
-            deleted += usize::from(!remains);
+            if !remains {
+                deleted += 1;
+                key_bytes += key.len();
+            }
             remains
         })?;
         self.deleted -= deleted;
+        self.key_bytes -= key_bytes;
         Some(last)
     }
 }

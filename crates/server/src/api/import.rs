@@ -29,7 +29,7 @@ pub(crate) async fn import(
         ImportAction::AdoptRoot => {
             call.permit.propose(service, &import::set_root_hash(request.root_hash)).await?;
         }
-        _ if !request.events.is_empty() && quota <= service.store.size_in_use_bytes() => {
+        _ if !request.events.is_empty() && quota <= service.store.quota_usage_bytes() => {
             return Err(Refusal::NoSpace.into());
         }
         // A stale guard is replaced, or reports that the permission was revoked.

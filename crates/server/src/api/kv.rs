@@ -160,7 +160,7 @@ pub(crate) async fn write(
     let counted = service.in_flight.count(bytes);
     if let Some(quota) = service.settings.limits.quota_bytes
         && request.needs_space()
-        && quota <= service.store.size_in_use_bytes() + counted.before
+        && quota <= service.store.quota_usage_bytes() + counted.before
     {
         return Err(Refusal::NoSpace.into());
     }

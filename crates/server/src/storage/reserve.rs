@@ -123,7 +123,7 @@ impl Reserve {
         let (size_before, claimed_before) = (store.size_bytes(), self.usage().claimed);
         let DiskSpace { capacity, free } = self.disk.space(&self.dir).ok()?;
         let size = size_before.min(store.size_bytes());
-        let (footprint, in_use) = (store.footprint_bytes(), store.size_in_use_bytes());
+        let (footprint, in_use) = (store.footprint_bytes(), store.quota_usage_bytes());
         let is_injected = self.faults.as_ref().is_some_and(Faults::is_disk_full);
 
         let mut usage = self.usage();
@@ -312,7 +312,7 @@ mod tests {
         let store = Store::in_memory(options).unwrap();
         let put = PutRequest { key: "k".into(), ..PutRequest::default() };
         store.apply(&[(1, 1, Request::Put(put))], (1, 1)).unwrap();
-        let in_use = store.size_in_use_bytes();
+        let in_use = store.quota_usage_bytes();
         for (bytes, quota_bytes, is_reached) in [
             (0, None, false),
             (u64::MAX, None, true),

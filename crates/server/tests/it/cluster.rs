@@ -148,6 +148,28 @@ fn a_downgrade_is_possible_until_the_feature_level_rises() {
     });
 }
 
+/// Compaction retains the tombstones of the current revision, which are as large as these keys.
+#[test]
+fn writes_resume_after_deleting_keys_without_values_at_the_quota() {
+    run(async {
+        let cluster = Cluster::configured(1, |_| {});
+        let mut options = ServerOptions::default();
+        options.quota_bytes = Some(20_000);
+        let server = Server::start_with(cluster.config(0), options).await.unwrap();
+        assert!(server.ready().await);
+        let mut client = etcd_client(server.client_addresses()[0].to_string()).await;
+        let mut count = 0;
+        while client.put(format!("k{count:0999}"), "", None).await.is_ok() {
+            count += 1;
+        }
+        assert_eq!(count, 20);
+        let deleted = client.delete("k", Some(DeleteOptions::new().with_prefix())).await.unwrap();
+        client.compact(deleted.header().unwrap().revision(), None).await.unwrap();
+        eventually("writes resume", async || client.put("k", "v", None).await.ok()).await;
+        server.shutdown().await.unwrap();
+    });
+}
+
 #[test]
 fn a_quota_leaves_capacity_for_deletions_and_compaction() {
     run(async {

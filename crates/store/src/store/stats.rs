@@ -17,6 +17,7 @@ pub(super) struct Stats {
     keys: AtomicUsize,
     disk_bytes: AtomicU64,
     live_bytes: AtomicU64,
+    quota_usage_bytes: AtomicU64,
     unflushed_bytes: AtomicUsize,
     footprint_bytes: AtomicU64,
 }
@@ -39,7 +40,10 @@ impl Stats {
 
     fn update_sizes(&self, state: &State) {
         self.disk_bytes.store(state.segments.disk_bytes(), Ordering::Relaxed);
-        self.live_bytes.store(state.segments.live_bytes(), Ordering::Relaxed);
+        let live_bytes = state.segments.live_bytes();
+        self.live_bytes.store(live_bytes, Ordering::Relaxed);
+        let quota_usage = live_bytes.saturating_sub(state.index.tombstone_bytes());
+        self.quota_usage_bytes.store(quota_usage, Ordering::Relaxed);
         self.update_footprint(state);
     }
 
@@ -104,6 +108,18 @@ impl Store {
         let shared = self.shared();
         shared.refresh_sizes();
         shared.stats.live_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the part of [`size_in_use_bytes`](Self::size_in_use_bytes) that counts toward a
+    /// quota.
+    ///
+    /// The tombstones of deleted keys do not count. Compaction retains those of the current
+    /// revision, so they could exceed the quota while no write can advance the revision.
+    #[must_use]
+    pub fn quota_usage_bytes(&self) -> u64 {
+        let shared = self.shared();
+        shared.refresh_sizes();
+        shared.stats.quota_usage_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the size of the applied frames that are not durable yet. [`apply`](Self::apply)

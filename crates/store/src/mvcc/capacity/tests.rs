@@ -120,6 +120,23 @@ fn overlapping_operations_are_sized_exactly() {
 }
 
 #[test]
+fn tombstones_that_compaction_retains_do_not_count_toward_the_quota() {
+    let store = store(1000);
+    let compact = || {
+        let request = CompactRequest { revision: store.revision(), physical: false };
+        apply(&store, &[StoreCommand::Request(Request::Compact(request))]);
+        (store.size_in_use_bytes(), store.quota_usage_bytes())
+    };
+    let record_bytes = tombstone_bytes(&key(0));
+    fill(&store, 20, 0, 0);
+    assert_eq!(compact(), (20 * record_bytes, 20 * record_bytes));
+    apply(&store, &[command([RequestOp::DeleteRange(delete(0, 18))])]);
+    assert_eq!(compact(), (20 * record_bytes, 2 * record_bytes));
+    apply(&store, &[command([put(0, 0, 0)])]);
+    assert_eq!(compact(), (3 * record_bytes, 3 * record_bytes));
+}
+
+#[test]
 fn results_do_not_depend_on_batching_or_segment_size() {
     let commands: Vec<_> = (0..600_u16)
         .map(|step| {
