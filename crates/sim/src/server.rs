@@ -125,12 +125,12 @@ fn finish_load(
     cluster.stable_since.set(Some(world.now()));
     let deadline = world.now() + LOAD_TIMEOUT;
     let (mut lagging_for, mut is_reconnected) = (Duration::ZERO, false);
-    let mut overrun_for = Duration::ZERO;
+    let (mut overrun_for, mut reachable) = (Duration::ZERO, connected.to_vec());
     while !world.run_until(POLL_INTERVAL, |_| cluster.load.borrow().has_ended)? {
         if deadline < world.now() {
             return Err(world.failure("the operator did not finish recovering the disks"));
         }
-        let overrun = overrun_minority(world, connected);
+        let overrun = overrun_minority(world, &reachable);
         overrun_for = if overrun.is_empty() { Duration::ZERO } else { overrun_for + POLL_INTERVAL };
         // A member that is full while a quorum has space cannot reach the deletions in its log.
         // The manual resynchronizes it from an empty store.
@@ -150,6 +150,7 @@ fn finish_load(
             is_reconnected = true;
             world.heal_all();
             world.start_all()?;
+            reachable = world.node_ids().collect();
             cluster.stable_since.set(Some(world.now()));
         }
     }
