@@ -39,6 +39,8 @@ enum Scarcity {
     Log,
     Disk,
     Link,
+    /// The disks are full of entries that cannot be purged, because no snapshot fits.
+    SnapshotSpace,
 }
 
 /// Returns the scenario of a seed.
@@ -50,6 +52,7 @@ pub fn draw(seed: u64) -> Scenario {
         0 => Scarcity::Log,
         1 => Scarcity::Disk,
         2 => Scarcity::Link,
+        3 if draws.percent(50) => Scarcity::SnapshotSpace,
         _ => Scarcity::None,
     };
     limit_resources(&mut settings, &mut draws);
@@ -142,6 +145,11 @@ fn exhaust(scarcity: Scarcity, settings: &mut Settings, draws: &mut Draws) {
             settings.disk_capacity = draws.within(1 << 20..=5 << 18) + 6 * settings.snapshot_bytes;
             settings.disk_quirks = 0;
             settings.snapshot_after_bytes = draws.log_uniform(1 << 19..=1 << 24);
+        }
+        Scarcity::SnapshotSpace => {
+            (settings.hosts, settings.groups) = (3, draws.within(6..=12));
+            (settings.steady_micros, settings.busy_rate) = (2_000_000, settings.busy_rate / 4);
+            settings.snapshot_after_bytes = 1 << 24;
         }
         Scarcity::Link => {
             settings.hosts = settings.hosts.max(4);
@@ -239,6 +247,7 @@ impl Planner {
         let (host, group) = (self.host(), self.draws.log_uniform(1..=self.settings.groups));
         let (other, all) = (self.other_host(host), self.hosts(100));
         let (action, args) = match self.draws.below(16) {
+            _ if scarcity == Scarcity::SnapshotSpace => return self.crash_loop(group),
             0..7 if scarcity == Scarcity::Log => (Action::Block, [host, BUSY_GROUP]),
             7..14 if scarcity == Scarcity::Log => (Action::Stop, [host, LARGE_GROUPS[0]]),
             0..5 if scarcity == Scarcity::Disk => return self.full_disks(group),
@@ -285,6 +294,21 @@ impl Planner {
         for host in 1..=self.settings.hosts {
             if self.draws.percent(70) {
                 at = self.add_steady(at, Action::Restart, [host, 0]);
+            }
+        }
+        self.add_steady(at, Action::Delete, [group, 0]);
+    }
+
+    /// The hosts restart repeatedly on full disks, and each election needs space for its no-op entry.
+    fn crash_loop(&mut self, group: u64) {
+        self.settings.disk_quirks = 0;
+        let mut at = self.add_steady(Duration::ZERO, Action::GrowSnapshots, [1 << 20, 0]);
+        let free_bytes = self.draws.log_uniform(1..=10_000);
+        self.add(Phase::Steady, at, Action::FillDisks, [free_bytes, 0]);
+        for _ in 0..self.draws.within(4..=16) {
+            at += self.draws.millis(1_500..=3_000);
+            for host in 1..=self.settings.hosts {
+                self.add(Phase::Steady, at, Action::Restart, [host, 0]);
             }
         }
         self.add_steady(at, Action::Delete, [group, 0]);

@@ -8,6 +8,7 @@ use super::{
     Hosts, Ledger, Links,
     load::{LARGE_GROUPS, Load},
     scenario::{Action, Settings, Step},
+    workload::GROUPS_MAX,
 };
 use crate::{
     Dice, Draws, Stream,
@@ -234,6 +235,15 @@ fn of_process(
             }
             impaired.snapshots.insert(host);
             "hung snapshots"
+        }
+        Action::GrowSnapshots => {
+            let bytes = usize::try_from(first).unwrap_or(usize::MAX);
+            for host in hosts.ids() {
+                for group in 1..=GROUPS_MAX {
+                    hosts.set_costs(host, group, |costs| costs.snapshot_bytes = bytes);
+                }
+            }
+            "periods of large snapshots"
         }
         _ => return None,
     })

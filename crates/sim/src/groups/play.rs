@@ -149,6 +149,7 @@ fn set_costs(hosts: &mut Hosts, settings: &Settings) {
         let mut job = || Duration::from_micros(draws.within(0..=settings.job_micros));
         hosts.set_costs(host, group, |costs| {
             (costs.open, costs.apply, costs.snapshot, costs.restore) = (job(), job(), job(), job());
+            costs.snapshot_bytes = 0;
             if group == SLOW_GROUP {
                 costs.apply += Duration::from_micros(settings.slow_apply_micros);
             } else if LARGE_GROUPS.contains(&group) {

@@ -180,6 +180,8 @@ actions! {
     Stop "stop" 2,
     /// Makes a host write snapshots of the large groups that take an hour.
     HangSnapshots "hang-snapshots" 1,
+    /// Makes the snapshots of all groups a number of bytes large.
+    GrowSnapshots "grow-snapshots" 1,
     /// Writes a number of further bytes per second to the busy group.
     Overload "overload" 1,
     /// Moves a replica of a group to a healthy host. The second argument selects the replica.
