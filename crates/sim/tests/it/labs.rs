@@ -1,4 +1,4 @@
-//! Runs each lab scenario with a few dozen seeds.
+//! Runs each lab scenario with several seeds.
 
 use std::{
     cell::{Cell, RefCell},
@@ -11,12 +11,12 @@ use kontiki_sim::{
     labs::{self, Options, scenario_named},
 };
 
-use crate::drawn::drawn;
+use crate::{drawn::drawn, tier};
 
 /// Runs one scenario under many seeds and shows the first failure.
 fn check(name: &str, seeds: u64) {
     let scenario = scenario_named(name).expect("a scenario of this name");
-    for seed in 1..=seeds {
+    for seed in 1..=tier::runs(seeds) {
         let run = labs::run_one(scenario, seed);
         if let Err(failure) = run.result {
             let names = vec![name.to_owned()];

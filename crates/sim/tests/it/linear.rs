@@ -162,7 +162,7 @@ fn an_altered_long_history_is_rejected() {
 #[test]
 fn a_history_with_many_lost_responses_is_accepted() {
     let mut draws = Draws::new(Dice::new(23), Stream::Client, 0);
-    for round in 0..20 {
+    for round in 0..crate::tier::runs(20) {
         let (mut store, mut history) = (Store::empty(), Vec::new());
         for number in 0..1_500 {
             let mod_revision = |key: &str| {

@@ -12,6 +12,7 @@ mod reads;
 #[cfg(feature = "server")]
 mod server;
 mod swarm;
+mod tier;
 mod user;
 #[cfg(feature = "store")]
 mod user_store;
