@@ -183,6 +183,16 @@ pub(super) const MUTANTS: &[Mutant] = &[
         ],
     },
     Mutant {
+        name: "release the write window of a write with an unknown outcome (regression)",
+        krate: "server",
+        patches: &[("propose_within_window", "|_| is_unknown", "|_| false && is_unknown")],
+    },
+    Mutant {
+        name: "count the tombstones of deleted keys toward the quota (regression)",
+        krate: "store",
+        patches: &[("Stats::update_sizes", "state.index.tombstone_bytes()", "0")],
+    },
+    Mutant {
         name: "scan the history for each resuming watcher, ahead of small reads (regression)",
         krate: "server",
         patches: &[
