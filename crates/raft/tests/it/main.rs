@@ -15,3 +15,4 @@ mod round_trip;
 mod scripts;
 mod slow_link;
 mod stored_reads;
+mod timed_cluster;

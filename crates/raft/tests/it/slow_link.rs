@@ -2,180 +2,84 @@
 //!
 //! As over TCP, nothing is lost, entries keep their order, and heartbeats overtake them.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::time::Duration;
 
 use kontiki_raft::{
-    Apply, Body, Bytes, Config, Effects, Entry, EntryId, Index, Input, Membership, Message, NodeId,
-    Outbound, Proposal, ProposalId, RaftCore, Recovered, Role, Timestamp,
+    Body, Bytes, Config, Entry, Envelope, Input, NodeId, Proposal, ProposalId, Timestamp,
 };
+
+use crate::timed_cluster::{Cluster, Network};
 
 const LEADER: NodeId = NodeId(1);
 const SLOW: NodeId = NodeId(3);
 const DELAY: Duration = Duration::from_millis(1);
 
-/// Three nodes with instant disks. Entries from the leader to `SLOW` are rate-limited.
-struct World {
-    now: Timestamp,
-    nodes: BTreeMap<NodeId, RaftCore>,
-    /// Scheduled inputs, ordered by time and then by creation.
-    agenda: BTreeMap<(Timestamp, u64), (NodeId, Input)>,
-    log: BTreeMap<Index, Entry>,
+/// A network in which entries to `SLOW` are rate-limited.
+struct SlowLink {
     bytes_per_second: u64,
-    entry_bytes: usize,
-    link_free_at: Timestamp,
-    count: u64,
+    free_at: Timestamp,
     /// Bytes of entries that were sent to `SLOW`.
     sent_bytes: usize,
 }
 
-impl World {
-    fn new(bytes_per_second: u64, entry_bytes: usize) -> Self {
-        let voters = [1, 2, 3].map(|id| (NodeId(id), id.to_string()));
-        let genesis = Arc::new(Membership::of_voters(voters));
-        let nodes = [1, 2, 3].map(NodeId).map(|id| {
-            let recovered = Recovered {
-                memberships: vec![(EntryId::ZERO, Arc::clone(&genesis))],
-                is_pristine: true,
-                ..Recovered::default()
-            };
-            let config = Config::new(id, id.get());
-            (id, RaftCore::new(config, recovered, Timestamp(0)).expect("it is new"))
-        });
-        let mut world = Self {
-            now: Timestamp(0),
-            nodes: nodes.into_iter().collect(),
-            agenda: BTreeMap::new(),
-            log: BTreeMap::new(),
-            bytes_per_second,
-            entry_bytes,
-            link_free_at: Timestamp(0),
-            count: 0,
-            sent_bytes: 0,
-        };
-        world.step(LEADER, Input::Campaign);
-        world.run(Duration::from_secs(1));
-        assert_eq!(world.nodes[&LEADER].status().soft_state.role, Role::Leader);
-        world
-    }
-
-    fn plan(&mut self, at: Timestamp, to: NodeId, input: Input) {
-        self.count += 1;
-        self.agenda.insert((at, self.count), (to, input));
-    }
-
-    fn send(&mut self, from: NodeId, to: NodeId, message: Message) {
-        let bytes = match &message.body {
+impl Network for SlowLink {
+    fn transmit(&mut self, now: Timestamp, envelope: &Envelope) -> Option<Timestamp> {
+        let bytes = match &envelope.message.body {
             Body::AppendEntries(append) => append.entries.iter().map(Entry::byte_len).sum(),
             _ => 0,
         };
-        let mut at = self.now;
-        if to == SLOW && 0 < bytes {
-            self.sent_bytes += bytes;
-            let nanos =
-                u64::try_from(bytes).expect("small") * 1_000_000_000 / self.bytes_per_second;
-            at = at.max(self.link_free_at) + Duration::from_nanos(nanos);
-            self.link_free_at = at;
+        if envelope.to != SLOW || bytes == 0 {
+            return Some(now + DELAY);
         }
-        self.plan(at + DELAY, to, Input::Message { from, message });
+        self.sent_bytes += bytes;
+        let nanos = u64::try_from(bytes).expect("small") * 1_000_000_000 / self.bytes_per_second;
+        self.free_at = now.max(self.free_at) + Duration::from_nanos(nanos);
+        Some(self.free_at + DELAY)
     }
+}
 
-    fn step(&mut self, id: NodeId, input: Input) {
-        let now = self.now;
-        let mut inputs = vec![input];
-        while !inputs.is_empty() {
-            let core = self.nodes.get_mut(&id).expect("it exists");
-            inputs.drain(..).for_each(|input| core.step(now, input));
-            let mut effects = Effects::default();
-            core.poll(now, &mut effects);
-            if let Some(write) = effects.write.take() {
-                if id == LEADER {
-                    let entries = write.batch.entries.into_iter();
-                    self.log.extend(entries.map(|entry| (entry.id.index, entry)));
-                }
-                inputs.push(Input::Persisted(write.ticket));
-            }
-            for apply in effects.apply.drain(..) {
-                let upto = match apply {
-                    Apply::Entries(entries) => entries.last().expect("not empty").id.index,
-                    Apply::Stored(range) => *range.end(),
-                    Apply::Snapshot(meta) => meta.last.index,
-                };
-                inputs.push(Input::Applied { upto, durable: upto });
-            }
-            for outbound in effects.messages.drain(..) {
-                let envelope = match outbound {
-                    Outbound::Send(envelope) => envelope,
-                    Outbound::SendStored { mut envelope, range, bytes_max, .. } => {
-                        let mut bytes = 0;
-                        let entries = self.log.range(range).map(|(_, entry)| entry.clone());
-                        let entries = entries.take_while(|entry| {
-                            bytes += entry.byte_len();
-                            bytes <= bytes_max
-                        });
-                        if let Body::AppendEntries(append) = &mut envelope.message.body {
-                            append.entries = entries.collect();
-                        }
-                        envelope
-                    }
-                };
-                self.send(id, envelope.to, envelope.message);
-            }
-        }
-    }
+/// Starts three nodes, and elects `LEADER`.
+fn start(bytes_per_second: u64) -> Cluster<SlowLink> {
+    let link = SlowLink { bytes_per_second, free_at: Timestamp(0), sent_bytes: 0 };
+    let mut cluster = Cluster::bootstrap(3, |id| Config::new(id, id.get()), link, Timestamp(0));
+    cluster.nodes.values_mut().for_each(|node| node.is_state_durable = true);
+    cluster.step(LEADER, Input::Campaign);
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!(cluster.leaders().next(), Some(LEADER));
+    cluster
+}
 
-    fn run(&mut self, time: Duration) {
-        let end = self.now + time;
-        loop {
-            let timer =
-                self.nodes.iter().filter_map(|(&id, core)| Some((core.next_deadline()?, id)));
-            let (due, id) = timer.min().expect("a timer is set");
-            let next = self.agenda.first_key_value().map(|(&(at, _), _)| at);
-            let at = next.map_or(due, |next| next.min(due));
-            if end < at {
-                self.now = end;
-                return;
-            }
-            self.now = self.now.max(at);
-            if next.is_some_and(|next| next <= due) {
-                let (_, (to, input)) = self.agenda.pop_first().expect("it exists");
-                self.step(to, input);
-            } else {
-                self.step(id, Input::Timeout);
-            }
-        }
-    }
+fn propose(cluster: &mut Cluster<SlowLink>, entry_bytes: usize) {
+    let (id, command) = (ProposalId(cluster.now.0), Bytes::from(vec![7; entry_bytes]));
+    cluster.step(LEADER, Input::Propose(vec![Proposal { id, command, is_session: false }]));
+}
 
-    fn propose(&mut self) {
-        self.count += 1;
-        let command = Bytes::from(vec![7; self.entry_bytes]);
-        let id = ProposalId(self.count);
-        self.step(LEADER, Input::Propose(vec![Proposal { id, command, is_session: false }]));
-    }
+fn lag(cluster: &Cluster<SlowLink>) -> u64 {
+    let last = |id: NodeId| cluster.nodes[&id].core.status().last.index.get();
+    last(LEADER) - last(SLOW)
+}
 
-    fn lag(&self) -> u64 {
-        let last = |id: NodeId| self.nodes[&id].status().last.index.get();
-        last(LEADER) - last(SLOW)
-    }
+fn needed_bytes(cluster: &Cluster<SlowLink>) -> usize {
+    cluster.nodes[&LEADER].log.values().map(Entry::byte_len).sum()
 }
 
 /// The follower lacks `behind` entries, and one more is written every 100 ms while it catches
 /// up. Returns how long that takes, and the bytes sent for each byte needed.
 fn catch_up(bytes_per_second: u64, entry_bytes: usize, behind: usize) -> (Duration, f64) {
-    let mut world = World::new(bytes_per_second, entry_bytes);
+    let mut cluster = start(bytes_per_second);
     for _ in 0..behind {
-        world.propose();
-        world.run(2 * DELAY);
+        propose(&mut cluster, entry_bytes);
+        cluster.run_for(2 * DELAY);
     }
-    let began = world.now;
-    while 1 < world.lag() {
-        world.propose();
-        world.run(Duration::from_millis(100));
-        assert!(world.now < began + Duration::from_secs(1_000), "it never catches up");
+    let began = cluster.now;
+    while 1 < lag(&cluster) {
+        propose(&mut cluster, entry_bytes);
+        cluster.run_for(Duration::from_millis(100));
+        assert!(cluster.now < began + Duration::from_secs(1_000), "the follower does not catch up");
     }
-    let needed: usize = world.log.values().map(Entry::byte_len).sum();
     #[expect(clippy::cast_precision_loss, reason = "a ratio of sizes far below 2^52")]
-    let sent_for_needed = world.sent_bytes as f64 / needed as f64;
-    (world.now - began, sent_for_needed)
+    let sent_for_needed = cluster.network.sent_bytes as f64 / needed_bytes(&cluster) as f64;
+    (cluster.now - began, sent_for_needed)
 }
 
 #[test]
@@ -205,11 +109,11 @@ fn a_modem_speed_link_causes_few_retransmissions() {
 /// No follower is behind, and each entry takes longer than the initial loss timeout.
 #[test]
 fn a_slow_link_carries_single_writes_once() {
-    let mut world = World::new(50_000, 10_000);
+    let mut cluster = start(50_000);
     for _ in 0..100 {
-        world.propose();
-        world.run(Duration::from_millis(500));
+        propose(&mut cluster, 10_000);
+        cluster.run_for(Duration::from_millis(500));
     }
-    let needed: usize = world.log.values().map(Entry::byte_len).sum();
-    assert!(world.sent_bytes * 10 < needed * 11, "{} bytes sent for {needed}", world.sent_bytes);
+    let (sent, needed) = (cluster.network.sent_bytes, needed_bytes(&cluster));
+    assert!(sent * 10 < needed * 11, "{sent} bytes sent for {needed}");
 }

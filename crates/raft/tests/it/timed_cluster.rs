@@ -1,0 +1,243 @@
+//! A cluster of cores that runs in virtual time, for tests that do not inject host faults.
+//!
+//! Disks, state machines and snapshot transfers are instant and reliable, and logs are not purged
+//! during a run. Each test chooses the latency and loss of messages with a [`Network`].
+
+use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc, time::Duration};
+
+use kontiki_raft::{
+    Apply, Body, Config, Effects, Entry, EntryId, Envelope, Index, Input, Membership, NodeId,
+    Outbound, RaftCore, Recovered, Role, SnapshotEffect, SnapshotMeta, Timestamp, WriteBatch,
+};
+
+/// The links between the nodes.
+pub(crate) trait Network {
+    /// Returns the arrival time of a message that is sent at `now`, or `None` to drop it.
+    fn transmit(&mut self, now: Timestamp, envelope: &Envelope) -> Option<Timestamp>;
+}
+
+/// Delivers every message in order, without latency.
+pub(crate) struct IdealNetwork;
+
+impl Network for IdealNetwork {
+    fn transmit(&mut self, now: Timestamp, _: &Envelope) -> Option<Timestamp> {
+        Some(now)
+    }
+}
+
+/// Returns a membership with the voters `1..=size`.
+pub(crate) fn voters(size: u64) -> Arc<Membership> {
+    Arc::new(Membership::of_voters((1..=size).map(|id| (NodeId(id), id.to_string()))))
+}
+
+/// A core, its log and its state machine.
+pub(crate) struct Node {
+    pub(crate) core: RaftCore,
+    pub(crate) log: BTreeMap<Index, Entry>,
+    /// The entries that were applied during the run.
+    pub(crate) applied: Vec<Entry>,
+    /// Whether applied entries are reported as durable, which lets the core request purges.
+    pub(crate) is_state_durable: bool,
+}
+
+impl Node {
+    /// Starts a node from `recovered`, which describes `log`.
+    pub(crate) fn recover(
+        config: Config,
+        recovered: Recovered,
+        log: Vec<Entry>,
+        now: Timestamp,
+    ) -> Self {
+        let core = RaftCore::new(config, recovered, now).expect("the state is valid");
+        let log = log.into_iter().map(|entry| (entry.id.index, entry)).collect();
+        Self { core, log, applied: Vec::new(), is_state_durable: false }
+    }
+
+    fn write(&mut self, batch: WriteBatch) {
+        if batch.reset_to.is_some() {
+            self.log.clear();
+        }
+        if let Some(first) = batch.entries.first() {
+            self.log.split_off(&first.id.index);
+        }
+        self.log.extend(batch.entries.into_iter().map(|entry| (entry.id.index, entry)));
+    }
+
+    fn read(&self, range: RangeInclusive<Index>, bytes_max: usize) -> Vec<Entry> {
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        for (_, entry) in self.log.range(range) {
+            bytes += entry.byte_len();
+            if bytes_max < bytes && !entries.is_empty() {
+                break;
+            }
+            entries.push(entry.clone());
+        }
+        entries
+    }
+
+    fn apply(&mut self, apply: Apply) -> Input {
+        let (upto, entries) = match apply {
+            Apply::Entries(entries) => (entries.last().expect("not empty").id.index, entries),
+            Apply::Stored(range) => (*range.end(), self.read(range, usize::MAX)),
+            Apply::Snapshot(meta) => (meta.last.index, Vec::new()),
+        };
+        self.applied.extend(entries);
+        Input::Applied { upto, durable: if self.is_state_durable { upto } else { Index::ZERO } }
+    }
+
+    /// Returns the message to send, with any uncached entries read from the log.
+    fn envelope(&self, outbound: Outbound) -> Envelope {
+        match outbound {
+            Outbound::Send(envelope) => envelope,
+            Outbound::SendStored { mut envelope, range, bytes_max, .. } => {
+                if let Body::AppendEntries(append) = &mut envelope.message.body {
+                    append.entries = self.read(range, bytes_max);
+                }
+                envelope
+            }
+        }
+    }
+
+    /// Returns the oldest snapshot that reaches `at_least`.
+    fn snapshot(&self, at_least: Index) -> SnapshotMeta {
+        let status = self.core.status();
+        let last = self.log.get(&at_least).map_or(status.log_start, |entry| entry.id);
+        SnapshotMeta { last, membership: Arc::new(status.membership.clone()) }
+    }
+}
+
+/// Inputs in flight, ordered by arrival time and then by insertion.
+#[derive(Default)]
+struct Queue {
+    inputs: BTreeMap<(Timestamp, u64), (NodeId, Input)>,
+    sequence: u64,
+}
+
+impl Queue {
+    fn push(&mut self, at: Timestamp, to: NodeId, input: Input) {
+        self.sequence += 1;
+        self.inputs.insert((at, self.sequence), (to, input));
+    }
+
+    fn next_arrival(&self) -> Option<Timestamp> {
+        self.inputs.first_key_value().map(|(&(at, _), _)| at)
+    }
+
+    fn pop_due(&mut self, now: Timestamp) -> Option<(NodeId, Input)> {
+        let first = self.inputs.first_entry()?;
+        (first.key().0 <= now).then(|| first.remove())
+    }
+}
+
+pub(crate) struct Cluster<N> {
+    pub(crate) now: Timestamp,
+    /// The running nodes. Removing one crashes it.
+    pub(crate) nodes: BTreeMap<NodeId, Node>,
+    pub(crate) network: N,
+    pub(crate) snapshots_sent: u64,
+    queue: Queue,
+}
+
+impl<N: Network> Cluster<N> {
+    pub(crate) fn new(nodes: impl IntoIterator<Item = Node>, network: N, now: Timestamp) -> Self {
+        let nodes = nodes.into_iter().map(|node| (node.core.status().id, node)).collect();
+        Self { now, nodes, network, snapshots_sent: 0, queue: Queue::default() }
+    }
+
+    /// Starts the voters `1..=size` with empty logs.
+    pub(crate) fn bootstrap(
+        size: u64,
+        config: impl Fn(NodeId) -> Config,
+        network: N,
+        now: Timestamp,
+    ) -> Self {
+        let start = |id| {
+            let recovered = Recovered {
+                memberships: vec![(EntryId::ZERO, voters(size))],
+                is_pristine: true,
+                ..Recovered::default()
+            };
+            Node::recover(config(NodeId(id)), recovered, Vec::new(), now)
+        };
+        Self::new((1..=size).map(start), network, now)
+    }
+
+    /// Returns the nodes that consider themselves the leader.
+    pub(crate) fn leaders(&self) -> impl Iterator<Item = NodeId> {
+        let is_leader = |node: &Node| node.core.status().soft_state.role == Role::Leader;
+        self.nodes.iter().filter(move |(_, node)| is_leader(node)).map(|(&id, _)| id)
+    }
+
+    /// Passes an input to a node, unless it has crashed, and executes the resulting effects.
+    pub(crate) fn step(&mut self, id: NodeId, input: Input) {
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let now = self.now;
+        let mut inputs = vec![input];
+        while !inputs.is_empty() {
+            inputs.drain(..).for_each(|input| node.core.step(now, input));
+            let mut effects = Effects::default();
+            node.core.poll(now, &mut effects);
+            if let Some(write) = effects.write {
+                node.write(write.batch);
+                inputs.push(Input::Persisted(write.ticket));
+            }
+            inputs.extend(effects.apply.into_iter().map(|apply| node.apply(apply)));
+            for outbound in effects.messages {
+                let envelope = node.envelope(outbound);
+                if let Some(at) = self.network.transmit(now, &envelope) {
+                    let Envelope { to, message } = envelope;
+                    self.queue.push(at, to, Input::Message { from: id, message });
+                }
+            }
+            for effect in effects.snapshots {
+                let SnapshotEffect::Send { to, session, at_least } = effect else { continue };
+                let meta = node.snapshot(at_least);
+                let sent = Some(meta.last);
+                self.queue.push(now, to, Input::SnapshotReceived { from: id, meta });
+                self.queue.push(now, id, Input::SnapshotSent { to, session, sent });
+                self.snapshots_sent += 1;
+            }
+        }
+    }
+
+    /// Advances the clock to the next message or timer, and processes it. Messages win ties.
+    pub(crate) fn advance(&mut self) {
+        self.now = self.now.max(self.next_event());
+        let (deadline, id) = self.next_timer();
+        let (to, input) = self.queue.pop_due(deadline).unwrap_or((id, Input::Timeout));
+        self.step(to, input);
+    }
+
+    /// Advances the clock by `time`, processing each message and timer when it is due.
+    pub(crate) fn run_for(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.next_event() <= end {
+            self.advance();
+        }
+        self.now = end;
+    }
+
+    /// Advances the clock by `time` at once, fires the expired timers, and then delivers the
+    /// messages that are due. Unlike with [`run_for`](Self::run_for), timers can coincide.
+    pub(crate) fn tick(&mut self, time: Duration) {
+        self.now = self.now + time;
+        let is_due = |node: &Node| node.core.next_deadline().is_some_and(|at| at <= self.now);
+        let due: Vec<NodeId> =
+            self.nodes.iter().filter(|(_, node)| is_due(node)).map(|(&id, _)| id).collect();
+        due.into_iter().for_each(|id| self.step(id, Input::Timeout));
+        while let Some((to, input)) = self.queue.pop_due(self.now) {
+            self.step(to, input);
+        }
+    }
+
+    fn next_timer(&self) -> (Timestamp, NodeId) {
+        let timers = self.nodes.iter();
+        let timers = timers.filter_map(|(&id, node)| Some((node.core.next_deadline()?, id)));
+        timers.min().expect("a timer is set")
+    }
+
+    fn next_event(&self) -> Timestamp {
+        let (deadline, _) = self.next_timer();
+        self.queue.next_arrival().map_or(deadline, |at| at.min(deadline))
+    }
+}
