@@ -1,5 +1,7 @@
 //! Utilities shared by the tests and benchmarks of several crates.
 
+mod disk;
 mod ports;
 
+pub use disk::{DiskHooks, HookedDisk};
 pub use ports::free_ports;

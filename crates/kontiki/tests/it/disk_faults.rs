@@ -11,18 +11,15 @@ use std::{
 };
 
 use kontiki::{
-    Compaction, Disk, DiskFile, DiskLock, Fault, ProposeError, Raft, ReadMode, RealDisk, Rejection,
-    Role,
+    Compaction, DiskFile, Fault, ProposeError, Raft, ReadMode, RealDisk, Rejection, Role,
 };
+use kontiki_test_support::{DiskHooks, HookedDisk};
 
 use crate::common::{Cluster, List, WAIT_LIMIT, eventually, leader};
 
-/// The real disk, except that no file can be created or extended while it is marked as full.
-#[derive(Clone, Debug, Default)]
-struct FullDisk(Arc<AtomicBool>);
-
-#[derive(Debug)]
-struct FullFile(Arc<dyn DiskFile>, FullDisk);
+/// No file can be created or extended while the flag is set.
+#[derive(Debug, Default)]
+struct FullDisk(AtomicBool);
 
 impl FullDisk {
     fn check(&self) -> io::Result<()> {
@@ -31,64 +28,23 @@ impl FullDisk {
     }
 }
 
-impl Disk for FullDisk {
-    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        RealDisk.create_dir_all(dir)
+impl DiskHooks for FullDisk {
+    fn before_create(&self, _: &Path) -> io::Result<()> {
+        self.check()
     }
 
-    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        RealDisk.list(dir)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(FullFile(RealDisk.open(path)?, self.clone())))
-    }
-
-    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        self.check()?;
-        Ok(Arc::new(FullFile(RealDisk.create(path)?, self.clone())))
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        RealDisk.rename(from, to)
-    }
-
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        RealDisk.remove(path)
-    }
-
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        RealDisk.sync_dir(dir)
-    }
-
-    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        RealDisk.lock(path)
+    fn write_at(&self, file: &dyn DiskFile, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        if file.len()? < offset + u64::try_from(bytes.len()).unwrap() {
+            self.check()?;
+        }
+        file.write_at(offset, bytes)
     }
 }
 
-impl DiskFile for FullFile {
-    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        self.0.read_at(offset, buf)
-    }
-
-    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        if self.0.len()? < offset + u64::try_from(bytes.len()).unwrap() {
-            self.1.check()?;
-        }
-        self.0.write_at(offset, bytes)
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
-    }
-
-    fn len(&self) -> io::Result<u64> {
-        self.0.len()
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
-    }
+async fn start_on_hooked_disk(cluster: &Cluster, id: u64) -> (Raft<List>, Arc<FullDisk>) {
+    let hooks = Arc::new(FullDisk::default());
+    let disk = HookedDisk::new(RealDisk, Arc::clone(&hooks));
+    (cluster.builder(id).disk(disk).start().await.unwrap(), hooks)
 }
 
 /// Pitfall D14: on a full disk, writes are rejected with a specific error and reads continue.
@@ -96,8 +52,7 @@ impl DiskFile for FullFile {
 #[tokio::test]
 async fn a_full_disk_rejects_writes_and_serves_reads_until_space_is_freed() {
     let cluster = Cluster::new(1);
-    let disk = FullDisk::default();
-    let node = cluster.builder(1).disk(Arc::new(disk.clone())).start().await.unwrap();
+    let (node, disk) = start_on_hooked_disk(&cluster, 1).await;
     node.propose("first").await.unwrap();
     disk.0.store(true, Ordering::Relaxed);
     // The existing segments fill up first, and then a command waits for space.
@@ -131,12 +86,12 @@ async fn a_full_disk_rejects_writes_and_serves_reads_until_space_is_freed() {
 }
 
 /// Three nodes, each on a disk that can be made full.
-async fn start_three(cluster: &Cluster) -> (Vec<Raft<List>>, Vec<FullDisk>) {
+async fn start_three(cluster: &Cluster) -> (Vec<Raft<List>>, Vec<Arc<FullDisk>>) {
     let (mut nodes, mut disks) = (Vec::new(), Vec::new());
     for id in 1..=3 {
-        let disk = FullDisk::default();
-        disks.push(disk.clone());
-        nodes.push(cluster.builder(id).disk(Arc::new(disk)).start().await.unwrap());
+        let (node, disk) = start_on_hooked_disk(cluster, id).await;
+        nodes.push(node);
+        disks.push(disk);
     }
     (nodes, disks)
 }

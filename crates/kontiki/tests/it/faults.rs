@@ -2,7 +2,6 @@
 
 use std::{
     fs, io,
-    path::{Path, PathBuf},
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
@@ -11,91 +10,38 @@ use std::{
 };
 
 use kontiki::{
-    Batch, Bytes, Command, Disk, DiskFile, DiskLock, EntryId, Fault, Index, LogError, ProposeError,
-    Raft, ReadError, RealDisk, Rejection, StartError, StateMachine,
+    Batch, Bytes, Command, EntryId, Fault, Index, LogError, ProposeError, Raft, ReadError,
+    RealDisk, Rejection, StartError, StateMachine,
 };
+use kontiki_test_support::{DiskHooks, HookedDisk};
 
 use crate::common::{Cluster, List, eventually, leader, quick, small_log};
 
-/// The real disk, with injectable I/O errors.
-#[derive(Debug, Default)]
-struct FailingDisk(Arc<AtomicBool>);
-
+/// Every file sync fails while the flag is set.
 #[derive(Debug)]
-struct FailingFile(Arc<dyn DiskFile>, Arc<AtomicBool>);
+struct FailingSync(Arc<AtomicBool>);
 
-impl FailingDisk {
-    fn wrap(&self, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        Arc::new(FailingFile(file, Arc::clone(&self.0)))
-    }
-}
-
-impl Disk for FailingDisk {
-    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        RealDisk.create_dir_all(dir)
-    }
-
-    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        RealDisk.list(dir)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(self.wrap(RealDisk.open(path)?))
-    }
-
-    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(self.wrap(RealDisk.create(path)?))
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        RealDisk.rename(from, to)
-    }
-
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        RealDisk.remove(path)
-    }
-
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        RealDisk.sync_dir(dir)
-    }
-
-    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        RealDisk.lock(path)
-    }
-}
-
-impl DiskFile for FailingFile {
-    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        self.0.read_at(offset, buf)
-    }
-
-    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_at(offset, bytes)
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        if self.1.load(Ordering::Relaxed) {
+impl DiskHooks for FailingSync {
+    fn before_sync_data(&self) -> io::Result<()> {
+        if self.0.load(Ordering::Relaxed) {
             return Err(io::Error::other("input/output error"));
         }
-        self.0.sync_data()
+        Ok(())
     }
+}
 
-    fn len(&self) -> io::Result<u64> {
-        self.0.len()
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
-    }
+/// Returns the real disk, and the flag that makes it fail.
+fn failing_disk() -> (Arc<HookedDisk>, Arc<AtomicBool>) {
+    let fails = Arc::new(AtomicBool::new(false));
+    (HookedDisk::new(RealDisk, Arc::new(FailingSync(Arc::clone(&fails)))), fails)
 }
 
 /// Pitfall D4.
 #[tokio::test]
 async fn a_node_whose_disk_fails_stops_and_acknowledges_nothing() {
     let cluster = Cluster::new(1);
-    let disk = FailingDisk::default();
-    let fails = Arc::clone(&disk.0);
-    let node = cluster.builder(1).disk(Arc::new(disk)).start().await.unwrap();
+    let (disk, fails) = failing_disk();
+    let node = cluster.builder(1).disk(disk).start().await.unwrap();
     node.propose("on a sound disk").await.unwrap();
 
     fails.store(true, Ordering::Relaxed);
@@ -129,9 +75,9 @@ async fn the_cluster_survives_a_disk_failure_on_the_leader() {
     let mut disks = Vec::new();
     let mut nodes = Vec::new();
     for id in 1..=3 {
-        let disk = FailingDisk::default();
-        disks.push(Arc::clone(&disk.0));
-        nodes.push(cluster.builder(id).disk(Arc::new(disk)).start().await.unwrap());
+        let (disk, fails) = failing_disk();
+        disks.push(fails);
+        nodes.push(cluster.builder(id).disk(disk).start().await.unwrap());
     }
     let old = leader(&nodes).await;
     nodes[old].propose("before").await.unwrap();

@@ -287,7 +287,7 @@ impl ServerConfig {
 mod tests {
     use std::sync::Arc;
 
-    use kontiki::DiskFile;
+    use kontiki_test_support::{DiskHooks, HookedDisk};
 
     use super::*;
 
@@ -392,41 +392,20 @@ mod tests {
     #[derive(Debug)]
     struct Lockless(i32);
 
-    impl Disk for Lockless {
-        fn lock(&self, _: &Path) -> io::Result<Box<dyn DiskLock>> {
+    impl DiskHooks for Lockless {
+        fn before_lock(&self, _: &Path) -> io::Result<()> {
             Err(io::Error::from_raw_os_error(self.0))
-        }
-        fn create_dir_all(&self, _: &Path) -> io::Result<()> {
-            Ok(())
-        }
-        fn list(&self, _: &Path) -> io::Result<Vec<PathBuf>> {
-            Ok(Vec::new())
-        }
-        fn open(&self, _: &Path) -> io::Result<Arc<dyn DiskFile>> {
-            Err(ErrorKind::NotFound.into())
-        }
-        fn create(&self, _: &Path) -> io::Result<Arc<dyn DiskFile>> {
-            Err(ErrorKind::NotFound.into())
-        }
-        fn rename(&self, _: &Path, _: &Path) -> io::Result<()> {
-            Ok(())
-        }
-        fn remove(&self, _: &Path) -> io::Result<()> {
-            Ok(())
-        }
-        fn sync_dir(&self, _: &Path) -> io::Result<()> {
-            Ok(())
         }
     }
 
     #[cfg(target_os = "linux")]
     #[test]
     fn the_error_for_unsupported_locks_names_the_path_and_syscall() {
+        let disk = |errno| HookedDisk::new(RealDisk, Arc::new(Lockless(errno)));
         for errno in [22, 95, 38, 37] {
-            let error =
-                check_locks(&Lockless(errno), Path::new("/srv/kv")).unwrap_err().to_string();
+            let error = check_locks(&*disk(errno), Path::new("/srv/kv")).unwrap_err().to_string();
             assert!(error.contains("/srv/kv") && error.contains("flock"), "{errno}: {error}");
         }
-        check_locks(&Lockless(13), Path::new("/srv/kv")).unwrap(); // reported on open
+        check_locks(&*disk(13), Path::new("/srv/kv")).unwrap(); // reported on open
     }
 }

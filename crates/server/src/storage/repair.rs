@@ -207,8 +207,8 @@ fn is_missing(listed: io::Result<Vec<PathBuf>>) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use kontiki::DiskFile;
     use kontiki_store::{Store, StoreOptions};
+    use kontiki_test_support::{DiskHooks, HookedDisk};
 
     use super::*;
 
@@ -234,33 +234,12 @@ mod tests {
     #[derive(Debug)]
     struct Volume(PathBuf);
 
-    impl Disk for Volume {
-        fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+    impl DiskHooks for Volume {
+        fn before_rename(&self, from: &Path, to: &Path) -> io::Result<()> {
             if from.starts_with(&self.0) != to.starts_with(&self.0) {
                 return Err(ErrorKind::CrossesDevices.into());
             }
-            RealDisk.rename(from, to)
-        }
-        fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-            RealDisk.create_dir_all(dir)
-        }
-        fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-            RealDisk.list(dir)
-        }
-        fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-            RealDisk.open(path)
-        }
-        fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-            RealDisk.create(path)
-        }
-        fn remove(&self, path: &Path) -> io::Result<()> {
-            RealDisk.remove(path)
-        }
-        fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-            RealDisk.sync_dir(dir)
-        }
-        fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-            RealDisk.lock(path)
+            Ok(())
         }
     }
 
@@ -270,10 +249,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = dir.path().join("store");
         fs::create_dir_all(store.join("lost+found")).unwrap();
+        let disk = HookedDisk::new(RealDisk, Arc::new(Volume(store.clone())));
         for round in 1..=2 {
             fs::write(store.join("STATE"), "state").unwrap();
             fs::write(store.join("1.seg"), format!("round {round}")).unwrap();
-            let to = quarantine(&Volume(store.clone()), &store).unwrap();
+            let to = quarantine(&*disk, &store).unwrap();
             assert_eq!(to, store.join(format!("damaged-{round}")));
             assert_eq!(fs::read_to_string(to.join("1.seg")).unwrap(), format!("round {round}"));
             assert_eq!(RealDisk.list(&store).unwrap(), [PathBuf::from("LOCK")]);

@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    path::{Path, PathBuf},
+    path::Path,
     sync::{
         OnceLock, Weak,
         atomic::{AtomicBool, AtomicUsize},
@@ -10,7 +10,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use kontiki_disk::{DiskFile, DiskLock};
+use kontiki_disk::DiskFile;
+use kontiki_test_support::{DiskHooks, HookedDisk};
 
 use super::*;
 use crate::{
@@ -26,13 +27,7 @@ use crate::{
     mvcc::deferred::IMMEDIATE_READ_BYTES,
 };
 
-/// A disk that checks on each read whether the write lock is available.
-#[derive(Clone, Debug, Default)]
-struct Watched {
-    disk: Arc<MemoryDisk>,
-    watch: Arc<Watch>,
-}
-
+/// Disk hooks that check on each read whether the write lock is available.
 #[derive(Debug, Default)]
 struct Watch {
     shared: OnceLock<Weak<Shared>>,
@@ -45,84 +40,22 @@ struct Watch {
     is_overtaken: AtomicBool,
 }
 
-#[derive(Debug)]
-struct WatchedFile {
-    file: Arc<dyn DiskFile>,
-    watch: Arc<Watch>,
-}
-
-impl Watched {
-    fn file(&self, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        Arc::new(WatchedFile { file, watch: Arc::clone(&self.watch) })
-    }
-}
-
-impl Disk for Watched {
-    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.disk.create_dir_all(dir)
-    }
-
-    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        self.disk.list(dir)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        self.disk.open(path).map(|file| self.file(file))
-    }
-
-    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        self.disk.create(path).map(|file| self.file(file))
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.disk.rename(from, to)
-    }
-
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        self.disk.remove(path)
-    }
-
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.disk.sync_dir(dir)
-    }
-
-    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        self.disk.lock(path)
-    }
-}
-
-impl DiskFile for WatchedFile {
-    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        if let Some(shared) = self.watch.shared.get().and_then(Weak::upgrade) {
-            self.watch.reads.fetch_add(1, Ordering::Relaxed);
+impl DiskHooks for Watch {
+    fn read_at(&self, file: &dyn DiskFile, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        if let Some(shared) = self.shared.get().and_then(Weak::upgrade) {
+            self.reads.fetch_add(1, Ordering::Relaxed);
             if shared.state.try_write().is_none() {
-                self.watch.locked.fetch_add(1, Ordering::Relaxed);
+                self.locked.fetch_add(1, Ordering::Relaxed);
             }
         }
-        if self.watch.is_overtaken.swap(false, Ordering::Relaxed) {
-            overtake(&self.watch);
+        if self.is_overtaken.swap(false, Ordering::Relaxed) {
+            overtake(self);
         }
-        if self.watch.is_lost.load(Ordering::Relaxed) {
+        if self.is_lost.load(Ordering::Relaxed) {
             buf.fill(0);
             return Ok(());
         }
-        self.file.read_at(offset, buf)
-    }
-
-    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_at(offset, bytes)
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()
-    }
-
-    fn len(&self) -> io::Result<u64> {
-        self.file.len()
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.file.set_len(len)
+        file.read_at(offset, buf)
     }
 }
 
@@ -151,10 +84,10 @@ fn cold_store() -> Probe {
 }
 
 fn store_with(value_cache_bytes: usize) -> Probe {
-    let disk = Watched::default();
-    let watch = Arc::clone(&disk.watch);
+    let watch = Arc::new(Watch::default());
+    let disk = HookedDisk::new(MemoryDisk::default(), Arc::clone(&watch));
     let options = StoreOptions { background: false, value_cache_bytes, ..StoreOptions::default() };
-    let store = Store::open_on(Arc::new(disk), Path::new("/kv"), options).unwrap();
+    let store = Store::open_on(disk, Path::new("/kv"), options).unwrap();
     watch.shared.set(Arc::downgrade(&store.shared())).unwrap();
     store.shared().state.write().response_bytes_max = 400;
     let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };

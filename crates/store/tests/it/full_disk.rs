@@ -13,8 +13,9 @@ use std::{
 };
 
 use kontiki_disk::sim::SimDisk;
-use kontiki_disk::{Disk, DiskFile, DiskLock};
+use kontiki_disk::{Disk, DiskFile};
 use kontiki_store::{Request, Store, StoreCommand, StoreOptions};
+use kontiki_test_support::{DiskHooks, HookedDisk};
 use parking_lot::Mutex;
 
 use crate::support::{
@@ -25,33 +26,29 @@ use crate::support::{
 const DIR: &str = "/kv";
 
 /// A disk on which files cannot be created or written while it is full.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 struct FullDisk {
-    disk: MemoryDisk,
-    is_full: Arc<AtomicBool>,
+    /// The files, without injected faults.
+    files: MemoryDisk,
+    is_full: AtomicBool,
     /// The sequence of file removals and directory syncs.
-    dir_operations: Arc<Mutex<Vec<&'static str>>>,
+    dir_operations: Mutex<Vec<&'static str>>,
     /// Notified of each such operation.
-    listener: Arc<Mutex<Option<mpsc::Sender<()>>>>,
-}
-
-#[derive(Debug)]
-struct FullDiskFile {
-    file: Arc<dyn DiskFile>,
-    is_full: Arc<AtomicBool>,
-}
-
-fn check(is_full: &AtomicBool) -> io::Result<()> {
-    if is_full.load(Ordering::Relaxed) { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+    listener: Mutex<Option<mpsc::Sender<()>>>,
 }
 
 impl FullDisk {
+    fn new() -> Arc<Self> {
+        Arc::default()
+    }
+
     fn set_full(&self, is_full: bool) {
         self.is_full.store(is_full, Ordering::Relaxed);
     }
 
-    fn file(&self, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        Arc::new(FullDiskFile { file, is_full: Arc::clone(&self.is_full) })
+    fn check(&self) -> io::Result<()> {
+        let is_full = self.is_full.load(Ordering::Relaxed);
+        if is_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
     fn record(&self, operation: &'static str) {
@@ -71,78 +68,44 @@ impl FullDisk {
         condition()
     }
 
-    fn store(&self) -> Store {
+    fn store(self: &Arc<Self>) -> Store {
         self.store_with(6000)
     }
 
-    fn store_with(&self, checkpoint_bytes: u64) -> Store {
+    fn store_with(self: &Arc<Self>, checkpoint_bytes: u64) -> Store {
         let options =
             StoreOptions { value_cache_bytes: 0, segment_bytes: 2000, checkpoint_bytes, ..quiet() };
-        Store::open_on(Arc::new(self.clone()), Path::new(DIR), options).unwrap()
+        self.open_store(options)
+    }
+
+    fn open_store(self: &Arc<Self>, options: StoreOptions) -> Store {
+        let disk = HookedDisk::new(self.files.clone(), Arc::clone(self));
+        Store::open_on(disk, Path::new(DIR), options).unwrap()
     }
 }
 
-impl Disk for FullDisk {
-    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.disk.create_dir_all(dir)
+impl DiskHooks for FullDisk {
+    fn before_create(&self, _: &Path) -> io::Result<()> {
+        self.check()
     }
 
-    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        self.disk.list(dir)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        self.disk.open(path).map(|file| self.file(file))
-    }
-
-    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        check(&self.is_full)?;
-        self.disk.create(path).map(|file| self.file(file))
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.disk.rename(from, to)
-    }
-
-    fn remove(&self, path: &Path) -> io::Result<()> {
+    fn before_remove(&self, _: &Path) -> io::Result<()> {
         self.record("remove");
-        self.disk.remove(path)
+        Ok(())
     }
 
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+    fn before_sync_dir(&self, _: &Path) -> io::Result<()> {
         self.record("sync");
-        self.disk.sync_dir(dir)
+        Ok(())
     }
 
-    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        self.disk.lock(path)
-    }
-}
-
-impl DiskFile for FullDiskFile {
-    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        self.file.read_at(offset, buf)
-    }
-
-    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        if check(&self.is_full).is_err() {
+    fn write_at(&self, file: &dyn DiskFile, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        if self.check().is_err() {
             // A short write precedes the error.
-            self.file.write_at(offset, &bytes[..bytes.len() / 2])?;
+            file.write_at(offset, &bytes[..bytes.len() / 2])?;
         }
-        check(&self.is_full)?;
-        self.file.write_at(offset, bytes)
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()
-    }
-
-    fn len(&self) -> io::Result<u64> {
-        self.file.len()
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.file.set_len(len)
+        self.check()?;
+        file.write_at(offset, bytes)
     }
 }
 
@@ -155,7 +118,7 @@ fn put_some(store: &Store, from: usize) {
 /// While the disk is full, commands are applied and retained, but not reported as durable.
 #[test]
 fn buffered_frames_are_flushed_when_space_returns() {
-    let disk = FullDisk::default();
+    let disk = FullDisk::new();
     let store = disk.store();
     put_some(&store, 0);
     store.flush().unwrap();
@@ -185,7 +148,7 @@ fn buffered_frames_are_flushed_when_space_returns() {
 /// Compaction and checkpoints back off, and leave no temporary files.
 #[test]
 fn maintenance_waits_for_space() {
-    let disk = FullDisk::default();
+    let disk = FullDisk::new();
     let store = disk.store();
     for _ in 0..4 {
         put_some(&store, 0);
@@ -199,7 +162,7 @@ fn maintenance_waits_for_space() {
         store.compact_step().unwrap();
     }
     assert_eq!(store.hash_kv(0).unwrap(), hash);
-    let names = disk.list(Path::new(DIR)).unwrap();
+    let names = disk.files.list(Path::new(DIR)).unwrap();
     let remains = |name: &PathBuf| name.extension().is_some_and(|kind| kind == "tmp");
     assert!(!names.iter().any(remains), "{names:?}");
 
@@ -214,7 +177,7 @@ fn maintenance_waits_for_space() {
 /// before that.
 #[test]
 fn compaction_resumes_after_successful_writes() {
-    let disk = FullDisk::default();
+    let disk = FullDisk::new();
     let store = disk.store_with(u64::MAX);
     for _ in 0..4 {
         put_some(&store, 0);
@@ -240,9 +203,9 @@ fn compaction_resumes_after_successful_writes() {
 /// Shutdown releases an apply that is blocked by backpressure.
 #[test]
 fn shutdown_does_not_wait_for_space() {
-    let disk = FullDisk::default();
+    let disk = FullDisk::new();
     let options = StoreOptions { pending_bytes_max: 1000, ..StoreOptions::default() };
-    let store = Store::open_on(Arc::new(disk.clone()), Path::new(DIR), options).unwrap();
+    let store = disk.open_store(options);
     disk.set_full(true);
     thread::scope(|scope| {
         let writer = scope.spawn(|| put_some(&store, 0));
@@ -261,13 +224,13 @@ fn shutdown_does_not_wait_for_space() {
 /// must remain until the directory is synced.
 #[test]
 fn the_directory_is_synced_before_obsolete_files_are_removed() {
-    let disk = FullDisk::default();
+    let disk = FullDisk::new();
     drop(disk.store());
     let left = Path::new(DIR).join("00000000-0000000000000001-00000000.seg");
-    disk.create(&left).unwrap();
+    disk.files.create(&left).unwrap();
     disk.dir_operations.lock().clear();
     drop(disk.store());
-    assert!(disk.open(&left).is_err(), "a file of an old epoch is removed");
+    assert!(disk.files.open(&left).is_err(), "a file of an old epoch is removed");
     assert_eq!(disk.dir_operations.lock()[..2], ["sync", "remove"]);
 }
 
@@ -276,7 +239,7 @@ fn the_directory_is_synced_before_obsolete_files_are_removed() {
 fn compaction_resumes_without_writes_when_space_returns() {
     // The disk is full either when `STATE` is updated, or when the first segment is rewritten.
     for steps_with_space in [0, 1] {
-        let disk = FullDisk::default();
+        let disk = FullDisk::new();
         let store = disk.store_with(u64::MAX);
         (0..4).for_each(|_| put_some(&store, 0));
         let revision = store.revision();
@@ -297,7 +260,7 @@ fn compaction_resumes_without_writes_when_space_returns() {
 
 #[test]
 fn the_writer_thread_retries_a_compaction_that_found_the_disk_full() {
-    let disk = FullDisk::default();
+    let disk = FullDisk::new();
     let store = disk.store_with(u64::MAX);
     (0..4).for_each(|_| put_some(&store, 0));
     let revision = store.revision();
@@ -307,7 +270,7 @@ fn the_writer_thread_retries_a_compaction_that_found_the_disk_full() {
     disk.set_full(true);
     let flush_interval = Duration::from_millis(1);
     let options = StoreOptions { segment_bytes: 2000, flush_interval, ..StoreOptions::default() };
-    let store = Store::open_on(Arc::new(disk.clone()), Path::new(DIR), options).unwrap();
+    let store = disk.open_store(options);
     let size = store.size_bytes();
     // Each attempt to replace `STATE` begins by removing its temporary file.
     disk.dir_operations.lock().clear();

@@ -25,7 +25,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("cli", &["kontiki-server", "kontiki-sim"]),
-    ("test-support", &[]),
+    ("test-support", &["kontiki-disk"]),
     ("tidy", &[]),
     ("bench", &[]),
     ("golden", &[]),
@@ -149,6 +149,7 @@ fn only_the_disk_crate_touches_files() {
         "crates/log/",
         "crates/store/",
         "crates/sim/",
+        "crates/test-support/",
         "crates/tidy/",
         "crates/cli/src/client/commands/snapshot.rs", // a backup is no data of a server
     ];

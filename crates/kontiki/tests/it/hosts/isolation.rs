@@ -13,9 +13,9 @@ use std::{
 };
 
 use kontiki::{
-    Command, Compaction, Disk, DiskFile, DiskLock, EntryId, GroupError, Host, Raft, RealDisk,
-    SnapshotWriter, StateMachine,
+    Command, Compaction, EntryId, GroupError, Host, Raft, RealDisk, SnapshotWriter, StateMachine,
 };
+use kontiki_test_support::{DiskHooks, HookedDisk};
 use tokio::time::timeout;
 
 use super::{Hosts, replica};
@@ -141,48 +141,20 @@ async fn a_shutdown_cancels_queued_and_running_snapshots() {
     assert!(snapshots.writing.load(Ordering::SeqCst) <= 4);
 }
 
-/// The real disk. It records the snapshot files that are opened, and can hang on them.
+/// Records the snapshot files that are opened, and can hang on them.
 #[derive(Debug, Default)]
 struct SnapshotDisk {
     opened: Mutex<BTreeSet<PathBuf>>,
     gate: Option<Gate>,
 }
 
-impl Disk for SnapshotDisk {
-    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        RealDisk.create_dir_all(dir)
-    }
-
-    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        RealDisk.list(dir)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+impl DiskHooks for SnapshotDisk {
+    fn before_open(&self, path: &Path) -> io::Result<()> {
         if path.iter().any(|part| part == "snapshots") {
             self.opened.lock().unwrap().insert(path.into());
             self.gate.iter().for_each(Gate::wait);
         }
-        RealDisk.open(path)
-    }
-
-    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        RealDisk.create(path)
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        RealDisk.rename(from, to)
-    }
-
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        RealDisk.remove(path)
-    }
-
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        RealDisk.sync_dir(dir)
-    }
-
-    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        RealDisk.lock(path)
+        Ok(())
     }
 }
 
@@ -193,9 +165,10 @@ async fn a_hung_receiver_does_not_block_transfers_to_other_hosts() {
         Compaction { keep_bytes: 0, slow_follower_bytes_max: 1, ..Compaction::default() };
     let disk = Arc::new(SnapshotDisk::default());
     let hung_disk = Arc::new(SnapshotDisk { gate: Some(gate), ..SnapshotDisk::default() });
-    let sender = cluster.builder(1).compaction(compaction).disk(Arc::clone(&disk) as _);
-    let sender = sender.start().await.unwrap();
-    let _hung = cluster.builder(2).disk(hung_disk).start().await.unwrap();
+    let sender = cluster.builder(1).compaction(compaction);
+    let sender = sender.disk(HookedDisk::new(RealDisk, Arc::clone(&disk))).start().await.unwrap();
+    let _hung =
+        cluster.builder(2).disk(HookedDisk::new(RealDisk, hung_disk)).start().await.unwrap();
     let healthy = cluster.builder(3).start().await.unwrap();
     for group in 1..=10 {
         let list: Raft<List> = sender.create(group, "list", [1]).await.unwrap();

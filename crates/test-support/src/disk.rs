@@ -1,0 +1,151 @@
+//! A [`Disk`] wrapper that lets a test observe, delay or fail individual operations.
+
+use std::{
+    fmt, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use kontiki_disk::{Disk, DiskFile, DiskLock};
+
+/// The operations of a [`HookedDisk`] that a test can intercept. By default, all pass through.
+///
+/// If a `before_` hook returns an error, the operation fails without reaching the wrapped disk.
+#[expect(clippy::missing_errors_doc, reason = "the errors are those that a test injects")]
+pub trait DiskHooks: fmt::Debug + Send + Sync + 'static {
+    /// Runs before an existing file is opened.
+    fn before_open(&self, _path: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Runs before a file is created.
+    fn before_create(&self, _path: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Runs before a file is renamed.
+    fn before_rename(&self, _from: &Path, _to: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Runs before a file is removed.
+    fn before_remove(&self, _path: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Runs before a directory is synced.
+    fn before_sync_dir(&self, _dir: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Runs before a file is locked.
+    fn before_lock(&self, _path: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Runs before a file is synced.
+    fn before_sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Replaces a read from `file`, so that a test can return corrupt data.
+    fn read_at(&self, file: &dyn DiskFile, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        file.read_at(offset, buf)
+    }
+
+    /// Replaces a write to `file`, so that a test can inject a short write.
+    fn write_at(&self, file: &dyn DiskFile, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        file.write_at(offset, bytes)
+    }
+}
+
+/// Forwards operations to another disk, through [`DiskHooks`].
+///
+/// The optional methods `space`, `remove_dir` and `uncache` keep their default implementations. In
+/// particular, the wrapped disk's free space is not reported, because it would contradict an
+/// injected `ENOSPC`.
+#[derive(Debug)]
+pub struct HookedDisk {
+    disk: Box<dyn Disk>,
+    hooks: Arc<dyn DiskHooks>,
+}
+
+impl HookedDisk {
+    /// Wraps `disk`. A test keeps a clone of `hooks` to control them while the disk is in use.
+    pub fn new(disk: impl Disk, hooks: Arc<impl DiskHooks>) -> Arc<Self> {
+        Arc::new(Self { disk: Box::new(disk), hooks })
+    }
+
+    fn wrap(&self, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
+        Arc::new(HookedFile { file, hooks: Arc::clone(&self.hooks) })
+    }
+}
+
+impl Disk for HookedDisk {
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        self.disk.create_dir_all(dir)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
+        self.disk.list(dir)
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        self.hooks.before_open(path)?;
+        Ok(self.wrap(self.disk.open(path)?))
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        self.hooks.before_create(path)?;
+        Ok(self.wrap(self.disk.create(path)?))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.hooks.before_rename(from, to)?;
+        self.disk.rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.hooks.before_remove(path)?;
+        self.disk.remove(path)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.hooks.before_sync_dir(dir)?;
+        self.disk.sync_dir(dir)
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
+        self.hooks.before_lock(path)?;
+        self.disk.lock(path)
+    }
+}
+
+#[derive(Debug)]
+struct HookedFile {
+    file: Arc<dyn DiskFile>,
+    hooks: Arc<dyn DiskHooks>,
+}
+
+impl DiskFile for HookedFile {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        self.hooks.read_at(&*self.file, offset, buf)
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.hooks.write_at(&*self.file, offset, bytes)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.hooks.before_sync_data()?;
+        self.file.sync_data()
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.file.set_len(len)
+    }
+}
