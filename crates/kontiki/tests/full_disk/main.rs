@@ -133,21 +133,17 @@ struct Plan {
 }
 
 impl Plan {
-    fn new(mut seed: u64, (mib_min, mib_max): (u64, u64)) -> Self {
-        let mut within = |min: u64, max: u64| {
-            seed = seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
-            let mixed = (seed ^ (seed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-            min + ((mixed ^ (mixed >> 27)) >> 16) % (max.saturating_sub(min) + 1)
-        };
-        let disk_mib = within(mib_min, mib_max);
+    fn new(seed: u64, (mib_min, mib_max): (u64, u64)) -> Self {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let disk_mib = rng.u64(mib_min..=mib_max.max(mib_min));
         Self {
             disk_mib,
-            groups: within(6, 40),
-            callers: 4 << within(0, 6),
+            groups: rng.u64(6..=40),
+            callers: 4 << rng.u64(0..=6),
             // At most about 65,000 commands fill the disk.
-            value_bytes: ((disk_mib * within(16, 32)) << within(0, 8)).min(1 << 20),
-            has_filler: within(0, 3) == 0,
-            restarts: [0, 1, 3, 3][usize::from(within(0, 3).to_le_bytes()[0])],
+            value_bytes: ((disk_mib * rng.u64(16..=32)) << rng.u64(0..=8)).min(1 << 20),
+            has_filler: rng.u64(0..=3) == 0,
+            restarts: [0, 1, 3, 3][rng.usize(..4)],
         }
     }
 }

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use fastrand::Rng;
 use kontiki_raft::{
     AppendEntries, AppendEntriesReply, AppendResult, Apply, Body, Bytes, Change, ChangeSet, Config,
     Effects, Entry, EntryId, HardState, Index, Input, LogWrite, MemberRole, Membership, Message,
@@ -104,22 +105,22 @@ struct Node {
 
 impl Node {
     fn new(seed: u64) -> Self {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::with_seed(seed);
         let mut config = Config::new(NodeId(1), seed);
-        config.purge_entries_min = 1 + rng.below(3);
-        config.log_keep_bytes = rng.below(200);
-        config.log_bytes_max = 200 + rng.below(400);
-        config.log_cache_bytes_max = usize::try_from(rng.below(200)).expect("small");
-        config.inflight_messages_max = usize::try_from(1 + rng.below(4)).expect("small");
+        config.purge_entries_min = 1 + rng.u64(..3);
+        config.log_keep_bytes = rng.u64(..200);
+        config.log_bytes_max = 200 + rng.u64(..400);
+        config.log_cache_bytes_max = rng.usize(..200);
+        config.inflight_messages_max = rng.usize(1..=4);
         config.clock_drift_ppm_max = 500;
-        let count = 1 + 2 * rng.below(3);
+        let count = 1 + 2 * rng.u64(..3);
         let voters = (1..=count).map(|id| (NodeId(id), ""));
         let recovered = Recovered {
             hard_state: HardState::default(),
             memberships: vec![(EntryId::ZERO, Arc::new(Membership::of_voters(voters)))],
             is_pristine: true,
             // A corrupt node can start only if it has peers.
-            damaged: (1 < count && rng.below(6) == 0).then_some(Index(1)..=Index(4)),
+            damaged: (1 < count && rng.u64(..6) == 0).then_some(Index(1)..=Index(4)),
             ..Recovered::default()
         };
         let now = Timestamp(1);
@@ -145,34 +146,34 @@ impl Node {
     }
 
     fn step(&mut self) {
-        self.now = self.now + Duration::from_millis(self.rng.below(40));
+        self.now = self.now + Duration::from_millis(self.rng.u64(..40));
         let input = self.draw_input();
         self.trace.push_back(format!("{} {input:?}", self.now));
         if 12 < self.trace.len() {
             self.trace.pop_front();
         }
         self.core.step(self.now, input);
-        if self.rng.below(3) != 0 {
+        if self.rng.u64(..3) != 0 {
             self.poll();
         }
     }
 
     fn draw_input(&mut self) -> Input {
         self.requests += 1;
-        match self.rng.below(49) {
+        match self.rng.u64(..49) {
             47 => {
-                let sent = (self.rng.below(2) == 0).then(|| self.draw_id());
+                let sent = (self.rng.bool()).then(|| self.draw_id());
                 let session = Session(self.near(&[5]));
-                Input::SnapshotSent { to: NodeId(self.rng.below(7)), session, sent }
+                Input::SnapshotSent { to: NodeId(self.rng.u64(..7)), session, sent }
             }
-            48 => Input::StorageSpace { is_full: self.rng.below(20) == 0 },
-            45 if self.rng.below(24) == 0 => self.draw_snapshot(),
+            48 => Input::StorageSpace { is_full: self.rng.u64(..20) == 0 },
+            45 if self.rng.u64(..24) == 0 => self.draw_snapshot(),
             43..=46 | 40 | 41 => Input::ChangeMembership {
                 id: ProposalId(self.requests),
                 change: self.draw_change(),
             },
             42 => {
-                Input::PeerStore { id: NodeId(self.near(&[1])), store: StoreId(self.rng.below(9)) }
+                Input::PeerStore { id: NodeId(self.near(&[1])), store: StoreId(self.rng.u64(..9)) }
             }
             0 | 1 => {
                 let id = ProposalId(self.requests);
@@ -180,19 +181,18 @@ impl Node {
                 Input::Propose(vec![Proposal { id, command, is_session: false }])
             }
             2 => {
-                let mode =
-                    if self.rng.below(2) == 0 { ReadMode::Lease } else { ReadMode::ReadIndex };
+                let mode = if self.rng.bool() { ReadMode::Lease } else { ReadMode::ReadIndex };
                 Input::Read { id: ReadId(self.requests), mode }
             }
             3 => Input::Campaign,
-            4 => Input::TransferLeadership { to: Some(NodeId(self.rng.below(7))) },
-            5 => Input::PeerUnreachable { id: NodeId(self.rng.below(7)) },
+            4 => Input::TransferLeadership { to: Some(NodeId(self.rng.u64(..7))) },
+            5 => Input::PeerUnreachable { id: NodeId(self.rng.u64(..7)) },
             6 => {
-                let session = Session(self.rng.below(4));
+                let session = Session(self.rng.u64(..4));
                 Input::EntriesUnavailable {
-                    to: NodeId(self.rng.below(7)),
+                    to: NodeId(self.rng.u64(..7)),
                     session,
-                    why: if self.rng.below(8) == 0 {
+                    why: if self.rng.u64(..8) == 0 {
                         Unavailable::Damaged
                     } else {
                         Unavailable::Retry
@@ -209,7 +209,7 @@ impl Node {
                 Input::Applied { upto: self.applied, durable: self.applied }
             }
             _ => {
-                let from = NodeId(self.rng.below(7));
+                let from = NodeId(self.rng.u64(..7));
                 Input::Message { from, message: self.draw_message(from) }
             }
         }
@@ -292,14 +292,14 @@ impl Node {
     fn draw_message(&mut self, from: NodeId) -> Message {
         let status = self.core.status();
         let (term, is_leader) = (status.term(), status.soft_state.role == Role::Leader);
-        let term = match self.rng.below(24) {
-            0 => self.rng.next(),
+        let term = match self.rng.u64(..24) {
+            0 => self.rng.u64(..),
             1 => u64::MAX,
             2 => term.get().wrapping_sub(1),
             3 => term.get().wrapping_add(1),
             _ => term.get(),
         };
-        let body = match self.rng.below(if is_leader { 20 } else { 16 }) {
+        let body = match self.rng.u64(..if is_leader { 20 } else { 16 }) {
             0 => Body::RequestVote(RequestVote {
                 kind: self.draw_kind(),
                 for_term: Term(self.near(&[term, term.wrapping_add(1)])),
@@ -308,7 +308,7 @@ impl Node {
             1..=4 => Body::RequestVoteReply(RequestVoteReply {
                 kind: self.draw_kind(),
                 for_term: Term(self.near(&[term, term.wrapping_add(1)])),
-                granted: self.rng.below(4) != 0,
+                granted: self.rng.u64(..4) != 0,
             }),
             5..=10 => Body::AppendEntries(self.draw_append(term)),
             11 => Body::TimeoutNow { last: self.draw_id() },
@@ -317,13 +317,13 @@ impl Node {
                 let command = Bytes::from_static(b"theirs");
                 Body::Propose(vec![Proposal { id, command, is_session: false }])
             }
-            13 if self.rng.below(2) == 0 => {
+            13 if self.rng.bool() => {
                 let id = ProposalId(self.near(&[]));
                 Body::ChangeMembership { id, change: self.draw_change() }
             }
             13 => {
                 let result =
-                    if self.rng.below(2) == 0 { Ok(self.draw_id()) } else { Err(Rejection::Busy) };
+                    if self.rng.bool() { Ok(self.draw_id()) } else { Err(Rejection::Busy) };
                 Body::ProposeReply(vec![(ProposalId(self.near(&[])), result)])
             }
             14 => Body::ReadIndex { batch: self.near(&[]) },
@@ -334,7 +334,7 @@ impl Node {
     }
 
     fn draw_kind(&mut self) -> VoteKind {
-        match self.rng.below(3) {
+        match self.rng.u64(..3) {
             0 => VoteKind::PreVote,
             1 => VoteKind::Vote,
             _ => VoteKind::Transfer,
@@ -344,18 +344,18 @@ impl Node {
     fn draw_append(&mut self, term: u64) -> AppendEntries {
         let prev = self.draw_id();
         let mut id = prev;
-        let count = self.rng.below(6);
+        let count = self.rng.u64(..6);
         let mut entries = Vec::new();
         for _ in 0..count {
             // The decoder makes indexes consecutive; everything else is up to the sender.
             let Some(index) = id.index.get().checked_add(1) else { break };
-            let term = match self.rng.below(8) {
+            let term = match self.rng.u64(..8) {
                 0 => self.near(&[term, id.term.get()]),
                 1 => term,
                 _ => id.term.get(),
             };
             id = EntryId::new(index, term);
-            let payload = match self.rng.below(12) {
+            let payload = match self.rng.u64(..12) {
                 0 => Payload::Membership(Arc::new(self.draw_membership())),
                 1 => Payload::Blank,
                 _ => Payload::Command(Bytes::from_static(b"theirs")),
@@ -376,30 +376,30 @@ impl Node {
     /// Generates any membership that the codec accepts: empty, oversized, without voters or with
     /// duplicate IDs.
     fn draw_membership(&mut self) -> Membership {
-        let count = match self.rng.below(8) {
+        let count = match self.rng.u64(..8) {
             0 => 0,
             1 => 30,
-            _ => 1 + self.rng.below(6),
+            _ => 1 + self.rng.u64(..6),
         };
-        let first = self.rng.below(3);
+        let first = self.rng.u64(..3);
         let mut membership =
             Membership::of_voters((first..first + count).map(|id| (NodeId(id), id.to_string())));
         for member in &mut membership.members {
-            let promotion = match self.rng.below(3) {
+            let promotion = match self.rng.u64(..3) {
                 0 => Promotion::ByHand,
                 1 => Promotion::WhenCaughtUp,
-                _ => Promotion::Replacing(NodeId(self.rng.below(6))),
+                _ => Promotion::Replacing(NodeId(self.rng.u64(..6))),
             };
-            match self.rng.below(8) {
+            match self.rng.u64(..8) {
                 0 | 1 => member.role = MemberRole::Learner { promotion },
                 2 => member.role = MemberRole::Leaving,
                 _ => {}
             }
         }
-        if self.rng.below(2) == 0 {
-            membership.outgoing = (1..=self.rng.below(9)).map(NodeId).collect();
+        if self.rng.bool() {
+            membership.outgoing = (1..=self.rng.u64(..9)).map(NodeId).collect();
         }
-        match self.rng.below(6) {
+        match self.rng.u64(..6) {
             0 => membership.next_id = NodeId(self.near(&[])),
             1 => membership.members.reverse(),
             2 => membership.members.extend(membership.members.last().cloned()),
@@ -410,14 +410,14 @@ impl Node {
 
     fn draw_change(&mut self) -> ChangeSet {
         let mut changes = Vec::new();
-        let count = self.rng.below(4).min(1 + self.rng.below(4));
+        let count = self.rng.u64(..4).min(1 + self.rng.u64(..4));
         for _ in 0..count {
-            let id = match self.rng.below(4) {
+            let id = match self.rng.u64(..4) {
                 0 => NodeId(self.near(&[1, 2, 3])),
                 id => NodeId(id),
             };
             let (address, context) = (Arc::from(self.requests.to_string()), Bytes::new());
-            changes.push(match self.rng.below(7) {
+            changes.push(match self.rng.u64(..7) {
                 0 => Change::AddLearner { address, context, auto_promote: false },
                 1 => Change::AddLearner { address, context, auto_promote: true },
                 2 => Change::Promote(id),
@@ -427,23 +427,23 @@ impl Node {
                 _ => Change::Update { id, address, context },
             });
         }
-        let expect = (self.rng.below(8) == 0).then(|| self.draw_id());
+        let expect = (self.rng.u64(..8) == 0).then(|| self.draw_id());
         ChangeSet { changes, expect }
     }
 
     /// Generates arbitrary snapshot metadata. The host verifies only the checksums.
     fn draw_snapshot(&mut self) -> Input {
-        let membership = match self.rng.below(3) {
+        let membership = match self.rng.u64(..3) {
             0 => self.draw_membership(),
             _ => Membership::clone(self.core.status().membership),
         };
         let meta = SnapshotMeta { last: self.draw_id(), membership: Arc::new(membership) };
-        Input::SnapshotReceived { from: NodeId(self.rng.below(7)), meta }
+        Input::SnapshotReceived { from: NodeId(self.rng.u64(..7)), meta }
     }
 
     /// Generates a readmission, sometimes for the node's current incarnation.
     fn draw_readmission(&mut self) -> Option<Readmission> {
-        let life = match self.rng.below(4) {
+        let life = match self.rng.u64(..4) {
             0 => return None,
             1 => self.near(&[]),
             _ => self.life?,
@@ -455,7 +455,7 @@ impl Node {
     fn draw_append_reply(&mut self, from: NodeId) -> Body {
         let last = self.core.status().last.index;
         let (session, newest_round) = self.sent.get(&from).copied().unwrap_or_default();
-        if self.rng.below(3) == 0 {
+        if self.rng.u64(..3) == 0 {
             return Body::AppendEntriesReply(AppendEntriesReply {
                 session,
                 round: newest_round,
@@ -464,13 +464,13 @@ impl Node {
                 report: Report::default(),
             });
         }
-        let session = if self.rng.below(2) == 0 { session } else { Session(self.rng.below(5)) };
-        let result = if self.rng.below(2) == 0 {
+        let session = if self.rng.bool() { session } else { Session(self.rng.u64(..5)) };
+        let result = if self.rng.bool() {
             AppendResult::Match(self.draw_index())
         } else {
             AppendResult::Conflict { prev: self.draw_id(), hint: self.draw_id() }
         };
-        let hurt = self.rng.below(60);
+        let hurt = self.rng.u64(..60);
         Body::AppendEntriesReply(AppendEntriesReply {
             session,
             round: Round(self.near(&[self.now.0])),
@@ -478,8 +478,8 @@ impl Node {
             result,
             report: Report {
                 priority: 0,
-                is_full: self.rng.below(8) == 0,
-                damaged: (hurt == 0).then(|| self.rng.below(3)),
+                is_full: self.rng.u64(..8) == 0,
+                damaged: (hurt == 0).then(|| self.rng.u64(..3)),
                 needs_snapshot: (hurt == 1).then(|| self.draw_index()),
             },
         })
@@ -498,9 +498,8 @@ impl Node {
 
     /// Generates an entry ID, often one from the log so that appends are accepted.
     fn draw_id(&mut self) -> EntryId {
-        if self.rng.below(2) == 0 && !self.log.is_empty() {
-            let at = self.rng.below(u64::try_from(self.log.len()).expect("small"));
-            return self.log[usize::try_from(at).expect("small")].id;
+        if self.rng.bool() && !self.log.is_empty() {
+            return self.log[self.rng.usize(..self.log.len())].id;
         }
         let (index, term) = (self.draw_index(), self.core.status().term());
         EntryId { index, term: Term(self.near(&[term.get(), self.log_start.term.get()])) }
@@ -508,21 +507,20 @@ impl Node {
 
     /// Generates a value that is usually an anchor, and otherwise adjacent to one or arbitrary.
     fn near(&mut self, anchors: &[u64]) -> u64 {
-        match self.rng.below(12) {
+        match self.rng.u64(..12) {
             0 => 0,
-            1 => self.rng.below(5),
-            2 => match self.rng.below(4) {
+            1 => self.rng.u64(..5),
+            2 => match self.rng.u64(..4) {
                 0 => u64::MAX,
                 1 => u64::MAX - 1,
                 2 => u64::MAX / 2,
-                _ => self.rng.next(),
+                _ => self.rng.u64(..),
             },
             choice => {
-                let count = u64::try_from(anchors.len()).expect("small");
-                if count == 0 {
-                    return self.rng.below(9);
+                if anchors.is_empty() {
+                    return self.rng.u64(..9);
                 }
-                let at = usize::try_from(self.rng.below(count)).expect("small");
+                let at = self.rng.usize(..anchors.len());
                 match choice {
                     3 => anchors[at].wrapping_sub(1),
                     4 => anchors[at].wrapping_add(1),
@@ -530,22 +528,5 @@ impl Node {
                 }
             }
         }
-    }
-}
-
-/// A small seeded PRNG (SplitMix64).
-struct Rng(u64);
-
-impl Rng {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
     }
 }

@@ -2,27 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use fastrand::Rng;
 use kontiki_raft::{Index, Member, MemberRole, Membership, NodeId, Promotion};
 
-/// A small seeded PRNG (SplitMix64).
-struct Rng(u64);
-
-impl Rng {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-
-    fn subset(&mut self, ids: &[u64]) -> Vec<u64> {
-        ids.iter().copied().filter(|_| self.below(2) == 0).collect()
-    }
+fn random_subset(rng: &mut Rng, ids: &[u64]) -> Vec<u64> {
+    ids.iter().copied().filter(|_| rng.bool()).collect()
 }
 
 /// A random membership of voters, learners and outgoing voters.
@@ -35,9 +19,9 @@ struct Case {
 impl Case {
     fn draw(rng: &mut Rng) -> Self {
         let ids: Vec<u64> = (1..=9).collect();
-        let members = rng.subset(&ids);
-        let voters = rng.subset(&members);
-        let outgoing = if rng.below(2) == 0 { Vec::new() } else { rng.subset(&ids) };
+        let members = random_subset(rng, &ids);
+        let voters = random_subset(rng, &members);
+        let outgoing = if rng.bool() { Vec::new() } else { random_subset(rng, &ids) };
         let role = |id: &u64| {
             if voters.contains(id) {
                 MemberRole::Voter
@@ -88,7 +72,7 @@ fn subsets() -> impl Iterator<Item = BTreeSet<u64>> {
 
 #[test]
 fn a_quorum_is_a_majority_of_each_voter_set() {
-    let mut rng = Rng(1);
+    let mut rng = Rng::with_seed(1);
     for _ in 0..400 {
         let case = Case::draw(&mut rng);
         for nodes in subsets() {
@@ -106,10 +90,10 @@ fn a_quorum_is_a_majority_of_each_voter_set() {
 /// Pitfall B3. The largest value such that the voters who have reached it are a quorum.
 #[test]
 fn the_quorum_value_is_the_largest_that_a_quorum_has_reached() {
-    let mut rng = Rng(2);
+    let mut rng = Rng::with_seed(2);
     for _ in 0..20_000 {
         let case = Case::draw(&mut rng);
-        let values: Vec<u64> = (0..=9).map(|_| rng.below(12)).collect();
+        let values: Vec<u64> = (0..=9).map(|_| rng.u64(..12)).collect();
         let value = |id: NodeId| values[usize::try_from(id.get()).expect("small")];
 
         let reached = |bound: u64| {
@@ -133,7 +117,7 @@ fn the_quorum_value_is_the_largest_that_a_quorum_has_reached() {
 /// Any two quorums of a membership share a voter, so a term has at most one leader (§5.2).
 #[test]
 fn two_quorums_intersect() {
-    let mut rng = Rng(3);
+    let mut rng = Rng::with_seed(3);
     for _ in 0..20 {
         let case = Case::draw(&mut rng);
         let quorums: Vec<BTreeSet<u64>> = subsets()

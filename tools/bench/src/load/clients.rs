@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::Plan;
-use super::requests::Rng;
 use super::stats::Stats;
 use crate::protocol::etcd::{self, WatchUpdate};
 use crate::protocol::h2::{Event, STATUS_RESET};
@@ -71,7 +70,7 @@ pub(super) struct Clients {
     pub(super) done: Vec<u32>,
     pub(super) backoff: VecDeque<(u64, u32)>,
     pub(super) stats: Stats,
-    pub(super) rng: Rng,
+    pub(super) rng: fastrand::Rng,
     /// Random bytes from which values are sliced.
     pub(super) values: Vec<u8>,
     pub(super) key_buf: Vec<u8>,

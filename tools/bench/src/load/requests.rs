@@ -1,33 +1,12 @@
 //! Chooses and encodes the next request of a client.
 
-#![expect(
-    clippy::cast_possible_truncation,
-    reason = "keys and offsets are below the lengths of vectors"
-)]
+#![expect(clippy::cast_possible_truncation, reason = "keys are below the lengths of vectors")]
 
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::Workload;
 use super::clients::{Clients, Kind};
 use crate::protocol::etcd;
-
-/// SplitMix64.
-pub(super) struct Rng(pub(super) u64);
-
-impl Rng {
-    #[inline]
-    pub(super) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-    #[inline]
-    fn below(&mut self, n: u64) -> u64 {
-        ((self.next() as u128 * n as u128) >> 64) as u64
-    }
-}
 
 fn write_key(buf: &mut Vec<u8>, prefix: &[u8], size: usize, mut k: u64) {
     buf.clear();
@@ -47,13 +26,12 @@ impl Clients {
         if self.plan.options.sequential {
             self.plan.next_key.fetch_add(1, Relaxed) % n
         } else {
-            self.rng.below(n)
+            self.rng.u64(..n)
         }
     }
 
     fn value_at(&mut self) -> usize {
-        let room = self.values.len() - self.plan.options.val_size;
-        self.rng.below(room as u64 + 1) as usize
+        self.rng.usize(..=self.values.len() - self.plan.options.val_size)
     }
 
     fn pick_kind(&mut self, i: u32) -> Kind {
@@ -61,9 +39,7 @@ impl Clients {
             Workload::Put | Workload::Watch => Kind::Put,
             Workload::Get => Kind::Get,
             Workload::Mixed => {
-                if (self.rng.next() >> 11) as f64 / (1u64 << 53) as f64
-                    >= self.plan.options.read_ratio
-                {
+                if self.rng.f64() >= self.plan.options.read_ratio {
                     Kind::Put
                 } else {
                     Kind::Get
@@ -125,7 +101,7 @@ impl Clients {
                 etcd::RANGE
             }
             Kind::Range => {
-                let first = self.rng.below(a.key_space - a.range_keys + 1);
+                let first = self.rng.u64(..=a.key_space - a.range_keys);
                 write_key(&mut self.key_buf, prefix, a.key_size, first);
                 write_key(&mut self.end_buf, prefix, a.key_size, first + a.range_keys - 1);
                 self.end_buf.push(0);

@@ -1,9 +1,6 @@
 //! Assigns connections, clients and watchers to a thread, and prepares them for the run.
 
-#![expect(
-    clippy::cast_possible_truncation,
-    reason = "slot numbers fit in 30 bits, and random bytes are truncated"
-)]
+#![expect(clippy::cast_possible_truncation, reason = "slot numbers fit in 30 bits")]
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,7 +9,6 @@ use rustix::event::epoll;
 
 use super::clients::{Clients, Kind, MS, Slot, State, WATCH_BIT, WatchStream};
 use super::links::Link;
-use super::requests::Rng;
 use super::stats::Stats;
 use super::worker::Worker;
 use super::{Plan, Workload};
@@ -77,8 +73,9 @@ fn watch_streams(
 impl Worker {
     pub(super) fn new(plan: Arc<Plan>, thread: usize, threads: usize) -> Self {
         let a = plan.options.clone();
-        let mut rng = Rng(a.seed.wrapping_mul(0x1234_5678_9abc_def1).wrapping_add(thread as u64));
-        let values = (0..(1 << 20) + a.val_size).map(|_| rng.next() as u8).collect();
+        let seed = a.seed.wrapping_mul(0x1234_5678_9abc_def1).wrapping_add(thread as u64);
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let values = (0..(1 << 20) + a.val_size).map(|_| rng.u8(..)).collect();
         let conns: Vec<usize> = (0..a.conns).filter(|c| c % threads == thread).collect();
         let n = plan.endpoints.len();
         let mut links: Vec<Link> = conns.iter().map(|c| Link::new(c % n, false)).collect();

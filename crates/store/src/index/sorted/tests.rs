@@ -5,6 +5,8 @@ use std::{
     ops::{Bound, RangeBounds},
 };
 
+use fastrand::Rng;
+
 use super::{Entry, Leaf, Run, SortedMap, split_last};
 use crate::{api::range_end::Bounds, index::key::Key};
 
@@ -39,47 +41,25 @@ impl<const N: usize> SortedMap<u64, N> {
 type Small = SortedMap<u64, 4>;
 type Model = BTreeMap<Key, u64>;
 
-/// A seeded PRNG (SplitMix64).
-struct Random(u64);
+/// Returns one of a few hundred keys, with or without a common prefix, and inline or on the heap.
+fn random_key(rng: &mut Rng) -> Vec<u8> {
+    let prefix: &[u8] = match rng.u64(..4) {
+        0 => b"",
+        1 => b"/registry/",
+        2 => b"/registry/pods/default/a-pod-of-30",
+        _ => b"\0",
+    };
+    let digits = rng.u64(..80);
+    let zeros = rng.usize(..3);
+    let digits = if digits == 0 { String::new() } else { digits.to_string() };
+    [prefix, digits.as_bytes(), &[0; 2][..zeros]].concat()
+}
 
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut x = self.0;
-        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        x ^ (x >> 31)
-    }
-
-    fn below(&mut self, limit: u64) -> u64 {
-        self.next() % limit
-    }
-
-    fn size(&mut self, limit: u64) -> usize {
-        usize::try_from(self.below(limit)).unwrap()
-    }
-
-    /// Returns one of a few hundred keys, with or without a common prefix, and inline or on the
-    /// heap.
-    fn key(&mut self) -> Vec<u8> {
-        let prefix: &[u8] = match self.below(4) {
-            0 => b"",
-            1 => b"/registry/",
-            2 => b"/registry/pods/default/a-pod-of-30",
-            _ => b"\0",
-        };
-        let digits = self.below(80);
-        let zeros = self.size(3);
-        let digits = if digits == 0 { String::new() } else { digits.to_string() };
-        [prefix, digits.as_bytes(), &[0; 2][..zeros]].concat()
-    }
-
-    fn bound<'a>(&mut self, key: &'a [u8]) -> Bound<&'a [u8]> {
-        match self.below(5) {
-            0 | 1 => Bound::Included(key),
-            2 | 3 => Bound::Excluded(key),
-            _ => Bound::Unbounded,
-        }
+fn random_bound<'a>(rng: &mut Rng, key: &'a [u8]) -> Bound<&'a [u8]> {
+    match rng.u64(..5) {
+        0 | 1 => Bound::Included(key),
+        2 | 3 => Bound::Excluded(key),
+        _ => Bound::Unbounded,
     }
 }
 
@@ -152,10 +132,10 @@ fn assert_meeting<const N: usize>(
     map: &mut SortedMap<u64, N>,
     model: &Model,
     bounds: Bounds<'_>,
-    random: &mut Random,
+    rng: &mut Rng,
 ) {
     let expected = expected(model, bounds);
-    let turns: Vec<bool> = (0..expected.len() + 2).map(|_| random.below(2) == 0).collect();
+    let turns: Vec<bool> = (0..expected.len() + 2).map(|_| rng.bool()).collect();
     let expected = expected.iter().map(|(key, value)| (key, *value));
     let range = map.range(bounds).map(|(key, value)| (key, *value));
     assert!(take_turns(range, &turns).eq(&take_turns(expected.clone(), &turns)));
@@ -169,9 +149,9 @@ fn take_turns<T>(mut items: impl DoubleEndedIterator<Item = T>, turns: &[bool]) 
 }
 
 /// Applies one random operation to both maps.
-fn step<const N: usize>(map: &mut SortedMap<u64, N>, model: &mut Model, random: &mut Random) {
-    let (key, other, value) = (random.key(), random.key(), random.next());
-    match random.below(100) {
+fn step<const N: usize>(map: &mut SortedMap<u64, N>, model: &mut Model, rng: &mut Rng) {
+    let (key, other, value) = (random_key(rng), random_key(rng), rng.u64(..));
+    match rng.u64(..100) {
         0..30 => assert_eq!(map.remove(&key), model.remove(&*key)),
         30..45 => {
             let replaced = map.insert(&key, value);
@@ -193,9 +173,9 @@ fn step<const N: usize>(map: &mut SortedMap<u64, N>, model: &mut Model, random: 
             assert_eq!(map.get_mut(&key), model.get_mut(&*key));
         }
         _ => {
-            let bounds = (random.bound(&key), random.bound(&other));
+            let bounds = (random_bound(rng, &key), random_bound(rng, &other));
             // Sometimes removes every visited key.
-            let (keys_max, kept) = (random.size(40), random.below(4));
+            let (keys_max, kept) = (rng.usize(..40), rng.u64(..4));
             retain(map, model, bounds, keys_max, |value| value % 4 < kept);
         }
     }
@@ -228,17 +208,17 @@ fn retain<const N: usize>(
 }
 
 fn run<const N: usize>(seed: u64, steps: usize) {
-    let mut random = Random(seed);
+    let mut rng = Rng::with_seed(seed);
     let (mut map, mut model) = (SortedMap::<u64, N>::new(), Model::new());
     for _ in 0..steps {
-        step(&mut map, &mut model, &mut random);
+        step(&mut map, &mut model, &mut rng);
         map.assert_invariants();
         assert_eq!((map.len(), map.is_empty()), (model.len(), model.is_empty()));
-        if random.below(4) == 0 {
-            let (first, last) = (random.key(), random.key());
-            let bounds = (random.bound(&first), random.bound(&last));
+        if rng.u64(..4) == 0 {
+            let (first, last) = (random_key(&mut rng), random_key(&mut rng));
+            let bounds = (random_bound(&mut rng, &first), random_bound(&mut rng, &last));
             assert_range(&mut map, &model, bounds);
-            assert_meeting(&mut map, &model, bounds, &mut random);
+            assert_meeting(&mut map, &model, bounds, &mut rng);
         }
     }
     assert!(map.iter().eq(&model), "seed {seed}");
@@ -260,7 +240,7 @@ fn ranges_match_the_model_for_all_bounds() {
     let items = keys.iter().skip(1).step_by(2).map(|key| (Key::from(&**key), 1));
     let mut map = Small::from_sorted(items.clone());
     let model: Model = items.collect();
-    let mut random = Random(1);
+    let mut rng = Rng::with_seed(1);
     assert!(2 < map.branches.len(), "a range can lie in one leaf, one branch, several branches");
     let bounds = |key| [Bound::Included(key), Bound::Excluded(key), Bound::Unbounded];
     for first in &keys {
@@ -268,7 +248,7 @@ fn ranges_match_the_model_for_all_bounds() {
             for first in bounds(&**first) {
                 for last in bounds(&**last) {
                     assert_range(&mut map, &model, (first, last));
-                    assert_meeting(&mut map, &model, (first, last), &mut random);
+                    assert_meeting(&mut map, &model, (first, last), &mut rng);
                 }
             }
         }
@@ -335,10 +315,10 @@ fn sequential_inserts_fill_their_leaves() {
 
 #[test]
 fn random_inserts_leave_little_unused_capacity() {
-    let mut random = Random(7);
+    let mut rng = Rng::with_seed(7);
     let mut map: SortedMap<u64> = SortedMap::new();
     for at in 0..30_000 {
-        map.insert(&random.next().to_be_bytes(), at);
+        map.insert(&rng.u64(..).to_be_bytes(), at);
     }
     let leaves = map.branches.iter().flat_map(|branch| &branch.leaves[..]);
     let slots: usize = leaves.map(Leaf::capacity).sum();

@@ -1,32 +1,25 @@
-//! A seeded pseudorandom number generator.
+//! Shorthands for generating test inputs with a seeded [`fastrand::Rng`].
 
-/// SplitMix64.
-#[derive(Clone, Debug)]
-pub(crate) struct Rng(u64);
+#[derive(Debug)]
+pub(crate) struct Rng(fastrand::Rng);
 
 impl Rng {
     pub(crate) fn new(seed: u64) -> Self {
-        Self(seed)
+        Self(fastrand::Rng::with_seed(seed))
     }
 
     pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.u64(..)
     }
 
     /// Returns a number in `0..bound`.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
-        let bound = u64::try_from(bound).unwrap();
-        usize::try_from(self.next() % bound).unwrap()
+        self.0.usize(..bound)
     }
 
     /// Returns a number in `low..=high`.
     pub(crate) fn within(&mut self, low: i64, high: i64) -> i64 {
-        let span = usize::try_from(high - low + 1).unwrap();
-        low + i64::try_from(self.below(span)).unwrap()
+        self.0.i64(low..=high)
     }
 
     /// Returns `true` with probability `1 / of`.
