@@ -1,4 +1,8 @@
 //! The destinations in `--log-outputs`, and log file rotation.
+//!
+//! The `file-rotate` crate does not fit: it appends its suffix after the extension, and limits
+//! rotated files by either count or age, whereas etcd's configuration can set both. It also panics
+//! if it cannot create or list the directory.
 
 use std::{
     fs::{self, File, OpenOptions},

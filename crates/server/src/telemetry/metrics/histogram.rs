@@ -1,4 +1,7 @@
 //! Histograms in the Prometheus text format.
+//!
+//! RPC latencies belong to one server, so they bypass the process-wide recorder of the `metrics`
+//! facade, and an exporter crate could not render them.
 
 use std::{
     fmt,

@@ -1,4 +1,7 @@
 //! Process metrics from `/proc`. They are omitted where it is unavailable.
+//!
+//! `metrics-process` truncates `process_cpu_seconds_total` to whole seconds, or exports it as a
+//! gauge. Its raw collector would add `procfs` to the build to replace three small parsers.
 
 use std::{fmt, fs, time::Duration};
 

@@ -2,6 +2,10 @@
 //!
 //! The recorder is global, so all servers in a process share it. Histograms have exponential
 //! buckets from 10 µs to about 8 s, which covers disk and network latencies.
+//!
+//! `metrics-exporter-prometheus` does not fit: it renders only the whole registry, so a series
+//! cannot also be exported under its etcd name and labels. It also buffers histogram samples until
+//! a scrape or a maintenance task drains them.
 
 use std::{
     collections::BTreeMap,
