@@ -1,4 +1,7 @@
 //! Runs a temporary cluster on loopback, and guarantees that its processes and data are removed.
+//!
+//! Unlike the launcher of the end-to-end tests, it also runs etcd, which lacks
+//! `--stop-with-stdin`, and it returns errors for the user instead of panicking.
 
 use std::{
     env,

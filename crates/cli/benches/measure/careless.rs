@@ -31,19 +31,19 @@ const LARGE_VALUES: usize = 60;
 const KEPT_BYTES: u64 = 128 << 20;
 
 /// Runs one kind of client until the flag is set.
-type Habit = fn(&str, &AtomicBool);
+type Load = fn(&str, &AtomicBool);
 
-const HABITS: [(&str, Habit); 10] = [
-    ("1,000 idle connections", say_nothing),
-    ("incomplete requests", begin_only),
-    ("invalid HTTP", babble),
+const LOADS: [(&str, Load); 10] = [
+    ("1,000 idle connections", stay_idle),
+    ("incomplete requests", send_incomplete_requests),
+    ("invalid HTTP", send_invalid_http),
     ("one connection per request", reconnect),
     ("unread 60 MB range responses", read_nothing),
     ("unread 60 MB JSON responses", read_no_json),
-    ("60 MB ranges with a 20 ms timeout", lose_patience),
-    ("transactions that read 180 MB", read_much),
-    ("200 stalled watchers", watch_and_sleep),
-    ("1 MB puts", put_much),
+    ("60 MB ranges with a 20 ms timeout", cancel_ranges),
+    ("transactions that read 180 MB", read_large_txns),
+    ("200 stalled watchers", stall_watchers),
+    ("1 MB puts", put_large_values),
 ];
 
 /// `endpoints` are the addresses at which the misbehaving clients reach each server.
@@ -55,28 +55,29 @@ pub(crate) async fn measure(servers: Servers, endpoints: &[String]) {
     }
     let endpoint = &endpoints[leader];
     latencies(&mut client).await;
-    let quiet = latencies(&mut client).await;
+    let baseline = latencies(&mut client).await;
     println!(
         "baseline put and get from one client:    p50 {:>9}  p99 {:>9}",
-        ms(quiet.0),
-        ms(quiet.1)
+        ms(baseline.0),
+        ms(baseline.1)
     );
-    for (name, habit) in HABITS {
+    for (name, load) in LOADS {
         let term = client.status().await.unwrap().raft_term();
         let before = process::Memory::of(servers.process(leader)).now;
-        process::forget_peak(servers.process(leader));
-        let is_over = Arc::new(AtomicBool::new(false));
-        let (to, told) = (endpoint.clone(), Arc::clone(&is_over));
-        let careless = thread::spawn(move || habit(&to, &told));
-        let beside = latencies(&mut client).await;
-        is_over.store(true, Ordering::Relaxed);
+        process::reset_peak(servers.process(leader));
+        let should_stop = Arc::new(AtomicBool::new(false));
+        let (to, stop) = (endpoint.clone(), Arc::clone(&should_stop));
+        let careless = thread::spawn(move || load(&to, &stop));
+        let loaded = latencies(&mut client).await;
+        should_stop.store(true, Ordering::Relaxed);
         careless.join().unwrap();
-        let ratio = |beside: Duration, quiet: Duration| beside.as_secs_f64() / quiet.as_secs_f64();
+        let ratio =
+            |loaded: Duration, baseline: Duration| loaded.as_secs_f64() / baseline.as_secs_f64();
         let more = process::Memory::of(servers.process(leader)).peak.saturating_sub(before);
         println!(
             "{name:<40} p50 {:>5.1} ×    p99 {:>5.1} ×    {more:>4} MB more memory",
-            ratio(beside.0, quiet.0),
-            ratio(beside.1, quiet.1),
+            ratio(loaded.0, baseline.0),
+            ratio(loaded.1, baseline.1),
         );
         check(endpoint, &mut client, (term, more)).await;
     }
@@ -109,23 +110,23 @@ async fn latencies(client: &mut Client) -> (Duration, Duration) {
     (all[all.len() / 2], all[all.len() * 99 / 100])
 }
 
-fn until_over(is_over: &AtomicBool, mut habit: impl FnMut()) {
-    while !is_over.load(Ordering::Relaxed) {
-        habit();
+fn until_stopped(should_stop: &AtomicBool, mut load: impl FnMut()) {
+    while !should_stop.load(Ordering::Relaxed) {
+        load();
     }
 }
 
-fn wait(is_over: &AtomicBool) {
-    until_over(is_over, || thread::sleep(Duration::from_millis(10)));
+fn wait(should_stop: &AtomicBool) {
+    until_stopped(should_stop, || thread::sleep(Duration::from_millis(10)));
 }
 
-fn say_nothing(to: &str, is_over: &AtomicBool) {
+fn stay_idle(to: &str, should_stop: &AtomicBool) {
     let idle: Vec<_> = (0..1_000).map(|_| TcpStream::connect(to)).collect();
-    wait(is_over);
+    wait(should_stop);
     drop(idle);
 }
 
-fn begin_only(to: &str, is_over: &AtomicBool) {
+fn send_incomplete_requests(to: &str, should_stop: &AtomicBool) {
     let begin = |_| {
         let mut stream = TcpStream::connect(to).unwrap();
         let head =
@@ -134,42 +135,42 @@ fn begin_only(to: &str, is_over: &AtomicBool) {
         stream
     };
     let begun: Vec<_> = (0..200).map(begin).collect();
-    wait(is_over);
+    wait(should_stop);
     drop(begun);
 }
 
-fn babble(to: &str, is_over: &AtomicBool) {
-    until_over(is_over, || {
+fn send_invalid_http(to: &str, should_stop: &AtomicBool) {
+    until_stopped(should_stop, || {
         let mut stream = TcpStream::connect(to).unwrap();
         // The server may close the connection before it has read everything.
         drop(stream.write_all(&[b"hello?\r\n".as_slice(), &[0xff; 20_000]].concat()));
     });
 }
 
-fn reconnect(to: &str, is_over: &AtomicBool) {
+fn reconnect(to: &str, should_stop: &AtomicBool) {
     run(async {
-        while !is_over.load(Ordering::Relaxed) {
+        while !should_stop.load(Ordering::Relaxed) {
             client_of(to).await.get("well", None).await.unwrap();
         }
     });
 }
 
-fn read_nothing(to: &str, is_over: &AtomicBool) {
-    let asked: Vec<_> = (0..40).map(|_| ask_for_everything(to)).collect();
-    wait(is_over);
-    drop(asked);
+fn read_nothing(to: &str, should_stop: &AtomicBool) {
+    let pending: Vec<_> = (0..40).map(|_| ask_for_everything(to)).collect();
+    wait(should_stop);
+    drop(pending);
 }
 
-fn read_no_json(to: &str, is_over: &AtomicBool) {
-    let asked: Vec<_> = (0..40).map(|_| ask_for_json(to)).collect();
-    wait(is_over);
-    drop(asked);
+fn read_no_json(to: &str, should_stop: &AtomicBool) {
+    let pending: Vec<_> = (0..40).map(|_| ask_for_json(to)).collect();
+    wait(should_stop);
+    drop(pending);
 }
 
-fn lose_patience(to: &str, is_over: &AtomicBool) {
+fn cancel_ranges(to: &str, should_stop: &AtomicBool) {
     run(async {
         let client = client_of(to).await;
-        while !is_over.load(Ordering::Relaxed) {
+        while !should_stop.load(Ordering::Relaxed) {
             let mut tries = tokio::task::JoinSet::new();
             for _ in 0..10 {
                 let mut client = client.clone();
@@ -185,10 +186,10 @@ fn lose_patience(to: &str, is_over: &AtomicBool) {
     });
 }
 
-fn read_much(to: &str, is_over: &AtomicBool) {
+fn read_large_txns(to: &str, should_stop: &AtomicBool) {
     run(async {
         let mut client = client_of(to).await;
-        while !is_over.load(Ordering::Relaxed) {
+        while !should_stop.load(Ordering::Relaxed) {
             let all = || TxnOp::get("", Some(GetOptions::new().with_all_keys()));
             // This fails, because the client rejects messages of more than 4 MB.
             drop(client.txn(Txn::new().and_then([all(), all(), all()])).await);
@@ -196,23 +197,23 @@ fn read_much(to: &str, is_over: &AtomicBool) {
     });
 }
 
-fn watch_and_sleep(to: &str, is_over: &AtomicBool) {
+fn stall_watchers(to: &str, should_stop: &AtomicBool) {
     run(async {
         let mut watchers = Vec::new();
         for _ in 0..200 {
             let options = WatchOptions::new().with_start_revision(1).with_all_keys();
             watchers.push(client_of(to).await.watch("", Some(options)).await.unwrap());
         }
-        while !is_over.load(Ordering::Relaxed) {
+        while !should_stop.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });
 }
 
-fn put_much(to: &str, is_over: &AtomicBool) {
+fn put_large_values(to: &str, should_stop: &AtomicBool) {
     run(async {
         let mut client = client_of(to).await;
-        while !is_over.load(Ordering::Relaxed) {
+        while !should_stop.load(Ordering::Relaxed) {
             client.put("large/0", vec![b'y'; 1_000_000], None).await.unwrap();
         }
     });

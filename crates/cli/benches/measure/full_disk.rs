@@ -142,7 +142,7 @@ pub(crate) async fn run(arguments: &[String]) -> ExitCode {
 async fn run_round(round: Rc<Round>, rng: Rng) -> Result<(), String> {
     let mut servers = unstarted(&[]);
     let members = 0..round.disks_mib.len();
-    (members.end..3).for_each(|index| servers.forget(index));
+    (members.end..3).for_each(|index| servers.mark_removed(index));
     let mount = |index| Mount::new(servers.data_dir(index), round.disks_mib[index]);
     let mounts: Vec<_> = members.clone().map(mount).collect();
     let usage = || mounts.iter().map(|it| usage(&it.0)).collect::<Vec<_>>().join("; ");

@@ -17,6 +17,9 @@
 //!
 //! Three servers and the load run on loopback, with data on disk and etcd's default timeouts. The
 //! results assume an otherwise idle machine. `docs/performance.md` explains them.
+//!
+//! The cluster harness is imported by path from the end-to-end tests. It stays in this package,
+//! because Cargo passes the server binary's path only to the package's own tests and benchmarks.
 #![expect(clippy::unwrap_used, reason = "an unexpected error ends the measurement")]
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "prints its results")]
 
@@ -153,9 +156,9 @@ async fn catch_up(megabytes: usize) {
     let bystander = Bystander::start(servers.dir.path());
     pause(10).await;
     let (from, to) = (Instant::now() - Duration::from_secs(9), Instant::now());
-    let (calm, calm_disk) = (writers.longest_gap(from, to), bystander.longest(from, to));
+    let (baseline, baseline_disk) = (writers.longest_gap(from, to), bystander.longest(from, to));
     let idle = process::Memory::of(servers.process(leader));
-    process::forget_peak(servers.process(leader));
+    process::reset_peak(servers.process(leader));
 
     let began = Instant::now();
     servers.start(follower);
@@ -170,11 +173,15 @@ async fn catch_up(megabytes: usize) {
     pause(10).await;
     let rest = process::Memory::of(receiver);
     println!("caught up after {:.1} s", took.as_secs_f64());
-    println!("longest write pause: {} ms (baseline: {} ms)", worst.as_millis(), calm.as_millis());
+    println!(
+        "longest write pause: {} ms (baseline: {} ms)",
+        worst.as_millis(),
+        baseline.as_millis()
+    );
     println!(
         "longest pause of an unrelated writer on the same disk: {} ms (baseline: {} ms)",
         worst_disk.as_millis(),
-        calm_disk.as_millis()
+        baseline_disk.as_millis()
     );
     println!("{pauses} pauses of more than {} ms", PAUSE_MAX.as_millis());
     println!("leader:   {} MB above idle ({idle} before, {sent} after)", sent.peak - idle.now);

@@ -31,7 +31,7 @@ impl fmt::Display for Memory {
 }
 
 /// Resets the recorded peak.
-pub(crate) fn forget_peak(process: u32) {
+pub(crate) fn reset_peak(process: u32) {
     if let Err(error) = fs::write(format!("/proc/{process}/clear_refs"), "5") {
         eprintln!("cannot reset the peak memory counter, so it includes startup: {error}");
     }

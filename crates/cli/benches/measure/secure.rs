@@ -44,7 +44,7 @@ pub(crate) async fn cluster() -> (Servers, Vec<String>) {
         let careless = format!("127.0.0.1:{}", free_ports(1)[0]);
         for at in [servers.endpoint(index), careless.clone()] {
             let (tls, to) = (Tls::new(options.clone()).unwrap(), ([127, 0, 0, 1], port).into());
-            thread::spawn(move || run(lead(tls, &at, to)));
+            thread::spawn(move || run(forward(tls, &at, to)));
         }
         endpoints.push(careless);
     }
@@ -60,7 +60,7 @@ pub(crate) async fn cluster() -> (Servers, Vec<String>) {
 }
 
 /// Forwards connections from `at` to a server, over TLS.
-async fn lead(tls: Tls, at: &str, to: SocketAddr) {
+async fn forward(tls: Tls, at: &str, to: SocketAddr) {
     let listener = TcpListener::bind(at).await.unwrap();
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
     loop {

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use crate::servers::{Servers, client_of};
 
 /// Longer than any measured outage.
-const PATIENCE: Duration = Duration::from_secs(3600);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A put that takes longer is abandoned, and retried on another server.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -149,14 +149,14 @@ pub(crate) async fn until_caught_up(servers: &Servers, index: usize) {
 
 /// Like [`until_caught_up`], for an endpoint.
 pub(crate) async fn until_readable(endpoint: &str) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let mut client = client_of(endpoint).await;
     loop {
         let read = client.get("caught up?", None);
         if let Ok(Ok(_)) = tokio::time::timeout(Duration::from_secs(1), read).await {
             return;
         }
-        assert!(Instant::now() < deadline, "not caught up within {PATIENCE:?}");
+        assert!(Instant::now() < deadline, "not caught up within {CATCH_UP_TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -53,7 +53,7 @@ impl Servers {
             None
         })
         .await;
-        self.forget(old);
+        self.mark_removed(old);
     }
 
     /// Tries something at one server after the other.

@@ -53,8 +53,8 @@ fn one_survivor_becomes_a_cluster_of_its_own() {
         assert_ne!(new_id, old_id, "what is left of the old cluster is another one");
 
         // The others come back as new members.
-        servers.forget(1);
-        servers.forget(2);
+        servers.mark_removed(1);
+        servers.mark_removed(2);
         let new = servers.make_joiner();
         servers.add_member(new).await;
         servers.until_ready(new).await;

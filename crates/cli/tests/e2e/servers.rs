@@ -1,4 +1,4 @@
-//! Servers as real processes, which end with the test however it ends.
+//! Runs servers as real processes, which are stopped even if the test panics or is killed.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -22,11 +22,11 @@ pub(crate) fn binary() -> &'static str {
     OVERRIDE.as_deref().unwrap_or(env!("CARGO_BIN_EXE_kontiki"))
 }
 
-/// Times of `kontiki dev`: leaders are replaced well within the two seconds that are promised.
-const TIMES: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=500"];
+/// The timeouts of `kontiki dev`. Failover takes well under the documented two seconds.
+const TIMEOUT_FLAGS: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=500"];
 
-/// How long anything may take that is not measured.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for waits whose duration the test does not measure.
+pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(30);
 
 static MACHINE: RwLock<()> = RwLock::new(());
 
@@ -53,12 +53,12 @@ pub(crate) fn run<T>(future: impl Future<Output = T>) -> T {
     tokio::task::LocalSet::new().block_on(&runtime, future)
 }
 
-/// A directory on the disk of the build, where fsync means something.
+/// Creates a temporary directory in the target directory, because `/tmp` may ignore fsync.
 pub(crate) fn directory() -> TempDir {
     TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
-/// A client of one server, which connects when it is used, and again when it must.
+/// Returns a client of one server. It connects lazily and reconnects automatically.
 pub(crate) async fn client_of(endpoint: &str) -> Client {
     let channel = Endpoint::from_shared(format!("http://{endpoint}"))
         .unwrap()
@@ -67,23 +67,23 @@ pub(crate) async fn client_of(endpoint: &str) -> Client {
     Client::from_channel(Channel::Tonic(channel), None).await.unwrap()
 }
 
-/// Calls `attempt` until it gives something.
+/// Calls `attempt` until it returns `Some`. Panics after [`WAIT_LIMIT`].
 pub(crate) async fn until<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_LIMIT;
     loop {
         if let Some(done) = attempt().await {
             return done;
         }
-        assert!(Instant::now() < deadline, "{what}: not within {PATIENCE:?}");
+        assert!(Instant::now() < deadline, "{what}: not within {WAIT_LIMIT:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// A program that ends with the test.
+/// A child process that is killed on drop.
 pub(crate) struct Running(Child);
 
 impl Running {
-    /// Starts it without input and output.
+    /// Starts the command with its standard streams redirected to `/dev/null`.
     pub(crate) fn start(command: &mut Command) -> Self {
         let command = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         Self(command.spawn().unwrap())
@@ -97,12 +97,12 @@ impl Drop for Running {
     }
 }
 
-/// Waits for a process to end by itself.
+/// Waits for a process to exit.
 pub(crate) async fn end_of(child: &mut Child, what: &str) -> ExitStatus {
     until(what, async || child.try_wait().unwrap()).await
 }
 
-/// Runs a command to its end.
+/// Runs a `kontiki` command to completion.
 pub(crate) fn kontiki(args: &[&str]) -> Output {
     Command::new(binary()).args(args).stdin(Stdio::null()).output().unwrap()
 }
@@ -116,9 +116,9 @@ pub(crate) fn signal(child: &Child, signal: Signal) {
 pub(crate) struct Servers {
     pub(crate) dir: TempDir,
     nodes: Vec<Node>,
-    /// Where they pass through, if not directly.
+    /// The proxies between the peers, if any.
     links: Option<Links>,
-    /// Beside those that say who a server is.
+    /// Flags for all servers, in addition to their names, directories and URLs.
     flags: Vec<String>,
     /// Gives the servers different thread counts. Benchmarks turn this off to use the default.
     pub(crate) varies_threads: bool,
@@ -126,16 +126,16 @@ pub(crate) struct Servers {
 
 struct Node {
     name: String,
-    /// What it runs from its next start on.
+    /// The binary for the next start.
     program: PathBuf,
     client_port: u16,
     peer_port: u16,
-    /// Where the others find it: its peer port, or that of a proxy.
+    /// The port that peers dial: `peer_port`, or that of a proxy.
     advertised_port: u16,
     env: Vec<(&'static str, String)>,
-    /// It was added to a cluster that ran already.
+    /// Whether the server joins an existing cluster.
     is_joiner: bool,
-    /// It was removed: nobody is told of it any more.
+    /// Whether the server was removed, and is omitted from `--initial-cluster`.
     is_removed: bool,
     child: Option<Child>,
 }
@@ -149,9 +149,8 @@ impl Drop for Servers {
             }
         }
         if std::thread::panicking() {
-            for node in &self.nodes {
-                let log = fs::read_to_string(self.dir.path().join(format!("{}.log", node.name)));
-                let log = log.unwrap_or_default();
+            for (index, node) in self.nodes.iter().enumerate() {
+                let log = self.log(index);
                 let lines: Vec<&str> = log.lines().collect();
                 let tail = lines[lines.len().saturating_sub(25)..].join("\n");
                 eprintln!("--- the end of {}.log\n{tail}", node.name);
@@ -161,7 +160,7 @@ impl Drop for Servers {
 }
 
 impl Servers {
-    /// Starts three servers and waits until they serve.
+    /// Starts three servers and waits until they are ready.
     pub(crate) async fn three() -> Self {
         let mut servers = Self::unstarted();
         servers.start_all().await;
@@ -187,12 +186,12 @@ impl Servers {
         servers
     }
 
-    /// Three servers that do not run yet.
+    /// Configures three servers without starting them.
     pub(crate) fn unstarted() -> Self {
         let (nodes, flags) = (Vec::new(), Vec::new());
         let mut servers =
             Self { dir: directory(), nodes, links: None, flags, varies_threads: true };
-        TIMES.iter().for_each(|flag| servers.set_flag(flag));
+        TIMEOUT_FLAGS.iter().for_each(|flag| servers.set_flag(flag));
         servers.set_flag("--log-segment-bytes=1048576");
         for _ in 0..3 {
             servers.make_node(false);
@@ -200,7 +199,8 @@ impl Servers {
         servers
     }
 
-    /// A server for a cluster that runs already. It is not started, and nobody knows of it yet.
+    /// Configures a server that joins the existing cluster, without starting it or adding it as a
+    /// member.
     pub(crate) fn make_joiner(&mut self) -> usize {
         self.make_node(true)
     }
@@ -222,12 +222,12 @@ impl Servers {
         index
     }
 
-    /// Nobody is told of this server any more.
-    pub(crate) fn forget(&mut self, index: usize) {
+    /// Omits a server from `--initial-cluster` in later starts.
+    pub(crate) fn mark_removed(&mut self, index: usize) {
         self.nodes[index].is_removed = true;
     }
 
-    /// A server that was removed is known again, and joins as a new one.
+    /// Lets a removed server rejoin as a new member.
     pub(crate) fn become_joiner(&mut self, index: usize) {
         self.nodes[index].is_removed = false;
         self.nodes[index].is_joiner = true;
@@ -242,14 +242,14 @@ impl Servers {
         (0..self.nodes.len()).filter(is_running).collect()
     }
 
-    /// Sets a flag, `--name=value`, of all servers, for their next start.
+    /// Sets a `--name=value` flag for the next start of every server.
     pub(crate) fn set_flag(&mut self, flag: &str) {
         let name = |flag: &str| flag.split('=').next().unwrap_or_default().to_owned();
         self.flags.retain(|other| name(other) != name(flag));
         self.flags.push(flag.to_owned());
     }
 
-    /// From its next start on a server has another port for its peers, and all flags say so.
+    /// Assigns a new peer port to a server. It applies to the next start of every server.
     pub(crate) fn move_peer(&mut self, index: usize) {
         let port = free_ports(1)[0];
         (self.nodes[index].peer_port, self.nodes[index].advertised_port) = (port, port);
@@ -263,12 +263,12 @@ impl Servers {
         &self.nodes[index].name
     }
 
-    /// The process of a server that runs.
+    /// Returns the process ID of a running server.
     pub(crate) fn process(&self, index: usize) -> u32 {
         self.nodes[index].child.as_ref().unwrap().id()
     }
 
-    /// Starts all servers and waits until they serve.
+    /// Starts all servers and waits until they are ready.
     pub(crate) async fn start_all(&mut self) {
         for index in 0..self.nodes.len() {
             self.start(index);
@@ -283,12 +283,12 @@ impl Servers {
         self.nodes[index].env.push((name, value));
     }
 
-    /// Sets the program that a server runs from its next start on.
+    /// Sets the binary for later starts of a server.
     pub(crate) fn set_program(&mut self, index: usize, program: &Path) {
         program.clone_into(&mut self.nodes[index].program);
     }
 
-    /// The flags of a server.
+    /// Returns a server's command-line arguments.
     pub(crate) fn flags(&self, index: usize) -> Vec<String> {
         let node = &self.nodes[index];
         let members: Vec<String> = self
@@ -312,7 +312,7 @@ impl Servers {
         if self.varies_threads {
             flags.push(format!("--threads={}", 1 + index % 3));
         }
-        // Its endpoint may be that of a proxy.
+        // If the variable is set, a proxy may be listening on the client port.
         if node.env.iter().all(|(name, _)| *name != "KONTIKI_LISTEN_CLIENT_URLS") {
             flags.push(format!("--listen-client-urls=http://127.0.0.1:{}", node.client_port));
         }
@@ -320,7 +320,7 @@ impl Servers {
         flags
     }
 
-    /// Starts a server that does not run.
+    /// Starts a stopped server.
     pub(crate) fn start(&mut self, index: usize) {
         let log = OpenOptions::new().create(true).append(true).open(self.log_path(index));
         let Node { program, env, .. } = &self.nodes[index];
@@ -359,15 +359,15 @@ impl Servers {
         signal(self.nodes[index].child.as_ref().unwrap(), with);
     }
 
-    /// Stops a server in order, and waits until it has ended.
+    /// Stops a server gracefully, and waits for it to exit.
     pub(crate) async fn stop(&mut self, index: usize) {
         self.signal(index, Signal::TERM);
-        let status = end_of(self.child(index), "a server that ends").await;
+        let status = end_of(self.child(index), "the server exits").await;
         assert!(status.success(), "{}: {status}", self.name(index));
         self.nodes[index].child = None;
     }
 
-    /// `kill -9`.
+    /// Kills a server with `SIGKILL`.
     pub(crate) fn kill(&mut self, index: usize) {
         if let Some(mut child) = self.nodes[index].child.take() {
             child.kill().unwrap();
@@ -379,10 +379,10 @@ impl Servers {
         client_of(&self.endpoint(index)).await
     }
 
-    /// Waits until a server answers a linearizable read, for which it must have caught up.
+    /// Waits until a server serves a linearizable read, which requires it to have caught up.
     pub(crate) async fn until_ready(&self, index: usize) {
         let client = self.client(index).await;
-        until("a server that answers", async || {
+        until("the server is ready", async || {
             let mut client = client.clone();
             let read = client.get("ready?", None);
             tokio::time::timeout(Duration::from_secs(1), read).await.ok()?.ok()
@@ -390,14 +390,15 @@ impl Servers {
         .await;
     }
 
-    /// The leader that the others know too, by the highest term.
+    /// Waits for a leader. If several servers claim leadership, returns the one with the highest
+    /// term.
     pub(crate) async fn leader(&self) -> usize {
         until("a leader", async || {
             let mut leader = None;
             for index in 0..self.nodes.len() {
                 let mut client = self.client(index).await;
-                let asked = tokio::time::timeout(Duration::from_millis(500), client.status());
-                let Ok(Ok(status)) = asked.await else { continue };
+                let request = tokio::time::timeout(Duration::from_millis(500), client.status());
+                let Ok(Ok(status)) = request.await else { continue };
                 let is_leader = status.leader() == status.header().unwrap().member_id();
                 if is_leader && leader.is_none_or(|(term, _)| term < status.raft_term()) {
                     leader = Some((status.raft_term(), index));
@@ -409,7 +410,7 @@ impl Servers {
     }
 }
 
-/// Starts a server with a lifeline: it stops when the test's process is gone.
+/// Starts a server with a piped stdin, so that `--stop-with-stdin` stops it when the test exits.
 pub(crate) fn spawn(flags: &[String], log: File) -> Child {
     spawn_with(Path::new(binary()), flags, &[], log)
 }

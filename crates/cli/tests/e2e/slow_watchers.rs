@@ -4,7 +4,7 @@ use etcd_client::{Client, WatchOptions, WatchStream};
 
 use crate::{
     raw::metric,
-    servers::{PATIENCE, Servers, alone, run, until},
+    servers::{Servers, WAIT_LIMIT, alone, run, until},
 };
 
 const VALUE_BYTES: usize = 1_000_000;
@@ -26,7 +26,7 @@ async fn put_large(client: &mut Client) -> i64 {
 /// The revisions in the next response that has events.
 async fn next_revisions(stream: &mut WatchStream) -> Vec<i64> {
     loop {
-        let response = tokio::time::timeout(PATIENCE, stream.message()).await.unwrap();
+        let response = tokio::time::timeout(WAIT_LIMIT, stream.message()).await.unwrap();
         let response = response.unwrap().unwrap();
         let events = response.events();
         if !events.is_empty() {

@@ -88,7 +88,7 @@ struct Node {
     log_start: EntryId,
     log: Vec<Entry>,
     writes: VecDeque<LogWrite>,
-    handed: Index,
+    dispatched: Index,
     applied: Index,
     requests: u64,
     has_replaced: bool,
@@ -96,7 +96,7 @@ struct Node {
     has_installed: bool,
     has_recovered: bool,
     /// The incarnation ID in the node's corruption report.
-    life: Option<u64>,
+    incarnation: Option<u64>,
     /// The session and round last sent to each follower.
     sent: BTreeMap<NodeId, (Session, Round)>,
     /// The most recent inputs.
@@ -132,14 +132,14 @@ impl Node {
             log_start: EntryId::ZERO,
             log: Vec::new(),
             writes: VecDeque::new(),
-            handed: Index::ZERO,
+            dispatched: Index::ZERO,
             applied: Index::ZERO,
             requests: 0,
             has_replaced: false,
             has_reconfigured: false,
             has_installed: false,
             has_recovered: false,
-            life: None,
+            incarnation: None,
             sent: BTreeMap::new(),
             trace: VecDeque::new(),
         }
@@ -147,7 +147,7 @@ impl Node {
 
     fn step(&mut self) {
         self.now = self.now + Duration::from_millis(self.rng.u64(..40));
-        let input = self.draw_input();
+        let input = self.random_input();
         self.trace.push_back(format!("{} {input:?}", self.now));
         if 12 < self.trace.len() {
             self.trace.pop_front();
@@ -158,19 +158,19 @@ impl Node {
         }
     }
 
-    fn draw_input(&mut self) -> Input {
+    fn random_input(&mut self) -> Input {
         self.requests += 1;
         match self.rng.u64(..49) {
             47 => {
-                let sent = (self.rng.bool()).then(|| self.draw_id());
+                let sent = (self.rng.bool()).then(|| self.random_id());
                 let session = Session(self.near(&[5]));
                 Input::SnapshotSent { to: NodeId(self.rng.u64(..7)), session, sent }
             }
             48 => Input::StorageSpace { is_full: self.rng.u64(..20) == 0 },
-            45 if self.rng.u64(..24) == 0 => self.draw_snapshot(),
+            45 if self.rng.u64(..24) == 0 => self.random_snapshot(),
             43..=46 | 40 | 41 => Input::ChangeMembership {
                 id: ProposalId(self.requests),
-                change: self.draw_change(),
+                change: self.random_change(),
             },
             42 => {
                 Input::PeerStore { id: NodeId(self.near(&[1])), store: StoreId(self.rng.u64(..9)) }
@@ -205,12 +205,12 @@ impl Node {
                 None => Input::Timeout,
             },
             19..=21 => {
-                self.applied = self.handed;
+                self.applied = self.dispatched;
                 Input::Applied { upto: self.applied, durable: self.applied }
             }
             _ => {
                 let from = NodeId(self.rng.u64(..7));
-                Input::Message { from, message: self.draw_message(from) }
+                Input::Message { from, message: self.random_message(from) }
             }
         }
     }
@@ -224,11 +224,11 @@ impl Node {
                 self.log_start = meta.last;
             }
             if let Some(first) = write.batch.entries.first() {
-                let place = first.id.index.get() - self.log_start.index.get() - 1;
-                let place = usize::try_from(place).expect("in the log");
-                assert!(place <= self.log.len(), "a write leaves a hole");
-                self.has_replaced |= place < self.log.len();
-                self.log.truncate(place);
+                let position = first.id.index.get() - self.log_start.index.get() - 1;
+                let position = usize::try_from(position).expect("in the log");
+                assert!(position <= self.log.len(), "a write leaves a hole");
+                self.has_replaced |= position < self.log.len();
+                self.log.truncate(position);
                 self.log.extend(write.batch.entries.iter().cloned());
             }
             self.writes.push_back(write);
@@ -246,8 +246,8 @@ impl Node {
             if let Outbound::Send(envelope) = &outbound
                 && let Body::AppendEntriesReply(reply) = &envelope.message.body
             {
-                self.has_recovered |= self.life.is_some() && reply.report.damaged.is_none();
-                self.life = reply.report.damaged;
+                self.has_recovered |= self.incarnation.is_some() && reply.report.damaged.is_none();
+                self.incarnation = reply.report.damaged;
             }
             if let Outbound::SendStored { range, .. } = outbound {
                 assert!(!range.is_empty(), "empty read range: {range:?}");
@@ -263,21 +263,21 @@ impl Node {
                 ),
                 Apply::Stored(range) => (*range.start(), *range.end()),
                 Apply::Snapshot(meta) => {
-                    assert!(self.handed < meta.last.index, "the snapshot must be newer");
+                    assert!(self.dispatched < meta.last.index, "the snapshot must be newer");
                     let is_reset = self.writes.iter().all(|write| write.batch.reset_to.is_none());
                     assert!(is_reset, "the log reset must be durable first: {meta:?}");
                     self.has_installed = true;
-                    self.handed = meta.last.index;
+                    self.dispatched = meta.last.index;
                     continue;
                 }
             };
-            assert_eq!(first, self.handed.next(), "entries are applied in order");
-            self.handed = last;
+            assert_eq!(first, self.dispatched.next(), "entries are applied in order");
+            self.dispatched = last;
         }
         if let Some(upto) = effects.purge {
             assert!(upto.index <= self.applied, "purged unapplied entries: {upto}");
-            let gone = self.log.iter().filter(|entry| entry.id.index <= upto.index).count();
-            self.log.drain(..gone);
+            let purged = self.log.iter().filter(|entry| entry.id.index <= upto.index).count();
+            self.log.drain(..purged);
             self.log_start = upto;
             self.core.step(self.now, Input::Purged { upto });
         }
@@ -289,7 +289,7 @@ impl Node {
 
     // ------------------------------------------------------------ message generation
 
-    fn draw_message(&mut self, from: NodeId) -> Message {
+    fn random_message(&mut self, from: NodeId) -> Message {
         let status = self.core.status();
         let (term, is_leader) = (status.term(), status.soft_state.role == Role::Leader);
         let term = match self.rng.u64(..24) {
@@ -301,17 +301,17 @@ impl Node {
         };
         let body = match self.rng.u64(..if is_leader { 20 } else { 16 }) {
             0 => Body::RequestVote(RequestVote {
-                kind: self.draw_kind(),
+                kind: self.random_kind(),
                 for_term: Term(self.near(&[term, term.wrapping_add(1)])),
-                last: self.draw_id(),
+                last: self.random_id(),
             }),
             1..=4 => Body::RequestVoteReply(RequestVoteReply {
-                kind: self.draw_kind(),
+                kind: self.random_kind(),
                 for_term: Term(self.near(&[term, term.wrapping_add(1)])),
                 granted: self.rng.u64(..4) != 0,
             }),
-            5..=10 => Body::AppendEntries(self.draw_append(term)),
-            11 => Body::TimeoutNow { last: self.draw_id() },
+            5..=10 => Body::AppendEntries(self.random_append(term)),
+            11 => Body::TimeoutNow { last: self.random_id() },
             12 => {
                 let id = ProposalId(self.near(&[]));
                 let command = Bytes::from_static(b"theirs");
@@ -319,21 +319,21 @@ impl Node {
             }
             13 if self.rng.bool() => {
                 let id = ProposalId(self.near(&[]));
-                Body::ChangeMembership { id, change: self.draw_change() }
+                Body::ChangeMembership { id, change: self.random_change() }
             }
             13 => {
                 let result =
-                    if self.rng.bool() { Ok(self.draw_id()) } else { Err(Rejection::Busy) };
+                    if self.rng.bool() { Ok(self.random_id()) } else { Err(Rejection::Busy) };
                 Body::ProposeReply(vec![(ProposalId(self.near(&[])), result)])
             }
             14 => Body::ReadIndex { batch: self.near(&[]) },
-            15 => Body::ReadIndexReply { batch: self.near(&[]), result: Ok(self.draw_index()) },
-            _ => self.draw_append_reply(from),
+            15 => Body::ReadIndexReply { batch: self.near(&[]), result: Ok(self.random_index()) },
+            _ => self.random_append_reply(from),
         };
         Message { term: Term(term), body }
     }
 
-    fn draw_kind(&mut self) -> VoteKind {
+    fn random_kind(&mut self) -> VoteKind {
         match self.rng.u64(..3) {
             0 => VoteKind::PreVote,
             1 => VoteKind::Vote,
@@ -341,8 +341,8 @@ impl Node {
         }
     }
 
-    fn draw_append(&mut self, term: u64) -> AppendEntries {
-        let prev = self.draw_id();
+    fn random_append(&mut self, term: u64) -> AppendEntries {
+        let prev = self.random_id();
         let mut id = prev;
         let count = self.rng.u64(..6);
         let mut entries = Vec::new();
@@ -356,7 +356,7 @@ impl Node {
             };
             id = EntryId::new(index, term);
             let payload = match self.rng.u64(..12) {
-                0 => Payload::Membership(Arc::new(self.draw_membership())),
+                0 => Payload::Membership(Arc::new(self.random_membership())),
                 1 => Payload::Blank,
                 _ => Payload::Command(Bytes::from_static(b"theirs")),
             };
@@ -366,16 +366,16 @@ impl Node {
             session: Session(self.near(&[1])),
             round: Round(self.near(&[self.now.0])),
             prev,
-            commit: self.draw_index(),
-            held_by_all: self.draw_index(),
-            readmission: self.draw_readmission(),
+            commit: self.random_index(),
+            held_by_all: self.random_index(),
+            readmission: self.random_readmission(),
             entries,
         }
     }
 
     /// Generates any membership that the codec accepts: empty, oversized, without voters or with
     /// duplicate IDs.
-    fn draw_membership(&mut self) -> Membership {
+    fn random_membership(&mut self) -> Membership {
         let count = match self.rng.u64(..8) {
             0 => 0,
             1 => 30,
@@ -408,7 +408,7 @@ impl Node {
         membership
     }
 
-    fn draw_change(&mut self) -> ChangeSet {
+    fn random_change(&mut self) -> ChangeSet {
         let mut changes = Vec::new();
         let count = self.rng.u64(..4).min(1 + self.rng.u64(..4));
         for _ in 0..count {
@@ -427,32 +427,32 @@ impl Node {
                 _ => Change::Update { id, address, context },
             });
         }
-        let expect = (self.rng.u64(..8) == 0).then(|| self.draw_id());
+        let expect = (self.rng.u64(..8) == 0).then(|| self.random_id());
         ChangeSet { changes, expect }
     }
 
     /// Generates arbitrary snapshot metadata. The host verifies only the checksums.
-    fn draw_snapshot(&mut self) -> Input {
+    fn random_snapshot(&mut self) -> Input {
         let membership = match self.rng.u64(..3) {
-            0 => self.draw_membership(),
+            0 => self.random_membership(),
             _ => Membership::clone(self.core.status().membership),
         };
-        let meta = SnapshotMeta { last: self.draw_id(), membership: Arc::new(membership) };
+        let meta = SnapshotMeta { last: self.random_id(), membership: Arc::new(membership) };
         Input::SnapshotReceived { from: NodeId(self.rng.u64(..7)), meta }
     }
 
     /// Generates a readmission, sometimes for the node's current incarnation.
-    fn draw_readmission(&mut self) -> Option<Readmission> {
+    fn random_readmission(&mut self) -> Option<Readmission> {
         let life = match self.rng.u64(..4) {
             0 => return None,
             1 => self.near(&[]),
-            _ => self.life?,
+            _ => self.incarnation?,
         };
-        Some(Readmission { life, upto: self.draw_index() })
+        Some(Readmission { life, upto: self.random_index() })
     }
 
     /// Generates a reply, sometimes that of a correct, up-to-date follower.
-    fn draw_append_reply(&mut self, from: NodeId) -> Body {
+    fn random_append_reply(&mut self, from: NodeId) -> Body {
         let last = self.core.status().last.index;
         let (session, newest_round) = self.sent.get(&from).copied().unwrap_or_default();
         if self.rng.u64(..3) == 0 {
@@ -466,26 +466,26 @@ impl Node {
         }
         let session = if self.rng.bool() { session } else { Session(self.rng.u64(..5)) };
         let result = if self.rng.bool() {
-            AppendResult::Match(self.draw_index())
+            AppendResult::Match(self.random_index())
         } else {
-            AppendResult::Conflict { prev: self.draw_id(), hint: self.draw_id() }
+            AppendResult::Conflict { prev: self.random_id(), hint: self.random_id() }
         };
-        let hurt = self.rng.u64(..60);
+        let fault = self.rng.u64(..60);
         Body::AppendEntriesReply(AppendEntriesReply {
             session,
             round: Round(self.near(&[self.now.0])),
-            received: self.draw_index(),
+            received: self.random_index(),
             result,
             report: Report {
                 priority: 0,
                 is_full: self.rng.u64(..8) == 0,
-                damaged: (hurt == 0).then(|| self.rng.u64(..3)),
-                needs_snapshot: (hurt == 1).then(|| self.draw_index()),
+                damaged: (fault == 0).then(|| self.rng.u64(..3)),
+                needs_snapshot: (fault == 1).then(|| self.random_index()),
             },
         })
     }
 
-    fn draw_index(&mut self) -> Index {
+    fn random_index(&mut self) -> Index {
         let status = self.core.status();
         let anchors = [
             status.commit_index.get(),
@@ -497,11 +497,11 @@ impl Node {
     }
 
     /// Generates an entry ID, often one from the log so that appends are accepted.
-    fn draw_id(&mut self) -> EntryId {
+    fn random_id(&mut self) -> EntryId {
         if self.rng.bool() && !self.log.is_empty() {
             return self.log[self.rng.usize(..self.log.len())].id;
         }
-        let (index, term) = (self.draw_index(), self.core.status().term());
+        let (index, term) = (self.random_index(), self.core.status().term());
         EntryId { index, term: Term(self.near(&[term.get(), self.log_start.term.get()])) }
     }
 

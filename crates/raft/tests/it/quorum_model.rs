@@ -17,7 +17,7 @@ struct Case {
 }
 
 impl Case {
-    fn draw(rng: &mut Rng) -> Self {
+    fn random(rng: &mut Rng) -> Self {
         let ids: Vec<u64> = (1..=9).collect();
         let members = random_subset(rng, &ids);
         let voters = random_subset(rng, &members);
@@ -74,7 +74,7 @@ fn subsets() -> impl Iterator<Item = BTreeSet<u64>> {
 fn a_quorum_is_a_majority_of_each_voter_set() {
     let mut rng = Rng::with_seed(1);
     for _ in 0..400 {
-        let case = Case::draw(&mut rng);
+        let case = Case::random(&mut rng);
         for nodes in subsets() {
             assert_eq!(
                 case.membership.has_quorum(|id| nodes.contains(&id.get())),
@@ -92,7 +92,7 @@ fn a_quorum_is_a_majority_of_each_voter_set() {
 fn the_quorum_value_is_the_largest_that_a_quorum_has_reached() {
     let mut rng = Rng::with_seed(2);
     for _ in 0..20_000 {
-        let case = Case::draw(&mut rng);
+        let case = Case::random(&mut rng);
         let values: Vec<u64> = (0..=9).map(|_| rng.u64(..12)).collect();
         let value = |id: NodeId| values[usize::try_from(id.get()).expect("small")];
 
@@ -119,7 +119,7 @@ fn the_quorum_value_is_the_largest_that_a_quorum_has_reached() {
 fn two_quorums_intersect() {
     let mut rng = Rng::with_seed(3);
     for _ in 0..20 {
-        let case = Case::draw(&mut rng);
+        let case = Case::random(&mut rng);
         let quorums: Vec<BTreeSet<u64>> = subsets()
             .filter(|nodes| case.membership.has_quorum(|id| nodes.contains(&id.get())))
             .collect();

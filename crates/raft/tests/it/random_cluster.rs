@@ -17,7 +17,7 @@ use kontiki_raft::{
     ReadMode, ReadOutcome, Role, Session, SnapshotEffect, SnapshotMeta, StoreId, Term, Timestamp,
 };
 
-use crate::random::{Disk, memberships, place};
+use crate::random::{Disk, memberships, position};
 
 const STEPS: u64 = 10_000;
 
@@ -25,7 +25,7 @@ const STEPS: u64 = 10_000;
 fn safety_holds_under_any_order_of_events() {
     let mut seen = Seen::default();
     for seed in 0..252 {
-        World::new(seed, 1 + seed % 7).run(&mut seen);
+        Cluster::new(seed, 1 + seed % 7).run(&mut seen);
     }
     // The test is vacuous unless these events occur.
     assert!(100 < seen.leaders, "elections: {seen:?}");
@@ -79,7 +79,7 @@ struct Node {
     applied: Index,
 }
 
-struct World {
+struct Cluster {
     seed: u64,
     random: u64,
     now: Timestamp,
@@ -93,7 +93,7 @@ struct World {
     committed: Vec<Entry>,
     next_id: u64,
     /// Snapshot transfers in flight: sender, receiver, session and minimum index.
-    shipments: Vec<(NodeId, NodeId, Session, Index)>,
+    transfers: Vec<(NodeId, NodeId, Session, Index)>,
     /// Whether this run corrupts logs. If so, the membership does not change.
     has_damage: bool,
     /// Whether this run deletes state machine state. If so, the membership does not change.
@@ -102,7 +102,7 @@ struct World {
     reads: BTreeMap<(NodeId, ReadId), u64>,
 }
 
-impl World {
+impl Cluster {
     fn new(seed: u64, size: u64) -> Self {
         let members = (1..=size).map(|id| (NodeId(id), id.to_string()));
         let nodes = (1..=size + SPARES)
@@ -120,7 +120,7 @@ impl World {
             leaders: BTreeMap::new(),
             committed: Vec::new(),
             next_id: 1,
-            shipments: Vec::new(),
+            transfers: Vec::new(),
             has_damage: 2 < size && seed.is_multiple_of(3),
             has_losses: 2 < size && seed % 3 == 1,
             reads: BTreeMap::new(),
@@ -155,7 +155,7 @@ impl World {
                 850..895 => self.propose(id, seen),
                 895..900 => self.snapshot(id, seen),
                 900..915 => self.change(id, seen),
-                915..920 => self.ship(seen),
+                915..920 => self.finish_transfer(seen),
                 920..970 => self.read(id, seen),
                 970..973 => self.crash(id, seen),
                 973..988 => self.start(id),
@@ -165,7 +165,7 @@ impl World {
                     let is_full = self.pick(3) == 0;
                     self.input(id, Input::StorageSpace { is_full }, seen);
                 }
-                992..996 => self.cut_off(id),
+                992..996 => self.toggle_partition(id),
                 996 => self.input(id, Input::PeerUnreachable { id: NodeId(1) }, seen),
                 997 => {
                     let store = StoreId(id.get());
@@ -189,7 +189,7 @@ impl World {
             self.input(id, Input::StorageSpace { is_full: false }, seen);
         }
         for round in 0..4_000 {
-            self.ship(seen);
+            self.finish_transfer(seen);
             for &id in &ids {
                 self.pass_time(id, seen);
                 self.persist(id, seen);
@@ -247,12 +247,12 @@ impl World {
             seen.lost_writes += node.disk.queue.len();
             node.disk.queue.clear();
             self.reads.retain(|&(reader, _), _| reader != id);
-            self.shipments.retain(|&(from, ..)| from != id);
+            self.transfers.retain(|&(from, ..)| from != id);
         }
     }
 
     /// Isolates one node, preferably a leader, or heals all partitions.
-    fn cut_off(&mut self, id: NodeId) {
+    fn toggle_partition(&mut self, id: NodeId) {
         if self.pick(3) == 0 {
             self.cut.clear();
             return;
@@ -352,12 +352,12 @@ impl World {
     }
 
     /// Ends a snapshot transfer, usually successfully.
-    fn ship(&mut self, seen: &mut Seen) {
-        if self.shipments.is_empty() {
+    fn finish_transfer(&mut self, seen: &mut Seen) {
+        if self.transfers.is_empty() {
             return;
         }
-        let at = usize::try_from(self.pick(self.shipments.len() as u64)).expect("small");
-        let (from, to, session, at_least) = self.shipments.swap_remove(at);
+        let at = usize::try_from(self.pick(self.transfers.len() as u64)).expect("small");
+        let (from, to, session, at_least) = self.transfers.swap_remove(at);
         let genesis = Arc::clone(&self.members);
         let sender = self.nodes.get_mut(&from).expect("known");
         if sender.disk.snapshots.range(at_least..).next().is_none() {
@@ -383,7 +383,7 @@ impl World {
 
     fn install(&mut self, id: NodeId, meta: &SnapshotMeta, seen: &mut Seen) {
         seen.installed += 1;
-        let expected = self.committed.get(place(meta.last.index)).map(|entry| entry.id);
+        let expected = self.committed.get(position(meta.last.index)).map(|entry| entry.id);
         assert_eq!(
             expected,
             Some(meta.last),
@@ -392,7 +392,7 @@ impl World {
         );
         let node = self.nodes.get_mut(&id).expect("known");
         assert!(node.applied < meta.last.index, "the snapshot must be newer");
-        let is_held = node.disk.log.get(place(meta.last.index)).map(|e| e.id) == Some(meta.last);
+        let is_held = node.disk.log.get(position(meta.last.index)).map(|e| e.id) == Some(meta.last);
         assert!(
             meta.last.index <= node.disk.start.index || is_held,
             "the log must be reset first, or contain the snapshot's last entry"
@@ -506,10 +506,10 @@ impl World {
         for effect in effects.snapshots.drain(..) {
             match effect {
                 SnapshotEffect::Send { to, session, at_least } => {
-                    self.shipments.push((id, to, session, at_least));
+                    self.transfers.push((id, to, session, at_least));
                 }
                 SnapshotEffect::Cancel { to, session } => {
-                    self.shipments
+                    self.transfers
                         .retain(|&(from, by, sent, _)| (from, by, sent) != (id, to, session));
                 }
             }

@@ -11,7 +11,7 @@ use kontiki_raft::{
 const NOW: Timestamp = Timestamp(1);
 
 /// A log of three entries, `1@1 2@1 3@2`, committed and applied up to 2.
-fn sound() -> Recovered {
+fn valid() -> Recovered {
     let genesis = Membership::of_voters([1, 2, 3].map(|id| (NodeId(id), "")));
     Recovered {
         hard_state: HardState { term: Term(2), voted_for: None, commit: Index(2) },
@@ -31,7 +31,7 @@ fn start(recovered: Recovered) -> Result<RaftCore, RestoreError> {
 
 #[test]
 fn valid_recovered_state_is_restored() {
-    let core = start(sound()).unwrap();
+    let core = start(valid()).unwrap();
     let status = core.status();
     assert_eq!(status.term(), Term(2));
     assert_eq!(status.last, EntryId::new(3, 2));
@@ -42,17 +42,17 @@ fn valid_recovered_state_is_restored() {
 /// The commit index on disk is a hint that may lag behind what the state machine has applied.
 #[test]
 fn the_commit_index_is_at_least_the_applied_index() {
-    let core = start(Recovered { applied: Index(3), ..sound() }).unwrap();
+    let core = start(Recovered { applied: Index(3), ..valid() }).unwrap();
     assert_eq!(core.status().commit_index, Index(3));
 }
 
 #[test]
 fn a_log_that_lacks_acknowledged_entries_is_rejected() {
-    let error = start(Recovered { applied: Index(4), ..sound() }).unwrap_err();
+    let error = start(Recovered { applied: Index(4), ..valid() }).unwrap_err();
     assert!(matches!(error, RestoreError::AppliedBeyondLog { .. }), "{error}");
 
-    let hard_state = HardState { commit: Index(9), ..sound().hard_state };
-    let error = start(Recovered { hard_state, ..sound() }).unwrap_err();
+    let hard_state = HardState { commit: Index(9), ..valid().hard_state };
+    let error = start(Recovered { hard_state, ..valid() }).unwrap_err();
     assert!(matches!(error, RestoreError::CommitBeyondLog { .. }), "{error}");
 }
 
@@ -64,7 +64,7 @@ fn a_log_that_starts_after_the_state_machine_needs_a_snapshot() {
         log_start: EntryId::new(2, 1),
         term_runs: vec![EntryId::new(3, 2)],
         applied: Index(1),
-        ..sound()
+        ..valid()
     };
     let alone = Membership::of_voters([(NodeId(1), "")]).into();
     let alone = Recovered { memberships: vec![(EntryId::ZERO, alone)], ..recovered.clone() };
@@ -93,18 +93,18 @@ fn out_of_order_terms_are_rejected() {
     ];
     for term_runs in runs {
         let shown = format!("{term_runs:?}");
-        let error = start(Recovered { term_runs, ..sound() }).unwrap_err();
+        let error = start(Recovered { term_runs, ..valid() }).unwrap_err();
         assert!(matches!(error, RestoreError::TermsOutOfOrder { .. }), "{shown}: {error}");
     }
-    let hard_state = HardState { term: Term(1), ..sound().hard_state };
-    let error = start(Recovered { hard_state, ..sound() }).unwrap_err();
+    let hard_state = HardState { term: Term(1), ..valid().hard_state };
+    let error = start(Recovered { hard_state, ..valid() }).unwrap_err();
     assert!(matches!(error, RestoreError::TermsOutOfOrder { .. }), "{error}");
 }
 
 /// A node that was removed, or has not yet learned that it was added, starts and waits.
 #[test]
 fn a_non_member_starts_and_does_not_campaign() {
-    let mut core = start(Recovered { memberships: vec![bootstrap(2..=3)], ..sound() }).unwrap();
+    let mut core = start(Recovered { memberships: vec![bootstrap(2..=3)], ..valid() }).unwrap();
     let mut effects = Effects::default();
     for second in 1..60 {
         let now = NOW + Duration::from_secs(second);
@@ -122,11 +122,11 @@ fn bootstrap(ids: impl IntoIterator<Item = u64>) -> (EntryId, Arc<Membership>) {
 
 #[test]
 fn an_invalid_voter_count_is_rejected() {
-    let error = start(Recovered { memberships: Vec::new(), ..sound() }).unwrap_err();
+    let error = start(Recovered { memberships: Vec::new(), ..valid() }).unwrap_err();
     assert_eq!(error, RestoreError::NoVoters);
-    let error = start(Recovered { memberships: vec![bootstrap([])], ..sound() }).unwrap_err();
+    let error = start(Recovered { memberships: vec![bootstrap([])], ..valid() }).unwrap_err();
     assert_eq!(error, RestoreError::NoVoters);
-    let error = start(Recovered { memberships: vec![bootstrap(1..=8)], ..sound() }).unwrap_err();
+    let error = start(Recovered { memberships: vec![bootstrap(1..=8)], ..valid() }).unwrap_err();
     assert_eq!(error, RestoreError::TooManyVoters { count: 8 });
 }
 
@@ -144,7 +144,7 @@ fn a_membership_inconsistent_with_the_log_is_rejected() {
     ];
     for memberships in cases {
         let shown = format!("{memberships:?}");
-        let error = start(Recovered { memberships, ..sound() }).unwrap_err();
+        let error = start(Recovered { memberships, ..valid() }).unwrap_err();
         assert!(matches!(error, RestoreError::MembershipImpossible { .. }), "{shown}: {error}");
     }
 }
@@ -153,10 +153,10 @@ fn a_membership_inconsistent_with_the_log_is_rejected() {
 #[test]
 fn a_corrupt_log_may_end_before_the_applied_index() {
     let damaged = Recovered {
-        hard_state: HardState { commit: Index(9), ..sound().hard_state },
+        hard_state: HardState { commit: Index(9), ..valid().hard_state },
         applied: Index(8),
         damaged: Some(Index(4)..=Index(12)),
-        ..sound()
+        ..valid()
     };
     let core = start(damaged).unwrap();
     let status = core.status();
@@ -169,7 +169,7 @@ fn a_corrupt_log_may_end_before_the_applied_index() {
 fn a_corrupt_lone_voter_fails_to_start() {
     let damaged = Some(Index(4)..=Index(12));
     let memberships = vec![bootstrap(1..=1)];
-    let error = start(Recovered { memberships, damaged, ..sound() }).unwrap_err();
+    let error = start(Recovered { memberships, damaged, ..valid() }).unwrap_err();
     assert!(matches!(error, RestoreError::DamagedAlone { .. }), "{error}");
 }
 
@@ -178,7 +178,7 @@ fn a_corrupt_lone_voter_fails_to_start() {
 fn a_corrupt_voter_that_has_had_peers_waits_for_them() {
     let damaged = Some(Index(4)..=Index(12));
     let recovered =
-        Recovered { memberships: vec![bootstrap(1..=1)], damaged: damaged.clone(), ..sound() };
+        Recovered { memberships: vec![bootstrap(1..=1)], damaged: damaged.clone(), ..valid() };
     let core = RaftCore::restore(Config::new(NodeId(1), 7), recovered, true, NOW).unwrap();
     assert_eq!(core.status().damaged, damaged);
 }
@@ -186,7 +186,7 @@ fn a_corrupt_voter_that_has_had_peers_waits_for_them() {
 #[test]
 fn the_status_reports_the_recovered_log_size() {
     let log_sizes = vec![(Index(1), 1_000), (Index(3), 500)];
-    let core = start(Recovered { log_sizes, ..sound() }).unwrap();
+    let core = start(Recovered { log_sizes, ..valid() }).unwrap();
     assert_eq!(core.status().log_bytes, 1_500);
 }
 
@@ -211,7 +211,7 @@ fn arbitrary_recovered_state_never_panics() {
             log_start: id(),
             last: id(),
             term_runs: if has_runs { vec![id(), id()] } else { Vec::new() },
-            ..sound()
+            ..valid()
         };
         let is_damaged = any(&mut random) == 0;
         let damaged = Index(any(&mut random))..=Index(any(&mut random));

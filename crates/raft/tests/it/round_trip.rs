@@ -11,12 +11,12 @@ use kontiki_raft::{
 const PEER: NodeId = NodeId(2);
 
 /// Node `n1`. The test acts as `n2`.
-struct Stage {
+struct Node {
     core: RaftCore,
     now: Timestamp,
 }
 
-impl Stage {
+impl Node {
     fn new() -> Self {
         let membership = Membership::of_voters([(NodeId(1), "a"), (PEER, "b")]);
         let recovered = Recovered {
@@ -55,7 +55,7 @@ impl Stage {
         }
     }
 
-    fn is_elected(&mut self) -> AppendEntries {
+    fn elect(&mut self) -> AppendEntries {
         self.wait(Duration::from_secs(5));
         self.core.step(self.now, Input::Timeout);
         loop {
@@ -72,7 +72,7 @@ impl Stage {
         }
     }
 
-    fn is_answered(&mut self, append: &AppendEntries) {
+    fn acknowledge(&mut self, append: &AppendEntries) {
         let last = append.entries.iter().last().map_or(append.prev, |entry| entry.id).index;
         let result = AppendResult::Match(last);
         let (session, round, report) = (append.session, append.round, Report::default());
@@ -100,21 +100,21 @@ impl Stage {
 
 #[test]
 fn round_trip_time_is_sampled_once_per_round_and_smoothed() {
-    let mut stage = Stage::new();
-    let first = stage.is_elected();
-    assert_eq!(stage.round_trip(), None);
-    stage.wait(Duration::from_millis(40));
-    stage.is_answered(&first);
-    assert_eq!(stage.round_trip(), Some(40));
+    let mut node = Node::new();
+    let first = node.elect();
+    assert_eq!(node.round_trip(), None);
+    node.wait(Duration::from_millis(40));
+    node.acknowledge(&first);
+    assert_eq!(node.round_trip(), Some(40));
 
     // A second reply to the same round, after a disk write or by duplication, is not a sample.
-    stage.wait(Duration::from_millis(500));
-    stage.is_answered(&first);
-    assert_eq!(stage.round_trip(), Some(40));
+    node.wait(Duration::from_millis(500));
+    node.acknowledge(&first);
+    assert_eq!(node.round_trip(), Some(40));
 
     // A new sample has a weight of one eighth.
-    let second = stage.heartbeat();
-    stage.wait(Duration::from_millis(120));
-    stage.is_answered(&second);
-    assert_eq!(stage.round_trip(), Some(50));
+    let second = node.heartbeat();
+    node.wait(Duration::from_millis(120));
+    node.acknowledge(&second);
+    assert_eq!(node.round_trip(), Some(50));
 }

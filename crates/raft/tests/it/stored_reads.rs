@@ -48,7 +48,7 @@ fn elect(core: &mut RaftCore, now: Timestamp) {
 }
 
 /// n3 lacks entry 2, and the host is asked to read it.
-fn ask_for_a_read(core: &mut RaftCore, now: Timestamp) -> Envelope {
+fn trigger_read(core: &mut RaftCore, now: Timestamp) -> Envelope {
     let reply = AppendEntriesReply {
         session: Session(2),
         round: Round(now.0),
@@ -69,7 +69,7 @@ fn ask_for_a_read(core: &mut RaftCore, now: Timestamp) -> Envelope {
 fn entries_read_for_an_earlier_term_are_not_sent() {
     let (mut core, now) = node();
     elect(&mut core, now);
-    let Envelope { message, .. } = ask_for_a_read(&mut core, now);
+    let Envelope { message, .. } = trigger_read(&mut core, now);
     assert!(core.status().may_send_stored(&message));
 
     // n2 becomes the leader of the next term, and may overwrite the entries being read.

@@ -196,7 +196,7 @@ impl Worker {
             wake = wake.min(self.enforce_deadlines(now));
         }
         if self.clients.open_loop && self.clients.running && !self.clients.exhausted {
-            wake = wake.min(self.arrive(now));
+            wake = wake.min(self.start_due_requests(now));
         }
         let now = self.tick();
         let wait = wake.saturating_sub(now);
@@ -285,7 +285,7 @@ impl Worker {
     }
 
     /// Starts the open-loop requests that are due. Returns when the next one is due.
-    fn arrive(&mut self, now: u64) -> u64 {
+    fn start_due_requests(&mut self, now: u64) -> u64 {
         let per = 1e9 / self.rate();
         let phase = per * self.thread as f64 / self.threads as f64;
         let mut touched: Vec<usize> = Vec::new();

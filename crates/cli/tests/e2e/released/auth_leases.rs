@@ -40,7 +40,7 @@ fn the_backup_of_462a811_restores() {
 fn assert_backup_restores(fixture: &[u8]) {
     let _shared = shared();
     let mut servers = unpack(fixture);
-    (1..3).for_each(|index| servers.forget(index));
+    (1..3).for_each(|index| servers.mark_removed(index));
     fs::remove_dir_all(servers.data_dir(0)).unwrap();
     let restored = kontiki(&[
         "snapshot",

@@ -14,7 +14,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::servers::{PATIENCE, Servers};
+use crate::servers::{Servers, WAIT_LIMIT};
 
 /// The error is the status message without etcd's prefix.
 pub(super) type Reply<T> = Result<T, String>;
@@ -57,7 +57,7 @@ impl Api {
         let mut grpc = Grpc::new(self.channel.clone());
         grpc.ready().await.map_err(|error| error.to_string())?;
         let response =
-            timeout(PATIENCE, grpc.server_streaming(request, path, ProstCodec::default())).await;
+            timeout(WAIT_LIMIT, grpc.server_streaming(request, path, ProstCodec::default())).await;
         Ok(response.expect("a response").map_err(|status| describe(&status))?.into_inner())
     }
 
@@ -167,7 +167,7 @@ fn describe(status: &Status) -> String {
 }
 
 pub(super) async fn next<R>(stream: &mut Streaming<R>) -> Reply<R> {
-    let message = timeout(PATIENCE, stream.message()).await.expect("a message");
+    let message = timeout(WAIT_LIMIT, stream.message()).await.expect("a message");
     Ok(message.map_err(|status| describe(&status))?.expect("the stream is open"))
 }
 

@@ -34,7 +34,7 @@ pub(crate) struct Node {
     /// Pending reads of uncached entries.
     reads: Vec<Outbound>,
     /// The last index dispatched to the state machine.
-    pub(crate) handed: Index,
+    pub(crate) dispatched: Index,
     /// The last index that the state machine has applied.
     pub(crate) applied: Index,
     /// The soft state last printed.
@@ -54,7 +54,7 @@ pub(crate) struct Cluster {
     pub(crate) genesis: Arc<Membership>,
     pub(crate) is_machine_durable: bool,
     /// Snapshot transfers in flight, each with its session and minimum index.
-    pub(crate) shipments: BTreeMap<Link, (Session, Index)>,
+    pub(crate) transfers: BTreeMap<Link, (Session, Index)>,
     /// The label of each pending request: `propose` with the command, or `change`.
     proposals: BTreeMap<ProposalId, String>,
     pub(crate) requests: u64,
@@ -85,7 +85,7 @@ impl Cluster {
             network: Network::default(),
             genesis,
             is_machine_durable,
-            shipments: BTreeMap::new(),
+            transfers: BTreeMap::new(),
             proposals: BTreeMap::new(),
             requests: 0,
             checks: Checks::default(),
@@ -151,7 +151,7 @@ impl Cluster {
         if !is_machine_durable {
             node.applied = Index::ZERO;
         }
-        self.shipments.retain(|link, _| link.from != id);
+        self.transfers.retain(|link, _| link.from != id);
         Ok(())
     }
 
@@ -236,8 +236,8 @@ impl Cluster {
             self.print_soft_state(id, soft_state)?;
         }
         if let Some((at, membership)) = effects.membership.take() {
-            let is_news = std::mem::replace(&mut self.node(id)?.has_emitted_membership, true);
-            if is_news {
+            let is_change = std::mem::replace(&mut self.node(id)?.has_emitted_membership, true);
+            if is_change {
                 self.print_as(id, &format!("membership {at} {}", print::membership(&membership)))?;
             }
         }
@@ -266,7 +266,7 @@ impl Cluster {
             self.print_as(id, &line)?;
         }
         for effect in effects.snapshots.drain(..) {
-            self.ship(id, &effect)?;
+            self.on_snapshot_effect(id, &effect)?;
         }
         if let Some(upto) = effects.purge {
             self.print_as(id, &format!("purge upto={upto}"))?;
@@ -316,10 +316,10 @@ impl Cluster {
     pub(crate) fn applied(&mut self, id: NodeId) -> Result<bool> {
         let (now, is_durable) = (self.now, self.is_machine_durable);
         let node = self.node(id)?;
-        if node.applied == node.handed {
+        if node.applied == node.dispatched {
             return Ok(false);
         }
-        node.applied = node.handed;
+        node.applied = node.dispatched;
         let upto = node.applied;
         let durable = node.durable_applied(is_durable);
         if let Some(core) = &mut node.core {
@@ -431,8 +431,8 @@ impl Cluster {
             Apply::Snapshot(meta) => return self.install(id, &meta),
         };
         for entry in &entries {
-            assert_eq!(entry.id.index, node.handed.next(), "{id} applies out of order");
-            node.handed = entry.id.index;
+            assert_eq!(entry.id.index, node.dispatched.next(), "{id} applies out of order");
+            node.dispatched = entry.id.index;
         }
         for entry in &entries {
             self.checks.applies(id, entry, &self.nodes[&id].disk.durable);
@@ -524,7 +524,7 @@ impl Node {
             cannot_read_back: None,
             read_back_pace: Pace::Fast,
             reads: Vec::new(),
-            handed: Index::ZERO,
+            dispatched: Index::ZERO,
             applied: Index::ZERO,
             has_emitted_membership: false,
             printed: SoftState { role: Role::Follower, term: Term::ZERO, leader: None },

@@ -26,8 +26,8 @@ use super::{
 )]
 pub(crate) fn run(path: &Path) -> Result<()> {
     let script = std::fs::read_to_string(path)?;
-    let mut stage = Stage { cluster: None };
-    let observed = unescape(&goldenscript::generate(&mut stage, &escape(&script)?)?);
+    let mut runner = ScriptRunner { cluster: None };
+    let observed = unescape(&goldenscript::generate(&mut runner, &escape(&script)?)?);
     if observed == script {
         return Ok(());
     }
@@ -78,11 +78,11 @@ impl TryFrom<&goldenscript::Command> for Line {
     }
 }
 
-struct Stage {
+struct ScriptRunner {
     cluster: Option<Cluster>,
 }
 
-impl Runner for Stage {
+impl Runner for ScriptRunner {
     type Command = Line;
 
     fn run(&mut self, line: &Line, context: &Context) -> Result<String> {
@@ -184,7 +184,7 @@ fn perform(cluster: &mut Cluster, command: &Command) -> Result<()> {
         Command::Propose { .. }
         | Command::Read { .. }
         | Command::Change { .. }
-        | Command::Transfer { .. } => ask(cluster, command),
+        | Command::Transfer { .. } => request(cluster, command),
         Command::Persist { .. }
         | Command::FailWrite(_)
         | Command::Snapshot(_)
@@ -246,7 +246,7 @@ fn store(cluster: &mut Cluster, command: &Command) -> Result<()> {
             cluster.step(name.0, Input::WriteFailed(ticket))
         }
         Command::Snapshot(name) => cluster.snapshot(name.0),
-        Command::Ship { link, unheard } => cluster.arrive(*link, !unheard),
+        Command::Ship { link, unheard } => cluster.complete_transfer(*link, !unheard),
         Command::Give(link) => cluster.give(*link),
         Command::LoseSnapshot(link) => cluster.lose_snapshot(*link),
         other => Err(format!("{other:?} is not a storage command").into()),
@@ -254,7 +254,7 @@ fn store(cluster: &mut Cluster, command: &Command) -> Result<()> {
 }
 
 /// Executes client and operator requests.
-fn ask(cluster: &mut Cluster, command: &Command) -> Result<()> {
+fn request(cluster: &mut Cluster, command: &Command) -> Result<()> {
     match command {
         Command::Propose { name, commands, bytes } => {
             let long = bytes.map(|bytes| vec![b'x'; bytes]);

@@ -35,15 +35,19 @@ impl Cluster {
     }
 
     /// Starts or cancels a snapshot transfer.
-    pub(crate) fn ship(&mut self, from: NodeId, effect: &SnapshotEffect) -> Result<()> {
+    pub(crate) fn on_snapshot_effect(
+        &mut self,
+        from: NodeId,
+        effect: &SnapshotEffect,
+    ) -> Result<()> {
         match *effect {
             SnapshotEffect::Send { to, session, at_least } => {
-                let known = self.shipments.insert(Link { from, to }, (session, at_least));
+                let known = self.transfers.insert(Link { from, to }, (session, at_least));
                 assert!(known.is_none(), "{from} is already sending a snapshot to {to}");
                 self.print_as(from, &format!("send snapshot to {to}, at least {at_least}"))
             }
             SnapshotEffect::Cancel { to, session } => {
-                let known = self.shipments.remove(&Link { from, to });
+                let known = self.transfers.remove(&Link { from, to });
                 assert!(
                     known.is_none_or(|(sent, _)| sent == session),
                     "{from} canceled the wrong transfer to {to}"
@@ -54,9 +58,9 @@ impl Cluster {
     }
 
     /// Completes a snapshot transfer.
-    pub(crate) fn arrive(&mut self, link: Link, is_heard: bool) -> Result<()> {
+    pub(crate) fn complete_transfer(&mut self, link: Link, notifies_sender: bool) -> Result<()> {
         let Link { from, to } = link;
-        let (session, at_least) = *self.shipment(link)?;
+        let (session, at_least) = *self.transfer(link)?;
         let newest = self.node(from)?.disk.snapshots.last().cloned();
         let meta = match newest.filter(|meta| at_least <= meta.last.index) {
             Some(meta) => meta,
@@ -68,10 +72,10 @@ impl Cluster {
         if self.nodes[&to].core.is_some() {
             self.step(to, Input::SnapshotReceived { from, meta })?;
         }
-        if !is_heard {
+        if !notifies_sender {
             return Ok(());
         }
-        self.shipments.remove(&link);
+        self.transfers.remove(&link);
         self.step(from, Input::SnapshotSent { to, session, sent: Some(last) })
     }
 
@@ -87,28 +91,28 @@ impl Cluster {
 
     pub(crate) fn lose_snapshot(&mut self, link: Link) -> Result<()> {
         let Link { from, to } = link;
-        let (session, _) = *self.shipment(link)?;
-        self.shipments.remove(&link);
+        let (session, _) = *self.transfer(link)?;
+        self.transfers.remove(&link);
         self.step(from, Input::SnapshotSent { to, session, sent: None })
     }
 
-    fn shipment(&self, link: Link) -> Result<&(Session, Index)> {
+    fn transfer(&self, link: Link) -> Result<&(Session, Index)> {
         let Link { from, to } = link;
-        let shipment = self.shipments.get(&link);
-        shipment.ok_or_else(|| format!("no snapshot is in flight from {from} to {to}").into())
+        let transfer = self.transfers.get(&link);
+        transfer.ok_or_else(|| format!("no snapshot is in flight from {from} to {to}").into())
     }
 
     /// Installs a snapshot in the state machine.
     pub(crate) fn install(&mut self, id: NodeId, meta: &SnapshotMeta) -> Result<()> {
         let node = self.node(id)?;
-        assert!(node.handed < meta.last.index, "{id} installs old snapshot {}", meta.last);
+        assert!(node.dispatched < meta.last.index, "{id} installs old snapshot {}", meta.last);
         let log = &node.disk.durable;
         let is_held = log.entries.iter().any(|entry| entry.id == meta.last);
         assert!(
             log.start == meta.last || is_held,
             "{id} installs a snapshot before its log has been reset to it"
         );
-        node.handed = meta.last.index;
+        node.dispatched = meta.last.index;
         self.print_as(id, &format!("apply snapshot {}", meta.last))
     }
 }
@@ -124,6 +128,6 @@ impl Node {
     pub(crate) fn recover_machine(&mut self) {
         let snapshot = self.disk.covered_snapshot().map_or(Index::ZERO, |meta| meta.last.index);
         self.applied = self.applied.max(snapshot);
-        self.handed = self.applied;
+        self.dispatched = self.applied;
     }
 }

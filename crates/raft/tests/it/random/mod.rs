@@ -29,7 +29,7 @@ pub(crate) struct Disk {
 }
 
 /// Converts a log index to a position in `Disk::log`.
-pub(crate) fn place(index: Index) -> usize {
+pub(crate) fn position(index: Index) -> usize {
     usize::try_from(index.get() - 1).expect("small")
 }
 
@@ -58,9 +58,9 @@ impl Disk {
         if let Some(first) = batch.entries.first() {
             assert!(self.start.index < first.id.index, "wrote a compacted index");
             let reset_to = batch.reset_to.as_ref();
-            let end = reset_to.map_or(self.log.len(), |meta| place(meta.last.index) + 1);
-            assert!(place(first.id.index) <= end, "no hole in the log");
-            overwritten = end.saturating_sub(place(first.id.index));
+            let end = reset_to.map_or(self.log.len(), |meta| position(meta.last.index) + 1);
+            assert!(position(first.id.index) <= end, "no hole in the log");
+            overwritten = end.saturating_sub(position(first.id.index));
         }
         self.log = self.with(self.log.clone(), batch);
         overwritten
@@ -73,7 +73,7 @@ impl Disk {
             log.clone_from(entries);
         }
         if let Some(first) = batch.entries.first() {
-            log.truncate(place(first.id.index));
+            log.truncate(position(first.id.index));
             log.extend(batch.entries.iter().cloned());
         }
         log
@@ -86,7 +86,7 @@ impl Disk {
 
     /// Returns whether this entry is in the log, or was before an unrepaired corruption.
     pub(crate) fn has_held(&self, entry: &Entry) -> bool {
-        let at = place(entry.id.index);
+        let at = position(entry.id.index);
         std::iter::once(&self.log).chain(&self.lost).any(|log| log.get(at) == Some(entry))
     }
 
@@ -105,7 +105,7 @@ impl Disk {
         self.lost.push(self.log.clone());
         let (first, last) = self.damaged.clone().unwrap_or(from..=end).into_inner();
         self.damaged = Some(first.min(from)..=last.max(end));
-        self.log.truncate(place(from));
+        self.log.truncate(position(from));
         if is_ballot_lost {
             let term = self.log.last().map_or(self.start, |entry| entry.id).term;
             self.hard_state = HardState { term, ..HardState::default() };
@@ -129,7 +129,7 @@ impl Disk {
         let is_covered = |last: EntryId| {
             let mut logs = std::iter::once(&self.log).chain(&self.lost);
             let is_held =
-                logs.any(|log| log.get(place(last.index)).is_some_and(|entry| entry.id == last));
+                logs.any(|log| log.get(position(last.index)).is_some_and(|entry| entry.id == last));
             self.start.index <= last.index && is_held
         };
         let snapshots = self.snapshots.values().map(|(meta, _)| meta.last);
