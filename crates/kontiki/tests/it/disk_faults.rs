@@ -58,20 +58,20 @@ async fn a_full_disk_rejects_writes_and_serves_reads_until_space_is_freed() {
     // The existing segments fill up first, and then a command waits for space.
     eventually("the disk is full", || async {
         let attempt = node.propose(vec![1; 50_000]);
-        let answer = tokio::time::timeout(Duration::from_millis(500), attempt).await;
-        (!matches!(answer, Ok(Ok(_)))).then_some(())
+        let result = tokio::time::timeout(Duration::from_millis(500), attempt).await;
+        (!matches!(result, Ok(Ok(_)))).then_some(())
     })
     .await;
-    eventually("it says so", || async {
+    eventually("the status reports the full disk", || async {
         node.status().await.unwrap().is_storage_full.then_some(())
     })
     .await;
-    let error = node.propose("refused").await.unwrap_err();
+    let error = node.propose("rejected").await.unwrap_err();
     assert!(matches!(error, ProposeError::Rejected(Rejection::NoSpace)), "{error:?}");
     let acknowledged = node.read(|list| list.0.len()).await.unwrap();
 
     disk.0.store(false, Ordering::Relaxed);
-    eventually("there is space again", || async {
+    eventually("space is available", || async {
         let status = node.status().await.unwrap();
         (!status.is_storage_full).then_some(())
     })
@@ -106,7 +106,7 @@ async fn a_leader_with_a_full_disk_transfers_leadership() {
     disks[old].0.store(true, Ordering::Relaxed);
     let id = nodes[old].identity().id;
     let other = nodes[(old + 1) % 3].clone();
-    eventually("another one leads", || async {
+    eventually("another node is the leader", || async {
         // Until the transfer, proposals either wait or are rejected.
         let attempt = other.propose(vec![1; 50_000]);
         drop(tokio::time::timeout(Duration::from_millis(200), attempt).await);
@@ -138,12 +138,12 @@ async fn a_full_disk_does_not_delay_votes() {
     })
     .await;
 
-    drop(nodes.swap_remove(old)); // it stops without a word
+    drop(nodes.swap_remove(old)); // without a graceful shutdown
     let rest = nodes;
     let full = rest.iter().position(|node| node.identity().id.get() == full as u64 + 1).unwrap();
     let new = 1 - full;
     // On a busy machine, the node with the full disk may win first. It then transfers leadership.
-    eventually("the one that has room leads", || async {
+    eventually("the node with free space is the leader", || async {
         (rest[new].watch().borrow().role == Role::Leader).then_some(())
     })
     .await;
@@ -151,10 +151,10 @@ async fn a_full_disk_does_not_delay_votes() {
     assert!(waiting.durable_index < waiting.last.index, "the entries still wait");
 
     disks.iter().for_each(|disk| disk.0.store(false, Ordering::Relaxed));
-    let answer = rest[new].propose("after").await.unwrap();
-    eventually("it has them all", || async {
+    let result = rest[new].propose("after").await.unwrap();
+    eventually("the node has all entries", || async {
         let status = rest[full].status().await.unwrap();
-        (answer.at.index <= status.durable_index).then_some(())
+        (result.at.index <= status.durable_index).then_some(())
     })
     .await;
 }
@@ -185,7 +185,7 @@ async fn a_corrupt_log_is_repaired_from_peers() {
     }
     let victim = nodes.remove((leader(&nodes).await + 1) % 3);
     let id = victim.identity().id.get();
-    eventually("it has them all", || async {
+    eventually("the node has all entries", || async {
         let len = victim.read_stale(|list| list.0.len()).await.unwrap();
         (len == 100).then_some(())
     })
@@ -201,8 +201,8 @@ async fn a_corrupt_log_is_repaired_from_peers() {
 
     let victim = cluster.start(id).await;
     let mut files = fs::read_dir(cluster.data_dir(id).join("wal")).unwrap();
-    let is_aside = |name: String| name.contains("damaged");
-    assert!(files.any(|file| is_aside(file.unwrap().file_name().into_string().unwrap())));
+    let is_quarantined = |name: String| name.contains("damaged");
+    assert!(files.any(|file| is_quarantined(file.unwrap().file_name().into_string().unwrap())));
     eventually("the log is repaired", || async {
         let status = victim.status().await.unwrap();
         let len = victim.read_stale(|list| list.0.len()).await.unwrap();
@@ -213,7 +213,10 @@ async fn a_corrupt_log_is_repaired_from_peers() {
     // it.
     let gone = nodes.remove((leader(&nodes).await + 1) % 2);
     gone.shutdown().await.unwrap();
-    eventually("there is a quorum with it", || async { victim.propose("more").await.ok() }).await;
+    eventually("the repaired node completes a quorum", || async {
+        victim.propose("more").await.ok()
+    })
+    .await;
     victim.shutdown().await.unwrap();
     // No corruption remains after a restart.
     let victim = cluster.start(id).await;
@@ -248,7 +251,7 @@ async fn a_rolled_back_data_directory_is_resynchronized() {
     fs::rename(&copy, &dir).unwrap();
 
     let victim = cluster.start(id).await;
-    eventually("it is refilled", || async {
+    eventually("the node is resynchronized", || async {
         let status = victim.status().await.unwrap();
         let len = victim.read_stale(|list| list.0.len()).await.unwrap();
         // A leader skips a million terms only to readmit a node with a corrupt log.
@@ -304,7 +307,7 @@ async fn shut_down(nodes: Vec<Raft<List>>) {
 }
 
 async fn eventually_has(node: &Raft<List>, count: usize) {
-    eventually("it has them all", || async {
+    eventually("the node has all entries", || async {
         let len = node.read_stale(|list| list.0.len()).await.unwrap();
         (len == count).then_some(())
     })

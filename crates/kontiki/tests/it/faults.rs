@@ -42,7 +42,7 @@ async fn a_node_whose_disk_fails_stops_and_acknowledges_nothing() {
     let cluster = Cluster::new(1);
     let (disk, fails) = failing_disk();
     let node = cluster.builder(1).disk(disk).start().await.unwrap();
-    node.propose("on a sound disk").await.unwrap();
+    node.propose("on a healthy disk").await.unwrap();
 
     fails.store(true, Ordering::Relaxed);
     let error = node.propose("on a failing one").await.unwrap_err();
@@ -66,7 +66,7 @@ async fn a_node_whose_disk_fails_stops_and_acknowledges_nothing() {
     // be.
     let node = cluster.start(1).await;
     let list = node.read(|list| list.0.clone()).await.unwrap();
-    assert_eq!(list[0], b"on a sound disk");
+    assert_eq!(list[0], b"on a healthy disk");
 }
 
 #[tokio::test]
@@ -82,7 +82,7 @@ async fn the_cluster_survives_a_disk_failure_on_the_leader() {
     let old = leader(&nodes).await;
     nodes[old].propose("before").await.unwrap();
     disks[old].store(true, Ordering::Relaxed);
-    drop(nodes[old].propose("whatever becomes of it").await);
+    drop(nodes[old].propose("outcome unknown").await);
     assert!(matches!(nodes.remove(old).stopped().await, Fault::Log(_)));
 
     let new = leader(&nodes).await;
@@ -188,7 +188,7 @@ async fn reads_that_wait_for_the_state_machine_are_bounded() {
         slow.read_stale(read).await
     });
     in_machine.await.unwrap();
-    eventually("there is no room", || async {
+    eventually("the queue is full", || async {
         // A cancelled read occupies its queue slot until it is dequeued.
         let read = tokio::time::timeout(Duration::from_millis(10), node.read_stale(|_| ())).await;
         matches!(read, Ok(Err(ReadError::Rejected(Rejection::Busy)))).then_some(())
@@ -196,7 +196,7 @@ async fn reads_that_wait_for_the_state_machine_are_bounded() {
     .await;
     release.send(()).unwrap();
     slow.await.unwrap().unwrap();
-    eventually("there is room again", || async { node.read_stale(|_| ()).await.ok() }).await;
+    eventually("the queue has capacity", || async { node.read_stale(|_| ()).await.ok() }).await;
 }
 
 #[tokio::test]
@@ -221,11 +221,11 @@ impl StateMachine for Faulty {
     fn apply(&mut self, _command: Command<'_>) {}
 
     fn snapshot(&mut self) -> io::Result<Vec<u8>> {
-        Err(io::Error::other("as it was told"))
+        Err(io::Error::other("injected error"))
     }
 
     fn restore(&mut self, _: EntryId, _: &mut dyn io::Read) -> io::Result<()> {
-        Err(io::Error::other("as it was told"))
+        Err(io::Error::other("injected error"))
     }
 
     fn is_brief(&self, _: &Bytes) -> bool {
@@ -235,7 +235,7 @@ impl StateMachine for Faulty {
     fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(())) -> io::Result<()> {
         for command in batch.commands {
             match &command.data[..] {
-                b"error" => return Err(io::Error::other("no room")),
+                b"error" => return Err(io::Error::other("injected error")),
                 b"panic" => panic!("injected panic"),
                 b"silence" => {}
                 _ => respond(()),
@@ -365,7 +365,7 @@ async fn a_full_state_machine_disk_rejects_proposals() {
     assert!(matches!(refused, ProposeError::Rejected(Rejection::NoSpace)), "{refused}");
     assert_eq!(node.read(|machine| machine.0.lock().unwrap().1.len()).await.unwrap(), 1);
     machine.1.store(false, Ordering::Relaxed);
-    eventually("there is space again", || async {
+    eventually("space is available", || async {
         (!node.status().await.unwrap().is_storage_full).then_some(())
     })
     .await;
@@ -423,7 +423,7 @@ async fn a_wiped_node_is_rejected_and_stops() {
     let mut nodes = cluster.start_all().await;
     let first = leader(&nodes).await;
     nodes[first].propose("before").await.unwrap();
-    eventually("all have met", || async {
+    eventually("all peers have connected", || async {
         let lens = [&nodes[0], &nodes[1], &nodes[2]].map(|node| node.read(|list| list.0.len()));
         for len in lens {
             if len.await.ok()? != 1 {

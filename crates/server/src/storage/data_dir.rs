@@ -292,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restore_that_was_interrupted_is_done_again_and_nothing_else() {
+    fn an_interrupted_restore_blocks_startup_and_can_be_rerun() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = dir.path().join("data");
         let begun = Restoring::begin(&data_dir).unwrap().unwrap();
@@ -308,11 +308,14 @@ mod tests {
         assert!(!store_dir(&data_dir).join("half").exists());
         again.finish().unwrap();
         assert_eq!(identity(&data_dir).unwrap(), None);
-        assert!(Restoring::begin(&data_dir).unwrap().is_none(), "it may be a server's by now");
+        assert!(
+            Restoring::begin(&data_dir).unwrap().is_none(),
+            "a finished restore must not be overwritten"
+        );
     }
 
     #[test]
-    fn the_log_may_be_elsewhere_from_the_beginning_on() {
+    fn a_wal_dir_can_be_chosen_only_at_the_first_start() {
         let dir = tempfile::tempdir().unwrap();
         let (data, fast) = (dir.path().join("data"), dir.path().join("fast/wal"));
         prepare(&data, Some(&fast)).unwrap();
@@ -328,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_card_is_read_as_it_was_written() {
+    fn a_card_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Card::read(dir.path()), None);
         prepare(dir.path(), None).unwrap();
@@ -342,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn only_new_directories_are_closed_to_others() {
+    fn only_new_directories_get_private_permissions() {
         let dir = tempfile::tempdir().unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         let new = dir.path().join("srv/data");

@@ -274,7 +274,10 @@ mod tests {
         assert_eq!(refused.kind(), ErrorKind::WouldBlock);
         drop(store);
         lock(&RealDisk, dir.path(), Duration::ZERO).unwrap();
-        assert!(dir.path().join(STATE_FILE).exists(), "so it is called");
+        assert!(
+            dir.path().join(STATE_FILE).exists(),
+            "`STATE_FILE` must match the store's file name"
+        );
     }
 
     #[test]
@@ -290,7 +293,7 @@ mod tests {
                 Err(other) => panic!("round {round}: {other}"),
             }
         }
-        assert!(store.join("file").exists(), "it stays where it is");
+        assert!(store.join("file").exists(), "the store must not be moved");
     }
 
     #[test]
