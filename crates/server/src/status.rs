@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_would_return_too_much_exhausts_a_resource() {
+    fn a_write_with_an_oversized_response_returns_resource_exhausted() {
         let Failure(status) = StoreError::TooLarge.into();
         assert_eq!(status.code(), Code::ResourceExhausted);
         let text = "etcdserver: the response would be too large";

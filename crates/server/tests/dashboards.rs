@@ -136,7 +136,7 @@ fn value(page: &str, name: &str, label: &str) -> f64 {
 }
 
 #[test]
-fn everything_that_dashboards_and_alerts_name_is_there() {
+fn all_metrics_used_by_dashboards_and_alerts_are_exported() {
     metrics::install();
     runtime().block_on(async {
         let mut cluster = Cluster::start(3).await;
@@ -173,7 +173,7 @@ fn everything_that_dashboards_and_alerts_name_is_there() {
 
 /// etcd's dashboard shows as open streams what was started and not handled.
 #[test]
-fn a_stream_is_handled_when_it_ends() {
+fn a_stream_is_counted_as_handled_when_it_ends() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(1).await;
         let at = cluster.server(0).client_addresses()[0];

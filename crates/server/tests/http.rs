@@ -41,7 +41,7 @@ async fn get(to: SocketAddr, path: &str) -> (u16, String) {
 }
 
 #[test]
-fn a_server_that_can_serve_is_healthy() {
+fn a_ready_server_reports_healthy() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         let to = cluster.server(0).client_addresses()[0];
@@ -76,7 +76,7 @@ fn a_server_that_can_serve_is_healthy() {
 
 /// For a network that clients are not let in from.
 #[test]
-fn metrics_may_have_a_port_of_their_own() {
+fn metrics_can_be_served_on_a_separate_port() {
     run(async {
         let dir = tempfile::tempdir().unwrap();
         let config = harness::alone(&dir);

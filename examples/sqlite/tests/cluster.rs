@@ -64,7 +64,7 @@ fn free_port() -> Result<u64, Box<dyn Error>> {
 }
 
 #[test]
-fn what_was_acknowledged_survives_kill_9() -> Done {
+fn acknowledged_writes_survive_kill_9() -> Done {
     let dir = tempfile::tempdir()?;
     let port = free_port()?;
     let mut first = Server::start(1, port, dir.path())?;
@@ -110,7 +110,7 @@ async fn start(id: u64, port: u64, dir: &Path) -> Result<Raft<Database>, Box<dyn
 }
 
 #[tokio::test]
-async fn a_server_that_was_away_too_long_gets_a_copy() -> Done {
+async fn a_lagging_server_receives_a_snapshot() -> Done {
     let dir = tempfile::tempdir()?;
     let port = free_port()? + 5;
     let first = start(1, port, dir.path()).await?;
@@ -155,7 +155,7 @@ async fn a_server_that_was_away_too_long_gets_a_copy() -> Done {
 }
 
 #[tokio::test]
-async fn a_statement_does_the_same_everywhere_or_nothing() -> Done {
+async fn nondeterministic_or_invalid_statements_have_no_effect() -> Done {
     let dir = tempfile::tempdir()?;
     let raft = Raft::builder(1, Database::open(&dir.path().join("state.sqlite"))?)
         .data_dir(dir.path().join("raft"))

@@ -9,7 +9,7 @@ use kontiki_mutants::{
 };
 
 #[test]
-fn every_mutant_still_fits_the_sources() {
+fn every_mutant_applies_to_the_current_sources() {
     let stale = weave_catalog().unwrap().stale;
     assert!(stale.is_empty(), "{stale:#?}");
     let mut names = BTreeSet::new();
@@ -27,7 +27,7 @@ fn each_model_checked_name_selects_one_mutant() {
 }
 
 #[test]
-fn the_copied_crates_need_no_others_of_ours() {
+fn the_mutated_workspace_includes_every_member() {
     let manifest = include_str!("../../../Cargo.toml");
     let members = manifest.lines().skip_while(|line| !line.starts_with("members"));
     let members = members.take_while(|line| *line != "]").filter_map(|line| line.split('"').nth(1));

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_flag_is_read_as_in_etcd() {
+    fn the_flag_is_parsed_as_in_etcd() {
         assert!(parse("simple").unwrap().0.is_none());
         let jwt = parse("jwt,pub-key=app.pub, priv-key=app.key,sign-method=RS512,ttl=10m");
         let jwt = jwt.unwrap().0.unwrap();

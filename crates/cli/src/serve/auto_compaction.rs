@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_retention_is_read_as_etcd_reads_it() {
+    fn the_retention_is_parsed_as_in_etcd() {
         let periodic = |text| parse(Mode::Periodic, text);
         let minutes =
             |count: u64| Ok(Some(AutoCompaction::Periodic(Duration::from_secs(60 * count))));

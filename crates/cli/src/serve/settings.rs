@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_read_as_in_go() {
+    fn flags_are_parsed_as_in_go() {
         for (given, expected) in [
             ("-name n1 -data-dir=/d --max-wals -1", "--name=n1 --data-dir=/d --max-wals=-1"),
             ("--name=a --name=b --cors=x --cors=y", "--name=b --cors=x --cors=y"),
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn etcd_has_its_own_defaults() {
+    fn etcd_mode_uses_etcds_defaults() {
         assert_eq!(
             gather(Program::Etcd, "--name=a --cors=x --cors=y --heartbeat-interval=010", &[]).0,
             "--name=a --cors=y --heartbeat-interval=8 --data-dir=a.etcd --client-cert-auth=false \

@@ -123,7 +123,7 @@ fn one_command_restores_a_whole_cluster() {
 }
 
 #[test]
-fn a_cluster_begins_with_a_backup_of_another() {
+fn a_new_cluster_is_restored_from_a_backup() {
     let _shared = shared();
     run(async {
         let dir = directory();

@@ -142,7 +142,7 @@ fn unread_json_responses_count_towards_client_memory() {
 /// Clients that have too little time for what they want, and try again; others that connect, ask and
 /// are gone.
 #[test]
-fn nothing_is_done_for_clients_that_have_gone() {
+fn abandoned_requests_release_their_memory() {
     let _alone = alone();
     run(async {
         let (servers, mut client) = with_large_values().await;
@@ -171,7 +171,7 @@ fn nothing_is_done_for_clients_that_have_gone() {
 /// Small requests that read a lot, in values as large as a step of a read can be: no server misses a
 /// heartbeat for them, and one that wants more than fits into memory is refused.
 #[test]
-fn large_transactions_cost_no_leader_its_place() {
+fn large_transactions_cause_no_leader_change() {
     let _alone = alone();
     run(async {
         let (servers, mut client) = with_large_values().await;

@@ -42,7 +42,7 @@ fn acknowledged_writes_survive_kill_9_of_every_leader_and_of_all_at_once() {
 }
 
 #[test]
-fn a_paused_leader_comes_back_without_stale_reads_or_lost_writes() {
+fn a_paused_leader_resumes_without_stale_reads_or_lost_writes() {
     let _alone = alone();
     run(async {
         let servers = Servers::three().await;

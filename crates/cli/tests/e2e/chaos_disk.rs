@@ -11,7 +11,7 @@ use crate::{
 /// Pitfall D4: a failed fsync is final. The server says so and ends; nothing that it had not
 /// made durable was promised. With its disk mended it comes back.
 #[test]
-fn a_server_whose_fsync_fails_ends_and_comes_back() {
+fn a_server_exits_on_fsync_failure_and_recovers_after_a_restart() {
     let _alone = alone();
     run(async {
         let mut servers = Servers::unstarted();
@@ -49,7 +49,7 @@ fn a_server_whose_fsync_fails_ends_and_comes_back() {
 /// Not asserted: that somebody answers reads while all are full. A leader that hands over just
 /// before the last disk is full may leave nobody who can write down a vote.
 #[test]
-fn full_disks_stop_writes_at_most_and_only_while_they_are_full() {
+fn full_disks_block_only_writes_and_only_until_space_is_freed() {
     let _alone = alone();
     run(async {
         let mut servers = Servers::unstarted();

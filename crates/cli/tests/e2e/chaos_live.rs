@@ -216,7 +216,7 @@ async fn revision(servers: &Servers) -> i64 {
 }
 
 #[test]
-fn watchers_miss_nothing_while_servers_die() {
+fn watchers_miss_no_events_across_server_crashes() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
@@ -249,7 +249,7 @@ fn watchers_miss_nothing_while_servers_die() {
 }
 
 #[test]
-fn leases_and_locks_hold_while_servers_die() {
+fn leases_and_locks_survive_server_crashes() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use crate::servers::{Servers, alone, end_of, run, shared, signal, spawn, until};
 
 #[test]
-fn every_server_puts_gets_ranges_transacts_and_compacts() {
+fn every_server_serves_put_get_range_txn_and_compact() {
     let _shared = shared();
     run(async {
         let servers = Servers::three().await;
@@ -60,7 +60,7 @@ fn every_server_puts_gets_ranges_transacts_and_compacts() {
 }
 
 #[test]
-fn sigterm_hands_the_leadership_over_and_exits_with_0() {
+fn sigterm_transfers_leadership_and_exits_with_0() {
     let _alone = alone();
     run(async {
         let mut servers = Servers::three().await;

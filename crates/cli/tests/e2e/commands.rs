@@ -118,7 +118,7 @@ fn endpoint_command_output_matches_etcdctl() {
 }
 
 #[test]
-fn a_check_ends_when_writes_are_rejected() {
+fn check_perf_fails_when_writes_are_rejected() {
     let _alone = alone();
     run(async {
         let mut servers = Servers::unstarted();
@@ -133,7 +133,7 @@ fn a_check_ends_when_writes_are_rejected() {
 }
 
 #[test]
-fn leases_and_locks_are_commands_too() {
+fn lease_and_lock_commands_work() {
     let _shared = shared();
     run(async {
         let servers = Servers::three().await;
@@ -209,7 +209,7 @@ fn watch_commands_print_writes_and_leader_changes() {
 /// The server that was asked dies, or hangs: the lock is kept through another one, and lost in time if
 /// there is none.
 #[test]
-fn a_lock_outlives_the_server_that_gave_it_and_is_never_held_twice() {
+fn a_lock_survives_the_loss_of_its_server_and_stays_exclusive() {
     let _alone = alone(); // the election and a renewal must fit into the TTL
     run(async {
         let mut servers = Servers::three().await;
@@ -381,7 +381,7 @@ fn a_removed_server_shuts_down_cleanly() {
 }
 
 #[test]
-fn a_new_member_has_a_name_of_its_own() {
+fn a_duplicate_member_name_is_rejected() {
     let _shared = shared();
     run(async {
         let servers = Servers::three().await;

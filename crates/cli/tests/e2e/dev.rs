@@ -159,7 +159,7 @@ fn assert_fails_to_start(name: &str, data_dir: &str) {
 }
 
 #[test]
-fn servers_come_and_go_while_dev_runs() {
+fn servers_can_be_added_and_removed_while_dev_runs() {
     let _shared = shared();
     run(async {
         let dir = directory();

@@ -22,7 +22,7 @@ fn refused(args: &[&str], environment: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn a_wrong_flag_is_named_with_the_reason() {
+fn an_invalid_flag_is_reported_with_the_cause() {
     for (args, told) in [
         (&["serve", "--bogus"][..], "--bogus"),
         (&["serve", "-bogus=1"], "--bogus"),
@@ -62,7 +62,7 @@ fn a_wrong_flag_is_named_with_the_reason() {
 }
 
 #[test]
-fn a_flag_wins_over_our_variable_and_that_over_etcds() {
+fn flags_override_kontiki_variables_which_override_etcd_variables() {
     let ours = ("KONTIKI_ELECTION_TIMEOUT", "200");
     let etcds = ("ETCD_ELECTION_TIMEOUT", "100");
     let told = refused(&["serve"], &[etcds]);
@@ -133,7 +133,7 @@ fn every_etcd_flag_is_accepted() {
 }
 
 #[test]
-fn flags_of_etcd_that_are_not_known_are_all_named_with_advice() {
+fn unknown_etcd_flags_are_all_reported_with_a_remedy() {
     let told = refused(&["serve", "-no-such-flag", "x", "--nor-this=w"], &[]);
     let named = "unknown flags: --no-such-flag, --nor-this; remove them";
     assert!(told.contains(named), "{told}");
@@ -142,7 +142,7 @@ fn flags_of_etcd_that_are_not_known_are_all_named_with_advice() {
 /// Saved by an editor of another system. What the file does not say is the default, whatever the
 /// flags and variables are.
 #[test]
-fn a_file_has_all_settings() {
+fn a_config_file_replaces_flags_and_environment_variables() {
     let dir = directory();
     let path = dir.path().join("etcd.conf.yml");
     let text = "name: a\r\nelection-timeout: 300\r\nwal-dir:\r\n";
@@ -174,7 +174,7 @@ fn a_file_has_all_settings() {
 
 /// In the manner of unit files and manifests, which leave a setting out by leaving it empty.
 #[test]
-fn a_variable_that_is_empty_is_not_set() {
+fn an_empty_variable_is_treated_as_unset() {
     let empty = |names: &[&'static str]| names.iter().map(|&name| (name, "")).collect::<Vec<_>>();
     let mut variables = empty(&[
         "ETCD_NAME",
@@ -254,7 +254,7 @@ fn a_port_in_use_is_reported_with_its_flag() {
 }
 
 #[test]
-fn help_and_version_are_there() {
+fn help_and_version_are_printed() {
     for command in [
         "dev",
         "serve",
@@ -281,7 +281,7 @@ fn help_and_version_are_there() {
 }
 
 #[test]
-fn a_file_that_is_no_backup_is_called_so() {
+fn a_file_that_is_not_a_backup_is_rejected() {
     let dir = directory();
     let file = dir.path().join("notes.txt");
     let path = file.to_str().unwrap();

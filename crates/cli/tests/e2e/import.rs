@@ -171,7 +171,7 @@ async fn fill(client: &mut Client, prefix: &str, count: usize) {
 /// A writer puts, replaces and deletes during the whole copy; a lease lives on only because its owner
 /// renews it at the source.
 #[test]
-fn a_cluster_in_use_is_copied_and_followed() {
+fn a_live_cluster_is_imported_and_kept_in_sync() {
     let _alone = alone();
     run(async {
         let dir = directory();
@@ -311,7 +311,7 @@ fn resumes_and_survives_compaction(flags: &'static [&'static str], resumed: &str
 }
 
 #[test]
-fn keys_that_are_there_are_not_touched_without_a_word() {
+fn existing_keys_are_not_replaced_without_the_overwrite_flag() {
     let _shared = shared();
     run(async {
         let dir = directory();
@@ -343,7 +343,7 @@ fn keys_that_are_there_are_not_touched_without_a_word() {
 }
 
 #[test]
-fn clusters_with_tls_and_users_are_copied_too() {
+fn an_import_supports_tls_and_authentication() {
     let _shared = shared();
     run(async {
         let dir = directory();

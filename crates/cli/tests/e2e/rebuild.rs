@@ -14,7 +14,7 @@ async fn cluster_id(servers: &Servers, index: usize) -> u64 {
 }
 
 #[test]
-fn one_survivor_becomes_a_cluster_of_its_own() {
+fn a_survivor_is_rebuilt_as_a_single_member_cluster() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;

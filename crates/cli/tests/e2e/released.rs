@@ -56,17 +56,17 @@ fn rebuild_alone(servers: &mut Servers, index: usize) {
 }
 
 #[test]
-fn servers_of_033d645_open_with_all_that_they_stored() {
+fn server_data_of_033d645_opens_intact() {
     assert_servers_open(include_bytes!("../released/033d645-servers.tar.zst"));
 }
 
 #[test]
-fn servers_of_206c5d1_open_with_all_that_they_stored() {
+fn server_data_of_206c5d1_opens_intact() {
     assert_servers_open(include_bytes!("../released/206c5d1-servers.tar.zst"));
 }
 
 #[test]
-fn servers_of_462a811_open_with_all_that_they_stored() {
+fn server_data_of_462a811_opens_intact() {
     assert_servers_open(include_bytes!("../released/462a811-servers.tar.zst"));
 }
 
@@ -110,7 +110,7 @@ fn assert_servers_open(archive: &[u8]) {
 /// `RELEASE_033d645` names the binary of that release, as `.ci/run all` does. Without it
 /// both are the one of this build, and servers are restarted one after the other.
 #[test]
-fn servers_are_upgraded_one_by_one_and_back_under_load() {
+fn a_rolling_upgrade_and_downgrade_succeed_under_load() {
     let _shared = shared();
     let new = Path::new(binary());
     let old = env::var_os("RELEASE_033d645").map_or_else(|| new.to_owned(), PathBuf::from);
@@ -186,7 +186,7 @@ async fn outlive_restarts(servers: &mut Servers) {
 
 /// A server that is told to stay at the first level stands for a version that knows no other.
 #[test]
-fn the_feature_level_rises_with_the_last_server_and_there_is_no_way_back() {
+fn upgrading_the_last_server_raises_the_feature_level_and_prevents_downgrades() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();

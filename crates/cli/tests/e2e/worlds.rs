@@ -78,14 +78,14 @@ fn a_run_is_rendered_and_traced_to_the_requested_paths() {
 }
 
 #[test]
-fn a_part_after_trace_is_no_file() {
+fn a_lab_part_after_the_trace_flag_is_not_parsed_as_a_path() {
     let traced = printed(&["labs", "--seed", "7", "--trace", "2A"]);
     assert!(traced.contains("reelection_2a, 3 servers, seed 7\n"), "{traced}");
     assert!(!Path::new("2A").exists());
 }
 
 #[test]
-fn all_runs_of_the_labs_have_a_report() {
+fn all_lab_runs_are_included_in_the_report() {
     let dir = tempfile::tempdir().unwrap();
     let page = dir.path().join("labs.html");
     printed(&["labs", "2A", "--runs", "3", "--report", page.to_str().unwrap()]);

@@ -263,7 +263,7 @@ mod tests {
 
     /// A statement proposed by a process that has since exited may be committed late.
     #[test]
-    fn statements_from_before_the_query_are_ignored() {
+    fn level_reports_from_before_the_query_are_ignored() {
         let mut log = Log::new(2);
         log.starts(2, 2, &[(1, 2)]);
         log.reports(3, 2, 1, true);
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_a_member_requires_new_statements() {
+    fn removing_a_member_requires_new_level_reports() {
         let mut log = Log::new(2);
         log.starts(1, 2, &[(2, 2), (3, 0)]);
         let rest = [NodeId(1), NodeId(2)];

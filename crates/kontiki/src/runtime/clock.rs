@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_of_the_system_never_goes_back() {
+    fn the_system_clock_is_monotonic() {
         let clock = MonotonicClock::new();
         let mut last = clock.now();
         for _ in 0..10_000 {

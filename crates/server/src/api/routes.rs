@@ -378,7 +378,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_method_that_is_not_there_is_named() {
+    fn an_unknown_method_is_reported_as_unimplemented() {
         let cases = [
             ("/etcdserverpb.KV/Get", "unknown method Get for service etcdserverpb.KV"),
             ("/etcdserverpb.Kv/Put", "unknown service etcdserverpb.Kv"),
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_is_read() {
+    fn the_grpc_timeout_header_is_parsed() {
         let read = |text: &str| {
             timeout(&HeaderMap::from_iter([(
                 "grpc-timeout".parse().unwrap(),
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn the_api_is_all_of_etcds() {
+    fn the_api_covers_all_etcd_services_and_methods() {
         let count: usize = API.iter().map(|(_, methods)| methods.len()).sum();
         assert_eq!((API.len(), count), (8, 49));
     }

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_limit_counts() {
+    fn the_smallest_memory_limit_applies() {
         let machine = ("/proc/meminfo", MEMINFO);
         assert_eq!(with(&[]), None);
         assert_eq!(with(&[machine]), Some(16_384_000_000));

@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_are_a_server_of_its_own() {
+    fn the_defaults_configure_a_single_member_cluster() {
         let checked = ServerConfig::default().check(false).unwrap();
         let voters = vec![(1, "localhost:2380".to_owned())];
         assert_eq!(checked.birth, Birth::Founder { me: 1, voters });
@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn members_and_their_addresses_are_in_the_order_of_their_names() {
+    fn members_and_their_addresses_are_sorted_by_name() {
         let checked = three().check(false).unwrap();
         let voters = ["h1:2380", "h2:2380", "h3:2380"].map(str::to_owned);
         let voters = (1..).zip(voters).collect();
@@ -493,7 +493,7 @@ mod tests {
 
     /// The identity comes from the data directory. These flags only apply to the first start.
     #[test]
-    fn how_a_cluster_was_founded_does_not_matter_to_a_server_that_is_known() {
+    fn bootstrap_flags_are_ignored_by_an_initialized_server() {
         let changes: [Change; 5] = [
             |c| c.initial_advertise_peer_urls = vec!["http://h9:1".into()],
             |c| c.initial_cluster = "a=http://h1:2380".into(),
@@ -546,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_and_peers_need_ports_of_their_own() {
+    fn client_and_peer_ports_must_differ() {
         let mut config = three();
         config.listen_peer_urls = config.listen_client_urls.clone();
         let error = config.validate().unwrap_err().to_string();

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_buffer_that_was_used_last_is_used_next() {
+    fn buffers_are_reused_in_lifo_order() {
         let mut first = take(20_000);
         first.put_slice(b"written");
         let place = first.as_ptr();
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_is_kept_than_is_worth_it() {
+    fn the_pool_limits_buffer_size_and_count() {
         let kept = || POOL.with_borrow(Vec::len);
         for capacity in [100, 1 << 20] {
             drop(freeze(BytesMut::with_capacity(capacity)));

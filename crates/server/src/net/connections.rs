@@ -271,7 +271,7 @@ mod tests {
 
     /// Otherwise closing connections would exhaust the reserve.
     #[tokio::test]
-    async fn no_more_come_in_than_go() {
+    async fn accept_waits_for_evicted_connections_to_close() {
         let connections = Arc::new(Connections::with_files(Some(28)));
         let mut clients = vec![connect(&connections).await.unwrap()];
         for _ in 0..9 + CLOSING_MAX {
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_limit_is_none() {
+    async fn connections_are_accepted_without_a_file_descriptor_limit() {
         let connections = Arc::new(Connections::with_files(None));
         assert!(connect(&connections).await.is_some());
     }

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_is_all_its_addresses() {
+    async fn a_host_name_binds_all_its_resolved_addresses() {
         let port = free_port();
         let _listeners = listen(&addresses(&[&format!("localhost:{port}")])).await.unwrap();
         for at in lookup_host(("localhost", port)).await.unwrap() {

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_data_of_an_etcd_is_left_alone() {
+    async fn an_etcd_data_directory_is_rejected_and_left_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("member/snap")).unwrap();
         let error = Server::start(fresh(dir.path())).await.unwrap_err().to_string();
@@ -300,7 +300,7 @@ mod tests {
 
     /// One level too deep it would start empty beside its own data.
     #[tokio::test]
-    async fn the_inside_of_a_data_directory_is_none() {
+    async fn a_subdirectory_of_a_data_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let server = Server::start(fresh(dir.path())).await.unwrap();
         assert!(server.ready().await);
@@ -323,7 +323,7 @@ mod tests {
 
     /// A name in one flag and its address in the other are the same; two hosts are not.
     #[tokio::test]
-    async fn addresses_are_compared_and_not_texts() {
+    async fn peer_urls_are_compared_by_resolved_address() {
         let own = async |url: &str, listed: &str| {
             let config = config("n2", url, &format!("n1=http://h:1,n2={listed}"));
             own_addresses(&config, &config.check(false).unwrap()).await

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_of_a_later_version_are_ignored() {
+    fn unknown_alarm_types_are_ignored() {
         let both = Alarms { no_space: true, corrupt: true, conflict: false };
         assert_eq!(both.numbers(), [1, 2]);
         assert_eq!(Alarms::from_numbers(&[2, 7, 0, 1]), both);
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alarm_is_written_as_etcd_writes_it() {
+    fn an_alarm_is_formatted_as_in_etcd() {
         let member_id = 8_630_161_756_594_109_333;
         let alarm = AlarmMember { member_id, alarm: AlarmType::Corrupt.into() };
         assert_eq!(text(&alarm), "memberID:8630161756594109333 alarm:CORRUPT ");

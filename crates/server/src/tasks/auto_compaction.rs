@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn history_is_kept_for_a_time() {
+    fn periodic_compaction_retains_the_configured_duration() {
         let half_an_hour = AutoCompaction::Periodic(MINUTE * 30);
         assert_eq!(compactions(half_an_hour, 100), [(30, 1), (60, 31), (90, 61)]);
         // With a retention over one hour, compaction runs hourly.
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn so_many_revisions_are_kept() {
+    fn revision_compaction_retains_the_configured_count() {
         let ten = AutoCompaction::Revision(NonZeroU64::new(10).unwrap());
         assert_eq!(compactions(ten, 22), [(10, 1), (15, 6), (20, 11)]);
     }

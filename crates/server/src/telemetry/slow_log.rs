@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_of_a_write_goes_to_its_stages() {
+    fn write_latency_is_attributed_to_its_stages() {
         let began = Instant::now();
         let at = |millis| Some(began + ms(millis));
         let mut times = EntryTimes::default();
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_text_as_far_as_it_is() {
+    fn invalid_utf8_in_keys_is_escaped_and_durations_are_abbreviated() {
         assert_eq!(text("/a/é".as_bytes()), "/a/é");
         assert_eq!(text(b"a\xff\x00b"), "a\\xff\0b");
         assert_eq!(ShortDuration(ms(1_234)).to_string(), "1.23s");

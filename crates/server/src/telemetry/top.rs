@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_has_parts() {
+    fn key_prefixes_are_split_at_separators() {
         let parts = |key: &'static str| prefixes(key.as_bytes()).map(|end| &key[..end]);
         assert_eq!(
             parts("/registry/pods/default/a"),

@@ -98,7 +98,7 @@ fn role_permissions_are_enforced_on_every_server() {
 
 /// A server that has the public key alone accepts what another one has signed.
 #[test]
-fn tokens_are_jwt_where_there_are_keys() {
+fn jwt_tokens_are_issued_if_keys_are_configured() {
     runtime().block_on(async {
         let cluster = Cluster::configured(2, |_| {});
         let key = |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(name);
@@ -175,7 +175,7 @@ fn authentication_cannot_be_enabled_while_root_cannot_log_in() {
 }
 
 #[test]
-fn watchers_end_with_the_permission() {
+fn watchers_are_canceled_when_their_permission_is_revoked() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(1).await;
         let mut root = set_up(&cluster).await;

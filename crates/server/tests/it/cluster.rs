@@ -50,7 +50,7 @@ fn refusal<T: std::fmt::Debug>(answer: Result<T, etcd_client::Error>) -> (Code, 
 }
 
 #[test]
-fn an_unchanged_client_is_at_home() {
+fn an_unmodified_etcd_client_works() {
     let story = async |servers: usize| {
         let mut cluster = Cluster::start(servers).await;
         let endpoints: Vec<_> = (0..servers).map(|at| cluster.endpoint(at)).collect();
@@ -346,7 +346,7 @@ fn a_health_watcher_is_notified_of_shutdown() {
 }
 
 #[test]
-fn a_leader_that_is_stopped_hands_over_and_comes_back() {
+fn a_stopped_leader_transfers_leadership_and_rejoins() {
     run(async {
         let mut cluster = Cluster::start(3).await;
         let leader = (0..3).find(|&at| cluster.server(at).is_leader()).unwrap();
@@ -438,7 +438,7 @@ fn a_restarted_server_keeps_its_data() {
 /// Pitfall D10. What a server lacks is not in the logs of the others any more: it gets a snapshot,
 /// and with it all of history that was not compacted.
 #[test]
-fn a_server_that_was_away_for_too_long_gets_a_snapshot() {
+fn a_server_that_needs_purged_entries_receives_a_snapshot() {
     run(async {
         let mut cluster = Cluster::configured(3, |config| {
             config.log_segment_bytes = 64 << 10;
@@ -517,7 +517,7 @@ fn a_server_that_cannot_start_reports_the_cause() {
 
 /// Guides for etcd set `--max-request-bytes` to 10 and to 32 MiB.
 #[test]
-fn a_large_value_goes_in_everywhere_and_comes_back() {
+fn a_large_value_round_trips_through_every_server() {
     run(async {
         let mut cluster = Cluster::configured(3, |config| {
             config.max_request_bytes = 32 << 20;

@@ -137,7 +137,7 @@ macro_rules! sessions {
         )*
 
         #[test]
-        fn no_script_is_forgotten() {
+        fn every_script_has_a_test() {
             let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
             let count = std::fs::read_dir(dir).unwrap().count();
             assert_eq!(count, [$(stringify!($name)),*].len());

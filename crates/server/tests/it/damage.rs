@@ -185,7 +185,7 @@ fn a_server_without_inbound_connectivity_receives_its_snapshot() {
 
 /// While the log begins at its beginning, it makes the store anew, whoever else there is.
 #[test]
-fn a_server_alone_fetches_its_store_from_its_log_or_not_at_all() {
+fn a_lone_server_repairs_its_store_only_from_a_complete_log() {
     run(async {
         let mut cluster = Cluster::configured(1, forgetful);
         cluster.launch(0).await;
@@ -248,7 +248,7 @@ fn a_server_without_its_state_rejects_requests_with_the_cause() {
 }
 
 #[test]
-fn another_fault_is_not_repaired() {
+fn a_fault_other_than_corruption_is_not_repaired() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         let server = cluster.servers[0].take().unwrap();
@@ -352,7 +352,7 @@ fn a_lone_server_continues_with_latent_corruption() {
 /// A server that stops in order leaves a checkpoint, and the word that all of its store was
 /// durable: no crash can have torn the end of it.
 #[test]
-fn nothing_is_torn_after_a_stop_in_order() {
+fn no_record_is_treated_as_torn_after_a_clean_shutdown() {
     run(async {
         let (cluster, files) = stopped().await;
         assert_eq!(of_kind(&files, "ck").count(), 1, "{files:?}");
@@ -520,7 +520,7 @@ fn a_server_with_writes_that_its_peers_lost_stops_and_preserves_them() {
 
 /// Nobody knows which of two stores is right.
 #[test]
-fn servers_that_differ_without_a_quorum_raise_an_alarm_and_serve() {
+fn divergence_without_a_quorum_raises_an_alarm_and_servers_keep_serving() {
     run(async {
         let mut cluster = Cluster::start(2).await;
         fill(&cluster, 3).await;

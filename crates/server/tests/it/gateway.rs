@@ -50,7 +50,7 @@ pub(crate) async fn post(to: SocketAddr, path: &'static str, body: Value) -> (u1
 }
 
 #[test]
-fn keys_and_leases_are_json() {
+fn kv_and_lease_requests_work_over_json() {
     runtime().block_on(async {
         let cluster = Cluster::start(1).await;
         let to = cluster.server(0).client_addresses()[0];
@@ -183,7 +183,7 @@ fn an_allowed_origin_may_read_the_response() {
 
 /// `curl --max-time`, say.
 #[test]
-fn a_waiter_that_hangs_up_leaves_the_queue() {
+fn a_waiter_that_disconnects_leaves_the_queue() {
     runtime().block_on(async {
         let cluster = Cluster::start(1).await;
         let to = cluster.server(0).client_addresses()[0];
@@ -209,7 +209,7 @@ fn a_waiter_that_hangs_up_leaves_the_queue() {
 }
 
 #[test]
-fn a_quiet_stream_ends_when_its_client_hangs_up() {
+fn an_idle_stream_ends_when_its_client_disconnects() {
     runtime().block_on(async {
         let cluster = Cluster::start(1).await;
         let to = cluster.server(0).client_addresses()[0];

@@ -76,7 +76,7 @@ fn a_lease_is_granted_renewed_queried_and_revoked() {
 
 /// Never early, whoever leads, and not much late.
 #[test]
-fn a_lease_ends_in_time_after_its_last_renewal() {
+fn a_lease_expires_on_time_after_its_last_renewal() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(3).await;
         let mut first = client(&cluster, 0).await;
@@ -104,7 +104,7 @@ fn a_lease_ends_in_time_after_its_last_renewal() {
 }
 
 #[test]
-fn a_lock_is_held_by_one_at_a_time() {
+fn a_lock_is_mutually_exclusive() {
     runtime().block_on(async {
         let cluster = Cluster::start(1).await;
         let (mut one, mut two) = (client(&cluster, 0).await, client(&cluster, 0).await);

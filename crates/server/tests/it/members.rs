@@ -139,7 +139,7 @@ fn invalid_member_requests_are_rejected_with_etcds_errors() {
 }
 
 #[test]
-fn the_leadership_is_moved_by_the_leader_alone() {
+fn only_the_leader_accepts_move_leader() {
     run(async {
         let mut cluster = Cluster::start(3).await;
         let members = list(&mut cluster.client(0).await).await;
@@ -157,7 +157,7 @@ fn the_leadership_is_moved_by_the_leader_alone() {
 
 /// etcd drops the second of two quick changes, and its client waits in vain.
 #[test]
-fn changes_that_meet_wait_for_each_other() {
+fn concurrent_membership_changes_are_serialized() {
     run(async {
         let mut cluster = Cluster::start(3).await;
         let urls: Vec<String> = (0..3).map(|_| free_url()).collect();
@@ -186,7 +186,7 @@ fn changes_that_meet_wait_for_each_other() {
 
 /// The cluster of two that would be left could decide nothing.
 #[test]
-fn a_server_that_is_needed_is_not_removed() {
+fn a_server_needed_for_quorum_is_not_removed() {
     run(async {
         let mut cluster = Cluster::start(3).await;
         let members = list(&mut cluster.client(0).await).await;
@@ -246,7 +246,7 @@ fn a_server_joins_and_becomes_a_voter() {
 /// One command line serves for all: an added server that is told of a new cluster joins the one that
 /// is there, also if its list names exactly the members.
 #[test]
-fn a_server_that_was_added_founds_no_cluster_of_its_own() {
+fn an_added_server_joins_instead_of_bootstrapping_a_new_cluster() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         let mut client = cluster.client(0).await;

@@ -76,7 +76,7 @@ async fn first(to: SocketAddr, more: &str) -> (Head, Value) {
 }
 
 #[test]
-fn a_browser_gets_the_page_and_may_load_nothing_from_elsewhere() {
+fn the_web_ui_is_served_with_a_same_origin_content_security_policy() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(1).await;
         let to = cluster.server(0).client_addresses()[0];
@@ -121,7 +121,7 @@ fn a_browser_gets_the_page_and_may_load_nothing_from_elsewhere() {
 }
 
 #[test]
-fn a_page_can_be_off_or_for_reading() {
+fn the_web_ui_can_be_disabled_or_read_only() {
     runtime().block_on(async {
         for (kind, status, can_write) in [
             (WebPage::Off, 404, None),
@@ -217,7 +217,7 @@ fn with_authentication_only_users_may_read_server_activity() {
 
 /// A page that is open holds no server up that is to stop.
 #[test]
-fn a_server_that_stops_ends_the_stream() {
+fn shutdown_ends_the_status_stream() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(1).await;
         let to = cluster.server(0).client_addresses()[0];
@@ -431,7 +431,7 @@ fn the_relay_does_not_forward_a_token_over_an_insecure_connection() {
 }
 
 #[test]
-fn the_relay_passes_on_nothing_but_the_status_of_the_member() {
+fn the_relay_forwards_only_the_member_status() {
     let ok = "HTTP/1.1 200 OK\r\n\r\n";
     let cases = [
         (format!("{ok}private\n"), "not a status stream"),

@@ -55,7 +55,7 @@ async fn ask(tls: &TlsOptions, to: std::net::SocketAddr, request: &str) -> std::
 const VERSION: &str = "GET /version HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
 
 #[test]
-fn clients_and_servers_with_certificates_meet() {
+fn clients_and_peers_connect_over_mutual_tls() {
     runtime().block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let made = certificates(dir.path());
@@ -101,7 +101,7 @@ fn clients_and_servers_with_certificates_meet() {
 }
 
 #[test]
-fn a_handshake_that_stands_still_does_not_hold_up_a_shutdown() {
+fn a_stalled_handshake_does_not_delay_shutdown() {
     runtime().block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let tls = of(&certificates(dir.path()));

@@ -53,7 +53,7 @@ fn prefixed(number: u32, mut content: Vec<u8>) -> Vec<u8> {
 /// Deviation: etcd counts to 128, we stop where the decoder does, for the stack's sake. The
 /// refusal is etcd's.
 #[test]
-fn transactions_nest_only_so_deep() {
+fn transaction_nesting_depth_is_limited() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         let mut client = cluster.client(0).await;
@@ -74,7 +74,7 @@ fn transactions_nest_only_so_deep() {
 }
 
 #[test]
-fn the_operations_of_a_transaction_are_counted_with_those_around_it() {
+fn nested_operations_count_towards_the_limit_of_enclosing_transactions() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         let mut client = cluster.client(0).await;

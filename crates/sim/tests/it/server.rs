@@ -63,7 +63,7 @@ fn a_learner_does_not_count_an_outage_against_leases() {
 
 /// Minimized scenarios that random runs have found.
 #[test]
-fn found_scenarios_pass() {
+fn saved_server_regression_scenarios_pass() {
     let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/found-server");
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();

@@ -175,19 +175,19 @@ fn a_correct_upgrade_passes_and_reaches_the_new_version() {
 }
 
 #[test]
-fn hash_map_iteration_order_is_found() {
+fn dependence_on_hash_map_iteration_order_is_detected() {
     let failure = fails(seats::<HASH_ORDER>(), "not deterministic");
     assert!(failure.message.contains("first differing command"), "{failure}");
     assert!(failure.message.contains("ReleaseAny"), "{failure}");
 }
 
 #[test]
-fn a_clock_read_is_found() {
+fn a_clock_read_is_detected() {
     fails(seats::<CLOCK>(), "not deterministic");
 }
 
 #[test]
-fn a_field_that_is_missing_from_the_snapshot_is_found() {
+fn a_field_that_is_missing_from_the_snapshot_is_detected() {
     assert!(fails(seats::<SKIPPED_FIELD>(), "snapshot").message.contains("tickets: 0"));
 }
 

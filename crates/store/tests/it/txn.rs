@@ -216,7 +216,7 @@ fn an_open_ended_deletion_never_conflicts_with_a_put() {
 
 /// etcd panics here, on every member.
 #[test]
-fn a_key_that_the_transaction_has_deleted_cannot_keep_its_value() {
+fn ignore_value_fails_for_a_key_deleted_in_the_same_transaction() {
     let store = store();
     apply_put(&store, "m", "1");
     let keep = RequestOp::Put(PutRequest { ignore_value: true, ..put("m", "") });

@@ -38,7 +38,7 @@ fn is_ours(name: &str) -> bool {
 }
 
 #[test]
-fn arrows_point_downwards() {
+fn crates_depend_only_on_lower_layers() {
     for Manifest { dir, dependencies, .. } in manifests() {
         let row = ARROWS.iter().find(|(name, _)| dir.ends_with(&format!("/{name}")));
         let (_, allowed) = row.unwrap_or_else(|| panic!("{dir} has no row in ARROWS"));
@@ -99,7 +99,7 @@ fn every_crate_inherits_the_workspace_lints() {
 
 /// Clippy reads the nearest clippy.toml only: a crate's own must repeat the root's.
 #[test]
-fn a_crates_clippy_settings_contain_the_roots() {
+fn crate_clippy_settings_include_the_workspace_settings() {
     let common = File::read("clippy.toml");
     for manifest in manifests() {
         let path = format!("{}/clippy.toml", manifest.dir);
@@ -124,7 +124,7 @@ fn the_deterministic_crates_have_no_features() {
 }
 
 #[test]
-fn each_member_has_a_purpose() {
+fn each_workspace_member_has_a_description() {
     let workspace = File::read("Cargo.toml");
     for manifest in manifests() {
         let member = format!("\"{}\",", manifest.dir);
@@ -175,7 +175,7 @@ fn only_the_disk_crate_touches_files() {
 
 /// Only the server speaks protobuf, and only one of its files knows etcd's error texts.
 #[test]
-fn only_one_file_knows_etcds_error_texts() {
+fn etcd_error_strings_are_defined_in_one_file() {
     let knowing: Vec<String> = files("crates", "rs")
         .into_iter()
         .filter(|file| file.path.contains("/src/") && !file.path.starts_with("crates/tidy/"))
@@ -187,7 +187,7 @@ fn only_one_file_knows_etcds_error_texts() {
 }
 
 #[test]
-fn the_one_command_can_be_run() {
+fn the_ci_script_is_executable() {
     let run = root().join(".ci/run");
     assert!(run.is_file(), ".ci/run is there");
     #[cfg(unix)]

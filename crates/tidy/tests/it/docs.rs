@@ -40,7 +40,7 @@ fn assert_place_exists(place: &str) {
 }
 
 #[test]
-fn every_name_in_the_map_of_the_protocol_exists() {
+fn every_name_in_the_protocol_map_exists() {
     let page = File::read("docs/protocol.md");
     for heading in [
         "## Elections",
@@ -79,7 +79,7 @@ fn every_name_in_the_map_of_the_protocol_exists() {
 
 /// The generated index lists the scripts that no rule cites, so the page names every script.
 #[test]
-fn every_script_of_the_protocol_is_on_the_map() {
+fn every_protocol_script_is_listed_in_the_protocol_map() {
     const MARKER: &str = "<!-- Generated: UPDATE_GOLDENFILES=1 cargo test -p kontiki-tidy -->\n";
     const SCRIPTS: &str = "crates/raft/tests/scripts/";
     let page = File::read("docs/protocol.md");
@@ -160,7 +160,7 @@ fn every_name_in_the_contributor_guide_exists() {
 }
 
 #[test]
-fn a_script_is_one_story_and_begins_with_its_claim() {
+fn scripts_are_short_uniquely_named_and_start_with_a_summary() {
     let mut names: BTreeMap<String, String> = BTreeMap::new();
     let scripts =
         files("crates", "txt").into_iter().filter(|file| file.path.contains("/tests/scripts/"));
@@ -183,7 +183,7 @@ fn a_script_is_one_story_and_begins_with_its_claim() {
 
 /// The first Rust that a newcomer reads is run by the build.
 #[test]
-fn the_counter_of_the_readme_is_the_example() {
+fn the_readme_counter_matches_the_example() {
     let readme = File::read("README.md");
     let block = readme.text.split("```rust\n").nth(1).and_then(|rest| rest.split("```").next());
     let block = block.expect("README.md shows the counter");

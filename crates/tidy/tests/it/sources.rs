@@ -46,7 +46,7 @@ fn banned_words_do_not_occur() {
 /// processes poll with a deadline, and are not asked here. Two files of the product wait for the
 /// real system; their tests do not.
 #[test]
-fn tests_of_logic_do_not_sleep() {
+fn logic_tests_do_not_sleep() {
     let logic = ["raft", "disk", "log", "store", "sim"];
     for file in sources() {
         let is_measured = file.path.contains("/benches/");
@@ -100,7 +100,7 @@ fn deterministic_code_uses_no_io_clock_or_randomness() {
 
 /// What is written for people must not depend on the machine that it was written on.
 #[test]
-fn no_path_of_a_machine_is_left() {
+fn no_machine_specific_paths_occur() {
     let pages = files("docs", "md")
         .into_iter()
         .chain(["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md"].map(File::read));

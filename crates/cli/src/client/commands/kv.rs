@@ -371,7 +371,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_has_the_bounds_of_etcds_api() {
+    fn range_bounds_follow_the_etcd_api() {
         let bounds = |key: &str, end: Option<&str>, is_prefix, is_open| {
             let (first, end) = range(key.as_ref(), end.map(OsStr::new), is_prefix, is_open);
             (String::from_utf8(first).unwrap(), String::from_utf8(end).unwrap())
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_ends_before_the_next_one() {
+    fn prefix_end_increments_the_last_byte_below_0xff() {
         assert_eq!(prefix_end(b"foo1"), b"foo2");
         assert_eq!(prefix_end(b"foo\xff"), b"fop");
         assert_eq!(prefix_end(b"\xff\xff"), b"\0", "no key is greater");

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_is_read_as_etcdctl_reads_it() {
+    fn a_transaction_is_parsed_as_in_etcdctl() {
         let text = r#"value("k 1") = "a\nb"
 mod("k") > "7"
 
@@ -285,7 +285,7 @@ del 'k x'
     }
 
     #[test]
-    fn a_request_may_have_any_bytes() {
+    fn a_request_may_contain_arbitrary_bytes() {
         let transaction = parse("\nput \"\\xff\" \"\\x00\\xfe\"\n\n\n").unwrap();
         let Some(Request::RequestPut(put)) = &transaction.success[0].request else { panic!() };
         assert_eq!((&*put.key, &*put.value), (&b"\xff"[..], &b"\0\xfe"[..]));
@@ -313,7 +313,7 @@ del 'k x'
     }
 
     #[test]
-    fn strings_have_gos_escapes() {
+    fn strings_support_go_escape_sequences() {
         assert_eq!(
             quoted(r#""a\"b\\\x00\xff\n" rest"#),
             Some((b"a\"b\\\0\xff\n".to_vec(), " rest"))

@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_has_the_flags_of_the_command() {
+    fn an_interactive_line_accepts_the_watch_flags() {
         let Ok(Line::Watch(args)) = parse("watch --prefix 'a b' --rev 7 -- echo \"x y\"") else {
             panic!("expected a watch command");
         };

@@ -40,7 +40,7 @@ fn a_server_publishes_its_new_peer_address() {
 
 /// Two of three: the quorum itself has to be found again.
 #[test]
-fn most_servers_may_move_at_once() {
+fn a_majority_can_change_peer_addresses_at_once() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
@@ -86,7 +86,7 @@ fn old_flags_do_not_revert_an_updated_address() {
 
 /// As in a `StatefulSet`: nobody can change the flags of one server.
 #[test]
-fn one_command_line_brings_back_a_server_that_was_replaced() {
+fn a_replaced_server_rejoins_with_unchanged_flags() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
@@ -120,7 +120,7 @@ fn one_command_line_brings_back_a_server_that_was_replaced() {
 }
 
 #[test]
-fn one_command_line_brings_back_a_cluster_that_was_rebuilt() {
+fn a_rebuilt_cluster_restarts_with_unchanged_flags() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;

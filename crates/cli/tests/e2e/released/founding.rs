@@ -92,7 +92,7 @@ fn a_quorum_that_includes_the_previous_release_serves_leases() {
 }
 
 #[test]
-fn a_cluster_founded_at_level_one_waits_for_all_members() {
+fn a_cluster_bootstrapped_at_level_one_waits_for_all_members() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();

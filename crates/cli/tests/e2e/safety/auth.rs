@@ -190,7 +190,7 @@ fn a_watch_ends_when_its_member_applies_a_revocation() {
 }
 
 #[test]
-fn an_observer_ends_with_its_permission() {
+fn an_observer_is_canceled_when_its_permission_is_revoked() {
     let _shared = shared();
     run(async {
         let servers = cluster(&[]).await;

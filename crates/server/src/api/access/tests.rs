@@ -103,7 +103,7 @@ const ROWS: &[(&str, &[(&str, Privilege)])] = &[
             ("Status", Users),
         ],
     ),
-    // Each watcher is authorized separately: see `watchers_end_with_the_permission`.
+    // Each watcher is authorized separately: see `watchers_are_canceled_when_their_permission_is_revoked`.
     ("etcdserverpb.Watch", &[("Watch", Everybody)]),
     (
         "v3electionpb.Election",

@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_existing_paths_are_known() {
+    fn only_defined_health_paths_are_recognized() {
         for path in ["/health", "/livez", "/livez/serializable_read", "/readyz/non_learner"] {
             assert!(is_known(path), "{path}");
         }
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_may_name_a_thing_twice() {
+    fn a_query_parameter_may_be_repeated() {
         let query = Query("exclude=a&verbose&exclude=b");
         assert_eq!(query.all("exclude").collect::<Vec<_>>(), ["a", "b"]);
         assert!(query.has("verbose") && !query.has("serializable"));

@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_in_one_piece_is_not_copied() {
+    fn a_contiguous_message_is_not_copied() {
         let frame = encode(&request(), 100).unwrap();
         let place = frame.as_ptr_range();
         let received = receive_pieces([frame]).unwrap();
@@ -454,7 +454,7 @@ mod tests {
     impl Source for Endless {}
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_without_its_end_is_not_waited_for_for_ever() {
+    async fn an_incomplete_request_times_out() {
         let budget = Budget::new();
         let share = Arc::new(budget.share());
         let begun = Bytes::from_static(&[0, 0, 16, 0, 0, 1, 2, 3]);
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_may_come_compressed() {
+    fn a_compressed_request_is_decoded() {
         let packed = gzipped(&request().encode_to_vec());
         assert_eq!(receive_encoded([packed.clone()], "gzip").unwrap(), request());
         let unknown = receive_encoded([packed.clone()], "snappy").unwrap_err();
@@ -506,7 +506,7 @@ mod tests {
 
     /// The limit applies after decompression.
     #[test]
-    fn a_request_that_grows_too_large_is_rejected() {
+    fn a_request_that_decompresses_beyond_the_limit_is_rejected() {
         let refused = receive_encoded([gzipped(&vec![0; (2 << 20) + 1])], "gzip").unwrap_err();
         assert_eq!(refused.code(), Code::ResourceExhausted);
         let text = "grpc: received message after decompression larger than max 2097152";

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_touch_are_one() {
+    fn adjacent_ranges_are_merged() {
         let mut ranges = [("m", "p"), ("a", "c"), ("c", "f"), ("x", ""), ("b", "d")]
             .map(|(key, end)| (bytes(key), bytes(end)))
             .to_vec();

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_lives_while_it_is_used_and_ends_with_the_password() {
+    fn a_token_expires_when_idle_or_when_the_password_changes() {
         let at = Duration::from_secs;
         let (tokens, before) = (SimpleTokens::new(at(300)), state("a"));
         let token = SimpleTokens::issue(&before, "ann", at(0));

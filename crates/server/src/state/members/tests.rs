@@ -21,14 +21,14 @@ pub(super) fn member(name: &str) -> (String, Vec<String>) {
 
 /// Every etcd that was ever started without flags has these two ids.
 #[test]
-fn the_default_member_has_the_ids_that_etcd_gives_it() {
+fn the_default_member_has_the_same_ids_as_in_etcd() {
     let members = [("default".to_owned(), vec!["http://localhost:2380".to_owned()])];
     let registry = MemberRegistry::new(&members, "etcd-cluster", "default", true);
     assert_eq!(registry.ids(), (0xcdf8_1819_4e3a_8c32, 0x8e9e_05c5_2164_694d));
 }
 
 #[test]
-fn nodes_are_numbered_by_name_wherever_they_stand_in_the_flag() {
+fn nodes_are_numbered_by_name_regardless_of_flag_order() {
     let there = MemberRegistry::new(&[member("b"), member("c"), member("a")], "t", "b", true);
     let here = MemberRegistry::new(&[member("a"), member("b"), member("c")], "t", "b", true);
     assert_eq!(there.members(), here.members());
@@ -39,7 +39,7 @@ fn nodes_are_numbered_by_name_wherever_they_stand_in_the_flag() {
 }
 
 #[test]
-fn another_token_makes_another_cluster() {
+fn the_cluster_id_depends_on_the_token() {
     let one = MemberRegistry::new(&[member("a")], "one", "a", true);
     let two = MemberRegistry::new(&[member("a")], "two", "a", true);
     assert_ne!(one.cluster_id(), two.cluster_id());
@@ -62,7 +62,7 @@ fn initial_members_keep_their_ids_when_the_membership_is_applied() {
 
 /// Whoever asks a server that has just started can go on with what it answers.
 #[test]
-fn a_server_knows_where_clients_reach_it_before_the_log_does() {
+fn a_server_lists_its_own_client_urls_before_they_are_committed() {
     let (registry, _) = founded();
     let urls = vec!["http://a:2379".to_owned()];
     registry.set_client_urls(urls.clone());
@@ -112,7 +112,7 @@ fn records_identify_all_members_to_a_new_member() {
 
 /// Its log begins with the members of the cluster that it was made of.
 #[test]
-fn a_cluster_that_was_rebuilt_has_its_new_id_for_ever() {
+fn a_rebuilt_cluster_keeps_its_new_id() {
     const NEW: u64 = 77;
     let (registry, old) = founded();
     let mut recorded = old.clone();
@@ -238,7 +238,7 @@ pub(super) fn change(membership: &mut Membership, changes: Vec<Change>) {
 /// One that is down is still found by whoever asks for the members, and by a server that has
 /// never heard it.
 #[test]
-fn the_log_has_the_client_urls_once_all_members_know_that() {
+fn client_urls_are_published_once_all_members_support_the_feature() {
     let (registry, mut membership) = founded();
     change(&mut membership, registry.unrecorded(&registry.members()));
     registry.follow(AT, &membership);

@@ -200,7 +200,7 @@ mod tests {
 
     /// etcd's alerting rules use this metric.
     #[test]
-    fn a_proposal_whose_client_gives_up_has_failed() {
+    fn a_canceled_proposal_counts_as_failed() {
         let meters = Meters::new(&[]);
         drop(meters.proposal());
         meters.proposal().answered();

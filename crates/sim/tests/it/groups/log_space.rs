@@ -39,7 +39,7 @@ fn restart_all(cluster: &mut Cluster) {
 }
 
 #[test]
-fn the_log_fits_itself_to_a_disk_that_is_smaller_than_its_limit() {
+fn the_log_adapts_to_a_disk_that_is_smaller_than_its_limit() {
     for kind in [IN_MEMORY, PERSISTENT] {
         let mut cluster = cluster(kind, 4, 1 << 30);
         (1..=3).for_each(|host| cluster.hosts.disk(host).set_capacity(2 * MIB));

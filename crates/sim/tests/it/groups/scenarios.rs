@@ -24,7 +24,7 @@ steady 21000000 heal
 ";
 
 #[test]
-fn a_scenario_is_parsed_as_it_was_written() {
+fn a_scenario_round_trips_through_text() {
     for scenario in (1..200).map(groups::draw) {
         assert_eq!(scenario.to_string().parse(), Ok(scenario));
     }

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_changed_once_at_a_revision() {
+    fn a_batch_ends_at_a_repeated_key_or_the_size_limit() {
         let mut batch = Batch::new(128);
         assert!(batch.add(put("a"), 1).is_none());
         assert!(batch.add(put("b"), 2).is_none());

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_stay_until_the_first_that_is_missing_or_out_of_order() {
+    fn the_first_missing_or_out_of_order_key_is_found() {
         for (pairs, expected) in [
             (&[(2, 5), (3, 6), (3, 7), (4, 9)][..], 4),
             (&[(2, 5), (3, 5)], 1),

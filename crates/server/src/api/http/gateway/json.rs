@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pieces_are_the_whole() {
+    fn chunked_output_equals_unchunked_output() {
         let kind = method_at("/kv/range").unwrap().output();
         for (response, pieces) in [
             (pb::RangeResponse::default(), 1..=1),

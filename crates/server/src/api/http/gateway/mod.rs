@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_written_as_etcds_gateway_does() {
+    fn messages_are_serialized_as_in_etcds_gateway() {
         let put = method_at("/kv/put").unwrap();
         let text = br#" {"key": "Zm9v", "value": "YmFy", "lease": "7", "what": 1} "#;
         let message =

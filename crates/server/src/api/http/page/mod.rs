@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_origin_is_written_as_browsers_write_it() {
+    fn an_origin_is_serialized_as_in_browsers() {
         let cases = [
             ("http://n1:2379", Some("http://n1:2379")),
             ("https://N1.Example:443/", Some("https://n1.example")),
