@@ -1,4 +1,4 @@
-//! The `kontiki` binary: starts servers, talks to them, measures them, tests the protocol.
+//! The `kontiki` binary: the server, the client commands, the benchmark and the simulator.
 
 mod arguments;
 mod bench;
@@ -39,7 +39,7 @@ use simulator::{labs, sim};
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
-/// With the commit that it was built from, where that is known.
+/// The version, including the build commit if it is known.
 const VERSION: &str = env!("KONTIKI_VERSION");
 
 const SESSION: &str = "\
@@ -120,7 +120,7 @@ fn parse_and_run() -> Result<(), Failure> {
         args.splice(1.., gathered.arguments());
     }
     let explain = |error: clap::Error| {
-        // Printing fails only if nobody can see it.
+        // Printing fails only if the output is closed.
         drop(error.print());
         settings.iter().flat_map(|it| it.explain(&error)).for_each(|note| complain(&note));
         Failure::with_code(u8::try_from(error.exit_code()).unwrap_or(2))

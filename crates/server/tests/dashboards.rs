@@ -1,8 +1,8 @@
-//! Dashboards and alerts that were made for etcd find here what they ask for.
+//! The server exports the metrics that etcd's dashboards and alerts query.
 //!
-//! The lists are what the queries of etcd's own dashboards and alerting rules name (`contrib/mixin`, and the
-//! older dashboard that most others come from): a series, and the labels by which it is selected or
-//! grouped. `up` and `instance` come from Prometheus itself.
+//! The lists come from the queries of etcd's dashboards and alerting rules (`contrib/mixin`, and
+//! the older dashboard from which most others derive). Each item is a series, with the labels by
+//! which it is selected or grouped. `up` and `instance` come from Prometheus itself.
 
 mod harness;
 
@@ -41,7 +41,7 @@ const MIXIN: &[(&str, &[&str])] = &[
     ("process_resident_memory_bytes", &[]),
 ];
 
-/// What others show as well.
+/// Metrics that other dashboards also use.
 const OTHERS: &[(&str, &[&str])] = &[
     ("etcd_cluster_version", &["cluster_version"]),
     ("etcd_debugging_lease_granted_total", &[]),
@@ -102,7 +102,7 @@ async fn page(at: SocketAddr) -> String {
     asked.await.expect("an answer")
 }
 
-/// Waits until there is nothing that `missing` names on the page of a server.
+/// Waits until `missing` finds nothing missing from a server's metrics.
 async fn until_complete(at: SocketAddr, missing: impl Fn(&str) -> Vec<String>) -> String {
     let end = Instant::now() + PATIENCE;
     loop {
@@ -116,7 +116,7 @@ async fn until_complete(at: SocketAddr, missing: impl Fn(&str) -> Vec<String>) -
     }
 }
 
-/// The names of the labels of each series that is called so.
+/// The label names of each series with this name.
 fn labels<'a>(page: &'a str, name: &str) -> Vec<BTreeSet<&'a str>> {
     let samples = page.lines().filter_map(|line| line.strip_prefix(name));
     samples
@@ -155,7 +155,7 @@ fn all_metrics_used_by_dashboards_and_alerts_are_exported() {
             wanted.filter(|it| !is_there(it)).map(|(name, _)| (*name).to_owned()).collect()
         };
         until_complete(at, missing).await;
-        // A peer goes by the id that clients know.
+        // A peer is labeled with its member ID.
         let list: pb::MemberListResponse = client
             .ask("Cluster/MemberList", pb::MemberListRequest::default())
             .await
@@ -171,7 +171,7 @@ fn all_metrics_used_by_dashboards_and_alerts_are_exported() {
     });
 }
 
-/// etcd's dashboard shows as open streams what was started and not handled.
+/// etcd's dashboard computes the number of open streams as started minus handled.
 #[test]
 fn a_stream_is_counted_as_handled_when_it_ends() {
     runtime().block_on(async {

@@ -1,4 +1,4 @@
-//! What HTTP/1.1 finds on the clients' port.
+//! The HTTP/1.1 endpoints on the client port.
 
 mod harness;
 
@@ -14,7 +14,7 @@ fn run(story: impl Future<Output = ()>) {
     harness::runtime().block_on(story);
 }
 
-/// One request on a connection of its own: the status, the headers in lower case, the body.
+/// Sends one request on a new connection. Returns the status, the lowercased headers and the body.
 async fn ask(to: SocketAddr, method: &str, path: &str) -> (u16, String, String) {
     send(to, format!("{method} {path} HTTP/1.1\r\nHost: kontiki\r\nConnection: close\r\n\r\n"))
         .await
@@ -74,7 +74,7 @@ fn a_ready_server_reports_healthy() {
     });
 }
 
-/// For a network that clients are not let in from.
+/// The metrics port is for networks that must not reach the client API.
 #[test]
 fn metrics_can_be_served_on_a_separate_port() {
     run(async {
@@ -129,7 +129,7 @@ fn only_allowlisted_hosts_are_served() {
                 assert!(!is_refused || body.contains("--host-whitelist"), "{body}");
             }
         }
-        // gRPC is not asked.
+        // The allowlist does not apply to gRPC.
         let mut client = etcd_client::Client::connect([to.to_string()], None).await.unwrap();
         client.put("a", "b", None).await.unwrap();
         server.shutdown().await.unwrap();
@@ -162,7 +162,7 @@ fn a_server_without_a_leader_is_alive_and_not_healthy() {
     });
 }
 
-/// Each name of a page of metrics is explained above its samples.
+/// Every metric has a `HELP` line above its samples.
 fn assert_each_has_help(body: &str) {
     let mut count = 0;
     for name in body.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()) {
@@ -173,7 +173,7 @@ fn assert_each_has_help(body: &str) {
     assert!(40 < count, "{count} names were looked for");
 }
 
-/// The library tells of each peer, and the page shows it.
+/// The library's per-peer metrics are exported.
 #[test]
 fn peer_queue_and_latency_metrics_are_exported() {
     kontiki_server::metrics::install();
@@ -182,7 +182,7 @@ fn peer_queue_and_latency_metrics_are_exported() {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         cluster.client(0).await.put(put).await.unwrap();
         let to = cluster.server(0).client_addresses()[0];
-        // All servers of this process report to the same page. Gauges are set once a second.
+        // All servers in this process share one metrics recorder. Gauges are set once a second.
         let began = std::time::Instant::now();
         loop {
             let (_, body) = get(to, "/metrics").await;

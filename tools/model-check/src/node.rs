@@ -1,4 +1,4 @@
-//! One node of the model: the real core, a disk, and the host that connects them.
+//! One node of the model: the real core, a disk, and the driver that connects them.
 
 use std::{
     collections::VecDeque,

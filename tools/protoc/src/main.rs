@@ -1,4 +1,4 @@
-//! The part of `protoc` that `prost-build` asks for.
+//! The subset of `protoc` that `prost-build` uses.
 //!
 //! Reads `-I DIR`, `-o FILE` and the names of `.proto` files; writes a descriptor set with
 //! all imports, as `protoc --include_imports --include_source_info -o FILE` does.

@@ -1,4 +1,4 @@
-//! A backup of a cluster, and new clusters that begin with it.
+//! Backing up a cluster, and restoring new clusters from the backup.
 
 mod recovery;
 
@@ -18,7 +18,7 @@ fn says(endpoints: &str, line: &str) -> String {
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
 
-/// Three servers with these names and data directories.
+/// Starts three servers with their data directories under `dir`.
 fn serve(dir: &Path, ports: &[u16], peers: &str) -> Vec<Running> {
     let start = |number: usize| {
         let mut command = Command::new(binary());
@@ -33,7 +33,7 @@ fn serve(dir: &Path, ports: &[u16], peers: &str) -> Vec<Running> {
     (1..=3).map(start).collect()
 }
 
-/// Waits until every server answers a linearizable read. A quorum can be up before the last one.
+/// Waits until every server serves a linearizable read. A quorum can be up before the last server.
 async fn until_all_serve(endpoints: &[String]) {
     for endpoint in endpoints {
         let read = ["get", "ready", "--endpoints", endpoint];
@@ -50,7 +50,7 @@ fn plan() -> (Vec<u16>, String, [String; 3]) {
     (ports, peers.join(","), endpoints)
 }
 
-/// Makes the data directories of three servers; none is made twice.
+/// Restores the data directories of three servers. A second restore into one of them is rejected.
 fn restore(file: &str, dir: &Path, ports: &[u16], peers: &str) {
     for number in 1..=3 {
         let name = format!("n{number}");
@@ -66,7 +66,7 @@ fn restore(file: &str, dir: &Path, ports: &[u16], peers: &str) {
     }
 }
 
-/// One command makes all directories, and they may be moved.
+/// One command restores all data directories, and they can be moved afterwards.
 #[test]
 fn one_command_restores_a_whole_cluster() {
     let _shared = shared();
@@ -102,7 +102,8 @@ fn one_command_restores_a_whole_cluster() {
             restore(&["--initial-cluster", "../n1=http://h:1"])
                 .contains("not a valid directory name")
         );
-        // A file in the way of the second: nothing is left half done, and the same command goes on.
+        // An existing file blocks the second directory. Once it is removed, the same command
+        // succeeds.
         fs::create_dir_all(made.join("n2")).unwrap();
         fs::write(made.join("n2/mine"), "").unwrap();
         let refused = restore(&["--initial-cluster", &peers]);

@@ -1,4 +1,5 @@
-//! Clients that mean no harm and do it all the same, each beside one that behaves well.
+//! Clients that exhaust resources by accident, each running concurrently with a well-behaved
+//! client.
 
 use std::{
     fs, io::Read as _, net::TcpStream, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration,
@@ -11,10 +12,10 @@ use crate::{
     servers::{Servers, alone, binary, run, until},
 };
 
-/// Files that a server may have open at a time.
+/// The server's limit on open files.
 const FILES_MAX: usize = 256;
 
-/// A program that starts `kontiki` with a limit of the system.
+/// Writes a wrapper script that starts `kontiki` under a `ulimit`.
 fn limited(servers: &Servers, limit: &str) -> PathBuf {
     let path = servers.dir.path().join("limited");
     fs::write(&path, format!("#!/bin/sh\nulimit {limit} && exec '{}' \"$@\"\n", binary())).unwrap();
@@ -29,8 +30,8 @@ async fn put_much(client: &mut Client) {
     }
 }
 
-/// Clients keep connections open and say nothing, more than the server may have files. It goes on
-/// writing, compacts, lets other members in, and new clients too.
+/// Clients hold more idle connections than the server has file descriptors. It must still write,
+/// compact, and accept connections from peers and new clients.
 #[test]
 fn idle_clients_do_not_exhaust_file_descriptors() {
     let _alone = alone();
@@ -63,7 +64,7 @@ fn idle_clients_do_not_exhaust_file_descriptors() {
 
 const LARGE_VALUES: usize = 60;
 
-/// A server with 60 MB in values, and a client of it that behaves well.
+/// Starts servers with 60 MB of values, and returns them with a well-behaved client.
 async fn with_large_values() -> (Servers, Client) {
     let mut servers = Servers::unstarted();
     servers.set_flag("--log-segment-bytes=8388608");
@@ -75,7 +76,7 @@ async fn with_large_values() -> (Servers, Client) {
     (servers, client)
 }
 
-/// Waits until nothing is held for clients, and says that memory was never beyond the budget.
+/// Waits until all client memory is released, and asserts that it stays within the budget.
 async fn until_given_back(endpoint: &str, resident_before: u64) {
     until("memory that is given back", async || {
         check_memory(endpoint, resident_before);
@@ -84,8 +85,8 @@ async fn until_given_back(endpoint: &str, resident_before: u64) {
     .await;
 }
 
-/// What is held for clients is within the budget, and the process no larger by more than that and
-/// what an allocator keeps, which may be as much again.
+/// Asserts that client memory is within the budget. The process may grow by twice the budget,
+/// because the allocator retains freed memory.
 fn check_memory(endpoint: &str, resident_before: u64) {
     let max = check_budget(endpoint);
     let resident = metric(endpoint, "process_resident_memory_bytes");
@@ -99,7 +100,7 @@ fn check_budget(endpoint: &str) -> u64 {
     max
 }
 
-/// 40 clients want 60 MB each, 2.4 GB, and read nothing of it.
+/// 40 clients request 60 MB each, 2.4 GB in total, and read none of it.
 #[test]
 fn unread_responses_are_bounded() {
     let _alone = alone();
@@ -123,7 +124,7 @@ fn unread_responses_are_bounded() {
     });
 }
 
-/// The memory of an answer counts until the client has taken it, also as JSON.
+/// A response counts against the budget until the client has read it. This also applies to JSON.
 #[test]
 fn unread_json_responses_count_towards_client_memory() {
     let _alone = alone();
@@ -139,8 +140,7 @@ fn unread_json_responses_count_towards_client_memory() {
     });
 }
 
-/// Clients that have too little time for what they want, and try again; others that connect, ask and
-/// are gone.
+/// Some clients time out and retry. Others connect, send a request and disconnect.
 #[test]
 fn abandoned_requests_release_their_memory() {
     let _alone = alone();
@@ -168,8 +168,8 @@ fn abandoned_requests_release_their_memory() {
     });
 }
 
-/// Small requests that read a lot, in values as large as a step of a read can be: no server misses a
-/// heartbeat for them, and one that wants more than fits into memory is refused.
+/// Small requests read a lot of data, in values as large as one read step. They must not delay
+/// heartbeats, and a request whose response exceeds the memory budget is rejected.
 #[test]
 fn large_transactions_cause_no_leader_change() {
     let _alone = alone();
@@ -186,7 +186,7 @@ fn large_transactions_cause_no_leader_change() {
                 for _ in 0..4 {
                     let txn = Txn::new().and_then((0..copies).map(|_| all()).collect::<Vec<_>>());
                     let refused = reader.txn(txn).await.unwrap_err().to_string();
-                    // This client takes no message of more than 4 MB.
+                    // This client rejects messages larger than 4 MB.
                     let why = if copies == 128 { "would be too large" } else { "" };
                     assert!(refused.contains(why), "{refused}");
                 }

@@ -1,4 +1,4 @@
-//! Servers are killed and paused under load, and nothing that was acknowledged is lost.
+//! Kills and pauses servers under load. No acknowledged write may be lost.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! A byte of a log flips on the disk, and the server that finds it is repaired by its peers.
+//! Corrupts a byte of a server's log. The server detects this, and its peers repair the log.
 
 use std::{
     fs,
@@ -11,8 +11,8 @@ use crate::{
     servers::{Servers, run, shared, until},
 };
 
-/// Pitfall D7: a flipped bit in what was acknowledged is not taken for a torn write. The server
-/// starts and says so; it has no vote until its peers have filled the hole; then it has one.
+/// Pitfall D7: corruption of an acknowledged entry is not mistaken for a torn write. The server
+/// starts and reports the corruption. It does not vote until its peers have restored the entries.
 #[test]
 fn a_flipped_byte_in_the_log_is_found_and_repaired() {
     let _shared = shared();
@@ -27,8 +27,8 @@ fn a_flipped_byte_in_the_log_is_found_and_repaired() {
         }
         let (damaged, at) = flip_a_byte(&servers.data_dir(victim));
 
-        // Two of three, one of them damaged: it may have forgotten what it acknowledged, so
-        // nobody may be elected with its vote.
+        // Two of three servers are up, and one has a corrupt log. It may have lost acknowledged
+        // entries, so its vote must not elect a leader.
         servers.start(victim);
         servers.start(other);
         until("a server that says that its log is damaged", async || {
@@ -43,7 +43,7 @@ fn a_flipped_byte_in_the_log_is_found_and_repaired() {
 
         servers.start(third);
         servers.until_ready(victim).await;
-        // Repaired, it is as good as any: with one of the others it is a quorum.
+        // Once repaired, it forms a quorum with either peer.
         until("a server that is repaired", async || {
             servers.log(victim).contains("repaired").then_some(())
         })
@@ -57,7 +57,7 @@ fn a_flipped_byte_in_the_log_is_found_and_repaired() {
     });
 }
 
-/// An error of the log names the file, and the record in it that holds the damaged byte.
+/// Asserts that the logged error names the file and the record that contains the corrupt byte.
 fn assert_damage_is_told(log: &str, damaged: &Path, at: usize) {
     let mut lines = log.lines().filter_map(|line| serde_json::from_str(line).ok());
     let told = lines.find(|line: &serde_json::Value| {
@@ -68,7 +68,7 @@ fn assert_damage_is_told(log: &str, damaged: &Path, at: usize) {
     assert!(4096 <= offset && offset <= at && at - offset < 1 << 20, "byte {at}: {told}");
 }
 
-/// Damages the middle of what the newest segment of the log holds. Returns which and where.
+/// Corrupts the middle of the data in the newest log segment. Returns the file and the offset.
 fn flip_a_byte(data_dir: &Path) -> (PathBuf, usize) {
     let mut segments: Vec<PathBuf> = fs::read_dir(wal(data_dir))
         .unwrap()

@@ -1,4 +1,4 @@
-//! Disks fail, fill up and lie under load, and nothing that was acknowledged is lost.
+//! Disks fail and fill up under load. No acknowledged write may be lost.
 
 use std::time::{Duration, Instant};
 
@@ -8,8 +8,8 @@ use crate::{
     servers::{Servers, alone, end_of, kontiki, run, until},
 };
 
-/// Pitfall D4: a failed fsync is final. The server says so and ends; nothing that it had not
-/// made durable was promised. With its disk mended it comes back.
+/// Pitfall D4: a failed fsync is fatal. The server logs the error and exits, and has acknowledged
+/// only durable writes. It recovers once its disk works again.
 #[test]
 fn a_server_exits_on_fsync_failure_and_recovers_after_a_restart() {
     let _alone = alone();
@@ -43,11 +43,11 @@ fn a_server_exits_on_fsync_failure_and_recovers_after_a_restart() {
     });
 }
 
-/// What a file system without space does to a follower, to the leader, and to all: nothing that
-/// was acknowledged is lost, and writes come back when there is space again.
+/// Fills the disk of a follower, of the leader, and then of all servers. No acknowledged write is
+/// lost, and writes resume once space is available.
 ///
-/// Not asserted: that somebody answers reads while all are full. A leader that hands over just
-/// before the last disk is full may leave nobody who can write down a vote.
+/// The test does not assert that reads are served while all disks are full. If the leader transfers
+/// leadership just before the last disk fills up, no server may be able to persist a vote.
 #[test]
 fn full_disks_block_only_writes_and_only_until_space_is_freed() {
     let _alone = alone();
@@ -59,7 +59,7 @@ fn full_disks_block_only_writes_and_only_until_space_is_freed() {
             disks.push(disk);
         }
         servers.start_all().await;
-        // A segment is a mebibyte long, and two are kept ready: seconds until they are used up.
+        // Segments are 1 MiB and two are preallocated, so this load uses them up within seconds.
         let load = Load::with_values(&servers, CLIENTS, 16 << 10).await;
         let leader = servers.leader().await;
         for victim in [(leader + 1) % 3, leader] {
@@ -91,5 +91,5 @@ fn full_disks_block_only_writes_and_only_until_space_is_freed() {
     });
 }
 
-/// What a server says when its disk is full.
+/// The message that a server logs when its disk is full.
 const FULL: &str = "disk is full";

@@ -1,4 +1,4 @@
-//! Links are cut one way under load: the shapes of partition that deceive a cluster most.
+//! Asymmetric network partitions under load.
 
 use std::time::{Duration, Instant};
 
@@ -8,12 +8,13 @@ use crate::{
     servers::{Servers, run, shared},
 };
 
-/// Within this, a cluster with two servers that hear each other must write again. A leader that
-/// hears nobody steps down after an election timeout, and the others elect after another one.
+/// The time within which writes must resume if two servers can reach each other. A leader that
+/// receives nothing steps down after one election timeout, and its peers elect a new one after
+/// another.
 const GAP_MAX: Duration = Duration::from_secs(4);
 
-/// Pitfall B13, pitfall B9: a leader that is heard and hears nobody, one that hears and is not
-/// heard, a follower in either position, and a ring in which everyone hears one other.
+/// Pitfall B13, pitfall B9: a leader that can send but not receive, one that can receive but not
+/// send, a follower in either state, and a ring in which each server receives from one peer.
 #[test]
 fn one_way_partitions_neither_stop_nor_split_the_cluster() {
     let _shared = shared();

@@ -18,13 +18,13 @@ use crate::{
     servers::{Servers, client_of, run, shared, until},
 };
 
-/// What one request may take before the next server is asked.
+/// The request timeout, after which the next server is tried.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Longer than the time without a leader, by so much that no renewal is missed.
+/// Exceeds the time without a leader by enough that no renewal is missed.
 const TTL: i64 = 5;
 
-/// Asks one server after the other until one answers.
+/// Tries each server in turn until one responds.
 async fn ask<T, E>(
     endpoints: &[String],
     mut request: impl AsyncFnMut(Client) -> Result<T, E>,
@@ -38,11 +38,11 @@ async fn ask<T, E>(
     .await
 }
 
-/// What a watcher has seen of a key: the revision, and the version, 0 for a deletion.
+/// The revision and version of a key, as a watcher last saw them. A deletion has version 0.
 type Seen = BTreeMap<Vec<u8>, (i64, i64)>;
 
-/// Watches a prefix from a revision on, always at one server, and goes on at the next one where the
-/// last has ended. Ends with what it has seen up to the revision `last`.
+/// Watches a prefix from a start revision. When a stream ends, resumes on the next server. Returns
+/// what it has seen up to revision `last`.
 async fn follow(endpoints: Vec<String>, prefix: &str, start: i64, last: Rc<Cell<i64>>) -> Seen {
     let (mut seen, mut revision) = (Seen::new(), start - 1);
     for endpoint in endpoints.iter().cycle() {
@@ -71,7 +71,7 @@ async fn follow(endpoints: Vec<String>, prefix: &str, start: i64, last: Rc<Cell<
     unreachable!("there is always a next server")
 }
 
-/// The version counts the writes of a key: none is left out, none comes twice.
+/// The version counts the writes to a key, so it reveals missing and duplicate events.
 fn check_event(seen: &mut Seen, event: &Event) {
     let kv = event.kv().unwrap();
     let (before, version) = seen.get(kv.key()).copied().unwrap_or_default();
@@ -83,7 +83,7 @@ fn check_event(seen: &mut Seen, event: &Event) {
     seen.insert(kv.key().to_vec(), (kv.mod_revision(), next));
 }
 
-/// Renews a lease once a second for as long as `goes_on` says. Returns when it last asked for that.
+/// Renews a lease once a second while `goes_on` is set. Returns when the last renewal was sent.
 async fn keep(endpoints: Vec<String>, lease: i64, goes_on: Rc<Cell<bool>>) -> Instant {
     let mut renewed = Instant::now();
     loop {
@@ -105,8 +105,8 @@ async fn keep(endpoints: Vec<String>, lease: i64, goes_on: Rc<Cell<bool>>) -> In
     }
 }
 
-/// Takes a lock again and again, and writes while it holds it. Each write notes the revision in
-/// which the lock was taken.
+/// Repeatedly acquires a lock and writes while holding it. Each write records the revision at which
+/// the lock was acquired.
 async fn take_turns(endpoints: Vec<String>, goes_on: Rc<Cell<bool>>) -> usize {
     let mut turns = 0;
     while goes_on.get() {
@@ -125,13 +125,14 @@ async fn take_turns(endpoints: Vec<String>, goes_on: Rc<Cell<bool>>) -> usize {
                 turns += usize::from(written.is_ok_and(|it| it.is_ok_and(|it| it.succeeded())));
             }
         }
-        // Another may go on, whatever became of this one. An error says that it has ended by itself.
+        // Release the lock regardless of the outcome. An error means that the lease has already
+        // expired.
         drop(time::timeout(TIMEOUT, client.lease_revoke(lease)).await);
     }
     turns
 }
 
-/// Who held the lock when, by what was written under it.
+/// Checks mutual exclusion, using the values that were written under the lock.
 async fn check_turns(servers: &Servers, start: i64) {
     let mut client = servers.client(0).await;
     let last = client.get("guarded", None).await.unwrap().kvs()[0].mod_revision();
@@ -174,7 +175,7 @@ impl Leases {
         Self { ids, keepers }
     }
 
-    /// None ended too early, and all do now.
+    /// Checks that no lease has expired early, and that all expire once renewals stop.
     async fn end(self, servers: &Servers) {
         let mut first = None::<Instant>;
         for keeper in self.keepers {
@@ -196,7 +197,7 @@ impl Leases {
     }
 }
 
-/// Kills every leader and starts it again, a few times, and in the end all servers at once.
+/// Kills and restarts the leader several times, and finally all servers at once.
 async fn kill_leaders(servers: &mut Servers) {
     for _ in 0..5 {
         pause(Duration::from_millis(700)).await;

@@ -1,4 +1,4 @@
-//! Servers come and go under load, and nothing that was acknowledged is lost.
+//! Membership changes under load. No acknowledged write may be lost.
 
 use std::{
     fs,
@@ -10,8 +10,8 @@ use crate::{
     servers::{Servers, alone, run},
 };
 
-/// First a follower is replaced, then the leader: each time a new server is added, catches up,
-/// gets its vote, and the old one is removed. Clients notice at most a change of leader.
+/// Replaces a follower and then the leader. Each time, a new server is added, catches up and is
+/// promoted, and the old one is removed. Clients notice at most a leader change.
 #[test]
 fn servers_are_replaced_under_load() {
     let _alone = alone();
@@ -35,8 +35,8 @@ fn servers_are_replaced_under_load() {
     });
 }
 
-/// Pitfall M7: a server that lost its disk may not vote under its old id. It is removed, and
-/// added again with an id of its own; then it is as good as any.
+/// Pitfall M7: a server that has lost its disk must not vote under its old ID. It is removed and
+/// added again with a new ID, and then participates normally.
 #[test]
 fn a_wiped_server_is_added_again_under_load() {
     let _alone = alone();
@@ -53,7 +53,7 @@ fn a_wiped_server_is_added_again_under_load() {
         let gap = load.resumed_after(Instant::now()).await;
         assert!(gap < GAP_MAX, "no write for {gap:?} after the server came back");
 
-        // It counts: with it and one other there is a quorum.
+        // It now forms a quorum with one other server.
         let other = (victim + 1) % 3;
         servers.kill(other);
         let gap = load.resumed_after(Instant::now()).await;

@@ -1,4 +1,4 @@
-//! Bytes of a store flip on the disk, and its server fetches the data anew.
+//! Corrupts a server's store, which is then resynchronized from its peers.
 
 use std::{
     fs,
@@ -11,14 +11,14 @@ use crate::{
     servers::{Servers, kontiki, run, shared, until},
 };
 
-/// The store is damaged while the server is down. It comes up by itself, says so, serves nothing
-/// of what is damaged, and is as good as any when the others have given it all back.
+/// The store is corrupted while the server is down. After a restart, the server reports the
+/// corruption, serves no corrupt data, and is automatically resynchronized from its peers.
 #[test]
 fn store_corruption_is_detected_and_the_store_is_resynchronized() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
-        // So little that the log does not reach back to its beginning.
+        // Retain so little that the start of the log is purged.
         for flag in ["--log-keep-bytes=0", "--log-bytes-max=1048576", "--cache-bytes=65536"] {
             servers.set_flag(flag);
         }
@@ -50,7 +50,7 @@ fn store_corruption_is_detected_and_the_store_is_resynchronized() {
             (output.status.success() && output.stdout.is_empty()).then_some(())
         })
         .await;
-        // It has all of it, and takes part as before.
+        // It has all the data, and participates as before.
         servers.kill(other);
         pause(Duration::from_secs(1)).await;
         servers.start(other);
@@ -61,8 +61,8 @@ fn store_corruption_is_detected_and_the_store_is_resynchronized() {
     });
 }
 
-/// Damages the middle of what the largest file below `dir` holds: a byte here and there, for some
-/// of it may be in use no more.
+/// Corrupts several bytes in the middle of the largest file under `dir`, because some of its data
+/// may be obsolete.
 fn flip_bytes(dir: &Path) {
     let path = files(dir).into_iter().max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap();
     let mut bytes = fs::read(&path).unwrap();

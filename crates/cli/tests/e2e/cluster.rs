@@ -1,4 +1,4 @@
-//! What a cluster does for clients and for whoever runs it, when nothing dies.
+//! Client requests and operator actions on a cluster without crashes.
 
 use std::{
     fs::{self, File},
@@ -69,7 +69,7 @@ fn sigterm_transfers_leadership_and_exits_with_0() {
         servers.signal(leader, Signal::TERM);
         let status = end_of(servers.child(leader), "the server stops").await;
         assert_eq!(status.code(), Some(0));
-        // It has heard of its successor before it went.
+        // It learned of the new leader before it exited.
         let log = servers.log(leader);
         let (_, goodbye) = log.split_once("\"stopping\"").unwrap();
         let is_new_leader =
@@ -84,7 +84,7 @@ fn sigterm_transfers_leadership_and_exits_with_0() {
     });
 }
 
-/// Pitfall M7: a server that lost its disk has forgotten its votes and its log.
+/// Pitfall M7: a server that has lost its disk has lost its votes and its log.
 #[test]
 fn a_server_with_a_wiped_disk_is_rejected_with_a_remedy() {
     let _shared = shared();
@@ -95,12 +95,12 @@ fn a_server_with_a_wiped_disk_is_rejected_with_a_remedy() {
         servers.kill(follower);
         fs::remove_dir_all(servers.data_dir(follower)).unwrap();
         servers.start(follower);
-        // It waits to be replaced, and serves nobody.
+        // It waits to be replaced, and serves no requests.
         let advice = "different data directory; start it with that directory, or replace";
         until("it says what to do", async || servers.log(follower).contains(advice).then_some(()))
             .await;
         assert!(servers.child(follower).try_wait().unwrap().is_none());
-        // The others go on.
+        // Its peers keep serving.
         let mut client = servers.client((follower + 1) % 3).await;
         assert_eq!(client.get("k", None).await.unwrap().kvs()[0].value(), b"v");
     });
@@ -127,12 +127,12 @@ fn a_second_process_on_a_data_directory_is_rejected() {
         let dir = servers.data_dir(0);
         assert!(last.contains("another process"), "{last}");
         assert!(last.contains(dir.to_str().unwrap()), "{last}");
-        // The first has not noticed.
+        // The first process is unaffected.
         servers.until_ready(0).await;
     });
 }
 
-/// Its stderr is a pipe that is full, and nobody reads.
+/// The server's stderr is a full pipe that is never read.
 #[test]
 fn a_server_does_not_block_on_its_log_output() {
     let _shared = shared();
@@ -149,5 +149,5 @@ fn a_server_does_not_block_on_its_log_output() {
     });
 }
 
-/// What fits into a pipe on Linux.
+/// The capacity of a pipe on Linux.
 const PIPE_BYTES: usize = 1 << 16;

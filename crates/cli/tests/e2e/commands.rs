@@ -1,4 +1,4 @@
-//! The client commands against our own servers, and the benchmark.
+//! The client commands and the benchmark, against Kontiki servers.
 
 use std::{
     fs,
@@ -206,8 +206,8 @@ fn watch_commands_print_writes_and_leader_changes() {
     });
 }
 
-/// The server that was asked dies, or hangs: the lock is kept through another one, and lost in time if
-/// there is none.
+/// The lock holder's server dies or hangs. The lock is kept through another server, or is given up
+/// in time if none is available.
 #[test]
 fn a_lock_survives_the_loss_of_its_server_and_stays_exclusive() {
     let _alone = alone(); // the election and a renewal must fit into the TTL
@@ -242,14 +242,14 @@ fn a_lock_survives_the_loss_of_its_server_and_stays_exclusive() {
         let others = [servers.endpoint(1), servers.endpoint(2)].join(",");
         let mut next = lock(&[&others, "--", "echo", "next"]);
         assert_eq!(next.lines(1), ["next"]);
-        // Of a process that has ended nothing is left there.
+        // An exited process has no command line.
         let command_line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         assert!(command_line.is_empty(), "two had the lock");
         assert_eq!(end_of(&mut alone.0, "it says that it has lost").await.code(), Some(1));
     });
 }
 
-/// Lines on stdin say what is watched. One that the server refuses ends nothing else.
+/// Lines on stdin create watchers. A watcher that the server rejects does not affect the others.
 #[test]
 fn an_interactive_watch_covers_several_keys() {
     let _shared = shared();
@@ -269,7 +269,7 @@ fn an_interactive_watch_covers_several_keys() {
         stdin.write_all(typed.as_bytes()).unwrap();
         assert_eq!(watch.lines(3), ["PUT", "b", "0"]);
         loop {
-            // It may not be watched yet.
+            // The watcher may not have been created yet.
             ask(&at, &["put", "a", "1"]);
             stdin.write_all(b"progress\n").unwrap();
             let first = watch.lines(1).remove(0);
@@ -282,7 +282,7 @@ fn an_interactive_watch_covers_several_keys() {
     });
 }
 
-/// A process that hangs takes connections, too.
+/// A hung process still accepts connections.
 #[test]
 fn an_unresponsive_server_is_skipped() {
     let _shared = shared();
@@ -297,7 +297,7 @@ fn an_unresponsive_server_is_skipped() {
     });
 }
 
-/// A command that prints line after line. It ends with the test.
+/// A command that prints lines continuously. It is killed when the test ends.
 struct Running(Child);
 
 impl Running {
@@ -324,7 +324,8 @@ impl Drop for Running {
     }
 }
 
-/// One of three is back after a power cut: all that it knows is shown, and that it is not enough.
+/// One of three servers restarts after a power failure. It reports its local state and the missing
+/// quorum.
 #[test]
 fn a_lost_quorum_is_shown_and_logged() {
     let _shared = shared();
@@ -357,7 +358,8 @@ fn a_lost_quorum_is_shown_and_logged() {
     });
 }
 
-/// As systemd sees it: told when a server has started, and not to start it again once it is removed.
+/// Under systemd, a server reports when it has started, and must not be restarted after its
+/// removal.
 #[test]
 fn a_removed_server_shuts_down_cleanly() {
     let _shared = shared();
@@ -401,7 +403,7 @@ fn a_duplicate_member_name_is_rejected() {
     });
 }
 
-/// Whoever names the wrong one of two would stop the cluster with the next step.
+/// Replacing the wrong member would lose the quorum as soon as that member is stopped.
 #[test]
 fn replacing_a_member_needed_for_quorum_requires_an_override() {
     let _shared = shared();

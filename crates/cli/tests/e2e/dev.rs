@@ -15,7 +15,7 @@ use crate::servers::{
     until,
 };
 
-/// A development cluster; it goes with its lifeline when the test ends.
+/// A development cluster, which stops when the test ends.
 struct Dev {
     child: Child,
     output: PathBuf,
@@ -101,7 +101,7 @@ fn dev_serves_survives_a_leader_crash_and_restarts_with_its_data() {
         let get = kontiki(&["get", "hello", "--endpoints", &endpoint(1)]);
         assert_eq!(get.stdout, b"hello\nworld\n");
 
-        // The leader that the printed line names.
+        // The leader according to the printed output.
         let printed = dev.printed();
         let line = printed.lines().find(|line| line.contains("kill -9")).unwrap();
         let pid: i32 = line.split_whitespace().nth(2).unwrap().parse().unwrap();
@@ -115,7 +115,7 @@ fn dev_serves_survives_a_leader_crash_and_restarts_with_its_data() {
         .await;
         assert_within(Duration::from_secs(2), killed.elapsed(), "the failover");
         dev.until_printed("was killed by signal 9; restart it with:").await;
-        // Nothing is started again by itself.
+        // Servers are not restarted automatically.
         assert!(!is_alive(pid));
 
         signal(&dev.child, Signal::TERM);
@@ -132,21 +132,21 @@ fn dev_serves_survives_a_leader_crash_and_restarts_with_its_data() {
     });
 }
 
-/// Runs a command that succeeds; returns what it prints.
+/// Runs a command that must succeed, and returns its output.
 fn done(args: &[&str]) -> String {
     let output = kontiki(args);
     assert!(output.status.success(), "{args:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Runs a command that fails; returns what it says.
+/// Runs a command that must fail, and returns its error message.
 fn refused(args: &[&str]) -> String {
     let output = kontiki(args);
     assert_eq!(output.status.code(), Some(1), "{args:?}: {output:?}");
     String::from_utf8(output.stderr).unwrap()
 }
 
-/// A server that ends at once is not said to start.
+/// A server that exits immediately is not reported as started.
 fn assert_fails_to_start(name: &str, data_dir: &str) {
     let (dir, away) = (Path::new(data_dir).join(name), Path::new(data_dir).join("away"));
     fs::rename(&dir, &away).unwrap();
@@ -199,7 +199,7 @@ fn servers_can_be_added_and_removed_while_dev_runs() {
         signal(&dev.child, Signal::TERM);
         assert_eq!(end_of(&mut dev.child, "dev stops").await.code(), Some(0), "{}", dev.printed());
 
-        // Who has come and gone is remembered.
+        // Membership changes persist across a restart.
         let mut again = Dev::start(&dir.path().join("second"), &args);
         again.until_printed("ready;").await;
         assert_eq!(names(4), ["n3", "n4", "n2"]);
@@ -211,7 +211,7 @@ fn servers_can_be_added_and_removed_while_dev_runs() {
     assert!(told.contains("`kontiki dev` is not running in /nowhere"), "{told}");
 }
 
-/// README's tour: the leader dies, a server is added, and another one is to be replaced.
+/// The README's tour: the leader is killed, a server is added, and another is to be replaced.
 #[test]
 fn no_dev_command_causes_quorum_loss() {
     let _shared = shared();
@@ -280,7 +280,7 @@ fn dev_reports_a_port_in_use_before_it_starts_any_server() {
     assert!(told.contains("choose different ports with --base-port"), "{told}");
     assert!(!data_dir.exists());
 
-    // A cluster that is there has its ports for life.
+    // The ports of an existing cluster cannot be changed.
     fs::create_dir(&data_dir).unwrap();
     let description = format!(r#"{{"nodes":3,"base_port":{base}}}"#);
     fs::write(data_dir.join("dev.json"), description).unwrap();

@@ -1,4 +1,4 @@
-//! The binary in the place of etcd: under its names, and with its configuration.
+//! The binary as a drop-in replacement for etcd, with etcd's program names and configuration.
 //! `tests/differential` compares the details with a real etcd.
 
 use std::{

@@ -1,4 +1,5 @@
-//! Disks that fail on command: a shim between a server and the C library, built by the test.
+//! Disk fault injection, through a shim between a server and the C library. The test compiles the
+//! shim.
 
 use std::{
     fs,
@@ -14,8 +15,8 @@ pub(crate) struct FailingDisk {
 }
 
 impl FailingDisk {
-    /// Puts a shim below a server that is not started yet. `None`, with a word on stderr, where
-    /// there is no C compiler.
+    /// Installs the shim for a server that has not started yet. If there is no C compiler, prints a
+    /// notice and returns `None`.
     pub(crate) fn below(servers: &mut Servers, index: usize) -> Option<Self> {
         let dir = servers.dir.path().to_owned();
         let shim = build(&dir)?;
@@ -29,12 +30,12 @@ impl FailingDisk {
         Some(Self { control })
     }
 
-    /// From now on every fsync fails.
+    /// Makes every fsync fail.
     pub(crate) fn fail(&self) {
         fs::write(&self.control, "eio").unwrap();
     }
 
-    /// From now on the log takes long to sync.
+    /// Makes syncs of the log slow.
     pub(crate) fn slow_down(&self) {
         fs::write(&self.control, "slow").unwrap();
     }
@@ -44,12 +45,12 @@ impl FailingDisk {
         fs::write(&self.control, "stall").unwrap();
     }
 
-    /// From now on no file of the log grows.
+    /// Prevents the log's files from growing.
     pub(crate) fn fill(&self) {
         fs::write(&self.control, "full").unwrap();
     }
 
-    /// From now on all is well.
+    /// Clears all faults.
     pub(crate) fn mend(&self) {
         fs::write(&self.control, "").unwrap();
     }

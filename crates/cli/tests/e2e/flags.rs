@@ -1,4 +1,4 @@
-//! A wrong command line is refused in words that say what is wrong, with exit code 2.
+//! An invalid command line is rejected with a specific message and exit code 2.
 
 use std::{
     net::TcpListener,
@@ -7,7 +7,7 @@ use std::{
 
 use crate::servers::{binary, directory, free_ports, kontiki};
 
-/// Runs a command that must be refused; returns what it says.
+/// Runs a command that must be rejected, and returns its error message.
 fn refused(args: &[&str], environment: &[(&str, &str)]) -> String {
     let output = Command::new(binary())
         .args(args)
@@ -75,8 +75,8 @@ fn flags_override_kontiki_variables_which_override_etcd_variables() {
     assert!(told.contains("--max-txn-ops") && told.contains("ETCD_MAX_TXN_OPS"), "{told}");
 }
 
-/// The flags of etcd 3.7.4, but for `--config-file`, which is read before all others.
-/// `tests/clients/flags` compares with a real one.
+/// The flags of etcd 3.7.4, except `--config-file`, which is read before all others.
+/// `tests/clients/flags` compares them with a real etcd.
 const FLAGS_OF_ETCD: &str = "\
     advertise-client-urls auth-token auth-token-ttl auto-compaction-mode \
     auto-compaction-retention auto-tls backend-batch-interval backend-batch-limit \
@@ -121,12 +121,12 @@ const OLD_FLAGS_OF_ETCD: &str = "\
     experimental-txn-mode-write-with-shared-buffer experimental-warning-apply-duration \
     experimental-warning-unary-request-duration experimental-watch-progress-notify-interval";
 
-/// So that command lines, unit files and manifests start unchanged.
+/// Existing command lines, unit files and manifests must work unchanged.
 #[test]
 fn every_etcd_flag_is_accepted() {
     let flags = FLAGS_OF_ETCD.split_whitespace().chain(OLD_FLAGS_OF_ETCD.split_whitespace());
     let flags: Vec<String> = flags.map(|name| format!("--{name}")).collect();
-    // One that nobody knows ends it at once, and all that are not known are named with it.
+    // An unknown flag stops the server at once. The error lists every unknown flag.
     let args = ["serve", "--no-such-flag"].into_iter().chain(flags.iter().map(String::as_str));
     let told = refused(&args.collect::<Vec<_>>(), &[]);
     assert!(told.contains("Error: unknown flags: --no-such-flag;"), "{told}");
@@ -139,8 +139,8 @@ fn unknown_etcd_flags_are_all_reported_with_a_remedy() {
     assert!(told.contains(named), "{told}");
 }
 
-/// Saved by an editor of another system. What the file does not say is the default, whatever the
-/// flags and variables are.
+/// The file is UTF-16 with CRLF line endings. Settings that it omits have their defaults,
+/// regardless of flags and variables.
 #[test]
 fn a_config_file_replaces_flags_and_environment_variables() {
     let dir = directory();
@@ -172,7 +172,7 @@ fn a_config_file_replaces_flags_and_environment_variables() {
     }
 }
 
-/// In the manner of unit files and manifests, which leave a setting out by leaving it empty.
+/// Unit files and manifests omit a setting by leaving it empty.
 #[test]
 fn an_empty_variable_is_treated_as_unset() {
     let empty = |names: &[&'static str]| names.iter().map(|&name| (name, "")).collect::<Vec<_>>();

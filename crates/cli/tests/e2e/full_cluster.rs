@@ -1,11 +1,11 @@
-//! A cluster whose servers have all filled their disks can make room, and history that nobody wants
-//! is forgotten by itself.
+//! A cluster can free space when all its disks are full, and old history is compacted
+//! automatically.
 
 use etcd_client::{Client, CompactionOptions, Txn, TxnOp};
 
 use crate::servers::{Servers, alone, kontiki, run, shared, until};
 
-/// More than any disk has: what is free is the reserve.
+/// Exceeds the size of any disk, so all free space belongs to the reserve.
 const FULL: &str = "--disk-reserve-bytes=1152921504606846976";
 
 async fn restart(servers: &mut Servers) {
@@ -15,7 +15,7 @@ async fn restart(servers: &mut Servers) {
     servers.start_all().await;
 }
 
-/// The alarms as a server tells them, a line each.
+/// The alarms that a server reports, one per line.
 fn alarms(servers: &Servers, index: usize) -> Vec<String> {
     let output = kontiki(&["alarm", "list", "--endpoints", &servers.endpoint(index)]);
     String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect()

@@ -1,4 +1,4 @@
-//! A cluster that is in use becomes another: `import` and `make-mirror`.
+//! Copying a live cluster to another, with `import` and `make-mirror`.
 
 use std::{
     error::Error,
@@ -22,7 +22,7 @@ use crate::servers::{
     alone, binary, client_of, directory, end_of, free_ports, kontiki, run, shared, signal, until,
 };
 
-/// A server by itself.
+/// A single-member cluster.
 struct Server {
     dir: PathBuf,
     ports: [u16; 2],
@@ -78,7 +78,7 @@ impl Server {
         self.dir.join("tls/client/ca.crt").display().to_string()
     }
 
-    /// What a command prints.
+    /// Runs a command and returns its output.
     fn says(&self, line: &str) -> String {
         let (endpoint, ca) = (self.endpoint(), self.ca());
         let mut args: Vec<&str> = line.split(' ').collect();
@@ -110,7 +110,7 @@ impl Server {
     }
 }
 
-/// A copy that goes on, and what it says.
+/// A running copy command and its output.
 struct Running {
     child: Child,
     dir: TempDir,
@@ -149,7 +149,7 @@ impl Running {
         .await;
     }
 
-    /// Ends it by Ctrl-C. Returns what it prints.
+    /// Stops the command with Ctrl-C, and returns its output.
     async fn change_over(mut self) -> String {
         signal(&self.child, Signal::INT);
         let status = end_of(&mut self.child, "the end of the copy").await;
@@ -168,8 +168,8 @@ async fn fill(client: &mut Client, prefix: &str, count: usize) {
     }
 }
 
-/// A writer puts, replaces and deletes during the whole copy; a lease lives on only because its owner
-/// renews it at the source.
+/// A writer puts, overwrites and deletes keys throughout the copy. One lease stays alive only
+/// because its owner renews it at the source.
 #[test]
 fn a_live_cluster_is_imported_and_kept_in_sync() {
     let _alone = alone();
@@ -208,7 +208,7 @@ fn a_live_cluster_is_imported_and_kept_in_sync() {
         });
         let import = Running::import(&from, &to, &[]);
         import.until_it_follows().await;
-        // Longer than the short lease lives at the destination if nobody renews it there.
+        // Long enough for the short lease to expire at the destination unless it is renewed there.
         let renewals = || owner.read("out").lines().count();
         let before = renewals();
         until("it is renewed", async || (before + 4 < renewals()).then_some(())).await;
@@ -270,7 +270,7 @@ fn resumes_and_survives_compaction(flags: &'static [&'static str], resumed: &str
         }
         from.says("put k/000008 other");
 
-        // The same command goes on, and no other takes what it has begun.
+        // The same command resumes the import. An import from another source is rejected.
         let third = Server::start(dir.path().join("third"), &[]).await;
         let refused = Running::import(&third, &to, &["--once"]);
         until("it is refused", async || {
@@ -281,7 +281,7 @@ fn resumes_and_survives_compaction(flags: &'static [&'static str], resumed: &str
         import.until_it_follows().await;
         assert!(import.read("err").contains(resumed), "{}", import.read("err"));
 
-        // What is written while it sleeps is compacted before it asks for it.
+        // Writes made while the import is suspended are compacted before it requests them.
         signal(&import.child, Signal::STOP);
         from.restart().await;
         from.says("del k/000009");
@@ -367,8 +367,8 @@ fn an_import_supports_tls_and_authentication() {
     });
 }
 
-/// Passes calls on to the server at `behind`, but for one method, which it does not know: as etcd 3.4 does
-/// not know `AuthStatus`. Returns its port.
+/// Proxies requests to the server at `behind`, except for one method that it reports as unknown, as
+/// etcd 3.4 does for `AuthStatus`. Returns the proxy's port.
 async fn without(method: &'static str, behind: u16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -393,7 +393,7 @@ async fn without(method: &'static str, behind: u16) -> u16 {
     };
     tokio::task::spawn_local(async move {
         while let Ok((incoming, _)) = listener.accept().await {
-            // A connection that fails is for the client to tell of.
+            // The client reports a failed connection.
             tokio::task::spawn_local(async move { drop(pass(incoming).await) });
         }
     });

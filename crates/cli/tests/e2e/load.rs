@@ -1,4 +1,4 @@
-//! Clients that write and read a few keys, and the history of what they saw.
+//! Clients that write and read a few keys, and record their history.
 
 use std::{
     cell::{Cell, RefCell},
@@ -26,13 +26,13 @@ pub(crate) async fn pause(time: Duration) {
     tokio::time::sleep(time).await;
 }
 
-/// Few, so that clients meet.
+/// Few keys, so that clients conflict.
 const REGISTERS: usize = 8;
 
-/// After this a write has an unknown outcome.
+/// The timeout after which a write has an unknown outcome.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Longer than any pause: an answer that comes late must still be right.
+/// Longer than any pause, because a late response must still be correct.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A write that was acknowledged.
@@ -51,10 +51,10 @@ struct History {
     acknowledged: Vec<Acknowledged>,
 }
 
-/// Clients at work.
+/// A set of running clients.
 pub(crate) struct Load {
     endpoints: Vec<String>,
-    /// The revision before the first of their writes. Nobody else may write.
+    /// The revision before their first write. No other client may write.
     initial: Store,
     history: Rc<RefCell<History>>,
     is_stopping: Rc<Cell<bool>>,
@@ -62,12 +62,12 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// Starts clients, spread over the servers. One that fails goes on with the next server.
+    /// Starts clients, spread over the servers. After a failure, a client moves to the next server.
     pub(crate) async fn start(servers: &Servers, clients: usize) -> Self {
         Self::with_values(servers, clients, 0).await
     }
 
-    /// As [`start`](Self::start), with values of at least so many bytes.
+    /// Like [`start`](Self::start), with a minimum value size.
     pub(crate) async fn with_values(servers: &Servers, clients: usize, bytes: usize) -> Self {
         let endpoints = servers.endpoints();
         let first = client_of(&endpoints[0]).await;
@@ -97,13 +97,13 @@ impl Load {
         Self { endpoints, initial, history, is_stopping, clients: tasks }
     }
 
-    /// Who is asked at the end, if not all servers that were there at the start.
+    /// Restricts the final check to the servers that are running now.
     pub(crate) fn ask(&mut self, servers: &Servers) {
         self.endpoints =
             servers.running().into_iter().map(|index| servers.endpoint(index)).collect();
     }
 
-    /// How long after `moment` the first write was done that was begun after it.
+    /// The time from `moment` until the first completion of a write that started after it.
     pub(crate) async fn resumed_after(&self, moment: Instant) -> Duration {
         until("a write after the fault", async || {
             let history = self.history.borrow();
@@ -113,7 +113,7 @@ impl Load {
         .await
     }
 
-    /// Waits until no write has been done for so long.
+    /// Waits until no write has completed for the given time.
     pub(crate) async fn stopped_for(&self, time: Duration) {
         until("no more writes", async || {
             let history = self.history.borrow();
@@ -123,8 +123,8 @@ impl Load {
         .await;
     }
 
-    /// Stops the clients and checks everything that they saw, against the servers and against
-    /// itself. Returns how many writes were acknowledged.
+    /// Stops the clients, and checks their history for consistency and against the servers. Returns
+    /// the number of acknowledged writes.
     pub(crate) async fn finish(self) -> usize {
         self.is_stopping.set(true);
         for client in self.clients {
@@ -142,7 +142,7 @@ impl Load {
 
 struct Worker {
     number: usize,
-    /// Length of a value, at least.
+    /// The minimum length of a value.
     bytes: usize,
     /// The preferred server is the first.
     connections: Vec<Client>,
@@ -167,7 +167,7 @@ impl Worker {
             if !is_done {
                 self.connections.rotate_left(1);
             }
-            // Enough to be always at work, and little enough for a small machine.
+            // Keeps the cluster busy without overloading a small machine.
             tokio::time::sleep(Duration::from_millis(fastrand::u64(2..12))).await;
         }
     }
@@ -182,7 +182,7 @@ impl Worker {
         self.record_write(request, answer, &[(key, value)], started)
     }
 
-    /// Reads a key, and then writes it and its neighbour if nobody else has in the meantime.
+    /// Reads a key, and then writes it and its neighbor unless another client has changed it since.
     async fn swap(&mut self, key: String, value: String) -> bool {
         let read = self.connections[0].get(key.as_str(), None);
         let Ok(Ok(read)) = tokio::time::timeout(READ_TIMEOUT, read).await else { return false };
@@ -205,7 +205,7 @@ impl Worker {
         self.record_write(request, answer, &puts, started)
     }
 
-    /// Reads one key, or all of them at one moment.
+    /// Reads one key, or all keys atomically.
     async fn read(&mut self, key: Option<String>) -> bool {
         let started = Instant::now();
         let (from, options) = match &key {
@@ -222,7 +222,7 @@ impl Worker {
         true
     }
 
-    /// Whatever an error says, it is not believed: the write may have been done.
+    /// Treat every error as an unknown outcome, because the write may have been applied.
     fn record_write(
         &self,
         request: Request,
@@ -276,13 +276,13 @@ fn found(answer: &GetResponse) -> Vec<Found> {
     found.collect()
 }
 
-/// Every acknowledged write is there, at its revision, on every server.
+/// Checks that every server has every acknowledged write at its revision.
 async fn check_presence(endpoints: &[String], acknowledged: &[Acknowledged]) {
     let mut readers = Vec::new();
     for (number, endpoint) in endpoints.iter().enumerate() {
         let client = client_of(endpoint).await;
-        // One linearizable read, and the server has caught up with all of them. If it had lost its
-        // store it answers others a moment later.
+        // After one linearizable read, the server has applied all acknowledged writes. If it had
+        // lost its store, it serves local reads slightly later.
         until("a server that answers", async || {
             let mut client = client.clone();
             client.get("caught up?", None).await.ok()?;
@@ -292,7 +292,7 @@ async fn check_presence(endpoints: &[String], acknowledged: &[Acknowledged]) {
         .await;
         for part in 0..4 {
             let mut client = client.clone();
-            // Each server is asked for a third, in four parts at once.
+            // Each server checks its share of the writes, in four concurrent parts.
             let (step, first) = (4 * endpoints.len(), 4 * number + part);
             let writes: Vec<Acknowledged> =
                 acknowledged.iter().skip(first).step_by(step).cloned().collect();

@@ -1,4 +1,4 @@
-//! Members are added and removed, as an etcd client does it.
+//! Adds and removes members through an etcd client.
 
 use std::time::Duration;
 
@@ -6,11 +6,11 @@ use etcd_client::{Client, Member};
 
 use crate::servers::{Servers, until};
 
-/// Longer than a change of leader, or of the membership, takes.
+/// Longer than a leader change or a membership change takes.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Servers {
-    /// Puts a new server into the place of an old one, which is stopped. Returns the new one.
+    /// Replaces a server with a new one, and stops the old one. Returns the new server.
     pub(crate) async fn replace(&mut self, old: usize) -> usize {
         let new = self.make_joiner();
         self.add_member(new).await;
@@ -19,11 +19,11 @@ impl Servers {
         new
     }
 
-    /// Adds a server that nobody knows, starts it, and waits until it is a voter.
+    /// Adds a new server, starts it, and waits until it is a voter.
     pub(crate) async fn add_member(&mut self, new: usize) {
         let url = self.peer_url(new);
         self.change("the member is added", async |client: &mut Client| {
-            // An answer that was lost may have been a yes.
+            // An earlier attempt whose response was lost may have succeeded.
             let is_there = members(client).await?.iter().any(|member| has_url(member, &url));
             if is_there || client.member_add([url.clone()], None).await.is_ok() {
                 Some(())
@@ -41,7 +41,7 @@ impl Servers {
         .await;
     }
 
-    /// Removes a server, which may run or not.
+    /// Removes a server, whether or not it is running.
     pub(crate) async fn remove_member(&mut self, old: usize) {
         let url = self.peer_url(old);
         self.change("the member is removed", async |client: &mut Client| {
@@ -56,7 +56,7 @@ impl Servers {
         self.mark_removed(old);
     }
 
-    /// Tries something at one server after the other.
+    /// Tries an operation on each server in turn.
     async fn change(&self, what: &str, mut attempt: impl AsyncFnMut(&mut Client) -> Option<()>) {
         let mut clients = Vec::new();
         for index in self.running() {

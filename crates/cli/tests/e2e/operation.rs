@@ -1,4 +1,4 @@
-//! What servers tell whoever runs them: why a request was slow, and who asks for the most.
+//! Diagnostics for operators: why a request was slow, and which clients cause the most load.
 
 use std::process::Command;
 
@@ -9,7 +9,7 @@ use crate::{
     servers::{Servers, alone, binary, run, until},
 };
 
-/// The lines of the log that tell of slow requests.
+/// The log lines that report slow requests.
 fn slow_requests(servers: &Servers, index: usize) -> Vec<Value> {
     let log = servers.log(index);
     let lines = log.lines().filter(|line| line.contains("\"msg\":\"slow request\""));
@@ -26,7 +26,7 @@ fn a_slow_request_logs_its_latency_breakdown() {
             let Some(disk) = FailingDisk::below(&mut servers, index) else { return };
             disks.push(disk);
         }
-        // Nobody may lose the leadership over it.
+        // The delay must not cause a leader change.
         servers.set_flag("--election-timeout=5000");
         servers.start_all().await;
         let leader = servers.leader().await;

@@ -1,8 +1,9 @@
-//! Links between servers that can be cut one way: a proxy before each peer port.
+//! Peer links that can be partitioned in one direction, with a proxy in front of each peer port.
 //!
-//! A server only sends on the connections that it has made, so a connection is a directed link.
-//! Whose it is tells the kernel: the process at its other end. A cut link carries nothing, as a
-//! router that drops packets; when it is mended, what TCP still holds comes late, as it would.
+//! A server sends only on connections that it has opened, so a connection is a directed link. The
+//! sender is identified by looking up the process that owns the other end. A partitioned link
+//! delivers nothing, like a router that drops packets. Once it is healed, data that TCP has
+//! buffered arrives late.
 
 use std::{
     cell::{Cell, RefCell},
@@ -27,20 +28,20 @@ pub(crate) struct Links(Rc<State>);
 
 #[derive(Default)]
 struct State {
-    /// From whom to whom nothing passes.
+    /// The partitioned links, as sender and receiver.
     cut: RefCell<BTreeSet<(usize, usize)>>,
     /// The process of each server, while it runs.
     processes: RefCell<Vec<Option<u32>>>,
     changed: Notify,
-    /// Each link carries so many bytes in a second. 0: as many as come.
+    /// The bandwidth of each link in bytes per second, or 0 for no limit.
     rate: Cell<u64>,
-    /// What each link has carried, and when it is free for more.
+    /// The bytes that each link has carried, and when it can carry more.
     carried: RefCell<BTreeMap<(usize, usize), (u64, Instant)>>,
     proxies: RefCell<Vec<JoinHandle<()>>>,
 }
 
 impl Links {
-    /// Puts a proxy that listens on `port` before the server `to`, which listens on `behind`.
+    /// Starts a proxy on `port` for the server `to`, which listens on `behind`.
     pub(crate) async fn add(&self, to: usize, port: u16, behind: u16) {
         let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
         let links = self.clone();
@@ -55,7 +56,7 @@ impl Links {
         self.0.proxies.borrow_mut().push(proxy);
     }
 
-    /// Tells which process a server is.
+    /// Records the process ID of a server.
     pub(crate) fn set_process(&self, index: usize, process: Option<u32>) {
         let mut processes = self.0.processes.borrow_mut();
         if processes.len() <= index {
@@ -64,29 +65,29 @@ impl Links {
         processes[index] = process;
     }
 
-    /// From now on nothing passes from `from` to `to`.
+    /// Partitions the link from `from` to `to`.
     pub(crate) fn cut(&self, from: usize, to: usize) {
         self.0.cut.borrow_mut().insert((from, to));
         self.0.changed.notify_waiters();
     }
 
-    /// All links carry again.
+    /// Heals all links.
     pub(crate) fn mend(&self) {
         self.0.cut.borrow_mut().clear();
         self.0.changed.notify_waiters();
     }
 
-    /// From now on no link carries more than so many bytes in a second.
+    /// Limits every link to the given number of bytes per second.
     pub(crate) fn slow_down(&self, rate: u64) {
         self.0.rate.set(rate);
     }
 
-    /// So many bytes went from `from` to `to`.
+    /// The number of bytes sent from `from` to `to`.
     pub(crate) fn carried(&self, from: usize, to: usize) -> u64 {
         self.0.carried.borrow().get(&(from, to)).map_or(0, |(bytes, _)| *bytes)
     }
 
-    /// Takes as long as the link needs for so many bytes more.
+    /// Waits for as long as the link needs to carry the given number of bytes.
     async fn carry(&self, link: (usize, usize), count: usize) {
         let (count, now) = (count as u64, Instant::now());
         let free_at = {
@@ -103,7 +104,8 @@ impl Links {
     }
 
     async fn connect(&self, incoming: TcpStream, peer: SocketAddr, to: usize, behind: u16) {
-        // Whoever has given up already is not to be found. What no cut could stop does not pass.
+        // A dialer that has already disconnected cannot be identified. Drop its connection, because
+        // it would bypass partitions.
         let Some(from) = self.dialer(peer) else { return };
         let Ok(outgoing) = TcpStream::connect(("127.0.0.1", behind)).await else { return };
         let ((back, forth), (answers, requests)) = (incoming.into_split(), outgoing.into_split());
@@ -113,7 +115,7 @@ impl Links {
         }
     }
 
-    /// Passes bytes on while the link carries.
+    /// Forwards bytes while the link is not partitioned.
     async fn pass(&self, link: (usize, usize), mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
         let mut bytes = vec![0; 64 << 10];
         while let Ok(count @ 1..) = from.read(&mut bytes).await {
@@ -145,7 +147,7 @@ impl Drop for State {
     }
 }
 
-/// The socket that is bound to this address, as the kernel numbers it.
+/// The inode number of the socket that is bound to this address.
 fn inode(address: SocketAddr) -> Option<String> {
     let SocketAddr::V4(address) = address else { return None };
     let octets = u32::from_le_bytes(address.ip().octets());

@@ -1,11 +1,11 @@
-//! Requests that no library would send, or not so.
+//! Raw requests, for behavior that client libraries cannot produce.
 
 use std::{
     io::{Read, Write},
     net::TcpStream,
 };
 
-/// What `/metrics` says of one thing.
+/// The value of one metric from `/metrics`.
 pub(crate) fn metric(endpoint: &str, name: &str) -> u64 {
     let mut stream = TcpStream::connect(endpoint).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
@@ -15,7 +15,7 @@ pub(crate) fn metric(endpoint: &str, name: &str) -> u64 {
     line.unwrap().parse().unwrap()
 }
 
-/// Asks for all keys over the JSON gateway, and does not read the answer.
+/// Requests all keys through the JSON gateway, and does not read the response.
 pub(crate) fn ask_for_json(endpoint: &str) -> TcpStream {
     let mut connection = TcpStream::connect(endpoint).unwrap();
     let body = r#"{"key":"AA==","range_end":"AA=="}"#;
@@ -24,7 +24,7 @@ pub(crate) fn ask_for_json(endpoint: &str) -> TcpStream {
     connection
 }
 
-/// Asks for all keys over HTTP/2, and does not read the answer.
+/// Requests all keys over HTTP/2, and does not read the response.
 pub(crate) fn ask_for_everything(endpoint: &str) -> TcpStream {
     let frame = |kind: u8, flags: u8, stream: u8, content: &[u8]| {
         let length = u32::try_from(content.len()).unwrap().to_be_bytes();

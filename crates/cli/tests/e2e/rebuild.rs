@@ -1,10 +1,10 @@
-//! A quorum is lost for good, and one server goes on with what it has.
+//! Rebuilding a cluster from one server after a permanent loss of quorum.
 
 mod identity;
 
 use crate::servers::{Servers, kontiki, run, shared, until};
 
-/// As soon as the server answers.
+/// Waits until the server responds, and returns its cluster ID.
 async fn cluster_id(servers: &Servers, index: usize) -> u64 {
     until("it answers", async || {
         let status = servers.client(index).await.status().await.ok()?;

@@ -1,5 +1,4 @@
-//! Servers of a released version become servers of this one: by what they stored, and one after
-//! the other while clients write.
+//! Upgrades from a released version: opening its stored data, and rolling restarts under load.
 
 mod auth_leases;
 mod founding;
@@ -45,7 +44,7 @@ fn unpack(archive: &[u8]) -> Servers {
     servers
 }
 
-/// Makes a stored member a cluster of its own, because its recorded ports may be in use.
+/// Rebuilds a stored member as a single-member cluster, because its recorded ports may be in use.
 fn rebuild_alone(servers: &mut Servers, index: usize) {
     let (dir, url) = (servers.data_dir(index), servers.peer_url(index));
     let dir = dir.to_str().unwrap();
@@ -102,13 +101,12 @@ fn assert_servers_open(archive: &[u8]) {
     });
 }
 
-/// The first two servers become new, then old again, and then all of them new: whoever has
-/// upgraded some servers can go back. In between each server leads the others, and one that comes
-/// back without its store fetches it from a server of the other version. The feature level rises
-/// with the last one, and not before.
+/// The first two servers are upgraded and rolled back, and then all three are upgraded. In between,
+/// each server becomes the leader, and one that restarts without its store resynchronizes from a
+/// server of the other version. The feature level rises only after the last upgrade.
 ///
-/// `RELEASE_033d645` names the binary of that release, as `.ci/run all` does. Without it
-/// both are the one of this build, and servers are restarted one after the other.
+/// `RELEASE_033d645` names the binary of that release, as in `.ci/run all`. Without it, this build
+/// stands in for the release, and the test is a rolling restart.
 #[test]
 fn a_rolling_upgrade_and_downgrade_succeed_under_load() {
     let _shared = shared();
@@ -116,7 +114,7 @@ fn a_rolling_upgrade_and_downgrade_succeed_under_load() {
     let old = env::var_os("RELEASE_033d645").map_or_else(|| new.to_owned(), PathBuf::from);
     run(async {
         let mut servers = Servers::unstarted();
-        // So short a log that it does not reach back to its beginning.
+        // Retain so little that the start of the log is purged.
         for flag in ["--log-segment-bytes=65536", "--log-keep-bytes=0", "--log-bytes-max=262144"] {
             servers.set_flag(flag);
         }
@@ -184,7 +182,7 @@ async fn outlive_restarts(servers: &mut Servers) {
     assert!(client.get("held", None).await.unwrap().kvs().is_empty());
 }
 
-/// A server that is told to stay at the first level stands for a version that knows no other.
+/// A server that is limited to level 1 stands in for a version that supports no higher level.
 #[test]
 fn upgrading_the_last_server_raises_the_feature_level_and_prevents_downgrades() {
     let _shared = shared();
@@ -206,7 +204,8 @@ fn upgrading_the_last_server_raises_the_feature_level_and_prevents_downgrades() 
         }
         until_level(&servers, 2).await;
 
-        // What needs the level: the log has where clients reach a server that is down.
+        // This level stores client URLs in the log, so they are listed even for a server that is
+        // down.
         servers.kill(2);
         servers.stop(0).await;
         servers.start(0);
@@ -237,7 +236,7 @@ async fn until_level(servers: &Servers, level: u64) {
     .await;
 }
 
-/// The feature level of the cluster, as a server measures it.
+/// The cluster's feature level, according to a server's metrics.
 fn feature_level(servers: &Servers, index: usize) -> Option<u64> {
     let mut stream = TcpStream::connect(servers.endpoint(index)).ok()?;
     stream
@@ -248,14 +247,14 @@ fn feature_level(servers: &Servers, index: usize) -> Option<u64> {
     page.lines().find_map(|line| line.strip_prefix("kontiki_feature_level ")?.parse().ok())
 }
 
-/// Has a server lead the others.
+/// Transfers leadership to a server.
 async fn lead(servers: &Servers, index: usize) {
     let status = servers.client(index).await.status().await.unwrap();
     let id = status.header().unwrap().member_id();
     until("the server leads", async || {
         let leader = servers.leader().await;
         if leader != index {
-            // Refused while the server lags behind: then it is asked again.
+            // The transfer is rejected while the server lags, so retry.
             drop(servers.client(leader).await.move_leader(id).await);
         }
         (leader == index).then_some(())

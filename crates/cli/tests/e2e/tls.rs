@@ -1,4 +1,4 @@
-//! A server that speaks TLS, and the commands that talk to it.
+//! A server with TLS, and the commands that connect to it.
 
 use std::{fs, path::Path, process::Command};
 
@@ -6,7 +6,7 @@ use kontiki_server::tls::{SelfMade, make_certificates};
 
 use crate::servers::{Running, binary, directory, free_ports, kontiki, run, shared, until};
 
-/// A server by itself, with `flags` that may say more about TLS.
+/// Starts a single-member cluster. `flags` may add TLS settings.
 fn serve(dir: &Path, port: u16, scheme: &str, flags: &[&str]) -> Running {
     let peer = format!("http://127.0.0.1:{}", free_ports(1)[0]);
     let mut command = Command::new(binary());
@@ -58,7 +58,7 @@ fn commands_use_tls_and_report_tls_errors() {
     });
 }
 
-/// In TLS 1.3 the client has done its part before the server looks at its certificate.
+/// In TLS 1.3, the client completes its handshake before the server verifies its certificate.
 #[test]
 fn a_rejected_client_certificate_is_reported_with_cause_and_remedy() {
     let _shared = shared();
@@ -111,7 +111,7 @@ const EMPTY: &str = "Error: the password must not be empty; pass it with --new-u
 const EMPTY_NEW: &str =
     "Error: the password must not be empty; enter it at the prompt or pass it on stdin\n";
 
-/// They stay what they are.
+/// Control characters in names are escaped in the output, and the stored names are unchanged.
 fn names_show_what_a_terminal_would_obey(says: &impl Fn(&str) -> String) {
     for (line, said) in [
         ("user add e\u{1b}[2J:x", "User e\\x1b[2J created\n"),
@@ -127,7 +127,7 @@ fn names_show_what_a_terminal_would_obey(says: &impl Fn(&str) -> String) {
     }
 }
 
-/// Over TLS, as it should be.
+/// Uses TLS, because the requests carry passwords.
 #[test]
 fn users_are_created_and_authentication_is_required() {
     let _shared = shared();

@@ -1,10 +1,10 @@
-//! `kontiki labs` and `kontiki sim`: how they are asked, and what they print.
+//! The arguments and output of `kontiki labs` and `kontiki sim`.
 
 use std::{fs, path::Path};
 
 use crate::servers::kontiki;
 
-/// A file of the simulator's, relative to this crate.
+/// A file of the simulator crate, relative to this crate.
 const FOUND: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../sim/tests/found/a_deposed_leader_may_still_change_members.scn"
@@ -41,7 +41,7 @@ fn a_trace_shows_every_event_of_a_run() {
     for told in ["--- n1 starts", "RequestVote", "leader", "is partitioned", "\npassed\n"] {
         assert!(traced.contains(told), "{told}: {traced}");
     }
-    // A failure would show the last events only.
+    // A failure report would show only the last events.
     assert!(200 < events(&traced), "{traced}");
     let untraced = printed(&["labs", "reelection_2a", "--seed", "7"]);
     assert_eq!(events(&untraced), 0, "{untraced}");
@@ -71,7 +71,7 @@ fn a_run_is_rendered_and_traced_to_the_requested_paths() {
     assert_eq!(trace.matches("\"role\":\"leader\"").count(), 3, "two elections after the first");
     assert!(trace.ends_with("\"event\":\"end\"}\n"));
     assert!(log.starts_with("--- n1 starts\nn1 {\"n1\": 1}\n"), "{log}");
-    // The same of a scenario that was found.
+    // A saved regression scenario can be rendered too.
     let replayed = path("found.html");
     printed(&["sim", "--replay", FOUND, "--picture", &replayed]);
     assert!(fs::read_to_string(replayed).unwrap().contains("\"event\":\"power_loss\""));

@@ -1,8 +1,9 @@
-//! `Maintenance.Downgrade`: whether the servers can go back to the version before, one by one.
+//! `Maintenance.Downgrade`: whether the servers can be rolled back to the previous version, one at
+//! a time.
 //!
-//! They can as long as the cluster's feature level is one that the version before knows. `ENABLE`
-//! keeps the level there, also when all servers know more, until `CANCEL`. The target is a version of
-//! etcd's API, as etcd's tools name it: one minor version below the present one.
+//! They can while the previous version supports the cluster's feature level. `ENABLE` freezes the
+//! level until `CANCEL`, even if all servers support a higher one. The target is an etcd API
+//! version, as in etcd's tools: one minor version below the current one.
 
 use kontiki::Change;
 
@@ -61,7 +62,7 @@ fn answer(service: &Service) -> pb::DowngradeResponse {
     pb::DowngradeResponse { header: Some(service.header(service.store.revision())), version }
 }
 
-/// Writes the target, or that there is none, into the record of each member.
+/// Writes or clears the downgrade target in each member's record.
 async fn change(
     service: &Service,
     target: impl Fn(&[Member]) -> Result<String, Failure>,
@@ -78,7 +79,7 @@ async fn change(
     cluster::change_all(service, plan).await.map(drop)
 }
 
-/// The target in full, `3.5.0` for `3.5`.
+/// Validates the target and returns its full form, such as `3.5.0` for `3.5`.
 fn target(text: &str) -> Result<String, Refusal> {
     let target = minor(text).ok_or(Refusal::WrongDowngradeFormat)?;
     let allowed = minor(API_VERSION).map(|(major, minor)| (major, minor.saturating_sub(1)));
@@ -88,7 +89,7 @@ fn target(text: &str) -> Result<String, Refusal> {
     Ok(format!("{}.{}.0", target.0, target.1))
 }
 
-/// Major and minor version of `3.5` or `3.5.0`.
+/// Parses the major and minor version of `3.5` or `3.5.0`.
 fn minor(text: &str) -> Option<(u64, u64)> {
     let mut parts = text.splitn(3, '.').map(|part| part.parse().ok());
     let (major, minor) = (parts.next()??, parts.next()??);

@@ -1,19 +1,19 @@
-//! The feature level: what all servers of a cluster know, from version to version.
+//! The feature level: the features that all servers of a cluster support.
 //!
-//! A command, a field of the log, a larger size or another rule of `apply` that the version before
-//! does not know is given the next level here, and is used when
-//! [`MemberRegistry::require`](crate::state::members::MemberRegistry::require) allows it. [`kontiki::FeatureLevels`] says
-//! when that is, and the records of the members keep it.
+//! A command, log field, size limit or `apply` rule that the previous version does not support is
+//! assigned the next level here. It is used only once
+//! [`MemberRegistry::require`](crate::state::members::MemberRegistry::require) allows it.
+//! [`kontiki::FeatureLevels`] decides when the level rises, and the member records store it.
 //!
-//! | level | what needs it |
+//! | level | features |
 //! | --- | --- |
-//! | 1 | all that version 0.1.0 knows |
-//! | 2 | the log has the client URLs of each member, so that they are listed while it is down |
+//! | 1 | everything that version 0.1.0 supports |
+//! | 2 | client URLs in the member records, so that they are listed while a member is down |
 //! | 3 | leases, users and roles |
 //! | 4 | authorization at apply, auth records, bounded writes, lease deadline reports, lock takeover, table hashes, manual alarms, import with revisions |
 //! | 5 | import of a key that one revision deletes and then puts |
 
-/// What this version knows.
+/// The highest level that this version supports.
 pub(crate) const LEVEL: u64 = 5;
 
 /// The highest level that the previous release supports.
@@ -23,13 +23,13 @@ pub(crate) const PREVIOUS_LEVEL: u64 = 4;
 /// work at this level, and the missing founder may still run an earlier release.
 pub(crate) const FOUNDING_LEVEL: u64 = 3;
 
-/// The records of the members have their client URLs.
+/// Member records include the client URLs.
 pub(crate) const CLIENT_URLS: u64 = 2;
 
 /// The store has leases.
 pub(crate) const LEASES: u64 = 3;
 
-/// Every server asks who somebody is.
+/// Every server enforces authentication.
 pub(crate) const AUTH: u64 = 3;
 
 /// Commands carry guards, which are checked at apply.
@@ -68,7 +68,7 @@ pub(crate) const IMPORT_AFTER_DELETION: u64 = 5;
      --feature-level-max"
 )]
 pub struct Outgrown {
-    /// What this server knows, or is told to stay at.
+    /// The highest level that this server supports, or its configured limit.
     pub(crate) known: u64,
     pub(crate) level: u64,
     pub(crate) version: String,

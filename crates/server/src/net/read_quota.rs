@@ -26,7 +26,7 @@ use crate::net::http2_fields::{HEAD_LEN, PREFACE};
 /// A unary request takes two or three frames.
 const FRAMES_PER_TURN: usize = 512;
 
-/// A cancellation counts as this many frames, because nobody benefits from the work before it.
+/// A cancellation counts as this many frames, because the work that preceded it is wasted.
 const RESET_COST: usize = 32;
 
 const RST_STREAM: u8 = 3;

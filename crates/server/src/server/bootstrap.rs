@@ -1,9 +1,9 @@
-//! How a server comes to its cluster.
+//! Determines whether a server bootstraps a cluster, joins one, or restarts.
 //!
-//! One that has run before is who its data directory says, whatever the flags are by now. A new
-//! one that is to found a cluster asks first whether the others have one already: it may take the
-//! place of a server whose disk is lost, with the same command line. So one command line is enough
-//! for the whole life of a cluster.
+//! A server that has run before takes its identity from its data directory, regardless of the
+//! current flags. A new server that is configured to bootstrap first checks whether its peers
+//! already have a cluster, because it may be replacing a server whose disk was lost. The same
+//! command line therefore works for the entire lifetime of a cluster.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -18,13 +18,14 @@ use crate::{
     storage::data_dir::Card,
 };
 
-/// An operator tells the cluster of a new server at about the time when it is started.
+/// How long a joining server waits to be added. Operators add a server at about the time that they
+/// start it.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Names that cannot be looked up within this time are compared as text only.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Has a server that has run before be who it was.
+/// Adopts the identity in an existing data directory.
 pub(crate) fn return_as(
     config: &ServerConfig,
     found: &Identity,
@@ -40,8 +41,8 @@ pub(crate) fn return_as(
     Ok(())
 }
 
-/// Refuses the data directory of another server of the same cluster: with it this one would be
-/// that one, and take its place beside it.
+/// Rejects the data directory of another member of the same cluster. Otherwise, two processes would
+/// run with the same identity.
 fn check_owner(
     config: &ServerConfig,
     card: Option<&Card>,
@@ -51,7 +52,7 @@ fn check_owner(
     let others = || members.iter().filter(|(name, _)| *name != config.name);
     let owner = match card {
         Some(card) => others().find(|(name, _)| *name == card.name),
-        // A directory of version 0.1.0: only the first addresses are known.
+        // Version 0.1.0 did not store the name, so compare the initial addresses.
         None => {
             let at = found.genesis.member(found.node).map(|member| &*member.address);
             others().find(|(_, urls)| {
@@ -64,8 +65,8 @@ fn check_owner(
     Err(StartError::OtherServer { dir, owner, name })
 }
 
-/// What is to be remembered once the cluster knows this server by its name and address. Flags that
-/// name no address change nothing.
+/// The name and address to persist once the cluster has recorded them. If the flags specify no
+/// usable address, the stored one is kept.
 pub(crate) fn card(config: &ServerConfig, advertised: &str) -> Card {
     let before = Card::read(&config.data_dir).map(|card| card.peer_address);
     let is_told = !config.initial_advertise_peer_urls.is_empty() && !is_nowhere(advertised);
@@ -73,13 +74,13 @@ pub(crate) fn card(config: &ServerConfig, advertised: &str) -> Card {
     Card { name: config.name.clone(), peer_address }
 }
 
-/// Whether nobody can go there.
+/// Whether this is a wildcard address, to which peers cannot connect.
 fn is_nowhere(address: &str) -> bool {
     ["0.0.0.0:", "[::]:"].iter().any(|any| address.starts_with(any))
 }
 
-/// Where the cluster is to be told that this server is from now on, if that has changed since it
-/// told it last. An address that an operator has given the cluster since then is not taken back.
+/// Returns the peer URLs to publish, if they differ from those that this server last published.
+/// Unchanged flags therefore do not revert an operator's member update.
 fn moved_to(config: &ServerConfig, card: Option<&Card>, found: &Identity) -> Option<Vec<String>> {
     let urls = &config.initial_advertise_peer_urls;
     let now = host_and_port(urls.first()?).ok()?;
@@ -90,8 +91,8 @@ fn moved_to(config: &ServerConfig, card: Option<&Card>, found: &Identity) -> Opt
     (!is_nowhere(&now) && told != now).then(|| urls.clone())
 }
 
-/// Finds out how a server without data comes to its cluster. Returns the address by which the
-/// cluster knows it, too.
+/// Determines whether a server without data bootstraps or joins a cluster. Also returns the address
+/// by which the cluster knows it.
 pub(crate) async fn arrive(
     config: &ServerConfig,
     checked: &Checked,
@@ -110,17 +111,17 @@ pub(crate) async fn arrive(
                 return Ok((checked.birth.clone(), advertised));
             }
             let found = match discover(&others, &own, Duration::ZERO, tls).await {
-                // It is the first.
+                // No peer is running yet.
                 Err(DiscoverError::Unreachable { .. }) => None,
                 Ok((found, _)) => {
-                    // One that was added is no voter yet. Whoever is to found the cluster is.
+                    // An added server is not a voter yet, whereas an initial member is.
                     let members = found.membership.members.iter();
                     let members = members.filter(|member| member.role == MemberRole::Voter);
                     let known: BTreeSet<(u64, &str)> =
                         members.map(|member| (member.id.get(), &*member.address)).collect();
                     let ours = voters.iter().map(|(id, at)| (*id, at.as_str())).collect();
-                    // Under another id it takes the place of the first server at this address, which
-                    // votes until then.
+                    // With a different ID, this server is replacing the initial member at its
+                    // address, which remains a voter until the replacement completes.
                     (known != ours || found.id.get() != *me).then_some(None)
                 }
                 Err(error) => Some(Some(error)),
@@ -152,7 +153,7 @@ pub(crate) async fn arrive(
 const NEW_WANTS_NEW: &str =
     "; to bootstrap a new cluster, set --initial-cluster-state new on all members";
 
-/// Asks the others who this server is.
+/// Requests this server's identity from its peers.
 async fn discover(
     others: &[String],
     own: &[String],
@@ -181,8 +182,8 @@ async fn join(
     }
 }
 
-/// All that the cluster may call the address of this server: as the flags do, and what the name
-/// in them means.
+/// The addresses under which the cluster may know this server: those in the flags, and those that
+/// their host names resolve to.
 async fn own_addresses(
     config: &ServerConfig,
     checked: &Checked,
@@ -219,7 +220,7 @@ mod tests {
     use super::*;
     use crate::{Server, storage::data_dir};
 
-    /// The data directory of `n2`, one of two.
+    /// The identity of `n2` in a two-member cluster.
     fn of_n2() -> Identity {
         let voters = [(NodeId(1), "h1:2380"), (NodeId(2), "h2:2380")];
         let genesis = Membership::of_voters(voters);
@@ -251,7 +252,7 @@ mod tests {
         assert!(!is_refused(config("n2", "http://h2:2380", BOTH)));
         assert!(is_refused(config("n1", "http://h1:2380", BOTH)));
         assert!(is_refused(config("n1", "http://h9:1", BOTH)), "it has moved, too");
-        // It has another name and another address by now, and so it is called everywhere.
+        // The member was renamed and moved, and all flags agree on its new name and address.
         let all = "n1=http://h1:2380,b=http://h9:2380";
         assert!(!is_refused(config("b", "http://h9:2380", all)));
         assert!(!is_refused(config("b", "http://h9:2380", "")));
@@ -279,7 +280,7 @@ mod tests {
         assert_eq!(moved_to(&unsaid, None, &of_n2()), None);
     }
 
-    /// Loopback, with ports that nobody listens at.
+    /// A configuration on unused loopback ports.
     fn fresh(dir: &std::path::Path) -> ServerConfig {
         ServerConfig {
             data_dir: dir.to_owned(),
@@ -298,7 +299,8 @@ mod tests {
         assert_eq!(fs::read_dir(dir.path().join("member")).unwrap().count(), 1, "as it was");
     }
 
-    /// One level too deep it would start empty beside its own data.
+    /// If `--data-dir` points one level too deep, the server must not start empty next to its own
+    /// data.
     #[tokio::test]
     async fn a_subdirectory_of_a_data_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
@@ -312,7 +314,7 @@ mod tests {
         }
     }
 
-    /// Three new servers that all wait for a cluster which nobody makes.
+    /// If all new servers are configured to join, none bootstraps the cluster.
     #[tokio::test]
     async fn a_join_without_reachable_peers_suggests_cluster_state_new() {
         let others = ["127.0.0.1:1".to_owned()];
@@ -321,7 +323,8 @@ mod tests {
         assert!(error.to_string().ends_with("set --initial-cluster-state new on all members"));
     }
 
-    /// A name in one flag and its address in the other are the same; two hosts are not.
+    /// A host name in one flag matches its address in the other. Two different addresses do not
+    /// match.
     #[tokio::test]
     async fn peer_urls_are_compared_by_resolved_address() {
         let own = async |url: &str, listed: &str| {

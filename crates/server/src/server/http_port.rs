@@ -11,7 +11,7 @@ use crate::{
 };
 
 impl RunningServer {
-    /// Begins to listen at [`listen_client_http_urls`](crate::ServerOptions::listen_client_http_urls).
+    /// Binds [`listen_client_http_urls`](crate::ServerOptions::listen_client_http_urls).
     pub(super) async fn serve_http(&mut self, tls: Option<Tls>) -> Result<(), StartError> {
         let urls = self.options.listen_client_http_urls.clone();
         let (secure, plain): (Vec<String>, Vec<String>) =

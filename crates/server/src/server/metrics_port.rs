@@ -30,7 +30,7 @@ const CONNECTIONS_MAX: usize = 64;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 impl RunningServer {
-    /// Begins to listen at [`listen_metrics_urls`](crate::ServerOptions::listen_metrics_urls).
+    /// Binds [`listen_metrics_urls`](crate::ServerOptions::listen_metrics_urls).
     pub(super) async fn serve_metrics(&mut self, tls: Option<Tls>) -> Result<(), StartError> {
         let urls = self.options.listen_metrics_urls.clone();
         let (secure, plain): (Vec<String>, Vec<String>) =

@@ -1,7 +1,7 @@
-//! After a quorum was lost for good: a cluster of one, made of what one server has.
+//! Rebuilds a single-member cluster from one server's data after a permanent loss of quorum.
 //!
-//! Offline, and the last resort. The server keeps its id, its name and its data; everyone else is
-//! gone, and comes back as a new member with an empty directory.
+//! This is an offline operation and a last resort. The server keeps its ID, name and data. All
+//! other members are removed, and must rejoin as new members with empty data directories.
 
 use std::{
     fmt,
@@ -155,7 +155,7 @@ impl Rebuild {
                 Some(address.into())
             }
         };
-        // Random, as the seed of a hash map is.
+        // `RandomState` is randomly seeded, so this is a random ID.
         let cluster = RandomState::new().hash_one(&self.data_dir);
         let request = ForceRequest {
             cluster,
@@ -173,7 +173,8 @@ impl Rebuild {
         })
     }
 
-    /// What the store has applied. One that is damaged or not there is filled from the log.
+    /// The store's last applied entry. Returns `None` for a corrupt or missing store, which is
+    /// rebuilt from the log.
     fn applied(&self) -> Result<Option<EntryId>, RebuildError> {
         let dir = store_dir(&self.data_dir);
         if !dir.is_dir() {

@@ -1,5 +1,5 @@
-//! A new cluster from a backup: each of its first servers is given the same file, and begins with the same
-//! state.
+//! Restores a new cluster from a backup. Each initial member is restored from the same file, and
+//! starts with the same state.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -169,7 +169,8 @@ impl BackupSummary {
     }
 }
 
-/// The pages of a backup whose checksum is right, and how long they are.
+/// Opens a backup, and verifies its checksum if `needs_sum` is set. Also returns the length without
+/// the checksum.
 pub(super) fn open(path: &Path, needs_sum: bool) -> Result<(BoltReader, u64), BackupError> {
     let failed = |source| BackupError::Read { path: path.to_owned(), source };
     let mut file = File::open(path).map_err(failed)?;
@@ -197,7 +198,8 @@ pub(super) fn open(path: &Path, needs_sum: bool) -> Result<(BoltReader, u64), Ba
     Ok((BoltReader::new(file, length).map_err(failed)?, length))
 }
 
-/// Revision and place of a key, and whether it was deleted there.
+/// Decodes a key of etcd's `key` bucket: the main revision, the sub revision, and whether it is a
+/// tombstone.
 pub(super) fn revision(key: &[u8]) -> io::Result<(i64, u32, bool)> {
     let wrong = || io::Error::new(io::ErrorKind::InvalidData, "invalid revision in backup");
     let (main, rest) = key.split_first_chunk().ok_or_else(wrong)?;
@@ -235,9 +237,9 @@ pub struct Restored {
     pub keys: u64,
 }
 
-/// What a backup has beside its keys.
+/// The result of scanning a backup.
 struct Found {
-    /// The last change of each key that is there.
+    /// The latest main and sub revision of each live key.
     newest: BTreeMap<Vec<u8>, (i64, u32)>,
     revision: i64,
     leases: Vec<(i64, i64)>,
@@ -286,7 +288,8 @@ impl Restore {
         }
         let failed = |source| BackupError::Read { path: self.path.clone(), source };
         let (reader, length) = open(&self.path, !self.skip_hash_check)?;
-        // Once to find the keys, and for each server once to write them and once to read that again.
+        // One pass finds the keys. Each server then needs one pass to write a snapshot and one to
+        // load it.
         let all = length * (1 + 2 * founders.len() as u64);
         let mut meter = Meter { done: 0, all, tell };
         let found = find(&reader, &mut meter).map_err(failed)?;
@@ -320,7 +323,7 @@ impl Restore {
         StartError::DataDir { path: self.config.data_dir.clone(), source }.into()
     }
 
-    /// Takes the directory, if there is nothing in it.
+    /// Claims the data directory, which must not contain data.
     fn begin(&self) -> Result<Restoring, BackupError> {
         let dir = &self.config.data_dir;
         let begun = Restoring::begin(dir).map_err(|source| match source.kind() {
@@ -330,7 +333,7 @@ impl Restore {
         begun?.ok_or_else(|| BackupError::Occupied { dir: dir.clone() })
     }
 
-    /// Fills the directory of one server.
+    /// Creates the store and the log of one server.
     fn make(
         &self,
         reader: &BoltReader,
@@ -345,7 +348,8 @@ impl Restore {
         let voters: Vec<(NodeId, &str)> =
             voters.iter().map(|(id, at)| (NodeId(*id), at.as_str())).collect();
         let genesis = Membership::of_voters(voters);
-        // The same for all who begin with this file, and another one than before.
+        // The cluster ID is the same for all members restored from this file, and differs from the
+        // original cluster's.
         let known = (&self.config.initial_cluster_token, length, found.revision, &genesis);
         let identity = IdentityRequest {
             cluster: crate::state::members::hash_of(format!("{known:?}").as_bytes()),
@@ -387,7 +391,7 @@ impl Restore {
     }
 }
 
-/// How much of the work is done, in bytes.
+/// The progress of a restore, in bytes.
 struct Meter<'a> {
     done: u64,
     all: u64,
@@ -418,7 +422,7 @@ impl io::Read for Metered<'_, '_> {
     }
 }
 
-/// Looks through a backup, and remembers which events are of keys that are there.
+/// Scans a backup, and records the latest revision of each live key.
 fn find(reader: &BoltReader, meter: &mut Meter<'_>) -> io::Result<Found> {
     let mut found = Found {
         newest: BTreeMap::new(),
@@ -459,7 +463,7 @@ fn find(reader: &BoltReader, meter: &mut Meter<'_>) -> io::Result<Found> {
     Ok(found)
 }
 
-/// The keys of a backup as a snapshot of a store.
+/// Writes the live keys of a backup as a store snapshot.
 fn write_snapshot(
     file: File,
     reader: &BoltReader,

@@ -13,8 +13,8 @@ use crate::{
     storage::data_dir::Card,
 };
 
-/// Tells the others where clients reach this server: at the start and after a snapshot, when it
-/// asks the same of them, and whenever one of them asks.
+/// Announces this server's client URLs at startup, after a snapshot is installed, and whenever a
+/// peer queries them. The first two cases also query the peers.
 pub(super) async fn announce(service: Arc<Service>) {
     let (signals, mut is_question) = (Arc::clone(&service.signals), true);
     loop {
@@ -32,8 +32,7 @@ pub(super) async fn announce(service: Arc<Service>) {
     }
 }
 
-/// Sees to it that the log knows who this server is, and all others, and at which feature level
-/// they are.
+/// Keeps the member records and the feature level in the log up to date.
 pub(super) async fn publish(service: Arc<Service>, mut card: Option<(PathBuf, Card)>) {
     service.readiness.wait_until_ready().await;
     let mut news = LevelNews::default();
@@ -62,8 +61,8 @@ pub(super) async fn publish(service: Arc<Service>, mut card: Option<(PathBuf, Ca
     }
 }
 
-/// Once the cluster knows the address of this server, that is written down: from then on only
-/// another one is told.
+/// Persists this server's peer address once the cluster has recorded it. Later starts then publish
+/// the address only if it has changed.
 async fn remember_address(service: &Service, card: &mut Option<(PathBuf, Card)>) {
     if let Some(urls) = service.registry.settle() {
         tracing::warn!(?urls, "cannot announce the new peer URL: another member already uses it");
@@ -77,8 +76,8 @@ async fn remember_address(service: &Service, card: &mut Option<(PathBuf, Card)>)
     }
 }
 
-/// Says which feature level the cluster has when it has changed, and who keeps it low when that lasts.
-/// Returns when to look again, if nothing else happens.
+/// Logs changes of the cluster's feature level, and the members that persistently hold it back.
+/// Returns when to check again.
 fn tell_level(registry: &MemberRegistry, news: &mut LevelNews, now: Duration) -> Option<Duration> {
     let (level, members) = registry.levels();
     let held_back = registry.require(features::LEVEL).err();
@@ -100,22 +99,23 @@ fn tell_level(registry: &MemberRegistry, news: &mut LevelNews, now: Duration) ->
     news.due(now)
 }
 
-/// Members keep the feature level low for so long before the log says so. All do for a moment: at the first
-/// start of a cluster, and while a server is started again.
+/// How long members may hold back the feature level before this is logged. They do so briefly at
+/// bootstrap and during a restart.
 const LEVEL_PATIENCE: Duration = Duration::from_secs(60);
 
-/// What the log has to say of the feature level.
+/// Decides when to log the feature level.
 #[derive(Debug, Default)]
 struct LevelNews {
     level: u64,
-    /// Since when it is lower than this server's own.
+    /// Since when the level has been lower than this server's.
     low_since: Option<Duration>,
-    /// Who keeps it low, as the log has said last.
+    /// The last logged description of the members that hold the level back.
     told: Option<String>,
 }
 
 impl LevelNews {
-    /// `None` if there is no news, otherwise who keeps the level low if that has lasted.
+    /// Returns `None` if there is nothing to log. The inner value describes the members that have
+    /// persistently held the level back, if any.
     fn take(
         &mut self,
         level: u64,
@@ -135,7 +135,7 @@ impl LevelNews {
         (is_new || lasts).then(|| self.told.clone())
     }
 
-    /// When it will have lasted.
+    /// When the level will have been held back for long enough to be logged.
     fn due(&self, now: Duration) -> Option<Duration> {
         self.low_since.map(|since| since + LEVEL_PATIENCE).filter(|due| now < *due)
     }
@@ -154,12 +154,12 @@ mod tests {
             let told = news.take(level, held_back.map(str::to_owned), now);
             (told, news.due(now).map(|due| (due - start).as_secs()))
         };
-        // A new cluster: all are silent for a moment.
+        // In a new cluster, the peers have not reported yet.
         assert_eq!(take(0, Some("n2, n3"), 0), (None, Some(60)));
         assert_eq!(take(0, Some("n3"), 1), (None, Some(60)));
         assert_eq!(take(5, None, 2), (Some(None), None));
         assert_eq!(take(5, None, 3), (None, None));
-        // An older member joins, and stays.
+        // A member with an older version joins and stays.
         assert_eq!(take(5, Some("n4"), 100), (None, Some(160)));
         assert_eq!(take(5, Some("n4"), 160), (Some(Some("n4".to_owned())), None));
         assert_eq!(take(5, Some("n4"), 161), (None, None));

@@ -1,4 +1,4 @@
-//! A client that says exactly what it is told to, and shows exactly what it hears.
+//! A raw gRPC client, which sends requests and returns responses unmodified.
 
 use std::net::SocketAddr;
 
@@ -20,7 +20,7 @@ use tonic_prost::ProstCodec;
 
 use super::PATIENCE;
 
-/// Code and text of a refusal.
+/// The status code and message of a rejected request.
 pub(crate) type Refused = (Code, String);
 
 /// A connection to one server.
@@ -46,7 +46,7 @@ impl Watching {
         message.expect("no error").expect("no end")
     }
 
-    /// Creates a watcher, and returns the answer to that.
+    /// Creates a watcher, and returns the creation response.
     pub(crate) async fn create(&mut self, request: pb::WatchCreateRequest) -> pb::WatchResponse {
         self.ask(RequestUnion::CreateRequest(request)).await;
         self.next().await
@@ -61,7 +61,7 @@ impl Client {
         Self { grpc }
     }
 
-    /// One unary call of the method at `path`.
+    /// Calls the unary method at `path`.
     pub(crate) async fn call<Q, A>(&mut self, path: &str, request: Q) -> Result<A, Status>
     where
         Q: Message + Send + Sync + 'static,
@@ -70,7 +70,7 @@ impl Client {
         self.call_with(path, Request::new(request)).await
     }
 
-    /// The same with one line of metadata.
+    /// Calls a unary method with one metadata header.
     pub(crate) async fn call_saying<Q, A>(
         &mut self,
         (key, value): (&'static str, &'static str),
@@ -124,7 +124,7 @@ impl Client {
         }
     }
 
-    /// One unary call of `Service/Method`, and the code and text of its refusal.
+    /// Calls the unary method `Service/Method`, and returns the code and message of its error.
     pub(crate) async fn ask<Q, A>(&mut self, method: &str, request: Q) -> Result<A, Refused>
     where
         Q: Message + Send + Sync + 'static,
@@ -141,7 +141,7 @@ impl Client {
         self.call("/etcdserverpb.KV/Range", request).await
     }
 
-    /// Opens the stream of a range in pieces.
+    /// Opens a range stream.
     pub(crate) async fn range_stream(
         &mut self,
         request: pb::RangeRequest,
@@ -184,7 +184,7 @@ impl Client {
         self.call("/etcdserverpb.Cluster/MemberList", request).await
     }
 
-    /// Asks after the health of `service`: 1 is serving, 2 is not.
+    /// Checks the health of `service`. 1 is `SERVING`, and 2 is `NOT_SERVING`.
     pub(crate) async fn health(&mut self, service: &str) -> Result<i32, Status> {
         let request = tonic_health::pb::HealthCheckRequest { service: service.to_owned() };
         let answer: tonic_health::pb::HealthCheckResponse =
@@ -193,7 +193,7 @@ impl Client {
     }
 }
 
-/// Bytes that are sent as they are.
+/// Bytes that are sent without encoding.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Raw(pub(crate) Vec<u8>);
 

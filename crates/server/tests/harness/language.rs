@@ -1,4 +1,4 @@
-//! The language of the scripts: requests in a line, answers in a few.
+//! The script language: parses one-line requests and formats their responses.
 //!
 //! ```text
 //! put KEY VALUE [lease=N] [prev_kv] [ignore_value] [ignore_lease]
@@ -31,7 +31,7 @@ pub(crate) enum Call {
     Compact(pb::CompactionRequest),
 }
 
-/// Reads one line.
+/// Parses one line.
 pub(crate) fn parse(line: &str) -> Result<Call, String> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let (&verb, rest) = words.split_first().ok_or("an empty line")?;
@@ -65,7 +65,7 @@ pub(crate) fn parse(line: &str) -> Result<Call, String> {
 struct Words<'a>(&'a [&'a str]);
 
 impl<'a> Words<'a> {
-    /// Everything up to one of `ends`, split at commas. Parentheses hold together.
+    /// Reads up to one of `ends`, and splits at commas outside of parentheses.
     fn list(&mut self, ends: &[&str]) -> Vec<&'a [&'a str]> {
         let (mut items, mut start, mut at, mut depth) = (Vec::new(), 0, 0, 0);
         while let Some(word) = self.0.get(at) {
@@ -248,9 +248,9 @@ fn word_bytes(word: &str) -> Result<Bytes, String> {
     Ok(bytes.into())
 }
 
-// ---------------------------------------------------------------- answers
+// ---------------------------------------------------------------- responses
 
-/// The header of an answer that is not inside of another: it must say who answered.
+/// Formats a top-level response header, which must identify the responding server.
 fn outer(header: Option<&pb::ResponseHeader>) -> String {
     let Some(header) = header else { return "no header".to_owned() };
     let is_complete = header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0;
@@ -258,7 +258,7 @@ fn outer(header: Option<&pb::ResponseHeader>) -> String {
     format!("revision={}{remark}", header.revision)
 }
 
-/// The header of an answer inside of a transaction: nobody must have answered.
+/// Formats the header of a response within a transaction, which must not identify a server.
 fn inner(header: Option<&pb::ResponseHeader>) -> String {
     let Some(header) = header else { return "no header".to_owned() };
     let is_bare = header.cluster_id == 0 && header.member_id == 0 && header.raft_term == 0;

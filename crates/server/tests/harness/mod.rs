@@ -1,4 +1,4 @@
-//! What the tests of the server share: servers in this process, a client, a language.
+//! The shared test harness: in-process servers, a raw client and the script language.
 
 #![allow(dead_code, clippy::allow_attributes, reason = "each test uses its part of it")]
 
@@ -17,10 +17,10 @@ pub(crate) fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().expect("a runtime")
 }
 
-/// Nothing that is expected to happen takes longer, on the slowest of machines.
+/// The timeout for any expected event, even on a slow machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Servers in this process, with their data in directories that go with it.
+/// In-process servers with temporary data directories.
 pub(crate) struct Cluster {
     configs: Vec<ServerConfig>,
     pub(crate) servers: Vec<Option<RunningServer>>,
@@ -40,7 +40,7 @@ impl Cluster {
         cluster
     }
 
-    /// The settings of `count` servers, changed by `change`. None of them is started.
+    /// Configures `count` servers, adjusted by `change`, without starting them.
     pub(crate) fn configured(count: usize, change: impl Fn(&mut ServerConfig)) -> Self {
         let dir = TempDir::new().expect("a directory");
         let peers: Vec<String> =
@@ -57,10 +57,10 @@ impl Cluster {
                 listen_peer_urls: vec![peer.clone()],
                 initial_advertise_peer_urls: vec![peer.clone()],
                 initial_cluster: initial_cluster.join(","),
-                // A tenth of the defaults, because nobody likes to wait.
+                // A tenth of the defaults, to keep the tests fast.
                 heartbeat_interval: Duration::from_millis(20),
                 election_timeout: Duration::from_millis(200),
-                // And disks are shared.
+                // Small segments, because the tests share a disk.
                 log_segment_bytes: 4 << 20,
                 ..ServerConfig::default()
             };
@@ -84,7 +84,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a server that does not run.
+    /// Starts a stopped server.
     pub(crate) async fn launch(&mut self, at: usize) {
         let server = Server::start(self.configs[at].clone()).await.expect("the server starts");
         assert!(self.servers[at].replace(server).is_none(), "it runs already");
@@ -102,7 +102,7 @@ impl Cluster {
         server.shutdown().await.expect("it had not failed");
     }
 
-    /// Stops all that run.
+    /// Stops all running servers.
     pub(crate) async fn stop_all(&mut self) {
         for at in 0..self.servers.len() {
             if self.servers[at].is_some() {
@@ -124,13 +124,13 @@ impl Cluster {
         client::Client::connect(self.server(at).client_addresses()[0]).await
     }
 
-    /// Where a server listens, as etcd's clients are told.
+    /// A server's client endpoint.
     pub(crate) fn endpoint(&self, at: usize) -> String {
         self.server(at).client_addresses()[0].to_string()
     }
 }
 
-/// The settings of a server that is a cluster by itself, with etcd's default times.
+/// The settings of a single-member cluster, with etcd's default timeouts.
 pub(crate) fn alone(dir: &TempDir) -> ServerConfig {
     ServerConfig {
         data_dir: dir.path().to_owned(),

@@ -1,4 +1,4 @@
-//! Users and roles through an unchanged client of etcd.
+//! Users and roles, through an unmodified etcd client.
 
 use std::{path::Path, time::Duration};
 
@@ -28,7 +28,7 @@ async fn connect(
     Client::connect([cluster.endpoint(at)], Some(options)).await
 }
 
-/// The user root, and ann, who may do everything below `ann/` and read `news`.
+/// Creates the users root and ann. The latter has full access under `ann/`, and can read `news`.
 async fn set_up(cluster: &Cluster) -> Client {
     let mut root = Client::connect([cluster.endpoint(0)], None).await.expect("a connection");
     assert_eq!(told(root.auth_enable().await), "root user does not exist");
@@ -73,14 +73,14 @@ fn role_permissions_are_enforced_on_every_server() {
         ann.role_get("writer").await.unwrap();
         assert_eq!(told(ann.role_get("root").await), "permission denied");
 
-        // What is taken away is gone everywhere, at once.
+        // A revoked permission is enforced on all servers immediately.
         root.role_revoke_permission("writer", "news", None).await.unwrap();
         assert_eq!(told(ann.get("news", None).await), "permission denied");
         root.user_change_password("ann", "b").await.unwrap();
         assert_eq!(told(ann.get("ann/1", None).await), "invalid auth token");
         assert_eq!(told(root.user_delete("root").await), "invalid auth management");
 
-        // It is in the store, and there after a restart.
+        // Users and roles are stored, and survive a restart.
         drop((ann, nobody));
         cluster.stop(2).await;
         cluster.launch(2).await;
@@ -96,7 +96,7 @@ fn role_permissions_are_enforced_on_every_server() {
     });
 }
 
-/// A server that has the public key alone accepts what another one has signed.
+/// A server that has only the public key accepts tokens that another has signed.
 #[test]
 fn jwt_tokens_are_issued_if_keys_are_configured() {
     runtime().block_on(async {
@@ -145,7 +145,7 @@ fn jwt_tokens_are_issued_if_keys_are_configured() {
             other.call_saying(("token", token), path, pb::AuthUserListRequest {}).await
         };
         list().await.unwrap();
-        // In etcd it would end with any change of users and roles.
+        // In etcd, any change to users or roles would invalidate the token.
         let mut root = as_user(0, "root", "r").await.unwrap();
         root.role_add("reader").await.unwrap();
         list().await.unwrap();
@@ -158,7 +158,7 @@ fn jwt_tokens_are_issued_if_keys_are_configured() {
     });
 }
 
-/// It would lock everybody out.
+/// Enabling it would lock out all users.
 #[test]
 fn authentication_cannot_be_enabled_while_root_cannot_log_in() {
     runtime().block_on(async {

@@ -1,4 +1,4 @@
-//! Servers in this process, and etcd's own clients as their clients.
+//! In-process clusters, tested with etcd clients.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -18,7 +18,7 @@ use tonic_health::pb::{
 
 use crate::harness::{Cluster, PATIENCE};
 
-/// Runs a story on the runtime that servers are made for.
+/// Runs a test on the runtime that servers are designed for.
 fn run(story: impl Future<Output = ()>) {
     crate::harness::runtime().block_on(story);
 }
@@ -27,7 +27,7 @@ async fn etcd_client(endpoint: String) -> etcd_client::Client {
     etcd_client::Client::connect([endpoint], None).await.expect("the server listens")
 }
 
-/// Asks `question` until it is answered with something.
+/// Polls `question` until it returns a value.
 async fn eventually<T>(what: &str, mut question: impl AsyncFnMut() -> Option<T>) -> T {
     let began = Instant::now();
     loop {
@@ -94,8 +94,8 @@ fn an_unmodified_etcd_client_works() {
     run(story(3));
 }
 
-/// A server that acts as one of the version before keeps the level low. `ENABLE` keeps it there when
-/// that server has gone.
+/// A server that is limited to the previous version's feature level keeps the cluster there.
+/// `ENABLE` holds that level after the limit is lifted.
 #[test]
 fn a_downgrade_is_possible_until_the_feature_level_rises() {
     run(async {
@@ -210,7 +210,7 @@ fn inapplicable_requests_return_an_error() {
     run(async {
         let mut cluster = Cluster::start(1).await;
         let mut client = etcd_client(cluster.endpoint(0)).await;
-        // etcd's clients that have a password go on without it when they hear this.
+        // On this error, etcd clients that have a password continue without authentication.
         let (code, message) =
             refusal(client.auth_client().authenticate("u".into(), "p".into()).await);
         assert_eq!(code, Code::FailedPrecondition);
@@ -218,7 +218,7 @@ fn inapplicable_requests_return_an_error() {
 
         let mut maintenance = client.maintenance_client();
         maintenance.defragment().await.unwrap();
-        // The connection is none the worse for it.
+        // The connection is still usable.
         client.put("k", "v", None).await.unwrap();
         cluster.stop_all().await;
     });
@@ -254,7 +254,7 @@ fn the_servers_agree_on_the_membership() {
         let mut lists = Vec::new();
         for at in 0..3 {
             let mut client = cluster.client(at).await;
-            // Each tells the others where its clients find it, soon after the start.
+            // Each server announces its client URLs soon after it starts.
             let list = eventually("all members have said where clients find them", async || {
                 let list = client.member_list().await.unwrap();
                 list.members.iter().all(|m| !m.client_ur_ls.is_empty()).then_some(list)
@@ -326,7 +326,7 @@ fn servers_with_the_same_data_have_the_same_hash() {
     });
 }
 
-/// As load balancers do that want to send nothing more to a server that is about to go.
+/// Load balancers watch the health status to drain a server before it stops.
 #[test]
 fn a_health_watcher_is_notified_of_shutdown() {
     run(async {
@@ -374,7 +374,7 @@ fn a_server_without_a_quorum_serves_local_requests() {
         let mut client = cluster.client(0).await;
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         client.put(put.clone()).await.unwrap();
-        // So that the first server has applied it, whoever led.
+        // Ensure that the first server has applied the write, whichever server was the leader.
         let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
         client.range(range.clone()).await.unwrap();
         cluster.stop(2).await;
@@ -385,7 +385,7 @@ fn a_server_without_a_quorum_serves_local_requests() {
             (status.leader == 0).then(|| assert_eq!(status.errors, ["etcdserver: no leader"]))
         })
         .await;
-        // Whoever is not healthy is restarted, and that brings no quorum back.
+        // Supervisors restart unhealthy servers, which would not restore the quorum.
         assert_eq!(client.health("").await.unwrap(), 1);
 
         let local = pb::RangeRequest { serializable: true, ..range.clone() };
@@ -397,7 +397,7 @@ fn a_server_without_a_quorum_serves_local_requests() {
         let status = demanding.await.unwrap_err();
         assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
 
-        // Both wait for as long as a request may take.
+        // Both wait until the request timeout.
         let mut second = cluster.client(0).await;
         let (wrote, read) = tokio::join!(client.put(put), second.range(range));
         for status in [wrote.unwrap_err(), read.unwrap_err()] {
@@ -435,8 +435,8 @@ fn a_restarted_server_keeps_its_data() {
     });
 }
 
-/// Pitfall D10. What a server lacks is not in the logs of the others any more: it gets a snapshot,
-/// and with it all of history that was not compacted.
+/// Pitfall D10. The peers have purged the entries that a server is missing. It receives a snapshot,
+/// which includes all uncompacted history.
 #[test]
 fn a_server_that_needs_purged_entries_receives_a_snapshot() {
     run(async {
@@ -459,7 +459,7 @@ fn a_server_that_needs_purged_entries_receives_a_snapshot() {
         };
         client.put(put(0)).await.unwrap();
         cluster.stop(2).await;
-        // Some of it while the log is being purged: a snapshot is of one moment.
+        // Some writes are concurrent with the purge. A snapshot must still be consistent.
         for number in 1..1000 {
             client.put(put(number)).await.unwrap();
         }
@@ -485,7 +485,7 @@ fn a_server_that_needs_purged_entries_receives_a_snapshot() {
         let count = std::fs::read_dir(received).unwrap().count();
         assert!(0 < count, "it was a snapshot that it got, and not the log");
 
-        // It takes part as before, and has all of it on its own disk.
+        // It participates as before, and has all the data on its own disk.
         late.put(put(1000)).await.unwrap();
         let status = late.status().await.unwrap();
         cluster.stop(2).await;

@@ -1,7 +1,7 @@
-//! Sessions with a server, and what etcd 3.5.1 answered in them.
+//! Scripted sessions, compared with the recorded responses of etcd 3.5.1.
 //!
-//! Each file in `tests/scripts` is a session with a new server. The answers in it were recorded
-//! from a real etcd and are compared with ours, revision by revision. To record them anew:
+//! Each file in `tests/scripts` is a session with a new server. Its responses were recorded from a
+//! real etcd, and are compared with Kontiki's, revision by revision. To record them again:
 //!
 //! ```text
 //! KONTIKI_RECORD_FROM=$(which etcd) UPDATE_GOLDENFILES=1 cargo test -p kontiki-server --test it conformance
@@ -29,7 +29,7 @@ use crate::harness::{
     language::{self, Call},
 };
 
-/// Who answers.
+/// The server under test.
 enum Target {
     Ours(Cluster),
     Etcd { process: Child, _dir: TempDir },

@@ -1,4 +1,4 @@
-//! Servers whose store is damaged fetch its data anew, and say so while they do.
+//! A server with a corrupt store resynchronizes it, and reports the repair while it is in progress.
 
 use std::{
     fs,
@@ -23,7 +23,7 @@ fn run(story: impl Future<Output = ()>) {
     crate::harness::runtime().block_on(story);
 }
 
-/// Asks `question` until it is answered with something.
+/// Polls `question` until it returns a value.
 async fn eventually<T>(what: &str, mut question: impl AsyncFnMut() -> Option<T>) -> T {
     let began = Instant::now();
     loop {
@@ -35,7 +35,7 @@ async fn eventually<T>(what: &str, mut question: impl AsyncFnMut() -> Option<T>)
     }
 }
 
-/// Purges what it can, so that a server without its store needs a snapshot.
+/// Purges the log aggressively, so that a server without its store needs a snapshot.
 fn forgetful(config: &mut ServerConfig) {
     config.log_segment_bytes = 64 << 10;
     config.log_keep_bytes = 0;
@@ -61,7 +61,7 @@ async fn fill(cluster: &Cluster, count: usize) {
     }
 }
 
-/// Three servers with 300 keys, whose logs do not reach back to their beginning.
+/// Starts three servers with 300 keys and purged logs.
 async fn purged_cluster() -> Cluster {
     let mut cluster = Cluster::configured(3, forgetful);
     for at in 0..3 {
@@ -92,7 +92,7 @@ fn store(cluster: &Cluster, at: usize) -> PathBuf {
     cluster.config(at).data_dir.join("member").join("store")
 }
 
-/// What a server answers to `GET path`.
+/// Returns a server's response to `GET path`.
 async fn page(cluster: &Cluster, at: usize, path: &str) -> String {
     let address = cluster.server(at).client_addresses()[0];
     let mut stream = TcpStream::connect(address).await.unwrap();
@@ -103,14 +103,14 @@ async fn page(cluster: &Cluster, at: usize, path: &str) -> String {
     answer
 }
 
-/// What a server measures of itself under this name.
+/// Returns the value of one of a server's metrics.
 async fn measured(cluster: &Cluster, at: usize, name: &str) -> u64 {
     let answer = page(cluster, at, "/metrics").await;
     let line = answer.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.and_then(|number| number.parse().ok()).expect("a number")
 }
 
-/// Waits until the log of each server begins after its beginning.
+/// Waits until each server has purged the start of its log.
 async fn purged(cluster: &Cluster, count: usize) {
     for at in 0..count {
         eventually("the log is purged", async || {
@@ -158,7 +158,8 @@ fn a_corrupt_store_is_resynchronized_from_peers() {
     });
 }
 
-/// A firewall lets it reach the others, and not them it. They have purged what it has missed.
+/// A firewall allows only the server's outgoing connections. Its peers have purged the entries that
+/// it is missing.
 #[test]
 fn a_server_without_inbound_connectivity_receives_its_snapshot() {
     run(async {
@@ -183,7 +184,7 @@ fn a_server_without_inbound_connectivity_receives_its_snapshot() {
     });
 }
 
-/// While the log begins at its beginning, it makes the store anew, whoever else there is.
+/// As long as the log is complete, the store can be rebuilt from it without any peer.
 #[test]
 fn a_lone_server_repairs_its_store_only_from_a_complete_log() {
     run(async {
@@ -206,7 +207,7 @@ fn a_lone_server_repairs_its_store_only_from_a_complete_log() {
         );
         assert!(is_alone, "{refused:?}");
         assert!(!store(&cluster, 0).with_extension("damaged-2").exists());
-        // The only copy is where it was.
+        // The only copy of the data was left in place.
         cluster.launch(0).await;
         cluster.ready(0).await;
         assert_eq!(count(&cluster, 0).await, 300);
@@ -214,7 +215,7 @@ fn a_lone_server_repairs_its_store_only_from_a_complete_log() {
     });
 }
 
-/// What is in its store is the beginning of what was there, and nobody is up to send the rest.
+/// The server's store is incomplete, and no peer is running to send the rest.
 #[test]
 fn a_server_without_its_state_rejects_requests_with_the_cause() {
     run(async {
@@ -239,7 +240,7 @@ fn a_server_without_its_state_rejects_requests_with_the_cause() {
         let alarm = format!("memberID:{} alarm:CORRUPT ", status.header().unwrap().member_id());
         assert!(status.errors().contains(&alarm), "{:?}", status.errors());
 
-        // One of the others is enough.
+        // One peer is sufficient.
         cluster.launch(0).await;
         cluster.ready(1).await;
         assert_eq!(count(&cluster, 1).await, 300);
@@ -257,7 +258,7 @@ fn a_fault_other_than_corruption_is_not_repaired() {
     });
 }
 
-/// Changes a byte of the first value in a file.
+/// Corrupts a byte of the first value in a file.
 fn damage_value(path: &Path) {
     let mut bytes = fs::read(path).unwrap();
     let at = bytes.windows(64).position(|part| part == [b'v'; 64]).unwrap();
@@ -265,7 +266,7 @@ fn damage_value(path: &Path) {
     fs::write(path, bytes).unwrap();
 }
 
-/// Three servers, of which the last has stopped in order; the files of its store, by name.
+/// Starts three servers and shuts down the last cleanly. Also returns its store's files, by name.
 async fn stopped() -> (Cluster, Vec<PathBuf>) {
     let mut cluster = purged_cluster().await;
     cluster.stop(2).await;
@@ -287,7 +288,7 @@ async fn is_repaired(mut cluster: Cluster) {
     cluster.stop_all().await;
 }
 
-/// A store in which something has changed since it was closed, and of which all is read.
+/// The store was corrupted after it was closed. Without a checkpoint, startup reads all of it.
 #[test]
 fn corruption_found_at_startup_is_also_repaired() {
     run(async {
@@ -306,7 +307,7 @@ fn corruption_found_at_startup_is_also_repaired() {
     });
 }
 
-/// It opens, for its checkpoint is whole, and nobody asks for what is damaged.
+/// The store opens because its checkpoint is intact, and no client reads the corrupt data.
 #[test]
 fn latent_corruption_is_detected_and_repaired() {
     run(async {
@@ -323,7 +324,7 @@ fn latent_corruption_is_detected_and_repaired() {
     });
 }
 
-/// It has the only copy, and most of that is good.
+/// The server has the only copy of the data, and most of it is intact.
 #[test]
 fn a_lone_server_continues_with_latent_corruption() {
     run(async {
@@ -349,8 +350,8 @@ fn a_lone_server_continues_with_latent_corruption() {
     });
 }
 
-/// A server that stops in order leaves a checkpoint, and the word that all of its store was
-/// durable: no crash can have torn the end of it.
+/// A clean shutdown writes a checkpoint, and records that the whole store is durable. Corruption at
+/// the end therefore cannot be a torn write.
 #[test]
 fn no_record_is_treated_as_torn_after_a_clean_shutdown() {
     run(async {
@@ -363,7 +364,7 @@ fn no_record_is_treated_as_torn_after_a_clean_shutdown() {
     });
 }
 
-/// The only server there is: its log is damaged, and its store has everything.
+/// The cluster's only server has a corrupt log and a complete store.
 #[test]
 fn a_lone_server_with_a_corrupt_log_recovers_from_its_store() {
     run(async {
@@ -394,7 +395,7 @@ fn a_lone_server_with_a_corrupt_log_recovers_from_its_store() {
     });
 }
 
-/// Somebody has emptied the directory, or the disk under it is gone.
+/// The log directory was emptied, or its disk is missing.
 #[test]
 fn a_lone_server_without_its_log_recovers_from_its_store() {
     run(async {
@@ -424,8 +425,8 @@ fn a_lone_server_without_its_log_recovers_from_its_store() {
     });
 }
 
-/// Replaces the store of a server that is down by another one, which is sound, stands at the same
-/// place of the log, and holds something else.
+/// Replaces a stopped server's store with an intact one that has the same applied index but
+/// different contents.
 fn exchange_store(cluster: &Cluster, at: usize) {
     let dir = store(cluster, at);
     let old = Store::open(&dir, StoreOptions::default()).unwrap();
@@ -438,7 +439,8 @@ fn exchange_store(cluster: &Cluster, at: usize) {
     other.close().unwrap();
 }
 
-/// Every checksum of its store is right, and only the others can tell.
+/// All checksums of the store are valid, so only a comparison with the peers detects the
+/// divergence.
 #[test]
 fn a_store_that_diverges_from_a_quorum_is_resynchronized() {
     run(async {
@@ -470,8 +472,8 @@ fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// Two of three are set back to older copies, and give their entries the ids that those had which
-/// they have lost: only the states can tell.
+/// Two of three servers are rolled back to older copies. Their new entries reuse the IDs of the
+/// lost ones, so only a state comparison detects the divergence.
 #[test]
 fn a_server_with_writes_that_its_peers_lost_stops_and_preserves_them() {
     run(async {
@@ -518,7 +520,7 @@ fn a_server_with_writes_that_its_peers_lost_stops_and_preserves_them() {
     });
 }
 
-/// Nobody knows which of two stores is right.
+/// Neither of two diverged stores has a quorum.
 #[test]
 fn divergence_without_a_quorum_raises_an_alarm_and_servers_keep_serving() {
     run(async {

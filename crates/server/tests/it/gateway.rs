@@ -1,4 +1,4 @@
-//! The API as JSON, as scripts and Patroni use it.
+//! The JSON gateway, as scripts and Patroni use it.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -24,7 +24,7 @@ fn send(to: SocketAddr, path: &str, more: &str, body: &str) -> TcpStream {
     stream
 }
 
-/// The head of an answer, and where its body comes from.
+/// Returns the response head, and a reader for the body.
 fn begin(to: SocketAddr, path: &str, more: &str, body: &str) -> (u16, BufReader<TcpStream>) {
     let mut answer = BufReader::new(send(to, path, more, body));
     let (mut status, mut line) = (0, String::new());
@@ -42,7 +42,7 @@ pub(crate) async fn post(to: SocketAddr, path: &'static str, body: Value) -> (u1
         let (status, mut answer) = begin(to, path, "", &body.to_string());
         let mut text = String::new();
         answer.read_to_string(&mut text).unwrap();
-        // A stream comes in chunks, of which the object is a line.
+        // A streamed response is chunked, and the JSON object is one of its lines.
         let object = text.lines().find(|line| line.starts_with('{')).unwrap();
         (status, serde_json::from_str(object).unwrap())
     });
@@ -101,7 +101,7 @@ fn a_watch_streams_one_line_per_response() {
                 let other = json!({"create_request": {"key": "eA=="}});
                 let (status, answer) = begin(to, "/v3/watch", "", &format!("{watch}\n{other}"));
                 assert_eq!(status, 200);
-                // In chunks: only what looks like an object is one.
+                // The body is chunked, so skip the lines that are not JSON objects.
                 let objects = answer.lines().map_while(Result::ok).filter(|it| it.starts_with('{'));
                 objects.for_each(|line| drop(send.blocking_send(line)));
             })
@@ -120,7 +120,7 @@ fn a_watch_streams_one_line_per_response() {
     });
 }
 
-/// Whoever reads a web page must not lend it his way to the server.
+/// A web page must not be able to reach the server through a visitor's browser.
 #[test]
 fn a_cross_origin_request_is_rejected() {
     runtime().block_on(async {
@@ -139,7 +139,7 @@ fn a_cross_origin_request_is_rejected() {
     });
 }
 
-/// The headers of an answer, in lower case.
+/// Returns the response headers in lowercase.
 fn head_of(to: SocketAddr, method: &str, origin: &str) -> String {
     let mut stream = TcpStream::connect(to).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -148,14 +148,14 @@ fn head_of(to: SocketAddr, method: &str, origin: &str) -> String {
          Content-Length: 15\r\n\r\n{{\"key\": \"YQ==\"}}"
     );
     stream.write_all(request.as_bytes()).unwrap();
-    // It has said all it wants to say, and reads on.
+    // Half-close the connection, and keep reading.
     stream.shutdown(std::net::Shutdown::Write).unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
     answer.to_lowercase()
 }
 
-/// A browser asks for leave first, and shows the page nothing without it.
+/// A browser sends a preflight request, and hides the response from the page unless it is allowed.
 #[test]
 fn an_allowed_origin_may_read_the_response() {
     runtime().block_on(async {
@@ -181,7 +181,7 @@ fn an_allowed_origin_may_read_the_response() {
     });
 }
 
-/// `curl --max-time`, say.
+/// For example, with `curl --max-time`.
 #[test]
 fn a_waiter_that_disconnects_leaves_the_queue() {
     runtime().block_on(async {
@@ -200,7 +200,7 @@ fn a_waiter_that_disconnects_leaves_the_queue() {
         for path in ["/v3/lock/lock", "/v3/election/campaign"] {
             let waiter = send(to, path, "", r#"{"name": "cQ==", "lease": 2}"#);
             until_queued("2").await;
-            // Writes are answered in order: after this one the waiter knows of its key.
+            // Writes complete in order, so after this one the waiter has written its key.
             post(to, "/v3/lease/grant", json!({"TTL": 600})).await;
             drop(waiter);
             until_queued("1").await;

@@ -1,4 +1,4 @@
-//! Leases, locks and elections through an unchanged client.
+//! Leases, locks and elections, through an unmodified etcd client.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ async fn client(cluster: &Cluster, at: usize) -> Client {
     Client::connect([endpoint], None).await.unwrap()
 }
 
-/// Waits until a key is gone, and says for how long that took.
+/// Waits until a key is deleted, and returns the elapsed time.
 async fn until_gone(client: &mut Client, key: &str) -> Duration {
     let start = Instant::now();
     while client.get(key, None).await.unwrap().count() != 0 {
@@ -51,7 +51,7 @@ fn a_lease_is_granted_renewed_queried_and_revoked() {
             keeper.keep_alive().await.unwrap();
             assert_eq!(kept.message().await.unwrap().unwrap().ttl(), 30);
         }
-        // The client takes a TTL of 0 for that.
+        // The client reports a TTL of 0 as an error.
         assert!(client.lease_keep_alive(99).await.is_err());
 
         let keys = Some(LeaseTimeToLiveOptions::new().with_keys());
@@ -74,7 +74,7 @@ fn a_lease_is_granted_renewed_queried_and_revoked() {
     });
 }
 
-/// Never early, whoever leads, and not much late.
+/// A lease never expires early and at most slightly late, even across a leader change.
 #[test]
 fn a_lease_expires_on_time_after_its_last_renewal() {
     runtime().block_on(async {
@@ -86,10 +86,10 @@ fn a_lease_expires_on_time_after_its_last_renewal() {
         let lease = first.lease_grant(3, None).await.unwrap().id();
         let options = Some(PutOptions::new().with_lease(lease));
         client.put("k", "1", options).await.unwrap();
-        // Through a follower, and it counts with the next leader.
+        // Renew through a follower. The next leader must honor the renewal.
         tokio::time::sleep(Duration::from_secs(1)).await;
         let mut kept = client.lease_keep_alive(lease).await.unwrap();
-        // The second renewal is not in the log, and it counts, too.
+        // The second renewal is not written to the log, and must be honored too.
         tokio::time::sleep(Duration::from_millis(300)).await;
         kept.0.keep_alive().await.unwrap();
         assert_eq!(kept.1.message().await.unwrap().unwrap().ttl(), 3);
@@ -117,7 +117,7 @@ fn a_lock_is_mutually_exclusive() {
         let refused = one.lock("l", with(99)).await.unwrap_err().to_string();
         assert!(refused.contains("requested lease not found"), "{refused}");
 
-        // One who gives up leaves no place behind.
+        // A waiter that gives up leaves the queue.
         let gave_up = tokio::time::timeout(Duration::from_millis(300), two.lock("l", None)).await;
         assert!(gave_up.is_err());
         let mut three = client(&cluster, 0).await;
@@ -171,8 +171,9 @@ fn an_election_has_one_observable_leader() {
     });
 }
 
-/// An observer of the election `e`, and a client that has won it and then proclaimed `count` values of a
-/// megabyte, of which the observer has read none. All bytes of a value are its number.
+/// Returns an observer of the election `e`, and a client that has won it and proclaimed `count`
+/// values of one megabyte. The observer has read none of them. Each value is filled with its
+/// number.
 async fn observer_behind(cluster: &Cluster, count: u8) -> (ObserveStream, Client, ProclaimOptions) {
     let mut winner = client(cluster, 0).await;
     let lease = winner.lease_grant(600, None).await.unwrap().id();
@@ -191,7 +192,7 @@ async fn next_number(observer: &mut ObserveStream) -> u8 {
     seen.unwrap().unwrap().kv().unwrap().value()[0]
 }
 
-/// There are more than the server keeps in memory for watchers.
+/// The values exceed the server's in-memory event buffer.
 #[test]
 fn a_slow_observer_receives_every_proclamation() {
     runtime().block_on(async {

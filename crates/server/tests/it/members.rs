@@ -1,4 +1,4 @@
-//! Changes of the members, as etcd's clients ask for them.
+//! Membership changes through etcd's API.
 
 use kontiki_server::{
     Server, ServerOptions,
@@ -65,8 +65,8 @@ fn refused(code: Code, text: &str) -> Refused {
     (code, format!("etcdserver: {text}"))
 }
 
-/// The foot-gun of etcd: a server that nobody reaches must not cost a cluster its quorum, be
-/// the cluster as small as it may.
+/// Unlike in etcd, adding an unreachable server must not cause quorum loss, however small the
+/// cluster is.
 #[test]
 fn an_unreachable_server_stays_a_learner() {
     run(async {
@@ -155,7 +155,7 @@ fn only_the_leader_accepts_move_leader() {
     });
 }
 
-/// etcd drops the second of two quick changes, and its client waits in vain.
+/// etcd drops the second of two concurrent changes, and its client times out.
 #[test]
 fn concurrent_membership_changes_are_serialized() {
     run(async {
@@ -184,7 +184,7 @@ fn concurrent_membership_changes_are_serialized() {
     });
 }
 
-/// The cluster of two that would be left could decide nothing.
+/// The remaining two members would have no quorum.
 #[test]
 fn a_server_needed_for_quorum_is_not_removed() {
     run(async {
@@ -200,7 +200,7 @@ fn a_server_needed_for_quorum_is_not_removed() {
     });
 }
 
-/// A server that is added takes part: it catches up, votes, and says who it is.
+/// An added server catches up, becomes a voter, and announces its name.
 #[test]
 fn a_server_joins_and_becomes_a_voter() {
     run(async {
@@ -233,7 +233,7 @@ fn a_server_joins_and_becomes_a_voter() {
         let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
         assert_eq!(there.range(range).await.unwrap().kvs[0].value, "v");
 
-        // It is needed from now on.
+        // From here on, the quorum needs the new server.
         server.shutdown().await.unwrap();
         assert_eq!(client.put(put).await.unwrap_err().code(), Code::Unavailable);
         let server = Server::start(joiner).await.unwrap();
@@ -243,8 +243,8 @@ fn a_server_joins_and_becomes_a_voter() {
     });
 }
 
-/// One command line serves for all: an added server that is told of a new cluster joins the one that
-/// is there, also if its list names exactly the members.
+/// All servers can use the same command line. An added server with `--initial-cluster-state new`
+/// joins the existing cluster, even if its `--initial-cluster` lists exactly the current members.
 #[test]
 fn an_added_server_joins_instead_of_bootstrapping_a_new_cluster() {
     run(async {
@@ -267,8 +267,8 @@ fn an_added_server_joins_instead_of_bootstrapping_a_new_cluster() {
     });
 }
 
-/// Deviation: etcd's learners refuse most calls, so a load balancer that sends them some makes
-/// clients fail. Ours forward as followers do.
+/// Deviation: etcd's learners reject most requests, so clients fail if a load balancer sends
+/// requests to one. Kontiki's learners forward requests as followers do.
 #[test]
 fn a_learner_serves_clients() {
     run(async {
@@ -303,7 +303,7 @@ fn a_learner_serves_clients() {
     });
 }
 
-/// Who everyone is stands in the log: names and ids survive, whatever the flags say later.
+/// Names and IDs are stored in the log, so they survive later changes to the flags.
 #[test]
 fn a_voter_is_removed_and_its_peers_continue() {
     run(async {
@@ -325,7 +325,7 @@ fn a_voter_is_removed_and_its_peers_continue() {
     });
 }
 
-/// Nobody could tell it when it was removed. Without a word it would ask for votes for ever.
+/// The server was down when it was removed. Unless it is notified, it would campaign forever.
 #[test]
 fn a_server_removed_while_down_is_notified() {
     run(async {
@@ -351,7 +351,7 @@ fn a_server_removed_while_down_is_notified() {
     });
 }
 
-/// A replacement that never comes costs nothing, and can be taken back.
+/// A replacement that never starts does not affect the quorum, and can be canceled.
 #[test]
 fn a_member_keeps_its_vote_until_its_replacement_has_caught_up() {
     run(async {

@@ -1,4 +1,4 @@
-//! The live page as a browser gets it: its files, their policy, and who may see what a server does.
+//! The web UI: its assets, their security policy, and access control for the status stream.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::harness::{Cluster, PATIENCE, free_ports, runtime};
 
-/// The head of an answer: its status and its headers in lower case.
+/// A response head: the status and the lowercased headers.
 struct Head(u16, BTreeMap<String, String>);
 
 impl Head {
@@ -52,7 +52,7 @@ fn begin(to: SocketAddr, line: &str, more: &str, body: &str) -> (Head, BufReader
     (Head(status, fields.collect()), answer)
 }
 
-/// All of an answer.
+/// Sends a request, and returns the entire response.
 async fn ask(to: SocketAddr, line: &str, more: &str, body: &str) -> (Head, String) {
     let (line, more, body) = (line.to_owned(), more.to_owned(), body.to_owned());
     let asked = tokio::task::spawn_blocking(move || {
@@ -64,7 +64,7 @@ async fn ask(to: SocketAddr, line: &str, more: &str, body: &str) -> (Head, Strin
     asked.await.unwrap()
 }
 
-/// The status of an answer to a request for the stream, and its first object.
+/// Requests the status stream, and returns the HTTP status and the first object.
 async fn first(to: SocketAddr, more: &str) -> (Head, Value) {
     let more = more.to_owned();
     let asked = tokio::task::spawn_blocking(move || {
@@ -110,7 +110,7 @@ fn the_web_ui_is_served_with_a_same_origin_content_security_policy() {
             let (head, _) = ask(to, &format!("GET /{path}"), "", "").await;
             assert!(head.0 == 200 && head.get("content-type").starts_with(kind), "{path}");
         }
-        // What was not there is not there.
+        // Other paths and methods return 404.
         for line in ["POST /", "GET /page", "GET /page/", "GET /page/../status", "GET /index.html"]
         {
             let (head, body) = ask(to, line, "", "").await;
@@ -156,7 +156,7 @@ fn only_member_origins_may_read_server_activity() {
             ["applied", "committed", "durable", "end"].map(|place| line["log"][place].as_u64());
         assert!(places.iter().all(|place| place.is_some_and(|place| 0 < place)), "{line}");
 
-        // A server hears of the others' addresses soon after its start.
+        // A server learns its peers' client URLs soon after it starts.
         let member = format!("Origin: http://{}\r\n", to[1]);
         let began = Instant::now();
         let head = loop {
@@ -177,7 +177,7 @@ fn only_member_origins_may_read_server_activity() {
             assert_eq!((head.0, head.get("access-control-allow-origin")), (403, ""), "{foreign}");
             assert!(said["error"].as_str().unwrap().contains("advertises"), "{said}");
         }
-        // To read is not to write: the gateway is as closed to pages of members as to others.
+        // Member origins may only read the status. The gateway rejects them like any other origin.
         let (head, _) = ask(to[0], "POST /v3/kv/put", &member, "{\"key\":\"Zm9v\"}").await;
         assert_eq!(head.0, 403);
         cluster.stop_all().await;
@@ -215,7 +215,7 @@ fn with_authentication_only_users_may_read_server_activity() {
     });
 }
 
-/// A page that is open holds no server up that is to stop.
+/// An open status stream does not delay shutdown.
 #[test]
 fn shutdown_ends_the_status_stream() {
     runtime().block_on(async {

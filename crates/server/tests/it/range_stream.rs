@@ -1,4 +1,4 @@
-//! Ranges in pieces.
+//! Ranges that are streamed in chunks.
 
 use kontiki_server::proto::etcdserverpb::{self as pb, range_request::SortOrder};
 use prost::Message as _;
@@ -9,7 +9,7 @@ use crate::harness::{Cluster, client::Client, runtime};
 /// The default receive limit of gRPC clients.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
-/// Puts all messages together, as a client does.
+/// Merges all chunks, as a client does.
 async fn read_all(
     client: &mut Client,
     request: &pb::RangeRequest,

@@ -1,4 +1,4 @@
-//! Servers that speak TLS to clients and to each other, and the move there.
+//! TLS for client and peer connections, and migrating a cluster to it.
 
 use std::{path::Path, time::Duration};
 
@@ -39,7 +39,7 @@ pub(crate) fn secured(config: &ServerConfig) -> ServerConfig {
     }
 }
 
-/// Asks over HTTP/1.1 and TLS.
+/// Sends an HTTP/1.1 request over TLS.
 async fn ask(tls: &TlsOptions, to: std::net::SocketAddr, request: &str) -> std::io::Result<String> {
     let tls = Tls::new(tls.clone()).expect("good settings");
     let stream = TcpStream::connect(to).await?;
@@ -85,7 +85,7 @@ fn clients_and_peers_connect_over_mutual_tls() {
         assert_eq!(answer.matches("\"peerURLs\":[\"https://127.0.0.1:").count(), 3, "{answer}");
         assert_eq!(answer.matches("\"clientURLs\":[\"https://127.0.0.1:").count(), 3, "{answer}");
 
-        // Who has no certificate, or speaks no TLS, is not let in.
+        // Clients without a certificate or without TLS are rejected.
         let mut stranger = TlsOptions::default();
         stranger.trusted_ca_file = Some(made.ca_file.clone());
         ask(&stranger, to, VERSION).await.unwrap_err();
@@ -113,7 +113,7 @@ fn a_stalled_handshake_does_not_delay_shutdown() {
         let mut stalled = TcpStream::connect(to).await.unwrap();
         stalled.write_all(&[0x16, 3]).await.unwrap();
         ask(&tls, to, VERSION).await.unwrap(); // the first handshake has begun by now
-        // Half of the time after which the handshake would be given up anyway.
+        // Half of the handshake timeout.
         let closed = time::timeout(Duration::from_secs(5), stalled.read_u8());
         let (stopped, closed) = tokio::join!(server.shutdown(), closed);
         stopped.unwrap();
@@ -121,7 +121,7 @@ fn a_stalled_handshake_does_not_delay_shutdown() {
     });
 }
 
-/// Members move one after the other: those that have not still meet those that have.
+/// Members migrate one at a time. Migrated and unmigrated members can still connect to each other.
 #[test]
 fn a_cluster_moves_to_tls_one_server_at_a_time() {
     runtime().block_on(async {
@@ -151,7 +151,7 @@ fn a_cluster_moves_to_tls_one_server_at_a_time() {
         let mut client = cluster.client(0).await;
         let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
         assert_eq!(client.range(range).await.unwrap().kvs[0].version, 6);
-        // By now nobody gets in without a certificate.
+        // A certificate is now required.
         let joiner = cluster.joiner("n4");
         let add = pb::MemberAddRequest {
             peer_ur_ls: joiner.initial_advertise_peer_urls.clone(),

@@ -1,4 +1,4 @@
-//! Watchers as etcd's clients know them, over a real connection.
+//! The `Watch` service, over a real connection.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ fn on_a() -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { range_end: "b".into(), ..on("a") }
 }
 
-/// What a message tells, in short: id, and of each event kind, key, value and what was before.
+/// Summarizes a response: the watch ID, and each event's type, key, value and previous value.
 fn told(response: &pb::WatchResponse) -> (i64, Vec<String>) {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let event = |event: &kontiki_server::proto::mvccpb::Event| {
@@ -130,7 +130,7 @@ fn watcher_errors_match_etcd() {
         let kept = pb::WatchCreateRequest { start_revision: revision - 1, ..on("a") };
         let id = watching.create(kept).await.watch_id;
         assert_eq!(told(&watching.next().await), (id, vec!["put a=v".into(); 2]));
-        // The stream has lived through all of it.
+        // The stream is still open after these errors.
         delete(&mut client, "a").await;
         let mut ids = [watching.next().await.watch_id, watching.next().await.watch_id];
         ids.sort_unstable();
@@ -158,7 +158,7 @@ fn filters_exclude_their_event_types() {
     });
 }
 
-/// Kubernetes asks every 100 ms, and its latency is that of every cached list.
+/// Kubernetes requests progress every 100 ms, and every cached list waits for the response.
 #[test]
 fn a_progress_notification_follows_all_earlier_events() {
     runtime().block_on(async {
@@ -179,7 +179,7 @@ fn a_progress_notification_follows_all_earlier_events() {
             assert_eq!((progress.watch_id, progress.events.len()), (-1, 0));
             assert_eq!(progress.header.unwrap().revision, other);
         }
-        // A watcher of the future has not got there.
+        // A watcher that starts at a future revision suppresses progress notifications.
         let future = pb::WatchCreateRequest { start_revision: 1_000, ..on("c") };
         let id = watching.create(future).await.watch_id;
         watching.ask(ask()).await;
@@ -255,7 +255,7 @@ fn a_large_response_is_fragmented_on_request() {
     });
 }
 
-/// A client that goes to another server hears what it has missed, and nothing twice.
+/// A client that resumes on another server receives each missed event exactly once.
 #[test]
 fn a_watch_resumes_on_any_server() {
     runtime().block_on(async {
@@ -271,7 +271,7 @@ fn a_watch_resumes_on_any_server() {
         watching.create(pb::WatchCreateRequest { start_revision: first + 1, ..on_a() }).await;
         assert_eq!(told(&watching.next().await).1, ["put a=2"]);
 
-        // Without a leader a stream that wants one ends; the other goes on.
+        // Without a leader, a stream that requires one ends, and the other stream continues.
         let mut anxious = cluster.client(1).await.watch(&[("hasleader", "true")]).await;
         anxious.create(on_a()).await;
         cluster.stop(0).await;

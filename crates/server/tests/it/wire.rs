@@ -1,4 +1,4 @@
-//! What a server answers to bytes that no honest client sends.
+//! How a server responds to malformed and unusual input.
 
 use std::{
     io::{ErrorKind, Read, Write},
@@ -29,7 +29,7 @@ async fn assert_alive(client: &mut Client) {
     client.put(put).await.expect("the server goes on");
 }
 
-/// Transactions in one another: `depth` of them. Made from the inside, for the stack's sake.
+/// Encodes `depth` nested transactions. It builds them from the inside out, to avoid recursion.
 fn nested(depth: usize) -> Raw {
     let put = pb::PutRequest { key: "deep".into(), ..Default::default() };
     let op = pb::RequestOp { request: Some(Request::RequestPut(put)) };
@@ -41,7 +41,7 @@ fn nested(depth: usize) -> Raw {
     Raw(txn)
 }
 
-/// `content` as the field `number` of a message.
+/// Encodes `content` as the field `number` of a message.
 fn prefixed(number: u32, mut content: Vec<u8>) -> Vec<u8> {
     let mut field = Vec::new();
     encode_key(number, WireType::LengthDelimited, &mut field);
@@ -50,8 +50,8 @@ fn prefixed(number: u32, mut content: Vec<u8>) -> Vec<u8> {
     field
 }
 
-/// Deviation: etcd counts to 128, we stop where the decoder does, for the stack's sake. The
-/// refusal is etcd's.
+/// Deviation: etcd allows 128 levels of nesting. Kontiki stops at the decoder's recursion limit, to
+/// protect the stack, and returns etcd's error.
 #[test]
 fn transaction_nesting_depth_is_limited() {
     run(async {
@@ -111,8 +111,8 @@ fn nested_operations_count_towards_the_limit_of_enclosing_transactions() {
     });
 }
 
-/// A range as a client sends it whose header fields `h2` refuses; returns the types of the frames
-/// that come back, up to the one that ends the call or the connection.
+/// Sends a range request with header fields that `h2` rejects. Returns the types of the response
+/// frames, up to the one that ends the stream or the connection.
 fn call_with_fields(to: SocketAddr, fields: &[(&'static str, &'static str)]) -> Vec<u8> {
     let head = [(":method", "POST"), (":scheme", "http"), (":path", "/etcdserverpb.KV/Range")];
     let all = head.iter().chain(fields);
@@ -144,7 +144,7 @@ fn call_with_fields(to: SocketAddr, fields: &[(&'static str, &'static str)]) -> 
     }
 }
 
-/// etcd looks at none of these. gRPC for C++ and Python, Go's client 3.5.0 and proxies send them.
+/// etcd ignores all of these. gRPC for C++ and Python, the Go client 3.5.0 and proxies send them.
 #[test]
 fn header_fields_that_etcd_ignores_are_accepted() {
     run(async {
@@ -163,7 +163,7 @@ fn header_fields_that_etcd_ignores_are_accepted() {
             let sent = fields.to_vec();
             let kinds = tokio::task::spawn_blocking(move || call_with_fields(to, &sent));
             let kinds = kinds.await.unwrap();
-            // Fields, a message, fields; neither a reset (3) nor the connection's end (7).
+            // HEADERS, DATA, HEADERS, and no RST_STREAM (3) or GOAWAY (7).
             assert!(kinds.ends_with(&[1, 0, 1]), "{fields:?}: {kinds:?}");
         }
         cluster.stop_all().await;
@@ -248,7 +248,7 @@ fn a_non_grpc_request_is_not_handled_as_grpc() {
     });
 }
 
-/// Pitfall D15, for clients: nothing that comes in makes a server panic.
+/// Pitfall D15, for clients: no input makes a server panic.
 #[test]
 fn a_connection_that_does_not_speak_http_is_closed() {
     run(async {
@@ -269,14 +269,14 @@ fn a_connection_that_does_not_speak_http_is_closed() {
     });
 }
 
-/// Sends `opening` and reads until the server closes, in whatever way and however early.
+/// Sends `opening`, and reads until the server closes or resets the connection.
 fn say_and_wait(to: SocketAddr, opening: &[u8]) {
     let mut stream = TcpStream::connect(to).expect("the server listens");
     stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
     let said = stream.write_all(opening).and_then(|()| stream.shutdown(Shutdown::Write));
     let closed = said.and_then(|()| stream.read_to_end(&mut Vec::new()));
     if let Err(error) = closed {
-        // What a read that waits in vain ends with.
+        // `WouldBlock` means that the read timed out.
         assert_ne!(error.kind(), ErrorKind::WouldBlock);
     }
 }

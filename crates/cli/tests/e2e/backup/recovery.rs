@@ -148,7 +148,7 @@ fn a_backup_is_streamed_without_a_temporary_file_on_the_server() {
     });
 }
 
-/// Only root can give files away. Other users check that ownership does not change.
+/// Only root can change a file's owner. Other users check that ownership does not change.
 #[test]
 fn restore_and_rebuild_keep_the_owner_of_the_data_directory() {
     let _shared = shared();

@@ -1,5 +1,5 @@
-//! A server is who its data directory says: its flags may change, and one command line is enough
-//! for a server that is new, that comes back, and that takes the place of another.
+//! The data directory determines a server's identity, so its flags may change. The same command
+//! line works for a new server, a restarted server and a replacement.
 
 use std::fs;
 
@@ -29,7 +29,7 @@ fn a_server_publishes_its_new_peer_address() {
         })
         .await;
 
-        // Its vote is needed now, by servers that were told of its address by the cluster.
+        // Its vote is now needed by servers that learned its address from the membership.
         servers.stop(0).await;
         servers.stop(2).await;
         servers.start(2);
@@ -38,7 +38,7 @@ fn a_server_publishes_its_new_peer_address() {
     });
 }
 
-/// Two of three: the quorum itself has to be found again.
+/// Two of three servers move, so the quorum must rediscover itself.
 #[test]
 fn a_majority_can_change_peer_addresses_at_once() {
     let _shared = shared();
@@ -63,7 +63,7 @@ fn a_majority_can_change_peer_addresses_at_once() {
     });
 }
 
-/// What an operator has said later counts, though the flags still say the old address.
+/// An operator's later update takes precedence over the old address in the flags.
 #[test]
 fn old_flags_do_not_revert_an_updated_address() {
     let _shared = shared();
@@ -84,7 +84,7 @@ fn old_flags_do_not_revert_an_updated_address() {
     });
 }
 
-/// As in a `StatefulSet`: nobody can change the flags of one server.
+/// As in a `StatefulSet`, the flags of a single server cannot be changed.
 #[test]
 fn a_replaced_server_rejoins_with_unchanged_flags() {
     let _shared = shared();
@@ -139,7 +139,7 @@ fn a_rebuilt_cluster_restarts_with_unchanged_flags() {
         servers.until_ready(0).await;
         assert_eq!(peer_urls(&mut servers.client(0).await).await, [url]);
 
-        // Another one comes back while the third still has its old data and its old cluster.
+        // A second server rejoins while the third still has the data of the old cluster.
         servers.start(2);
         let (endpoint, peer_url) = (servers.endpoint(0), servers.peer_url(1));
         let add = ["members", "add", "n2", "--peer-urls", &peer_url, "--endpoints", &endpoint];

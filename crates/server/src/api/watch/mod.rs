@@ -494,7 +494,7 @@ impl Session {
         true
     }
 
-    // ------------------------------------------------------------------------- answers
+    // ----------------------------------------------------------------------- responses
 
     /// Queues a watcher's history, or cancels the watcher if the history is compacted.
     fn send_missed(

@@ -14,35 +14,35 @@ use tonic::Status;
 use super::{Body, HEADER_LEN, PIECE_BYTES, Response, announced, response};
 use crate::telemetry::metrics::Method;
 
-/// Where the frames of the answers are put, one or some at a time: they wait while the client takes
-/// those before. To drop it ends the stream well, a status ends it with that.
+/// Sends encoded response frames, one or several at a time, with backpressure from the client.
+/// Dropping it ends the stream with `OK`. Sending a status ends the stream with that status.
 pub(crate) type ResponseSender = mpsc::Sender<Result<Bytes, Status>>;
 
-/// What is put in there, for whoever does not send it as gRPC.
+/// Receives the frames, for callers that do not send them as a gRPC response.
 pub(crate) type ResponseReceiver = mpsc::Receiver<Result<Bytes, Status>>;
 
-/// A place for answers, and where they come out.
+/// Creates a response channel.
 pub(crate) fn answers() -> (ResponseSender, ResponseReceiver) {
     mpsc::channel(1)
 }
 
-/// An answer of many messages, which count for `method`.
+/// Creates a streaming response. Its messages are counted in the metrics of `method`.
 pub(crate) fn stream(method: Option<Arc<Method>>) -> (ResponseSender, Response) {
     let (answers, frames) = answers();
     (answers, response(Body::Frames(Frames { frames, rest: Bytes::new(), method })))
 }
 
-/// The frames of a stream on their way out.
+/// The outgoing frames of a stream.
 #[derive(Debug)]
 pub(crate) struct Frames {
     frames: mpsc::Receiver<Result<Bytes, Status>>,
-    /// Of the frame that is being taken.
+    /// The unsent part of the current frame.
     rest: Bytes,
     method: Option<Arc<Method>>,
 }
 
 impl Frames {
-    /// The next piece, or the trailers, after which there is nothing.
+    /// Returns the next piece, or the trailers, which end the stream.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Frame<Bytes>> {
         if self.rest.is_empty() {
             let mut trailers = HeaderMap::with_capacity(2);
@@ -67,7 +67,7 @@ impl Frames {
     }
 }
 
-/// How many messages there are in some frames.
+/// Counts the messages in a sequence of frames.
 fn count_messages(mut frames: &[u8]) -> u64 {
     let mut count = 0;
     while let Some(length) = announced(frames) {

@@ -7,10 +7,10 @@ use kontiki::{Change, Index, LevelStatement, MemberRole, Promotion, Term};
 use super::*;
 use crate::{state::alarms::Alarms, status::Failure};
 
-/// Wherever it is.
+/// An arbitrary entry ID.
 pub(super) const AT: EntryId = EntryId { index: Index(7), term: Term(1) };
 
-/// A member says this, and answers whatever was asked before.
+/// Applies a member's announcement, which responds to all earlier queries.
 pub(super) fn say(registry: &MemberRegistry, id: u64, said: MemberInfo, level: u64) {
     registry.hear(AT, id, said, LevelStatement::new(level, Index(7), false));
 }
@@ -19,7 +19,7 @@ pub(super) fn member(name: &str) -> (String, Vec<String>) {
     (name.to_owned(), vec![format!("http://{name}:2380")])
 }
 
-/// Every etcd that was ever started without flags has these two ids.
+/// These are the IDs of an etcd that is started without flags.
 #[test]
 fn the_default_member_has_the_same_ids_as_in_etcd() {
     let members = [("default".to_owned(), vec!["http://localhost:2380".to_owned()])];
@@ -51,7 +51,7 @@ fn founded() -> (MemberRegistry, Membership) {
     (registry, membership)
 }
 
-/// What the flags say and what is derived from the membership are the same members.
+/// The flags and the membership yield the same members.
 #[test]
 fn initial_members_keep_their_ids_when_the_membership_is_applied() {
     let (registry, membership) = founded();
@@ -60,7 +60,7 @@ fn initial_members_keep_their_ids_when_the_membership_is_applied() {
     assert_eq!((registry.members(), registry.ids()), (before, ids));
 }
 
-/// Whoever asks a server that has just started can go on with what it answers.
+/// A client that lists the members of a server that has just started must get a usable URL.
 #[test]
 fn a_server_lists_its_own_client_urls_before_they_are_committed() {
     let (registry, _) = founded();
@@ -70,7 +70,7 @@ fn a_server_lists_its_own_client_urls_before_they_are_committed() {
     assert_eq!(shown, [urls, vec![]]);
 }
 
-/// Each member tells of its own alarms; this one's are what it knows itself.
+/// Peers announce their alarms. This server's own come from its local state.
 #[test]
 fn alarms_reflect_the_reports_of_each_member() {
     let (registry, _) = founded();
@@ -91,7 +91,7 @@ fn alarms_reflect_the_reports_of_each_member() {
     assert_eq!(registry.alarms(), [alarm(me, 1)], "it is still true");
 }
 
-/// A server that joins knows neither the token nor who the first members were.
+/// A joining server knows neither the cluster token nor the initial members.
 #[test]
 fn records_identify_all_members_to_a_new_member() {
     let (registry, mut membership) = founded();
@@ -110,7 +110,7 @@ fn records_identify_all_members_to_a_new_member() {
     assert!(!newcomer.is_removed(), "it is not known yet");
 }
 
-/// Its log begins with the members of the cluster that it was made of.
+/// The log of a rebuilt cluster starts with the membership of the original one.
 #[test]
 fn a_rebuilt_cluster_keeps_its_new_id() {
     const NEW: u64 = 77;
@@ -132,7 +132,7 @@ fn a_rebuilt_cluster_keeps_its_new_id() {
             restarted.follow(AT, membership);
             assert_eq!(restarted.ids(), (NEW, me.id));
         }
-        // Whoever joins is told by the records of the others.
+        // A joining server learns the ID from the member records.
         let changes = restarted.unpublished(&restarted.read(&rebuilt));
         change(&mut rebuilt, changes);
         let newcomer = MemberRegistry::new(&[member("z")], "t", "z", false);
@@ -158,8 +158,8 @@ fn a_member_missing_from_a_later_membership_is_removed() {
     assert!(restarted.is_removed());
 }
 
-/// Until the joint membership is left its quorum needs both halves: a server that stopped
-/// when it read that it is to go could take the quorum with it.
+/// A joint membership needs a quorum of both voter sets. A server that stopped as soon as its
+/// removal began could cause quorum loss.
 #[test]
 fn a_leaving_member_is_not_removed_yet() {
     let (registry, membership) = founded();
@@ -178,7 +178,7 @@ fn a_leaving_member_is_not_removed_yet() {
     assert!(registry.is_removed());
 }
 
-/// What is only in the log may be cut from it.
+/// An uncommitted entry may be truncated.
 #[test]
 fn an_uncommitted_removal_removes_no_member() {
     let (registry, membership) = founded();
@@ -194,7 +194,7 @@ fn an_uncommitted_removal_removes_no_member() {
     assert!(!registry.is_removed());
 }
 
-/// A damaged log may end where this server was a learner still.
+/// A corrupt log may end at a point where this server was still a learner.
 #[test]
 fn a_server_rejects_no_request_as_a_learner_until_its_role_is_confirmed() {
     let (registry, mut membership) = founded();
@@ -235,8 +235,8 @@ pub(super) fn change(membership: &mut Membership, changes: Vec<Change>) {
     }
 }
 
-/// One that is down is still found by whoever asks for the members, and by a server that has
-/// never heard it.
+/// The client URLs of a member that is down are still listed, even by a server that has never
+/// received its announcement.
 #[test]
 fn client_urls_are_published_once_all_members_support_the_feature() {
     let (registry, mut membership) = founded();
@@ -266,7 +266,7 @@ fn client_urls_are_published_once_all_members_support_the_feature() {
     assert!(other.unpublished(&other.read(&membership)).is_empty());
 }
 
-/// An older program, or one that is told to stay at a lower level.
+/// The server runs an older version, or is limited to a lower level.
 #[test]
 fn an_outdated_server_reports_the_required_version() {
     let (registry, mut membership) = founded();

@@ -297,7 +297,7 @@ fn a_host_recovers_from_one_start_with_the_wrong_directory() {
     cluster.create_all(1);
     cluster.hosts.kill(3);
     let original = cluster.hosts.disk(3);
-    // Only host 4, which is new, meets the empty directory.
+    // Only host 4, which is new, connects to the empty directory.
     cluster.hosts.wipe(3);
     cluster.hosts.links.cut.extend([(1, 3), (3, 1), (2, 3), (3, 2)]);
     [3, 4].into_iter().for_each(|host| cluster.hosts.start(host));
@@ -316,7 +316,7 @@ fn a_host_recovers_from_one_start_with_the_wrong_directory() {
 fn removing_the_learner_aborts_a_move() {
     let mut cluster = Cluster::new(4);
     cluster.create_all(1);
-    // The learner cannot catch up, because its host does not hear from the leader.
+    // The learner cannot catch up, because its host receives nothing from the leader.
     let leader = cluster.leader(1);
     cluster.hosts.links.cut.insert((leader, 4));
     let host = cluster.host(after(leader));
@@ -412,7 +412,8 @@ fn a_replacement_in_place_from_a_stale_follower_does_not_discard_the_voter() {
     assert_eq!((status.identity.id, status.membership.members.len()), (NodeId(4), 5));
 }
 
-/// Host 4 is new, and has met host 3 only on an empty directory. Returns the original one.
+/// Host 4 is new, and has connected to host 3 only while that used an empty directory. Returns the
+/// original directory.
 fn meet_the_wrong_directory(cluster: &mut Cluster) -> kontiki_sim::SimDisk {
     cluster.hosts.kill(4);
     cluster.hosts.wipe(4);

@@ -47,7 +47,7 @@ impl Replica {
         Index(self.start.index.get() + self.entries.len() as u64)
     }
 
-    /// Returns the replica, and whether it is damaged.
+    /// Returns the replica, and whether it is corrupt.
     fn load(log: &mut SharedLog, group: GroupId) -> (Self, bool) {
         let (recovered, reader) = log.load(group).unwrap();
         let range = recovered.log_start.index.next()..=recovered.last.index;
@@ -171,7 +171,7 @@ fn segments(disk: &SimDisk) -> Vec<PathBuf> {
     disk.files().into_iter().filter(|path| path.extension().is_some_and(|it| it == "wal")).collect()
 }
 
-/// Returns the damaged groups, after checking that the others are intact and that the damaged ones
+/// Returns the corrupt groups, after checking that the others are intact and that the corrupt ones
 /// have kept only entries of their latest log.
 fn check_recovery(disk: &SimDisk, model: &Model, context: &str) -> BTreeSet<GroupId> {
     let (mut log, _) = open(disk).unwrap_or_else(|error| panic!("{context}: {error}"));

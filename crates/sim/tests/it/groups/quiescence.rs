@@ -162,7 +162,7 @@ fn host_heartbeats_do_not_extend_a_lease() {
     let mut cluster = Cluster::with(1, 3, |builder| builder.lease_reads(1));
     cluster.create_all(1);
     let host = cluster.leader(1);
-    // The leader still hears its peers, which elect another leader that it cannot answer.
+    // The leader can receive but not send, so its peers elect another leader.
     cluster.hosts.links.cut.extend([(host, after(host)), (host, after(after(host)))]);
     let raft = cluster.raft(host, 1);
     let read = cluster.wait(async move { raft.read_with(ReadMode::Lease, Ledger::count).await });
