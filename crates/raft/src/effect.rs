@@ -73,7 +73,7 @@ impl Effects {
 
 /// An outgoing message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks a kind must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every kind")]
 pub enum Outbound {
     /// Send the message as it is.
     Send(Envelope),
@@ -99,7 +99,7 @@ pub enum Outbound {
 /// Work for the state machine. No-op entries are included, because they advance the applied index.
 #[doc(alias = "committed_entries")]
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks a kind must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every kind")]
 pub enum Apply {
     /// Apply these entries.
     Entries(Vec<Entry>),
@@ -113,7 +113,7 @@ pub enum Apply {
 /// A request to start or cancel a snapshot transfer.
 #[doc(alias = "InstallSnapshot")]
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks a kind must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every kind")]
 pub enum SnapshotEffect {
     /// Send the latest snapshot to a follower that needs purged entries. Create a snapshot first if
     /// none reaches `at_least`. Report [`SnapshotSent`](crate::Input::SnapshotSent) when the
@@ -229,7 +229,7 @@ impl WriteTicket {
 
 /// The outcome of a proposal. Every proposal has exactly one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks an outcome must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every outcome")]
 pub enum ProposalOutcome {
     /// The leader appended the proposal. It has taken effect once an entry with the ID `at` is
     /// applied. If a different entry is applied at that index, the proposal was discarded.
@@ -256,7 +256,7 @@ pub enum ProposalOutcome {
 /// The outcome of a read. Every read has exactly one.
 #[doc(alias = "ReadState")]
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks an outcome must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every outcome")]
 pub enum ReadOutcome {
     /// Leadership was confirmed after the read was requested (thesis §6.4). Serve the read once the
     /// state machine has applied `index`.

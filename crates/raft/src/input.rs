@@ -8,7 +8,7 @@ use crate::{
 /// The method used to make a read linearizable.
 #[doc(alias = "ReadOnlyOption")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks a mode must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every mode")]
 pub enum ReadMode {
     /// Confirms leadership with one round of heartbeats, shared by all pending reads (thesis §6.4).
     #[default]
@@ -22,7 +22,7 @@ pub enum ReadMode {
 
 /// The reason the driver could not read the requested log entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[expect(clippy::exhaustive_enums, reason = "a host that overlooks a reason must not compile")]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every reason")]
 pub enum Unavailable {
     /// A transient failure: the entries were purged, or too many reads were in progress.
     Retry,

@@ -2,7 +2,7 @@
 
 macro_rules! package {
     ($name:ident, $file:literal $(, $lint:path)*) => {
-        #[expect(missing_docs, $($lint,)* reason = "generated; the .proto files say what it is")]
+        #[expect(missing_docs, $($lint,)* reason = "generated code; the .proto files document it")]
         pub mod $name {
             include!(concat!(env!("OUT_DIR"), "/", $file));
         }

@@ -13,7 +13,7 @@ macro_rules! refusals {
         #[doc(alias("rpctypes", "rejection"))]
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[non_exhaustive]
-        #[expect(missing_docs, reason = "the message of each is its documentation")]
+        #[expect(missing_docs, reason = "each variant is documented by its message")]
         pub enum Refusal {
             $($name,)*
         }

@@ -96,10 +96,10 @@ async fn page(at: SocketAddr) -> String {
         let request = "GET /metrics HTTP/1.1\r\nHost: kontiki\r\nConnection: close\r\n\r\n";
         stream.write_all(request.as_bytes()).expect("a request");
         let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("an answer");
+        stream.read_to_string(&mut answer).expect("a response");
         answer
     });
-    asked.await.expect("an answer")
+    asked.await.expect("a response")
 }
 
 /// Waits until `missing` finds nothing missing from a server's metrics.
@@ -143,7 +143,7 @@ fn all_metrics_used_by_dashboards_and_alerts_are_exported() {
         let leader = (0..3).find(|&at| cluster.server(at).is_leader()).expect("a leader");
         let mut client = cluster.client(leader).await;
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-        client.put(put).await.expect("an answer");
+        client.put(put).await.expect("a response");
         let at = cluster.server(leader).client_addresses()[0];
         let missing = |page: &str| -> Vec<String> {
             let wanted = MIXIN.iter().chain(OTHERS);

@@ -26,10 +26,10 @@ async fn send(to: SocketAddr, request: String) -> (u16, String, String) {
         stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
         stream.write_all(request.as_bytes()).expect("a request");
         let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("an answer");
+        stream.read_to_string(&mut answer).expect("a response");
         answer
     });
-    let answer = asked.await.expect("an answer");
+    let answer = asked.await.expect("a response");
     let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
     (status.expect("a status"), head.to_lowercase(), body.to_owned())
@@ -170,7 +170,7 @@ fn assert_each_has_help(body: &str) {
         assert!(help.is_some_and(|help| !help.trim().is_empty()), "{name} has no HELP:\n{body}");
         count += 1;
     }
-    assert!(40 < count, "{count} names were looked for");
+    assert!(40 < count, "only {count} names were checked");
 }
 
 /// The library's per-peer metrics are exported.
@@ -201,7 +201,7 @@ fn peer_queue_and_latency_metrics_are_exported() {
                 assert_each_has_help(&body);
                 break;
             }
-            assert!(began.elapsed() < PATIENCE, "not told:\n{body}");
+            assert!(began.elapsed() < PATIENCE, "not exported:\n{body}");
         }
         cluster.stop_all().await;
     });

@@ -37,8 +37,7 @@ fn serve(dir: &Path, ports: &[u16], peers: &str) -> Vec<Running> {
 async fn until_all_serve(endpoints: &[String]) {
     for endpoint in endpoints {
         let read = ["get", "ready", "--endpoints", endpoint];
-        until("a server that answers", async || kontiki(&read).status.success().then_some(()))
-            .await;
+        until("the server responds", async || kontiki(&read).status.success().then_some(())).await;
     }
 }
 
@@ -77,7 +76,10 @@ fn one_command_restores_a_whole_cluster() {
         let file = dir.path().join("backup.db");
         let (ports, peers, at) = plan();
         let servers = serve(&old, &ports, &peers);
-        until("it serves", async || says(&at[0], "put a 1").starts_with("OK").then_some(())).await;
+        until("the server is ready", async || {
+            says(&at[0], "put a 1").starts_with("OK").then_some(())
+        })
+        .await;
         let fifo = dir.path().join("fifo");
         assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
         let refused = says(&at[0], &format!("snapshot save {}", fifo.display()));
@@ -96,7 +98,7 @@ fn one_command_restores_a_whole_cluster() {
             let output = kontiki(&[&args[..], &[made.to_str().unwrap()], flags].concat());
             String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
         };
-        assert!(restore(&[]).contains("--initial-cluster"), "who are they?");
+        assert!(restore(&[]).contains("--initial-cluster"), "the members must be specified");
         assert!(restore(&["--initial-cluster", "n1,n2"]).contains("`n1` is not NAME=URL"));
         assert!(
             restore(&["--initial-cluster", "../n1=http://h:1"])
@@ -116,7 +118,10 @@ fn one_command_restores_a_whole_cluster() {
         fs::rename(&made, &new).unwrap();
         let _servers = serve(&new, &ports, &peers);
         until_all_serve(&at).await;
-        until("it serves", async || says(&at[2], "put b 2").starts_with("OK").then_some(())).await;
+        until("the server is ready", async || {
+            says(&at[2], "put b 2").starts_with("OK").then_some(())
+        })
+        .await;
         for at in &at {
             assert_eq!(says(at, "get --prefix --print-value-only "), "1\n2\n");
         }
@@ -165,13 +170,15 @@ fn a_new_cluster_is_restored_from_a_backup() {
         restore(shown, &new, &ports, &peers);
         let _servers = serve(&new, &ports, &peers);
         until_all_serve(&at).await;
-        until("it serves", async || says(&at[0], "put new 1").starts_with("OK").then_some(()))
-            .await;
+        until("the server is ready", async || {
+            says(&at[0], "put new 1").starts_with("OK").then_some(())
+        })
+        .await;
         for at in &at {
             assert_eq!(says(at, "get --prefix --print-value-only --sort-by=key "), "3\n2\n5\n1\n");
             assert_eq!(says(at, "user list"), "root\n");
         }
-        assert!(says(&at[1], "get a --rev 5").contains("compacted"), "there is no history");
+        assert!(says(&at[1], "get a --rev 5").contains("compacted"), "history is not restored");
         let after = says(&at[2], "get --prefix --sort-by=modify -w fields ");
         let versions = |text: &str| {
             let is_meant = |line: &&str| line.contains("Version") || line.contains("CreateRev");

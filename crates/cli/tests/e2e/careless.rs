@@ -78,7 +78,7 @@ async fn with_large_values() -> (Servers, Client) {
 
 /// Waits until all client memory is released, and asserts that it stays within the budget.
 async fn until_given_back(endpoint: &str, resident_before: u64) {
-    until("memory that is given back", async || {
+    until("client memory is released", async || {
         check_memory(endpoint, resident_before);
         (metric(endpoint, "kontiki_client_memory_bytes") == 0).then_some(())
     })
@@ -109,7 +109,7 @@ fn unread_responses_are_bounded() {
         let endpoint = servers.endpoint(servers.leader().await);
         let resident = metric(&endpoint, "process_resident_memory_bytes");
         let asked: Vec<TcpStream> = (0..40).map(|_| ask_for_everything(&endpoint)).collect();
-        until("answers that wait", async || {
+        until("responses are pending", async || {
             let held = metric(&endpoint, "kontiki_client_memory_bytes");
             (100_000_000 < held).then_some(())
         })

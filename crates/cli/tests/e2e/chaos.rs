@@ -20,8 +20,11 @@ fn acknowledged_writes_survive_kill_9_of_every_leader_and_of_all_at_once() {
             let leader = servers.leader().await;
             servers.kill(leader);
             let gap = load.resumed_after(Instant::now()).await;
-            eprintln!("round {round}: writes again after {gap:?}");
-            assert!(gap < GAP_MAX, "round {round}: no write for {gap:?} after the leader's death");
+            eprintln!("round {round}: writes resumed after {gap:?}");
+            assert!(
+                gap < GAP_MAX,
+                "round {round}: no write for {gap:?} after the leader was killed"
+            );
             pause(Duration::from_millis(300)).await;
             servers.start(leader);
             servers.until_ready(leader).await;
@@ -36,8 +39,8 @@ fn acknowledged_writes_survive_kill_9_of_every_leader_and_of_all_at_once() {
         load.resumed_after(Instant::now()).await;
         pause(Duration::from_millis(500)).await;
         let writes = load.finish().await;
-        eprintln!("{writes} acknowledged writes are there");
-        assert!(100 < writes, "only {writes} writes: this was no load");
+        eprintln!("{writes} acknowledged writes were verified");
+        assert!(100 < writes, "too little load: only {writes} writes");
     });
 }
 

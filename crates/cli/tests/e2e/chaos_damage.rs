@@ -31,7 +31,7 @@ fn a_flipped_byte_in_the_log_is_found_and_repaired() {
         // entries, so its vote must not elect a leader.
         servers.start(victim);
         servers.start(other);
-        until("a server that says that its log is damaged", async || {
+        until("the server reports its corrupt log", async || {
             servers.log(victim).contains("log is corrupt; this node").then_some(())
         })
         .await;
@@ -39,18 +39,18 @@ fn a_flipped_byte_in_the_log_is_found_and_repaired() {
         let mut client = servers.client(other).await;
         let read = client.get("k", None);
         let answer = tokio::time::timeout(Duration::from_secs(3), read).await;
-        assert!(!matches!(answer, Ok(Ok(_))), "a damaged server has voted");
+        assert!(!matches!(answer, Ok(Ok(_))), "a server with a corrupt log has voted");
 
         servers.start(third);
         servers.until_ready(victim).await;
         // Once repaired, it forms a quorum with either peer.
-        until("a server that is repaired", async || {
+        until("the server is repaired", async || {
             servers.log(victim).contains("repaired").then_some(())
         })
         .await;
         servers.kill(other);
         let gap = load.resumed_after(Instant::now()).await;
-        eprintln!("writes {gap:?} after the repaired server was needed");
+        eprintln!("writes resumed {gap:?} after the repaired server became needed for quorum");
         servers.start(other);
         servers.until_ready(other).await;
         load.finish().await;
@@ -63,7 +63,8 @@ fn assert_damage_is_told(log: &str, damaged: &Path, at: usize) {
     let told = lines.find(|line: &serde_json::Value| {
         line["level"] == "error" && line["file"] == damaged.to_str().unwrap()
     });
-    let told = told.unwrap_or_else(|| panic!("{} is not named:\n{log}", damaged.display()));
+    let told =
+        told.unwrap_or_else(|| panic!("{} is missing from the log:\n{log}", damaged.display()));
     let offset = usize::try_from(told["offset"].as_u64().unwrap()).unwrap();
     assert!(4096 <= offset && offset <= at && at - offset < 1 << 20, "byte {at}: {told}");
 }

@@ -33,7 +33,7 @@ fn a_server_exits_on_fsync_failure_and_recovers_after_a_restart() {
             let last = log.lines().last().unwrap();
             assert!(last.contains("Input/output error"), "{last}");
             let gap = load.resumed_after(moment).await;
-            eprintln!("writes again {gap:?} after the first failed fsync");
+            eprintln!("writes resumed {gap:?} after the first failed fsync");
             assert!(gap < GAP_MAX, "no write for {gap:?} after a disk failed");
             disks[victim].mend();
             servers.start(victim);
@@ -64,15 +64,15 @@ fn full_disks_block_only_writes_and_only_until_space_is_freed() {
         let leader = servers.leader().await;
         for victim in [(leader + 1) % 3, leader] {
             disks[victim].fill();
-            until("a server that is full", async || {
+            until("the server reports a full disk", async || {
                 servers.log(victim).contains(FULL).then_some(())
             })
             .await;
             let gap = load.resumed_after(Instant::now()).await;
-            eprintln!("one disk is full: writes go on after {gap:?}");
+            eprintln!("one disk is full: writes resumed after {gap:?}");
             assert!(gap < GAP_MAX, "no write for {gap:?} with one full disk");
             let endpoint = servers.endpoint((victim + 1) % 3);
-            until("an alarm that others hear of", async || {
+            until("the alarm reaches the peers", async || {
                 let output = kontiki(&["alarm", "list", "--endpoints", &endpoint]);
                 String::from_utf8(output.stdout).unwrap().contains(" alarm:NOSPACE").then_some(())
             })
@@ -85,8 +85,8 @@ fn full_disks_block_only_writes_and_only_until_space_is_freed() {
         load.stopped_for(Duration::from_secs(1)).await;
         disks.iter().for_each(FailingDisk::mend);
         let gap = load.resumed_after(Instant::now()).await;
-        eprintln!("all disks were full: writes again {gap:?} after they were freed");
-        assert!(gap < 2 * GAP_MAX, "no write for {gap:?} after there was space again");
+        eprintln!("all disks were full: writes resumed {gap:?} after space was freed");
+        assert!(gap < 2 * GAP_MAX, "no write for {gap:?} after space was freed");
         load.finish().await;
     });
 }

@@ -36,7 +36,7 @@ fn one_way_partitions_neither_stop_nor_split_the_cluster() {
                 links.cut((leader + from) % 3, (leader + to) % 3);
             }
             let gap = load.resumed_after(Instant::now() + Duration::from_millis(700)).await;
-            eprintln!("{shape}: writes again after {:?}", gap + Duration::from_millis(700));
+            eprintln!("{shape}: writes resumed after {:?}", gap + Duration::from_millis(700));
             assert!(gap < GAP_MAX, "{shape}: no write for {gap:?}");
             pause(Duration::from_millis(700)).await;
             links.mend();
@@ -45,6 +45,6 @@ fn one_way_partitions_neither_stop_nor_split_the_cluster() {
             }
         }
         let writes = load.finish().await;
-        assert!(100 < writes, "only {writes} writes: this was no load");
+        assert!(100 < writes, "too little load: only {writes} writes");
     });
 }

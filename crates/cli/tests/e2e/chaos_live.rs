@@ -30,7 +30,7 @@ async fn ask<T, E>(
     mut request: impl AsyncFnMut(Client) -> Result<T, E>,
 ) -> T {
     let mut turn = fastrand::usize(..endpoints.len());
-    until("an answer from any server", async || {
+    until("any server responds", async || {
         turn += 1;
         let client = client_of(&endpoints[turn % endpoints.len()]).await;
         time::timeout(TIMEOUT, request(client)).await.ok()?.ok()
@@ -77,7 +77,7 @@ fn check_event(seen: &mut Seen, event: &Event) {
     let (before, version) = seen.get(kv.key()).copied().unwrap_or_default();
     let told = event.prev_kv().map_or((0, 0), |pair| (pair.mod_revision(), pair.version()));
     let known = if version == 0 { (0, 0) } else { (before, version) };
-    assert_eq!(told, known, "another pair before the event of {}", kv.mod_revision());
+    assert_eq!(told, known, "wrong previous value in the event of {}", kv.mod_revision());
     let next = if event.event_type() == EventType::Put { version + 1 } else { 0 };
     assert_eq!(kv.version(), next, "{:?} at {}", kv.key_str(), kv.mod_revision());
     seen.insert(kv.key().to_vec(), (kv.mod_revision(), next));
@@ -96,7 +96,7 @@ async fn keep(endpoints: Vec<String>, lease: i64, goes_on: Rc<Cell<bool>>) -> In
             }
         });
         let is_kept = is_kept.await;
-        assert!(is_kept, "a lease has ended {:?} after its last renewal", renewed.elapsed());
+        assert!(is_kept, "a lease expired {:?} after its last renewal", renewed.elapsed());
         if !goes_on.get() {
             return asked;
         }
@@ -144,12 +144,12 @@ async fn check_turns(servers: &Servers, start: i64) {
             let kv = event.kv().unwrap();
             revision = kv.mod_revision();
             if holders.last().is_none_or(|holder| holder != kv.value()) {
-                assert!(!holders.iter().any(|it| it == kv.value()), "two held the lock at once");
+                assert!(!holders.iter().any(|it| it == kv.value()), "the lock had two holders");
                 holders.push(kv.value().to_vec());
             }
         }
     }
-    assert!(3 < holders.len(), "only {} had the lock", holders.len());
+    assert!(3 < holders.len(), "only {} clients acquired the lock", holders.len());
 }
 
 struct Leases {
@@ -190,10 +190,10 @@ impl Leases {
         let lived = first.unwrap().elapsed();
         let ttl = Duration::from_secs(TTL.unsigned_abs());
         assert!(ttl < lived || there == i64::try_from(self.ids.len()).unwrap(), "{there} left");
-        until("the leases end", async || (leased().await == 0).then_some(())).await;
+        until("the leases expire", async || (leased().await == 0).then_some(())).await;
         let lived = first.unwrap().elapsed();
-        eprintln!("leases of {ttl:?} ended within {lived:?} after their last renewal");
-        assert!(ttl < lived, "ended after {lived:?}");
+        eprintln!("leases of {ttl:?} expired within {lived:?} of their last renewal");
+        assert!(ttl < lived, "expired after {lived:?}");
     }
 }
 
@@ -265,7 +265,7 @@ fn leases_and_locks_survive_server_crashes() {
         goes_on.set(false);
         leases.end(&servers).await;
         for turn in turns {
-            assert_ne!(turn.await.unwrap(), 0, "one never got the lock");
+            assert_ne!(turn.await.unwrap(), 0, "a client never acquired the lock");
         }
         check_turns(&servers, start + 1).await;
     });

@@ -51,13 +51,13 @@ fn a_wiped_server_is_added_again_under_load() {
         servers.become_joiner(victim);
         servers.add_member(victim).await;
         let gap = load.resumed_after(Instant::now()).await;
-        assert!(gap < GAP_MAX, "no write for {gap:?} after the server came back");
+        assert!(gap < GAP_MAX, "no write for {gap:?} after the server rejoined");
 
         // It now forms a quorum with one other server.
         let other = (victim + 1) % 3;
         servers.kill(other);
         let gap = load.resumed_after(Instant::now()).await;
-        eprintln!("writes {gap:?} after the wiped server was needed");
+        eprintln!("writes resumed {gap:?} after the wiped server became needed for quorum");
         assert!(gap < GAP_MAX, "no write for {gap:?} with the wiped server's vote");
         servers.start(other);
         servers.until_ready(other).await;

@@ -35,7 +35,7 @@ fn store_corruption_is_detected_and_the_store_is_resynchronized() {
         flip_bytes(&store(&servers.data_dir(victim)));
 
         servers.start(victim);
-        until("an alarm that all hear of", async || {
+        until("the alarm reaches all members", async || {
             servers.log(victim).contains("quarantined the corrupt store").then_some(())
         })
         .await;
@@ -45,7 +45,7 @@ fn store_corruption_is_detected_and_the_store_is_resynchronized() {
         })
         .await;
         let endpoint = servers.endpoint(other);
-        until("an alarm that is over", async || {
+        until("the alarm is cleared", async || {
             let output = kontiki(&["alarm", "list", "--endpoints", &endpoint]);
             (output.status.success() && output.stdout.is_empty()).then_some(())
         })
@@ -71,7 +71,7 @@ fn flip_bytes(dir: &Path) {
     for &at in middle.iter().step_by(middle.len() / 8) {
         bytes[at] ^= 0x10;
     }
-    eprintln!("bytes of {} flip", path.display());
+    eprintln!("corrupting {}", path.display());
     fs::write(path, bytes).unwrap();
 }
 

@@ -97,8 +97,10 @@ fn a_server_with_a_wiped_disk_is_rejected_with_a_remedy() {
         servers.start(follower);
         // It waits to be replaced, and serves no requests.
         let advice = "different data directory; start it with that directory, or replace";
-        until("it says what to do", async || servers.log(follower).contains(advice).then_some(()))
-            .await;
+        until("the error includes a remedy", async || {
+            servers.log(follower).contains(advice).then_some(())
+        })
+        .await;
         assert!(servers.child(follower).try_wait().unwrap().is_none());
         // Its peers keep serving.
         let mut client = servers.client((follower + 1) % 3).await;
@@ -120,7 +122,7 @@ fn a_second_process_on_a_data_directory_is_rejected() {
         }
         let log = servers.dir.path().join("second.log");
         let mut second = spawn(&flags, File::create(&log).unwrap());
-        let status = end_of(&mut second, "the second process gives up").await;
+        let status = end_of(&mut second, "the second process exits").await;
         assert_eq!(status.code(), Some(1));
         let log = fs::read_to_string(log).unwrap();
         let last = log.lines().last().unwrap();
@@ -145,7 +147,7 @@ fn a_server_does_not_block_on_its_log_output() {
         servers.until_ready(0).await;
         servers.client(0).await.put("k", "v", None).await.unwrap();
         signal(&server, Signal::TERM);
-        assert!(end_of(&mut server, "it ends all the same").await.success());
+        assert!(end_of(&mut server, "the server exits despite its blocked output").await.success());
     });
 }
 

@@ -76,7 +76,7 @@ fn endpoint_command_output_matches_etcdctl() {
         let cells: Vec<Vec<&str>> = status.lines().map(|line| line.split(", ").collect()).collect();
         assert!(cells.len() == 3 && cells.iter().all(|cells| cells.len() == 16), "{status}");
         assert_eq!(cells.iter().filter(|cells| cells[8] == "true").count(), 1, "{status}");
-        until("all have applied it", async || {
+        until("all servers have applied the write", async || {
             let hashes = ask(at, &["endpoint", "hashkv", "--cluster", "--rev=1"]);
             let hashes: Vec<&str> =
                 hashes.lines().filter_map(|line| line.split_once(", ")).map(|(_, it)| it).collect();
@@ -227,10 +227,10 @@ fn a_lock_survives_the_loss_of_its_server_and_stays_exclusive() {
         let mut second = lock(&[&all, "--", "echo", "next"]);
         tokio::time::sleep(Duration::from_secs(4)).await;
         assert!(first.0.try_wait().unwrap().is_none(), "the lock was lost with one server");
-        assert!(second.0.try_wait().unwrap().is_none(), "two have the lock");
+        assert!(second.0.try_wait().unwrap().is_none(), "the lock has two holders");
         signal(&first.0, Signal::TERM);
         assert_eq!(first.lines(1), ["end"]);
-        assert_eq!(end_of(&mut first.0, "the first ends").await.code(), Some(3));
+        assert_eq!(end_of(&mut first.0, "the first holder exits").await.code(), Some(3));
         assert_eq!(second.lines(1), ["next"]);
         servers.start(0);
         servers.until_ready(0).await;
@@ -244,8 +244,8 @@ fn a_lock_survives_the_loss_of_its_server_and_stays_exclusive() {
         assert_eq!(next.lines(1), ["next"]);
         // An exited process has no command line.
         let command_line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        assert!(command_line.is_empty(), "two had the lock");
-        assert_eq!(end_of(&mut alone.0, "it says that it has lost").await.code(), Some(1));
+        assert!(command_line.is_empty(), "the lock had two holders");
+        assert_eq!(end_of(&mut alone.0, "the holder reports the lost lock").await.code(), Some(1));
     });
 }
 
@@ -336,7 +336,7 @@ fn a_lost_quorum_is_shown_and_logged() {
         servers.start(0);
         let endpoint = servers.endpoint(0);
         let args = ["status", "--cluster", "--endpoints", &endpoint];
-        let (shown, told) = until("a server that says how it is", async || {
+        let (shown, told) = until("the server reports its status", async || {
             let output = kontiki(&args);
             let (shown, told) =
                 (String::from_utf8(output.stdout), String::from_utf8(output.stderr));
@@ -353,7 +353,10 @@ fn a_lost_quorum_is_shown_and_logged() {
         let begin = "no leader: a quorum is down";
         until("a warning", async || servers.log(0).contains(begin).then_some(())).await;
         servers.start(1);
-        until("its end", async || servers.log(0).contains("a leader again").then_some(())).await;
+        until("the recovery is logged", async || {
+            servers.log(0).contains("a leader again").then_some(())
+        })
+        .await;
         assert_eq!(servers.log(0).matches(begin).count(), 1, "{}", servers.log(0));
     });
 }
@@ -374,7 +377,7 @@ fn a_removed_server_shuts_down_cleanly() {
         assert_eq!(&state[..length], b"READY=1");
 
         ask(&servers.endpoint(0), &["members", "remove", "n3"]);
-        let status = end_of(servers.child(2), "a removed server ends").await;
+        let status = end_of(servers.child(2), "the removed server exits").await;
         assert_eq!(status.code(), Some(0));
         let log = servers.log(2);
         let last = log.lines().last().unwrap_or_default();

@@ -55,7 +55,7 @@ impl Dev {
 
     /// The process IDs of all servers, in order of their names.
     async fn pids(&self, count: usize) -> Vec<i32> {
-        until("all servers have told their pids", async || {
+        until("all servers have reported their process IDs", async || {
             let printed = self.printed();
             let pids: Vec<i32> = (1..=count)
                 .filter_map(|number| {
@@ -107,7 +107,7 @@ fn dev_serves_survives_a_leader_crash_and_restarts_with_its_data() {
         let pid: i32 = line.split_whitespace().nth(2).unwrap().parse().unwrap();
         kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
         let killed = Instant::now();
-        until("a write after the leader's death", async || {
+        until("a write succeeds after the leader is killed", async || {
             let put =
                 kontiki(&["put", "a", "b", "--endpoints", &all, "--command-timeout", "500ms"]);
             put.status.success().then_some(())
@@ -260,7 +260,7 @@ fn servers_do_not_outlive_a_dev_that_is_killed() {
         let mut dev = Dev::start(&dir.path().join("output"), &args);
         let pids = dev.pids(3).await;
         dev.child.kill().unwrap();
-        until("all servers are gone", async || {
+        until("all servers have exited", async || {
             pids.iter().all(|&pid| !is_alive(pid)).then_some(())
         })
         .await;

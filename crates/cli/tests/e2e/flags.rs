@@ -249,7 +249,7 @@ fn a_port_in_use_is_reported_with_its_flag() {
         assert!(told.contains(&format!("{flag}: cannot ")), "{told}");
         assert!(told.contains(&taken.to_string()) && told.contains("in use"), "{told}");
         let identity = dir.path().join("data/member/raft/identity");
-        assert!(!identity.exists(), "it would be a cluster of its own for ever");
+        assert!(!identity.exists(), "a failed start must not bootstrap a cluster");
     }
 }
 

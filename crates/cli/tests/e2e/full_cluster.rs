@@ -34,7 +34,7 @@ fn full_servers_accept_deletions_and_compaction() {
         restart(&mut servers).await;
 
         for index in 0..3 {
-            until("alarms of all members, at each of them", async || {
+            until("every member lists the alarms of all members", async || {
                 let alarms = alarms(&servers, index);
                 (alarms.iter().filter(|line| line.contains(" alarm:NOSPACE")).count() == 3)
                     .then_some(())
@@ -68,7 +68,8 @@ fn full_servers_accept_deletions_and_compaction() {
         restart(&mut servers).await;
         let mut client = servers.client(1).await;
         until("a put", async || client.put("a", "3", None).await.ok()).await;
-        until("an end of all alarms", async || alarms(&servers, 2).is_empty().then_some(())).await;
+        until("all alarms are cleared", async || alarms(&servers, 2).is_empty().then_some(()))
+            .await;
     });
 }
 

@@ -58,8 +58,10 @@ impl Server {
     }
 
     async fn until_ready(&self) {
-        until("it serves", async || self.says("put ready yes").starts_with("OK").then_some(()))
-            .await;
+        until("the server is ready", async || {
+            self.says("put ready yes").starts_with("OK").then_some(())
+        })
+        .await;
         self.says("del ready");
     }
 
@@ -143,7 +145,7 @@ impl Running {
     }
 
     async fn until_it_follows(&self) {
-        until("it follows", async || {
+        until("the import replicates changes", async || {
             self.read("err").contains("Following the source").then_some(())
         })
         .await;
@@ -211,8 +213,8 @@ fn a_live_cluster_is_imported_and_kept_in_sync() {
         // Long enough for the short lease to expire at the destination unless it is renewed there.
         let renewals = || owner.read("out").lines().count();
         let before = renewals();
-        until("it is renewed", async || (before + 4 < renewals()).then_some(())).await;
-        assert!(to.says("get short").contains("v"), "its lease has ended at the destination");
+        until("the lease is renewed", async || (before + 4 < renewals()).then_some(())).await;
+        assert!(to.says("get short").contains("v"), "the lease has expired at the destination");
         writing.abort();
         let told = import.change_over().await;
         assert!(told.starts_with("The clusters match: "), "{told}");
@@ -273,7 +275,7 @@ fn resumes_and_survives_compaction(flags: &'static [&'static str], resumed: &str
         // The same command resumes the import. An import from another source is rejected.
         let third = Server::start(dir.path().join("third"), &[]).await;
         let refused = Running::import(&third, &to, &["--once"]);
-        until("it is refused", async || {
+        until("the request is rejected", async || {
             refused.read("err").contains("an unfinished import of another cluster").then_some(())
         })
         .await;
@@ -443,17 +445,19 @@ fn a_mirror_replicates_writes() {
         let args = ["make-mirror", &destination, "--endpoints", &source];
         let mirror =
             Running::start(&[&args[..], &["--prefix=app/", "--dest-prefix=copy/"]].concat());
-        until("it is copied", async || (to.says("get copy/2") == "copy/2\nb\n").then_some(()))
+        until("the key is copied", async || (to.says("get copy/2") == "copy/2\nb\n").then_some(()))
             .await;
         from.says("del app/1");
         from.says("put app/3 e");
-        until("it is repeated", async || (to.says("get copy/3") == "copy/3\ne\n").then_some(()))
-            .await;
+        until("the write is mirrored", async || {
+            (to.says("get copy/3") == "copy/3\ne\n").then_some(())
+        })
+        .await;
         assert_eq!(to.says("get --prefix --print-value-only "), "b\ne\nd\n");
         assert_eq!(mirror.change_over().await, "4\n");
 
         let itself = Running::start(&["make-mirror", &source, "--endpoints", &source]);
-        until("it is refused", async || {
+        until("the request is rejected", async || {
             itself.read("err").contains("refer to the same cluster").then_some(())
         })
         .await;

@@ -283,7 +283,7 @@ async fn check_presence(endpoints: &[String], acknowledged: &[Acknowledged]) {
         let client = client_of(endpoint).await;
         // After one linearizable read, the server has applied all acknowledged writes. If it had
         // lost its store, it serves local reads slightly later.
-        until("a server that answers", async || {
+        until("the server responds", async || {
             let mut client = client.clone();
             client.get("caught up?", None).await.ok()?;
             let local = GetOptions::new().with_serializable();

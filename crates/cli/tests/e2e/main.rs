@@ -3,8 +3,8 @@
 //!
 //! The `slow-tests` feature adds the tests that take minutes, and enforces time limits.
 
-#![expect(clippy::unwrap_used, reason = "a test fails where it is surprised")]
-#![expect(clippy::print_stderr, reason = "what the servers logged belongs to a failure")]
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
+#![expect(clippy::print_stderr, reason = "failures include the server logs")]
 #![cfg_attr(not(feature = "slow-tests"), expect(dead_code, reason = "helpers of the slow tests"))]
 
 mod alert_rules;

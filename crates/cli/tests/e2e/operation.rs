@@ -34,7 +34,7 @@ fn a_slow_request_logs_its_latency_breakdown() {
         let mut client = servers.client(leader).await;
         client.put("config/a", "a secret", None).await.unwrap();
         disks.iter().for_each(FailingDisk::mend);
-        let line = until("a line about it", async || {
+        let line = until("the slow request is logged", async || {
             slow_requests(&servers, leader).into_iter().find(|line| line["key"] == "config/a")
         })
         .await;

@@ -6,7 +6,7 @@ use crate::servers::{Servers, kontiki, run, shared, until};
 
 /// Waits until the server responds, and returns its cluster ID.
 async fn cluster_id(servers: &Servers, index: usize) -> u64 {
-    until("it answers", async || {
+    until("the server responds", async || {
         let status = servers.client(index).await.status().await.ok()?;
         Some(status.header()?.cluster_id())
     })
@@ -50,7 +50,7 @@ fn a_survivor_is_rebuilt_as_a_single_member_cluster() {
         client.put("alone", "yes", None).await.unwrap();
         assert_eq!(client.member_list().await.unwrap().members().len(), 1);
         let new_id = cluster_id(&servers, 0).await;
-        assert_ne!(new_id, old_id, "what is left of the old cluster is another one");
+        assert_ne!(new_id, old_id, "the rebuilt cluster has a new ID");
 
         // The others come back as new members.
         servers.mark_removed(1);

@@ -81,7 +81,7 @@ fn assert_servers_open(archive: &[u8]) {
         let (seen, old, compacted) = (read("seen"), read("old"), read("compacted"));
         let forgotten = compacted.trim().parse::<u64>().unwrap() - 1;
         let [now, then, refusal] = seen.lines().take(3).collect::<Vec<_>>()[..] else {
-            panic!("three answers");
+            panic!("three responses");
         };
 
         for index in 0..3 {
@@ -92,8 +92,8 @@ fn assert_servers_open(archive: &[u8]) {
             let at = servers.endpoint(index);
             let all = ["get", "--prefix", "", "-w", "json"];
             let at_revision = |revision: &str| ask(&at, &[&all[..], &["--rev", revision]].concat());
-            assert!(ask(&at, &all) == now, "n{}: other keys than before", index + 1);
-            assert!(at_revision(old.trim()) == then, "n{}: another history", index + 1);
+            assert!(ask(&at, &all) == now, "n{}: the keys differ", index + 1);
+            assert!(at_revision(old.trim()) == then, "n{}: the history differs", index + 1);
             let refused = at_revision(&forgotten.to_string());
             assert!(refused.contains(refusal), "n{}: {refused}", index + 1);
             servers.stop(index).await;
@@ -157,7 +157,7 @@ fn a_rolling_upgrade_and_downgrade_succeed_under_load() {
         until_level(&servers, CURRENT_LEVEL).await;
         let writes = load.finish().await;
         Box::pin(outlive_restarts(&mut servers)).await;
-        assert!(100 < writes, "only {writes} writes: this was no load");
+        assert!(100 < writes, "too little load: only {writes} writes");
     });
 }
 
@@ -175,7 +175,7 @@ async fn outlive_restarts(servers: &mut Servers) {
         let (mut keeper, mut renewed) = client.lease_keep_alive(lease).await.unwrap();
         keeper.keep_alive().await.unwrap();
         let left = renewed.message().await.unwrap().unwrap().ttl();
-        assert_eq!(left, LEASE_SECONDS, "the lease has ended at n{}", index + 1);
+        assert_eq!(left, LEASE_SECONDS, "the lease has expired at n{}", index + 1);
         assert_eq!(client.get("held", None).await.unwrap().kvs().len(), 1);
     }
     client.lease_revoke(lease).await.unwrap();
@@ -219,7 +219,7 @@ fn upgrading_the_last_server_raises_the_feature_level_and_prevents_downgrades() 
         servers.stop(0).await;
         set(&mut servers, 0, "1");
         servers.start(0);
-        let ended = end_of(servers.child(0), "a server that the cluster has outgrown").await;
+        let ended = end_of(servers.child(0), "a server below the cluster's feature level").await;
         assert_eq!(ended.code(), Some(1));
         let log = servers.log(0);
         assert!(log.lines().last().unwrap().contains("cannot be lowered"), "{log}");
@@ -251,7 +251,7 @@ fn feature_level(servers: &Servers, index: usize) -> Option<u64> {
 async fn lead(servers: &Servers, index: usize) {
     let status = servers.client(index).await.status().await.unwrap();
     let id = status.header().unwrap().member_id();
-    until("the server leads", async || {
+    until("the server is the leader", async || {
         let leader = servers.leader().await;
         if leader != index {
             // The transfer is rejected while the server lags, so retry.

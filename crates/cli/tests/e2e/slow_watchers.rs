@@ -66,7 +66,7 @@ fn slow_and_vanished_watchers_hold_a_bounded_number_of_events() {
         assert_eq!(seen, written);
 
         drop(slow);
-        until("nothing is held for watchers", async || {
+        until("watcher memory is released", async || {
             let held = ["etcd_debugging_mvcc_watcher_total", "kontiki_client_memory_bytes"];
             (held.map(|name| metric(&endpoint, name)) == [0, 0] && pending() == 0).then_some(())
         })
@@ -101,7 +101,7 @@ fn history_is_read_no_faster_than_the_client_consumes_it() {
                 taken += 1;
             }
             let read = metric(&servers.endpoint(0), "etcd_debugging_mvcc_events_total");
-            assert!(read <= taken + IN_FLIGHT_MAX, "{read} events are read, {taken} taken");
+            assert!(read <= taken + IN_FLIGHT_MAX, "{read} events were read, {taken} consumed");
         }
     });
 }

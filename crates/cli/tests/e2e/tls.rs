@@ -32,12 +32,12 @@ fn commands_use_tls_and_report_tls_errors() {
         let ca = first.join("data/tls/client/ca.crt");
         let ca = ca.to_str().unwrap();
         let secure = format!("127.0.0.1:{secure}");
-        until("it serves", async || {
+        until("the server is ready", async || {
             let put = ["put", "k", "v", "--endpoints", &secure, "--cacert", ca];
             kontiki(&put).status.success().then_some(())
         })
         .await;
-        until("the other one does", async || {
+        until("the other server is ready", async || {
             let at = format!("127.0.0.1:{plain}");
             kontiki(&["put", "k", "v", "--endpoints", &at]).status.success().then_some(())
         })
@@ -86,8 +86,8 @@ fn a_rejected_client_certificate_is_reported_with_cause_and_remedy() {
             let output = kontiki(&args);
             (output.status.success(), String::from_utf8(output.stderr).unwrap())
         };
-        until("it serves", async || get(ports[0], Some(&ours)).0.then_some(())).await;
-        until("the other one does", async || {
+        until("the server is ready", async || get(ports[0], Some(&ours)).0.then_some(())).await;
+        until("the other server is ready", async || {
             get(ports[1], Some(&ours)).1.contains("rejected our").then_some(())
         })
         .await;
@@ -143,7 +143,8 @@ fn users_are_created_and_authentication_is_required() {
             let output = kontiki(&args);
             String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
         };
-        until("it serves", async || says("put app/1 v").starts_with("OK").then_some(())).await;
+        until("the server is ready", async || says("put app/1 v").starts_with("OK").then_some(()))
+            .await;
         for (line, said) in [
             (
                 "auth enable",

@@ -136,7 +136,7 @@ pub enum Event {
 /// An instruction for the driver, which can execute it immediately. Writes and applies must keep
 /// their order. Only messages may be dropped.
 #[derive(Debug)]
-#[must_use = "actions do nothing unless the host executes them"]
+#[must_use = "actions do nothing unless the driver executes them"]
 #[expect(clippy::exhaustive_enums, reason = "a driver must handle every action")]
 pub enum Action {
     /// Send a message.

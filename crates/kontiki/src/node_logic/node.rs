@@ -46,7 +46,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Report job results with [`Node::on_log`], [`on_apply`](Node::on_apply),
 /// [`on_stored`](Node::on_stored) and [`on_snapshot`](Node::on_snapshot), and transfer results with
 /// [`Event::SnapshotSent`]. No actions follow `Stop`.
-#[must_use = "actions do nothing unless the host executes them"]
+#[must_use = "actions do nothing unless the driver executes them"]
 #[expect(clippy::exhaustive_enums, reason = "a driver must handle every action")]
 pub enum NodeAction<S: StateMachine, W> {
     Send(Envelope),

@@ -36,7 +36,7 @@ async fn a_killed_leader_is_replaced_and_catches_up_after_a_restart() {
     nodes[1].propose("still without it").await.unwrap();
 
     let back = cluster.start(id).await;
-    let count = eventually("it has caught up", || async {
+    let count = eventually("the node has caught up", || async {
         let count = back.read(|list| list.0.len()).await.unwrap();
         (count == 3).then_some(count)
     })
@@ -62,7 +62,7 @@ async fn a_partitioned_leader_is_replaced_and_its_log_is_truncated() {
         let node = nodes[old].clone();
         async move { node.propose("unheard").await }
     });
-    eventually("it is in the log of the old leader alone", || async {
+    eventually("only the old leader has the entry", || async {
         (last < nodes[old].status().await.unwrap().last.index).then_some(())
     })
     .await;
@@ -72,7 +72,7 @@ async fn a_partitioned_leader_is_replaced_and_its_log_is_truncated() {
     nodes[0].propose("without it").await.unwrap();
 
     switches[old].set(false);
-    let cut = eventually("its log is that of the others", || async {
+    let cut = eventually("the log matches those of the peers", || async {
         cut_off.status().await.unwrap().last_cut
     })
     .await;

@@ -56,7 +56,7 @@ async fn a_sole_member_does_not_wait_for_removed_peers() {
     for count in 0..20 {
         node.propose(format!("number {count:04} of them")).await.unwrap();
     }
-    eventually("it is forgotten", || async {
+    eventually("the log is purged", || async {
         (fs::metadata(&peers).unwrap().len() < before).then_some(())
     })
     .await;
@@ -74,7 +74,7 @@ fn one_more() -> ChangeSet {
 }
 
 pub(crate) async fn is_repaired<S: StateMachine>(node: &Raft<S>) {
-    eventually("its log is whole", || async {
+    eventually("the log is repaired", || async {
         node.status().await.unwrap().damaged.is_none().then_some(())
     })
     .await;
@@ -179,7 +179,10 @@ async fn the_membership_is_unknown_until_a_corrupt_log_is_repaired() {
     let _second = start(2).await.unwrap();
     let _third = start(3).await.unwrap();
     is_repaired(&first).await;
-    eventually("it is reported", || async { recorded.lock().unwrap().first().copied() }).await;
+    eventually("the membership is reported", || async {
+        recorded.lock().unwrap().first().copied()
+    })
+    .await;
     assert_eq!(recorded.lock().unwrap()[0], 4);
     assert_eq!(first.snapshot_now().await.unwrap().membership.members.len(), 4);
 }

@@ -151,7 +151,7 @@ async fn a_cluster_runs_on_a_custom_transport_and_clock() {
     let add = Change::AddLearner { address, context, auto_promote: false };
     nodes[0].change_membership(ChangeSet::one(add)).await.unwrap();
     let fourth =
-        eventually("the newcomer is known", || async { joiner().start().await.ok() }).await;
+        eventually("the new member is known", || async { joiner().start().await.ok() }).await;
     assert_eq!(fourth.identity().id, NodeId(4));
     assert_eq!(fourth.read(|list| list.0.len()).await.unwrap(), 3);
 }

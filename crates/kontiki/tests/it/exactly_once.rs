@@ -173,7 +173,7 @@ async fn commands_of_one_session_can_run_concurrently() {
     while let Some(result) = tasks.join_next().await {
         result.unwrap();
     }
-    eventually("all have them", || async {
+    eventually("all nodes have applied the commands", || async {
         let len = nodes[2].read(|list| list.0.len()).await.ok()?;
         (len == 100).then_some(())
     })

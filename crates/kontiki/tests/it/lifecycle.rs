@@ -242,7 +242,7 @@ async fn a_lagging_follower_catches_up_from_the_stored_log() {
         nodes[0].propose(vec![count; 1000]).await.unwrap();
     }
     let back = cluster.start(id).await;
-    let list = eventually("it has caught up", || async {
+    let list = eventually("the node has caught up", || async {
         let list = back.read_stale(|list| list.0.clone()).await.unwrap();
         (list.len() == 200).then_some(list)
     })

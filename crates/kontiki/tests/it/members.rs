@@ -39,7 +39,7 @@ fn at<'a>(membership: &'a Membership, address: &str) -> &'a Member {
 }
 
 async fn holds(node: &Raft<List>, count: usize) {
-    eventually("it has caught up", || async {
+    eventually("the node has caught up", || async {
         let len = node.read_stale(|list| list.0.len()).await.unwrap();
         (len == count).then_some(())
     })
@@ -47,7 +47,7 @@ async fn holds(node: &Raft<List>, count: usize) {
 }
 
 async fn voters(node: &Raft<List>, count: usize) -> Membership {
-    eventually("there are as many voters", || async {
+    eventually("the voter count matches", || async {
         let membership = node.status().await.unwrap().membership;
         (!membership.is_joint() && membership.voters().count() == count).then_some(membership)
     })
@@ -127,7 +127,7 @@ async fn a_learner_is_promoted_manually_demoted_and_removed() {
     holds(&second, 1).await;
     // The learner forwards the request to the leader.
     let promote = || second.change_membership(ChangeSet::one(Change::Promote(id)));
-    let membership = eventually("it is promoted", || async { promote().await.ok() }).await;
+    let membership = eventually("the learner is promoted", || async { promote().await.ok() }).await;
     assert_eq!(membership.voters().count(), 2);
     assert!(!membership.is_joint());
 

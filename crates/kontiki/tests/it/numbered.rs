@@ -75,7 +75,7 @@ async fn retried_elsewhere(is_through_leader: bool) {
     let node = nodes[dies].clone();
     let client = tokio::spawn(async move { node.propose_numbered(&command).await });
     for at in [first, second] {
-        eventually("it is applied where it is not answered", || async {
+        eventually("the peers have applied the command", || async {
             let len = nodes[at].read_stale(|gated| gated.list.0.len()).await.unwrap();
             (len == 1).then_some(())
         })

@@ -227,8 +227,8 @@ async fn a_follower_that_needs_purged_entries_receives_a_snapshot() {
     fill(&nodes[at], 400).await;
     let start = purged(&nodes[leader(&nodes).await]).await;
 
-    let back = eventually("it starts", || async { short(id).start().await.ok() }).await;
-    eventually("it has caught up", || async {
+    let back = eventually("the node starts", || async { short(id).start().await.ok() }).await;
+    eventually("the node has caught up", || async {
         let len = back.read_stale(|list| list.0.len()).await.unwrap();
         (len == 400).then_some(())
     })
@@ -238,7 +238,7 @@ async fn a_follower_that_needs_purged_entries_receives_a_snapshot() {
 
     // State installed from a snapshot survives a restart.
     back.shutdown().await.unwrap();
-    let back = eventually("it starts", || async { short(id).start().await.ok() }).await;
+    let back = eventually("the node starts", || async { short(id).start().await.ok() }).await;
     assert_eq!(back.read(|list| list.0.len()).await.unwrap(), 400);
     nodes[0].propose("and on").await.unwrap();
     eventually("the follower has caught up", || async {
@@ -308,8 +308,8 @@ async fn a_snapshot_waits_for_space() {
     let machine = &machine;
 
     machine.1.store(true, Ordering::Relaxed);
-    let back = eventually("it starts", || start(id, machine)).await;
-    eventually("the snapshot has come", || async {
+    let back = eventually("the node starts", || start(id, machine)).await;
+    eventually("the snapshot is received", || async {
         (Index(100) < back.status().await.unwrap().log_start.index).then_some(())
     })
     .await;
@@ -323,7 +323,7 @@ async fn a_snapshot_waits_for_space() {
     // After a restart, the log starts after the state machine's applied index, and the disk is
     // still full.
     back.shutdown().await.unwrap();
-    let back = eventually("it starts", || start(id, machine)).await;
+    let back = eventually("the node starts", || start(id, machine)).await;
     assert!(back.status().await.unwrap().needs_snapshot.is_some());
     let refused = back.read_stale(len).await.unwrap_err();
     assert!(matches!(refused, ReadError::Rejected(Rejection::NoState)), "{refused}");
@@ -395,7 +395,7 @@ async fn an_idle_leader_replaces_a_corrupt_snapshot() {
     bytes[middle] ^= 1;
     fs::write(&path, bytes).unwrap();
 
-    let _back = eventually("it starts", || start_persistent(&cluster, id, &machine)).await;
+    let _back = eventually("the node starts", || start_persistent(&cluster, id, &machine)).await;
     eventually("the follower has caught up", || async {
         (machine.0.lock().unwrap().1.len() == 400).then_some(())
     })
@@ -406,7 +406,7 @@ async fn an_idle_leader_replaces_a_corrupt_snapshot() {
 async fn a_persistent_machine_keeps_no_snapshot_that_the_log_has_passed() {
     let cluster = Cluster::new(3);
     let (mut nodes, id, machine) = leave_one_behind(&cluster).await;
-    nodes.push(eventually("it starts", || start_persistent(&cluster, id, &machine)).await);
+    nodes.push(eventually("the node starts", || start_persistent(&cluster, id, &machine)).await);
     eventually("the follower has caught up", || async {
         (machine.0.lock().unwrap().1.len() == 400).then_some(())
     })

@@ -100,7 +100,7 @@ async fn nodes_with_certificates_replicate_and_others_are_rejected() {
     nodes.pop().unwrap().shutdown().await.unwrap();
     let started = cluster.builder(3).tls(tls).start().await;
     let third = started.map_err(|error: StartError| error.to_string()).unwrap();
-    eventually("it has caught up", || async {
+    eventually("the node has caught up", || async {
         let len = third.read_stale(|list| list.0.len()).await.unwrap();
         tokio::time::sleep(Duration::from_millis(1)).await;
         (len == 1).then_some(())

@@ -521,7 +521,7 @@ mod tests {
         config.name = "d".to_owned();
         config.initial_advertise_peer_urls = vec!["http://h4:2380".to_owned()];
         let Birth::Joiner { others } = config.check(false).unwrap().birth else {
-            panic!("it joins")
+            panic!("expected a joining server")
         };
         assert_eq!(others.len(), 3);
         config.initial_cluster = "d=http://h4:2380".to_owned();

@@ -89,7 +89,7 @@ pub struct ServerOptions {
 
 /// The history retention policy for auto-compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "etcd's flag fixes the list")]
+#[expect(clippy::exhaustive_enums, reason = "etcd's flag defines the variants")]
 pub enum AutoCompaction {
     /// Retains this much time. If the retention exceeds an hour, compaction runs hourly.
     Periodic(Duration),

@@ -331,7 +331,7 @@ mod tests {
         let charge = share.take(10 * MIB).await.unwrap();
         assert_eq!(budget.usage(), (80 * MIB, 10 * MIB));
         let mut response = share.hold(Bytes::from(vec![7; 4 * MIB]), charge);
-        assert_eq!(budget.usage().1, 4 * MIB, "it took less than was feared");
+        assert_eq!(budget.usage().1, 4 * MIB, "the charge shrinks to the response size");
         let last = response.split_off(4 * MIB - 1);
         drop(response);
         assert_eq!(budget.usage().1, 4 * MIB);
@@ -346,7 +346,7 @@ mod tests {
         let mut taken = Vec::new();
         for share in &greedy[..3] {
             taken.push(share.take(20 * MIB).await.unwrap());
-            assert!(share.try_take(1).is_none(), "this connection has its part");
+            assert!(share.try_take(1).is_none(), "the connection is at its limit");
         }
         let refused = greedy[3].take(20 * MIB).await.unwrap_err();
         assert_eq!(refused, Refusal::TooManyRequests);
@@ -361,7 +361,7 @@ mod tests {
         let watchers: Vec<Share> = (0..100).map(|_| budget.share()).collect();
         let held: Vec<_> =
             watchers.iter().filter_map(|share| share.try_take_for_stream(MIB)).collect();
-        assert_eq!(held.len(), 60, "all that there is for what is large");
+        assert_eq!(held.len(), 60, "streams fill the large pool only");
         assert!(budget.share().take(SMALL_BYTES_MAX).await.is_ok());
     }
 
@@ -436,7 +436,7 @@ mod tests {
     async fn a_client_that_does_not_read_its_responses_is_stalled() {
         let share = budget().share();
         let is_stalled = async |timeout| time::timeout(timeout, share.stalled()).await.is_ok();
-        assert!(!is_stalled(STALL_TIMEOUT * 5).await, "nothing waits for it");
+        assert!(!is_stalled(STALL_TIMEOUT * 5).await, "no response is pending");
         let charge = share.take(MIB).await.unwrap();
         let response = share.hold(Bytes::from(vec![7; MIB]), charge);
         assert!(!is_stalled(STALL_TIMEOUT / 2).await);

@@ -78,14 +78,14 @@ mod tests {
         let sent = freeze(first);
         let part = sent.slice(2..);
         drop(sent);
-        assert_ne!(take(20_000).as_ptr(), place, "a part of it is still to be sent");
+        assert_ne!(take(20_000).as_ptr(), place, "a slice of the buffer is still in use");
         drop(part);
         let mut again = take(15_000);
         assert_eq!((again.as_ptr(), again.len()), (place, 0));
         again.put_slice(&[7; 15_000]);
         again.advance(14_000);
         give_back(again);
-        assert_eq!(take(20_000).as_ptr(), place, "all of it counts again");
+        assert_eq!(take(20_000).as_ptr(), place, "the full capacity is reclaimed");
     }
 
     #[test]
@@ -97,6 +97,6 @@ mod tests {
         }
         (0..100).for_each(|_| give_back(BytesMut::with_capacity(8 << 10)));
         assert_eq!(kept(), POOLED_MAX);
-        assert!(take(100).capacity() <= 200, "a small answer holds no large buffer");
+        assert!(take(100).capacity() <= 200, "a small response must not use a large buffer");
     }
 }

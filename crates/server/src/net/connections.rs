@@ -265,7 +265,7 @@ mod tests {
         assert!(connect(&connections).await.is_none(), "all are busy");
         drop((busy, call));
         assert!(connect(&connections).await.is_some());
-        assert!(!must_go(&next), "its call ended last");
+        assert!(!must_go(&next), "its request ended last");
         assert_eq!(clients.iter().filter(|client| must_go(client)).count(), 1);
     }
 

@@ -458,7 +458,7 @@ mod tests {
         let (mut filter, mut out) = (Filter::default(), BytesMut::new());
         filter.push(&endless, &mut out);
         assert!(matches!(filter.position, Position::Open));
-        assert_eq!(out, endless, "and so h2 ends the connection");
+        assert_eq!(out, endless, "h2 must close the connection");
 
         let field = (b"token".to_vec(), vec![b'x'; 4000]);
         let mut block = Encoder::new().encode([(&field.0[..], &field.1[..])]);

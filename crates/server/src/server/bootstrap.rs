@@ -251,7 +251,7 @@ mod tests {
         };
         assert!(!is_refused(config("n2", "http://h2:2380", BOTH)));
         assert!(is_refused(config("n1", "http://h1:2380", BOTH)));
-        assert!(is_refused(config("n1", "http://h9:1", BOTH)), "it has moved, too");
+        assert!(is_refused(config("n1", "http://h9:1", BOTH)), "also with a new address");
         // The member was renamed and moved, and all flags agree on its new name and address.
         let all = "n1=http://h1:2380,b=http://h9:2380";
         assert!(!is_refused(config("b", "http://h9:2380", all)));
@@ -269,12 +269,12 @@ mod tests {
         for card in [None, Some(&card("n2"))] {
             assert!(!moved("http://h2:2380", card));
             assert!(!moved("http://h2:2380/", card));
-            assert!(!moved("http://0.0.0.0:1", card), "nobody could go there");
+            assert!(!moved("http://0.0.0.0:1", card), "a wildcard address is unreachable");
             assert!(moved("http://h2:1", card));
         }
         let told = Card { peer_address: "h2:1".to_owned(), ..card("n2") };
         assert!(!moved("http://h2:1", Some(&told)));
-        assert!(moved("http://h2:2380", Some(&told)), "it is back where it was");
+        assert!(moved("http://h2:2380", Some(&told)), "the original address is published again");
         let unsaid =
             ServerConfig { initial_advertise_peer_urls: vec![], ..ServerConfig::default() };
         assert_eq!(moved_to(&unsaid, None, &of_n2()), None);
@@ -296,7 +296,11 @@ mod tests {
         fs::create_dir_all(dir.path().join("member/snap")).unwrap();
         let error = Server::start(fresh(dir.path())).await.unwrap_err().to_string();
         assert!(error.contains("is an etcd data directory"), "{error}");
-        assert_eq!(fs::read_dir(dir.path().join("member")).unwrap().count(), 1, "as it was");
+        assert_eq!(
+            fs::read_dir(dir.path().join("member")).unwrap().count(),
+            1,
+            "the directory is unchanged"
+        );
     }
 
     /// If `--data-dir` points one level too deep, the server must not start empty next to its own

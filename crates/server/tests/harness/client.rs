@@ -37,13 +37,13 @@ pub(crate) struct Watching {
 impl Watching {
     pub(crate) async fn ask(&self, request: RequestUnion) {
         let request = pb::WatchRequest { request_union: Some(request) };
-        self.requests.send(request).await.expect("the stream holds");
+        self.requests.send(request).await.expect("the stream is open");
     }
 
     /// The next message.
     pub(crate) async fn next(&mut self) -> pb::WatchResponse {
-        let message = timeout(PATIENCE, self.responses.message()).await.expect("in time");
-        message.expect("no error").expect("no end")
+        let message = timeout(PATIENCE, self.responses.message()).await.expect("timed out");
+        message.expect("no error").expect("the stream has ended")
     }
 
     /// Creates a watcher, and returns the creation response.
@@ -91,7 +91,7 @@ impl Client {
         Q: Message + Send + Sync + 'static,
         A: Message + Default + Send + Sync + 'static,
     {
-        self.grpc.ready().await.expect("the connection holds");
+        self.grpc.ready().await.expect("the connection is open");
         let path = path.parse().expect("a path");
         let answer = self.grpc.unary(request, path, ProstCodec::default()).await;
         answer.map(tonic::Response::into_inner)
@@ -108,7 +108,7 @@ impl Client {
         for &(key, value) in metadata {
             request.metadata_mut().insert(key, AsciiMetadataValue::from_static(value));
         }
-        self.grpc.ready().await.expect("the connection holds");
+        self.grpc.ready().await.expect("the connection is open");
         let path = path.parse().expect("a path");
         let response = self.grpc.streaming(request, path, ProstCodec::default()).await;
         response.expect("a stream").into_inner()
@@ -146,7 +146,7 @@ impl Client {
         &mut self,
         request: pb::RangeRequest,
     ) -> Result<Streaming<pb::RangeStreamResponse>, Status> {
-        self.grpc.ready().await.expect("the connection holds");
+        self.grpc.ready().await.expect("the connection is open");
         let path = "/etcdserverpb.KV/RangeStream".parse().expect("a path");
         let request = Request::new(request);
         let answers = self.grpc.server_streaming(request, path, ProstCodec::default()).await;

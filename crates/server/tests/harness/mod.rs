@@ -1,6 +1,10 @@
 //! The shared test harness: in-process servers, a raw client and the script language.
 
-#![allow(dead_code, clippy::allow_attributes, reason = "each test uses its part of it")]
+#![allow(
+    dead_code,
+    clippy::allow_attributes,
+    reason = "each test binary uses only part of the harness"
+)]
 
 pub(crate) mod client;
 pub(crate) mod language;
@@ -87,7 +91,7 @@ impl Cluster {
     /// Starts a stopped server.
     pub(crate) async fn launch(&mut self, at: usize) {
         let server = Server::start(self.configs[at].clone()).await.expect("the server starts");
-        assert!(self.servers[at].replace(server).is_none(), "it runs already");
+        assert!(self.servers[at].replace(server).is_none(), "the server is already running");
     }
 
     /// Waits until a server can serve.
@@ -98,8 +102,8 @@ impl Cluster {
 
     /// Stops a server.
     pub(crate) async fn stop(&mut self, at: usize) {
-        let server = self.servers[at].take().expect("it runs");
-        server.shutdown().await.expect("it had not failed");
+        let server = self.servers[at].take().expect("the server is running");
+        server.shutdown().await.expect("the server shuts down cleanly");
     }
 
     /// Stops all running servers.
@@ -116,7 +120,7 @@ impl Cluster {
     }
 
     pub(crate) fn server(&self, at: usize) -> &RunningServer {
-        self.servers[at].as_ref().expect("it runs")
+        self.servers[at].as_ref().expect("the server is running")
     }
 
     /// A new connection to a server.

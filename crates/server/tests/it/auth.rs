@@ -12,7 +12,7 @@ use tokio::time;
 use crate::harness::{Cluster, PATIENCE, runtime};
 
 fn told<T>(result: Result<T, Error>) -> String {
-    match result.err().expect("it is refused") {
+    match result.err().expect("the request is rejected") {
         Error::GRpcStatus(status) => status.message().replace("etcdserver: ", ""),
         other => other.to_string(),
     }
@@ -41,7 +41,7 @@ async fn set_up(cluster: &Cluster) -> Client {
         root.role_grant_permission("writer", permission).await.expect("a permission");
     }
     root.user_grant_role("ann", "writer").await.expect("a role");
-    root.auth_enable().await.expect("it is possible by now");
+    root.auth_enable().await.expect("root can log in now");
     connect(cluster, 0, "root", "r").await.expect("a connection")
 }
 
@@ -91,7 +91,7 @@ fn role_permissions_are_enforced_on_every_server() {
         let mut anybody = Client::connect([cluster.endpoint(0)], None).await.unwrap();
         let all = GetOptions::new().with_all_keys();
         let keys = anybody.get("", Some(all)).await.unwrap();
-        assert_eq!(keys.kvs().len(), 1, "users and roles are no keys");
+        assert_eq!(keys.kvs().len(), 1, "users and roles do not count as keys");
         cluster.stop_all().await;
     });
 }
@@ -185,7 +185,10 @@ fn watchers_are_canceled_when_their_permission_is_revoked() {
         root.put("bob/1", "1", None).await.unwrap();
         let told = time::timeout(Duration::from_millis(200), refused.message()).await;
         let told = told.ok().and_then(|told| told.unwrap());
-        assert!(told.is_none_or(|told| told.events().is_empty()), "it is not his");
+        assert!(
+            told.is_none_or(|told| told.events().is_empty()),
+            "the watcher received events without permission"
+        );
         let mut watching = ann.watch("news", None).await.unwrap();
         root.put("news", "1", None).await.unwrap();
         let mut next =

@@ -34,14 +34,14 @@ async fn eventually<T>(what: &str, mut question: impl AsyncFnMut() -> Option<T>)
         if let Some(answer) = question().await {
             return answer;
         }
-        assert!(began.elapsed() < PATIENCE, "still not so: {what}");
+        assert!(began.elapsed() < PATIENCE, "timed out waiting until {what}");
         tokio::task::yield_now().await;
     }
 }
 
 /// The code and message of a call that must fail.
 fn refusal<T: std::fmt::Debug>(answer: Result<T, etcd_client::Error>) -> (Code, String) {
-    match answer.expect_err("the call is refused") {
+    match answer.expect_err("the request is rejected") {
         etcd_client::Error::GRpcStatus(status) => {
             (Code::from(i32::from(status.code())), status.message().to_owned())
         }
@@ -187,7 +187,7 @@ fn a_quota_leaves_capacity_for_deletions_and_compaction() {
         }
         let taken = puts.join_all().await.into_iter().filter(|is_taken| *is_taken).count();
         assert!((1..=11).contains(&taken), "{taken} puts at once");
-        let (code, message) = eventually("it is full", async || {
+        let (code, message) = eventually("the quota is reached", async || {
             let put = client.put("k", value.clone(), None).await;
             put.is_err().then(|| refusal(put))
         })
@@ -200,7 +200,7 @@ fn a_quota_leaves_capacity_for_deletions_and_compaction() {
         let deleted = client.delete("k", Some(all)).await.unwrap();
         let revision = deleted.header().unwrap().revision();
         client.compact(revision, None).await.unwrap();
-        eventually("there is room", async || client.put("k", "v", None).await.ok()).await;
+        eventually("space is available", async || client.put("k", "v", None).await.ok()).await;
         server.shutdown().await.unwrap();
     });
 }
@@ -255,7 +255,7 @@ fn the_servers_agree_on_the_membership() {
         for at in 0..3 {
             let mut client = cluster.client(at).await;
             // Each server announces its client URLs soon after it starts.
-            let list = eventually("all members have said where clients find them", async || {
+            let list = eventually("all members have announced their client URLs", async || {
                 let list = client.member_list().await.unwrap();
                 list.members.iter().all(|m| !m.client_ur_ls.is_empty()).then_some(list)
             });
@@ -483,7 +483,7 @@ fn a_server_that_needs_purged_entries_receives_a_snapshot() {
         }
         let received = cluster.config(2).data_dir.join("member/raft/snapshot");
         let count = std::fs::read_dir(received).unwrap().count();
-        assert!(0 < count, "it was a snapshot that it got, and not the log");
+        assert!(0 < count, "the server must have caught up from a snapshot");
 
         // It participates as before, and has all the data on its own disk.
         late.put(put(1000)).await.unwrap();

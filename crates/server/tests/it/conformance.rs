@@ -38,8 +38,8 @@ enum Target {
 impl Drop for Target {
     fn drop(&mut self) {
         if let Self::Etcd { process, .. } = self {
-            process.kill().expect("it was started by us");
-            process.wait().expect("it was started by us");
+            process.kill().expect("the test started the server");
+            process.wait().expect("the test started the server");
         }
     }
 }

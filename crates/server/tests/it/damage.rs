@@ -30,7 +30,7 @@ async fn eventually<T>(what: &str, mut question: impl AsyncFnMut() -> Option<T>)
         if let Some(answer) = question().await {
             return answer;
         }
-        assert!(began.elapsed() < PATIENCE, "still not so: {what}");
+        assert!(began.elapsed() < PATIENCE, "timed out waiting until {what}");
         tokio::task::yield_now().await;
     }
 }
@@ -141,12 +141,12 @@ fn a_corrupt_store_is_resynchronized_from_peers() {
             alarms(&cluster, other).await.first().copied()
         })
         .await;
-        let recovered = recovering.await.unwrap().expect("the others have its data");
+        let recovered = recovering.await.unwrap().expect("the peers have the data");
         cluster.servers[at] = Some(recovered);
         cluster.ready(at).await;
         assert_eq!(count(&cluster, at).await, 300);
         for asked in 0..3 {
-            eventually("the alarm is over", async || {
+            eventually("the alarm is cleared", async || {
                 alarms(&cluster, asked).await.is_empty().then_some(())
             })
             .await;
@@ -193,7 +193,7 @@ fn a_lone_server_repairs_its_store_only_from_a_complete_log() {
         cluster.ready(0).await;
         fill(&cluster, 20).await;
         let server = cluster.servers[0].take().unwrap();
-        cluster.servers[0] = Some(server.recover(damage()).await.expect("the log has all of it"));
+        cluster.servers[0] = Some(server.recover(damage()).await.expect("the log is complete"));
         cluster.ready(0).await;
         assert_eq!(count(&cluster, 0).await, 20);
 
@@ -315,9 +315,9 @@ fn latent_corruption_is_detected_and_repaired() {
         damage_value(of_kind(&files, "seg").next().unwrap());
         cluster.launch(2).await;
         let server = cluster.servers[2].take().unwrap();
-        let fault = timeout(PATIENCE, server.failed()).await.expect("it reads what it has");
+        let fault = timeout(PATIENCE, server.failed()).await.expect("the server scrubs its store");
         assert!(matches!(fault, ServerFault::Store(Fatal::Corrupt { .. })), "{fault:?}");
-        cluster.servers[2] = Some(server.recover(fault).await.expect("the others have its data"));
+        cluster.servers[2] = Some(server.recover(fault).await.expect("the peers have the data"));
         cluster.ready(2).await;
         assert_eq!(count(&cluster, 2).await, 300);
         cluster.stop_all().await;
@@ -340,7 +340,7 @@ fn a_lone_server_continues_with_latent_corruption() {
         damage_value(of_kind(&files, "seg").next().unwrap());
         cluster.launch(0).await;
         cluster.ready(0).await;
-        eventually("the damage is found", async || {
+        eventually("the corruption is detected", async || {
             (0 < measured(&cluster, 0, "kontiki_store_scrub_errors_total").await).then_some(())
         })
         .await;
@@ -449,9 +449,10 @@ fn a_store_that_diverges_from_a_quorum_is_resynchronized() {
         exchange_store(&cluster, 2);
         cluster.launch(2).await;
         let server = cluster.servers[2].take().unwrap();
-        let fault = timeout(PATIENCE, server.failed()).await.expect("it finds that it differs");
+        let fault =
+            timeout(PATIENCE, server.failed()).await.expect("the server detects its divergence");
         assert!(fault.to_string().contains("diverged from the other members"), "{fault}");
-        cluster.servers[2] = Some(server.recover(fault).await.expect("the others have its data"));
+        cluster.servers[2] = Some(server.recover(fault).await.expect("the peers have the data"));
         cluster.ready(2).await;
         assert_eq!(count(&cluster, 2).await, 300);
         assert!(store(&cluster, 2).with_extension("damaged-1").is_dir());
@@ -505,7 +506,9 @@ fn a_server_with_writes_that_its_peers_lost_stops_and_preserves_them() {
         cluster.launch(0).await;
         let mut server = cluster.servers[0].take().unwrap();
         let error = loop {
-            let fault = timeout(PATIENCE, server.failed()).await.expect("it finds that it differs");
+            let fault = timeout(PATIENCE, server.failed())
+                .await
+                .expect("the server detects its divergence");
             match server.recover(fault).await {
                 Ok(recovered) => server = recovered,
                 Err(error) => break error,
@@ -515,7 +518,7 @@ fn a_server_with_writes_that_its_peers_lost_stops_and_preserves_them() {
             panic!("{error:?}")
         };
         assert!(source.to_string().contains("Keep it stopped"), "{source}");
-        assert!(store(&cluster, 0).exists(), "it is where it was");
+        assert!(store(&cluster, 0).exists(), "the store is left in place");
         cluster.stop_all().await;
     });
 }
@@ -531,7 +534,7 @@ fn divergence_without_a_quorum_raises_an_alarm_and_servers_keep_serving() {
         cluster.launch(1).await;
         cluster.ready(1).await;
         for at in 0..2 {
-            eventually("both have raised it", async || {
+            eventually("both servers have raised the alarm", async || {
                 let alarms = alarms(&cluster, at).await;
                 (alarms.len() == 2 && alarms.iter().all(|(_, kind)| *kind == 2)).then_some(())
             })
@@ -544,7 +547,7 @@ fn divergence_without_a_quorum_raises_an_alarm_and_servers_keep_serving() {
 
         let raised = alarms(&cluster, 0).await;
         let (member, _) = raised[0];
-        eventually("it is disarmed", async || {
+        eventually("the alarm is disarmed", async || {
             let mut options = AlarmOptions::new();
             options.with_member(member);
             let mut client = self::client(&cluster, 0).await;
@@ -552,7 +555,7 @@ fn divergence_without_a_quorum_raises_an_alarm_and_servers_keep_serving() {
             (!alarms(&cluster, 0).await.contains(&raised[0])).then_some(())
         })
         .await;
-        eventually("it is true still, and comes back", async || {
+        eventually("the alarm is raised again", async || {
             alarms(&cluster, 0).await.contains(&raised[0]).then_some(())
         })
         .await;

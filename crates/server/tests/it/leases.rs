@@ -18,7 +18,7 @@ async fn client(cluster: &Cluster, at: usize) -> Client {
 async fn until_gone(client: &mut Client, key: &str) -> Duration {
     let start = Instant::now();
     while client.get(key, None).await.unwrap().count() != 0 {
-        assert!(start.elapsed() < PATIENCE, "{key} is still there");
+        assert!(start.elapsed() < PATIENCE, "{key} still exists");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     start.elapsed()
@@ -33,7 +33,7 @@ fn a_lease_is_granted_renewed_queried_and_revoked() {
         let id = granted.id();
         assert!(0 < id && granted.ttl() == 30);
         let seven = Some(LeaseGrantOptions::new().with_id(7));
-        assert_eq!(client.lease_grant(0, seven.clone()).await.unwrap().ttl(), 1, "the least");
+        assert_eq!(client.lease_grant(0, seven.clone()).await.unwrap().ttl(), 1, "the minimum TTL");
         let refused = client.lease_grant(30, seven).await.unwrap_err().to_string();
         assert!(refused.contains("etcdserver: lease already exists"), "{refused}");
         let refused = client.lease_grant(9_000_000_001, None).await.unwrap_err().to_string();
@@ -99,7 +99,7 @@ fn a_lease_expires_on_time_after_its_last_renewal() {
         let lived = renewed.elapsed();
         drop(kept);
         assert!(Duration::from_millis(2_900) < lived, "{lived:?}");
-        eprintln!("a lease of 3 s ended after {lived:?}, with a change of the leader");
+        eprintln!("a lease of 3 s expired after {lived:?}, across a leader change");
     });
 }
 
@@ -113,7 +113,7 @@ fn a_lock_is_mutually_exclusive() {
         let held = one.lock("l", with(lease)).await.unwrap().key().to_vec();
         assert_eq!(held, format!("l/{lease:x}").into_bytes());
         let again = one.lock("l", with(lease)).await.unwrap().key().to_vec();
-        assert_eq!(again, held, "the same lease holds it already");
+        assert_eq!(again, held, "the same lease already holds the lock");
         let refused = one.lock("l", with(99)).await.unwrap_err().to_string();
         assert!(refused.contains("requested lease not found"), "{refused}");
 

@@ -80,7 +80,7 @@ fn an_unreachable_server_stays_a_learner() {
         assert_eq!(added.members.len(), 2);
         assert_eq!(added.header.unwrap().revision, 0, "as in etcd");
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-        client.put(put).await.expect("the cluster goes on");
+        client.put(put).await.expect("the cluster is still available");
 
         let early = promote(&mut client, member.id).await.unwrap_err();
         let why = "can only promote a learner member which is in sync with leader";
@@ -122,12 +122,14 @@ fn invalid_member_requests_are_rejected_with_etcds_errors() {
         let learner = add(&mut client, &[&first], true).await.unwrap().member.unwrap();
         let many = refused(Code::FailedPrecondition, "too many learner members in cluster");
         assert_eq!(add(&mut client, &[&second], true).await.unwrap_err(), many);
-        add(&mut client, &[&second], false).await.expect("one that will vote is not counted");
+        add(&mut client, &[&second], false)
+            .await
+            .expect("automatically promoted learners do not count");
         assert_eq!(update(&mut client, learner.id, &second).await.unwrap_err(), used);
 
         let moved = update(&mut client, learner.id, &free_url()).await.unwrap();
         let member = moved.members.iter().find(|member| member.id == learner.id).unwrap();
-        assert!(member.is_learner, "who it is does not change with where it is");
+        assert!(member.is_learner, "a new address does not change the member's identity");
         assert_ne!(member.peer_ur_ls, learner.peer_ur_ls);
 
         let bad = refused(Code::FailedPrecondition, "bad leader transferee");
@@ -211,7 +213,7 @@ fn a_server_joins_and_becomes_a_voter() {
         let joiner = cluster.joiner("n2");
         let early = tokio::spawn(Server::start(joiner.clone()));
         time::sleep(time::Duration::from_millis(300)).await;
-        assert!(!early.is_finished(), "it waits until it is known");
+        assert!(!early.is_finished(), "the server waits until it is added");
 
         let url = joiner.initial_advertise_peer_urls[0].clone();
         let id = add(&mut client, &[&url], false).await.unwrap().member.unwrap().id;
@@ -228,7 +230,11 @@ fn a_server_joins_and_becomes_a_voter() {
             time::sleep(time::Duration::from_millis(20)).await;
         };
         let mut there = Client::connect(server.client_addresses()[0]).await;
-        assert_eq!(list(&mut there).await, list(&mut client).await, "they agree on everyone");
+        assert_eq!(
+            list(&mut there).await,
+            list(&mut client).await,
+            "all servers list the same members"
+        );
         assert_eq!(there.status().await.unwrap().header.unwrap().member_id, voter.id);
         let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
         assert_eq!(there.range(range).await.unwrap().kvs[0].value, "v");
@@ -296,7 +302,7 @@ fn a_learner_serves_clients() {
         }
         let began = Instant::now();
         while learner.status().await.unwrap().is_learner {
-            assert!(began.elapsed() < PATIENCE, "it is a voter, and knows it soon");
+            assert!(began.elapsed() < PATIENCE, "the server learns that it is a voter");
         }
         server.shutdown().await.unwrap();
         cluster.stop_all().await;
@@ -339,7 +345,7 @@ fn a_server_removed_while_down_is_notified() {
             assert!(time::timeout(PATIENCE, server.ready()).await.unwrap());
             let began = Instant::now();
             while list(&mut client).await.iter().any(|m| m.id == id && m.is_learner != is_learner) {
-                assert!(began.elapsed() < PATIENCE, "it is a voter soon");
+                assert!(began.elapsed() < PATIENCE, "the server becomes a voter");
             }
             server.shutdown().await.unwrap();
             remove(&mut client, id).await.unwrap();

@@ -164,7 +164,7 @@ fn only_member_origins_may_read_server_activity() {
             if head.0 == 200 {
                 break head;
             }
-            assert!(began.elapsed() < PATIENCE, "a member is refused");
+            assert!(began.elapsed() < PATIENCE, "a member origin is rejected");
         };
         assert_eq!(head.get("access-control-allow-origin"), format!("http://{}", to[1]));
 
@@ -200,7 +200,7 @@ fn with_authentication_only_users_may_read_server_activity() {
                 ask(to, &format!("POST /v3/auth/{path}"), "", &body.to_string()).await;
             assert_eq!(head.0, 200, "{path}: {said}");
         }
-        assert_eq!(ask(to, "GET /", "", "").await.0.0, 200, "the page has the log-in");
+        assert_eq!(ask(to, "GET /", "", "").await.0.0, 200, "the login page needs no token");
         for nobody in ["", "Authorization: forged\r\n"] {
             let (head, said) = first(to, nobody).await;
             assert!(400 <= head.0 && said.get("error").is_some(), "{said}");

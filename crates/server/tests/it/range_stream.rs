@@ -124,7 +124,9 @@ fn a_range_stream_excludes_concurrent_writes_and_ends_on_compaction() {
         client.compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
         let ended = loop {
             match pieces.message().await {
-                Ok(piece) => assert!(piece.is_some(), "as if that were all"),
+                Ok(piece) => {
+                    assert!(piece.is_some(), "an incomplete stream ended without an error")
+                }
                 Err(status) => break status,
             }
         };

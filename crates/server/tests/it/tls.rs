@@ -41,10 +41,10 @@ pub(crate) fn secured(config: &ServerConfig) -> ServerConfig {
 
 /// Sends an HTTP/1.1 request over TLS.
 async fn ask(tls: &TlsOptions, to: std::net::SocketAddr, request: &str) -> std::io::Result<String> {
-    let tls = Tls::new(tls.clone()).expect("good settings");
+    let tls = Tls::new(tls.clone()).expect("the settings are valid");
     let stream = TcpStream::connect(to).await?;
     let mut stream = tls.connect(stream, &["localhost".to_owned()]).await?;
-    assert!(matches!(stream, Stream::Right(_)), "it is encrypted");
+    assert!(matches!(stream, Stream::Right(_)), "the connection is encrypted");
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
     let mut answer = String::new();
@@ -161,7 +161,7 @@ fn a_cluster_moves_to_tls_one_server_at_a_time() {
         let added: pb::MemberAddResponse = client.call(path, add).await.unwrap();
         assert_eq!(added.members.len(), 4);
         let waited = time::timeout(Duration::from_secs(2), Server::start(joiner)).await;
-        assert!(waited.is_err(), "it is not even told who it is");
+        assert!(waited.is_err(), "discovery must not succeed");
         cluster.stop_all().await;
     });
 }

@@ -119,7 +119,7 @@ fn watcher_errors_match_etcd() {
         let gone = pb::WatchCreateRequest { start_revision: revision - 2, ..on("a") };
         let created = watching.create(gone).await;
         assert!(created.created && !created.canceled);
-        assert_eq!(created.watch_id, 0, "who was refused has taken none");
+        assert_eq!(created.watch_id, 0, "a rejected watcher uses no ID");
         let canceled = watching.next().await;
         assert!(canceled.canceled && canceled.watch_id == created.watch_id);
         assert_eq!(
@@ -219,7 +219,7 @@ fn an_idle_watcher_receives_progress_notifications() {
         let end = loop {
             match watching.responses.message().await {
                 Ok(Some(_)) => {}
-                Ok(None) => panic!("it ends with a reason"),
+                Ok(None) => panic!("the stream ends with an error"),
                 Err(status) => break status,
             }
         };

@@ -26,7 +26,7 @@ fn run(story: impl Future<Output = ()>) {
 
 async fn assert_alive(client: &mut Client) {
     let put = pb::PutRequest { key: "alive".into(), value: "yes".into(), ..Default::default() };
-    client.put(put).await.expect("the server goes on");
+    client.put(put).await.expect("the server is still available");
 }
 
 /// Encodes `depth` nested transactions. It builds them from the inside out, to avoid recursion.
@@ -59,7 +59,7 @@ fn transaction_nesting_depth_is_limited() {
         let mut client = cluster.client(0).await;
         let path = "/etcdserverpb.KV/Txn";
         let answer: Result<pb::TxnResponse, _> = client.call(path, nested(40)).await;
-        answer.expect("40 are few enough");
+        answer.expect("40 is within the limit");
         for depth in [60, 129, 20_000] {
             let answer: Result<pb::TxnResponse, _> = client.call(path, nested(depth)).await;
             let status = answer.unwrap_err();
@@ -98,7 +98,7 @@ fn nested_operations_count_towards_the_limit_of_enclosing_transactions() {
         };
 
         for fits in [txn(puts("k", 128)), around(127), compare(128)] {
-            client.txn(fits).await.expect("128 are few enough");
+            client.txn(fits).await.expect("128 is within the limit");
         }
         for too_many in [txn(puts("k", 129)), around(128), compare(129)] {
             let status = client.txn(too_many).await.unwrap_err();
@@ -120,22 +120,25 @@ fn call_with_fields(to: SocketAddr, fields: &[(&'static str, &'static str)]) -> 
         .encode(all.map(|(name, value)| (name.as_bytes(), value.as_bytes())));
     let range = pb::RangeRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
     let message =
-        [&[0, 0, 0, 0], &[u8::try_from(range.len()).expect("a short one")][..], &range].concat();
+        [&[0, 0, 0, 0], &[u8::try_from(range.len()).expect("the length fits")][..], &range]
+            .concat();
     let frame = |kind: u8, flags: u8, stream: u8, payload: &[u8]| {
-        let length = u32::try_from(payload.len()).expect("a short one").to_be_bytes();
+        let length = u32::try_from(payload.len()).expect("the length fits").to_be_bytes();
         [&length[1..], &[kind, flags, 0, 0, 0, stream], payload].concat()
     };
-    let mut connection = TcpStream::connect(to).expect("it listens");
+    let mut connection = TcpStream::connect(to).expect("the server listens");
     connection.set_read_timeout(Some(PATIENCE)).expect("not 0");
     let sent = [frame(4, 0, 0, &[]), frame(1, 4, 1, &block), frame(0, 1, 1, &message)].concat();
-    connection.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").expect("it reads");
-    connection.write_all(&sent).expect("it reads");
+    connection
+        .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+        .expect("the server reads the request");
+    connection.write_all(&sent).expect("the server reads the request");
     let mut kinds = Vec::new();
     loop {
         let mut head = [0; 9];
-        connection.read_exact(&mut head).expect("it answers");
+        connection.read_exact(&mut head).expect("the server responds");
         let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
-        connection.read_exact(&mut vec![0; length as usize]).expect("it answers");
+        connection.read_exact(&mut vec![0; length as usize]).expect("the server responds");
         kinds.push(head[3]);
         let is_end = matches!(head[3], 0 | 1) && head[4] & 1 != 0;
         if is_end || matches!(head[3], 3 | 7) {
@@ -220,7 +223,7 @@ fn malformed_request_bytes_are_rejected() {
         client
             .call_saying::<_, pb::RangeResponse>(version, "/etcdserverpb.KV/Range", range)
             .await
-            .expect("a version is welcome");
+            .expect("a client version is accepted");
         assert_alive(&mut client).await;
         cluster.stop_all().await;
     });
@@ -233,7 +236,7 @@ fn a_non_grpc_request_is_not_handled_as_grpc() {
         let stream = tokio::net::TcpStream::connect(cluster.server(0).client_addresses()[0]);
         let io = TokioIo::new(stream.await.expect("the server listens"));
         let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), io);
-        let (mut http, connection) = handshake.await.expect("it speaks HTTP/2");
+        let (mut http, connection) = handshake.await.expect("the server speaks HTTP/2");
         tokio::spawn(connection);
         for content_type in [None, Some("application/json")] {
             let mut request = http::Request::post("http://localhost/etcdserverpb.KV/Range");
@@ -241,7 +244,7 @@ fn a_non_grpc_request_is_not_handled_as_grpc() {
                 request = request.header("content-type", content_type);
             }
             let request = request.body("{}".to_owned()).expect("a request");
-            let response = http.send_request(request).await.expect("an answer");
+            let response = http.send_request(request).await.expect("a response");
             assert_eq!(response.status(), http::StatusCode::NOT_FOUND);
         }
         cluster.stop_all().await;

@@ -55,7 +55,7 @@ impl<W: io::Write> Picture<W> {
     fn write_lines(&mut self) {
         let text = std::mem::take(&mut self.lines.text);
         self.write(&text);
-        self.lines.text = text; // its room is used again
+        self.lines.text = text; // reuse its capacity
         self.lines.text.clear();
     }
 }

@@ -129,8 +129,8 @@ fn each_workspace_member_has_a_description() {
     for manifest in manifests() {
         let member = format!("\"{}\",", manifest.dir);
         let line = workspace.text.lines().find(|line| line.trim().starts_with(&member));
-        let line = line.unwrap_or_else(|| panic!("{member} is no member"));
-        assert!(line.contains("# "), "{member} has no purpose beside it");
+        let line = line.unwrap_or_else(|| panic!("{member} is not a workspace member"));
+        assert!(line.contains("# "), "{member} has no comment that states its purpose");
         assert!(
             manifest.file.text.contains("\ndescription = \""),
             "{} has no description",
@@ -183,17 +183,17 @@ fn etcd_error_strings_are_defined_in_one_file() {
         .filter(|file| file.without_tests().contains("\"etcdserver: "))
         .map(|file| file.path)
         .collect();
-    assert!(knowing.len() <= 1, "etcd's error texts are in {knowing:?}");
+    assert!(knowing.len() <= 1, "etcd's error strings are in {knowing:?}");
 }
 
 #[test]
 fn the_ci_script_is_executable() {
     let run = root().join(".ci/run");
-    assert!(run.is_file(), ".ci/run is there");
+    assert!(run.is_file(), ".ci/run exists");
     #[cfg(unix)]
     {
         use std::os::unix::fs::PermissionsExt as _;
-        let mode = fs::metadata(run).expect("it is there").permissions().mode();
+        let mode = fs::metadata(run).expect("the file exists").permissions().mode();
         assert!(mode & 0o111 != 0, ".ci/run is executable");
     }
 }

@@ -36,7 +36,7 @@ fn assert_place_exists(place: &str) {
         .flat_map(|dir| files(dir, "rs"))
         .filter(|file| file.path.ends_with(&format!("/{path}")))
         .any(|file| name.is_empty() || has_word(&file.text, name));
-    assert!(found, "docs/protocol.md names {place}, which is not there");
+    assert!(found, "docs/protocol.md names {place}, which does not exist");
 }
 
 #[test]
@@ -68,10 +68,10 @@ fn every_name_in_the_protocol_map_exists() {
                 assert_place_exists(place);
             }
             let scripts = quoted(scripts);
-            assert!(!scripts.is_empty(), "{rule}: no script tells it");
+            assert!(!scripts.is_empty(), "{rule}: no script covers it");
             for script in scripts {
                 let path = format!("crates/raft/tests/scripts/{script}.txt");
-                assert!(root().join(&path).is_file(), "{rule}: {path} is not there");
+                assert!(root().join(&path).is_file(), "{rule}: {path} does not exist");
             }
         }
     }
@@ -170,7 +170,7 @@ fn scripts_are_short_uniquely_named_and_start_with_a_summary() {
         if path.starts_with("crates/raft/") {
             let first = script.text.lines().next().unwrap_or_default();
             let is_claim = first.starts_with("# ") && 20 < first.len();
-            assert!(is_claim, "{path} does not begin with a claim");
+            assert!(is_claim, "{path} does not begin with a summary");
             assert!(script.line_count() < 80, "{path} has {} lines", script.line_count());
         }
         let name = path.rsplit('/').next().unwrap_or_default().to_owned();
@@ -206,9 +206,12 @@ fn the_readme_counter_matches_the_example() {
 fn the_minimum_rust_version_is_the_same_everywhere() {
     let manifest = File::read("Cargo.toml");
     let line = manifest.text.lines().find(|line| line.starts_with("rust-version"));
-    let version = line.and_then(|line| line.split('"').nth(1)).expect("it is stated");
+    let version = line.and_then(|line| line.split('"').nth(1)).expect("the version is stated");
     let readme = File::read("README.md");
-    assert!(readme.text.contains(&format!("Rust {version}")), "README.md says Rust {version}");
+    assert!(
+        readme.text.contains(&format!("Rust {version}")),
+        "README.md must state Rust {version}"
+    );
 }
 
 /// The lines of tests and scripts that name a pitfall.
@@ -236,7 +239,7 @@ fn assert_test_exists(name: &str, tree: &str) {
         has_word(tree, &format!("fn {name}"))
             || root().join(format!("crates/server/tests/scripts/{name}.txt")).is_file()
     };
-    assert!(is_there, "docs/api-tests.md names the test {name}, which is not there");
+    assert!(is_there, "docs/api-tests.md names the test {name}, which does not exist");
 }
 
 /// Each row of etcd's API says how it stands, and which test shows that.
@@ -314,7 +317,7 @@ fn every_test_that_a_pitfall_names_exists() {
             } else {
                 has_word(&tree, &format!("fn {name}"))
             };
-            assert!(is_there, "{pitfall} names {name}, which is not there");
+            assert!(is_there, "{pitfall} names {name}, which does not exist");
         }
     }
 }

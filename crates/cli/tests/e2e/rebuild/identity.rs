@@ -24,7 +24,7 @@ fn a_server_publishes_its_new_peer_address() {
         servers.until_ready(1).await;
         let url = servers.peer_url(1);
         let mut client = servers.client(0).await;
-        until("the others know its address", async || {
+        until("the peers know the new address", async || {
             peer_urls(&mut client).await.contains(&url).then_some(())
         })
         .await;
@@ -106,7 +106,7 @@ fn a_replaced_server_rejoins_with_unchanged_flags() {
             }
             servers.until_ready(2).await;
             let mut client = servers.client(0).await;
-            until("the old one is gone, and the new one votes", async || {
+            until("the old member is removed and the new one is a voter", async || {
                 let list = client.member_list().await.ok()?;
                 let members = list.members();
                 (members.len() == 3 && members.iter().all(|m| !m.is_learner())).then_some(())

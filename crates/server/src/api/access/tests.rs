@@ -235,7 +235,7 @@ async fn post(server: &RunningServer, token: &str, path: &str) -> String {
             .contains(&path);
     let timeout = if is_short { Duration::from_millis(500) } else { Duration::from_secs(60) };
     let read = async { while 0 < stream.read_buf(&mut answer).await.unwrap() {} };
-    assert!(time::timeout(timeout, read).await.is_ok() || is_short, "{path} has not answered");
+    assert!(time::timeout(timeout, read).await.is_ok() || is_short, "{path} has not responded");
     String::from_utf8(answer).unwrap()
 }
 

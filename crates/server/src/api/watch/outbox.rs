@@ -232,8 +232,8 @@ fn encoded(event: &WatchEvent, with_prev: bool) -> &[u8] {
         let before = mvccpb::Event { prev_kv, ..mvccpb::Event::default() };
         let mut bytes = BytesMut::with_capacity(4 + alone.encoded_len() + before.encoded_len());
         bytes.put_u32(u32::try_from(alone.encoded_len()).expect("requests are far below 4 GiB"));
-        alone.encode(&mut bytes).expect("the buffer has room for all of it");
-        before.encode(&mut bytes).expect("the buffer has room for all of it");
+        alone.encode(&mut bytes).expect("the buffer has enough capacity");
+        before.encode(&mut bytes).expect("the buffer has enough capacity");
         bytes.freeze()
     });
     let (length, both) = both.split_first_chunk::<4>().expect("the buffer has a length prefix");

@@ -165,7 +165,7 @@ mod tests {
         assert!(held.iter().map(Vec::len).eq([16, 16, 0]));
 
         let share = budget.share();
-        let _all = share.take_holding(16 * MIB, MIB).await.expect("it does not have to wait");
+        let _all = share.take_holding(16 * MIB, MIB).await.expect("admission must not block");
         let began = time::Instant::now();
         assert_eq!(share.take_holding(MIB, MIB).await.unwrap_err(), Refusal::TooManyRequests);
         assert!(began.elapsed().is_zero());

@@ -234,7 +234,7 @@ fn encode<M: Message>(message: &M, bytes_max: usize) -> Result<Bytes, Status> {
     let mut frame = BytesMut::with_capacity(HEADER_LEN + length);
     frame.put_u8(0);
     frame.put_u32(prefix);
-    message.encode(&mut frame).expect("the buffer has room for all of it");
+    message.encode(&mut frame).expect("the buffer has enough capacity");
     Ok(frame.freeze())
 }
 

@@ -267,7 +267,10 @@ async fn installing_a_snapshot_needs_only_two_copies_of_the_data() {
 
         follower = members[2].start().await;
         let fault = time::timeout(TIMEOUT, follower.failed()).await;
-        follower = follower.recover(fault.expect("the store is in the way")).await.unwrap();
+        follower = follower
+            .recover(fault.expect("the snapshot does not fit next to the store"))
+            .await
+            .unwrap();
         assert!(follower.ready().await);
         assert!(has_caught_up(&follower));
         assert_eq!(follower.service.store.key_count(), 41);

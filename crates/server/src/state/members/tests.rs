@@ -80,7 +80,7 @@ fn alarms_reflect_the_reports_of_each_member() {
         say(&registry, id, MemberInfo { alarms: corrupt, ..MemberInfo::default() }, 1);
     }
     let alarm = |member_id, alarm| pb::AlarmMember { member_id, alarm };
-    assert_eq!(registry.alarms(), [alarm(other, 2)], "what this one said is over");
+    assert_eq!(registry.alarms(), [alarm(other, 2)], "this server's announced alarm is outdated");
     assert!(registry.change_own_alarms(|alarms| alarms.no_space = true));
     assert!(!registry.change_own_alarms(|alarms| alarms.no_space = true));
     assert_eq!(registry.alarms(), [alarm(me, 1), alarm(other, 2)]);
@@ -88,7 +88,7 @@ fn alarms_reflect_the_reports_of_each_member() {
     assert_eq!(registry.alarms().len(), 2, "another one");
     registry.disarm(other, 2);
     registry.disarm(me, 1);
-    assert_eq!(registry.alarms(), [alarm(me, 1)], "it is still true");
+    assert_eq!(registry.alarms(), [alarm(me, 1)], "the local condition persists");
 }
 
 /// A joining server knows neither the cluster token nor the initial members.
@@ -107,7 +107,7 @@ fn records_identify_all_members_to_a_new_member() {
     newcomer.follow(AT, &membership);
     assert_eq!(newcomer.members(), registry.members());
     assert_eq!(newcomer.cluster_id(), registry.cluster_id());
-    assert!(!newcomer.is_removed(), "it is not known yet");
+    assert!(!newcomer.is_removed(), "the server has not been added yet");
 }
 
 /// The log of a rebuilt cluster starts with the membership of the original one.
@@ -150,10 +150,10 @@ fn a_member_missing_from_a_later_membership_is_removed() {
     later.members.remove(0);
     registry.follow(AT, &later);
     assert!(registry.is_removed());
-    assert_eq!(registry.me().name, "a", "it still knows who it was");
+    assert_eq!(registry.me().name, "a", "a removed server keeps its identity");
     let restarted = MemberRegistry::new(&[member("z")], "t", "z", false);
     restarted.follow(AT, &later);
-    assert!(!restarted.is_removed(), "it does not know who it is");
+    assert!(!restarted.is_removed(), "the server has no identity yet");
     restarted.set_node(NodeId(1));
     assert!(restarted.is_removed());
 }
@@ -169,7 +169,7 @@ fn a_leaving_member_is_not_removed_yet() {
     joint.members[0].role = MemberRole::Leaving;
     registry.follow(AT, &joint);
     assert!(!registry.is_removed());
-    assert_eq!(registry.members().len(), 1, "clients see where it goes");
+    assert_eq!(registry.members().len(), 1, "clients see the target membership");
     registry.set_node(NodeId(1));
     assert!(!registry.is_removed(), "nor after a restart");
     joint.outgoing.clear();
@@ -190,7 +190,7 @@ fn an_uncommitted_removal_removes_no_member() {
     registry.follow(AT, &membership);
     assert_eq!(registry.members().len(), 2);
     registry.expect(&later);
-    assert_eq!(registry.members().len(), 2, "what stands is known by now");
+    assert_eq!(registry.members().len(), 2, "the applied membership takes precedence");
     assert!(!registry.is_removed());
 }
 

@@ -80,6 +80,6 @@ mod tests {
                 count += 1;
             }
         }
-        assert!(20 < count, "{count} names were looked for");
+        assert!(20 < count, "only {count} names were checked");
     }
 }

@@ -188,7 +188,7 @@ fn check_recovery(disk: &SimDisk, model: &Model, context: &str) -> BTreeSet<Grou
                 "{context}: {group} has a replaced entry"
             );
         } else {
-            assert!(found == *expected, "{context}: {group} differs but is not damaged");
+            assert!(found == *expected, "{context}: {group} differs but is not marked corrupt");
         }
     }
     damaged
