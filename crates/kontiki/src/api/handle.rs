@@ -28,7 +28,7 @@ use crate::{Fault, ProposeError, ReadError, SessionLimits, StateMachine};
 /// [`shutdown`](Self::shutdown) is called, the last handle is dropped, or a fatal error occurs.
 pub struct Raft<S: StateMachine> {
     requests: mpsc::Sender<Request<S>>,
-    room: Arc<QueueBudget>,
+    queue_budget: Arc<QueueBudget>,
     phase: watch::Receiver<Phase>,
     soft_state: watch::Receiver<SoftState>,
     identity: NodeIdentity,
@@ -70,7 +70,7 @@ impl Phase {
 /// Constructor arguments of a handle.
 pub(crate) struct HandleParts<S: StateMachine> {
     pub(crate) requests: mpsc::Sender<Request<S>>,
-    pub(crate) room: Arc<QueueBudget>,
+    pub(crate) queue_budget: Arc<QueueBudget>,
     pub(crate) phase: watch::Receiver<Phase>,
     pub(crate) soft_state: watch::Receiver<SoftState>,
     pub(crate) identity: NodeIdentity,
@@ -108,10 +108,17 @@ enum SubmitError {
 
 impl<S: StateMachine> Raft<S> {
     pub(crate) fn new(parts: HandleParts<S>) -> Self {
-        let HandleParts { requests, room, phase, soft_state, identity, session_limits, extension } =
-            parts;
+        let HandleParts {
+            requests,
+            queue_budget,
+            phase,
+            soft_state,
+            identity,
+            session_limits,
+            extension,
+        } = parts;
         let extension = extension.map(AssertUnwindSafe);
-        Self { requests, room, phase, soft_state, identity, session_limits, extension }
+        Self { requests, queue_budget, phase, soft_state, identity, session_limits, extension }
     }
 
     /// The state of the adapter that [configured](StateMachine::configure) this node.
@@ -168,11 +175,11 @@ impl<S: StateMachine> Raft<S> {
         if request.needs_machine() && APPLIES_FOR.get() == Some(self.identity) {
             return Err(SubmitError::InApply);
         }
-        if !self.room.try_acquire(bytes) {
+        if !self.queue_budget.try_acquire(bytes) {
             return Err(SubmitError::Busy);
         }
         self.requests.try_send(request).map_err(|error| {
-            self.room.release(bytes);
+            self.queue_budget.release(bytes);
             match error {
                 mpsc::error::TrySendError::Full(_) => SubmitError::Busy,
                 mpsc::error::TrySendError::Closed(_) => SubmitError::Stopped,
@@ -206,7 +213,7 @@ impl<S: StateMachine> Clone for Raft<S> {
     fn clone(&self) -> Self {
         Self {
             requests: self.requests.clone(),
-            room: Arc::clone(&self.room),
+            queue_budget: Arc::clone(&self.queue_budget),
             phase: self.phase.clone(),
             soft_state: self.soft_state.clone(),
             identity: self.identity,

@@ -89,7 +89,7 @@ pub(super) struct OpenParts {
     pub(super) reader: GroupReader,
     pub(super) files: ReplicaFiles,
     pub(super) clock: Arc<dyn Clock>,
-    pub(super) room: Arc<QueueBudget>,
+    pub(super) queue_budget: Arc<QueueBudget>,
     pub(super) has_metrics: bool,
     pub(super) occupancy: Occupancy,
 }
@@ -143,10 +143,10 @@ impl<S: StateMachine> Kind for Machines<S> {
             snapshots: Some(snapshots.clone()),
         });
         let node = Node::new(replica, start, settings, clock.now());
-        let (room, driver_clock) = (parts.room, Arc::clone(&clock));
+        let (queue_budget, driver_clock) = (parts.queue_budget, Arc::clone(&clock));
         let (mut driver, handle) =
-            Driver::new(DriverParts { node, identity, clock: driver_clock, room, meters });
-        driver.is_hosted = true;
+            Driver::new(DriverParts { node, identity, clock: driver_clock, queue_budget, meters });
+        driver.is_multi_group = true;
         driver.node.observer = observer;
         let raft =
             Raft::new(HandleParts { session_limits, extension: builder.extension, ..handle });

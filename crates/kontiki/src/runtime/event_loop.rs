@@ -30,12 +30,12 @@ pub enum Next {
 }
 
 /// Runs a [`Runnable`] until it stops.
-pub(crate) async fn run(host: &mut (impl Runnable + ?Sized), clock: &dyn Clock) {
+pub(crate) async fn run(runnable: &mut (impl Runnable + ?Sized), clock: &dyn Clock) {
     let mut timer = Timer { clock, armed: None };
     loop {
         let next = poll_fn(|cx| {
             timer.poll_expired(cx);
-            match host.turn(cx.waker()) {
+            match runnable.turn(cx.waker()) {
                 Next::Wait(at) if !timer.arm(at, cx) => Poll::Pending,
                 next => Poll::Ready(next),
             }

@@ -62,13 +62,13 @@ pub(crate) struct Standalone<S: StateMachine> {
     stores_write: Option<tokio::task::JoinHandle<()>>,
 }
 
-struct StandaloneHost<'a, S: StateMachine> {
+struct StandaloneLoop<'a, S: StateMachine> {
     scheduler: Scheduler<Standalone<S>>,
     clock: &'a dyn Clock,
     stopped: Vec<(GroupId, Standalone<S>)>,
 }
 
-impl<S: StateMachine> Runnable for StandaloneHost<'_, S> {
+impl<S: StateMachine> Runnable for StandaloneLoop<'_, S> {
     fn turn(&mut self, waker: &Waker) -> Next {
         self.scheduler.run_round(self.clock.now(), waker, &mut self.stopped, Standalone::turn);
         if self.stopped.is_empty() { self.scheduler.next() } else { Next::Stop }
@@ -88,10 +88,10 @@ impl<S: StateMachine> Standalone<S> {
     /// Runs until the node stops or fails, then releases its resources.
     pub(crate) async fn run(self, clock: Arc<dyn Clock>) {
         let (scheduler, stopped) = (Scheduler::default(), Vec::new());
-        let mut host = StandaloneHost { scheduler, clock: &*clock, stopped };
-        host.scheduler.insert(GroupId(0), self);
-        event_loop::run(&mut host, &*clock).await;
-        if let Some((_, group)) = host.stopped.pop() {
+        let mut runnable = StandaloneLoop { scheduler, clock: &*clock, stopped };
+        runnable.scheduler.insert(GroupId(0), self);
+        event_loop::run(&mut runnable, &*clock).await;
+        if let Some((_, group)) = runnable.stopped.pop() {
             group.stop().await;
         }
     }

@@ -302,7 +302,7 @@ impl<S: StateMachine> Ready<S> {
         let identity =
             NodeIdentity { id: identity.node, cluster: identity.cluster, store: identity.store };
         let has_had_peers = !known_stores.is_empty();
-        let room = Arc::new(QueueBudget::new(config.uncommitted_bytes_max));
+        let queue_budget = Arc::new(QueueBudget::new(config.uncommitted_bytes_max));
         let (inbox, outlet) = Inbox::new();
         let local = Local {
             id: identity.id,
@@ -332,8 +332,13 @@ impl<S: StateMachine> Ready<S> {
             .start(state, LogHandles { writer, reader, upkeep }, snapshots.clone())
             .map_err(StartError::System)?;
         let meters = Some(NodeMetrics::new(identity.id, group.as_deref(), heartbeat_interval));
-        let (driver, handle) =
-            Driver::new(DriverParts { node, identity, clock: Arc::clone(&clock), room, meters });
+        let (driver, handle) = Driver::new(DriverParts {
+            node,
+            identity,
+            clock: Arc::clone(&clock),
+            queue_budget,
+            meters,
+        });
         let sources = Sources { internal, outlet, _keep: (events, inbox) };
         let has_strict_log_limit = self.has_strict_log_limit;
         let removals = tokio::task::JoinSet::new();

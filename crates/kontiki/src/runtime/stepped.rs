@@ -50,7 +50,7 @@ impl<S: StateMachine> SteppedNode<S> {
             node: Node::new(replica, start, settings, now),
             identity,
             clock: Arc::clone(&clock) as _,
-            room: Arc::new(QueueBudget::new(queue_bytes_max)),
+            queue_budget: Arc::new(QueueBudget::new(queue_bytes_max)),
             meters: None,
         });
         Self { driver, raft: Raft::new(handle), clock }
@@ -97,7 +97,7 @@ impl<S: StateMachine> SteppedNode<S> {
     pub fn handle(&mut self, now: Timestamp, event: Event) {
         let notice = match event {
             Event::Message { from, message } => {
-                return self.driver.on_message(now, Delivery { from, message, _room: None });
+                return self.driver.on_message(now, Delivery { from, message, _permit: None });
             }
             Event::Purged { upto } => return self.on_worker(now, LogEvent::Purged { upto }),
             Event::StorageSpace { is_full } => {

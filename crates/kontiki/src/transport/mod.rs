@@ -377,7 +377,7 @@ pub(crate) struct Delivery {
     pub(crate) from: NodeId,
     pub(crate) message: Message,
     /// Released on drop.
-    pub(crate) _room: Option<OwnedSemaphorePermit>,
+    pub(crate) _permit: Option<OwnedSemaphorePermit>,
 }
 
 /// A transport event other than a Raft message.
@@ -436,18 +436,18 @@ impl Inbox {
         if self.isolation.is_on() {
             return Ok(()); // dropped, as in a network partition
         }
-        let (lane, room) = match Lane::of(&message) {
+        let (lane, permit) = match Lane::of(&message) {
             Lane::Control => (&self.control, None),
             Lane::Append => {
                 let bytes = u32::try_from(message_bytes(&message)).unwrap_or(u32::MAX);
-                let room = Arc::clone(&self.append_bytes)
+                let permit = Arc::clone(&self.append_bytes)
                     .acquire_many_owned(bytes.min(APPEND_BYTES_MAX))
                     .await
                     .map_err(|_| Closed)?;
-                (&self.append, Some(room))
+                (&self.append, Some(permit))
             }
         };
-        lane.send(Delivery { from, message, _room: room }).await.map_err(|_| Closed)
+        lane.send(Delivery { from, message, _permit: permit }).await.map_err(|_| Closed)
     }
 
     /// Reports that a connection to the peer failed or a message was dropped. This hint makes the

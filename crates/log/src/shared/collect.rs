@@ -176,7 +176,7 @@ impl Collector {
     ) -> Option<PurgeRequest> {
         let index = self.index.lock();
         let log = index.get(group)?;
-        let head = restatement(log);
+        let head = start_head(log);
         let pinning = log.runs.iter().take_while(|run| run.location.segment <= oldest);
         let Some(upto) = pinning.last().map(|run| run.end().prev()) else {
             body.push(group, head, &[]); // only the start of the log is that old
@@ -255,7 +255,7 @@ impl Collector {
         let bytes = self.index.lock().live_bytes_in(*sources.end()) + REWRITE_OVERHEAD_BYTES;
         let lacks_space = pressure.free_bytes.map_or(pressure.is_disk_full, |free| free < bytes);
         let uses_spare = lacks_space && 0 < frames.maker.spares.count();
-        let result = self.restate(*sources.end(), frames).and_then(|has_capacity| {
+        let result = self.reappend_metadata(*sources.end(), frames).and_then(|has_capacity| {
             if has_capacity {
                 let index = self.index.clone();
                 self.rewrite = Some(Rewrite::begin(index, &frames.maker, sources, uses_spare)?);
@@ -275,7 +275,7 @@ impl Collector {
         match rewrite.step()? {
             Progress::More => self.rewrite = Some(rewrite),
             // Corruption may have been detected in a replica since the rewrite began.
-            Progress::Done if self.restate(rewrite.number(), frames)? => {
+            Progress::Done if self.reappend_metadata(rewrite.number(), frames)? => {
                 rewrite.install(&frames.maker)?;
             }
             Progress::Done => return Ok(false),
@@ -308,12 +308,12 @@ impl Collector {
 
     /// Re-appends the metadata that a rewrite of `segment` would discard. A rewrite keeps only
     /// entries. Returns `false` if the disk is too full.
-    fn restate(&self, segment: u32, frames: &mut FrameWriter) -> Result<bool, LogError> {
+    fn reappend_metadata(&self, segment: u32, frames: &mut FrameWriter) -> Result<bool, LogError> {
         // The truncation of a corrupt log may exist only in memory.
         let is_needed = |log: &GroupLog| log.start_segment <= segment || log.is_damaged();
         let index = self.index.lock();
         let needed = index.groups().iter().filter(|(_, log)| is_needed(log));
-        let heads: Vec<_> = needed.map(|(&group, log)| (group, restatement(log))).collect();
+        let heads: Vec<_> = needed.map(|(&group, log)| (group, start_head(log))).collect();
         drop(index);
         let mut body = Body::default();
         for (group, head) in heads {
@@ -328,7 +328,7 @@ impl Collector {
 }
 
 /// The head of a section that repeats the start of a log.
-fn restatement(log: &GroupLog) -> Head {
+fn start_head(log: &GroupLog) -> Head {
     Head { start: Some(log.start.clone()), ..log.head() }
 }
 

@@ -69,10 +69,10 @@ impl SnapshotFileWriter {
 
     /// Buffers a prefix of `bytes` and returns its length. Writes the chunk once it is full.
     fn take(&mut self, bytes: &[u8]) -> Result<usize, LogError> {
-        let room = CHUNK_HEAD_BYTES + self.header.chunk_bytes - self.chunk.len();
-        let taken = room.min(bytes.len());
+        let remaining = CHUNK_HEAD_BYTES + self.header.chunk_bytes - self.chunk.len();
+        let taken = remaining.min(bytes.len());
         self.chunk.extend_from_slice(&bytes[..taken]);
-        if taken == room && 0 < taken {
+        if taken == remaining && 0 < taken {
             self.write_chunk()?;
         }
         Ok(taken)

@@ -12,12 +12,15 @@ use crate::StateMachine;
 /// A handle for background work, which does not keep the node running.
 pub(crate) struct WeakRaft<S: StateMachine> {
     requests: mpsc::WeakSender<Request<S>>,
-    room: Arc<QueueBudget>,
+    queue_budget: Arc<QueueBudget>,
 }
 
 impl<S: StateMachine> Raft<S> {
     pub(crate) fn downgrade(&self) -> WeakRaft<S> {
-        WeakRaft { requests: self.requests.downgrade(), room: Arc::clone(&self.room) }
+        WeakRaft {
+            requests: self.requests.downgrade(),
+            queue_budget: Arc::clone(&self.queue_budget),
+        }
     }
 }
 
@@ -28,7 +31,7 @@ impl<S: StateMachine> WeakRaft<S> {
         let Some(Ok(slot)) = self.requests.upgrade().map(mpsc::Sender::try_reserve_owned) else {
             return false;
         };
-        self.room.acquire(command.len());
+        self.queue_budget.acquire(command.len());
         drop(slot.send(Request::Propose(Proposed {
             command,
             term: None,

@@ -13,9 +13,9 @@ use crate::{
 
 /// Records each applied command, and whether it ran on the apply thread.
 #[derive(Clone, Debug, Default)]
-struct Diary(Arc<Mutex<Vec<(Bytes, bool)>>>);
+struct RecordingMachine(Arc<Mutex<Vec<(Bytes, bool)>>>);
 
-impl StateMachine for Diary {
+impl StateMachine for RecordingMachine {
     type Response = ();
     type Snapshot = Vec<u8>;
 
@@ -48,10 +48,10 @@ impl LogReader for NoLog {
 
 /// Submits these jobs in order before the apply thread starts, and returns the applied commands.
 fn apply(jobs: &[&[&'static str]]) -> Vec<(Bytes, bool)> {
-    let diary = Diary::default();
+    let recording = RecordingMachine::default();
     let position = Position { applied: EntryId::ZERO, membership: None, has_state: true };
     let (log, sessions, snapshots) = (Arc::new(NoLog), None, None);
-    let parts = ApplierParts { machine: diary.clone(), position, log, sessions, snapshots };
+    let parts = ApplierParts { machine: recording.clone(), position, log, sessions, snapshots };
     let (events, mut told) = unbounded_channel();
     let (port, thread) = apply_thread(ApplyWorker {
         identity: NodeIdentity { cluster: 1, id: NodeId(1), store: StoreId(1) },
@@ -83,7 +83,7 @@ fn apply(jobs: &[&[&'static str]]) -> Vec<(Bytes, bool)> {
         applied = upto;
     }
     assert_eq!(applied, Index(index));
-    std::mem::take(&mut diary.0.lock().unwrap())
+    std::mem::take(&mut recording.0.lock().unwrap())
 }
 
 #[test]

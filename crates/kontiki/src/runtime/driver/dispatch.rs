@@ -22,7 +22,7 @@ impl<S: StateMachine> Driver<S> {
                 many.into_iter().for_each(|proposed| self.propose(now, proposed));
             }
             Request::ProposeSession { content, reply } => {
-                self.room.release(content.len());
+                self.queue_budget.release(content.len());
                 node.ask(now, Waiter::Session(reply), |id, deadline| {
                     let (command, is_session) = (content, true);
                     Event::Propose { id, command, is_session, deadline }
@@ -30,7 +30,7 @@ impl<S: StateMachine> Driver<S> {
             }
             Request::ChangeMembership { change, promoted_within, reply } => {
                 let in_place = replaced_in_place(node.status().membership, &change);
-                if let Some(old) = in_place.filter(|_| self.is_hosted) {
+                if let Some(old) = in_place.filter(|_| self.is_multi_group) {
                     let rejection = Rejection::InvalidChange(ChangeError::AddressInUse(old));
                     drop(reply.send(Err(ProposeError::Rejected(rejection))));
                 } else if let Some(timeout) = promoted_within {
@@ -77,7 +77,7 @@ impl<S: StateMachine> Driver<S> {
 
     fn propose(&mut self, now: Timestamp, proposed: Proposed<S>) {
         let Proposed { command, term, reply, span } = proposed;
-        self.room.release(command.len());
+        self.queue_budget.release(command.len());
         if self.node.is_stopping() {
             drop(reply.send(Err(ProposeError::Stopped(Fault::Shutdown))));
             return;

@@ -128,7 +128,7 @@ pub(crate) struct Driver<S: StateMachine> {
     pub(crate) node: Node<S, Waiter<S>>,
     pub(crate) identity: NodeIdentity,
     /// Whether the node runs on a [`Host`](crate::Host), which has one replica per group.
-    pub(crate) is_hosted: bool,
+    pub(crate) is_multi_group: bool,
     clock: Arc<dyn Clock>,
     requests: mpsc::Receiver<Request<S>>,
     actions: Vec<NodeAction<S, Waiter<S>>>,
@@ -136,7 +136,7 @@ pub(crate) struct Driver<S: StateMachine> {
     log_end: Index,
     /// The most recently truncated range.
     last_cut: Option<RangeInclusive<Index>>,
-    room: Arc<QueueBudget>,
+    queue_budget: Arc<QueueBudget>,
     soft_state: watch::Sender<SoftState>,
     /// Created by the first subscriber, and updated only while there are subscribers.
     status: Option<watch::Sender<Status>>,
@@ -162,7 +162,7 @@ pub(crate) struct DriverParts<S: StateMachine> {
     pub(crate) node: Node<S, Waiter<S>>,
     pub(crate) identity: NodeIdentity,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) room: Arc<QueueBudget>,
+    pub(crate) queue_budget: Arc<QueueBudget>,
     pub(crate) meters: Option<NodeMetrics>,
 }
 
@@ -178,13 +178,13 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 impl<S: StateMachine> Driver<S> {
     /// Also returns the parts of the node's handle, without sessions or an extension.
     pub(crate) fn new(parts: DriverParts<S>) -> (Self, HandleParts<S>) {
-        let DriverParts { node, identity, clock, room, meters } = parts;
+        let DriverParts { node, identity, clock, queue_budget, meters } = parts;
         let (request_sender, requests) = mpsc::channel(REQUESTS_MAX);
         let (soft_state, soft_state_receiver) = watch::channel(node.soft_state());
         let (phase, phase_receiver) = watch::channel(Phase::Running);
         let handle = HandleParts {
             requests: request_sender,
-            room: Arc::clone(&room),
+            queue_budget: Arc::clone(&queue_budget),
             phase: phase_receiver,
             soft_state: soft_state_receiver,
             identity,
@@ -196,12 +196,12 @@ impl<S: StateMachine> Driver<S> {
             log_end: node.status().last.index,
             node,
             identity,
-            is_hosted: false,
+            is_multi_group: false,
             clock,
             requests,
             actions: Vec::new(),
             last_cut: None,
-            room,
+            queue_budget,
             soft_state,
             status: None,
             status_at: Timestamp(0),
@@ -309,7 +309,7 @@ impl<S: StateMachine> Driver<S> {
         // Other groups may share the budget.
         self.requests.close();
         while let Ok(request) = self.requests.try_recv() {
-            self.room.release(request.bytes());
+            self.queue_budget.release(request.bytes());
         }
         (fault, self.phase.0.clone())
     }

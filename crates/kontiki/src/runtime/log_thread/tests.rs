@@ -114,9 +114,9 @@ fn run(log: &Counts, jobs: impl IntoIterator<Item = LogJob>) -> Vec<LogEvent> {
     let (sender, jobs_of_log) = mpsc::channel();
     jobs.into_iter().for_each(|job| sender.send(job).unwrap());
     drop(sender);
-    let (events, mut said) = unbounded_channel();
+    let (events, mut received) = unbounded_channel();
     log_loop(log, jobs_of_log, events).into_runner().run();
-    std::iter::from_fn(|| said.try_recv().ok()).collect()
+    std::iter::from_fn(|| received.try_recv().ok()).collect()
 }
 
 #[test]
@@ -139,11 +139,11 @@ fn a_failed_sync_stops_all_writes() {
     let (_, mut writes) = writes(3);
     let log = Counts { fails_at: Some(1), ..Counts::default() };
     let (sender, receiver) = mpsc::channel();
-    let (events, mut said) = unbounded_channel();
+    let (events, mut received) = unbounded_channel();
     sender.send(LogJob::Write(writes.remove(0))).unwrap();
     log_loop(&log, receiver, events).into_runner().run();
     // It has ended by itself, and nobody can ask it for more.
-    assert!(matches!(said.try_recv(), Ok(LogEvent::Failed { ticket: Some(_), .. })));
+    assert!(matches!(received.try_recv(), Ok(LogEvent::Failed { ticket: Some(_), .. })));
     assert!(sender.send(LogJob::Write(writes.remove(0))).is_err());
     assert_eq!(log.get(), (1, 1));
 }
@@ -156,18 +156,18 @@ fn a_write_to_a_full_disk_is_retried_until_space_is_freed() {
     let upto = EntryId::new(1, 1);
     let (first, rest) = (writes.remove(0), writes);
     let (sender, jobs) = mpsc::channel();
-    let (events, mut said) = unbounded_channel();
+    let (events, mut received) = unbounded_channel();
     sender.send(LogJob::Write(first)).unwrap();
     let log_loop = log_loop(&log, jobs, events);
     let thread = thread::spawn(move || log_loop.into_runner().run());
-    let full = said.blocking_recv().unwrap();
+    let full = received.blocking_recv().unwrap();
     assert!(matches!(full, LogEvent::Space { is_full: true }), "{full:?}");
     assert_eq!(log.get(), (0, 0), "nothing was written or synced");
     rest.into_iter().for_each(|write| sender.send(LogJob::Write(write)).unwrap());
     sender.send(LogJob::Purge(upto)).unwrap();
     drop(sender);
     thread.join().unwrap();
-    let events: Vec<_> = std::iter::from_fn(|| said.try_recv().ok()).collect();
+    let events: Vec<_> = std::iter::from_fn(|| received.try_recv().ok()).collect();
     assert!(
         matches!(
             events[..],
@@ -273,11 +273,11 @@ fn votes_and_entries_are_written_in_submission_order() {
         assert!(asked.iter().all(|batch| batch.hard_state.is_some()), "an entry brings its term");
         let log = Keeps { refusals, ..Keeps::default() };
         let (sender, jobs) = mpsc::channel();
-        let (events, mut said) = unbounded_channel();
+        let (events, mut received) = unbounded_channel();
         writes.into_iter().for_each(|write| sender.send(LogJob::Write(write)).unwrap());
         let log_loop = log_loop(&log, jobs, events);
         let thread = thread::spawn(move || log_loop.into_runner().run());
-        while !matches!(said.blocking_recv().unwrap(), LogEvent::Persisted { .. }) {}
+        while !matches!(received.blocking_recv().unwrap(), LogEvent::Persisted { .. }) {}
         assert_eq!(*log.kept.lock().unwrap(), asked, "{refusals} refusals");
         drop(sender);
         thread.join().unwrap();
@@ -353,14 +353,14 @@ fn vote_on_a_full_disk(is_late: bool) {
     assert_eq!(replica.status().durable_index, Index(0), "the entry waits");
 }
 
-/// A log that cannot persist a corruption marker until `has_room` is set.
+/// A log that cannot persist a corruption marker until `has_space` is set.
 #[derive(Debug, Default)]
-struct NoRoomForNotes {
-    has_room: bool,
+struct FullDiskLog {
+    has_space: bool,
     noted: Vec<RangeInclusive<Index>>,
 }
 
-impl LogWriter for NoRoomForNotes {
+impl LogWriter for FullDiskLog {
     fn write(&mut self, _: &[WriteBatch]) -> Result<(), LogFailure> {
         Ok(())
     }
@@ -370,7 +370,7 @@ impl LogWriter for NoRoomForNotes {
     }
 
     fn note_lost(&mut self, entries: RangeInclusive<Index>) -> Result<(), LogFailure> {
-        if !self.has_room {
+        if !self.has_space {
             return Err(no_space());
         }
         self.noted.push(entries);
@@ -390,14 +390,14 @@ fn a_repaired_loss_writes_no_corruption_marker() {
         let (_, mut writes) = writes(1);
         let mut write = writes.remove(0);
         write.batch.is_repaired = is_repaired;
-        let mut worker = LogWorker::new(NoRoomForNotes::default());
+        let mut worker = LogWorker::new(FullDiskLog::default());
         let mut events = Vec::new();
         let lost = Index(3)..=Index(5);
         worker.add(LogJob::Lost(lost.clone()));
         assert_eq!(worker.step(&mut events), LogNext::Wait);
         worker.add(LogJob::Write(write));
         assert_eq!(worker.step(&mut events), LogNext::Sync);
-        worker.log().has_room = true;
+        worker.log().has_space = true;
         assert_eq!(worker.step(&mut events), LogNext::Wait);
         let expected = if is_repaired { vec![] } else { vec![lost] };
         assert_eq!(worker.log().noted, expected);
