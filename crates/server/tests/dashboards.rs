@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use harness::{Cluster, PATIENCE, runtime};
+use harness::{Cluster, TIMEOUT, runtime};
 use kontiki_server::{metrics, proto::etcdserverpb as pb};
 
 /// etcd's alerts and dashboard.
@@ -92,7 +92,7 @@ const OTHERS: &[(&str, &[&str])] = &[
 async fn page(at: SocketAddr) -> String {
     let asked = tokio::task::spawn_blocking(move || {
         let mut stream = TcpStream::connect(at).expect("the server listens");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
         let request = "GET /metrics HTTP/1.1\r\nHost: kontiki\r\nConnection: close\r\n\r\n";
         stream.write_all(request.as_bytes()).expect("a request");
         let mut answer = String::new();
@@ -104,7 +104,7 @@ async fn page(at: SocketAddr) -> String {
 
 /// Waits until `missing` finds nothing missing from a server's metrics.
 async fn until_complete(at: SocketAddr, missing: impl Fn(&str) -> Vec<String>) -> String {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     loop {
         let page = page(at).await;
         let missing = missing(&page);

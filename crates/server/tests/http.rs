@@ -7,7 +7,7 @@ use std::{
     net::{SocketAddr, TcpStream},
 };
 
-use harness::{Cluster, PATIENCE};
+use harness::{Cluster, TIMEOUT};
 use kontiki_server::{Server, ServerConfig, ServerOptions, proto::etcdserverpb as pb};
 
 fn run(story: impl Future<Output = ()>) {
@@ -23,7 +23,7 @@ async fn ask(to: SocketAddr, method: &str, path: &str) -> (u16, String, String) 
 async fn send(to: SocketAddr, request: String) -> (u16, String, String) {
     let asked = tokio::task::spawn_blocking(move || {
         let mut stream = TcpStream::connect(to).expect("the server listens");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
         stream.write_all(request.as_bytes()).expect("a request");
         let mut answer = String::new();
         stream.read_to_string(&mut answer).expect("a response");
@@ -201,7 +201,7 @@ fn peer_queue_and_latency_metrics_are_exported() {
                 assert_each_has_help(&body);
                 break;
             }
-            assert!(began.elapsed() < PATIENCE, "not exported:\n{body}");
+            assert!(began.elapsed() < TIMEOUT, "not exported:\n{body}");
         }
         cluster.stop_all().await;
     });

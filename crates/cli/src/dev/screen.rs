@@ -172,10 +172,10 @@ const COLUMNS: [Column; 9] = [
 /// No line exceeds `width`, because erasing a wrapped line would leave part of it behind.
 fn table(rows: &[Row], width: usize) -> String {
     let last = rows.iter().map(|row| row.view.last).max().unwrap_or_default();
-    let mut room = width.saturating_sub(1);
+    let mut remaining = width.saturating_sub(1);
     let columns = COLUMNS.iter().take_while(|(_, width, _)| {
-        let fits = *width < room;
-        room = room.saturating_sub(width + 1);
+        let fits = *width < remaining;
+        remaining = remaining.saturating_sub(width + 1);
         fits
     });
     let columns: Vec<&Column> = columns.collect();

@@ -150,9 +150,9 @@ fn draw_before_abort(dir: PathBuf) {
     std::panic::set_hook(Box::new(move |panic| {
         former(panic);
         if let Some((name, seed)) = labs::current()
-            && let Ok(said) = draw(&dir, name, seed)
+            && let Ok(notice) = draw(&dir, name, seed)
         {
-            drop(writeln!(io::stderr(), "{said}"));
+            drop(writeln!(io::stderr(), "{notice}"));
         }
     }));
 }

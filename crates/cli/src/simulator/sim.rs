@@ -362,14 +362,14 @@ fn replay_in_subprocess(
     if output.status.success() {
         return Ok(None);
     }
-    let (said, complained) =
+    let (child_stdout, child_stderr) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    if let Some(line) = said.lines().rev().find_map(|line| line.strip_prefix(FAILED_AT)) {
+    if let Some(line) = child_stdout.lines().rev().find_map(|line| line.strip_prefix(FAILED_AT)) {
         let (at, what) = line.split_once(' ').unwrap_or(("0", line));
         return Ok(Some((Duration::from_micros(at.parse().unwrap_or(0)), what.to_owned())));
     }
     // A panic prints its location, and then its message on the next line.
-    let mut lines = complained.lines().skip_while(|line| !line.contains("panicked at"));
+    let mut lines = child_stderr.lines().skip_while(|line| !line.contains("panicked at"));
     let place = lines.next().unwrap_or("a panic").split("panicked at").last().unwrap_or_default();
     let why = lines.next().unwrap_or_default();
     Ok(Some((end, format!("panic at{place} {why}"))))

@@ -77,7 +77,7 @@ async fn with_large_values() -> (Servers, Client) {
 }
 
 /// Waits until all client memory is released, and asserts that it stays within the budget.
-async fn until_given_back(endpoint: &str, resident_before: u64) {
+async fn until_memory_is_released(endpoint: &str, resident_before: u64) {
     until("client memory is released", async || {
         check_memory(endpoint, resident_before);
         (metric(endpoint, "kontiki_client_memory_bytes") == 0).then_some(())
@@ -120,7 +120,7 @@ fn unread_responses_are_bounded() {
             check_memory(&endpoint, resident);
         }
         drop(asked);
-        until_given_back(&endpoint, resident).await;
+        until_memory_is_released(&endpoint, resident).await;
     });
 }
 
@@ -136,7 +136,7 @@ fn unread_json_responses_count_towards_client_memory() {
         asked.read_exact(&mut [0]).unwrap();
         assert!(50_000_000 < metric(&endpoint, "kontiki_client_memory_bytes"));
         drop(asked);
-        until_given_back(&endpoint, resident).await;
+        until_memory_is_released(&endpoint, resident).await;
     });
 }
 
@@ -164,7 +164,7 @@ fn abandoned_requests_release_their_memory() {
             client.put("well", "1", None).await.unwrap();
             check_memory(&endpoint, resident);
         }
-        until_given_back(&endpoint, resident).await;
+        until_memory_is_released(&endpoint, resident).await;
     });
 }
 

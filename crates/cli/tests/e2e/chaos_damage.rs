@@ -35,7 +35,7 @@ fn a_flipped_byte_in_the_log_is_found_and_repaired() {
             servers.log(victim).contains("log is corrupt; this node").then_some(())
         })
         .await;
-        assert_damage_is_told(&servers.log(victim), &damaged, at);
+        assert_corruption_is_logged(&servers.log(victim), &damaged, at);
         let mut client = servers.client(other).await;
         let read = client.get("k", None);
         let answer = tokio::time::timeout(Duration::from_secs(3), read).await;
@@ -58,7 +58,7 @@ fn a_flipped_byte_in_the_log_is_found_and_repaired() {
 }
 
 /// Asserts that the logged error names the file and the record that contains the corrupt byte.
-fn assert_damage_is_told(log: &str, damaged: &Path, at: usize) {
+fn assert_corruption_is_logged(log: &str, damaged: &Path, at: usize) {
     let mut lines = log.lines().filter_map(|line| serde_json::from_str(line).ok());
     let told = lines.find(|line: &serde_json::Value| {
         line["level"] == "error" && line["file"] == damaged.to_str().unwrap()

@@ -35,7 +35,7 @@ fn a_server_exits_on_fsync_failure_and_recovers_after_a_restart() {
             let gap = load.resumed_after(moment).await;
             eprintln!("writes resumed {gap:?} after the first failed fsync");
             assert!(gap < GAP_MAX, "no write for {gap:?} after a disk failed");
-            disks[victim].mend();
+            disks[victim].heal();
             servers.start(victim);
             servers.until_ready(victim).await;
         }
@@ -77,13 +77,13 @@ fn full_disks_block_only_writes_and_only_until_space_is_freed() {
                 String::from_utf8(output.stdout).unwrap().contains(" alarm:NOSPACE").then_some(())
             })
             .await;
-            disks[victim].mend();
+            disks[victim].heal();
             servers.until_ready(victim).await;
         }
 
         disks.iter().for_each(FailingDisk::fill);
         load.stopped_for(Duration::from_secs(1)).await;
-        disks.iter().for_each(FailingDisk::mend);
+        disks.iter().for_each(FailingDisk::heal);
         let gap = load.resumed_after(Instant::now()).await;
         eprintln!("all disks were full: writes resumed {gap:?} after space was freed");
         assert!(gap < 2 * GAP_MAX, "no write for {gap:?} after space was freed");

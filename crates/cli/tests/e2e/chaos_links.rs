@@ -39,7 +39,7 @@ fn one_way_partitions_neither_stop_nor_split_the_cluster() {
             eprintln!("{shape}: writes resumed after {:?}", gap + Duration::from_millis(700));
             assert!(gap < GAP_MAX, "{shape}: no write for {gap:?}");
             pause(Duration::from_millis(700)).await;
-            links.mend();
+            links.heal();
             for index in 0..3 {
                 servers.until_ready(index).await;
             }

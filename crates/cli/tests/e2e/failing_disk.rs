@@ -40,7 +40,7 @@ impl FailingDisk {
         fs::write(&self.control, "slow").unwrap();
     }
 
-    /// Blocks every sync of the log until [`mend`](Self::mend).
+    /// Blocks every sync of the log until [`heal`](Self::heal).
     pub(crate) fn stall(&self) {
         fs::write(&self.control, "stall").unwrap();
     }
@@ -51,7 +51,7 @@ impl FailingDisk {
     }
 
     /// Clears all faults.
-    pub(crate) fn mend(&self) {
+    pub(crate) fn heal(&self) {
         fs::write(&self.control, "").unwrap();
     }
 }

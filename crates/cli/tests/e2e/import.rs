@@ -144,7 +144,7 @@ impl Running {
         fs::read_to_string(self.dir.path().join(name)).unwrap()
     }
 
-    async fn until_it_follows(&self) {
+    async fn until_following(&self) {
         until("the import replicates changes", async || {
             self.read("err").contains("Following the source").then_some(())
         })
@@ -209,7 +209,7 @@ fn a_live_cluster_is_imported_and_kept_in_sync() {
             }
         });
         let import = Running::import(&from, &to, &[]);
-        import.until_it_follows().await;
+        import.until_following().await;
         // Long enough for the short lease to expire at the destination unless it is renewed there.
         let renewals = || owner.read("out").lines().count();
         let before = renewals();
@@ -262,7 +262,7 @@ fn resumes_and_survives_compaction(flags: &'static [&'static str], resumed: &str
         to.says("user add local:l");
         fill(&mut from.client().await, "k/", 3000).await;
         let mut import = Running::import(&from, &to, &[]);
-        import.until_it_follows().await;
+        import.until_following().await;
         let second = to.says(&format!("import --once --from {}", from.endpoint()));
         assert!(second.contains("another import into the destination is in progress"), "{second}");
         import.child.kill().unwrap();
@@ -280,7 +280,7 @@ fn resumes_and_survives_compaction(flags: &'static [&'static str], resumed: &str
         })
         .await;
         let import = Running::import(&from, &to, &[]);
-        import.until_it_follows().await;
+        import.until_following().await;
         assert!(import.read("err").contains(resumed), "{}", import.read("err"));
 
         // Writes made while the import is suspended are compacted before it requests them.
@@ -476,7 +476,7 @@ fn a_watcher_resumes_at_the_destination() {
         fill(&mut client, "k/", 9000).await;
         let start = client.delete("k/000001", None).await.unwrap().header().unwrap().revision();
         let import = Running::import(&from, &to, &["--require-revisions"]);
-        import.until_it_follows().await;
+        import.until_following().await;
         assert!(to.says("put a b").contains("an import is in progress"));
         assert_eq!(from.says("put k/000002 again"), "OK\n");
         // One revision that needs several requests.
@@ -537,9 +537,9 @@ fn a_put_after_a_deletion_in_the_same_revision_is_imported() {
         client.put("config", "1", None).await.unwrap();
         // The initial copy ends at such a revision, and the resumed import receives it again.
         replace_all(&mut client, "2", false).await;
-        Running::import(&from, &to, &["--require-revisions"]).until_it_follows().await;
+        Running::import(&from, &to, &["--require-revisions"]).until_following().await;
         let import = Running::import(&from, &to, &["--require-revisions"]);
-        import.until_it_follows().await;
+        import.until_following().await;
         let first = replace_all(&mut client, "3", false).await;
         replace_all(&mut client, "4", true).await;
         let last = client.put("config", "5", None).await.unwrap().header().unwrap().revision();
@@ -558,7 +558,7 @@ fn a_destination_that_would_drop_a_put_fails_the_import() {
         let mut client = from.client().await;
         client.put("config", "1", None).await.unwrap();
         let mut import = Running::import(&from, &to, &["--require-revisions"]);
-        import.until_it_follows().await;
+        import.until_following().await;
         replace_all(&mut client, "2", false).await;
         assert!(!end_of(&mut import.child, "the end of the import").await.success());
         assert!(import.read("err").contains("requires feature level 5"), "{}", import.read("err"));
@@ -573,7 +573,7 @@ fn an_aborted_import_releases_the_destination() {
         let from = Server::start(dir.path().join("from"), &[]).await;
         let to = Server::start(dir.path().join("to"), &[]).await;
         let mut import = Running::import(&from, &to, &[]);
-        import.until_it_follows().await;
+        import.until_following().await;
         assert!(to.says("import --abort").starts_with("The import was aborted"));
         assert_eq!(to.says("put mine 1"), "OK\n");
         from.says("put theirs 1");
@@ -600,7 +600,7 @@ fn new_revisions_keep_the_order_of_creation() {
             to.says(line);
         }
         let import = Running::import(&from, &to, &["--prefix=q/", "--overwrite"]);
-        import.until_it_follows().await;
+        import.until_following().await;
         signal(&import.child, Signal::STOP);
         let mut client = from.client().await;
         for key in ["q/f", "q/e", "q/d"] {

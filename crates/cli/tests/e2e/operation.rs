@@ -33,7 +33,7 @@ fn a_slow_request_logs_its_latency_breakdown() {
         disks.iter().for_each(FailingDisk::slow_down);
         let mut client = servers.client(leader).await;
         client.put("config/a", "a secret", None).await.unwrap();
-        disks.iter().for_each(FailingDisk::mend);
+        disks.iter().for_each(FailingDisk::heal);
         let line = until("the slow request is logged", async || {
             slow_requests(&servers, leader).into_iter().find(|line| line["key"] == "config/a")
         })

@@ -72,7 +72,7 @@ impl Links {
     }
 
     /// Heals all links.
-    pub(crate) fn mend(&self) {
+    pub(crate) fn heal(&self) {
         self.0.cut.borrow_mut().clear();
         self.0.changed.notify_waiters();
     }

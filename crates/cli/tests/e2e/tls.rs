@@ -112,8 +112,8 @@ const EMPTY_NEW: &str =
     "Error: the password must not be empty; enter it at the prompt or pass it on stdin\n";
 
 /// Control characters in names are escaped in the output, and the stored names are unchanged.
-fn names_show_what_a_terminal_would_obey(says: &impl Fn(&str) -> String) {
-    for (line, said) in [
+fn assert_names_are_escaped(says: &impl Fn(&str) -> String) {
+    for (line, expected_output) in [
         ("user add e\u{1b}[2J:x", "User e\\x1b[2J created\n"),
         ("role add r\u{202e}", "Role r\\u202e created\n"),
         ("user grant-role e\u{1b}[2J r\u{202e}", "Role r\\u202e is granted to user e\\x1b[2J\n"),
@@ -123,7 +123,7 @@ fn names_show_what_a_terminal_would_obey(says: &impl Fn(&str) -> String) {
         ("user delete e\u{1b}[2J", "User e\\x1b[2J deleted\n"),
         ("role delete r\u{202e}", "Role r\\u202e deleted\n"),
     ] {
-        assert_eq!(says(line), said, "{line:?}");
+        assert_eq!(says(line), expected_output, "{line:?}");
     }
 }
 
@@ -145,7 +145,7 @@ fn users_are_created_and_authentication_is_required() {
         };
         until("the server is ready", async || says("put app/1 v").starts_with("OK").then_some(()))
             .await;
-        for (line, said) in [
+        for (line, expected_output) in [
             (
                 "auth enable",
                 "Error: cannot enable authentication: the root user does not exist; run `kontiki \
@@ -184,9 +184,9 @@ fn users_are_created_and_authentication_is_required() {
             ("auth disable --user root:r", "Authentication Disabled\n"),
             ("get app/1 --user ann:a", "app/1\nv\n"),
         ] {
-            assert_eq!(says(line), said, "{line}");
+            assert_eq!(says(line), expected_output, "{line}");
         }
-        names_show_what_a_terminal_would_obey(&says);
+        assert_names_are_escaped(&says);
         assert_auth_output_formats(&says);
     });
 }
@@ -200,9 +200,9 @@ fn assert_auth_output_formats(says: &dyn Fn(&str) -> String) {
         ("user get ann", ""),
         ("auth status", r#","authRevision":17"#),
     ] {
-        let said = says(&format!("{line} -w json"));
-        let (header, rest) = said.split_once('}').unwrap();
-        assert!(header.starts_with(r#"{"header":{"cluster_id":"#), "{said}");
+        let printed = says(&format!("{line} -w json"));
+        let (header, rest) = printed.split_once('}').unwrap();
+        assert!(header.starts_with(r#"{"header":{"cluster_id":"#), "{printed}");
         assert_eq!(rest, format!("{more}}}\n"), "{line}");
     }
     let fields = says("role get reader -w fields");

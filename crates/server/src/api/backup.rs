@@ -102,7 +102,7 @@ async fn send_chunk(
     responses: &ResponseSender,
 ) -> Result<(), Failure> {
     let version = API_VERSION.to_owned();
-    let frame = grpc::encode_answer(&pb::SnapshotResponse {
+    let frame = grpc::encode_response(&pb::SnapshotResponse {
         header: None,
         remaining_bytes,
         blob,

@@ -177,7 +177,7 @@ async fn serve_renewals(
                     }
                     let header = Some(service.header(revision));
                     let response = pb::LeaseKeepAliveResponse { header, id, ttl };
-                    drop(responses.send(Ok(grpc::encode_answer(&response)?)).await);
+                    drop(responses.send(Ok(grpc::encode_response(&response)?)).await);
                 }
                 RenewalResult::Stale => waiting.push_front(renew(service, caller, id).await?),
                 RenewalResult::Failed(status) => return Err(status.into()),

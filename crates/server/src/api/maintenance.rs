@@ -74,8 +74,8 @@ pub(crate) async fn status(
 /// The effective quota: the lower of the configured quota and the size that fits on the disk. etcd
 /// dashboards and alerts divide by it, so an unset quota is not reported as 0.
 pub(crate) fn quota_bytes(service: &Service) -> u64 {
-    let room = service.store.size_bytes().saturating_add(service.telemetry.meters.free_bytes());
-    room.min(service.settings.limits.quota_bytes.unwrap_or(u64::MAX))
+    let capacity = service.store.size_bytes().saturating_add(service.telemetry.meters.free_bytes());
+    capacity.min(service.settings.limits.quota_bytes.unwrap_or(u64::MAX))
 }
 
 /// `Maintenance.HashKV`. Hashes are comparable between Kontiki members, but not with etcd's.

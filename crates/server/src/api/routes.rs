@@ -40,7 +40,7 @@ pub(crate) async fn answer(
     call: Box<Request>,
 ) -> Response {
     if !is_grpc(&call) {
-        return boxed(|| answer_http(service, share, *call)).await;
+        return boxed(|| serve_http(service, share, *call)).await;
     }
     let path = call.uri().path();
     trace::begin(&service.telemetry, path, timeout(call.headers()));
@@ -52,7 +52,7 @@ pub(crate) async fn answer(
             within(service, deadline, pin!(unary(service, &caller, share, rpc, Call::Http(call))))
                 .await
         }
-        (Ok(()), None) => boxed(|| answer_other(service, share, call)).await,
+        (Ok(()), None) => boxed(|| serve_other(service, share, call)).await,
     };
     match answer {
         Ok(answer) => {
@@ -74,7 +74,7 @@ fn boxed<F: Future>(create: impl FnOnce() -> F) -> Pin<Box<F>> {
     Box::pin(create())
 }
 
-async fn answer_http(service: &Arc<Service>, share: &Arc<Share>, call: Request) -> Response {
+async fn serve_http(service: &Arc<Service>, share: &Arc<Share>, call: Request) -> Response {
     if let Some(refused) = http::check_host(&service.settings.http.hosts, &call) {
         return refused;
     }
@@ -151,7 +151,7 @@ pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
 }
 
 /// Serves a gRPC request that is not one of etcd's unary RPCs.
-async fn answer_other(
+async fn serve_other(
     service: &Arc<Service>,
     share: &Arc<Share>,
     mut call: Box<Request>,
@@ -162,10 +162,10 @@ async fn answer_other(
         let received: Received<HealthCheckRequest> =
             grpc::receive(&mut call, &service.settings.limits, share).await?;
         call.headers_mut().remove("grpc-encoding");
-        *call.body_mut() = RequestBody::Complete(grpc::encode_answer(&received.message)?);
+        *call.body_mut() = RequestBody::Complete(grpc::encode_response(&received.message)?);
         return Ok(Health::new(service.shutdown.subscribe()).answer(*call).await);
     }
-    let rpc = StreamingRpc::from_path(&path).ok_or_else(|| not_there(&path))?;
+    let rpc = StreamingRpc::from_path(&path).ok_or_else(|| unknown_method(&path))?;
     let caller = Caller::of(call.headers(), call.extensions().get(), true);
     let needs_leader = needs_leader(call.headers());
     let (answers, response) = grpc::stream(service.telemetry.meters.methods.get(&path));
@@ -259,7 +259,7 @@ impl Client {
 
 /// Looks up the unary RPC at `path`.
 pub(crate) fn unary_rpc(path: &str) -> Result<UnaryRpc, Status> {
-    UnaryRpc::from_path(path).ok_or_else(|| not_there(path))
+    UnaryRpc::from_path(path).ok_or_else(|| unknown_method(path))
 }
 
 /// Serves a unary RPC.
@@ -360,7 +360,7 @@ async fn receive<M: Message + Default + Guarded + 'static>(
 }
 
 /// The error for an unknown method, with grpc-go's messages.
-fn not_there(path: &str) -> Status {
+fn unknown_method(path: &str) -> Status {
     let Some((service, method)) = path.strip_prefix('/').and_then(|path| path.rsplit_once('/'))
     else {
         return Status::unimplemented(format!("malformed method name: {path:?}"));
@@ -387,7 +387,7 @@ mod tests {
             ("", "malformed method name: \"\""),
         ];
         for (path, message) in cases {
-            let status = not_there(path);
+            let status = unknown_method(path);
             assert_eq!((status.code(), status.message()), (Code::Unimplemented, message));
         }
     }

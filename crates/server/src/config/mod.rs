@@ -161,12 +161,12 @@ pub(crate) struct Checked {
     pub(crate) advertised: String,
     /// This server's address in `--initial-cluster`, if listed. Only set on the first start.
     pub(crate) listed: Option<String>,
-    pub(crate) birth: Birth,
+    pub(crate) bootstrap_mode: BootstrapMode,
 }
 
 /// The bootstrap mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Birth {
+pub(crate) enum BootstrapMode {
     /// Bootstraps a new cluster. `voters` holds each initial member's node ID and `host:port`.
     Founder { me: u64, voters: Vec<(u64, String)> },
     /// Joins an existing cluster and requests its identity from `others` (`host:port` each).
@@ -208,14 +208,14 @@ impl ServerConfig {
         };
         let members = self.members()?;
         let listed = members.iter().find(|(name, _)| *name == self.name);
-        let (birth, listed) = if is_known {
+        let (bootstrap_mode, listed) = if is_known {
             let others = members.iter().filter(|(name, _)| *name != self.name);
             let others =
                 others.flat_map(|(_, urls)| urls).filter_map(|url| host_and_port(url).ok());
-            (Birth::Known { others: others.collect() }, None)
+            (BootstrapMode::Known { others: others.collect() }, None)
         } else {
             let listed = listed.map(|(_, urls)| single("initial-cluster", urls)).transpose()?;
-            (self.birth(&members)?, listed)
+            (self.bootstrap_mode(&members)?, listed)
         };
         let port = |address: &str| address.rsplit(':').next().map(str::to_owned);
         if listed.as_ref().is_some_and(|listed| port(listed) != port(&advertised)) {
@@ -228,7 +228,7 @@ impl ServerConfig {
             listen_peers,
             advertised,
             listed,
-            birth,
+            bootstrap_mode,
         })
     }
 
@@ -252,7 +252,10 @@ impl ServerConfig {
         Ok(addresses)
     }
 
-    fn birth(&self, members: &[(String, Vec<String>)]) -> Result<Birth, ConfigError> {
+    fn bootstrap_mode(
+        &self,
+        members: &[(String, Vec<String>)],
+    ) -> Result<BootstrapMode, ConfigError> {
         if VOTERS_MAX < members.len() && self.initial_cluster_state == "new" {
             let why = format!("lists {} members, but the maximum is {VOTERS_MAX}", members.len());
             return Err(ConfigError::new("initial-cluster", why));
@@ -268,7 +271,7 @@ impl ServerConfig {
                 let why = "must list at least one other member to join an existing cluster";
                 return Err(ConfigError::new("initial-cluster", why));
             }
-            return Ok(Birth::Joiner { others });
+            return Ok(BootstrapMode::Joiner { others });
         }
         let voters = (1..).zip(addresses);
         let voters: Vec<_> = voters.map(|(number, (name, at))| (number, name, at)).collect();
@@ -277,7 +280,7 @@ impl ServerConfig {
             return Err(ConfigError::new("initial-cluster", why));
         };
         let voters = voters.into_iter().map(|(number, _, at)| (number, at)).collect();
-        Ok(Birth::Founder { me, voters })
+        Ok(BootstrapMode::Founder { me, voters })
     }
 
     fn check_times(&self) -> Result<(), ConfigError> {
@@ -473,7 +476,7 @@ mod tests {
     fn the_defaults_configure_a_single_member_cluster() {
         let checked = ServerConfig::default().check(false).unwrap();
         let voters = vec![(1, "localhost:2380".to_owned())];
-        assert_eq!(checked.birth, Birth::Founder { me: 1, voters });
+        assert_eq!(checked.bootstrap_mode, BootstrapMode::Founder { me: 1, voters });
         assert_eq!(checked.listen_clients, ["localhost:2379"]);
         assert_eq!(
             MemberRegistry::from_config(&ServerConfig::default(), &checked).me().node.get(),
@@ -487,7 +490,7 @@ mod tests {
         let checked = three().check(false).unwrap();
         let voters = ["h1:2380", "h2:2380", "h3:2380"].map(str::to_owned);
         let voters = (1..).zip(voters).collect();
-        assert_eq!(checked.birth, Birth::Founder { me: 2, voters });
+        assert_eq!(checked.bootstrap_mode, BootstrapMode::Founder { me: 2, voters });
         assert_eq!(MemberRegistry::from_config(&three(), &checked).me().node.get(), 2);
     }
 
@@ -507,7 +510,10 @@ mod tests {
         for change in changes {
             let mut config = three();
             change(&mut config);
-            assert!(matches!(config.check(true).unwrap().birth, Birth::Known { .. }));
+            assert!(matches!(
+                config.check(true).unwrap().bootstrap_mode,
+                BootstrapMode::Known { .. }
+            ));
         }
     }
 
@@ -516,11 +522,11 @@ mod tests {
         let mut config = three();
         config.initial_cluster_state = "existing".to_owned();
         let others = vec!["h1:2380".to_owned(), "h3:2380".to_owned()];
-        assert_eq!(config.check(false).unwrap().birth, Birth::Joiner { others });
+        assert_eq!(config.check(false).unwrap().bootstrap_mode, BootstrapMode::Joiner { others });
         // A joining server may omit itself from the list.
         config.name = "d".to_owned();
         config.initial_advertise_peer_urls = vec!["http://h4:2380".to_owned()];
-        let Birth::Joiner { others } = config.check(false).unwrap().birth else {
+        let BootstrapMode::Joiner { others } = config.check(false).unwrap().bootstrap_mode else {
             panic!("expected a joining server")
         };
         assert_eq!(others.len(), 3);
@@ -539,7 +545,10 @@ mod tests {
         config.initial_advertise_peer_urls = vec![" http://h2:2380".into(), String::new()];
         config.listen_client_urls = vec!["http://h2:2379 ".into(), " ".into()];
         let (seen, plain) = (config.check(false).unwrap(), three().check(false).unwrap());
-        assert_eq!((&seen.birth, &seen.advertised), (&plain.birth, &plain.advertised));
+        assert_eq!(
+            (&seen.bootstrap_mode, &seen.advertised),
+            (&plain.bootstrap_mode, &plain.advertised)
+        );
         let me = |checked| MemberRegistry::from_config(&config, checked).me();
         assert_eq!(me(&seen), me(&plain));
         assert_eq!(seen.listen_clients, ["h2:2379"]);

@@ -154,7 +154,7 @@ impl Share {
     }
 
     /// The size limit for the response to a read.
-    pub(crate) fn answer_bytes_max(&self) -> usize {
+    pub(crate) fn response_bytes_max(&self) -> usize {
         self.budget.bytes_max.max(RESPONSE_BYTES_MIN)
     }
 

@@ -125,7 +125,7 @@ impl Connections {
         self: &Arc<Self>,
         open_files: impl FnOnce() -> Option<usize>,
     ) -> Option<Connection> {
-        if self.table().is_full(self.files_max, open_files) && !self.make_room().await {
+        if self.table().is_full(self.files_max, open_files) && !self.evict_idle().await {
             return None;
         }
         let idle_since = AtomicU64::new(self.ended_calls.load(Ordering::Relaxed));
@@ -138,7 +138,7 @@ impl Connections {
     }
 
     /// Evicts the longest-idle connection. Returns false if none is idle.
-    pub(crate) async fn make_room(&self) -> bool {
+    pub(crate) async fn evict_idle(&self) -> bool {
         let Ok(permit) = self.closing.acquire().await else { return false };
         let mut table = self.table();
         let idle = table.clients.iter().filter(|(_, client)| client.is_idle());

@@ -13,20 +13,20 @@ use tokio::{net::lookup_host, time::timeout};
 
 use crate::{
     StartError,
-    config::{Birth, Checked, ConfigError, ServerConfig, host_and_port},
+    config::{BootstrapMode, Checked, ConfigError, ServerConfig, host_and_port},
     state::members::MemberRegistry,
     storage::data_dir::Card,
 };
 
 /// How long a joining server waits to be added. Operators add a server at about the time that they
 /// start it.
-const PATIENCE: Duration = Duration::from_secs(60);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Names that cannot be looked up within this time are compared as text only.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Adopts the identity in an existing data directory.
-pub(crate) fn return_as(
+pub(crate) fn adopt_identity(
     config: &ServerConfig,
     found: &Identity,
     registry: &MemberRegistry,
@@ -69,13 +69,13 @@ fn check_owner(
 /// usable address, the stored one is kept.
 pub(crate) fn card(config: &ServerConfig, advertised: &str) -> Card {
     let before = Card::read(&config.data_dir).map(|card| card.peer_address);
-    let is_told = !config.initial_advertise_peer_urls.is_empty() && !is_nowhere(advertised);
+    let is_told = !config.initial_advertise_peer_urls.is_empty() && !is_wildcard(advertised);
     let peer_address = before.filter(|_| !is_told).unwrap_or_else(|| advertised.to_owned());
     Card { name: config.name.clone(), peer_address }
 }
 
 /// Whether this is a wildcard address, to which peers cannot connect.
-fn is_nowhere(address: &str) -> bool {
+fn is_wildcard(address: &str) -> bool {
     ["0.0.0.0:", "[::]:"].iter().any(|any| address.starts_with(any))
 }
 
@@ -88,27 +88,27 @@ fn moved_to(config: &ServerConfig, card: Option<&Card>, found: &Identity) -> Opt
         Some(card) => card.peer_address.clone(),
         None => found.genesis.member(found.node).map(|member| member.address.to_string())?,
     };
-    (!is_nowhere(&now) && told != now).then(|| urls.clone())
+    (!is_wildcard(&now) && told != now).then(|| urls.clone())
 }
 
 /// Determines whether a server without data bootstraps or joins a cluster. Also returns the address
 /// by which the cluster knows it.
-pub(crate) async fn arrive(
+pub(crate) async fn resolve_mode(
     config: &ServerConfig,
     checked: &Checked,
     tls: Option<&Tls>,
-) -> Result<(Birth, String), StartError> {
+) -> Result<(BootstrapMode, String), StartError> {
     let advertised = checked.advertised.clone();
-    if let Birth::Known { .. } = checked.birth {
-        return Ok((checked.birth.clone(), advertised));
+    if let BootstrapMode::Known { .. } = checked.bootstrap_mode {
+        return Ok((checked.bootstrap_mode.clone(), advertised));
     }
     let own = own_addresses(config, checked).await?;
-    match &checked.birth {
-        Birth::Founder { me, voters } => {
+    match &checked.bootstrap_mode {
+        BootstrapMode::Founder { me, voters } => {
             let others: Vec<String> =
                 voters.iter().filter(|(id, _)| id != me).map(|(_, at)| at.clone()).collect();
             if others.is_empty() {
-                return Ok((checked.birth.clone(), advertised));
+                return Ok((checked.bootstrap_mode.clone(), advertised));
             }
             let found = match discover(&others, &own, Duration::ZERO, tls).await {
                 // No peer is running yet.
@@ -126,7 +126,7 @@ pub(crate) async fn arrive(
                 }
                 Err(error) => Some(Some(error)),
             };
-            let Some(why) = found else { return Ok((checked.birth.clone(), advertised)) };
+            let Some(why) = found else { return Ok((checked.bootstrap_mode.clone(), advertised)) };
             if let Some(why) = why {
                 tracing::warn!(
                     why = with_causes(&why),
@@ -135,45 +135,45 @@ pub(crate) async fn arrive(
                      --initial-cluster on all members",
                 );
             }
-            join(&others, &own, ("", PATIENCE), tls).await
+            join(&others, &own, ("", JOIN_TIMEOUT), tls).await
         }
-        Birth::Joiner { others } => {
+        BootstrapMode::Joiner { others } => {
             if let Err(why) = discover(others, &own, Duration::ZERO, tls).await {
                 tracing::warn!(
                     why = with_causes(&why),
-                    "waiting to join the cluster{NEW_WANTS_NEW}"
+                    "waiting to join the cluster{BOOTSTRAP_ADVICE}"
                 );
             }
-            join(others, &own, (NEW_WANTS_NEW, PATIENCE), tls).await
+            join(others, &own, (BOOTSTRAP_ADVICE, JOIN_TIMEOUT), tls).await
         }
-        Birth::Known { .. } => Ok((checked.birth.clone(), advertised)),
+        BootstrapMode::Known { .. } => Ok((checked.bootstrap_mode.clone(), advertised)),
     }
 }
 
-const NEW_WANTS_NEW: &str =
+const BOOTSTRAP_ADVICE: &str =
     "; to bootstrap a new cluster, set --initial-cluster-state new on all members";
 
 /// Requests this server's identity from its peers.
 async fn discover(
     others: &[String],
     own: &[String],
-    patience: Duration,
+    time_limit: Duration,
     tls: Option<&Tls>,
 ) -> Result<(Discovered, String), DiscoverError> {
     match tls {
-        Some(tls) => Discovered::by_any_with_tls(others, own, patience, tls).await,
-        None => Discovered::by_any(others, own, patience).await,
+        Some(tls) => Discovered::by_any_with_tls(others, own, time_limit, tls).await,
+        None => Discovered::by_any(others, own, time_limit).await,
     }
 }
 
 async fn join(
     others: &[String],
     own: &[String],
-    (advice, patience): (&'static str, Duration),
+    (advice, time_limit): (&'static str, Duration),
     tls: Option<&Tls>,
-) -> Result<(Birth, String), StartError> {
-    match discover(others, own, patience, tls).await {
-        Ok((_, address)) => Ok((Birth::Joiner { others: others.to_vec() }, address)),
+) -> Result<(BootstrapMode, String), StartError> {
+    match discover(others, own, time_limit, tls).await {
+        Ok((_, address)) => Ok((BootstrapMode::Joiner { others: others.to_vec() }, address)),
         Err(source) => {
             let advice =
                 if matches!(source, DiscoverError::Unreachable { .. }) { advice } else { "" };
@@ -323,7 +323,8 @@ mod tests {
     async fn a_join_without_reachable_peers_suggests_cluster_state_new() {
         let others = ["127.0.0.1:1".to_owned()];
         let own = ["127.0.0.1:2".to_owned()];
-        let error = join(&others, &own, (NEW_WANTS_NEW, Duration::ZERO), None).await.unwrap_err();
+        let error =
+            join(&others, &own, (BOOTSTRAP_ADVICE, Duration::ZERO), None).await.unwrap_err();
         assert!(error.to_string().ends_with("set --initial-cluster-state new on all members"));
     }
 

@@ -98,7 +98,7 @@ pub(crate) async fn serve(
                 }
                 Err(error) => {
                     // The usual cause is a lack of file descriptors.
-                    if !clients.make_room().await {
+                    if !clients.evict_idle().await {
                         tracing::warn!(%error, "cannot accept a client connection");
                     }
                     time::sleep(ACCEPT_BACKOFF).await;

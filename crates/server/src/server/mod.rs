@@ -17,7 +17,9 @@ use tokio::{sync::watch, task::JoinSet, time};
 
 use crate::{
     ServerOptions,
-    config::{self, Birth, Checked, ENTRY_BYTES_MAX, ServerConfig, memory, settings::Settings},
+    config::{
+        self, BootstrapMode, Checked, ENTRY_BYTES_MAX, ServerConfig, memory, settings::Settings,
+    },
     environment::{Env, System},
     error::{RecoverError, RepairError, ServerFault, ShutdownError, StartError},
     net::{sockets, tls::Protection},
@@ -130,10 +132,10 @@ impl Server {
         .await?;
         let listeners = listen(&checked, protection.clients.as_ref()).await?;
         if let Some(found) = &found {
-            bootstrap::return_as(&config, found, &registry)?;
+            bootstrap::adopt_identity(&config, found, &registry)?;
         }
-        let (birth, advertised) =
-            bootstrap::arrive(&config, &checked, protection.peers.as_ref()).await?;
+        let (bootstrap_mode, advertised) =
+            bootstrap::resolve_mode(&config, &checked, protection.peers.as_ref()).await?;
         let Checked { listen_peers, advertised: own_address, .. } = checked;
 
         let (env, settings) = (System::current(), Settings::new(&config, &options));
@@ -144,8 +146,8 @@ impl Server {
         }
         let reserve = Reserve::new(Arc::clone(&disk), store_dir(&config.data_dir), &options);
         let machine = KvMachine::new(&env, &settings, store, registry, readiness, reserve, tokens);
-        let mut node =
-            node(&config, &disk, machine.clone(), birth, &listen_peers).advertise(advertised);
+        let mut node = node(&config, &disk, machine.clone(), bootstrap_mode, &listen_peers)
+            .advertise(advertised);
         if let Some(tls) = protection.peers.clone() {
             node = node.tls(tls);
         }
@@ -205,13 +207,15 @@ fn node(
     config: &ServerConfig,
     disk: &Arc<dyn Disk>,
     machine: KvMachine,
-    birth: Birth,
+    bootstrap_mode: BootstrapMode,
     listen: &[String],
 ) -> Builder<KvMachine> {
     let sizing = Sizing::of_log(&**disk, config);
-    let builder = match birth {
-        Birth::Founder { me, voters } => Raft::builder(me, machine).bootstrap(voters),
-        Birth::Joiner { others } | Birth::Known { others } => Raft::joiner(machine).join(others),
+    let builder = match bootstrap_mode {
+        BootstrapMode::Founder { me, voters } => Raft::builder(me, machine).bootstrap(voters),
+        BootstrapMode::Joiner { others } | BootstrapMode::Known { others } => {
+            Raft::joiner(machine).join(others)
+        }
     };
     let mut listen = listen.iter().map(|address| sockets::everywhere(address));
     let builder = builder.listen(listen.next().unwrap_or_default());

@@ -19,11 +19,11 @@ use prost::Message as _;
 
 use crate::{
     ConfigError, ServerConfig, StartError,
-    config::Birth,
+    config::BootstrapMode,
     proto::mvccpb,
     state::{
         auth::AuthTable,
-        backup::{KeptLease, SUM_BYTES, sum_of},
+        backup::{CHECKSUM_BYTES, KeptLease, checksum_of},
     },
     storage::{
         bolt::BoltReader,
@@ -130,8 +130,8 @@ impl BackupSummary {
         Self::read(path, false)
     }
 
-    fn read(path: &Path, needs_sum: bool) -> Result<Self, BackupError> {
-        let (reader, total_size) = open(path, needs_sum)?;
+    fn read(path: &Path, needs_checksum: bool) -> Result<Self, BackupError> {
+        let (reader, total_size) = open(path, needs_checksum)?;
         let failed = |source| BackupError::Read { path: path.to_owned(), source };
         let mut buckets = Vec::new();
         let listed = reader.buckets(&mut |name, place| {
@@ -169,9 +169,9 @@ impl BackupSummary {
     }
 }
 
-/// Opens a backup, and verifies its checksum if `needs_sum` is set. Also returns the length without
-/// the checksum.
-pub(super) fn open(path: &Path, needs_sum: bool) -> Result<(BoltReader, u64), BackupError> {
+/// Opens a backup, and verifies its checksum if `needs_checksum` is set. Also returns the length
+/// without the checksum.
+pub(super) fn open(path: &Path, needs_checksum: bool) -> Result<(BoltReader, u64), BackupError> {
     let failed = |source| BackupError::Read { path: path.to_owned(), source };
     let mut file = File::open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;
@@ -180,18 +180,18 @@ pub(super) fn open(path: &Path, needs_sum: bool) -> Result<(BoltReader, u64), Ba
     }
     let length = metadata.len();
     let length = match length % 512 {
-        SUM_BYTES => {
-            let pages = length - SUM_BYTES;
-            let sum = sum_of(&file, pages).map_err(failed)?;
+        CHECKSUM_BYTES => {
+            let pages = length - CHECKSUM_BYTES;
+            let sum = checksum_of(&file, pages).map_err(failed)?;
             let mut told = Vec::new();
             file.seek(SeekFrom::Start(pages)).map_err(failed)?;
             io::Read::read_to_end(&mut file, &mut told).map_err(failed)?;
-            if sum != told && needs_sum {
+            if sum != told && needs_checksum {
                 return Err(BackupError::Sum { path: path.to_owned() });
             }
             pages
         }
-        0 if 0 < length && !needs_sum => length,
+        0 if 0 < length && !needs_checksum => length,
         0 if 0 < length => return Err(BackupError::NoSum { path: path.to_owned() }),
         _ => return Err(BackupError::Sum { path: path.to_owned() }),
     };
@@ -265,7 +265,7 @@ impl Restore {
     /// Like [`run`](Self::run), but restores one directory for each of `servers` and ignores
     /// [`config`](Self::config). No directory is marked complete until all have been written.
     ///
-    /// `tell` is a progress callback that receives the completed and the total amount of work.
+    /// `on_progress` receives the completed and the total amount of work.
     ///
     /// # Errors
     ///
@@ -273,14 +273,14 @@ impl Restore {
     pub fn run_for(
         &self,
         servers: &[ServerConfig],
-        tell: &mut dyn FnMut(u64, u64),
+        on_progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Restored, BackupError> {
         if self.wal_dir.is_some() && 1 < servers.len() {
             return Err(ConfigError::new("wal-dir", "cannot be shared by several members").into());
         }
         let mut founders = Vec::new();
         for config in servers {
-            let Birth::Founder { me, voters } = config.check(false)?.birth else {
+            let BootstrapMode::Founder { me, voters } = config.check(false)?.bootstrap_mode else {
                 let why = "must be new, because a restore bootstraps a new cluster";
                 return Err(ConfigError::new("initial-cluster-state", why).into());
             };
@@ -291,7 +291,7 @@ impl Restore {
         // One pass finds the keys. Each server then needs one pass to write a snapshot and one to
         // load it.
         let all = length * (1 + 2 * founders.len() as u64);
-        let mut meter = Meter { done: 0, all, tell };
+        let mut meter = Meter { done: 0, all, on_progress };
         let found = find(&reader, &mut meter).map_err(failed)?;
         let begun = founders.iter().map(|(one, ..)| one.begin());
         let begun: Vec<Restoring> = begun.collect::<Result<_, _>>()?;
@@ -395,7 +395,7 @@ impl Restore {
 struct Meter<'a> {
     done: u64,
     all: u64,
-    tell: &'a mut dyn FnMut(u64, u64),
+    on_progress: &'a mut dyn FnMut(u64, u64),
 }
 
 impl Meter<'_> {
@@ -405,7 +405,7 @@ impl Meter<'_> {
 
     fn reach(&mut self, done: u64) {
         self.done = done.min(self.all);
-        (self.tell)(self.done, self.all);
+        (self.on_progress)(self.done, self.all);
     }
 }
 

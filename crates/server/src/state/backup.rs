@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Length of the checksum at the end.
-pub(crate) const SUM_BYTES: u64 = 32;
+pub(crate) const CHECKSUM_BYTES: u64 = 32;
 
 /// etcd's stored lease record.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -191,7 +191,7 @@ fn kept(event: &StoredEvent<'_>) -> mvccpb::KeyValue {
 }
 
 /// The SHA-256 of the next `length` bytes of a file.
-pub(crate) fn sum_of(file: &File, length: u64) -> io::Result<Vec<u8>> {
+pub(crate) fn checksum_of(file: &File, length: u64) -> io::Result<Vec<u8>> {
     let mut sum = Context::new(&SHA256);
     let mut rest = io::Read::take(file, length);
     let mut chunk = vec![0; 1 << 20];

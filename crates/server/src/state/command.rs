@@ -32,7 +32,7 @@ use crate::{
 };
 
 const ANNOUNCE: u8 = 0xa0;
-const ANNOUNCE_AND_ASK: u8 = 0xa1;
+const ANNOUNCE_AND_QUERY: u8 = 0xa1;
 const DISARM: u8 = 0xa2;
 const ANONYMOUS: u8 = 0xa3;
 const GUARDED: u8 = 0xa4;
@@ -97,7 +97,7 @@ impl LogCommand {
         let mut content = data.slice(data.len().min(1)..);
         Ok(match data.first().copied() {
             Some(ANNOUNCE) => Self::Announce { content, is_question: false },
-            Some(ANNOUNCE_AND_ASK) => Self::Announce { content, is_question: true },
+            Some(ANNOUNCE_AND_QUERY) => Self::Announce { content, is_question: true },
             Some(DISARM) => Self::Disarm(content),
             Some(ANONYMOUS) => Self::Store {
                 guards: Cow::Borrowed(Guard::ANONYMOUS),
@@ -160,7 +160,7 @@ fn encode(kind: u8, content: &impl Message) -> Vec<u8> {
 /// The command with which this server announces itself.
 pub(crate) fn announcement(service: &Service, is_question: bool) -> Vec<u8> {
     let registry = &service.registry;
-    let kind = if is_question { ANNOUNCE_AND_ASK } else { ANNOUNCE };
+    let kind = if is_question { ANNOUNCE_AND_QUERY } else { ANNOUNCE };
     let level = registry.level_statement(is_question);
     let MemberInfo { name, client_urls, alarms } = registry.own();
     let announced = Announcement {

@@ -294,14 +294,15 @@ impl KvMachine {
     /// Applies an announcement. An undecodable one comes from a later version and is safe to
     /// ignore, because the store does not depend on it.
     pub(super) fn on_announcement(&self, at: EntryId, is_question: bool, content: Bytes) {
-        let Ok(said) = Announcement::decode(content) else { return };
-        let level = LevelStatement::new(said.feature_level, Index(said.answers), is_question);
-        let Announcement { id, name, client_urls, .. } = said;
-        let alarms = Alarms::from_numbers(&said.alarms);
+        let Ok(announced) = Announcement::decode(content) else { return };
+        let level =
+            LevelStatement::new(announced.feature_level, Index(announced.answers), is_question);
+        let Announcement { id, name, client_urls, .. } = announced;
+        let alarms = Alarms::from_numbers(&announced.alarms);
         if id != self.registry.me().id {
-            self.reserve.set_peer_window(id, said.write_window);
+            self.reserve.set_peer_window(id, announced.write_window);
         }
-        self.registry.hear(at, id, MemberInfo { name, client_urls, alarms }, level);
+        self.registry.on_announcement(at, id, MemberInfo { name, client_urls, alarms }, level);
         self.note_levels();
     }
 

@@ -45,10 +45,10 @@ const LEVEL_INTERVAL: Duration = Duration::from_millis(10);
 const SLOW_READ: Duration = Duration::from_millis(500);
 
 /// A response is briefly in memory twice: as read, and encoded.
-const ANSWER_COPIES: usize = 2;
+const RESPONSE_COPIES: usize = 2;
 
 /// The size limit for a response in the quick lane.
-const SMALL_READ_BYTES: usize = SMALL_BYTES_MAX / ANSWER_COPIES;
+const SMALL_READ_BYTES: usize = SMALL_BYTES_MAX / RESPONSE_COPIES;
 
 /// The shared state of one member.
 pub(crate) struct Service {
@@ -313,14 +313,16 @@ impl Service {
     ) -> Result<(Bytes, T), Failure> {
         let (mut lane, mut bytes_max) = (Lane::Quick, SMALL_READ_BYTES);
         loop {
-            let bytes = bytes_max.saturating_mul(ANSWER_COPIES);
+            let bytes = bytes_max.saturating_mul(RESPONSE_COPIES);
             let (slot, charge) = self.acquire_with_memory(lane, share, bytes).await?;
             let read = read.clone();
             let work = move |service: &Self, is_wanted: &dyn Fn() -> bool| {
                 let answer =
                     read(service, ReadBounds { bytes_max, is_wanted: &lane.limit(is_wanted) });
                 match service.report_corruption(answer) {
-                    Ok((answer, beside)) => Ok(Ok((grpc::encode_answer(&answer)?, beside, charge))),
+                    Ok((answer, beside)) => {
+                        Ok(Ok((grpc::encode_response(&answer)?, beside, charge)))
+                    }
                     Err(StoreError::NeedsRoom { bytes }) => Ok(Err(Some(bytes))),
                     Err(StoreError::Unwanted) => Ok(Err(None)),
                     Err(error) => Err(error.into()),
@@ -329,7 +331,7 @@ impl Service {
             match self.run_in(slot, work).await? {
                 Ok((frame, beside, charge)) => return Ok((share.hold(frame, charge), beside)),
                 Err(None) => lane = Lane::Bulk,
-                Err(Some(bytes)) if share.answer_bytes_max() < bytes => {
+                Err(Some(bytes)) if share.response_bytes_max() < bytes => {
                     return Err(StoreError::TooLarge.into());
                 }
                 // Leave headroom for concurrent writes.

@@ -22,7 +22,7 @@ const GROUPS: usize = 4;
 #[derive(Debug, Default)]
 pub(crate) struct Wakeups {
     streams: Mutex<BTreeMap<ConnectionId, Vec<Arc<Notify>>>>,
-    are_there: Notify,
+    has_pending: Notify,
 }
 
 impl Wakeups {
@@ -31,14 +31,14 @@ impl Wakeups {
         let is_first = streams.is_empty();
         streams.entry(connection).or_default().push(Arc::clone(stream));
         if is_first {
-            self.are_there.notify_one();
+            self.has_pending.notify_one();
         }
     }
 
     /// Dispatches wakeups until the server stops.
     pub(crate) async fn dispatch(self: Arc<Self>, env: Env) {
         loop {
-            self.are_there.notified().await;
+            self.has_pending.notified().await;
             let streams =
                 mem::take(&mut *self.streams.lock().unwrap_or_else(PoisonError::into_inner));
             let streams: Vec<_> = streams.into_values().collect();
@@ -60,13 +60,13 @@ mod tests {
     use crate::environment::System;
 
     /// Spawns a fake stream that records each wakeup.
-    fn stream(name: &'static str, said: &Arc<Mutex<Vec<&'static str>>>) -> Arc<Notify> {
-        let (notify, said) = (Arc::new(Notify::new()), Arc::clone(said));
+    fn stream(name: &'static str, wake_order: &Arc<Mutex<Vec<&'static str>>>) -> Arc<Notify> {
+        let (notify, wake_order) = (Arc::new(Notify::new()), Arc::clone(wake_order));
         let woken = Arc::clone(&notify);
         tokio::spawn(async move {
             loop {
                 woken.notified().await;
-                said.lock().unwrap().push(name);
+                wake_order.lock().unwrap().push(name);
             }
         });
         notify
@@ -74,22 +74,22 @@ mod tests {
 
     #[tokio::test]
     async fn the_write_response_is_sent_before_watchers_wake() {
-        let (wakeups, said) = (Arc::new(Wakeups::default()), Arc::default());
+        let (wakeups, wake_order) = (Arc::new(Wakeups::default()), Arc::default());
         tokio::spawn(Arc::clone(&wakeups).dispatch(System::current()));
-        let streams = ["first", "second"].map(|name| stream(name, &said));
+        let streams = ["first", "second"].map(|name| stream(name, &wake_order));
         task::yield_now().await;
         streams.iter().zip(1..).for_each(|(stream, connection)| wakeups.add(connection, stream));
         // The response passes through several tasks before it reaches the client.
-        let answers = Arc::clone(&said);
+        let answers = Arc::clone(&wake_order);
         tokio::spawn(async move {
             for _ in 0..3 {
                 tokio::spawn(async {}).await.unwrap();
             }
             answers.lock().unwrap().push("answer");
         });
-        while said.lock().unwrap().len() < 3 {
+        while wake_order.lock().unwrap().len() < 3 {
             task::yield_now().await;
         }
-        assert_eq!(*said.lock().unwrap(), ["answer", "first", "second"]);
+        assert_eq!(*wake_order.lock().unwrap(), ["answer", "first", "second"]);
     }
 }

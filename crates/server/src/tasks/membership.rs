@@ -35,13 +35,13 @@ pub(super) async fn announce(service: Arc<Service>) {
 /// Keeps the member records and the feature level in the log up to date.
 pub(super) async fn publish(service: Arc<Service>, mut card: Option<(PathBuf, Card)>) {
     service.readiness.wait_until_ready().await;
-    let mut news = LevelNews::default();
+    let mut reporter = LevelReporter::default();
     loop {
         match cluster::publish(&service).await {
             Ok(()) => {
                 remember_address(&service, &mut card).await;
                 let now = service.env.now();
-                let due = tell_level(&service.registry, &mut news, now);
+                let due = log_level(&service.registry, &mut reporter, now);
                 tokio::select! {
                     biased;
                     () = service.signals.unpublished.notified() => {}
@@ -78,11 +78,15 @@ async fn remember_address(service: &Service, card: &mut Option<(PathBuf, Card)>)
 
 /// Logs changes of the cluster's feature level, and the members that persistently hold it back.
 /// Returns when to check again.
-fn tell_level(registry: &MemberRegistry, news: &mut LevelNews, now: Duration) -> Option<Duration> {
+fn log_level(
+    registry: &MemberRegistry,
+    reporter: &mut LevelReporter,
+    now: Duration,
+) -> Option<Duration> {
     let (level, members) = registry.levels();
     let held_back = registry.require(features::LEVEL).err();
     let held_back = held_back.map(|Failure(status)| status.message().to_owned());
-    if let Some(held_back) = news.take(level, held_back, now) {
+    if let Some(held_back) = reporter.take(level, held_back, now) {
         tracing::info!(level, held_back, "cluster feature level");
     }
     for (member, known) in members {
@@ -96,16 +100,16 @@ fn tell_level(registry: &MemberRegistry, news: &mut LevelNews, now: Duration) ->
             );
         }
     }
-    news.due(now)
+    reporter.due(now)
 }
 
 /// How long members may hold back the feature level before this is logged. They do so briefly at
 /// bootstrap and during a restart.
-const LEVEL_PATIENCE: Duration = Duration::from_secs(60);
+const LEVEL_REPORT_DELAY: Duration = Duration::from_secs(60);
 
 /// Decides when to log the feature level.
 #[derive(Debug, Default)]
-struct LevelNews {
+struct LevelReporter {
     level: u64,
     /// Since when the level has been lower than this server's.
     low_since: Option<Duration>,
@@ -113,7 +117,7 @@ struct LevelNews {
     told: Option<String>,
 }
 
-impl LevelNews {
+impl LevelReporter {
     /// Returns `None` if there is nothing to log. The inner value describes the members that have
     /// persistently held the level back, if any.
     fn take(
@@ -128,7 +132,7 @@ impl LevelNews {
             return is_new.then_some(None);
         };
         let since = *self.low_since.get_or_insert(now);
-        let lasts = LEVEL_PATIENCE <= now - since && self.told.as_ref() != Some(&held_back);
+        let lasts = LEVEL_REPORT_DELAY <= now - since && self.told.as_ref() != Some(&held_back);
         if lasts {
             self.told = Some(held_back);
         }
@@ -137,7 +141,7 @@ impl LevelNews {
 
     /// When the level will have been held back for long enough to be logged.
     fn due(&self, now: Duration) -> Option<Duration> {
-        self.low_since.map(|since| since + LEVEL_PATIENCE).filter(|due| now < *due)
+        self.low_since.map(|since| since + LEVEL_REPORT_DELAY).filter(|due| now < *due)
     }
 }
 
@@ -147,12 +151,12 @@ mod tests {
 
     #[test]
     fn members_that_persistently_limit_the_feature_level_are_reported() {
-        let mut news = LevelNews::default();
+        let mut reporter = LevelReporter::default();
         let start = Duration::ZERO;
         let mut take = |level, held_back: Option<&str>, seconds| {
             let now = start + Duration::from_secs(seconds);
-            let told = news.take(level, held_back.map(str::to_owned), now);
-            (told, news.due(now).map(|due| (due - start).as_secs()))
+            let told = reporter.take(level, held_back.map(str::to_owned), now);
+            (told, reporter.due(now).map(|due| (due - start).as_secs()))
         };
         // In a new cluster, the peers have not reported yet.
         assert_eq!(take(0, Some("n2, n3"), 0), (None, Some(60)));

@@ -23,7 +23,7 @@ use crate::{
     state::{readiness, service::Service},
     storage::data_dir::Card,
 };
-use warnings::{Moment, News, Troubles};
+use warnings::{Moment, Transition, WarningTracker};
 
 /// The backoff before retrying a failed operation.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,7 +32,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const ALARM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval between checks for warning conditions.
-const TROUBLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const WARNING_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts all background tasks.
 pub(crate) fn start(
@@ -93,13 +93,14 @@ async fn follow_alarms(service: Arc<Service>) {
 
 /// Logs when a condition that needs operator attention starts or ends.
 async fn warn(service: Arc<Service>) {
-    let mut troubles = Troubles::new(service.settings.timing.election_timeout);
-    let mut ticks = time::interval(TROUBLE_CHECK_INTERVAL);
+    let mut tracker = WarningTracker::new(service.settings.timing.election_timeout);
+    let mut ticks = time::interval(WARNING_CHECK_INTERVAL);
     loop {
         ticks.tick().await;
         let Ok(status) = service.raft.status().await else { continue };
-        let news = troubles.look(&Moment::from(&status), |peer| service.registry.name_of(peer));
-        news.iter().for_each(News::tell);
+        let transitions =
+            tracker.observe(&Moment::from(&status), |peer| service.registry.name_of(peer));
+        transitions.iter().for_each(Transition::log);
     }
 }
 

@@ -9,7 +9,7 @@ const DISK_STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The active warning conditions.
 #[derive(Debug)]
-pub(crate) struct Troubles {
+pub(crate) struct WarningTracker {
     /// How long the leader may be missing, or a peer unresponsive, before a warning.
     timeout: Duration,
     /// When the leader was first seen to be missing.
@@ -44,7 +44,7 @@ impl From<&Status> for Moment {
 
 /// The start or end of a warning condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum News {
+pub(crate) enum Transition {
     QuorumLost,
     LeaderFound,
     DiskStalled,
@@ -53,7 +53,7 @@ pub(crate) enum News {
     PeerRecovered(String),
 }
 
-impl Troubles {
+impl WarningTracker {
     pub(crate) fn new(election_timeout: Duration) -> Self {
         let (leaderless, silent) = (None, BTreeMap::new());
         let timeout = 3 * election_timeout;
@@ -61,21 +61,29 @@ impl Troubles {
     }
 
     /// Returns the conditions that started or ended since the previous call.
-    pub(crate) fn look(&mut self, moment: &Moment, name: impl Fn(NodeId) -> String) -> Vec<News> {
-        let mut news = Vec::new();
+    pub(crate) fn observe(
+        &mut self,
+        moment: &Moment,
+        name: impl Fn(NodeId) -> String,
+    ) -> Vec<Transition> {
+        let mut transitions = Vec::new();
         let now = moment.now;
         if moment.has_leader {
             self.leaderless = None;
             if std::mem::take(&mut self.is_quorum_lost) {
-                news.push(News::LeaderFound);
+                transitions.push(Transition::LeaderFound);
             }
         } else if !self.is_quorum_lost && self.timeout < now - *self.leaderless.get_or_insert(now) {
             self.is_quorum_lost = true;
-            news.push(News::QuorumLost);
+            transitions.push(Transition::QuorumLost);
         }
         let is_stalled = moment.oldest_write.is_some_and(|at| DISK_STALL_THRESHOLD < now - at);
         if std::mem::replace(&mut self.is_stalled, is_stalled) != is_stalled {
-            news.push(if is_stalled { News::DiskStalled } else { News::DiskRecovered });
+            transitions.push(if is_stalled {
+                Transition::DiskStalled
+            } else {
+                Transition::DiskRecovered
+            });
         }
         // Drop peers that are no longer tracked. After a leader change, the new leader reports
         // them.
@@ -83,19 +91,19 @@ impl Troubles {
         for &(peer, acked_at) in &moment.peers {
             let is_silent = self.timeout < now - acked_at;
             if !is_silent && let Some(name) = self.silent.remove(&peer) {
-                news.push(News::PeerRecovered(name));
+                transitions.push(Transition::PeerRecovered(name));
             } else if is_silent && !self.silent.contains_key(&peer) {
                 let name = name(peer);
                 self.silent.insert(peer, name.clone());
-                news.push(News::PeerUnresponsive(name));
+                transitions.push(Transition::PeerUnresponsive(name));
             }
         }
-        news
+        transitions
     }
 }
 
-impl News {
-    pub(crate) fn tell(&self) {
+impl Transition {
+    pub(crate) fn log(&self) {
         match self {
             Self::QuorumLost => tracing::warn!(
                 "no leader: a quorum is down or unreachable; writes are unavailable until quorum \
@@ -124,14 +132,18 @@ mod tests {
     }
 
     /// Returns the warnings for samples taken one second apart.
-    fn warnings(moments: &[Moment]) -> Vec<(usize, News)> {
-        let mut troubles = Troubles::new(Duration::from_secs(1));
+    fn warnings(moments: &[Moment]) -> Vec<(usize, Transition)> {
+        let mut tracker = WarningTracker::new(Duration::from_secs(1));
         let name = |peer: NodeId| peer.to_string();
-        let look = |(second, moment): (usize, &Moment)| {
+        let observe = |(second, moment): (usize, &Moment)| {
             let moment = Moment { now: at(100 + second as u64), ..moment.clone() };
-            troubles.look(&moment, name).into_iter().map(|news| (second, news)).collect::<Vec<_>>()
+            tracker
+                .observe(&moment, name)
+                .into_iter()
+                .map(|transition| (second, transition))
+                .collect::<Vec<_>>()
         };
-        moments.iter().enumerate().flat_map(look).collect()
+        moments.iter().enumerate().flat_map(observe).collect()
     }
 
     #[test]
@@ -141,7 +153,10 @@ mod tests {
         moments.push(led.clone());
         moments.extend(vec![lost; 8]);
         moments.extend([led.clone(), led]);
-        assert_eq!(warnings(&moments), [(8, News::QuorumLost), (12, News::LeaderFound)]);
+        assert_eq!(
+            warnings(&moments),
+            [(8, Transition::QuorumLost), (12, Transition::LeaderFound)]
+        );
     }
 
     #[test]
@@ -151,7 +166,10 @@ mod tests {
         let mut moments = vec![idle.clone()];
         moments.extend(vec![stalled; 12]);
         moments.extend([idle.clone(), idle]);
-        assert_eq!(warnings(&moments), [(3, News::DiskStalled), (13, News::DiskRecovered)]);
+        assert_eq!(
+            warnings(&moments),
+            [(3, Transition::DiskStalled), (13, Transition::DiskRecovered)]
+        );
     }
 
     #[test]
@@ -179,9 +197,9 @@ mod tests {
         ];
         let (n2, n3) = (NodeId(2).to_string(), NodeId(3).to_string());
         let expected = [
-            (4, News::PeerUnresponsive(n3.clone())),
-            (6, News::PeerRecovered(n3)),
-            (10, News::PeerUnresponsive(n2)),
+            (4, Transition::PeerUnresponsive(n3.clone())),
+            (6, Transition::PeerRecovered(n3)),
+            (10, Transition::PeerUnresponsive(n2)),
         ];
         assert_eq!(warnings(&moments), expected);
     }

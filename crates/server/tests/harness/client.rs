@@ -18,7 +18,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use super::PATIENCE;
+use super::TIMEOUT;
 
 /// The status code and message of a rejected request.
 pub(crate) type Refused = (Code, String);
@@ -42,7 +42,7 @@ impl Watching {
 
     /// The next message.
     pub(crate) async fn next(&mut self) -> pb::WatchResponse {
-        let message = timeout(PATIENCE, self.responses.message()).await.expect("timed out");
+        let message = timeout(TIMEOUT, self.responses.message()).await.expect("timed out");
         message.expect("no error").expect("the stream has ended")
     }
 
@@ -71,7 +71,7 @@ impl Client {
     }
 
     /// Calls a unary method with one metadata header.
-    pub(crate) async fn call_saying<Q, A>(
+    pub(crate) async fn call_with_metadata<Q, A>(
         &mut self,
         (key, value): (&'static str, &'static str),
         path: &str,

@@ -22,7 +22,7 @@ pub(crate) fn runtime() -> Runtime {
 }
 
 /// The timeout for any expected event, even on a slow machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// In-process servers with temporary data directories.
 pub(crate) struct Cluster {
@@ -96,7 +96,7 @@ impl Cluster {
 
     /// Waits until a server can serve.
     pub(crate) async fn ready(&self, at: usize) {
-        let is_ready = tokio::time::timeout(PATIENCE, self.server(at).ready()).await;
+        let is_ready = tokio::time::timeout(TIMEOUT, self.server(at).ready()).await;
         assert!(is_ready.expect("the server becomes ready"));
     }
 

@@ -9,7 +9,7 @@ use etcd_client::{
 use kontiki_server::{JwtOptions, Server, ServerOptions, proto::etcdserverpb as pb};
 use tokio::time;
 
-use crate::harness::{Cluster, PATIENCE, runtime};
+use crate::harness::{Cluster, TIMEOUT, runtime};
 
 fn told<T>(result: Result<T, Error>) -> String {
     match result.err().expect("the request is rejected") {
@@ -116,7 +116,7 @@ fn jwt_tokens_are_issued_if_keys_are_configured() {
         }
         let mut endpoints = Vec::new();
         for server in &servers {
-            assert!(time::timeout(PATIENCE, server.ready()).await.unwrap());
+            assert!(time::timeout(TIMEOUT, server.ready()).await.unwrap());
             endpoints.push(server.client_addresses()[0].to_string());
         }
         let as_user = async |at: usize, name: &str, password: &str| {
@@ -142,7 +142,7 @@ fn jwt_tokens_are_issued_if_keys_are_configured() {
             crate::harness::client::Client::connect(servers[1].client_addresses()[0]).await;
         let mut list = async || -> Result<pb::AuthUserListResponse, _> {
             let path = "/etcdserverpb.Auth/UserList";
-            other.call_saying(("token", token), path, pb::AuthUserListRequest {}).await
+            other.call_with_metadata(("token", token), path, pb::AuthUserListRequest {}).await
         };
         list().await.unwrap();
         // In etcd, any change to users or roles would invalidate the token.
@@ -192,7 +192,7 @@ fn watchers_are_canceled_when_their_permission_is_revoked() {
         let mut watching = ann.watch("news", None).await.unwrap();
         root.put("news", "1", None).await.unwrap();
         let mut next =
-            async || time::timeout(PATIENCE, watching.message()).await.unwrap().unwrap().unwrap();
+            async || time::timeout(TIMEOUT, watching.message()).await.unwrap().unwrap().unwrap();
         while next().await.events().is_empty() {} // the first says that there is a watcher
         root.role_revoke_permission("writer", "news", None).await.unwrap();
         let end = next().await;

@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use crate::{
-    harness::{Cluster, PATIENCE, alone, runtime},
+    harness::{Cluster, TIMEOUT, alone, runtime},
     tls::{certificates, of, secured},
 };
 
@@ -33,7 +33,7 @@ async fn trusts_unknown_peer(peer_tls: TlsOptions) -> bool {
         std::future::pending().await
     };
     tokio::select! {
-        is_trusted = timeout(PATIENCE, handshake) => is_trusted.unwrap(),
+        is_trusted = timeout(TIMEOUT, handshake) => is_trusted.unwrap(),
         never = Box::pin(member) => never,
     }
 }

@@ -16,7 +16,7 @@ use tonic_health::pb::{
     health_client::HealthClient,
 };
 
-use crate::harness::{Cluster, PATIENCE};
+use crate::harness::{Cluster, TIMEOUT};
 
 /// Runs a test on the runtime that servers are designed for.
 fn run(story: impl Future<Output = ()>) {
@@ -34,7 +34,7 @@ async fn eventually<T>(what: &str, mut question: impl AsyncFnMut() -> Option<T>)
         if let Some(answer) = question().await {
             return answer;
         }
-        assert!(began.elapsed() < PATIENCE, "timed out waiting until {what}");
+        assert!(began.elapsed() < TIMEOUT, "timed out waiting until {what}");
         tokio::task::yield_now().await;
     }
 }
@@ -393,7 +393,8 @@ fn a_server_without_a_quorum_serves_local_requests() {
 
         let metadata = ("hasleader", "true");
         let path = "/etcdserverpb.KV/Range";
-        let demanding = client.call_saying::<_, pb::RangeResponse>(metadata, path, range.clone());
+        let demanding =
+            client.call_with_metadata::<_, pb::RangeResponse>(metadata, path, range.clone());
         let status = demanding.await.unwrap_err();
         assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
 

@@ -23,7 +23,7 @@ use tokio::runtime::Runtime;
 use tonic::Status;
 
 use crate::harness::{
-    Cluster, PATIENCE,
+    Cluster, TIMEOUT,
     client::Client,
     free_ports,
     language::{self, Call},
@@ -86,7 +86,7 @@ fn start_etcd(program: &str) -> (Target, SocketAddr) {
         .expect("etcd starts");
     let began = Instant::now();
     while std::net::TcpStream::connect(client).is_err() {
-        assert!(began.elapsed() < PATIENCE, "etcd does not listen");
+        assert!(began.elapsed() < TIMEOUT, "etcd does not listen");
         std::thread::yield_now();
     }
     (Target::Etcd { process, _dir: dir }, client)

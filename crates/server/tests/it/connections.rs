@@ -22,7 +22,7 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-use crate::harness::{PATIENCE, alone, client::Client, runtime};
+use crate::harness::{TIMEOUT, alone, client::Client, runtime};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -193,7 +193,7 @@ fn an_incomplete_stream_message_is_charged() {
                     time::sleep(Duration::from_millis(10)).await;
                 }
             };
-            assert!(time::timeout(PATIENCE, reached).await.is_ok(), "{path}: not {bytes} bytes");
+            assert!(time::timeout(TIMEOUT, reached).await.is_ok(), "{path}: not {bytes} bytes");
         };
         let mut client = connect(to).await;
         for path in STREAMS {

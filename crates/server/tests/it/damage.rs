@@ -17,7 +17,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::harness::{Cluster, PATIENCE};
+use crate::harness::{Cluster, TIMEOUT};
 
 fn run(story: impl Future<Output = ()>) {
     crate::harness::runtime().block_on(story);
@@ -30,13 +30,13 @@ async fn eventually<T>(what: &str, mut question: impl AsyncFnMut() -> Option<T>)
         if let Some(answer) = question().await {
             return answer;
         }
-        assert!(began.elapsed() < PATIENCE, "timed out waiting until {what}");
+        assert!(began.elapsed() < TIMEOUT, "timed out waiting until {what}");
         tokio::task::yield_now().await;
     }
 }
 
 /// Purges the log aggressively, so that a server without its store needs a snapshot.
-fn forgetful(config: &mut ServerConfig) {
+fn purge_aggressively(config: &mut ServerConfig) {
     config.log_segment_bytes = 64 << 10;
     config.log_keep_bytes = 0;
     config.log_bytes_max = 256 << 10;
@@ -63,7 +63,7 @@ async fn fill(cluster: &Cluster, count: usize) {
 
 /// Starts three servers with 300 keys and purged logs.
 async fn purged_cluster() -> Cluster {
-    let mut cluster = Cluster::configured(3, forgetful);
+    let mut cluster = Cluster::configured(3, purge_aggressively);
     for at in 0..3 {
         cluster.launch(at).await;
     }
@@ -124,7 +124,7 @@ async fn purged(cluster: &Cluster, count: usize) {
 #[test]
 fn a_corrupt_store_is_resynchronized_from_peers() {
     run(async {
-        let mut cluster = Cluster::configured(3, forgetful);
+        let mut cluster = Cluster::configured(3, purge_aggressively);
         for at in 0..3 {
             cluster.launch(at).await;
         }
@@ -165,7 +165,7 @@ fn a_server_without_inbound_connectivity_receives_its_snapshot() {
     run(async {
         let listen = format!("http://127.0.0.1:{}", crate::harness::free_ports(1)[0]);
         let mut cluster = Cluster::configured(3, |config| {
-            forgetful(config);
+            purge_aggressively(config);
             if config.name == "n3" {
                 config.listen_peer_urls = vec![listen.clone()];
             }
@@ -188,7 +188,7 @@ fn a_server_without_inbound_connectivity_receives_its_snapshot() {
 #[test]
 fn a_lone_server_repairs_its_store_only_from_a_complete_log() {
     run(async {
-        let mut cluster = Cluster::configured(1, forgetful);
+        let mut cluster = Cluster::configured(1, purge_aggressively);
         cluster.launch(0).await;
         cluster.ready(0).await;
         fill(&cluster, 20).await;
@@ -315,7 +315,7 @@ fn latent_corruption_is_detected_and_repaired() {
         damage_value(of_kind(&files, "seg").next().unwrap());
         cluster.launch(2).await;
         let server = cluster.servers[2].take().unwrap();
-        let fault = timeout(PATIENCE, server.failed()).await.expect("the server scrubs its store");
+        let fault = timeout(TIMEOUT, server.failed()).await.expect("the server scrubs its store");
         assert!(matches!(fault, ServerFault::Store(Fatal::Corrupt { .. })), "{fault:?}");
         cluster.servers[2] = Some(server.recover(fault).await.expect("the peers have the data"));
         cluster.ready(2).await;
@@ -328,7 +328,7 @@ fn latent_corruption_is_detected_and_repaired() {
 #[test]
 fn a_lone_server_continues_with_latent_corruption() {
     run(async {
-        let mut cluster = Cluster::configured(1, forgetful);
+        let mut cluster = Cluster::configured(1, purge_aggressively);
         cluster.launch(0).await;
         cluster.ready(0).await;
         fill(&cluster, 300).await;
@@ -450,7 +450,7 @@ fn a_store_that_diverges_from_a_quorum_is_resynchronized() {
         cluster.launch(2).await;
         let server = cluster.servers[2].take().unwrap();
         let fault =
-            timeout(PATIENCE, server.failed()).await.expect("the server detects its divergence");
+            timeout(TIMEOUT, server.failed()).await.expect("the server detects its divergence");
         assert!(fault.to_string().contains("diverged from the other members"), "{fault}");
         cluster.servers[2] = Some(server.recover(fault).await.expect("the peers have the data"));
         cluster.ready(2).await;
@@ -506,9 +506,8 @@ fn a_server_with_writes_that_its_peers_lost_stops_and_preserves_them() {
         cluster.launch(0).await;
         let mut server = cluster.servers[0].take().unwrap();
         let error = loop {
-            let fault = timeout(PATIENCE, server.failed())
-                .await
-                .expect("the server detects its divergence");
+            let fault =
+                timeout(TIMEOUT, server.failed()).await.expect("the server detects its divergence");
             match server.recover(fault).await {
                 Ok(recovered) => server = recovered,
                 Err(error) => break error,

@@ -9,12 +9,12 @@ use kontiki_server::{Server, ServerOptions, proto::etcdserverpb as pb};
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::{WebSocket, protocol::Role};
 
-use crate::harness::{Cluster, PATIENCE, runtime};
+use crate::harness::{Cluster, TIMEOUT, runtime};
 
 /// Sends a request, with `more` header lines.
 fn send(to: SocketAddr, path: &str, more: &str, body: &str) -> TcpStream {
     let mut stream = TcpStream::connect(to).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let length = body.len();
     let request = format!(
         "POST {path} HTTP/1.1\r\nHost: {to}\r\nContent-Length: {length}\r\nConnection: close\r\n\
@@ -107,7 +107,7 @@ fn a_watch_streams_one_line_per_response() {
             })
             .unwrap();
         let mut next = async || -> Value {
-            let line = tokio::time::timeout(PATIENCE, lines.recv()).await.unwrap().unwrap();
+            let line = tokio::time::timeout(TIMEOUT, lines.recv()).await.unwrap().unwrap();
             serde_json::from_str(&line).unwrap()
         };
         assert_eq!(next().await["result"]["created"], true);
@@ -142,7 +142,7 @@ fn a_cross_origin_request_is_rejected() {
 /// Returns the response headers in lowercase.
 fn head_of(to: SocketAddr, method: &str, origin: &str) -> String {
     let mut stream = TcpStream::connect(to).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let request = format!(
         "{method} /v3/kv/range HTTP/1.1\r\nHost: {to}\r\nOrigin: {origin}\r\nConnection: close\r\n\
          Content-Length: 15\r\n\r\n{{\"key\": \"YQ==\"}}"
@@ -191,7 +191,7 @@ fn a_waiter_that_disconnects_leaves_the_queue() {
             let all = json!({"key": "AA==", "range_end": "AA==", "count_only": true});
             let queued =
                 async { while post(to, "/v3/kv/range", all.clone()).await.1["count"] != count {} };
-            tokio::time::timeout(PATIENCE, queued).await.unwrap();
+            tokio::time::timeout(TIMEOUT, queued).await.unwrap();
         };
         for id in [1, 2] {
             assert_eq!(post(to, "/v3/lease/grant", json!({"ID": id, "TTL": 600})).await.0, 200);
@@ -261,7 +261,7 @@ fn metadata_headers_apply_under_the_beta_path() {
 /// Requests a WebSocket. Returns the response head and the connection.
 fn upgrade(to: SocketAddr, path: &str, origin: &str) -> (String, TcpStream) {
     let mut stream = BufReader::new(TcpStream::connect(to).unwrap());
-    stream.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.get_ref().set_read_timeout(Some(TIMEOUT)).unwrap();
     // The key and its accept value are the example of RFC 6455.
     let request = format!(
         "GET {path} HTTP/1.1\r\nHost: {to}\r\nOrigin: {origin}\r\nConnection: Upgrade\r\n\

@@ -7,7 +7,7 @@ use etcd_client::{
     PutOptions, ResignOptions, WatchOptions,
 };
 
-use crate::harness::{Cluster, PATIENCE, runtime};
+use crate::harness::{Cluster, TIMEOUT, runtime};
 
 async fn client(cluster: &Cluster, at: usize) -> Client {
     let endpoint = cluster.server(at).client_addresses()[0].to_string();
@@ -18,7 +18,7 @@ async fn client(cluster: &Cluster, at: usize) -> Client {
 async fn until_gone(client: &mut Client, key: &str) -> Duration {
     let start = Instant::now();
     while client.get(key, None).await.unwrap().count() != 0 {
-        assert!(start.elapsed() < PATIENCE, "{key} still exists");
+        assert!(start.elapsed() < TIMEOUT, "{key} still exists");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     start.elapsed()
@@ -188,7 +188,7 @@ async fn observer_behind(cluster: &Cluster, count: u8) -> (ObserveStream, Client
 }
 
 async fn next_number(observer: &mut ObserveStream) -> u8 {
-    let seen = tokio::time::timeout(PATIENCE, observer.message()).await.unwrap();
+    let seen = tokio::time::timeout(TIMEOUT, observer.message()).await.unwrap();
     seen.unwrap().unwrap().kv().unwrap().value()[0]
 }
 

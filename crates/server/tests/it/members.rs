@@ -8,7 +8,7 @@ use tokio::time::{self, Instant};
 use tonic::Code;
 
 use crate::harness::{
-    Cluster, PATIENCE,
+    Cluster, TIMEOUT,
     client::{Client, Refused},
     free_ports,
 };
@@ -217,8 +217,8 @@ fn a_server_joins_and_becomes_a_voter() {
 
         let url = joiner.initial_advertise_peer_urls[0].clone();
         let id = add(&mut client, &[&url], false).await.unwrap().member.unwrap().id;
-        let server = time::timeout(PATIENCE, early).await.unwrap().unwrap().unwrap();
-        assert!(time::timeout(PATIENCE, server.ready()).await.unwrap());
+        let server = time::timeout(TIMEOUT, early).await.unwrap().unwrap().unwrap();
+        assert!(time::timeout(TIMEOUT, server.ready()).await.unwrap());
         let began = Instant::now();
         let voter = loop {
             let list = list(&mut client).await;
@@ -226,7 +226,7 @@ fn a_server_joins_and_becomes_a_voter() {
             if !member.is_learner && member.name == "n2" && !member.client_ur_ls.is_empty() {
                 break member;
             }
-            assert!(began.elapsed() < PATIENCE, "{member:?}");
+            assert!(began.elapsed() < TIMEOUT, "{member:?}");
             time::sleep(time::Duration::from_millis(20)).await;
         };
         let mut there = Client::connect(server.client_addresses()[0]).await;
@@ -243,7 +243,7 @@ fn a_server_joins_and_becomes_a_voter() {
         server.shutdown().await.unwrap();
         assert_eq!(client.put(put).await.unwrap_err().code(), Code::Unavailable);
         let server = Server::start(joiner).await.unwrap();
-        assert!(time::timeout(PATIENCE, server.ready()).await.unwrap());
+        assert!(time::timeout(TIMEOUT, server.ready()).await.unwrap());
         server.shutdown().await.unwrap();
         cluster.stop_all().await;
     });
@@ -262,7 +262,7 @@ fn an_added_server_joins_instead_of_bootstrapping_a_new_cluster() {
         second.initial_cluster += &format!(",n2={url}");
         add(&mut client, &[&url], false).await.unwrap();
         let server = Server::start(second).await.unwrap();
-        assert!(time::timeout(PATIENCE, server.ready()).await.unwrap());
+        assert!(time::timeout(TIMEOUT, server.ready()).await.unwrap());
         let mut there = Client::connect(server.client_addresses()[0]).await;
         assert_eq!(list(&mut there).await.len(), 2);
         let cluster_id =
@@ -284,7 +284,7 @@ fn a_learner_serves_clients() {
         let url = joiner.initial_advertise_peer_urls[0].clone();
         let id = add(&mut client, &[&url], true).await.unwrap().member.unwrap().id;
         let server = Server::start(joiner).await.unwrap();
-        assert!(time::timeout(PATIENCE, server.ready()).await.unwrap());
+        assert!(time::timeout(TIMEOUT, server.ready()).await.unwrap());
         let mut learner = Client::connect(server.client_addresses()[0]).await;
         assert!(learner.status().await.unwrap().is_learner);
         assert_eq!(learner.health("").await.unwrap(), 1);
@@ -298,11 +298,11 @@ fn a_learner_serves_clients() {
         assert_eq!(list(&mut learner).await.len(), 2);
         let began = Instant::now();
         while let Err(refusal) = promote(&mut client, id).await {
-            assert!(began.elapsed() < PATIENCE, "{refusal:?}");
+            assert!(began.elapsed() < TIMEOUT, "{refusal:?}");
         }
         let began = Instant::now();
         while learner.status().await.unwrap().is_learner {
-            assert!(began.elapsed() < PATIENCE, "the server learns that it is a voter");
+            assert!(began.elapsed() < TIMEOUT, "the server learns that it is a voter");
         }
         server.shutdown().await.unwrap();
         cluster.stop_all().await;
@@ -322,7 +322,7 @@ fn a_voter_is_removed_and_its_peers_continue() {
         let others = before.iter().filter(|member| member.id != before[leader].id);
         assert_eq!(ids, others.map(|member| member.id).collect::<Vec<_>>());
 
-        let fault = time::timeout(PATIENCE, cluster.server(leader).failed()).await.unwrap();
+        let fault = time::timeout(TIMEOUT, cluster.server(leader).failed()).await.unwrap();
         assert!(fault.to_string().starts_with("this member was removed"), "{fault}");
         cluster.stop(leader).await;
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
@@ -342,15 +342,15 @@ fn a_server_removed_while_down_is_notified() {
             let url = joiner.initial_advertise_peer_urls[0].clone();
             let id = add(&mut client, &[&url], is_learner).await.unwrap().member.unwrap().id;
             let server = Server::start(joiner.clone()).await.unwrap();
-            assert!(time::timeout(PATIENCE, server.ready()).await.unwrap());
+            assert!(time::timeout(TIMEOUT, server.ready()).await.unwrap());
             let began = Instant::now();
             while list(&mut client).await.iter().any(|m| m.id == id && m.is_learner != is_learner) {
-                assert!(began.elapsed() < PATIENCE, "the server becomes a voter");
+                assert!(began.elapsed() < TIMEOUT, "the server becomes a voter");
             }
             server.shutdown().await.unwrap();
             remove(&mut client, id).await.unwrap();
             let server = Server::start(joiner).await.unwrap();
-            let fault = time::timeout(PATIENCE, server.failed()).await.unwrap();
+            let fault = time::timeout(TIMEOUT, server.failed()).await.unwrap();
             assert!(fault.to_string().starts_with("this member was removed"), "{fault}");
             cluster.stop_all().await;
         }

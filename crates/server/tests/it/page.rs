@@ -16,7 +16,7 @@ use kontiki_server::{
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::harness::{Cluster, PATIENCE, free_ports, runtime};
+use crate::harness::{Cluster, TIMEOUT, free_ports, runtime};
 
 /// A response head: the status and the lowercased headers.
 struct Head(u16, BTreeMap<String, String>);
@@ -29,7 +29,7 @@ impl Head {
 
 fn begin(to: SocketAddr, line: &str, more: &str, body: &str) -> (Head, BufReader<TcpStream>) {
     let mut stream = TcpStream::connect(to).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let length = body.len();
     let request = format!(
         "{line} HTTP/1.1\r\nHost: {to}\r\nContent-Length: {length}\r\nConnection: close\r\n{more}\
@@ -164,7 +164,7 @@ fn only_member_origins_may_read_server_activity() {
             if head.0 == 200 {
                 break head;
             }
-            assert!(began.elapsed() < PATIENCE, "a member origin is rejected");
+            assert!(began.elapsed() < TIMEOUT, "a member origin is rejected");
         };
         assert_eq!(head.get("access-control-allow-origin"), format!("http://{}", to[1]));
 
@@ -173,9 +173,9 @@ fn only_member_origins_may_read_server_activity() {
             "Origin: null\r\n",
             "Sec-Fetch-Site: cross-site\r\n",
         ] {
-            let (head, said) = first(to[0], foreign).await;
+            let (head, reply) = first(to[0], foreign).await;
             assert_eq!((head.0, head.get("access-control-allow-origin")), (403, ""), "{foreign}");
-            assert!(said["error"].as_str().unwrap().contains("advertises"), "{said}");
+            assert!(reply["error"].as_str().unwrap().contains("advertises"), "{reply}");
         }
         // Member origins may only read the status. The gateway rejects them like any other origin.
         let (head, _) = ask(to[0], "POST /v3/kv/put", &member, "{\"key\":\"Zm9v\"}").await;
@@ -196,19 +196,19 @@ fn with_authentication_only_users_may_read_server_activity() {
             ("user/add", json!({"name": "ann", "password": "hers"})),
             ("enable", json!({})),
         ] {
-            let (head, said) =
+            let (head, reply) =
                 ask(to, &format!("POST /v3/auth/{path}"), "", &body.to_string()).await;
-            assert_eq!(head.0, 200, "{path}: {said}");
+            assert_eq!(head.0, 200, "{path}: {reply}");
         }
         assert_eq!(ask(to, "GET /", "", "").await.0.0, 200, "the login page needs no token");
         for nobody in ["", "Authorization: forged\r\n"] {
-            let (head, said) = first(to, nobody).await;
-            assert!(400 <= head.0 && said.get("error").is_some(), "{said}");
+            let (head, reply) = first(to, nobody).await;
+            assert!(400 <= head.0 && reply.get("error").is_some(), "{reply}");
         }
         let body = json!({"name": "ann", "password": "hers"}).to_string();
-        let (_, said) = ask(to, "POST /v3/auth/authenticate", "", &body).await;
-        let said: Value = serde_json::from_str(&said).unwrap();
-        let token = format!("Authorization: {}\r\n", said["token"].as_str().unwrap());
+        let (_, reply) = ask(to, "POST /v3/auth/authenticate", "", &body).await;
+        let reply: Value = serde_json::from_str(&reply).unwrap();
+        let token = format!("Authorization: {}\r\n", reply["token"].as_str().unwrap());
         let (head, line) = first(to, &token).await;
         assert_eq!((head.0, &line["has_users"]), (200, &json!(true)));
         cluster.stop_all().await;
@@ -250,7 +250,7 @@ async fn relayed(
         assert_eq!(head.0, 200);
         let (started, mut found) = (Instant::now(), BTreeMap::new());
         for line in objects(body) {
-            assert!(started.elapsed() < PATIENCE, "last line: {line}");
+            assert!(started.elapsed() < TIMEOUT, "last line: {line}");
             if let Some(member) = line["relayed"].as_str().filter(|_| is_wanted(&line)) {
                 found.entry(member.to_owned()).or_insert_with(|| line.clone());
             }

@@ -17,7 +17,7 @@ use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
 };
 
-use crate::harness::{Cluster, PATIENCE, client::Client, runtime};
+use crate::harness::{Cluster, TIMEOUT, client::Client, runtime};
 
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const OBSERVE: &str = "/v3electionpb.Election/Observe";
@@ -30,7 +30,7 @@ fn with_client(test: impl AsyncFnOnce(&mut Client)) {
 }
 
 async fn next<M>(stream: &mut Streaming<M>) -> Option<M> {
-    timeout(PATIENCE, stream.message()).await.unwrap().unwrap()
+    timeout(TIMEOUT, stream.message()).await.unwrap().unwrap()
 }
 
 async fn collect<M>(mut stream: Streaming<M>) -> Vec<M> {
@@ -326,7 +326,7 @@ fn idle_streams_that_require_a_leader_end_without_one() {
         }
         cluster.stop(1).await;
         for mut stream in streams {
-            let end = timeout(PATIENCE, stream.message()).await.unwrap().unwrap_err();
+            let end = timeout(TIMEOUT, stream.message()).await.unwrap().unwrap_err();
             assert_eq!((end.code(), end.message()), (Code::Unavailable, "etcdserver: no leader"));
         }
     });

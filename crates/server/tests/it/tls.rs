@@ -13,7 +13,7 @@ use tokio::{
     time,
 };
 
-use crate::harness::{Cluster, PATIENCE, client::Client, runtime};
+use crate::harness::{Cluster, TIMEOUT, client::Client, runtime};
 
 pub(crate) fn certificates(dir: &Path) -> SelfMade {
     make_certificates(dir, vec!["localhost".into(), "127.0.0.1".into()]).expect("certificates")
@@ -69,7 +69,7 @@ fn clients_and_peers_connect_over_mutual_tls() {
             servers.push(Server::start_with(config, options.clone()).await.unwrap());
         }
         for server in &servers {
-            assert!(time::timeout(PATIENCE, server.ready()).await.unwrap());
+            assert!(time::timeout(TIMEOUT, server.ready()).await.unwrap());
         }
         let to = servers[0].client_addresses()[0];
         let body = r#"{"key":"Zm9v","value":"YmFy"}"#;

@@ -11,7 +11,7 @@ use kontiki_server::{
 };
 use tonic::Code;
 
-use crate::harness::{Cluster, PATIENCE, client::Client, runtime};
+use crate::harness::{Cluster, TIMEOUT, client::Client, runtime};
 
 async fn put(client: &mut Client, key: &'static str, value: &'static str) -> i64 {
     let put = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
@@ -275,7 +275,7 @@ fn a_watch_resumes_on_any_server() {
         let mut anxious = cluster.client(1).await.watch(&[("hasleader", "true")]).await;
         anxious.create(on_a()).await;
         cluster.stop(0).await;
-        let end = tokio::time::timeout(PATIENCE, anxious.responses.message()).await.unwrap();
+        let end = tokio::time::timeout(TIMEOUT, anxious.responses.message()).await.unwrap();
         let end = end.unwrap_err();
         assert_eq!((end.code(), end.message()), (Code::Unavailable, "etcdserver: no leader"));
         watching.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;

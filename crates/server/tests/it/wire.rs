@@ -16,7 +16,7 @@ use prost::{
 use tonic::Code;
 
 use crate::harness::{
-    Cluster, PATIENCE,
+    Cluster, TIMEOUT,
     client::{Client, Raw},
 };
 
@@ -127,7 +127,7 @@ fn call_with_fields(to: SocketAddr, fields: &[(&'static str, &'static str)]) -> 
         [&length[1..], &[kind, flags, 0, 0, 0, stream], payload].concat()
     };
     let mut connection = TcpStream::connect(to).expect("the server listens");
-    connection.set_read_timeout(Some(PATIENCE)).expect("not 0");
+    connection.set_read_timeout(Some(TIMEOUT)).expect("not 0");
     let sent = [frame(4, 0, 0, &[]), frame(1, 4, 1, &block), frame(0, 1, 1, &message)].concat();
     connection
         .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
@@ -221,7 +221,7 @@ fn malformed_request_bytes_are_rejected() {
         let version = ("client-api-version", "3.5");
         let range = pb::RangeRequest { key: Bytes::from("k"), ..Default::default() };
         client
-            .call_saying::<_, pb::RangeResponse>(version, "/etcdserverpb.KV/Range", range)
+            .call_with_metadata::<_, pb::RangeResponse>(version, "/etcdserverpb.KV/Range", range)
             .await
             .expect("a client version is accepted");
         assert_alive(&mut client).await;
@@ -264,7 +264,7 @@ fn a_connection_that_does_not_speak_http_is_closed() {
             b"\0\0\0\0",
         ];
         for opening in openings {
-            let closed = tokio::task::spawn_blocking(move || say_and_wait(address, opening));
+            let closed = tokio::task::spawn_blocking(move || send_until_closed(address, opening));
             closed.await.expect("the connection is closed");
         }
         assert_alive(&mut cluster.client(0).await).await;
@@ -273,11 +273,11 @@ fn a_connection_that_does_not_speak_http_is_closed() {
 }
 
 /// Sends `opening`, and reads until the server closes or resets the connection.
-fn say_and_wait(to: SocketAddr, opening: &[u8]) {
+fn send_until_closed(to: SocketAddr, opening: &[u8]) {
     let mut stream = TcpStream::connect(to).expect("the server listens");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
-    let said = stream.write_all(opening).and_then(|()| stream.shutdown(Shutdown::Write));
-    let closed = said.and_then(|()| stream.read_to_end(&mut Vec::new()));
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
+    let written = stream.write_all(opening).and_then(|()| stream.shutdown(Shutdown::Write));
+    let closed = written.and_then(|()| stream.read_to_end(&mut Vec::new()));
     if let Err(error) = closed {
         // `WouldBlock` means that the read timed out.
         assert_ne!(error.kind(), ErrorKind::WouldBlock);

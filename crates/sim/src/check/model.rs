@@ -121,8 +121,8 @@ impl ReferenceModel {
                 self.sessions.record(session, sequence, at.get().to_bytes());
                 effect
             }
-            SessionStep::Repeated(said) => {
-                u64::from_bytes(&said).map(|at| Effect::Repeated(Index(at)))
+            SessionStep::Repeated(cached) => {
+                u64::from_bytes(&cached).map(|at| Effect::Repeated(Index(at)))
             }
             SessionStep::Refused(SessionRefusal::Answered) => Some(Effect::Stale),
             SessionStep::Refused(_) | SessionStep::Opened(_) | SessionStep::Closed => None,

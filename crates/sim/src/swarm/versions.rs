@@ -39,7 +39,7 @@ impl Play {
     pub(super) fn finish_upgrade(&mut self) -> Result<(), Failure> {
         const LIMIT: Duration = Duration::from_secs(30);
         let (setup, trial) = (&self.scenario.setup, self.scenario.trial);
-        let room = setup.config.uncommitted_bytes_max;
+        let queue_bytes = setup.config.uncommitted_bytes_max;
         // A trial leaves its faults in place.
         if !setup.has_versions || self.scenario.rest != 0 || trial != Trial::None {
             return Ok(());
@@ -50,7 +50,7 @@ impl Play {
         let is_intact =
             membership.members.iter().all(|m| serves(m.id) && !self.world.is_damaged(m.id));
         // A change of all members also cannot succeed if the request queue is too small for it.
-        if !is_intact || room < CHANGE_BYTES * membership.members.len() {
+        if !is_intact || queue_bytes < CHANGE_BYTES * membership.members.len() {
             return Ok(());
         }
         for id in self.world.node_ids() {

@@ -236,11 +236,12 @@ impl World {
         }
         let is_question = !announcer.has_asked;
         if is_question || features.levels.owes_answer(id) {
-            let said = features.levels.statement(is_question);
-            let is_old = said.level == OLD;
-            let said = if is_old { LevelStatement::new(0, Index(0), is_question) } else { said };
+            let announced = features.levels.statement(is_question);
+            let is_old = announced.level == OLD;
+            let announced =
+                if is_old { LevelStatement::new(0, Index(0), is_question) } else { announced };
             announcer.waits_for =
-                Some(self.call(id, Notice::Statement(id, said).encode(), None)?);
+                Some(self.call(id, Notice::Statement(id, announced).encode(), None)?);
         } else if features.levels.require(NEW).is_ok()
             && announcer.newer_at + NEWER_PAUSE <= self.now()
         {

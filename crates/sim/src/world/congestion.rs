@@ -15,7 +15,7 @@ const SLOW_READ_MAX: u64 = 6_000_000_000;
 
 impl World {
     /// Reports a full queue and returns the message to its sender, as the real transport does.
-    pub(crate) fn refuse_to_send(&mut self, id: NodeId, envelope: &Envelope) -> Checked {
+    pub(crate) fn reject_send(&mut self, id: NodeId, envelope: &Envelope) -> Checked {
         self.refused_messages += 1;
         self.messages += 1;
         let message = Summary::new(self.messages, id, envelope);

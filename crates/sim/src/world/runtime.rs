@@ -317,7 +317,7 @@ impl World {
         let number = self.messages;
         let message = Summary::new(number, id, envelope);
         let (fate, times) = match arrivals {
-            Arrivals::Full => return self.refuse_to_send(id, envelope),
+            Arrivals::Full => return self.reject_send(id, envelope),
             Arrivals::None => (Fate::Lost, [None, None]),
             Arrivals::Once(at) => (Fate::Travels, [Some(at), None]),
             Arrivals::Twice(first, second) => (Fate::Twice, [Some(first), Some(second)]),

@@ -134,7 +134,7 @@ pub(super) async fn members(
         if consistency.as_ref().map_or(is_etcdctl, |level| level == "l"));
     let before =
         client.read_with_timeout(server.member_list(MemberListRequest { linearizable })).await?;
-    let said = match action {
+    let summary = match action {
         Action::List { .. } => return Ok(client.output(stdout).members(&before)?),
         Action::Add { name, peer_urls, learner } => {
             reject_used_name(&before, &name, None)?;
@@ -182,7 +182,7 @@ pub(super) async fn members(
         }
     };
     if client.write_out == Format::Simple {
-        return Ok(writeln!(stdout, "{said}")?);
+        return Ok(writeln!(stdout, "{summary}")?);
     }
     let after = client.read_with_timeout(server.member_list(MemberListRequest::default())).await?;
     Ok(client.output(stdout).members(&after)?)

@@ -296,8 +296,8 @@ pub(super) async fn top(
             return Err(Failure::new(failures.join("\n       ")));
         }
         let (height, width) = term.size();
-        let room = usize::from(height).saturating_sub(failures.len() + 5) / 3;
-        let shown = Shown::new(&answers, args, args.limit.unwrap_or(room.max(1)));
+        let rows_max = usize::from(height).saturating_sub(failures.len() + 5) / 3;
+        let shown = Shown::new(&answers, args, args.limit.unwrap_or(rows_max.max(1)));
         let mut screen = String::new();
         for line in failures.iter().map(String::as_str).chain(shown.text().lines()) {
             screen += &console::truncate_str(line, usize::from(width).max(1), "…");

@@ -155,7 +155,7 @@ pub(in crate::client) async fn import(
     } else {
         "\nThe keys have new revisions. Restart the clients that store revisions."
     };
-    words += &users.map(|users| what_users_need(&users)).unwrap_or_default();
+    words += &users.map(|users| remaining_auth_steps(&users)).unwrap_or_default();
     let answer = Answer::new(Some(header), words)
         .with("keys", &keys)
         .with("leases", &leases)
@@ -170,7 +170,7 @@ pub(in crate::client) async fn import(
 }
 
 /// The manual steps that remain before authentication can be enabled at the destination.
-fn what_users_need(users: &Users) -> String {
+fn remaining_auth_steps(users: &Users) -> String {
     let mut words = String::new();
     if !users.without_password.is_empty() {
         words += &format!(
@@ -214,7 +214,7 @@ impl Import {
     async fn run(&self, mut users: UserCopier, mut interrupts: Signal) -> Result<Done, Failure> {
         let leases = Rc::clone(&self.leases);
         let keeper = task::spawn_local(async move { leases.keep().await });
-        let (mut mendings, mut resume_from) = (0, self.resume_from);
+        let (mut repairs, mut resume_from) = (0, self.resume_from);
         let compared = loop {
             let copied = Box::pin(self.copy_all(&mut users, resume_from.take()));
             let follower = match unless_interrupted(&mut interrupts, copied).await {
@@ -226,13 +226,13 @@ impl Import {
                 Err(Stop::Behind(cause)) => {
                     self.copy
                         .progress
-                        .say(&format!("{cause}; copying again. Do not cut over yet."));
+                        .print_line(&format!("{cause}; copying again. Do not cut over yet."));
                 }
                 Err(Stop::Failed(failure)) => return Err(failure),
                 Ok(compared) if compared.different == 0 => break compared,
                 Ok(compared) => {
-                    mendings += 1;
-                    self.mend(&compared, mendings)?;
+                    repairs += 1;
+                    self.report_repair(&compared, repairs)?;
                 }
             }
         };
@@ -263,7 +263,7 @@ impl Import {
         self.copy.has_lost_keys();
         let Some(importer) = &self.copy.importer else { return self.copy_differences().await };
         if let Some(revision) = resume_from {
-            self.copy.progress.say(&format!("Resuming the import at revision {revision}"));
+            self.copy.progress.print_line(&format!("Resuming the import at revision {revision}"));
             // That revision may be incomplete.
             return Ok(Follower::new(&self.copy, revision, OPS_MAX));
         }
@@ -272,7 +272,7 @@ impl Import {
         let mut follower = Follower::new(&self.copy, revision, OPS_MAX);
         follower.reach(revision).await?;
         importer.advance(revision, true).await?;
-        self.copy.progress.say(&format!(
+        self.copy.progress.print_line(&format!(
             "{keys} keys were copied with their revisions; the destination matches revision \
              {revision} of the source"
         ));
@@ -283,7 +283,7 @@ impl Import {
         let copied = self.copy.pass(0, Task::Copy, OPS_MAX).await?;
         let Compared { revision, keys, different, surplus, .. } = copied;
         let deleted = if surplus == 0 { String::new() } else { format!(", {surplus} deleted") };
-        self.copy.progress.say(&format!(
+        self.copy.progress.print_line(&format!(
             "{} of {keys} keys were copied{deleted}; the destination matches revision {revision} \
              of the source",
             different - surplus
@@ -299,21 +299,21 @@ impl Import {
     ) -> Result<Compared, Stop> {
         loop {
             if !self.args.once {
-                self.copy
-                    .progress
-                    .say("Following the source. To cut over, stop all writers, then press Ctrl-C.");
+                self.copy.progress.print_line(
+                    "Following the source. To cut over, stop all writers, then press Ctrl-C.",
+                );
                 follower.follow(interrupts).await?;
                 self.copy
                     .progress
-                    .say("Verifying the copy. Pressing Ctrl-C now interrupts the import.");
+                    .print_line("Verifying the copy. Pressing Ctrl-C now interrupts the import.");
             }
             let compared = self.compare(&mut follower);
             if let Some(compared) = unless_interrupted(interrupts, compared).await? {
                 return Ok(compared);
             }
-            self.copy
-                .progress
-                .say("The source changed during verification. Clients are still writing to it.");
+            self.copy.progress.print_line(
+                "The source changed during verification. Clients are still writing to it.",
+            );
         }
     }
 
@@ -348,10 +348,10 @@ impl Import {
         Ok(self.copy.from.header(&key).await?.revision)
     }
 
-    fn mend(&self, compared: &Compared, mendings: u32) -> Result<(), Failure> {
+    fn report_repair(&self, compared: &Compared, repairs: u32) -> Result<(), Failure> {
         let Compared { different, first, .. } = compared;
         let first = String::from_utf8_lossy(first.as_deref().unwrap_or_default()).into_owned();
-        if REPAIRS_MAX < mendings {
+        if REPAIRS_MAX < repairs {
             return Err(Failure::new(format!(
                 "{different} keys still differ after repeated copies (first key: {first}); \
                  another client is writing to the destination; stop it and rerun the import"
@@ -359,7 +359,7 @@ impl Import {
         }
         self.copy
             .progress
-            .say(&format!("{different} keys differ (first key: {first}); copying again"));
+            .print_line(&format!("{different} keys differ (first key: {first}); copying again"));
         Ok(())
     }
 
@@ -374,7 +374,7 @@ impl Import {
         let save = async |copied: &Copied| self.save(copied).await;
         let users = Box::pin(copier.copy(&self.copy, is_cutover, save)).await?;
         if users.is_none() {
-            self.copy.progress.say(
+            self.copy.progress.print_line(
                 "Skipping users and roles: reading them requires root. Pass --from-user root to \
                  copy them.",
             );

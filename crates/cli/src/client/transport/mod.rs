@@ -312,17 +312,17 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 }
 
 /// Appends advice to certificate errors.
-fn with_advice(said: String) -> String {
-    let advice = if said.contains("requires a client certificate") {
+fn with_advice(description: String) -> String {
+    let advice = if description.contains("requires a client certificate") {
         "; pass --cert and --key"
-    } else if said.contains("rejected our certificate") {
+    } else if description.contains("rejected our certificate") {
         "; pass a different certificate with --cert and --key"
-    } else if said.contains("not signed by a CA in the system trust store") {
+    } else if description.contains("not signed by a CA in the system trust store") {
         "; specify the CA with --cacert"
     } else {
         ""
     };
-    said + advice
+    description + advice
 }
 
 #[cfg(test)]

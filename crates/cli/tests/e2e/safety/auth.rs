@@ -40,7 +40,7 @@ fn a_member_that_missed_auth_enable_rejects_anonymous_requests() {
             let heal = async {
                 // This round trip follows the requests on the same connection.
                 assert_eq!(stale.count("secret", true).await, Ok(0));
-                links.mend();
+                links.heal();
             };
             tokio::join!(assert_locked_out(&stale), heal);
             assert!(next(&mut watch).await.unwrap().canceled);
@@ -75,7 +75,7 @@ fn a_restarted_member_catches_up_before_it_serves_local_reads() {
         until_listening(&anonymous).await;
         let heal = async {
             until_listening(&anonymous).await;
-            links.mend();
+            links.heal();
         };
         let (found, ()) = tokio::join!(anonymous.count("secret", true), heal);
         assert_eq!(found.unwrap_err(), "user name is empty");
@@ -161,7 +161,7 @@ fn a_write_behind_a_revocation_in_the_log_is_rejected() {
         };
         let resume = async {
             pending(2).await;
-            followers.iter().for_each(|disk| disk.mend());
+            followers.iter().for_each(|disk| disk.heal());
         };
         let (revoked, put, ()) = tokio::join!(root.revoke_app(), put, resume);
         revoked.unwrap();

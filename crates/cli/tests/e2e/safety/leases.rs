@@ -31,7 +31,7 @@ fn a_lease_survives_stalled_follower_disks() {
         };
         let stall = async {
             pause(Duration::from_secs(4)).await;
-            followers.iter().for_each(|disk| disk.mend());
+            followers.iter().for_each(|disk| disk.heal());
         };
         let (_, renewed, ()) = tokio::join!(api.renew(1), second, stall);
         assert_ne!(renewed, Ok(0));
@@ -51,7 +51,7 @@ fn a_lease_keeps_its_time_through_an_outage_and_then_expires() {
         isolate(&links, leader);
         isolate(&links, follower);
         pause(Duration::from_secs(7)).await;
-        links.mend();
+        links.heal();
         let remaining = until("a quorum", async || api.time_to_live(1).await.ok()).await;
         assert!(2 <= remaining, "{remaining} s");
         until("the expiry", async || (api.time_to_live(1).await == Ok(-1)).then_some(())).await;
@@ -92,7 +92,7 @@ fn an_abandoned_lease_expires_while_every_commit_is_slow() {
             followers.iter().for_each(|disk| disk.stall());
             let stall = async {
                 pause(Duration::from_millis(800)).await;
-                followers.iter().for_each(|disk| disk.mend());
+                followers.iter().for_each(|disk| disk.heal());
             };
             tokio::join!(api.put("k", "x"), stall).0.ok()?;
             (api.time_to_live(1).await == Ok(-1)).then_some(())

@@ -26,7 +26,7 @@ async fn wait_for_queue(api: &Api, length: i64) {
 
 /// Heals the partition, and waits until the member's delayed commands were applied.
 async fn heal(servers: &Servers, links: &Links, index: usize) {
-    links.mend();
+    links.heal();
     let api = Api::at(servers, index);
     until("no pending proposals", async || {
         api.put("k", "x").await.ok()?;
@@ -99,7 +99,7 @@ fn a_request_cancelled_during_its_write_leaves_the_queue() {
         abandoned.abort();
         abandoned.await.unwrap_err();
         stale.count("job/", true).await.unwrap();
-        links.mend();
+        links.heal();
         wait_for_queue(&api, 1).await;
     });
 }

@@ -40,7 +40,7 @@ fn a_repairing_member_is_alive_and_serves_nothing_even_after_a_restart() {
         }
         let results = tokio::join!(repairing.count("k", true), repairing.renew(7));
         assert!(matches!(results, (Err(_), Err(_))), "{results:?}");
-        links.mend();
+        links.heal();
         servers.until_ready(follower).await;
         assert_eq!(repairing.renew(7).await, Ok(600));
 
@@ -130,7 +130,7 @@ fn a_watch_from_now_skips_events_that_a_restarted_member_missed() {
         assert!(passes(&servers, follower, "/livez").await);
         let heal = async {
             assert_eq!(restarted.count("k", true).await, Ok(0));
-            links.mend();
+            links.heal();
         };
         let (watch, ()) = tokio::join!(restarted.watch("k"), heal);
         api.put("k", "new").await.unwrap();

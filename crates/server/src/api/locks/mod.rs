@@ -204,7 +204,7 @@ impl Observer<'_> {
     async fn send(&mut self, kv: &KeyValue, revision: i64) -> Result<(), Failure> {
         self.permit.recheck(self.service)?;
         self.sent_revision = kv.mod_revision;
-        let frame = grpc::encode_answer(&leader_response(self.service, kv.clone(), revision))?;
+        let frame = grpc::encode_response(&leader_response(self.service, kv.clone(), revision))?;
         // `observe` detects a disconnected client.
         drop(self.responses.send(Ok(frame)).await);
         Ok(())

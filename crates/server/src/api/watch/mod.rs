@@ -278,10 +278,10 @@ impl Session {
     /// Moves events from the store to the outbox until it is full. Returns whether there is
     /// anything to send.
     fn collect(&mut self) -> bool {
-        if self.outbox.has_room() {
+        if self.outbox.has_capacity() {
             (self.may_read_history, self.reply_bytes) = (true, 0);
         }
-        while self.outbox.has_room() && self.deferred.is_empty() {
+        while self.outbox.has_capacity() && self.deferred.is_empty() {
             match self.stream.take(BATCH_BYTES) {
                 Some(Told::Events(watchers, events)) => self.send_events(&watchers, &events, 0),
                 Some(Told::Behind(watcher)) => self.behind.push_back(watcher),
@@ -321,7 +321,7 @@ impl Session {
             let Some(&Watcher { id, wanted, .. }) = self.watchers.get(&watcher) else { continue };
             let connection = self.share.connection_id();
             let encoded = self.service.run_on(Lane::Bulk, connection, move |service, _| {
-                wanted.check_length(&header, &events, grpc::ANSWER_BYTES_MAX)?;
+                wanted.check_length(&header, &events, grpc::RESPONSE_BYTES_MAX)?;
                 let bytes_max = service.settings.limits.message_bytes_max();
                 let responses = EncodedEvents::new(&header, &events, wanted, bytes_max);
                 drop(events);

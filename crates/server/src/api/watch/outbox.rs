@@ -135,7 +135,7 @@ impl Outbox {
     }
 
     /// Whether another response could join the next buffer to be sent.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         match self.0.len() {
             0 => true,
             1 => self.0[0].len() < JOINED_BYTES_MAX,

@@ -56,7 +56,7 @@ pub(crate) type Response = http::Response<Body>;
 pub(crate) const HEADER_LEN: usize = 5;
 
 /// The size limit for a response, which is grpc-go's default.
-pub(crate) const ANSWER_BYTES_MAX: usize = (2 << 30) - 1;
+pub(crate) const RESPONSE_BYTES_MAX: usize = (2 << 30) - 1;
 
 /// Messages up to this size are not charged, because the request's other state takes about as much.
 const CHARGED_BYTES_MIN: usize = 4 << 10;
@@ -182,13 +182,13 @@ fn cut_short() -> Status {
 
 /// Builds a small response, without charging it.
 pub(crate) fn reply<M: Message>(answer: &M) -> Response {
-    encode_answer(answer).map_or_else(|status| refuse(&status), message)
+    encode_response(answer).map_or_else(|status| refuse(&status), message)
 }
 
 /// Builds a response and charges it if memory is free. The response to a write must be sent either
 /// way.
 pub(crate) fn reply_within<M: Message>(answer: &M, share: &Share) -> Response {
-    match encode_answer(answer) {
+    match encode_response(answer) {
         Ok(frame) if is_charged(&frame) => message(share.hold_required(frame)),
         Ok(frame) => message(frame),
         Err(status) => refuse(&status),
@@ -197,7 +197,7 @@ pub(crate) fn reply_within<M: Message>(answer: &M, share: &Share) -> Response {
 
 /// Builds a response, or returns `None` if no memory is free.
 pub(crate) fn try_reply<M: Message>(answer: &M, share: &Share) -> Option<Response> {
-    let frame = encode_answer(answer).ok()?;
+    let frame = encode_response(answer).ok()?;
     if !is_charged(&frame) {
         return Some(message(frame));
     }
@@ -214,8 +214,8 @@ fn is_charged(frame: &Bytes) -> bool {
 /// # Errors
 ///
 /// If it exceeds the size limit.
-pub(crate) fn encode_answer<M: Message>(answer: &M) -> Result<Bytes, Status> {
-    encode(answer, ANSWER_BYTES_MAX)
+pub(crate) fn encode_response<M: Message>(answer: &M) -> Result<Bytes, Status> {
+    encode(answer, RESPONSE_BYTES_MAX)
 }
 
 /// Builds a response from an encoded frame.

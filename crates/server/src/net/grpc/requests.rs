@@ -192,7 +192,7 @@ mod tests {
     use crate::{
         net::{
             budget::Budget,
-            grpc::{encode_answer, limits::tests::LIMITS},
+            grpc::{encode_response, limits::tests::LIMITS},
         },
         proto::etcdserverpb::RangeRequest,
     };
@@ -200,7 +200,7 @@ mod tests {
     #[tokio::test]
     async fn large_messages_count_for_as_long_as_they_are_retained() {
         let request = RangeRequest { key: vec![7; 1_000_000].into(), ..Default::default() };
-        let frame = encode_answer(&request).unwrap();
+        let frame = encode_response(&request).unwrap();
         let body =
             || Call::Http(Box::new(http::Request::new(RequestBody::Complete(frame.clone()))));
         let gateway = || Call::Messages(vec![frame.slice(HEADER_LEN..)]);

@@ -98,7 +98,8 @@ async fn status(response: ResponseFuture) -> Status {
 }
 
 fn put_frame(bytes: usize) -> Bytes {
-    grpc::encode_answer(&PutRequest { value: vec![7; bytes].into(), ..Default::default() }).unwrap()
+    grpc::encode_response(&PutRequest { value: vec![7; bytes].into(), ..Default::default() })
+        .unwrap()
 }
 
 async fn put(client: &mut SendRequest<Bytes>, bytes: usize) -> Code {

@@ -18,7 +18,13 @@ pub(crate) struct MemberInfo {
 impl MemberRegistry {
     /// Applies the announcement of member `id` at entry `at`. Information from non-members is
     /// ignored.
-    pub(crate) fn hear(&self, at: EntryId, id: u64, info: MemberInfo, level: LevelStatement) {
+    pub(crate) fn on_announcement(
+        &self,
+        at: EntryId,
+        id: u64,
+        info: MemberInfo,
+        level: LevelStatement,
+    ) {
         let mut inner = self.inner_mut();
         let node = inner.members.iter().find(|member| member.id == id).map(|member| member.node);
         inner.levels.hear(at.index, node.unwrap_or_default(), level);

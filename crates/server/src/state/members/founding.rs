@@ -102,7 +102,7 @@ mod tests {
         config::features::{FOUNDING_LEVEL, LEVEL},
         state::members::{
             MemberInfo,
-            tests::{AT, change, member, say},
+            tests::{AT, apply_announcement, change, member},
         },
     };
 
@@ -141,7 +141,7 @@ mod tests {
         fn report(&mut self, levels: &[u64]) -> u64 {
             let members = self.registry.members();
             for (member, level) in members.iter().zip(levels) {
-                say(&self.registry, member.id, MemberInfo::default(), *level);
+                apply_announcement(&self.registry, member.id, MemberInfo::default(), *level);
             }
             self.apply(self.registry.unpublished(&members));
             self.registry.levels().0

@@ -30,7 +30,7 @@ use self::{
     records::recorded_cluster,
 };
 use crate::{
-    config::{Birth, Checked, ServerConfig, features, host_and_port, is_https},
+    config::{BootstrapMode, Checked, ServerConfig, features, host_and_port, is_https},
     proto::etcdserverpb as pb,
 };
 
@@ -138,7 +138,7 @@ impl MemberRegistry {
 
     /// Creates a registry from a validated configuration.
     pub(crate) fn from_config(config: &ServerConfig, checked: &Checked) -> Self {
-        let is_founder = matches!(checked.birth, Birth::Founder { .. });
+        let is_founder = matches!(checked.bootstrap_mode, BootstrapMode::Founder { .. });
         Self::new(&checked.members, &config.initial_cluster_token, &config.name, is_founder)
             .with_peer_tls(config.listen_peer_urls.iter().any(|url| is_https(url)))
     }

@@ -11,8 +11,8 @@ use crate::{state::alarms::Alarms, status::Failure};
 pub(super) const AT: EntryId = EntryId { index: Index(7), term: Term(1) };
 
 /// Applies a member's announcement, which responds to all earlier queries.
-pub(super) fn say(registry: &MemberRegistry, id: u64, said: MemberInfo, level: u64) {
-    registry.hear(AT, id, said, LevelStatement::new(level, Index(7), false));
+pub(super) fn apply_announcement(registry: &MemberRegistry, id: u64, info: MemberInfo, level: u64) {
+    registry.on_announcement(AT, id, info, LevelStatement::new(level, Index(7), false));
 }
 
 pub(super) fn member(name: &str) -> (String, Vec<String>) {
@@ -77,7 +77,12 @@ fn alarms_reflect_the_reports_of_each_member() {
     let (me, other) = (registry.me().id, registry.members()[1].id);
     let corrupt = Alarms { corrupt: true, ..Alarms::default() };
     for id in [me, other, 7] {
-        say(&registry, id, MemberInfo { alarms: corrupt, ..MemberInfo::default() }, 1);
+        apply_announcement(
+            &registry,
+            id,
+            MemberInfo { alarms: corrupt, ..MemberInfo::default() },
+            1,
+        );
     }
     let alarm = |member_id, alarm| pb::AlarmMember { member_id, alarm };
     assert_eq!(registry.alarms(), [alarm(other, 2)], "this server's announced alarm is outdated");
@@ -216,7 +221,7 @@ fn a_member_uses_its_self_reported_name_until_the_log_records_one() {
     registry.follow(AT, &membership);
     assert_eq!(registry.name_of(NodeId(3)), NodeId(3).to_string());
     let client_urls = vec!["http://c:2379".to_owned()];
-    say(
+    apply_announcement(
         &registry,
         newcomer.id,
         MemberInfo { name: "c".to_owned(), client_urls, ..MemberInfo::default() },
@@ -246,15 +251,15 @@ fn client_urls_are_published_once_all_members_support_the_feature() {
     let heard = |name: &str| MemberInfo { client_urls: urls(name), ..MemberInfo::default() };
     registry.set_client_urls(urls("a"));
     let [a, b] = registry.members().try_into().unwrap();
-    say(&registry, a.id, heard("a"), 2);
-    say(&registry, b.id, heard("b"), 1);
+    apply_announcement(&registry, a.id, heard("a"), 2);
+    apply_announcement(&registry, b.id, heard("b"), 1);
     assert!(registry.unpublished(&registry.read(&membership)).is_empty());
     let Failure(refused) = registry.require(features::CLIENT_URLS).unwrap_err();
     let text = "etcdserver: not capable: the request requires feature level 2, but the cluster \
                 stays at level 1 until all members are upgraded: b supports level 1";
     assert_eq!(refused.message(), text);
 
-    say(&registry, b.id, heard("b"), 2);
+    apply_announcement(&registry, b.id, heard("b"), 2);
     let changes = registry.unpublished(&registry.read(&membership));
     change(&mut membership, changes);
     let other = MemberRegistry::new(&[member("a"), member("b")], "t", "b", true);

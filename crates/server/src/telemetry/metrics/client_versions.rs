@@ -67,8 +67,8 @@ mod tests {
     #[test]
     fn client_versions_are_recorded_with_bounded_cardinality() {
         let versions = ClientVersions::default();
-        for said in [Some("3.7"), Some("3.7"), None, Some("3\"} 1"), Some("")] {
-            versions.count(said, false);
+        for reported in [Some("3.7"), Some("3.7"), None, Some("3\"} 1"), Some("")] {
+            versions.count(reported, false);
         }
         versions.count(Some("3.5"), true);
         let shown = || {

@@ -96,8 +96,8 @@ impl InvariantChecker {
     pub(crate) fn on_send(&self, id: NodeId, envelope: &Envelope) -> Result<(), Violation> {
         let (term, history) = (envelope.message.term, self.history(id));
         if history.incarnation.is_stopped {
-            let said = &envelope.message.body;
-            return Err(format!("{id} sent a message after its log failed: {said:?}"));
+            let sent_body = &envelope.message.body;
+            return Err(format!("{id} sent a message after its log failed: {sent_body:?}"));
         }
         if history.hard_state.term < term {
             let durable = history.hard_state.term;

@@ -29,7 +29,7 @@ impl Progress {
     }
 
     /// Prints a permanent line.
-    pub(in crate::client) fn say(&self, text: &str) {
+    pub(in crate::client) fn print_line(&self, text: &str) {
         // A closed stderr is not an error.
         self.bar.suspend(|| drop(writeln!(io::stderr(), "{text}")));
     }
@@ -52,7 +52,7 @@ impl Progress {
         if self.bar.is_hidden() && LINE_INTERVAL <= self.printed_at.get().elapsed() {
             self.printed_at.set(Instant::now());
             let (done, all) = (self.bar.position(), self.bar.length().unwrap_or_default());
-            self.say(&format!("{}: {done} of {all} keys", self.work.get()));
+            self.print_line(&format!("{}: {done} of {all} keys", self.work.get()));
         }
     }
 

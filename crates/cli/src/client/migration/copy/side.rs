@@ -88,7 +88,7 @@ impl Side {
             )))
         });
         if answer.is_ok() && self.is_missed.replace(false) {
-            self.progress.say(&format!("{}: reconnected", self.name));
+            self.progress.print_line(&format!("{}: reconnected", self.name));
         }
         answer
     }
@@ -124,7 +124,7 @@ impl Side {
         }
         if !self.is_missed.replace(true) {
             let words = self.words(&status);
-            self.progress.say(&format!("{}: {words}; retrying", self.name));
+            self.progress.print_line(&format!("{}: {words}; retrying", self.name));
         }
         for attempt in generation + 1.. {
             if RETRY_TIMEOUT < began.elapsed() {

@@ -100,7 +100,7 @@ impl UserCopier {
             match download_users(from).await {
                 Ok(users) => (self.snapshot, self.snapshot_revision) = (users, wanted.revision),
                 Err(failure) if self.snapshot.is_empty() => {
-                    copy.progress.say(&format!("Cannot read password hashes: {failure}"));
+                    copy.progress.print_line(&format!("Cannot read password hashes: {failure}"));
                 }
                 // Otherwise an outdated password would be reported as copied.
                 Err(failure) => return Err(failure),

@@ -31,7 +31,7 @@ const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
 
 /// Some etcd versions report progress before sending the last events. Repeating the request flushes
 /// those events.
-const PROGRESS_ANSWERS: u32 = 3;
+const PROGRESS_RESPONSES: u32 = 3;
 
 /// Capacity of the stream's request queue.
 const QUEUE: usize = 8;
@@ -96,7 +96,7 @@ impl<'a> Follower<'a> {
             if let Some(answer) = answer {
                 self.repeat(answer).await?;
             }
-            self.look_at_leases().await?;
+            self.poll_leases().await?;
             let (changes, last) = (self.changes, self.last);
             self.copy
                 .progress
@@ -107,8 +107,8 @@ impl<'a> Follower<'a> {
     /// Replicates all changes up to this revision.
     pub(in crate::client) async fn reach(&mut self, revision: i64) -> Result<(), Stop> {
         let mut answers = 0;
-        while self.is_partial || (self.next <= revision && answers < PROGRESS_ANSWERS) {
-            self.ask_how_far().await?;
+        while self.is_partial || (self.next <= revision && answers < PROGRESS_RESPONSES) {
+            self.request_progress().await?;
             let end = Instant::now() + PROGRESS_PAUSE;
             while (self.is_partial || self.next <= revision)
                 && let Some(answer) = self.answer(end - Instant::now()).await?
@@ -126,7 +126,7 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    async fn ask_how_far(&mut self) -> Result<(), Stop> {
+    async fn request_progress(&mut self) -> Result<(), Stop> {
         self.ensure_open().await?;
         if let Some(open) = &self.open {
             let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
@@ -269,7 +269,7 @@ impl<'a> Follower<'a> {
         Ok(importer.write(events, &follows_deletion).await?)
     }
 
-    async fn look_at_leases(&mut self) -> Result<(), Stop> {
+    async fn poll_leases(&mut self) -> Result<(), Stop> {
         let Some(leases) = &self.copy.writer.leases else { return Ok(()) };
         if LEASES_PAUSE <= self.looked.elapsed() {
             self.looked = Instant::now();

@@ -86,7 +86,7 @@ impl Import {
                 "cannot preserve revisions, so nothing was changed: {reason}"
             )));
         }
-        progress.say(&format!("The keys get new revisions: {reason}"));
+        progress.print_line(&format!("The keys get new revisions: {reason}"));
         self.save(copied).await
     }
 

@@ -19,7 +19,7 @@ use crate::net::grpc::{self, ResponseReceiver};
 
 /// Some clients expect complete lines in each HTTP chunk. Only larger messages than this are translated
 /// incrementally, because they would block the network thread.
-const WHOLE_BYTES_MAX: usize = 4 << 20;
+const UNCHUNKED_BYTES_MAX: usize = 4 << 20;
 
 pub(super) struct Lines {
     /// `None` after an error.
@@ -51,7 +51,7 @@ impl Lines {
         {
             let message = frame.slice(grpc::HEADER_LEN..);
             text += "{\"result\":";
-            if message.len() <= WHOLE_BYTES_MAX {
+            if message.len() <= UNCHUNKED_BYTES_MAX {
                 text += &format!("{}}}\n", translate(self.kind.clone(), message)?);
             } else {
                 self.partial = Some(Json::of(self.kind.clone(), message));
@@ -130,7 +130,7 @@ mod tests {
         let kv = Some(mvccpb::KeyValue { value: vec![7; 50_000].into(), ..Default::default() });
         let frames = [1, 100, 2].map(|count| {
             let events = vec![mvccpb::Event { kv: kv.clone(), ..Default::default() }; count];
-            grpc::encode_answer(&pb::WatchResponse { events, ..Default::default() }).unwrap()
+            grpc::encode_response(&pb::WatchResponse { events, ..Default::default() }).unwrap()
         });
         let (sender, receiver) = grpc::answers();
         sender.try_send(Ok(frames.concat().into())).unwrap();
