@@ -335,7 +335,7 @@ impl World {
         let disk = SimDisk::with_seed(self.dice.roll(Stream::Crash, !id.get(), 0));
         disk.set_habits(self.setup.disk);
         disk.set_capacity(self.disk_capacity);
-        disk.make_dirs(&data_dir(id)); // as an operator does, or the server before it opens its log
+        disk.make_dirs(&data_dir(id)); // as an operator or the server does before the log is opened
         self.nodes.push(Node {
             disk: Arc::new(disk),
             saved: Saved::default(),

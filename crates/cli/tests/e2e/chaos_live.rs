@@ -56,7 +56,7 @@ async fn follow(endpoints: Vec<String>, prefix: &str, start: i64, last: Rc<Cell<
                 return seen;
             }
             let message = time::timeout(Duration::from_millis(100), watch.message()).await;
-            let Ok(message) = message else { continue }; // nothing is written: was that all?
+            let Ok(message) = message else { continue }; // no event; recheck for the end
             let Ok(Some(answer)) = message else { break };
             assert!(!answer.canceled(), "{}", answer.cancel_reason());
             for event in answer.events() {
@@ -91,7 +91,7 @@ async fn keep(endpoints: Vec<String>, lease: i64, goes_on: Rc<Cell<bool>>) -> In
         let is_kept = ask(&endpoints, async |mut client| {
             match client.lease_keep_alive(lease).await {
                 Ok(_) => Ok(true),
-                Err(etcd_client::Error::LeaseKeepAliveError(_)) => Ok(false), // there is no such lease
+                Err(etcd_client::Error::LeaseKeepAliveError(_)) => Ok(false), // no such lease
                 Err(error) => Err(error),
             }
         });

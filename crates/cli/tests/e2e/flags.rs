@@ -192,7 +192,7 @@ fn an_empty_variable_is_treated_as_unset() {
         "KONTIKI_CACHE_BYTES",
         "KONTIKI_ELECTION_TIMEOUT",
     ]);
-    variables.push(("ETCD_ELECTION_TIMEOUT", "100")); // what is wrong, and all that is
+    variables.push(("ETCD_ELECTION_TIMEOUT", "100")); // the only invalid value
     let told = refused(&["serve"], &variables);
     assert!(told.contains("--election-timeout: 100 ms"), "{told}");
 }

@@ -41,13 +41,13 @@ pub(crate) fn ask_for_everything(endpoint: &str) -> TcpStream {
     ] {
         for text in [name, value] {
             if text == name {
-                fields.push(0); // a literal that is not remembered
+                fields.push(0); // a literal without indexing
             }
             fields.push(u8::try_from(text.len()).unwrap());
             fields.extend(text.as_bytes());
         }
     }
-    let request = [0, 0, 0, 0, 6, 0x0a, 1, 0, 0x12, 1, 0]; // from key 0 on, all
+    let request = [0, 0, 0, 0, 6, 0x0a, 1, 0, 0x12, 1, 0]; // all keys
     let mut stream = TcpStream::connect(endpoint).unwrap();
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     let words = [preface, frame(4, 0, 0, &[]), frame(1, 4, 1, &fields), frame(0, 1, 1, &request)];

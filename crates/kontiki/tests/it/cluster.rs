@@ -31,7 +31,7 @@ async fn a_killed_leader_is_replaced_and_catches_up_after_a_restart() {
     let killed = nodes.remove(old);
     let id = killed.identity().id.get();
     drop(killed);
-    leader(&nodes).await; // what is forwarded to the dead one has no certain outcome
+    leader(&nodes).await; // a proposal forwarded to the dead leader has an unknown outcome
     nodes[0].propose("without it").await.unwrap();
     nodes[1].propose("still without it").await.unwrap();
 

@@ -99,7 +99,7 @@ fn the_counter_survives_kill_9_of_any_node() {
         let counts = counts.clone();
         std::thread::spawn(move || {
             let numbers = lines.map_while(Result::ok).filter_map(|line| {
-                line.split(' ').next()?.parse::<u64>().ok() // other lines tell why not
+                line.split(' ').next()?.parse::<u64>().ok() // other lines are error messages
             });
             for count in numbers {
                 counts.send((id, count)).ok(); // the test may be over
@@ -112,7 +112,7 @@ fn the_counter_survives_kill_9_of_any_node() {
     for victim in 1..=3u64 {
         let at = usize::try_from(victim - 1).unwrap();
         nodes[at] = None;
-        while printed.try_recv().is_ok() {} // from before
+        while printed.try_recv().is_ok() {} // discard earlier output
         nodes[at] = start(victim);
         // The restarted node continues from the cluster's count, which shows that it has caught up.
         last = loop {

@@ -314,7 +314,7 @@ impl Harness {
                 soft_state.role == Role::Leader && !self.partitioned.contains(&NodeId(*id))
             };
             if let Some(leader) = (1..=self.count()).find(leads) {
-                self.run_for(3 * HEARTBEAT); // everyone hears of it, and its first entry commits
+                self.run_for(3 * HEARTBEAT); // announce the leader and commit its first entry
                 return leader;
             }
             self.run_for(ELECTION_TIMEOUT / 2);

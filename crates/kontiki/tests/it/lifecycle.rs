@@ -33,7 +33,7 @@ fn threads_of(id: u64) -> Vec<String> {
 async fn shutdown_releases_all_resources() {
     let mut cluster = Cluster::new(3);
     for (member, id) in cluster.members.iter_mut().zip([971, 972, 973]) {
-        member.0 = id; // no other test has these, so their threads are known by name
+        member.0 = id; // unique to this test, so the thread names identify its nodes
     }
     let tasks_before = Handle::current().metrics().num_alive_tasks();
     let nodes = cluster.start_all().await;

@@ -75,7 +75,7 @@ async fn check_fixture(archive: &[u8]) {
     let raft = Raft::builder(1, Counts::default())
         .data_dir(dir.path().join("node"))
         .listen("127.0.0.1:0")
-        .bootstrap([(1, "127.0.0.1:35190")]) // as it was; nobody else is asked
+        .bootstrap([(1, "127.0.0.1:35190")]) // the original address; there are no peers
         .sessions()
         .log_options(LogOptions { segment_bytes: 1 << 18, ..LogOptions::default() })
         .compaction(Compaction { keep_bytes: 4096, ..Compaction::default() })

@@ -249,9 +249,9 @@ fn a_follower_serves_no_read_during_log_replay() {
     let committed = harness.node(leader).replica.status().commit_index;
     harness.restart(follower);
     harness.node(follower).is_machine_stalled = true;
-    let early = harness.read(follower, LONG); // it knows of no leader yet
+    let early = harness.read(follower, LONG); // no leader is known yet
     harness.run_for(3 * HEARTBEAT);
-    let late = harness.read(follower, LONG); // it knows what is committed
+    let late = harness.read(follower, LONG); // the commit index is known
     harness.run_for(3 * HEARTBEAT);
     harness.node(follower).is_machine_stalled = false;
     let mut steps = 0;

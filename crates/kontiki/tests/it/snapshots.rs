@@ -190,7 +190,7 @@ async fn writes_continue_during_a_snapshot() {
         nodes.push(often(cluster.builder(id)).start().await.unwrap());
     }
     let at = leader(&nodes).await;
-    nodes[at].read_barrier().await.unwrap(); // before the first entry there is nothing to save
+    nodes[at].read_barrier().await.unwrap(); // there is no state to snapshot before the first entry
     let writer = nodes[at].clone();
     let writes = tokio::spawn(async move { fill(&writer, 300).await });
     for _ in 0..5 {

@@ -57,7 +57,7 @@ pub(crate) async fn downgrade(
 
 fn answer(service: &Service) -> pb::DowngradeResponse {
     let version = minor(API_VERSION).map_or_else(String::new, |(major, minor)| {
-        format!("{major}.{minor}") // etcd leaves out the patch
+        format!("{major}.{minor}") // etcd omits the patch version
     });
     pb::DowngradeResponse { header: Some(service.header(service.store.revision())), version }
 }

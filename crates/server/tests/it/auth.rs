@@ -193,7 +193,7 @@ fn watchers_are_canceled_when_their_permission_is_revoked() {
         root.put("news", "1", None).await.unwrap();
         let mut next =
             async || time::timeout(TIMEOUT, watching.message()).await.unwrap().unwrap().unwrap();
-        while next().await.events().is_empty() {} // the first says that there is a watcher
+        while next().await.events().is_empty() {} // the first response confirms the watcher
         root.role_revoke_permission("writer", "news", None).await.unwrap();
         let end = next().await;
         assert!(end.canceled(), "{end:?}");

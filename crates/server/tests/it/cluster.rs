@@ -307,7 +307,7 @@ fn servers_with_the_same_data_have_the_same_hash() {
         for at in 0..3 {
             let mut client = cluster.client(at).await;
             let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
-            client.range(range).await.unwrap(); // so that it has applied all of it
+            client.range(range).await.unwrap(); // wait until it has applied all writes
             let mut hash = async |revision| -> Result<pb::HashKvResponse, _> {
                 client.ask("Maintenance/HashKV", pb::HashKvRequest { revision }).await
             };
@@ -522,7 +522,7 @@ fn a_large_value_round_trips_through_every_server() {
     run(async {
         let mut cluster = Cluster::configured(3, |config| {
             config.max_request_bytes = 32 << 20;
-            config.election_timeout = std::time::Duration::from_secs(2); // so much takes a while
+            config.election_timeout = std::time::Duration::from_secs(2); // large entries are slow
         });
         for at in 0..3 {
             cluster.launch(at).await;

@@ -398,7 +398,7 @@ impl InvariantChecker {
         let history = self.history_mut(id);
         let alone = history.hard_states_of(count);
         for write in history.waiting.iter_mut().take(count) {
-            write.hard_state = Some(newest); // they are written once more, as one record
+            write.hard_state = Some(newest); // they are rewritten as one record
         }
         history.tried.clear();
         alone.iter().try_for_each(|pending| history.acknowledge(pending))

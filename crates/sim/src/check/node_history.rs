@@ -119,7 +119,7 @@ impl NodeHistory {
 
     /// Returns the terms and votes of the first `count` waiting writes, without their entries.
     pub(crate) fn hard_states_of(&self, count: usize) -> Vec<Pending> {
-        let commit = self.hard_state.commit; // what is committed may be what waits
+        let commit = self.hard_state.commit; // a newer one may refer to the waiting entries
         let alone = |write: &Pending| {
             let hard_state = write.hard_state.map(|own| HardState { commit, ..own });
             Pending { hard_state, ..Pending::default() }

@@ -53,7 +53,7 @@ impl LogWriter for WatchedLog {
         let written = self.log.write(batches);
         if !matches!(written, Err(LogError::NoSpace { .. })) {
             self.waiting -= batches.len();
-            self.done.push(Done::Record(batches.len())); // after a failure it may be there, too
+            self.done.push(Done::Record(batches.len())); // a failed write may be on disk too
         }
         Ok(written?)
     }

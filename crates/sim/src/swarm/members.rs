@@ -46,7 +46,7 @@ impl Play {
         if !self.world.are_all_intact()
             && (self.is_changing() || (takes_away && !self.world.can_remove(member)))
         {
-            return Ok(()); // the operator has looked first
+            return Ok(()); // a careful operator checks first
         }
         self.last_change = self.world.now();
         self.addresses += 1;

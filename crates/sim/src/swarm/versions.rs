@@ -68,6 +68,6 @@ impl Play {
             self.world.poll_versions()?;
             self.world.run_for(Duration::from_millis(5))?;
         }
-        self.world.run_for(Duration::from_secs(9)) // whatever is still open is answered
+        self.world.run_for(Duration::from_secs(9)) // let pending requests complete
     }
 }

@@ -97,7 +97,7 @@ impl Locker {
                 self.held = Some(Held { key, since, until: self.alive_until });
                 self.is_holding = true;
             }
-            (Action::Lock { .. }, None) => {} // somebody has it, or the lease has ended
+            (Action::Lock { .. }, None) => {} // the lock is held, or the lease has expired
             _ => self.release(self.caller.asked_at()),
         }
     }
@@ -114,7 +114,7 @@ impl Locker {
     fn next_action(&mut self, world: &World) -> Action {
         let (now, luck) = (world.now(), self.caller.draws.below(100));
         if self.has_lease && luck < 5 {
-            self.release(now); // it dies, and another client comes
+            self.release(now); // the client crashes and is replaced
         }
         let lease = self.lease;
         if !self.has_lease {

@@ -309,7 +309,7 @@ impl World {
         node.counts.messages += 1;
         node.counts.bytes += u64::try_from(bytes.len()).unwrap_or(u64::MAX);
         if self.nodes.len() <= place(envelope.to) {
-            return Ok(()); // named by a membership, and not set up yet
+            return Ok(()); // a member that is not provisioned yet
         }
         let Envelope { to, message } = envelope;
         let arrivals = self.network.send(self.now, id, *to, message, bytes.len());

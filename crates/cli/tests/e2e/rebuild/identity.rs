@@ -95,7 +95,7 @@ fn a_replaced_server_rejoins_with_unchanged_flags() {
             servers.kill(2);
             fs::remove_dir_all(servers.data_dir(2)).unwrap();
             if is_started_first {
-                servers.start(2); // and waits until it is replaced
+                servers.start(2); // it waits until it is added as a replacement
             }
             let replace = ["members", "replace", "n3", "--endpoints", &servers.endpoint(0)];
             let replaced = kontiki(&replace);

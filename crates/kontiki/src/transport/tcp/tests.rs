@@ -266,7 +266,7 @@ async fn receive(subject: &mut Subject, stream: &mut TcpStream, message: &Messag
         }
         while let Some(payload) = frame::take_frame(&mut received, 10_000).unwrap() {
             if payload.starts_with(lane::LISTENS) {
-                continue; // said first, by a node of this level
+                continue; // a node of this level sends this frame first
             }
             return codec::decode(payload).unwrap();
         }
@@ -385,7 +385,7 @@ async fn the_backlog_counts_queued_messages_but_not_sent_ones() {
     let nothing = Backlog::default();
     assert_eq!(backlog_of_2(&subject).control, nothing, "there is no connection yet");
     receive(&mut subject, &mut stream, &message(0)).await;
-    tokio::task::yield_now().await; // what was sent meanwhile is taken
+    tokio::task::yield_now().await; // messages sent in the meantime are delivered
     for batch in 1..=3 {
         // The sending task has no chance to run between these.
         subject.links.send(Envelope { to: NodeId(2), message: message(batch) });

@@ -103,7 +103,8 @@ const ROWS: &[(&str, &[(&str, Privilege)])] = &[
             ("Status", Users),
         ],
     ),
-    // Each watcher is authorized separately: see `watchers_are_canceled_when_their_permission_is_revoked`.
+    // Each watcher is authorized separately. See
+    // `watchers_are_canceled_when_their_permission_is_revoked`.
     ("etcdserverpb.Watch", &[("Watch", Everybody)]),
     (
         "v3electionpb.Election",

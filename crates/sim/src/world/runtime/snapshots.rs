@@ -404,7 +404,7 @@ impl World {
             BulkPart::ToReceiver(bytes) | BulkPart::ToSender(bytes) => bytes,
         };
         let Some(connection) = self.connection(id, number)? else {
-            self.send_bulk(id, from, number, BulkPart::Closed); // of an earlier life, or ended
+            self.send_bulk(id, from, number, BulkPart::Closed); // earlier incarnation, or closed
             return Ok(());
         };
         if connection.is_deaf {
