@@ -17,7 +17,7 @@ use etcd_client::{Client, GetOptions, Txn, TxnOp, WatchOptions};
 
 use crate::{
     process,
-    raw::{ask_for_everything, ask_for_json, metric},
+    raw::{metric, request_all_keys, request_all_keys_as_json},
     servers::{Servers, client_of, run},
 };
 
@@ -156,13 +156,13 @@ fn reconnect(to: &str, should_stop: &AtomicBool) {
 }
 
 fn read_nothing(to: &str, should_stop: &AtomicBool) {
-    let pending: Vec<_> = (0..40).map(|_| ask_for_everything(to)).collect();
+    let pending: Vec<_> = (0..40).map(|_| request_all_keys(to)).collect();
     wait(should_stop);
     drop(pending);
 }
 
 fn read_no_json(to: &str, should_stop: &AtomicBool) {
-    let pending: Vec<_> = (0..40).map(|_| ask_for_json(to)).collect();
+    let pending: Vec<_> = (0..40).map(|_| request_all_keys_as_json(to)).collect();
     wait(should_stop);
     drop(pending);
 }

@@ -8,7 +8,7 @@ use std::{
 use etcd_client::{Client, CompactionOptions, GetOptions, Txn, TxnOp};
 
 use crate::{
-    raw::{ask_for_everything, ask_for_json, metric},
+    raw::{metric, request_all_keys, request_all_keys_as_json},
     servers::{Servers, alone, binary, run, until},
 };
 
@@ -108,7 +108,7 @@ fn unread_responses_are_bounded() {
         let (servers, mut client) = with_large_values().await;
         let endpoint = servers.endpoint(servers.leader().await);
         let resident = metric(&endpoint, "process_resident_memory_bytes");
-        let asked: Vec<TcpStream> = (0..40).map(|_| ask_for_everything(&endpoint)).collect();
+        let asked: Vec<TcpStream> = (0..40).map(|_| request_all_keys(&endpoint)).collect();
         until("responses are pending", async || {
             let held = metric(&endpoint, "kontiki_client_memory_bytes");
             (100_000_000 < held).then_some(())
@@ -132,7 +132,7 @@ fn unread_json_responses_count_towards_client_memory() {
         let (servers, _) = with_large_values().await;
         let endpoint = servers.endpoint(0);
         let resident = metric(&endpoint, "process_resident_memory_bytes");
-        let mut asked = ask_for_json(&endpoint);
+        let mut asked = request_all_keys_as_json(&endpoint);
         asked.read_exact(&mut [0]).unwrap();
         assert!(50_000_000 < metric(&endpoint, "kontiki_client_memory_bytes"));
         drop(asked);
@@ -159,7 +159,7 @@ fn abandoned_requests_release_their_memory() {
                     drop(tokio::time::timeout(Duration::from_millis(20), answer).await);
                 });
             }
-            (0..10).for_each(|_| drop(ask_for_everything(&endpoint)));
+            (0..10).for_each(|_| drop(request_all_keys(&endpoint)));
             tries.join_all().await;
             client.put("well", "1", None).await.unwrap();
             check_memory(&endpoint, resident);

@@ -16,7 +16,7 @@ pub(crate) fn metric(endpoint: &str, name: &str) -> u64 {
 }
 
 /// Requests all keys through the JSON gateway, and does not read the response.
-pub(crate) fn ask_for_json(endpoint: &str) -> TcpStream {
+pub(crate) fn request_all_keys_as_json(endpoint: &str) -> TcpStream {
     let mut connection = TcpStream::connect(endpoint).unwrap();
     let body = r#"{"key":"AA==","range_end":"AA=="}"#;
     let head = "POST /v3/kv/range HTTP/1.1\r\nhost: localhost\r\nconnection: close";
@@ -25,7 +25,7 @@ pub(crate) fn ask_for_json(endpoint: &str) -> TcpStream {
 }
 
 /// Requests all keys over HTTP/2, and does not read the response.
-pub(crate) fn ask_for_everything(endpoint: &str) -> TcpStream {
+pub(crate) fn request_all_keys(endpoint: &str) -> TcpStream {
     let frame = |kind: u8, flags: u8, stream: u8, content: &[u8]| {
         let length = u32::try_from(content.len()).unwrap().to_be_bytes();
         [&length[1..], &[kind, flags, 0, 0, 0, stream], content].concat()

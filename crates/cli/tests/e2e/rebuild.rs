@@ -52,7 +52,7 @@ fn a_survivor_is_rebuilt_as_a_single_member_cluster() {
         let new_id = cluster_id(&servers, 0).await;
         assert_ne!(new_id, old_id, "the rebuilt cluster has a new ID");
 
-        // The others come back as new members.
+        // The other servers rejoin as new members.
         servers.mark_removed(1);
         servers.mark_removed(2);
         let new = servers.make_joiner();

@@ -161,7 +161,7 @@ impl Peers {
     }
 
     pub(super) fn is_connected(&self, host: HostId, lane: HostLane) -> bool {
-        self.network.room(host, lane).is_some()
+        self.network.free_bytes(host, lane).is_some()
     }
 
     /// Returns when a peer was last heard from, unless it has failed since `epoch`.
@@ -181,7 +181,7 @@ impl Peers {
         let status = |(&id, peer): (&HostId, &Peer)| PeerStatus {
             id,
             address: peer.address.as_deref().unwrap_or_default().to_owned(),
-            is_healthy: peer.is_healthy && self.network.room(id, HostLane::Control).is_some(),
+            is_healthy: peer.is_healthy && self.network.free_bytes(id, HostLane::Control).is_some(),
         };
         self.peers.iter().map(status).collect()
     }
@@ -323,10 +323,12 @@ impl Peers {
         item: Item,
         bytes: usize,
     ) -> Option<Item> {
-        let room = self.network.room(host, HostLane::Append);
-        let Some((peer, room)) = self.peers.get_mut(&host).zip(room) else { return Some(item) };
-        peer.append_capacity = peer.append_capacity.max(room);
-        if peer.backlog.is_empty() && peer.can_append(room) {
+        let free_bytes = self.network.free_bytes(host, HostLane::Append);
+        let Some((peer, free_bytes)) = self.peers.get_mut(&host).zip(free_bytes) else {
+            return Some(item);
+        };
+        peer.append_capacity = peer.append_capacity.max(free_bytes);
+        if peer.backlog.is_empty() && peer.can_append(free_bytes) {
             return (!self.send(host, HostLane::Append, &item)).then_some(item);
         }
         if !peer.backlog.has_space(group, bytes, peer.append_capacity) {
@@ -339,11 +341,11 @@ impl Peers {
     /// Moves items from a peer's backlog to its append lane, as far as they fit.
     fn drain_backlog(&mut self, host: HostId) {
         while let Some(peer) = self.peers.get_mut(&host) {
-            let Some(room) = self.network.room(host, HostLane::Append) else {
+            let Some(free_bytes) = self.network.free_bytes(host, HostLane::Append) else {
                 peer.backlog = Backlog::default();
                 return;
             };
-            if !peer.can_append(room) {
+            if !peer.can_append(free_bytes) {
                 peer.backlog_poll =
                     (peer.backlog_poll * 2).clamp(BACKLOG_POLL_MIN, BACKLOG_POLL_MAX);
                 return;
@@ -358,7 +360,7 @@ impl Peers {
     pub(super) fn send(&mut self, host: HostId, lane: HostLane, item: &Item) -> bool {
         let Some(peer) = self.peers.get_mut(&host) else { return false };
         let frame = &mut peer.frames[lane as usize];
-        if self.network.room(host, lane).is_none_or(|room| room <= frame.len()) {
+        if self.network.free_bytes(host, lane).is_none_or(|free_bytes| free_bytes <= frame.len()) {
             return false;
         }
         if frame.is_empty() {
@@ -407,10 +409,11 @@ fn size_of_bulk(body: &Body) -> usize {
 }
 
 impl Peer {
-    /// Whether the append lane, which has `room` bytes free, may take another item.
-    fn can_append(&self, room: usize) -> bool {
+    /// Whether the append lane, with `free_bytes` available, may take another item.
+    fn can_append(&self, free_bytes: usize) -> bool {
         let unsent = self.frames[HostLane::Append as usize].len();
-        unsent < room && self.append_capacity.saturating_sub(room) + unsent < APPEND_QUEUE_BYTES
+        unsent < free_bytes
+            && self.append_capacity.saturating_sub(free_bytes) + unsent < APPEND_QUEUE_BYTES
     }
 
     fn set_health(&mut self, host: HostId, is_healthy: bool, changes: &mut Vec<(HostId, bool)>) {

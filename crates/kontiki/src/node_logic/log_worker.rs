@@ -161,8 +161,8 @@ impl<L: LogWriter> LogWorker<L> {
         self.waiting.add(job);
     }
 
-    /// Returns whether the next write has room for more jobs.
-    pub fn has_room(&self) -> bool {
+    /// Returns whether the next write has capacity for more jobs.
+    pub fn has_capacity(&self) -> bool {
         self.waiting.bytes < WRITE_BYTES_MAX
     }
 

@@ -1,6 +1,6 @@
 //! Fuzzes the core with arbitrary peer messages, which must never cause a panic (pitfall D15).
 //!
-//! One node with a correct host receives every kind of message, with field values that are nearly
+//! One node with a correct driver receives every kind of message, with field values that are nearly
 //! valid, extreme or random. Raft's safety properties cannot hold with Byzantine peers. The test
 //! checks only that external input cannot violate the core's invariants, and that the core never
 //! emits an invalid effect.
@@ -80,7 +80,7 @@ impl Seen {
     }
 }
 
-/// A node and its correct host.
+/// A node and its correct driver.
 struct Node {
     rng: Rng,
     now: Timestamp,
@@ -431,7 +431,7 @@ impl Node {
         ChangeSet { changes, expect }
     }
 
-    /// Generates arbitrary snapshot metadata. The host verifies only the checksums.
+    /// Generates arbitrary snapshot metadata. The driver verifies only the checksums.
     fn random_snapshot(&mut self) -> Input {
         let membership = match self.rng.u64(..3) {
             0 => self.random_membership(),

@@ -1,6 +1,6 @@
 //! Checks the safety properties of Figure 3 on random clusters of bare cores.
 //!
-//! There is no real log, codec or host. Messages are reordered, duplicated and dropped, disks are
+//! There is no real log, codec or driver. Messages are reordered, duplicated and dropped, disks are
 //! slow, and crashes lose pending writes. This is the fastest way to find a failing seed for a bug
 //! in the core. The simulator checks the same properties on complete nodes with real logs.
 
@@ -552,7 +552,7 @@ impl Cluster {
         self.network.push((from, envelope));
     }
 
-    /// Reads uncached entries from the disk, as the host would.
+    /// Reads uncached entries from the disk, as the driver would.
     fn stored(&self, id: NodeId, range: &RangeInclusive<Index>) -> Vec<Entry> {
         let node = &self.nodes[&id];
         let first = usize::try_from(range.start().get() - 1).expect("small");

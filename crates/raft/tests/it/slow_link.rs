@@ -83,7 +83,7 @@ fn catch_up(bytes_per_second: u64, entry_bytes: usize, behind: usize) -> (Durati
 }
 
 #[test]
-fn a_follower_behind_a_slow_link_is_sent_everything_once() {
+fn a_slow_link_carries_each_entry_once() {
     // 60 MB behind, 100 Mbit/s, and 1 MB/s is written.
     let (took, sent_for_needed) = catch_up(12_500_000, 100_000, 600);
     assert!(sent_for_needed < 1.1, "{sent_for_needed} bytes sent for each byte needed");

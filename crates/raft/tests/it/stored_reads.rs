@@ -1,4 +1,4 @@
-//! The leader may step down while its host is reading uncached entries for a follower.
+//! The leader may step down while its driver is reading uncached entries for a follower.
 
 use std::{sync::Arc, time::Duration};
 
@@ -47,7 +47,7 @@ fn elect(core: &mut RaftCore, now: Timestamp) {
     assert_eq!(core.status().soft_state.role, Role::Leader);
 }
 
-/// n3 lacks entry 2, and the host is asked to read it.
+/// n3 lacks entry 2, and the driver is asked to read it.
 fn trigger_read(core: &mut RaftCore, now: Timestamp) -> Envelope {
     let reply = AppendEntriesReply {
         session: Session(2),

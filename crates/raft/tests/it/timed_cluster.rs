@@ -1,4 +1,4 @@
-//! A cluster of cores that runs in virtual time, for tests that do not inject host faults.
+//! A cluster of cores that runs in virtual time, for tests that do not inject driver faults.
 //!
 //! Disks, state machines and snapshot transfers are instant and reliable, and logs are not purged
 //! during a run. Each test chooses the latency and loss of messages with a [`Network`].

@@ -15,7 +15,7 @@ use crate::{
     StartError,
     config::{BootstrapMode, Checked, ConfigError, ServerConfig, host_and_port},
     state::members::MemberRegistry,
-    storage::data_dir::Card,
+    storage::data_dir::PublishedIdentity,
 };
 
 /// How long a joining server waits to be added. Operators add a server at about the time that they
@@ -31,10 +31,10 @@ pub(crate) fn adopt_identity(
     found: &Identity,
     registry: &MemberRegistry,
 ) -> Result<(), StartError> {
-    let card = Card::read(&config.data_dir);
-    check_owner(config, card.as_ref(), found)?;
+    let published = PublishedIdentity::read(&config.data_dir);
+    check_owner(config, published.as_ref(), found)?;
     registry.recall(found.node, &found.genesis);
-    if let Some(urls) = moved_to(config, card.as_ref(), found) {
+    if let Some(urls) = moved_to(config, published.as_ref(), found) {
         tracing::info!(?urls, "peer URL changed; announcing it to the cluster");
         registry.move_to(&urls);
     }
@@ -45,13 +45,13 @@ pub(crate) fn adopt_identity(
 /// run with the same identity.
 fn check_owner(
     config: &ServerConfig,
-    card: Option<&Card>,
+    published: Option<&PublishedIdentity>,
     found: &Identity,
 ) -> Result<(), StartError> {
     let members = config.members().unwrap_or_default();
     let others = || members.iter().filter(|(name, _)| *name != config.name);
-    let owner = match card {
-        Some(card) => others().find(|(name, _)| *name == card.name),
+    let owner = match published {
+        Some(published) => others().find(|(name, _)| *name == published.name),
         // Version 0.1.0 did not store the name, so compare the initial addresses.
         None => {
             let at = found.genesis.member(found.node).map(|member| &*member.address);
@@ -67,11 +67,11 @@ fn check_owner(
 
 /// The name and address to persist once the cluster has recorded them. If the flags specify no
 /// usable address, the stored one is kept.
-pub(crate) fn card(config: &ServerConfig, advertised: &str) -> Card {
-    let before = Card::read(&config.data_dir).map(|card| card.peer_address);
+pub(crate) fn published(config: &ServerConfig, advertised: &str) -> PublishedIdentity {
+    let before = PublishedIdentity::read(&config.data_dir).map(|published| published.peer_address);
     let is_told = !config.initial_advertise_peer_urls.is_empty() && !is_wildcard(advertised);
     let peer_address = before.filter(|_| !is_told).unwrap_or_else(|| advertised.to_owned());
-    Card { name: config.name.clone(), peer_address }
+    PublishedIdentity { name: config.name.clone(), peer_address }
 }
 
 /// Whether this is a wildcard address, to which peers cannot connect.
@@ -81,14 +81,18 @@ fn is_wildcard(address: &str) -> bool {
 
 /// Returns the peer URLs to publish, if they differ from those that this server last published.
 /// Unchanged flags therefore do not revert an operator's member update.
-fn moved_to(config: &ServerConfig, card: Option<&Card>, found: &Identity) -> Option<Vec<String>> {
+fn moved_to(
+    config: &ServerConfig,
+    published: Option<&PublishedIdentity>,
+    found: &Identity,
+) -> Option<Vec<String>> {
     let urls = &config.initial_advertise_peer_urls;
     let now = host_and_port(urls.first()?).ok()?;
-    let told = match card {
-        Some(card) => card.peer_address.clone(),
+    let previous = match published {
+        Some(published) => published.peer_address.clone(),
         None => found.genesis.member(found.node).map(|member| member.address.to_string())?,
     };
-    (!is_wildcard(&now) && told != now).then(|| urls.clone())
+    (!is_wildcard(&now) && previous != now).then(|| urls.clone())
 }
 
 /// Determines whether a server without data bootstraps or joins a cluster. Also returns the address
@@ -238,14 +242,14 @@ mod tests {
 
     const BOTH: &str = "n1=http://h1:2380,n2=http://h2:2380";
 
-    fn card(name: &str) -> Card {
-        Card { name: name.to_owned(), peer_address: "h2:2380".to_owned() }
+    fn published(name: &str) -> PublishedIdentity {
+        PublishedIdentity { name: name.to_owned(), peer_address: "h2:2380".to_owned() }
     }
 
     #[test]
     fn a_data_directory_of_another_member_is_detected() {
         let is_refused = |config: ServerConfig| {
-            let with = check_owner(&config, Some(&card("n2")), &of_n2()).is_err();
+            let with = check_owner(&config, Some(&published("n2")), &of_n2()).is_err();
             assert_eq!(check_owner(&config, None, &of_n2()).is_err(), with, "as of 0.1.0");
             with
         };
@@ -257,24 +261,27 @@ mod tests {
         assert!(!is_refused(config("b", "http://h9:2380", all)));
         assert!(!is_refused(config("b", "http://h9:2380", "")));
         let error = check_owner(&config("n1", "http://h1:2380", BOTH), None, &of_n2());
-        let told = error.unwrap_err().to_string();
-        assert!(told.contains("member \"n2\", but --name is \"n1\""), "{told}");
+        let previous = error.unwrap_err().to_string();
+        assert!(previous.contains("member \"n2\", but --name is \"n1\""), "{previous}");
     }
 
     #[test]
     fn only_a_changed_address_is_published() {
-        let moved = |url: &str, card: Option<&Card>| {
-            moved_to(&config("n2", url, BOTH), card, &of_n2()).is_some()
+        let moved = |url: &str, published: Option<&PublishedIdentity>| {
+            moved_to(&config("n2", url, BOTH), published, &of_n2()).is_some()
         };
-        for card in [None, Some(&card("n2"))] {
-            assert!(!moved("http://h2:2380", card));
-            assert!(!moved("http://h2:2380/", card));
-            assert!(!moved("http://0.0.0.0:1", card), "a wildcard address is unreachable");
-            assert!(moved("http://h2:1", card));
+        for published in [None, Some(&published("n2"))] {
+            assert!(!moved("http://h2:2380", published));
+            assert!(!moved("http://h2:2380/", published));
+            assert!(!moved("http://0.0.0.0:1", published), "a wildcard address is unreachable");
+            assert!(moved("http://h2:1", published));
         }
-        let told = Card { peer_address: "h2:1".to_owned(), ..card("n2") };
-        assert!(!moved("http://h2:1", Some(&told)));
-        assert!(moved("http://h2:2380", Some(&told)), "the original address is published again");
+        let previous = PublishedIdentity { peer_address: "h2:1".to_owned(), ..published("n2") };
+        assert!(!moved("http://h2:1", Some(&previous)));
+        assert!(
+            moved("http://h2:2380", Some(&previous)),
+            "the original address is published again"
+        );
         let unsaid =
             ServerConfig { initial_advertise_peer_urls: vec![], ..ServerConfig::default() };
         assert_eq!(moved_to(&unsaid, None, &of_n2()), None);
@@ -312,9 +319,9 @@ mod tests {
         assert!(server.ready().await);
         server.shutdown().await.unwrap();
         assert!(data_dir::identity(dir.path()).unwrap().is_some());
-        for (inside, told) in [("member", "its parent directory"), ("member/raft", "library")] {
+        for (inside, previous) in [("member", "its parent directory"), ("member/raft", "library")] {
             let error = Server::start(fresh(&dir.path().join(inside))).await.unwrap_err();
-            assert!(error.to_string().contains(told), "{error}");
+            assert!(error.to_string().contains(previous), "{error}");
         }
     }
 

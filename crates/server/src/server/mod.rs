@@ -346,8 +346,8 @@ impl RunningServer {
             let manner = Manner::new(config.max_concurrent_streams, &options);
             listeners.spawn(listener::serve(socket, service, manner, is_stopping));
         }
-        let card = (config.data_dir.clone(), bootstrap::card(&config, advertised));
-        let companions = tasks::start(&service, &options, card);
+        let published = (config.data_dir.clone(), bootstrap::published(&config, advertised));
+        let companions = tasks::start(&service, &options, published);
         Self { raft, service, client_addresses, stop, listeners, companions, config, options, disk }
     }
 

@@ -116,13 +116,13 @@ impl Restoring {
 /// The name and peer address that this server last published. Stored outside the log, so that
 /// unchanged flags do not revert an operator's member update.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Card {
+pub(crate) struct PublishedIdentity {
     pub(crate) name: String,
     /// `host:port`.
     pub(crate) peer_address: String,
 }
 
-impl Card {
+impl PublishedIdentity {
     /// Returns `None` if the file is missing, unreadable or corrupt.
     pub(crate) fn read(data_dir: &Path) -> Option<Self> {
         let content = Self::file(data_dir).read(&RealDisk).ok()??;
@@ -333,15 +333,16 @@ mod tests {
     #[test]
     fn a_card_round_trips() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Card::read(dir.path()), None);
+        assert_eq!(PublishedIdentity::read(dir.path()), None);
         prepare(dir.path(), None).unwrap();
         for name in ["n1", "a name = with, signs"] {
-            let card = Card { name: name.to_owned(), peer_address: "[::1]:2380".to_owned() };
-            card.write(dir.path()).unwrap();
-            assert_eq!(Card::read(dir.path()), Some(card));
+            let published =
+                PublishedIdentity { name: name.to_owned(), peer_address: "[::1]:2380".to_owned() };
+            published.write(dir.path()).unwrap();
+            assert_eq!(PublishedIdentity::read(dir.path()), Some(published));
         }
-        fs::write(Card::file(dir.path()).path(), "x").unwrap();
-        assert_eq!(Card::read(dir.path()), None);
+        fs::write(PublishedIdentity::file(dir.path()).path(), "x").unwrap();
+        assert_eq!(PublishedIdentity::read(dir.path()), None);
     }
 
     #[test]

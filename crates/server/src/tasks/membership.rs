@@ -10,7 +10,7 @@ use crate::{
     config::features,
     state::{command::announcement, members::MemberRegistry, service::Service},
     status::{Failure, Refusal},
-    storage::data_dir::Card,
+    storage::data_dir::PublishedIdentity,
 };
 
 /// Announces this server's client URLs at startup, after a snapshot is installed, and whenever a
@@ -33,13 +33,16 @@ pub(super) async fn announce(service: Arc<Service>) {
 }
 
 /// Keeps the member records and the feature level in the log up to date.
-pub(super) async fn publish(service: Arc<Service>, mut card: Option<(PathBuf, Card)>) {
+pub(super) async fn publish(
+    service: Arc<Service>,
+    mut published: Option<(PathBuf, PublishedIdentity)>,
+) {
     service.readiness.wait_until_ready().await;
     let mut reporter = LevelReporter::default();
     loop {
         match cluster::publish(&service).await {
             Ok(()) => {
-                remember_address(&service, &mut card).await;
+                remember_address(&service, &mut published).await;
                 let now = service.env.now();
                 let due = log_level(&service.registry, &mut reporter, now);
                 tokio::select! {
@@ -63,13 +66,13 @@ pub(super) async fn publish(service: Arc<Service>, mut card: Option<(PathBuf, Ca
 
 /// Persists this server's peer address once the cluster has recorded it. Later starts then publish
 /// the address only if it has changed.
-async fn remember_address(service: &Service, card: &mut Option<(PathBuf, Card)>) {
+async fn remember_address(service: &Service, published: &mut Option<(PathBuf, PublishedIdentity)>) {
     if let Some(urls) = service.registry.settle() {
         tracing::warn!(?urls, "cannot announce the new peer URL: another member already uses it");
         return;
     }
-    let Some((data_dir, card)) = card.take() else { return };
-    let written = service.env.run_blocking(move || card.write(&data_dir)).await;
+    let Some((data_dir, published)) = published.take() else { return };
+    let written = service.env.run_blocking(move || published.write(&data_dir)).await;
     if let Some(Err(error)) = written {
         let error = with_causes(&error);
         tracing::warn!(error, "cannot save the advertised peer URL");

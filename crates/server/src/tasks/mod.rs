@@ -21,7 +21,7 @@ use crate::{
     ServerOptions,
     environment::BoxFuture,
     state::{readiness, service::Service},
-    storage::data_dir::Card,
+    storage::data_dir::PublishedIdentity,
 };
 use warnings::{Moment, Transition, WarningTracker};
 
@@ -38,9 +38,9 @@ const WARNING_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) fn start(
     service: &Arc<Service>,
     options: &ServerOptions,
-    card: (PathBuf, Card),
+    published: (PathBuf, PublishedIdentity),
 ) -> JoinSet<()> {
-    let mut tasks: JoinSet<()> = essential(service, Some(card)).into_iter().collect();
+    let mut tasks: JoinSet<()> = essential(service, Some(published)).into_iter().collect();
     tasks.spawn(count_leaders(Arc::clone(service)));
     tasks.spawn(warn(Arc::clone(service)));
     tasks.spawn(scrub::run(Arc::clone(service)));
@@ -54,13 +54,13 @@ pub(crate) fn start(
 /// The tasks that request handlers depend on. They also run under the simulator.
 pub(crate) fn essential(
     service: &Arc<Service>,
-    card: Option<(PathBuf, Card)>,
+    published: Option<(PathBuf, PublishedIdentity)>,
 ) -> Vec<BoxFuture<'static, ()>> {
     vec![
         Box::pin(become_ready(Arc::clone(service))),
         Box::pin(follow_alarms(Arc::clone(service))),
         Box::pin(membership::announce(Arc::clone(service))),
-        Box::pin(membership::publish(Arc::clone(service), card)),
+        Box::pin(membership::publish(Arc::clone(service), published)),
         Box::pin(leases::renew(Arc::clone(service))),
         Box::pin(leases::track_availability(Arc::clone(service))),
         Box::pin(leases::track_lag(Arc::clone(service))),

@@ -139,14 +139,15 @@ impl Network for SimNetwork {
         self.known.insert(host.0);
     }
 
-    fn room(&self, HostId(to): HostId, lane: HostLane) -> Option<usize> {
+    fn free_bytes(&self, HostId(to): HostId, lane: HostLane) -> Option<usize> {
         let (connections, link) = (lock(&self.environment.connections), (self.host, to));
         let limit = match lane {
             HostLane::Control | HostLane::Append => self.queue_bytes,
             HostLane::Snapshot => SNAPSHOT_QUEUE_BYTES,
         };
         let is_connected = self.known.contains(&to) && !connections.disconnected.contains(&link);
-        is_connected.then(|| connections.links.get(&link).map_or(limit, |it| it.room(lane, limit)))
+        is_connected
+            .then(|| connections.links.get(&link).map_or(limit, |it| it.free_bytes(lane, limit)))
     }
 
     fn send(&mut self, HostId(to): HostId, lane: HostLane, frame: Vec<u8>) {

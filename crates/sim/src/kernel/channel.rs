@@ -57,11 +57,11 @@ impl<K: Copy + Ord, T> Channel<K, T> {
     }
 
     /// Returns the free space of a flow whose queue holds `queue_bytes`.
-    pub(crate) fn room(&self, flow: K, queue_bytes: usize) -> usize {
+    pub(crate) fn free_bytes(&self, flow: K, queue_bytes: usize) -> usize {
         queue_bytes.saturating_sub(self.flows.get(&flow).map_or(0, |it| it.queued_bytes))
     }
 
-    /// Queues an item. The caller enforces the bound with [`room`](Self::room).
+    /// Queues an item. The caller enforces the bound with [`free_bytes`](Self::free_bytes).
     pub(crate) fn push(&mut self, now: Timestamp, flow: K, bytes: usize, item: T) {
         self.advance(now);
         if self.bytes_per_second == UNLIMITED {
@@ -156,7 +156,10 @@ mod tests {
         channel.push(millis(0), 1, 100, 'a');
         channel.push(millis(0), 1, 1, 'b');
         channel.push(millis(50), 2, 10, 'c');
-        assert_eq!([channel.room(1, 150), channel.room(2, 5), channel.room(3, 5)], [49, 0, 5]);
+        assert_eq!(
+            [channel.free_bytes(1, 150), channel.free_bytes(2, 5), channel.free_bytes(3, 5)],
+            [49, 0, 5]
+        );
         assert_eq!(
             drain(&mut channel),
             [('c', millis(70)), ('a', millis(110)), ('b', millis(111))]

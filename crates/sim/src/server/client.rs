@@ -240,7 +240,7 @@ impl Client {
     ) -> Result<Call<'_>, Status> {
         let members = self.cluster.members.borrow();
         let member = members.get(&id).ok_or_else(|| Status::unavailable("connection refused"))?;
-        if !member.hosted.machine.is_ready() {
+        if !member.server.machine.is_ready() {
             self.count(Covered::UnreadyMember);
         }
         let (principal, token) = self.credentials.borrow().clone();
@@ -268,7 +268,7 @@ impl Client {
             process: Arc::downgrade(&member.raft),
         };
         self.cluster.model.borrow_mut().rpcs.push(record);
-        member.hosted.scheduler.spawn_for(Some(call.id), task);
+        member.server.scheduler.spawn_for(Some(call.id), task);
         call.trace("request", &[]);
         Ok(call)
     }

@@ -43,7 +43,7 @@ pub(super) struct Member {
     /// The node's event counter at the last observation.
     observed_events: u64,
     pub(super) handlers: Handlers,
-    pub(super) hosted: ServerMachine,
+    pub(super) server: ServerMachine,
     pub(super) applied: Index,
     /// Since when the member has been running, ready and able to propose without a read barrier.
     pub(super) responsive_since: Option<Duration>,
@@ -64,12 +64,12 @@ fn status(world: &World, id: NodeId) -> Status {
 impl Member {
     pub(super) fn start(world: &World, id: NodeId) -> Self {
         let machine = process(world, id).machine().application.as_deref();
-        let hosted =
+        let server =
             machine.and_then(|machine| (machine as &dyn Any).downcast_ref::<ServerMachine>());
-        let hosted = hosted.expect("the simulation has created the state machine").clone();
+        let server = server.expect("the simulation has created the state machine").clone();
         let status = status(world, id);
         let raft = Arc::new(RaftHandle {
-            scheduler: hosted.scheduler.clone(),
+            scheduler: server.scheduler.clone(),
             soft_state: tokio::sync::watch::Sender::new(status.soft_state),
             inbox: Mutex::default(),
         });
@@ -77,12 +77,12 @@ impl Member {
             id,
             disk: Arc::clone(world.disk(id)),
             next_idle_check: world.now() + IDLE_INTERVAL,
-            executor: Executor::new(hosted.scheduler.clone()),
-            handlers: hosted.machine.serve(raft.clone(), &status),
+            executor: Executor::new(server.scheduler.clone()),
+            handlers: server.machine.serve(raft.clone(), &status),
             raft,
             pending: BTreeMap::new(),
             observed_events: 0,
-            hosted,
+            server,
             applied: status.applied_index,
             responsive_since: None,
             background_proposal_at: Duration::ZERO,
@@ -90,9 +90,9 @@ impl Member {
     }
 
     pub(super) fn describe_disk(&self) -> String {
-        let Self { id, disk, hosted, applied, .. } = self;
+        let Self { id, disk, server, applied, .. } = self;
         let (used, capacity, store) =
-            (disk.used(), disk.capacity(), hosted.machine.describe_store());
+            (disk.used(), disk.capacity(), server.machine.describe_store());
         let mut sizes: BTreeMap<String, usize> = BTreeMap::new();
         for path in disk.files() {
             let kind = path.extension().unwrap_or_default().to_string_lossy().into_owned();
@@ -114,7 +114,7 @@ impl Member {
         self.applied = process.applied();
         let current = process.node.status().soft_state;
         self.raft.soft_state.send_if_modified(|state| mem::replace(state, current) != current);
-        let machine = &self.hosted.machine;
+        let machine = &self.server.machine;
         if self.responsive_since.is_none() && machine.is_ready() && machine.has_level(GUARDS_LEVEL)
         {
             self.responsive_since = Some(world.now());
@@ -174,14 +174,14 @@ impl Member {
             self.background_proposal_at = world.now();
         }
         let request = world.requests.next_number();
-        lock(&self.hosted.replies).insert(request, None);
+        lock(&self.server.replies).insert(request, None);
         let value =
             if Machine::needs_no_space(command) { ENVELOPE_WITHOUT_SPACE } else { ENVELOPE };
         world.propose_for_application(self.id, value, command, None)
     }
 
     fn respond(&mut self, world: &World, number: u64, outcome: Outcome) {
-        let response = lock(&self.hosted.replies).remove(&number).flatten();
+        let response = lock(&self.server.replies).remove(&number).flatten();
         let error = |outcome| match outcome {
             Outcome::Rejected(why) => ProposeError::Rejected(why),
             // The server does not use the position of a failed proposal.

@@ -190,7 +190,7 @@ impl Simulation {
         let members = self.cluster.members.borrow();
         let running = members.iter().filter(|(id, _)| !world.is_paused(**id));
         let schedulers =
-            running.map(|(_, member)| &member.hosted.scheduler).chain([&self.cluster.scheduler]);
+            running.map(|(_, member)| &member.server.scheduler).chain([&self.cluster.scheduler]);
         let mut wakeups = self.wakeups.borrow_mut();
         while wakeups.first().is_some_and(|at| *at <= world.now) {
             wakeups.pop_first();

@@ -353,7 +353,7 @@ impl StateMachine for SimMachine {
             )));
         }
         let flipped = self.take_flip(commands);
-        let said = match (&mut self.application, &mut self.kv) {
+        let reported = match (&mut self.application, &mut self.kv) {
             (Some(application), _) => {
                 let opened = commands.iter().filter_map(|command| {
                     open_envelope(command.data).map(|(request, data)| (command.id, request, data))
@@ -374,8 +374,10 @@ impl StateMachine for SimMachine {
             let (id, data) = (command.id, command.data);
             self.features.apply(id, data)?;
             let effect = self.content.apply(id.index, data);
-            if let Some(said) = said.get(&id.index).filter(|&&said| Some(said) != effect) {
-                let text = format!("the store returned {said:?} for {id}; expected {effect:?}");
+            if let Some(reported) =
+                reported.get(&id.index).filter(|&&reported| Some(reported) != effect)
+            {
+                let text = format!("the store returned {reported:?} for {id}; expected {effect:?}");
                 return Err(io::Error::other(text));
             }
             let digest = self.content.digest();

@@ -182,7 +182,7 @@ mod tests {
     use super::longest_gap;
 
     #[test]
-    fn gaps() {
+    fn the_longest_gap_is_found() {
         assert_eq!(longest_gap(&[1, 0, 0, 1, 0], 0, 5), (2, 1));
         assert_eq!(longest_gap(&[1, 0, 0, 1, 0], 0, 9), (5, 4));
         assert_eq!(longest_gap(&[1, 1], 0, 2), (0, 0));

@@ -141,7 +141,7 @@ mod tests {
     use super::write_key;
 
     #[test]
-    fn keys() {
+    fn keys_are_zero_padded() {
         let mut b = Vec::new();
         write_key(&mut b, b"p/", 8, 42);
         assert_eq!(b, b"p/000042");

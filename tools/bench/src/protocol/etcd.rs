@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cas_layout() {
+    fn compare_and_swap_is_encoded_as_by_protoc() {
         let (mut b, mut s) = (Vec::new(), Vec::new());
         txn_cas(&mut b, &mut s, b"k", b"v", 0);
         // As protoc encodes compare{target:MOD key:"k" mod_revision:0}

@@ -567,7 +567,7 @@ mod tests {
     }
 
     #[test]
-    fn send_window_is_kept() {
+    fn the_send_window_is_respected() {
         // 100 bytes of stream window: the rest is sent as the window grows.
         let mut c = ready(&[0, 4, 0, 0, 0, 100]);
         let id = c.open("/p", &[1; 250], true, 1);
@@ -604,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_resets_goaway_ping() {
+    fn stream_limits_resets_pings_and_goaway_are_handled() {
         let mut c = ready(&[0, 3, 0, 0, 0, 1]);
         let a = c.open("/p", b"", true, 1);
         assert!(!c.can_open());
@@ -624,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn continuation() {
+    fn continuation_frames_are_reassembled() {
         let mut c = ready(&[]);
         let id = c.open("/p", b"", true, 5);
         let mut t = vec![0x00, 11];

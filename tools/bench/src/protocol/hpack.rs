@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn small_peer_table() {
+    fn the_encoder_respects_a_zero_size_table() {
         let (mut e, mut d) = (Encoder::new(), Decoder::new());
         e.set_limit(0);
         let mut b = Vec::new();

@@ -261,7 +261,7 @@ impl Engine {
             reader,
             files: self.files.clone(),
             clock: Arc::clone(&setup.clock),
-            queue_budget: Arc::new(self.room.share()),
+            queue_budget: Arc::new(self.queue_budget.share()),
             has_metrics: setup.has_group_metrics,
             occupancy: Occupancy { group, inbox: inbox.clone(), span: span.clone() },
         };

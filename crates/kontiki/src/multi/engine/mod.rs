@@ -165,7 +165,7 @@ pub(super) struct Engine {
     executor: Box<dyn Executor>,
     files: ReplicaFiles,
     /// The byte limit of all groups' request queues.
-    room: QueueBudget,
+    queue_budget: QueueBudget,
     context: Context,
     groups: Scheduler<Group>,
     /// All replicas and tombstones.
@@ -226,7 +226,7 @@ impl Engine {
             identity,
             executor,
             files,
-            room: QueueBudget::new(queue_bytes),
+            queue_budget: QueueBudget::new(queue_bytes),
             context,
             groups: Scheduler::default(),
             entries: BTreeMap::new(),

@@ -18,7 +18,7 @@ use super::{
 
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// One node and its simulated host.
+/// One node and its simulated driver.
 #[derive(Debug)]
 pub(crate) struct Node {
     config: Config,
@@ -328,7 +328,7 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Polls a node again after its host has completed some work.
+    /// Polls a node again after its driver has completed some work.
     pub(crate) fn settle(&mut self, id: NodeId) -> Result<()> {
         self.run_effects(id)
     }

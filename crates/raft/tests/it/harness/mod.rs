@@ -1,6 +1,6 @@
 //! The script harness: a manually driven cluster of cores that prints every event.
 //!
-//! The harness contains no protocol logic. It executes and prints effects as a host would, and
+//! The harness contains no protocol logic. It executes and prints effects as a driver would, and
 //! fails if a property of Figure 3 is violated or if state is acknowledged before it is durable.
 
 mod checks;

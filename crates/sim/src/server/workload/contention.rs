@@ -113,7 +113,7 @@ async fn list(client: &Client, id: NodeId) -> Result<(), Status> {
     let (key, range_end) = (Bytes::from(prefix), prefix_end(prefix));
     let request = pb::RangeRequest { key, range_end, serializable: true, ..Default::default() };
     let mut call = client.open(id, Intent::Read(prefix.into()), &request).await?;
-    let scheduler = client.cluster.members.borrow()[&id].hosted.scheduler.clone();
+    let scheduler = client.cluster.members.borrow()[&id].server.scheduler.clone();
     let (sent_at, arrived_at) = (client.now(), scheduler.now());
     let response = client.timeout(SURGE_TIMEOUT, call.receive::<pb::RangeResponse>()).await;
 

@@ -97,14 +97,14 @@ impl Network for HostNetwork {
         self.peers.insert(host, Peer { address, lanes });
     }
 
-    fn room(&self, to: HostId, lane: HostLane) -> Option<usize> {
+    fn free_bytes(&self, to: HostId, lane: HostLane) -> Option<usize> {
         let (_, state) = &self.peers.get(&to)?.lanes[lane as usize];
         let limit = match lane {
             HostLane::Control | HostLane::Append => self.shared.settings.queue_bytes_max,
             HostLane::Snapshot => SNAPSHOT_QUEUE_BYTES,
         };
-        let room = limit.saturating_sub(state.queued_bytes.load(Ordering::Relaxed));
-        state.is_connected.load(Ordering::Relaxed).then_some(room)
+        let free_bytes = limit.saturating_sub(state.queued_bytes.load(Ordering::Relaxed));
+        state.is_connected.load(Ordering::Relaxed).then_some(free_bytes)
     }
 
     fn send(&mut self, to: HostId, lane: HostLane, frame: Vec<u8>) {
