@@ -210,11 +210,11 @@ fn ranges_of_1000<S: Subject>(subject: &S, keys: u64) -> f64 {
 /// Measures a snapshot while another thread writes at full speed.
 fn snapshot<S: Subject>(subject: &S, load: &mut Load, table: &mut Table) {
     load.restart();
-    let is_over_limit = std::sync::atomic::AtomicBool::new(false);
+    let is_done = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let (mut latencies, mut count) = (Latencies::default(), 0);
-            while !is_over_limit.load(std::sync::atomic::Ordering::Relaxed) {
+            while !is_done.load(std::sync::atomic::Ordering::Relaxed) {
                 let Some(batch) = load.next(0) else {
                     load.restart();
                     continue;
@@ -229,7 +229,7 @@ fn snapshot<S: Subject>(subject: &S, load: &mut Load, table: &mut Table) {
         subject.snapshot(&mut |piece| bytes += piece.len() as f64);
         let name = "snapshot beside writes";
         table.rate(S::NAME, name, bytes, before, "MB/s", 1e6, Some(1500.0));
-        is_over_limit.store(true, std::sync::atomic::Ordering::Relaxed);
+        is_done.store(true, std::sync::atomic::Ordering::Relaxed);
         let (latencies, count) = writer.join().unwrap();
         let rate = count as f64 / latencies.total().as_secs_f64();
         table.add(S::NAME, "puts beside a snapshot", rate / 1e3, "thousand puts/s", None);
@@ -239,11 +239,11 @@ fn snapshot<S: Subject>(subject: &S, load: &mut Load, table: &mut Table) {
 /// Measures a compaction while a writer puts 16 keys every 0.6 ms.
 fn compaction<S: Subject>(subject: &S, load: &mut Load, table: &mut Table) {
     load.restart();
-    let is_over_limit = std::sync::atomic::AtomicBool::new(false);
+    let is_done = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let mut latencies = Latencies::default();
-            while !is_over_limit.load(std::sync::atomic::Ordering::Relaxed) {
+            while !is_done.load(std::sync::atomic::Ordering::Relaxed) {
                 let Some(batch) = load.next_of(16, 0) else {
                     load.restart();
                     continue;
@@ -257,7 +257,7 @@ fn compaction<S: Subject>(subject: &S, load: &mut Load, table: &mut Table) {
         subject.compact_half();
         let seconds = before.elapsed().as_secs_f64();
         table.add(S::NAME, "compaction of half", seconds, "s", None);
-        is_over_limit.store(true, std::sync::atomic::Ordering::Relaxed);
+        is_done.store(true, std::sync::atomic::Ordering::Relaxed);
         writer.join().unwrap().report(S::NAME, "beside compaction", table, Some(-10.0));
     });
 }

@@ -105,8 +105,8 @@ mod tests {
 
     /// Polls every 100 ms, like a server. Returns the time of the first expiry, if any.
     fn poll_for(expiry: &mut LeaseExpiry, from: u64, upto: u64, leads: bool) -> Option<u64> {
-        let is_over_limit = |&at: &u64| expiry.look(millis(at), leads, millis(1_000)).is_some();
-        (from..upto).step_by(100).find(is_over_limit)
+        let has_expired = |&at: &u64| expiry.look(millis(at), leads, millis(1_000)).is_some();
+        (from..upto).step_by(100).find(has_expired)
     }
 
     #[test]

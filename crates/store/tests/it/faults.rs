@@ -372,8 +372,8 @@ fn a_rewrite_interrupted_by_a_full_disk_does_not_block_later_ones() {
         let (disk, store) = prepare();
         assert_eq!(disk.ops(), before);
         disk.fail_at(op + 1, Fault::NoSpace);
-        let is_over_limit = (0..1000).any(|_| store.compact_step().is_err());
-        if is_over_limit {
+        let has_failed = (0..1000).any(|_| store.compact_step().is_err());
+        if has_failed {
             continue;
         }
         apply_batch(&store, &kill, &[keys("d", 4), keys("e", 4)].concat());
