@@ -6,6 +6,7 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
+        mpsc,
     },
     thread,
 };
@@ -86,21 +87,23 @@ fn snapshots_are_consistent_during_concurrent_writes() {
     };
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), options).unwrap();
-    let is_over_limit = AtomicBool::new(false);
+    // Each round of writes starts with a snapshot. An unpaced writer can outrun compaction, and
+    // then every snapshot takes longer than the previous one.
+    let (start_round, rounds) = mpsc::sync_channel(0);
+    let store = &store;
     thread::scope(|scope| {
-        let _stop = StopOnDrop(&is_over_limit);
-        scope.spawn(|| {
-            for n in 1.. {
-                apply_put(&store, &format!("key-{}", n % 97), &format!("value-{n}"));
+        scope.spawn(move || {
+            for n in 1..=40_000 {
+                apply_put(store, &format!("key-{}", n % 97), &format!("value-{n}"));
                 if n % 500 == 0 {
-                    apply_compact(&store, store.revision() - 100).unwrap();
+                    apply_compact(store, store.revision() - 100).unwrap();
                 }
-                if is_over_limit.load(Ordering::Relaxed) {
-                    break;
+                if n % 2_000 == 1 {
+                    start_round.send(()).unwrap();
                 }
             }
         });
-        for _ in 0..20 {
+        for () in rounds {
             let snapshot = store.snapshot().unwrap();
             let mut bytes = Vec::new();
             snapshot.write_to(&mut bytes).unwrap();
@@ -257,12 +260,12 @@ fn reads_are_consistent_during_a_restore() {
         apply_put(&store, &format!("key-{n:03}"), "old");
     }
     store.flush().unwrap();
-    let is_over_limit = AtomicBool::new(false);
+    let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
-        let _stop = StopOnDrop(&is_over_limit);
+        let _stop = StopOnDrop(&is_done);
         for _ in 0..2 {
             scope.spawn(|| {
-                while !is_over_limit.load(Ordering::Relaxed) {
+                while !is_done.load(Ordering::Relaxed) {
                     let response = read(&store, &range("\0", "\0"));
                     let expected = if response.count == 200 { "old" } else { "new" };
                     assert!(response.count == 200 || response.count == 300, "{}", response.count);
