@@ -372,8 +372,9 @@ fn a_rewrite_interrupted_by_a_full_disk_does_not_block_later_ones() {
         let (disk, store) = prepare();
         assert_eq!(disk.ops(), before);
         disk.fail_at(op + 1, Fault::NoSpace);
-        let has_failed = (0..1000).any(|_| store.compact_step().is_err());
-        if has_failed {
+        // Stop at the backoff, because a retry would repeat the same rewrite.
+        let mut steps = std::iter::repeat_with(|| store.compact_step());
+        if steps.find(|step| !matches!(step, Ok(true))).unwrap().is_err() {
             continue;
         }
         apply_batch(&store, &kill, &[keys("d", 4), keys("e", 4)].concat());

@@ -100,6 +100,9 @@ async fn send(
     // The first attempt may still be applied later.
     if client.call(client.any_member(), intent.clone(), step.clone()).await.is_err() {
         client.call(client.any_member(), intent, step.clone()).await?;
+    } else if client.percent(10) {
+        // A proxy may repeat a request. Its version is stale, so the model expects no effect.
+        drop(client.call(client.any_member(), intent, step.clone()).await);
     }
     step.version += 1;
     Ok(())

@@ -115,6 +115,8 @@ fn a_wiped_host_is_rejected_and_its_replicas_can_be_moved() {
             "{error}"
         );
         cluster.hosts.kill(3);
+        // Long enough for the peers to consider forgetting the directory.
+        cluster.run(20_000);
     }
     cluster.move_replica(1, 1, 3, 4).unwrap();
     assert_eq!(cluster.write(4, 1), 2);

@@ -403,6 +403,27 @@ fn the_registry_survives_the_loss_of_either_copy_but_not_of_both() {
 }
 
 #[test]
+fn entries_leave_space_for_votes_on_a_full_disk() {
+    let disk = SimDisk::new();
+    let mut script = Script::new(&disk, 1);
+    disk.set_capacity(disk.used());
+    for bytes_max in [4_000, 16] {
+        let error = std::iter::repeat_with(|| script.write(&[1], bytes_max, false))
+            .find_map(Result::err)
+            .unwrap();
+        assert!(matches!(error, LogError::NoSpace { .. }), "{error}");
+        script.pending = script.durable.clone();
+    }
+    for group in (1..=GROUPS).map(GroupId) {
+        let before = script.durable[&group].hard_state;
+        let vote = HardState { term: before.term.next(), voted_for: Some(NodeId(2)), ..before };
+        let batches = &[WriteBatch { hard_state: Some(vote), ..WriteBatch::default() }];
+        script.log.write(&[GroupWrite { group, batches, lost: None, purge: None }]).unwrap();
+        assert_eq!(Replica::load(&mut script.log, group).0.hard_state, vote);
+    }
+}
+
+#[test]
 fn a_replica_exists_only_once_it_is_registered() {
     let disk = SimDisk::new();
     open(&disk).unwrap().0.prepare(&[spec(1)]).unwrap();
