@@ -119,7 +119,7 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration::parse)]
     warmup: Duration,
 
-    /// Stop after this many operations instead of after --duration
+    /// Stop after this many successful operations instead of after --duration
     #[arg(long, value_name = "COUNT", conflicts_with = "duration")]
     total: Option<u64>,
 
