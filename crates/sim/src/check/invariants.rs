@@ -397,8 +397,9 @@ impl InvariantChecker {
     ) -> Result<(), Violation> {
         let history = self.history_mut(id);
         let alone = history.hard_states_of(count);
-        for write in history.waiting.iter_mut().take(count) {
-            write.hard_state = Some(newest); // they are rewritten as one record
+        // A later write repeats the durable term and vote, with its own commit index.
+        for own in history.waiting.iter_mut().take(count).filter_map(|it| it.hard_state.as_mut()) {
+            *own = HardState { commit: own.commit, ..newest };
         }
         history.tried.clear();
         alone.iter().try_for_each(|pending| history.acknowledge(pending))
