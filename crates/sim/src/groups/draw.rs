@@ -156,8 +156,9 @@ fn exhaust(scarcity: Scarcity, settings: &mut Settings, draws: &mut Draws) {
             settings.steady_micros = 2_000_000;
             settings.busy_rate /= 2;
             settings.link_bandwidth = 3 * (settings.busy_rate + BACKGROUND_RATE);
-            settings.snapshot_bytes = draws.within(2..=4) * settings.link_bandwidth;
-            settings.snapshot_after_bytes = draws.within(100_000..=200_000);
+            // A transfer may outlast the segments that the busy group's entries share with others.
+            settings.snapshot_bytes = draws.within(2..=6) * settings.link_bandwidth;
+            settings.snapshot_after_bytes = draws.log_uniform(20_000..=200_000);
             settings.purge_entries = draws.within(1..=5);
         }
     }
@@ -305,8 +306,13 @@ impl Planner {
         let mut at = self.add_steady(Duration::ZERO, Action::GrowSnapshots, [1 << 20, 0]);
         let free_bytes = self.draws.log_uniform(1..=10_000);
         self.add(Phase::Steady, at, Action::FillDisks, [free_bytes, 0]);
-        for _ in 0..self.draws.within(4..=16) {
+        // If another program takes all freed space, the reserve lasts for fewer elections.
+        let stays_full = self.draws.percent(50);
+        for _ in 0..self.draws.within(4..=if stays_full { 6 } else { 16 }) {
             at += self.draws.millis(1_500..=3_000);
+            if stays_full {
+                self.add(Phase::Steady, at, Action::FillDisks, [1, 0]);
+            }
             for host in 1..=self.settings.hosts {
                 self.add(Phase::Steady, at, Action::Restart, [host, 0]);
             }
