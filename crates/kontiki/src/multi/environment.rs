@@ -26,7 +26,7 @@ pub trait Network: Send {
 
     /// Returns the free space in a lane's queue, or `None` if the lane is disconnected. The queue's
     /// capacity must be constant.
-    fn free_bytes(&self, to: HostId, lane: HostLane) -> Option<usize>;
+    fn room(&self, to: HostId, lane: HostLane) -> Option<usize>;
 
     /// Queues a frame, even if it exceeds the free space.
     fn send(&mut self, to: HostId, lane: HostLane, frame: Vec<u8>);

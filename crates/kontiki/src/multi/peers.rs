@@ -161,7 +161,7 @@ impl Peers {
     }
 
     pub(super) fn is_connected(&self, host: HostId, lane: HostLane) -> bool {
-        self.network.free_bytes(host, lane).is_some()
+        self.network.room(host, lane).is_some()
     }
 
     /// Returns when a peer was last heard from, unless it has failed since `epoch`.
@@ -181,7 +181,7 @@ impl Peers {
         let status = |(&id, peer): (&HostId, &Peer)| PeerStatus {
             id,
             address: peer.address.as_deref().unwrap_or_default().to_owned(),
-            is_healthy: peer.is_healthy && self.network.free_bytes(id, HostLane::Control).is_some(),
+            is_healthy: peer.is_healthy && self.network.room(id, HostLane::Control).is_some(),
         };
         self.peers.iter().map(status).collect()
     }
@@ -323,7 +323,7 @@ impl Peers {
         item: Item,
         bytes: usize,
     ) -> Option<Item> {
-        let free_bytes = self.network.free_bytes(host, HostLane::Append);
+        let free_bytes = self.network.room(host, HostLane::Append);
         let Some((peer, free_bytes)) = self.peers.get_mut(&host).zip(free_bytes) else {
             return Some(item);
         };
@@ -341,7 +341,7 @@ impl Peers {
     /// Moves items from a peer's backlog to its append lane, as far as they fit.
     fn drain_backlog(&mut self, host: HostId) {
         while let Some(peer) = self.peers.get_mut(&host) {
-            let Some(free_bytes) = self.network.free_bytes(host, HostLane::Append) else {
+            let Some(free_bytes) = self.network.room(host, HostLane::Append) else {
                 peer.backlog = Backlog::default();
                 return;
             };
@@ -360,7 +360,7 @@ impl Peers {
     pub(super) fn send(&mut self, host: HostId, lane: HostLane, item: &Item) -> bool {
         let Some(peer) = self.peers.get_mut(&host) else { return false };
         let frame = &mut peer.frames[lane as usize];
-        if self.network.free_bytes(host, lane).is_none_or(|free_bytes| free_bytes <= frame.len()) {
+        if self.network.room(host, lane).is_none_or(|free_bytes| free_bytes <= frame.len()) {
             return false;
         }
         if frame.is_empty() {

@@ -162,7 +162,7 @@ impl<L: LogWriter> LogWorker<L> {
     }
 
     /// Returns whether the next write has capacity for more jobs.
-    pub fn has_capacity(&self) -> bool {
+    pub fn has_room(&self) -> bool {
         self.waiting.bytes < WRITE_BYTES_MAX
     }
 

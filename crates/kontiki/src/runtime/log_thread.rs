@@ -129,7 +129,7 @@ impl<E: From<LogEvent>, L: LogWriter> LogRunner<E, L> {
     pub(super) fn turn(&mut self, first: Option<LogJob>) -> LogNext {
         first.into_iter().for_each(|job| self.worker.add(job));
         while self.next != LogNext::Sync
-            && self.worker.has_capacity()
+            && self.worker.has_room()
             && let Ok(job) = self.jobs.try_recv()
         {
             self.worker.add(job);

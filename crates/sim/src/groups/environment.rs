@@ -139,7 +139,7 @@ impl Network for SimNetwork {
         self.known.insert(host.0);
     }
 
-    fn free_bytes(&self, HostId(to): HostId, lane: HostLane) -> Option<usize> {
+    fn room(&self, HostId(to): HostId, lane: HostLane) -> Option<usize> {
         let (connections, link) = (lock(&self.environment.connections), (self.host, to));
         let limit = match lane {
             HostLane::Control | HostLane::Append => self.queue_bytes,

@@ -97,7 +97,7 @@ impl Network for HostNetwork {
         self.peers.insert(host, Peer { address, lanes });
     }
 
-    fn free_bytes(&self, to: HostId, lane: HostLane) -> Option<usize> {
+    fn room(&self, to: HostId, lane: HostLane) -> Option<usize> {
         let (_, state) = &self.peers.get(&to)?.lanes[lane as usize];
         let limit = match lane {
             HostLane::Control | HostLane::Append => self.shared.settings.queue_bytes_max,
