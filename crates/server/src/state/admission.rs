@@ -5,9 +5,13 @@
 //! [write window](crate::storage::reserve::Reserve::write_window), and queues the rest in order of
 //! arrival. Commands that need no space bypass the queue.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    mem,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
 
-use kontiki::{Applied, Bytes, Index, ProposeError, Rejection};
+use kontiki::{Applied, Bytes, ProposeError, Rejection};
+use kontiki_store::{Request, TxnRequest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::state::{command::LogCommand, machine::Reply, service::Service};
@@ -19,18 +23,14 @@ const PERMITS: u32 = 1 << 20;
 /// memory budget lets clients have in flight.
 const UNLIMITED_BYTES: u64 = 256 << 20;
 
-/// A canceled proposal with fewer permits releases them at once.
-const LINGERING_PERMITS_MIN: u32 = PERMITS / 64;
-
-/// How often a member checks whether proposals with an unknown outcome are resolved.
-const POLLS_PER_TIMEOUT: u32 = 4;
+/// The backoff between barriers, as a fraction of the election timeout.
+const BACKOFF_DIVISOR: u32 = 4;
 
 /// The permits of the write window.
 #[derive(Debug)]
 pub(crate) struct WriteWindow {
     permits: Arc<Semaphore>,
-    /// The permits of recent proposals with an unknown outcome. One task releases them all.
-    unresolved: Arc<Mutex<Option<OwnedSemaphorePermit>>>,
+    unresolved: Arc<Mutex<Unresolved>>,
 }
 
 impl Default for WriteWindow {
@@ -39,26 +39,27 @@ impl Default for WriteWindow {
     }
 }
 
+/// The proposals that were canceled or have an unknown outcome.
+#[derive(Debug, Default)]
+struct Unresolved {
+    /// The permits that wait for the next barrier.
+    permits: Option<OwnedSemaphorePermit>,
+    /// Whether a task is proposing barriers. There is at most one.
+    has_task: bool,
+}
+
 /// The share of the window that one proposal occupies.
 struct Admission<'a> {
     service: &'a Service,
-    /// `None` once the proposal has an outcome.
+    /// `None` once the proposal has a known outcome.
     permit: Option<OwnedSemaphorePermit>,
 }
 
-/// A canceled proposal is probably still in flight. Otherwise, clients with short deadlines could
-/// exceed the window.
 impl Drop for Admission<'_> {
     fn drop(&mut self) {
-        let is_large =
-            |it: &OwnedSemaphorePermit| LINGERING_PERMITS_MIN as usize <= it.num_permits();
-        let Some(permit) = self.permit.take().filter(is_large) else { return };
-        let env = Arc::clone(&self.service.env);
-        let delay = self.service.settings.timing.election_timeout;
-        self.service.env.spawn(Box::pin(async move {
-            env.sleep(delay).await;
-            drop(permit);
-        }));
+        if let Some(permit) = self.permit.take() {
+            self.service.release_when_resolved(permit);
+        }
     }
 }
 
@@ -76,33 +77,44 @@ impl Service {
         let permit = permit.map_err(ProposeError::Rejected)?;
         let mut admission = Admission { service: self, permit };
         let result = self.raft.propose(command).await;
-        let is_unknown = matches!(result, Err(ProposeError::Unknown { .. }));
-        if let Some(permit) = admission.permit.take().filter(|_| is_unknown) {
-            self.release_when_resolved(permit);
+        if !matches!(result, Err(ProposeError::Unknown { .. })) {
+            admission.permit = None;
         }
         result
     }
 
-    /// Keeps `permit` until the entries in the local log are committed or overwritten. Otherwise,
-    /// each timeout or leader change would add another window of entries that no disk can reject.
+    /// Keeps `permit` until its entry is committed or overwritten. Otherwise, each cancellation,
+    /// timeout or leader change would add another window of entries that no disk can reject.
+    ///
+    /// A follower's log may not contain the entry yet. The proof is therefore a barrier: a later
+    /// proposal of this member that has been applied.
     fn release_when_resolved(&self, permit: OwnedSemaphorePermit) {
         let shared = Arc::clone(&self.write_window.unresolved);
-        match &mut *shared.lock().unwrap_or_else(PoisonError::into_inner) {
-            Some(earlier) => return earlier.merge(permit),
-            empty => *empty = Some(permit),
+        {
+            let mut unresolved = lock(&shared);
+            match &mut unresolved.permits {
+                Some(earlier) => earlier.merge(permit),
+                empty => *empty = Some(permit),
+            }
+            if mem::replace(&mut unresolved.has_task, true) {
+                return;
+            }
         }
         let (env, raft) = (Arc::clone(&self.env), Arc::clone(&self.raft));
-        let interval = self.settings.timing.election_timeout / POLLS_PER_TIMEOUT;
+        let backoff = self.settings.timing.election_timeout / BACKOFF_DIVISOR;
         self.env.spawn(Box::pin(async move {
-            env.sleep(interval).await;
-            let _permits = shared.lock().unwrap_or_else(PoisonError::into_inner).take();
-            let mut last = Index(u64::MAX);
-            while let Ok(status) = raft.status().await {
-                last = last.min(status.last.index);
-                if last <= status.commit_index && status.soft_state.leader.is_some() {
-                    return;
+            // An empty transaction has no effect, needs no space and exists in every release.
+            let barrier = Bytes::from(Request::Txn(TxnRequest::default()).encode());
+            while let Some(_permits) = take_permits(&shared) {
+                while let Err(error) = raft.propose(barrier.clone()).await {
+                    if matches!(
+                        error,
+                        ProposeError::Stopped(_) | ProposeError::Rejected(Rejection::Stopped)
+                    ) {
+                        break;
+                    }
+                    env.sleep(backoff).await;
                 }
-                env.sleep(interval).await;
             }
         }));
     }
@@ -126,4 +138,15 @@ impl Service {
         let permit = self.env.timeout(self.settings.timing.request_timeout, acquire).await;
         permit.and_then(Result::ok).map(Some).ok_or(Rejection::Busy)
     }
+}
+
+fn lock(shared: &Mutex<Unresolved>) -> MutexGuard<'_, Unresolved> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns the permits that the next barrier releases. If there are none, the task must end.
+fn take_permits(shared: &Mutex<Unresolved>) -> Option<OwnedSemaphorePermit> {
+    let mut unresolved = lock(shared);
+    unresolved.has_task = unresolved.permits.is_some();
+    unresolved.permits.take()
 }

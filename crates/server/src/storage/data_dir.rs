@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_card_round_trips() {
+    fn the_published_identity_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(PublishedIdentity::read(dir.path()), None);
         prepare(dir.path(), None).unwrap();

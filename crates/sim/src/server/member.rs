@@ -14,11 +14,13 @@ use kontiki::{
     Status,
 };
 use kontiki_server::simulation::{GUARDS_LEVEL, Handlers, Machine};
+use kontiki_store::{Request, TxnRequest};
 
 use super::{
     check::Model,
     executor::{Executor, RpcId, lock},
     replication::{NodeRequest, RaftHandle, ServerMachine},
+    resources::Scarcity,
 };
 use crate::{
     Failure, Outcome, SimDisk, World,
@@ -40,6 +42,10 @@ pub(super) struct Member {
     pub(super) raft: Arc<RaftHandle>,
     /// Requests that the node has not answered, by request number.
     pending: BTreeMap<u64, NodeRequest>,
+    /// The sizes of the writes that may be uncommitted, by request number.
+    unresolved: BTreeMap<u64, u64>,
+    /// An upper bound of the write window.
+    unresolved_bytes_max: u64,
     /// The node's event counter at the last observation.
     observed_events: u64,
     pub(super) handlers: Handlers,
@@ -61,8 +67,13 @@ fn status(world: &World, id: NodeId) -> Status {
     Status::new(identity, process.clock.at(world.now), process.node.status())
 }
 
+/// Whether `command` is the empty transaction that releases the write window.
+fn is_barrier(command: &Bytes) -> bool {
+    *command == Request::Txn(TxnRequest::default()).encode()
+}
+
 impl Member {
-    pub(super) fn start(world: &World, id: NodeId) -> Self {
+    pub(super) fn start(world: &World, id: NodeId, scarcity: Option<Scarcity>) -> Self {
         let machine = process(world, id).machine().application.as_deref();
         let server =
             machine.and_then(|machine| (machine as &dyn Any).downcast_ref::<ServerMachine>());
@@ -81,6 +92,8 @@ impl Member {
             handlers: server.machine.serve(raft.clone(), &status),
             raft,
             pending: BTreeMap::new(),
+            unresolved: BTreeMap::new(),
+            unresolved_bytes_max: scarcity.map_or(u64::MAX, |it| it.disk_bytes / 16),
             observed_events: 0,
             server,
             applied: status.applied_index,
@@ -151,6 +164,8 @@ impl Member {
                     continue;
                 }
                 NodeRequest::Propose(ref command, _) => {
+                    // An RPC starts the task that proposes barriers, but is not their author.
+                    let rpc = rpc.filter(|_| !is_barrier(command));
                     model.borrow_mut().on_proposal(world.requests.next_number(), rpc, world.now());
                     self.propose(world, rpc, command)?
                 }
@@ -170,18 +185,43 @@ impl Member {
         rpc: Option<RpcId>,
         command: &Bytes,
     ) -> Result<u64, Failure> {
-        if rpc.is_none() {
+        if rpc.is_none() && !is_barrier(command) {
             self.background_proposal_at = world.now();
         }
         let request = world.requests.next_number();
         lock(&self.server.replies).insert(request, None);
-        let value =
-            if Machine::needs_no_space(command) { ENVELOPE_WITHOUT_SPACE } else { ENVELOPE };
-        world.propose_for_application(self.id, value, command, None)
+        if Machine::needs_no_space(command) {
+            return world.propose_for_application(self.id, ENVELOPE_WITHOUT_SPACE, command, None);
+        }
+        self.check_write_window(world, request, command)?;
+        world.propose_for_application(self.id, ENVELOPE, command, None)
+    }
+
+    /// Guarantee A: no disk can reject an entry that is in a log, so those must be bounded.
+    fn check_write_window(
+        &mut self,
+        world: &mut World,
+        request: u64,
+        command: &Bytes,
+    ) -> Result<(), Failure> {
+        self.unresolved.insert(request, command.len() as u64);
+        let (id, bytes) = (self.id, self.unresolved.values().sum::<u64>());
+        if bytes <= self.unresolved_bytes_max {
+            return Ok(());
+        }
+        Err(world.failure(format!(
+            "guarantee A: {id} has {bytes} bytes of writes in flight, more than a sixteenth of its disk"
+        )))
     }
 
     fn respond(&mut self, world: &World, number: u64, outcome: Outcome) {
         let response = lock(&self.server.replies).remove(&number).flatten();
+        match outcome {
+            // Earlier proposals are committed or lost.
+            Outcome::Applied(_) => self.unresolved.retain(|later, _| number < *later),
+            Outcome::Rejected(_) | Outcome::Superseded => drop(self.unresolved.remove(&number)),
+            _ => {}
+        }
         let error = |outcome| match outcome {
             Outcome::Rejected(why) => ProposeError::Rejected(why),
             // The server does not use the position of a failed proposal.

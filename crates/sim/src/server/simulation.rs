@@ -252,7 +252,8 @@ impl Application for Simulation {
     }
 
     fn on_start(&self, world: &World, id: NodeId) {
-        self.cluster.members.borrow_mut().insert(id, Member::start(world, id));
+        let member = Member::start(world, id, self.cluster.parameters.scarcity);
+        self.cluster.members.borrow_mut().insert(id, member);
     }
 
     fn on_stop(&self, id: NodeId) {

@@ -185,7 +185,18 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "release the write window of a write with an unknown outcome (regression)",
         krate: "server",
-        patches: &[("propose_within_window", "|_| is_unknown", "|_| false && is_unknown")],
+        patches: &[("propose_within_window", "if !matches!", "if true || !matches!")],
+    },
+    Mutant {
+        name: "release the write window of a canceled write (regression)",
+        krate: "server",
+        patches: &[(
+            "propose_within_window",
+            "let result = self.raft.propose(command).await;",
+            "let held = admission.permit.take();
+             let result = self.raft.propose(command).await;
+             admission.permit = held;",
+        )],
     },
     Mutant {
         name: "count the tombstones of deleted keys toward the quota (regression)",
