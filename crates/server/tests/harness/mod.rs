@@ -1,10 +1,6 @@
 //! The shared test harness: in-process servers, a raw client and the script language.
 
-#![allow(
-    dead_code,
-    clippy::allow_attributes,
-    reason = "each test binary uses only part of the harness"
-)]
+#![allow(dead_code, clippy::allow_attributes, reason = "each test binary uses a subset")]
 
 pub(crate) mod client;
 pub(crate) mod language;
