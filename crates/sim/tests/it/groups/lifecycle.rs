@@ -105,7 +105,8 @@ fn a_wiped_host_is_rejected_and_its_replicas_can_be_moved() {
     cluster.write(1, 1);
     cluster.hosts.crash(3);
     cluster.hosts.wipe(3);
-    for _ in 0..2 {
+    // The host stops at the first rejection, so it takes several starts to meet every peer.
+    for _ in 0..5 {
         cluster.hosts.start(3);
         let wiped = cluster.host(3);
         cluster.run(3_000);
