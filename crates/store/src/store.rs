@@ -258,6 +258,13 @@ impl Store {
         may_wait
     }
 
+    /// Deletes the index checkpoint, to free disk space for something else, such as the Raft log. No
+    /// data is lost, but opening the store takes longer until it has written the next checkpoint.
+    /// Blocks on the disk.
+    pub fn remove_checkpoints(&self) {
+        self.shared().remove_checkpoints();
+    }
+
     /// Returns the torn write that was truncated when the store was opened, if any. That data was
     /// never durable, so the Raft log still contains it.
     #[must_use]

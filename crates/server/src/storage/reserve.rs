@@ -133,6 +133,11 @@ impl Reserve {
         usage.is_full = is_below_reserve(remaining, self.reserve_bytes(sample), usage.is_full)
             || is_over_quota(in_use, self.quota, usage.is_full);
         usage.sample = Some(sample);
+        drop(usage);
+        // Checkpoints are written without admission, and the log cannot reclaim their space.
+        if sample.remaining(footprint) < self.reserve_bytes(sample) / 2 {
+            store.remove_checkpoints();
+        }
         Some(if is_injected { 0 } else { free })
     }
 
@@ -303,6 +308,22 @@ mod tests {
         assert!(is_below_reserve(124, 100, true));
         assert!(!is_below_reserve(125, 100, true));
         assert!(!is_below_reserve(0, 0, true), "the reserve is disabled");
+    }
+
+    #[test]
+    fn the_checkpoint_is_removed_when_the_reserve_runs_low() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Store::open(dir.path(), StoreOptions::default()).unwrap();
+        let (store, put) = (open(), PutRequest { key: "k".into(), ..PutRequest::default() });
+        store.apply(&[(1, 1, Request::Put(put))], (1, 1)).unwrap();
+        store.close().unwrap();
+        let store = open();
+        for (bytes, is_kept) in [(0, true), (u64::MAX, false)] {
+            let options = ServerOptions { disk_reserve_bytes: Some(bytes), ..Default::default() };
+            Reserve::new(Arc::new(RealDisk), dir.path().to_owned(), &options).sample(&store);
+            let files = RealDisk.list(dir.path()).unwrap();
+            assert_eq!(files.iter().any(|it| it.extension() == Some("ck".as_ref())), is_kept);
+        }
     }
 
     #[test]
