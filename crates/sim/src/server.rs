@@ -142,10 +142,12 @@ fn finish_load(
             }
             cluster.stable_since.set(Some(world.now()));
         }
-        let is_lagging = needs_snapshot(world, connected);
+        let is_lagging =
+            needs_snapshot(world, connected) || connected.iter().any(|&id| is_overrun(world, id));
         lagging_for = if is_lagging { lagging_for + POLL_INTERVAL } else { Duration::ZERO };
-        // A known limit of the guarantee: a leader needs space for a copy of its store to send a
-        // snapshot. If the quorum depends on that snapshot, only other members can commit a deletion.
+        // Known limits of the guarantee: a leader needs space for a copy of its store to send a
+        // snapshot, and a member may have used up its reserve while it was outside the quorum. If
+        // the quorum depends on such a member, only other members can commit a deletion.
         if STUCK_TIMEOUT <= lagging_for && !is_reconnected {
             is_reconnected = true;
             world.heal_all();
@@ -157,15 +159,33 @@ fn finish_load(
     Ok(())
 }
 
-/// Returns the `nodes` whose stores cannot flush for lack of space, if the others are a quorum.
+/// Returns the `nodes` that have no space to flush or to receive a snapshot that they need, if the
+/// others are a quorum.
 fn overrun_minority(world: &World, nodes: &[NodeId]) -> Vec<NodeId> {
-    let is_overrun = |id: &NodeId| {
-        let process = world.node(*id).process.as_ref();
-        let kv = process.and_then(|process| process.machine().kv.as_ref());
-        kv.is_some_and(|kv| kv.store().is_full())
+    let lacks_space = |&id: &NodeId| {
+        let disk = world.disk(id);
+        let free = disk.capacity().saturating_sub(disk.used()) + largest_file(disk, "part");
+        let applied = world.node(id).process.as_ref().map(Process::applied);
+        let sends_too_much = |&peer: &NodeId| {
+            let purged = world.node(peer).process.as_ref().map(|it| it.purge_asked);
+            applied < purged && free < largest_file(world.disk(peer), "snap")
+        };
+        is_overrun(world, id) || (applied.is_some() && nodes.iter().any(sends_too_much))
     };
-    let (overrun, others): (Vec<_>, Vec<_>) = nodes.iter().copied().partition(is_overrun);
+    let (overrun, others): (Vec<_>, Vec<_>) = nodes.iter().copied().partition(lacks_space);
     if world.is_quorum(&others) { overrun } else { Vec::new() }
+}
+
+/// Whether a member's store cannot flush for lack of space.
+fn is_overrun(world: &World, id: NodeId) -> bool {
+    let process = world.node(id).process.as_ref();
+    let kv = process.and_then(|process| process.machine().kv.as_ref());
+    kv.is_some_and(|kv| kv.store().is_full())
+}
+
+fn largest_file(disk: &crate::SimDisk, extension: &str) -> u64 {
+    let files = disk.files().into_iter().filter(|it| it.extension() == Some(extension.as_ref()));
+    files.map(|path| disk.content(&path).len() as u64).max().unwrap_or(0)
 }
 
 /// Whether one of `nodes` has not applied entries that another has purged.

@@ -308,7 +308,7 @@ impl Planner {
         self.add(Phase::Steady, at, Action::FillDisks, [free_bytes, 0]);
         // If another program takes all freed space, the reserve lasts for fewer elections.
         let stays_full = self.draws.percent(50);
-        for _ in 0..self.draws.within(4..=if stays_full { 6 } else { 16 }) {
+        for _ in 0..self.draws.within(if stays_full { 2..=3 } else { 4..=16 }) {
             at += self.draws.millis(1_500..=3_000);
             if stays_full {
                 self.add(Phase::Steady, at, Action::FillDisks, [1, 0]);
