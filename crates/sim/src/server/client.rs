@@ -329,7 +329,7 @@ impl Call<'_> {
     }
 
     /// Gives up on the RPC. The member may notice only much later, as after a lost connection.
-    fn cancel(self) {
+    pub(super) fn cancel(self) {
         self.trace("canceled", &[]);
         let Self { id, client, rpc, .. } = self;
         client.count(Covered::Cancellation);

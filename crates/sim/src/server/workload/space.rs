@@ -79,10 +79,19 @@ fn draw_fill(client: &Client) -> Fill {
 pub(crate) async fn write_bulk(client: Client, number: u64) {
     let mut changes = client.cluster.load.subscribe();
     loop {
+        let was_idle = changes.borrow().fill.is_none();
         let next = changes
             .wait_for(|load| load.has_ended || load.fill.is_some_and(|fill| number < fill.writers));
         let Some(fill) = next.await.ok().and_then(|load| load.fill) else { return };
         let intent = Intent::Write(BULK_PREFIX.into());
+        // A fill starts with a burst of requests that are canceled before they can commit.
+        if was_idle
+            && let Ok(call) =
+                client.open(client.any_member(), intent.clone(), &puts(&client, fill)).await
+        {
+            client.sleep(client.millis(1, 20)).await;
+            call.cancel();
+        }
         let Err(status) = client.call(client.any_member(), intent, puts(&client, fill)).await
         else {
             continue;
