@@ -248,6 +248,29 @@ impl InvariantChecker {
         found
     }
 
+    /// Whether no election among `nodes` can succeed, because a candidate's superseded membership
+    /// needs the vote of a learner with a newer log. See "Membership" in `docs/protocol.md`.
+    pub(crate) fn is_blocked_by_learner(&self, nodes: &[NodeId]) -> bool {
+        let last = |id: NodeId| self.history(id).view.last();
+        let membership = |id: NodeId| &self.memberships[self.membership_at(last(id))].1;
+        let can_win = |&id: &NodeId| {
+            let is_older =
+                |voter| (last(voter).term, last(voter).index) <= (last(id).term, last(id).index);
+            membership(id).is_voter(id)
+                && membership(id).has_quorum(|voter| nodes.contains(&voter) && is_older(voter))
+        };
+        let blocks = |&learner: &NodeId| {
+            let is_needed_by = |&id: &NodeId| {
+                membership(id).is_voter(learner) && last(id).term < last(learner).term
+            };
+            let own = membership(learner);
+            own.member(learner).is_some()
+                && !own.is_voter(learner)
+                && nodes.iter().any(is_needed_by)
+        };
+        nodes.iter().any(blocks) && !nodes.iter().any(can_win)
+    }
+
     /// Returns the size of the entries after `index` in a node's log.
     pub(crate) fn bytes_after(&self, id: NodeId, index: Index) -> usize {
         let view = &self.history(id).view;

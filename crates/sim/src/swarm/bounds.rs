@@ -298,7 +298,7 @@ impl Play {
         let every = Duration::from_millis(1_000_000 / (rate / draws.within(2..=5)));
         // The follower has caught up once it is never more than a second behind.
         let mut committed = VecDeque::new();
-        let mut current_since = start;
+        let (mut current_since, mut bytes) = (start, 0);
         while self.world.now() < current_since + Duration::from_secs(2) {
             self.write_for(every, every, 1_000)?;
             let now = self.world.now();
@@ -308,7 +308,8 @@ impl Play {
             if applied < committed.front().map(|&(_, index)| index) {
                 current_since = now;
             }
-            let bytes = self.world.snapshot_bytes(leader);
+            // The leader removes the snapshot once its state machine has superseded it.
+            bytes = self.world.snapshot_bytes(leader).max(bytes);
             if start + Duration::from_secs(4 * bytes / rate + 10) < current_since {
                 return Err(self.broken(&format!(
                     "{follower} did not catch up through a snapshot of {bytes} bytes at {rate} \

@@ -434,8 +434,10 @@ impl Play {
     /// Adds nodes to `core` if a change that was in flight when it was chosen requires a different
     /// quorum.
     fn widen(&mut self, core: &mut Vec<NodeId>) -> Result<(), Failure> {
-        let needed = self.world.choose_core(self.scenario.first, false);
-        if needed.iter().all(|id| core.contains(id)) || self.world.is_quorum(core) {
+        let is_blocked = self.world.invariants.is_blocked_by_learner(core);
+        let needed = self.world.choose_core(self.scenario.first, is_blocked);
+        if needed.iter().all(|id| core.contains(id)) || (self.world.is_quorum(core) && !is_blocked)
+        {
             return Ok(());
         }
         for id in needed {
