@@ -9,6 +9,7 @@ mod labs;
 mod linear;
 mod picture;
 mod reads;
+mod released;
 #[cfg(feature = "server")]
 mod server;
 mod swarm;
