@@ -125,7 +125,7 @@ fn a_range_stream_excludes_concurrent_writes_and_ends_on_compaction() {
         let ended = loop {
             match pieces.message().await {
                 Ok(piece) => {
-                    assert!(piece.is_some(), "an incomplete stream ended without an error")
+                    assert!(piece.is_some(), "an incomplete stream ended without an error");
                 }
                 Err(status) => break status,
             }
