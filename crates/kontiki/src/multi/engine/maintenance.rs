@@ -66,11 +66,14 @@ impl Engine {
     }
 
     /// After a purge, removes the snapshots that the log no longer continues from.
+    ///
+    /// The node decides about the newest one, because a follower may be waiting for it.
     pub(super) fn remove_stale_snapshots(&mut self, id: GroupId, event: &LogEvent) {
         let (&LogEvent::Purged { upto }, Some(group)) = (event, self.groups.get(id)) else {
             return;
         };
         let mut stale = group.files.snapshots().list();
+        stale.pop();
         stale.retain(|info| info.meta.last.index < upto.index);
         if stale.is_empty() {
             return;

@@ -222,6 +222,21 @@ fn a_replica_moves_over_a_slow_link_while_another_group_is_busy() {
 }
 
 #[test]
+fn an_older_snapshot_is_removed_once_the_log_is_purged_beyond_it() {
+    let compaction =
+        Compaction { snapshot_after_bytes: 50_000, keep_bytes: 1, slow_follower_bytes_max: MIB };
+    let mut cluster = Cluster::with(1, 3, move |builder| {
+        builder.compaction(compaction).tune(|config| config.purge_entries_min = 1)
+    });
+    cluster.create(1, 1, IN_MEMORY, [1, 2, 3]).unwrap();
+    (0..20).for_each(|_| write_eventually(&mut cluster, 1, 1));
+    cluster.run(2_000);
+    let files = cluster.hosts.disk(1).files();
+    let snapshots = files.iter().filter(|path| path.iter().any(|part| part == "snapshots"));
+    assert_eq!(snapshots.count(), 1, "{files:?}");
+}
+
+#[test]
 fn persistent_state_machines_purge_without_snapshots() {
     let mut cluster = cluster(PERSISTENT, 2, MIB);
     for _ in 0..30 {

@@ -23,6 +23,45 @@ steady 200000 kill 2
 steady 21000000 heal
 ";
 
+/// A replica moves on slow disks, and the log is purged while the first snapshot is written.
+const STALE_SNAPSHOT: &str = "kontiki groups scenario 1
+set seed 1481
+set focus 2
+set hosts 4
+set groups 1
+set fault-micros 1000000
+set steady-micros 4000000
+set clients 5
+set operators 2
+set command-bytes 165
+set busy-rate 0
+set quiet-bytes 1669
+set snapshot-after-bytes 214514
+set keep-bytes 7
+set slow-follower-bytes 7202
+set purge-entries 1
+set log-bytes-max 16777216
+set memory-budget 248561
+set cache-bytes 30
+set queue-bytes 67108864
+set link-bandwidth 0
+set disk-bandwidth 330000
+set disk-capacity 0
+set disk-quirks 0
+set apply-threads 4
+set job-micros 0
+set slow-apply-micros 0
+set snapshot-bytes 334226
+set snapshot-micros 0
+set lease-reads 1
+set clock-drift-ppm 0
+";
+
+#[test]
+fn a_purge_does_not_remove_the_snapshot_that_a_new_replica_waits_for() {
+    groups::play(&STALE_SNAPSHOT.parse().unwrap()).unwrap();
+}
+
 #[test]
 fn a_scenario_round_trips_through_text() {
     for scenario in (1..200).map(groups::draw) {
