@@ -272,7 +272,7 @@ impl Log {
     /// # Errors
     ///
     /// After [`LogError::NoSpace`] or [`LogError::TooLarge`], the log is unchanged and still
-    /// usable. After `NoSpace`, retry the same batches once space is available. After any other
+    /// usable. After `NoSpace`, retry the same batches, or a prefix of them. After any other
     /// error, the log rejects further writes.
     ///
     /// # Panics

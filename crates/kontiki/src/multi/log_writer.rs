@@ -26,9 +26,8 @@ use super::engine::Input;
 use crate::{
     Clock,
     node_logic::{
-        FULL_RETRY, LogEvent, LogJob, PurgeUrgency, UpkeepNext,
-        log_worker::{WRITE_BYTES_MAX, Waiting},
-        upkeep_step,
+        FULL_RETRY, LogEvent, LogJob, PurgeUrgency, UpkeepNext, log_queue::Waiting,
+        log_worker::WRITE_BYTES_MAX, upkeep_step,
     },
     runtime::{
         event_loop::{Next, Runnable},
@@ -173,7 +172,7 @@ impl LogWriter {
             LogRequest::Job(group, job) => {
                 let queued = self.queued.entry(group).or_default();
                 let before = queued.bytes();
-                queued.add(job);
+                queued.jobs.add(job);
                 self.received_bytes += queued.bytes() - before;
             }
             LogRequest::Create(spec) => self.creating.push(spec),
@@ -407,7 +406,7 @@ impl LogWriter {
     /// Writes everything that may use the reserve: purges, terms, votes and jobs without entries.
     fn write_essential(&mut self) -> Result<(), LogError> {
         let vote_of =
-            |queued: &Queued| queued.unwritten_vote().filter(|_| queued.jobs.last().is_some());
+            |queued: &Queued| queued.jobs.unwritten_vote().filter(|_| queued.jobs.last().is_some());
         let votes: BTreeMap<GroupId, [WriteBatch; 1]> = self
             .queued
             .iter()
@@ -436,7 +435,7 @@ impl LogWriter {
             }
             let ticket = queued.jobs.ticket.as_ref().filter(|_| votes.contains_key(&group));
             let ticket = ticket.map(|ticket| ticket.hard_state_only());
-            queued.voted = vote_of(&queued).or(queued.voted);
+            queued.jobs.voted = vote_of(&queued).or(queued.jobs.voted);
             queued.jobs.lost = None;
             let purge = queued.jobs.purge.take();
             self.report_written(group, Waiting { ticket, purge, ..Waiting::default() });

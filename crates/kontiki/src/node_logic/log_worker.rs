@@ -3,13 +3,15 @@
 //! The worker uses group commit: it writes all queued batches as one record and syncs once.
 //!
 //! When the disk is full, entries wait for space. Terms and votes need no space and are persisted
-//! immediately, because the cluster may need this node's vote to elect a leader.
+//! immediately, because the cluster may need this node's vote to elect a leader. A backlog
+//! that exceeds the free space is written in parts, which the node can then apply and purge.
 
 use std::{error::Error, ops::RangeInclusive, time::Duration};
 
 use kontiki_log::LogError;
-use kontiki_raft::{Entry, EntryId, HardState, Index, LogWrite, WriteBatch, WriteTicket};
+use kontiki_raft::{EntryId, Index, LogWrite, WriteTicket};
 
+use super::log_queue::Waiting;
 use crate::{LogFailure, LogWriter, Upkeep, targets};
 
 /// A job for the log. The protocol's limit on in-flight entries bounds the queue.
@@ -83,50 +85,11 @@ pub struct LogWorker<L> {
     /// Data that is written but not synced yet.
     unsynced: Option<Unsynced>,
     is_full: bool,
+    /// The number of batches to write next, if the whole queue did not fit.
+    part_count: Option<usize>,
     has_failed: bool,
     /// The bytes written since log maintenance was last requested.
     bytes_since_maintenance: usize,
-}
-
-/// The queued jobs of one group.
-#[derive(Debug, Default)]
-pub(crate) struct Waiting {
-    pub(crate) batches: Vec<WriteBatch>,
-    pub(crate) bytes: usize,
-    /// The latest ticket, which covers all earlier writes.
-    pub(crate) ticket: Option<WriteTicket>,
-    pub(crate) lost: Option<RangeInclusive<Index>>,
-    pub(crate) purge: Option<EntryId>,
-}
-
-impl Waiting {
-    pub(crate) fn add(&mut self, job: LogJob) {
-        match job {
-            LogJob::Write(LogWrite { batch, ticket }) => {
-                if batch.is_repaired {
-                    self.lost = None; // noted after this it would outlive the repair
-                }
-                self.bytes += batch.entries.iter().map(Entry::byte_len).sum::<usize>();
-                self.batches.push(batch);
-                self.ticket = Some(match self.ticket.take() {
-                    Some(earlier) => earlier.merge(ticket),
-                    None => ticket,
-                });
-            }
-            LogJob::Lost(entries) => self.lost = Some(entries),
-            LogJob::Purge(upto) => self.purge = Some(upto),
-        }
-    }
-
-    /// The index of the last queued entry.
-    pub(crate) fn last(&self) -> Option<Index> {
-        self.batches.iter().rev().find_map(|batch| batch.entries.last()).map(|entry| entry.id.index)
-    }
-
-    /// The latest queued term and vote.
-    pub(crate) fn hard_state(&self) -> Option<HardState> {
-        self.batches.iter().rev().find_map(|batch| batch.hard_state)
-    }
 }
 
 #[derive(Debug)]
@@ -146,6 +109,7 @@ impl<L: LogWriter> LogWorker<L> {
             waiting: Waiting::default(),
             unsynced: None,
             is_full: false,
+            part_count: None,
             has_failed: false,
             bytes_since_maintenance: 0,
         }
@@ -223,24 +187,44 @@ impl<L: LogWriter> LogWorker<L> {
                 Err(error) => return Err(Failed(self.waiting.ticket.take(), error)),
             }
         }
-        let Some(ticket) = self.waiting.ticket.take() else {
+        if self.waiting.batches.is_empty() {
             self.set_full(false, events);
             return Ok(LogNext::Wait);
-        };
-        match self.log.write(&self.waiting.batches) {
-            Ok(()) => {}
-            Err(error) if is_no_space(&*error) => {
-                self.waiting.ticket = Some(ticket);
-                return self.on_disk_full(events);
-            }
-            Err(error) => return Err(Failed(Some(ticket), error)),
         }
-        let last = self.waiting.last();
-        self.waiting.batches = Vec::new();
-        self.bytes_since_maintenance += std::mem::take(&mut self.waiting.bytes);
-        self.unsynced = Some(Unsynced { ticket, last });
-        self.set_full(false, events);
+        let queued = self.waiting.batches.len();
+        let part = self.part_count.take().filter(|&count| count < queued);
+        let batches = match part.and_then(|count| self.waiting.prefix(count)) {
+            Some(prefix) => prefix,
+            None => &self.waiting.batches,
+        };
+        let (count, written) = (batches.len(), self.log.write(batches));
+        if !self.finish_write(count, written)? {
+            // A failed attempt is expensive, so each step makes only one. They alternate, because
+            // the whole queue can be the smaller write if it truncates or resets the log.
+            self.part_count = (1 < queued && count == queued).then_some(1);
+            return self.on_disk_full(events);
+        }
+        self.part_count = (count < queued).then_some(2 * count);
+        self.set_full(count < queued, events);
         Ok(LogNext::Sync)
+    }
+
+    /// Handles the result of writing the first `count` batches. Returns `false` if they did not fit.
+    fn finish_write(
+        &mut self,
+        count: usize,
+        result: Result<(), LogFailure>,
+    ) -> Result<bool, Failed> {
+        match result {
+            Ok(()) => {}
+            Err(error) if is_no_space(&*error) => return Ok(false),
+            Err(error) => return Err(Failed(self.waiting.remove_prefix(count).ticket, error)),
+        }
+        let written = self.waiting.remove_prefix(count);
+        self.bytes_since_maintenance += written.bytes;
+        let last = written.last();
+        self.unsynced = written.ticket.map(|ticket| Unsynced { ticket, last });
+        Ok(true)
     }
 
     /// Handles a full disk. The queued writes are retried later, together with any new ones. Their
@@ -263,6 +247,7 @@ impl<L: LogWriter> LogWorker<L> {
         let Some(newest) = self.waiting.hard_state() else { return Ok(()) };
         match self.log.write_hard_state(newest) {
             Ok(true) => {
+                self.waiting.voted = self.waiting.unwritten_vote().or(self.waiting.voted);
                 let ticket = ticket.hard_state_only();
                 events.push(LogEvent::Persisted { ticket, last: None });
                 Ok(())

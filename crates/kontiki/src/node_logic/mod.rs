@@ -9,6 +9,7 @@ mod applied_hash;
 mod apply;
 mod comparison;
 pub(crate) mod event;
+pub(crate) mod log_queue;
 pub(crate) mod log_worker;
 mod node;
 mod observation;

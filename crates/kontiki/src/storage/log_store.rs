@@ -68,7 +68,8 @@ pub trait LogWriter: fmt::Debug + Send + 'static {
     /// # Errors
     ///
     /// Return [`LogError::NoSpace`](crate::LogError::NoSpace) only if nothing was written. The node
-    /// retries the same batches, possibly with new ones appended. Any other error stops the node.
+    /// retries the same batches, possibly with new ones appended. If they stay too large, it may
+    /// write only the first few of them. Any other error stops the node.
     fn write(&mut self, batches: &[WriteBatch]) -> Result<(), LogFailure>;
 
     /// Persists only the term and vote, while the accompanying entries wait for disk space.

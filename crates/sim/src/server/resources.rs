@@ -9,6 +9,9 @@ use kontiki_server::{ServerConfig, simulation::DiskLimits};
 
 use crate::{Draws, Setup};
 
+/// The smallest supported disk has 128 MiB, and an `AppendEntries` message has up to 1 MiB.
+const MESSAGES_PER_DISK: u64 = 128;
+
 /// The threads that run blocking work, and the cost of that work.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Threads {
@@ -70,6 +73,8 @@ impl Scarcity {
         let limits = DiskLimits::new(self.disk_bytes, &config);
         setup.log.segment_bytes = limits.log_segment_bytes;
         setup.log.spares = kontiki_log::LogOptions::default().spares;
+        // A message is written as a whole, so its size scales with the disk.
+        setup.config.append_bytes_max = to_usize(self.disk_bytes / MESSAGES_PER_DISK);
         setup.config.log_keep_bytes = self.log_keep_bytes;
         setup.config.log_bytes_max = limits.log_bytes_max;
         setup.config.purge_entries_min = limits.purge_entries_min;

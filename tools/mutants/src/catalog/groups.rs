@@ -214,6 +214,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     host(
         "groups: write a queue only as a whole (regression)",
-        &[("Queued::prefix", "< count || must_wait", "< count || must_wait || true")],
+        &[("Queued::prefix", "(space_bytes) < count {", "(space_bytes) < count || true {")],
+    ),
+    host(
+        "groups: remove a snapshot that a follower is waiting for (regression)",
+        &[("Engine::remove_stale_snapshots", "stale.pop();", "")],
+    ),
+    host(
+        "groups: keep a snapshot that the log does not continue from",
+        &[("Engine::remove_stale_snapshots", "stale.pop();", "stale.clear();")],
     ),
 ];

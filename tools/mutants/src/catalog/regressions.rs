@@ -276,4 +276,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
             "self.has_lost |= self.has_lost && !is_held",
         )],
     },
+    Mutant {
+        name: "write a backlog only as a whole (regression)",
+        krate: "kontiki",
+        patches: &[("write", "(1 < queued && count == queued).then_some(1)", "None")],
+    },
 ];

@@ -4,8 +4,8 @@ use std::{ops::RangeInclusive, sync::mpsc};
 
 use kontiki_log::LogError;
 use kontiki_raft::{
-    AppendEntries, Body, Bytes, Config, Entry, Index, LogWrite, Membership, Message, NodeId,
-    Payload, Recovered, RequestVote, Round, Session, Term, Timestamp, VoteKind,
+    AppendEntries, Body, Bytes, Config, Entry, HardState, Index, LogWrite, Membership, Message,
+    NodeId, Payload, Recovered, RequestVote, Round, Session, Term, Timestamp, VoteKind,
 };
 use tokio::sync::mpsc::unbounded_channel;
 
@@ -180,6 +180,63 @@ fn a_write_to_a_full_disk_is_retried_until_space_is_freed() {
         "{events:?}"
     );
     assert_eq!(log.get(), (3, 1), "one sync pays for all");
+}
+
+/// A log with space for three batches, which a purge frees.
+#[derive(Debug, Default)]
+struct SmallLog {
+    stored: usize,
+    has_voted: bool,
+}
+
+impl LogWriter for SmallLog {
+    fn write(&mut self, batches: &[WriteBatch]) -> Result<(), LogFailure> {
+        if 3 < self.stored + batches.len() {
+            let (path, source) = ("wal".into(), std::io::Error::other("no space"));
+            return Err(LogError::NoSpace { path, source }.into());
+        }
+        assert!(self.has_voted, "the latest vote precedes a partial write");
+        self.stored += batches.len();
+        Ok(())
+    }
+
+    fn write_hard_state(&mut self, _: HardState) -> Result<bool, LogFailure> {
+        self.has_voted = true;
+        Ok(true)
+    }
+
+    fn sync(&mut self) -> Result<(), LogFailure> {
+        Ok(())
+    }
+
+    fn purge(&mut self, upto: EntryId) -> Result<EntryId, LogFailure> {
+        self.stored = 0;
+        Ok(upto)
+    }
+}
+
+#[test]
+fn a_backlog_that_exceeds_the_free_space_is_written_in_parts() {
+    let (mut replica, writes) = writes(10);
+    let mut worker = LogWorker::new(SmallLog::default());
+    writes.into_iter().for_each(|write| worker.add(LogJob::Write(write)));
+    let (mut events, mut space) = (Vec::new(), Vec::new());
+    for _ in 0..40 {
+        worker.step(&mut events);
+        for event in events.drain(..) {
+            match event {
+                LogEvent::Persisted { ticket, last: Some(last) } => {
+                    replica.handle(Timestamp(0), Event::Persisted(ticket));
+                    assert_eq!(replica.status().durable_index, last);
+                    worker.add(LogJob::Purge(EntryId::new(1, last.get())));
+                }
+                LogEvent::Space { is_full } => space.push(is_full),
+                _ => {}
+            }
+        }
+    }
+    assert_eq!(replica.status().durable_index, Index(10));
+    assert_eq!(space, [true, false], "the disk counts as full until the backlog is written");
 }
 
 #[test]
