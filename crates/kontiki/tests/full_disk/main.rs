@@ -1,6 +1,6 @@
 //! Fills the disks of three host processes, and recovers by the documented procedure.
 //!
-//! `cargo test -p kontiki --test full_disk -- RUNS MIB_MIN MIB_MAX [FIRST_SEED]`
+//! `cargo test --release -p kontiki --test full_disk -- RUNS MIB_MIN MIB_MAX [FIRST_SEED]`
 //!
 //! It requires root on Linux, because each host gets its own tmpfs. A plain `cargo test` neither
 //! builds nor runs it. The seed determines the sizes and the faults, but not the timing.
