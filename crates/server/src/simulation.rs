@@ -120,6 +120,11 @@ impl Machine {
         KvMachine::needs_no_space(command)
     }
 
+    /// Whether `command` is the empty transaction that releases the write window.
+    pub fn is_barrier(command: &Bytes) -> bool {
+        *command == crate::state::admission::barrier()
+    }
+
     /// Whether the member must restart with an empty store, to make space for a snapshot.
     pub fn needs_empty_store(fault: &Fault) -> bool {
         let Fault::Restore { source, .. } = fault else { return false };

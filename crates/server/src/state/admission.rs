@@ -103,10 +103,8 @@ impl Service {
         let (env, raft) = (Arc::clone(&self.env), Arc::clone(&self.raft));
         let backoff = self.settings.timing.election_timeout / BACKOFF_DIVISOR;
         self.env.spawn(Box::pin(async move {
-            // An empty transaction has no effect, needs no space and exists in every release.
-            let barrier = Bytes::from(Request::Txn(TxnRequest::default()).encode());
             while let Some(_permits) = take_permits(&shared) {
-                while let Err(error) = raft.propose(barrier.clone()).await {
+                while let Err(error) = raft.propose(barrier()).await {
                     if matches!(
                         error,
                         ProposeError::Stopped(_) | ProposeError::Rejected(Rejection::Stopped)
@@ -138,6 +136,11 @@ impl Service {
         let permit = self.env.timeout(self.settings.timing.request_timeout, acquire).await;
         permit.and_then(Result::ok).map(Some).ok_or(Rejection::Busy)
     }
+}
+
+/// An empty transaction has no effect, needs no space and exists in every release.
+pub(crate) fn barrier() -> Bytes {
+    Request::Txn(TxnRequest::default()).encode().into()
 }
 
 fn lock(shared: &Mutex<Unresolved>) -> MutexGuard<'_, Unresolved> {

@@ -1,6 +1,6 @@
 //! The replicated state of a member, and the in-memory views derived from it.
 
-mod admission;
+pub(crate) mod admission;
 pub(crate) mod alarms;
 mod apply;
 pub(crate) mod auth;

@@ -14,7 +14,6 @@ use kontiki::{
     Status,
 };
 use kontiki_server::simulation::{GUARDS_LEVEL, Handlers, Machine};
-use kontiki_store::{Request, TxnRequest};
 
 use super::{
     check::Model,
@@ -65,11 +64,6 @@ fn status(world: &World, id: NodeId) -> Status {
     let process = process(world, id);
     let identity = NodeIdentity { id, cluster: CLUSTER_ID, store: process.store };
     Status::new(identity, process.clock.at(world.now), process.node.status())
-}
-
-/// Whether `command` is the empty transaction that releases the write window.
-fn is_barrier(command: &Bytes) -> bool {
-    *command == Request::Txn(TxnRequest::default()).encode()
 }
 
 impl Member {
@@ -165,7 +159,7 @@ impl Member {
                 }
                 NodeRequest::Propose(ref command, _) => {
                     // An RPC starts the task that proposes barriers, but is not their author.
-                    let rpc = rpc.filter(|_| !is_barrier(command));
+                    let rpc = rpc.filter(|_| !Machine::is_barrier(command));
                     model.borrow_mut().on_proposal(world.requests.next_number(), rpc, world.now());
                     self.propose(world, rpc, command)?
                 }
@@ -185,7 +179,7 @@ impl Member {
         rpc: Option<RpcId>,
         command: &Bytes,
     ) -> Result<u64, Failure> {
-        if rpc.is_none() && !is_barrier(command) {
+        if rpc.is_none() && !Machine::is_barrier(command) {
             self.background_proposal_at = world.now();
         }
         let request = world.requests.next_number();
