@@ -105,6 +105,12 @@ impl SimDisk {
         self.state().lose_torn()
     }
 
+    /// Leaves at most one range of `path` unreadable after a crash. The other torn sectors become
+    /// unreadable only through [`lose_torn`](Self::lose_torn).
+    pub fn limit_torn(&self, path: &Path) {
+        self.state().limit_torn(path);
+    }
+
     /// Simulates a process exit, which loses no data. Releases locks and invalidates open files.
     pub fn kill(&self) {
         self.state().exit_process();

@@ -349,6 +349,16 @@ impl State {
         }
     }
 
+    pub(super) fn limit_torn(&mut self, path: &Path) {
+        let inode = self.names.get(path).and_then(|id| self.inodes.get_mut(id));
+        if let Some(inode) = inode
+            && let Some(&first) = inode.torn.first()
+        {
+            let end = first + (first..).zip(&inode.torn).take_while(|(at, it)| at == *it).count();
+            inode.torn_edges.append(&mut inode.torn.split_off(&end));
+        }
+    }
+
     /// Makes the sectors in `torn_edges` unreadable too. Returns the files that may have lost
     /// synced data.
     pub(super) fn lose_torn(&mut self) -> Vec<PathBuf> {

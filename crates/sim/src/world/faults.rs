@@ -86,6 +86,9 @@ impl World {
         let node = &mut self.nodes[place(id)];
         node.other_count += 1;
         node.disk.crash(self.dice.roll(Stream::Crash, id.get(), node.other_count));
+        // The store reports two separate unreadable ranges as corruption.
+        let files = node.disk.files();
+        files.iter().filter(|it| is_in(it, "store")).for_each(|it| node.disk.limit_torn(it));
     }
 
     /// Kills the process. Its writes remain in the page cache.
