@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kontiki::{Bytes, NodeId};
 use kontiki_server::{
+    ServerConfig,
     proto::etcdserverpb::{self as pb, request_op::Request},
     simulation::{Code, Status},
 };
@@ -51,6 +52,9 @@ pub(crate) async fn exhaust_and_recover(client: Client) {
             client.count(Covered::DiskRecovery);
         }
         if is_last {
+            // Writes that still wait for the write window can fill the disks again.
+            client.sleep(ServerConfig::default().request_timeout()).await;
+            recover(&client).await;
             return load.send_modify(|load| load.has_ended = true);
         }
     }
