@@ -131,20 +131,6 @@ fn make_scarce(scenario: &mut Scenario, rng: &mut Draws) {
         !is_change && !is_loss
     });
     scenario.clients = 1;
-    if scenario.setup.seed % 2 == 1 {
-        add_unknown_outcomes(scenario);
-    }
-}
-
-/// Changes the leader repeatedly during the first fill, while no large entry can be replicated.
-/// Each change ends the pending writes with an unknown outcome.
-fn add_unknown_outcomes(scenario: &mut Scenario) {
-    let step = |millis, what, args| Step { at: Duration::from_millis(millis), what, args };
-    let steps = &mut scenario.steps;
-    steps.extend((1..=scenario.setup.nodes).map(|node| step(150, What::Narrow, [node, 1])));
-    steps.extend((1..=30).map(|round| step(150 + 120 * round, What::Transfer, [0; 2])));
-    steps.push(step(5_000, What::HealAll, [0; 2]));
-    steps.sort_by_key(|step| step.at);
 }
 
 fn adapt_setup(setup: &mut Setup, rng: &mut Draws) {

@@ -45,6 +45,8 @@ pub(super) struct Member {
     unresolved: BTreeMap<u64, u64>,
     /// An upper bound of the write window.
     unresolved_bytes_max: u64,
+    /// See [`Scarcity::unknown_until`].
+    unknown_until: Duration,
     /// The node's event counter at the last observation.
     observed_events: u64,
     pub(super) handlers: Handlers,
@@ -88,6 +90,7 @@ impl Member {
             pending: BTreeMap::new(),
             unresolved: BTreeMap::new(),
             unresolved_bytes_max: scarcity.map_or(u64::MAX, |it| it.disk_bytes / 16),
+            unknown_until: scarcity.map_or(Duration::ZERO, |it| it.unknown_until),
             observed_events: 0,
             server,
             applied: status.applied_index,
@@ -151,13 +154,17 @@ impl Member {
             return Ok(false);
         }
         let inbox = mem::take(&mut *lock(&self.raft.inbox));
-        for (rpc, request) in inbox {
+        for (rpc, mut request) in inbox {
             let number = match request {
                 NodeRequest::Status(reply) => {
                     drop(reply.send(status(world, self.id)));
                     continue;
                 }
-                NodeRequest::Propose(ref command, _) => {
+                NodeRequest::Propose(ref command, ref mut reply) => {
+                    if world.now() < self.unknown_until && !Machine::needs_no_space(command) {
+                        let caller = mem::replace(reply, tokio::sync::oneshot::channel().0);
+                        drop(caller.send(Err(ProposeError::Unknown { at: None })));
+                    }
                     // An RPC starts the task that proposes barriers, but is not their author.
                     let rpc = rpc.filter(|_| !Machine::is_barrier(command));
                     model.borrow_mut().on_proposal(world.requests.next_number(), rpc, world.now());

@@ -49,6 +49,8 @@ pub(super) struct Scarcity {
     checkpoint_bytes: u64,
     cache_bytes: u64,
     log_keep_bytes: u64,
+    /// Until this time, writes report an unknown outcome at once, as after a leader change.
+    pub(super) unknown_until: Duration,
 }
 
 impl Scarcity {
@@ -63,6 +65,7 @@ impl Scarcity {
             checkpoint_bytes: disk_bytes * rng.log_uniform(1..=16) / 8,
             cache_bytes: disk_bytes / rng.log_uniform(1..=1_000),
             log_keep_bytes: disk_bytes / rng.log_uniform(8..=64),
+            unknown_until: if rng.percent(50) { rng.millis(0..=2_000) } else { Duration::ZERO },
         }
     }
 
