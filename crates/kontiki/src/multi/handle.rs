@@ -109,7 +109,7 @@ pub struct HostStatus {
     pub memory_bytes: usize,
     /// The size of the shared log's segments, without preallocated ones.
     pub log_bytes: u64,
-    /// Whether the log's disk is full.
+    /// Whether the log's disk is full, or has no space for a snapshot that a replica needs.
     pub is_storage_full: bool,
     /// The other hosts, in ascending order.
     pub peers: Vec<PeerStatus>,
@@ -362,8 +362,9 @@ impl Host {
     ///
     /// # Errors
     ///
-    /// Fails if this host has no running replica, or if the group has no quorum. Repeating the call
-    /// is safe, and returns [`GroupError::Deleted`] if an earlier attempt succeeded.
+    /// Fails if this host has no running replica, if that replica cannot catch up, or if the group
+    /// has no quorum. Repeating the call on any host is safe, and returns [`GroupError::Deleted`] if
+    /// an earlier attempt succeeded.
     pub async fn delete(&self, group: impl Into<GroupId>) -> Result<(), GroupError> {
         let group = group.into();
         let raft = self.any(group)?;

@@ -165,6 +165,8 @@ pub(super) trait Instance: Send {
     fn compact(&mut self, now: Timestamp, upto: Index, urgency: PurgeUrgency);
     /// Whether the state machine is idle, and cannot continue before it has restored a snapshot.
     fn awaits_snapshot(&self) -> bool;
+    /// Whether the latest snapshot could not be written for lack of disk space.
+    fn lacks_snapshot_space(&self) -> bool;
     fn needs_no_space(&self) -> fn(&Bytes) -> bool;
     fn fail(&mut self, fault: Fault);
     /// Stops the replica, after transferring its leadership.
@@ -416,6 +418,10 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
     fn awaits_snapshot(&self) -> bool {
         let status = self.driver.node.status();
         self.machine.is_some() && status.applied_index < status.log_start.index
+    }
+
+    fn lacks_snapshot_space(&self) -> bool {
+        self.driver.node.lacks_snapshot_space()
     }
 
     fn needs_no_space(&self) -> fn(&Bytes) -> bool {

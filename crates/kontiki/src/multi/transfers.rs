@@ -34,12 +34,16 @@ use crate::{
         },
     },
     runtime::mailbox::Mailbox,
+    storage::snapshots::is_no_space,
     transport::Notice,
     with_causes,
 };
 
 /// The maximum number of concurrent transfers in each direction.
 const TRANSFERS_MAX: usize = 8;
+
+/// A replica no longer needs a snapshot if its leader has not retried for this long.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Whether a peer that has `own` of `total` transfers may start another. It gets at most half of the
 /// slots that the others leave, so a slow or hung peer cannot block them.
@@ -92,6 +96,8 @@ pub(super) struct Transfers {
     queued: BTreeMap<HostId, VecDeque<Outgoing>>,
     outgoing: BTreeMap<u64, Outgoing>,
     incoming: BTreeMap<(HostId, u64), Incoming>,
+    /// The groups whose latest incoming snapshot did not fit on the disk, and when it failed.
+    rejected_for_space: BTreeMap<GroupId, Timestamp>,
     /// Results for the groups.
     pub(super) notices: Vec<(GroupId, Notice)>,
     pub(super) jobs: Vec<(Pool, Job)>,
@@ -106,6 +112,7 @@ impl Transfers {
             queued: BTreeMap::new(),
             outgoing: BTreeMap::new(),
             incoming: BTreeMap::new(),
+            rejected_for_space: BTreeMap::new(),
             notices: Vec::new(),
             jobs: Vec::new(),
         }
@@ -145,6 +152,12 @@ impl Transfers {
         self.retain_outgoing(|transfer| transfer.route.group != group);
         self.incoming.retain(|_, transfer| transfer.route.group != group);
         self.notices.retain(|(id, _)| *id != group);
+        self.rejected_for_space.remove(&group);
+    }
+
+    /// Whether a replica needs a snapshot that does not fit on the disk.
+    pub(super) fn lacks_space(&self) -> bool {
+        !self.rejected_for_space.is_empty()
     }
 
     fn retain_outgoing(&mut self, keep: impl Fn(&Outgoing) -> bool) {
@@ -196,6 +209,7 @@ impl Transfers {
     /// Sends keepalives for transfers that wait for the disk or the link, and ends those with a
     /// silent peer.
     pub(super) fn tick(&mut self, now: Timestamp, timeout: Duration, peers: &mut Peers) {
+        self.rejected_for_space.retain(|_, at| now < *at + RETRY_TIMEOUT);
         let mut expired = Vec::new();
         for (&id, transfer) in &mut self.outgoing {
             let waits_for_link = transfer.is_in_flight
@@ -402,12 +416,18 @@ impl Transfers {
         result: Result<(), TransferError>,
         peers: &mut Peers,
     ) {
-        let Some(Incoming { route, meta, .. }) = self.incoming.remove(&key) else { return };
+        let Some(Incoming { route, meta, heard_at, .. }) = self.incoming.remove(&key) else {
+            return;
+        };
+        if matches!(&result, Err(TransferError::Sink(error)) if is_no_space(error)) {
+            self.rejected_for_space.insert(route.group, heard_at);
+        }
         if let Some(frame) = last_frame(result.as_ref().map(drop)) {
             respond(key, route, frame, peers);
         }
         match result {
             Ok(()) => {
+                self.rejected_for_space.remove(&route.group);
                 self.notices.push((route.group, Notice::SnapshotReceived { from: route.to, meta }));
             }
             Err(error) => {

@@ -494,6 +494,11 @@ impl<S: StateMachine, W> Node<S, W> {
         self.report_applied(now);
     }
 
+    /// Whether the latest snapshot could not be written for lack of disk space.
+    pub(crate) const fn lacks_snapshot_space(&self) -> bool {
+        self.scheduler.lacks_space
+    }
+
     /// Records that the state machine has applied the log up to `upto`.
     fn note_applied(&mut self, now: Timestamp, upto: Index, durable: Index) {
         self.applied_index = upto;

@@ -48,6 +48,8 @@ pub(super) struct SnapshotScheduler<R> {
     applied_index: Index,
     /// The earliest time for an automatic snapshot after a failure.
     not_before: Timestamp,
+    /// Whether the latest attempt failed because the snapshot did not fit on the disk.
+    pub(super) lacks_space: bool,
     wanted: Vec<Wanted>,
     /// Pending manual requests, each with the index that its snapshot must cover.
     requests: Vec<(Index, R)>,
@@ -83,6 +85,7 @@ impl<R> SnapshotScheduler<R> {
             applied_bytes: 0,
             applied_index,
             not_before: Timestamp(0),
+            lacks_space: false,
             wanted: Vec::new(),
             requests: Vec::new(),
             orders: Vec::new(),
@@ -226,6 +229,7 @@ impl<R> SnapshotScheduler<R> {
     /// Handles the result of writing a snapshot.
     pub(super) fn on_written(&mut self, now: Timestamp, result: Result<SnapshotMeta, io::Error>) {
         self.is_writing = false;
+        self.lacks_space = result.as_ref().is_err_and(crate::storage::snapshots::is_no_space);
         match result {
             Ok(meta) => {
                 self.on_newer(&meta);

@@ -31,8 +31,10 @@ const USAGE: &str = "usage: full_disk RUNS MIB_MIN MIB_MAX [FIRST_SEED]";
 /// A step that keeps failing for this long fails the run.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The time that the hosts get to free space before the next group is deleted.
-const DELETE_INTERVAL: Duration = Duration::from_secs(3);
+/// The time that the manual allows the hosts to free space, before more groups are deleted.
+const DELETE_INTERVAL: Duration = Duration::from_secs(10);
+
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A host process, which is killed when this is dropped.
 struct Process(Child, BufReader<ChildStdout>);
@@ -66,19 +68,17 @@ impl Process {
         loop {
             self.send(command)?;
             match self.receive() {
-                // An attempt that timed out may have taken effect.
-                Err(error) if command.starts_with("delete") && is_deleted(&*error) => {
-                    return Ok(vec![]);
-                }
                 Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(200)),
                 result => return result,
             }
         }
     }
-}
 
-fn is_deleted(error: &dyn Error) -> bool {
-    error.to_string().contains("deleted")
+    /// Tries once to delete `group`. An earlier attempt that timed out may have taken effect.
+    fn delete(&mut self, group: u64) -> bool {
+        let result = self.send(&format!("delete {group}")).and_then(|()| self.receive());
+        result.err().is_none_or(|error| error.to_string().contains("deleted"))
+    }
 }
 
 impl Drop for Process {
@@ -186,24 +186,29 @@ fn run(plan: &Plan) -> Result<u64> {
 
 /// The documented procedure: deletes groups until no host reports a full disk.
 fn recover(hosts: &mut [Process], groups: u64) -> Result<u64> {
-    let mut deleted = 0;
-    let mut quiet_intervals = 0;
+    let (mut deleted, mut quiet_intervals) = (0, 0);
+    let mut delete_at = Instant::now() + DELETE_INTERVAL;
+    // The groups whose deletion has timed out on every host. Other groups are deleted first.
+    let mut pending: Vec<u64> = Vec::new();
     // A lagging replica may fill its disk again as it catches up.
     while quiet_intervals < 3 {
-        sleep(DELETE_INTERVAL);
+        sleep(POLL_INTERVAL);
         let reports =
             hosts.iter_mut().map(|host| host.run("is-full")).collect::<Result<Vec<_>>>()?;
-        if reports.concat() == [0; 3] {
+        if reports.concat() == [0; 3] && pending.is_empty() {
             quiet_intervals += 1;
             continue;
         }
+        quiet_intervals = 0;
+        if Instant::now() < delete_at {
+            continue;
+        }
         if groups <= deleted + 2 {
-            return Err("a disk is still full, with only two groups left".into());
+            return Err(format!("still full with two groups left; undeleted: {pending:?}").into());
         }
-        for group in deleted..deleted + 2 {
-            hosts[0].run(&format!("delete {group}"))?;
-        }
-        (deleted, quiet_intervals) = (deleted + 2, 0);
+        pending.splice(..0, deleted..deleted + 2);
+        pending.retain(|&group| !hosts.iter_mut().any(|host| host.delete(group)));
+        (deleted, delete_at) = (deleted + 2, Instant::now() + DELETE_INTERVAL);
     }
     Ok(deleted)
 }

@@ -224,4 +224,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "groups: keep a snapshot that the log does not continue from",
         &[("Engine::remove_stale_snapshots", "stale.pop();", "stale.clear();")],
     ),
+    host(
+        "groups: report free space although a required snapshot does not fit",
+        &[("Engine::status", "now < self.purge_blocked_until ||", "")],
+    ),
+    host(
+        "groups: report free space although an incoming snapshot does not fit",
+        &[("Engine::status", "|| transfers.lacks_space()", "")],
+    ),
 ];

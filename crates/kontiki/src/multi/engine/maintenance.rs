@@ -1,7 +1,9 @@
 //! Maintenance for replicas and peers that make no progress on their own, or that hold disk space.
 
+use std::time::Duration;
+
 use kontiki_log::shared::{GroupId, HostId, ReplicaState};
-use kontiki_raft::{NodeId, Timestamp};
+use kontiki_raft::{Index, NodeId, Timestamp};
 
 use super::{Engine, lifecycle::Stage};
 use crate::{
@@ -11,8 +13,11 @@ use crate::{
         log_writer::{Hold, LogRequest},
         wire::{GroupMessage, Route},
     },
-    node_logic::LogEvent,
+    node_logic::{LogEvent, PurgeUrgency},
 };
+
+/// The log repeats a required purge every second. It has ended if no reminder arrives for this long.
+const PURGE_REMINDER_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Engine {
     pub(super) fn maintain(&mut self) {
@@ -46,6 +51,21 @@ impl Engine {
     fn may_depend_on(&self, host: HostId) -> bool {
         let mut live = self.entries.iter().filter(|(_, entry)| entry.state == ReplicaState::Live);
         live.any(|(&id, _)| self.groups.get(id).is_none_or(|group| group.has_route_to(host)))
+    }
+
+    /// The log needs the space of a group's entries up to `upto`.
+    pub(super) fn on_compact(
+        &mut self,
+        now: Timestamp,
+        id: GroupId,
+        upto: Index,
+        urgency: PurgeUrgency,
+    ) {
+        let Some(group) = self.schedule(now, id) else { return };
+        group.instance.compact(now, upto, urgency);
+        if urgency != PurgeUrgency::Optional && group.instance.lacks_snapshot_space() {
+            self.purge_blocked_until = now + PURGE_REMINDER_TIMEOUT;
+        }
     }
 
     /// The log has started or stopped to hold back the entries of a group.

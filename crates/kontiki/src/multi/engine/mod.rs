@@ -184,6 +184,8 @@ pub(super) struct Engine {
     marks: VecDeque<(u64, Timestamp)>,
     next_mark: u64,
     log_bytes: u64,
+    /// Until this time, a required purge counts as waiting for a snapshot that does not fit.
+    purge_blocked_until: Timestamp,
     metrics: HostMetrics,
     tick_at: Timestamp,
     ticks: u64,
@@ -240,6 +242,7 @@ impl Engine {
             marks: VecDeque::new(),
             next_mark: 0,
             log_bytes: 0,
+            purge_blocked_until: Timestamp(0),
             metrics: HostMetrics::new(identity.host),
             tick_at: setup.clock.now(),
             ticks: 0,
@@ -290,7 +293,7 @@ impl Engine {
                 self.is_draining = true;
                 self.advance_all();
             }
-            Command::Status(reply) => drop(reply.send(self.status())),
+            Command::Status(reply) => drop(reply.send(self.status(now))),
         }
     }
 
@@ -302,11 +305,7 @@ impl Engine {
                     group.instance.on_log(now, event);
                 }
             }
-            LogReport::Compact(group, upto, urgency) => {
-                if let Some(group) = self.schedule(now, group) {
-                    group.instance.compact(now, upto, urgency);
-                }
-            }
+            LogReport::Compact(group, upto, urgency) => self.on_compact(now, group, upto, urgency),
             LogReport::Held(group, hold) => self.on_held(now, group, hold),
             LogReport::Loaded(group, loaded) => self.on_loaded(group, *loaded),
             LogReport::Recorded(RegistryRecord::Peer(host, record)) => {
@@ -388,7 +387,7 @@ impl Engine {
         self.retry_queries(now);
         self.poll_departures(now);
         if is_slow_tick {
-            self.metrics.set(&self.status());
+            self.metrics.set(&self.status(now));
             self.maintain();
             self.correct_peer_stores();
         }
@@ -455,8 +454,10 @@ impl Engine {
         }
     }
 
-    fn status(&self) -> HostStatus {
-        let Context { totals, memory, peers, is_full, .. } = &self.context;
+    fn status(&self, now: Timestamp) -> HostStatus {
+        let Context { totals, memory, peers, is_full, transfers, .. } = &self.context;
+        // Other groups can still write, but the operator must free space for the affected replica.
+        let lacks_snapshot_space = now < self.purge_blocked_until || transfers.lacks_space();
         HostStatus {
             running_groups: totals.running,
             quiescent_groups: totals.quiescent,
@@ -464,7 +465,7 @@ impl Engine {
             leaders: totals.leaders,
             memory_bytes: memory.used(),
             log_bytes: self.log_bytes,
-            is_storage_full: *is_full,
+            is_storage_full: *is_full || lacks_snapshot_space,
             peers: peers.status(),
         }
     }

@@ -187,6 +187,52 @@ fn a_blocked_replica_falls_behind_instead_of_filling_the_log() {
     }
 }
 
+/// Polls the status for longer than the interval between two attempts to write a snapshot.
+#[track_caller]
+fn assert_stays_full(cluster: &mut Cluster, host: u64) {
+    for _ in 0..16 {
+        assert!(cluster.status(host).is_storage_full);
+        cluster.run(500);
+    }
+}
+
+#[test]
+fn a_host_reports_a_full_disk_while_a_required_snapshot_does_not_fit() {
+    let mut cluster = cluster(IN_MEMORY, 2, MIB);
+    let leader = cluster.leader(1);
+    let small = after(leader);
+    cluster.hosts.disk(small).set_capacity(4 * MIB);
+    cluster.hosts.set_costs(small, 1, |costs| costs.snapshot_bytes = 4 << 20);
+    (0..100).for_each(|_| write_eventually(&mut cluster, leader, 1));
+    cluster.run(5_000);
+    assert_stays_full(&mut cluster, small);
+    write_eventually(&mut cluster, small, 2);
+
+    cluster.hosts.set_costs(small, 1, |costs| costs.snapshot_bytes = 0);
+    cluster.run(15_000);
+    assert!(!cluster.status(small).is_storage_full);
+    assert_eq!(cluster.count(small, 1), 100);
+}
+
+#[test]
+fn a_host_reports_a_full_disk_while_an_incoming_snapshot_does_not_fit() {
+    let mut cluster = cluster(IN_MEMORY, 1, MIB);
+    let leader = cluster.leader(1);
+    let small = after(leader);
+    cluster.hosts.crash(small);
+    cluster.hosts.set_costs(leader, 1, |costs| costs.snapshot_bytes = 4 << 20);
+    (0..100).for_each(|_| write_eventually(&mut cluster, leader, 1));
+    cluster.hosts.disk(small).set_capacity(3 * MIB);
+    cluster.hosts.start(small);
+    cluster.run(10_000);
+    assert_stays_full(&mut cluster, small);
+
+    cluster.hosts.disk(small).set_capacity(64 * MIB);
+    cluster.run(15_000);
+    assert!(!cluster.status(small).is_storage_full);
+    assert_eq!(cluster.count(small, 1), 100);
+}
+
 #[test]
 fn a_replica_moves_over_a_slow_link_while_another_group_is_busy() {
     for kind in [IN_MEMORY, PERSISTENT] {
