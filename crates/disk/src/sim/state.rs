@@ -299,7 +299,7 @@ impl State {
         let end = inode.volatile.len().div_ceil(SECTOR_BYTES);
         inode.dirty.retain(|&sector| sector < end);
         inode.torn.retain(|&sector| sector < end);
-        if self.capacity < self.used() && !self.habits.allocates_late {
+        if 0 < grown && self.capacity < self.used() && !self.habits.allocates_late {
             let len = len - grown;
             self.inode(id).volatile.truncate(to_usize(len));
             return Err(io::ErrorKind::StorageFull.into());

@@ -67,7 +67,10 @@ pub(crate) fn recover(found: Found, options: StoreOptions) -> Result<Opened, Ope
     let chain = Chain::choose(&found)?;
     let threads = if options.background { 2 } else { 1 };
     let Found { files, mark, has_metadata, checkpoints, .. } = found;
-    let newest = checkpoints.values().next_back();
+    let mut older = checkpoints.values();
+    let newest = older.next_back();
+    // A crash can leave the previous checkpoint behind. Recovery may need its space.
+    older.try_for_each(|path| remove(&files, path))?;
     let loaded = newest.and_then(|path| {
         load(&files, path, threads, &|seq, generation, end| chain.number(seq, generation, end))
     });

@@ -354,3 +354,20 @@ fn the_checkpoint_is_removed_to_make_space_for_a_flush() {
     drop(store);
     assert_eq!(open_limited(&disk).key_count(), 499);
 }
+
+#[test]
+fn opening_removes_a_previous_checkpoint_that_a_crash_left_behind() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), quiet()).unwrap();
+    apply_put(&store, "k", "v");
+    store.close().unwrap();
+    let checkpoints = || {
+        let files = std::fs::read_dir(dir.path()).unwrap().map(|it| it.unwrap().path());
+        files.filter(|it| it.extension() == Some("ck".as_ref())).collect::<Vec<_>>()
+    };
+    let newest = checkpoints();
+    std::fs::copy(&newest[0], dir.path().join("00000001-0000000000000000.ck")).unwrap();
+    assert_eq!(checkpoints().len(), 2);
+    let _store = Store::open(dir.path(), quiet()).unwrap();
+    assert_eq!(checkpoints(), newest);
+}

@@ -594,4 +594,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "store",
         patches: &[("open", "files.sync_dir().map_err(io)?; let mut found =", "let mut found =")],
     },
+    Mutant {
+        name: "keep the previous checkpoint after a crash",
+        krate: "store",
+        patches: &[("recover", "older.try_for_each(|path| remove(&files, path))?;", "")],
+    },
 ];
