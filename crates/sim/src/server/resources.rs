@@ -76,7 +76,7 @@ impl Scarcity {
         let limits = DiskLimits::new(self.disk_bytes, &config);
         setup.log.segment_bytes = limits.log_segment_bytes;
         setup.log.spares = kontiki_log::LogOptions::default().spares;
-        // A message is written as a whole, so its size scales with the disk.
+        // A message is never split between writes, so its size scales with the disk.
         setup.config.append_bytes_max = to_usize(self.disk_bytes / MESSAGES_PER_DISK);
         setup.config.log_keep_bytes = self.log_keep_bytes;
         setup.config.log_bytes_max = limits.log_bytes_max;

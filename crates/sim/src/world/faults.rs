@@ -85,10 +85,7 @@ impl World {
         self.end_process(id);
         let node = &mut self.nodes[place(id)];
         node.other_count += 1;
-        node.disk.crash(self.dice.roll(Stream::Crash, id.get(), node.other_count));
-        // The store reports two separate unreadable ranges as corruption.
-        let files = node.disk.files();
-        files.iter().filter(|it| is_in(it, "store")).for_each(|it| node.disk.limit_torn(it));
+        lose_power(&node.disk, self.dice.roll(Stream::Crash, id.get(), node.other_count));
     }
 
     /// Kills the process. Its writes remain in the page cache.
@@ -293,6 +290,13 @@ impl World {
         }
         Ok(())
     }
+}
+
+/// Simulates a power loss. The store reports two separate unreadable ranges as corruption, so each
+/// of its files keeps at most one.
+pub(super) fn lose_power(disk: &crate::SimDisk, seed: u64) {
+    disk.crash(seed);
+    disk.files().iter().filter(|it| is_in(it, "store")).for_each(|it| disk.limit_torn(it));
 }
 
 fn is_in(path: &Path, dir: &str) -> bool {

@@ -6,7 +6,7 @@ use kontiki_raft::{
     Bytes, Change, ChangeSet, EntryId, MemberRole, Membership, NodeId, Promotion, Role,
 };
 
-use super::{World, place};
+use super::{World, faults::lose_power, place};
 use crate::{
     check::requests::Ask,
     report::trace::{Failure, Fault, Note},
@@ -147,7 +147,7 @@ impl World {
         let seed = self.dice.roll(Stream::Crash, id.get(), count);
         let node = &mut self.nodes[place(id)];
         let (disk, saved, kv_durable) = (node.disk.fork(), node.saved.clone(), node.kv_durable);
-        disk.crash(seed);
+        lose_power(&disk, seed);
         node.backup = Some(Box::new(Backup { disk, saved, kv_durable, history }));
     }
 

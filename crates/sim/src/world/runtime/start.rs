@@ -316,7 +316,7 @@ impl World {
             }
             let count = self.count(id);
             let disk = Arc::new(self.node(id).disk.fork());
-            disk.crash(self.dice.roll(Stream::Crash, id.get(), count));
+            crate::world::faults::lose_power(&disk, self.dice.roll(Stream::Crash, id.get(), count));
             self.audit_kv_on(id, Arc::clone(&disk))?;
             let opened = self.open_log(id, disk, count).map_err(|error| {
                 format!("cannot open the log of {id} after a power loss: {error}")
