@@ -109,7 +109,8 @@ pub struct HostStatus {
     pub memory_bytes: usize,
     /// The size of the shared log's segments, without preallocated ones.
     pub log_bytes: u64,
-    /// Whether the log's disk is full, or has no space for a snapshot that a replica needs.
+    /// Whether the log's disk is full, or has no space for an incoming snapshot or for one that the
+    /// log's size limit requires.
     pub is_storage_full: bool,
     /// The other hosts, in ascending order.
     pub peers: Vec<PeerStatus>,

@@ -165,8 +165,8 @@ pub(super) trait Instance: Send {
     fn compact(&mut self, now: Timestamp, upto: Index, urgency: PurgeUrgency);
     /// Whether the state machine is idle, and cannot continue before it has restored a snapshot.
     fn awaits_snapshot(&self) -> bool;
-    /// Whether the latest snapshot could not be written for lack of disk space.
-    fn lacks_snapshot_space(&self) -> bool;
+    /// Whether a purge up to `upto` needs a snapshot that does not fit on the disk.
+    fn lacks_snapshot_space(&self, upto: Index) -> bool;
     fn needs_no_space(&self) -> fn(&Bytes) -> bool;
     fn fail(&mut self, fault: Fault);
     /// Stops the replica, after transferring its leadership.
@@ -420,8 +420,8 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
         self.machine.is_some() && status.applied_index < status.log_start.index
     }
 
-    fn lacks_snapshot_space(&self) -> bool {
-        self.driver.node.lacks_snapshot_space()
+    fn lacks_snapshot_space(&self, upto: Index) -> bool {
+        self.driver.node.lacks_snapshot_space(upto)
     }
 
     fn needs_no_space(&self) -> fn(&Bytes) -> bool {

@@ -494,9 +494,9 @@ impl<S: StateMachine, W> Node<S, W> {
         self.report_applied(now);
     }
 
-    /// Whether the latest snapshot could not be written for lack of disk space.
-    pub(crate) const fn lacks_snapshot_space(&self) -> bool {
-        self.scheduler.lacks_space
+    /// Whether a purge up to `upto` needs a snapshot that does not fit on the disk.
+    pub(crate) fn lacks_snapshot_space(&self, upto: Index) -> bool {
+        self.machine_durable < upto && self.scheduler.lacks_space_for(upto)
     }
 
     /// Records that the state machine has applied the log up to `upto`.
@@ -504,6 +504,7 @@ impl<S: StateMachine, W> Node<S, W> {
         self.applied_index = upto;
         if std::mem::replace(&mut self.machine_durable, durable) < durable {
             self.unflushed_since = None;
+            self.scheduler.on_flushed();
         }
         self.report_applied(now);
         self.settle_snapshots();

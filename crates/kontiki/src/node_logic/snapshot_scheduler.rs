@@ -49,7 +49,7 @@ pub(super) struct SnapshotScheduler<R> {
     /// The earliest time for an automatic snapshot after a failure.
     not_before: Timestamp,
     /// Whether the latest attempt failed because the snapshot did not fit on the disk.
-    pub(super) lacks_space: bool,
+    lacks_space: bool,
     wanted: Vec<Wanted>,
     /// Pending manual requests, each with the index that its snapshot must cover.
     requests: Vec<(Index, R)>,
@@ -123,6 +123,7 @@ impl<R> SnapshotScheduler<R> {
     pub(super) fn on_restored(&mut self, meta: &SnapshotMeta) {
         self.applied_index = self.applied_index.max(meta.last.index);
         self.applied_bytes = 0;
+        self.lacks_space = false;
         self.on_newer(meta);
     }
 
@@ -219,6 +220,16 @@ impl<R> SnapshotScheduler<R> {
         if self.durable_index() < upto.min(self.applied_index) && may_retry {
             self.take();
         }
+    }
+
+    /// Whether no snapshot reaches `upto` because the latest attempt did not fit on the disk.
+    pub(super) fn lacks_space_for(&self, upto: Index) -> bool {
+        self.lacks_space && self.durable_index() < upto.min(self.applied_index)
+    }
+
+    /// Records that a persistent state machine has flushed, so that purges need no snapshot.
+    pub(super) const fn on_flushed(&mut self) {
+        self.lacks_space &= self.is_in_memory();
     }
 
     /// Whether only snapshots make the state durable.

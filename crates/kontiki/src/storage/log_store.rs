@@ -69,7 +69,8 @@ pub trait LogWriter: fmt::Debug + Send + 'static {
     ///
     /// Return [`LogError::NoSpace`](crate::LogError::NoSpace) only if nothing was written. The node
     /// retries the same batches, possibly with new ones appended. If they stay too large, it may
-    /// write only the first few of them. Any other error stops the node.
+    /// write only the first few of them, provided that [`write_hard_state`](Self::write_hard_state)
+    /// is supported. Any other error stops the node.
     fn write(&mut self, batches: &[WriteBatch]) -> Result<(), LogFailure>;
 
     /// Persists only the term and vote, while the accompanying entries wait for disk space.

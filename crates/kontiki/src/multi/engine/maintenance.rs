@@ -63,7 +63,7 @@ impl Engine {
     ) {
         let Some(group) = self.schedule(now, id) else { return };
         group.instance.compact(now, upto, urgency);
-        if urgency != PurgeUrgency::Optional && group.instance.lacks_snapshot_space() {
+        if urgency != PurgeUrgency::Optional && group.instance.lacks_snapshot_space(upto) {
             self.purge_blocked_until = now + PURGE_REMINDER_TIMEOUT;
         }
     }
