@@ -4,8 +4,8 @@ use std::{
     io,
     num::NonZero,
     sync::{
-        Arc, Barrier,
-        atomic::{AtomicUsize, Ordering},
+        Arc,
+        atomic::{AtomicBool, Ordering},
     },
     thread,
 };
@@ -28,18 +28,21 @@ pub(super) fn build(threads: Option<usize>) -> io::Result<Runtime> {
         return Builder::new_current_thread().enable_all().on_thread_start(lower_priority).build();
     }
     // The hook runs for both kinds of thread. Workers are the ones that start before this returns.
-    let (started, workers) = (AtomicUsize::new(0), Arc::new(Barrier::new(threads + 1)));
-    let all_started = Arc::clone(&workers);
+    let has_workers = Arc::new(AtomicBool::new(false));
+    let is_blocking = Arc::clone(&has_workers);
     let on_start = move || {
-        if started.fetch_add(1, Ordering::Relaxed) < threads {
-            workers.wait();
-        } else {
+        if is_blocking.load(Ordering::Acquire) {
             lower_priority();
         }
     };
     let mut builder = Builder::new_multi_thread();
     let runtime = builder.worker_threads(threads).enable_all().on_thread_start(on_start).build()?;
-    all_started.wait();
+    // Workers start from the queue of blocking jobs. Until each has run, a later thread could take
+    // its place.
+    while (0..threads).any(|worker| runtime.metrics().worker_park_count(worker) == 0) {
+        thread::yield_now();
+    }
+    has_workers.store(true, Ordering::Release);
     Ok(runtime)
 }
 
