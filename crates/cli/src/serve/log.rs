@@ -34,6 +34,10 @@ use super::log_outputs::Outputs;
 /// server.
 const QUEUED_LINES_MAX: usize = 10_000;
 
+/// The keys that every line starts with. An event's field with such a name gets the prefix
+/// `field-`, because JSON parsers would let it replace the first value.
+const RESERVED_KEYS: [&str; 4] = ["level", "ts", "caller", "msg"];
+
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum LogFormat {
@@ -97,6 +101,8 @@ where
     }
 }
 
+/// No line has zap's level `fatal`. Bitnami's startup script deletes the data directory when it
+/// finds one.
 const fn level_name(level: Level) -> &'static str {
     match level {
         Level::ERROR => "error",
@@ -114,7 +120,8 @@ struct Fields {
 
 impl Fields {
     fn add(&mut self, field: &Field, value: Value) {
-        self.others.insert(field.name().replace('_', "-"), value);
+        let prefix = if RESERVED_KEYS.contains(&field.name()) { "field-" } else { "" };
+        self.others.insert(format!("{prefix}{}", field.name().replace('_', "-")), value);
     }
 }
 
@@ -152,5 +159,37 @@ impl Visit for Fields {
             cause = error.source();
         }
         self.add(field, text.into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, sync::Arc};
+
+    use super::*;
+
+    fn logged(format: LogFormat, emit: impl FnOnce()) -> String {
+        let (file, path) = tempfile::NamedTempFile::new().unwrap().into_parts();
+        let layer = tracing_subscriber::fmt::layer().with_writer(Arc::new(file));
+        let subscriber = tracing_subscriber::registry().with(layer.event_format(Lines(format)));
+        tracing::subscriber::with_default(subscriber, emit);
+        fs::read_to_string(path).unwrap()
+    }
+
+    #[test]
+    fn fields_cannot_replace_the_reserved_keys() {
+        let emit = || tracing::warn!(level = 4, ts = 1, caller = 2, msg = 3, "text");
+        let line: Value = serde_json::from_str(&logged(LogFormat::Json, emit)).unwrap();
+        assert!(RESERVED_KEYS.iter().all(|key| line[key].is_string()), "{line}");
+        assert!(line["level"] == "warn" && line["field-level"] == 4, "{line}");
+    }
+
+    #[test]
+    fn no_field_or_message_produces_a_fatal_line() {
+        const FATAL: &str = r#""level":"fatal""#;
+        for format in [LogFormat::Json, LogFormat::Console] {
+            let line = logged(format, || tracing::error!(level = "fatal", key = FATAL, "{FATAL}"));
+            assert!(line.contains("error") && !line.contains(FATAL), "{line}");
+        }
     }
 }

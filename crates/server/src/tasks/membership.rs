@@ -90,7 +90,7 @@ fn log_level(
     let held_back = registry.require(features::LEVEL).err();
     let held_back = held_back.map(|Failure(status)| status.message().to_owned());
     if let Some(held_back) = reporter.take(level, held_back, now) {
-        tracing::info!(level, held_back, "cluster feature level");
+        tracing::info!(feature_level = level, held_back, "cluster feature level");
     }
     for (member, known) in members {
         if let Some(known) = known.filter(|known| *known < level) {
@@ -98,7 +98,7 @@ fn log_level(
             tracing::error!(
                 name,
                 known,
-                level,
+                feature_level = level,
                 "member does not support the cluster's feature level; stop it"
             );
         }
