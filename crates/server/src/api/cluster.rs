@@ -56,7 +56,11 @@ pub(crate) async fn member_add(
     .await?;
     tracing::info!(id = %format_args!("{:x}", newcomer.id), peer_urls = ?newcomer.peer_urls,
         "added member as a learner");
-    Ok(added(service, &newcomer, &members))
+    let mut response = added(service, &newcomer, &members);
+    // The response reports the requested role. etcdctl prints it, and scripts match that output.
+    let listed = response.members.iter_mut().filter(|member| member.id == newcomer.id);
+    listed.chain(&mut response.member).for_each(|member| member.is_learner = is_learner);
+    Ok(response)
 }
 
 /// `kontikipb.Cluster.MemberReplace`: adds a server that atomically replaces a member once it has

@@ -76,7 +76,8 @@ fn an_unreachable_server_stays_a_learner() {
         let added = add(&mut client, &[&url], false).await.unwrap();
         let member = added.member.unwrap();
         assert_eq!((member.name.as_str(), &member.peer_ur_ls), ("", &vec![url]));
-        assert!(member.is_learner && member.client_ur_ls.is_empty() && member.id != 0);
+        assert!(!member.is_learner && member.client_ur_ls.is_empty() && member.id != 0);
+        assert!(list(&mut client).await.iter().any(|it| it.id == member.id && it.is_learner));
         assert_eq!(added.members.len(), 2);
         assert_eq!(added.header.unwrap().revision, 0, "as in etcd");
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
