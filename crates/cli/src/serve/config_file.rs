@@ -2,13 +2,11 @@
 //!
 //! As in etcd, a server with a configuration file ignores other flags and environment variables.
 
-use std::{fmt, fs, path::Path};
+mod yaml;
 
-use serde::{
-    Deserialize, Deserializer,
-    de::{MapAccess, Visitor},
-};
-use yaml_serde::Value;
+use std::{fs, path::Path};
+
+use yaml::Node;
 
 use crate::text_file;
 
@@ -31,69 +29,26 @@ const RENAMED: [(&str, &str); 4] = [
     ("peer-allowed-hostname", "peer-cert-allowed-hostname"),
 ];
 
-/// A YAML mapping in file order. Go accepts duplicate keys, which `yaml_serde::Mapping` rejects.
-#[derive(Default)]
-struct Entries(Vec<(Value, Value)>);
-
-impl<'de> Deserialize<'de> for Entries {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_map(Self::default())
-    }
-}
-
-impl<'de> Visitor<'de> for Entries {
-    type Value = Self;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a mapping")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        while let Some((name, value)) = map.next_entry()? {
-            self.0.retain(|(earlier, _)| *earlier != name);
-            self.0.push((name, value));
-        }
-        Ok(self)
-    }
-}
-
-/// Reads all settings of the file that have a value.
-pub(super) fn read(path: &Path) -> Result<Settings, String> {
+/// Reads all settings of the file that have a value. `is_flag` tells whether a name is known.
+pub(super) fn read(path: &Path, is_flag: &dyn Fn(&str) -> bool) -> Result<Settings, String> {
     let wrong = |why: String| format!("--config-file {}: {why}", path.display());
     let bytes = fs::read(path).map_err(|error| wrong(error.to_string()))?;
-    text_file::decode(&bytes).and_then(|text| parse(&text)).map_err(wrong)
+    text_file::decode(&bytes).and_then(|text| parse(&text, is_flag)).map_err(wrong)
 }
 
-fn parse(text: &str) -> Result<Settings, String> {
-    let parsed: Option<Entries> = yaml_serde::from_str(text).map_err(|error| {
-        let tab = text.lines().position(|line| line.trim_start_matches(' ').starts_with('\t'));
-        match tab {
-            Some(line) => format!("line {} is indented with a tab; YAML requires spaces", line + 1),
-            None => format!("invalid YAML; expected NAME: VALUE on each line: {error}"),
-        }
-    })?;
+fn parse(text: &str, is_flag: &dyn Fn(&str) -> bool) -> Result<Settings, String> {
     let mut settings = Vec::new();
-    for (name, value) in parsed.unwrap_or_default().0 {
-        let name = text_of(&name)?.to_lowercase(); // Go matches keys in any case
-        let group = GROUPS.iter().find(|(group, _)| *group == name);
-        match (group, value) {
-            (Some((_, prefix)), Value::Mapping(members)) => {
-                // Only the client settings of discovery are nested further.
-                let members = members.iter().flat_map(|(member, value)| match value {
-                    Value::Mapping(nested) => nested.iter().collect(),
-                    _ => vec![(member, value)],
-                });
-                for (member, value) in members.filter(|(_, value)| !value.is_mapping()) {
-                    let name = format!("{prefix}{}", text_of(member)?.to_lowercase());
-                    let renamed = RENAMED.iter().find(|(of, _)| *of == name).map(|it| it.1);
-                    settings.push((renamed.map_or(name, str::to_owned), text_of(value)?));
-                }
-            }
-            (_, value) => {
-                let value = text_of(&value).map_err(|why| format!("{name}: {why}"))?;
-                settings.push((name, value));
-            }
-        }
+    for (name, value) in top_level(text)?.into_iter().flat_map(flatten_group) {
+        let is_known = is_flag(&name)
+            || GROUPS.iter().any(|(group, _)| *group == name)
+            || RENAMED.iter().any(|(_, flag)| *flag == name);
+        let text = match value.text() {
+            Some(text) => text,
+            None if is_known => return Err(format!("{name}: expected a string, number or list")),
+            // An unknown key often holds an anchor. The caller warns about it by name.
+            None => "{}".to_owned(),
+        };
+        settings.push((name, text));
     }
     settings.retain(|(_, value)| !value.is_empty());
     // Ignoring this setting would admit clients that it was meant to exclude.
@@ -107,24 +62,71 @@ fn parse(text: &str) -> Result<Settings, String> {
     Ok(settings)
 }
 
-/// Converts a value to the syntax of its flag. A list is joined by commas.
-fn text_of(value: &Value) -> Result<String, String> {
-    match value {
-        Value::Null => Ok(String::new()),
-        Value::Bool(is_so) => Ok(is_so.to_string()),
-        Value::Number(number) => Ok(number.to_string()),
-        Value::String(text) => Ok(text.clone()),
-        Value::Sequence(items) => {
-            let items: Result<Vec<_>, _> = items.iter().map(text_of).collect();
-            Ok(items?.join(","))
+fn top_level(text: &str) -> Result<Vec<(String, Node)>, String> {
+    const INVALID: &str = "invalid YAML; expected NAME: VALUE on each line";
+    match Node::of_first_document(text) {
+        Ok(Node::Mapping(entries)) => Ok(entries),
+        Ok(Node::Scalar(text)) if text.is_empty() => Ok(Vec::new()),
+        Ok(_) => Err(INVALID.to_owned()),
+        Err(error) => {
+            let tab = text.lines().position(|line| line.trim_start_matches(' ').starts_with('\t'));
+            Err(match tab {
+                Some(at) => format!("line {} is indented with a tab; YAML requires spaces", at + 1),
+                None => format!("{INVALID}: {error}"),
+            })
         }
-        _ => Err("expected a string, number or list".to_owned()),
     }
+}
+
+/// Returns the flag names and values of a top-level entry. Go matches keys in any case.
+fn flatten_group((name, value): (String, Node)) -> Vec<(String, Node)> {
+    let name = name.to_lowercase();
+    let (prefix, members) = match (GROUPS.iter().find(|(group, _)| *group == name), value) {
+        (Some((_, prefix)), Node::Mapping(members)) => (*prefix, members),
+        (_, value) => return vec![(name, value)],
+    };
+    // Only the client settings of discovery are nested further.
+    let members = members.into_iter().flat_map(|member| match member {
+        (_, Node::Mapping(mut nested)) if prefix == "discovery-" => {
+            nested.retain(|(_, value)| !matches!(value, Node::Mapping(_)));
+            nested
+        }
+        other => vec![other],
+    });
+    let flags = members.map(|(member, value)| {
+        let name = format!("{prefix}{}", member.to_lowercase());
+        let renamed = RENAMED.iter().find(|(of, _)| *of == name).map(|it| it.1);
+        (renamed.map_or(name, str::to_owned), value)
+    });
+    flags.collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse(text: &str) -> Result<Settings, String> {
+        super::parse(text, &|name| !name.starts_with("x-"))
+    }
+
+    #[test]
+    fn yaml_features_are_resolved_as_in_go() {
+        for (text, expected) in [
+            ("name: a\n---\n", "name=a"),
+            ("---\nname: a\n---\nname: b\n", "name=a"),
+            ("name: a\n<<: {name: b, cors: c}\ncors: d\n", "name=b cors=d"),
+            ("<<: [{name: a}, {name: b, cors: c}]\n", "cors=c name=a"),
+            ("x-a: &a {name: n}\nx-b: [{c: d}]\n<<: *a\n", "x-a={} x-b={} name=n"),
+            ("peer-transport-security: {key-file: a, key-file: b}\n", "peer-key-file=b"),
+            ("peer-transport-security: {<<: {key-file: a}}\n", "peer-key-file=a"),
+            ("client-transport-security: {x-old: {key-file: a}}\n", "x-old={}"),
+            ("discovery-config: {client: {endpoints: [a]}}\n", "discovery-endpoints=a"),
+        ] {
+            let settings = parse(text).unwrap().into_iter();
+            let parsed: Vec<_> = settings.map(|(name, value)| format!("{name}={value}")).collect();
+            assert_eq!(parsed.join(" "), expected, "{text:?}");
+        }
+    }
 
     #[test]
     fn an_etcd_config_file_is_parsed() {
@@ -171,6 +173,7 @@ mod tests {
             ),
             ("just words\n", "NAME: VALUE"),
             ("name=n1\ndata-dir=x\n", "NAME: VALUE"),
+            ("<<: a\n", "`<<` must be a mapping"),
             ("name: {a: b}\n", "name: expected a string"),
             ("client-transport-security:\n  allowed-cn: [a]\n", "allowed-cn is not supported"),
         ] {

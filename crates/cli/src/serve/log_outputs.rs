@@ -5,17 +5,25 @@
 //! if it cannot create or list the directory.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File, OpenOptions},
     io::{self, Write},
     os::unix::{fs::OpenOptionsExt as _, net::UnixDatagram},
     path::{Path, PathBuf},
+    thread::{self, JoinHandle},
     time::{Duration, SystemTime},
 };
 
+use flate2::{Compression, write::GzEncoder};
 use serde::Deserialize;
+use serde_json::{Map, Value};
+
+use crate::platform;
 
 const JOURNAL: &str = "systemd/journal";
 const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
+
+const GZIP_SUFFIX: &str = ".gz";
 
 const MIB: u64 = 1 << 20;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -31,11 +39,17 @@ pub(super) struct Rotation {
     maxage: u32,
     /// The maximum number of rotated files.
     maxbackups: usize,
+    /// Whether rotated files are compressed with gzip.
+    compress: bool,
 }
 
 impl Rotation {
     pub(super) fn parse(json: &str) -> Result<Self, String> {
-        let rotation: Self = serde_json::from_str(json).map_err(|error| error.to_string())?;
+        let fields: Map<_, _> = serde_json::from_str(json).map_err(|error| error.to_string())?;
+        // Go matches keys in any case, and skips null values.
+        let fields = fields.into_iter().filter(|(_, value)| !value.is_null());
+        let fields: Value = fields.map(|(name, value)| (name.to_lowercase(), value)).collect();
+        let rotation = Self::deserialize(fields).map_err(|error| error.to_string())?;
         Ok(Self { maxsize: if rotation.maxsize == 0 { 100 } else { rotation.maxsize }, ..rotation })
     }
 }
@@ -129,31 +143,46 @@ struct LogFile {
     file: File,
     bytes: u64,
     rotation: Option<Rotation>,
+    /// Compresses and removes rotated files. Lines would be dropped if the writer did this.
+    cleanup: Option<JoinHandle<()>>,
 }
 
 impl LogFile {
     fn open(path: PathBuf, rotation: Option<Rotation>) -> io::Result<Self> {
         let file = append_to(&path)?;
         let bytes = file.metadata()?.len();
-        Ok(Self { path, file, bytes, rotation })
+        Ok(Self { path, file, bytes, rotation, cleanup: None })
     }
 
     fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
         let length = line.len() as u64;
         if let Some(rotation) = self.rotation
             && 0 < self.bytes
-            && rotation.maxsize * MIB < self.bytes + length
+            && rotation.maxsize.saturating_mul(MIB) < self.bytes + length
         {
+            self.wait_for_cleanup();
             // If the rename fails, the current file keeps growing.
             if fs::rename(&self.path, backup(&self.path, SystemTime::now())).is_ok() {
                 self.file = append_to(&self.path)?;
                 self.bytes = 0;
             }
-            remove_old(&self.path, rotation);
+            let (path, thread) = (self.path.clone(), thread::Builder::new());
+            // If the thread cannot start, the next rotation cleans up.
+            self.cleanup = thread.spawn(move || clean_up(&path, rotation)).ok();
         }
         self.file.write_all(line)?;
         self.bytes += length;
         Ok(())
+    }
+
+    fn wait_for_cleanup(&mut self) {
+        drop(self.cleanup.take().map(JoinHandle::join));
+    }
+}
+
+impl Drop for LogFile {
+    fn drop(&mut self) {
+        self.wait_for_cleanup();
     }
 }
 
@@ -178,8 +207,8 @@ fn parts(path: &Path) -> (String, String) {
     (text(path.file_stem()), extension)
 }
 
-/// Removes the rotated files that exceed the count or age limit.
-fn remove_old(path: &Path, Rotation { maxage, maxbackups, .. }: Rotation) {
+/// Removes the rotated files that exceed the count or age limit, and compresses the others.
+fn clean_up(path: &Path, Rotation { maxage, maxbackups, compress, .. }: Rotation) {
     let (stem, extension) = parts(path);
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let is_backup = |name: &str| {
@@ -191,17 +220,38 @@ fn remove_old(path: &Path, Rotation { maxage, maxbackups, .. }: Rotation) {
     };
     let Ok(entries) = fs::read_dir(dir) else { return };
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-    let mut backups: Vec<String> = names.filter(|name| is_backup(name)).collect();
-    backups.sort_unstable_by(|a, b| b.cmp(a)); // the newest first
-    for (at, name) in backups.iter().enumerate() {
-        let path = dir.join(name);
-        let age = fs::metadata(&path).and_then(|found| found.modified()).map(|at| at.elapsed());
+    // An interrupted compression leaves both forms of a file, which count as one.
+    let names = names.map(|name| match name.strip_suffix(GZIP_SUFFIX) {
+        Some(plain) if is_backup(plain) => plain.to_owned(),
+        _ => name,
+    });
+    let backups: BTreeSet<String> = names.filter(|name| is_backup(name)).collect();
+    let newest_first = backups.iter().rev();
+    for (at, name) in newest_first.enumerate() {
+        let (plain, packed) = (dir.join(name), dir.join(format!("{name}{GZIP_SUFFIX}")));
+        let found = fs::metadata(&plain).or_else(|_| fs::metadata(&packed));
+        let age = found.and_then(|found| found.modified()).map(|at| at.elapsed());
         let is_old = maxage != 0 && matches!(age, Ok(Ok(age)) if DAY * maxage < age);
         if is_old || (maxbackups != 0 && maxbackups <= at) {
-            // Another process may have removed it already.
-            drop(fs::remove_file(path));
+            // Usually only one of them exists.
+            drop([plain, packed].map(fs::remove_file));
+        } else if compress && plain.exists() {
+            // After a failure, the next rotation retries.
+            drop(gzip(&plain, &packed));
         }
     }
+}
+
+/// Replaces `plain` with `packed`, which keeps its modification time for the age limit.
+fn gzip(plain: &Path, packed: &Path) -> io::Result<()> {
+    let (mut source, target) = (File::open(plain)?, append_to(packed)?);
+    target.set_len(0)?;
+    let mut encoder = GzEncoder::new(target, Compression::default());
+    io::copy(&mut source, &mut encoder)?;
+    let target = encoder.finish()?;
+    target.set_modified(source.metadata()?.modified()?)?;
+    platform::sync_file(&target)?;
+    fs::remove_file(plain)
 }
 
 #[cfg(test)]
@@ -222,9 +272,27 @@ mod tests {
             let before = SystemTime::now();
             while backup(&path, before) == backup(&path, SystemTime::now()) {}
         }
+        drop(outputs);
         let count = fs::read_dir(dir.path()).unwrap().count();
         assert_eq!(count, 3, "expected two rotated files and the current one");
         assert_eq!(fs::metadata(&path).unwrap().len(), line.len() as u64);
+    }
+
+    #[test]
+    fn rotated_files_are_compressed_and_counted_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |suffix: &str| dir.path().join(format!("server-000000000000{suffix}"));
+        // The compression of the third file was interrupted.
+        for suffix in ["1.log.gz", "2.log", "3.log", "3.log.gz"] {
+            fs::write(file(suffix), suffix).unwrap();
+        }
+        let rotation = Rotation::parse(r#"{"MaxBackups": 2, "Compress": true, "maxage": null}"#);
+        clean_up(&dir.path().join("server.log"), rotation.unwrap());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
+        for suffix in ["2.log", "3.log"] {
+            let packed = File::open(file(&format!("{suffix}.gz"))).unwrap();
+            assert_eq!(io::read_to_string(flate2::read::GzDecoder::new(packed)).unwrap(), suffix);
+        }
     }
 
     #[test]

@@ -1,6 +1,9 @@
 //! `kontiki preflight`: reports how this binary, run as `etcd`, would treat a configuration. It
 //! reads files, but writes nothing and opens no connection.
 
+mod env_file;
+mod manifest;
+
 use std::{
     ffi::{OsStr, OsString},
     fs, io,
@@ -11,10 +14,9 @@ use std::{
 use clap::{Args, Command, FromArgMatches as _};
 use kontiki_server::{Server, ServerConfig, ServerOptions};
 use tracing::Level;
-use yaml_serde::Value;
 
 use super::{
-    ServeArgs,
+    ServeArgs, config_file,
     settings::{Setting, Settings, Variables, environment},
 };
 use crate::{
@@ -26,6 +28,9 @@ use crate::{
 const EXAMPLES: &str = "\
 Run it on the member's host, because it reads the certificates and keys. ETCD_* variables in the
 environment are included. The exit code is 1 if any setting would be rejected.
+
+A StatefulSet is checked as its first Pod. A setting that depends on a value known only at run time,
+such as $(POD_IP), is skipped with a warning unless the environment or --env-file sets the variable.
 
 Examples:
   kontiki preflight --env-file /etc/etcd.env
@@ -40,11 +45,11 @@ const PEER_FLAGS: [&str; 4] =
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct PreflightArgs {
-    /// File with NAME=VALUE lines, such as a systemd EnvironmentFile
+    /// File with NAME=VALUE lines, such as a systemd EnvironmentFile; DAEMON_ARGS adds flags
     #[arg(long, value_name = "FILE")]
     env_file: Option<PathBuf>,
 
-    /// Kubernetes pod manifest whose first container runs etcd
+    /// Kubernetes manifest with a Pod, StatefulSet, Deployment or DaemonSet that runs etcd
     #[arg(long, value_name = "FILE")]
     manifest: Option<PathBuf>,
 
@@ -59,63 +64,97 @@ struct Report {
     differences: Vec<String>,
 }
 
+/// The configuration that was read from files.
+#[derive(Debug, Default)]
+struct Input {
+    flags: Vec<OsString>,
+    variables: Variables,
+    /// The parts that could not be checked.
+    warnings: Vec<String>,
+    /// The program that a container runs instead of etcd, such as a shell.
+    wrapper: Option<String>,
+}
+
+impl Input {
+    /// Adds the file at `path`. `parse` also receives the variables that are known so far.
+    fn read(
+        &mut self,
+        path: &Path,
+        parse: fn(&str, &Variables) -> Result<Self, String>,
+    ) -> Result<(), Failure> {
+        let bytes = fs::read(path).map_err(|error| error.to_string());
+        let parsed = bytes.and_then(|bytes| parse(&text_file::decode(&bytes)?, &self.variables));
+        let file = parsed.map_err(|why| Failure::usage(format!("{}: {why}", path.display())))?;
+        if file.flags.is_empty() && file.variables.is_empty() && file.wrapper.is_none() {
+            self.warnings.push(no_settings(path));
+        }
+        self.flags.extend(file.flags);
+        self.variables.extend(file.variables);
+        self.warnings.extend(file.warnings);
+        self.wrapper = file.wrapper;
+        Ok(())
+    }
+}
+
 pub(crate) fn preflight(args: &PreflightArgs, stdout: &mut dyn io::Write) -> Result<(), Failure> {
-    let (mut flags, mut variables) = (Vec::new(), environment());
+    let mut input = Input { variables: environment(), ..Input::default() };
     if let Some(path) = &args.env_file {
-        variables.extend(read(path, parse_env_file)?);
+        input.read(path, |text, _| env_file::parse(text))?;
     }
     if let Some(path) = &args.manifest {
-        let (command, env) = read(path, parse_manifest)?;
-        flags = command;
-        variables.extend(env);
+        input.read(path, manifest::parse)?;
     }
-    flags.extend(args.flags.iter().cloned());
-    if flags.first().is_some_and(|first| Path::new(first).file_name() == Some(OsStr::new("etcd"))) {
-        flags.remove(0);
+    let Input { mut flags, variables, mut warnings, wrapper } = input;
+    if let Some(program) = wrapper.filter(|_| args.flags.is_empty()) {
+        return Err(Failure::usage(format!(
+            "cannot read etcd's flags from the manifest: the container runs {program}; append `-- \
+             etcd` and the flags that it passes to etcd"
+        )));
     }
-    let settings = Settings::gather(Program::Etcd, &flags, &variables).map_err(Failure::new)?;
+    let has_program = args.flags.first().is_some_and(|first| Path::new(first).ends_with("etcd"));
+    flags.extend(args.flags.iter().skip(has_program.into()).cloned());
+    let mut settings = Settings::gather(Program::Etcd, &flags, &variables).map_err(Failure::new)?;
+    if let Some(path) = settings.value("config-file").map(Path::new)
+        && config_file::read(path, &|_| false).is_ok_and(|settings| settings.is_empty())
+    {
+        warnings.push(no_settings(path));
+    }
+    if args.manifest.is_some() {
+        warnings.extend(skip_unresolved(&mut settings));
+    }
     let Report { rejected, differences } = check(settings);
-    for (label, lines) in [("rejected", &rejected), ("differs", &differences)] {
+    for (label, lines) in
+        [("warning", &warnings), ("rejected", &rejected), ("differs", &differences)]
+    {
         lines.iter().try_for_each(|line| writeln!(stdout, "{label}: {line}"))?;
     }
     writeln!(stdout, "{} rejected, {} different", rejected.len(), differences.len())?;
     if rejected.is_empty() { Ok(()) } else { Err(Failure::reported()) }
 }
 
-fn read<T>(path: &Path, parse: fn(&str) -> Result<T, String>) -> Result<T, Failure> {
-    let bytes = fs::read(path).map_err(|error| error.to_string());
-    let parsed = bytes.and_then(|bytes| parse(&text_file::decode(&bytes)?));
-    parsed.map_err(|why| Failure::usage(format!("{}: {why}", path.display())))
+fn no_settings(path: &Path) -> String {
+    format!("{} contains no settings; check that it is the file that etcd uses", path.display())
 }
 
-fn parse_env_file(text: &str) -> Result<Variables, String> {
-    let text = text.replace("\r\n", "\n").replace("\\\n", "");
-    let lines =
-        text.lines().map(str::trim).filter(|it| !it.is_empty() && !it.starts_with(['#', ';']));
-    lines
-        .map(|line| {
-            let assignment = line.strip_prefix("export ").unwrap_or(line).split_once('=');
-            let (name, value) = assignment.ok_or("expected NAME=VALUE on each line")?;
-            let value = value.trim();
-            let unquoted =
-                ['"', '\''].iter().find_map(|it| value.strip_prefix(*it)?.strip_suffix(*it));
-            Ok((name.trim().to_owned(), unquoted.unwrap_or(value).into()))
-        })
-        .collect()
-}
-
-/// Returns the command line and the literal variables of the first container.
-fn parse_manifest(text: &str) -> Result<(Vec<OsString>, Variables), String> {
-    let pod: Value = yaml_serde::from_str(text).map_err(|error| error.to_string())?;
-    let container = &pod["spec"]["containers"][0];
-    if container.is_null() {
-        return Err("expected a pod with spec.containers".to_owned());
-    }
-    let list = |name: &str| container[name].as_sequence().into_iter().flatten();
-    let command = list("command").chain(list("args")).filter_map(Value::as_str).map(OsString::from);
-    let variables = list("env")
-        .filter_map(|it| Some((it["name"].as_str()?.to_owned(), it["value"].as_str()?.into())));
-    Ok((command.collect(), variables.collect()))
+/// Removes the settings that still contain a `$(NAME)` reference, and those that must agree with
+/// them. Returns a warning for each.
+fn skip_unresolved(settings: &mut Settings) -> Vec<String> {
+    let reference = |setting: &Setting| {
+        let argument = setting.argument().into_string().ok()?;
+        Some(argument.split_once("$(")?.1.split_once(')')?.0.to_owned())
+    };
+    let is_identity = |it: &Setting| it.flag == "name" || PEER_FLAGS.contains(&it.flag.as_str());
+    let of_identity = settings.known.iter().filter(|it| is_identity(it)).find_map(reference);
+    let mut warnings = Vec::new();
+    settings.known.retain(|setting| {
+        let name =
+            reference(setting).or_else(|| of_identity.clone().filter(|_| is_identity(setting)));
+        warnings.extend(name.as_ref().map(|name| {
+            format!("--{} was not checked; set the variable {name} to check it", setting.flag)
+        }));
+        name.is_none()
+    });
+    warnings
 }
 
 fn check(mut settings: Settings) -> Report {

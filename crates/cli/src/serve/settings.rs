@@ -87,7 +87,7 @@ impl Settings {
             settings.known.retain(|setting| OF_SUPERVISOR.contains(&setting.flag.as_str()));
             settings.unknown.retain(|arg| arg == "--help" || arg == "-h");
             settings.warnings.clear();
-            for (name, value) in config_file::read(&path)? {
+            for (name, value) in config_file::read(&path, &|it| find(&command, it).is_some())? {
                 match find(&command, &name).filter(|_| name != "config-file") {
                     Some(flag) => {
                         settings.add(flag, &name, format!("--{name}"), Some(value.into()));
