@@ -43,6 +43,11 @@ impl Failure {
         Self::with_code(u8::try_from(128 + signal).unwrap_or(1))
     }
 
+    /// Keeps the exit code and replaces the message.
+    pub(crate) fn with_message(self, message: impl fmt::Display) -> Self {
+        Self { message: Some(message.to_string()), code: self.code }
+    }
+
     /// Keeps the exit code and drops the message, once it has been reported.
     pub(crate) fn into_reported(self) -> Self {
         Self { message: None, code: self.code }

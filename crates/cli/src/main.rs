@@ -3,6 +3,7 @@
 mod arguments;
 mod bench;
 mod client;
+mod completion;
 mod dev;
 mod duration;
 mod failure;
@@ -28,7 +29,7 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{FromArgMatches as _, Parser, Subcommand};
 use mimalloc::MiMalloc;
 
 use client::{ClientCommand, Etcdutl};
@@ -80,6 +81,8 @@ enum Command {
     Sim(sim::SimArgs),
     /// Force a new cluster from one surviving member after quorum loss (may lose data)
     Rebuild(rebuild::RebuildArgs),
+    /// Print a shell completion script
+    Completion(completion::CompletionArgs),
     /// Print the version and build commit
     Version,
     #[command(name = job::launcher::SUBCOMMAND, hide = true)]
@@ -105,10 +108,7 @@ fn main() -> ExitCode {
 fn parse_and_run() -> Result<(), Failure> {
     let program = Program::current();
     let given: Vec<OsString> = env::args_os().skip(1).collect();
-    let root = match program {
-        Program::Etcdutl => Etcdutl::command(),
-        _ => program.describe(Cli::command()),
-    };
+    let root = program.command();
     let mut args = arguments::normalized(program, &root, given, &|name| env::var_os(name));
     let mut stdout = io::stdout();
     if let Some(text) = program.builtin(&args)? {
@@ -157,6 +157,7 @@ fn run(command: Command) -> Result<(), Failure> {
         }
         Command::Launcher(args) => job::launcher::run(&args),
         Command::Watchdog => one_thread()?.block_on(job::watchdog::run()),
+        Command::Completion(args) => completion::run(&args, &mut stdout),
         Command::Version => Ok(writeln!(stdout, "kontiki {VERSION}")?),
         Command::Client(command) => {
             one_thread()?.block_on(command.run(&mut stdout))?;

@@ -8,10 +8,14 @@ use std::{
     sync::LazyLock,
 };
 
-use clap::{Args as _, Command};
+use clap::{Args as _, Command, CommandFactory as _};
 use kontiki_server::API_VERSION;
 
-use crate::{VERSION, client::ClientArgs, failure::Failure};
+use crate::{
+    Cli, VERSION,
+    client::{ClientArgs, Etcdutl},
+    failure::Failure,
+};
 
 /// The commands that are omitted from the help of `etcdctl`.
 const NOT_IN_ETCDCTL: [&str; 8] =
@@ -50,8 +54,9 @@ impl Program {
         format!("{member}.{}", if self == Self::Kontiki { "kontiki" } else { "etcd" }).into()
     }
 
-    /// Adapts the help and usage messages of the `kontiki` command to this name.
-    pub(crate) fn describe(self, root: Command) -> Command {
+    /// The commands, flags and help under this name.
+    pub(crate) fn command(self) -> Command {
+        let root = if self == Self::Etcdutl { Etcdutl::command() } else { Cli::command() };
         let root = root.bin_name(self.name());
         match self {
             Self::Etcd => {

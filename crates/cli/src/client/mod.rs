@@ -53,8 +53,8 @@ pub(crate) struct ClientArgs {
     #[arg(long, global = true)]
     hex: bool,
 
-    /// Connection timeout
-    #[arg(long, global = true, value_name = "TIME", default_value = "2s", value_parser = duration::parse)]
+    /// Connection timeout; 0 disables it
+    #[arg(long, global = true, value_name = "TIME", default_value = "2s", value_parser = parse_limit)]
     dial_timeout: Duration,
 
     /// Request timeout
@@ -81,6 +81,12 @@ pub(crate) struct ClientArgs {
 
     #[command(flatten)]
     transport: TransportArgs,
+}
+
+/// Parses a timeout for which zero means no limit.
+fn parse_limit(text: &str) -> Result<Duration, String> {
+    const UNLIMITED: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+    duration::parse(text).map(|limit| if limit.is_zero() { UNLIMITED } else { limit })
 }
 
 impl ClientArgs {

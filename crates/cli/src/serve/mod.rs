@@ -38,7 +38,7 @@ use crate::{
 pub(crate) use args::ServeArgs;
 pub(crate) use preflight::{PreflightArgs, preflight};
 pub(crate) use settings::{Settings, environment};
-pub(crate) use values::parse_bool;
+pub(crate) use values::{parse_bool, parse_integer};
 
 /// Runs a server until it shuts down gracefully or fails.
 pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {

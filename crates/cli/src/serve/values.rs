@@ -63,7 +63,7 @@ fn parse_yaml_bool(text: &str) -> Option<bool> {
 
 /// Parses an integer like `strconv.ParseInt` with base 0. Also accepts a whole number in floating
 /// point notation, which Helm produces for large values.
-fn parse_integer(text: &str, has_octal: bool) -> Option<i128> {
+pub(crate) fn parse_integer(text: &str, has_octal: bool) -> Option<i128> {
     let text = text.replace('_', "").to_ascii_lowercase();
     let digits = text.strip_prefix(['+', '-']).unwrap_or(&text);
     let magnitude = match digits.split_at_checked(2) {

@@ -31,6 +31,7 @@ mod cluster;
 mod commands;
 mod dev;
 mod drop_in;
+mod etcd_tools;
 mod failing_disk;
 mod flags;
 mod full_cluster;

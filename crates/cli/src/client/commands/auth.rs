@@ -1,6 +1,6 @@
 //! The `user`, `role` and `auth` commands, with etcdctl's output.
 
-use std::io::{self, BufRead as _};
+use std::io::{self, BufRead as _, Write as _};
 
 use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use console::Term;
@@ -154,9 +154,30 @@ struct Prompt {
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "true", default_missing_value = "true")]
     interactive: bool,
+
+    /// Accept an empty password; set when run as `etcdctl`, except for a password typed at the
+    /// prompt
+    #[arg(long)]
+    allow_empty_password: bool,
 }
 
 impl Prompt {
+    /// Returns the password that was given, or reads one. An empty password is usually a script
+    /// error, so it is rejected with `advice` unless it is allowed.
+    fn password(&self, user: &str, given: Option<String>, advice: &str) -> Result<String, Failure> {
+        let is_scripted = given.is_some() || !self.interactive;
+        let is_allowed =
+            self.allow_empty_password || (is_scripted && Program::current() == Program::Etcdctl);
+        let password = given.map_or_else(|| self.read(user), Ok)?;
+        if password.is_empty() {
+            if !is_allowed {
+                return Err(Failure::new(format!("the password must not be empty; {advice}")));
+            }
+            drop(writeln!(io::stderr(), "Warning: the password of {} is empty", visible(user)));
+        }
+        Ok(password)
+    }
+
     fn read(&self, user: &str) -> Result<String, Failure> {
         if self.interactive { prompt_password(user, true) } else { read_line() }
     }
@@ -230,14 +251,6 @@ fn name_and_password(name: String) -> (String, Option<String>) {
     }
 }
 
-/// An empty password is usually a script error, and would let anyone log in.
-fn not_empty(password: String, advice: &str) -> Result<String, Failure> {
-    if password.is_empty() {
-        return Err(Failure::new(format!("the password must not be empty; {advice}")));
-    }
-    Ok(password)
-}
-
 const ADD_ADVICE: &str = "pass it with --new-user-password or on stdin, or use --no-password for \
      a user that authenticates with a certificate";
 
@@ -292,14 +305,15 @@ pub(super) async fn user(
     let mut server = client.connect().await?;
     let answer = match args.action {
         UserAction::Add { name, new_user_password, no_password, prompt } => {
-            // In etcdctl, these flags let the name contain a colon.
-            let is_verbatim = Program::current() == Program::Etcdctl
-                && (no_password || new_user_password.is_some());
+            // In etcdctl, an empty flag is unset, and these flags let the name contain a colon.
+            let is_etcdctl = Program::current() == Program::Etcdctl;
+            let new_user_password = new_user_password.filter(|it| !is_etcdctl || !it.is_empty());
+            let is_verbatim = is_etcdctl && (no_password || new_user_password.is_some());
             let (name, given) = if is_verbatim { (name, None) } else { name_and_password(name) };
-            let password = match given.or(new_user_password) {
-                _ if no_password => String::new(),
-                Some(password) => not_empty(password, ADD_ADVICE)?,
-                None => not_empty(prompt.read(&name)?, ADD_ADVICE)?,
+            let password = if no_password {
+                String::new()
+            } else {
+                prompt.password(&name, given.or(new_user_password), ADD_ADVICE)?
             };
             let add = pb::AuthUserAddRequest {
                 name: name.clone(),
@@ -324,8 +338,7 @@ pub(super) async fn user(
         UserAction::Passwd { name, prompt } => {
             let is_verbatim = Program::current() == Program::Etcdctl;
             let (name, given) = if is_verbatim { (name, None) } else { name_and_password(name) };
-            let password = given.map_or_else(|| prompt.read(&name), Ok)?;
-            let password = not_empty(password, PASSWD_ADVICE)?;
+            let password = prompt.password(&name, given, PASSWD_ADVICE)?;
             let hashed_password = String::new();
             let change = pb::AuthUserChangePasswordRequest { name, password, hashed_password };
             let done = client.with_timeout(server.user_change_password(change)).await?;

@@ -7,6 +7,7 @@ use clap::{Parser, Subcommand};
 use super::snapshot::{HashArgs, Offline};
 use crate::{
     client::{Format, output::Output},
+    completion::{self, CompletionArgs},
     duration,
     failure::Failure,
 };
@@ -40,6 +41,8 @@ enum Command {
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
     },
+    /// Print a shell completion script
+    Completion(CompletionArgs),
 }
 
 impl Etcdutl {
@@ -47,6 +50,7 @@ impl Etcdutl {
         let output = Output { stdout, format: self.write_out, hex: false };
         match self.command {
             Command::Snapshot(command) => command.run(output),
+            Command::Completion(args) => completion::run(&args, output.stdout),
             Command::Hashkv(args) => Offline::Hashkv(args).run(output),
             Command::Defrag { data_dir } if data_dir.join("member/store").is_dir() => Ok(()),
             Command::Defrag { data_dir } => Err(Failure::new(format!(

@@ -13,7 +13,7 @@ use kontiki_server::proto::{etcdserverpb as pb, v3electionpb as election, v3lock
 use tonic::Status;
 
 use super::session::{Interrupted, Session};
-use crate::{client::ClientArgs, failure::Failure, job::Job};
+use crate::{client::ClientArgs, failure::Failure, job::Job, program::Program};
 
 pub(super) const LOCK_EXAMPLES: &str = "\
 Examples:
@@ -101,7 +101,15 @@ async fn run_command(
     };
     match status.code() {
         Some(0) => Ok(()),
-        Some(code) => Err(Failure::with_code(u8::try_from(code).unwrap_or(1))),
+        Some(code) => {
+            let failure = Failure::with_code(u8::try_from(code).unwrap_or(1));
+            let is_etcdctl = Program::current() == Program::Etcdctl;
+            Err(if is_etcdctl {
+                failure.with_message(format!("exit status {code}"))
+            } else {
+                failure
+            })
+        }
         None => Err(Failure::signalled(status.signal().unwrap_or_default())),
     }
 }

@@ -120,6 +120,11 @@ pub(crate) struct MoveLeaderArgs {
     /// Name or ID of the new leader
     #[arg(value_name = "NAME|ID")]
     to: String,
+
+    /// Fail if the leader is not in --endpoints, instead of finding it through the member list;
+    /// always set when run as `etcdctl`
+    #[arg(long)]
+    endpoints_only: bool,
 }
 
 pub(super) async fn members(
@@ -134,7 +139,7 @@ pub(super) async fn members(
         if consistency.as_ref().map_or(is_etcdctl, |level| level == "l"));
     let before =
         client.read_with_timeout(server.member_list(MemberListRequest { linearizable })).await?;
-    let summary = match action {
+    let (summary, header, members) = match action {
         Action::List { .. } => return Ok(client.output(stdout).members(&before)?),
         Action::Add { name, peer_urls, learner } => {
             reject_used_name(&before, &name, None)?;
@@ -144,7 +149,7 @@ pub(super) async fn members(
             if client.write_out != Format::Simple {
                 return Ok(client.output(stdout).member_added(&added)?);
             }
-            describe_added(&before, &added, &name, learner, client)
+            (describe_added(&before, &added, &name, learner, client), added.header, added.members)
         }
         Action::Replace { old, peer_urls, name, force } => {
             let old = find(&before, &old)?;
@@ -157,35 +162,38 @@ pub(super) async fn members(
             let replace = MemberReplaceRequest::new(old.id, urls.clone());
             let added = client.with_timeout(server.member_replace(replace)).await?;
             let id = added.member.map_or(0, |member| member.id);
-            format!(
+            let summary = format!(
                 "{}\nThe new member replaces {} once it has caught up.\n{}",
                 describe_change(&before, id, "added to"),
                 display_name(old),
                 start_command(&before, Some(old), &name, &urls, client)
-            )
+            );
+            (summary, added.header, added.members)
         }
         Action::Remove { member } => {
             let id = find(&before, &member)?.id;
-            client.with_timeout(server.member_remove(MemberRemoveRequest { id })).await?;
-            describe_change(&before, id, "removed from")
+            let done =
+                client.with_timeout(server.member_remove(MemberRemoveRequest { id })).await?;
+            (describe_change(&before, id, "removed from"), done.header, done.members)
         }
         Action::Promote { member } => {
             let id = find(&before, &member)?.id;
-            client.with_timeout(server.member_promote(MemberPromoteRequest { id })).await?;
-            describe_change(&before, id, "promoted in")
+            let done =
+                client.with_timeout(server.member_promote(MemberPromoteRequest { id })).await?;
+            (describe_change(&before, id, "promoted in"), done.header, done.members)
         }
         Action::Update { member, peer_urls } => {
             let id = find(&before, &member)?.id;
             let update = MemberUpdateRequest { id, peer_ur_ls: split(&peer_urls) };
-            client.with_timeout(server.member_update(update)).await?;
-            describe_change(&before, id, "updated in")
+            let done = client.with_timeout(server.member_update(update)).await?;
+            (describe_change(&before, id, "updated in"), done.header, done.members)
         }
     };
     if client.write_out == Format::Simple {
         return Ok(writeln!(stdout, "{summary}")?);
     }
-    let after = client.read_with_timeout(server.member_list(MemberListRequest::default())).await?;
-    Ok(client.output(stdout).members(&after)?)
+    // A second request would fail if this server has just been removed.
+    Ok(client.output(stdout).members(&MemberListResponse { header, members })?)
 }
 
 /// Describes a new member and how to start it.
@@ -251,8 +259,14 @@ fn find<'a>(list: &'a MemberListResponse, name: &str) -> Result<&'a Member, Fail
     let member = list.members.iter().find(|member| Some(member.id) == id);
     member.ok_or_else(|| {
         let known: Vec<String> = list.members.iter().map(display_name).collect();
+        // Scripts match etcd's error.
+        let missing = if Program::current() == Program::Etcdctl {
+            format!("etcdserver: member not found: {name}")
+        } else {
+            format!("member {name} not found")
+        };
         Failure::new(format!(
-            "member {name} not found; current members: {} (members that have not started yet are \
+            "{missing}; current members: {} (members that have not started yet are \
              listed by ID)",
             known.join(", ")
         ))
@@ -397,17 +411,27 @@ pub(super) async fn move_leader(
     let mut server = client.connect().await?;
     let list = client.read_with_timeout(server.member_list(MemberListRequest::default())).await?;
     let to = find(&list, &args.to)?.id;
-    let (mut leader, from) = leader(&list, client).await?;
+    let endpoints_only = args.endpoints_only || Program::current() == Program::Etcdctl;
+    let candidates = if endpoints_only { &[][..] } else { &list.members };
+    let (mut leader, from) = leader(candidates, client).await.ok_or_else(|| {
+        Failure::new(if endpoints_only {
+            format!(
+                "no leader endpoint given at [{}]; include the leader in --endpoints",
+                client.endpoints.join(" ")
+            )
+        } else {
+            "cannot find the leader at --endpoints or at any member's client URL; check the \
+             cluster with `kontiki status --cluster`"
+                .to_owned()
+        })
+    })?;
     client.with_timeout(leader.move_leader(MoveLeaderRequest { target_id: to })).await?;
     Ok(writeln!(stdout, "Leadership transferred from {from:x} to {to:x}")?)
 }
 
-/// Returns a connection to the leader, and the leader's ID.
-async fn leader(
-    list: &MemberListResponse,
-    client: &ClientArgs,
-) -> Result<(Connection, u64), Failure> {
-    let advertised = list.members.iter().flat_map(|member| &member.client_ur_ls);
+/// Searches the endpoints and then `members`. Returns a connection to the leader, and its ID.
+async fn leader(members: &[Member], client: &ClientArgs) -> Option<(Connection, u64)> {
+    let advertised = members.iter().flat_map(|member| &member.client_ur_ls);
     for endpoint in client.endpoints.iter().chain(advertised) {
         let Ok(mut candidate) = client.dial(endpoint).await else {
             continue;
@@ -417,13 +441,10 @@ async fn leader(
         };
         let id = status.header.map_or(0, |header| header.member_id);
         if status.leader == id {
-            return Ok((candidate, id));
+            return Some((candidate, id));
         }
     }
-    Err(Failure::new(
-        "cannot find the leader at --endpoints or at any member's client URL; check the cluster \
-         with `kontiki status --cluster`",
-    ))
+    None
 }
 
 #[cfg(test)]

@@ -72,7 +72,7 @@ pub(crate) enum ClientCommand {
     /// Reclaim the disk space of deleted data
     Defrag(Call<endpoint::DefragArgs>),
     /// List, add, replace, remove, promote or update cluster members
-    #[command(alias = "member", args_conflicts_with_subcommands = false)]
+    #[command(visible_alias = "member", args_conflicts_with_subcommands = false)]
     Members(Call<members::MembersArgs>),
     /// Transfer leadership to another member
     MoveLeader(Call<members::MoveLeaderArgs>),

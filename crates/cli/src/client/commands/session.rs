@@ -18,6 +18,7 @@ use crate::{
     },
     failure::Failure,
     job::Signals,
+    program::Program,
 };
 
 /// The time that each endpoint gets to revoke the lease.
@@ -32,6 +33,9 @@ pub(super) enum Interrupted {
 impl From<Interrupted> for Failure {
     fn from(interrupted: Interrupted) -> Self {
         match interrupted {
+            Interrupted::Signal(signal) if Program::current() == Program::Etcdctl => {
+                Self::signalled(signal.as_raw()).with_message("context canceled")
+            }
             Interrupted::Signal(signal) => Self::signalled(signal.as_raw()),
             Interrupted::Failed(failure) => failure,
         }

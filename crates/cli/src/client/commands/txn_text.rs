@@ -11,7 +11,7 @@ use kontiki_server::proto::etcdserverpb::{
 };
 
 use super::kv::{DelArgs, GetArgs, PutArgs};
-use crate::failure::Failure;
+use crate::{arguments, failure::Failure};
 
 pub(super) const HELP: &str = "\
 The input has three sections: the comparisons, the requests to run if all comparisons succeed, and
@@ -134,7 +134,7 @@ fn request(line: &str) -> Result<RequestOp, Failure> {
     let words = words(line).ok_or_else(|| {
         Failure::input(format!("invalid txn request: {line} (unterminated quote)"))
     })?;
-    let parsed = RequestLine::try_parse_from(words).map_err(|error| {
+    let parsed = arguments::parse_line::<RequestLine>(words).map_err(|error| {
         let text = error.to_string();
         let reason = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
         Failure::input(format!("invalid txn request: {line} ({reason})"))

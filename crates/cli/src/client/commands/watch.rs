@@ -1,6 +1,7 @@
 //! The `watch` command.
 
 use std::{
+    env,
     ffi::{OsStr, OsString},
     io::{self, BufRead as _, Write as _},
     process::Command,
@@ -16,8 +17,10 @@ use tonic::Status;
 
 use super::{kv, txn_text::words};
 use crate::{
-    client::{ClientArgs, Connection, output::event_variables},
+    arguments,
+    client::{ClientArgs, Connection, Format, output::event_variables},
     failure::Failure,
+    program::Program,
 };
 
 pub(super) const EXAMPLES: &str = "\
@@ -33,7 +36,6 @@ ETCD_WATCH_VALUE and ETCD_WATCH_REVISION. As in etcdctl, the type, key and value
 #[derive(Args, Debug)]
 pub(crate) struct WatchArgs {
     /// Key, or start of the range
-    #[arg(required_unless_present = "interactive")]
     key: Option<OsString>,
 
     /// End of the range (exclusive)
@@ -76,6 +78,22 @@ pub(crate) struct WatchArgs {
 }
 
 impl WatchArgs {
+    /// Checks that there is a key to watch. etcdctl reads the default key and end from variables.
+    fn with_key(self) -> Result<Self, &'static str> {
+        let read = |name| {
+            env::var_os(name).filter(|it| !it.is_empty() && Program::current() == Program::Etcdctl)
+        };
+        if self.key.is_some() {
+            return Ok(self);
+        }
+        let key = read("ETCDCTL_WATCH_KEY").ok_or("a key to watch is required")?;
+        let end = read("ETCDCTL_WATCH_RANGE_END");
+        if end.is_some() && self.prefix {
+            return Err("--prefix cannot be used with ETCDCTL_WATCH_RANGE_END");
+        }
+        Ok(Self { key: Some(key), end, ..self })
+    }
+
     fn request(&self, watch_id: i64, start_revision: i64) -> pb::WatchRequest {
         let key = self.key.as_deref().unwrap_or(OsStr::new(""));
         let (key, range_end) = kv::range(key, self.end.as_deref(), self.prefix, false);
@@ -144,7 +162,7 @@ pub(super) async fn watch(
     if args.interactive {
         session.lines = Some(lines_of_stdin());
     } else {
-        session.watchers.push(Watcher::new(args));
+        session.watchers.push(Watcher::new(args.with_key().map_err(Failure::usage)?));
     }
     let mut server = client.connect().await?;
     for attempt in 1.. {
@@ -234,15 +252,12 @@ impl Session {
     ) -> Result<(), Failure> {
         let revision = answer.header.as_ref().map_or(0, |header| header.revision);
         if answer.canceled {
-            let why = if 0 < answer.compact_revision {
-                format!(
-                    "the requested revision has been compacted; restart the watch at revision {} \
-                     or later",
-                    answer.compact_revision
-                )
-            } else {
-                answer.cancel_reason.clone()
-            };
+            let is_etcdctl = Program::current() == Program::Etcdctl;
+            if is_etcdctl && client.write_out == Format::Json {
+                client.output(stdout).watch(answer)?;
+                stdout.flush()?;
+            }
+            let why = cancel_reason(answer, is_etcdctl);
             if !self.is_interactive {
                 return Err(Failure::new(why));
             }
@@ -283,9 +298,24 @@ impl Watcher {
     }
 }
 
+/// Scripts match etcdctl's wording.
+fn cancel_reason(answer: &pb::WatchResponse, is_etcdctl: bool) -> String {
+    let (prefix, revision) = if is_etcdctl {
+        ("watch is canceled by the server: ", "required revision")
+    } else {
+        ("", "the requested revision")
+    };
+    match answer.compact_revision {
+        ..=0 => format!("{prefix}{}", answer.cancel_reason),
+        oldest => format!(
+            "{prefix}{revision} has been compacted; restart the watch at revision {oldest} or later"
+        ),
+    }
+}
+
 fn parse(line: &str) -> Result<Line, String> {
     let words = words(line).ok_or("unterminated quote")?;
-    Line::try_parse_from(words).map_err(|error| {
+    let line = arguments::parse_line(words).map_err(|error| {
         let text = error.to_string();
         let reason: Vec<&str> = text.lines().take_while(|line| !line.is_empty()).collect();
         let reason = reason.join(" ");
@@ -293,7 +323,11 @@ fn parse(line: &str) -> Result<Line, String> {
             "{} (the commands are `watch` and `progress`)",
             reason.trim_start_matches("error: ")
         )
-    })
+    })?;
+    match line {
+        Line::Watch(args) => Ok(Line::Watch(args.with_key()?)),
+        Line::Progress => Ok(line),
+    }
 }
 
 #[cfg(test)]
@@ -302,7 +336,8 @@ mod tests {
 
     #[test]
     fn an_interactive_line_accepts_the_watch_flags() {
-        let Ok(Line::Watch(args)) = parse("watch --prefix 'a b' --rev 7 -- echo \"x y\"") else {
+        let Ok(Line::Watch(args)) = parse("watch --prefix=true 'a b' --rev 7 -- echo \"x y\"")
+        else {
             panic!("expected a watch command");
         };
         assert_eq!(args.key, Some("a b".into()));

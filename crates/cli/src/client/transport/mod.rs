@@ -13,7 +13,7 @@ use std::{
 use clap::{ArgAction, Args};
 use http::{Uri, uri::Authority};
 use kontiki_server::proto::etcdserverpb as pb;
-use tokio::time;
+use tokio::time::{self, Instant};
 use tonic::{Code, Status, transport::Endpoint};
 
 use super::{ClientArgs, commands::auth};
@@ -68,30 +68,69 @@ impl TransportArgs {
     }
 }
 
+/// Why no endpoint could be used.
+enum ConnectError {
+    /// No connection was established.
+    Unreachable(Failure),
+    /// A flag is invalid, or a server accepted the connection but failed a request.
+    Rejected(Failure),
+}
+
 impl ClientArgs {
-    /// Connects to the first reachable endpoint.
+    /// Connects to the first reachable endpoint. etcdctl retries until the command timeout, so that
+    /// a script can use a server that it has just started.
     pub(super) async fn connect(&self) -> Result<Connection, Failure> {
-        self.connect_at(0).await
+        if Program::current() != Program::Etcdctl {
+            return self.connect_at(0).await;
+        }
+        let began = Instant::now();
+        loop {
+            match self.try_endpoints(0).await {
+                Ok(server) => return Ok(server),
+                Err(ConnectError::Rejected(failure)) => return Err(failure),
+                Err(ConnectError::Unreachable(failure)) => {
+                    let left = self.command_timeout.saturating_sub(began.elapsed());
+                    if left.is_zero() {
+                        return Err(Failure::new(format!("{DEADLINE_EXCEEDED}{failure}")));
+                    }
+                    time::sleep(RETRY_BACKOFF.min(left)).await;
+                }
+            }
+        }
     }
 
-    /// Like [`connect`](Self::connect), but each attempt starts at the next endpoint.
+    /// Tries each endpoint once. Each attempt starts at the next endpoint.
     pub(super) async fn connect_at(&self, attempt: usize) -> Result<Connection, Failure> {
-        let mut reasons = Vec::new();
+        let connected = self.try_endpoints(attempt).await;
+        connected.map_err(|(ConnectError::Rejected(it) | ConnectError::Unreachable(it))| it)
+    }
+
+    async fn try_endpoints(&self, attempt: usize) -> Result<Connection, ConnectError> {
+        let (mut reasons, mut was_reached) = (Vec::new(), false);
         let count = self.endpoints.len();
         for endpoint in self.endpoints.iter().cycle().skip(attempt % count.max(1)).take(count) {
-            match self.reach(endpoint).await {
+            let connected = async {
+                let server = self.open(endpoint).await?;
+                was_reached = true;
+                self.probe(endpoint, self.log_in(server).await?).await
+            };
+            match connected.await {
                 Ok(server) => return Ok(server),
-                Err(failure) if failure.is_usage() => return Err(failure),
+                Err(failure) if failure.is_usage() => return Err(ConnectError::Rejected(failure)),
                 Err(failure) => reasons.push(failure.to_string()),
             }
         }
-        Err(Failure::new(reasons.join("\n       ")))
+        let failure = Failure::new(reasons.join("\n       "));
+        Err(if was_reached {
+            ConnectError::Rejected(failure)
+        } else {
+            ConnectError::Unreachable(failure)
+        })
     }
 
-    /// Connects to a server. With several endpoints, also checks that it responds, because a hung
-    /// server still accepts connections.
-    pub(super) async fn reach(&self, endpoint: &str) -> Result<Connection, Failure> {
-        let mut server = self.dial(endpoint).await?;
+    /// With several endpoints, checks that a server responds, because a hung server still accepts
+    /// connections.
+    async fn probe(&self, endpoint: &str, mut server: Connection) -> Result<Connection, Failure> {
         if 1 < self.endpoints.len() {
             let answer = server.status(pb::StatusRequest {});
             if time::timeout(self.dial_timeout, answer).await.is_err() {
@@ -113,6 +152,10 @@ impl ClientArgs {
 
     /// Connects to one server and logs in if a user is given.
     pub(super) async fn dial(&self, endpoint: &str) -> Result<Connection, Failure> {
+        self.log_in(self.open(endpoint).await?).await
+    }
+
+    async fn open(&self, endpoint: &str) -> Result<Connection, Failure> {
         let transport = &self.transport;
         if transport.discovery_srv.as_ref().is_some_and(|domain| !domain.is_empty()) {
             return Err(Failure::usage("--discovery-srv is not supported; pass --endpoints"));
@@ -124,8 +167,10 @@ impl ClientArgs {
                 connected.as_ref().map_or_else(Failure::to_string, |_| "connected".into());
             drop(writeln!(io::stderr(), "debug: {endpoint}: {outcome}"));
         }
-        let mut server =
-            connected?.with_limits(transport.max_request_bytes, transport.max_recv_bytes);
+        Ok(connected?.with_limits(transport.max_request_bytes, transport.max_recv_bytes))
+    }
+
+    async fn log_in(&self, mut server: Connection) -> Result<Connection, Failure> {
         if let Some(token) = self.auth_jwt_token.as_ref().filter(|token| !token.is_empty()) {
             server.set_token(
                 token.parse().map_err(|_| Failure::usage("--auth-jwt-token is malformed"))?,
@@ -188,16 +233,20 @@ impl ClientArgs {
         call: impl Future<Output = Result<T, Status>>,
         outcome: &str,
     ) -> Result<T, Failure> {
+        let prefix = if Program::current() == Program::Etcdctl { DEADLINE_EXCEEDED } else { "" };
         match time::timeout(self.command_timeout, call).await {
             Ok(answer) => answer.map_err(|error| Failure::new(describe(&error))),
             Err(_) => Err(Failure::new(format!(
-                "request timed out after {:?} (--command-timeout); {outcome}run `kontiki status \
-                 --cluster` to check for a leader",
+                "{prefix}request timed out after {:?} (--command-timeout); {outcome}run `kontiki \
+                 status --cluster` to check for a leader",
                 self.command_timeout
             ))),
         }
     }
 }
+
+/// How etcdctl's timeout errors start. Scripts match this text.
+const DEADLINE_EXCEEDED: &str = "context deadline exceeded: ";
 
 /// The HTTP/2 ping interval. etcd closes connections that ping more often than every 5 s.
 const KEEP_ALIVE: Duration = Duration::from_secs(6);
