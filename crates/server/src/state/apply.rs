@@ -72,7 +72,8 @@ impl Applier<'_> {
             }
             LogCommand::Deadline(deadline) => {
                 self.flush()?;
-                self.machine.leases.on_deadline(at.index, &deadline);
+                self.machine.leases.on_term(at.term.get());
+                self.machine.leases.on_deadline(at, &deadline);
                 Reply::Done
             }
             LogCommand::Auth(change) if change.expected_version != self.auth.version => {
@@ -187,8 +188,9 @@ impl Applier<'_> {
         if self.pending.last().is_some_and(|(_, _, command)| may_restrict(command)) {
             self.reload_restrictions();
         }
-        for (_, _, command) in self.pending.drain(..) {
+        for (_, term, command) in self.pending.drain(..) {
             if let StoreCommand::Lease(command) = &command {
+                leases.on_term(term);
                 leases.on_applied(store, command);
             } else if matches!(command, StoreCommand::Metadata(_)) || is_legacy_change(&command) {
                 auth.reload();
@@ -199,6 +201,7 @@ impl Applier<'_> {
                 }
             }
         }
+        leases.on_term(upto.1);
         let mut outcomes = outcomes.into_iter().map(Reply::Store);
         for reply in self.replies.drain(..) {
             (self.respond)(

@@ -4,6 +4,9 @@
 //! the previous one stopped. A member starts a lease's time when it applies the renewal, and its
 //! clock never runs faster than real time. No deadline is therefore earlier than promised.
 //!
+//! As in etcd, an election restarts every TTL, because clients may have lost a renewal with the old
+//! leader. Unlike in etcd, elections add at most one TTL per renewal.
+//!
 //! A follower cannot tell an idle log from a leader that sends heartbeats but cannot commit. The
 //! leader therefore writes a tick to an idle log, and longer silence counts as an outage.
 //!
@@ -20,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{Index, Role, Status};
+use kontiki::{EntryId, Index, Role, Status};
 use kontiki_store::{LeaseCommand, LeaseExpiry, Store};
 use tokio::sync::Notify;
 
@@ -44,6 +47,9 @@ pub(crate) struct LeaseDeadline {
     /// `None` in a request.
     #[prost(uint64, optional, tag = "3")]
     remaining_millis: Option<u64>,
+    /// The last term whose extension the report includes. Version 0.1.1 sends 0.
+    #[prost(uint64, tag = "4")]
+    term: u64,
 }
 
 impl LeaseDeadline {
@@ -77,6 +83,8 @@ struct State {
     /// keep abandoned leases alive forever.
     next_grace: Duration,
     applied: Index,
+    /// The term of the last applied entry.
+    term: u64,
     /// When an entry was last applied, or there was no lease.
     applied_at: Duration,
     /// When a read barrier last completed, or none was needed.
@@ -180,6 +188,15 @@ impl LeaseClock {
         state.expiry.look(now, is_leader && !starts_grace, self.outage_after)
     }
 
+    /// Extends all leases if `term` is new. Call it before an entry of that term takes effect.
+    pub(crate) fn on_term(&self, term: u64) {
+        let (mut state, now) = self.lock();
+        if state.term < term {
+            state.term = term;
+            state.expiry.extend_all(now, self.outage_after);
+        }
+    }
+
     pub(crate) fn on_applied(&self, store: &Store, command: &LeaseCommand) {
         let (mut state, now) = self.lock();
         state.expiry.follow(now, store, command.ids());
@@ -222,13 +239,17 @@ impl LeaseClock {
         }
     }
 
-    /// Applies a request or a report. A delayed report only overstates the remaining time.
-    pub(crate) fn on_deadline(&self, index: Index, deadline: &LeaseDeadline) {
+    /// Applies a request or a report. Within its term, a delayed report only overstates the
+    /// remaining time.
+    pub(crate) fn on_deadline(&self, at: EntryId, deadline: &LeaseDeadline) {
         let (mut state, now) = self.lock();
-        let LeaseDeadline { id, renewed_at, remaining_millis } = *deadline;
+        let LeaseDeadline { id, renewed_at, remaining_millis, term } = *deadline;
         if let Some(millis) = remaining_millis {
+            if term != 0 && term < at.term.get() {
+                return; // it would undo the extension
+            }
             state.expiry.shorten(id, renewed_at, now.saturating_add(Duration::from_millis(millis)));
-            if state.was_prompt(index) && state.expiry.renewed_at(id) == Some(renewed_at) {
+            if state.was_prompt(at.index) && state.expiry.renewed_at(id) == Some(renewed_at) {
                 state.confirmed.insert(id);
             }
             self.reported.notify_waiters();
@@ -242,12 +263,14 @@ impl LeaseClock {
     pub(crate) async fn next_reports(&self) -> Vec<LeaseDeadline> {
         self.requested.notified().await;
         let (mut state, now) = self.lock();
+        let term = state.term;
         let report = |id, expiry: &LeaseExpiry| {
             let millis = expiry.remaining(now, id).unwrap_or_default().as_millis() + 1; // rounded up
             LeaseDeadline {
                 id,
                 renewed_at: expiry.renewed_at(id).unwrap_or_default(),
                 remaining_millis: Some(millis.try_into().unwrap_or(u64::MAX)),
+                term,
             }
         };
         mem::take(&mut state.requests).into_iter().map(|id| report(id, &state.expiry)).collect()
@@ -257,7 +280,7 @@ impl LeaseClock {
 #[cfg(test)]
 mod tests {
     use kontiki::{
-        Config, EntryId, Membership, NodeId, NodeIdentity, Recovered, Replica, StoreId, Timestamp,
+        Config, Membership, NodeId, NodeIdentity, Recovered, Replica, StoreId, Timestamp,
     };
     use kontiki_store::{StoreCommand, StoreOptions};
     use tokio::time;
@@ -290,6 +313,21 @@ mod tests {
             time::advance(Duration::from_millis(100)).await;
         }
         60 - clock.remaining(1).unwrap().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_report_from_an_earlier_term_does_not_undo_an_extension() {
+        let store = Store::in_memory(StoreOptions::default()).unwrap();
+        let grant = StoreCommand::Lease(LeaseCommand::Grant { id: 1, ttl: 60 });
+        store.apply_commands(&[(1, 1, grant)], (1, 1)).unwrap();
+        let clock = LeaseClock::new(System::current(), &store, Duration::from_secs(1));
+        clock.on_term(2);
+        for (term, remaining) in [(1, 61), (2, 5)] {
+            let report =
+                LeaseDeadline { id: 1, renewed_at: 1, remaining_millis: Some(5_000), term };
+            clock.on_deadline(EntryId::new(3, 2), &report);
+            assert_eq!(clock.remaining(1), Some(Duration::from_secs(remaining)));
+        }
     }
 
     #[tokio::test(start_paused = true)]

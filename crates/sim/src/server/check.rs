@@ -209,6 +209,7 @@ impl Model {
             }
             _ => {}
         }
+        self.leases.on_term(entry.id.term, now);
         self.leases.on_commit(&leases, now);
         self.locks.check(&next)?;
         self.states.push(next);

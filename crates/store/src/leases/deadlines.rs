@@ -2,7 +2,7 @@
 //!
 //! A renewal is committed before it is applied, so a deadline of one TTL after it was applied
 //! locally is never early. Every server tracks its own deadlines, and a new leader continues with
-//! the ones it has.
+//! the ones it has. An election extends them, by at most one TTL per renewal.
 
 use std::{
     cmp::Reverse,
@@ -29,9 +29,19 @@ pub(super) struct LeaseDeadlines {
 #[derive(Clone, Copy, Debug)]
 struct Deadline {
     renewed_at: u64,
+    ttl: Duration,
+    /// One TTL after the renewal.
+    promised: Duration,
+    /// `promised`, or later after an election.
     ends: Duration,
     /// When the lease is next reported as expired, unless it is renewed.
     check_at: Duration,
+}
+
+impl Deadline {
+    fn move_to(&mut self, ends: Duration) {
+        (self.ends, self.check_at) = (ends, ends.saturating_add(RENEWAL_SLACK));
+    }
 }
 
 impl LeaseDeadlines {
@@ -48,7 +58,8 @@ impl LeaseDeadlines {
         let ttl = Duration::from_secs(u64::try_from(lease.ttl).unwrap_or_default());
         let ends = now.saturating_add(ttl);
         let check_at = ends.saturating_add(RENEWAL_SLACK);
-        let deadline = Deadline { renewed_at: lease.renewed_at, ends, check_at };
+        let deadline =
+            Deadline { renewed_at: lease.renewed_at, ttl, promised: ends, ends, check_at };
         self.leases.insert(id, deadline);
         self.queue.push(Reverse((check_at, id)));
         if 4 * self.leases.len() + 1_024 < self.queue.len() {
@@ -64,9 +75,22 @@ impl LeaseDeadlines {
             && deadline.renewed_at == renewed_at
             && ends < deadline.ends
         {
-            *deadline = Deadline { renewed_at, ends, check_at: ends.saturating_add(RENEWAL_SLACK) };
+            deadline.promised = deadline.promised.min(ends);
+            deadline.move_to(ends);
             self.queue.push(Reverse((deadline.check_at, id)));
         }
+    }
+
+    /// Restarts every TTL, but no later than when it first ran out, and adds `margin`.
+    pub(super) fn extend_all(&mut self, now: Duration, margin: Duration) {
+        for deadline in self.leases.values_mut() {
+            let restart = now.min(deadline.promised);
+            let ends = restart.saturating_add(deadline.ttl).saturating_add(margin);
+            if deadline.ends < ends {
+                deadline.move_to(ends);
+            }
+        }
+        self.queue = self.leases.iter().map(|(id, it)| Reverse((it.check_at, *id))).collect();
     }
 
     pub(super) fn renewed_at(&self, id: i64) -> Option<u64> {
@@ -141,6 +165,22 @@ mod tests {
         deadlines.follow(at(20), 2, None);
         assert_eq!(deadlines.due(at(30), 9, at(2)), [(1, 8)]);
         assert_eq!(deadlines.remaining(at(30), 2), None);
+    }
+
+    #[test]
+    fn elections_add_at_most_one_ttl_per_renewal() {
+        let mut deadlines = LeaseDeadlines::default();
+        let lease = |renewed_at| Some(Lease { id: 1, ttl: 10, renewed_at });
+        deadlines.follow(at(0), 1, lease(5));
+        for (elected, remaining) in [(1, 11), (6, 11), (10, 11), (15, 6), (20, 1)] {
+            deadlines.extend_all(at(elected), at(1));
+            assert_eq!(deadlines.remaining(at(elected), 1), Some(at(remaining)));
+            assert_eq!(deadlines.due(at(elected + 1), 9, at(2)), []);
+        }
+        assert_eq!(deadlines.due(at(22), 9, at(2)), [(1, 5)]);
+        deadlines.follow(at(22), 1, lease(6));
+        deadlines.extend_all(at(30), at(1));
+        assert_eq!(deadlines.remaining(at(30), 1), Some(at(11)), "a renewal resets the limit");
     }
 
     #[test]

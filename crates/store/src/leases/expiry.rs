@@ -56,6 +56,15 @@ impl LeaseExpiry {
         self.deadlines.shorten(id, renewed_at, ends);
     }
 
+    /// Gives every lease its full TTL and `margin` from `now`. Call this after an election, which
+    /// may have cost clients a renewal.
+    ///
+    /// No lease is extended beyond twice its TTL and `margin` after its last renewal, so repeated
+    /// elections cannot keep an abandoned lease alive.
+    pub fn extend_all(&mut self, now: Duration, margin: Duration) {
+        self.deadlines.extend_all(now, margin);
+    }
+
     /// The index of the renewal that [`remaining`](Self::remaining) is measured from.
     #[must_use]
     pub fn renewed_at(&self, id: i64) -> Option<u64> {

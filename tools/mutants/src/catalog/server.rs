@@ -128,6 +128,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[("LeaseClock::lock", "(state, now)", "(state, self.env.now())")],
     },
     Mutant {
+        name: "keep lease deadlines after an election (regression)",
+        krate: "server",
+        patches: &[("LeaseClock::on_term", "state.term < term", "state.term == u64::MAX")],
+    },
+    Mutant {
         name: "let a stalled renewal hold back later ones (regression)",
         krate: "server",
         patches: &[("renew", "BATCH_WAIT_MAX", "Duration::from_secs(3_600)")],

@@ -59,6 +59,21 @@ fn a_lease_keeps_its_time_through_an_outage_and_then_expires() {
 }
 
 #[test]
+fn an_election_restarts_the_ttl() {
+    let _shared = shared();
+    run(async {
+        let mut servers = cluster(&[]).await;
+        let leader = servers.leader().await;
+        let api = Api::at(&servers, (leader + 1) % 3);
+        api.grant(1, 600).await;
+        until("time passes", async || (api.time_to_live(1).await.ok()? < 595).then_some(())).await;
+        servers.kill(leader);
+        let remaining = until("a new leader", async || api.time_to_live(1).await.ok()).await;
+        assert!((595..=601).contains(&remaining), "{remaining} s");
+    });
+}
+
+#[test]
 fn a_restarted_follower_reports_the_remaining_time() {
     let _shared = shared();
     run(async {

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
+use kontiki::Term;
 use kontiki_store::Lease;
 
 use crate::world::Checked;
@@ -31,11 +32,21 @@ pub(crate) struct Leases {
     /// Whether that client is running.
     pub(crate) detects_outages: bool,
     pub(crate) last_commit: Duration,
+    term: Term,
+    /// When each leader committed its first entry.
+    elections: Vec<Duration>,
 }
 
 impl Leases {
     pub(super) fn new(drift_ppm: u64) -> Self {
         Self { drift_ppm, ..Self::default() }
+    }
+
+    pub(super) fn on_term(&mut self, term: Term, now: Duration) {
+        if self.term < term {
+            self.term = term;
+            self.elections.push(now);
+        }
     }
 
     pub(super) fn on_commit(&mut self, live: &[Lease], now: Duration) {
@@ -73,6 +84,17 @@ impl Leases {
             return Err(format!(
                 "a lease expired early: lease {id} with a TTL of {ttl:?} was renewed at \
                  {renewed_at:?} and expired at {proposed_at:?}, with {unavailable:?} of outages"
+            ));
+        }
+        // After a more recent election, the old leader may still have been deciding.
+        let elected_at = self.elections.iter().rfind(|at| **at + OUTAGE_DETECTION <= proposed_at);
+        if let Some(&elected_at) = elected_at
+            && proposed_at < elected_at.min(renewed_at + unavailable + ttl) + ttl
+        {
+            return Err(format!(
+                "a lease expired early: lease {id} with a TTL of {ttl:?} was renewed at \
+                 {renewed_at:?} and expired at {proposed_at:?}, despite an election at \
+                 {elected_at:?}"
             ));
         }
         self.check_promise(id)

@@ -17,8 +17,9 @@ use crate::server::{
 
 const TTLS: [i64; 5] = [2, 4, 8, 14, 20];
 
-/// The longest TTL, plus a margin for slow clocks and a new leader's grace period.
-const EXPIRY_TIMEOUT: Duration = Duration::from_secs(26);
+/// The longest TTL, the one TTL that elections can add, and a margin for slow clocks and a new
+/// leader's grace period.
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(46);
 
 /// Longer than the time within which the server may merge or batch two renewals.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(1_200);
