@@ -178,6 +178,9 @@ impl Applier<'_> {
     /// Applies the pending commands, updates the views, and then sends the replies.
     fn flush_to(&mut self, upto: (u64, u64)) -> io::Result<()> {
         let KvMachine { store, leases, auth, applied, .. } = self.machine;
+        for (_, _, command) in &self.pending {
+            self.machine.signals.releases.on_command(command);
+        }
         let began = Instant::now();
         let outcomes = store.apply_commands(&self.pending, upto).map_err(io::Error::other)?;
         applied.note(&self.pending, &outcomes, began.elapsed());

@@ -28,6 +28,7 @@ use crate::{
         leases::LeaseClock,
         members::{MemberInfo, MemberRegistry},
         readiness::Readiness,
+        releases::Releases,
         restrictions::Restrictions,
     },
     storage::{
@@ -91,6 +92,8 @@ pub(crate) struct Signals {
     pub(crate) is_started: AtomicBool,
     /// A store failure detected outside the apply path, where Raft would not see it.
     pub(crate) store_fault: watch::Sender<Option<Fatal>>,
+    /// A lock key was taken over during its release.
+    pub(crate) releases: Releases,
 }
 
 impl fmt::Debug for KvMachine {
@@ -145,6 +148,7 @@ impl StateMachine for KvMachine {
     fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()> {
         let at = (at.index.get(), at.term.get());
         let is_restoring = &self.applied.is_restoring;
+        self.signals.releases.on_snapshot();
         is_restoring.store(true, Ordering::Relaxed);
         // The limit is never reached. It counts the bytes that are read.
         let mut from = io::Read::take(from, u64::MAX);

@@ -13,6 +13,7 @@ pub(crate) mod leases;
 pub(crate) mod machine;
 pub(crate) mod members;
 pub(crate) mod readiness;
+pub(crate) mod releases;
 pub(crate) mod renewals;
 pub(crate) mod restrictions;
 pub(crate) mod service;

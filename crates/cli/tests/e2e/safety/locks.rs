@@ -11,7 +11,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::{STABLE_LEADER, client::Api, isolate, metric, proxied_cluster};
+use super::{STABLE_LEADER, client::Api, cluster, isolate, metric, proxied_cluster};
 use crate::{
     proxy::Links,
     servers::{Servers, run, shared, until},
@@ -218,6 +218,38 @@ fn a_delayed_campaign_keeps_a_later_proclamation() {
                 api.call::<()>("v3electionpb.Election/Resign", election::ResignRequest { leader })
             );
             assert_eq!(resigned, Ok(()));
+        }
+    });
+}
+
+#[test]
+fn a_leader_resigns_while_it_proclaims_the_same_value() {
+    let _shared = shared();
+    run(async {
+        let servers = cluster(&[STABLE_LEADER]).await;
+        let apis = [0, 1, 2].map(|index| Api::at(&servers, index));
+        apis[0].grant(1, 600).await;
+        for resigning in apis.iter().cycle().take(9) {
+            let leader = campaign(resigning.clone(), "me").await;
+            let request = election::ProclaimRequest { leader: leader.clone(), value: "me".into() };
+            let proclaim = async |api: &Api| {
+                api.call::<()>("v3electionpb.Election/Proclaim", request.clone()).await
+            };
+            // Like etcd's client, this one rotates through the members.
+            let heartbeats = async {
+                for api in apis.iter().cycle().take(50) {
+                    proclaim(api).await?;
+                }
+                Ok(())
+            };
+            let resign = async {
+                proclaim(resigning).await.unwrap();
+                let request = election::ResignRequest { leader };
+                resigning.call::<()>("v3electionpb.Election/Resign", request).await
+            };
+            let (heartbeats, resigned) = tokio::join!(heartbeats, resign);
+            assert_eq!(resigned, Ok(()));
+            assert_eq!(heartbeats, Err("election: not leader".to_owned()));
         }
     });
 }

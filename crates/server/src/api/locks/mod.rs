@@ -62,6 +62,8 @@ pub(crate) async fn proclaim(
 ) -> Result<election::ProclaimResponse, Failure> {
     let election::ProclaimRequest { leader, value } = call.message;
     let election::LeaderKey { key, rev, lease, .. } = required(leader)?;
+    // Otherwise a series of proclamations could keep a resignation from taking effect.
+    service.signals.releases.wait_for(&key).await;
     let request = TxnRequest {
         compare: vec![queue::equals(&key, CompareTarget::Create(rev))],
         success: vec![RequestOp::Put(PutRequest { key, value, lease, ..PutRequest::default() })],

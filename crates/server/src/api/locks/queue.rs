@@ -95,6 +95,7 @@ async fn enqueue(
         ..PutRequest::default()
     };
     // This write may be delayed until after a retry has won and proclaimed another value.
+    // `state::releases` recognizes a takeover by the form of this transaction.
     let take_over = PutRequest { value: Bytes::new(), ignore_value: true, ..create.clone() };
     let read = RequestOp::Range(with_value(&key));
     let request = TxnRequest {
@@ -215,8 +216,10 @@ pub(super) async fn release(
     mut created: Option<i64>,
 ) -> Result<i64, Failure> {
     key_only(key).validate()?;
+    let release = service.signals.releases.begin(key);
     service.read_barrier().await?;
-    let mut found = read(service, with_value(key)).await?;
+    let began = service.env.now();
+    let mut found = read(service, key_only(key)).await?;
     while let Some(entry) = found
         && *created.get_or_insert(entry.create_revision) == entry.create_revision
     {
@@ -224,22 +227,17 @@ pub(super) async fn release(
         if response.succeeded {
             return Ok(response.revision);
         }
-        found = read(service, with_value(key)).await?;
-        if let Some(current) = &found
-            && current.create_revision == entry.create_revision
-            && !is_proclamation(&entry, current)
+        found = read(service, key_only(key)).await?;
+        // Only the client knows whether it has acquired the lock again.
+        if found.as_ref().is_some_and(|current| current.create_revision == entry.create_revision)
+            && (release.is_superseded()
+                || began + service.settings.timing.request_timeout < service.env.now())
         {
-            // Only the client knows whether it has acquired the lock again.
             return Err(status::lock_key_rewritten().into());
         }
     }
     permit.recheck(service)?;
     Ok(service.store.revision())
-}
-
-/// Whether a single write has changed the value. A takeover keeps the value in its first write.
-fn is_proclamation(before: &KeyValue, after: &KeyValue) -> bool {
-    after.version == before.version + 1 && after.value != before.value
 }
 
 /// Linearizably reads the first key of a queue, or the last one created `before` a revision.
