@@ -19,7 +19,6 @@ ADDRESSES = {
 
 # The settings that start etcd and are rejected on purpose. docs/compatibility.md gives the reasons.
 REJECTED = {
-    ("force-new-cluster", "true"),
     ("client-cert-auth", "true"),
     ("peer-client-cert-auth", "true"),
 }

@@ -24,6 +24,9 @@ pub enum StartError {
         /// The underlying I/O error.
         source: io::Error,
     },
+    /// `--force-new-cluster` failed.
+    #[error("--force-new-cluster failed; `kontiki rebuild` has more options")]
+    Rebuild(#[source] crate::RebuildError),
     /// An address in `--listen-client-urls` cannot be bound.
     #[error("--listen-client-urls: cannot listen on {address}")]
     Listen {

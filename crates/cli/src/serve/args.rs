@@ -117,6 +117,13 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = CLUSTER)]
     initial_cluster_token: String,
 
+    /// Turn this member into a new single-member cluster, like `kontiki rebuild`; can lose data.
+    /// Ignored if it was also set at the previous start
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
+    #[arg(help_heading = CLUSTER)]
+    force_new_cluster: bool,
+
     /// Maximum number of learners that await manual promotion
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     #[arg(alias = "experimental-max-learners", help_heading = CLUSTER)]
@@ -418,6 +425,7 @@ impl ServeArgs {
         let is_disabled = self.grpc_keepalive_timeout.is_zero();
         options.grpc_keepalive_interval =
             Some(if is_disabled { Duration::ZERO } else { self.grpc_keepalive_interval });
+        options.forces_new_cluster = self.force_new_cluster;
         options.max_learners = Some(self.max_learners);
         options.health_socket.clone_from(&self.health_socket);
         options.grpc_keepalive_timeout = Some(self.grpc_keepalive_timeout);

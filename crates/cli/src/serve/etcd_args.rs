@@ -109,10 +109,6 @@ const FLAGS: &[EtcdFlag] = &[
     value("downgrade-check-time", Ignored("use --feature-level-max to keep a downgrade possible")),
     value("snapshot-catchup-entries", BYTES),
     switch(
-        "force-new-cluster",
-        Rejected("not supported; use `kontiki rebuild` to recover from quorum loss", OFF),
-    ),
-    switch(
         "unsafe-no-fsync",
         Ignored("writes are always synced to disk before they are acknowledged"),
     ),
@@ -252,16 +248,13 @@ mod tests {
 
     #[test]
     fn a_flag_that_is_unsafe_to_ignore_is_rejected() {
-        for (arg, advice) in [
-            ("--force-new-cluster", "kontiki rebuild"),
-            ("--discovery-srv=example.com", "--initial-cluster"),
-            ("--enable-v2=true", "v2 API"),
-        ] {
+        for (arg, advice) in
+            [("--discovery-srv=example.com", "--initial-cluster"), ("--enable-v2=true", "v2 API")]
+        {
             let refusal = parse(&[arg]).rejection().unwrap();
             assert!(refusal.contains(advice), "{refusal}");
         }
-        let harmless =
-            ["--force-new-cluster=false", "--discovery=", "--proxy=off", "--enable-v2=false"];
+        let harmless = ["--discovery=", "--proxy=off", "--enable-v2=false"];
         assert_eq!(parse(&harmless).rejection(), None);
     }
 

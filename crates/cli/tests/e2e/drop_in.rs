@@ -94,7 +94,7 @@ fn the_binary_acts_as_etcd_and_its_tools() {
 #[test]
 fn preflight_lists_every_problem_and_writes_nothing() {
     let dir = directory();
-    let variables = "# etcd\r\nETCD_FORCE_NEW_CLUSTER=True\r\nexport ETCD_SNAPSHOT_COUNT=\"10000\"\r\n\
+    let variables = "# etcd\r\nETCD_ENABLE_V2=False\r\nETCD_PROXY=on\r\nexport ETCD_SNAPSHOT_COUNT=\"10000\"\r\n\
                      ETCD_MAX_TXN_OPS=many\r\nETCD_DISCOVERY_SRV=example.com\r\nETCD_LOG_OUTPUTS=etcd.log\r\n";
     fs::write(dir.path().join("env"), variables).unwrap();
     let line = "preflight --env-file env -- etcd --bogus=secret --auto-tls \
@@ -103,7 +103,7 @@ fn preflight_lists_every_problem_and_writes_nothing() {
     for expected in [
         "rejected: --bogus: unknown",
         "rejected: invalid value 'many' for '--max-txn-ops",
-        "rejected: --force-new-cluster",
+        "rejected: --proxy",
         "rejected: --discovery-srv",
         "cannot read missing.crt",
         "differs: --snapshot-count has no effect",

@@ -67,3 +67,46 @@ fn a_survivor_is_rebuilt_as_a_single_member_cluster() {
         }
     });
 }
+
+#[test]
+fn force_new_cluster_takes_effect_once() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::three().await;
+        servers.client(0).await.put("hello", "world", None).await.unwrap();
+        (0..3).for_each(|index| servers.kill(index));
+        let restart = async |servers: &mut Servers| {
+            servers.start(0);
+            servers.until_ready(0).await;
+            let mut client = servers.client(0).await;
+            assert_eq!(client.get("hello", None).await.unwrap().count(), 1);
+            client.member_list().await.unwrap().members().len()
+        };
+        servers.set_flag("--force-new-cluster=true");
+        assert_eq!(restart(&mut servers).await, 1);
+
+        // The flag stays set, also on a member that joins.
+        servers.mark_removed(1);
+        servers.mark_removed(2);
+        let new = servers.make_joiner();
+        servers.add_member(new).await;
+        servers.until_ready(new).await;
+        let id = cluster_id(&servers, 0).await;
+        servers.kill(0);
+        servers.kill(new);
+        servers.start(new);
+        assert_eq!(restart(&mut servers).await, 2);
+        assert_eq!(cluster_id(&servers, new).await, id);
+        assert!(servers.log(0).contains("ignoring --force-new-cluster"));
+
+        // A start without the flag enables it again, even if there is no quorum.
+        servers.kill(new);
+        servers.kill(0);
+        servers.set_flag("--force-new-cluster=false");
+        servers.start(0);
+        assert_eq!(cluster_id(&servers, 0).await, id);
+        servers.kill(0);
+        servers.set_flag("--force-new-cluster=true");
+        assert_eq!(restart(&mut servers).await, 1);
+    });
+}

@@ -75,6 +75,9 @@ pub struct ServerOptions {
     /// `--peer-auto-tls`: generates a peer certificate if none is configured. Peer connections are
     /// then encrypted but not authenticated.
     pub peer_auto_tls: bool,
+    /// `--force-new-cluster`: runs a [`Rebuild`](crate::Rebuild) at startup, which can lose data. It
+    /// has no effect if it was also set at the previous start, or if the data was just restored.
+    pub forces_new_cluster: bool,
     /// `--max-learners`: the maximum number of learners that await manual promotion. Defaults to 1.
     pub max_learners: Option<usize>,
     /// `--health-socket`: a Unix socket that serves the same paths as

@@ -1,6 +1,7 @@
 //! The server lifecycle: starts, recovers and stops the store, the Raft node and the listeners.
 
 mod bootstrap;
+mod force_new_cluster;
 mod http_port;
 pub(crate) mod inspect;
 pub(crate) mod listener;
@@ -131,6 +132,10 @@ impl Server {
         })
         .await?;
         let listeners = listen(&checked, protection.clients.as_ref()).await?;
+        // After the ports are bound, so that a second process does not get this far.
+        let (data_dir, is_forced, has_data) =
+            (config.data_dir.clone(), options.forces_new_cluster, found.is_some());
+        run_blocking(move || force_new_cluster::apply(&data_dir, is_forced, has_data)).await?;
         if let Some(found) = &found {
             bootstrap::adopt_identity(&config, found, &registry)?;
         }

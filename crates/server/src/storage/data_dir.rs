@@ -108,8 +108,44 @@ impl Restoring {
 
     /// Removes the marker. The restored data must already be durable.
     pub(crate) fn finish(self) -> io::Result<()> {
+        // A leftover flag must not split the restored cluster.
+        ForceMarker::of(&self.data_dir).set()?;
         fs::remove_file(restore_marker(&self.data_dir))?;
         RealDisk.sync_dir(&member_dir(&self.data_dir))
+    }
+}
+
+/// An empty file that disables `--force-new-cluster` until the next start without the flag.
+pub(crate) struct ForceMarker(PathBuf);
+
+impl ForceMarker {
+    pub(crate) fn of(data_dir: &Path) -> Self {
+        Self(member_dir(data_dir).join("force-disabled"))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub(crate) fn is_set(&self) -> io::Result<bool> {
+        self.0.try_exists()
+    }
+
+    pub(crate) fn set(&self) -> io::Result<()> {
+        fs::File::create(&self.0)?.sync_all()?;
+        self.sync_parent()
+    }
+
+    pub(crate) fn clear(&self) -> io::Result<()> {
+        if !self.is_set()? {
+            return Ok(());
+        }
+        fs::remove_file(&self.0)?;
+        self.sync_parent()
+    }
+
+    fn sync_parent(&self) -> io::Result<()> {
+        RealDisk.sync_dir(self.0.parent().unwrap_or(&self.0))
     }
 }
 

@@ -1,0 +1,37 @@
+//! `--force-new-cluster`: a [`Rebuild`] at startup that runs only once.
+//!
+//! If the flag is left in a unit file, every restart of etcd splits the cluster again. Here a
+//! marker file disables the flag until the server has been started without it.
+
+use std::path::Path;
+
+use crate::{Rebuild, StartError, storage::data_dir::ForceMarker};
+
+/// Rebuilds the cluster if `is_requested` is new since the last start. Performs blocking I/O.
+pub(super) fn apply(data_dir: &Path, is_requested: bool, has_data: bool) -> Result<(), StartError> {
+    let marker = ForceMarker::of(data_dir);
+    let failed = |source| StartError::DataDir { path: marker.path().to_owned(), source };
+    if !is_requested {
+        return marker.clear().map_err(failed);
+    }
+    if marker.is_set().map_err(failed)? {
+        tracing::warn!(
+            "ignoring --force-new-cluster, because it was also set at the previous start or the \
+             data was just restored; remove the flag. To force a new cluster again, start the \
+             server once without the flag, or run `kontiki rebuild`"
+        );
+        return Ok(());
+    }
+    if has_data {
+        // If the process ends before the marker is set, the next start repeats this harmlessly.
+        let report = Rebuild::new(data_dir.to_owned()).run().map_err(StartError::Rebuild)?;
+        tracing::warn!(
+            %report,
+            "forced a new single-member cluster; remove --force-new-cluster, and add the other \
+             servers as new members with empty data directories"
+        );
+    } else {
+        tracing::warn!("ignoring --force-new-cluster, because the server has no data");
+    }
+    marker.set().map_err(failed)
+}
