@@ -325,7 +325,7 @@ pub(crate) fn root_cannot_log_in() -> Status {
     Status::failed_precondition(
         "etcdserver: cannot enable authentication: root has no password and client certificate \
          authentication is off, so root would be locked out; delete root and add it again with a \
-         password, or start the servers with --trusted-ca-file",
+         password, or start the servers with --trusted-ca-file or --allow-passwordless-root",
     )
 }
 

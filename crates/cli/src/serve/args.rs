@@ -243,6 +243,13 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = AUTH)]
     bcrypt_cost: u32,
 
+    /// Allow enabling authentication while root has no password and client certificates are not
+    /// configured yet (default: false, or true when run as `etcd`)
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
+    #[arg(help_heading = AUTH)]
+    allow_passwordless_root: bool,
+
     /// Free disk space reserved for deletions and compaction (default: 256 MiB, or an eighth of the
     /// disk if that is less)
     #[arg(long, value_name = "BYTES")]
@@ -419,6 +426,7 @@ impl ServeArgs {
         options.jwt.clone_from(&self.auth_token.0);
         options.auth_token_ttl = Some(Duration::from_secs(self.auth_token_ttl));
         options.bcrypt_cost = Some(self.bcrypt_cost);
+        options.allows_passwordless_root = self.allow_passwordless_root;
         options.wal_dir.clone_from(&self.wal_dir);
         options.listen_client_http_urls = named(&self.listen_client_http_urls);
         // As in etcd, a zero in either setting disables pings.

@@ -233,6 +233,7 @@ impl Settings {
         let data_dir = Program::Etcd.data_dir(&name).into_os_string();
         for (flag, value) in [
             ("data-dir", data_dir),
+            ("allow-passwordless-root", "true".into()),
             ("client-cert-auth", "false".into()),
             ("peer-skip-client-san-verification", "false".into()),
         ] {
@@ -291,7 +292,8 @@ mod tests {
     fn etcd_mode_uses_etcds_defaults() {
         assert_eq!(
             gather(Program::Etcd, "--name=a --cors=x --cors=y --heartbeat-interval=010", &[]).0,
-            "--name=a --cors=y --heartbeat-interval=8 --data-dir=a.etcd --client-cert-auth=false \
+            "--name=a --cors=y --heartbeat-interval=8 --data-dir=a.etcd \
+             --allow-passwordless-root=true --client-cert-auth=false \
              --peer-skip-client-san-verification=false"
         );
     }

@@ -2,9 +2,12 @@
 
 use std::{fs, process::Command};
 
+use etcd_client::UserAddOptions;
 use kontiki_server::tls::make_certificates;
 
-use crate::servers::{Running, binary, directory, free_ports, kontiki, run, shared, until};
+use crate::servers::{
+    Running, Servers, binary, directory, free_ports, kontiki, run, shared, until,
+};
 
 #[derive(Clone, Copy, Debug)]
 enum Source {
@@ -82,4 +85,20 @@ fn certificates_do_not_authenticate_if_client_cert_auth_is_false() {
     for source in [Source::Flag("--client-cert-auth=false"), Source::Variable, Source::File] {
         assert!(!run(certificate_is_root(source)), "{source:?}");
     }
+}
+
+/// Cilium creates its users over plaintext, and then restarts the server with TLS.
+#[test]
+fn a_passwordless_root_can_be_allowed_before_tls_is_on() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::unstarted();
+        servers.set_flag("--allow-passwordless-root");
+        servers.start_all().await;
+        let mut client = servers.client(0).await;
+        client.user_add("root", "", Some(UserAddOptions::new().with_no_pwd())).await.unwrap();
+        client.user_grant_role("root", "root").await.unwrap();
+        client.auth_enable().await.unwrap();
+        client.put("k", "v", None).await.unwrap_err();
+    });
 }

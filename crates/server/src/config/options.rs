@@ -62,6 +62,10 @@ pub struct ServerOptions {
     /// `--bcrypt-cost`: the cost factor for password hashes. Defaults to 10, which takes about 50
     /// ms.
     pub bcrypt_cost: Option<u32>,
+    /// `--allow-passwordless-root`: authentication can be enabled while `root` has no password,
+    /// even if this server accepts neither certificates nor JWT. That locks `root` out until the
+    /// server is restarted with one of them.
+    pub allows_passwordless_root: bool,
     /// `--cert-file` and related flags: the TLS configuration for `https://` client URLs.
     pub client_tls: TlsOptions,
     /// `--client-cert-auth=false`: the common name of a client certificate does not identify a user.

@@ -90,7 +90,7 @@ pub(crate) struct Auth {
     pub(crate) bcrypt_cost: u32,
     /// The common name of a client certificate identifies a user.
     pub(crate) trusts_common_name: bool,
-    /// Users can authenticate with a certificate or an externally issued token.
+    /// Users can authenticate with a certificate or an externally issued token, now or later.
     pub(crate) needs_no_password: bool,
 }
 
@@ -131,7 +131,9 @@ impl Settings {
             auth: Auth {
                 trusts_common_name,
                 bcrypt_cost: options.bcrypt_cost.unwrap_or(BCRYPT_COST),
-                needs_no_password: trusts_common_name || options.jwt.is_some(),
+                needs_no_password: trusts_common_name
+                    || options.jwt.is_some()
+                    || options.allows_passwordless_root,
             },
             read_mode: match config.lease_reads_drift_ppm {
                 0 => ReadMode::ReadIndex,
