@@ -100,7 +100,9 @@ async fn until_stopped(mut server: RunningServer, mut stop: Stop) -> Result<(), 
                 // The removal was requested. Exit successfully, so that a supervisor does not keep
                 // restarting the server.
                 Err(RecoverError::Fault(fault @ ServerFault::Removed)) => {
-                    tracing::warn!("{fault}");
+                    // Bitnami's start script waits for this text of etcd's.
+                    let error = "the member has been permanently removed from the cluster";
+                    tracing::warn!(error, "{fault}");
                     return Ok(());
                 }
                 Err(error) => return Err(Failure::new(with_causes(&error))),

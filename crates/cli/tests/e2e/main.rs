@@ -29,6 +29,7 @@ mod chaos_members;
 mod chaos_store;
 mod cluster;
 mod commands;
+mod deployments;
 mod dev;
 mod drop_in;
 mod etcd_tools;

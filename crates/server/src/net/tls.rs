@@ -1,8 +1,13 @@
 //! Loads the TLS configuration for `https://` listeners.
 
-use std::path::{Path, PathBuf};
+use std::{
+    fs::{self, File},
+    io::{self, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+};
 
-use kontiki_tls::{Tls, TlsError, TlsOptions, make_certificates};
+use kontiki_tls::{SelfMade, Tls, TlsError, TlsOptions, make_certificates};
 
 use crate::{
     ConfigError, ServerConfig, ServerOptions, StartError,
@@ -72,6 +77,8 @@ struct Side<'a> {
     options: &'a TlsOptions,
     auto_tls: bool,
     generated_dir: PathBuf,
+    /// Where etcd would keep the generated files.
+    fixtures_dir: PathBuf,
     urls: [&'a [String]; 2],
     failed: fn(TlsError) -> StartError,
 }
@@ -88,6 +95,7 @@ impl<'a> Side<'a> {
             options: &options.client_tls,
             auto_tls: options.client_auto_tls,
             generated_dir: config.data_dir.join("tls/client"),
+            fixtures_dir: config.data_dir.join("fixtures/client"),
             urls: [&config.listen_client_urls, &config.advertise_client_urls],
             failed: StartError::ClientTls,
         };
@@ -98,6 +106,7 @@ impl<'a> Side<'a> {
             options: &options.peer_tls,
             auto_tls: options.peer_auto_tls,
             generated_dir: config.data_dir.join("tls/peer"),
+            fixtures_dir: config.data_dir.join("fixtures/peer"),
             urls: [&config.listen_peer_urls, &config.initial_advertise_peer_urls],
             failed: StartError::PeerTls,
         };
@@ -128,6 +137,10 @@ impl<'a> Side<'a> {
         if self.generates_certificate() {
             let made = self.generate(&self.generated_dir).map_err(self.failed)?;
             tracing::info!(ca_file = %made.ca_file.display(), "using a generated certificate");
+            if let Err(error) = copy_as_fixtures(&made, &self.fixtures_dir) {
+                let dir = self.fixtures_dir.display();
+                tracing::warn!(%dir, %error, "cannot copy the generated certificate to etcd's location");
+            }
             options.cert_file = Some(made.cert_file);
             options.key_file = Some(made.key_file);
         } else if self.auto_tls {
@@ -150,7 +163,7 @@ impl<'a> Side<'a> {
         }
     }
 
-    fn generate(&self, dir: &Path) -> Result<kontiki_tls::SelfMade, TlsError> {
+    fn generate(&self, dir: &Path) -> Result<SelfMade, TlsError> {
         let urls = self.urls.iter().copied().flatten();
         let mut names: Vec<String> = urls.filter_map(|url| host(url)).collect();
         names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
@@ -158,6 +171,24 @@ impl<'a> Side<'a> {
         names.dedup();
         make_certificates(dir, names)
     }
+}
+
+/// Copies generated files to where scripts expect etcd's. etcd's certificate is self-signed, so
+/// scripts also use it as the CA. The copy therefore includes the CA.
+fn copy_as_fixtures(made: &SelfMade, dir: &Path) -> io::Result<()> {
+    let chain = [fs::read(&made.cert_file)?, fs::read(&made.ca_file)?].concat();
+    fs::create_dir_all(dir)?;
+    for (name, mode, content) in
+        [("key.pem", 0o600, fs::read(&made.key_file)?), ("cert.pem", 0o644, chain)]
+    {
+        let path = dir.join(name);
+        if !fs::read(&path).is_ok_and(|found| found == content) {
+            let mut options = File::options();
+            options.write(true).create(true).truncate(true).mode(mode);
+            options.open(path)?.write_all(&content)?;
+        }
+    }
+    Ok(())
 }
 
 /// The name or address in a URL.

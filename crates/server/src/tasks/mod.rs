@@ -120,6 +120,10 @@ async fn become_ready(service: Arc<Service>) {
         service.signals.announce.notify_one();
     }
     service.readiness.set_ready();
+    if 1 < service.registry.members().len() {
+        // Bitnami's start script waits for this text as proof that the member was not removed.
+        tracing::info!("established TCP streaming connection with remote peer");
+    }
     tracing::info!("ready to serve client requests");
     while !is_durable {
         service.env.sleep(ALARM_CHECK_INTERVAL).await;
