@@ -259,12 +259,6 @@ pub(crate) fn transferee_is_full(id: u64) -> Status {
     ))
 }
 
-/// Unlike in etcd, a member can have only one peer URL.
-pub(crate) fn one_peer_url() -> Status {
-    let text = "multiple peer URLs per member are not supported";
-    Status::invalid_argument(format!("{}: {text}", Refusal::InvalidMemberUrls.message()))
-}
-
 /// The member already has a pending replacement.
 pub(crate) fn replaced_already(id: u64, by: u64, peer_urls: &[String]) -> Status {
     Status::failed_precondition(format!(

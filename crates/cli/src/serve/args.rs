@@ -97,7 +97,7 @@ pub(crate) struct ServeArgs {
     #[arg(default_value = "http://localhost:2380", help_heading = NETWORK)]
     listen_peer_urls: Vec<String>,
 
-    /// Peer URL to advertise to the other members (default: the first of --listen-peer-urls)
+    /// Peer URLs to advertise to the other members (default: the first of --listen-peer-urls)
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     #[arg(help_heading = NETWORK)]
     initial_advertise_peer_urls: Vec<String>,

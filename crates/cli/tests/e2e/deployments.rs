@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use crate::servers::{
-    Running, Servers, binary, directory, free_ports, kontiki, run, shared, until,
+    Running, Servers, binary, client_of, directory, free_ports, kontiki, run, shared, until,
 };
 
 const CONNECTED: &str = "established TCP streaming connection with remote peer";
@@ -39,4 +39,51 @@ fn generated_certificates_are_also_at_etcds_paths() {
     let get = ["get", "k", "--endpoints", &url, "--cacert", &cert, "--cert", &cert, "--key", &key];
     run(until("a verified request", async || kontiki(&get).status.success().then_some(())));
     assert!(std::fs::exists(file("peer/key.pem")).unwrap());
+}
+
+/// Each member advertises two ports, and listens on the one that `side` selects.
+#[test]
+fn peers_fail_over_between_peer_urls() {
+    let _shared = shared();
+    let (dir, ports) = (directory(), free_ports(9));
+    let url = |member: usize, kind: usize| format!("http://127.0.0.1:{}", ports[3 * member + kind]);
+    let peer_urls = |member| {
+        let mut urls = vec![url(member, 0), url(member, 1)];
+        urls.sort();
+        urls
+    };
+    let start = |member: usize, side: usize| {
+        let count = (member + 1).max(2);
+        let listed = (0..count).flat_map(|n| [0, 1].map(|side| format!("n{n}={}", url(n, side))));
+        Running::start(Command::new(binary()).current_dir(&dir).args([
+            "serve".to_owned(),
+            format!("--name=n{member}"),
+            format!("--listen-client-urls={}", url(member, 2)),
+            format!("--listen-peer-urls={}", url(member, side)),
+            format!("--initial-advertise-peer-urls={}", peer_urls(member).join(",")),
+            format!("--initial-cluster={}", listed.collect::<Vec<_>>().join(",")),
+            format!("--initial-cluster-state={}", if member < 2 { "new" } else { "existing" }),
+        ]))
+    };
+    run(async {
+        let put = async |member| {
+            let client = client_of(url(member, 2).trim_start_matches("http://")).await;
+            until("a write", async || client.clone().put("k", "v", None).await.ok()).await;
+            client
+        };
+        let founders = [start(0, 0), start(1, 1)];
+        let mut client = put(0).await;
+        let taken = vec![url(2, 0), url(1, 0)];
+        assert!(client.member_add(taken, None).await.unwrap_err().to_string().contains("exist"));
+        client.member_add(peer_urls(2), None).await.unwrap();
+        let joiner = start(2, 1);
+        put(2).await;
+
+        drop((founders, joiner));
+        let _restarted = [start(0, 1), start(1, 0), start(2, 0)];
+        put(1).await;
+        let listed = put(2).await.member_list().await.unwrap();
+        let listed: Vec<_> = listed.members().iter().map(|it| it.peer_urls().to_vec()).collect();
+        assert_eq!(listed, [0, 1, 2].map(peer_urls));
+    });
 }

@@ -150,6 +150,10 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// The list must be identical on all of these nodes and on every start. The cluster ID is
     /// derived from it, and nodes with different cluster IDs reject each other.
+    ///
+    /// With the TCP transport, an address can list alternatives, as in `a:7001,b:7001`. Peers use
+    /// whichever they can reach. Such a node must call [`listen`](Self::listen), and its peers must
+    /// run version 0.1.2 or later.
     #[doc(alias = "initial_cluster")]
     pub fn bootstrap<A: Into<String>>(
         mut self,

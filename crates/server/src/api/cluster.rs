@@ -13,7 +13,7 @@ use kontiki::{Change, ChangeSet, ProposeError, Rejection};
 
 use crate::{
     api::access::{Admitted, Permit},
-    config,
+    config::{self, features},
     proto::{etcdserverpb as pb, kontikipb},
     state::{
         members::{self, Member},
@@ -37,7 +37,7 @@ pub(crate) async fn member_add(
     call: Admitted<pb::MemberAddRequest>,
 ) -> Result<pb::MemberAddResponse, Failure> {
     let pb::MemberAddRequest { peer_ur_ls, is_learner } = call.message;
-    let peer_urls = checked_urls(&peer_ur_ls)?;
+    let peer_urls = supported_urls(service, &peer_ur_ls).await?;
     let newcomer = service.registry.newcomer(peer_urls, service.env.unix_time());
     let members = change(service, &call.permit, |members| {
         reject_used_urls(members, &newcomer.peer_urls, None)?;
@@ -73,7 +73,7 @@ pub(crate) async fn member_replace(
     let peer_urls = if peer_urls.is_empty() {
         service.registry.member(id).ok_or(Refusal::MemberNotFound)?.peer_urls
     } else {
-        checked_urls(&peer_urls)?
+        supported_urls(service, &peer_urls).await?
     };
     let newcomer = service.registry.newcomer(peer_urls, service.env.unix_time());
     let members = change(service, &call.permit, |members| {
@@ -117,13 +117,13 @@ pub(crate) async fn member_remove(
     Ok(pb::MemberRemoveResponse { header, members: service.registry.shown(&members) })
 }
 
-/// `Cluster.MemberUpdate`: changes a member's peer URL.
+/// `Cluster.MemberUpdate`: changes a member's peer URLs.
 pub(crate) async fn member_update(
     service: &Service,
     call: Admitted<pb::MemberUpdateRequest>,
 ) -> Result<pb::MemberUpdateResponse, Failure> {
     let pb::MemberUpdateRequest { id, peer_ur_ls } = call.message;
-    let peer_urls = checked_urls(&peer_ur_ls)?;
+    let peer_urls = supported_urls(service, &peer_ur_ls).await?;
     let members = change(service, &call.permit, |members| {
         let member = find_member(members, id)?;
         reject_used_urls(members, &peer_urls, Some(id))?;
@@ -231,15 +231,21 @@ fn find_member(members: &[Member], id: u64) -> Result<&Member, Failure> {
     member.ok_or_else(|| Refusal::MemberNotFound.into())
 }
 
+/// Like [`checked_urls`], and checks that every member can connect to such a list.
+async fn supported_urls(service: &Service, urls: &[String]) -> Result<Vec<String>, Failure> {
+    let urls = checked_urls(urls)?;
+    if 1 < urls.len() {
+        service.wait_for_level(features::SEVERAL_PEER_URLS).await?;
+    }
+    Ok(urls)
+}
+
 /// Validates and canonicalizes peer URLs. As in etcd, all malformed lists get the same error.
 fn checked_urls(urls: &[String]) -> Result<Vec<String>, Failure> {
     let are_urls = urls.iter().all(|url| config::host_and_port(url).is_ok());
     let distinct: BTreeSet<&String> = urls.iter().collect();
     if urls.is_empty() || !are_urls || distinct.len() != urls.len() {
         return Err(Refusal::InvalidMemberUrls.into());
-    }
-    if 1 < urls.len() {
-        return Err(status::one_peer_url().into());
     }
     Ok(members::canonical(urls))
 }
@@ -266,7 +272,8 @@ mod tests {
     /// These cases were verified against etcd.
     #[test]
     fn peer_urls_are_checked_as_in_etcd() {
-        let bad: [&[&str]; 8] = [
+        let bad: [&[&str]; 9] = [
+            &["http://a:1,b:1"],
             &[],
             &["badurl"],
             &["http://h"],

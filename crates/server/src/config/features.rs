@@ -11,7 +11,7 @@
 //! | 2 | client URLs in the member records, so that they are listed while a member is down |
 //! | 3 | leases, users and roles |
 //! | 4 | authorization at apply, auth records, bounded writes, lease deadline reports, lock takeover, table hashes, manual alarms, import with revisions |
-//! | 5 | import of a key that one revision deletes and then puts |
+//! | 5 | several peer URLs per member, import of a key that one revision deletes and then puts |
 
 /// The highest level that this version supports.
 pub(crate) const LEVEL: u64 = 5;
@@ -55,6 +55,9 @@ pub(crate) const MANUAL_ALARMS: u64 = 4;
 
 /// Events can be imported with their revisions.
 pub(crate) const IMPORT: u64 = 4;
+
+/// A member's Raft address can list alternatives.
+pub(crate) const SEVERAL_PEER_URLS: u64 = 5;
 
 /// An imported revision can put a key that it has deleted.
 pub(crate) const IMPORT_AFTER_DELETION: u64 = 5;

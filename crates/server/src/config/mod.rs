@@ -8,7 +8,7 @@ pub(crate) mod memory;
 pub(crate) mod options;
 pub(crate) mod settings;
 
-use std::{fmt, path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, fmt, path::PathBuf, time::Duration};
 
 const MIB: usize = 1 << 20;
 
@@ -40,8 +40,8 @@ pub struct ServerConfig {
     pub advertise_client_urls: Vec<String>,
     /// `--listen-peer-urls`: the URLs to listen on for peers. All must have the same scheme.
     pub listen_peer_urls: Vec<String>,
-    /// `--initial-advertise-peer-urls`: the URL advertised to peers. If it changes, an existing
-    /// member announces the new URL to the cluster. If empty on the first start, the first listen
+    /// `--initial-advertise-peer-urls`: the URLs advertised to peers. If they change, an existing
+    /// member announces the new URLs to the cluster. If empty on the first start, the first listen
     /// URL is used.
     pub initial_advertise_peer_urls: Vec<String>,
     /// `--initial-cluster`: all members as `name=URL,…`. If empty, this is the only member.
@@ -157,7 +157,7 @@ pub(crate) struct Checked {
     pub(crate) listen_clients_tls: Vec<String>,
     /// The peer listen addresses, as `host:port`. There is at least one.
     pub(crate) listen_peers: Vec<String>,
-    /// The `host:port` advertised to peers.
+    /// The [`raft_address`] advertised to peers.
     pub(crate) advertised: String,
     /// This server's address in `--initial-cluster`, if listed. Only set on the first start.
     pub(crate) listed: Option<String>,
@@ -167,7 +167,7 @@ pub(crate) struct Checked {
 /// The bootstrap mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum BootstrapMode {
-    /// Bootstraps a new cluster. `voters` holds each initial member's node ID and `host:port`.
+    /// Bootstraps a new cluster. `voters` holds each initial member's node ID and address.
     Founder { me: u64, voters: Vec<(u64, String)> },
     /// Joins an existing cluster and requests its identity from `others` (`host:port` each).
     Joiner { others: Vec<String> },
@@ -204,7 +204,7 @@ impl ServerConfig {
         }
         let advertised = match &*self.initial_advertise_peer_urls {
             [] => listen_peers[0].clone(),
-            urls => single("initial-advertise-peer-urls", urls)?,
+            urls => checked_address("initial-advertise-peer-urls", urls)?,
         };
         let members = self.members()?;
         let listed = members.iter().find(|(name, _)| *name == self.name);
@@ -214,11 +214,11 @@ impl ServerConfig {
                 others.flat_map(|(_, urls)| urls).filter_map(|url| host_and_port(url).ok());
             (BootstrapMode::Known { others: others.collect() }, None)
         } else {
-            let listed = listed.map(|(_, urls)| single("initial-cluster", urls)).transpose()?;
+            let listed =
+                listed.map(|(_, urls)| checked_address("initial-cluster", urls)).transpose()?;
             (self.bootstrap_mode(&members)?, listed)
         };
-        let port = |address: &str| address.rsplit(':').next().map(str::to_owned);
-        if listed.as_ref().is_some_and(|listed| port(listed) != port(&advertised)) {
+        if listed.as_ref().is_some_and(|listed| ports(listed) != ports(&advertised)) {
             return Err(ConfigError::other_address(self));
         }
         Ok(Checked {
@@ -262,7 +262,7 @@ impl ServerConfig {
         }
         let mut addresses = Vec::new();
         for (name, urls) in members {
-            addresses.push((name, single("initial-cluster", urls)?));
+            addresses.push((name, checked_address("initial-cluster", urls)?));
         }
         if self.initial_cluster_state == "existing" {
             let others = addresses.into_iter().filter(|(name, _)| **name != self.name);
@@ -379,13 +379,26 @@ pub(crate) const fn flag_at_fault(error: &kontiki::StartError) -> &'static str {
     }
 }
 
-/// Parses a URL list that must contain exactly one address.
-fn single(flag: &'static str, urls: &[String]) -> Result<String, ConfigError> {
-    let mut addresses = tcp_addresses(flag, urls)?;
-    match (addresses.pop(), addresses.is_empty()) {
-        (Some(address), true) => Ok(address),
-        _ => Err(ConfigError::new(flag, "multiple peer URLs per member are not supported")),
-    }
+/// A member's address in the Raft membership: the `host:port` of each valid peer URL, sorted and
+/// separated by commas.
+pub(crate) fn raft_address(urls: &[String]) -> String {
+    let addresses: BTreeSet<String> =
+        urls.iter().filter_map(|url| host_and_port(url).ok()).collect();
+    Vec::from_iter(addresses).join(",")
+}
+
+/// Each `host:port` of a [`raft_address`].
+pub(crate) fn alternatives(address: &str) -> impl Iterator<Item = &str> {
+    address.split(',')
+}
+
+fn ports(address: &str) -> BTreeSet<&str> {
+    alternatives(address).filter_map(|at| at.rsplit(':').next()).collect()
+}
+
+/// Validates one member's peer URLs, and returns its [`raft_address`].
+fn checked_address(flag: &'static str, urls: &[String]) -> Result<String, ConfigError> {
+    tcp_addresses(flag, urls).map(|_| raft_address(urls))
 }
 
 /// Parses a list of TCP URLs that must not be empty.
@@ -416,7 +429,7 @@ fn parse_each(
     // Ignore empty items left by extra commas.
     let urls = urls.iter().filter(|url| !url.trim().is_empty());
     let mut addresses: Vec<String> = urls.map(address).collect::<Result<_, _>>()?;
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = BTreeSet::new();
     addresses.retain(|address| address.ends_with(":0") || seen.insert(address.clone()));
     Ok(addresses)
 }
@@ -449,6 +462,9 @@ pub(crate) fn host_and_port(url: &str) -> Result<String, &'static str> {
     let authority = rest.strip_suffix('/').unwrap_or(rest);
     if authority.contains(['/', '?', '#', '@']) {
         return Err("must not contain a path, query, fragment or credentials");
+    }
+    if authority.contains(',') {
+        return Err("must not contain a comma");
     }
     match authority.rsplit_once(':') {
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
@@ -588,8 +604,9 @@ mod tests {
                 "--initial-cluster: lists 8 members, but the maximum is 7",
             ),
             (
-                |c| c.initial_cluster = "b=http://h2:1,b=http://h3:1".into(),
-                "--initial-cluster: multiple peer URLs per member are not supported",
+                |c| c.initial_cluster = "b=http://h2:2380,b=http://h3:1".into(),
+                "--initial-cluster: lists http://h2:2380,http://h3:1 for \"b\", \
+                 but --initial-advertise-peer-urls is http://h2:2380",
             ),
             (|c| c.listen_client_urls.clear(), "--listen-client-urls: must not be empty"),
             (

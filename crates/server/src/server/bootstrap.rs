@@ -13,7 +13,7 @@ use tokio::{net::lookup_host, time::timeout};
 
 use crate::{
     StartError,
-    config::{BootstrapMode, Checked, ConfigError, ServerConfig, host_and_port},
+    config::{BootstrapMode, Checked, ConfigError, ServerConfig, alternatives, raft_address},
     state::members::MemberRegistry,
     storage::data_dir::PublishedIdentity,
 };
@@ -55,9 +55,7 @@ fn check_owner(
         // Version 0.1.0 did not store the name, so compare the initial addresses.
         None => {
             let at = found.genesis.member(found.node).map(|member| &*member.address);
-            others().find(|(_, urls)| {
-                urls.iter().any(|url| host_and_port(url).is_ok_and(|url| Some(&*url) == at))
-            })
+            others().find(|(_, urls)| alternatives(&raft_address(urls)).any(|it| Some(it) == at))
         }
     };
     let Some((owner, _)) = owner else { return Ok(()) };
@@ -74,9 +72,9 @@ pub(crate) fn published(config: &ServerConfig, advertised: &str) -> PublishedIde
     PublishedIdentity { name: config.name.clone(), peer_address }
 }
 
-/// Whether this is a wildcard address, to which peers cannot connect.
+/// Whether this includes a wildcard address, to which peers cannot connect.
 fn is_wildcard(address: &str) -> bool {
-    ["0.0.0.0:", "[::]:"].iter().any(|any| address.starts_with(any))
+    alternatives(address).any(|at| at.starts_with("0.0.0.0:") || at.starts_with("[::]:"))
 }
 
 /// Returns the peer URLs to publish, if they differ from those that this server last published.
@@ -87,7 +85,7 @@ fn moved_to(
     found: &Identity,
 ) -> Option<Vec<String>> {
     let urls = &config.initial_advertise_peer_urls;
-    let now = host_and_port(urls.first()?).ok()?;
+    let now = Some(raft_address(urls)).filter(|address| !address.is_empty())?;
     let previous = match published {
         Some(published) => published.peer_address.clone(),
         None => found.genesis.member(found.node).map(|member| member.address.to_string())?,
@@ -102,7 +100,7 @@ pub(crate) async fn resolve_mode(
     checked: &Checked,
     tls: Option<&Tls>,
 ) -> Result<(BootstrapMode, String), StartError> {
-    let advertised = checked.advertised.clone();
+    let advertised = alternatives(&checked.advertised).next().unwrap_or_default().to_owned();
     if let BootstrapMode::Known { .. } = checked.bootstrap_mode {
         return Ok((checked.bootstrap_mode.clone(), advertised));
     }
@@ -192,14 +190,14 @@ async fn own_addresses(
     config: &ServerConfig,
     checked: &Checked,
 ) -> Result<Vec<String>, StartError> {
-    let mut own = vec![checked.advertised.clone()];
+    let mut own: Vec<String> = alternatives(&checked.advertised).map(str::to_owned).collect();
     let mut means = look_up(&checked.advertised).await;
     if let Some(listed) = checked.listed.clone().filter(|listed| *listed != checked.advertised) {
         let also = look_up(&listed).await;
         if !means.is_empty() && !also.is_empty() && means.is_disjoint(&also) {
             return Err(ConfigError::other_address(config).into());
         }
-        own.push(listed);
+        own.extend(alternatives(&listed).map(str::to_owned));
         means.extend(also);
     }
     own.extend(means);
@@ -209,10 +207,13 @@ async fn own_addresses(
 }
 
 async fn look_up(address: &str) -> BTreeSet<String> {
-    match timeout(LOOKUP_TIMEOUT, lookup_host(address)).await {
-        Ok(Ok(found)) => found.map(|at| at.to_string()).collect(),
-        _ => BTreeSet::new(),
+    let mut resolved = BTreeSet::new();
+    for name in alternatives(address) {
+        if let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup_host(name)).await {
+            resolved.extend(found.map(|at| at.to_string()));
+        }
     }
+    resolved
 }
 
 #[cfg(test)]

@@ -330,7 +330,8 @@ impl RunningServer {
         let bound = sockets.iter().filter_map(|(s, tls)| Some((s.local_addr()?, tls.is_some())));
         let bound: Vec<_> = bound.collect();
         let client_addresses = bound.iter().map(|(at, _)| *at).collect();
-        let host = advertised.rsplit_once(':').map_or("localhost", |(host, _)| host);
+        let first = config::alternatives(advertised).next().and_then(|at| at.rsplit_once(':'));
+        let host = first.map_or("localhost", |(host, _)| host);
         let given = config.advertise_client_urls.iter();
         let mut client_urls: Vec<_> = given.map(|url| sockets::reachable_url(url, host)).collect();
         if client_urls.is_empty() {

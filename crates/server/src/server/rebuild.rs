@@ -19,7 +19,7 @@ use kontiki::{
 use kontiki_store::{OpenError, Store, StoreOptions};
 
 use crate::{
-    config::host_and_port,
+    config::{host_and_port, raft_address},
     state::members,
     storage::{
         data_dir::{log_dir, store_dir},
@@ -37,7 +37,7 @@ use crate::{
 pub struct Rebuild {
     /// The server's `--data-dir`.
     pub data_dir: PathBuf,
-    /// The new peer URL. `None` keeps the current one.
+    /// The new peer URLs, separated by commas. `None` keeps the current ones.
     pub peer_url: Option<String>,
     /// Whether to continue if log entries were lost to corruption.
     pub accept_damage: bool,
@@ -149,10 +149,13 @@ impl Rebuild {
     fn force_single_member(&self) -> Result<Rebuilt, RebuildError> {
         let address = match &self.peer_url {
             None => None,
-            Some(url) => {
-                let address = host_and_port(url);
-                let address = address.map_err(|why| RebuildError::Url { url: url.clone(), why })?;
-                Some(address.into())
+            Some(urls) => {
+                let urls: Vec<String> = urls.split(',').map(str::to_owned).collect();
+                for url in &urls {
+                    host_and_port(url)
+                        .map_err(|why| RebuildError::Url { url: url.clone(), why })?;
+                }
+                Some(raft_address(&urls).into())
             }
         };
         // `RandomState` is randomly seeded, so this is a random ID.

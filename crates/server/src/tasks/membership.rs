@@ -68,7 +68,11 @@ pub(super) async fn publish(
 /// the address only if it has changed.
 async fn remember_address(service: &Service, published: &mut Option<(PathBuf, PublishedIdentity)>) {
     if let Some(urls) = service.registry.settle() {
-        tracing::warn!(?urls, "cannot announce the new peer URL: another member already uses it");
+        tracing::warn!(
+            ?urls,
+            "cannot announce the new peer URLs: another member already uses one of them, or the \
+             feature level is too low for more than one",
+        );
         return;
     }
     let Some((data_dir, published)) = published.take() else { return };

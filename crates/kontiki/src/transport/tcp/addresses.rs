@@ -19,6 +19,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before the next address is tried concurrently.
 const STAGGER: Duration = Duration::from_millis(250);
 
+/// The alternatives in a member's address, which is a comma-separated list.
+pub(super) fn alternatives(address: &str) -> impl Iterator<Item = &str> {
+    address.split(',')
+}
+
+/// Whether two addresses have an alternative in common.
+pub(super) fn overlap(one: &str, other: &str) -> bool {
+    alternatives(one).any(|at| alternatives(other).any(|it| it == at))
+}
+
 /// The candidate addresses of one peer.
 #[derive(Debug)]
 pub(super) struct PeerAddresses {
@@ -87,7 +97,8 @@ impl PeerAddresses {
     /// `address` comes from the membership. `others` are configured fallback addresses that belong
     /// to no known member.
     pub(super) fn new<'a>(address: &'a str, others: impl Iterator<Item = &'a str>) -> Arc<Self> {
-        let names = std::iter::once(address).chain(others).map(Name::new).collect();
+        let names = std::iter::once(address).chain(others).flat_map(alternatives);
+        let names = names.map(Name::new).collect();
         let known = Known { names, ..Known::default() };
         Arc::new(Self { known: watch::Sender::new(known) })
     }
@@ -98,8 +109,9 @@ impl PeerAddresses {
         known.names.iter().chain(&known.advertised).map(|name| name.text.clone()).collect()
     }
 
-    /// Replaces the peer's advertised address.
+    /// Replaces the peer's advertised address. Only its first alternative is used.
     pub(super) fn set_advertised(&self, address: &str) {
+        let address = alternatives(address).next().unwrap_or_default();
         self.known.send_if_modified(|known| {
             if known.advertised.as_ref().is_some_and(|advertised| advertised.text == address) {
                 return false;
@@ -151,7 +163,8 @@ impl PeerAddresses {
                 let found = found.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
                 let found = found.map(Iterator::collect);
                 addresses.known.send_modify(|known| {
-                    let Some(name) = known.all().find(|name| name.text == text) else {
+                    let is_due = |name: &&mut Name| name.text == text && name.is_resolving;
+                    let Some(name) = known.all().find(is_due) else {
                         return; // the peer's address has changed
                     };
                     name.is_resolving = false;

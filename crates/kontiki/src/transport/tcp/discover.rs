@@ -9,7 +9,7 @@ use tokio::{
 };
 
 use super::{
-    addresses::PeerAddresses,
+    addresses::{PeerAddresses, overlap},
     handshake::{self, HandshakeError, Introduction},
     stream::Encryption,
 };
@@ -40,7 +40,8 @@ impl Discovered {
         membership: &Arc<Membership>,
         address: &str,
     ) -> Result<Self, DiscoverError> {
-        let here = || membership.members.iter().rev().filter(|member| *member.address == *address);
+        let here =
+            || membership.members.iter().rev().filter(|member| overlap(&member.address, address));
         // Prefer the newest member: an older one at the same address is being replaced.
         if let Some(member) = here().find(|member| member.store.is_none()) {
             return Ok(Self { cluster, id: member.id, membership: Arc::clone(membership) });

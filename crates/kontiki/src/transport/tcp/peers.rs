@@ -16,7 +16,7 @@ use kontiki_raft::{Membership, NodeId};
 use super::{
     Shared,
     accept::Incoming,
-    addresses::PeerAddresses,
+    addresses::{PeerAddresses, overlap},
     handshake::{Channel, Hello, Introduction, Refusal},
     lane::{LaneSender, ReversePath},
 };
@@ -231,7 +231,9 @@ impl Shared {
         let is_free = |place: &&str| {
             let members = &table.membership.members;
             let is_own = self.advertised.as_deref() == Some(*place);
-            !is_own && *place != address && members.iter().all(|member| *member.address != **place)
+            !is_own
+                && !overlap(place, address)
+                && !members.iter().any(|member| overlap(&member.address, place))
         };
         let others = self.others.iter().map(String::as_str);
         let addresses = PeerAddresses::new(address, others.filter(is_free));

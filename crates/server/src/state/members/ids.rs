@@ -1,14 +1,15 @@
 //! Member and cluster IDs, and the peer URLs that they are derived from.
 //!
-//! The IDs equal etcd's, so dashboards and scripts keep working. Raft node IDs are separate:
-//! founders are numbered from 1 by name, and each added member gets the next number. A
-//! [rebuilt](crate::Rebuild) cluster gets a new ID, so that it rejects members of the old one.
+//! With `http` peer URLs the IDs equal etcd's. `https` URLs are hashed as `http`, so that the IDs
+//! survive a switch to TLS. Raft node IDs are separate: founders are numbered from 1 by name, and
+//! each added member gets the next number. A [rebuilt](crate::Rebuild) cluster gets a new ID, so
+//! that it rejects members of the old one.
 
 use std::sync::Arc;
 
 use sha1::{Digest, Sha1};
 
-use crate::config::host_and_port;
+use crate::config::{alternatives, raft_address};
 
 /// Normalizes peer URLs: sorted, without surrounding whitespace or a trailing slash.
 pub(crate) fn canonical(urls: &[String]) -> Vec<String> {
@@ -24,10 +25,14 @@ pub(super) fn without_tls(urls: &[String]) -> Vec<String> {
     urls.iter().map(|url| url.replacen("https://", "http://", 1)).collect()
 }
 
-/// Returns the `host:port` that peers connect to.
+/// Returns the address that peers connect to.
 pub(crate) fn address(peer_urls: &[String]) -> Arc<str> {
-    let address = peer_urls.first().and_then(|url| host_and_port(url).ok());
-    address.unwrap_or_default().into()
+    raft_address(peer_urls).into()
+}
+
+/// The inverse of [`address`], without TLS.
+pub(super) fn urls_of(address: &str) -> Vec<String> {
+    alternatives(address).map(|at| format!("http://{at}")).collect()
 }
 
 /// The first eight bytes of the SHA-1 of the sorted URLs and the token.

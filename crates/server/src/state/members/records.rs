@@ -10,10 +10,10 @@ use prost::Message as _;
 
 use super::{
     Member, MemberRegistry,
-    ids::{address, member_id},
+    ids::{address, member_id, urls_of},
     levels::ClusterLevel,
 };
-use crate::config::features;
+use crate::config::{alternatives, features};
 
 /// The context of a Raft member. Fields are only ever added. Older servers drop unknown fields when
 /// they rewrite a record, so a new field needs a [feature level](features).
@@ -64,12 +64,13 @@ impl MemberRegistry {
             address(&record.peer_urls) != member.address && !member.address.is_empty()
         };
         let record = record.map(|record| match has_moved(&record) {
-            true => Record { peer_urls: vec![format!("http://{}", member.address)], ..record },
+            true => Record { peer_urls: urls_of(&member.address), ..record },
             false => record,
         });
         let record = record.unwrap_or_else(|| {
-            let peer_urls = vec![format!("http://{}", member.address)];
-            let name = self.names.get(&*member.address).cloned().unwrap_or_default();
+            let peer_urls = urls_of(&member.address);
+            let name = alternatives(&member.address).find_map(|at| self.names.get(at));
+            let name = name.cloned().unwrap_or_default();
             Record { id: member_id(&peer_urls, &self.token), name, peer_urls, ..Record::default() }
         });
         Some(Member {
@@ -143,7 +144,8 @@ impl MemberRegistry {
         let is_held = members.iter().any(|member| !member.downgrade_target.is_empty());
         let due = inner.levels.due(members.iter().map(|member| member.node));
         let due = due.or_else(|| inner.founding_level(members)).filter(|_| !is_held);
-        let has_urls = features::CLIENT_URLS <= due.unwrap_or(inner.levels.level());
+        let level = due.unwrap_or(inner.levels.level());
+        let has_urls = features::CLIENT_URLS <= level;
         let next = members.iter().map(|member| {
             let mut next = member.clone();
             if let Some(level) = due {
@@ -157,7 +159,8 @@ impl MemberRegistry {
             if member.node == inner.me.node {
                 let others = || members.iter().filter(|other| other.node != member.node);
                 if let Some(urls) = &inner.moved_to
-                    && !others().any(|other| other.peer_urls == *urls)
+                    && !others().flat_map(|other| &other.peer_urls).any(|url| urls.contains(url))
+                    && (urls.len() == 1 || features::SEVERAL_PEER_URLS <= level)
                 {
                     next.peer_urls.clone_from(urls);
                 }

@@ -35,7 +35,10 @@ pub(crate) async fn change_members(
             .iter()
             .find(|member| member.peer_ur_ls.first() == url.as_ref())
             .map_or(0, |member| member.id);
-        let peer_ur_ls = vec![format!("http://host-{:x}:2380", client.nonce())];
+        let host = client.nonce();
+        let networks = if host % 4 == 0 { &["a", "b"][..] } else { &["a"] };
+        let peer_ur_ls =
+            networks.iter().map(|at| format!("http://host-{host:x}.{at}:2380")).collect();
         let intent = Intent::Administer;
         match what {
             What::AddLearner => client
