@@ -74,7 +74,7 @@ fn a_lease_is_granted_renewed_queried_and_revoked() {
     });
 }
 
-/// A lease never expires early and at most slightly late, even across a leader change.
+/// A lease expires, but never early, even across a leader change.
 #[test]
 fn a_lease_expires_on_time_after_its_last_renewal() {
     runtime().block_on(async {
