@@ -17,7 +17,7 @@ from harness import OURS, THEIRS, Member, free_ports, until
 
 ROLES = ("client", "inbound peer", "dialed peer")
 POSITIONS = ("listed", "root", "intermediate", "leaf")
-ADDRESS = {"subjectAltName": "IP:127.0.0.1"}
+ADDRESS = {"subjectAltName": "IP:127.0.0.1,URI:spiffe://ours.test/app,email:app@ours.test"}
 CA = {"basicConstraints": "critical,CA:TRUE"}
 LEAVES = {"ordinary": {"basicConstraints": "CA:FALSE"} | ADDRESS, "CA:TRUE": CA | ADDRESS, "version 1": {}}
 
@@ -42,13 +42,15 @@ PROPERTIES: dict[str, Changes] = {
     "unknown extension": {"1.2.3.4": "ASN1:NULL"},
     "unknown critical extension": {"1.2.3.4": "critical,ASN1:NULL"},
     "critical policy": {"certificatePolicies": "critical,1.2.3.4"},
+    "requires a policy": {"policyConstraints": "requireExplicitPolicy:0"},
     "permits the address": {"nameConstraints": "critical,permitted;IP:127.0.0.0/255.0.0.0"},
     "permits another address": {"nameConstraints": "critical,permitted;IP:10.0.0.0/255.0.0.0"},
+    "permits the URI": {"nameConstraints": "critical,permitted;URI:ours.test"},
+    "permits another URI": {"nameConstraints": "critical,permitted;URI:other.test"},
+    "permits the email address": {"nameConstraints": "critical,permitted;email:ours.test"},
+    "excludes the email address": {"nameConstraints": "critical,excluded;email:app@ours.test"},
     "critical constraint of an unknown type": {"nameConstraints": "critical,excluded;RID:1.2.3"},
 }
-
-# The documented cases that etcd accepts and Kontiki rejects.
-STRICTER = {"any purpose": ("intermediate", "leaf"), "critical policy": ("listed", "intermediate", "leaf")}
 
 CONFIG = """[ca]
 default_ca=own
@@ -200,13 +202,13 @@ def accepted(chains: Chains, tools: Path, role: str, cases: dict[str, Path], set
             return {name for name, result in zip(cases, results, strict=True) if result}
 
 
-Matrix = tuple[Chains, dict[str, Path], set[str]]
+Matrix = tuple[Chains, dict[str, Path]]
 
 
 @pytest.fixture(scope="module")
 def matrix(tmp_path_factory: pytest.TempPathFactory) -> Matrix:
-    """Each property at each position, with each kind of leaf. Also returns the stricter cases."""
-    chains, cases, stricter = Chains(tmp_path_factory.mktemp("matrix")), {}, set()
+    """Each property at each position, with each kind of leaf."""
+    chains, cases = Chains(tmp_path_factory.mktemp("matrix")), {}
     for name, changes in PROPERTIES.items():
         for position in POSITIONS:
             for kind, leaf in LEAVES.items():
@@ -214,18 +216,16 @@ def matrix(tmp_path_factory: pytest.TempPathFactory) -> Matrix:
                 certificates[position] = certificates[position] | changes
                 case = f"{position}: {name} ({kind} leaf)"
                 cases[case] = chains.issue(*certificates.values())
-                if position in STRICTER.get(name, ()):
-                    stricter.add(case)
-    return chains, cases, stricter
+    return chains, cases
 
 
 @pytest.mark.parametrize("role", ROLES)
 def test_chains(matrix: Matrix, role: str) -> None:
-    chains, cases, stricter = matrix
+    chains, cases = matrix
     theirs, ours = (accepted(chains, tools, role, cases, {}) for tools in (THEIRS, OURS))
     assert "root: valid (ordinary leaf)" in theirs and "root: expired (ordinary leaf)" not in theirs
     assert not ours - theirs, f"only Kontiki accepts {len(ours - theirs)} of {len(cases)} chains"
-    assert theirs - ours == theirs & stricter
+    assert not theirs - ours
 
 
 @pytest.mark.parametrize(

@@ -7,10 +7,11 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use x509_parser::{
     certificate::X509Certificate,
     extensions::{GeneralName, ParsedExtension, X509Extension},
-    oid_registry::OID_X509_EXT_EXTENDED_KEY_USAGE,
     parse_x509_certificate,
     x509::X509Version,
 };
+
+use crate::policies;
 
 /// The DER encoding of an empty sequence.
 const EMPTY_SEQUENCE: &[u8] = &[0x30, 0];
@@ -49,6 +50,10 @@ pub(crate) enum Violation {
     KeyUsage,
     #[error("allows at most {0} intermediate certificates")]
     PathLength(u32),
+    #[error("has name constraints that do not allow {0:?}")]
+    Name(String),
+    #[error("must have a certificate policy that all its CAs allow")]
+    Policy,
 }
 
 /// Checks that `certificate` may appear at `position` in a chain for `purpose`.
@@ -103,15 +108,18 @@ fn check_purpose(certificate: &X509Certificate<'_>, purpose: Purpose) -> Result<
         Purpose::Client => (usage.client_auth, "clientAuth"),
         Purpose::Server => (usage.server_auth, "serverAuth"),
     };
-    // Go treats an empty list like a missing extension.
-    let is_empty = |it: &X509Extension<'_>| {
-        it.oid == OID_X509_EXT_EXTENDED_KEY_USAGE && it.value == EMPTY_SEQUENCE
-    };
-    if is_listed || usage.any || certificate.extensions().iter().any(is_empty) {
+    if is_listed || certificate.extensions().iter().any(allows_any_purpose) {
         Ok(())
     } else {
         Err(Violation::ExtendedKeyUsage(name))
     }
+}
+
+/// Whether `extension` is an extended key usage that restricts nothing. Go treats an empty list like
+/// a missing extension.
+pub(crate) fn allows_any_purpose(extension: &X509Extension<'_>) -> bool {
+    matches!(extension.parsed_extension(), ParsedExtension::ExtendedKeyUsage(usage)
+        if usage.any || extension.value == EMPTY_SEQUENCE)
 }
 
 /// Returns whether Go allows `extension` to be critical.
@@ -126,6 +134,7 @@ fn is_understood(extension: &X509Extension<'_>) -> bool {
             let subtrees = names.permitted_subtrees.iter().chain(&names.excluded_subtrees);
             subtrees.flatten().all(|subtree| is_known(&subtree.base))
         }
+        ParsedExtension::ParseError { .. } if policies::is_evaluated(extension) => false,
         // Under 2.5.29: key usage, alternative names, basic and name constraints, CRL distribution
         // points, extended key usage and the four policy extensions.
         _ => matches!(extension.oid.as_bytes(), [0x55, 29, 15 | 17 | 19 | 30..=33 | 36 | 37 | 54]),

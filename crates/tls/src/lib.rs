@@ -4,14 +4,18 @@
 //! certificates, CAs and revocation lists can be rotated without a restart. A [`TlsError`] names
 //! the invalid file. Handshake errors describe the likely cause.
 
+mod adapted;
 mod address;
 mod cipher_suites;
 mod constraints;
+mod der;
 mod ecdsa;
 mod error;
 mod files;
 mod leaf;
+mod names;
 mod platform;
+mod policies;
 mod protected;
 mod revocation;
 mod self_made;

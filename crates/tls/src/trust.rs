@@ -1,8 +1,9 @@
 //! Verifies certificate chains against the CA file or the system trust store.
 //!
-//! webpki builds the paths, and verifies their signatures and name constraints. Every certificate
-//! of a path, including the trusted one, must then pass [`constraints::check`]. A leaf that is
-//! itself trusted forms a path of length one.
+//! webpki builds the paths, and verifies their signatures and their constraints on host names. Every
+//! certificate of a path, including the trusted one, must then pass [`constraints::check`] and
+//! [`names::check`], and the path must pass [`policies::check`]. A leaf that is itself trusted forms
+//! a path of length one.
 
 use std::{cell::OnceCell, iter, ptr, sync::Arc};
 
@@ -15,10 +16,10 @@ use x509_parser::parse_x509_certificate;
 
 use crate::{
     TlsError,
+    adapted::Presented,
     constraints::{self, Position, Purpose, Violation},
-    ecdsa,
     error::rejection,
-    leaf::Adapted,
+    names, policies,
     revocation::Revoked,
 };
 
@@ -72,14 +73,8 @@ impl Trust {
             return Err(CertificateError::Revoked);
         }
         if !self.certificates.iter().any(|trusted| trusted.as_ref() == leaf.as_ref()) {
-            if let Some(adapted) = Adapted::of(leaf) {
-                let algorithms = adapted.algorithms();
-                let algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
-                    algorithms.iter().map(|it| it as _).collect();
-                self.find_path(adapted.der(), intermediates, &algorithms, purpose, now)?;
-            } else {
-                self.find_path(leaf, intermediates, ecdsa::algorithms().all, purpose, now)?;
-            }
+            let presented = Presented::new(leaf, intermediates);
+            self.find_path(&presented.ok_or(CertificateError::BadEncoding)?, purpose, now)?;
         }
         constraints::check(leaf, Position::Leaf, purpose, now).map_err(|why| match why {
             Violation::Expired => CertificateError::Expired,
@@ -89,20 +84,18 @@ impl Trust {
         })
     }
 
-    /// Succeeds if any path from `leaf` to an anchor has only valid issuers. There can be several
+    /// Succeeds if any path from the leaf to an anchor has only valid issuers. There can be several
     /// paths, for example if the CA file lists an expired root and its renewal.
     fn find_path(
         &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        algorithms: &[&dyn SignatureVerificationAlgorithm],
+        presented: &Presented<'_>,
         purpose: Purpose,
         now: UnixTime,
     ) -> Result<(), CertificateError> {
         // The callback can return only webpki's errors, which cannot name the certificate.
         let first_rejection = OnceCell::new();
         let check = |path: &VerifiedPath<'_>| {
-            self.check_issuers(path, purpose, now).map_err(|error| {
+            self.check_path(presented, path, purpose, now).map_err(|error| {
                 first_rejection.get_or_init(|| error);
                 webpki::Error::UnknownIssuer
             })
@@ -111,15 +104,20 @@ impl Trust {
             Purpose::Client => KeyUsage::client_auth(),
             Purpose::Server => KeyUsage::server_auth(),
         };
-        let (leaf, anchors) =
-            (EndEntityCert::try_from(leaf).map_err(convert)?, &self.anchors.roots);
-        leaf.verify_for_usage(algorithms, anchors, intermediates, now, usage, None, Some(&check))
+        let algorithms = presented.algorithms();
+        let algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
+            algorithms.iter().map(|it| it as _).collect();
+        let leaf = EndEntityCert::try_from(&presented.leaf().copy).map_err(convert)?;
+        let (anchors, intermediates) = (&self.anchors.roots, presented.intermediates());
+        leaf.verify_for_usage(&algorithms, anchors, &intermediates, now, usage, None, Some(&check))
             .map(drop)
             .map_err(|error| first_rejection.get().cloned().unwrap_or_else(|| convert(error)))
     }
 
-    fn check_issuers(
+    /// Checks the original certificates of a path.
+    fn check_path(
         &self,
+        presented: &Presented<'_>,
         path: &VerifiedPath<'_>,
         purpose: Purpose,
         now: UnixTime,
@@ -128,16 +126,29 @@ impl Trust {
         let (_, root) = iter::zip(&self.anchors.roots, &self.certificates)
             .find(|(anchor, _)| ptr::addr_eq(*anchor, path.anchor()))
             .ok_or(CertificateError::UnknownIssuer)?;
-        let intermediates = path.intermediate_certificates().map(|it| ("intermediate", it.der()));
-        let issuers = intermediates.chain([("trusted", CertificateDer::from(root.as_ref()))]);
-        for (below, (kind, issuer)) in issuers.enumerate() {
-            constraints::check(&issuer, Position::Issuer(below), purpose, now).map_err(|why| {
-                let parsed = parse_x509_certificate(&issuer);
-                let subject = parsed.map(|(_, it)| it.subject().to_string()).unwrap_or_default();
-                rejection(format!("the {kind} certificate {subject:?} {why}"))
-            })?;
+        let parse = |der| {
+            parse_x509_certificate(der).map(|(_, it)| it).or(Err(CertificateError::BadEncoding))
+        };
+        let intermediates = path
+            .intermediate_certificates()
+            .map(|it| ("intermediate", presented.original_of(&it.der())));
+        let mut chain = vec![parse(presented.leaf().original)?];
+        for (below, (kind, der)) in
+            intermediates.chain([("trusted", Some(root.as_ref()))]).enumerate()
+        {
+            let der = der.ok_or(CertificateError::UnknownIssuer)?;
+            let issuer = parse(der)?;
+            constraints::check(&der.into(), Position::Issuer(below), purpose, now)
+                .and_then(|()| names::check(&issuer, &chain))
+                .map_err(|why| {
+                    let subject = issuer.subject().to_string();
+                    rejection(format!("the {kind} certificate {subject:?} {why}"))
+                })?;
+            chain.push(issuer);
         }
-        Ok(())
+        chain.pop(); // the policies of a trusted certificate do not apply
+        policies::check(&chain)
+            .map_err(|why| rejection(format!("the remote certificate chain {why}")))
     }
 }
 

@@ -17,7 +17,7 @@ use rustls::{
 };
 use x509_parser::parse_x509_certificate;
 
-use crate::{constraints::Purpose, ecdsa, error::rejection, leaf::Adapted, trust::Trust};
+use crate::{adapted::Adapted, constraints::Purpose, ecdsa, error::rejection, trust::Trust};
 
 /// The requirements for a remote certificate, whichever side opened the connection.
 #[derive(Debug)]
@@ -73,10 +73,10 @@ impl ClientVerifier {
     }
 }
 
-/// Runs `check` on a form of `leaf` that webpki can parse. It has the same key and names.
+/// Runs `check` on a form of `leaf` that webpki can parse. It has the same key and host names.
 fn parsable<T>(leaf: &CertificateDer<'_>, check: impl FnOnce(&CertificateDer<'_>) -> T) -> T {
-    match Adapted::of(leaf) {
-        Some(adapted) => check(adapted.der()),
+    match Adapted::leaf(leaf) {
+        Some(adapted) => check(&adapted.copy),
         None => check(leaf),
     }
 }
@@ -103,7 +103,11 @@ pub(crate) fn valid_from(certificate: &CertificateDer<'_>) -> Option<u64> {
 /// Returns whether a certificate is valid for `host`, a DNS name or IP address.
 pub(crate) fn is_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let Ok(name) = ServerName::try_from(host) else { return false };
-    ParsedCertificate::try_from(certificate).is_ok_and(|it| verify_server_name(&it, &name).is_ok())
+    verify_name(certificate, &name).is_ok()
+}
+
+fn verify_name(leaf: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), Error> {
+    parsable(leaf, |leaf| verify_server_name(&ParsedCertificate::try_from(leaf)?, name))
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -117,9 +121,8 @@ impl ServerCertVerifier for ServerVerifier {
     ) -> Result<ServerCertVerified, Error> {
         if let Some(policy) = &self.policy {
             policy.verify(leaf, intermediates, Purpose::Server, now)?;
-            let parsed = ParsedCertificate::try_from(leaf)?;
-            if !self.other_names.iter().any(|other| verify_server_name(&parsed, other).is_ok()) {
-                verify_server_name(&parsed, name)?;
+            if !self.other_names.iter().any(|other| verify_name(leaf, other).is_ok()) {
+                verify_name(leaf, name)?;
             }
         }
         Ok(ServerCertVerified::assertion())

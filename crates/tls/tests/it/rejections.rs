@@ -7,7 +7,7 @@ use kontiki_tls::{Stream, Tls, TlsOptions, TlsVersion, common_name};
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose as Purpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    NameConstraints, PKCS_ECDSA_P256_SHA256, date_time_ymd,
+    NameConstraints, PKCS_ECDSA_P256_SHA256, SanType, date_time_ymd,
 };
 use tempfile::TempDir;
 
@@ -69,17 +69,16 @@ const PROPERTIES: &[Property] = &[
         &[DialedPeer],
     ),
     ("codeSigning", |it| it.extended_key_usages = vec![Purpose::CodeSigning], ANYWHERE, ROLES),
-    // Deviation: etcd accepts this at every position. webpki does not.
-    ("any purpose", |it| it.extended_key_usages = vec![Purpose::Any], &[Intermediate, Leaf], ROLES),
-    // Deviation: etcd accepts this at every position. webpki does not.
-    ("no purposes", |it| extend(it, &[2, 5, 29, 37], EMPTY, false), &[Intermediate, Leaf], ROLES),
+    ("any purpose", |it| it.extended_key_usages = vec![Purpose::Any], &[], ROLES),
+    ("no purposes", |it| extend(it, &[2, 5, 29, 37], EMPTY, false), &[], ROLES),
     ("unknown extension", |it| extend(it, &[1, 2, 3, 4], NULL, false), &[], ROLES),
     ("unknown critical extension", |it| extend(it, &[1, 2, 3, 4], NULL, true), ANYWHERE, ROLES),
-    // Deviation: etcd accepts this at every position. webpki does not.
+    ("critical policy", |it| extend(it, &[2, 5, 29, 32], POLICIES, true), &[], ROLES),
+    ("malformed critical policy", |it| extend(it, &[2, 5, 29, 32], NULL, true), ANYWHERE, ROLES),
     (
-        "critical policy",
-        |it| extend(it, &[2, 5, 29, 32], POLICIES, true),
-        &[Listed, Intermediate, Leaf],
+        "requires a policy",
+        |it| extend(it, &[2, 5, 29, 36], REQUIRE_POLICY, false),
+        &[Intermediate, Leaf],
         ROLES,
     ),
     ("permits the name", |it| permit(it, "localhost"), &[], ROLES),
@@ -98,6 +97,9 @@ const NULL: &[u8] = &[5, 0];
 const EMPTY: &[u8] = &[0x30, 0];
 const POLICIES: &[u8] = &[0x30, 6, 0x30, 4, 6, 2, 42, 3];
 const EXCLUDED_ID: &[u8] = &[0x30, 8, 0xa1, 6, 0x30, 4, 0x88, 2, 42, 3];
+
+/// Policy constraints that require an explicit policy from this certificate on.
+const REQUIRE_POLICY: &[u8] = &[0x30, 3, 0x80, 1, 0];
 
 fn extend(params: &mut CertificateParams, oid: &[u64], value: &[u8], is_critical: bool) {
     let mut extension = CustomExtension::from_oid_content(oid, value.to_vec());
@@ -220,6 +222,133 @@ async fn invalid_chains_with_an_ordinary_leaf_are_rejected() {
 #[tokio::test]
 async fn invalid_chains_with_a_leaf_marked_as_ca_are_rejected() {
     check_matrix(CA, TlsVersion::Tls12).await;
+}
+
+/// Whether the chain is accepted, which must not depend on the role.
+async fn is_accepted(chain: &Chain) -> bool {
+    let dir = TempDir::new().expect("a directory");
+    let (presenter, verifier) = chain.endpoints(dir.path());
+    let as_client = verify(&presenter, Client, &verifier).await;
+    assert_eq!(verify(&presenter, DialedPeer, &verifier).await.is_ok(), as_client.is_ok());
+    as_client.is_ok()
+}
+
+/// Encodes a short DER element.
+fn der(tag: u8, contents: &[u8]) -> Vec<u8> {
+    [&[tag, u8::try_from(contents.len()).expect("a short element")], contents].concat()
+}
+
+const EMAIL: u8 = 0x81;
+const URI: u8 = 0x86;
+
+/// Adds a name constraint to the list of permitted (0) or excluded (1) names.
+fn constrain(params: &mut CertificateParams, list: u8, tag: u8, base: &str) {
+    let subtree = der(0x30, &der(tag, base.as_bytes()));
+    extend(params, &[2, 5, 29, 30], &der(0x30, &der(0xa0 + list, &subtree)), true);
+}
+
+fn add_name(params: &mut CertificateParams, tag: u8, name: &str) {
+    let name = name.try_into().expect("an ASCII name");
+    params.subject_alt_names.push(if tag == URI {
+        SanType::URI(name)
+    } else {
+        SanType::Rfc822Name(name)
+    });
+}
+
+#[tokio::test]
+async fn name_constraints_apply_to_uris_and_email_addresses() {
+    // Whether the constraint includes the name, or `None` if the two cannot be compared.
+    for (tag, constraint, name, is_included) in [
+        (URI, "a.test", "spiffe://a.test/ns/app", Some(true)),
+        (URI, "A.test", "https://b.a.TEST:8443?q", Some(true)),
+        (URI, ".a.test", "spiffe://b.a.test", Some(true)),
+        (URI, ".a.test", "spiffe://a.test", Some(false)),
+        (URI, "a.test", "spiffe://ba.test", Some(false)),
+        (URI, "a.test", "spiffe://b.test/a.test", Some(false)),
+        (URI, "a.test", "spiffe://a.test:1@b.test", None),
+        (URI, "a.test", "spiffe://a.test./app", None),
+        (URI, "a.test", "spiffe://127.0.0.1/app", None),
+        (URI, "a.test", "urn:a.test", None),
+        (URI, "a..test", "spiffe://b.test", None),
+        (EMAIL, "a.test", "ann@a.test", Some(true)),
+        (EMAIL, "ann@a.test", "ann@A.test", Some(true)),
+        (EMAIL, "ann@a.test", "Ann@a.test", Some(false)),
+        (EMAIL, "ann@a.test", "ann@b.a.test", Some(false)),
+        (EMAIL, "a.test", "ann@b.test@a.test", None),
+    ] {
+        // The first number is the position of the constraint, and the second that of the name.
+        for (issuer, subject, list) in [(0, 2, 0), (0, 1, 1), (1, 2, 0), (1, 2, 1)] {
+            let mut chain = vec![params("root", CA), params("ca", CA), params("app", IsCa::NoCa)];
+            constrain(&mut chain[issuer], list, tag, constraint);
+            add_name(&mut chain[subject], tag, name);
+            let expected = is_included == Some(list == 0);
+            assert_eq!(
+                is_accepted(&Chain::of(chain)).await,
+                expected,
+                "{constraint} {name} {list}"
+            );
+        }
+    }
+}
+
+/// webpki sees the same bytes for both certificates, because they differ only in a URI.
+#[tokio::test]
+async fn a_certificate_cannot_borrow_the_signature_of_one_with_a_forbidden_name() {
+    let (root_key, key) = (key(), key());
+    let mut root = params("root", CA);
+    constrain(&mut root, 0, URI, "a.test");
+    let trusted = root.self_signed(&root_key).unwrap().pem();
+    let issuer = Issuer::new(root, root_key);
+    let mut leaf = params("app", IsCa::NoCa);
+    add_name(&mut leaf, URI, "spiffe://b.test");
+    let genuine = leaf.signed_by(&key, &issuer).unwrap();
+    let mut forged = genuine.der().to_vec();
+    let at = forged.windows(6).position(|it| it == b"b.test").unwrap();
+    forged[at] = b'a';
+    let forged = pem::encode(&pem::Pem::new("CERTIFICATE", forged));
+    let presented = forged + &genuine.pem() + &key.serialize_pem();
+    assert!(!is_accepted(&Chain { trusted, presented }).await);
+}
+
+#[tokio::test]
+async fn a_required_policy_must_be_valid_for_the_whole_chain() {
+    const A: &[u8] = &[6, 2, 42, 3];
+    const B: &[u8] = &[6, 2, 42, 4];
+    const ANY: &[u8] = &[6, 4, 0x55, 29, 32, 0];
+    let list = |item: &[u8]| der(0x30, &der(0x30, item));
+    let policy = |id| (32, list(id));
+    let map = |from: &[u8], to| (33, list(&[from, to].concat()));
+    let require = |skip| (36, vec![0x30, 3, 0x80, 1, skip]);
+    let require_unmapped = || (36, vec![0x30, 6, 0x80, 1, 0, 0x81, 1, 0]);
+    let inhibit_any = || (54, vec![2, 1, 0]);
+    // The extensions of two intermediates and the leaf.
+    let cases = [
+        ([vec![policy(A)], vec![policy(B)], vec![]], true),
+        ([vec![policy(A), require(0)], vec![policy(A)], vec![policy(A)]], true),
+        ([vec![policy(A), require(0)], vec![policy(A)], vec![policy(B)]], false),
+        ([vec![policy(A), require(0)], vec![], vec![policy(A)]], false),
+        ([vec![policy(A), require(0)], vec![policy(ANY)], vec![policy(A)]], true),
+        ([vec![policy(A), require(0)], vec![policy(ANY)], vec![policy(B)]], false),
+        ([vec![policy(A), require(0), inhibit_any()], vec![policy(ANY)], vec![policy(A)]], false),
+        ([vec![policy(ANY), require(0)], vec![policy(B)], vec![policy(B)]], true),
+        ([vec![policy(A), require(0)], vec![policy(A), map(A, B)], vec![policy(B)]], true),
+        ([vec![policy(A), require(0)], vec![policy(A), map(A, B)], vec![policy(A)]], false),
+        ([vec![policy(A), require_unmapped()], vec![policy(A), map(A, B)], vec![policy(B)]], false),
+        ([vec![policy(A)], vec![policy(A), map(A, ANY)], vec![policy(A)]], false),
+        ([vec![require(2)], vec![], vec![]], false),
+        ([vec![require(3)], vec![], vec![]], true),
+    ];
+    for (extensions, expected) in cases {
+        let mut chain =
+            vec![params("root", CA), params("1", CA), params("2", CA), params("app", IsCa::NoCa)];
+        for (params, extensions) in chain[1..].iter_mut().zip(&extensions) {
+            for (id, value) in extensions {
+                extend(params, &[2, 5, 29, *id], value, true);
+            }
+        }
+        assert_eq!(is_accepted(&Chain::of(chain)).await, expected, "{extensions:?}");
+    }
 }
 
 #[tokio::test]
