@@ -216,6 +216,11 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = HTTP)]
     web_page: WebPage,
 
+    /// Detail of /metrics: `extensive` adds the histogram of RPC latencies, and any other level
+    /// omits it. The default under the name etcd is `basic`
+    #[arg(long, value_name = "LEVEL", default_value = "extensive", help_heading = HTTP)]
+    metrics: String,
+
     /// Whether --auto-compaction-retention is a duration or a number of revisions
     #[arg(long, value_enum, value_name = "MODE", default_value = "periodic")]
     #[arg(help_heading = STORAGE)]
@@ -420,6 +425,7 @@ impl ServeArgs {
         options.cors.clone_from(&self.cors);
         options.host_whitelist.clone_from(&self.host_whitelist);
         options.web_page = self.web_page;
+        options.has_basic_metrics = self.metrics != "extensive";
         options.disk_reserve_bytes = self.disk_reserve_bytes;
         options.quota_bytes =
             u64::try_from(self.quota_backend_bytes).ok().filter(|bytes| *bytes != 0);

@@ -94,7 +94,6 @@ const FLAGS: &[EtcdFlag] = &[
     value("client-key-file", Ignored("the server does not open client connections to itself")),
     value("self-signed-cert-validity", Ignored("generated certificates do not expire")),
     switch("enable-pprof", Ignored("pprof is specific to Go; use `perf` for profiling")),
-    value("metrics", Ignored("all metrics are always exported at /metrics")),
     value("logger", Ignored("logs always use the zap format")),
     switch("enable-distributed-tracing", TRACING),
     value("distributed-tracing-address", TRACING),

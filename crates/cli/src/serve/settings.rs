@@ -235,6 +235,7 @@ impl Settings {
             ("data-dir", data_dir),
             ("allow-passwordless-root", "true".into()),
             ("client-cert-auth", "false".into()),
+            ("metrics", "basic".into()),
             ("peer-skip-client-san-verification", "false".into()),
         ] {
             if self.known.iter().all(|setting| setting.flag != flag) {

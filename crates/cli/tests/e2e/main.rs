@@ -52,4 +52,5 @@ mod safety;
 mod servers;
 mod slow_watchers;
 mod tls;
+mod wire;
 mod worlds;

@@ -7,21 +7,29 @@
 
 use std::{collections::BTreeMap, pin::Pin};
 
+use futures_util::{Stream, StreamExt as _, stream};
 use prost::Message;
 use tokio::sync::watch;
-use tokio_stream::{Stream, StreamExt, wrappers::WatchStream};
+use tokio_stream::wrappers::WatchStream;
 use tonic::{Response, Status};
 use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server,
 };
 use tower_service::Service as _;
 
-use crate::net::grpc;
+use crate::{
+    api::deadline::{self, Deadline},
+    environment::Env,
+    net::grpc,
+    state::service::Service,
+};
 
-/// The health service of one server.
+/// The health service, for one request.
 #[derive(Clone, Debug)]
 pub(crate) struct Health {
     is_stopping: watch::Receiver<bool>,
+    env: Env,
+    deadline: Deadline,
 }
 
 /// The response to `List`, which was added to the protocol in 2025.
@@ -32,8 +40,8 @@ struct HealthListResponse {
 }
 
 impl Health {
-    pub(crate) fn new(is_stopping: watch::Receiver<bool>) -> Self {
-        Self { is_stopping }
+    pub(crate) fn new(service: &Service, deadline: Deadline) -> Self {
+        Self { is_stopping: service.shutdown.subscribe(), env: Env::clone(&service.env), deadline }
     }
 
     /// Dispatches a request to the service.
@@ -75,12 +83,14 @@ impl health_server::Health for Health {
         &self,
         request: tonic::Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        if !request.get_ref().service.is_empty() {
-            let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() };
-            let once = tokio_stream::once(Ok(unknown));
-            return Ok(Response::new(Box::pin(once.chain(tokio_stream::pending()))));
-        }
-        let changes = WatchStream::new(self.is_stopping.clone());
-        Ok(Response::new(Box::pin(changes.map(|is_stopping| Ok(response(is_stopping))))))
+        let statuses = if request.get_ref().service.is_empty() {
+            WatchStream::new(self.is_stopping.clone()).map(response).boxed()
+        } else {
+            stream::iter([HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() }])
+                .boxed()
+        };
+        let statuses =
+            statuses.chain(stream::pending()).take_until(self.deadline.expired(&self.env));
+        Ok(Response::new(statuses.map(Ok).chain(stream::iter([Err(deadline::exceeded())])).boxed()))
     }
 }

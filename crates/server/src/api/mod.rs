@@ -7,6 +7,7 @@ pub(crate) mod access;
 pub(crate) mod auth;
 pub(crate) mod backup;
 pub(crate) mod cluster;
+pub(crate) mod deadline;
 pub(crate) mod downgrade;
 pub(crate) mod from_wire;
 pub(crate) mod health;

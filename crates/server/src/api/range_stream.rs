@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kontiki_store::{RangeRequest, ReadBounds, SortOrder, SortTarget, StoreError};
 use prost::{Message as _, encoding};
+use tonic::Status;
 
 use crate::{
     api::{
@@ -16,10 +17,10 @@ use crate::{
     },
     net::{
         budget::Share,
-        grpc::{Requests, ResponseSender},
+        grpc::{self, Requests, ResponseSender},
     },
-    proto::etcdserverpb as pb,
-    state::service::Service,
+    proto::{etcdserverpb as pb, mvccpb::KeyValue},
+    state::{lanes::Lane, service::Service},
     status::{self, Failure},
 };
 
@@ -65,7 +66,7 @@ async fn serve(
     service: &Arc<Service>,
     permit: &Permit,
     share: &Share,
-    mut request: RangeRequest,
+    request: RangeRequest,
     responses: &ResponseSender,
 ) -> Result<(), Failure> {
     request.validate()?;
@@ -80,16 +81,13 @@ async fn serve(
     if [min_mod_revision, max_mod_revision, min_create_revision, max_create_revision] != [0; 4] {
         return Err(status::not_streamed("revision filters").into());
     }
-    request.sort_target = SortTarget::Key;
-
-    let revision = service.store.revision();
-    if request.revision <= 0 {
-        request.revision = revision;
+    if request.sort_target != SortTarget::Key && !request.count_only {
+        return serve_sorted(service, permit, share, request, responses).await;
     }
 
     // etcd does not split a range with a negative limit.
     let chunk_keys = if request.limit < 0 { CHUNK_KEYS_MAX } else { FIRST_CHUNK_KEYS };
-    let mut next = Some(Cursor { request, revision, chunk_keys, sent: 0 });
+    let mut next = Some(Cursor { request, revision: None, chunk_keys, sent: 0 });
     while let Some(cursor) = next {
         let read = move |service: &Service, bounds: ReadBounds<'_>| {
             let (chunk, next) = cursor.read(service, bounds)?;
@@ -105,13 +103,66 @@ async fn serve(
     Ok(())
 }
 
+/// Serves a sort target other than the key, which implies ascending order.
+///
+/// Deviation: etcd sorts each chunk separately, and then repeats or skips keys. We read the whole
+/// range, within the memory limit of `KV.Range`, and split the sorted result.
+async fn serve_sorted(
+    service: &Arc<Service>,
+    permit: &Permit,
+    share: &Share,
+    request: RangeRequest,
+    responses: &ResponseSender,
+) -> Result<(), Failure> {
+    let read = move |service: &Service, bounds: ReadBounds<'_>| {
+        let response = service.store.range_within(&request, bounds)?;
+        let header = service.header(response.revision);
+        Ok((to_wire::range(response, header), ()))
+    };
+    let (frame, ()) = service.read_frame(share, read).await?;
+    // The decoded keys are slices of the frame, so it stays charged until the last is sent.
+    let decode = move |_: &Service, _: &dyn Fn() -> bool| {
+        let response = pb::RangeResponse::decode(frame.slice(grpc::HEADER_LEN..));
+        Ok(response.map_err(|error| Status::internal(error.to_string()))?)
+    };
+    let pb::RangeResponse { header, kvs, more, count } =
+        service.run_on(Lane::Bulk, share.connection_id(), decode).await?;
+    let mut rest = kvs.into_iter();
+    loop {
+        let keys = fitting(rest.as_slice());
+        let mut chunk =
+            pb::RangeResponse { kvs: rest.by_ref().take(keys).collect(), ..Default::default() };
+        let is_last = rest.as_slice().is_empty();
+        if is_last {
+            chunk = pb::RangeResponse { header, more, count, ..chunk };
+        }
+        let frame =
+            grpc::encode_response(&pb::RangeStreamResponse { range_response: Some(chunk) })?;
+        permit.recheck(service)?;
+        if responses.send(Ok(share.hold_required(frame))).await.is_err() || is_last {
+            return Ok(());
+        }
+    }
+}
+
+/// The number of leading `pairs` that fit into a chunk. The first always does.
+fn fitting(pairs: &[KeyValue]) -> usize {
+    let mut bytes = 0;
+    let fits = |(index, pair): &(usize, &KeyValue)| {
+        bytes += encoding::message::encoded_len(KVS_FIELD, *pair);
+        *index == 0 || bytes <= CHUNK_BYTES_MAX
+    };
+    pairs.iter().take(CHUNK_KEYS_MAX).enumerate().take_while(fits).count()
+}
+
 /// The position of a stream between two chunks.
 #[derive(Clone)]
 struct Cursor {
     /// The original request, with `key` advanced past the keys that were sent.
     request: RangeRequest,
-    /// The store's revision when the stream began.
-    revision: i64,
+    /// The store's revision at the first read. A revision that was chosen before that read could
+    /// already be compacted.
+    revision: Option<i64>,
     chunk_keys: usize,
     sent: i64,
 }
@@ -125,61 +176,66 @@ impl Cursor {
     ) -> Result<(pb::RangeResponse, Option<Self>), StoreError> {
         let count = |request: RangeRequest| {
             let request = RangeRequest { count_only: true, limit: 0, ..request };
-            service.store.range_within(&request, bounds).map(|response| response.count)
+            service.store.range_within(&request, bounds)
         };
-        let header = Some(service.header(self.revision));
         if self.request.count_only {
-            let count = count(self.request.clone())?;
-            return Ok((pb::RangeResponse { header, count, ..Default::default() }, None));
+            let counted = count(self.request.clone())?;
+            let header = Some(service.header(counted.revision));
+            return Ok((
+                pb::RangeResponse { header, count: counted.count, ..Default::default() },
+                None,
+            ));
         }
-        let (chunk, rest) = self.read_keys(service, bounds)?;
+        let (chunk, revision, rest) = self.read_keys(service, bounds)?;
         let sent = self.sent + i64::try_from(chunk.kvs.len()).expect("a chunk is bounded");
         match rest {
             Some(request) if sent != self.request.limit => {
                 let chunk_keys = next_chunk_keys(&chunk, service.settings.limits.request_bytes_max);
-                Ok((chunk, Some(Self { request, chunk_keys, sent, ..*self })))
+                Ok((chunk, Some(Self { request, revision: Some(revision), chunk_keys, sent })))
             }
             rest => {
-                let more = rest.is_some();
-                let count = sent + rest.map_or(Ok(0), count)?;
+                let (header, more) = (Some(service.header(revision)), rest.is_some());
+                let count = sent + rest.map(count).transpose()?.map_or(0, |rest| rest.count);
                 Ok((pb::RangeResponse { header, more, count, ..chunk }, None))
             }
         }
     }
 
-    /// Returns the keys of a chunk, and the rest of the range if it has any keys.
+    /// Returns the keys of a chunk, the revision for the header, and the rest of the range if it
+    /// has any keys.
     fn read_keys(
         &self,
         service: &Service,
         bounds: ReadBounds<'_>,
-    ) -> Result<(pb::RangeResponse, Option<RangeRequest>), StoreError> {
-        let mut limit = i64::try_from(self.chunk_keys).expect("a chunk is bounded");
+    ) -> Result<(pb::RangeResponse, i64, Option<RangeRequest>), StoreError> {
+        let mut keys = self.chunk_keys;
         if 0 < self.request.limit {
-            limit = limit.min(self.request.limit - self.sent);
+            keys = keys.min(usize::try_from(self.request.limit - self.sent).unwrap_or(keys));
         }
+        // One more key shows whether the range continues, without a second read.
+        let limit = i64::try_from(keys + 1).expect("a chunk is bounded");
         let request = RangeRequest { limit, ..self.request.clone() };
         let page_bytes = CHUNK_BYTES_MAX + self.chunk_keys * ROW_BYTES;
         let page = service.store.range_page(&request, page_bytes, bounds)?;
+        let revision = self.revision.unwrap_or(page.revision);
 
-        let (mut chunk, mut bytes, mut may_have_more) =
-            (pb::RangeResponse::default(), 0, page.more);
-        for pair in page.kvs.into_iter().map(to_wire::key_value) {
-            bytes += encoding::message::encoded_len(KVS_FIELD, &pair);
-            if CHUNK_BYTES_MAX < bytes && !chunk.kvs.is_empty() {
-                may_have_more = true;
-                break;
-            }
-            chunk.kvs.push(pair);
-        }
-        let last = chunk.kvs.last().filter(|_| may_have_more && !request.range_end.is_empty());
-        let Some(last) = last else { return Ok((chunk, None)) };
+        let mut kvs: Vec<_> = page.kvs.into_iter().map(to_wire::key_value).collect();
+        let keys = keys.min(fitting(&kvs));
+        let has_more = keys < kvs.len();
+        kvs.truncate(keys);
+        let chunk = pb::RangeResponse { kvs, ..Default::default() };
+        let may_have_more = (has_more || page.more) && !request.range_end.is_empty();
+        let Some(last) = chunk.kvs.last().filter(|_| may_have_more) else {
+            return Ok((chunk, revision, None));
+        };
 
-        // A full page may also be the last one, so look ahead.
         let key = Bytes::from([&last.key[..], &[0]].concat());
-        let rest = RangeRequest { key, ..self.request.clone() };
+        let at = if request.revision <= 0 { revision } else { request.revision };
+        let rest = RangeRequest { key, revision: at, ..self.request.clone() };
+        // A page that ended at its size limit may also be the last one, so look ahead.
         let probe = RangeRequest { limit: 1, keys_only: true, ..rest.clone() };
-        let has_more = !service.store.range_page(&probe, 1, bounds)?.kvs.is_empty();
-        Ok((chunk, has_more.then_some(rest)))
+        let has_more = has_more || !service.store.range_page(&probe, 1, bounds)?.kvs.is_empty();
+        Ok((chunk, revision, has_more.then_some(rest)))
     }
 }
 

@@ -3,7 +3,6 @@
 use std::{
     pin::{Pin, pin},
     sync::Arc,
-    time::Duration,
 };
 
 use ::http::{HeaderMap, StatusCode, Version, header::CONTENT_TYPE};
@@ -14,9 +13,11 @@ use tonic_health::pb::HealthCheckRequest;
 use crate::{
     api::{
         access::{self, Admitted, Caller, Guarded},
-        auth, backup, cluster, downgrade,
+        auth, backup, cluster,
+        deadline::{self, Deadline},
+        downgrade,
         health::Health,
-        http::{self, gateway, page},
+        http::{self, debug_vars, gateway, page},
         import, kv, leases, locks, maintenance, range_stream, streams, watch,
     },
     net::{
@@ -43,16 +44,17 @@ pub(crate) async fn answer(
         return boxed(|| serve_http(service, share, *call)).await;
     }
     let path = call.uri().path();
-    trace::begin(&service.telemetry, path, timeout(call.headers()));
+    let timeout = deadline::timeout(call.headers());
+    let deadline = Deadline::after(&service.env, timeout);
+    trace::begin(&service.telemetry, path, timeout);
     let answer = match (check_metadata(service, path, call.headers()), UnaryRpc::from_path(path)) {
         (Err(failure), _) => Err(failure),
         (Ok(()), Some(rpc)) => {
             let caller = Caller::of(call.headers(), call.extensions().get(), true);
-            let deadline = lock_deadline(path, call.headers());
-            within(service, deadline, pin!(unary(service, &caller, share, rpc, Call::Http(call))))
-                .await
+            let handler = pin!(unary(service, &caller, share, rpc, Call::Http(call)));
+            deadline.run(&service.env, handler).await
         }
-        (Ok(()), None) => boxed(|| serve_other(service, share, call)).await,
+        (Ok(()), None) => boxed(|| serve_other(service, share, call, deadline)).await,
     };
     match answer {
         Ok(answer) => {
@@ -90,6 +92,9 @@ async fn serve_http(service: &Arc<Service>, share: &Arc<Share>, call: Request) -
     if let Some(answer) = page::answer(service, &call).await {
         return answer;
     }
+    if let Some(answer) = debug_vars::answer(service, &call).await {
+        return answer;
+    }
     http::answer(service, call).await
 }
 
@@ -107,23 +112,6 @@ pub(crate) fn is_grpc(call: &Request) -> bool {
 
 fn is_rpc(path: &str) -> bool {
     UnaryRpc::from_path(path).is_some() || StreamingRpc::from_path(path).is_some()
-}
-
-/// Parses the `grpc-timeout` header: up to eight digits and a unit.
-fn timeout(headers: &HeaderMap) -> Option<Duration> {
-    let text = headers.get("grpc-timeout")?.to_str().ok()?;
-    let (count, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let count: u32 = count.parse().ok()?;
-    let unit = match unit {
-        "H" => Duration::from_secs(3600),
-        "M" => Duration::from_secs(60),
-        "S" => Duration::from_secs(1),
-        "m" => Duration::from_millis(1),
-        "u" => Duration::from_micros(1),
-        "n" => Duration::from_nanos(1),
-        _ => return None,
-    };
-    unit.checked_mul(count)
 }
 
 /// Handles etcd's `client-api-version` and `hasleader` metadata.
@@ -155,47 +143,27 @@ async fn serve_other(
     service: &Arc<Service>,
     share: &Arc<Share>,
     mut call: Box<Request>,
+    deadline: Deadline,
 ) -> Result<Response, Failure> {
     let path = call.uri().path().to_owned();
     if path.starts_with("/grpc.health.v1.Health/") {
         // tonic would buffer the message without a memory budget or a timeout.
-        let received: Received<HealthCheckRequest> =
-            grpc::receive(&mut call, &service.settings.limits, share).await?;
+        let received: Received<HealthCheckRequest> = {
+            let receive = pin!(grpc::receive(&mut call, &service.settings.limits, share));
+            deadline.run(&service.env, receive).await?
+        };
         call.headers_mut().remove("grpc-encoding");
         *call.body_mut() = RequestBody::Complete(grpc::encode_response(&received.message)?);
-        return Ok(Health::new(service.shutdown.subscribe()).answer(*call).await);
+        return Ok(Health::new(service, deadline).answer(*call).await);
     }
     let rpc = StreamingRpc::from_path(&path).ok_or_else(|| unknown_method(&path))?;
     let caller = Caller::of(call.headers(), call.extensions().get(), true);
     let needs_leader = needs_leader(call.headers());
     let (answers, response) = grpc::stream(service.telemetry.meters.methods.get(&path));
     let (service, share) = (Arc::clone(service), Arc::clone(share));
-    let client = Client { service, caller, share, needs_leader };
+    let client = Client { service, caller, share, needs_leader, deadline };
     tokio::spawn(client.stream(rpc, path, Call::Http(call), answers));
     Ok(response)
-}
-
-/// The time after which a lock or election request must stop. A cancellation can be lost, and a
-/// request that outlives its client's deadline could release a lock that was acquired again.
-pub(crate) fn lock_deadline(path: &str, headers: &HeaderMap) -> Option<Duration> {
-    let is_lock = path.starts_with("/v3lockpb.") || path.starts_with("/v3electionpb.");
-    is_lock.then(|| timeout(headers)).flatten()
-}
-
-/// Runs `handler` until the deadline, and never polls it afterwards.
-pub(crate) async fn within(
-    service: &Service,
-    deadline: Option<Duration>,
-    handler: Pin<&mut impl Future<Output = Result<Response, Failure>>>,
-) -> Result<Response, Failure> {
-    let Some(deadline) = deadline else { return handler.await };
-    tokio::select! {
-        biased;
-        () = service.env.sleep(deadline) => {
-            Err(Status::deadline_exceeded("context deadline exceeded").into())
-        }
-        response = handler => response,
-    }
 }
 
 /// The client of a streaming RPC.
@@ -204,6 +172,7 @@ pub(crate) struct Client {
     pub(crate) caller: Caller,
     pub(crate) share: Arc<Share>,
     pub(crate) needs_leader: bool,
+    pub(crate) deadline: Deadline,
 }
 
 impl Client {
@@ -215,13 +184,15 @@ impl Client {
         call: Call,
         answers: ResponseSender,
     ) {
-        let service = Arc::clone(&self.service);
+        let (service, deadline) = (Arc::clone(&self.service), self.deadline);
         // As in etcd, a backup in progress survives the loss of the leader.
         let needs_leader = self.needs_leader && !matches!(rpc, StreamingRpc::Snapshot);
         let ended = {
             let handler = pin!(self.handle(rpc, path, call, answers.clone()));
             let is_watch = matches!(rpc, StreamingRpc::Watch | StreamingRpc::Observe);
-            streams::supervise(&service, needs_leader, is_watch, &answers, handler).await
+            let supervised =
+                streams::supervise(&service, needs_leader, is_watch, &answers, handler);
+            deadline.run(&service.env, pin!(supervised)).await
         };
         if let Err(Failure(status)) = ended {
             drop(answers.send(Err(status)).await);
@@ -399,21 +370,6 @@ mod tests {
         }
         let size = future_size(answer);
         assert!(size <= 2048, "{size} bytes; box the futures of rare requests");
-    }
-
-    #[test]
-    fn the_grpc_timeout_header_is_parsed() {
-        let read = |text: &str| {
-            timeout(&HeaderMap::from_iter([(
-                "grpc-timeout".parse().unwrap(),
-                text.parse().unwrap(),
-            )]))
-        };
-        assert_eq!(read("100m"), Some(Duration::from_millis(100)));
-        assert_eq!(read("99999999H"), Some(Duration::from_secs(99_999_999 * 3600)));
-        for text in ["", "m", "1", "1x", "-1S", "é"] {
-            assert_eq!(read(text), None, "{text}");
-        }
     }
 
     #[test]

@@ -16,6 +16,8 @@ pub struct ServerOptions {
     /// `--listen-metrics-urls`: additional URLs that serve only `/metrics`, `/health`, `/livez`,
     /// `/readyz` and `/version`.
     pub listen_metrics_urls: Vec<String>,
+    /// `--metrics basic`: omits the histogram of RPC latencies from `/metrics`.
+    pub has_basic_metrics: bool,
     /// `--auto-compaction-mode` and `--auto-compaction-retention`: the history retention policy.
     /// `None` disables auto-compaction.
     pub auto_compaction: Option<AutoCompaction>,

@@ -56,6 +56,7 @@ pub(crate) struct Http {
     /// Accepted `Host` headers. Empty accepts all.
     pub(crate) hosts: Vec<String>,
     pub(crate) has_no_gateway: bool,
+    pub(crate) has_basic_metrics: bool,
     pub(crate) web_page: WebPage,
     pub(crate) member_tls: MemberTls,
 }
@@ -125,6 +126,7 @@ impl Settings {
                 cors: options.cors.clone(),
                 hosts: options.host_whitelist.clone(),
                 has_no_gateway: options.has_no_gateway,
+                has_basic_metrics: options.has_basic_metrics,
                 web_page: options.web_page,
                 member_tls: MemberTls::new(config, options),
             },

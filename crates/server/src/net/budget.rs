@@ -8,7 +8,7 @@ mod intake;
 
 use std::{
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
@@ -46,8 +46,11 @@ const UNIT_BYTES: usize = 1 << 10;
 /// How long a request waits for memory before it is rejected.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A connection is closed if the client reads no pending response for this long.
+/// When memory is short, a connection is closed if its responses make no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How often such a connection checks for a shortage. It is well below [`WAIT_TIMEOUT`].
+const SHORTAGE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Distinguishes open connections.
 pub(crate) type ConnectionId = usize;
@@ -61,6 +64,8 @@ pub(crate) struct Budget {
     /// Not part of `bytes_max`. See [`intake`].
     backlog: Arc<Semaphore>,
     next_connection: AtomicUsize,
+    /// When memory was last requested and not available.
+    shortage_at: Mutex<Option<Instant>>,
 }
 
 /// One connection's share of the budget.
@@ -109,11 +114,16 @@ impl Budget {
             large: Arc::new(Semaphore::new((bytes_max - small) / UNIT_BYTES)),
             backlog: intake::backlog_pool(bytes_max),
             next_connection: AtomicUsize::new(0),
+            shortage_at: Mutex::new(None),
         })
     }
 
     fn pool(&self, is_small: bool) -> Arc<Semaphore> {
         Arc::clone(if is_small { &self.small } else { &self.large })
+    }
+
+    fn shortage_at(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.shortage_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the total and the reserved bytes.
@@ -201,6 +211,14 @@ impl Share {
     }
 
     fn try_take_of(&self, is_small: bool, bytes: usize) -> Option<Charge> {
+        let charge = self.try_acquire(is_small, bytes);
+        if charge.is_none() {
+            *self.budget.shortage_at() = Some(Instant::now());
+        }
+        charge
+    }
+
+    fn try_acquire(&self, is_small: bool, bytes: usize) -> Option<Charge> {
         let own_units = self.own_units(bytes);
         let own = Arc::clone(&self.own).try_acquire_many_owned(own_units).ok()?;
         let user = match &self.user {
@@ -256,15 +274,20 @@ impl Share {
         }
     }
 
-    /// Completes once pending responses have made no progress for [`STALL_TIMEOUT`].
+    /// Completes once pending responses have made no progress for [`STALL_TIMEOUT`], and memory is
+    /// short. Without a shortage, the client may take as long as it needs. Socket buffers can hide
+    /// the progress of a slow reader for many minutes.
     pub(crate) async fn stalled(&self) {
         loop {
-            let idle = self.responses.progress_at().elapsed();
+            let progress_at = self.responses.progress_at();
+            let left = STALL_TIMEOUT.saturating_sub(progress_at.elapsed());
             let is_waiting = 0 < self.responses.count.load(Ordering::Relaxed);
-            if is_waiting && STALL_TIMEOUT <= idle {
+            // A response that found no memory begins just after the shortage.
+            let is_recent = |at: Instant| progress_at <= at + STALL_TIMEOUT;
+            if is_waiting && left.is_zero() && self.budget.shortage_at().is_some_and(is_recent) {
                 return;
             }
-            time::sleep(if is_waiting { STALL_TIMEOUT - idle } else { STALL_TIMEOUT }).await;
+            time::sleep(if is_waiting { left.max(SHORTAGE_INTERVAL) } else { STALL_TIMEOUT }).await;
         }
     }
 }
@@ -433,13 +456,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_does_not_read_its_responses_is_stalled() {
+    async fn a_client_that_does_not_read_is_stalled_only_if_memory_is_short() {
         let share = budget().share();
         let is_stalled = async |timeout| time::timeout(timeout, share.stalled()).await.is_ok();
         assert!(!is_stalled(STALL_TIMEOUT * 5).await, "no response is pending");
         let charge = share.take(MIB).await.unwrap();
         let response = share.hold(Bytes::from(vec![7; MIB]), charge);
-        assert!(!is_stalled(STALL_TIMEOUT / 2).await);
+        assert!(!is_stalled(STALL_TIMEOUT * 100).await, "no other request needs the memory");
+        assert!(share.try_take(usize::MAX).is_none());
+        assert!(is_stalled(Duration::ZERO).await);
         share.moved();
         assert!(!is_stalled(STALL_TIMEOUT * 3 / 4).await);
         assert!(is_stalled(STALL_TIMEOUT).await);

@@ -11,6 +11,7 @@ pub(crate) mod http2_fields;
 pub(crate) mod member_client;
 pub(crate) mod read_quota;
 pub(crate) mod request_body;
+pub(crate) mod schemes;
 pub(crate) mod sockets;
 pub(crate) mod tls;
 pub(crate) mod unix;

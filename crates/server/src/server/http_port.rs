@@ -6,7 +6,7 @@ use kontiki_tls::Tls;
 
 use crate::{
     RunningServer, StartError, config,
-    net::sockets,
+    net::schemes,
     server::listener::{self, Manner},
 };
 
@@ -17,16 +17,13 @@ impl RunningServer {
         let (secure, plain): (Vec<String>, Vec<String>) =
             urls.into_iter().partition(|url| config::is_https(url));
         let manner = Manner::new(self.config.max_concurrent_streams, &self.options).http();
-        for (urls, tls) in [(plain, None), (secure, tls)] {
-            let addresses = config::http_addresses(&urls)?;
-            let bound = sockets::listen(&addresses).await;
-            let bound =
-                bound.map_err(|(address, source)| StartError::ListenHttp { address, source })?;
-            for listener in bound {
-                let (service, is_stopping) = (Arc::clone(&self.service), self.stop.subscribe());
-                let socket = (listener, tls.clone());
-                self.listeners.spawn(listener::serve(socket, service, manner, is_stopping));
-            }
+        let (plain, secure) = (config::http_addresses(&plain)?, config::http_addresses(&secure)?);
+        let bound = schemes::listen(&plain, &secure, tls.as_ref()).await;
+        for socket in
+            bound.map_err(|(address, source)| StartError::ListenHttp { address, source })?
+        {
+            let (service, is_stopping) = (Arc::clone(&self.service), self.stop.subscribe());
+            self.listeners.spawn(listener::serve(socket, service, manner, is_stopping));
         }
         Ok(())
     }

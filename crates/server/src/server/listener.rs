@@ -7,7 +7,7 @@ mod handler;
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use kontiki_tls::{Stream, Tls};
+use kontiki_tls::Stream;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -22,6 +22,7 @@ use crate::{
     net::{
         connections::{Connection, Connections},
         http2,
+        schemes::Schemes,
         sockets::Listener,
     },
     state::service::Service,
@@ -72,7 +73,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Accepts connections until `is_stopping` becomes true, then drains requests in flight.
 pub(crate) async fn serve(
-    (listener, tls): (Listener, Option<Tls>),
+    (listener, schemes): (Listener, Schemes),
     service: Arc<Service>,
     manner: Manner,
     mut is_stopping: watch::Receiver<bool>,
@@ -90,8 +91,8 @@ pub(crate) async fn serve(
                     // Dropping the socket closes it, and the client retries.
                     let Some(client) = clients.admit().await else { continue };
                     let service = Arc::clone(&service);
-                    let (tls, is_stopping) = (tls.clone(), is_stopping.clone());
-                    let socket = (stream, address, tls);
+                    let is_stopping = is_stopping.clone();
+                    let socket = (stream, address, schemes.clone());
                     connections.spawn(serve_connection(socket, client, manner, service, is_stopping));
                     // Let existing connections run during a burst of new ones.
                     tokio::task::yield_now().await;
@@ -122,7 +123,7 @@ pub(crate) async fn serve(
 
 /// Serves one connection until it closes.
 async fn serve_connection(
-    (stream, address, tls): (TcpStream, SocketAddr, Option<Tls>),
+    (stream, address, schemes): (TcpStream, SocketAddr, Schemes),
     client: Connection,
     manner: Manner,
     service: Arc<Service>,
@@ -130,7 +131,7 @@ async fn serve_connection(
 ) {
     let accepted = tokio::select! {
         biased;
-        accepted = handshake(&service, stream, tls) => accepted,
+        accepted = handshake(&service, stream, schemes) => accepted,
         () = client.must_go() => None,
         () = stopped(&mut is_stopping) => None,
     };
@@ -144,12 +145,12 @@ async fn serve_connection(
 
 /// Waits for the first byte and performs the TLS handshake, if any. Returns `None` on failure or
 /// timeout.
-async fn handshake(service: &Service, stream: TcpStream, tls: Option<Tls>) -> Option<Stream> {
+async fn handshake(service: &Service, stream: TcpStream, schemes: Schemes) -> Option<Stream> {
     let mut first = [0];
     let Ok(Ok(1..)) = time::timeout(SILENCE_TIMEOUT, stream.peek(&mut first)).await else {
         return None;
     };
-    let Some(tls) = tls else { return Some(Stream::Left(stream)) };
+    let Some(tls) = schemes.select(first[0]) else { return Some(Stream::Left(stream)) };
     if first[0].is_ascii_uppercase() {
         // The explanation is best effort.
         drop(time::timeout(CLOSE_TIMEOUT, reject_plaintext(stream)).await);

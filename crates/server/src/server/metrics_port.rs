@@ -1,27 +1,53 @@
 //! `--listen-metrics-urls`: listeners that serve only metrics and probes, for networks that must
 //! not reach the API.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    error::Error,
+    io,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kontiki_tls::{Stream, Tls};
-use tokio::{net::TcpStream, sync::watch, task::JoinSet, time};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite},
+    net::TcpStream,
+    sync::{Notify, watch},
+    task::JoinSet,
+    time,
+};
 
 use crate::{
     RunningServer, StartError,
     api::http,
     config,
     net::{
+        http2,
+        read_quota::ReadQuota,
         request_body::RequestBody,
-        sockets::{self, Listener},
+        schemes::{self, Schemes},
+        sockets::Listener,
         unix::UnixSocket,
     },
     state::service::Service,
 };
 
-/// The time limit for the TLS handshake and for each request head.
+/// The time limit for the TLS handshake and for each request head. It also closes idle connections.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The time limit for closing an idle HTTP/2 connection gracefully.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Idle connections are closed, so they need no pings.
+const HTTP2: http2::Settings =
+    http2::Settings { streams_max: 8, keepalive_interval: None, keepalive_timeout: Duration::ZERO };
 
 /// The connection limit per port, which suffices for scrapers and probes.
 const CONNECTIONS_MAX: usize = 64;
@@ -35,22 +61,21 @@ impl RunningServer {
         let urls = self.options.listen_metrics_urls.clone();
         let (secure, plain): (Vec<String>, Vec<String>) =
             urls.into_iter().partition(|url| config::is_https(url));
-        for (urls, tls) in [(plain, None), (secure, tls)] {
-            let addresses = config::metrics_addresses(&urls)?;
-            let bound = sockets::listen(&addresses).await;
-            let bound =
-                bound.map_err(|(address, source)| StartError::ListenMetrics { address, source })?;
-            for listener in bound {
-                let (service, is_stopping) = (Arc::clone(&self.service), self.stop.subscribe());
-                self.listeners.spawn(serve((listener, tls.clone()), service, is_stopping));
-            }
+        let (plain, secure) =
+            (config::metrics_addresses(&plain)?, config::metrics_addresses(&secure)?);
+        let bound = schemes::listen(&plain, &secure, tls.as_ref()).await;
+        for socket in
+            bound.map_err(|(address, source)| StartError::ListenMetrics { address, source })?
+        {
+            let (service, is_stopping) = (Arc::clone(&self.service), self.stop.subscribe());
+            self.listeners.spawn(serve(socket, service, is_stopping));
         }
         if let Some(path) = &self.options.health_socket {
             match UnixSocket::bind(path) {
                 Ok(socket) => {
                     let (service, is_stopping) = (Arc::clone(&self.service), self.stop.subscribe());
                     self.listeners.spawn(serve(
-                        (Listener::Unix(socket), None),
+                        (Listener::Unix(socket), Schemes::Http),
                         service,
                         is_stopping,
                     ));
@@ -66,7 +91,7 @@ impl RunningServer {
 }
 
 async fn serve(
-    (listener, tls): (Listener, Option<Tls>),
+    (listener, schemes): (Listener, Schemes),
     service: Arc<Service>,
     mut is_stopping: watch::Receiver<bool>,
 ) {
@@ -78,7 +103,12 @@ async fn serve(
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(serve_connection((stream, tls.clone()), Arc::clone(&service)));
+                    let served = serve_connection(stream, schemes.clone(), Arc::clone(&service));
+                    connections.spawn(async {
+                        if let Err(error) = served.await {
+                            tracing::debug!(%error, "metrics connection closed with an error");
+                        }
+                    });
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a metrics connection");
@@ -94,14 +124,19 @@ async fn stopped(is_stopping: &mut watch::Receiver<bool>) {
     drop(is_stopping.wait_for(|is_stopping| *is_stopping).await);
 }
 
-async fn serve_connection((stream, tls): (TcpStream, Option<Tls>), service: Arc<Service>) {
-    let stream = match tls {
-        Some(tls) => match time::timeout(SILENCE_TIMEOUT, tls.accept(stream)).await {
-            Ok(Ok(stream)) => stream,
-            _ => return,
-        },
-        None => Stream::Left(stream),
-    };
+/// Serves both HTTP versions, because the TLS handshake offers both.
+async fn serve_connection(
+    stream: TcpStream,
+    schemes: Schemes,
+    service: Arc<Service>,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let stream = time::timeout(SILENCE_TIMEOUT, handshake(stream, schemes)).await??;
+    let (mut received, sent) = tokio::io::split(stream);
+    let (start, is_http2) = time::timeout(SILENCE_TIMEOUT, http2::detect(&mut received)).await??;
+    let received = io::Cursor::new(start).chain(received);
+    if is_http2 {
+        return serve_http2(received, sent, &service).await;
+    }
     let answer = service_fn(move |request: hyper::Request<_>| {
         let request = request.map(RequestBody::Http1);
         let service = Arc::clone(&service);
@@ -109,7 +144,37 @@ async fn serve_connection((stream, tls): (TcpStream, Option<Tls>), service: Arc<
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(SILENCE_TIMEOUT);
-    if let Err(error) = http.serve_connection(TokioIo::new(stream), answer).await {
-        tracing::debug!(%error, "metrics connection closed with an error");
+    Ok(http.serve_connection(TokioIo::new(tokio::io::join(received, sent)), answer).await?)
+}
+
+async fn handshake(stream: TcpStream, schemes: Schemes) -> io::Result<Stream> {
+    let mut first = [0];
+    stream.peek(&mut first).await?;
+    match schemes.select(first[0]) {
+        Some(tls) => tls.accept(stream).await,
+        None => Ok(Stream::Left(stream)),
     }
+}
+
+/// Serves requests until none has arrived for [`SILENCE_TIMEOUT`].
+async fn serve_http2(
+    received: impl AsyncRead + Unpin,
+    sent: impl AsyncWrite + Unpin,
+    service: &Arc<Service>,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let quota = Arc::<ReadQuota>::default();
+    let (is_closing, requested) = (AtomicBool::new(false), Notify::new());
+    let stream = tokio::io::join(quota.reader(received), sent);
+    let mut connection = pin!(http2::serve(stream, HTTP2, &is_closing, |request| {
+        requested.notify_one();
+        http::answer(service, *request)
+    }));
+    let idle =
+        async { while time::timeout(SILENCE_TIMEOUT, requested.notified()).await.is_ok() {} };
+    tokio::select! {
+        biased;
+        ended = quota.run(&mut connection) => return Ok(ended?),
+        () = idle => is_closing.store(true, Ordering::Relaxed),
+    }
+    Ok(time::timeout(CLOSE_TIMEOUT, quota.run(connection)).await??)
 }

@@ -23,7 +23,11 @@ use crate::{
     },
     environment::{Env, System},
     error::{RecoverError, RepairError, ServerFault, ShutdownError, StartError},
-    net::{sockets, tls::Protection},
+    net::{
+        schemes::{self, Schemes},
+        sockets,
+        tls::Protection,
+    },
     server::listener::Manner,
     shutdown::Shutdown,
     state::{
@@ -192,19 +196,12 @@ impl Server {
     }
 }
 
-/// A client socket and its TLS configuration, if any.
-type Listener = (sockets::Listener, Option<Tls>);
+/// A client socket and the schemes that it serves.
+type Listener = (sockets::Listener, Schemes);
 
 async fn listen(checked: &Checked, tls: Option<&Tls>) -> Result<Vec<Listener>, StartError> {
-    let mut listeners = Vec::new();
-    for (addresses, tls) in
-        [(&checked.listen_clients, None), (&checked.listen_clients_tls, tls.cloned())]
-    {
-        let bound = sockets::listen(addresses).await;
-        let bound = bound.map_err(|(address, source)| StartError::Listen { address, source })?;
-        listeners.extend(bound.into_iter().map(|socket| (socket, tls.clone())));
-    }
-    Ok(listeners)
+    let bound = schemes::listen(&checked.listen_clients, &checked.listen_clients_tls, tls).await;
+    bound.map_err(|(address, source)| StartError::Listen { address, source })
 }
 
 /// Configures the Raft node.
@@ -327,7 +324,7 @@ impl RunningServer {
         sockets: Vec<Listener>,
     ) -> Self {
         let (stop, shutdown) = Shutdown::channel();
-        let bound = sockets.iter().filter_map(|(s, tls)| Some((s.local_addr()?, tls.is_some())));
+        let bound = sockets.iter().filter_map(|(s, it)| Some((s.local_addr()?, it.names())));
         let bound: Vec<_> = bound.collect();
         let client_addresses = bound.iter().map(|(at, _)| *at).collect();
         let first = config::alternatives(advertised).next().and_then(|at| at.rsplit_once(':'));
@@ -335,11 +332,10 @@ impl RunningServer {
         let given = config.advertise_client_urls.iter();
         let mut client_urls: Vec<_> = given.map(|url| sockets::reachable_url(url, host)).collect();
         if client_urls.is_empty() {
-            let url = |&(at, has_tls): &(_, bool)| {
-                let scheme = if has_tls { "https" } else { "http" };
-                format!("{scheme}://{}", sockets::reachable(at, host))
-            };
-            client_urls = bound.iter().map(url).collect();
+            for &(at, names) in &bound {
+                let at = sockets::reachable(at, host);
+                client_urls.extend(names.iter().map(|scheme| format!("{scheme}://{at}")));
+            }
         }
         machine.registry.set_client_urls(client_urls);
         let is_stopping = shutdown.subscribe();

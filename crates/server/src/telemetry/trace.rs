@@ -212,6 +212,12 @@ impl Notes {
         }
     }
 
+    /// The longest wait for a proposal or read barrier, including a wait that has not ended.
+    fn longest_wait(&self, now: Instant) -> Duration {
+        let current = self.current_wait.map(|(began, _)| now.saturating_duration_since(began));
+        current.max(self.wait.map(|wait| wait.took())).unwrap_or_default()
+    }
+
     /// Accounts for a wait that was interrupted by cancellation.
     fn cancel_wait(&mut self, ended: Instant) {
         match self.current_wait {
@@ -251,7 +257,10 @@ impl Trace {
     fn end(&mut self, code: Code) {
         let now = Instant::now();
         self.answered = Some((now, code));
-        self.method.handled(code, now - self.began);
+        // Latency alerts must not fire because a client holds a lock for a long time.
+        let is_queued = self.method.waits_for_clients();
+        let latency = if is_queued { self.notes.longest_wait(now) } else { now - self.began };
+        self.method.handled(code, latency);
     }
 }
 

@@ -26,6 +26,9 @@ pub(crate) async fn write(service: &Service, out: &mut String) -> fmt::Result {
     write_applied(service, out)?;
     write_certificates(service, out)?;
     service.telemetry.meters.write(out)?;
+    if !service.settings.http.has_basic_metrics {
+        service.telemetry.meters.methods.write_latencies(out)?;
+    }
     process::write(out)?;
     if let Some(recorder) = recorder::installed() {
         recorder.write(out)?;
@@ -79,7 +82,9 @@ fn write_server(service: &Service, out: &mut String) -> fmt::Result {
     let version = format!("server_version=\"{API_VERSION}\"");
     head(out, "etcd_server_version", "gauge", "The etcd API version that this server implements.")?;
     sample(out, "etcd_server_version", &version, 1)?;
-    let version = format!("cluster_version=\"{API_VERSION}\"");
+    // A cluster version has no patch number.
+    let version = API_VERSION.rsplit_once('.').map_or(API_VERSION, |(version, _)| version);
+    let version = format!("cluster_version=\"{version}\"");
     head(out, "etcd_cluster_version", "gauge", "The etcd API version of the cluster.")?;
     sample(out, "etcd_cluster_version", &version, 1)?;
     head(out, "kontiki_build_info", "gauge", "The Kontiki version of this server.")?;

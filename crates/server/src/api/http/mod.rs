@@ -3,6 +3,7 @@
 //! Paths, bodies and status codes match etcd's, for compatibility with load balancers, kubelets and
 //! Prometheus. HTTP/2 is detected by the connection preface, and gRPC by the content type.
 
+pub(crate) mod debug_vars;
 pub(crate) mod gateway;
 mod metrics;
 pub mod page;
@@ -49,11 +50,7 @@ pub(crate) async fn answer(service: &Arc<Service>, request: grpc::Request) -> Re
         "/metrics" if *request.method() == Method::HEAD => {
             metrics_text(service).await.map(|_| Body::Done)
         }
-        _ if *request.method() != Method::GET => {
-            let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-            answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
-            answer
-        }
+        _ if *request.method() != Method::GET => method_not_allowed(),
         "/health" => health(service, &query).await,
         "/metrics" => metrics_text(service).await,
         "/version" => respond(
@@ -285,6 +282,12 @@ async fn metrics_text(service: &Service) -> Response {
         return text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n"));
     }
     respond(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", body)
+}
+
+fn method_not_allowed() -> Response {
+    let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
+    response
 }
 
 fn text(status: StatusCode, body: impl Into<Bytes>) -> Response {

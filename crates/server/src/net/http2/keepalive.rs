@@ -1,13 +1,14 @@
 //! Detects dead HTTP/2 clients with pings.
 
-use std::{pin::Pin, task::Context, time::Duration};
+use std::{mem, pin::Pin, task::Context, time::Duration};
 
 use h2::{Ping, PingPong};
 use tokio::time::{self, Instant, Sleep};
 
 use super::Settings;
 
-/// Pings the client after an interval without requests.
+/// Pings the client after an interval without input. As in grpc-go, any input shows that the client
+/// is alive, because a pong can be delayed behind other data.
 #[derive(Debug)]
 pub(super) struct Keepalive(Option<Pinger>);
 
@@ -17,8 +18,11 @@ struct Pinger {
     interval: Duration,
     timeout: Duration,
     timer: Pin<Box<Sleep>>,
+    /// `h2` allows only one ping at a time.
     is_awaiting_pong: bool,
-    /// The time of the last request or pong.
+    /// Whether the timer measures the timeout, rather than the interval.
+    is_overdue: bool,
+    /// The time of the last input.
     active_at: Instant,
 }
 
@@ -30,13 +34,18 @@ impl Keepalive {
             timeout: settings.keepalive_timeout,
             timer: Box::pin(time::sleep(interval)),
             is_awaiting_pong: false,
+            is_overdue: false,
             active_at: Instant::now(),
         }))
     }
 
-    pub(super) fn on_request(&mut self, now: Instant) {
+    /// Call [`take_timeout`](Self::take_timeout) afterwards.
+    pub(super) fn on_input(&mut self, now: Instant) {
         if let Some(pinger) = &mut self.0 {
             pinger.active_at = now;
+            if mem::take(&mut pinger.is_overdue) {
+                pinger.timer.set(time::sleep(pinger.interval));
+            }
         }
     }
 
@@ -48,24 +57,20 @@ impl Keepalive {
 
 impl Pinger {
     fn has_timed_out(&mut self, cx: &mut Context<'_>) -> bool {
-        loop {
-            if self.is_awaiting_pong && self.pings.poll_pong(cx).is_ready() {
-                (self.is_awaiting_pong, self.active_at) = (false, Instant::now());
-                self.timer.set(time::sleep(self.interval));
-            }
-            if self.timer.as_mut().poll(cx).is_pending() {
-                return false;
-            }
-            if self.is_awaiting_pong {
+        while self.timer.as_mut().poll(cx).is_ready() {
+            if self.is_overdue {
                 return true;
             }
             let mut wait = self.interval.saturating_sub(self.active_at.elapsed());
             if wait.is_zero() {
-                // If sending fails, the connection is closing anyway.
-                drop(self.pings.send_ping(Ping::opaque()));
-                (self.is_awaiting_pong, wait) = (true, self.timeout);
+                if !self.is_awaiting_pong || self.pings.poll_pong(cx).is_ready() {
+                    // If sending fails, the connection is closing anyway.
+                    drop(self.pings.send_ping(Ping::opaque()));
+                }
+                (self.is_awaiting_pong, self.is_overdue, wait) = (true, true, self.timeout);
             }
             self.timer.set(time::sleep(wait));
         }
+        false
     }
 }

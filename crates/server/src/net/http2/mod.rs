@@ -73,8 +73,9 @@ where
     F: Future<Output = http::Response<B>>,
     B: http_body::Body<Data = Bytes> + Unpin,
 {
-    let mut connection =
-        builder(settings.streams_max).handshake::<_, Bytes>(Throttle::new(io)).await?;
+    let has_input = AtomicBool::new(false);
+    let io = Throttle::new(io, &has_input);
+    let mut connection = builder(settings.streams_max).handshake::<_, Bytes>(io).await?;
     let mut keepalive = Keepalive::new(&settings, connection.ping_pong());
     let rounds = Rounds::new();
     let (mut requests, mut pumps) = (FuturesUnordered::new(), FuturesUnordered::new());
@@ -92,22 +93,25 @@ where
                 is_draining = true;
                 connection.graceful_shutdown();
             }
-            if keepalive.take_timeout(cx) {
-                connection.abrupt_shutdown(Reason::NO_ERROR);
-            }
             update_window(&mut connection, &parked, &mut granted);
             // This also sends the responses of the previous round.
             while let Poll::Ready(accepted) = connection.poll_accept(cx) {
                 let Some((request, responder)) = accepted.transpose()? else {
                     return Poll::Ready(Ok(()));
                 };
-                keepalive.on_request(rounds.turn_began());
                 let request = Box::new(request.map(|stream| {
                     let (body, pump) = inbound::open(stream, &parked);
                     pumps.extend(pump.map(inbound::Pump::run));
                     body
                 }));
                 requests.push(response::send(&handle, request, responder, &rounds));
+            }
+            if has_input.swap(false, Ordering::Relaxed) {
+                keepalive.on_input(rounds.turn_began());
+            }
+            if keepalive.take_timeout(cx) {
+                connection.abrupt_shutdown(Reason::NO_ERROR);
+                cx.waker().wake_by_ref();
             }
             if !pumps.is_empty() {
                 poll_requests(&mut pumps, cx);

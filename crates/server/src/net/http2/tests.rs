@@ -215,6 +215,20 @@ async fn the_keepalive_interval_counts_from_the_last_request() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_client_that_sends_frames_needs_no_pong() {
+    let mut client = start(|_| async { text() });
+    client.write_all(&[PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat()).await.unwrap();
+    // Each frame arrives after the ping is due, and before it times out.
+    for _ in 0..5 {
+        time::sleep(Duration::from_secs(70)).await;
+        client.write_all(&[0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 1]).await.unwrap(); // WINDOW_UPDATE
+    }
+    let began = Instant::now();
+    client.read_to_end(&mut Vec::new()).await.unwrap();
+    assert_eq!(began.elapsed().as_secs(), 80);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_response_to_head_has_no_body() {
     let mut client = connect(start(|_| async { text() })).await;
     let request = http::Request::head("http://server/").body(()).unwrap();

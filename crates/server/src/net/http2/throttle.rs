@@ -8,6 +8,7 @@ use std::{
     io::{self, IoSlice},
     mem,
     pin::Pin,
+    sync::atomic::{AtomicBool, Ordering},
     task::{Context, Poll, ready},
 };
 
@@ -16,8 +17,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 const ALLOWANCE_BYTES: usize = 256 << 10;
 
 /// A socket whose two directions are polled by the same task.
-pub(super) struct Throttle<T> {
+pub(super) struct Throttle<'a, T> {
     io: T,
+    /// Set whenever bytes are read.
+    has_input: &'a AtomicBool,
     /// Whether the last write returned `Pending`.
     is_blocked: bool,
     /// The bytes read while blocked, minus the bytes written since.
@@ -26,9 +29,9 @@ pub(super) struct Throttle<T> {
     is_paused: bool,
 }
 
-impl<T> Throttle<T> {
-    pub(super) fn new(io: T) -> Self {
-        Self { io, is_blocked: false, spent: 0, is_paused: false }
+impl<'a, T> Throttle<'a, T> {
+    pub(super) fn new(io: T, has_input: &'a AtomicBool) -> Self {
+        Self { io, has_input, is_blocked: false, spent: 0, is_paused: false }
     }
 
     fn on_write(&mut self, written: &Poll<io::Result<usize>>, cx: &Context<'_>) {
@@ -42,7 +45,7 @@ impl<T> Throttle<T> {
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Throttle<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for Throttle<'_, T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -54,14 +57,18 @@ impl<T: AsyncRead + Unpin> AsyncRead for Throttle<T> {
         }
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.io).poll_read(cx, buf))?;
+        let count = buf.filled().len() - before;
+        if 0 < count {
+            self.has_input.store(true, Ordering::Relaxed);
+        }
         if self.is_blocked {
-            self.spent += buf.filled().len() - before;
+            self.spent += count;
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Throttle<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for Throttle<'_, T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -99,7 +99,7 @@ pub(super) async fn drive(
             time::timeout(CLOSE_TIMEOUT, quota.run(&mut turns)).await.unwrap_or(Ok(()))
         }
         () = share.stalled() => {
-            tracing::info!("closing stalled connection: the client is not reading responses");
+            tracing::info!("closing stalled connection: the client is not reading responses, and memory is short");
             return;
         }
         () = stopped(&mut is_stopping) => {

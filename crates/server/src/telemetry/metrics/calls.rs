@@ -118,7 +118,7 @@ impl Methods {
     }
 
     /// Writes all counters, including zeros, as etcd does, so that `rate()` sees the first
-    /// increment. Omits empty histograms, which would dominate the output.
+    /// increment.
     pub(super) fn write(&self, out: &mut String) -> fmt::Result {
         let methods = || self.0.values();
         let name = "grpc_server_started_total";
@@ -147,18 +147,23 @@ impl Methods {
         for method in methods() {
             sample(out, name, &method.labels(), read(&method.sent.count))?;
         }
-        let name = "grpc_server_handling_seconds";
-        let what = "Histogram of response latency (seconds) of gRPC handled by the server.";
-        head(out, name, "histogram", what)?;
-        for method in methods().filter(|method| !method.times.is_empty()) {
-            method.times.write(out, name, &method.labels())?;
-        }
         let name = "etcd_network_client_grpc_received_bytes_total";
         let bytes: u64 = methods().map(|method| read(&method.received.bytes)).sum();
         counter(out, name, "The total number of bytes received from grpc clients.", bytes)?;
         let name = "etcd_network_client_grpc_sent_bytes_total";
         let bytes: u64 = methods().map(|method| method.sent.payload_bytes()).sum();
         counter(out, name, "The total number of bytes sent to grpc clients.", bytes)
+    }
+
+    /// Writes the latency histograms. Omits empty ones, which would dominate the output.
+    pub(crate) fn write_latencies(&self, out: &mut String) -> fmt::Result {
+        let name = "grpc_server_handling_seconds";
+        let what = "Histogram of response latency (seconds) of gRPC handled by the server.";
+        head(out, name, "histogram", what)?;
+        for method in self.0.values().filter(|method| !method.times.is_empty()) {
+            method.times.write(out, name, &method.labels())?;
+        }
+        Ok(())
     }
 }
 
@@ -170,6 +175,11 @@ impl Method {
 
     pub(crate) fn is_unary(&self) -> bool {
         self.kind == "unary"
+    }
+
+    /// Whether a request waits until another client releases a lock.
+    pub(crate) fn waits_for_clients(&self) -> bool {
+        matches!(self.name, "Lock" | "Campaign")
     }
 
     pub(crate) fn started(&self) {
@@ -231,6 +241,7 @@ mod tests {
         put.sent_bytes(15);
         let mut out = String::new();
         methods.write(&mut out).unwrap();
+        methods.write_latencies(&mut out).unwrap();
         let method = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
         let other = "grpc_method=\"Range\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
         for line in [

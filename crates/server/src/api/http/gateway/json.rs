@@ -19,7 +19,6 @@ use bytes::{Buf, Bytes};
 use http_body::Frame;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, SerializeOptions};
-use serde_json::Value;
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -118,17 +117,13 @@ fn add_field(open: &mut Open, text: &mut String) -> Result<Option<Open>, Status>
         open.begin(number, field.name(), field.is_list(), text);
         return Ok(Some(Open::new(kind, content)));
     }
-    let Value::Object(fields) = translate(open.kind.clone(), record)? else { return Ok(None) };
-    for (name, value) in fields {
-        let (values, is_list) = match value {
-            Value::Array(values) => (values, true),
-            value => (vec![value], false),
-        };
-        for value in values {
-            open.begin(number, &name, is_list, text);
-            text.push_str(&value.to_string());
-        }
-    }
+    // The record translates to an object with this one field, or none if it has the default value.
+    let object = translate(open.kind.clone(), record)?;
+    let value = object.split_once(':').and_then(|(_, value)| value.strip_suffix('}'));
+    let Some(value) = value else { return Ok(None) };
+    let elements = value.strip_prefix('[').and_then(|value| value.strip_suffix(']'));
+    open.begin(number, field.name(), elements.is_some(), text);
+    text.push_str(elements.unwrap_or(value));
     Ok(None)
 }
 
@@ -154,17 +149,19 @@ fn split_field(message: &mut Bytes) -> Result<(u32, Bytes, Bytes), Status> {
     Ok((number, record, content))
 }
 
-/// Translates a message in one step.
-pub(super) fn translate(kind: MessageDescriptor, message: Bytes) -> Result<Value, Status> {
+/// Translates a message in one step. The fields keep their order, which `serde_json::Value` would lose.
+pub(super) fn translate(kind: MessageDescriptor, message: Bytes) -> Result<String, Status> {
     let message = DynamicMessage::decode(kind, message)
         .map_err(|error| Status::internal(error.to_string()))?;
     let options = SerializeOptions::new()
         .use_proto_field_name(true)
         .stringify_64_bit_integers(true)
         .skip_default_fields(true);
+    let mut text = Vec::new();
     message
-        .serialize_with_options(serde_json::value::Serializer, &options)
-        .map_err(|error| Status::internal(error.to_string()))
+        .serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options)
+        .map_err(|error| Status::internal(error.to_string()))?;
+    String::from_utf8(text).map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Returns the response body. A large message is translated on a blocking thread as the client
@@ -237,13 +234,13 @@ mod tests {
         pb::RangeResponse { header, kvs, more: false, count: i64::try_from(count).unwrap() }
     }
 
-    fn in_pieces(kind: MessageDescriptor, message: Bytes) -> (usize, Value) {
+    fn in_pieces(kind: MessageDescriptor, message: Bytes) -> (usize, String) {
         let mut json = Json::of(kind, message);
         let (mut text, mut pieces) = (String::new(), 1);
         while json.add_piece(&mut text).unwrap() {
             pieces += 1;
         }
-        (pieces, serde_json::from_str(&text).unwrap())
+        (pieces, text)
     }
 
     #[test]

@@ -100,16 +100,13 @@ impl http_body::Body for Lines {
 
 fn error_line(status: &Status) -> String {
     let http = http_status(status.code());
+    let (code, message) = (i32::from(status.code()), json!(status.message()));
+    let (http_code, http_status) = (http.as_u16(), json!(http.canonical_reason()));
     // Newer clients read `code`; clients of etcd 3.5 read `grpc_code`.
-    let error = json!({ "error": {
-        "code": i32::from(status.code()),
-        "grpc_code": i32::from(status.code()),
-        "http_code": http.as_u16(),
-        "message": status.message(),
-        "http_status": http.canonical_reason(),
-        "details": [],
-    }});
-    format!("{error}\n")
+    let current = format!(r#""code":{code},"message":{message},"details":[]"#);
+    let legacy =
+        format!(r#""grpc_code":{code},"http_code":{http_code},"http_status":{http_status}"#);
+    format!("{{\"error\":{{{current},{legacy}}}}}\n")
 }
 
 #[cfg(test)]

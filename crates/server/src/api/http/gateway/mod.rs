@@ -1,8 +1,8 @@
 //! The API as JSON over plain HTTP, at `/v3/…`: etcd's gateway.
 //!
-//! Translation uses the protobuf descriptors: fields keep their `.proto` names, bytes are base64,
-//! 64-bit integers are strings, and default values are omitted. Streams have one JSON object per
-//! line.
+//! Translation uses the protobuf descriptors: fields keep their `.proto` names and order, bytes are
+//! base64, 64-bit integers are strings, and default values are omitted. Streams have one JSON object
+//! per line.
 //!
 //! To prevent cross-site request forgery, cross-origin requests are rejected unless `--cors` allows
 //! them.
@@ -15,7 +15,6 @@ pub(crate) mod websocket;
 use std::{
     pin::pin,
     sync::{Arc, LazyLock},
-    time::Duration,
 };
 
 use http::{
@@ -27,7 +26,11 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 use crate::{
-    api::{access::Caller, routes},
+    api::{
+        access::Caller,
+        deadline::{self, Deadline},
+        routes,
+    },
     net::{
         budget::Share,
         grpc::{self, Body, Call, Request, Response},
@@ -137,8 +140,8 @@ pub(crate) async fn answer(service: &Arc<Service>, share: &Arc<Share>, call: Req
 }
 
 fn error_body(status: &Status) -> String {
-    json!({ "code": i32::from(status.code()), "message": status.message(), "details": [] })
-        .to_string()
+    let (code, message) = (i32::from(status.code()), json!(status.message()));
+    format!(r#"{{"code":{code},"message":{message},"details":[]}}"#)
 }
 
 async fn serve(
@@ -170,7 +173,7 @@ async fn serve(
         share: Arc::clone(share),
         caller: Caller::of(call.headers(), None, false),
         needs_leader: routes::needs_leader(call.headers()),
-        deadline: routes::lock_deadline(&path, call.headers()),
+        deadline: Deadline::after(&service.env, deadline::timeout(call.headers())),
         method,
         path,
     };
@@ -210,7 +213,7 @@ struct Invocation {
     /// The gRPC path of the method.
     path: String,
     needs_leader: bool,
-    deadline: Option<Duration>,
+    deadline: Deadline,
 }
 
 impl Invocation {
@@ -224,12 +227,13 @@ impl Invocation {
         if let Some(rpc) = StreamingRpc::from_path(path) {
             let (answers, answered) = grpc::answers();
             let (service, share, caller) = (Arc::clone(service), Arc::clone(share), caller.clone());
-            let client = routes::Client { service, caller, share, needs_leader: self.needs_leader };
+            let Self { needs_leader, deadline, .. } = *self;
+            let client = routes::Client { service, caller, share, needs_leader, deadline };
             tokio::spawn(client.stream(rpc, path.clone(), call, answers));
             return Ok(Body::Stream(tonic::body::Body::new(Lines::new(answered, method.output()))));
         }
         let handler = pin!(routes::unary(service, caller, share, routes::unary_rpc(path)?, call));
-        let answer = routes::within(service, self.deadline, handler).await?;
+        let answer = self.deadline.run(&service.env, handler).await?;
         let Body::Message(frame) = answer.into_body() else {
             return Err(Status::internal("response contains no message").into());
         };
@@ -341,7 +345,6 @@ mod tests {
         let text = br#"{"header":{"revision":"3"},"kvs":[{"key":"Zm9v","create_revision":"2"}],"count":"1"}"#;
         let mut reader = serde_json::Deserializer::from_slice(text);
         let message = DynamicMessage::deserialize(range.clone(), &mut reader).unwrap();
-        let expected: serde_json::Value = serde_json::from_slice(text).unwrap();
-        assert_eq!(translate(range, message.encode_to_vec().into()).unwrap(), expected);
+        assert_eq!(translate(range, message.encode_to_vec().into()).unwrap().as_bytes(), text);
     }
 }

@@ -6,26 +6,34 @@ use std::{
     future::poll_fn,
     pin::{Pin, pin},
     sync::{Arc, Mutex, PoisonError},
+    time::Duration,
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use futures_util::{SinkExt as _, StreamExt as _, stream::SplitSink};
-use http::{HeaderValue, StatusCode, Version, header};
+use futures_util::{
+    SinkExt as _, StreamExt as _,
+    stream::{SplitSink, SplitStream},
+};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Version, header};
 use http_body::Body as _;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use sha1::{Digest as _, Sha1};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::{
+    io::{self, AsyncWriteExt as _},
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    time,
+};
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
-        Message,
+        Error, Message,
         protocol::{
-            Role, WebSocketConfig,
+            CloseFrame, Role, WebSocketConfig,
             frame::{
                 Frame,
-                coding::{Data, OpCode},
+                coding::{CloseCode, Data, OpCode},
             },
         },
     },
@@ -51,7 +59,14 @@ const QUEUED_MAX: usize = 8;
 /// Appended to the client's key to compute the accept header.
 const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
-type Sink = SplitSink<WebSocketStream<TokioIo<Upgraded>>, Message>;
+/// The length of a decoded `Sec-WebSocket-Key`.
+const KEY_BYTES: usize = 16;
+
+/// How long a client has to read the close frame after a protocol error.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+type Socket = WebSocketStream<TokioIo<Upgraded>>;
+type Sink = SplitSink<Socket, Message>;
 
 /// Passes a session to the task of its connection, which runs it once HTTP has ended.
 #[derive(Clone, Default)]
@@ -72,11 +87,26 @@ impl SessionSlot {
 
 /// Whether a request asks for an upgrade to WebSocket.
 pub(super) fn is_upgrade(request: &Request) -> bool {
-    request.version() == Version::HTTP_11
-        && request
-            .headers()
-            .get(header::UPGRADE)
-            .is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"websocket"))
+    request.version() == Version::HTTP_11 && lists(request.headers(), header::UPGRADE, "websocket")
+}
+
+/// Whether a header with comma-separated values includes `token`.
+fn lists(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
+    let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).any(|it| it.trim().eq_ignore_ascii_case(token))
+}
+
+/// Validates the opening handshake (RFC 6455, 4.2.1), and returns the client's key.
+fn client_key(headers: &HeaderMap) -> Result<&HeaderValue, &'static str> {
+    if !lists(headers, header::CONNECTION, "upgrade") {
+        return Err("the Connection header must include Upgrade");
+    }
+    if !lists(headers, header::SEC_WEBSOCKET_VERSION, "13") {
+        return Err("use version 13");
+    }
+    let is_valid = |key: &&HeaderValue| STANDARD.decode(key).is_ok_and(|it| it.len() == KEY_BYTES);
+    let key = headers.get(header::SEC_WEBSOCKET_KEY).filter(is_valid);
+    key.ok_or("Sec-WebSocket-Key must be 16 bytes in base64")
 }
 
 /// Browsers cannot set headers, so etcd reads a token from the subprotocol `Bearer, TOKEN`.
@@ -87,12 +117,10 @@ pub(super) fn token(request: &Request) -> Option<&str> {
 
 /// Completes the handshake, and schedules the session.
 pub(super) fn accept(invocation: Invocation, mut request: Request) -> Result<Response, Failure> {
-    let headers = request.headers();
-    let is_current = headers.get(header::SEC_WEBSOCKET_VERSION).is_some_and(|it| it == "13");
-    let key = headers.get(header::SEC_WEBSOCKET_KEY).filter(|_| is_current);
-    let (Some(key), Some(slot)) = (key, request.extensions().get::<SessionSlot>().cloned()) else {
-        return Err(Status::invalid_argument("invalid WebSocket handshake; use version 13").into());
-    };
+    let invalid = |why| Status::invalid_argument(format!("invalid WebSocket handshake: {why}"));
+    let key = client_key(request.headers()).map_err(invalid)?;
+    let slot = request.extensions().get::<SessionSlot>().cloned();
+    let slot = slot.ok_or_else(|| invalid("use HTTP/1.1"))?;
     let accept = STANDARD.encode(Sha1::digest([key.as_bytes(), GUID].concat()));
     let mut response = Response::new(Body::Done);
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -122,10 +150,11 @@ async fn run(invocation: Invocation, upgrade: OnUpgrade) {
     let read = async {
         let slots = Arc::new(Semaphore::new(QUEUED_MAX));
         while let Some(message) = source.next().await {
-            let text = match message.map_err(|error| Status::invalid_argument(error.to_string()))? {
-                message @ (Message::Text(_) | Message::Binary(_)) => message.into_data(),
-                Message::Close(_) => break,
-                _ => continue,
+            let text = match message {
+                Ok(message @ (Message::Text(_) | Message::Binary(_))) => message.into_data(),
+                Ok(Message::Close(_)) => break,
+                Ok(_) => continue,
+                Err(error) => return Ok(close_frame(&error)),
             };
             let Invocation { service, share, method, .. } = &invocation;
             for message in request::translate(service, share, method, text).await? {
@@ -134,17 +163,42 @@ async fn run(invocation: Invocation, upgrade: OnUpgrade) {
                 drop(requests.send(Bytes::from_owner(Queued { message, _slot })));
             }
         }
-        Ok(())
+        Ok(None)
     };
-    let ended: Result<(), Failure> = tokio::select! {
+    let ended: Result<Option<CloseFrame>, Failure> = tokio::select! {
         ended = read => ended,
-        ended = Box::pin(respond(&invocation, received, &mut sink)) => ended,
+        ended = Box::pin(respond(&invocation, received, &mut sink)) => ended.map(|()| None),
     };
     // The client may already be gone.
-    if let Err(Failure(status)) = ended {
-        drop(sink.send(Message::text(error_body(&status))).await);
+    match ended {
+        Ok(None) => {}
+        Ok(Some(frame)) => {
+            return drop(time::timeout(CLOSE_TIMEOUT, fail(sink, source, frame)).await);
+        }
+        Err(Failure(status)) => drop(sink.send(Message::text(error_body(&status))).await),
     }
     drop(sink.close().await);
+}
+
+/// The close frame for invalid input (RFC 6455, 7.4.1), or `None` if the connection is broken.
+fn close_frame(error: &Error) -> Option<CloseFrame> {
+    let (code, reason) = match error {
+        Error::Protocol(_) => (CloseCode::Protocol, "invalid WebSocket frame"),
+        Error::Utf8(_) => (CloseCode::Invalid, "a text message must be valid UTF-8"),
+        Error::Capacity(_) => (CloseCode::Size, "a request must not exceed 64 KiB"),
+        _ => return None,
+    };
+    Some(CloseFrame { code, reason: reason.into() })
+}
+
+/// Sends `frame` and discards the remaining input. Closing with unread input would reset the
+/// connection, and the client could lose the frame.
+async fn fail(mut sink: Sink, source: SplitStream<Socket>, frame: CloseFrame) -> Result<(), Error> {
+    sink.send(Message::Close(Some(frame))).await?;
+    let mut stream = sink.reunite(source).expect("both halves have one origin").into_inner();
+    stream.shutdown().await?;
+    io::copy(&mut stream, &mut io::sink()).await?;
+    Ok(())
 }
 
 /// A request that occupies a slot until the handler has read it.
