@@ -283,32 +283,6 @@ fn a_range_stream_keeps_its_sort_target_across_chunks() {
     });
 }
 
-#[test]
-fn the_first_chunk_of_a_range_stream_is_never_compacted() {
-    check(&[CLIENT_URL], async |member, mut client| {
-        let compact = async {
-            for _ in 0..300 {
-                let revision =
-                    client.put("a", "", None).await.unwrap().header().unwrap().revision();
-                client.compact(revision, None).await.unwrap();
-            }
-        };
-        let read = async || loop {
-            let request = pb::RangeRequest {
-                key: "a".into(),
-                range_end: "b".into(),
-                serializable: true,
-                ..Default::default()
-            };
-            assert_eq!(member.range_stream(&request).await.0, Code::Ok);
-        };
-        tokio::select! {
-            () = compact => {}
-            _ = async { tokio::join!(read(), read(), read(), read()) } => {}
-        }
-    });
-}
-
 const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
 
 #[test]

@@ -248,3 +248,50 @@ fn next_chunk_keys(previous: &pb::RangeResponse, target_bytes: usize) -> usize {
     };
     keys.clamp(1, CHUNK_KEYS_MAX)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
+    use kontiki_store::{PutRequest, Request};
+
+    use super::*;
+    use crate::{Server, ServerConfig, api::kv, net::grpc::Call};
+
+    #[tokio::test]
+    async fn a_compaction_before_the_first_read_does_not_end_the_stream() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = ServerConfig {
+            data_dir: dir.path().to_owned(),
+            listen_client_urls: vec!["http://127.0.0.1:0".into()],
+            listen_peer_urls: vec!["http://127.0.0.1:0".into()],
+            ..ServerConfig::default()
+        };
+        let server = Server::start(config).await.unwrap();
+        assert!(server.ready().await);
+        let service = &server.service;
+        let share = Arc::new(service.budget.share());
+        let request =
+            pb::RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
+        let call = Call::Messages(vec![request.encode_to_vec().into()]);
+        let requests = Requests::new(call, service.settings.limits, Arc::clone(&share), None);
+        let (sender, mut responses) = grpc::answers();
+
+        // The first read waits for this memory.
+        let memory = share.take(usize::MAX).await.unwrap();
+        let caller = Caller { token: None, common_name: None };
+        let mut stream = pin!(range_stream(Arc::clone(service), caller, share, requests, sender));
+        assert!(stream.as_mut().now_or_never().is_none());
+        let put = Request::Put(PutRequest { key: "a".into(), ..PutRequest::default() });
+        kv::write(service, None, put, 0).await.unwrap();
+        kv::compact_to(service, 2).await.unwrap();
+        drop(memory);
+        stream.await;
+
+        let frame = responses.recv().await.unwrap().unwrap();
+        let response = pb::RangeStreamResponse::decode(&frame[grpc::HEADER_LEN..]).unwrap();
+        let response = response.range_response.unwrap();
+        assert_eq!((response.count, response.header.unwrap().revision), (1, 2));
+    }
+}

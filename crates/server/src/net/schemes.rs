@@ -64,3 +64,28 @@ pub(crate) async fn listen(
     }
     Ok(listeners)
 }
+
+#[cfg(test)]
+mod tests {
+    use kontiki_test_support::free_ports;
+    use kontiki_tls::TlsOptions;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_identical_addresses_share_a_socket() {
+        let mut options = TlsOptions::default();
+        options.skips_verification = true;
+        let (tls, port) = (Tls::new(options).unwrap(), free_ports(1)[0]);
+        let schemes = async |plain: &str, secure: &str| {
+            let bound = listen(&[plain.to_owned()], &[secure.to_owned()], Some(&tls)).await.ok()?;
+            Some(bound.iter().map(|(_, it)| it.names().join("+")).collect::<Vec<_>>())
+        };
+        let loopback = format!("127.0.0.1:{port}");
+        assert_eq!(schemes(&loopback, &loopback).await.unwrap(), ["http+https"]);
+        assert_eq!(schemes("127.0.0.1:0", "127.0.0.1:0").await.unwrap(), ["http", "https"]);
+        // Some systems bind both, and others report that the address is in use.
+        let separate = schemes(&loopback, &format!("0.0.0.0:{port}")).await;
+        assert!(separate.is_none_or(|it| it == ["http", "https"]));
+    }
+}
