@@ -129,6 +129,11 @@ pub(crate) struct ServeArgs {
     #[arg(alias = "experimental-max-learners", help_heading = CLUSTER)]
     max_learners: usize,
 
+    /// Reject requests to add a member or remove a voter for this long after the start, unless
+    /// there is only one voter (default: 0s, or 5s when run as `etcd` with --strict-reconfig-check)
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, help_heading = CLUSTER)]
+    membership_change_delay: Option<Duration>,
+
     /// Interval between leader heartbeats, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 100)]
     #[arg(help_heading = CLUSTER)]
@@ -418,6 +423,8 @@ impl ServeArgs {
     pub(super) fn options(&self) -> Result<ServerOptions, String> {
         let mut options = ServerOptions::default();
         options.feature_level_max = self.feature_level_max;
+        options.membership_change_delay =
+            self.membership_change_delay.unwrap_or_else(|| self.of_etcd.membership_change_delay());
         options.listen_metrics_urls.clone_from(&self.listen_metrics_urls);
         options.auto_compaction =
             auto_compaction::parse(self.auto_compaction_mode, &self.auto_compaction_retention)?;

@@ -2,7 +2,11 @@
 //! unit files and manifests work unchanged. Each logs one line that explains why it has no effect.
 //! A flag that is unsafe to ignore is rejected, with an alternative.
 
+use std::time::Duration;
+
 use clap::{Arg, ArgMatches, Args, Command, Error, FromArgMatches};
+
+use crate::program::Program;
 
 /// How a flag is handled.
 #[derive(Clone, Copy, Debug)]
@@ -87,7 +91,12 @@ const FLAGS: &[EtcdFlag] = &[
     value("discovery-proxy", NO_DISCOVERY),
     value("discovery-srv", Rejected(DISCOVERY, &[""])),
     value("discovery-srv-name", NO_DISCOVERY),
-    switch("strict-reconfig-check", ALWAYS),
+    switch(
+        "strict-reconfig-check",
+        Ignored(
+            "the quorum is always checked; false only changes the default of --membership-change-delay",
+        ),
+    ),
     switch("pre-vote", ALWAYS),
     value("v2-deprecation", NO_V2),
     value("client-cert-file", Ignored("the server does not open client connections to itself")),
@@ -170,6 +179,15 @@ impl EtcdArgs {
             Ignored(why) => Some((flag.name, why)),
             Rejected(..) => None,
         })
+    }
+
+    /// etcd's strict reconfiguration check needs peers that have been connected for 5 s.
+    pub(super) fn membership_change_delay(&self) -> Duration {
+        let is_lax = |(flag, value): &(&EtcdFlag, String)| {
+            flag.name == "strict-reconfig-check" && value == "false"
+        };
+        let is_strict = Program::current() == Program::Etcd && !self.0.iter().any(is_lax);
+        Duration::from_secs(if is_strict { 5 } else { 0 })
     }
 
     /// The error message for the first rejected flag.

@@ -124,6 +124,32 @@ fn etcdctl_waits_for_a_server_and_reports_interruptions() {
 }
 
 #[test]
+fn membership_changes_are_rejected_during_the_delay_after_a_start() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::unstarted();
+        servers.set_env(0, "KONTIKI_MEMBERSHIP_CHANGE_DELAY", "1h".to_owned());
+        servers.start_all().await;
+        let at = |index, line: &str| {
+            tool("kontiki", &format!("--endpoints {} members {line}", servers.endpoint(index)))
+        };
+        let add = format!("add n --learner --peer-urls http://127.0.0.1:{}", free_ports(1)[0]);
+        for line in [&add, &format!("remove {}", servers.name(2))] {
+            expect(&mut at(0, line), 1, "etcdserver: unhealthy cluster");
+        }
+        let added = until("another member accepts the change", async || {
+            let (code, output) = outcome(&mut at(1, &add));
+            (code == Some(0)).then_some(output)
+        });
+        let id = added.await.split_whitespace().nth(1).unwrap().to_owned();
+        until("the learner is removed", async || {
+            (outcome(&mut at(0, &format!("remove {id}"))).0 == Some(0)).then_some(())
+        })
+        .await;
+    });
+}
+
+#[test]
 fn completion_scripts_offer_the_commands_of_each_name() {
     for (name, offered, omitted) in [
         ("kontiki", "preflight", "internal-"),

@@ -41,6 +41,7 @@ pub(crate) async fn member_add(
     let newcomer = service.registry.newcomer(peer_urls, service.env.unix_time());
     let members = change(service, &call.permit, |members| {
         reject_used_urls(members, &newcomer.peer_urls, None)?;
+        reject_early_change(service, members)?;
         let learners = members.iter().filter(|member| member.waits).count();
         if !is_learner {
             reject_extra_voter(members, newcomer.id)?;
@@ -109,9 +110,14 @@ pub(crate) async fn member_remove(
     call: Admitted<pb::MemberRemoveRequest>,
 ) -> Result<pb::MemberRemoveResponse, Failure> {
     let id = call.message.id;
-    let members =
-        change(service, &call.permit, |members| Ok(Change::Remove(find_member(members, id)?.node)))
-            .await?;
+    let members = change(service, &call.permit, |members| {
+        let member = find_member(members, id)?;
+        if !member.is_learner {
+            reject_early_change(service, members)?;
+        }
+        Ok(Change::Remove(member.node))
+    })
+    .await?;
     tracing::info!(id = %format_args!("{id:x}"), "removed member");
     let header = Some(service.header(0));
     Ok(pb::MemberRemoveResponse { header, members: service.registry.shown(&members) })
@@ -214,6 +220,16 @@ async fn commit_plan(
             Err(error) => return Err(status::of_change(error)),
         }
     }
+}
+
+/// Applies `--membership-change-delay`. etcd counts a peer towards the quorum of a change only
+/// after 5 s of connection. Safety does not depend on this, because the leader checks the quorum.
+fn reject_early_change(service: &Service, members: &[Member]) -> Result<(), Failure> {
+    let voters = members.iter().filter(|member| !member.is_learner).count();
+    if 1 < voters && service.uptime() < service.settings.timing.membership_change_delay {
+        return Err(Refusal::Unhealthy.into());
+    }
+    Ok(())
 }
 
 /// Rejects making `id` a voter if the other voters, including those that await automatic promotion,

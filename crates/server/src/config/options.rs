@@ -13,6 +13,9 @@ pub struct ServerOptions {
     /// `--feature-level-max`: caps the cluster's feature level while this server is a member. This
     /// allows a rollback to any release that supports that level.
     pub feature_level_max: Option<u64>,
+    /// `--membership-change-delay`: for this long after the start, requests to add a member or to
+    /// remove a voter fail with `unhealthy cluster`, unless the cluster has only one voter.
+    pub membership_change_delay: Duration,
     /// `--listen-metrics-urls`: additional URLs that serve only `/metrics`, `/health`, `/livez`,
     /// `/readyz` and `/version`.
     pub listen_metrics_urls: Vec<String>,

@@ -40,6 +40,8 @@ pub(crate) struct Limits {
 pub(crate) struct Timing {
     pub(crate) request_timeout: Duration,
     pub(crate) election_timeout: Duration,
+    /// How long after its start a member rejects membership changes.
+    pub(crate) membership_change_delay: Duration,
     /// The interval between progress notifications for idle watchers.
     pub(crate) watch_progress_interval: Duration,
     /// Requests that take longer are logged.
@@ -116,6 +118,7 @@ impl Settings {
             timing: Timing {
                 request_timeout: config.request_timeout(),
                 election_timeout: config.election_timeout,
+                membership_change_delay: options.membership_change_delay,
                 watch_progress_interval: options
                     .watch_progress_notify_interval
                     .unwrap_or(WATCH_PROGRESS_INTERVAL),

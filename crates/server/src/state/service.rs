@@ -232,6 +232,10 @@ impl Service {
         self.readiness.check()
     }
 
+    pub(crate) fn uptime(&self) -> Duration {
+        self.env.now().saturating_sub(self.started_at)
+    }
+
     /// Gives a restarted member time to apply the auth changes that it missed, before it serves its
     /// local state. Without a quorum, only requests just after the start are delayed.
     pub(crate) async fn wait_after_restart(&self) {
