@@ -105,10 +105,10 @@ pub struct CompactResponse {
 /// A hash of the key-value history. Members compare it to detect divergence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HashKv {
-    /// The CRC-32C of all retained events up to `hash_revision`, in revision order.
+    /// The CRC-32C of the hashed events up to `hash_revision`, in revision order.
     pub hash: u32,
-    /// The compact revision, or -1 if the store was never compacted. Hashes with different compact
-    /// revisions are not comparable.
+    /// The compact revision, or -1 if the store was never compacted. Hashes of the history with
+    /// different compact revisions are not comparable.
     pub compact_revision: i64,
     /// The last revision included in the hash.
     pub hash_revision: i64,

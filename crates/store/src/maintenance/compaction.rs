@@ -4,16 +4,18 @@
 //! walks the keys in order and removes obsolete versions from the index. It writes nothing. The
 //! second copies the live records of mostly obsolete segments into new segments (see
 //! [`rewrite`](crate::maintenance::rewrite)) and deletes the old files.
+//!
+//! A defragmentation repeats the second pass with a strict [`Tolerance`].
 
 use parking_lot::RwLockWriteGuard;
 
 use crate::{
     error::Fatal,
     index::key::Key,
-    maintenance::rewrite::{Planned, Progress, Rewrite},
+    maintenance::rewrite::{Planned, Progress, Rewrite, Tolerance},
     mvcc::state::State,
     storage::{files::DurableMark, segments::SegmentUsage},
-    store::Shared,
+    store::{Shared, Store},
 };
 
 /// The number of keys per step, which holds the lock for about 50 µs.
@@ -21,6 +23,9 @@ const STEP_KEYS: usize = 500;
 
 /// An active segment below this size is not sealed early, even if it is mostly obsolete.
 const EARLY_SEAL_BYTES_MIN: u64 = 1 << 20;
+
+/// A defragmentation does not seal an active segment below this size, which is one disk block.
+const DEFRAGMENTED_BYTES_MIN: u64 = 4 << 10;
 
 /// A rewrite that found the disk full is retried once this many frames have become durable.
 const STALLED_FRAMES: u64 = 64;
@@ -42,6 +47,14 @@ pub(crate) struct Compaction {
     walk: Option<Walk>,
     rewrite: Option<Rewrite>,
     stall: Option<Stall>,
+    defragmentation: Option<Defragmentation>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Defragmentation {
+    Requested,
+    /// Covers the segments before this one, so that concurrent writes cannot prolong it.
+    Before(u64),
 }
 
 /// The backoff after a rewrite found the disk full. Each attempt competes with flushes for space.
@@ -74,8 +87,8 @@ struct Walk {
 impl Compaction {
     /// The index must contain no version that is obsolete at `walked`.
     pub(crate) fn new(walked: i64) -> Self {
-        let sealed_seq = None;
-        Self { walked, done: walked, sealed_seq, walk: None, rewrite: None, stall: None }
+        let (sealed_seq, walk, rewrite, stall, defragmentation) = Default::default();
+        Self { walked, done: walked, sealed_seq, walk, rewrite, stall, defragmentation }
     }
 
     pub(crate) fn done(&self) -> i64 {
@@ -114,10 +127,50 @@ impl State {
             return None;
         }
         self.tail.roll();
-        let trailer = self.tables.take_entries(self.tail.is_at_segment_start());
+        self.begin_segment();
+        Some(header.last_seq)
+    }
+
+    /// Seals the active segment if it has unused space. Returns the sequence number of the segment
+    /// that is active afterwards.
+    fn seal_fragmented_segment(&mut self) -> u64 {
+        let live_bytes = self.segments.get(self.tail.segment().0).map_or(0, |it| it.live_bytes);
+        let bytes = self.tail.offset();
+        if DEFRAGMENTED_BYTES_MIN <= bytes && Tolerance::STRICT.is_sparse(live_bytes, bytes) {
+            self.tail.roll();
+        }
+        if self.tail.is_at_segment_start() {
+            self.begin_segment();
+        }
+        self.tail.segment().1.seq
+    }
+
+    /// Writes the first frame of the active segment. Its predecessor can be rewritten once that
+    /// frame is durable.
+    fn begin_segment(&mut self) {
+        let trailer = self.tables.take_entries(true);
         self.tail.begin();
         self.tail.seal_frame(&self.position, self.durable_frame, &trailer);
-        Some(header.last_seq)
+    }
+}
+
+impl Store {
+    /// Starts to reclaim the unused space that compaction leaves in place, which is up to 30% of a
+    /// segment. About 2% remain. The work runs in the background like compaction, and ends early if
+    /// the disk has no space for the copy of a segment.
+    ///
+    /// This method blocks, so do not call it from an async task.
+    #[doc(alias = "defrag")]
+    pub fn defragment(&self) {
+        let shared = self.shared();
+        shared.compaction.lock().defragmentation = Some(Defragmentation::Requested);
+        shared.wake_writer(0);
+    }
+
+    /// Returns whether a [defragmentation](Self::defragment) is in progress. This method blocks.
+    #[must_use]
+    pub fn is_defragmenting(&self) -> bool {
+        self.shared().compaction.lock().defragmentation.is_some()
     }
 }
 
@@ -131,7 +184,8 @@ impl Shared {
         let (due, mark, complete_seq) = self.durable_limits()?;
         let due = self.pins.limit(due);
         let mut compaction = self.compaction.lock();
-        let Compaction { walked, done, sealed_seq, walk, rewrite, stall } = &mut *compaction;
+        let Compaction { walked, done, sealed_seq, walk, rewrite, stall, defragmentation } =
+            &mut *compaction;
         stall.take_if(|stall| stall.step(mark.frame_seq));
         if walk.is_none() && rewrite.is_none() && *walked < due {
             *walk = Some(Walk { revision: due, cursor: None });
@@ -154,7 +208,12 @@ impl Shared {
             return Ok(true);
         }
         if rewrite.is_none() && stall.is_none() && *walked <= due {
-            let planned = self.plan_rewrite(complete_seq, *walked);
+            if *defragmentation == Some(Defragmentation::Requested) {
+                let active_seq = self.state.write().seal_fragmented_segment();
+                *defragmentation = Some(Defragmentation::Before(active_seq));
+                self.wake_writer(0);
+            }
+            let planned = self.plan_next_rewrite(complete_seq, *walked, defragmentation);
             match planned.map_err(|fatal| self.fail(fatal))? {
                 Planned::Rewrite(planned) => *rewrite = Some(*planned),
                 Planned::Nothing => {}
@@ -166,7 +225,7 @@ impl Shared {
                 Progress::More => {}
                 Progress::Done => *rewrite = None,
                 Progress::NoSpace => {
-                    *rewrite = None;
+                    (*rewrite, *defragmentation) = (None, None);
                     *stall = Some(Stall::after(mark.frame_seq));
                 }
             }
@@ -182,6 +241,26 @@ impl Shared {
             return Ok(true);
         }
         Ok(false)
+    }
+
+    /// Plans a rewrite for the defragmentation, or else for compaction. Ends a defragmentation that
+    /// is complete or has no disk space.
+    fn plan_next_rewrite(
+        &self,
+        complete_seq: u64,
+        walked: i64,
+        defragmentation: &mut Option<Defragmentation>,
+    ) -> Result<Planned, Fatal> {
+        if let Some(Defragmentation::Before(end_seq)) = *defragmentation {
+            let planned =
+                self.plan_rewrite(complete_seq.min(end_seq), walked, Tolerance::STRICT)?;
+            match planned {
+                Planned::Rewrite(_) => return Ok(planned),
+                Planned::Nothing if complete_seq < end_seq => return Ok(planned),
+                Planned::Nothing | Planned::NoSpace => *defragmentation = None,
+            }
+        }
+        self.plan_rewrite(complete_seq, walked, Tolerance::automatic(self.options.segment_bytes))
     }
 
     /// Returns the compact revision that may be acted on, the durable position, and the first

@@ -32,12 +32,37 @@ use crate::{
     store::Shared,
 };
 
-/// A segment is rewritten if its fraction of live records is below this.
-const LIVE_RATIO: f64 = 0.7;
+/// How much unused space is left in place.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Tolerance {
+    /// A segment is rewritten if its fraction of live records is below this.
+    live_ratio: f64,
+    /// Retained tombstones are purged once they exceed both `tombstone_bytes` and this fraction of
+    /// the live bytes. In the worst case, a purge reads the whole store.
+    tombstones_divisor: u64,
+    tombstone_bytes: u64,
+}
 
-/// Retained tombstones are purged once they exceed both one segment and this fraction of the live
-/// bytes. The value is an estimate. In the worst case, a purge reads the whole store.
-const TOMBSTONES_SHARE: u64 = 4;
+impl Tolerance {
+    /// For a requested defragmentation.
+    pub(crate) const STRICT: Self =
+        Self { live_ratio: 0.98, tombstones_divisor: 100, tombstone_bytes: 0 };
+
+    /// For automatic compaction, which bounds write amplification. The values are estimates.
+    pub(crate) fn automatic(segment_bytes: u64) -> Self {
+        Self { live_ratio: 0.7, tombstones_divisor: 4, tombstone_bytes: segment_bytes }
+    }
+
+    /// Whether `bytes` that hold `kept_bytes` of records are worth rewriting.
+    pub(crate) fn is_sparse(self, kept_bytes: u64, bytes: u64) -> bool {
+        ratio(kept_bytes, bytes) < self.live_ratio
+    }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "a ratio")]
+fn ratio(kept_bytes: u64, bytes: u64) -> f64 {
+    kept_bytes as f64 / bytes.max(1) as f64
+}
 
 /// A segment is oversized if it exceeds the configured size by this factor.
 const OVERSIZED_FACTOR: u64 = 2;
@@ -121,10 +146,15 @@ struct Move {
 impl Shared {
     /// Starts a rewrite if any segments qualify. Segments before `active_seq` are sealed. The index
     /// contains no version that is obsolete at the compact revision `walked`.
-    pub(crate) fn plan_rewrite(&self, active_seq: u64, walked: i64) -> Result<Planned, Fatal> {
+    pub(crate) fn plan_rewrite(
+        &self,
+        active_seq: u64,
+        walked: i64,
+        tolerance: Tolerance,
+    ) -> Result<Planned, Fatal> {
         let mut complete = self.state.read().segments.in_order();
         complete.retain(|(_, usage)| usage.header.last_seq < active_seq);
-        let Some(run) = choose(&complete, self.options.segment_bytes) else {
+        let Some(run) = choose(&complete, self.options.segment_bytes, tolerance) else {
             return Ok(Planned::Nothing);
         };
         let older = complete[..run.start].iter();
@@ -176,12 +206,15 @@ impl Shared {
 }
 
 /// Chooses the adjacent segments whose rewrite reclaims the most space per byte copied.
-fn choose(complete: &[(u32, SegmentUsage)], segment_bytes: u64) -> Option<Range<usize>> {
+fn choose(
+    complete: &[(u32, SegmentUsage)],
+    segment_bytes: u64,
+    tolerance: Tolerance,
+) -> Option<Range<usize>> {
     let len = |usage: &SegmentUsage| usage.end - SEGMENT_HEADER_BYTES as u64;
-    #[expect(clippy::cast_precision_loss, reason = "a ratio")]
-    let ratio = |usage: &SegmentUsage| usage.kept_bytes() as f64 / len(usage).max(1) as f64;
+    let ratio = |usage: &SegmentUsage| ratio(usage.kept_bytes(), len(usage));
     let is_small = |usage: &SegmentUsage| usage.end <= segment_bytes / 4;
-    let is_sparse = |usage: &SegmentUsage| ratio(usage) < LIVE_RATIO;
+    let is_sparse = |usage: &SegmentUsage| tolerance.is_sparse(usage.kept_bytes(), len(usage));
     // A large deletion writes an oversized segment, and its copy may have to retain most of the
     // tombstones. Rewriting the other segments first frees the space for that copy.
     let is_oversized = |usage: &SegmentUsage| OVERSIZED_FACTOR * segment_bytes < usage.end;
@@ -193,7 +226,7 @@ fn choose(complete: &[(u32, SegmentUsage)], segment_bytes: u64) -> Option<Range<
         .filter(|&at| is_sparse(&complete[at].1) && can_shrink(&complete[at].1))
         .min_by(|&a, &b| order(&complete[a].1, &complete[b].1));
     // A small segment is worth rewriting only together with a small neighbor.
-    let alone = worst.or_else(|| choose_for_tombstones(complete, segment_bytes));
+    let alone = worst.or_else(|| choose_for_tombstones(complete, tolerance));
     let start = alone.or_else(|| {
         (1..complete.len()).find(|&at| is_small(&complete[at - 1].1) && is_small(&complete[at].1))
     })?;
@@ -220,11 +253,12 @@ fn choose(complete: &[(u32, SegmentUsage)], segment_bytes: u64) -> Option<Range<
 /// Returns the next segment to rewrite if too many tombstones are retained. That is the oldest
 /// segment that may contain puts deleted by the oldest retained tombstones, or else the segment of
 /// those tombstones. The set of such puts never grows, so this terminates.
-fn choose_for_tombstones(complete: &[(u32, SegmentUsage)], segment_bytes: u64) -> Option<usize> {
+fn choose_for_tombstones(complete: &[(u32, SegmentUsage)], tolerance: Tolerance) -> Option<usize> {
     let sum =
         |of: fn(&SegmentUsage) -> u64| complete.iter().map(|(_, usage)| of(usage)).sum::<u64>();
     let tombstones = sum(|usage| usage.tombstones.bytes);
-    if tombstones <= segment_bytes.max(sum(|usage| usage.live_bytes) / TOMBSTONES_SHARE) {
+    let share = sum(|usage| usage.live_bytes) / tolerance.tombstones_divisor;
+    if tombstones <= tolerance.tombstone_bytes.max(share) {
         return None;
     }
     let first = complete.iter().position(|(_, usage)| 0 < usage.tombstones.bytes)?;

@@ -1,5 +1,5 @@
-//! State hashes for detecting divergence between replicas: a slow hash of the retained history, and
-//! a quick one that is updated with each change.
+//! State hashes for detecting divergence between replicas: slow hashes of the retained history and
+//! of the keys at one revision, and a quick one that is updated with each change.
 
 use crate::{
     api::response::HashKv,
@@ -26,6 +26,22 @@ impl Store {
     /// Same as [`range`](Self::range). Also returns [`StoreError::Compacted`] if a compaction is
     /// applied during the scan, even if `revision` remains readable.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, StoreError> {
+        self.hash(revision, Scope::History)
+    }
+
+    /// Hashes the keys that were live at `revision`, with their values, revisions, versions and
+    /// leases. A `revision` of zero or less means the current revision.
+    ///
+    /// Unlike [`hash_kv`](Self::hash_kv), the hash does not depend on the compact revision.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`range`](Self::range).
+    pub fn hash_keys(&self, revision: i64) -> Result<HashKv, StoreError> {
+        self.hash(revision, Scope::LiveKeys)
+    }
+
+    fn hash(&self, revision: i64, scope: Scope) -> Result<HashKv, StoreError> {
         let shared = self.shared();
         let (history, at) = {
             let mut state = shared.write_state()?;
@@ -33,8 +49,14 @@ impl Store {
             (History::of(&mut state), at)
         };
         let compact_revision = history.position.compact_revision;
-        let mut hasher =
-            Hasher { shared: &shared, crc: 0, upto: at, compact_revision, is_compacted: false };
+        let mut hasher = Hasher {
+            shared: &shared,
+            scope,
+            crc: 0,
+            upto: at,
+            compact_revision,
+            is_compacted: false,
+        };
         history.frames(&mut |header, frame| hasher.add(header, frame))?;
         if hasher.is_compacted {
             return Err(StoreError::Compacted);
@@ -137,12 +159,20 @@ impl Shared {
     }
 }
 
+/// The events that a slow hash covers.
+#[derive(Clone, Copy)]
+enum Scope {
+    History,
+    LiveKeys,
+}
+
 struct Hasher<'a> {
     shared: &'a Shared,
+    scope: Scope,
     crc: u32,
     upto: i64,
     compact_revision: i64,
-    /// Whether a compaction was applied during the scan.
+    /// Whether a compaction during the scan has invalidated the hash.
     is_compacted: bool,
 }
 
@@ -152,19 +182,27 @@ impl Hasher<'_> {
             return Ok(());
         }
         let state = self.shared.read_state()?;
-        self.is_compacted = self.compact_revision != state.position.compact_revision;
+        self.is_compacted = match self.scope {
+            Scope::History => self.compact_revision != state.position.compact_revision,
+            Scope::LiveKeys => self.upto < state.position.compact_revision,
+        };
         for item in header.records(frame) {
             let (event, record) = item.map_err(|what| Fatal::invalid_frame(header.seq, what))?;
             let at = event.version.at;
             if self.upto < at.main {
                 break;
             }
-            let is_retained = self.compact_revision < at.main
-                || state
-                    .index
-                    .get(event.key)
-                    .is_some_and(|key| key.retains(at, self.compact_revision));
-            if is_retained {
+            let entry = || state.index.get(event.key);
+            let is_covered = match self.scope {
+                Scope::History => {
+                    self.compact_revision < at.main
+                        || entry().is_some_and(|key| key.retains(at, self.compact_revision))
+                }
+                Scope::LiveKeys => {
+                    entry().and_then(|key| key.at(self.upto)).is_some_and(|hit| hit.at == at)
+                }
+            };
+            if is_covered {
                 // Records include their field lengths, so the concatenation is unambiguous.
                 self.crc = crc32c::crc32c_append(self.crc, record);
             }

@@ -143,7 +143,7 @@ impl<W: Write + Seek> SnapshotBuilder<W> {
     }
 
     /// Adds a key with the given sub revision. Add each key once, ordered by revision and then by
-    /// sub revision.
+    /// sub revision. Version 0 adds a deletion, which must be at the snapshot's revision.
     ///
     /// # Errors
     ///

@@ -45,6 +45,7 @@ pub struct LiveKeys {
     live: Vec<u64>,
     tables: Tables,
     cursor: Cursor,
+    has_final_deletions: bool,
 }
 
 impl StoreSnapshot {
@@ -83,7 +84,14 @@ impl LiveKeys {
             }
             next = range.end;
         }
-        Ok(Self { history, live, tables, cursor: Cursor::default() })
+        Ok(Self { history, live, tables, cursor: Cursor::default(), has_final_deletions: false })
+    }
+
+    /// Also yields the deletions of the snapshot's own revision, which have version 0. A store that
+    /// is compacted at that revision retains them for watchers.
+    #[must_use]
+    pub fn with_final_deletions(self) -> Self {
+        Self { has_final_deletions: true, ..self }
     }
 
     /// Passes the live keys of the next few megabytes to `each`, with their positions among the
@@ -94,7 +102,10 @@ impl LiveKeys {
     /// Fails if `each` fails or the store is corrupt. [Rewind](Self::rewind) before reading again.
     pub fn next_batch(&mut self, each: &mut EachKey<'_>) -> io::Result<bool> {
         self.cursor.advance(&self.history, &mut |_| Ok(()), &mut |number, event| {
-            if self.live[number / 64] & (1 << (number % 64)) == 0 {
+            let is_final_deletion = self.has_final_deletions
+                && event.version.is_tombstone()
+                && event.version.at.main == self.history.position.revision;
+            if self.live[number / 64] & (1 << (number % 64)) == 0 && !is_final_deletion {
                 return Ok(());
             }
             let Version { at, create_revision, version, lease } = event.version;

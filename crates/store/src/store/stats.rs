@@ -110,6 +110,13 @@ impl Store {
         shared.stats.live_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns the part of [`size_bytes`](Self::size_bytes) that no compaction can reclaim: the
+    /// retained events and the state file. It includes unflushed events, and is never zero.
+    #[must_use]
+    pub fn size_needed_bytes(&self) -> u64 {
+        STATE_BYTES + self.size_in_use_bytes()
+    }
+
     /// Returns the part of [`size_in_use_bytes`](Self::size_in_use_bytes) that counts toward a
     /// quota.
     ///

@@ -231,3 +231,54 @@ fn garbage_in_the_active_segment_is_reclaimed() {
     assert!(store.wait_compacted(store.compact_revision(), std::time::Duration::ZERO));
     assert_eq!(keys(&read(&store, &range("a", "z"))), ["kept"]);
 }
+
+#[test]
+fn the_hash_of_the_keys_at_a_revision_survives_compaction() {
+    let store = store();
+    apply_put(&store, "a", "1"); // 2
+    apply_put(&store, "a", "2"); // 3
+    apply_put(&store, "b", "1"); // 4
+    apply_delete(&store, delete("a", "")); // 5
+    apply_put(&store, "b", "2"); // 6
+    let hash = |revision| store.hash_keys(revision).unwrap().hash;
+    let before = [3, 4, 5, 6].map(hash);
+    assert!(before.windows(2).all(|pair| pair[0] != pair[1]), "{before:?}");
+    for (first, revision) in (3..=6).enumerate() {
+        apply_compact(&store, revision).unwrap();
+        assert_eq!((revision..=6).map(hash).collect::<Vec<_>>(), before[first..]);
+        compact_fully(&store);
+        assert_eq!((revision..=6).map(hash).collect::<Vec<_>>(), before[first..]);
+    }
+}
+
+#[test]
+fn defragmentation_reclaims_the_space_that_compaction_leaves() {
+    // With large segments, all data is in the active one.
+    for segment_bytes in [64 << 10, 64 << 20] {
+        let disk = MemoryDisk::default();
+        let options = StoreOptions { segment_bytes, ..quiet() };
+        let open =
+            || Store::open_on(Arc::new(disk.clone()), Path::new("/kv"), options.clone()).unwrap();
+        let store = open();
+        for n in 0..2000 {
+            apply_put(&store, &format!("{}/{n:0200}", n % 8), &"x".repeat(500));
+        }
+        apply_delete(&store, delete("0/", "00"));
+        apply_put(&store, "last", "1");
+        apply_compact(&store, store.revision()).unwrap();
+        compact_fully(&store);
+        let unused_percent = || 100 - 100 * store.size_needed_bytes() / store.size_bytes();
+        assert!(15 < unused_percent(), "{}%", unused_percent());
+        let hash = store.hash_kv(0).unwrap();
+
+        // The second run has nothing to do.
+        for _ in 0..2 {
+            store.defragment();
+            (0..3).for_each(|_| compact_fully(&store));
+            assert!(!store.is_defragmenting());
+            assert!(unused_percent() <= 3, "{}%", unused_percent());
+        }
+        drop(store);
+        assert_eq!(open().hash_kv(0).unwrap(), hash);
+    }
+}

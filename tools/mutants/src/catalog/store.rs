@@ -446,11 +446,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "hash events that compaction may have removed",
         krate: "store",
-        patches: &[(
-            "add",
-            "let is_retained = self.compact_revision < at.main",
-            "let is_retained = 0 < at.main",
-        )],
+        patches: &[("add", "self.compact_revision < at.main", "0 < at.main")],
     },
     Mutant {
         name: "deliver compacted events to watchers",
