@@ -70,4 +70,5 @@ pub use server::{
     rebuild::{Rebuild, RebuildError, Rebuilt, Survivor},
     restore::{BackupError, BackupSummary, Restore, Restored},
 };
+pub use state::import::HistoryHash;
 pub use telemetry::metrics;

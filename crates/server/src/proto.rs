@@ -60,7 +60,8 @@ pub mod kontikipb {
         /// `Write`: the events, ordered by mod revision. Version 0 denotes a deletion.
         #[prost(message, repeated, tag = "6")]
         pub events: Vec<super::mvccpb::KeyValue>,
-        /// `Write`: raises the revision to at least this value, after the events.
+        /// `Write`: raises the revision to at least this value, after the events. `HashHistory`: the
+        /// last revision to hash.
         #[prost(int64, tag = "7")]
         pub revision: i64,
         /// `Write`: compacts at the resulting revision, from which the history is complete.
@@ -77,6 +78,9 @@ pub mod kontikipb {
         /// [`ImportResponse::accepts_follows_deletion`].
         #[prost(bool, repeated, tag = "11")]
         pub follows_deletion: Vec<bool>,
+        /// `HashHistory`: the first revision to hash, unless it is compacted.
+        #[prost(int64, tag = "12")]
+        pub start_revision: i64,
     }
 
     /// The kind of an [`ImportRequest`].
@@ -87,7 +91,7 @@ pub mod kontikipb {
         /// Reads the state and the notes.
         Get = 0,
         /// Starts an import into a cluster without keys, or takes over an unfinished one. The
-        /// cluster rejects other writes and all watches until the import ends.
+        /// cluster rejects other writes, watches, linearizable reads and backups until it ends.
         Begin = 1,
         /// Appends events.
         Write = 2,
@@ -95,6 +99,9 @@ pub mod kontikipb {
         Finish = 3,
         /// Allows `UserAdd` to replace an imported root user while authentication is disabled.
         AdoptRoot = 4,
+        /// Computes the [`HistoryHash`](crate::HistoryHash) of the imported events. An older server
+        /// treats this as `Get`.
+        HashHistory = 5,
     }
 
     /// The replicated state of an import.
@@ -134,6 +141,12 @@ pub mod kontikipb {
         /// Whether all members support [`ImportRequest::follows_deletion`].
         #[prost(bool, tag = "4")]
         pub accepts_follows_deletion: bool,
+        /// `HashHistory`: the hash.
+        #[prost(bytes = "bytes", tag = "5")]
+        pub history_hash: bytes::Bytes,
+        /// `HashHistory`: the first revision that the hash covers.
+        #[prost(int64, tag = "6")]
+        pub start_revision: i64,
     }
 
     /// Requests the largest sources of load on a server. The response is a [`TopResponse`].

@@ -292,7 +292,7 @@ pub(crate) fn no_way_back(level: u64, known: u64) -> Status {
     ))
 }
 
-/// A write or a watch arrived during an import that preserves revisions.
+/// A write, a watch, a linearizable read or a backup arrived during an import that preserves revisions.
 pub(crate) fn importing() -> Status {
     Status::unavailable(
         "etcdserver: an import is in progress; complete it, or end it with `kontiki import --abort`",

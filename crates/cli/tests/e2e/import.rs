@@ -1,5 +1,8 @@
 //! Copying a live cluster to another, with `import` and `make-mirror`.
 
+mod leases;
+mod unfinished;
+
 use std::{
     error::Error,
     fs::{self, File},
@@ -214,7 +217,11 @@ fn a_live_cluster_is_imported_and_kept_in_sync() {
         let renewals = || owner.read("out").lines().count();
         let before = renewals();
         until("the lease is renewed", async || (before + 4 < renewals()).then_some(())).await;
-        assert!(to.says("get short").contains("v"), "the lease has expired at the destination");
+        assert_eq!(
+            to.says("get short --consistency=s"),
+            "short\nv\n",
+            "the lease has expired at the destination"
+        );
         writing.abort();
         let told = import.change_over().await;
         assert!(told.starts_with("The clusters match: "), "{told}");
@@ -299,7 +306,7 @@ fn resumes_and_survives_compaction(flags: &'static [&'static str], resumed: &str
             after.contains("Following the source").then_some(())
         })
         .await;
-        assert_eq!(to.says("get last"), "last\n1\n");
+        assert_eq!(to.says("get last --consistency=s"), "last\n1\n");
         // If no request was in flight at the restart, the import does not notice it.
         let progress = import.read("err");
         let was_disconnected = progress.contains("the source: ");
@@ -419,7 +426,7 @@ fn an_import_from_an_older_source_supports_authentication() {
         let status = end_of(&mut import.child, "the end of the import").await;
         assert!(status.success(), "{}", import.read("err"));
         let told = import.read("out");
-        assert!(told.contains("Authentication is enabled at the source"), "{told}");
+        assert!(told.contains(&format!("`kontiki auth enable --endpoints {at}`")), "{told}");
 
         // The imported root user does not prevent the released procedure, which adds its own.
         for line in ["user add root:new", "auth enable", "auth disable --user root:new"] {

@@ -39,6 +39,7 @@ mod full_cluster;
 mod import;
 mod load;
 mod lock_signals;
+mod maintenance;
 mod members;
 mod operation;
 #[cfg(all(feature = "slow-tests", target_os = "linux"))]

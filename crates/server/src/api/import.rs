@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use crate::{
-    api::access::Admitted,
+    api::access::{Admitted, Permit},
     config::features,
     proto::kontikipb::{ImportAction, ImportRequest, ImportResponse},
-    state::{command, import, service::Service},
-    status::{Failure, Refusal},
+    state::{auth::AuthChange, command, import, lanes::Lane, service::Service},
+    status::Failure,
 };
 
 /// Performs one step of an import, and returns the resulting state.
@@ -20,7 +20,9 @@ pub(crate) async fn import(
     if !request.follows_deletion.is_empty() {
         service.wait_for_level(features::IMPORT_AFTER_DELETION).await?;
     }
-    let quota = service.settings.limits.quota_bytes.unwrap_or(u64::MAX);
+    if request.action() == ImportAction::Begin {
+        delete_legacy_auth(service, &call.permit).await?;
+    }
     match request.action() {
         ImportAction::Get => {
             let read = |service: &Service, _: &dyn Fn() -> bool| Ok(import::notes(&service.store));
@@ -29,8 +31,18 @@ pub(crate) async fn import(
         ImportAction::AdoptRoot => {
             call.permit.propose(service, &import::set_root_hash(request.root_hash)).await?;
         }
-        _ if !request.events.is_empty() && quota <= service.store.quota_usage_bytes() => {
-            return Err(Refusal::NoSpace.into());
+        ImportAction::HashHistory => {
+            let revisions = (request.start_revision, request.revision);
+            let hash = move |service: &Service, is_wanted: &dyn Fn() -> bool| {
+                let hashed = import::hash_history(&service.store, revisions, is_wanted);
+                Ok(service.report_corruption(hashed)?)
+            };
+            (response.history_hash, response.start_revision) =
+                service.run_on(Lane::Bulk, call.share.connection_id(), hash).await?;
+            call.permit.recheck(service)?;
+        }
+        _ if !request.events.is_empty() && service.is_over_quota() => {
+            return Err(service.reject_for_quota().await);
         }
         // A stale guard is replaced, or reports that the permission was revoked.
         _ => loop {
@@ -44,4 +56,21 @@ pub(crate) async fn import(
     response.accepts_follows_deletion = service.registry.has_level(features::IMPORT_AFTER_DELETION);
     response.header = Some(service.header(service.store.revision()));
     Ok(response)
+}
+
+/// Empties a store whose only key holds the users and roles of feature level 3. `Begin` would count
+/// that key as data, and its rule cannot change without a new feature level.
+async fn delete_legacy_auth(service: &Service, permit: &Permit) -> Result<(), Failure> {
+    if !service.auth.has_legacy_key() || service.store.key_count() != 1 {
+        return Ok(());
+    }
+    // From the first change on, the table is stored as records and the key is ignored.
+    loop {
+        let state = service.auth.state();
+        if state.has_records {
+            return permit.propose(service, &import::delete_legacy_auth()).await.map(drop);
+        }
+        permit.check(service, &state)?;
+        service.try_propose(command::auth_change(&AuthChange::new(&state, &state.table))).await?;
+    }
 }

@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use kontiki_store::{
-    CompactRequest, Outcome, RangeResponse, ReadBounds, Request, Response, StoreError,
+    CompactRequest, Outcome, RangeResponse, ReadBounds, Request, Response, Store, StoreError,
 };
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
         lanes::{Lane, NO_CONNECTION},
         service::Service,
     },
-    status::{Failure, Refusal},
+    status::Failure,
 };
 
 /// The interval between checks for a finished compaction.
@@ -132,9 +132,17 @@ pub(crate) async fn compact(
 
 /// Waits until the space used by history before `revision` is reclaimed.
 pub(crate) async fn until_compacted(service: &Arc<Service>, revision: i64) -> Result<(), Failure> {
+    until_store(service, move |store| store.wait_compacted(revision, Duration::ZERO)).await
+}
+
+/// Waits for the store's background work. `condition` may block.
+pub(crate) async fn until_store(
+    service: &Arc<Service>,
+    condition: impl Fn(&Store) -> bool + Copy + Send + 'static,
+) -> Result<(), Failure> {
     let is_done = move |service: &Service, _: &dyn Fn() -> bool| {
         service.store.check().map_err(StoreError::from)?;
-        Ok(service.store.wait_compacted(revision, Duration::ZERO))
+        Ok(condition(&service.store))
     };
     while !service.run_on(Lane::Bulk, NO_CONNECTION, is_done).await? {
         service.env.sleep(COMPACTION_INTERVAL).await;
@@ -162,7 +170,8 @@ pub(crate) async fn write(
         && request.needs_space()
         && quota <= service.store.quota_usage_bytes() + counted.before
     {
-        return Err(Refusal::NoSpace.into());
+        drop(counted);
+        return Err(Box::pin(service.reject_for_quota()).await);
     }
     let is_bounded =
         matches!(request, Request::Txn(_)) && service.registry.has_level(features::BOUNDED_WRITES);

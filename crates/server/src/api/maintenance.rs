@@ -2,25 +2,39 @@
 
 use std::sync::Arc;
 
-use kontiki::Role;
+use kontiki::{Index, Role};
+use kontiki_store::{HashKv, Store, StoreError};
 
 use crate::{
     api::{access::Admitted, kv},
     config::features,
+    net::budget::Share,
     proto::{
         API_VERSION,
         etcdserverpb::{self as pb, alarm_request::AlarmAction},
         kontikipb::{TopRequest, TopResponse},
     },
-    state::{alarms, command, lanes::Lane, restrictions, service::Service},
+    state::{
+        alarms, command,
+        lanes::{Lane, NO_CONNECTION},
+        restrictions,
+        service::Service,
+    },
     status::{self, Failure, Refusal},
 };
+
+/// etcd's hash of an empty store. JSON omits a hash of 0.
+const EMPTY_HASH: u32 = 1_084_519_789;
+
+/// How many election timeouts `Status` waits for a joining member to catch up.
+const JOINING_TIMEOUTS: u32 = 2;
 
 /// `Maintenance.Status`.
 pub(crate) async fn status(
     service: &Service,
     _: Admitted<pb::StatusRequest>,
 ) -> Result<pb::StatusResponse, Failure> {
+    wait_until_joined(service).await?;
     let status = service.raft.status().await?;
     let leader = service.registry.id_of(status.soft_state.leader);
     let mut errors = Vec::new();
@@ -45,17 +59,19 @@ pub(crate) async fn status(
     }
     if service.restrictions.borrow().is_importing() {
         errors.push(
-            "kontiki: an import is in progress, so writes and watches are rejected".to_owned(),
+            "kontiki: an import is in progress, so reads, writes and watches are rejected"
+                .to_owned(),
         );
     }
     errors.extend(service.alarms().iter().map(alarms::text));
+    let size_in_use = service.store.size_needed_bytes();
     let downgrade_target = service.registry.downgrade_target();
     Ok(pb::StatusResponse {
         header: Some(service.header(service.store.revision())),
         version: API_VERSION.to_owned(),
         // The size in use includes unflushed data, and must not exceed the total.
-        db_size: signed(service.store.size_bytes().max(service.store.size_in_use_bytes())),
-        db_size_in_use: signed(service.store.size_in_use_bytes()),
+        db_size: signed(service.store.size_bytes().max(size_in_use)),
+        db_size_in_use: signed(size_in_use),
         leader,
         raft_index: status.commit_index.get(),
         raft_term: status.soft_state.term.get(),
@@ -71,6 +87,25 @@ pub(crate) async fn status(
     })
 }
 
+/// Fails while a new member replays the cluster's history. If it replaces another member at the same
+/// address, the revision of that endpoint would otherwise decrease.
+///
+/// A member that is being repaired, or that waits for the first quorum of a new cluster, responds
+/// and lists its condition in `errors`, because the operator may have to act.
+async fn wait_until_joined(service: &Service) -> Result<(), Failure> {
+    if !service.readiness.is_joining() {
+        return Ok(());
+    }
+    let status = service.raft.status().await?;
+    if status.commit_index == Index::ZERO && status.membership.is_voter(service.registry.me().node)
+    {
+        return Ok(());
+    }
+    let wait = JOINING_TIMEOUTS * service.settings.timing.election_timeout;
+    service.env.timeout(wait, service.readiness.wait_until_ready()).await;
+    if service.readiness.is_joining() { Err(status::joining().into()) } else { Ok(()) }
+}
+
 /// The effective quota: the lower of the configured quota and the size that fits on the disk. etcd
 /// dashboards and alerts divide by it, so an unset quota is not reported as 0.
 pub(crate) fn quota_bytes(service: &Service) -> u64 {
@@ -79,46 +114,70 @@ pub(crate) fn quota_bytes(service: &Service) -> u64 {
 }
 
 /// `Maintenance.HashKV`. Hashes are comparable between Kontiki members, but not with etcd's.
+///
+/// Compacting at a revision must not change its hash. etcd hashes the history during each compaction
+/// and caches the result. We hash only the keys that are live at the revision, which needs no scan
+/// during compaction and survives a restart.
 pub(crate) async fn hash_kv(
     service: &Arc<Service>,
     call: Admitted<pb::HashKvRequest>,
 ) -> Result<pb::HashKvResponse, Failure> {
     let revision = call.message.revision;
+    let hash = move |store: &Store, is_stable| {
+        if is_stable { store.hash_keys(revision) } else { store.hash_kv(revision) }
+    };
+    let found = run_hash(service, &call.share, hash).await?;
+    Ok(pb::HashKvResponse {
+        header: Some(service.header(found.revision)),
+        hash: found.hash,
+        compact_revision: found.compact_revision,
+        hash_revision: found.hash_revision,
+    })
+}
+
+/// `Maintenance.Hash`: covers all retained history.
+pub(crate) async fn hash(
+    service: &Arc<Service>,
+    call: Admitted<pb::HashRequest>,
+) -> Result<pb::HashResponse, Failure> {
+    let found = run_hash(service, &call.share, |store, _| store.hash_kv(0)).await?;
+    Ok(pb::HashResponse { header: Some(service.header(found.revision)), hash: found.hash })
+}
+
+/// Scans the store. `hash` receives whether the cluster has [`features::STABLE_HASHES`].
+async fn run_hash(
+    service: &Arc<Service>,
+    share: &Share,
+    hash: impl FnOnce(&Store, bool) -> Result<HashKv, StoreError> + Send + 'static,
+) -> Result<HashKv, Failure> {
     let slot = Arc::clone(&service.hash_slot).acquire_owned().await;
     service
-        .run_on(Lane::Bulk, call.share.connection_id(), move |service, _| {
+        .run_on(Lane::Bulk, share.connection_id(), move |service, _| {
             let _slot = slot; // held even if the client cancels
-            let found = service.report_corruption(service.store.hash_kv(revision))?;
-            Ok(pb::HashKvResponse {
-                header: Some(service.header(found.revision)),
-                hash: found.hash,
-                compact_revision: found.compact_revision,
-                hash_revision: found.hash_revision,
-            })
+            let is_stable = service.registry.has_level(features::STABLE_HASHES);
+            let mut found = service.report_corruption(hash(&service.store, is_stable))?;
+            if is_stable {
+                found.hash ^= EMPTY_HASH;
+            }
+            Ok(found)
         })
         .await
 }
 
-/// `Maintenance.Defragment`. The store reclaims space automatically, so this only waits for the
-/// last compaction. As in etcd, the response has no header.
+/// `Maintenance.Defragment`: waits for the last compaction, and then reclaims the space that it has
+/// left in place. The member keeps serving. As in etcd, the response has no header.
 pub(crate) async fn defragment(
     service: &Arc<Service>,
     _: Admitted<pb::DefragmentRequest>,
 ) -> Result<pb::DefragmentResponse, Failure> {
     kv::until_compacted(service, service.store.compact_revision()).await?;
+    let start = |service: &Service, _: &dyn Fn() -> bool| {
+        service.store.defragment();
+        Ok(())
+    };
+    service.run_on(Lane::Bulk, NO_CONNECTION, start).await?;
+    kv::until_store(service, |store| !store.is_defragmenting()).await?;
     Ok(pb::DefragmentResponse { header: None })
-}
-
-/// `Maintenance.Hash`: the same as `HashKV` at the current revision.
-pub(crate) async fn hash(
-    service: &Arc<Service>,
-    call: Admitted<pb::HashRequest>,
-) -> Result<pb::HashResponse, Failure> {
-    let Admitted { bytes, share, charge, permit, .. } = call;
-    let message = pb::HashKvRequest { revision: 0 };
-    let pb::HashKvResponse { header, hash, .. } =
-        hash_kv(service, Admitted { message, bytes, share, charge, permit }).await?;
-    Ok(pb::HashResponse { header, hash })
 }
 
 /// `Maintenance.MoveLeader`. As in etcd, the response has no header.
@@ -144,8 +203,8 @@ pub(crate) async fn move_leader(
     Ok(pb::MoveLeaderResponse { header: None })
 }
 
-/// `Maintenance.Alarm`. A manual alarm lasts until it is disarmed. An automatic one is raised again
-/// if its condition persists.
+/// `Maintenance.Alarm`. A manual alarm lasts until it is disarmed. An automatic one is
+/// [raised again](alarms) if its condition persists.
 pub(crate) async fn alarm(
     service: &Service,
     call: Admitted<pb::AlarmRequest>,

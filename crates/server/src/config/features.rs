@@ -11,7 +11,7 @@
 //! | 2 | client URLs in the member records, so that they are listed while a member is down |
 //! | 3 | leases, users and roles |
 //! | 4 | authorization at apply, auth records, bounded writes, lease deadline reports, lock takeover, table hashes, manual alarms, import with revisions |
-//! | 5 | several peer URLs per member, import of a key that one revision deletes and then puts |
+//! | 5 | several peer URLs per member, import of a key that one revision deletes and then puts, `HashKV` that does not depend on compaction |
 
 /// The highest level that this version supports.
 pub(crate) const LEVEL: u64 = 5;
@@ -61,6 +61,10 @@ pub(crate) const SEVERAL_PEER_URLS: u64 = 5;
 
 /// An imported revision can put a key that it has deleted.
 pub(crate) const IMPORT_AFTER_DELETION: u64 = 5;
+
+/// `HashKV` covers the keys at one revision, and no hash of an empty store is 0. Tools compare the
+/// hashes of members, so all members switch together.
+pub(crate) const STABLE_HASHES: u64 = 5;
 
 /// The cluster's feature level is higher than this server supports.
 #[doc(alias = "UnsupportedFeatureLevel")]

@@ -241,6 +241,8 @@ pub struct Restored {
 struct Found {
     /// The latest main and sub revision of each live key.
     newest: BTreeMap<Vec<u8>, (i64, u32)>,
+    /// The same for the keys that the last revision with events has deleted.
+    deleted: BTreeMap<Vec<u8>, (i64, u32)>,
     revision: i64,
     leases: Vec<(i64, i64)>,
     saved: AuthTable,
@@ -426,6 +428,7 @@ impl io::Read for Metered<'_, '_> {
 fn find(reader: &BoltReader, meter: &mut Meter<'_>) -> io::Result<Found> {
     let mut found = Found {
         newest: BTreeMap::new(),
+        deleted: BTreeMap::new(),
         revision: 1,
         leases: Vec::new(),
         saved: AuthTable::default(),
@@ -433,11 +436,19 @@ fn find(reader: &BoltReader, meter: &mut Meter<'_>) -> io::Result<Found> {
     reader.bucket("key", &mut |key, value| {
         meter.add(key.len() + value.len());
         let (main, place, is_deletion) = revision(key)?;
-        found.revision = found.revision.max(main);
+        if found.revision < main {
+            found.revision = main;
+            found.deleted.clear();
+        }
         let kv = mvccpb::KeyValue::decode(value)?;
+        if kv.key.is_empty() {
+            return Ok(()); // it only records the revision
+        }
         if is_deletion {
             found.newest.remove(&kv.key[..]);
+            found.deleted.insert(kv.key.to_vec(), (main, place));
         } else {
+            found.deleted.remove(&kv.key[..]);
             found.newest.insert(kv.key.to_vec(), (main, place));
         }
         Ok(())
@@ -463,7 +474,8 @@ fn find(reader: &BoltReader, meter: &mut Meter<'_>) -> io::Result<Found> {
     Ok(found)
 }
 
-/// Writes the live keys of a backup as a store snapshot.
+/// Writes the live keys of a backup as a store snapshot. A watch can start at the snapshot's
+/// revision, so the deletions of that revision are included.
 fn write_snapshot(
     file: File,
     reader: &BoltReader,
@@ -479,6 +491,10 @@ fn write_snapshot(
         meter.add(key.len() + value.len());
         let (main, place, _) = self::revision(key)?;
         let kv = mvccpb::KeyValue::decode(value)?;
+        if main == revision && found.deleted.get(&kv.key[..]) == Some(&(main, place)) {
+            last = (main, place);
+            return snapshot.put(StoredEvent::new(&kv.key, &[], main).with_history(0, 0), place);
+        }
         if found.newest.get(&kv.key[..]) != Some(&(main, place)) {
             return Ok(());
         }

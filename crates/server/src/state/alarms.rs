@@ -5,8 +5,34 @@
 //! includes them in its [announcement](super::command::announcement). Another member's alarm never
 //! causes requests to be rejected: a full member gives up leadership, and a corrupt one
 //! resynchronizes. If states diverge and no quorum agrees, all members keep serving.
+//!
+//! As in etcd, a client whose write is rejected for lack of space finds a NOSPACE alarm. A disarmed
+//! NOSPACE alarm returns with the next such write, or after [`MUTED_CHECKS`] if the member is still
+//! full.
 
-use crate::proto::etcdserverpb::{AlarmMember, AlarmType};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use crate::{
+    proto::etcdserverpb::{AlarmMember, AlarmType},
+    state::{command, service::Service},
+    status::{Failure, Refusal},
+};
+
+/// The interval between updates of this member's alarms.
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// For how many checks a disarmed NOSPACE alarm stays cleared.
+pub(super) const MUTED_CHECKS: u32 = 10;
+
+/// How long a write waits for either space or an alarm. Another member needs one check to raise its
+/// alarm.
+const UNEXPLAINED_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// The backoff between the attempts of such a write.
+const UNEXPLAINED_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The alarms of one member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,6 +69,58 @@ impl Alarms {
         let mut numbers = self.numbers();
         numbers.retain(|number| *number != kind);
         Self::from_numbers(&numbers)
+    }
+}
+
+impl Service {
+    /// Whether the store has reached `--quota-backend-bytes`.
+    pub(crate) fn is_over_quota(&self) -> bool {
+        let quota = self.settings.limits.quota_bytes;
+        quota.is_some_and(|quota| quota <= self.store.quota_usage_bytes())
+    }
+
+    /// Raises the NOSPACE alarm, and returns the error for a write that exceeds the quota.
+    pub(crate) async fn reject_for_quota(&self) -> Failure {
+        self.raise_no_space().await;
+        Refusal::NoSpace.into()
+    }
+
+    /// Decides whether to retry a write that was first rejected for lack of space at `since`.
+    ///
+    /// The leader learns about free space with a delay, and so do the alarms. Unless an alarm explains
+    /// the rejection, either one is about to be raised or the space is available again.
+    pub(crate) async fn should_retry_without_space(&self, since: Duration) -> bool {
+        if self.alarms().iter().any(|alarm| alarm.alarm() == AlarmType::Nospace) {
+            return false;
+        }
+        let (reserve, store) = (Arc::clone(&self.reserve), Arc::clone(&self.store));
+        let sample = self.env.run_blocking(move || reserve.sample(&store));
+        let is_sampled = self.env.timeout(UNEXPLAINED_TIMEOUT, sample).await.is_some();
+        if self.store.is_full() || (is_sampled && self.reserve.is_reached(&self.store)) {
+            self.raise_no_space().await;
+            return false;
+        }
+        self.env.sleep(UNEXPLAINED_BACKOFF).await;
+        self.env.now() < since + UNEXPLAINED_TIMEOUT
+    }
+
+    /// Raises this member's NOSPACE alarm, and waits briefly until the announcement is committed.
+    async fn raise_no_space(&self) {
+        let raise = async {
+            // Concurrent rejections wait for the announcement of the first.
+            let _turn = self.signals.raising_alarm.lock().await;
+            let is_news = self.registry.change_own_alarms(|alarms| {
+                self.signals.muted_checks.store(0, Ordering::Relaxed);
+                alarms.no_space = true;
+            });
+            if is_news {
+                tracing::warn!("rejected a write for lack of space; raising the NOSPACE alarm");
+                // The background task retries if this proposal fails or is canceled.
+                self.signals.announce.notify_one();
+                drop(self.raft.propose(command::announcement(self, false).into()).await);
+            }
+        };
+        self.env.timeout(self.settings.timing.election_timeout, raise).await;
     }
 }
 

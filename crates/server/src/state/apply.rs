@@ -195,7 +195,10 @@ impl Applier<'_> {
             if let StoreCommand::Lease(command) = &command {
                 leases.on_term(term);
                 leases.on_applied(store, command);
-            } else if matches!(command, StoreCommand::Metadata(_)) || is_legacy_change(&command) {
+            } else if matches!(command, StoreCommand::Metadata(_))
+                || is_legacy_change(&command)
+                || import::deletes_legacy_auth(&command)
+            {
                 auth.reload();
                 self.auth = auth.state();
                 // Otherwise a crash could restore revoked access until a quorum returns.

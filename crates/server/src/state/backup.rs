@@ -3,6 +3,9 @@
 //! A backup contains the keys at one revision, without earlier history, and all leases, users and
 //! roles. The SHA-256 of the pages follows them.
 //!
+//! Like a compacted etcd, it also contains the deletions of that revision. A watch may start there,
+//! and `etcdutl` takes the backup's revision from the last event.
+//!
 //! The file starts with its length and root page, which are known only at the end. The pages are
 //! therefore generated twice: once to compute the layout, and once for the client.
 
@@ -54,7 +57,8 @@ impl Backup {
         is_wanted: &dyn Fn() -> bool,
     ) -> io::Result<Self> {
         let mut pages = Pages {
-            keys: snapshot.live_keys(is_wanted)?,
+            keys: snapshot.live_keys(is_wanted)?.with_final_deletions(),
+            last_event_revision: 1,
             revision: snapshot.revision(),
             applied: snapshot.applied(),
             legacy_auth: AuthTable::default(),
@@ -109,6 +113,7 @@ impl Backup {
 struct Pages {
     keys: LiveKeys,
     revision: i64,
+    last_event_revision: i64,
     applied: (u64, u64),
     /// Below feature level 4, users and roles are the value of the empty key.
     legacy_auth: AuthTable,
@@ -123,11 +128,20 @@ impl Pages {
                 self.legacy_auth = AuthTable::decode(event.value).map_err(io::Error::other)?;
                 return Ok(());
             }
+            self.last_event_revision = event.mod_revision;
+            if event.version == 0 {
+                return put_tombstone(&mut self.writer, (event.mod_revision, place), event.key);
+            }
             self.writer.put(revision_key(event.mod_revision, place), kept(&event).encode_to_vec())
         })?;
         if has_more {
             self.writer.drain_into(out);
             return Ok(None);
+        }
+        // A restore or an import can create a revision without events. No client can observe the
+        // empty key, which `etcdutl` also uses to record a revision.
+        if std::mem::replace(&mut self.last_event_revision, 1) < self.revision {
+            put_tombstone(&mut self.writer, (self.revision, 0), &[])?;
         }
         self.writer.end_bucket("key")?;
         for (name, pairs) in self.small_buckets()? {
@@ -179,7 +193,12 @@ fn revision_key(main: i64, place: u32) -> Vec<u8> {
     [&main.to_be_bytes()[..], b"_", &i64::from(place).to_be_bytes()].concat()
 }
 
-fn kept(event: &StoredEvent<'_>) -> mvccpb::KeyValue {
+fn put_tombstone(writer: &mut BoltWriter, (main, place): (i64, u32), key: &[u8]) -> io::Result<()> {
+    let record = mvccpb::KeyValue { key: Bytes::copy_from_slice(key), ..Default::default() };
+    writer.put([&revision_key(main, place)[..], b"t"].concat(), record.encode_to_vec())
+}
+
+pub(super) fn kept(event: &StoredEvent<'_>) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
         key: Bytes::copy_from_slice(event.key),
         value: Bytes::copy_from_slice(event.value),

@@ -3,16 +3,22 @@
 //! Each request names the version of the [`ImportState`] that it follows, and increments it. A
 //! delayed or repeated request, or one from a superseded importer, therefore has no effect.
 
+use std::{fmt, ops::ControlFlow};
+
 use bytes::Bytes;
-use kontiki_store::{ImportCommand, KeyValue, MetadataCommand, Store};
+use kontiki_store::{
+    DeleteRangeRequest, ImportCommand, KeyValue, MetadataCommand, Request, Store, StoreCommand,
+    StoreError,
+};
 use prost::Message as _;
+use ring::digest::{Context, SHA256};
 
 use crate::{
     proto::{
         kontikipb::{ImportAction, ImportRequest, ImportState},
         mvccpb,
     },
-    state::restrictions::IMPORT_KEY,
+    state::{backup::kept, restrictions::IMPORT_KEY},
     status::{self, Failure},
 };
 
@@ -91,4 +97,63 @@ pub(crate) fn set_root_hash(hash: Bytes) -> Vec<u8> {
 /// The password hash that an import gave the root user, if any.
 pub(crate) fn root_hash(store: &Store) -> Option<Bytes> {
     store.metadata(&ROOT_KEY).pop().map(|(_, hash)| hash)
+}
+
+/// The command that deletes the key in which feature level 3 stored users and roles. No client can
+/// write that key, because it is empty.
+pub(crate) fn delete_legacy_auth() -> Vec<u8> {
+    Request::DeleteRange(DeleteRangeRequest::default()).encode()
+}
+
+/// Whether a command was made by [`delete_legacy_auth`].
+pub(super) fn deletes_legacy_auth(command: &StoreCommand) -> bool {
+    matches!(command, StoreCommand::Request(Request::DeleteRange(delete)) if delete.key.is_empty())
+}
+
+/// A SHA-256 of a sequence of events, for comparing an imported history with its source.
+#[derive(Clone)]
+pub struct HistoryHash(Context);
+
+impl Default for HistoryHash {
+    fn default() -> Self {
+        Self(Context::new(&SHA256))
+    }
+}
+
+impl fmt::Debug for HistoryHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HistoryHash").finish_non_exhaustive()
+    }
+}
+
+impl HistoryHash {
+    /// Appends an event, in the form that a watch delivers.
+    pub fn add(&mut self, event: &mvccpb::KeyValue) {
+        self.0.update(&event.encode_length_delimited_to_vec());
+    }
+
+    /// Returns the hash of the events so far.
+    #[must_use]
+    pub fn finish(self) -> Bytes {
+        Bytes::copy_from_slice(self.0.finish().as_ref())
+    }
+}
+
+/// Hashes the events of the revisions `first..=last` that are after the compact revision. Also
+/// returns the first of these revisions. Blocks.
+pub(crate) fn hash_history(
+    store: &Store,
+    (first, last): (i64, i64),
+    is_wanted: &dyn Fn() -> bool,
+) -> Result<(Bytes, i64), StoreError> {
+    let first = first.max(store.compact_revision() + 1);
+    let mut hash = HistoryHash::default();
+    store.scan_events(first, &mut |event| {
+        if last < event.mod_revision || !is_wanted() {
+            return ControlFlow::Break(());
+        }
+        hash.add(&kept(&event));
+        ControlFlow::Continue(())
+    })?;
+    Ok((hash.finish(), first))
 }

@@ -4,7 +4,7 @@ use std::{
     fmt, io,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
 };
 
@@ -14,20 +14,20 @@ use kontiki::{
 };
 use kontiki_store::{Bytes, Fatal, Outcome, RestoreError, Store, StoreError, StoreSnapshot};
 use prost::Message;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Mutex, Notify, watch};
 
 use crate::{
     config::{features, settings::Settings},
     environment::Env,
     proto::etcdserverpb as pb,
     state::{
-        alarms::Alarms,
+        alarms::{self, Alarms},
         apply,
         auth::{AuthStore, Guard, Tokens},
         command::{Announcement, LogCommand},
         leases::LeaseClock,
         members::{MemberInfo, MemberRegistry},
-        readiness::Readiness,
+        readiness::{ImportEpoch, Readiness},
         releases::Releases,
         restrictions::Restrictions,
     },
@@ -88,6 +88,11 @@ pub(crate) struct Signals {
     pub(crate) removed: Notify,
     /// This member's CORRUPT alarm was disarmed.
     pub(crate) is_disarmed: AtomicBool,
+    /// For how many more checks this member's disarmed NOSPACE alarm stays cleared. It changes only
+    /// together with the member's alarms, under their lock.
+    pub(crate) muted_checks: AtomicU32,
+    /// Held while a rejected write announces the NOSPACE alarm.
+    pub(crate) raising_alarm: Mutex<()>,
     /// The Raft node has started, so a failure of the state machine leads to a recovery.
     pub(crate) is_started: AtomicBool,
     /// A store failure detected outside the apply path, where Raft would not see it.
@@ -150,10 +155,12 @@ impl StateMachine for KvMachine {
         let is_restoring = &self.applied.is_restoring;
         self.signals.releases.on_snapshot();
         is_restoring.store(true, Ordering::Relaxed);
+        self.readiness.begin_install();
         // The limit is never reached. It counts the bytes that are read.
         let mut from = io::Read::take(from, u64::MAX);
         let restored = self.auth.install_snapshot(|| self.store.restore(at, &mut from));
         is_restoring.store(false, Ordering::Relaxed);
+        self.reload_restrictions();
         if let Err(error) = restored.map_err(restore_failed) {
             if is_no_space(&error) && self.signals.is_started.load(Ordering::Relaxed) {
                 io::copy(&mut from, &mut io::sink())?;
@@ -163,7 +170,6 @@ impl StateMachine for KvMachine {
         }
         self.reserve.sample(&self.store);
         self.leases.reload(&self.store);
-        self.reload_restrictions();
         self.signals.restored.notify_one();
         self.registry.on_snapshot_restored();
         Ok(())
@@ -288,6 +294,7 @@ impl KvMachine {
     /// Reads the restrictions from the store, and notifies subscribers if they changed.
     pub(super) fn reload_restrictions(&self) {
         let loaded = Restrictions::load(&self.store);
+        self.readiness.set_import(ImportEpoch::of(&loaded.import));
         self.restrictions.send_if_modified(|current| {
             let is_changed = *current != loaded;
             *current = loaded;
@@ -326,6 +333,12 @@ impl KvMachine {
             if alarm == i32::from(pb::AlarmType::Corrupt) {
                 self.signals.is_disarmed.store(true, Ordering::Relaxed);
                 self.registry.change_own_alarms(|alarms| alarms.conflict = false);
+            }
+            if alarm == i32::from(pb::AlarmType::Nospace) {
+                self.registry.change_own_alarms(|own| {
+                    self.signals.muted_checks.store(alarms::MUTED_CHECKS, Ordering::Relaxed);
+                    own.no_space = false;
+                });
             }
             self.signals.announce.notify_one(); // re-announce alarms that persist
         }

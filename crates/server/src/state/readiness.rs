@@ -3,14 +3,27 @@
 //! A store that starts empty replays the cluster's history, including the time before
 //! authentication was enabled. It must not be served until it has caught up. A marker file keeps
 //! that true if the member restarts halfway.
+//!
+//! The keys of an unfinished import are incomplete, so they are not served as current either.
 
-use std::{io, path::PathBuf, sync::Arc};
+use std::{
+    io,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+};
 
 use kontiki::{Disk, MemberRole, Membership, NodeId, Promotion};
 use kontiki_store::Store;
 use tokio::sync::watch;
 
-use crate::status::{self, Failure};
+use crate::{
+    proto::kontikipb::ImportState,
+    state::restrictions::Restrictions,
+    status::{self, Failure},
+};
 
 /// Exists from when the store is found empty until its caught-up state is durable.
 const MARKER: &str = "catching-up";
@@ -30,9 +43,31 @@ enum Phase {
     Ready,
 }
 
+/// Changes whenever an import begins or ends. It is odd during an import.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ImportEpoch(u64);
+
+impl ImportEpoch {
+    pub(super) fn of(state: &ImportState) -> Self {
+        Self(state.began_at << 1 | u64::from(state.importer != 0))
+    }
+
+    fn load(store: &Store) -> Self {
+        Self::of(&Restrictions::load(store).import)
+    }
+
+    pub(crate) fn is_importing(self) -> bool {
+        self.0 % 2 == 1
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Readiness {
     phase: watch::Sender<Phase>,
+    /// The [`ImportEpoch`]. Every linearizable read loads it, so it has no lock.
+    import: AtomicU64,
+    /// Whether a snapshot is being installed. Its keys are visible before `import` is updated.
+    is_installing: AtomicBool,
     disk: Arc<dyn Disk>,
     /// The directory of the marker.
     dir: PathBuf,
@@ -55,11 +90,37 @@ impl Readiness {
             disk.sync_dir(&dir)?;
         }
         let phase = if is_empty || is_marked { Phase::Joining } else { Phase::Restarted };
-        Ok(Self { phase: watch::Sender::new(phase), disk, dir })
+        let (import, is_installing) = (ImportEpoch::load(store).0.into(), false.into());
+        Ok(Self { phase: watch::Sender::new(phase), import, is_installing, disk, dir })
+    }
+
+    /// Fails unless the member can serve clients: it has a state, and no import is in progress.
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        self.check_state()?;
+        let import = ImportEpoch(self.import.load(Ordering::Acquire));
+        if import.is_importing() { Err(status::importing().into()) } else { Ok(()) }
+    }
+
+    /// The epoch of all keys that have been read from `store` so far, or a later one.
+    pub(crate) fn import_epoch(&self, store: &Store) -> ImportEpoch {
+        if self.is_installing.load(Ordering::Acquire) {
+            return ImportEpoch::load(store);
+        }
+        ImportEpoch(self.import.load(Ordering::Acquire))
+    }
+
+    /// Call this before a snapshot replaces the store, and [`set_import`](Self::set_import) after.
+    pub(super) fn begin_install(&self) {
+        self.is_installing.store(true, Ordering::Release);
+    }
+
+    pub(super) fn set_import(&self, epoch: ImportEpoch) {
+        self.import.store(epoch.0, Ordering::Release);
+        self.is_installing.store(false, Ordering::Release);
     }
 
     /// Fails unless requests may be answered from the local state.
-    pub(crate) fn check(&self) -> Result<(), Failure> {
+    pub(crate) fn check_state(&self) -> Result<(), Failure> {
         match *self.phase.borrow() {
             Phase::Joining => Err(status::joining().into()),
             Phase::Repairing => Err(status::refetching().into()),
@@ -68,7 +129,11 @@ impl Readiness {
     }
 
     pub(crate) fn has_state(&self) -> bool {
-        self.check().is_ok()
+        self.check_state().is_ok()
+    }
+
+    pub(crate) fn is_joining(&self) -> bool {
+        *self.phase.borrow() == Phase::Joining
     }
 
     pub(crate) fn is_ready(&self) -> bool {

@@ -229,7 +229,7 @@ impl Service {
                 () = self.env.sleep(self.settings.timing.request_timeout) => {}
             }
         }
-        self.readiness.check()
+        self.readiness.check_state()
     }
 
     pub(crate) fn uptime(&self) -> Duration {

@@ -20,16 +20,13 @@ use tokio::{task::JoinSet, time};
 use crate::{
     ServerOptions,
     environment::BoxFuture,
-    state::{readiness, service::Service},
+    state::{alarms::CHECK_INTERVAL as ALARM_CHECK_INTERVAL, readiness, service::Service},
     storage::data_dir::PublishedIdentity,
 };
 use warnings::{Moment, Transition, WarningTracker};
 
 /// The backoff before retrying a failed operation.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The interval between updates of this member's alarms.
-const ALARM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval between checks for warning conditions.
 const WARNING_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -79,8 +76,12 @@ async fn follow_alarms(service: Arc<Service>) {
         if service.signals.is_disarmed.swap(false, Ordering::Relaxed) {
             disarmed = status.conflict;
         }
+        // Raft learns later than a rejected write that the quota is reached.
+        let is_full = status.is_storage_full || service.is_over_quota();
         let is_news = service.registry.change_own_alarms(|alarms| {
-            alarms.no_space = status.is_storage_full;
+            let muted_checks = service.signals.muted_checks.load(Ordering::Relaxed);
+            service.signals.muted_checks.store(muted_checks.saturating_sub(1), Ordering::Relaxed);
+            alarms.no_space = is_full && muted_checks == 0;
             alarms.conflict = disarmed < status.conflict; // a later conflict raises it again
         });
         if is_news {

@@ -10,6 +10,7 @@ mod reads;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
     rc::Rc,
     sync::Arc,
     time::Duration,
@@ -21,7 +22,7 @@ use kontiki_server::{
     proto::mvccpb::KeyValue,
     simulation::{GUARDS_LEVEL, Machine, Reply},
 };
-use kontiki_store::{Outcome, RangeRequest, Response, Store};
+use kontiki_store::{Outcome, RangeRequest, Response, Store, StoredEvent};
 
 use super::{Coverage, coverage::Covered, executor::RpcId};
 use crate::world::{Checked, application::open_envelope};
@@ -31,6 +32,9 @@ pub(super) use auth::{Auth, AuthEdit, Intent, Principal, ROOT, Restriction};
 /// Keys below this prefix only take space. They sort last and are not in the model's states, but
 /// the store hashes cover them.
 pub(super) const BULK_PREFIX: &str = "~/";
+
+/// The metadata record that every import step changes.
+const IMPORT_STATE: &[u8] = b"import/state";
 
 type Keys = BTreeMap<Bytes, KeyValue>;
 
@@ -45,6 +49,8 @@ pub(crate) struct State {
     is_importing: bool,
     /// The number of import steps that were applied.
     import_version: u64,
+    /// After an import step: the first revision that is not compacted, and the events from there on.
+    imported: Rc<(i64, Vec<KeyValue>)>,
     has_alarm: bool,
     hash: (u64, u64),
 }
@@ -106,6 +112,19 @@ fn keys_at(store: &Store, revision: i64) -> Checked<Keys> {
         (key.clone(), KeyValue { key, create_revision, mod_revision, version, value, lease })
     };
     Ok(found.kvs.into_iter().map(convert).collect())
+}
+
+/// The first revision after the compact revision, and the events from there on.
+fn history_of(store: &Store) -> Checked<(i64, Vec<KeyValue>)> {
+    let (first, mut events) = (store.compact_revision() + 1, Vec::new());
+    let scanned = store.scan_events(first, &mut |event| {
+        let StoredEvent { key, value, mod_revision, create_revision, version, lease, .. } = event;
+        let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+        events.push(KeyValue { key, create_revision, mod_revision, version, value, lease });
+        ControlFlow::Continue(())
+    });
+    scanned.map_err(|error| format!("cannot read the model's history: {error}"))?;
+    Ok((first, events))
 }
 
 impl Model {
@@ -171,11 +190,15 @@ impl Model {
 
     /// Applies the next committed entry, and checks its effects.
     pub(super) fn commit(&mut self, entry: &Entry, now: Duration) -> Checked {
+        let import_before = self.store.metadata(IMPORT_STATE);
         let applied = self.apply(entry)?;
+        let is_import_step = import_before != self.store.metadata(IMPORT_STATE);
         let mut next = self.current().clone();
         let restriction = match &applied {
             Some((Proposal { rpc: Some(rpc), .. }, Reply::Store(Ok(_)))) => {
                 match self.rpcs[*rpc].intent {
+                    // The first step may convert the users of an older feature level beforehand.
+                    Intent::Restrict(Restriction::Import, _) if !is_import_step => None,
                     Intent::Restrict(restriction, is_set) => Some((restriction, is_set)),
                     _ => None,
                 }
@@ -233,20 +256,24 @@ impl Model {
         // An import sets the revision and the keys directly. `check_imported` verifies them.
         if is_set {
             (next.revision, next.keys) = (self.store.revision(), Rc::new(keys_at(&self.store, 0)?));
+            next.imported = Rc::new(history_of(&self.store)?);
             self.revisions.clear();
         }
         Ok(())
     }
 
-    /// Checks the keys after the acknowledged import step that produced `version`.
-    pub(super) fn check_imported(&self, version: u64, expected: &Keys) -> Checked {
-        match self.states.iter().find(|state| state.import_version == version) {
-            Some(state) if *state.keys == *expected => Ok(()),
-            Some(state) => {
-                Err(format!("an import produced {:?} instead of {expected:?}", state.keys))
-            }
-            None => Err("an acknowledged import step was not applied".to_owned()),
+    /// Checks the keys and the history after the acknowledged import step that produced `version`.
+    pub(super) fn check_imported(&self, version: u64, keys: &Keys, events: &[KeyValue]) -> Checked {
+        let state = self.states.iter().find(|state| state.import_version == version);
+        let state = state.ok_or("an acknowledged import step was not applied")?;
+        if *state.keys != *keys {
+            return Err(format!("an import produced {:?} instead of {keys:?}", state.keys));
         }
+        let (first, history) = &*state.imported;
+        if !events.iter().filter(|event| *first <= event.mod_revision).eq(history) {
+            return Err(format!("an import stored the history {history:?} instead of {events:?}"));
+        }
+        Ok(())
     }
 
     fn apply(&mut self, entry: &Entry) -> Checked<Option<(Proposal, Reply)>> {

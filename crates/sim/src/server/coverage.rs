@@ -30,6 +30,7 @@ events! {
     Restore "clusters restored",
     Import "imports completed",
     RestrictedWrite "writes rejected during an import",
+    RestrictedRead "reads rejected during an import",
     Upgrade "members upgraded",
     DiskRecovery "full disks recovered",
     ResumedWatch "watches resumed in a surge",

@@ -157,6 +157,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[("push_restricted", "if self.restrictions.is_importing() {", "if false {")],
     },
     Mutant {
+        name: "serve a linearizable read during an import (regression)",
+        krate: "server",
+        patches: &[("admit", "if import.is_some_and(ImportEpoch::is_importing) {", "if false {")],
+    },
+    Mutant {
         name: "apply a delayed import step",
         krate: "server",
         patches: &[("plan", "if request.version != current.version {", "if false {")],

@@ -1,6 +1,10 @@
 //! The `snapshot restore` command: creates a new cluster from a backup.
 
-use std::{io, path::PathBuf, time::Duration};
+use std::{
+    io::{self, Write as _},
+    path::PathBuf,
+    time::Duration,
+};
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -129,6 +133,14 @@ pub(super) fn restore(args: &RestoreArgs, stdout: &mut dyn io::Write) -> Result<
     bar.finish_and_clear();
     let restored = restored.map_err(|error| to_failure(&error))?;
 
+    if Program::current() != Program::Kontiki {
+        // Scripts wait for these words in the log of etcdutl.
+        let members =
+            if args.initial_cluster.is_empty() { &args.name } else { &args.initial_cluster };
+        for member in members.split(',') {
+            writeln!(io::stderr(), "added member {member}")?;
+        }
+    }
     let dirs: Vec<String> = servers.iter().map(|one| one.data_dir.display().to_string()).collect();
     let (keys, revision) = (restored.keys, restored.revision);
     let noun = if keys == 1 { "key" } else { "keys" };

@@ -5,17 +5,20 @@ use std::{
     io::{self, Write as _},
     os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use kontiki_server::{
-    BackupError, BackupHash, BackupSummary, proto::etcdserverpb::SnapshotRequest,
+    BackupError, BackupHash, BackupSummary,
+    proto::etcdserverpb::{RangeRequest, SnapshotRequest},
 };
+use tokio::time;
 
 use super::restore::{RestoreArgs, restore};
 use crate::{
-    client::{ClientArgs, describe, output::Output},
+    client::{ClientArgs, Connection, describe, output::Output},
     failure::{Failure, with_causes},
     platform,
     program::Program,
@@ -30,6 +33,9 @@ Examples:
   kontiki snapshot status backup.db -w table
   kontiki snapshot restore backup.db --all --data-dir restored \\
     --initial-cluster n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380";
+
+/// How long `save` waits for the member to confirm that it is up to date.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -121,6 +127,10 @@ pub(super) fn to_failure(error: &BackupError) -> Failure {
                 path.display()
             ))
         }
+        // Scripts for etcd's tools match the first words.
+        BackupError::Sum { .. } if Program::current() != Program::Kontiki => {
+            Failure::new(format!("expected sha256 not found: {}", with_causes(error)))
+        }
         _ => Failure::new(with_causes(error)),
     }
 }
@@ -173,6 +183,13 @@ fn create_exclusive(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
+/// Whether the member has all acknowledged writes. Kontiki and etcd both back up their local state
+/// without a quorum, and the response does not say so. A linearizable read proves it.
+async fn is_up_to_date(server: &mut Connection) -> bool {
+    let read = RangeRequest { key: "health".into(), count_only: true, ..RangeRequest::default() };
+    matches!(time::timeout(QUORUM_TIMEOUT, server.range(read)).await, Ok(Ok(_)))
+}
+
 /// Writes a temporary file, and renames it once it is complete and verified.
 async fn save(path: &Path, client: &ClientArgs, stdout: &mut dyn io::Write) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::new(format!("{}: {error}", path.display()));
@@ -181,6 +198,7 @@ async fn save(path: &Path, client: &ClientArgs, stdout: &mut dyn io::Write) -> R
     part.push(".part");
     let part = PathBuf::from(part);
     let mut server = client.connect().await?;
+    let is_current = is_up_to_date(&mut server).await;
     let started = client.with_timeout(server.snapshot(SnapshotRequest {}));
     let mut answers = started.await?;
     let mut out = create_exclusive(&part).map_err(failed)?;
@@ -210,6 +228,13 @@ async fn save(path: &Path, client: &ClientArgs, stdout: &mut dyn io::Write) -> R
         drop(fs::remove_file(&part));
     }
     done?;
+    if !is_current {
+        writeln!(
+            io::stderr(),
+            "Warning: the member did not reach a quorum, so the backup may lack recent writes; if \
+             other members are available, save another backup from one of them"
+        )?;
+    }
     writeln!(stdout, "Snapshot saved at {}", path.display())?;
     // Servers before etcd 3.6 omit it.
     if !version.is_empty() {

@@ -4,6 +4,7 @@ mod start;
 
 use std::{io, path::PathBuf, rc::Rc};
 
+use bytes::Bytes;
 use clap::Args;
 use kontiki_server::proto::etcdserverpb as pb;
 use tokio::{
@@ -12,8 +13,8 @@ use tokio::{
 };
 
 use super::copy::{
-    Compared, Copied, Copy, FENCE, Follower, Heartbeat, Leases, OPS_MAX, Progress, Stop, Task,
-    UserCopier, Users, below,
+    Compared, Copied, Copy, FENCE, Follower, Heartbeat, Leases, OPS_MAX, Progress, Protection,
+    Stop, Task, UserCopier, Users, below,
 };
 use crate::{
     client::{
@@ -28,9 +29,10 @@ Copies keys, leases, users and roles from the source, then replicates new key ch
 To cut over, stop all writers and press Ctrl-C. The import copies the remaining changes and verifies
 every key. You can then point the clients at the new cluster.
 
-A full import into an empty Kontiki cluster preserves all revisions. That cluster rejects other
-writes and all watches until the import ends. Any other import assigns new revisions in the original
-order of creation.
+A full import into an empty Kontiki cluster preserves all revisions, and verifies the history too.
+Until it ends, that cluster is not ready: it rejects other writes, watches, linearizable reads and
+backups, and requires authentication if the source does. Any other import assigns new revisions in
+the original order of creation.
 
 To resume an interrupted import, rerun the same command.
 
@@ -67,8 +69,12 @@ pub(crate) struct ImportArgs {
     #[arg(long, conflicts_with = "prefix")]
     require_revisions: bool,
 
+    /// If the import has enabled authentication at the destination, leave it enabled at the end
+    #[arg(long, conflicts_with = "prefix")]
+    keep_auth: bool,
+
     /// End an unfinished import, so that the destination accepts writes with its incomplete data
-    #[arg(long, conflicts_with_all = ["from", "prefix", "once", "overwrite", "require_revisions"])]
+    #[arg(long, conflicts_with_all = ["from", "prefix", "once", "overwrite", "require_revisions", "keep_auth"])]
     abort: bool,
 }
 
@@ -139,7 +145,7 @@ pub(in crate::client) async fn import(
         let (import, users) = Box::pin(Import::begin(args, client, Rc::clone(&progress))).await?;
         let done = Box::pin(import.run(users, interrupts)).await;
         import.heartbeat.end().await;
-        done
+        import.end_protection(done?).await
     });
     let done = LocalSet::new().run_until(work).await;
     progress.end();
@@ -155,7 +161,7 @@ pub(in crate::client) async fn import(
     } else {
         "\nThe keys have new revisions. Restart the clients that store revisions."
     };
-    words += &users.map(|users| remaining_auth_steps(&users)).unwrap_or_default();
+    words += &users.map(|users| remaining_auth_steps(&users, client)).unwrap_or_default();
     let answer = Answer::new(Some(header), words)
         .with("keys", &keys)
         .with("leases", &leases)
@@ -170,21 +176,27 @@ pub(in crate::client) async fn import(
 }
 
 /// The manual steps that remain before authentication can be enabled at the destination.
-fn remaining_auth_steps(users: &Users) -> String {
+/// The commands name the destination, because the default endpoints may be those of the source.
+fn remaining_auth_steps(users: &Users, destination: &ClientArgs) -> String {
+    let at = format!("--endpoints {}", destination.endpoints.join(","));
     let mut words = String::new();
     if !users.without_password.is_empty() {
         words += &format!(
             "\n\
-             Passwords are not copied. Run `kontiki user passwd NAME` for each of these users: {}",
+             Passwords are not copied. Run `kontiki user passwd NAME {at}` for each of these \
+             users: {}",
             users.without_password.iter().map(|name| visible(name)).collect::<Vec<_>>().join(", ")
         );
     }
     if users.is_without_root {
-        words += "\nThe root user is not copied. Create it with `kontiki user add root`.";
+        words +=
+            &format!("\nThe root user is not copied. Create it with `kontiki user add root {at}`.");
     }
     if users.needs_auth_enabled {
-        words += "\n\
-             Authentication is enabled at the source. Run `kontiki auth enable` to enable it here.";
+        words += &format!(
+            "\nAuthentication is enabled at the source. Run `kontiki auth enable {at}` to enable \
+             it at the destination."
+        );
     }
     words
 }
@@ -204,6 +216,7 @@ struct Import {
     leases: Rc<Leases>,
     /// Excludes concurrent imports.
     heartbeat: Heartbeat,
+    protection: Protection,
     /// The ID of the source cluster.
     source: u64,
     /// The revision from which an exact import resumes.
@@ -251,6 +264,34 @@ impl Import {
         Ok(Done { header, compared, leases: self.leases.count(), users, has_revisions })
     }
 
+    /// Keeps the keys of a source with authentication from anonymous clients of the destination.
+    /// `users` is `None` if the source has denied access to them, or only a prefix is copied.
+    async fn protect(&self, users: Option<&Users>) -> Result<(), Failure> {
+        let needs_auth = users.map_or(self.args.prefix.is_empty(), |it| it.needs_auth_enabled);
+        if needs_auth && self.copy.importer.is_some() && self.protection.enable().await? {
+            self.copy.progress.print_line("Enabled authentication at the destination.");
+        } else if users.is_some_and(|users| users.needs_auth_enabled) {
+            // Other clients may be using this destination, and must not be locked out.
+            self.copy.progress.print_line(
+                "Warning: the source requires authentication, but any client of the destination \
+                 can read the copied keys until you enable it there.",
+            );
+        }
+        Ok(())
+    }
+
+    /// Without `--keep-auth`, the destination ends as scripts for earlier releases expect it: they
+    /// add root and enable authentication without credentials.
+    async fn end_protection(&self, mut done: Done) -> Result<Done, Failure> {
+        if self.copy.importer.is_some() {
+            let ended = self.protection.end(self.args.keep_auth).await;
+            if ended.map_err(|status| self.copy.to.failure(&status))? {
+                done.users.get_or_insert_default().needs_auth_enabled = true;
+            }
+        }
+        Ok(done)
+    }
+
     /// Synchronizes the destination with one revision of the source, and returns a follower that
     /// continues from there.
     async fn copy_all(
@@ -258,8 +299,15 @@ impl Import {
         users: &mut UserCopier,
         resume_from: Option<i64>,
     ) -> Result<Follower<'_>, Stop> {
-        self.copy_users(users, false).await?;
+        let users = self.copy_users(users, false).await?;
+        Box::pin(self.protect(users.as_ref())).await?;
+        if self.args.prefix.is_empty() {
+            self.leases.adopt_all(self.heartbeat.id).await?;
+        }
         self.leases.follow(self.args.prefix.is_empty()).await?;
+        if self.copy.importer.is_none() {
+            self.correct_ttls().await?;
+        }
         self.copy.has_lost_keys();
         let Some(importer) = &self.copy.importer else { return self.copy_differences().await };
         if let Some(revision) = resume_from {
@@ -331,7 +379,9 @@ impl Import {
             let changes = follower.changes();
             follower.reach(self.newest().await?).await?;
             if follower.changes() == changes || self.args.once {
+                follower.verify_history().await?;
                 self.leases.follow(self.args.prefix.is_empty()).await?;
+                self.correct_ttls().await?;
                 return if self.copy.has_lost_keys() {
                     Err(Stop::LOST_KEYS)
                 } else {
@@ -340,6 +390,23 @@ impl Import {
             }
         }
         Ok(None)
+    }
+
+    /// Replaces the leases that the source has granted again with another TTL. That deletes their
+    /// keys, which an exact import can do only by starting over.
+    async fn correct_ttls(&self) -> Result<(), Stop> {
+        let is_exact = self.copy.importer.is_some();
+        let is_copied = |key: &Bytes| !is_exact && key.starts_with(&self.copy.scope.to);
+        for id in self.leases.correct_ttls(|keys| keys.iter().all(is_copied)).await? {
+            if is_exact {
+                return Err(Stop::CHANGED_TTL);
+            }
+            self.copy.progress.print_line(&format!(
+                "Warning: lease {id:x} keeps another TTL than at the source, because it also has \
+                 keys outside --prefix at the destination."
+            ));
+        }
+        Ok(())
     }
 
     /// The revision of the source.

@@ -18,8 +18,8 @@ use crate::{
 
 pub(in crate::client) const EXAMPLES: &str = "\
 Copies all keys to the destination, then replicates every change until Ctrl-C. The number of changes
-is printed every 30 seconds. Other keys at the destination are kept, and leases are not copied. For
-an exact copy of a Kontiki or etcd cluster, use `kontiki import`.
+is printed every 30 seconds. Other keys at the destination are kept. Leases are not copied, so mirrored
+keys never expire. For an exact copy of a Kontiki or etcd cluster, use `kontiki import`.
 
 Examples:
   kontiki make-mirror 10.0.1.1:2379

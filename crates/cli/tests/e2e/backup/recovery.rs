@@ -7,10 +7,12 @@ use std::{
     process::Command,
 };
 
-use etcd_client::{Client, ConnectOptions, LeaseGrantOptions, PutOptions};
+use etcd_client::{Client, ConnectOptions, EventType, LeaseGrantOptions, PutOptions, WatchOptions};
 
 use super::says;
-use crate::servers::{Servers, directory, kontiki, run, shared, until};
+use crate::servers::{
+    Running, Servers, binary, client_of, directory, free_ports, kontiki, run, shared, until,
+};
 
 /// The IDs of `nobody`.
 const SERVICE_USER: u32 = 65_534;
@@ -181,5 +183,75 @@ fn restore_and_rebuild_keep_the_owner_of_the_data_directory() {
         assert!(rebuilt.status.success(), "{rebuilt:?}");
         assert_eq!(foreign_files(), "");
         assert_eq!(fs::metadata(&file).unwrap().uid(), me, "a link was followed");
+    });
+}
+
+#[test]
+fn a_backup_without_a_quorum_warns_the_operator() {
+    let _shared = shared();
+    run(async {
+        let mut servers = cluster_with_one_key().await;
+        let dir = directory();
+        let file = dir.path().join("backup.db");
+        let save = |servers: &Servers| {
+            let endpoint = format!("--endpoints={}", servers.endpoint(0));
+            let output = kontiki(&["snapshot", "save", file.to_str().unwrap(), &endpoint]);
+            assert!(output.status.success(), "{output:?}");
+            String::from_utf8(output.stderr).unwrap()
+        };
+        assert_eq!(save(&servers), "");
+        servers.kill(1);
+        servers.kill(2);
+        assert!(save(&servers).contains("the backup may lack recent writes"));
+    });
+}
+
+/// etcdutl takes the revision of a backup from its last event, and a watch can start there.
+#[test]
+fn a_backup_ends_with_an_event_at_its_revision() {
+    let _shared = shared();
+    run(async {
+        let servers = cluster_with_one_key().await;
+        let mut client = servers.client(0).await;
+        client.put("job", "x", None).await.unwrap();
+        let deleted = client.delete("job", None).await.unwrap().header().unwrap().revision();
+        let dir = directory();
+        let file = dir.path().join("backup.db");
+        let revision = |file: &Path| kontiki_server::BackupSummary::of(file).unwrap().revision;
+        save(&servers, &file);
+        assert_eq!(revision(&file), deleted);
+        drop(servers);
+
+        for bump in [0, 10] {
+            let [port, peer] = free_ports(2)[..] else { unreachable!() };
+            let (data, endpoint) = (dir.path().join(bump.to_string()), format!("127.0.0.1:{port}"));
+            let peer = format!("http://127.0.0.1:{peer}");
+            let bump_flag = format!("--bump-revision={bump}");
+            let output =
+                restore(&file, &data, &[&bump_flag, "--initial-advertise-peer-urls", &peer]);
+            assert!(output.contains("Restored 1 key "), "{output}");
+            let mut serve = Command::new(binary());
+            serve.args(["serve", "--listen-peer-urls", &peer, "--data-dir"]).arg(&data);
+            let _server =
+                Running::start(serve.arg(format!("--listen-client-urls=http://{endpoint}")));
+            let mut client = client_of(&endpoint).await;
+            until("a read", async || client.get("key", None).await.ok()).await;
+            let options = WatchOptions::new().with_start_revision(deleted);
+            let mut watch = client.watch("job", Some(options)).await.unwrap();
+            let response = until("an event or an error", async || {
+                let response = watch.message().await.unwrap().unwrap();
+                (response.canceled() || !response.events().is_empty()).then_some(response)
+            })
+            .await;
+            if bump == 0 {
+                assert_eq!(response.events()[0].event_type(), EventType::Delete);
+            } else {
+                assert_eq!(response.compact_revision(), deleted + bump);
+            }
+            // After a bump, the revision has no event.
+            let again = dir.path().join("again.db");
+            says(&endpoint, &format!("snapshot save {}", again.display()));
+            assert_eq!(revision(&again), deleted + bump);
+        }
     });
 }

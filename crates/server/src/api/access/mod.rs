@@ -20,9 +20,10 @@ use crate::{
     },
     state::{
         auth::{AuthState, Grants, Guard, Identity, Need},
+        readiness::ImportEpoch,
         service::Service,
     },
-    status::{Failure, Refusal},
+    status::{self, Failure, Refusal},
     telemetry::trace,
 };
 use needs::Needs;
@@ -130,7 +131,7 @@ pub(crate) async fn admit(
     }
     if matches!(access, Access::Local | Access::Watch { .. }) && service.readiness.is_restarted() {
         Box::pin(service.wait_after_restart()).await;
-        service.readiness.check()?;
+        service.readiness.check_state()?;
     }
 
     let needs_barrier = match access {
@@ -145,8 +146,9 @@ pub(crate) async fn admit(
     if needs_barrier {
         service.read_barrier().await?;
     }
+    let import = needs.needs_all_keys.then(|| service.readiness.import_epoch(&service.store));
     let mut permit =
-        Permit { caller: caller.clone(), needs, identity: OnceLock::new(), memory: None };
+        Permit { caller: caller.clone(), needs, identity: OnceLock::new(), memory: None, import };
     let memory = |permit: &Permit| -> Result<_, Failure> {
         Ok(permit.check(service, &service.auth.state())?.map(|grants| grants.memory.clone()))
     };
@@ -159,6 +161,9 @@ pub(crate) async fn admit(
         }
         result => result?,
     };
+    if import.is_some_and(ImportEpoch::is_importing) {
+        return Err(status::importing().into());
+    }
     Ok(permit)
 }
 
@@ -171,6 +176,8 @@ pub(crate) struct Permit {
     identity: OnceLock<Identity>,
     /// The user's memory budget, if authentication is enabled.
     pub(crate) memory: Option<UserMemory>,
+    /// The epoch at admission, if the request must not see the keys of an unfinished import.
+    import: Option<ImportEpoch>,
 }
 
 impl Permit {
@@ -195,7 +202,10 @@ impl Permit {
 
     /// Authorizes the request against the current state. Call it between reading data and sending it.
     pub(crate) fn recheck(&self, service: &Service) -> Result<(), Failure> {
-        self.check(service, &service.auth.state()).map(drop)
+        self.check(service, &service.auth.state())?;
+        // A lagging member can apply a whole import while a read runs.
+        let has_changed = |epoch| epoch != service.readiness.import_epoch(&service.store);
+        if self.import.is_some_and(has_changed) { Err(status::importing().into()) } else { Ok(()) }
     }
 
     /// Rechecks a unary read. The response to a write stands even if access was revoked since.
@@ -224,10 +234,17 @@ impl Permit {
     ) -> Result<Outcome, Failure> {
         // If the guard fails, this member has applied the change that made it fail. The next
         // iteration then either reports the denial or finds a guard for the new state.
+        let mut rejected_at = None;
         loop {
-            if let Some(outcome) = service.propose_guarded(&[self.guard(service)?], command).await?
-            {
-                return Ok(outcome);
+            match service.propose_guarded(&[self.guard(service)?], command).await {
+                Ok(Some(outcome)) => return Ok(outcome),
+                Ok(None) => continue,
+                Err(Failure(status)) if status.message() == Refusal::NoSpace.message() => {}
+                Err(failure) => return Err(failure),
+            }
+            let since = *rejected_at.get_or_insert_with(|| service.env.now());
+            if !Box::pin(service.should_retry_without_space(since)).await {
+                return Err(Refusal::NoSpace.into());
             }
         }
     }

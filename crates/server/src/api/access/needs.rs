@@ -23,11 +23,16 @@ static SINGLE: Bytes = Bytes::new();
 pub(crate) struct Needs {
     pub(super) access: Access,
     pub(super) all: Vec<Need>,
+    /// Whether the response claims to have the current keys, which an unfinished import lacks.
+    pub(super) needs_all_keys: bool,
 }
 
 impl Access {
     fn needs(self, all: impl IntoIterator<Item = Need>) -> Needs {
-        Needs { access: self, all: all.into_iter().collect() }
+        let all: Vec<Need> = all.into_iter().collect();
+        let needs_all_keys =
+            self == Linearizable && all.iter().any(|need| matches!(need, Need::Read(_)));
+        Needs { access: self, all, needs_all_keys }
     }
 }
 
@@ -69,7 +74,8 @@ guarded! {
         pb::AuthRoleGrantPermissionRequest, pb::AuthRoleRevokePermissionRequest;
     Linearizable.needs([Need::admin()]) => pb::AuthUserListRequest, pb::AuthRoleListRequest;
     Local.needs([Need::admin()]) => pb::HashRequest, pb::HashKvRequest, pb::DefragmentRequest,
-        pb::SnapshotRequest, kontikipb::TopRequest;
+        kontikipb::TopRequest;
+    Needs { needs_all_keys: true, ..Local.needs([Need::admin()]) } => pb::SnapshotRequest;
     Linearizable.needs([Need::ReadLease(0)]) => pb::LeaseLeasesRequest;
 }
 

@@ -60,6 +60,11 @@ impl Model {
         )?;
         self.require(
             id,
+            is_serializable || self.since(oldest).iter().any(|it| !it.is_importing && matches(it)),
+            "a linearizable read returned the keys of an unfinished import",
+        )?;
+        self.require(
+            id,
             self.authorized_states(id, oldest).any(matches),
             "a read returned keys without permission",
         )
@@ -67,7 +72,10 @@ impl Model {
 
     /// Checks a backup, which is authorized like a local read.
     pub(crate) fn check_backup(&self, id: RpcId) -> Checked {
-        self.check_authorized(id, self.rpcs[id].floor)
+        let floor = self.rpcs[id].floor;
+        self.check_authorized(id, floor)?;
+        let is_complete = self.since(floor).iter().any(|state| !state.is_importing);
+        self.require(id, is_complete, "a backup contains an unfinished import")
     }
 
     /// Checks a new watcher, for which `revision` is "now".

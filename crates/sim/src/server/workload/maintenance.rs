@@ -1,19 +1,20 @@
 //! Imports with revisions and manual alarms. Both make the cluster reject writes, so runs with them
 //! use these clients instead of the ordinary ones.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use kontiki::{Bytes, NodeId};
 use kontiki_server::{
+    HistoryHash,
     proto::{
         etcdserverpb::{self as pb, alarm_request::AlarmAction},
-        kontikipb::{ImportAction, ImportRequest, ImportState},
+        kontikipb::{ImportAction, ImportRequest, ImportResponse},
         mvccpb::KeyValue,
     },
     simulation::Status,
 };
 
-use super::{kv, leases};
+use super::{kv, leases, operator};
 use crate::server::{
     check::{Intent, Restriction},
     client::Client,
@@ -31,7 +32,9 @@ pub(crate) async fn import(client: Client) {
 }
 
 async fn import_once(client: &Client) -> Result<(), Status> {
-    let state = get(client, client.any_member()).await?;
+    let found = get(client, client.any_member()).await?;
+    let (state, may_replace_all) =
+        (found.state.unwrap_or_default(), found.accepts_follows_deletion);
     if state.importer == 0 {
         let all = Bytes::from_static(b"\0");
         let delete = pb::DeleteRangeRequest { key: all.clone(), range_end: all, prev_kv: false };
@@ -45,11 +48,17 @@ async fn import_once(client: &Client) -> Result<(), Status> {
         return Ok(());
     }
     send(client, ImportAction::Begin, &mut step).await?;
-    let (events, expected) = history(client, lease);
+    let (events, expected) = history(client, lease, may_replace_all);
+    let set_events = |step: &mut ImportRequest, range: Range<usize>| {
+        step.events = events[range.clone()].to_vec();
+        let flags = range.map(|at| follows_deletion(&events[..at], &events[at]));
+        step.follows_deletion = flags.filter(|_| may_replace_all).collect();
+    };
     let mut rest = &events[..];
     while !rest.is_empty() {
         let count = usize::try_from(1 + client.below(4)).unwrap_or(1).min(rest.len());
-        step.events = rest[..count].to_vec();
+        let end = events.len() - rest.len() + count;
+        set_events(&mut step, end - count..end);
         rest = &rest[count..];
         let revision = step.events[count - 1].mod_revision;
         step.compact =
@@ -57,34 +66,76 @@ async fn import_once(client: &Client) -> Result<(), Status> {
         send(client, ImportAction::Write, &mut step).await?;
         // A resumed import repeats the events of its last revision.
         if client.percent(20) {
-            step.events.retain(|event| event.mod_revision == revision);
+            set_events(&mut step, events.partition_point(|it| it.mod_revision < revision)..end);
             send(client, ImportAction::Write, &mut step).await?;
         }
         client.pause(300).await;
     }
-    step.events.clear();
-    client.check(|model| model.check_imported(step.version, &expected));
+    set_events(&mut step, 0..0);
+    client.check(|model| model.check_imported(step.version, &expected, &events));
+    drop(verify_history(client, step.version, &events).await);
     client.count(Covered::Import);
     send(client, ImportAction::Finish, &mut step).await
 }
 
-/// Returns random events, and the keys that they leave.
-fn history(client: &Client, lease: i64) -> (Vec<KeyValue>, BTreeMap<Bytes, KeyValue>) {
+/// Checks the hash that a member computes for the `import` command.
+async fn verify_history(client: &Client, version: u64, events: &[KeyValue]) -> Result<(), Status> {
+    let mut request = ImportRequest::default();
+    request.set_action(ImportAction::HashHistory);
+    (request.start_revision, request.revision) =
+        (client.pick(&[0, 4]), client.pick(&[8, i64::MAX]));
+    let last = request.revision;
+    let response = client.call(client.any_member(), Intent::Administer, request).await?;
+    let mut hash = HistoryHash::default();
+    let revisions = response.start_revision..=last;
+    events.iter().filter(|it| revisions.contains(&it.mod_revision)).for_each(|it| hash.add(it));
+    // Another importer may have taken over.
+    if response.state.is_some_and(|it| it.version == version)
+        && response.history_hash != hash.finish()
+    {
+        client.fail(format!("a member hashed another history than {events:?}"));
+    }
+    Ok(())
+}
+
+/// Whether the revision of `event` has already deleted its key.
+fn follows_deletion(earlier: &[KeyValue], event: &KeyValue) -> bool {
+    earlier
+        .iter()
+        .any(|it| it.version == 0 && (it.mod_revision, &it.key) == (event.mod_revision, &event.key))
+}
+
+/// Returns random events, and the keys that they leave. With `may_replace_all`, a revision can delete
+/// a key, put it, and delete it again.
+fn history(
+    client: &Client,
+    lease: i64,
+    may_replace_all: bool,
+) -> (Vec<KeyValue>, BTreeMap<Bytes, KeyValue>) {
     let (mut events, mut keys, mut revision) = (Vec::new(), BTreeMap::<Bytes, KeyValue>::new(), 1);
     for _ in 0..=client.below(8) {
         revision += client.pick(&[1, 1, 2, 5]);
         for key in ["a/0", "a/1", "b/0"].into_iter().filter(|_| client.percent(60)) {
             let mut event =
                 KeyValue { key: key.into(), mod_revision: revision, ..KeyValue::default() };
-            let previous = keys.remove(&event.key);
-            if client.percent(75) {
-                (event.create_revision, event.version) =
-                    previous.map_or((revision, 1), |it| (it.create_revision, it.version + 1));
-                (event.value, event.lease) =
-                    (client.nonce().to_string().into(), client.pick(&[0, lease]));
-                keys.insert(event.key.clone(), event.clone());
+            let mut previous = keys.remove(&event.key);
+            let tombstone = event.clone();
+            if may_replace_all && client.percent(20) && previous.take().is_some() {
+                events.push(tombstone.clone());
+            } else if client.percent(25) {
+                events.push(tombstone);
+                continue;
             }
-            events.push(event);
+            (event.create_revision, event.version) =
+                previous.map_or((revision, 1), |it| (it.create_revision, it.version + 1));
+            (event.value, event.lease) =
+                (client.nonce().to_string().into(), client.pick(&[0, lease]));
+            events.push(event.clone());
+            if may_replace_all && client.percent(15) {
+                events.push(tombstone);
+            } else {
+                keys.insert(event.key.clone(), event);
+            }
         }
     }
     (events, keys)
@@ -108,15 +159,11 @@ async fn send(
     Ok(())
 }
 
-async fn get(client: &Client, member: NodeId) -> Result<ImportState, Status> {
-    Ok(client
-        .call(member, Intent::Administer, ImportRequest::default())
-        .await?
-        .state
-        .unwrap_or_default())
+async fn get(client: &Client, member: NodeId) -> Result<ImportResponse, Status> {
+    client.call(member, Intent::Administer, ImportRequest::default()).await
 }
 
-/// Writes, and raises an alarm now and then. The model checks that restrictions hold.
+/// Reads, writes and takes backups, and raises an alarm now and then. The model checks that restrictions hold.
 pub(crate) async fn interfere(client: Client) {
     while client.is_active() {
         client.change_identity(80).await;
@@ -127,6 +174,14 @@ pub(crate) async fn interfere(client: Client) {
         let put = kv::put(&client, member, "a/0".into(), 0).await;
         if put.is_err_and(|status| status.message().contains("import is in progress")) {
             client.count(Covered::RestrictedWrite);
+        }
+        let read = if client.percent(25) {
+            operator::download(&client, member).await.map(drop)
+        } else {
+            kv::range(&client, member, false).await
+        };
+        if read.is_err_and(|status| status.message().contains("import is in progress")) {
+            client.count(Covered::RestrictedRead);
         }
         drop(set_alarm(&client, member, false).await);
         client.pause(2_000).await;
@@ -148,6 +203,6 @@ pub(super) async fn lift_restrictions(client: &Client, member: NodeId) -> Result
     set_alarm(client, member, false).await?;
     let mut finish = ImportRequest::default();
     finish.set_action(ImportAction::Finish);
-    finish.version = get(client, member).await?.version;
+    finish.version = get(client, member).await?.state.unwrap_or_default().version;
     client.call(member, Intent::Restrict(Restriction::Import, false), finish).await.map(drop)
 }

@@ -1,7 +1,8 @@
 //! Writes to a Kontiki cluster through its `Import` method, which preserves revisions.
 //!
 //! Each request names the version of the import state that it follows, so a delayed or repeated
-//! request has no effect. The destination rejects other writes until the import ends.
+//! request has no effect. The destination rejects other writes and linearizable reads until the
+//! import ends.
 
 use std::{cell::Cell, rc::Rc};
 
@@ -12,7 +13,13 @@ use kontiki_server::proto::{
 };
 use tonic::{Code, Status};
 
-use super::{Copy, Stop, leases::Leases, pages::Pages, side::Side, spool::Spool};
+use super::{
+    Copy, Stop,
+    leases::Leases,
+    pages::Pages,
+    side::{Side, is_compacted},
+    spool::Spool,
+};
 use crate::failure::Failure;
 
 /// Well below the default request size limit.
@@ -66,6 +73,7 @@ impl Importer {
         let mut begin = request(ImportAction::Begin);
         (begin.source, begin.reset) = (self.source, reset);
         let ImportResponse { header, state, .. } = self.step(begin).await?;
+        self.to.set_importing(true);
         Ok(header
             .zip(state)
             .filter(|(_, state)| state.is_contiguous)
@@ -87,7 +95,24 @@ impl Importer {
         }
         let leases = || events.iter().map(|event| event.lease);
         self.leases.ensure(leases()).await?;
-        let (mut rest, mut bytes_max) = (&events[..], BATCH_BYTES);
+        self.leases.compare_ttls(leases().collect()).await?;
+        // A lease that the source has granted again can be replaced only while it has no keys: after
+        // the deletion of its old keys, and before its first new key.
+        let mut written = 0;
+        for (at, event) in events.iter().enumerate() {
+            if self.leases.has_outdated_ttl(event.lease) {
+                let flags = follows_deletion.get(written..).unwrap_or_default();
+                self.append(&events[written..at], flags).await?;
+                written = at;
+                self.leases.replace_if(event.lease, <[Bytes]>::is_empty).await?;
+            }
+        }
+        self.append(&events[written..], follows_deletion.get(written..).unwrap_or_default()).await
+    }
+
+    /// Sends events in requests that the destination's limits allow.
+    async fn append(&self, events: &[KeyValue], follows_deletion: &[bool]) -> Result<(), Failure> {
+        let (mut rest, mut bytes_max) = (events, BATCH_BYTES);
         while !rest.is_empty() {
             let mut bytes = 0;
             let count = rest.iter().take_while(|event| {
@@ -103,7 +128,7 @@ impl Importer {
                 Ok(_) => rest = after,
                 // A lease without keys can expire while this process is suspended.
                 Err(status) if status.code() == Code::NotFound => {
-                    self.leases.restore(leases().collect()).await?;
+                    self.leases.restore(rest.iter().map(|event| event.lease).collect()).await?;
                 }
                 Err(status) if super::writer::is_too_large(&status) && 1 < batch.len() => {
                     bytes_max /= 2;
@@ -149,9 +174,32 @@ impl Importer {
         self.run(write).await
     }
 
-    /// Lets the destination accept writes and watches again.
+    /// Hashes the destination's events of the revisions `first..=last`. Returns the first revision
+    /// that is not compacted and the hash, or `None` if the server does not support this.
+    pub(super) async fn hash_history(
+        &self,
+        first: i64,
+        last: i64,
+    ) -> Result<Option<(i64, Bytes)>, Failure> {
+        let mut hash = request(ImportAction::HashHistory);
+        (hash.start_revision, hash.revision) = (first, last);
+        loop {
+            match send(&self.to, &hash).await {
+                // A compaction overtook the scan. The next one starts after it.
+                Err(status) if is_compacted(&status) => {}
+                Err(status) => return Err(self.to.failure(&status)),
+                Ok(ImportResponse { start_revision, history_hash, .. }) => {
+                    return Ok((!history_hash.is_empty()).then_some((start_revision, history_hash)));
+                }
+            }
+        }
+    }
+
+    /// Lets the destination serve clients again.
     pub(in crate::client) async fn finish(&self) -> Result<(), Failure> {
-        self.run(request(ImportAction::Finish)).await
+        self.run(request(ImportAction::Finish)).await?;
+        self.to.set_importing(false);
+        Ok(())
     }
 
     async fn run(&self, request: ImportRequest) -> Result<(), Failure> {

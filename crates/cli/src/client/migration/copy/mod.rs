@@ -6,16 +6,18 @@
 //! pass only verifies that both clusters are equal.
 //!
 //! An import into an empty Kontiki cluster replaces the writing pass with an [`exact`] copy, which
-//! keeps the source's revisions.
+//! keeps the source's revisions. Its [`history`] is verified too.
 
 mod batch;
 pub(in crate::client) mod exact;
 mod heartbeat;
+mod history;
 mod leases;
 mod ordered;
 mod pages;
 mod pass;
 mod progress;
+mod protection;
 mod side;
 mod spool;
 mod users;
@@ -36,6 +38,7 @@ pub(in crate::client) use heartbeat::{Heartbeat, is_alive};
 pub(in crate::client) use leases::Leases;
 pub(in crate::client) use pass::{Compared, Task};
 pub(in crate::client) use progress::Progress;
+pub(in crate::client) use protection::Protection;
 pub(in crate::client) use side::{Side, is_transient};
 pub(in crate::client) use users::{Copied, UserCopier, Users};
 pub(in crate::client) use watch::Follower;
@@ -76,6 +79,9 @@ pub(in crate::client) enum Stop {
 impl Stop {
     const COMPACTED: Self = Self::Behind("The source compacted required history");
     pub(in crate::client) const LOST_KEYS: Self = Self::Behind("The destination lost keys");
+    pub(in crate::client) const CHANGED_TTL: Self =
+        Self::Behind("A lease in use was granted again with another TTL");
+    const OTHER_HISTORY: Self = Self::Behind("The imported history differs from the source's");
 }
 
 impl From<Failure> for Stop {

@@ -46,7 +46,7 @@ impl Pages {
             count_only: true,
             ..pb::RangeRequest::default()
         };
-        let counted = side.ask(async |mut server| server.range(request.clone()).await).await?;
+        let counted = side.ask(async |server| side.read(server, &request).await).await?;
         if revision == 0 {
             request.revision = counted.header.unwrap_or_default().revision;
         }
@@ -109,7 +109,9 @@ async fn read(side: &Side, mut request: pb::RangeRequest, to: &Sender) -> Result
 }
 
 async fn stream(side: &Side, request: &mut pb::RangeRequest, to: &Sender) -> Result<(), Status> {
-    let mut answers = side.server().0.range_stream(request.clone()).await?;
+    let mut server = side.server().0;
+    let read = side.prepare_read(&mut server, request).await?;
+    let mut answers = server.range_stream(read).await?;
     while let Some(answer) = answers.message().await? {
         let pairs = answer.range_response.unwrap_or_default().kvs;
         if !send(request, pairs, to).await {
@@ -121,7 +123,7 @@ async fn stream(side: &Side, request: &mut pb::RangeRequest, to: &Sender) -> Res
 
 /// Sends one page. Returns `false` after the last one.
 async fn page(side: &Side, request: &mut pb::RangeRequest, to: &Sender) -> Result<bool, Status> {
-    let read = side.ask(async |server| server.with_small_responses().range(request.clone()).await);
+    let read = side.ask(async |server| side.read(server.with_small_responses(), request).await);
     let answer = match read.await {
         Err(status) if status.message().contains("larger than") || is_too_large(&status) => {
             if request.limit == 1 {

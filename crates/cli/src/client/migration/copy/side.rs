@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki_server::proto::etcdserverpb as pb;
+use kontiki_server::proto::{etcdserverpb as pb, kontikipb::ImportRequest};
 use tokio::{
     sync::Mutex,
     time::{self, Instant},
@@ -36,6 +36,10 @@ pub(in crate::client) struct Side {
     connecting: Mutex<()>,
     /// Whether the current outage has been reported.
     is_missed: Cell<bool>,
+    /// Replaces `client` after [`log_in`](Self::log_in).
+    logged_in: RefCell<Option<ClientArgs>>,
+    /// Whether the cluster is the destination of an unfinished exact import.
+    is_importing: Cell<bool>,
 }
 
 impl Side {
@@ -62,12 +66,63 @@ impl Side {
             generation: Cell::new(0),
             connecting: Mutex::new(()),
             is_missed: Cell::new(false),
+            logged_in: RefCell::new(None),
+            is_importing: Cell::new(false),
         }))
     }
 
-    /// The name that this side logs in with.
-    pub(super) fn user(&self) -> Option<&str> {
+    /// The user that the operator has given for this side.
+    pub(in crate::client) fn user(&self) -> Option<&str> {
         self.client.user.as_ref()?.split(':').next()
+    }
+
+    /// The password of that user.
+    pub(in crate::client) fn password(&self) -> Option<&str> {
+        let ClientArgs { user, password, asked, .. } = &self.client;
+        let inline = user.as_ref()?.split_once(':').map(|(_, password)| password);
+        inline.or(password.as_deref()).or(asked.get().map(String::as_str))
+    }
+
+    /// Sends all later requests as another user. Changes nothing if the login fails.
+    pub(in crate::client) async fn log_in(&self, user: &str, password: &str) -> Result<(), Status> {
+        let log_in =
+            async |mut server: Connection| server.log_in(user, password).await.map(|()| server);
+        let server = self.ask(log_in).await?;
+        let (endpoints, tls) = (self.client.endpoints.clone(), self.client.tls.clone());
+        let client =
+            self.client.for_cluster(endpoints, Some(user.into()), Some(password.into()), tls);
+        self.logged_in.replace(Some(client));
+        self.current.replace(server);
+        Ok(())
+    }
+
+    /// Records whether the cluster rejects linearizable reads because of an exact import.
+    pub(in crate::client) fn set_importing(&self, is_importing: bool) {
+        self.is_importing.set(is_importing);
+    }
+
+    /// Returns the form of a linearizable read that `server` accepts. During an import, that is a
+    /// serializable read after a request that waits for a read barrier.
+    pub(super) async fn prepare_read(
+        &self,
+        server: &mut Connection,
+        request: &pb::RangeRequest,
+    ) -> Result<pb::RangeRequest, Status> {
+        let serializable = self.is_importing.get();
+        if serializable {
+            server.import(ImportRequest::default()).await?;
+        }
+        Ok(pb::RangeRequest { serializable, ..request.clone() })
+    }
+
+    /// Sends a linearizable read to `server`.
+    pub(super) async fn read(
+        &self,
+        mut server: Connection,
+        request: &pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, Status> {
+        let request = self.prepare_read(&mut server, request).await?;
+        server.range(request).await
     }
 
     /// Returns the current connection and its generation.
@@ -94,7 +149,7 @@ impl Side {
     }
 
     /// Retries an idempotent request until it gets a response.
-    pub(super) async fn ask<T>(
+    pub(in crate::client) async fn ask<T>(
         &self,
         call: impl AsyncFn(Connection) -> Result<T, Status>,
     ) -> Result<T, Status> {
@@ -131,7 +186,10 @@ impl Side {
                 break;
             }
             time::sleep(RETRY_BACKOFF).await;
-            if let Ok(connection) = self.client.connect_at(attempt).await {
+            let logged_in = self.logged_in.borrow().clone();
+            if let Ok(connection) =
+                logged_in.as_ref().unwrap_or(&self.client).connect_at(attempt).await
+            {
                 self.current.replace(connection);
                 self.generation.set(attempt);
                 return Ok(());
@@ -144,7 +202,7 @@ impl Side {
         &self,
         request: pb::RangeRequest,
     ) -> Result<pb::RangeResponse, Failure> {
-        let answer = self.ask(async |mut server| server.range(request.clone()).await).await;
+        let answer = self.ask(async |server| self.read(server, &request).await).await;
         answer.map_err(|status| self.failure(&status))
     }
 

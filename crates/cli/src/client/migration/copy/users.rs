@@ -30,7 +30,7 @@ use super::{
 use crate::failure::{Failure, with_causes};
 
 /// Has all permissions and cannot be modified.
-const ROOT: &str = "root";
+pub(super) const ROOT: &str = "root";
 
 /// Sends one idempotent request to a side.
 macro_rules! call {
@@ -39,6 +39,7 @@ macro_rules! call {
         $side.ask(async |mut server| server.$method(Clone::clone(&request)).await).await
     }};
 }
+pub(super) use call;
 
 /// The users and roles that an import has copied. They are stored at the destination, so that a
 /// resumed import also deletes those that the source has lost in the meantime.
@@ -49,6 +50,9 @@ pub(in crate::client) struct Copied {
     /// The users that were created with `--no-password`.
     #[serde(default)]
     no_password: BTreeSet<String>,
+    /// Whether root was created before the cutover, so that its password must follow the source.
+    #[serde(default)]
+    has_root: bool,
 }
 
 /// What remains for the operator to do.
@@ -81,7 +85,8 @@ impl UserCopier {
     }
 
     /// Returns `None` if the source does not list its users. `save` stores the names before they are
-    /// created. The user root is copied only at the cutover, so that the operator can add it earlier.
+    /// created. The user root is copied only at the cutover, so that the operator can add it earlier,
+    /// unless the destination needs it for its [protection](super::Protection).
     pub(in crate::client) async fn copy(
         &mut self,
         copy: &Copy,
@@ -124,6 +129,10 @@ impl UserCopier {
         }
         copied.users.extend(wanted.users.keys().cloned());
         copied.roles.extend(wanted.roles.keys().cloned());
+        copied.has_root |= copy.importer.is_some()
+            && wanted.is_enabled
+            && self.snapshot.contains_key(ROOT)
+            && !had.users.contains_key(ROOT);
         if copied != self.copied {
             save(&copied).await?;
             self.copied = copied;
@@ -153,8 +162,11 @@ impl UserCopier {
         let mut has_root = had.users.contains_key(ROOT);
         for (name, roles) in &wanted.users {
             let stored = self.snapshot.get(name).cloned();
-            if name == ROOT && !has_root {
-                let Some(root) = stored.as_ref().filter(|_| is_cutover) else { continue };
+            let follows_root = name == ROOT && self.copied.has_root;
+            if name == ROOT && (!has_root || (follows_root && stored.is_some())) {
+                let Some(root) = stored.as_ref().filter(|_| is_cutover || follows_root) else {
+                    continue;
+                };
                 // Only Kontiki lets `user add root` replace it, which existing scripts rely on.
                 let mut adopt = exact::request(ImportAction::AdoptRoot);
                 adopt.root_hash = root.password.clone();
@@ -178,7 +190,9 @@ impl UserCopier {
             }
             // The import must not lock itself, or the operator, out.
             let is_protected = name == ROOT || to.user() == Some(name);
-            if let Some(user) = stored.filter(|_| !is_protected) {
+            if let Some(user) =
+                stored.filter(|_| !is_protected || (follows_root && to.user() != Some(ROOT)))
+            {
                 self.set_password(to, name, user.password).await?;
             }
             let before = had.users.get(name).map_or(&[][..], Vec::as_slice);
@@ -346,7 +360,7 @@ async fn download_users(from: &Side) -> Result<BTreeMap<String, User>, Failure> 
 }
 
 /// A request whose response was lost may have been applied.
-fn unless_done<T>(response: Result<T, Status>) -> Result<(), Status> {
+pub(super) fn unless_done<T>(response: Result<T, Status>) -> Result<(), Status> {
     let is_done = |status: &Status| {
         ["already exists", "is not granted to the", "name not found"]
             .iter()

@@ -18,13 +18,14 @@ use super::{
     Copy, Stop,
     batch::Batch,
     exact::{self, Importer},
+    history::Recorder,
     side::is_transient,
     writer::Change,
 };
 use crate::client::commands::kv::prefix_end;
 
-/// Interval for polling the source's leases.
-const LEASES_PAUSE: Duration = Duration::from_secs(5);
+/// Interval for polling the source's leases and verifying the history.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Interval between progress requests.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
@@ -53,6 +54,12 @@ pub(in crate::client) struct Follower<'a> {
     /// When the source became unreachable.
     missed: Option<Instant>,
     looked: Instant,
+    /// The first revision whose history is not verified yet.
+    unverified: i64,
+    /// The source's compact revision, if it has canceled the watch.
+    compact_revision: i64,
+    /// Receives the events instead of the destination.
+    recorder: Option<Recorder>,
 }
 
 struct Open {
@@ -75,7 +82,31 @@ impl<'a> Follower<'a> {
             changes: 0,
             missed: None,
             looked: Instant::now(),
+            unverified: 0,
+            compact_revision: 0,
+            recorder: None,
         }
+    }
+
+    /// Creates a follower that writes nothing.
+    pub(super) fn recording(copy: &'a Copy, recorder: Recorder) -> Self {
+        let follower = Self::new(copy, recorder.first, 1);
+        Self { recorder: Some(recorder), ..follower }
+    }
+
+    pub(super) fn into_recorder(self) -> Option<Recorder> {
+        self.recorder
+    }
+
+    pub(super) fn compact_revision(&self) -> i64 {
+        self.compact_revision
+    }
+
+    /// Verifies the complete revisions that an exact import has written since the last call. The
+    /// first call includes those of an interrupted import.
+    pub(in crate::client) async fn verify_history(&mut self) -> Result<(), Stop> {
+        let Some(importer) = &self.copy.importer else { return Ok(()) };
+        self.copy.verify_history(importer, &mut self.unverified, self.next - 1).await
     }
 
     pub(in crate::client) fn last(&self) -> i64 {
@@ -96,7 +127,7 @@ impl<'a> Follower<'a> {
             if let Some(answer) = answer {
                 self.repeat(answer).await?;
             }
-            self.poll_leases().await?;
+            self.poll().await?;
             let (changes, last) = (self.changes, self.last);
             self.copy
                 .progress
@@ -144,6 +175,7 @@ impl<'a> Follower<'a> {
             Err(_) => return Ok(None),
             Ok(Ok(Some(answer))) if answer.canceled => {
                 if 0 < answer.compact_revision {
+                    self.compact_revision = answer.compact_revision;
                     return Err(Stop::COMPACTED);
                 }
                 refusal(&answer.cancel_reason)
@@ -174,6 +206,10 @@ impl<'a> Follower<'a> {
     async fn ensure_open(&mut self) -> Result<(), Stop> {
         while self.open.is_none() {
             self.deleted.clear();
+            if let Some(recorder) = &mut self.recorder {
+                recorder.restart();
+                (self.next, self.is_partial) = (recorder.first, false);
+            }
             let prefix = &self.copy.scope.from;
             let first = if prefix.is_empty() { vec![0] } else { prefix.clone() };
             let create = pb::WatchCreateRequest {
@@ -202,6 +238,14 @@ impl<'a> Follower<'a> {
     }
 
     async fn repeat(&mut self, answer: pb::WatchResponse) -> Result<(), Stop> {
+        if let Some(recorder) = &mut self.recorder {
+            recorder.add(&answer);
+            if let Some(event) = answer.events.last().and_then(|event| event.kv.as_ref()) {
+                self.is_partial = answer.fragment;
+                self.next = event.mod_revision + i64::from(!answer.fragment);
+            }
+            return Ok(());
+        }
         if let Some(importer) = &self.copy.importer {
             return self.repeat_exactly(importer, answer).await;
         }
@@ -269,11 +313,12 @@ impl<'a> Follower<'a> {
         Ok(importer.write(events, &follows_deletion).await?)
     }
 
-    async fn poll_leases(&mut self) -> Result<(), Stop> {
+    async fn poll(&mut self) -> Result<(), Stop> {
         let Some(leases) = &self.copy.writer.leases else { return Ok(()) };
-        if LEASES_PAUSE <= self.looked.elapsed() {
-            self.looked = Instant::now();
+        if POLL_INTERVAL <= self.looked.elapsed() {
             leases.follow(self.copy.scope.from.is_empty()).await?;
+            self.verify_history().await?;
+            self.looked = Instant::now();
         }
         if self.copy.has_lost_keys() { Err(Stop::LOST_KEYS) } else { Ok(()) }
     }

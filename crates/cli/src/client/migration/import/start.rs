@@ -15,8 +15,8 @@ use crate::{
         ClientArgs,
         commands::kv::prefix_end,
         migration::copy::{
-            Copied, Copy, FENCE, Heartbeat, Leases, Progress, Scope, Side, UserCopier, Writer,
-            below,
+            Copied, Copy, FENCE, Heartbeat, Leases, Progress, Protection, Scope, Side, UserCopier,
+            Writer, below,
             exact::{self, Importer},
             is_alive,
         },
@@ -40,6 +40,8 @@ impl Import {
             Side::connect("the destination", "--", client.clone(), Rc::clone(&progress)).await?;
         let prefix = args.prefix.clone().into_bytes();
         let source = from.header(&below(&prefix, FENCE)).await?.cluster_id;
+        let key = args.source.from_key.as_deref();
+        let protection = Protection::resume(&from, key, Rc::clone(&to)).await?;
         let (support, copied) = inspect(&args, &from, &to, source).await?;
 
         let heartbeat = Heartbeat::begin(&to).await?;
@@ -47,7 +49,8 @@ impl Import {
         let writer = Rc::new(Writer::new(Rc::clone(&to), Some(Rc::clone(&leases))));
         let scope = Scope { from: prefix.clone(), to: prefix };
         let copy = Copy { from, to, scope, writer, is_additive: false, importer: None, progress };
-        let mut import = Self { args, copy, leases, heartbeat, source, resume_from: None };
+        let mut import =
+            Self { args, copy, leases, heartbeat, protection, source, resume_from: None };
         if let Err(failure) = import.claim(support, &copied).await {
             import.heartbeat.end().await;
             return Err(failure);
@@ -110,7 +113,6 @@ async fn inspect(
 ) -> Result<(Support, Copied), Failure> {
     let prefix = args.prefix.as_bytes();
     let fence = below(prefix, FENCE);
-    let found = read(to, prefix, &fence).await?;
     let support = if prefix.is_empty() {
         query(to).await?
     } else {
@@ -118,6 +120,8 @@ async fn inspect(
     };
     let exact = support.as_ref().ok().and_then(|it| Some((it.state?, &it.notes[..])));
     let exact = exact.filter(|(state, _)| state.importer != 0);
+    to.set_importing(exact.is_some());
+    let found = read(to, prefix, &fence).await?;
     // The lease of an unfinished import, and its notes if it has the same source.
     let (lease, notes) = match (exact, found.fence.as_deref()) {
         (Some((state, notes)), _) => {
@@ -174,6 +178,7 @@ pub(super) async fn abort(
     loop {
         let state = query(&to).await?.map_err(Failure::new)?.state.unwrap_or_default();
         if state.importer == 0 {
+            Protection::delete_user(&to).await.map_err(|status| to.failure(&status))?;
             return Ok(outcome);
         }
         outcome =

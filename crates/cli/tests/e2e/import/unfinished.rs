@@ -1,0 +1,158 @@
+//! The destination of an exact import, before the import has verified it.
+
+use std::{
+    io::{Read as _, Write as _},
+    net::TcpStream,
+};
+
+use kontiki_server::proto::{
+    kontikipb::{ImportAction, ImportRequest, ImportResponse},
+    mvccpb::KeyValue,
+};
+use tonic::{Request, client::Grpc, transport::Endpoint};
+use tonic_prost::ProstCodec;
+
+use super::{Running, Server, history};
+use crate::servers::{directory, run, shared, until};
+
+fn probe(server: &Server, path: &str) -> String {
+    let (mut stream, mut response) =
+        (TcpStream::connect(server.endpoint()).unwrap(), String::new());
+    write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
+    stream.read_to_string(&mut response).unwrap();
+    response
+}
+
+#[test]
+fn an_unfinished_import_serves_no_current_data() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let from = Server::start(dir.path().join("from"), &[]).await;
+        let mut to = Server::start(dir.path().join("to"), &[]).await;
+        from.says("put a 1");
+        Running::import(&from, &to, &[]).until_following().await;
+        let save = format!("snapshot save {}", dir.path().join("backup.db").display());
+        // The second round follows a restart.
+        for _ in 0..2 {
+            for line in ["get a", "get a --stream", "endpoint health", &save] {
+                let output = to.says(line);
+                assert!(output.contains("an import is in progress"), "{line}: {output}");
+            }
+            let ready = probe(&to, "/readyz");
+            assert!(ready.contains(" 503 ") && ready.contains("an import is"), "{ready}");
+            assert!(probe(&to, "/livez").contains(" 200 "));
+            to.child.kill().unwrap();
+            to.child.wait().unwrap();
+            to.child = super::serve(&to.dir, to.ports, to.flags);
+            until("a local read", async || {
+                (to.says("get a --consistency=s") == "a\n1\n").then_some(())
+            })
+            .await;
+        }
+        let output = to.says(&format!("import --once --from {}", from.endpoint()));
+        assert!(output.contains("The clusters match: 1 keys"), "{output}");
+        assert_eq!(to.says("get a"), "a\n1\n");
+        assert!(probe(&to, "/readyz").contains(" 200 "));
+    });
+}
+
+#[test]
+fn an_unfinished_import_requires_authentication_if_its_source_does() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let from = Server::start(dir.path().join("from"), &[]).await;
+        let to = Server::start(dir.path().join("to"), &[]).await;
+        for line in
+            ["put secret 1", "user add root:old", "user add ops:o", "user grant-role ops root"]
+        {
+            from.says(line);
+        }
+        from.says("auth enable");
+        let flags = ["--from-user=ops:o", "--keep-auth"];
+        Running::import(&from, &to, &flags).until_following().await;
+        for line in ["get secret --consistency=s", "import --abort"] {
+            let output = to.says(line);
+            assert!(output.contains("pass --user"), "{line}: {output}");
+        }
+        assert_eq!(to.says("get secret --consistency=s --user root:old"), "secret\n1\n");
+
+        // The same command resumes the import.
+        let options = etcd_client::ConnectOptions::new().with_user("ops", "o");
+        let mut client =
+            etcd_client::Client::connect([from.endpoint()], Some(options)).await.unwrap();
+        client.user_change_password("root", "new").await.unwrap();
+        let import = Running::import(&from, &to, &flags);
+        import.until_following().await;
+        let output = import.change_over().await;
+        assert!(!output.contains("auth enable"), "{output}");
+        assert!(to.says("get secret").contains("pass --user"));
+        assert_eq!(to.says("user list --user root:new"), "ops\nroot\n");
+    });
+}
+
+async fn send(server: &Server, request: ImportRequest) -> ImportResponse {
+    let endpoint = Endpoint::from_shared(format!("http://{}", server.endpoint())).unwrap();
+    let mut grpc = Grpc::new(endpoint.connect().await.unwrap());
+    grpc.ready().await.unwrap();
+    let path = "/kontikipb.Maintenance/Import".parse().unwrap();
+    grpc.unary(Request::new(request), path, ProstCodec::default()).await.unwrap().into_inner()
+}
+
+/// The final keys are equal, because a later put hides the wrong event.
+#[test]
+fn a_history_that_differs_from_the_source_is_not_accepted() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let from = Server::start(dir.path().join("from"), &[]).await;
+        let to = Server::start(dir.path().join("to"), &[]).await;
+        let mut client = from.client().await;
+        let mut put =
+            async |value| client.put("k", value, None).await.unwrap().header().unwrap().revision();
+        let created = put("1").await;
+        Running::import(&from, &to, &[]).until_following().await;
+        let (wrong, last) = (put("2").await, put("3").await);
+
+        let state = send(&to, ImportRequest::default()).await.state.unwrap();
+        let mut write = ImportRequest::default();
+        write.set_action(ImportAction::Write);
+        (write.version, write.importer) = (state.version, state.importer);
+        let event = |mod_revision, version, value: &'static str| KeyValue {
+            key: "k".into(),
+            value: value.into(),
+            create_revision: created,
+            mod_revision,
+            version,
+            lease: 0,
+        };
+        write.events = vec![event(wrong, 2, "wrong"), event(last, 3, "3")];
+        send(&to, write).await;
+
+        let output = to.says(&format!("import --once --from {}", from.endpoint()));
+        assert!(output.contains("The imported history differs"), "{output}");
+        assert!(output.contains("The clusters match"), "{output}");
+        assert!(to.says(&format!("get k --rev={wrong}")).contains("compacted"));
+        assert_eq!(history(&to, last, last).await, history(&from, last, last).await);
+    });
+}
+
+#[test]
+fn users_from_feature_level_3_do_not_count_as_keys() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let from = Server::start(dir.path().join("from"), &[]).await;
+        let mut to = Server::start(dir.path().join("to"), &["--feature-level-max=3"]).await;
+        assert_eq!(to.says("user add local:l"), "User local created\n");
+        to.flags = &[];
+        to.restart().await;
+        from.says("put a 1");
+        let output =
+            to.says(&format!("import --once --require-revisions --from {}", from.endpoint()));
+        assert!(output.contains("All revisions were preserved"), "{output}");
+        to.restart().await;
+        assert_eq!(to.says("user list"), "local\n");
+    });
+}
