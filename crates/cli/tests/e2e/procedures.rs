@@ -17,6 +17,7 @@ const DEPLOYMENT: &str = "operations/deployment.md";
 const AUTHENTICATION: &str = "operations/authentication.md";
 const BACKUP: &str = "operations/backup-and-restore.md";
 const MEMBERSHIP: &str = "operations/membership.md";
+const MIGRATION: &str = "migrating-from-etcd.md";
 const TLS: &str = "operations/tls.md";
 const UPGRADES: &str = "operations/upgrades.md";
 const RECOVERY: &str = "troubleshooting/disaster-recovery.md";
@@ -254,4 +255,33 @@ fn the_documented_procedures_work_in_sequence() {
         let is_executed = operator.executed.contains(&(block.page, block.commands.clone()));
         assert!(is_executed || block.commands.starts_with("cargo "), "not tested: {block:#?}");
     }
+}
+
+/// `E2E_ETCD_DIR` names a directory with a real `etcd`, `etcdctl` and `etcdutl`. By default, this
+/// binary runs under those names.
+#[test]
+fn the_documented_rollback_to_etcd_is_exact() {
+    let _alone = alone();
+    let mut operator =
+        Operator { hosts: Hosts::new(), members: MEMBERS.into(), executed: BTreeSet::new() };
+    operator.follow(DEPLOYMENT, "Deploy a cluster", 1..=9);
+    MEMBERS.into_iter().for_each(|host| operator.hosts.install_etcd(host));
+    let granted = operator.client(1, "lease grant 600");
+    let lease = granted.split(' ').nth(1).unwrap();
+    for command in [&format!("put lock holder --lease {lease}"), "put job x", "del job"] {
+        operator.client(1, command);
+    }
+    let state = |operator: &mut Operator| {
+        let keys = operator.client(2, "get '' --prefix -w fields");
+        let is_identity = |line: &str| ["ID\"", "RaftTerm"].iter().any(|it| line.contains(it));
+        let keys: Vec<&str> = keys.lines().filter(|line| !is_identity(line)).collect();
+        (keys.join("\n"), operator.client(2, "lease list"), operator.client(2, "user list"))
+    };
+    let before = state(&mut operator);
+
+    let output = operator.follow(MIGRATION, "Roll back to etcd", ALL_STEPS);
+    assert!(output.contains("\"Count\" : 2"), "{output}");
+    assert_eq!(state(&mut operator), before);
+    operator.client(3, &format!("lease revoke {lease}"));
+    assert_eq!(operator.client(1, "get lock"), "", "the key has lost its lease");
 }

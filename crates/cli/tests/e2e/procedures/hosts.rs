@@ -36,7 +36,7 @@ const TIMEOUT: Duration = Duration::from_secs(150);
 /// The user and group `nobody`, which stand in for `kontiki` when the test runs as root.
 const NOBODY: u32 = 65534;
 
-/// The only programs on `PATH`, besides `kontiki`.
+/// The only programs on `PATH`, besides `kontiki` and etcd's.
 const PROGRAMS: &str =
     "bash cat chown cp curl date grep install ls mktemp mv openssl rm rmdir setpriv";
 
@@ -48,9 +48,10 @@ request() { local status; echo "$*" >&3; read -r status <&3; return "$status"; }
 systemctl() { request systemctl "$@"; }
 apt-get() { request apt-get "$@"; }
 kontiki() { command kontiki "$@" <<<"$TYPED_PASSWORDS"; }
+etcdctl() { command etcdctl "${@/#root/root:${TYPED_PASSWORDS%%$'\n'*}}"; }
 curl() { echo "curl $*" >&2; command curl "$@"; }
 install() { command install "${@/#--group=kontiki/--group=${OWNER#*:}}"; }
-chown() { command chown "${@/#kontiki:kontiki/$OWNER}"; }
+chown() { set -- "${@/#etcd:etcd/$OWNER}"; command chown "${@/#kontiki:kontiki/$OWNER}"; }
 # Exported variables persist between the blocks that run on a host.
 if [[ -f "$HOME/session" ]]; then . "$HOME/session"; fi
 trap 'export -p >"$HOME/session"' EXIT
@@ -123,6 +124,16 @@ impl Hosts {
         // makes `exec` fail with ETXTBSY.
         let mut install = Command::new("install");
         assert!(install.arg(binary()).arg(bin.join("kontiki")).status().unwrap().success());
+        for name in ["etcd", "etcdctl", "etcdutl"] {
+            if let Some(real) = env::var_os("E2E_ETCD_DIR") {
+                let mut install = Command::new("install");
+                assert!(
+                    install.arg(Path::new(&real).join(name)).arg(&bin).status().unwrap().success()
+                );
+            } else {
+                symlink("kontiki", bin.join(name)).unwrap();
+            }
+        }
         let hosts = Self { dir, ports: free_ports(4), owner, servers: Default::default() };
         (0..hosts.servers.len()).for_each(|host| create_dir(&hosts.path(host, ""), 0o755));
         hosts
@@ -192,6 +203,7 @@ impl Hosts {
             }
             "systemctl stop kontiki" | "systemctl disable --now kontiki" => self.stop(host),
             "systemctl restart kontiki" => return self.restart(host),
+            "systemctl enable --now --no-block etcd" => self.start_etcd(host),
             "systemctl enable --now kontiki-backup.timer" => {}
             "systemctl start kontiki-backup" => {
                 return self.service(host, "kontiki-backup").status().unwrap().success();
@@ -224,6 +236,32 @@ impl Hosts {
         create_dir(&certificates, 0o750);
         chown(certificates, None, Some(self.owner.1)).unwrap();
         self.create_state_dir(host, "kontiki");
+    }
+
+    /// Configures etcd with the member's addresses and certificates, and leaves old data behind.
+    pub(super) fn install_etcd(&self, host: usize) {
+        let config = fs::read_to_string(self.path(host, "/etc/default/kontiki")).unwrap();
+        let config =
+            config.replace("KONTIKI_", "ETCD_").replace("/var/lib/kontiki", "/var/lib/etcd");
+        let client_urls = config.lines().find_map(|it| it.strip_prefix("ETCD_LISTEN_CLIENT_URLS="));
+        let config = format!("{config}ETCD_ADVERTISE_CLIENT_URLS={}\n", client_urls.unwrap());
+        fs::write(self.path(host, "/etc/default/etcd"), config).unwrap();
+        create_dir(&self.create_state_dir(host, "etcd").join("member/snap"), 0o700);
+    }
+
+    fn start_etcd(&mut self, host: usize) {
+        assert_eq!(self.pid(host), None, "Kontiki is still running on n{host}");
+        let config = fs::read_to_string(self.path(host, "/etc/default/etcd")).unwrap();
+        let journal = File::options().append(true).open(self.path(host, "/journal"));
+        let mut command = self.command("etcd");
+        command
+            .envs(config.lines().filter_map(|line| line.split_once('=')))
+            .uid(self.owner.0)
+            .gid(self.owner.1)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(journal.unwrap());
+        self.servers[host] = Some(command.spawn().unwrap());
     }
 
     /// Unlike systemd, this never changes the owner of existing files.

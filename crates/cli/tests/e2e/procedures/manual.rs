@@ -56,7 +56,9 @@ pub(super) fn blocks(page: &'static str) -> Vec<Block> {
 const EXAMPLE_PORTS: [&str; 3] = ["2379", "2380", "2381"];
 
 /// Directories that exist separately for each test host.
-const HOST_PATHS: [&str; 5] = [
+const HOST_PATHS: [&str; 7] = [
+    "/etc/default/etcd",
+    "/var/lib/etcd",
     "/etc/default/kontiki",
     "/etc/kontiki",
     "/var/lib/kontiki",
