@@ -56,6 +56,7 @@ methods! {
     "/etcdserverpb.Cluster/MemberUpdate": pb::MemberUpdateRequest => pb::MemberUpdateResponse,
     "/etcdserverpb.Maintenance/Snapshot": pb::SnapshotRequest => pb::SnapshotResponse,
     "/etcdserverpb.Maintenance/HashKV": pb::HashKvRequest => pb::HashKvResponse,
+    "/etcdserverpb.Maintenance/Defragment": pb::DefragmentRequest => pb::DefragmentResponse,
     "/etcdserverpb.Maintenance/Alarm": pb::AlarmRequest => pb::AlarmResponse,
     "/v3lockpb.Lock/Lock": lock::LockRequest => lock::LockResponse,
     "/v3lockpb.Lock/Unlock": lock::UnlockRequest => lock::UnlockResponse,

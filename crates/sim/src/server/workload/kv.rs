@@ -79,8 +79,15 @@ async fn operate(client: &Client, member: NodeId) -> Result<(), Status> {
         }
         51..54 => auth::send_edit(client, member, auth::random_edit(client)).await,
         54 => operator::download(client, member).await.map(drop),
+        55 => defragment(client, member).await,
         _ => range(client, member, client.percent(50)).await,
     }
+}
+
+/// Has the member rewrite its segments, which must not change its state.
+async fn defragment(client: &Client, member: NodeId) -> Result<(), Status> {
+    let call = client.open(member, Intent::Administer, &pb::DefragmentRequest {}).await?;
+    call.finish::<pb::DefragmentResponse>().await.map(drop)
 }
 
 pub(super) async fn put(
