@@ -1,0 +1,171 @@
+//! The requests to the members of the StatefulSet's cluster.
+
+use std::{fs, path::PathBuf, time::Duration};
+
+use kontiki_server::{
+    proto::{etcdserverpb as pb, kontikipb::MemberReplaceRequest},
+    status::Refusal,
+};
+use tokio::{task::JoinSet, time};
+use tonic::Status;
+
+use super::{names::Names, plan::Member};
+use crate::{
+    client::{Connection, TlsArgs, connect, describe},
+    failure::Failure,
+};
+
+/// The time limit for a connection attempt or a request.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The size of the largest cluster that the chart installs. Any quorum includes one of these pods.
+const ORDINALS: u32 = 5;
+
+const ROOT: &str = "root";
+
+/// The addresses and credentials of the cluster.
+#[derive(Clone, Debug)]
+pub(super) struct Cluster {
+    pub(super) names: Names,
+    pub(super) tls: TlsArgs,
+    pub(super) root_password_file: Option<PathBuf>,
+}
+
+/// A connection to a member that has served a linearizable read.
+#[derive(Debug)]
+pub(super) struct Session {
+    connection: Connection,
+    /// The ID of that member.
+    pub(super) served_by: u64,
+    pub(super) members: Vec<Member>,
+}
+
+impl Cluster {
+    /// Contacts all pods concurrently.
+    pub(super) fn survey(&self) -> JoinSet<Result<Session, Failure>> {
+        let session = |ordinal| {
+            let cluster = self.clone();
+            async move { cluster.session_at(ordinal).await }
+        };
+        (0..ORDINALS).map(session).collect()
+    }
+
+    /// Returns a session with the first member that has a quorum.
+    pub(super) async fn session(&self) -> Result<Session, Failure> {
+        let (mut survey, mut errors) = (self.survey(), Vec::new());
+        while let Some(result) = survey.join_next().await {
+            match result.map_err(Failure::new)? {
+                Ok(session) => return Ok(session),
+                Err(error) => errors.push(error.to_string()),
+            }
+        }
+        errors.sort();
+        errors.dedup();
+        Err(Failure::new(format!("cannot list the members: {}", errors.join("; "))))
+    }
+
+    async fn session_at(&self, ordinal: u32) -> Result<Session, Failure> {
+        let mut connection = self.connect(ordinal).await?;
+        if let Some(password) = self.root_password()? {
+            timed("log in as root", connection.log_in(ROOT, &password)).await?;
+        }
+        let mut session = Session { connection, served_by: 0, members: Vec::new() };
+        session.refresh(&self.names).await?;
+        Ok(session)
+    }
+
+    /// The certificates are loaded into a copy of the options, so that renewals take effect.
+    async fn connect(&self, ordinal: u32) -> Result<Connection, Failure> {
+        connect(&self.names.client_url(ordinal), TIMEOUT, &self.tls.clone()).await
+    }
+
+    fn root_password(&self) -> Result<Option<String>, Failure> {
+        let Some(path) = &self.root_password_file else { return Ok(None) };
+        let failed = |why: &str| {
+            Failure::new(format!("cannot read the root password from {}: {why}", path.display()))
+        };
+        let text = fs::read_to_string(path).map_err(|error| failed(&error.to_string()))?;
+        match text.trim_end_matches(['\r', '\n']) {
+            "" => Err(failed("the file is empty")),
+            password => Ok(Some(password.to_owned())),
+        }
+    }
+
+    /// Enables authentication if a root password is configured. All pods may do so concurrently.
+    pub(super) async fn require_authentication(&self) -> Result<(), Failure> {
+        let Some(password) = self.root_password()? else { return Ok(()) };
+        let mut server = self.connect(self.names.ordinal).await?;
+        let status = server.auth_status(pb::AuthStatusRequest {});
+        if timed("read the authentication status", status).await?.enabled {
+            return Ok(());
+        }
+        let name = || ROOT.to_owned();
+        let add_user = async {
+            let add = pb::AuthUserAddRequest {
+                name: name(),
+                password: password.clone(),
+                ..Default::default()
+            };
+            match server.user_add(add).await {
+                // The existing user may have another password, which would lock the pods out.
+                Err(status) if status.message() == Refusal::UserExists.message() => {
+                    let change = pb::AuthUserChangePasswordRequest {
+                        name: name(),
+                        password,
+                        ..Default::default()
+                    };
+                    server.user_change_password(change).await.map(drop)
+                }
+                added => added.map(drop),
+            }
+        };
+        timed("add the root user", add_user).await?;
+        let grant = pb::AuthUserGrantRoleRequest { user: name(), role: name() };
+        timed("grant the root role", server.user_grant_role(grant)).await?;
+        timed("enable authentication", server.auth_enable(pb::AuthEnableRequest {})).await.map(drop)
+    }
+}
+
+impl Session {
+    pub(super) async fn refresh(&mut self, names: &Names) -> Result<(), Failure> {
+        let list = self.connection.member_list(pb::MemberListRequest { linearizable: true });
+        let list = timed("reach a quorum", list).await?;
+        let member = |member: &pb::Member| Member {
+            id: member.id,
+            ordinal: names.ordinal_of(&member.name, &member.peer_ur_ls),
+            is_learner: member.is_learner,
+        };
+        self.members = list.members.iter().map(member).collect();
+        self.served_by = list.header.map_or(0, |header| header.member_id);
+        Ok(())
+    }
+
+    /// The member joins as a learner, and is promoted once it has caught up.
+    pub(super) async fn add(&mut self, peer_url: String) -> Result<(), Failure> {
+        let add = pb::MemberAddRequest { peer_ur_ls: vec![peer_url], is_learner: false };
+        timed("add the member", self.connection.member_add(add)).await.map(drop)
+    }
+
+    pub(super) async fn replace(&mut self, id: u64, peer_url: String) -> Result<(), Failure> {
+        let replace = self.connection.member_replace(MemberReplaceRequest::new(id, vec![peer_url]));
+        timed(&format!("replace member {id:x}"), replace).await.map(drop)
+    }
+
+    /// The leader rejects a removal that would leave no healthy quorum.
+    pub(super) async fn remove(&mut self, id: u64) -> Result<(), Failure> {
+        let remove = self.connection.member_remove(pb::MemberRemoveRequest { id });
+        timed(&format!("remove member {id:x}"), remove).await.map(drop)
+    }
+}
+
+async fn timed<T>(
+    operation: &str,
+    request: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Failure> {
+    let why = match time::timeout(TIMEOUT, request).await {
+        Ok(Ok(response)) => return Ok(response),
+        Ok(Err(status)) => describe(&status),
+        Err(_) => "request timed out".to_owned(),
+    };
+    Err(Failure::new(format!("cannot {operation}: {why}")))
+}

@@ -1,0 +1,183 @@
+//! The requests to the Kubernetes API server: the StatefulSet's size and the bootstrap record.
+
+use std::{collections::BTreeMap, env, error::Error, fs, path::Path, time::Duration};
+
+use bytes::Bytes;
+use http::{Method, Request, StatusCode, header};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use kontiki_server::tls::{Tls, TlsOptions};
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::{Value, json};
+use tokio::{net::TcpStream, time};
+
+use super::plan::Record;
+use crate::failure::{Failure, with_causes};
+
+const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
+
+/// The keys of the bootstrap record's ConfigMap.
+const FOUNDERS: &str = "founders";
+const VOLUME_PREFIX: &str = "volume-";
+
+/// The objects of one StatefulSet.
+#[derive(Debug)]
+pub(super) struct Api {
+    stateful_set: String,
+    record: String,
+}
+
+/// A request failed.
+#[derive(Debug)]
+pub(super) struct ApiError {
+    /// The object or the pod's permissions no longer exist, as after `helm uninstall`.
+    pub(super) is_gone: bool,
+    message: String,
+}
+
+impl From<ApiError> for Failure {
+    fn from(error: ApiError) -> Self {
+        Self::new(error.message)
+    }
+}
+
+/// The version of the record that a change is based on.
+#[derive(Debug)]
+pub(super) struct Version(String);
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Metadata {
+    resource_version: String,
+    deletion_timestamp: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct StatefulSet {
+    metadata: Metadata,
+    spec: Spec,
+}
+
+#[derive(Deserialize)]
+struct Spec {
+    replicas: u32,
+}
+
+#[derive(Deserialize)]
+struct ConfigMap {
+    metadata: Metadata,
+    #[serde(default)]
+    data: BTreeMap<String, String>,
+}
+
+impl Api {
+    pub(super) fn new(namespace: &str, set: &str) -> Self {
+        Self {
+            stateful_set: format!("/apis/apps/v1/namespaces/{namespace}/statefulsets/{set}"),
+            record: format!("/api/v1/namespaces/{namespace}/configmaps/{set}-bootstrap"),
+        }
+    }
+
+    /// The desired number of pods, which is 0 while the StatefulSet is being deleted.
+    pub(super) async fn replicas(&self) -> Result<u32, ApiError> {
+        let set: StatefulSet = request(&self.stateful_set, None).await?;
+        Ok(if set.metadata.deletion_timestamp.is_some() { 0 } else { set.spec.replicas })
+    }
+
+    pub(super) async fn record(&self) -> Result<(Record, Version), ApiError> {
+        let map: ConfigMap = request(&self.record, None).await?;
+        Ok((parse_record(&map.data), Version(map.metadata.resource_version)))
+    }
+
+    pub(super) async fn register(
+        &self,
+        read: &Version,
+        ordinal: u32,
+        volume: &str,
+    ) -> Result<(), ApiError> {
+        self.set(read, &format!("{VOLUME_PREFIX}{ordinal}"), volume).await
+    }
+
+    pub(super) async fn seal(&self, read: &Version, founders: u32) -> Result<(), ApiError> {
+        self.set(read, FOUNDERS, &founders.to_string()).await
+    }
+
+    /// Fails if the record has changed since it was read.
+    async fn set(&self, read: &Version, key: &str, value: &str) -> Result<(), ApiError> {
+        let patch = json!({"metadata": {"resourceVersion": read.0}, "data": {key: value}});
+        request::<ConfigMap>(&self.record, Some(patch)).await.map(drop)
+    }
+}
+
+/// A malformed number of founders counts as 0, so that no pod bootstraps.
+fn parse_record(data: &BTreeMap<String, String>) -> Record {
+    let volumes = data
+        .iter()
+        .filter_map(|(key, id)| Some((key.strip_prefix(VOLUME_PREFIX)?.parse().ok()?, id.clone())));
+    let founders = data.get(FOUNDERS).map(|count| count.parse().unwrap_or(0));
+    Record { volumes: volumes.collect(), founders }
+}
+
+/// Gets an object, or applies a JSON merge patch to it.
+async fn request<T: DeserializeOwned>(path: &str, patch: Option<Value>) -> Result<T, ApiError> {
+    let verb = if patch.is_some() { "patch" } else { "get" };
+    let failed = |is_gone, why: &str| ApiError {
+        is_gone,
+        message: format!("cannot {verb} {path} at the Kubernetes API server: {why}"),
+    };
+    let response = time::timeout(TIMEOUT, exchange(path, patch)).await;
+    let response = response.map_err(|_| failed(false, "request timed out"))?;
+    let (status, body) = response.map_err(|error| failed(false, &with_causes(&*error)))?;
+    if !status.is_success() {
+        let gone = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN, StatusCode::NOT_FOUND];
+        return Err(failed(gone.contains(&status), &status.to_string()));
+    }
+    serde_json::from_slice(&body).map_err(|error| failed(false, &error.to_string()))
+}
+
+/// The credentials are read for each request, because the kubelet rotates them.
+async fn exchange(
+    path: &str,
+    patch: Option<Value>,
+) -> Result<(StatusCode, Bytes), Box<dyn Error + Send + Sync>> {
+    let variable = |name| env::var(name).map_err(|_| format!("{name} is not set"));
+    let host = variable("KUBERNETES_SERVICE_HOST")?;
+    let port: u16 = variable("KUBERNETES_SERVICE_PORT")?.parse()?;
+    let token = fs::read_to_string(Path::new(SERVICE_ACCOUNT).join("token"))
+        .map_err(|error| format!("cannot read the service account token: {error}"))?;
+    let mut options = TlsOptions::default();
+    options.trusted_ca_file = Some(Path::new(SERVICE_ACCOUNT).join("ca.crt"));
+    options.protocols = vec!["http/1.1".to_owned()];
+
+    let stream = TcpStream::connect((&*host, port)).await?;
+    let stream = Tls::new(options)?.connect(stream, &[host]).await?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    // The task ends when `sender` and the response are dropped.
+    tokio::spawn(connection);
+    let request = Request::builder()
+        .method(if patch.is_some() { Method::PATCH } else { Method::GET })
+        .uri(path)
+        .header(header::HOST, "kubernetes.default.svc")
+        .header(header::USER_AGENT, "kontiki")
+        .header(header::AUTHORIZATION, format!("Bearer {}", token.trim()))
+        .header(header::CONTENT_TYPE, "application/merge-patch+json")
+        .body(Full::new(Bytes::from(patch.map(|it| it.to_string()).unwrap_or_default())))?;
+    let (head, body) = sender.send_request(request).await?.into_parts();
+    Ok((head.status, Limited::new(body, RESPONSE_BYTES_MAX).collect().await?.to_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_malformed_record_stays_sealed() {
+        let data = [("founders", "three"), ("volume-1", "a"), ("volume-x", "b"), ("other", "c")];
+        let record = parse_record(&data.map(|(key, value)| (key.into(), value.into())).into());
+        assert_eq!(record, Record { volumes: [(1, "a".to_owned())].into(), founders: Some(0) });
+        assert_eq!(parse_record(&BTreeMap::new()), Record::default());
+    }
+}

@@ -1,0 +1,349 @@
+//! `kontiki pod`: the commands that the Helm chart runs in its pods.
+//!
+//! They keep the membership equal to the StatefulSet's pods. [`plan`] makes the decisions, and this
+//! module observes and acts. `docs/operations/helm.md` describes the resulting behavior.
+
+mod cluster;
+mod kubernetes;
+mod names;
+mod plan;
+mod volume;
+
+use std::{
+    collections::BTreeSet,
+    env,
+    io::{self, Write as _},
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    os::unix::process::CommandExt as _,
+    path::PathBuf,
+    process::Command,
+    time::Duration,
+};
+
+use clap::{Args, Subcommand};
+use tokio::{
+    net::TcpListener,
+    signal::unix::{SignalKind, signal},
+    time::{self, Instant},
+};
+
+use crate::{client::TlsArgs, duration, failure::Failure};
+use cluster::{Cluster, Session};
+use kubernetes::Api;
+use names::Names;
+use plan::{Start, Stop};
+use volume::Volume;
+
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long a pod with data tries to find out whether it was removed, before it starts anyway.
+const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a terminating pod waits for a quorum. It exceeds the duration of an election.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The chart sets these through the variables that also configure the server.
+#[derive(Args, Debug)]
+pub(crate) struct PodArgs {
+    #[command(subcommand)]
+    action: Action,
+
+    /// Name of the pod
+    #[arg(long, env = "KONTIKI_NAME")]
+    name: String,
+
+    /// Namespace of the pod
+    #[arg(long, env = "POD_NAMESPACE")]
+    namespace: String,
+
+    /// Data directory, which must be a subdirectory of the volume
+    #[arg(long, value_name = "DIR", env = "KONTIKI_DATA_DIR")]
+    data_dir: PathBuf,
+
+    /// Peer URL of the pod
+    #[arg(long, value_name = "URL", env = "KONTIKI_INITIAL_ADVERTISE_PEER_URLS")]
+    peer_url: String,
+
+    /// Client URL of the pod
+    #[arg(long, value_name = "URL", env = "KONTIKI_ADVERTISE_CLIENT_URLS")]
+    client_url: String,
+
+    /// File with the password of root; enables authentication
+    #[arg(long, value_name = "FILE", env = "ROOT_PASSWORD_FILE")]
+    root_password_file: Option<PathBuf>,
+
+    #[command(flatten)]
+    tls: TlsArgs,
+}
+
+#[derive(Debug, Subcommand)]
+#[command(disable_help_subcommand = true)]
+enum Action {
+    /// Bootstrap or join the cluster if necessary, and run the server
+    Start,
+    /// Enable authentication, and keep removing the members of pods that were scaled away
+    Reconcile {
+        /// Port that accepts connections once clients may be routed to this pod
+        #[arg(long, value_name = "PORT")]
+        ready_port: u16,
+    },
+    /// Wait until the server can stop without harming the quorum
+    PreStop {
+        /// Maximum time to wait
+        #[arg(long, value_name = "TIME", value_parser = duration::parse)]
+        timeout: Duration,
+    },
+}
+
+pub(crate) async fn run(args: PodArgs) -> Result<(), Failure> {
+    let names = Names::new(&args.name, &args.peer_url, &args.client_url)?;
+    let mut pod = Pod {
+        me: names.ordinal,
+        api: Api::new(&args.namespace, &names.set),
+        cluster: Cluster { names, tls: args.tls, root_password_file: args.root_password_file },
+        volume: Volume::new(args.data_dir),
+        logged: String::new(),
+    };
+    // The first process of a container ignores signals that it does not handle.
+    let mut terminate = signal(SignalKind::terminate())?;
+    let action = async {
+        match args.action {
+            Action::Start => pod.start().await,
+            Action::Reconcile { ready_port } => pod.reconcile(ready_port).await,
+            Action::PreStop { timeout } => time::timeout(timeout, pod.pre_stop())
+                .await
+                .map_err(|_| Failure::new(format!("stopping after {timeout:?}: {}", pod.logged))),
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = terminate.recv() => Ok(()),
+        result = Box::pin(action) => result,
+    }
+}
+
+struct Pod {
+    /// The ordinal of this pod.
+    me: u32,
+    api: Api,
+    cluster: Cluster,
+    volume: Volume,
+    /// The last log line.
+    logged: String,
+}
+
+impl Pod {
+    /// Replaces this process with the server. Returns only on failure.
+    async fn start(&mut self) -> Result<(), Failure> {
+        let flags = loop {
+            match self.prepare().await {
+                Ok(Some(flags)) => break flags,
+                Ok(None) => {}
+                Err(failure) => {
+                    self.log(format!("waiting to start: {failure}"));
+                    time::sleep(RETRY_BACKOFF).await;
+                }
+            }
+        };
+        let token = self.volume.token().map(|token| format!("--initial-cluster-token={token}"));
+        let error = Command::new(env::current_exe()?).arg("serve").args(flags).args(token).exec();
+        Err(Failure::new(format!("cannot run the server: {error}")))
+    }
+
+    /// Takes one step. Returns the server's flags once it may start.
+    async fn prepare(&mut self) -> Result<Option<Vec<String>>, Failure> {
+        if self.volume.has_data() {
+            self.prepare_existing().await
+        } else {
+            self.prepare_empty().await
+        }
+    }
+
+    /// A member restarts without the API server, which may be unavailable.
+    async fn prepare_existing(&mut self) -> Result<Option<Vec<String>>, Failure> {
+        let session = time::timeout(REMOVAL_CHECK_TIMEOUT, self.cluster.session()).await;
+        let members = session.ok().and_then(Result::ok).map(|session| session.members);
+        if !plan::is_removed(self.me, members.as_deref()) {
+            return Ok(Some(Vec::new()));
+        }
+        if !plan::is_wanted(self.me, self.api.replicas().await?) {
+            return Err(Failure::new(plan::SURPLUS));
+        }
+        let moved_to = self.volume.quarantine()?;
+        self.log(format!("this member was removed; moved its data to {}", moved_to.display()));
+        Ok(None)
+    }
+
+    async fn prepare_empty(&mut self) -> Result<Option<Vec<String>>, Failure> {
+        let session = self.cluster.session().await;
+        let replicas = self.api.replicas().await?;
+        let (record, version) = self.api.record().await?;
+        let members = session.as_ref().ok().map(|session| &*session.members);
+        let peer_url = self.cluster.names.peer_url(self.me);
+        let volume = self.volume.id();
+        let joined = match plan::start_empty(self.me, replicas, volume.as_deref(), &record, members)
+        {
+            Start::Register => {
+                self.api.register(&version, self.me, &self.volume.create_id()?).await?;
+                return Ok(None);
+            }
+            Start::Seal(founders) => {
+                self.api.seal(&version, founders).await?;
+                return Ok(None);
+            }
+            Start::Bootstrap(founders) => {
+                self.volume.set_token(&record.token())?;
+                self.log(format!("bootstrapping a cluster of {founders} members"));
+                return Ok(Some(self.flags("new", founders)));
+            }
+            Start::RemoveLearner(id) => {
+                session?.remove(id).await?;
+                self.log(format!("removed learner {id:x} of an earlier attempt to join"));
+                return Ok(None);
+            }
+            Start::Wait(why) => {
+                let cause = session.err().map(|cause| format!(" ({cause})")).unwrap_or_default();
+                return Err(Failure::new(format!("{why}{cause}")));
+            }
+            Start::Add => {
+                session?.add(peer_url).await?;
+                "joining as a new member".to_owned()
+            }
+            Start::Replace(id) => {
+                session?.replace(id, peer_url).await?;
+                format!("replacing member {id:x}, whose volume was lost")
+            }
+        };
+        self.log(joined);
+        Ok(Some(self.flags("existing", replicas)))
+    }
+
+    fn flags(&self, state: &str, count: u32) -> Vec<String> {
+        let members = self.cluster.names.initial_cluster(count);
+        vec![format!("--initial-cluster-state={state}"), format!("--initial-cluster={members}")]
+    }
+
+    async fn reconcile(&mut self, ready_port: u16) -> Result<(), Failure> {
+        let (mut session, mut is_ready) = (None, false);
+        loop {
+            let sealed = self.seal_record().await;
+            let result = if is_ready {
+                self.reconcile_members(&mut session).await
+            } else {
+                let required = self.cluster.require_authentication().await;
+                if required.is_ok() {
+                    report_ready(ready_port).await?;
+                    is_ready = true;
+                }
+                required
+            };
+            match result.and(sealed) {
+                Ok(()) => self.log("up to date".to_owned()),
+                Err(failure) => self.log(format!("{failure}; retrying")),
+            }
+            time::sleep(if is_ready { RECONCILE_INTERVAL } else { RETRY_BACKOFF }).await;
+        }
+    }
+
+    /// A reinstallation over retained volumes starts with an empty record.
+    async fn seal_record(&self) -> Result<(), Failure> {
+        if self.volume.has_data() {
+            let (record, version) = self.api.record().await?;
+            if record.founders.is_none() {
+                self.api.seal(&version, 0).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Covers the pods that could not run `pre-stop`. The session is reused, because each login
+    /// computes a password hash.
+    async fn reconcile_members(&mut self, cached: &mut Option<Session>) -> Result<(), Failure> {
+        if let Some(session) = cached
+            && session.refresh(&self.cluster.names).await.is_err()
+        {
+            *cached = None;
+        }
+        let session = match cached {
+            Some(session) => session,
+            None => cached.insert(self.cluster.session().await?),
+        };
+        self.remove_surplus(session).await
+    }
+
+    /// Reads the size after the members, so that a member of a later scale-up is not removed.
+    async fn remove_surplus(&mut self, session: &mut Session) -> Result<(), Failure> {
+        let mut result = Ok(());
+        // The leader may reject one removal until an unreachable member is removed, so try all.
+        for id in plan::surplus(self.api.replicas().await?, &session.members) {
+            match session.remove(id).await {
+                Ok(()) => self.log(format!("removed member {id:x} after a scale-down")),
+                Err(failure) => result = Err(failure),
+            }
+        }
+        result
+    }
+
+    async fn pre_stop(&mut self) {
+        let mut quorum_seen = Instant::now();
+        while self.volume.has_data() {
+            let replicas = match self.api.replicas().await {
+                Ok(replicas) => Some(replicas),
+                Err(error) => error.is_gone.then_some(0),
+            };
+            if replicas.is_some_and(plan::is_shutdown) {
+                return;
+            }
+            let survey = self.cluster.survey().join_all().await;
+            let sessions: Vec<Session> = survey.into_iter().flatten().collect();
+            let healthy: BTreeSet<u64> = sessions.iter().map(|it| it.served_by).collect();
+            let mut session = sessions.into_iter().next();
+            if session.is_some() {
+                quorum_seen = Instant::now();
+            }
+            match plan::stop(self.me, replicas, session.as_ref().map(|it| &*it.members), &healthy) {
+                Stop::Now => return,
+                Stop::NoQuorum if QUORUM_TIMEOUT < quorum_seen.elapsed() => return,
+                Stop::NoQuorum => self.log("no quorum is reachable".to_owned()),
+                Stop::AfterRecovery => self.log("the quorum depends on this member".to_owned()),
+                Stop::AfterRemoval => {
+                    self.log("this member has not been removed yet".to_owned());
+                    if let Some(session) = &mut session
+                        && let Err(failure) = self.remove_surplus(session).await
+                    {
+                        self.log(failure.to_string());
+                    }
+                }
+            }
+            time::sleep(RETRY_BACKOFF).await;
+        }
+    }
+
+    /// Logs a line, unless it repeats the previous one.
+    fn log(&mut self, line: String) {
+        if line != self.logged {
+            // A failed write is ignored, because there is nowhere left to report it.
+            drop(writeln!(io::stderr(), "{line}"));
+            self.logged = line;
+        }
+    }
+}
+
+/// Accepts the connections of the readiness probe from now on.
+async fn report_ready(port: u16) -> Result<(), Failure> {
+    // The IPv6 wildcard also accepts IPv4 connections, but the node may have IPv6 disabled.
+    let any: [SocketAddr; 2] =
+        [(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()];
+    let listener = TcpListener::bind(&any[..]).await;
+    let listener =
+        listener.map_err(|error| Failure::new(format!("cannot listen on port {port}: {error}")))?;
+    tokio::spawn(async move {
+        loop {
+            if listener.accept().await.is_err() {
+                time::sleep(RETRY_BACKOFF).await;
+            }
+        }
+    });
+    Ok(())
+}

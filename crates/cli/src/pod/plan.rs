@@ -1,0 +1,276 @@
+//! The decisions of a pod, as pure functions of what it has observed.
+//!
+//! The StatefulSet's `replicas` is the desired size, and pod N runs the member with ordinal N.
+//! Observations may be stale by the time that a step runs. That is safe, because the leader
+//! validates each membership change, and the API server serializes changes to the [`Record`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The smallest cluster that tolerates a failure.
+const REPLICAS_MIN: u32 = 3;
+
+/// An entry of a linearizable member list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Member {
+    pub(super) id: u64,
+    /// `None` for a member outside the StatefulSet, which is never changed.
+    pub(super) ordinal: Option<u32>,
+    pub(super) is_learner: bool,
+}
+
+/// The bootstrap record, which lets one set of volumes bootstrap a cluster, once.
+///
+/// Each pod registers its empty volume under a random ID. When all have done so, the record is
+/// sealed. A volume that replaces a lost one has another ID, so it can only join.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Record {
+    /// The IDs of the registered volumes, by ordinal.
+    pub(super) volumes: BTreeMap<u32, String>,
+    /// The number of initial members, once the record is sealed. It is 0 if the cluster is older
+    /// than the record.
+    pub(super) founders: Option<u32>,
+}
+
+impl Record {
+    /// The cluster token. It is unique, so that a volume of an earlier cluster cannot join this one.
+    pub(super) fn token(&self) -> String {
+        self.volumes.values().map(String::as_str).collect()
+    }
+}
+
+/// A step towards starting the server on an empty volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Start {
+    /// Register the empty volume in the record.
+    Register,
+    /// Seal the record with this number of initial members.
+    Seal(u32),
+    /// Start as one of this number of initial members.
+    Bootstrap(u32),
+    /// Add a member, and start as that member.
+    Add,
+    /// Register a replacement for this voter, and start as the replacement.
+    Replace(u64),
+    /// Remove the learner of an earlier attempt, which may be bound to a lost volume.
+    RemoveLearner(u64),
+    Wait(&'static str),
+}
+
+pub(super) const SURPLUS: &str = "this pod's ordinal is beyond the StatefulSet's replicas";
+const NOT_ALL_EMPTY: &str = "the volume is empty and no quorum is reachable; a new cluster is \
+    bootstrapped once all pods have started with empty volumes";
+const NO_QUORUM: &str = "the volume is empty and the existing cluster has no reachable quorum; \
+    restart the members that have data, or see \"Recover from quorum loss\" in \
+    docs/operations/helm.md";
+
+/// Whether the cluster has removed the member whose data is on this pod's volume. `members` is
+/// `None` without a quorum, and the member must then start, because the quorum may depend on it.
+pub(super) fn is_removed(me: u32, members: Option<&[Member]>) -> bool {
+    members.is_some_and(|members| members.iter().all(|member| member.ordinal != Some(me)))
+}
+
+/// Whether the pod with this ordinal should be a member.
+pub(super) const fn is_wanted(ordinal: u32, replicas: u32) -> bool {
+    ordinal < replicas
+}
+
+/// Whether the StatefulSet is being stopped instead of resized, which keeps the membership.
+pub(super) const fn is_shutdown(replicas: u32) -> bool {
+    replicas < REPLICAS_MIN
+}
+
+/// The next step of a pod whose volume has no data. `volume` is its ID, if it has one.
+pub(super) fn start_empty(
+    me: u32,
+    replicas: u32,
+    volume: Option<&str>,
+    record: &Record,
+    members: Option<&[Member]>,
+) -> Start {
+    if !is_wanted(me, replicas) {
+        return Start::Wait(SURPLUS);
+    }
+    let is_registered = volume.is_some() && record.volumes.get(&me).map(String::as_str) == volume;
+    let founders = record.founders.filter(|founders| is_registered && me < *founders);
+    if let Some(members) = members {
+        let find = |is_learner| {
+            members.iter().find(|it| it.ordinal == Some(me) && it.is_learner == is_learner)
+        };
+        return match (find(true), find(false), founders) {
+            (Some(learner), ..) => Start::RemoveLearner(learner.id),
+            (None, Some(_), Some(founders)) => Start::Bootstrap(founders),
+            (None, Some(voter), None) => Start::Replace(voter.id),
+            (None, None, _) => Start::Add,
+        };
+    }
+    let are_all_empty = (0..replicas).all(|ordinal| record.volumes.contains_key(&ordinal));
+    match founders {
+        Some(founders) => Start::Bootstrap(founders),
+        None if record.founders.is_some() => Start::Wait(NO_QUORUM),
+        None if !is_registered => Start::Register,
+        None if are_all_empty && REPLICAS_MIN <= replicas => Start::Seal(replicas),
+        None => Start::Wait(NOT_ALL_EMPTY),
+    }
+}
+
+/// The members to remove after a scale-down. Voters stay until all remaining pods are voters.
+pub(super) fn surplus(replicas: u32, members: &[Member]) -> Vec<u64> {
+    if is_shutdown(replicas) {
+        return Vec::new();
+    }
+    let is_voter = |ordinal| members.iter().any(|it| it.ordinal == Some(ordinal) && !it.is_learner);
+    let is_complete = (0..replicas).all(is_voter);
+    let beyond = members.iter().filter(|it| it.ordinal.is_some_and(|ordinal| replicas <= ordinal));
+    beyond.filter(|it| it.is_learner || is_complete).map(|it| it.id).collect()
+}
+
+/// Whether a terminating pod may stop its server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stop {
+    Now,
+    /// The member must be removed first.
+    AfterRemoval,
+    /// Another voter must recover first.
+    AfterRecovery,
+    /// Waiting helps only if the quorum is about to return, as during an election.
+    NoQuorum,
+}
+
+/// `replicas` is `None` if the API server is unreachable. `healthy` holds the IDs of the members
+/// that have just served a linearizable read.
+pub(super) fn stop(
+    me: u32,
+    replicas: Option<u32>,
+    members: Option<&[Member]>,
+    healthy: &BTreeSet<u64>,
+) -> Stop {
+    if replicas.is_some_and(is_shutdown) || is_removed(me, members) {
+        return Stop::Now;
+    }
+    if replicas.is_some_and(|replicas| !is_wanted(me, replicas)) {
+        return Stop::AfterRemoval;
+    }
+    let Some(members) = members else { return Stop::NoQuorum };
+    let has_quorum_without = |leaving: &[u64]| {
+        let voters = || members.iter().filter(|it| !it.is_learner && !leaving.contains(&it.id));
+        let remaining = voters().filter(|it| it.ordinal != Some(me) && healthy.contains(&it.id));
+        voters().count() < 2 * remaining.count()
+    };
+    // A scale-down may complete while this pod restarts.
+    let leaving = replicas.map(|replicas| surplus(replicas, members)).unwrap_or_default();
+    let is_safe = has_quorum_without(&[]) && has_quorum_without(&leaving);
+    if is_safe { Stop::Now } else { Stop::AfterRecovery }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Voters whose IDs equal their ordinals.
+    fn voters(count: u32) -> Vec<Member> {
+        let voter =
+            |ordinal| Member { id: u64::from(ordinal), ordinal: Some(ordinal), is_learner: false };
+        (0..count).map(voter).collect()
+    }
+
+    fn with_learner(mut members: Vec<Member>, ordinal: u32) -> Vec<Member> {
+        members.push(Member { id: 99, ordinal: Some(ordinal), is_learner: true });
+        members
+    }
+
+    fn record(registered: u32, founders: Option<u32>) -> Record {
+        Record { volumes: (0..registered).map(|it| (it, format!("v{it}"))).collect(), founders }
+    }
+
+    #[test]
+    fn a_cluster_is_bootstrapped_once_all_volumes_are_registered() {
+        let start = |volume, record| start_empty(0, 3, volume, &record, None);
+        assert_eq!(start(None, record(0, None)), Start::Register);
+        assert_eq!(start(Some("v0"), record(2, None)), Start::Wait(NOT_ALL_EMPTY));
+        assert_eq!(start(Some("other"), record(3, None)), Start::Register);
+        assert_eq!(start(Some("v0"), record(3, None)), Start::Seal(3));
+        assert_eq!(start(Some("v0"), record(3, Some(3))), Start::Bootstrap(3));
+        let alone = start_empty(0, 1, Some("v0"), &record(1, None), None);
+        assert_eq!(alone, Start::Wait(NOT_ALL_EMPTY));
+    }
+
+    #[test]
+    fn a_late_founder_bootstraps_unless_it_was_removed() {
+        let start =
+            |members: &[_]| start_empty(4, 5, Some("v4"), &record(5, Some(5)), Some(members));
+        assert_eq!(start(&voters(5)), Start::Bootstrap(5));
+        assert_eq!(start(&voters(3)), Start::Add);
+    }
+
+    /// This covers the loss of any number of volumes, and a partitioned pod.
+    #[test]
+    fn a_new_volume_never_bootstraps_after_the_record_is_sealed() {
+        for (replicas, founders) in [(3, 0), (3, 3), (3, 5), (5, 0), (5, 3), (5, 5)] {
+            for me in 0..replicas {
+                for volume in [None, Some("new")] {
+                    let start = start_empty(me, replicas, volume, &record(5, Some(founders)), None);
+                    assert_eq!(start, Start::Wait(NO_QUORUM));
+                }
+            }
+        }
+        // The volume was registered during a reinstallation, before a pod with data sealed the record.
+        let start = start_empty(0, 3, Some("v0"), &record(1, Some(0)), None);
+        assert_eq!(start, Start::Wait(NO_QUORUM));
+    }
+
+    #[test]
+    fn an_empty_pod_joins_a_running_cluster_whatever_the_record_holds() {
+        for record in [record(0, None), record(3, None), record(3, Some(3))] {
+            let start = |me, members: &[_]| start_empty(me, 5, None, &record, Some(members));
+            assert_eq!(start(3, &voters(3)), Start::Add);
+            assert_eq!(start(1, &voters(3)), Start::Replace(1));
+            assert_eq!(start(1, &with_learner(voters(3), 1)), Start::RemoveLearner(99));
+            assert_eq!(start(5, &voters(3)), Start::Wait(SURPLUS));
+        }
+    }
+
+    #[test]
+    fn data_is_quarantined_only_after_a_quorum_confirms_the_removal() {
+        assert!(!is_removed(3, None));
+        assert!(!is_removed(3, Some(&with_learner(voters(3), 3))));
+        assert!(is_removed(3, Some(&voters(3))));
+    }
+
+    #[test]
+    fn only_members_beyond_a_complete_cluster_are_removed() {
+        assert_eq!(surplus(3, &voters(5)), [3, 4]);
+        for replicas in [0, 1, 2, 5] {
+            assert!(surplus(replicas, &voters(5)).is_empty());
+        }
+        assert_eq!(surplus(3, &with_learner(voters(5).split_off(1), 4)), [99]);
+        let mut members = voters(4);
+        members[3].ordinal = None;
+        assert!(surplus(3, &members).is_empty());
+    }
+
+    #[test]
+    fn a_pod_stops_only_if_the_other_voters_are_a_quorum() {
+        for replicas in [None, Some(3)] {
+            let stop = |members: &[_], healthy: &[u64]| {
+                stop(2, replicas, Some(members), &healthy.iter().copied().collect())
+            };
+            assert_eq!(stop(&voters(3), &[0, 1, 2]), Stop::Now);
+            assert_eq!(stop(&voters(3), &[1, 2]), Stop::AfterRecovery);
+            assert_eq!(stop(&with_learner(voters(3), 0), &[1, 2, 99]), Stop::AfterRecovery);
+            assert_eq!(stop(&voters(4), &[0, 1, 2]), Stop::AfterRecovery);
+            assert_eq!(stop(&voters(5), &[0, 1, 4]), Stop::Now);
+        }
+        let with_size = |replicas| stop(2, Some(replicas), Some(&voters(5)), &[1, 3, 4].into());
+        assert_eq!((with_size(5), with_size(3)), (Stop::Now, Stop::AfterRecovery));
+        assert_eq!(stop(2, Some(3), None, &BTreeSet::new()), Stop::NoQuorum);
+    }
+
+    #[test]
+    fn a_pod_leaves_on_a_scale_down_but_not_on_a_shutdown() {
+        let stop = |replicas, members: Option<&[_]>| stop(4, Some(replicas), members, &[].into());
+        assert_eq!(stop(3, Some(&voters(5))), Stop::AfterRemoval);
+        assert_eq!(stop(3, None), Stop::AfterRemoval);
+        assert_eq!(stop(3, Some(&voters(4))), Stop::Now);
+        assert_eq!(stop(0, Some(&voters(5))), Stop::Now);
+    }
+}
