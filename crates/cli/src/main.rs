@@ -12,6 +12,7 @@ mod job;
 #[cfg(feature = "sim")]
 mod opener;
 mod platform;
+mod pod;
 mod program;
 mod rebuild;
 mod serve;
@@ -89,6 +90,9 @@ enum Command {
     Launcher(job::launcher::LauncherArgs),
     #[command(name = job::watchdog::SUBCOMMAND, hide = true)]
     Watchdog,
+    /// Manage the member of a pod of the Helm chart
+    #[command(hide = true)]
+    Pod(Box<pod::PodArgs>),
     #[command(flatten)]
     Client(Box<ClientCommand>),
 }
@@ -158,6 +162,7 @@ fn run(command: Command) -> Result<(), Failure> {
         Command::Launcher(args) => job::launcher::run(&args),
         Command::Watchdog => one_thread()?.block_on(job::watchdog::run()),
         Command::Completion(args) => completion::run(&args, &mut stdout),
+        Command::Pod(args) => one_thread()?.block_on(pod::run(*args)),
         Command::Version => Ok(writeln!(stdout, "kontiki {VERSION}")?),
         Command::Client(command) => {
             one_thread()?.block_on(command.run(&mut stdout))?;
