@@ -1,0 +1,148 @@
+{{- $name := include "kontiki.name" . }}
+{{- $scheme := include "kontiki.scheme" . }}
+{{- with .Values.tls }}
+{{- if and (not .enabled) (or .client.existingSecret .client.issuerRef .client.requireCertificate .peer.existingSecret) }}
+{{- fail "the settings in tls.client and tls.peer have no effect; set tls.enabled=true" }}
+{{- end }}
+{{- end }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "kontiki.metadata" (list . "") | nindent 2 }}
+spec:
+  serviceName: {{ $name }}-peers
+  # The pods read this field from the API server. The template does not depend on it, so scaling
+  # restarts no pod.
+  replicas: {{ .Values.replicas }}
+  # The first pod cannot become ready without a quorum.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      {{- include "kontiki.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- merge (include "kontiki.selector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+      annotations:
+        {{- merge (dict "kubectl.kubernetes.io/default-container" "kontiki") .Values.podAnnotations | toYaml | nindent 8 }}
+    spec:
+      serviceAccountName: {{ $name }}
+      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds | int }}
+      # Service links would inject variables such as KONTIKI_PORT, which look like configuration.
+      enableServiceLinks: false
+      securityContext:
+        {{- toYaml .Values.podSecurityContext | nindent 8 }}
+      {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" "topologySpreadConstraints" "priorityClassName" }}
+      {{- with get $.Values $key }}
+      {{ $key }}: {{ toJson . }}
+      {{- end }}
+      {{- end }}
+      affinity:
+        {{- with .Values.nodeAffinity }}
+        nodeAffinity: {{ toJson . }}
+        {{- end }}
+        {{- $labels := include "kontiki.selector" . | fromYaml }}
+        {{- $term := dict "topologyKey" .Values.antiAffinity.topologyKey "labelSelector" (dict "matchLabels" $labels) }}
+        podAntiAffinity:
+          {{- if eq .Values.antiAffinity.mode "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {{ toJson $term }}
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - {weight: 100, podAffinityTerm: {{ toJson $term }}}
+          {{- end }}
+      containers:
+        - name: kontiki
+          {{- include "kontiki.container" . | nindent 10 }}
+          command: [kontiki, pod, start]
+          env:
+            {{- include "kontiki.env" . | nindent 12 }}
+            - {name: KONTIKI_LISTEN_CLIENT_URLS, value: "{{ $scheme }}://0.0.0.0:2379"}
+            - {name: KONTIKI_LISTEN_PEER_URLS, value: "{{ $scheme }}://0.0.0.0:2380"}
+            - {name: KONTIKI_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
+            {{- if .Values.tls.enabled }}
+            - {name: KONTIKI_CERT_FILE, value: /etc/kontiki/client/tls.crt}
+            - {name: KONTIKI_KEY_FILE, value: /etc/kontiki/client/tls.key}
+            {{- if .Values.tls.client.requireCertificate }}
+            - {name: KONTIKI_TRUSTED_CA_FILE, value: /etc/kontiki/client/ca.crt}
+            {{- end }}
+            - {name: KONTIKI_PEER_CERT_FILE, value: /etc/kontiki/peer/tls.crt}
+            - {name: KONTIKI_PEER_KEY_FILE, value: /etc/kontiki/peer/tls.key}
+            - {name: KONTIKI_PEER_TRUSTED_CA_FILE, value: /etc/kontiki/peer/ca.crt}
+            {{- end }}
+            {{- range $flag, $value := .Values.config }}
+            {{- /* Helm reads numbers as floats, and would print large ones with an exponent. */}}
+            - name: KONTIKI_{{ $flag | upper | replace "-" "_" }}
+              value: {{ if kindIs "float64" $value }}{{ int64 $value | quote }}{{ else }}{{ quote $value }}{{ end }}
+            {{- end }}
+          ports:
+            - {name: client, containerPort: 2379}
+            - {name: peer, containerPort: 2380}
+            - {name: metrics, containerPort: 2381}
+          lifecycle:
+            preStop:
+              exec:
+                # The rest of the grace period is for the leadership transfer and the final flush.
+                command: [kontiki, pod, pre-stop, --timeout={{ sub .Values.terminationGracePeriodSeconds 30 }}s]
+          # /livez checks only the local member, so a loss of quorum restarts no pod.
+          {{- range $probe, $path := dict "startup" "/livez" "liveness" "/livez" "readiness" "/readyz" }}
+          {{ $probe }}Probe:
+            {{- merge (dict "httpGet" (dict "path" $path "port" "metrics")) (get $.Values.probes $probe) | toYaml | nindent 12 }}
+          {{- end }}
+          resources:
+            {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/kontiki}
+            {{- include "kontiki.credentialMounts" . | indent 12 }}
+            {{- if .Values.tls.enabled }}
+            - {name: peer-tls, mountPath: /etc/kontiki/peer, readOnly: true}
+            {{- end }}
+        - name: reconciler
+          {{- include "kontiki.container" . | nindent 10 }}
+          command: [kontiki, pod, reconcile, --ready-port=2382]
+          env:
+            {{- include "kontiki.env" . | nindent 12 }}
+          ports:
+            - {name: ready, containerPort: 2382}
+          # Keeps the pod out of the client Service until authentication is enabled.
+          readinessProbe:
+            tcpSocket: {port: ready}
+            periodSeconds: 2
+          resources:
+            {{- toYaml .Values.reconcilerResources | nindent 12 }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/kontiki, readOnly: true}
+            {{- include "kontiki.credentialMounts" . | indent 12 }}
+      {{- if or .Values.tls.enabled .Values.auth.enabled }}
+      volumes:
+        {{- if .Values.tls.enabled }}
+        {{- range $side := list "client" "peer" }}
+        - name: {{ $side }}-tls
+          secret:
+            secretName: {{ (get $.Values.tls $side).existingSecret | default (printf "%s-%s-tls" $name $side) | quote }}
+        {{- end }}
+        {{- end }}
+        {{- if .Values.auth.enabled }}
+        - name: auth
+          secret:
+            secretName: {{ .Values.auth.existingSecret | quote }}
+            items:
+              - {key: {{ .Values.auth.passwordKey | quote }}, path: password}
+        {{- end }}
+      {{- end }}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+        annotations:
+          # The claim template is immutable, so the API server rejects a change of tls.enabled.
+          # Members with different settings cannot connect to each other.
+          kontiki/scheme: {{ $scheme }}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .Values.persistence.size }}}

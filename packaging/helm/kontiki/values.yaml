@@ -1,0 +1,116 @@
+# docs/operations/helm.md describes installation and operation.
+
+# The number of members: 3 or 5. Change it at any time.
+replicas: 3
+
+# Build the image from packaging/Containerfile, and push it to your registry.
+image:
+  repository: kontiki
+  # Defaults to the chart's appVersion.
+  tag: ""
+  # Takes precedence over the tag.
+  digest: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# Replaces the name of the StatefulSet and the client Service. Fixed at installation.
+fullnameOverride: ""
+clusterDomain: cluster.local
+
+# Server flags without the leading dashes; see docs/configuration.md.
+config:
+  # Without compaction, the history grows until the volume is full.
+  auto-compaction-retention: 1h
+
+tls:
+  # Encrypts client and peer traffic. Fixed at installation. cert-manager issues each certificate
+  # that has no existingSecret. An existing Secret needs the keys tls.crt, tls.key and ca.crt.
+  enabled: false
+  client:
+    existingSecret: ""
+    # An issuer that sets ca.crt, such as {name: my-ca, kind: ClusterIssuer}. By default, the chart
+    # creates a CA.
+    issuerRef: {}
+    # Additional names for the certificate that cert-manager issues.
+    extraDnsNames: []
+    # Requires each client to present a certificate that ca.crt has signed.
+    requireCertificate: false
+  peer:
+    # Its CA must sign nothing else, because each of its certificates can act as a member.
+    existingSecret: ""
+
+auth:
+  # Creates the user root and enables authentication before the pods become ready.
+  enabled: false
+  # The Secret with the password of root. Required if authentication is enabled.
+  existingSecret: ""
+  passwordKey: password
+
+# Fixed at installation. To grow a volume, edit its PersistentVolumeClaim.
+persistence:
+  size: 20Gi
+  # Defaults to the cluster's default StorageClass.
+  storageClass: ""
+
+resources:
+  requests: {cpu: 500m, memory: 1Gi}
+  limits: {memory: 2Gi}
+reconcilerResources:
+  requests: {cpu: 10m, memory: 32Mi}
+  limits: {memory: 128Mi}
+
+# Bounds how long a terminating pod waits until it can stop without harming the quorum.
+terminationGracePeriodSeconds: 600
+
+# Timing of the probes. A pod that waits for a quorum to join is restarted when the startup probe
+# gives up, and then continues to wait.
+probes:
+  startup: {periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 360}
+  liveness: {periodSeconds: 10, timeoutSeconds: 10, failureThreshold: 6}
+  readiness: {periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 3}
+
+antiAffinity:
+  # `required` leaves a pod pending if every node or zone has a member. `preferred` lets them share.
+  mode: required
+  topologyKey: kubernetes.io/hostname
+nodeAffinity: {}
+nodeSelector: {}
+tolerations: []
+topologySpreadConstraints: []
+priorityClassName: ""
+podAnnotations: {}
+podLabels: {}
+
+# On OpenShift, set runAsUser, runAsGroup and fsGroup to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+
+service:
+  type: ClusterIP
+  annotations: {}
+
+# Node drains evict one member at a time.
+podDisruptionBudget:
+  enabled: true
+
+# Restricts the peer port to the members.
+networkPolicy:
+  enabled: true
+  # NetworkPolicy peers that may reach the client port and the metrics port. Empty allows all.
+  clientsFrom: []
+  metricsFrom: []
+
+# These need the Prometheus Operator. Set the labels that your Prometheus selects.
+serviceMonitor:
+  enabled: false
+  interval: 30s
+  labels: {}
+# The alert rules, which need the ServiceMonitor.
+prometheusRule:
+  enabled: false
+  labels: {}

@@ -1,0 +1,297 @@
+"""A stand-in for the kubelet: runs the scheduled pods' commands, probes and hooks as processes.
+
+Each pod has a network namespace and a new address. Each container is the first process of a PID
+namespace, and runs as the pod's user in a root directory with the files of packaging/Containerfile.
+"""
+
+import contextlib
+import http.client
+import itertools
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import threading
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from addons import HOSTS, read_secret
+from control_plane import (
+    API_PORT,
+    GATEWAY,
+    KONTIKI,
+    NETWORK,
+    ROOT,
+    WORK,
+    ApiError,
+    ControlPlane,
+    Json,
+    in_background,
+    path_of,
+    run,
+    until,
+)
+
+IMAGE = WORK / "image"
+NSENTER, UNSHARE = (shutil.which(name) or name for name in ("nsenter", "unshare"))
+RESTART_BACKOFF = 2
+
+
+def build_image() -> None:
+    for directory in ("usr/bin", "etc", "proc", "dev"):
+        (IMAGE / directory).mkdir(parents=True)
+    shutil.copy(KONTIKI, IMAGE / "usr/bin/kontiki")
+    for file in [*re.findall(r"/\S+", run("ldd", KONTIKI)), "/etc/ssl/certs/ca-certificates.crt"]:
+        run("cp", "--parents", "--dereference", file, IMAGE)
+    os.link(HOSTS, IMAGE / "etc/hosts")
+    run("chmod", "-R", "a+rX", IMAGE)
+
+
+def image_environment() -> dict[str, str]:
+    text = (ROOT / "packaging/Containerfile").read_text().replace("\\\n", " ")
+    return dict(re.findall(r"(\w+)=(\S+)", " ".join(re.findall(r"^ENV (.*)", text, re.MULTILINE))))
+
+
+class Container:
+    def __init__(self, pod: "Pod", spec: Json) -> None:
+        self.pod, self.spec = pod, spec
+        self.root = pod.dir / spec["name"]
+        self.log = WORK / f"{pod.name}.{pod.number}.{spec['name']}.log"
+        self.process: subprocess.Popen[bytes] | None = None
+        self.is_started = self.is_ready = False
+        self.restarts = 0
+        self.is_killed = False
+        self.env = image_environment() | {"KUBERNETES_SERVICE_HOST": GATEWAY, "KUBERNETES_SERVICE_PORT": str(API_PORT)}
+        for entry in spec.get("env", []):
+            if "valueFrom" in entry:
+                self.env[entry["name"]] = pod.metadata[entry["valueFrom"]["fieldRef"]["fieldPath"].split(".")[1]]
+            else:
+                self.env[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda found: self.env[found[1]], entry["value"])
+        run("cp", "--archive", "--link", IMAGE, self.root)
+        run("mkdir", "--mode=1777", self.root / "dev/shm")
+        for mount in spec["volumeMounts"]:
+            target = self.root / mount["mountPath"].lstrip("/")
+            target.mkdir(parents=True)
+            run("mount", "--bind", "-o", "ro" if mount.get("readOnly") else "rw", pod.volumes[mount["name"]], target)
+
+    def user(self) -> list[str]:
+        context = self.pod.spec["securityContext"]
+        return [f"--setuid={context['runAsUser']}", f"--setgid={context['runAsGroup']}"]
+
+    def spawn(self, command: Sequence[str]) -> "subprocess.Popen[bytes]":
+        with self.log.open("ab") as log:
+            return subprocess.Popen(command, env=self.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def pid(self) -> int | None:
+        """The container's first process, which is the only child of `unshare`."""
+        if self.process is None or self.process.poll() is not None:
+            return None
+        children = subprocess.run(["pgrep", "-P", str(self.process.pid)], capture_output=True, check=False).stdout
+        return int(children) if children else None
+
+    def send(self, number: int) -> None:
+        if pid := self.pid():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    def exec_command(self, command: Sequence[str]) -> list[str]:
+        return [NSENTER, f"--target={self.pid()}", "--net", "--mount", "--pid", "--root", "--wd", *self.user(), *command]
+
+    def tail(self) -> str:
+        return "\n".join(self.log.read_text().splitlines()[-5:])
+
+    def is_running(self) -> bool:
+        return self.process is not None and self.process.poll() is None
+
+    def supervise(self) -> None:
+        """Runs and restarts the container until the pod is deleted. A crash fails the test."""
+        while not self.pod.deleted.is_set():
+            if not self.pod.is_down():
+                namespaces = [NSENTER, f"--net=/run/netns/{self.pod.netns}", UNSHARE, "--pid", "--fork", "--mount-proc"]
+                self.process = self.spawn([*namespaces, f"--root={self.root}", *self.user(), *self.spec["command"]])
+                self.monitor()
+                assert self.process.wait() == 0 or self.is_killed, f"{self.log.name} ends with: {self.tail()}"
+                self.is_started = self.is_ready = self.is_killed = False
+                if self.pod.spec["restartPolicy"] == "Never":
+                    return
+                self.restarts += 1
+            self.pod.deleted.wait(RESTART_BACKOFF)
+
+    def monitor(self) -> None:
+        due = dict.fromkeys(("startup", "liveness", "readiness"), 0.0)
+        failures = dict.fromkeys(due, 0)
+        self.is_started = "startupProbe" not in self.spec
+        while self.is_running():
+            if self.pod.is_down():
+                self.is_killed = True
+                self.send(signal.SIGKILL)
+            elif self.pod.deleted.is_set():
+                self.terminate()
+            for kind in ("liveness", "readiness") if self.is_started else ("startup",):
+                probe = self.spec.get(f"{kind}Probe")
+                if not probe or time.monotonic() < due[kind]:
+                    continue
+                due[kind] = time.monotonic() + probe["periodSeconds"]
+                failures[kind] = 0 if self.passes(probe) else failures[kind] + 1
+                assert kind == "readiness" or failures[kind] < probe["failureThreshold"], f"{self.log}: {kind} probe"
+                if kind == "startup":
+                    self.is_started = failures[kind] == 0
+                elif kind == "readiness":
+                    self.is_ready = failures[kind] == 0 or (self.is_ready and failures[kind] < probe["failureThreshold"])
+            time.sleep(0.2)
+
+    def port(self, name: str) -> int:
+        return int(next(port["containerPort"] for port in self.spec["ports"] if port["name"] == name))
+
+    def passes(self, probe: Json) -> bool:
+        try:
+            if "tcpSocket" in probe:
+                address = (self.pod.ip, self.port(probe["tcpSocket"]["port"]))
+                socket.create_connection(address, probe["timeoutSeconds"]).close()
+                return True
+            get = probe["httpGet"]
+            connection = http.client.HTTPConnection(self.pod.ip, self.port(get["port"]), probe["timeoutSeconds"])
+            with contextlib.closing(connection):
+                connection.request("GET", get["path"])
+                return connection.getresponse().status < 400
+        except (OSError, http.client.HTTPException):
+            return False
+
+    def terminate(self) -> None:
+        """A container that outlasts its grace period fails the test, instead of being killed."""
+        assert self.process
+        deadline = time.monotonic() + self.pod.spec["terminationGracePeriodSeconds"]
+        if hook := self.spec.get("lifecycle", {}).get("preStop"):
+            self.spawn(self.exec_command(hook["exec"]["command"])).wait(deadline - time.monotonic())
+        self.is_started = False
+        self.send(signal.SIGTERM)
+        self.process.wait(deadline - time.monotonic())
+
+
+class Pod:
+    def __init__(self, kubelet: "Kubelet", pod: Json, number: int) -> None:
+        self.kubelet, self.plane, self.number = kubelet, kubelet.plane, number
+        self.metadata, self.spec = pod["metadata"], pod["spec"]
+        self.name: str = self.metadata["name"]
+        self.dir = WORK / "pods" / str(number)
+        self.netns = f"pod{number}"
+        self.ip = f"10.77.{1 + number // 250}.{1 + number % 250}"
+        self.deleted = threading.Event()
+        self.volumes: dict[str, Path] = {}
+        self.containers: list[Container] = []
+
+    def is_down(self) -> bool:
+        return self.name in self.kubelet.down
+
+    def is_serving(self) -> bool:
+        return any(each.is_started and each.is_running() for each in self.containers[:1])
+
+    def output(self) -> str:
+        return "".join(each.log.read_text() for each in self.containers if each.log.exists())
+
+    def live(self) -> None:
+        self.volumes = {volume["name"]: self.prepare_volume(volume) for volume in self.spec["volumes"]}
+        self.create_network()
+        self.containers = [Container(self, spec) for spec in self.spec["containers"]]
+        threads = [in_background(container.supervise) for container in self.containers]
+        reported = None
+        while any(thread.is_alive() for thread in threads):
+            is_ready = all(container.is_ready for container in self.containers)
+            if is_ready != reported:
+                self.report("Running", is_ready)
+                reported = is_ready
+            if self.is_connected == (self.name in self.kubelet.partitioned):
+                self.toggle_route()
+            time.sleep(0.2)
+        run("ip", "link", "delete", self.netns)
+        run("ip", "netns", "delete", self.netns)
+        if not self.deleted.is_set():
+            self.report("Succeeded", False)
+            self.deleted.wait()
+        options = {"gracePeriodSeconds": 0, "preconditions": {"uid": self.metadata["uid"]}}
+        self.call_unless_gone("DELETE", "", options)
+
+    def call_unless_gone(self, method: str, subresource: str, body: Json) -> None:
+        try:
+            self.plane.call(method, path_of(f"pods/{self.name}{subresource}"), body)
+        except ApiError as error:
+            if error.status not in (404, 409):
+                raise
+
+    def report(self, phase: str, is_ready: bool) -> None:
+        now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+        conditions = [{"type": "Ready", "status": str(is_ready), "lastTransitionTime": now}]
+        status = {"phase": phase, "podIP": self.ip, "podIPs": [{"ip": self.ip}], "conditions": conditions}
+        self.call_unless_gone("PATCH", "/status", {"metadata": {"uid": self.metadata["uid"]}, "status": status})
+
+    def create_network(self) -> None:
+        run("ip", "netns", "add", self.netns)
+        run("ip", "link", "add", self.netns, "type", "veth", "peer", "name", "eth0", "netns", self.netns)
+        run("ip", "link", "set", self.netns, "master", "pods", "up")
+        commands = f"link set lo up\nlink set eth0 up\naddress add {self.ip}/32 dev eth0\nroute add {GATEWAY} dev eth0\n"
+        run("ip", "-netns", self.netns, "-batch", "-", stdin=commands)
+        self.is_connected = False
+        if self.name not in self.kubelet.partitioned:
+            self.toggle_route()
+
+    def toggle_route(self) -> None:
+        """Without this route, the pod reaches the API server but no other pod."""
+        run("ip", "-netns", self.netns, "route", "delete" if self.is_connected else "add", NETWORK, "dev", "eth0")
+        self.is_connected = not self.is_connected
+
+    def prepare_volume(self, volume: Json) -> Path:
+        if "persistentVolumeClaim" in volume:
+            claim = self.plane.find(f"persistentvolumeclaims/{volume['persistentVolumeClaim']['claimName']}")
+            directory: Path = WORK / "volumes" / claim["spec"]["volumeName"]
+            os.chown(directory, 0, self.spec["securityContext"]["fsGroup"])
+            directory.chmod(0o2775)
+            return directory
+        if secret := volume.get("secret"):
+            until(f"the Secret {secret['secretName']}", lambda: read_secret(self.plane, secret["secretName"]))
+            files = read_secret(self.plane, secret["secretName"]) or {}
+            if "items" in secret:
+                files = {item["path"]: files[item["key"]] for item in secret["items"]}
+        else:
+            assert "serviceAccountToken" in volume["projected"]["sources"][0]
+            account = path_of(f"serviceaccounts/{self.spec['serviceAccountName']}/token")
+            token = self.plane.call("POST", account, {"spec": {"expirationSeconds": 86400}})["status"]["token"]
+            files = {"token": token, "ca.crt": (WORK / "ca.crt").read_text()}
+        directory = self.dir / "volumes" / str(volume["name"])
+        directory.mkdir(parents=True)
+        for name, text in files.items():
+            (directory / name).write_text(text)
+        return directory
+
+
+class Kubelet:
+    def __init__(self, plane: ControlPlane) -> None:
+        self.plane = plane
+        # The latest pod of each name.
+        self.pods: dict[str, Pod] = {}
+        # The names of the pods whose processes are killed, and of those that reach no other pod.
+        self.down: set[str] = set()
+        self.partitioned: set[str] = set()
+        os.umask(0o022)
+        Path("/run/netns").mkdir(exist_ok=True)
+        run("mount", "-t", "tmpfs", "tmpfs", "/run/netns")
+        build_image()
+        in_background(self.loop)
+
+    def loop(self) -> None:
+        numbers = itertools.count()
+        while True:
+            for found in self.plane.all("pods"):
+                name, uid = found["metadata"]["name"], found["metadata"]["uid"]
+                if "nodeName" not in found["spec"]:
+                    continue
+                is_new = name not in self.pods or self.pods[name].metadata["uid"] != uid
+                if is_new:
+                    self.pods[name] = Pod(self, found, next(numbers))
+                if "deletionTimestamp" in found["metadata"]:
+                    self.pods[name].deleted.set()
+                if is_new:
+                    in_background(self.pods[name].live)
+            time.sleep(0.5)

@@ -1,0 +1,426 @@
+"""The tests of the Helm chart. Start them with `run`, which provides the namespaces."""
+
+import contextlib
+import http.client
+import json
+import re
+import ssl
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+
+import addons
+from client import Client, Load, Unavailable, encode
+from control_plane import (
+    NAMESPACE,
+    ROOT,
+    WORK,
+    ApiError,
+    ControlPlane,
+    Json,
+    in_background,
+    issue_ca,
+    path_of,
+    run,
+    until,
+)
+from kubelet import Kubelet, Pod
+
+CHART = ROOT / "packaging/helm/kontiki"
+PASSWORD = "correct horse"
+AUTH = "auth.enabled=true,auth.existingSecret=root"
+MONITORING = "serviceMonitor.enabled=true,prometheusRule.enabled=true"
+NO_QUORUM = "the existing cluster has no reachable quorum"
+
+# How long a test observes that nothing happens. The pods retry every second.
+OBSERVATION = 10
+
+
+def say(text: str) -> None:
+    print(time.strftime("%H:%M:%S"), text)
+
+
+def expect_failure(message: str, *command: str) -> None:
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode != 0 and message in done.stderr, f"{command} did not fail with {message}: {done.stderr}"
+
+
+def holds(what: str, condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + OBSERVATION
+    while time.monotonic() < deadline:
+        assert condition(), f"expected that {what}"
+        time.sleep(0.2)
+
+
+class Release:
+    def __init__(self, kubelet: Kubelet, name: str) -> None:
+        self.kubelet, self.plane, self.name = kubelet, kubelet.plane, name
+
+    def start_load(self, tls: ssl.SSLContext | None, password: str | None) -> None:
+        self.client = Client(self.plane, self.name, tls, password)
+        self.load = Load(self.client.copy())
+        self.load.start()
+
+    def upgrade(self, values: str) -> None:
+        run("helm", "upgrade", self.name, CHART, "--reuse-values", "--set", values)
+
+    def pod(self, ordinal: int) -> Pod:
+        return self.kubelet.pods[f"{self.name}-{ordinal}"]
+
+    def exec(self, *arguments: str) -> None:
+        """Like `kubectl exec` in the first pod."""
+        server = self.pod(0).containers[0]
+        command = ["kontiki", *arguments, f"--user=root:{PASSWORD}", "--command-timeout=60s"]
+        subprocess.run(server.exec_command(command), env=server.env, check=True, stdout=subprocess.DEVNULL)
+
+    def serving(self) -> int:
+        return sum(pod.is_serving() for name, pod in self.kubelet.pods.copy().items() if name.startswith(self.name))
+
+    def ids(self) -> dict[str, str]:
+        return {each["name"]: each["ID"] for each in self.client.members() if "name" in each}
+
+    def has_voters(self, count: int) -> bool:
+        found = sorted((each.get("name", ""), each.get("isLearner", False)) for each in self.client.members())
+        return found == [(f"{self.name}-{ordinal}", False) for ordinal in range(count)]
+
+    def is_rolled_out(self, count: int) -> bool:
+        found = self.plane.find(f"statefulsets/{self.name}", "apps")
+        status = found["status"]
+        counts = [status.get(key) for key in ("replicas", "readyReplicas", "updatedReplicas")]
+        is_current = status.get("observedGeneration") == found["metadata"]["generation"]
+        return is_current and counts == [count] * 3 and self.serving() == count
+
+    def settle(self, count: int) -> None:
+        """Waits until `count` pods are ready and are the only members, and verifies the writes."""
+        until(f"{count} ready voters", lambda: self.is_rolled_out(count) and self.has_voters(count), 600)
+        say(f"  {count} voters, {self.load.verify()}")
+
+    def lose_volumes(self, *ordinals: int) -> None:
+        """Kills the pods at once, deletes them and their claims, and waits for the new pods."""
+        old = {ordinal: self.pod(ordinal) for ordinal in ordinals}
+        names = {pod.name for pod in old.values()}
+        self.kubelet.down |= names
+        run("kubectl", "delete", "--wait=false", *(f"pvc/data-{name}" for name in names))
+        run("kubectl", "delete", "--wait=false", *(f"pod/{name}" for name in names))
+        until("new pods", lambda: all(self.pod(ordinal) is not pod for ordinal, pod in old.items()))
+        self.kubelet.down -= names
+
+    def expect_waiting(self, *ordinals: int) -> None:
+        pods = [self.pod(ordinal) for ordinal in ordinals]
+        until("the empty pods to wait", lambda: all(NO_QUORUM in pod.output() for pod in pods))
+        holds("no empty pod starts a server", lambda: not any(pod.is_serving() for pod in pods))
+
+    @contextlib.contextmanager
+    def keeping(self, count: int) -> Iterator[None]:
+        """Checks that at least `count` servers are running at all times."""
+        done = threading.Event()
+
+        def watch() -> None:
+            while not done.wait(0.05):
+                assert count <= self.serving(), f"fewer than {count} servers are running"
+
+        thread = in_background(watch)
+        yield
+        done.set()
+        thread.join()
+
+    def wait_until_stopped(self) -> None:
+        # The pods must not wait for each other until their grace period ends.
+        until("the pods to stop", lambda: not self.plane.all("pods"), 120)
+
+    def uninstall(self) -> None:
+        self.load.stop()
+        run("helm", "uninstall", self.name)
+        self.wait_until_stopped()
+
+
+def client_tls(plane: ControlPlane, secret: str) -> ssl.SSLContext:
+    until(f"the Secret {secret}", lambda: addons.read_secret(plane, secret))
+    return ssl.create_default_context(cadata=(addons.read_secret(plane, secret) or {})["ca.crt"])
+
+
+def rendering(kubelet: Kubelet) -> None:
+    say("lints, the schema, and validation by the API server")
+    run("helm", "lint", "--strict", CHART)
+    version = re.findall(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[0]
+    assert f"appVersion: {version}\n" in (CHART / "Chart.yaml").read_text(), "appVersion is outdated"
+    for values, message in {
+        "replicas=4": "replicas",
+        "replica=3": "replica",
+        "auth.enabled=true": "existingSecret",
+        "config.initial-cluster-state=new": "initial-cluster-state",
+        "tls.peer.existingSecret=peers": "tls.enabled=true",
+        "prometheusRule.enabled=true": "serviceMonitor.enabled=true",
+    }.items():
+        expect_failure(message, "helm", "template", str(CHART), "--set", values)
+
+    run("helm", "package", CHART, "--destination", WORK / "package")
+    (package,) = (WORK / "package").iterdir()
+    every_option = ROOT / "packaging/helm/tests/every-option.yaml"
+    manifests = run("helm", "template", "a-long-name-" * 4 + "1", package, "--values", every_option)
+    apply = ["kubectl", "apply", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "--output=json"]
+    objects = {each["kind"]: each for each in json.loads(run(*apply, "--filename=-", stdin=manifests))["items"]}
+    env = objects["StatefulSet"]["spec"]["template"]["spec"]["containers"][0]["env"]
+    assert {"name": "KONTIKI_QUOTA_BACKEND_BYTES", "value": "8589934592"} in env
+
+    source = (ROOT / "packaging/prometheus/alerts.yml").read_text()
+    rules = [rule for group in objects["PrometheusRule"]["spec"]["groups"] for rule in group["rules"]]
+    assert [rule["alert"] for rule in rules] == re.findall(r"- alert: (\w+)", source)
+    job = objects["ServiceMonitor"]["spec"]["endpoints"][0]["relabelings"][0]["replacement"]
+    for rule in rules:
+        assert set(re.findall(r'job="(.*?)"', rule["expr"])) == {job}, rule
+
+
+def install(release: Release) -> None:
+    say("installation with cert-manager, authentication and monitoring")
+    run("helm", "install", release.name, CHART, "--set", f"tls.enabled=true,{AUTH},{MONITORING}")
+    tls = client_tls(release.plane, f"{release.name}-client-tls")
+    anonymous = Client(release.plane, release.name, tls, None)
+
+    def is_rejected() -> bool:
+        try:
+            anonymous.call("kv/range", {"key": encode("key")})
+        except Unavailable as error:
+            return "user name is empty" in str(error)
+        raise AssertionError("the Service served a client before authentication was enabled")
+
+    until("the Service", is_rejected)
+    release.start_load(tls, PASSWORD)
+    release.settle(3)
+
+    release.exec("status", "--cluster")
+    server = release.pod(0).containers[0]
+    monitor = release.plane.find(f"servicemonitors/{release.name}", "monitoring.coreos.com")["spec"]
+    selector = ",".join(f"{key}={value}" for key, value in monitor["selector"]["matchLabels"].items())
+    (service,) = release.plane.all(f"services?labelSelector={selector}")
+    (port,) = (each for each in service["spec"]["ports"] if each["name"] == monitor["endpoints"][0]["port"])
+    connection = http.client.HTTPConnection(release.pod(0).ip, server.port(port["targetPort"]), 30)
+    connection.request("GET", "/metrics")
+    assert b"etcd_server_has_leader" in connection.getresponse().read()
+
+
+def evict(release: Release) -> None:
+    say("the disruption budget allows one eviction at a time")
+
+    def evicts(ordinal: int) -> bool:
+        name = release.pod(ordinal).name
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
+        try:
+            release.plane.call("POST", path_of(f"pods/{name}/eviction"), eviction)
+        except ApiError as error:
+            assert error.status == 429, error
+            return False
+        return True
+
+    old, ids = release.pod(0), release.ids()
+    until("an eviction", lambda: evicts(0))
+    assert not evicts(1)
+    until("a new pod", lambda: release.pod(0) is not old)
+    release.settle(3)
+    assert release.ids() == ids
+
+
+def scale(release: Release) -> None:
+    first = [release.pod(ordinal) for ordinal in range(3)]
+    with release.keeping(3):
+        say("scaling from 3 to 5")
+        release.upgrade("replicas=5")
+        release.settle(5)
+        assert len({release.pod(ordinal).spec["nodeName"] for ordinal in range(5)}) == 5
+        say("scaling from 5 to 3")
+        release.upgrade("replicas=3")
+        release.settle(3)
+        for ordinal in (3, 4):
+            assert "removed from the cluster" in release.pod(ordinal).output(), "it stopped before its removal"
+        say("rollback to 5, over the volumes of the removed members")
+        run("helm", "rollback", release.name)
+        release.settle(5)
+    assert all(pod is release.pod(ordinal) and not pod.containers[0].restarts for ordinal, pod in enumerate(first))
+
+    say("scaling from 5 to 3 while a remaining and a leaving member are down")
+    release.kubelet.down |= {release.pod(0).name, release.pod(4).name}
+    until("the members to stop", lambda: release.serving() == 3)
+    release.upgrade("replicas=3")
+    until("the removals", lambda: release.has_voters(3))
+    release.load.wait_for_writes()
+    release.kubelet.down.clear()
+    release.settle(3)
+
+
+def lose_one_volume(release: Release) -> None:
+    say("a lost volume, whose new pod is partitioned at first")
+    before = release.ids()
+    name = release.pod(0).name
+    with release.keeping(2):
+        release.kubelet.partitioned.add(name)
+        release.lose_volumes(0)
+        release.expect_waiting(0)
+        release.kubelet.partitioned.clear()
+        release.settle(3)
+    assert [member for member, _ in release.ids().items() - before.items()] == [name]
+
+
+def upgrade(release: Release) -> None:
+    ids = release.ids()
+    with release.keeping(2):
+        say("a rolling upgrade")
+        old = [release.pod(ordinal) for ordinal in range(3)]
+        release.upgrade("image.tag=next,config.auto-compaction-retention=2h")
+        release.settle(3)
+        assert all(pod is not release.pod(ordinal) for ordinal, pod in enumerate(old))
+
+        say("a rollback waits while another member is down")
+        release.kubelet.down.add(release.pod(0).name)
+        last = release.pod(2)
+        run("helm", "rollback", release.name)
+        until("the hook to wait", lambda: "the quorum depends on this member" in last.output())
+        holds("the terminating pod keeps serving", last.is_serving)
+        release.load.wait_for_writes()
+        release.kubelet.down.clear()
+        release.settle(3)
+    assert release.ids() == ids
+    expect_failure("Forbidden", "helm", "upgrade", release.name, str(CHART), "--reuse-values", "--set=tls.enabled=false")
+
+
+def reinstall(release: Release) -> None:
+    say("reinstallation over retained volumes, one of which is lost")
+    release.uninstall()
+    run("kubectl", "delete", f"pvc/data-{release.name}-0")
+    run("helm", "install", release.name, CHART, "--set", f"tls.enabled=true,{AUTH}")
+    release.load.start()
+    release.settle(3)
+
+
+def recover(release: Release, edit: Callable[[Json, str], None] = lambda *_: None) -> None:
+    """Follows the manual. `edit` adapts the specification of its pod."""
+    run("kubectl", "scale", f"statefulset/{release.name}", "--replicas=0")
+    release.wait_until_stopped()
+    manual = (ROOT / "docs/operations/helm.md").read_text()
+    (manifest,) = re.findall(r"```yaml\n(# rebuild.yaml\n.*?)```", manual, re.DOTALL)
+    pod = json.loads(run("kubectl", "create", "--dry-run=client", "--output=json", "--filename=-", stdin=manifest))
+    edit(pod["spec"], manual)
+    release.plane.call("POST", path_of("pods"), pod)
+    run("kubectl", "wait", "--for=jsonpath={.status.phase}=Succeeded", "--timeout=300s", "pod/rebuild")
+    run("kubectl", "delete", "pod/rebuild")
+    run("kubectl", "scale", f"statefulset/{release.name}", "--replicas=3")
+    release.load.clusters.clear()
+    release.load.start()
+    release.settle(3)
+
+
+def lose_quorum(release: Release) -> None:
+    say("the loss of two of three volumes, and a rebuild")
+    # A rebuild keeps only the survivor's data. A linearizable read makes it catch up first.
+    release.load.stop()
+    release.exec("get", "key")
+    release.lose_volumes(1, 2)
+    release.expect_waiting(1, 2)
+    recover(release)
+
+
+def lose_everything(release: Release) -> None:
+    say("the loss of all volumes, and a restore")
+    release.load.stop()
+    release.exec("snapshot", "save", "/var/lib/kontiki/kontiki.db")
+    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    created = release.plane.call("POST", path_of("persistentvolumeclaims"), {"metadata": {"name": "backup"}, "spec": claim})
+    backups = WORK / "volumes" / created["metadata"]["uid"]
+    until("the backup volume", backups.exists)
+    run("mv", release.pod(0).volumes["data"] / "kontiki.db", backups)
+    release.lose_volumes(0, 1, 2)
+    release.expect_waiting(0, 1, 2)
+
+    def restore(spec: Json, manual: str) -> None:
+        (command,) = re.findall(r"```text\n(kontiki snapshot restore .*?)```", manual, re.DOTALL)
+        spec["containers"][0]["command"] = command.replace("NAMESPACE", NAMESPACE).split()
+        spec["containers"][0]["volumeMounts"].append({"name": "backup", "mountPath": "/backup"})
+        spec["volumes"].append({"name": "backup", "persistentVolumeClaim": {"claimName": "backup"}})
+
+    recover(release, restore)
+
+
+def lifecycle(kubelet: Kubelet) -> None:
+    release = Release(kubelet, "kontiki")
+    for step in (install, evict, scale, lose_one_volume, upgrade, reinstall, lose_quorum, lose_everything):
+        step(release)
+    release.uninstall()
+
+
+def templated(kubelet: Kubelet) -> None:
+    """Deploys as Argo CD does, without Helm's release state."""
+    say("five members from `helm template`, with existing Secrets and client certificates")
+    release, plane = Release(kubelet, "argo-kontiki"), kubelet.plane
+    client_ca = issue_ca("clients")
+    spec: Json = {"commonName": "member", "usages": list(addons.USAGES)}
+    spec["dnsNames"] = [f"*.{release.name}-peers.{NAMESPACE}.svc", f"{release.name}.{NAMESPACE}.svc"]
+    addons.create_secret(plane, "clients", addons.leaf(spec, client_ca))
+    addons.create_secret(plane, "peers", addons.leaf(spec, issue_ca("peers")))
+    values = f"replicas=5,tls.enabled=true,tls.peer.existingSecret=peers,tls.client.existingSecret=clients,{AUTH}"
+    manifests = run("helm", "template", "argo", CHART, "--set", f"{values},tls.client.requireCertificate=true")
+    assert "cert-manager" not in manifests
+    run("kubectl", "apply", "--filename=-", stdin=manifests)
+
+    tls = client_tls(plane, "clients")
+    own = addons.leaf(spec | {"commonName": "application"}, client_ca)
+    (WORK / "application.pem").write_text(own["tls.crt"] + own["tls.key"])
+    tls.load_cert_chain(WORK / "application.pem")
+    release.start_load(tls, PASSWORD)
+    release.settle(5)
+    with contextlib.suppress(Unavailable):
+        Client(plane, release.name, client_tls(plane, "clients"), PASSWORD).connect()
+        raise AssertionError("a client without a certificate logged in")
+
+    say("another sync, and the loss of two of five volumes")
+    record = plane.find(f"configmaps/{release.name}-bootstrap")["data"]
+    run("kubectl", "apply", "--filename=-", stdin=manifests)
+    assert plane.find(f"configmaps/{release.name}-bootstrap")["data"] == record
+    with release.keeping(3):
+        release.lose_volumes(0, 3)
+        release.settle(5)
+    release.load.stop()
+    run("kubectl", "delete", "--filename=-", stdin=manifests)
+    release.wait_until_stopped()
+
+
+def defaults(kubelet: Kubelet) -> None:
+    say("installation with the default values")
+    release = Release(kubelet, "plain-kontiki")
+    run("helm", "install", "plain", CHART, "--wait", "--timeout=10m")
+    release.start_load(None, None)
+    release.settle(3)
+
+    say("enabling authentication")
+    with release.keeping(2):
+        run("helm", "upgrade", "plain", CHART, "--set", AUTH)
+        until("the rollout", lambda: release.is_rolled_out(3), 600)
+    release.load.stop()
+    for client in (release.client, release.load.client):
+        client.password, client.connection = PASSWORD, None
+    release.load.start()
+    release.settle(3)
+    release.load.stop()
+    run("helm", "uninstall", "plain")
+    release.wait_until_stopped()
+
+
+def main() -> None:
+    tests = {test.__name__: test for test in (rendering, lifecycle, templated, defaults)}
+    chosen = [tests[name] for name in sys.argv[1:] or tests]
+    try:
+        plane = ControlPlane()
+        addons.start(plane)
+        addons.create_secret(plane, "root", {"password": f"{PASSWORD}\n"})
+        kubelet = Kubelet(plane)
+        for test in chosen:
+            test(kubelet)
+    except BaseException:
+        for log in sorted(WORK.glob("*.log"), key=lambda log: log.stat().st_mtime)[-12:]:
+            print(f"--- {log.name}", *log.read_text().splitlines()[-5:], sep="\n", file=sys.stderr)
+        raise
+    say("passed")
+
+
+if __name__ == "__main__":
+    main()
