@@ -308,7 +308,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "store",
         patches: &[(
             "choose_for_tombstones",
-            "if tombstones <= segment_bytes.max(",
+            "if tombstones <= tolerance.tombstone_bytes.max(",
             "if tombstones <= u64::MAX.max(",
         )],
     },
