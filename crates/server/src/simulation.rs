@@ -201,13 +201,7 @@ impl Handlers {
         let rpc = Rpc { requests, responses, frames: Bytes::new() };
         if let Some(method) = StreamingRpc::from_path(path) {
             rpc.send(request);
-            let client = routes::Client {
-                service,
-                caller,
-                share,
-                needs_leader: false,
-                deadline: Default::default(),
-            };
+            let client = routes::Client { service, caller, share, needs_leader: false };
             return (
                 rpc,
                 Box::pin(client.stream(method, path.to_owned(), Call::Channel(received), sender)),

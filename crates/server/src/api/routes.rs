@@ -6,6 +6,7 @@ use std::{
 };
 
 use ::http::{HeaderMap, StatusCode, Version, header::CONTENT_TYPE};
+use futures_util::FutureExt as _;
 use prost::Message;
 use tonic::Status;
 use tonic_health::pb::HealthCheckRequest;
@@ -161,8 +162,8 @@ async fn serve_other(
     let needs_leader = needs_leader(call.headers());
     let (answers, response) = grpc::stream(service.telemetry.meters.methods.get(&path));
     let (service, share) = (Arc::clone(service), Arc::clone(share));
-    let client = Client { service, caller, share, needs_leader, deadline };
-    tokio::spawn(client.stream(rpc, path, Call::Http(call), answers));
+    let client = Client { service, caller, share, needs_leader };
+    tokio::spawn(client.stream_until(deadline, rpc, path, Call::Http(call), answers));
     Ok(response)
 }
 
@@ -172,10 +173,28 @@ pub(crate) struct Client {
     pub(crate) caller: Caller,
     pub(crate) share: Arc<Share>,
     pub(crate) needs_leader: bool,
-    pub(crate) deadline: Deadline,
 }
 
 impl Client {
+    /// Like [`stream`](Self::stream), but ends the RPC at `deadline`.
+    pub(crate) async fn stream_until(
+        self,
+        deadline: Deadline,
+        rpc: StreamingRpc,
+        path: String,
+        call: Call,
+        answers: ResponseSender,
+    ) {
+        let env = Arc::clone(&self.service.env);
+        let ended = {
+            let stream = pin!(self.stream(rpc, path, call, answers.clone()).map(Ok));
+            deadline.run(&env, stream).await
+        };
+        if let Err(Failure(status)) = ended {
+            drop(answers.send(Err(status)).await);
+        }
+    }
+
     /// Serves a streaming RPC until it ends.
     pub(crate) async fn stream(
         self,
@@ -184,15 +203,13 @@ impl Client {
         call: Call,
         answers: ResponseSender,
     ) {
-        let (service, deadline) = (Arc::clone(&self.service), self.deadline);
+        let service = Arc::clone(&self.service);
         // As in etcd, a backup in progress survives the loss of the leader.
         let needs_leader = self.needs_leader && !matches!(rpc, StreamingRpc::Snapshot);
         let ended = {
             let handler = pin!(self.handle(rpc, path, call, answers.clone()));
             let is_watch = matches!(rpc, StreamingRpc::Watch | StreamingRpc::Observe);
-            let supervised =
-                streams::supervise(&service, needs_leader, is_watch, &answers, handler);
-            deadline.run(&service.env, pin!(supervised)).await
+            streams::supervise(&service, needs_leader, is_watch, &answers, handler).await
         };
         if let Err(Failure(status)) = ended {
             drop(answers.send(Err(status)).await);

@@ -227,9 +227,8 @@ impl Invocation {
         if let Some(rpc) = StreamingRpc::from_path(path) {
             let (answers, answered) = grpc::answers();
             let (service, share, caller) = (Arc::clone(service), Arc::clone(share), caller.clone());
-            let Self { needs_leader, deadline, .. } = *self;
-            let client = routes::Client { service, caller, share, needs_leader, deadline };
-            tokio::spawn(client.stream(rpc, path.clone(), call, answers));
+            let client = routes::Client { service, caller, share, needs_leader: self.needs_leader };
+            tokio::spawn(client.stream_until(self.deadline, rpc, path.clone(), call, answers));
             return Ok(Body::Stream(tonic::body::Body::new(Lines::new(answered, method.output()))));
         }
         let handler = pin!(routes::unary(service, caller, share, routes::unary_rpc(path)?, call));
