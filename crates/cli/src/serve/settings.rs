@@ -294,7 +294,7 @@ mod tests {
         assert_eq!(
             gather(Program::Etcd, "--name=a --cors=x --cors=y --heartbeat-interval=010", &[]).0,
             "--name=a --cors=y --heartbeat-interval=8 --data-dir=a.etcd \
-             --allow-passwordless-root=true --client-cert-auth=false \
+             --allow-passwordless-root=true --client-cert-auth=false --metrics=basic \
              --peer-skip-client-san-verification=false"
         );
     }
