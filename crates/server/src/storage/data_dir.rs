@@ -108,8 +108,6 @@ impl Restoring {
 
     /// Removes the marker. The restored data must already be durable.
     pub(crate) fn finish(self) -> io::Result<()> {
-        // A leftover flag must not split the restored cluster.
-        ForceMarker::of(&self.data_dir).set()?;
         fs::remove_file(restore_marker(&self.data_dir))?;
         RealDisk.sync_dir(&member_dir(&self.data_dir))
     }
