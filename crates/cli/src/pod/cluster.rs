@@ -41,20 +41,32 @@ pub(super) struct Session {
 }
 
 impl Cluster {
-    /// Contacts all pods concurrently.
-    pub(super) fn survey(&self) -> JoinSet<Result<Session, Failure>> {
-        let session = |ordinal| {
+    /// Connects to all pods concurrently, and checks that they respond. This needs no login.
+    fn connect_all(&self) -> JoinSet<Result<Connection, Failure>> {
+        let connection = |ordinal| {
             let cluster = self.clone();
-            async move { cluster.session_at(ordinal).await }
+            async move { cluster.connect(ordinal).await.map(|(connection, _)| connection) }
         };
-        (0..ORDINALS).map(session).collect()
+        (0..ORDINALS).map(connection).collect()
     }
 
-    /// Returns a session with the first member that has a quorum.
+    /// Returns a session with each member that has a quorum.
+    pub(super) async fn survey(&self) -> Vec<Session> {
+        let session = |connection| {
+            let cluster = self.clone();
+            async move { cluster.log_in(connection).await }
+        };
+        let connections = self.connect_all().join_all().await.into_iter().flatten();
+        let sessions: JoinSet<_> = connections.map(session).collect();
+        sessions.join_all().await.into_iter().flatten().collect()
+    }
+
+    /// Returns a session with the first member that has a quorum. It logs in at one member at a
+    /// time, because each login computes a password hash.
     pub(super) async fn session(&self) -> Result<Session, Failure> {
-        let (mut survey, mut errors) = (self.survey(), Vec::new());
-        while let Some(result) = survey.join_next().await {
-            match result.map_err(Failure::new)? {
+        let (mut connections, mut errors) = (self.connect_all(), Vec::new());
+        while let Some(connection) = connections.join_next().await {
+            match async { self.log_in(connection.map_err(Failure::new)??).await }.await {
                 Ok(session) => return Ok(session),
                 Err(error) => errors.push(error.to_string()),
             }
@@ -64,8 +76,7 @@ impl Cluster {
         Err(Failure::new(format!("cannot list the members: {}", errors.join("; "))))
     }
 
-    async fn session_at(&self, ordinal: u32) -> Result<Session, Failure> {
-        let mut connection = self.connect(ordinal).await?;
+    async fn log_in(&self, mut connection: Connection) -> Result<Session, Failure> {
         if let Some(password) = self.root_password()? {
             timed("log in as root", connection.log_in(ROOT, &password)).await?;
         }
@@ -74,9 +85,14 @@ impl Cluster {
         Ok(session)
     }
 
-    /// The certificates are loaded into a copy of the options, so that renewals take effect.
-    async fn connect(&self, ordinal: u32) -> Result<Connection, Failure> {
-        connect(&self.names.client_url(ordinal), TIMEOUT, &self.tls.clone()).await
+    /// Also returns whether authentication is enabled.
+    async fn connect(&self, ordinal: u32) -> Result<(Connection, bool), Failure> {
+        // The certificates are loaded into a copy of the options, so that renewals take effect.
+        let (url, tls) = (self.names.client_url(ordinal), self.tls.clone());
+        let mut connection = Box::pin(connect(&url, TIMEOUT, &tls)).await?;
+        let status = connection.auth_status(pb::AuthStatusRequest {});
+        let is_enabled = timed("read the authentication status", status).await?.enabled;
+        Ok((connection, is_enabled))
     }
 
     fn root_password(&self) -> Result<Option<String>, Failure> {
@@ -94,9 +110,8 @@ impl Cluster {
     /// Enables authentication if a root password is configured. All pods may do so concurrently.
     pub(super) async fn require_authentication(&self) -> Result<(), Failure> {
         let Some(password) = self.root_password()? else { return Ok(()) };
-        let mut server = self.connect(self.names.ordinal).await?;
-        let status = server.auth_status(pb::AuthStatusRequest {});
-        if timed("read the authentication status", status).await?.enabled {
+        let (mut server, is_enabled) = self.connect(self.names.ordinal).await?;
+        if is_enabled {
             return Ok(());
         }
         let name = || ROOT.to_owned();

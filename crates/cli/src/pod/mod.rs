@@ -38,7 +38,8 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a pod with data tries to find out whether it was removed, before it starts anyway.
-const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// It allows for one request to a partitioned member.
+const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a terminating pod waits for a quorum. It exceeds the duration of an election.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
@@ -295,8 +296,12 @@ impl Pod {
             if replicas.is_some_and(plan::is_shutdown) {
                 return;
             }
-            let survey = self.cluster.survey().join_all().await;
-            let sessions: Vec<Session> = survey.into_iter().flatten().collect();
+            let sessions = if replicas.is_none_or(|replicas| plan::is_wanted(self.me, replicas)) {
+                self.cluster.survey().await
+            } else {
+                // For a removal, the leader checks the health of the other members.
+                self.cluster.session().await.into_iter().collect()
+            };
             let healthy: BTreeSet<u64> = sessions.iter().map(|it| it.served_by).collect();
             let mut session = sessions.into_iter().next();
             if session.is_some() {
