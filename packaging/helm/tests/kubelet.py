@@ -166,7 +166,6 @@ class Container:
         deadline = time.monotonic() + self.pod.spec["terminationGracePeriodSeconds"]
         if hook := self.spec.get("lifecycle", {}).get("preStop"):
             self.spawn(self.exec_command(hook["exec"]["command"])).wait(deadline - time.monotonic())
-        self.is_started = False
         self.send(signal.SIGTERM)
         self.process.wait(deadline - time.monotonic())
 
@@ -187,7 +186,9 @@ class Pod:
         return self.name in self.kubelet.down
 
     def is_serving(self) -> bool:
-        return any(each.is_started and each.is_running() for each in self.containers[:1])
+        """Whether the server is listening. The results of the probes lag by several seconds."""
+        probe = {"tcpSocket": {"port": "metrics"}, "timeoutSeconds": 10}
+        return any(each.is_running() and each.passes(probe) for each in self.containers[:1])
 
     def output(self) -> str:
         return "".join(each.log.read_text() for each in self.containers if each.log.exists())

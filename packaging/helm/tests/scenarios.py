@@ -118,7 +118,7 @@ class Release:
         done = threading.Event()
 
         def watch() -> None:
-            while not done.wait(0.05):
+            while not done.wait(0.1):
                 assert count <= self.serving(), f"fewer than {count} servers are running"
 
         thread = in_background(watch)
@@ -231,9 +231,10 @@ def scale(release: Release) -> None:
         assert len({release.pod(ordinal).spec["nodeName"] for ordinal in range(5)}) == 5
         say("scaling from 5 to 3")
         release.upgrade("replicas=3")
+        until("a server to stop", lambda: release.serving() < 5)
+        stopped = {pod.name for pod in map(release.pod, (3, 4)) if not pod.is_serving()}
+        assert stopped.isdisjoint(release.ids()), "a server stopped before its removal"
         release.settle(3)
-        for ordinal in (3, 4):
-            assert "removed from the cluster" in release.pod(ordinal).output(), "it stopped before its removal"
         say("rollback to 5, over the volumes of the removed members")
         run("helm", "rollback", release.name)
         release.settle(5)
