@@ -117,6 +117,13 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = CLUSTER)]
     initial_cluster_token: String,
 
+    /// Give a new cluster with https:// peer URLs the member IDs that etcd would, instead of those
+    /// for http:// (default: false, or true when run as `etcd`)
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
+    #[arg(help_heading = CLUSTER)]
+    etcd_member_ids: bool,
+
     /// Turn this member into a new single-member cluster, like `kontiki rebuild`; can lose data.
     /// Ignored if it was also set at the previous start
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
@@ -333,7 +340,7 @@ pub(crate) struct ServeArgs {
     enable_log_rotation: bool,
 
     /// Log rotation limits: file size in MiB, age in days and number of old files; 0 disables the
-    /// age or count limit
+    /// age or count limit, and `"compress": true` compresses old files with gzip
     #[arg(
         long,
         value_name = "JSON",
@@ -446,6 +453,7 @@ impl ServeArgs {
         let is_disabled = self.grpc_keepalive_timeout.is_zero();
         options.grpc_keepalive_interval =
             Some(if is_disabled { Duration::ZERO } else { self.grpc_keepalive_interval });
+        options.etcd_member_ids = self.etcd_member_ids;
         options.forces_new_cluster = self.force_new_cluster;
         options.max_learners = Some(self.max_learners);
         options.health_socket.clone_from(&self.health_socket);

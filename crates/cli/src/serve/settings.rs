@@ -235,6 +235,7 @@ impl Settings {
             ("data-dir", data_dir),
             ("allow-passwordless-root", "true".into()),
             ("client-cert-auth", "false".into()),
+            ("etcd-member-ids", "true".into()),
             ("metrics", "basic".into()),
             ("peer-skip-client-san-verification", "false".into()),
         ] {
@@ -294,7 +295,8 @@ mod tests {
         assert_eq!(
             gather(Program::Etcd, "--name=a --cors=x --cors=y --heartbeat-interval=010", &[]).0,
             "--name=a --cors=y --heartbeat-interval=8 --data-dir=a.etcd \
-             --allow-passwordless-root=true --client-cert-auth=false --metrics=basic \
+             --allow-passwordless-root=true --client-cert-auth=false --etcd-member-ids=true \
+             --metrics=basic \
              --peer-skip-client-san-verification=false"
         );
     }

@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use sha1::{Digest as _, Sha1};
+
 use crate::servers::{
     Running, Servers, binary, client_of, directory, free_ports, kontiki, run, shared, until,
 };
@@ -85,5 +87,44 @@ fn peers_fail_over_between_peer_urls() {
         let listed = put(2).await.member_list().await.unwrap();
         let listed: Vec<_> = listed.members().iter().map(|it| it.peer_urls().to_vec()).collect();
         assert_eq!(listed, [0, 1, 2].map(peer_urls));
+    });
+}
+
+/// The second founder derives the IDs differently, as the previous release does.
+#[test]
+fn founders_agree_on_ids_with_https_peer_urls() {
+    let _shared = shared();
+    let (dir, ports) = (directory(), free_ports(4));
+    let peer = |member: usize| format!("https://127.0.0.1:{}", ports[member]);
+    let endpoint = |member: usize| format!("127.0.0.1:{}", ports[2 + member]);
+    let start = |member: usize, count: usize, like_etcd: bool| {
+        let listed: Vec<_> = (0..count).map(|n| format!("n{n}={}", peer(n))).collect();
+        Running::start(Command::new(binary()).current_dir(&dir).args([
+            "serve".to_owned(),
+            "--peer-auto-tls".to_owned(),
+            format!("--name=n{member}"),
+            format!("--data-dir={member}-of-{count}"),
+            format!("--listen-client-urls=http://{}", endpoint(member)),
+            format!("--listen-peer-urls={}", peer(member)),
+            format!("--initial-cluster={}", listed.join(",")),
+            format!("--etcd-member-ids={like_etcd}"),
+        ]))
+    };
+    let ids = async |member: usize| {
+        let client = client_of(&endpoint(member)).await;
+        // A lease needs the feature level that the founders agree on.
+        until("a lease", async || client.clone().lease_grant(60, None).await.ok()).await;
+        let listed = client.clone().member_list().await.unwrap();
+        listed.members().iter().map(etcd_client::Member::id).collect::<Vec<_>>()
+    };
+    run(async {
+        let digest = Sha1::digest(format!("{}etcd-cluster", peer(0)));
+        let etcds = u64::from_be_bytes(digest[..8].try_into().unwrap());
+        for like_etcd in [true, false] {
+            let _server = start(0, 1, like_etcd);
+            assert_eq!(ids(0).await, [etcds], "the first start decides");
+        }
+        let _founders = [start(0, 2, true), start(1, 2, false)];
+        assert_eq!(ids(0).await, ids(1).await);
     });
 }

@@ -13,9 +13,11 @@ use tokio::{net::lookup_host, time::timeout};
 
 use crate::{
     StartError,
-    config::{BootstrapMode, Checked, ConfigError, ServerConfig, alternatives, raft_address},
+    config::{
+        BootstrapMode, Checked, ConfigError, ServerConfig, alternatives, is_https, raft_address,
+    },
     state::members::MemberRegistry,
-    storage::data_dir::PublishedIdentity,
+    storage::data_dir::{Marker, PublishedIdentity},
 };
 
 /// How long a joining server waits to be added. Operators add a server at about the time that they
@@ -24,6 +26,23 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Names that cannot be looked up within this time are compared as text only.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Whether the founders' IDs are derived from `https` URLs. The first start decides, so that a
+/// later change of the flags cannot change the IDs. Performs blocking I/O.
+pub(crate) fn has_https_ids(
+    config: &ServerConfig,
+    like_etcd: bool,
+    has_data: bool,
+) -> Result<bool, StartError> {
+    let marker = Marker::https_ids(&config.data_dir);
+    let is_wanted = like_etcd && config.listen_peer_urls.iter().any(|url| is_https(url));
+    let decided = match (has_data, is_wanted) {
+        (true, _) => marker.is_set(),
+        (false, true) => marker.set().map(|()| true),
+        (false, false) => marker.clear().map(|()| false),
+    };
+    decided.map_err(|source| StartError::DataDir { path: marker.path().to_owned(), source })
+}
 
 /// Adopts the identity in an existing data directory.
 pub(crate) fn adopt_identity(

@@ -5,11 +5,11 @@
 
 use std::path::Path;
 
-use crate::{Rebuild, StartError, storage::data_dir::ForceMarker};
+use crate::{Rebuild, StartError, storage::data_dir::Marker};
 
 /// Rebuilds the cluster if `is_requested` is new since the last start. Performs blocking I/O.
 pub(super) fn apply(data_dir: &Path, is_requested: bool, has_data: bool) -> Result<(), StartError> {
-    let marker = ForceMarker::of(data_dir);
+    let marker = Marker::force_disabled(data_dir);
     let failed = |source| StartError::DataDir { path: marker.path().to_owned(), source };
     if !is_requested {
         return marker.clear().map_err(failed);

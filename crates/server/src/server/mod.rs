@@ -126,7 +126,7 @@ impl Server {
         let (data_dir, wal_dir) = (config.data_dir.clone(), options.wal_dir.clone());
         let found = data_dir::identity(&data_dir)?;
         let checked = config.check(found.is_some())?;
-        let registry = MemberRegistry::from_config(&config, &checked);
+        let mut registry = MemberRegistry::from_config(&config, &checked);
         registry.limit_level(options.feature_level_max.unwrap_or(u64::MAX));
         run_blocking(move || data_dir::prepare(&data_dir, wal_dir.as_deref())).await?;
         let settings = (config.clone(), options.clone());
@@ -137,9 +137,15 @@ impl Server {
         .await?;
         let listeners = listen(&checked, protection.clients.as_ref()).await?;
         // After the ports are bound, so that a second process does not get this far.
-        let (data_dir, is_forced, has_data) =
-            (config.data_dir.clone(), options.forces_new_cluster, found.is_some());
-        run_blocking(move || force_new_cluster::apply(&data_dir, is_forced, has_data)).await?;
+        let (given, has_data) = ((config.clone(), options.clone()), found.is_some());
+        let has_https_ids = run_blocking(move || {
+            let (config, options) = given;
+            force_new_cluster::apply(&config.data_dir, options.forces_new_cluster, has_data)?;
+            bootstrap::has_https_ids(&config, options.etcd_member_ids, has_data)
+        });
+        if has_https_ids.await? {
+            registry.use_https_ids();
+        }
         if let Some(found) = &found {
             bootstrap::adopt_identity(&config, found, &registry)?;
         }

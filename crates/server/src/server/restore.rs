@@ -27,7 +27,7 @@ use crate::{
     },
     storage::{
         bolt::BoltReader,
-        data_dir::{self, ForceMarker, Restoring, log_dir, store_dir},
+        data_dir::{self, Marker, Restoring, log_dir, store_dir},
         ownership::Owner,
         sizing::Sizing,
     },
@@ -303,7 +303,7 @@ impl Restore {
         }
         for (restoring, (one, ..)) in begun.into_iter().zip(&founders) {
             // A leftover flag must not split the restored cluster.
-            ForceMarker::of(&one.config.data_dir)
+            Marker::force_disabled(&one.config.data_dir)
                 .set()
                 .map_err(|source| one.in_data_dir(source))?;
             one.preserve_ownership().map_err(|source| one.in_data_dir(source))?;

@@ -113,12 +113,18 @@ impl Restoring {
     }
 }
 
-/// An empty file that disables `--force-new-cluster` until the next start without the flag.
-pub(crate) struct ForceMarker(PathBuf);
+/// An empty file whose presence records a fact across restarts.
+pub(crate) struct Marker(PathBuf);
 
-impl ForceMarker {
-    pub(crate) fn of(data_dir: &Path) -> Self {
+impl Marker {
+    /// Disables `--force-new-cluster` until the next start without the flag.
+    pub(crate) fn force_disabled(data_dir: &Path) -> Self {
         Self(member_dir(data_dir).join("force-disabled"))
+    }
+
+    /// The founders' IDs were derived from `https` URLs.
+    pub(crate) fn https_ids(data_dir: &Path) -> Self {
+        Self(member_dir(data_dir).join("https-ids"))
     }
 
     pub(crate) fn path(&self) -> &Path {

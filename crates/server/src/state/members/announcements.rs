@@ -4,7 +4,7 @@
 
 use kontiki::{EntryId, LevelStatement};
 
-use super::MemberRegistry;
+use super::{Member, MemberRegistry, ids::founder_id};
 use crate::{proto::etcdserverpb as pb, state::alarms::Alarms};
 
 /// The information that a member announces about itself.
@@ -26,10 +26,19 @@ impl MemberRegistry {
         level: LevelStatement,
     ) {
         let mut inner = self.inner_mut();
-        let node = inner.members.iter().find(|member| member.id == id).map(|member| member.node);
-        inner.levels.hear(at.index, node.unwrap_or_default(), level);
+        // Until their records are written, founders may differ in how they derive their IDs.
+        let may_be = |member: &&Member| {
+            let derived = |scheme| founder_id(&member.peer_urls, scheme, &self.token);
+            let ids = ["http", "https"].map(derived);
+            ids.contains(&member.id) && ids.contains(&id)
+        };
+        let mut members = inner.members.iter();
+        let member =
+            members.clone().find(|member| member.id == id).or_else(|| members.find(may_be));
+        let member = member.map(|member| (member.id, member.node));
+        inner.levels.hear(at.index, member.unwrap_or_default().1, level);
         inner.founding.on_report(level.level);
-        if node.is_some() {
+        if let Some((id, _)) = member {
             inner.announced.insert(id, info);
         }
     }

@@ -1,9 +1,9 @@
 //! Member and cluster IDs, and the peer URLs that they are derived from.
 //!
-//! With `http` peer URLs the IDs equal etcd's. `https` URLs are hashed as `http`, so that the IDs
-//! survive a switch to TLS. Raft node IDs are separate: founders are numbered from 1 by name, and
-//! each added member gets the next number. A [rebuilt](crate::Rebuild) cluster gets a new ID, so
-//! that it rejects members of the old one.
+//! The IDs equal etcd's, except that `https` URLs are hashed as `http` without `--etcd-member-ids`.
+//! Raft node IDs are separate: founders are numbered from 1 by name, and each added member gets the
+//! next number. A [rebuilt](crate::Rebuild) cluster gets a new ID, so that it rejects members of
+//! the old one.
 
 use std::sync::Arc;
 
@@ -20,9 +20,15 @@ pub(crate) fn canonical(urls: &[String]) -> Vec<String> {
     urls
 }
 
-/// Rewrites URLs to `http`, so that derived IDs survive a switch to TLS.
-pub(super) fn without_tls(urls: &[String]) -> Vec<String> {
-    urls.iter().map(|url| url.replacen("https://", "http://", 1)).collect()
+pub(super) fn with_scheme(url: &str, scheme: &str) -> String {
+    let address = url.split_once("://").map_or(url, |(_, address)| address);
+    format!("{scheme}://{address}")
+}
+
+/// A founder's ID. The scheme is fixed, so that the ID survives a switch to or from TLS.
+pub(super) fn founder_id(sorted_urls: &[String], scheme: &str, token: &str) -> u64 {
+    let urls: Vec<String> = sorted_urls.iter().map(|url| with_scheme(url, scheme)).collect();
+    member_id(&urls, token)
 }
 
 /// Returns the address that peers connect to.

@@ -25,7 +25,7 @@ pub(crate) use self::{
 };
 use self::{
     founding::Founding,
-    ids::{cluster_id, member_id, without_tls},
+    ids::{cluster_id, founder_id},
     levels::ClusterLevel,
     records::recorded_cluster,
 };
@@ -64,6 +64,8 @@ pub(crate) struct MemberRegistry {
     names: BTreeMap<String, String>,
     /// The scheme of all peer URLs. Either all peers use TLS or none does.
     peer_scheme: &'static str,
+    /// The scheme with which the founders' IDs are derived.
+    id_scheme: &'static str,
     inner: RwLock<Inner>,
 }
 
@@ -106,7 +108,7 @@ impl MemberRegistry {
             .zip(sorted)
             .map(|(node, (name, urls))| {
                 let peer_urls = canonical(&urls);
-                let id = member_id(&without_tls(&peer_urls), token);
+                let id = founder_id(&peer_urls, "http", token);
                 Member { id, node: NodeId(node), name, peer_urls, ..Member::default() }
             })
             .collect();
@@ -119,6 +121,7 @@ impl MemberRegistry {
             token: token.to_owned(),
             names: names.collect(),
             peer_scheme: "http",
+            id_scheme: "http",
             inner: RwLock::new(Inner {
                 cluster_id: cluster_id(members.iter().map(|member| member.id).collect()),
                 is_rebuilt: false,
@@ -146,6 +149,19 @@ impl MemberRegistry {
     /// Sets whether peers use TLS.
     pub(crate) fn with_peer_tls(self, speaks_tls: bool) -> Self {
         Self { peer_scheme: if speaks_tls { "https" } else { "http" }, ..self }
+    }
+
+    /// Derives the founders' IDs from `https` URLs. Call it before any membership is known.
+    pub(crate) fn use_https_ids(&mut self) {
+        self.id_scheme = "https";
+        let mut inner = self.inner_mut();
+        for member in &mut inner.members {
+            member.id = founder_id(&member.peer_urls, self.id_scheme, &self.token);
+        }
+        inner.cluster_id = cluster_id(inner.members.iter().map(|member| member.id).collect());
+        let node = inner.me.node;
+        drop(inner);
+        self.set_node(node);
     }
 
     fn inner(&self) -> RwLockReadGuard<'_, Inner> {

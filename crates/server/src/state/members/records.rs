@@ -10,7 +10,7 @@ use prost::Message as _;
 
 use super::{
     Member, MemberRegistry,
-    ids::{address, member_id, urls_of},
+    ids::{address, founder_id, member_id, urls_of, with_scheme},
     levels::ClusterLevel,
 };
 use crate::config::{alternatives, features};
@@ -71,14 +71,19 @@ impl MemberRegistry {
             let peer_urls = urls_of(&member.address);
             let name = alternatives(&member.address).find_map(|at| self.names.get(at));
             let name = name.cloned().unwrap_or_default();
-            Record { id: member_id(&peer_urls, &self.token), name, peer_urls, ..Record::default() }
+            let id = founder_id(&peer_urls, self.id_scheme, &self.token);
+            Record { id, name, peer_urls, ..Record::default() }
         });
         Some(Member {
             id: record.id,
             node: member.id,
             name: record.name,
             // The record may predate the switch to TLS.
-            peer_urls: record.peer_urls.iter().map(|url| self.with_peer_scheme(url)).collect(),
+            peer_urls: record
+                .peer_urls
+                .iter()
+                .map(|url| with_scheme(url, self.peer_scheme))
+                .collect(),
             is_learner: promotion.is_some(),
             waits: promotion == Some(Promotion::ByHand),
             replaces: match promotion {
@@ -93,11 +98,6 @@ impl MemberRegistry {
             },
             downgrade_target: record.downgrade_target,
         })
-    }
-
-    fn with_peer_scheme(&self, url: &str) -> String {
-        let address = url.split_once("://").map_or(url, |(_, address)| address);
-        format!("{}://{address}", self.peer_scheme)
     }
 
     /// Encodes the record of `member`.
