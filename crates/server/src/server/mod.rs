@@ -11,7 +11,7 @@ pub(crate) mod restore;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use kontiki::{Builder, Disk, LogOptions, Raft, RealDisk, with_causes};
+use kontiki::{Builder, Disk, Identity, LogOptions, Raft, RealDisk, with_causes};
 use kontiki_store::{OpenError, Store, StoreOptions, Torn};
 use kontiki_tls::Tls;
 use tokio::{sync::watch, task::JoinSet, time};
@@ -137,18 +137,7 @@ impl Server {
         .await?;
         let listeners = listen(&checked, protection.clients.as_ref()).await?;
         // After the ports are bound, so that a second process does not get this far.
-        let (given, has_data) = ((config.clone(), options.clone()), found.is_some());
-        let has_https_ids = run_blocking(move || {
-            let (config, options) = given;
-            force_new_cluster::apply(&config.data_dir, options.forces_new_cluster, has_data)?;
-            bootstrap::has_https_ids(&config, options.etcd_member_ids, has_data)
-        });
-        if has_https_ids.await? {
-            registry.use_https_ids();
-        }
-        if let Some(found) = &found {
-            bootstrap::adopt_identity(&config, found, &registry)?;
-        }
+        identify(&config, &options, found.as_ref(), &mut registry).await?;
         let (bootstrap_mode, advertised) =
             bootstrap::resolve_mode(&config, &checked, protection.peers.as_ref()).await?;
         let Checked { listen_peers, advertised: own_address, .. } = checked;
@@ -200,6 +189,27 @@ impl Server {
         }
         Ok(server)
     }
+}
+
+/// Determines this member's identity from the data directory, in which `found` is stored.
+async fn identify(
+    config: &ServerConfig,
+    options: &ServerOptions,
+    found: Option<&Identity>,
+    registry: &mut MemberRegistry,
+) -> Result<(), StartError> {
+    let (given, has_data) = ((config.clone(), options.clone()), found.is_some());
+    let has_https_ids = run_blocking(move || {
+        let (config, options) = given;
+        bootstrap::has_https_ids(&config, options.etcd_member_ids, has_data)
+    });
+    if has_https_ids.await? {
+        registry.use_https_ids();
+    }
+    // This rejects the directory of another member, so it must precede a rebuild.
+    found.map_or(Ok(()), |found| bootstrap::adopt_identity(config, found, registry))?;
+    let (data_dir, is_forced) = (config.data_dir.clone(), options.forces_new_cluster);
+    run_blocking(move || force_new_cluster::apply(&data_dir, is_forced, has_data)).await
 }
 
 /// A client socket and the schemes that it serves.

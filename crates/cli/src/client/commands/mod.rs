@@ -145,7 +145,7 @@ impl ClientCommand {
             }
             Self::Import(Call { call, client }) => import::import(call, &client, stdout).await,
             Self::MakeMirror(Call { call, client }) => {
-                make_mirror::make_mirror(call, &client, stdout).await
+                Box::pin(make_mirror::make_mirror(call, &client, stdout)).await
             }
             Self::User(Call { call, client }) => auth::user(call, &client, stdout).await,
             Self::Role(Call { call, client }) => auth::role(call, &client, stdout).await,

@@ -235,7 +235,7 @@ impl Import {
                 Err(Stop::Failed(failure)) => return Err(failure),
                 Ok(follower) => follower,
             };
-            match self.follow(follower, &mut interrupts).await {
+            match Box::pin(self.follow(follower, &mut interrupts)).await {
                 Err(Stop::Behind(cause)) => {
                     self.copy
                         .progress

@@ -36,7 +36,7 @@ pub(crate) async fn change_members(
             .find(|member| member.peer_ur_ls.first() == url.as_ref())
             .map_or(0, |member| member.id);
         let host = client.nonce();
-        let networks = if host % 4 == 0 { &["a", "b"][..] } else { &["a"] };
+        let networks = if host.is_multiple_of(4) { &["a", "b"][..] } else { &["a"] };
         let peer_ur_ls =
             networks.iter().map(|at| format!("http://host-{host:x}.{at}:2380")).collect();
         let intent = Intent::Administer;
