@@ -140,7 +140,7 @@ fn write_store(service: &Service, out: &mut String) -> fmt::Result {
     let what = "Maximum database size in bytes, limited by the quota and free disk space.";
     gauge(out, "etcd_server_quota_backend_bytes", what, quota_bytes(service))?;
     let what = "Total size of the underlying database logically in use in bytes.";
-    gauge(out, "etcd_mvcc_db_total_size_in_use_in_bytes", what, store.size_in_use_bytes())?;
+    gauge(out, "etcd_mvcc_db_total_size_in_use_in_bytes", what, store.size_needed_bytes())?;
     let revision = store.revision();
     let what = "The current revision of the store.";
     gauge(out, "etcd_debugging_mvcc_current_revision", what, revision)?;
