@@ -26,7 +26,7 @@ pub enum StartError {
     },
     /// `--force-new-cluster` failed.
     #[error("--force-new-cluster failed; `kontiki rebuild` has more options")]
-    Rebuild(#[source] crate::RebuildError),
+    Rebuild(#[source] io::Error),
     /// An address in `--listen-client-urls` cannot be bound.
     #[error("--listen-client-urls: cannot listen on {address}")]
     Listen {

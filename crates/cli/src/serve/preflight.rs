@@ -262,6 +262,10 @@ fn general_differences(settings: &Settings, options: &ServerOptions) -> Vec<Stri
             settings.value("web-page").is_none(),
             "--web-page: the client port also serves a web UI; pass --web-page=false to disable it",
         ),
+        (
+            options.forces_new_cluster,
+            "--force-new-cluster: takes effect only once, and changes the cluster ID",
+        ),
         (options.jwt.is_some(), "--auth-token: a JWT stays valid when roles or other users change"),
         (
             options.client_auto_tls || options.peer_auto_tls,

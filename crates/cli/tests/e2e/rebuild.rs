@@ -92,6 +92,14 @@ fn force_new_cluster_takes_effect_once() {
         servers.add_member(new).await;
         servers.until_ready(new).await;
         let id = cluster_id(&servers, 0).await;
+        let second = kontiki(&[
+            "serve",
+            &format!("--name={}", servers.name(0)),
+            &format!("--data-dir={}", servers.data_dir(0).display()),
+            "--listen-client-urls=http://127.0.0.1:0",
+            "--listen-peer-urls=http://127.0.0.1:0",
+        ]);
+        assert!(!second.status.success(), "a second process must not enable the flag");
         servers.kill(0);
         servers.kill(new);
         servers.start(new);

@@ -12,7 +12,7 @@ pub(super) fn apply(data_dir: &Path, is_requested: bool, has_data: bool) -> Resu
     let marker = Marker::force_disabled(data_dir);
     let failed = |source| StartError::DataDir { path: marker.path().to_owned(), source };
     if !is_requested {
-        return marker.clear().map_err(failed);
+        return Ok(());
     }
     if marker.is_set().map_err(failed)? {
         tracing::warn!(
@@ -24,7 +24,8 @@ pub(super) fn apply(data_dir: &Path, is_requested: bool, has_data: bool) -> Resu
     }
     if has_data {
         // If the process ends before the marker is set, the next start repeats this harmlessly.
-        let report = Rebuild::new(data_dir.to_owned()).run().map_err(StartError::Rebuild)?;
+        let report = Rebuild::new(data_dir.to_owned()).run();
+        let report = report.map_err(|error| StartError::Rebuild(error.into()))?;
         tracing::warn!(
             %report,
             "forced a new single-member cluster; remove --force-new-cluster, and add the other \
@@ -34,4 +35,14 @@ pub(super) fn apply(data_dir: &Path, is_requested: bool, has_data: bool) -> Resu
         tracing::warn!("ignoring --force-new-cluster, because the server has no data");
     }
     marker.set().map_err(failed)
+}
+
+/// Enables the flag again, after a start without it. The data directory must be locked: a second
+/// process that fails to start must not enable the flag of the running server.
+pub(super) fn enable(data_dir: &Path) {
+    let marker = Marker::force_disabled(data_dir);
+    if let Err(error) = marker.clear() {
+        let file = marker.path().display();
+        tracing::warn!(%file, %error, "cannot remove the file that disables --force-new-cluster");
+    }
 }

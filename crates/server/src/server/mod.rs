@@ -136,7 +136,6 @@ impl Server {
         })
         .await?;
         let listeners = listen(&checked, protection.clients.as_ref()).await?;
-        // After the ports are bound, so that a second process does not get this far.
         identify(&config, &options, found.as_ref(), &mut registry).await?;
         let (bootstrap_mode, advertised) =
             bootstrap::resolve_mode(&config, &checked, protection.peers.as_ref()).await?;
@@ -144,6 +143,10 @@ impl Server {
 
         let (env, settings) = (System::current(), Settings::new(&config, &options));
         let (store, was_quarantined) = open_store(&config, Arc::clone(&disk)).await?;
+        if !options.forces_new_cluster {
+            let data_dir = config.data_dir.clone();
+            run_blocking(move || force_new_cluster::enable(&data_dir)).await;
+        }
         let readiness = open_readiness(&config, &store).await?;
         if is_repaired || was_quarantined {
             readiness.begin_repair();

@@ -113,7 +113,7 @@ impl Restoring {
     }
 }
 
-/// An empty file whose presence records a fact across restarts.
+/// A file whose presence records a fact across restarts.
 pub(crate) struct Marker(PathBuf);
 
 impl Marker {
@@ -136,8 +136,9 @@ impl Marker {
     }
 
     pub(crate) fn set(&self) -> io::Result<()> {
-        fs::File::create(&self.0)?.sync_all()?;
-        self.sync_parent()
+        SmallFile::new(self.0.clone(), *b"KTKMARKR")
+            .replace(&RealDisk, &[])
+            .map_err(io::Error::other)
     }
 
     pub(crate) fn clear(&self) -> io::Result<()> {
@@ -145,10 +146,6 @@ impl Marker {
             return Ok(());
         }
         fs::remove_file(&self.0)?;
-        self.sync_parent()
-    }
-
-    fn sync_parent(&self) -> io::Result<()> {
         RealDisk.sync_dir(self.0.parent().unwrap_or(&self.0))
     }
 }
