@@ -392,8 +392,11 @@ pub(crate) fn alternatives(address: &str) -> impl Iterator<Item = &str> {
     address.split(',')
 }
 
-fn ports(address: &str) -> BTreeSet<&str> {
-    alternatives(address).filter_map(|at| at.rsplit(':').next()).collect()
+/// The sorted ports, one for each alternative.
+fn ports(address: &str) -> Vec<&str> {
+    let mut ports: Vec<_> = alternatives(address).filter_map(|at| at.rsplit(':').next()).collect();
+    ports.sort_unstable();
+    ports
 }
 
 /// Validates one member's peer URLs, and returns its [`raft_address`].
@@ -604,8 +607,8 @@ mod tests {
                 "--initial-cluster: lists 8 members, but the maximum is 7",
             ),
             (
-                |c| c.initial_cluster = "b=http://h2:2380,b=http://h3:1".into(),
-                "--initial-cluster: lists http://h2:2380,http://h3:1 for \"b\", \
+                |c| c.initial_cluster = "b=http://h2:2380,b=http://h3:2380".into(),
+                "--initial-cluster: lists http://h2:2380,http://h3:2380 for \"b\", \
                  but --initial-advertise-peer-urls is http://h2:2380",
             ),
             (|c| c.listen_client_urls.clear(), "--listen-client-urls: must not be empty"),
