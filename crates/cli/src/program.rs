@@ -63,7 +63,11 @@ impl Program {
                 root.mut_subcommand("serve", |serve| serve.override_usage("etcd [OPTIONS]"))
             }
             Self::Etcdctl => NOT_IN_ETCDCTL.iter().fold(root.after_help(None), |root, name| {
-                root.mut_subcommand(name, |command| command.hide(true))
+                // The simulator's commands are optional.
+                match root.find_subcommand(name) {
+                    Some(_) => root.mut_subcommand(name, |command| command.hide(true)),
+                    None => root,
+                }
             }),
             Self::Kontiki | Self::Etcdutl => root,
         }

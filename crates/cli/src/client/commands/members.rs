@@ -12,6 +12,7 @@ use kontiki_server::proto::{
     },
     kontikipb::MemberReplaceRequest,
 };
+use kontiki_server::status::Refusal;
 
 use super::status::status_of;
 use crate::{
@@ -261,7 +262,7 @@ fn find<'a>(list: &'a MemberListResponse, name: &str) -> Result<&'a Member, Fail
         let known: Vec<String> = list.members.iter().map(display_name).collect();
         // Scripts match etcd's error.
         let missing = if Program::current() == Program::Etcdctl {
-            format!("etcdserver: member not found: {name}")
+            format!("{}: {name}", Refusal::MemberNotFound.message())
         } else {
             format!("member {name} not found")
         };
