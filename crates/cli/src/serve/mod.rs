@@ -93,22 +93,22 @@ async fn until_stopped(mut server: RunningServer, mut stop: Stop) -> Result<(), 
             fault = server.failed() => fault,
             reason = stop.requested() => break reason,
         };
+        if matches!(fault, ServerFault::Removed) {
+            // Bitnami's start script waits for this text of etcd's.
+            let error = "the member has been permanently removed from the cluster";
+            tracing::warn!(error, "{fault}");
+        }
         // A corrupt store is resynchronized from the peers. Any other fault ends the process.
         server = tokio::select! {
             recovered = server.recover(fault) => match recovered {
                 Ok(server) => server,
                 // The removal was requested. Exit successfully, so that a supervisor does not keep
                 // restarting the server.
-                Err(RecoverError::Fault(fault @ ServerFault::Removed)) => {
-                    // Bitnami's start script waits for this text of etcd's.
-                    let error = "the member has been permanently removed from the cluster";
-                    tracing::warn!(error, "{fault}");
-                    return Ok(());
-                }
+                Err(RecoverError::Fault(ServerFault::Removed)) => return Ok(()),
                 Err(error) => return Err(Failure::new(with_causes(&error))),
             },
             reason = stop.requested() => {
-                tracing::info!(reason, "stopped while quarantining the store");
+                tracing::info!(reason, "stopped while handling a fault");
                 return Ok(());
             }
         };

@@ -35,6 +35,12 @@ impl Protection {
         let loaded = loaded.map(Tls::new).transpose().map_err(StartError::ClientTls)?;
         clients.warn_of_uncovered_hosts(loaded.as_ref());
         let client_tls = loaded;
+        if client_tls.is_some() && options.client_tls.trusted_ca_file.is_some() {
+            let urls = config.listen_client_urls.iter().chain(&options.listen_client_http_urls);
+            for url in urls.filter(|url| url.trim().starts_with("http://")) {
+                tracing::warn!(url, "clients of this plaintext URL need no certificate");
+            }
+        }
         let mut loaded = peers.read()?;
         if let Some(tls) = &mut loaded {
             // Peers cannot verify generated certificates.

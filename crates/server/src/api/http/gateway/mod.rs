@@ -168,12 +168,14 @@ async fn serve(
     unwrap_metadata(call.headers_mut());
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
     routes::check_metadata(service, &path, call.headers())?;
+    // As in etcd's gateway, zero means no timeout.
+    let timeout = deadline::timeout(call.headers()).filter(|timeout| !timeout.is_zero());
     let mut invocation = Invocation {
         service: Arc::clone(service),
         share: Arc::clone(share),
         caller: Caller::of(call.headers(), None, false),
         needs_leader: routes::needs_leader(call.headers()),
-        deadline: Deadline::after(&service.env, deadline::timeout(call.headers())),
+        deadline: Deadline::after(&service.env, timeout),
         method,
         path,
     };
