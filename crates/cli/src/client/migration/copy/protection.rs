@@ -90,8 +90,12 @@ impl Protection {
         call!(to, user_grant_role, grant(USER))?;
         // If a response is lost, the retry is rejected because authentication is enabled.
         let enabled = call!(to, auth_enable, pb::AuthEnableRequest {});
-        if !is_enabled(to).await? {
-            enabled?;
+        if let Err(status) = enabled
+            && !is_enabled(to).await?
+        {
+            // Otherwise a rerun would disable the authentication that the operator enables next.
+            Self::delete_user(to).await?;
+            return Err(status);
         }
         to.log_in(USER, password).await
     }
