@@ -141,6 +141,14 @@ impl Cluster {
     }
 }
 
+/// Whether a member has rejected the credentials. The state of the quorum is then unknown.
+pub(super) fn is_denial(failure: &Failure) -> bool {
+    let text = failure.to_string();
+    [Refusal::AuthFailed, Refusal::UserEmpty, Refusal::PermissionDenied]
+        .iter()
+        .any(|refusal| text.contains(refusal.message()))
+}
+
 impl Session {
     pub(super) async fn refresh(&mut self, names: &Names) -> Result<(), Failure> {
         let list = self.connection.member_list(pb::MemberListRequest { linearizable: true });
@@ -183,4 +191,19 @@ async fn timed<T>(
         Err(_) => "request timed out".to_owned(),
     };
     Err(Failure::new(format!("cannot {operation}: {why}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn rejected_credentials_are_not_a_lost_quorum() {
+        for (refusal, expected) in
+            [(Refusal::UserEmpty, true), (Refusal::AuthFailed, true), (Refusal::Unhealthy, false)]
+        {
+            let request = async { Err::<(), _>(Status::unknown(refusal.message())) };
+            assert_eq!(is_denial(&timed("log in", request).await.unwrap_err()), expected);
+        }
+    }
 }

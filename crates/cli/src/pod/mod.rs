@@ -28,7 +28,7 @@ use tokio::{
 };
 
 use crate::{client::TlsArgs, duration, failure::Failure};
-use cluster::{Cluster, Session};
+use cluster::{Cluster, Session, is_denial};
 use kubernetes::Api;
 use names::Names;
 use plan::{Start, Stop};
@@ -124,6 +124,8 @@ pub(crate) async fn run(args: PodArgs) -> Result<(), Failure> {
     }
 }
 
+const DENIED: &str = "cannot log in to the cluster; set auth.enabled, and put root's password in auth.existingSecret";
+
 struct Pod {
     /// The ordinal of this pod.
     me: u32,
@@ -178,6 +180,9 @@ impl Pod {
 
     async fn prepare_empty(&mut self) -> Result<Option<Vec<String>>, Failure> {
         let session = self.cluster.session().await;
+        if session.as_ref().is_err_and(is_denial) {
+            return Err(Failure::new(DENIED));
+        }
         let replicas = self.api.replicas().await?;
         let (record, version) = self.api.record().await?;
         let members = session.as_ref().ok().map(|session| &*session.members);
@@ -306,6 +311,11 @@ impl Pod {
             let mut session = sessions.into_iter().next();
             if session.is_some() {
                 quorum_seen = Instant::now();
+            } else if self.cluster.session().await.is_err_and(|failure| is_denial(&failure)) {
+                // The quorum may depend on this member.
+                self.log(DENIED.to_owned());
+                time::sleep(RETRY_BACKOFF).await;
+                continue;
             }
             match plan::stop(self.me, replicas, session.as_ref().map(|it| &*it.members), &healthy) {
                 Stop::Now => return,

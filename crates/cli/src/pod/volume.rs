@@ -32,15 +32,23 @@ impl Volume {
         !matches!(identity, Err(RebuildError::NoServer { .. }))
     }
 
-    /// The ID under which this volume was registered for bootstrap.
+    /// The ID under which this volume was registered for bootstrap. It ends once the member has joined
+    /// its cluster, so that a volume that later loses its log cannot bootstrap another one.
     pub(super) fn id(&self) -> Option<String> {
-        self.read(ID)
+        self.read(ID).filter(|_| !self.has_joined())
+    }
+
+    fn has_joined(&self) -> bool {
+        self.data_dir.join("member/announced").exists()
     }
 
     /// Returns the existing ID, or a new one that is durable.
     pub(super) fn create_id(&self) -> Result<String, Failure> {
         if let Some(id) = self.id() {
             return Ok(id);
+        }
+        if self.has_joined() {
+            return Err(Failure::new("the volume has lost part of its data; delete its claim"));
         }
         let random = rand::generate(&SystemRandom::new());
         let random = random.map_err(|_| Failure::new("cannot generate a random volume ID"))?;
@@ -115,6 +123,16 @@ mod tests {
             assert_eq!(moved.id().as_ref(), Some(&id));
             assert_ne!(previous.replace(id.clone()), Some(id));
         }
+    }
+
+    #[test]
+    fn a_member_that_lost_its_log_cannot_bootstrap_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let volume = Volume::new(dir.path().to_owned());
+        volume.create_id().unwrap();
+        fs::write(dir.path().join("member/announced"), "").unwrap();
+        assert_eq!(volume.id(), None);
+        volume.create_id().unwrap_err();
     }
 
     #[test]
