@@ -96,7 +96,7 @@ async fn until_stopped(mut server: RunningServer, mut stop: Stop) -> Result<(), 
         if matches!(fault, ServerFault::Removed) {
             // Bitnami's start script waits for this text of etcd's.
             let error = "the member has been permanently removed from the cluster";
-            tracing::warn!(error, "{fault}");
+            tracing::warn!(error, "shutting down");
         }
         // A corrupt store is resynchronized from the peers. Any other fault ends the process.
         server = tokio::select! {
@@ -104,7 +104,10 @@ async fn until_stopped(mut server: RunningServer, mut stop: Stop) -> Result<(), 
                 Ok(server) => server,
                 // The removal was requested. Exit successfully, so that a supervisor does not keep
                 // restarting the server.
-                Err(RecoverError::Fault(ServerFault::Removed)) => return Ok(()),
+                Err(RecoverError::Fault(fault @ ServerFault::Removed)) => {
+                    tracing::warn!("{fault}");
+                    return Ok(());
+                }
                 Err(error) => return Err(Failure::new(with_causes(&error))),
             },
             reason = stop.requested() => {
