@@ -177,6 +177,7 @@ pub(crate) async fn defragment(
     };
     service.run_on(Lane::Bulk, NO_CONNECTION, start).await?;
     kv::until_store(service, |store| !store.is_defragmenting()).await?;
+    service.wait_for_freed_space().await;
     Ok(pb::DefragmentResponse { header: None })
 }
 
@@ -211,6 +212,7 @@ pub(crate) async fn alarm(
 ) -> Result<pb::AlarmResponse, Failure> {
     let pb::AlarmRequest { action, member_id, alarm: kind } = call.message;
     let is_of_kind = |alarm: &pb::AlarmMember| kind == 0 || alarm.alarm == kind;
+    service.sync_alarms().await;
     let mut alarms = service.alarms();
     match AlarmAction::try_from(action) {
         Ok(AlarmAction::Get) => alarms.retain(is_of_kind), // for all members, as in etcd

@@ -90,18 +90,47 @@ impl Service {
     /// The leader learns about free space with a delay, and so do the alarms. Unless an alarm explains
     /// the rejection, either one is about to be raised or the space is available again.
     pub(crate) async fn should_retry_without_space(&self, since: Duration) -> bool {
-        if self.alarms().iter().any(|alarm| alarm.alarm() == AlarmType::Nospace) {
-            return false;
+        let has_alarm = || self.alarms().iter().any(|alarm| alarm.alarm() == AlarmType::Nospace);
+        if has_alarm() {
+            self.sync_alarms().await; // another member may just have disarmed it
+            if has_alarm() {
+                return false;
+            }
         }
-        let (reserve, store) = (Arc::clone(&self.reserve), Arc::clone(&self.store));
-        let sample = self.env.run_blocking(move || reserve.sample(&store));
-        let is_sampled = self.env.timeout(UNEXPLAINED_TIMEOUT, sample).await.is_some();
-        if self.store.is_full() || (is_sampled && self.reserve.is_reached(&self.store)) {
+        if self.is_out_of_space().await {
             self.raise_no_space().await;
             return false;
         }
         self.env.sleep(UNEXPLAINED_BACKOFF).await;
         self.env.now() < since + UNEXPLAINED_TIMEOUT
+    }
+
+    /// Waits briefly until Raft has noticed any space that was just freed. Otherwise, the next check
+    /// could raise an alarm after the operator has disarmed the existing ones.
+    pub(crate) async fn wait_for_freed_space(&self) {
+        let noticed = async {
+            while self.raft.status().await.is_ok_and(|status| status.is_storage_full)
+                && !self.is_out_of_space().await
+            {
+                self.env.sleep(UNEXPLAINED_BACKOFF).await;
+            }
+        };
+        self.env.timeout(UNEXPLAINED_TIMEOUT, noticed).await;
+    }
+
+    /// Measures the free space, and returns whether this member must reject writes.
+    async fn is_out_of_space(&self) -> bool {
+        let (reserve, store) = (Arc::clone(&self.reserve), Arc::clone(&self.store));
+        let sample = self.env.run_blocking(move || reserve.sample(&store));
+        let is_sampled = self.env.timeout(UNEXPLAINED_TIMEOUT, sample).await.is_some();
+        self.store.is_full() || (is_sampled && self.reserve.is_reached(&self.store))
+    }
+
+    /// Waits until this member has applied all committed changes of alarms. Without a quorum, it gives
+    /// up after an election timeout, because the local alarms may explain the outage.
+    pub(crate) async fn sync_alarms(&self) {
+        let timeout = self.settings.timing.election_timeout;
+        self.env.timeout(timeout, self.raft.read_barrier()).await;
     }
 
     /// Raises this member's NOSPACE alarm, and waits briefly until the announcement is committed.
@@ -115,9 +144,15 @@ impl Service {
             });
             if is_news {
                 tracing::warn!("rejected a write for lack of space; raising the NOSPACE alarm");
-                // The background task retries if this proposal fails or is canceled.
+                // The background task retries if this request is canceled.
                 self.signals.announce.notify_one();
-                drop(self.raft.propose(command::announcement(self, false).into()).await);
+            }
+            // The periodic check may have raised the alarm without announcing it yet. A proposal
+            // can also fail, because a full leader transfers its leadership.
+            while !self.registry.announced_alarms().no_space
+                && self.raft.propose(command::announcement(self, false).into()).await.is_err()
+            {
+                self.env.sleep(UNEXPLAINED_BACKOFF).await;
             }
         };
         self.env.timeout(self.settings.timing.election_timeout, raise).await;

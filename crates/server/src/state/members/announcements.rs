@@ -64,6 +64,12 @@ impl MemberRegistry {
         self.inner().own.alarms
     }
 
+    /// Returns the local alarms that the peers know from the log.
+    pub(crate) fn announced_alarms(&self) -> Alarms {
+        let inner = self.inner();
+        inner.announced.get(&inner.me.id).map(|info| info.alarms).unwrap_or_default()
+    }
+
     /// Updates the local alarms and returns whether they changed.
     pub(crate) fn change_own_alarms(&self, change: impl FnOnce(&mut Alarms)) -> bool {
         let mut inner = self.inner_mut();
