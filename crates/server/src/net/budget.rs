@@ -64,8 +64,22 @@ pub(crate) struct Budget {
     /// Not part of `bytes_max`. See [`intake`].
     backlog: Arc<Semaphore>,
     next_connection: AtomicUsize,
-    /// When memory was last requested and not available.
-    shortage_at: Mutex<Option<Instant>>,
+    shortage: Shortage,
+}
+
+/// When memory was last requested and not available.
+#[derive(Debug, Default)]
+struct Shortage(Mutex<Option<Instant>>);
+
+impl Shortage {
+    fn at(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Acquires `units` from `pool`, or records that they are not available.
+    fn try_acquire(&self, pool: Arc<Semaphore>, units: u32) -> Option<OwnedSemaphorePermit> {
+        pool.try_acquire_many_owned(units).inspect_err(|_| *self.at() = Some(Instant::now())).ok()
+    }
 }
 
 /// One connection's share of the budget.
@@ -90,6 +104,8 @@ struct PendingResponses {
     count: AtomicUsize,
     /// When the client last read something.
     progress_at: Mutex<Instant>,
+    /// A connection that reaches its own limit does not affect other connections.
+    shortage: Shortage,
 }
 
 /// Reserved memory, which is released on drop.
@@ -114,16 +130,12 @@ impl Budget {
             large: Arc::new(Semaphore::new((bytes_max - small) / UNIT_BYTES)),
             backlog: intake::backlog_pool(bytes_max),
             next_connection: AtomicUsize::new(0),
-            shortage_at: Mutex::new(None),
+            shortage: Shortage::default(),
         })
     }
 
     fn pool(&self, is_small: bool) -> Arc<Semaphore> {
         Arc::clone(if is_small { &self.small } else { &self.large })
-    }
-
-    fn shortage_at(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.shortage_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the total and the reserved bytes.
@@ -138,6 +150,7 @@ impl Budget {
         let responses = PendingResponses {
             count: AtomicUsize::new(0),
             progress_at: Mutex::new(Instant::now()),
+            shortage: Shortage::default(),
         };
         Share {
             connection: self.next_connection.fetch_add(1, Ordering::Relaxed),
@@ -211,21 +224,13 @@ impl Share {
     }
 
     fn try_take_of(&self, is_small: bool, bytes: usize) -> Option<Charge> {
-        let charge = self.try_acquire(is_small, bytes);
-        if charge.is_none() {
-            *self.budget.shortage_at() = Some(Instant::now());
-        }
-        charge
-    }
-
-    fn try_acquire(&self, is_small: bool, bytes: usize) -> Option<Charge> {
-        let own_units = self.own_units(bytes);
-        let own = Arc::clone(&self.own).try_acquire_many_owned(own_units).ok()?;
+        let (own_units, shared) = (self.own_units(bytes), &self.budget.shortage);
+        let own = self.responses.shortage.try_acquire(Arc::clone(&self.own), own_units)?;
         let user = match &self.user {
-            Some(user) => Some(user.pool(is_small).try_acquire_many_owned(own_units).ok()?),
+            Some(user) => Some(shared.try_acquire(user.pool(is_small), own_units)?),
             None => None,
         };
-        let all = self.budget.pool(is_small).try_acquire_many_owned(units(bytes)).ok()?;
+        let all = shared.try_acquire(self.budget.pool(is_small), units(bytes))?;
         Some(Charge { all, own, user })
     }
 
@@ -284,7 +289,8 @@ impl Share {
             let is_waiting = 0 < self.responses.count.load(Ordering::Relaxed);
             // A response that found no memory begins just after the shortage.
             let is_recent = |at: Instant| progress_at <= at + STALL_TIMEOUT;
-            if is_waiting && left.is_zero() && self.budget.shortage_at().is_some_and(is_recent) {
+            let shortage_at = self.budget.shortage.at().max(*self.responses.shortage.at());
+            if is_waiting && left.is_zero() && shortage_at.is_some_and(is_recent) {
                 return;
             }
             time::sleep(if is_waiting { left.max(SHORTAGE_INTERVAL) } else { STALL_TIMEOUT }).await;
@@ -463,6 +469,9 @@ mod tests {
         let charge = share.take(MIB).await.unwrap();
         let response = share.hold(Bytes::from(vec![7; MIB]), charge);
         assert!(!is_stalled(STALL_TIMEOUT * 100).await, "no other request needs the memory");
+        let other = share.budget.share();
+        let _limit: Vec<_> = std::iter::from_fn(|| other.try_take(10 * MIB)).collect();
+        assert!(!is_stalled(STALL_TIMEOUT).await, "another connection has reached only its limit");
         assert!(share.try_take(usize::MAX).is_none());
         assert!(is_stalled(Duration::ZERO).await);
         share.moved();
