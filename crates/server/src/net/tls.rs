@@ -80,6 +80,8 @@ struct Side<'a> {
     cert: &'static str,
     /// The first listen URL that requires TLS.
     https_url: Option<&'a str>,
+    /// Whether this side opens no connections, so that it needs no system root certificates.
+    only_accepts: bool,
     options: &'a TlsOptions,
     auto_tls: bool,
     generated_dir: PathBuf,
@@ -92,12 +94,19 @@ struct Side<'a> {
 impl<'a> Side<'a> {
     /// The settings for clients and for peers.
     fn both(config: &'a ServerConfig, options: &'a ServerOptions) -> [Self; 2] {
-        let others = options.listen_client_http_urls.iter().chain(&options.listen_metrics_urls);
-        let urls = config.listen_client_urls.iter().chain(others);
+        let flags = [
+            ("listen-client-urls", &config.listen_client_urls),
+            ("listen-client-http-urls", &options.listen_client_http_urls),
+            ("listen-metrics-urls", &options.listen_metrics_urls),
+        ];
+        let https = flags.into_iter().find_map(|(flag, urls)| {
+            Some((flag, urls.iter().map(String::as_str).find(|url| is_https(url))?))
+        });
         let clients = Side {
-            listen: "listen-client-urls",
+            listen: https.map_or(flags[0].0, |(flag, _)| flag),
             cert: "cert-file",
-            https_url: urls.map(String::as_str).find(|url| is_https(url)),
+            https_url: https.map(|(_, url)| url),
+            only_accepts: true,
             options: &options.client_tls,
             auto_tls: options.client_auto_tls,
             generated_dir: config.data_dir.join("tls/client"),
@@ -109,6 +118,7 @@ impl<'a> Side<'a> {
             listen: "listen-peer-urls",
             cert: "peer-cert-file",
             https_url: config.listen_peer_urls.iter().map(String::as_str).find(|url| is_https(url)),
+            only_accepts: false,
             options: &options.peer_tls,
             auto_tls: options.peer_auto_tls,
             generated_dir: config.data_dir.join("tls/peer"),
@@ -140,6 +150,7 @@ impl<'a> Side<'a> {
             return Err(ConfigError::new(self.listen, why).into());
         }
         let mut options = self.options.clone();
+        options.skips_verification |= self.only_accepts;
         if self.generates_certificate() {
             let made = self.generate(&self.generated_dir).map_err(self.failed)?;
             tracing::info!(ca_file = %made.ca_file.display(), "using a generated certificate");

@@ -176,6 +176,10 @@ fn a_server_generates_its_own_certificate_if_configured() {
                     and --key-file, or --auto-tls";
         assert_eq!(error.to_string(), told);
         let mut options = ServerOptions::default();
+        options.listen_metrics_urls = vec!["https://127.0.0.1:0".to_owned()];
+        let error = Server::start_with(crate::harness::alone(&dir), options).await.unwrap_err();
+        assert!(error.to_string().starts_with("--listen-metrics-urls: https://"), "{error}");
+        let mut options = ServerOptions::default();
         (options.client_auto_tls, options.peer_auto_tls) = (true, true);
         let server = Server::start_with(config.clone(), options.clone()).await.unwrap();
         assert!(server.ready().await);
