@@ -92,6 +92,24 @@ fn an_unfinished_import_requires_authentication_if_its_source_does() {
     });
 }
 
+/// The temporary user remains if an import is killed before it enables authentication.
+#[test]
+fn an_import_keeps_the_authentication_that_the_operator_enabled() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let from = Server::start(dir.path().join("from"), &[]).await;
+        let to = Server::start(dir.path().join("to"), &[]).await;
+        from.says("put secret 1");
+        for line in ["user add kontiki-import:x", "user add root:r", "auth enable"] {
+            to.says(line);
+        }
+        let output = to.says(&format!("import --once --user root:r --from {}", from.endpoint()));
+        assert!(output.contains("The clusters match"), "{output}");
+        assert!(to.says("get secret").contains("pass --user"));
+    });
+}
+
 async fn send(server: &Server, request: ImportRequest) -> ImportResponse {
     let endpoint = Endpoint::from_shared(format!("http://{}", server.endpoint())).unwrap();
     let mut grpc = Grpc::new(endpoint.connect().await.unwrap());

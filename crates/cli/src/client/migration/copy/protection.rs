@@ -100,14 +100,16 @@ impl Protection {
         to.log_in(USER, password).await
     }
 
-    /// Deletes the temporary user. If there is one, also disables authentication, unless `keeps_auth`
-    /// is set. Returns whether it did that.
+    /// Deletes the temporary user. If the import runs as that user, also disables authentication,
+    /// unless `keeps_auth` is set. Returns whether it did that.
     pub(in crate::client) async fn end(&self, keeps_auth: bool) -> Result<bool, Status> {
         let to = &self.to;
         let users = call!(to, user_list, pb::AuthUserListRequest {})?.users;
         if !users.iter().any(|name| name == USER) {
             return Ok(false);
         }
+        // The operator may have enabled authentication after an import was killed.
+        let keeps_auth = keeps_auth || !to.has_logged_in();
         if !keeps_auth {
             call!(to, auth_disable, pb::AuthDisableRequest {})?;
         }
