@@ -1,6 +1,6 @@
 //! The requests to the members of the StatefulSet's cluster.
 
-use std::{fs, path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, fs, path::PathBuf, time::Duration};
 
 use kontiki_server::{
     proto::{etcdserverpb as pb, kontikipb::MemberReplaceRequest},
@@ -59,6 +59,21 @@ impl Cluster {
         let connections = self.connect_all().join_all().await.into_iter().flatten();
         let sessions: JoinSet<_> = connections.map(session).collect();
         sessions.join_all().await.into_iter().flatten().collect()
+    }
+
+    /// Returns the ordinals of the pods that have a quorum, without logging in. A member checks the
+    /// credentials of a linearizable request only after its read barrier.
+    pub(super) async fn survey_anonymously(&self) -> BTreeSet<u32> {
+        let probe = |ordinal| {
+            let cluster = Self { root_password_file: None, ..self.clone() };
+            async move {
+                let (connection, _) = cluster.connect(ordinal).await.ok()?;
+                let failure = cluster.log_in(connection).await.err();
+                failure.as_ref().is_none_or(is_denial).then_some(ordinal)
+            }
+        };
+        let probes: JoinSet<_> = (0..ORDINALS).map(probe).collect();
+        probes.join_all().await.into_iter().flatten().collect()
     }
 
     /// Returns a session with the first member that has a quorum. It logs in at one member at a

@@ -312,7 +312,11 @@ impl Pod {
             if session.is_some() {
                 quorum_seen = Instant::now();
             } else if self.cluster.session().await.is_err_and(|failure| is_denial(&failure)) {
-                // The quorum may depend on this member.
+                // An upgrade that enables authentication gives the password only to the new pods.
+                let healthy = self.cluster.survey_anonymously().await;
+                if plan::may_stop_without_members(self.me, replicas, &healthy) {
+                    return;
+                }
                 self.log(DENIED.to_owned());
                 time::sleep(RETRY_BACKOFF).await;
                 continue;

@@ -162,6 +162,16 @@ pub(super) fn stop(
     if is_safe { Stop::Now } else { Stop::AfterRecovery }
 }
 
+/// Whether a pod that may not list the members can stop. `healthy` holds the ordinals of the pods
+/// that have a quorum.
+pub(super) fn may_stop_without_members(
+    me: u32,
+    replicas: Option<u32>,
+    healthy: &BTreeSet<u32>,
+) -> bool {
+    replicas.is_some_and(|it| is_wanted(me, it) && healthy.iter().copied().eq(0..it))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -263,6 +273,15 @@ mod tests {
         let with_size = |replicas| stop(2, Some(replicas), Some(&voters(5)), &[1, 3, 4].into());
         assert_eq!((with_size(5), with_size(3)), (Stop::Now, Stop::AfterRecovery));
         assert_eq!(stop(2, Some(3), None, &BTreeSet::new()), Stop::NoQuorum);
+    }
+
+    #[test]
+    fn a_pod_without_credentials_stops_only_if_all_pods_are_healthy() {
+        assert!(may_stop_without_members(1, Some(3), &[0, 1, 2].into()));
+        assert!(!may_stop_without_members(1, Some(3), &[0, 1].into()));
+        assert!(!may_stop_without_members(1, Some(3), &[0, 1, 2, 3].into()));
+        assert!(!may_stop_without_members(3, Some(3), &[0, 1, 2].into()));
+        assert!(!may_stop_without_members(1, None, &[0, 1, 2].into()));
     }
 
     #[test]
