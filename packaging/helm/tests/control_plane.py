@@ -190,6 +190,9 @@ class ControlPlane:
         except OSError:
             connection.close()
             raise
+        if response.status == 429 and "(re)initializing" in text:  # the watch cache of a new resource
+            time.sleep(int(response.getheader("Retry-After", "1")))
+            return self.call(method, path, body)
         if response.status >= 300:
             raise ApiError(response.status, f"{method} {path}: {text}")
         return json.loads(text) if text.startswith("{") else text
