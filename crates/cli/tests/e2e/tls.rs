@@ -182,6 +182,12 @@ fn users_are_created_and_authentication_is_required() {
             ("get app/1 --user ann:a", "Error: etcdserver: permission denied\n"),
             ("auth status", "Authentication Status: true\nAuthRevision: 10\n"),
             ("auth disable --user root:r", "Authentication Disabled\n"),
+            // Two spaces pass an empty key.
+            ("role grant-permission reader read  --from-key", "Role reader updated\n"),
+            (
+                "role revoke-permission reader  --from-key",
+                "Permission of range [, <open ended> is revoked from role reader\n",
+            ),
             ("get app/1 --user ann:a", "app/1\nv\n"),
         ] {
             assert_eq!(says(line), expected_output, "{line}");

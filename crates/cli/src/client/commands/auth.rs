@@ -430,7 +430,7 @@ pub(super) async fn role(
         }
         RoleAction::RevokePermission { name, keys } => {
             let (key, range_end) = keys.range();
-            let shown = range(&key, &range_end);
+            let shown = range(keys.key.as_bytes(), &range_end);
             let revoke = pb::AuthRoleRevokePermissionRequest {
                 role: name.clone(),
                 key: key.into(),
