@@ -73,6 +73,11 @@ impl Following {
         self.received
     }
 
+    /// Returns whether the leader has announced that it never holds a lease.
+    pub(crate) fn is_leader_lease_free(&self) -> bool {
+        self.session.is_lease_free()
+    }
+
     /// Schedules a reply to the leader for the next poll.
     pub(crate) fn schedule_reply(&mut self) {
         self.is_reply_due = true;
@@ -82,8 +87,11 @@ impl Following {
 impl RaftCore {
     /// Handles an append request of the current term. A term has at most one leader (§5.2), so a
     /// request from a second sender is invalid and is ignored (pitfall D15).
-    pub(crate) fn on_append_entries(&mut self, from: NodeId, append: AppendEntries) {
+    pub(crate) fn on_append_entries(&mut self, from: NodeId, mut append: AppendEntries) {
         if !is_well_formed(&append, self.node.term) {
+            return;
+        }
+        if !self.node.can_store(&append) {
             return;
         }
         if self.node.is_throttled
@@ -99,6 +107,10 @@ impl RaftCore {
         };
         if !has_leader {
             self.become_follower(self.node.term, Some(from));
+        }
+        if let Some(meta) = append.witness_reset().filter(|_| self.follows(from)) {
+            (append.prev, append.entries) = (meta.last, Vec::new());
+            self.on_snapshot_received(from, meta);
         }
         if let State::Follower(following) = &mut self.state
             && following.leader == Some(from)
@@ -216,6 +228,7 @@ impl Following {
 
     fn reply(&self, node: &mut Node, leader: NodeId, result: AppendResult) {
         let &Self { session, round, received, .. } = self;
+        let session = session.echoed_by(node.is_witness);
         let report = node.report();
         let reply = AppendEntriesReply { session, round, received, result, report };
         node.send(leader, Body::AppendEntriesReply(reply));
@@ -227,7 +240,7 @@ impl Node {
     /// reply acknowledges no entries.
     pub(crate) fn reject_append(&mut self, from: NodeId, append: &AppendEntries) {
         let reply = AppendEntriesReply {
-            session: append.session,
+            session: append.session.echoed_by(self.is_witness),
             round: append.round,
             received: Index::ZERO,
             result: AppendResult::Match(Index::ZERO),

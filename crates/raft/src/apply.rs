@@ -123,6 +123,14 @@ impl Applying {
         self.install.as_ref().map(|meta| meta.last)
     }
 
+    /// Treats the log up to `target` as durably applied, because a witness has no state.
+    fn skip_to(&mut self, target: Index) {
+        self.install.take_if(|meta| meta.last.index <= target);
+        if self.install.is_none() && self.emitted < target {
+            (self.emitted, self.applied, self.durable) = (target, target, target);
+        }
+    }
+
     fn on_emitted(&mut self, last: Index, bytes: usize) {
         assert!(self.emitted < last, "entry {last} was dispatched twice");
         self.emitted = last;
@@ -166,6 +174,9 @@ impl RaftCore {
 impl Node {
     pub(crate) fn emit_apply(&mut self, out: &mut Vec<Apply>) {
         let target = self.commit_index.min(self.writes.durable_index());
+        if self.is_witness {
+            return self.applying.skip_to(target);
+        }
         if let Some(meta) = self.applying.install.take_if(|meta| meta.last.index <= target) {
             self.applying.on_emitted(meta.last.index, 0);
             out.push(Apply::Snapshot(meta));
@@ -209,6 +220,9 @@ impl Node {
         let from = self.applying.purge_emitted.max(self.log.start().index);
         let enough = Index(from.get().saturating_add(config.purge_entries_min));
         let mut upto = self.held_by_all.min(durable);
+        if self.is_witness {
+            upto = durable; // it never sends entries
+        }
         if enough <= upto {
             upto = upto.min(sizes.before_newest(config.log_keep_bytes, last));
         }

@@ -80,15 +80,20 @@ pub enum ChangeError {
     NotAVoter(NodeId),
     /// The learner has not caught up yet.
     NotCaughtUp(NodeId),
-    /// The change would leave the cluster without voters.
+    /// The change would leave the cluster without voters, or with only a witness.
     NoVoters,
-    /// The change would exceed the limit of seven voters.
+    /// The change would exceed the limit of seven voters, or of [one witness](Self::SECOND_WITNESS).
     TooManyVoters {
         /// The resulting number of voters.
         count: usize,
     },
     /// Another member already uses the address.
     AddressInUse(NodeId),
+}
+
+impl ChangeError {
+    /// The change would add a second witness.
+    pub const SECOND_WITNESS: Self = Self::TooManyVoters { count: 2 };
 }
 
 impl fmt::Display for ChangeError {
@@ -100,6 +105,9 @@ impl fmt::Display for ChangeError {
             Self::NotAVoter(id) => write!(f, "{id} is not a voter"),
             Self::NotCaughtUp(id) => write!(f, "{id} has not caught up with the leader yet"),
             Self::NoVoters => f.write_str("the cluster would have no voters"),
+            &Self::SECOND_WITNESS => f.write_str(
+                "a cluster can have only one witness; replace or remove the current one",
+            ),
             Self::TooManyVoters { count } => {
                 write!(f, "the cluster would have {count} voters; at most 7 are supported")
             }

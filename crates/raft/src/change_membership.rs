@@ -98,6 +98,7 @@ impl Leading {
                 self.progress.insert(peer, Progress::new(session, before, Round::default()));
             }
         }
+        self.classify_followers(node);
         // The quorum has changed, so pending reads may now be confirmed (pitfall R4).
         self.confirm_reads(node);
     }

@@ -143,6 +143,12 @@ impl RaftCore {
             forwarded_reads: ForwardedReads::new(rng.next_u64()),
             sticky_until,
             election_deadline: now,
+            allows_fast_failover: false,
+            failover: None,
+            is_witness: false,
+            is_rejected_by_witness: false,
+            single_copy_filter: None,
+            single_copy: None,
             is_throttled: false,
             skips_heartbeats: false,
             evicts_eagerly: false,
@@ -198,9 +204,11 @@ impl RaftCore {
             }
             Input::Purged { upto } => node.on_purged(upto),
             Input::PeerUnreachable { id } => self.on_unreachable(id),
+            Input::PeerExited { id } => self.on_peer_exited(id),
             Input::NotSent(envelope) => node.on_not_sent(&envelope.message.body),
             Input::ChangeMembership { id, change } => self.on_change_membership(id, change),
             Input::PeerStore { id, store } => self.on_peer_store(id, store),
+            Input::SnapshotReceived { .. } if node.is_witness => {}
             Input::SnapshotReceived { from, meta } => self.on_snapshot_received(from, meta),
             Input::SnapshotSent { to, session, sent } => {
                 self.lead(|leading, node| leading.on_snapshot_sent(node, to, session, sent));
@@ -231,6 +239,7 @@ impl RaftCore {
         let mut catch_up_floor = None;
         match state {
             State::Leader(leading) => {
+                leading.update_withholding(node);
                 leading.replicate(node);
                 leading.note_caught_up(node);
                 leading.update_held_by_all(node);
@@ -400,6 +409,9 @@ impl RaftCore {
             node.voted_for = None;
             node.writes.note_hard_state();
             node.waiting.clear(); // these messages belong to the old term
+            if node.failover.take().is_some() {
+                node.arm_election(); // give the candidate of that term time to win
+            }
         }
         if node.quiescent.take().is_some() {
             node.resume_election(None);

@@ -299,7 +299,8 @@ pub enum Rejection {
     },
     /// The leader has not yet committed an entry in its term (§8). Retry later.
     NotReady,
-    /// The leader could not reach a quorum, or its response timed out.
+    /// The leader could not reach a quorum, or its response timed out. Also returned by a leader that
+    /// [requires two copies](crate::RaftCore::require_two_copies) while it has only a witness.
     NoQuorum,
     /// This node has stopped.
     Stopped,

@@ -26,6 +26,7 @@
 //!   corruption repair. The leader serves no lease reads in either case.
 //! - A high priority or a broken connection to the leader shortens the election delay, but never to
 //!   less than the stickiness period.
+//! - Stickiness ends early if a leader without leases has exited (see `failover`).
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -52,6 +53,11 @@ pub(crate) struct Election {
 impl Election {
     pub(crate) fn resend_at(&self) -> Timestamp {
         self.resend_at
+    }
+
+    /// Returns whether the election suggests that the former leader `id` has failed.
+    pub(crate) fn has_replaced(&self, id: NodeId) -> bool {
+        self.kind == VoteKind::Vote && !self.votes.contains_key(&id)
     }
 }
 
@@ -102,7 +108,10 @@ impl RaftCore {
         // Reset the timer first, so that another election follows if this one fails.
         self.node.arm_election();
         if self.node.can_campaign() {
+            self.node.count_failover_attempt();
             self.become_pre_candidate();
+        } else if self.node.is_witness {
+            self.become_follower(self.node.term, None); // stop reporting a silent leader
         }
     }
 
@@ -150,7 +159,11 @@ impl RaftCore {
         // A node with a corrupt log may also have lost a vote, so it grants none.
         let is_up_to_date = is_up_to_date && self.node.corruption.is_none();
         let granted = match request.kind {
-            VoteKind::PreVote => self.node.term < request.for_term && is_up_to_date,
+            VoteKind::PreVote => {
+                self.node.term < request.for_term
+                    && is_up_to_date
+                    && self.yields_to(from, request.last)
+            }
             VoteKind::Vote | VoteKind::Transfer => {
                 let is_vote_free = self.node.voted_for.is_none_or(|voted_for| voted_for == from);
                 request.for_term == self.node.term && is_vote_free && is_up_to_date
@@ -186,6 +199,7 @@ impl Election {
             if is_pre_vote { (timeout / 16, timeout / 4) } else { (timeout / 2, timeout / 2) };
         let deadline = node.now + at_least + node.random_delay(at_random);
         node.election_deadline = node.election_deadline.min(deadline);
+        node.retry_failover();
     }
 
     /// Sends the vote request to every voter that has not responded.
@@ -229,6 +243,9 @@ impl Election {
         }
         // A delayed rejection must not overwrite a granted vote.
         *self.votes.entry(from).or_insert(reply.granted) |= reply.granted;
+        if node.memberships.current().is_witness(from) {
+            node.is_rejected_by_witness = !reply.granted;
+        }
         if !reply.granted {
             self.retry_election_soon(node);
         }
@@ -312,18 +329,22 @@ impl Node {
 
     /// Returns the extra election delay of a node that would be a poor leader: its disk is full,
     /// its state machine needs a snapshot, or its entries do not reach its peers.
-    fn election_penalty(&self) -> Duration {
+    pub(crate) fn election_penalty(&self) -> Duration {
         let unable = if self.could_serve() { Duration::ZERO } else { self.config.election_timeout };
         unable + self.stuck_penalty()
     }
 
-    fn random_delay(&mut self, max: Duration) -> Duration {
+    pub(crate) fn random_delay(&mut self, max: Duration) -> Duration {
         let nanos = u64::try_from(max.as_nanos()).unwrap_or(u64::MAX);
         Duration::from_nanos(self.rng.up_to(nanos))
     }
 
-    /// Returns whether this node may campaign. A node with a stalled disk or a corrupt log may not.
+    /// Returns whether this node may campaign. A witness may not, and neither may a node with a
+    /// stalled disk or a corrupt log.
     pub(crate) fn can_campaign(&self) -> bool {
+        if self.is_witness || self.memberships.current().is_witness(self.config.id) {
+            return false;
+        }
         self.is_electable() && !self.is_storage_stalled() && self.corruption.is_none()
     }
 
@@ -340,6 +361,7 @@ impl Node {
     /// Extends leader stickiness to one election timeout after `at`, and resets the election timer.
     pub(crate) fn renew_stickiness(&mut self, at: Timestamp) {
         self.sticky_until = self.sticky_until.max(at + self.config.election_timeout);
+        (self.failover, self.is_rejected_by_witness) = (None, false);
         self.arm_election();
     }
 }

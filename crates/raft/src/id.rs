@@ -54,7 +54,7 @@ id!(
     Round, "r");
 id!(
     /// The ID of a replication session between a leader and one follower. Replies from earlier
-    /// sessions are ignored. Unrelated to client sessions.
+    /// sessions are ignored. Unrelated to client sessions. A codec must preserve all 64 bits.
     Session, "s");
 id!(
     /// A random ID generated when a data directory is created. It distinguishes a wiped disk from a
@@ -89,6 +89,31 @@ impl Index {
 }
 
 impl Session {
+    /// Set in the sessions of a leader that never holds a lease. Earlier versions count from 1, never
+    /// reach this bit, and echo it unchanged.
+    const LEASE_FREE: u64 = 1 << 33;
+
+    /// Set in the replies of a witness. An earlier version ignores such a reply.
+    const FROM_WITNESS: u64 = 1 << 34;
+
+    /// Returns the first session of a leader's term.
+    pub(crate) const fn first(is_lease_free: bool) -> Self {
+        Self(if is_lease_free { Self::LEASE_FREE + 1 } else { 1 })
+    }
+
+    pub(crate) const fn is_lease_free(self) -> bool {
+        self.0 & Self::LEASE_FREE != 0
+    }
+
+    /// Returns the value with which a follower of the given kind echoes this session.
+    pub(crate) const fn echoed_by(self, is_witness: bool) -> Self {
+        if is_witness { Self(self.0 | Self::FROM_WITNESS) } else { self }
+    }
+
+    pub(crate) const fn is_from_witness(self) -> bool {
+        self.0 & Self::FROM_WITNESS != 0
+    }
+
     /// Returns this session ID and advances to the next unused one.
     pub(crate) const fn take_next(&mut self) -> Self {
         let session = *self;

@@ -126,6 +126,13 @@ pub enum Input {
         /// The peer.
         id: NodeId,
     },
+    /// A peer's process appears to have exited, for example because its connections closed and a new
+    /// one was refused. Its followers may [elect at once](crate::RaftCore::allow_fast_failover). A
+    /// wrong report never affects safety, and deposes a leader only if a quorum has lost it.
+    PeerExited {
+        /// The peer.
+        id: NodeId,
+    },
     /// The message was not sent and never will be, because there was no connection. This lets the
     /// core reject a forwarded request instead of reporting an unknown outcome.
     NotSent(Envelope),

@@ -66,6 +66,7 @@ mod corruption;
 mod effect;
 mod election;
 mod entry;
+mod failover;
 mod heartbeats;
 mod id;
 mod input;
@@ -85,6 +86,7 @@ mod quiescence;
 mod read;
 mod reconfigure;
 mod recovered;
+mod redundancy;
 mod replicate;
 mod rng;
 mod size;
@@ -95,6 +97,7 @@ mod storage;
 mod stored;
 mod stuck;
 mod transfer;
+mod witness;
 mod write;
 
 pub use append::Contradiction;
@@ -117,4 +120,5 @@ pub use message::{
     Readmission, Report, RequestVote, RequestVoteReply, VoteKind,
 };
 pub use recovered::{HardState, Recovered, RestoreError, SnapshotMeta};
+pub use redundancy::Redundancy;
 pub use status::{ProgressState, ProgressStatus, Role, Status};

@@ -34,7 +34,8 @@ pub struct Member {
     /// The ID of the member's data directory, recorded on first contact. A node that returns with a
     /// different ID has lost its votes and acknowledged entries.
     pub store: Option<StoreId>,
-    /// Application-defined metadata, replicated to all members. The protocol does not interpret it.
+    /// Application-defined [metadata](Self::metadata), replicated to all members. For a
+    /// [witness](Self::is_witness), a marker precedes it.
     pub context: Bytes,
 }
 
@@ -113,9 +114,16 @@ impl Membership {
         let voters = self.voters().count();
         is_in_order
             && 0 < voters
+            && self.halves().all(|half| self.has_data_in_every_quorum(&half))
             && voters.max(self.outgoing.len()) <= VOTERS_MAX
             && self.outgoing.iter().all(|&id| self.member(id).is_some())
             && self.members.iter().filter(is_leaving).all(|m| self.outgoing.contains(&m.id))
+    }
+
+    /// Returns whether `voters` include a data node, and at most one witness.
+    fn has_data_in_every_quorum(&self, voters: &[NodeId]) -> bool {
+        let witnesses = voters.iter().filter(|&&id| self.is_witness(id)).count();
+        witnesses <= 1 && witnesses < voters.len()
     }
 
     /// Returns whether this is a joint consensus membership.

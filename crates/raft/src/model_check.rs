@@ -3,6 +3,17 @@
 use crate::{RaftCore, Timestamp, WriteTicket, priority::Tenures, rng::Rng};
 
 impl RaftCore {
+    /// Like [`normalize_for_model_checking`](Self::normalize_for_model_checking), but leader
+    /// stickiness continues, so that leases are valid while the clock stands still.
+    #[doc(hidden)]
+    pub fn normalize_with_stickiness(&mut self, now: Timestamp) {
+        let is_sticky = self.node.now < self.node.sticky_until;
+        self.normalize_for_model_checking(now);
+        if is_sticky {
+            self.node.sticky_until = now + self.node.config.election_timeout;
+        }
+    }
+
     /// Resets the clock to `now`, together with the RNG and the timers that all roles share. Leader
     /// stickiness ends, and the election timer expires one election timeout after `now`. Withheld
     /// messages are sorted and deduplicated, because the modeled network is a set.

@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    Body, Config, EntryId, Envelope, HardState, Index, Input, LogWrite, Message, NodeId, Outbound,
-    ProposalOutcome, Purpose, ReadOutcome, Rejection, Report, SnapshotEffect, StoreId, Term,
-    Timestamp, WriteBatch, WriteTicket, append::Contradiction, apply::Applying,
-    corruption::Corruption, log::LogView, memberships::Memberships, priority::Tenures,
-    propose::Forwarded, read::ForwardedReads, rng::Rng, storage::Storage, write::Writes,
+    Body, Bytes, Config, EntryId, Envelope, HardState, Index, Input, LogWrite, Message, NodeId,
+    Outbound, ProposalOutcome, Purpose, ReadOutcome, Rejection, Report, SnapshotEffect, StoreId,
+    Term, Timestamp, WriteBatch, WriteTicket, append::Contradiction, apply::Applying,
+    corruption::Corruption, failover::Failover, log::LogView, memberships::Memberships,
+    priority::Tenures, propose::Forwarded, read::ForwardedReads, rng::Rng, storage::Storage,
+    write::Writes,
 };
 
 /// The role-independent state of a node. Role-specific state is in types such as
@@ -39,6 +40,17 @@ pub(crate) struct Node {
     pub(crate) sticky_until: Timestamp,
     /// When to campaign, unless a leader makes contact first.
     pub(crate) election_deadline: Timestamp,
+    /// See [`RaftCore::allow_fast_failover`](crate::RaftCore::allow_fast_failover).
+    pub(crate) allows_fast_failover: bool,
+    pub(crate) failover: Option<Failover>,
+    /// Whether this node stores no commands. Its log may not contain the membership that says so.
+    pub(crate) is_witness: bool,
+    /// Whether a witness has rejected this node's latest vote request since it last had a leader.
+    pub(crate) is_rejected_by_witness: bool,
+    /// If set, only the commands that pass this filter may be committed with a single copy.
+    pub(crate) single_copy_filter: Option<fn(&Bytes) -> bool>,
+    /// With such a filter, the first and last index that this node has committed with a single copy.
+    pub(crate) single_copy: Option<(Index, Index)>,
     /// See [`RaftCore::throttle`](crate::RaftCore::throttle).
     pub(crate) is_throttled: bool,
     /// See [`RaftCore::skip_redundant_heartbeats`](crate::RaftCore::skip_redundant_heartbeats).
@@ -141,6 +153,7 @@ impl Node {
             | Input::EntriesUnavailable { .. }
             | Input::Purged { .. }
             | Input::PeerUnreachable { .. }
+            | Input::PeerExited { .. }
             | Input::NotSent(_)
             | Input::Campaign
             | Input::TransferLeadership { .. }

@@ -35,6 +35,13 @@ pub(crate) struct Tenures {
     probations: BTreeMap<NodeId, Probation>,
 }
 
+impl Tenures {
+    /// Returns the latest leader that this node has known since it started.
+    pub(crate) fn last_leader(&self) -> Option<NodeId> {
+        self.leader.map(|(id, _)| id)
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Probation {
     since: Timestamp,
@@ -62,6 +69,8 @@ impl Node {
     /// is the full `timeout`. It is never zero, so an election always starts after the voters'
     /// stickiness has ended (pitfall B12).
     pub(crate) fn jitter_max(&self, timeout: Duration) -> Duration {
+        // A witness leaves fewer candidates, so a shorter delay still avoids split votes.
+        let timeout = if self.memberships.current().has_witness() { timeout / 2 } else { timeout };
         timeout / (1 + u32::from(self.config.priority)).min(JITTER_DIVISOR_MAX)
     }
 

@@ -27,6 +27,10 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
     pub(crate) session: Session,
+    /// Whether the follower is a witness. For a removed member, this is unknown until it replies.
+    pub(crate) is_witness: Option<bool>,
+    /// Whether the follower has probably failed since its last reply.
+    pub(crate) is_presumed_down: bool,
     match_index: Index,
     /// The latest round when `match_index` last advanced.
     matched_at: Round,
@@ -95,6 +99,8 @@ impl Progress {
     pub(crate) fn new(session: Session, last_index: Index, since: Round) -> Self {
         Self {
             session,
+            is_witness: None,
+            is_presumed_down: false,
             match_index: Index::ZERO,
             matched_at: since,
             has_lost: false,
@@ -125,11 +131,30 @@ impl Progress {
     /// Returns the match index and round that count towards quorums. Both are zero for a follower
     /// that has lost data, until the leader has skipped terms.
     pub(crate) fn counted(&self) -> (Index, Round) {
-        if !self.has_lost && self.corrupt.is_none_or(CorruptFollower::is_proven) {
+        if self.is_counted() {
             (self.match_index, self.acked_round)
         } else {
             (Index::ZERO, Round::default())
         }
+    }
+
+    /// Returns whether the follower counts towards quorums.
+    pub(crate) fn is_counted(&self) -> bool {
+        !self.has_lost && self.corrupt.is_none_or(CorruptFollower::is_proven)
+    }
+
+    pub(crate) fn is_witness(&self) -> bool {
+        self.is_witness == Some(true)
+    }
+
+    /// Returns whether a reply belongs to the current session and to the expected kind of node.
+    pub(crate) fn accept_session(&mut self, echoed: Session) -> bool {
+        let is_witness = self.is_witness.unwrap_or(echoed.is_from_witness());
+        let is_current = echoed == self.session.echoed_by(is_witness);
+        if is_current {
+            (self.is_witness, self.is_presumed_down) = (Some(is_witness), false);
+        }
+        is_current
     }
 
     /// Returns the readmission or loss notice to send to the follower, if any.
@@ -141,9 +166,9 @@ impl Progress {
     /// Resets the replication state, and returns the previous snapshot transfer state.
     pub(crate) fn reset_progress(&mut self, session: Session, last_index: Index) -> Sending {
         let sending = std::mem::take(&mut self.sending);
-        let Self { acked_round, link, leaves_at, is_unaware, report, .. } = *self;
+        let Self { acked_round, link, leaves_at, is_unaware, is_witness, report, .. } = *self;
         let new = Self::new(session, last_index, acked_round);
-        *self = Self { link, leaves_at, is_unaware, report, ..new };
+        *self = Self { link, leaves_at, is_unaware, is_witness, report, ..new };
         sending
     }
 
@@ -181,7 +206,7 @@ impl Progress {
     /// Returns whether the follower's latest report shows that it is able to lead.
     pub(crate) fn could_lead(&self) -> bool {
         let Report { is_full, damaged, needs_snapshot, .. } = self.report;
-        !is_full && damaged.is_none() && needs_snapshot.is_none()
+        !is_full && damaged.is_none() && needs_snapshot.is_none() && !self.is_witness()
     }
 
     /// Returns whether all sent entries have been acknowledged.

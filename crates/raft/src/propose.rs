@@ -108,6 +108,10 @@ impl RaftCore {
         for proposal in proposals {
             let id = proposal.id;
             let outcome = match &mut self.state {
+                State::Follower(following) if node.is_witness => ProposalOutcome::Rejected {
+                    id,
+                    why: Rejection::NotLeader { leader: following.leader },
+                },
                 State::Leader(leading) => match leading.try_append(node, proposal) {
                     Ok(at) => ProposalOutcome::Appended { id, at },
                     Err(why) => ProposalOutcome::Rejected { id, why },
@@ -141,6 +145,9 @@ impl Leading {
         if node.applying.is_awaiting_snapshot() {
             return Err(Rejection::NoState);
         }
+        if self.lacks_copies_for(node, &proposal.command, proposal.is_session) {
+            return Err(Rejection::NoQuorum);
+        }
         if proposal.is_session && !node.config.keeps_sessions {
             return Err(Rejection::NoSessions);
         }
@@ -150,7 +157,11 @@ impl Leading {
             return Err(Rejection::Busy);
         }
         let payload = if proposal.is_session { Payload::Session } else { Payload::Command };
-        Ok(self.append(node, payload(proposal.command)))
+        let payload = payload(proposal.command);
+        if payload.is_stripped() {
+            return Err(Rejection::NoSessions); // no data node would accept this entry
+        }
+        Ok(self.append(node, payload))
     }
 
     /// Handles proposals forwarded by a follower, ignoring duplicates.

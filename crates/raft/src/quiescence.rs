@@ -92,6 +92,7 @@ impl Input {
             | Self::EntriesUnavailable { .. }
             | Self::Purged { .. }
             | Self::PeerUnreachable { .. }
+            | Self::PeerExited { .. }
             | Self::NotSent(_)
             | Self::PeerStore { .. }
             | Self::SnapshotSent { .. }
@@ -122,7 +123,7 @@ impl Leading {
 fn needs_nothing(node: &Node, peer: NodeId, progress: &Progress) -> bool {
     let is_waiting = match node.memberships.current().member(peer).map(|member| member.role) {
         Some(MemberRole::Learner { promotion }) => promotion != Promotion::ByHand,
-        _ => node.config.priority < progress.report.priority,
+        _ => node.config.priority < progress.report.priority && !progress.is_witness(),
     };
     !is_waiting
         && progress.match_index() == node.log.last().index

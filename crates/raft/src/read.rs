@@ -106,6 +106,9 @@ impl RaftCore {
         let node = &mut self.node;
         let result = match &mut self.state {
             State::Leader(leading) => leading.on_read(node, id, mode),
+            State::Follower(following) if node.is_witness => {
+                Err(Rejection::NotLeader { leader: following.leader })
+            }
             State::Follower(following) if following.reachable_leader().is_some() => {
                 node.try_collect_read(id)
             }

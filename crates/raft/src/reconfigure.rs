@@ -28,11 +28,32 @@ pub(crate) fn change(
     if target == *current {
         return Err(ChangeError::Empty);
     }
+    check_witnesses(current, &target)?;
     match target.voters().count() {
         0 => Err(ChangeError::NoVoters),
         count if VOTERS_MAX < count => Err(ChangeError::TooManyVoters { count }),
         _ => Ok(enter(current, target)),
     }
+}
+
+/// Keeps the commands in every quorum. A second witness is rejected as soon as it is added, unless it
+/// replaces the first, because it could never be promoted.
+fn check_witnesses(current: &Membership, target: &Membership) -> Result<(), ChangeError> {
+    if target.data_voters().next().is_none() {
+        return Err(ChangeError::NoVoters);
+    }
+    let witnesses = || target.members.iter().filter(|member| member.is_witness());
+    let is_adding = witnesses().any(|member| current.member(member.id).is_none());
+    let count = witnesses()
+        .filter(|member| match member.role {
+            MemberRole::Learner { promotion: Promotion::Replacing(old) } => {
+                is_adding && !target.is_witness(old)
+            }
+            MemberRole::Learner { .. } | MemberRole::Leaving => is_adding,
+            MemberRole::Voter => true,
+        })
+        .count();
+    if 1 < count { Err(ChangeError::SECOND_WITNESS) } else { Ok(()) }
 }
 
 /// Returns `target` if the voters are unchanged, and otherwise the joint membership that leads to
@@ -93,7 +114,7 @@ impl Membership {
                 self.check_address(address, Some(*id))?;
                 let member = self.member_mut(*id)?;
                 member.address = Arc::clone(address);
-                member.context = context.clone();
+                member.set_metadata(context);
                 Ok(())
             }
         }

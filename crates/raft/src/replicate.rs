@@ -20,6 +20,7 @@ use crate::{
     progress::Progress,
     propose::Seen,
     read::Reads,
+    redundancy::Withholding,
     transfer::Transfer,
 };
 
@@ -36,7 +37,7 @@ pub(crate) struct Leading {
     pub(crate) round: Round,
     heartbeat_due: Timestamp,
     /// When quiescence last ended. No follower was asked for a response while it lasted.
-    woken_at: Timestamp,
+    pub(crate) woken_at: Timestamp,
     pub(crate) reads: Reads,
     pub(crate) transfer: Option<Transfer>,
     /// The pending membership change. There is at most one.
@@ -54,6 +55,7 @@ pub(crate) struct Leading {
     /// The last time that an entry committed, replication made progress towards a commit, or there
     /// was nothing to commit.
     pub(crate) progressed_at: Timestamp,
+    pub(crate) withholding: Withholding,
 }
 
 impl Leading {
@@ -81,6 +83,14 @@ impl RaftCore {
             "only a candidate that voted for itself can become the leader",
         );
         let mut leading = Box::new(Leading::new(node));
+        leading.classify_followers(node);
+        node.is_rejected_by_witness = false;
+        if let (State::Candidate(election), Some(former)) =
+            (&self.state, node.tenures.last_leader())
+            && election.has_replaced(former)
+        {
+            leading.presume_down(former);
+        }
         leading.append(node, Payload::Blank);
         self.state = State::Leader(leading);
     }
@@ -111,12 +121,10 @@ impl Leading {
         let since = Round(node.now.0);
         let mut others = node.memberships.current().replicas();
         others.remove(&node.config.id);
-        let sessions = (1..).map(Session);
-        let next_session = Session(1 + u64::try_from(others.len()).unwrap_or(u64::MAX));
+        let mut next_session = Session::first(node.is_lease_free());
         let progress = others
             .into_iter()
-            .zip(sessions)
-            .map(|(id, session)| (id, Progress::new(session, last, since)))
+            .map(|id| (id, Progress::new(next_session.take_next(), last, since)))
             .collect();
         Self {
             progress,
@@ -134,6 +142,16 @@ impl Leading {
             lease_blocked_until: None,
             retiring_since: None,
             progressed_at: node.now,
+            withholding: Withholding::default(),
+        }
+    }
+
+    /// Records which members are witnesses.
+    pub(crate) fn classify_followers(&mut self, node: &Node) {
+        for member in &node.memberships.current().members {
+            if let Some(progress) = self.progress.get_mut(&member.id) {
+                progress.is_witness = Some(member.is_witness());
+            }
         }
     }
 
@@ -185,15 +203,24 @@ impl Leading {
     /// whether to try sending another.
     fn send_entries(&mut self, node: &mut Node, to: NodeId) -> bool {
         let Some(progress) = self.progress.get_mut(&to) else { return false };
-        let (first, last) = (progress.next_index(), node.log.last().index);
+        let first = progress.next_index();
+        let last = match progress.is_witness {
+            Some(false) => node.log.last().index,
+            Some(true) => self.withholding.released.max(first.prev()),
+            None => first.prev(), // only probe it, because a witness must not receive commands
+        };
         let config = &node.config;
-        let is_nothing_to_send = last < first && !progress.needs_probe(last);
+        let is_nothing_to_send = last < first && !progress.needs_probe(node.log.last().index);
         if is_nothing_to_send
             || !progress.can_send(config.inflight_messages_max, config.inflight_bytes_max)
         {
             return false;
         }
         let Some(prev) = node.log.id_at(first.prev()) else {
+            if progress.is_witness() {
+                self.reset_witness(node, to);
+                return false;
+            }
             // The next entry is purged. Probe first, because the follower may have it (pitfall
             // M12).
             progress.probe_after(node.log.start().index);
@@ -201,7 +228,13 @@ impl Leading {
         };
         let session = progress.session;
         let round = self.round.advance(node.now);
-        let entries = node.log.cached(first..=last, config.append_bytes_max);
+        let entries = if last < first {
+            Vec::new()
+        } else if progress.is_witness() {
+            node.stripped_entries(first..=last)
+        } else {
+            node.log.cached(first..=last, config.append_bytes_max)
+        };
         // With no entries to send, the request probes whether the logs match at the last entry.
         let at_end = (last < first).then_some(last);
         let cached = entries.last().map(|entry| entry.id.index).or(at_end);
@@ -221,6 +254,18 @@ impl Leading {
             node.ready.push(Outbound::SendStored { envelope, range, bytes_max, session });
         }
         cached.is_some()
+    }
+
+    /// Moves a witness that needs purged entries to the commit index.
+    fn reset_witness(&mut self, node: &mut Node, to: NodeId) {
+        let Some(progress) = self.progress.get_mut(&to) else { return };
+        let Some((prev, entry)) = node.reset_for_witness() else { return };
+        let (session, round) = (progress.session, self.round.advance(node.now));
+        progress.probe_after(prev.index);
+        progress.on_sent(entry.id.index, entry.byte_len(), round);
+        progress.note_commit_sent(node.commit_index, round);
+        let envelope = self.append_envelope(node, to, session, round, prev, vec![entry]);
+        node.ready.push(Outbound::Send(envelope));
     }
 
     /// Sends a commit index update to a follower with no entries in flight, because its clients may
@@ -308,7 +353,7 @@ impl Leading {
         let Some(progress) = self.progress.get_mut(&from) else { return };
         let AppendEntriesReply { session, round, received, result, report } = reply;
         // Ignore replies from an earlier session, and impossible values (pitfalls M5, D15).
-        if session != progress.session || self.round < round || last < received {
+        if self.round < round || last < received || !progress.accept_session(session) {
             return;
         }
         if !self.note_report(node, from, report) {
@@ -327,7 +372,8 @@ impl Leading {
                 progress.detect_data_loss(prev.index, hint.index, round);
                 let hint = node.log.last_not_after(hint).index;
                 needs_purged = progress.on_conflict(prev.index, hint.min(last))
-                    && progress.next_index() <= start;
+                    && progress.next_index() <= start
+                    && !progress.is_witness();
             }
         }
         progress.on_reply(node.now, round);
@@ -368,6 +414,7 @@ impl Leading {
             return;
         }
         node.commit_index = quorum;
+        self.note_single_copies(node);
         self.progressed_at = node.now;
         while self.uncommitted.front().is_some_and(|&(index, _)| index <= quorum) {
             if let Some((_, bytes)) = self.uncommitted.pop_front() {
@@ -447,22 +494,26 @@ impl Leading {
         let timeout = node.config.election_timeout;
         for progress in self.progress.values_mut() {
             let is_alive = now < Timestamp(progress.acked_round.0) + timeout;
+            let sendable = if progress.is_witness() { self.withholding.released } else { last };
             let is_caught_up = is_alive
                 && progress.state() == ProgressState::Replicate
-                && progress.next_index() == last.next()
+                && sendable < progress.next_index()
                 && progress.report.damaged.is_none();
             let since = progress.caught_up_since.unwrap_or(now);
             progress.caught_up_since = is_caught_up.then_some(since);
         }
     }
 
-    /// Updates the highest committed index that is durable on every member.
+    /// Updates the highest committed index that is durable on every member. A witness that has fallen
+    /// behind does not count, because it needs no entries to catch up.
     pub(crate) fn update_held_by_all(&self, node: &mut Node) {
+        let is_skipped = |it: &Progress| it.is_witness() && it.caught_up_since.is_none();
         let durable = node.writes.durable_index();
         let held = node
             .memberships
             .current()
             .replica_ids()
+            .filter(|id| !self.progress.get(id).is_some_and(is_skipped))
             .map(|id| self.progress.get(&id).map_or(durable, Progress::match_index))
             .fold(node.commit_index, Index::min);
         node.held_by_all = node.held_by_all.max(held);

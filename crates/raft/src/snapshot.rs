@@ -55,8 +55,12 @@ impl RaftCore {
     /// the end of that snapshot.
     #[must_use]
     pub fn unneeded_index(&self) -> Index {
+        if self.node.is_witness {
+            return self.node.commit_index;
+        }
         let followers = self.state.leading().into_iter().flat_map(|it| it.progress.values());
         followers
+            .filter(|it| !it.is_witness())
             .map(|it| if it.sending.is_in_flight() { Index::ZERO } else { it.match_index() })
             .fold(self.node.held_by_all, Index::min)
     }
@@ -121,7 +125,7 @@ impl Leading {
     /// Asks the driver to send a snapshot, unless a transfer is in progress or backing off.
     pub(crate) fn begin_snapshot(&mut self, node: &mut Node, to: NodeId, at_least: Index) {
         let Self { progress, next_session, .. } = self;
-        let Some(progress) = progress.get_mut(&to) else { return };
+        let Some(progress) = progress.get_mut(&to).filter(|it| !it.is_witness()) else { return };
         let sending = progress.sending;
         // A removed member gets a snapshot only if it is known to have missed its removal.
         let is_enough = progress.leaves_at.is_some() && !progress.is_unaware;

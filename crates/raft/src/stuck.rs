@@ -67,7 +67,8 @@ impl Leading {
             return false;
         }
         let (id, next) = (node.config.id, self.next_to_commit(node));
-        let has_it = |progress: &Progress| next <= progress.arrived();
+        let is_withheld = self.withholding.released < next;
+        let has_it = |it: &Progress| next <= it.arrived() || (it.is_witness() && is_withheld);
         // A full disk or a snapshot transfer also explains a lack of progress.
         let could_have_it = |progress: &Progress| {
             node.is_responsive(progress)
@@ -86,9 +87,13 @@ impl Leading {
     /// Returns whether the responsive peers form a quorum without this node. It would not vote for
     /// any of them, because its log is more up-to-date.
     pub(crate) fn is_replaceable(&self, node: &Node) -> bool {
-        let is_responsive =
-            |voter| self.progress.get(&voter).is_some_and(|it| node.is_responsive(it));
-        node.memberships.current().has_quorum(is_responsive)
+        let membership = node.memberships.current();
+        let responsive = |voter| self.progress.get(&voter).filter(|it| node.is_responsive(it));
+        // A witness votes only for a candidate that has its entries.
+        let best = membership.data_voters().filter_map(responsive).map(Progress::arrived).max();
+        membership.has_quorum(|voter| {
+            responsive(voter).is_some_and(|it| !it.is_witness() || Some(it.arrived()) <= best)
+        })
     }
 }
 

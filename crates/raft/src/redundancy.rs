@@ -1,0 +1,193 @@
+//! When a witness counts towards commits (§5.4.1).
+//!
+//! A witness that holds an entry rejects every candidate without it, but cannot supply that entry.
+//! The leader therefore withholds entries from it:
+//!
+//! - In *normal* mode, the witness receives only committed entries. The data voters commit on their
+//!   own, and the witness can vote for any of those that did.
+//! - In *degraded* mode, it also receives the entries that are durable on the leader. The leader
+//!   enters this mode when the data voters cannot commit, and leaves it when they keep up again.
+//!
+//! Withholding is equivalent to network delay, so the commit and election rules are unchanged and the
+//! mode is not persisted. The wrong mode costs availability or redundancy, but never consistency.
+
+use crate::{
+    Bytes, Entry, Index, NodeId, Payload, RaftCore, Timestamp, node::Node, progress::Progress,
+    replicate::Leading,
+};
+
+/// How well a cluster with a witness is protected against a further failure.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Redundancy {
+    /// Whether this node is a leader that needs the witness to commit, because too few data voters
+    /// keep up.
+    pub is_degraded: bool,
+    /// Whether the leader is degraded, and no second data node is required for a commit.
+    pub is_single_copy: bool,
+    /// On the leader, the number of committed entries that are not known to be on two data nodes.
+    pub single_copy_entries: u64,
+    /// Without a leader, the other data voters if the witness has rejected this node's candidacy.
+    /// One of them still leads or has entries that this node lacks, and must become reachable.
+    pub awaited: Vec<NodeId>,
+}
+
+/// The leader's state for withholding entries from witnesses.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Withholding {
+    /// The last index that a witness may receive. It never decreases.
+    pub(crate) released: Index,
+    is_degraded: bool,
+    /// The index that the data voters must reach next, and since when.
+    target: Option<(Index, Timestamp)>,
+}
+
+impl RaftCore {
+    /// Returns the state of a cluster with a witness. Without one, this is the default value.
+    #[must_use]
+    pub fn redundancy(&self) -> Redundancy {
+        let (node, mut redundancy) = (&self.node, Redundancy::default());
+        if let Some(leading) = self.state.leading() {
+            redundancy.is_degraded = leading.withholding.is_degraded;
+            redundancy.is_single_copy = leading.is_single_copy(node);
+            redundancy.single_copy_entries =
+                node.commit_index.get() - leading.two_copies_upto(node).get();
+        } else if node.is_rejected_by_witness {
+            redundancy.awaited = node.other_voters();
+            redundancy.awaited.retain(|&id| !node.memberships.current().is_witness(id));
+        }
+        redundancy
+    }
+
+    /// Makes this node, as the leader, reject commands with
+    /// [`NoQuorum`](crate::Rejection::NoQuorum) while they would have a single copy, except those for
+    /// which `is_exempt` returns `true`.
+    ///
+    /// Commands that were accepted before still commit. See
+    /// [`has_required_copies`](Self::has_required_copies).
+    pub fn require_two_copies(&mut self, is_exempt: fn(&Bytes) -> bool) {
+        self.node.single_copy_filter = Some(is_exempt);
+    }
+
+    /// Returns `false` if this node [requires two copies](Self::require_two_copies), and has committed
+    /// the entry at `index` without a second one. The driver should then report an unknown outcome.
+    /// Pass the entry if it is in memory, because its command may be exempt.
+    #[must_use]
+    pub fn has_required_copies(&self, index: Index, entry: Option<&Entry>) -> bool {
+        let node = &self.node;
+        let (Some((first, last)), Some(is_exempt)) = (node.single_copy, node.single_copy_filter)
+        else {
+            return true;
+        };
+        let is_exempt =
+            |entry: &Entry| matches!(&entry.payload, Payload::Command(it) if is_exempt(it));
+        index < first || last < index || entry.is_some_and(is_exempt)
+    }
+}
+
+impl Leading {
+    /// Stops waiting for a follower until it replies.
+    pub(crate) fn presume_down(&mut self, id: NodeId) {
+        if let Some(progress) = self.progress.get_mut(&id) {
+            progress.is_presumed_down = true;
+        }
+    }
+
+    /// Chooses the mode, and releases entries to the witnesses.
+    pub(crate) fn update_withholding(&mut self, node: &Node) {
+        if !self.progress.values().any(Progress::is_witness) {
+            self.withholding = Withholding::default();
+            return;
+        }
+        self.update_mode(node);
+        let mut released = node.commit_index;
+        if self.withholding.is_degraded {
+            // A witness must not get ahead of every node that it could elect. The leader loses unsynced
+            // entries in a crash, and cannot be elected once it has removed itself.
+            let electable = node.memberships.current().data_voters();
+            let held = electable.map(|id| self.held_by(node, id)).max().unwrap_or_default();
+            released = released.max(held.min(node.writes.durable_index()));
+        }
+        self.withholding.released = self.withholding.released.max(released);
+    }
+
+    fn update_mode(&mut self, node: &Node) {
+        let (membership, timeout) = (node.memberships.current(), node.config.election_timeout / 2);
+        let is_available = membership.has_quorum(|id| {
+            self.progress.get(&id).is_none_or(|progress| {
+                let acked_at = Timestamp(progress.acked_round.get()).max(self.woken_at);
+                let is_silent = node.quiescent.is_none()
+                    && acked_at + timeout.max(2 * node.config.heartbeat_interval) <= node.now;
+                let is_failed = is_silent || progress.is_presumed_down || !progress.is_counted();
+                !progress.is_witness() && !is_failed
+            })
+        });
+        let held = membership.quorum_value(|id| self.held_by(node, id));
+        let (durable, state) = (node.writes.durable_index(), &mut self.withholding);
+        // The mode follows entries, because heartbeats may arrive while large packets are dropped.
+        // Recovery has a shorter time limit, so that a slow follower does not make the mode flap.
+        match state.target {
+            Some((index, since)) if held < index => {
+                state.is_degraded |= since + timeout <= node.now;
+            }
+            target => {
+                let was_quick = target.is_some_and(|(_, since)| node.now < since + timeout / 2);
+                state.is_degraded &= !was_quick && held < durable;
+                state.target = (held < durable).then_some((durable, node.now));
+            }
+        }
+        state.is_degraded |= !is_available;
+    }
+
+    /// Returns the index up to which member `id` durably holds the commands.
+    fn held_by(&self, node: &Node, id: NodeId) -> Index {
+        match self.progress.get(&id) {
+            Some(progress) if progress.is_witness() => Index::ZERO,
+            Some(progress) => progress.counted().0,
+            None => node.writes.durable_index(),
+        }
+    }
+
+    fn is_single_copy(&self, node: &Node) -> bool {
+        self.withholding.is_degraded && node.has_quorum_with_witnesses()
+    }
+
+    /// Returns the last committed index that did not rely on a witness for its second copy.
+    fn two_copies_upto(&self, node: &Node) -> Index {
+        let membership = node.memberships.current();
+        if !membership.has_witness() || !node.has_quorum_with_witnesses() {
+            return node.commit_index;
+        }
+        // The match index of a follower that has not replied in this term is unknown.
+        let copied = |progress: &Progress| match progress.counted().0 {
+            Index::ZERO if progress.is_counted() => node.held_by_all,
+            matched => matched,
+        };
+        let is_data_voter = |id| membership.is_voter(id) && !membership.is_witness(id);
+        let others = self.progress.iter().filter(|&(&id, _)| is_data_voter(id));
+        others.map(|(_, it)| copied(it)).max().unwrap_or_default().min(node.commit_index)
+    }
+
+    /// Records which committed entries lack a required copy. The record outlasts the leadership,
+    /// because the entries may be applied later.
+    pub(crate) fn note_single_copies(&self, node: &mut Node) {
+        if node.single_copy_filter.is_some() {
+            node.single_copy = Some((self.two_copies_upto(node).next(), node.commit_index));
+        }
+    }
+
+    /// Returns whether a command must be rejected because it would have a single copy.
+    pub(crate) fn lacks_copies_for(&self, node: &Node, command: &Bytes, is_session: bool) -> bool {
+        node.single_copy_filter.is_some_and(|is_exempt| {
+            self.is_single_copy(node) && (is_session || !is_exempt(command))
+        })
+    }
+}
+
+impl Node {
+    /// Returns whether this node and the witnesses form a quorum.
+    fn has_quorum_with_witnesses(&self) -> bool {
+        let membership = self.memberships.current();
+        membership.has_quorum(|id| id == self.config.id || membership.is_witness(id))
+    }
+}
