@@ -111,6 +111,7 @@ pub use api::handle::{Applied, NodeIdentity, Raft, Status};
 pub use api::leadership::Leadership;
 pub use api::machine::{Batch, Command, SnapshotWriter, StateHash, StateMachine};
 pub use api::session_batch::SessionBatch;
+pub use api::witness::Witness;
 pub use error::{
     Fault, LogFailure, ProposeError, ReadError, Retry, SessionError, SnapshotError, StartError,
     TransferError, with_causes,
@@ -127,9 +128,9 @@ pub use kontiki_raft::{
     AppendEntries, AppendEntriesReply, AppendResult, Body, Bytes, Change, ChangeError, ChangeSet,
     Config, ConfigError, Entry, EntryId, Envelope, HardState, Index, Member, MemberRole,
     Membership, Message, NodeId, Payload, ProgressState, ProgressStatus, Promotion, Proposal,
-    ProposalId, Purpose, ReadMode, Readmission, Recovered, Rejection, Report, RequestVote,
-    RequestVoteReply, RestoreError, Role, Round, Session, SnapshotMeta, SoftState, StoreId, Term,
-    Timestamp, VoteKind, WriteBatch,
+    ProposalId, Purpose, ReadMode, Readmission, Recovered, Redundancy, Rejection, Report,
+    RequestVote, RequestVoteReply, RestoreError, Role, Round, Session, SnapshotMeta, SoftState,
+    StoreId, Term, Timestamp, VoteKind, WriteBatch,
 };
 #[cfg(feature = "tls")]
 pub use kontiki_tls as tls;

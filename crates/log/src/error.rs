@@ -182,6 +182,12 @@ pub enum LogError {
         /// The maximum record size in bytes.
         bytes_max: usize,
     },
+    /// The operation needs the cluster's data, but the directory belongs to a witness.
+    #[error("{} belongs to a witness, which stores no data; use a data node or a backup", path.display())]
+    Witness {
+        /// The data directory.
+        path: PathBuf,
+    },
 }
 
 impl LogError {

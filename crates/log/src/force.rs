@@ -108,11 +108,15 @@ impl fmt::Display for ForceReport {
 /// it in [`Opened::recovered`]. If a state machine has applied entries past the end of its log,
 /// compare its last applied entry instead.
 ///
+/// A witness cannot be the survivor. A data node whose log ends before the witness's lacks
+/// acknowledged writes, and this operation discards them.
+///
 /// If the operation is interrupted, run it again.
 ///
 /// # Errors
 ///
-/// Returns [`LogError::Locked`] if the node is running, [`LogError::NoIdentity`] if `dir` is not a
+/// Returns [`LogError::Witness`] for a witness, [`LogError::Locked`] if the node is running,
+/// [`LogError::NoIdentity`] if `dir` is not a
 /// data directory, and [`LogError::Damaged`] if entries are corrupt and
 /// [`accept_loss`](ForceRequest::accept_loss) is not set. Also returns the errors of [`Log::open`]
 /// and [`Log::write`]. If the cluster ID was already changed when the error occurred, the node
@@ -141,6 +145,9 @@ pub fn force_single_member_with(
     let Some(identity) = Identity::of_dir(&**disk, dir)? else {
         return Err(LogError::NoIdentity { path: dir.join("identity") });
     };
+    if identity.genesis.is_witness(identity.node) {
+        return Err(LogError::Witness { path: dir.to_owned() });
+    }
     let (mut log, opened) = open(disk, dir, &identity, request)?;
     let recovered = &opened.recovered;
     if let Some(damaged) = recovered.damaged.as_ref().filter(|_| !request.accept_loss) {

@@ -89,6 +89,20 @@ pub trait AsyncStateMachine: Send + 'static {
         false
     }
 
+    /// See [`StateMachine::is_unique`].
+    #[must_use]
+    fn is_unique(command: &crate::Bytes) -> bool {
+        let _ = command;
+        false
+    }
+
+    /// See [`StateMachine::allows_single_copy`].
+    #[must_use]
+    fn allows_single_copy(command: &crate::Bytes) -> bool {
+        let _ = command;
+        false
+    }
+
     /// See [`StateMachine::state_hash`].
     fn state_hash(&self) -> Option<StateHash> {
         None
@@ -162,6 +176,14 @@ impl<M: AsyncStateMachine> StateMachine for BlockOn<M> {
 
     fn needs_no_space(command: &crate::Bytes) -> bool {
         M::needs_no_space(command)
+    }
+
+    fn is_unique(command: &crate::Bytes) -> bool {
+        M::is_unique(command)
+    }
+
+    fn allows_single_copy(command: &crate::Bytes) -> bool {
+        M::allows_single_copy(command)
     }
 
     fn state_hash(&self) -> Option<StateHash> {

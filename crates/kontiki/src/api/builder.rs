@@ -21,6 +21,9 @@ pub struct Builder<S: StateMachine> {
     pub(crate) listen: Option<String>,
     pub(crate) also_listen: Vec<String>,
     pub(crate) bootstrap: Vec<(u64, String)>,
+    pub(crate) bootstrap_witness: Option<u64>,
+    pub(crate) is_witness: bool,
+    pub(crate) requires_two_copies: bool,
     pub(crate) join: Option<Vec<String>>,
     pub(crate) advertise: Option<String>,
     pub(crate) cluster_token: String,
@@ -57,6 +60,9 @@ impl<S: StateMachine> Raft<S> {
             listen: None,
             also_listen: Vec::new(),
             bootstrap: Vec::new(),
+            bootstrap_witness: None,
+            is_witness: false,
+            requires_two_copies: false,
             join: None,
             advertise: None,
             cluster_token: String::new(),
@@ -160,6 +166,28 @@ impl<S: StateMachine> Builder<S> {
         voters: impl IntoIterator<Item = (u64, A)>,
     ) -> Self {
         self.bootstrap = voters.into_iter().map(|(id, address)| (id, address.into())).collect();
+        self
+    }
+
+    /// Makes the voter `id` in [`bootstrap`](Self::bootstrap) a witness, which starts with
+    /// [`Raft::witness`]. Like that list, this must be identical on all initial members and on every
+    /// start.
+    pub fn bootstrap_witness(mut self, id: u64) -> Self {
+        self.bootstrap_witness = Some(id);
+        if self.is_witness {
+            self.config.id = NodeId(id);
+        }
+        self
+    }
+
+    /// Never acknowledges a command that only this node and a witness have stored. Set it on every
+    /// data node.
+    ///
+    /// While the other data node is down, proposals fail with
+    /// [`NoQuorum`](crate::Rejection::NoQuorum). Those that were in flight when it failed have an
+    /// unknown outcome. Reads and membership changes still work.
+    pub fn require_two_copies(mut self) -> Self {
+        self.requires_two_copies = true;
         self
     }
 
@@ -300,6 +328,9 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// Reads can be stale if the drift exceeds the bound, or if a virtual machine is paused and its
     /// clock does not account for the pause.
+    ///
+    /// If a leader with leases crashes, its followers wait for an election timeout instead of electing
+    /// a successor at once.
     pub fn lease_reads(mut self, drift_ppm_max: u32) -> Self {
         self.config.clock_drift_ppm_max = lease_drift(drift_ppm_max);
         self

@@ -105,6 +105,32 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
+    /// Returns whether no other proposal, on any node, can consist of the same bytes. That holds for
+    /// a command with a random request ID.
+    ///
+    /// If the leader fails before it replies to a forwarded proposal, the follower looks for the
+    /// command in the log. It returns the response of a unique command. For any other, the entry may
+    /// belong to another caller, so the outcome is unknown.
+    #[must_use]
+    fn is_unique(command: &Bytes) -> bool
+    where
+        Self: Sized,
+    {
+        let _ = command;
+        false
+    }
+
+    /// Returns whether a command is exempt from
+    /// [`require_two_copies`](crate::Builder::require_two_copies), because losing it is harmless.
+    #[must_use]
+    fn allows_single_copy(command: &Bytes) -> bool
+    where
+        Self: Sized,
+    {
+        let _ = command;
+        false
+    }
+
     /// Returns whether a command completes within a few microseconds, without waiting for I/O,
     /// locks or other threads.
     ///

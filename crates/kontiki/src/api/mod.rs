@@ -11,3 +11,4 @@ pub(crate) mod machine;
 mod queue_budget;
 pub(crate) mod session_batch;
 mod wait;
+pub(crate) mod witness;

@@ -105,6 +105,8 @@ fn describe_state() {
         "kontiki_is_storage_full",
         "Whether the log disk or the state machine disk is full."
     );
+    describe_gauge!("kontiki_is_degraded", "Whether this leader needs the witness to commit.");
+    describe_gauge!("kontiki_single_copy_entries", "Committed entries on only one data node.");
     describe_gauge!("kontiki_is_damaged", "Whether the log is corrupt and awaiting repair.");
     describe_gauge!(
         "kontiki_needs_snapshot",

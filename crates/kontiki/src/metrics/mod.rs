@@ -101,6 +101,8 @@ struct Gauges {
     needs_snapshot: Gauge,
     agreed: Gauge,
     has_conflict: Gauge,
+    is_degraded: Gauge,
+    single_copy_entries: Gauge,
     queue: [Gauge; 3],
     unanswered: Gauge,
 }
@@ -219,6 +221,8 @@ impl NodeMetrics {
                 needs_snapshot: gauge!("kontiki_needs_snapshot", labels()),
                 agreed: gauge!("kontiki_agreed_index", labels()),
                 has_conflict: gauge!("kontiki_has_conflict", labels()),
+                is_degraded: gauge!("kontiki_is_degraded", labels()),
+                single_copy_entries: gauge!("kontiki_single_copy_entries", labels()),
                 queue: [queue("requests"), queue("control"), queue("append")],
                 unanswered: gauge!("kontiki_unanswered_requests", labels()),
             },
@@ -349,6 +353,8 @@ impl NodeMetrics {
         gauges.needs_snapshot.set(flag(status.needs_snapshot.is_some()));
         gauges.agreed.set(number(status.agreed_index.get()));
         gauges.has_conflict.set(flag(status.conflict.is_some()));
+        gauges.is_degraded.set(flag(status.redundancy.is_degraded));
+        gauges.single_copy_entries.set(number(status.redundancy.single_copy_entries));
         let QueueDepths { requests, control, append, unanswered } = depths;
         for (gauge, length) in gauges.queue.iter().zip([requests, control, append]) {
             gauge.set(size(length));

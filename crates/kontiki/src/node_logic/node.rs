@@ -173,6 +173,7 @@ impl<S: StateMachine, W> Node<S, W> {
     pub fn new(mut replica: Replica, start: Start, settings: NodeSettings, now: Timestamp) -> Self {
         replica.keep_responses();
         replica.take_without_space(S::needs_no_space);
+        replica.identify_commands(S::is_unique);
         let Start { position, is_in_memory, newest } = start;
         let applied_index = position.applied.index;
         let after_bytes = is_in_memory.then_some(settings.snapshot_after_bytes);
@@ -184,7 +185,7 @@ impl<S: StateMachine, W> Node<S, W> {
             promotions: Promotions::default(),
             session_maintenance: SessionMaintenance::default(),
             scheduler: SnapshotScheduler::new(
-                settings.can_save,
+                settings.can_save && !replica.is_witness(),
                 after_bytes,
                 newest,
                 applied_index,
@@ -192,7 +193,8 @@ impl<S: StateMachine, W> Node<S, W> {
             comparison: Comparison::new(replica.id()),
             compare_at: Timestamp(0),
             applied_index,
-            replay_until: Some(replica.status().last.index).filter(|last| applied_index < *last),
+            replay_until: Some(replica.status().last.index)
+                .filter(|last| applied_index < *last && !replica.is_witness()),
             machine_durable: if is_in_memory { Index::ZERO } else { applied_index },
             unflushed_since: None,
             is_disk_full: false,
@@ -323,6 +325,7 @@ impl<S: StateMachine, W> Node<S, W> {
     pub fn read_stale(&mut self, now: Timestamp, serve: ReadFn<S>) {
         self.is_poll_due = true;
         match self.status().needs_snapshot {
+            _ if self.replica.is_witness() => self.read(now, ReadMode::ReadIndex, serve),
             // Only a leader knows how much of the log to replay.
             None if self.is_replaying() && self.scheduler.is_in_memory() => {
                 self.read(now, ReadMode::ReadIndex, serve);
@@ -365,6 +368,9 @@ impl<S: StateMachine, W> Node<S, W> {
             PurgeUrgency::Required | PurgeUrgency::Overdue => upto,
         };
         self.core_mut().request_purge(upto);
+        if self.replica.is_witness() {
+            return false;
+        }
         // A persistent state machine normally makes the entries durable without a snapshot.
         let awaits_flush =
             !self.scheduler.is_in_memory() && self.machine_durable < upto.min(self.applied_index);
@@ -404,7 +410,7 @@ impl<S: StateMachine, W> Node<S, W> {
         if self.stop_at.is_some() {
             return;
         }
-        let others = self.status().membership.voters().any(|id| id != self.replica.id());
+        let others = self.status().membership.data_voters().any(|id| id != self.replica.id());
         if others && self.soft_state.role == Role::Leader {
             self.handle(now, Event::TransferLeadership { to: None });
             self.stop_at = Some(now + self.settings.transfer_timeout);
@@ -453,6 +459,12 @@ impl<S: StateMachine, W> Node<S, W> {
             self.scheduler.on_received(meta);
         }
         self.replica.handle(now, event);
+    }
+
+    /// Handles evidence that a peer's process has exited.
+    pub fn on_peer_exited(&mut self, id: NodeId) {
+        self.is_poll_due = true;
+        self.replica.on_peer_exited(id);
     }
 
     /// Handles the result of a log job.
@@ -525,7 +537,9 @@ impl<S: StateMachine, W> Node<S, W> {
 
     /// Handles state hashes from a member.
     pub fn on_hashes(&mut self, from: NodeId, hashes: Vec<AppliedHash>) {
-        self.comparison.hear(from, hashes);
+        if !self.replica.is_witness() {
+            self.comparison.hear(from, hashes);
+        }
     }
 
     /// Fails a transfer whose snapshot no longer exists. The core retries it with a new snapshot.
@@ -791,7 +805,7 @@ impl<S: StateMachine, W> Node<S, W> {
             true => self.comparison.rest_at(self.applied_index),
             false => self.compare_at <= now,
         };
-        if !is_due {
+        if !is_due || self.replica.is_witness() {
             return;
         }
         self.compare_at = now + COMPARE_INTERVAL;

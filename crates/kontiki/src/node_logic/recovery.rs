@@ -31,6 +31,15 @@ pub struct Start {
     pub newest: Option<SnapshotMeta>,
 }
 
+impl Start {
+    /// The status of a witness, which replaces the result of [`recover`].
+    #[must_use]
+    pub fn of_witness() -> Self {
+        let position = Position { applied: EntryId::ZERO, membership: None, has_state: false };
+        Self { position, is_in_memory: false, newest: None }
+    }
+}
+
 /// Prepares the state machine for log replay, restoring the latest snapshot if necessary, and
 /// records the applied index in `recovered`. If the state was lost, that index precedes the start
 /// of the log, and the node needs a snapshot from the leader.

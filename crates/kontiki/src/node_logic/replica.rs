@@ -10,10 +10,10 @@
 use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 
 use kontiki_raft::{
-    Apply, Bytes, ChangeSet, Config, Contradiction, Effects, EntryId, Index, Input, Membership,
-    NodeId, Outbound, Proposal, ProposalId, ProposalOutcome, RaftCore, ReadId, ReadMode,
-    ReadOutcome, Recovered, Rejection, RestoreError, Role, SnapshotEffect, SnapshotMeta, SoftState,
-    Status, Term, Timestamp,
+    Apply, Body, Bytes, ChangeSet, Config, Contradiction, Effects, EntryId, Index, Input,
+    Membership, NodeId, Outbound, Proposal, ProposalId, ProposalOutcome, RaftCore, ReadId,
+    ReadMode, ReadOutcome, Recovered, Redundancy, Rejection, RestoreError, Role, SnapshotEffect,
+    SnapshotMeta, SoftState, Status, Term, Timestamp,
 };
 
 use crate::{
@@ -40,6 +40,10 @@ pub struct Replica {
     lacks_membership: bool,
     /// The leader known to the core.
     leader: Option<NodeId>,
+    /// The term at the last poll, in which all proposals that await a reply were forwarded.
+    term: Term,
+    /// The peers whose exit the core learns at the next poll, after their last messages.
+    exited: Vec<NodeId>,
     /// Last index dispatched to the state machine.
     dispatched_index: Index,
     /// Last index applied by the state machine. At most `dispatched_index`.
@@ -78,14 +82,37 @@ impl Replica {
         has_had_peers: bool,
         now: Timestamp,
     ) -> Result<Self, RestoreError> {
-        let applied_index = recovered.applied;
-        Ok(Self {
+        Ok(Self::with_core(
+            &config.clone(),
+            RaftCore::restore(config, recovered, has_had_peers, now)?,
+        ))
+    }
+
+    /// Like [`new`](Self::new), for a witness. See [`RaftCore::restore_witness`].
+    ///
+    /// # Errors
+    ///
+    /// See [`new`](Self::new).
+    pub fn restore_witness(
+        config: Config,
+        recovered: Recovered,
+        now: Timestamp,
+    ) -> Result<Self, RestoreError> {
+        Ok(Self::with_core(&config.clone(), RaftCore::restore_witness(config, recovered, now)?))
+    }
+
+    fn with_core(config: &Config, mut core: RaftCore) -> Self {
+        core.allow_fast_failover(true);
+        let Status { applied_index, soft_state, .. } = core.status();
+        Self {
             id: config.id,
-            requests: Requests::default(),
+            requests: Requests::new(config.uncommitted_bytes_max, applied_index),
+            term: soft_state.term,
+            exited: Vec::new(),
             proposals: Vec::new(),
             term_bound: Vec::new(),
             answers: Vec::new(),
-            lacks_membership: true,
+            lacks_membership: !core.is_witness(),
             leader: None,
             dispatched_index: applied_index,
             applied_index,
@@ -96,8 +123,8 @@ impl Replica {
             read_count_max: config.pending_reads_max,
             allowance: None,
             effects: Effects::default(),
-            core: RaftCore::restore(config, recovered, has_had_peers, now)?,
-        })
+            core,
+        }
     }
 
     /// Declares that the driver caches responses to entries that may belong to forwarded proposals.
@@ -113,6 +140,7 @@ impl Replica {
     ///   response.
     /// - A request can time out while its entry is being applied. It then completes with
     ///   [`Answer::Unknown`], and the driver discards the later response.
+    /// - A forwarded proposal that did not survive a leader change is proposed again.
     #[doc(alias = "cache_responses")]
     pub fn keep_responses(&mut self) {
         self.requests.keeps_responses = true;
@@ -121,6 +149,39 @@ impl Replica {
     /// Sets the predicate for commands that are accepted while the disk is full.
     pub fn take_without_space(&mut self, needs_no_space: fn(&Bytes) -> bool) {
         self.core.take_without_space(needs_no_space);
+    }
+
+    /// Sets the predicate for commands that identify their request. See
+    /// [`StateMachine::is_unique`](crate::StateMachine::is_unique).
+    pub fn identify_commands(&mut self, is_unique: fn(&Bytes) -> bool) {
+        self.requests.forwarded.is_unique = Some(is_unique);
+    }
+
+    /// See [`RaftCore::allow_fast_failover`]. A replica allows it by default.
+    pub fn allow_fast_failover(&mut self, is_allowed: bool) {
+        self.core.allow_fast_failover(is_allowed);
+    }
+
+    /// See [`Builder::require_two_copies`](crate::Builder::require_two_copies).
+    pub fn require_two_copies(&mut self, is_exempt: fn(&Bytes) -> bool) {
+        self.core.require_two_copies(is_exempt);
+    }
+
+    /// Returns whether this replica is a witness.
+    #[must_use]
+    pub fn is_witness(&self) -> bool {
+        self.core.is_witness()
+    }
+
+    /// See [`RaftCore::redundancy`].
+    #[must_use]
+    pub fn redundancy(&self) -> Redundancy {
+        self.core.redundancy()
+    }
+
+    /// Handles evidence that a peer's process has exited. See [`Input::PeerExited`].
+    pub fn on_peer_exited(&mut self, id: NodeId) {
+        self.exited.push(id);
     }
 
     /// Returns whether a forwarded proposal is waiting for the leader's reply.
@@ -148,6 +209,9 @@ impl Replica {
             Event::Purged { upto } => self.core.step(now, Input::Purged { upto }),
             Event::Timeout => self.on_timeout(now),
             Event::Message { from, message } => {
+                if matches!(message.body, Body::AppendEntries(_)) && message.term == self.term {
+                    self.requests.on_leader_alive(self.term, &mut self.answers);
+                }
                 self.core.step(now, Input::Message { from, message });
             }
             Event::Persisted(ticket) => self.core.step(now, Input::Persisted(ticket)),
@@ -189,6 +253,9 @@ impl Replica {
 
     /// Appends all pending actions to `actions`.
     pub fn poll(&mut self, now: Timestamp, actions: &mut Vec<Action>) {
+        for id in self.exited.drain(..) {
+            self.core.step(now, Input::PeerExited { id });
+        }
         self.requests.expire(now, &mut self.answers);
         if self.retry_at.is_some_and(|at| at <= now) {
             self.is_retry_due = true;
@@ -247,7 +314,7 @@ impl Replica {
 
     /// The size of the commands and entries in memory.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.core.memory_bytes() + self.requests.command_bytes()
+        self.core.memory_bytes() + self.requests.memory_bytes()
     }
 
     pub(super) fn release_memory(&mut self) {
@@ -329,8 +396,8 @@ impl Replica {
 
     /// Accepts a proposal or membership change if the queue has capacity.
     fn admit(&mut self, id: RequestId, what: Operation, deadline: Timestamp) -> bool {
-        if self.is_removed() {
-            self.answers.push((id, Answer::Rejected(Rejection::Stopped)));
+        if let Some(why) = self.permanent_rejection() {
+            self.answers.push((id, Answer::Rejected(why)));
             return false;
         }
         let bytes = self.requests.command_bytes().saturating_add(what.byte_len());
@@ -342,6 +409,14 @@ impl Replica {
         }
         self.requests.open(id, deadline, what, self.leads());
         true
+    }
+
+    /// The reason why this node can never serve a request, if there is one.
+    fn permanent_rejection(&self) -> Option<Rejection> {
+        if self.is_removed() {
+            return Some(Rejection::Stopped);
+        }
+        self.is_witness().then_some(Rejection::NotLeader { leader: self.leader })
     }
 
     /// Whether this node was removed from the cluster. Leaders ignore requests forwarded by removed
@@ -356,8 +431,8 @@ impl Replica {
     }
 
     fn on_read(&mut self, now: Timestamp, id: RequestId, mode: ReadMode, deadline: Timestamp) {
-        if self.is_removed() {
-            self.answers.push((id, Answer::Rejected(Rejection::Stopped)));
+        if let Some(why) = self.permanent_rejection() {
+            self.answers.push((id, Answer::Rejected(why)));
             return;
         }
         if self.read_count_max <= self.requests.read_count() {
@@ -432,6 +507,10 @@ impl Replica {
         for what in effects.apply.drain(..) {
             self.on_apply(what, actions);
         }
+        if self.is_witness() {
+            self.dispatched_index = self.core.status().applied_index;
+        }
+        self.resolve_forwarded();
         if let Some(upto) = effects.purge.take() {
             actions.push(Action::Purge { upto });
         }
@@ -459,7 +538,7 @@ impl Replica {
                 let id = RequestId(id.get());
                 match self.core.term_at(at.index) {
                     Some(term) if term != at.term => {
-                        requests.close(id, Answer::Superseded { at }, answers);
+                        requests.on_superseded(id, at, answers);
                     }
                     _ => {
                         requests.on_overtaken(id, at, self.applied_index, answers);
@@ -474,7 +553,7 @@ impl Replica {
                 requests.on_rejected(RequestId(id.get()), why, answers);
             }
             ProposalOutcome::Unknown { id } => {
-                requests.close(RequestId(id.get()), Answer::Unknown { at: None }, answers);
+                requests.on_unanswered(RequestId(id.get()), self.term, answers);
             }
         }
     }
@@ -513,9 +592,18 @@ impl Replica {
         self.dispatched_index = last;
         let (core, answers) = (&self.core, &mut self.answers);
         let mut waiters = self.requests.settle((first, last), |at| core.term_at(at), answers);
-        if let Apply::Entries(entries) = &what {
-            self.requests.add_unclaimed(entries, &mut waiters);
-        }
+        let entries = if let Apply::Entries(entries) = &what { &entries[..] } else { &[] };
+        self.requests.match_forwarded(entries, last, &mut waiters);
+        waiters.retain(|&(index, id)| {
+            let entry =
+                usize::try_from(index.get() - first.get()).ok().and_then(|it| entries.get(it));
+            let is_safe = core.has_required_copies(index, entry);
+            if !is_safe {
+                let at = core.term_at(index).map(|term| EntryId { index, term });
+                self.requests.close(id, Answer::Unknown { at }, answers);
+            }
+            is_safe
+        });
         self.settle_changes();
         // These may include a new leader's no-op entry, which unblocks waiting requests.
         self.is_retry_due |= self.requests.has_waiting();
@@ -532,8 +620,18 @@ impl Replica {
         );
         self.dispatched_index = meta.last.index;
         self.requests.skip(meta.last, &mut self.answers);
+        self.requests.match_forwarded(&[], meta.last.index, &mut Vec::new());
         self.settle_changes();
         self.is_retry_due |= self.requests.has_waiting();
+    }
+
+    /// Decides the proposals that were forwarded in a term before that of the last dispatched entry.
+    fn resolve_forwarded(&mut self) {
+        if let Some(term) = self.core.term_at(self.dispatched_index)
+            && self.requests.resolve_before(term, &mut self.answers)
+        {
+            self.is_retry_due |= self.requests.has_waiting();
+        }
     }
 
     /// Completes the membership changes whose final step is committed.
@@ -548,7 +646,7 @@ impl Replica {
     }
 
     fn on_soft_state(&mut self, soft_state: SoftState) {
-        self.leader = soft_state.leader;
+        (self.leader, self.term) = (soft_state.leader, soft_state.term);
         self.is_retry_due |= soft_state.leader.is_some() && self.requests.has_waiting();
         if soft_state.role == Role::Stopped {
             self.requests.stop(&mut self.answers);

@@ -14,9 +14,12 @@
 //!
 //! A follower may apply an entry before the leader's reply matches it to a request. The request
 //! then moves from submitted to *overtaken*, and the driver supplies the cached response.
+//! If the leader fails, [`forwarded`] decides the outcome.
 //!
 //! A membership change follows the same states. It completes when its own entry, or the entry that
 //! leaves the joint membership, is about to be applied.
+
+mod forwarded;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -25,6 +28,7 @@ use kontiki_raft::{
     Timestamp,
 };
 
+use self::forwarded::{Forwarded, Sent};
 use crate::{Answer, RequestId, node_logic::sequence_map::SequenceMap};
 
 /// Responses to deliver, in order.
@@ -38,8 +42,7 @@ pub(crate) struct Requests {
     deadlines: SequenceMap<(Timestamp, RequestId), ()>,
     /// Rejected requests that await a retry.
     waiting: BTreeSet<RequestId>,
-    /// Proposals forwarded to the leader, keyed by command checksum to match them to entries.
-    forwarded: BTreeSet<(u32, RequestId)>,
+    pub(super) forwarded: Forwarded,
     /// Appended but unapplied proposals, keyed by entry ID.
     appended: SequenceMap<(Index, Term), RequestId>,
     /// Membership changes whose first step is committed, keyed by its index.
@@ -60,6 +63,8 @@ struct Request {
     deadline: Timestamp,
     what: Operation,
     stage: Stage,
+    /// The command of a forwarded proposal, from its append until it is committed.
+    retained: Option<Bytes>,
 }
 
 /// The requested operation.
@@ -93,8 +98,8 @@ impl Operation {
 
 #[derive(Debug)]
 enum Stage {
-    /// Awaiting an outcome from the core. Has a checksum if it may have been forwarded.
-    Submitted(Option<u32>),
+    /// Awaiting an outcome from the core. Has a value if it may have been forwarded.
+    Submitted(Option<Sent>),
     /// Rejected, and definitely not appended.
     Waiting(Rejection),
     /// Appended with this entry ID.
@@ -110,6 +115,16 @@ enum Stage {
 }
 
 impl Requests {
+    /// `retained_bytes_max` limits the appended commands that are kept for a retry.
+    pub(crate) fn new(retained_bytes_max: usize, dispatched: Index) -> Self {
+        Self { forwarded: Forwarded::new(retained_bytes_max, dispatched), ..Self::default() }
+    }
+
+    /// Total size of the commands that the requests hold.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.command_bytes + self.forwarded.retained_bytes()
+    }
+
     pub(crate) fn shrink_to_fit(&mut self) {
         self.open.shrink_to_fit();
         self.deadlines.shrink_to_fit();
@@ -152,7 +167,7 @@ impl Requests {
         self.command_bytes += what.byte_len();
         self.read_count += usize::from(matches!(what, Operation::Read(_)));
         let stage = self.submitted(id, &what, here);
-        let earlier = self.open.insert(id, Request { deadline, what, stage });
+        let earlier = self.open.insert(id, Request { deadline, what, stage, retained: None });
         assert!(earlier.is_none(), "duplicate request ID {id:?}");
     }
 
@@ -171,22 +186,22 @@ impl Requests {
 
     fn submitted(&mut self, id: RequestId, what: &Operation, here: bool) -> Stage {
         let checksum = if here || !self.keeps_responses { None } else { what.checksum() };
-        self.forwarded.extend(checksum.map(|checksum| (checksum, id)));
-        Stage::Submitted(checksum)
+        Stage::Submitted(checksum.map(|checksum| self.forwarded.insert(id, checksum)))
     }
 
     /// Returns a submitted request whose outcome the core has just reported.
     fn leave_submitted(&mut self, id: RequestId) -> Option<&mut Request> {
         let request = self.open.get_mut(id)?;
-        let Stage::Submitted(checksum) = &mut request.stage else { return None };
-        if let Some(checksum) = checksum.take() {
-            self.forwarded.remove(&(checksum, id));
+        let Stage::Submitted(sent) = &mut request.stage else { return None };
+        if let Some(sent) = sent.take() {
+            self.forwarded.remove(id, sent);
         }
         Some(request)
     }
 
     /// Records that the proposal was appended at `at`, which is not applied locally yet.
     pub(crate) fn on_appended(&mut self, id: RequestId, at: EntryId, answers: &mut Answers) {
+        self.retain(id);
         self.place(id, Stage::Appended(at), at, answers);
     }
 
@@ -327,7 +342,7 @@ impl Requests {
         for ((index, term), id) in placed {
             let at = EntryId { index, term };
             if term_at(index) != Some(term) {
-                self.close(id, Answer::Superseded { at }, answers);
+                self.on_superseded(id, at, answers);
                 continue;
             }
             match self.open.get_mut(id) {
@@ -335,6 +350,7 @@ impl Requests {
                 Some(request) => {
                     waiters.push((index, id));
                     request.stage = Stage::Applying(at);
+                    self.forwarded.release(request.retained.take());
                     if !self.keeps_responses {
                         self.remove(id);
                     }
@@ -343,26 +359,6 @@ impl Requests {
             }
         }
         waiters
-    }
-
-    /// Adds to `waiters` the entries that may belong to forwarded proposals. Only the leader's
-    /// reply can confirm a match.
-    pub(crate) fn add_unclaimed(&self, entries: &[Entry], waiters: &mut Vec<(Index, RequestId)>) {
-        if self.forwarded.is_empty() {
-            return;
-        }
-        let is_known = waiters.len();
-        for entry in entries {
-            let (Payload::Command(_) | Payload::Session(_)) = &entry.payload else { continue };
-            let (sum, index) = (entry.checksum, entry.id.index);
-            let mut same = self.forwarded.range((sum, RequestId(0))..=(sum, RequestId(u64::MAX)));
-            if same.next().is_some()
-                && waiters[..is_known].binary_search_by_key(&index, |(at, _)| *at).is_err()
-            {
-                waiters.push((index, RequestId::UNCLAIMED));
-            }
-        }
-        waiters.sort_unstable();
     }
 
     /// Handles a snapshot that replaces the entries up to `last`. Only the last entry can still be
@@ -438,14 +434,15 @@ impl Requests {
 
     /// Removes a request from all indexes. Returns `None` if it already completed.
     fn remove(&mut self, id: RequestId) -> Option<Request> {
-        let request = self.open.remove(id)?;
+        let mut request = self.open.remove(id)?;
+        self.forwarded.release(request.retained.take());
         self.deadlines.remove((request.deadline, id));
         self.command_bytes -= request.what.byte_len();
         self.read_count -= usize::from(matches!(request.what, Operation::Read(_)));
         match request.stage {
-            Stage::Submitted(checksum) => {
-                if let Some(checksum) = checksum {
-                    self.forwarded.remove(&(checksum, id));
+            Stage::Submitted(sent) => {
+                if let Some(sent) = sent {
+                    self.forwarded.remove(id, sent);
                 }
             }
             Stage::Waiting(_) => {

@@ -13,7 +13,7 @@ use std::{
 
 use kontiki_disk::Disk;
 use kontiki_log::{Identity, IdentityRequest, KnownPeers, LogOptions, Snapshots};
-use kontiki_raft::{Config, Membership, NodeId, Recovered, RestoreError, StoreId};
+use kontiki_raft::{Config, Member, Membership, NodeId, Recovered, RestoreError, StoreId};
 use tokio::sync::mpsc;
 use tracing::{Instrument, Span};
 
@@ -93,6 +93,7 @@ impl<S: StateMachine> Builder<S> {
             None => &mut tcp,
         };
         let (request, listen) = self.introduce(asked).await?;
+        check_kind(&request, self.is_witness)?;
         if custom.is_none()
             && let Err(source) = tcp.bind(&listen).await
             && let Some(dir) = self.data_dir.clone()
@@ -115,6 +116,7 @@ impl<S: StateMachine> Builder<S> {
             log_store: self.log_store,
             log_options: self.log_options,
             keeps_identity,
+            is_witness: self.is_witness,
             restore,
         };
         // Recovery may block for a long time, so it runs on the blocking pool.
@@ -127,6 +129,7 @@ impl<S: StateMachine> Builder<S> {
             config,
             settings,
             has_strict_log_limit: self.has_strict_log_limit,
+            requires_two_copies: self.requires_two_copies,
             clock,
             listen,
             opened,
@@ -234,13 +237,28 @@ impl<S: StateMachine> Builder<S> {
         if ids.contains(&0) {
             return Err(setting("`bootstrap` contains node ID 0; IDs start at 1"));
         }
+        if self.is_witness && self.bootstrap_witness.is_none() {
+            return Err(setting(
+                "a witness requires `join`, or `bootstrap` with `bootstrap_witness`",
+            ));
+        }
         let Some((_, own_address)) = self.bootstrap.iter().find(|(voter, _)| *voter == id.get())
         else {
             return Err(setting(format!("`bootstrap` does not include this node ({id})")));
         };
         let listen = self.listen.clone().unwrap_or_else(|| own_address.clone());
         let voters = self.bootstrap.iter().map(|(id, address)| (NodeId(*id), address.as_str()));
-        Ok((Membership::of_voters(voters), listen))
+        let mut genesis = Membership::of_voters(voters);
+        if let Some(witness) = self.bootstrap_witness {
+            let member = genesis.members.iter_mut().find(|it| it.id.get() == witness);
+            let Some(member) = member.filter(|_| 1 < ids.len()) else {
+                return Err(setting(
+                    "`bootstrap` must list the witness and at least one data node",
+                ));
+            };
+            member.context = Member::witness_context(&[]);
+        }
+        Ok((genesis, listen))
     }
 
     /// Reads the identity of a node that has run before.
@@ -271,6 +289,18 @@ impl<S: StateMachine> Builder<S> {
                  set `data_dir`, or implement `LogStore::snapshot_disk`",
             ),
         }
+    }
+}
+
+/// Checks that a member starts as what it was added as. The data directory records that membership.
+fn check_kind(request: &IdentityRequest, is_witness: bool) -> Result<(), StartError> {
+    let id = request.node;
+    match (request.genesis.is_witness(id), is_witness) {
+        (true, false) => Err(setting(format!("{id} is a witness; start it with `Raft::witness`"))),
+        (false, true) => Err(setting(format!(
+            "{id} is a data node; start it with its state machine, or replace it with a new witness"
+        ))),
+        _ => Ok(()),
     }
 }
 
@@ -306,6 +336,7 @@ struct Ready<S: StateMachine> {
     config: Config,
     settings: NodeSettings,
     has_strict_log_limit: bool,
+    requires_two_copies: bool,
     clock: Arc<dyn Clock>,
     listen: String,
     opened: Opened<S>,
@@ -323,6 +354,7 @@ impl<S: StateMachine> Ready<S> {
         let Self { config, settings, clock, listen, opened, group, span, .. } = self;
         let Opened { log, known_stores, state, snapshots } = opened;
         let OpenedLog { identity, recovered, writer, reader, upkeep } = log;
+        let is_witness = identity.genesis.is_witness(identity.node);
         let identity =
             NodeIdentity { id: identity.node, cluster: identity.cluster, store: identity.store };
         let has_had_peers = !known_stores.is_empty();
@@ -339,10 +371,17 @@ impl<S: StateMachine> Ready<S> {
             message_bytes_max: message_bytes_max(&config),
         };
         log_corruption(identity.id, &recovered);
-        log_needs_snapshot(identity.id, &recovered);
         let heartbeat_interval = config.heartbeat_interval;
-        let replica = Replica::restore(config, recovered, has_had_peers, clock.now())
-            .map_err(StartError::Restore)?;
+        let replica = if is_witness {
+            Replica::restore_witness(config, recovered, clock.now())
+        } else {
+            log_needs_snapshot(identity.id, &recovered);
+            Replica::restore(config, recovered, has_had_peers, clock.now())
+        };
+        let mut replica = replica.map_err(StartError::Restore)?;
+        if self.requires_two_copies {
+            replica.require_two_copies(S::allows_single_copy);
+        }
         let links = transport
             .start(local, inbox.clone())
             .await
@@ -406,6 +445,7 @@ struct Disks {
     log_options: LogOptions,
     /// Whether the data directory needs a copy of a custom log's identity.
     keeps_identity: bool,
+    is_witness: bool,
     restore: Option<Restore>,
 }
 
@@ -467,10 +507,14 @@ impl Disks {
                 .map_err(|source| failed(dir.clone())(source.into()))?;
             known_stores = KnownStores::in_file(peers);
             let files = Snapshots::open(self.disk, &dir).map_err(|e| StartError::Log(e.into()))?;
-            snapshots = Some(files);
+            snapshots = Some(files).filter(|_| !self.is_witness);
         }
         let (id, recovered) = (log.identity.node, &mut log.recovered);
-        let start = recover(id, recovered, &mut machine, sessions.as_mut(), snapshots.as_ref())?;
+        let start = if self.is_witness {
+            Start::of_witness()
+        } else {
+            recover(id, recovered, &mut machine, sessions.as_mut(), snapshots.as_ref())?
+        };
         let state = State { machine, sessions, start };
         Ok(Opened { log, known_stores: Arc::new(known_stores), snapshots, state })
     }
@@ -600,7 +644,7 @@ pub(crate) fn cluster_hash(genesis: &Membership, token: &str) -> u64 {
     for member in &genesis.members {
         mix(&member.id.get().to_le_bytes());
         mix(member.address.as_bytes());
-        mix(&[0]);
+        mix(&[u8::from(member.is_witness())]);
     }
     mix(token.as_bytes());
     hash

@@ -384,6 +384,7 @@ pub(crate) struct Delivery {
 #[derive(Debug)]
 pub(crate) enum Notice {
     Unreachable(NodeId),
+    Exited(NodeId),
     NotSent(Envelope),
     Fault(Fault),
     SnapshotReceived { from: NodeId, meta: SnapshotMeta },
@@ -455,6 +456,20 @@ impl Inbox {
     pub fn unreachable(&self, id: NodeId) {
         // The node may have stopped.
         drop(self.notices.send(Notice::Unreachable(id)));
+    }
+
+    /// Reports evidence that the peer's process has exited: all its connections closed and a new one
+    /// was refused, or it reconnected as a new process. If it was the leader, this node campaigns
+    /// without waiting for the election timeout.
+    ///
+    /// Do not report a timeout, or a peer whose messages still arrive. A wrong report is safe, but
+    /// deposes the leader if a quorum makes it. A later message from the peer cancels the report, so
+    /// deliver its remaining messages first.
+    pub fn peer_exited(&self, id: NodeId) {
+        if !self.isolation.is_on() {
+            // The node may have stopped.
+            drop(self.notices.send(Notice::Exited(id)));
+        }
     }
 
     /// Reports that a message was not sent and never will be. The node can then retry a forwarded

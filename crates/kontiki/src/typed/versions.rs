@@ -127,9 +127,11 @@ impl Negotiation {
     pub(super) fn on_members(&mut self, at: EntryId, membership: &Membership) {
         if at.index == Index::ZERO {
             // A joining node starts with a later membership, in which it is a learner.
-            self.voters = membership.voters().collect();
+            self.voters = membership.data_voters().collect();
         }
-        self.members = membership.members.iter().map(|member| member.id).collect();
+        // A witness runs no application, so it supports every version.
+        let data_nodes = membership.members.iter().filter(|member| !member.is_witness());
+        self.members = data_nodes.map(|member| member.id).collect();
         self.levels.follow(at.index, self.members.iter().copied(), 0);
     }
 

@@ -2,7 +2,9 @@
 
 use std::ops::RangeInclusive;
 
-use kontiki_raft::{EntryId, Index, Membership, NodeId, ProgressStatus, SoftState, Timestamp};
+use kontiki_raft::{
+    EntryId, Index, Membership, NodeId, ProgressStatus, Redundancy, SoftState, Timestamp,
+};
 use tokio::sync::{oneshot, watch};
 
 use super::{NodeIdentity, Raft, Request};
@@ -65,6 +67,8 @@ pub struct Status {
     pub oldest_write: Option<Timestamp>,
     /// The replication progress of each peer. Empty unless this node is the leader.
     pub progress: Vec<ProgressStatus>,
+    /// Whether a cluster with a witness has lost a copy of its data.
+    pub redundancy: Redundancy,
 }
 
 impl Status {
@@ -94,6 +98,7 @@ impl Status {
             is_storage_full: status.is_storage_full,
             oldest_write: status.oldest_write,
             progress: status.progress,
+            redundancy: Redundancy::default(),
         }
     }
 

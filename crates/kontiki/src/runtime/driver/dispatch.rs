@@ -101,6 +101,7 @@ impl<S: StateMachine> Driver<S> {
         status.last_cut.clone_from(&self.last_cut);
         status.agreed_index = self.node.comparison().agreed();
         status.conflict = self.node.comparison().conflict();
+        status.redundancy = self.node.replica().redundancy();
         status
     }
 
@@ -126,6 +127,23 @@ impl<S: StateMachine> Driver<S> {
         self.has_conflict = conflict.is_some();
     }
 
+    /// Logs when the leader starts and stops relying on a witness.
+    fn log_redundancy(&mut self, is_degraded: bool) {
+        let id = self.identity.id;
+        match (std::mem::replace(&mut self.is_degraded, is_degraded), is_degraded) {
+            (false, true) => tracing::warn!(
+                target: targets::NODE_REQUESTS,
+                %id, "a data node is down or behind, so the witness takes the place of one copy; \
+                      restart or replace that node",
+            ),
+            (true, false) => tracing::info!(
+                target: targets::NODE_REQUESTS,
+                %id, "this node no longer commits with the witness",
+            ),
+            _ => {}
+        }
+    }
+
     /// Updates the gauges and logs changes of health, if that is due. Returns the status that it
     /// used. `control` and `append` are the numbers of queued messages.
     pub(crate) fn measure(
@@ -143,6 +161,7 @@ impl<S: StateMachine> Driver<S> {
         let depths = QueueDepths { requests, control, append, unanswered };
         self.record(|meters| meters.set(&status, depths));
         self.log_divergence(status.conflict);
+        self.log_redundancy(status.redundancy.is_degraded);
         let is_damaged = status.damaged.is_some();
         if self.is_damaged && !is_damaged {
             tracing::info!(

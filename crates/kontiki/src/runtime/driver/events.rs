@@ -103,6 +103,7 @@ impl<S: StateMachine> Driver<S> {
         let event = match notice {
             Notice::Fault(fault) => return self.node.fail(fault),
             Notice::Hashes { from, hashes } => return self.node.on_hashes(from, hashes),
+            Notice::Exited(id) => return self.node.on_peer_exited(id),
             Notice::Unreachable(id) => Event::PeerUnreachable { id },
             Notice::NotSent(envelope) => Event::NotSent(envelope),
             Notice::SnapshotReceived { from, meta } => {

@@ -154,6 +154,8 @@ pub(crate) struct Driver<S: StateMachine> {
     is_stuck: bool,
     /// Whether members had diverged at the last gauge update.
     has_conflict: bool,
+    /// Whether commits relied on a witness at the last gauge update.
+    is_degraded: bool,
     /// Set when the node has stopped.
     fault: Option<Fault>,
 }
@@ -213,6 +215,7 @@ impl<S: StateMachine> Driver<S> {
             is_damaged: false,
             is_stuck: false,
             has_conflict: false,
+            is_degraded: false,
             fault: None,
         };
         (driver, handle)

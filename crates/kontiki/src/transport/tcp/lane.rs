@@ -22,7 +22,7 @@ use tokio::{
         Notify, mpsc,
         oneshot::{self, error::TryRecvError},
     },
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
@@ -30,6 +30,7 @@ use super::{
     addresses::PeerAddresses,
     bulk,
     handshake::{self, Channel, HandshakeError, Refusal},
+    outage::Outage,
     stream::{Reader, Stream, Writer, split},
     traffic::PeerCounts,
 };
@@ -97,6 +98,7 @@ pub(super) struct LaneTask {
     /// Whether the fallback to the inbound connection has been logged.
     has_warned: bool,
     backoff: Backoff,
+    outage: Outage,
 }
 
 /// The level from which a peer can send on inbound connections.
@@ -150,6 +152,7 @@ impl LaneSender {
             last_error: String::new(),
             has_warned: false,
             backoff: Backoff::new(shared.incarnation ^ peer.get()),
+            outage: Outage::default(),
         };
         let queue_bytes_max = QUEUE_BYTES_MAX.min(2 * shared.local.message_bytes_max);
         (Self { queue, hashes, gauge, queue_bytes_max }, task)
@@ -227,12 +230,16 @@ impl LaneTask {
     /// Keeps the lane connected until the sender is dropped.
     pub(super) async fn run(mut self) {
         loop {
+            let started = Instant::now();
             let end = match self.connect().await {
                 Ok((reader, writer, received)) => {
                     let ended = listen(Arc::clone(&self.shared), self.peer, reader, received);
-                    self.run_connection(writer, pin!(ended)).await
+                    let end = self.run_connection(writer, pin!(ended)).await;
+                    self.outage.on_closed(Instant::now(), true);
+                    end
                 }
                 Err(error) => {
+                    self.detect_exit(started, &error);
                     self.report(&error);
                     self.answer().await
                 }
@@ -240,11 +247,23 @@ impl LaneTask {
             if matches!(end, Err(LaneClosed)) || self.queue.is_closed() {
                 return;
             }
-            let pause = self.backoff.next();
+            let pause =
+                self.outage.take_delay(Instant::now()).unwrap_or_else(|| self.backoff.next());
             tokio::select! {
                 () = sleep(pause) => {}
                 () = self.gauge.peer_is_up.notified() => {}
             }
+        }
+    }
+
+    /// Notifies the node if a failed connection attempt shows that the peer's process has exited.
+    fn detect_exit(&mut self, started: Instant, error: &HandshakeError) {
+        if let HandshakeError::Io(error) = error
+            && self.lane == Lane::Control
+            && self.outage.on_failed(started, Instant::now(), error)
+            && !self.shared.table().has_connection(self.peer)
+        {
+            self.shared.inbox.peer_exited(self.peer);
         }
     }
 
@@ -264,7 +283,9 @@ impl LaneTask {
             );
         }
         let ended = async { drop(ended.await) };
-        self.run_connection(writer, pin!(ended)).await
+        let end = self.run_connection(writer, pin!(ended)).await;
+        self.outage.on_closed(Instant::now(), false);
+        end
     }
 
     /// Sends until the connection ends.

@@ -16,6 +16,7 @@ mod discover;
 mod handshake;
 pub(crate) mod hosts;
 mod lane;
+mod outage;
 mod peers;
 mod stream;
 #[cfg(test)]
@@ -441,7 +442,7 @@ impl Links for TcpLinks {
         let mut encoded = Vec::new();
         encode_hashes(hashes, &mut encoded);
         let encoded = Bytes::from(encoded);
-        self.shared.table().control_lanes().for_each(|lane| lane.send_hashes(encoded.clone()));
+        self.shared.table().data_node_lanes().for_each(|lane| lane.send_hashes(encoded.clone()));
     }
 
     fn backlogs(&self) -> Vec<PeerBacklog> {

@@ -40,6 +40,8 @@ struct Peer {
     standing: PeerState,
     /// The protocol level that the peer last reported.
     level: u64,
+    /// The process that last connected under this ID.
+    incarnation: Option<u64>,
     /// In the order of [`Lane::ALL`].
     lanes: [LaneSender; 2],
 }
@@ -80,9 +82,16 @@ impl Table {
         self.peers.get(&id).map_or(0, |peer| peer.level)
     }
 
-    /// The lanes for control messages to all peers.
-    pub(super) fn control_lanes(&self) -> impl Iterator<Item = &LaneSender> {
-        self.peers.values().map(|Peer { lanes: [control, _], .. }| control)
+    /// The lanes for control messages to the members that have a state.
+    pub(super) fn data_node_lanes(&self) -> impl Iterator<Item = &LaneSender> {
+        let peers = self.peers.iter().filter(|&(&id, _)| !self.membership.is_witness(id));
+        peers.map(|(_, Peer { lanes: [control, _], .. })| control)
+    }
+
+    /// Whether any connection to or from `id` is open.
+    pub(super) fn has_connection(&self, id: NodeId) -> bool {
+        let has_lane = |peer: &Peer| peer.lanes.iter().any(LaneSender::is_connected);
+        self.incoming.has(id) || self.peers.get(&id).is_some_and(has_lane)
     }
 
     /// Whether a peer can be sent control messages. `None` if there is no such peer.
@@ -177,6 +186,11 @@ impl Shared {
         let mut table = self.table();
         let id = hello.from;
         let advertised = answer_address(&hello.listen, from);
+        if let Some(peer) = table.peers.get_mut(&id)
+            && peer.incarnation.replace(hello.incarnation).is_some_and(|it| it != hello.incarnation)
+        {
+            self.inbox.peer_exited(id);
+        }
         match table.peers.get(&id) {
             Some(peer) if peer.standing != PeerState::NonMember => {
                 // A peer that moved needs responses before it can update its address in the
@@ -244,7 +258,9 @@ impl Shared {
         });
         // Lanes to a previous address drain their queues and exit.
         let address = address.to_owned();
-        table.peers.insert(id, Peer { address, addresses, standing, level: 0, lanes });
+        table
+            .peers
+            .insert(id, Peer { address, addresses, standing, level: 0, incarnation: None, lanes });
     }
 }
 
