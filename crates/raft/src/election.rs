@@ -130,8 +130,10 @@ impl RaftCore {
 
     /// Enters a new term and votes for itself (§5.2).
     pub(crate) fn become_candidate(&mut self, kind: VoteKind, term: Term) {
+        let failover = self.node.failover.take();
         self.become_follower(term, None);
         let node = &mut self.node;
+        node.failover = failover;
         node.voted_for = Some(node.config.id);
         node.writes.note_hard_state();
         node.arm_election();
@@ -199,7 +201,7 @@ impl Election {
             if is_pre_vote { (timeout / 16, timeout / 4) } else { (timeout / 2, timeout / 2) };
         let deadline = node.now + at_least + node.random_delay(at_random);
         node.election_deadline = node.election_deadline.min(deadline);
-        node.retry_failover();
+        node.retry_failover(self.kind);
     }
 
     /// Sends the vote request to every voter that has not responded.

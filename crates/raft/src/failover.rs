@@ -7,25 +7,30 @@
 //! The report may be wrong, so a node acts only on its own evidence. A pre-vote succeeds only if a
 //! quorum has lost the leader, and the leader's next append restores stickiness.
 //!
-//! All survivors start their pre-votes at about the same time. To avoid a split vote, a
-//! pre-candidate yields to a rival that precedes it, and rejects any other. The order is by log, and
-//! then by the ID that follows the failed leader's.
+//! All survivors start their pre-votes at about the same time. To avoid a split vote, a node grants
+//! one only to the best candidate that it knows, which may be itself. The order is by log, and then by
+//! the ID that follows the failed leader's.
 
-use std::time::Duration;
+use std::{cmp::Reverse, time::Duration};
 
-use crate::{EntryId, NodeId, RaftCore, Timestamp, core::State, node::Node};
+use crate::{EntryId, Index, NodeId, RaftCore, Term, Timestamp, VoteKind, core::State, node::Node};
 
 /// The backoff between rejected pre-votes starts at this fraction of the heartbeat interval.
 const FIRST_BACKOFF_DIVISOR: u32 = 100;
 
-/// An election that follows the exit of the current term's leader.
+/// An election that follows the exit of a leader.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Failover {
     leader: NodeId,
     /// The order of candidates ends here, because the first one may be unable to reach a quorum.
     until: Timestamp,
     backoff: Duration,
+    /// The best candidate whose pre-vote this node has granted.
+    favorite: Option<Rank>,
 }
+
+/// A higher rank wins.
+type Rank = (Term, Index, Reverse<u64>);
 
 impl RaftCore {
     /// Lets the followers of this node elect a successor as soon as they receive
@@ -53,6 +58,7 @@ impl RaftCore {
             leader: id,
             until: node.now + node.config.election_timeout / 2,
             backoff: node.config.heartbeat_interval / FIRST_BACKOFF_DIVISOR,
+            favorite: None,
         });
         if node.election_penalty().is_zero() {
             self.on_election_timeout();
@@ -64,14 +70,18 @@ impl RaftCore {
     /// Decides a pre-vote that this node would normally grant. If it is itself campaigning after the
     /// leader's exit, only one of the two candidates continues.
     pub(crate) fn yields_to(&mut self, rival: NodeId, last: EntryId) -> bool {
-        let node = &mut self.node;
-        let Some(Failover { leader, .. }) = node.active_failover().copied() else { return true };
-        let rank = |id: NodeId| id.get().wrapping_sub(leader.get());
-        let precedes = last == node.log.last() && rank(node.config.id) < rank(rival);
-        if matches!(self.state, State::PreCandidate(_)) {
-            if precedes {
-                return false;
-            }
+        let own = (self.node.config.id, self.node.log.last());
+        let Some(failover) = self.node.active_failover() else { return true };
+        let rank = |(id, last): (NodeId, EntryId)| {
+            (last.term, last.index, Reverse(id.get().wrapping_sub(failover.leader.get())))
+        };
+        let is_campaigning = matches!(self.state, State::PreCandidate(_));
+        let rival = Some(rank((rival, last)));
+        if rival < failover.favorite.max(is_campaigning.then(|| rank(own))) {
+            return false;
+        }
+        failover.favorite = rival;
+        if is_campaigning {
             self.become_follower(self.node.term, None);
         }
         let node = &mut self.node;
@@ -93,11 +103,11 @@ impl Node {
     }
 
     /// Repeats a rejected pre-vote with exponential backoff. The voter's evidence usually arrives
-    /// within milliseconds.
-    pub(crate) fn retry_failover(&mut self) {
-        let now = self.now;
+    /// within milliseconds. A split vote is retried after a heartbeat interval.
+    pub(crate) fn retry_failover(&mut self, kind: VoteKind) {
+        let (now, interval) = (self.now, self.config.heartbeat_interval);
         let Some(failover) = self.active_failover() else { return };
-        let deadline = now + failover.backoff;
+        let deadline = now + if kind == VoteKind::PreVote { failover.backoff } else { interval };
         self.election_deadline = self.election_deadline.min(deadline);
     }
 

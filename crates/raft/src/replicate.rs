@@ -84,7 +84,7 @@ impl RaftCore {
         );
         let mut leading = Box::new(Leading::new(node));
         leading.classify_followers(node);
-        node.is_rejected_by_witness = false;
+        (node.failover, node.is_rejected_by_witness) = (None, false);
         if let (State::Candidate(election), Some(former)) =
             (&self.state, node.tenures.last_leader())
             && election.has_replaced(former)

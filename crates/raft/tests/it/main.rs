@@ -1,5 +1,6 @@
 //! Integration tests of the Raft core: scripts, models and randomized clusters.
 
+mod failover;
 mod harness;
 mod hostile;
 mod lossy_elections;

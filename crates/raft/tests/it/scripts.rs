@@ -9,9 +9,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const TOPICS: [&str; 14] = [
+const TOPICS: [&str; 16] = [
     "corruption",
     "election",
+    "failover",
     "lease",
     "membership",
     "priority",
@@ -24,6 +25,7 @@ const TOPICS: [&str; 14] = [
     "storage",
     "timing",
     "transfer",
+    "witness",
 ];
 
 fn scripts() -> PathBuf {
@@ -86,6 +88,11 @@ fn election() {
 }
 
 #[test]
+fn failover() {
+    run_topic("failover");
+}
+
+#[test]
 fn lease() {
     run_topic("lease");
 }
@@ -138,4 +145,9 @@ fn timing() {
 #[test]
 fn transfer() {
     run_topic("transfer");
+}
+
+#[test]
+fn witness() {
+    run_topic("witness");
 }

@@ -81,8 +81,10 @@ impl Checks {
             let mut prev = log.start;
             for entry in &log.entries {
                 let key = (entry.id.index, entry.id.term);
-                let same = *seen.entry(key).or_insert(entry);
-                assert_eq!(same, entry, "two different entries have the ID {}", entry.id);
+                if !entry.payload.is_stripped() {
+                    let same = *seen.entry(key).or_insert(entry);
+                    assert_eq!(same, entry, "two different entries have the ID {}", entry.id);
+                }
                 if prev != log.start || prev == EntryId::ZERO {
                     let same = *before.entry(key).or_insert(prev);
                     assert_eq!(same, prev, "logs agree on {} but not before it", entry.id);

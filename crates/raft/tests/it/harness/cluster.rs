@@ -53,6 +53,9 @@ pub(crate) struct Cluster {
     pub(crate) network: Network,
     pub(crate) genesis: Arc<Membership>,
     pub(crate) is_machine_durable: bool,
+    pub(crate) witnesses: Vec<NodeId>,
+    pub(crate) allows_fast_failover: bool,
+    pub(crate) requires_two_copies: bool,
     /// Snapshot transfers in flight, each with its session and minimum index.
     pub(crate) transfers: BTreeMap<Link, (Session, Index)>,
     /// The label of each pending request: `propose` with the command, or `change`.
@@ -85,6 +88,9 @@ impl Cluster {
             network: Network::default(),
             genesis,
             is_machine_durable,
+            witnesses: Vec::new(),
+            allows_fast_failover: false,
+            requires_two_copies: false,
             transfers: BTreeMap::new(),
             proposals: BTreeMap::new(),
             requests: 0,
@@ -157,10 +163,17 @@ impl Cluster {
 
     pub(crate) fn restart(&mut self, id: NodeId) -> Result<()> {
         let (now, genesis) = (self.now, Arc::clone(&self.genesis));
+        let Self { allows_fast_failover, requires_two_copies, .. } = *self;
+        let start =
+            if self.witnesses.contains(&id) { RaftCore::restore_witness } else { RaftCore::new };
         let node = self.node(id)?;
         node.recover_machine();
         let recovered = node.disk.recover(&genesis, node.applied);
-        let mut core = RaftCore::new(node.config.clone(), recovered, now)?;
+        let mut core = start(node.config.clone(), recovered, now)?;
+        core.allow_fast_failover(allows_fast_failover);
+        if requires_two_copies {
+            core.require_two_copies(|command| command.starts_with(b"exempt"));
+        }
         core.take_without_space(|command| command.starts_with(b"delete"));
         node.printed = core.status().soft_state;
         node.core = Some(core);

@@ -55,6 +55,14 @@ pub(crate) enum Command {
         /// The priorities of the nodes, from `n1` on.
         #[arg(key, optional)]
         priorities: Log,
+        /// The voters and spare nodes that run as witnesses.
+        #[arg(key, optional)]
+        witnesses: Names,
+        #[arg(key, optional)]
+        fast_failover: bool,
+        /// Whether leaders reject commands that would have a single copy.
+        #[arg(key, optional)]
+        two_copies: bool,
     },
     /// Writes a durable snapshot of a node's applied state.
     Snapshot(Name),
@@ -202,6 +210,10 @@ pub(crate) enum Command {
     Applied(Name),
     /// Reports to the first node that its connection to the second broke.
     Unreachable(Name, Name),
+    /// Reports to the first node that the second node's process has exited.
+    Exited(Name, Name),
+    /// Prints whether a node relies on a witness.
+    Redundancy(Name),
     /// Makes all further reads of a node's uncached entries fail.
     FailReads {
         name: Name,

@@ -11,5 +11,6 @@ mod network;
 mod print;
 mod runner;
 mod snapshot;
+mod witness;
 
 pub(crate) use runner::run;

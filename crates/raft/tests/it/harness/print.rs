@@ -37,6 +37,7 @@ pub(crate) fn ids<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> String {
 /// `3@2=a`, or `2@2` for an entry without a command.
 pub(crate) fn entry(entry: &Entry) -> String {
     match &entry.payload {
+        payload if payload.is_stripped() => format!("{}=stripped", entry.id),
         Payload::Command(bytes) | Payload::Session(bytes) => {
             format!("{}={}", entry.id, command(bytes))
         }

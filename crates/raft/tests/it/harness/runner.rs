@@ -117,6 +117,9 @@ fn start(command: &Command) -> Result<Cluster> {
         durable_machine,
         spare,
         priorities,
+        witnesses,
+        fast_failover,
+        two_copies,
     } = command
     else {
         return Err("not a cluster".into());
@@ -147,6 +150,8 @@ fn start(command: &Command) -> Result<Cluster> {
     };
     let spare = spare.unwrap_or_default();
     let mut cluster = Cluster::new((*nodes, spare), *durable_machine, tune);
+    cluster.set_witnesses(&witnesses.0);
+    (cluster.allows_fast_failover, cluster.requires_two_copies) = (*fast_failover, *two_copies);
     for id in (*nodes + 1..=*nodes + spare).map(NodeId) {
         cluster.start(id, Image::default())?;
     }
@@ -212,6 +217,7 @@ fn perform(cluster: &mut Cluster, command: &Command) -> Result<()> {
         }
         Command::Progress(name) => show_progress(cluster, name.0),
         Command::Members(name) => show_members(cluster, name.0),
+        Command::Redundancy(name) => cluster.print_redundancy(name.0),
         Command::Lease(name) => show_lease(cluster, name.0),
         Command::Deliver(_)
         | Command::Drop(_)
@@ -225,6 +231,7 @@ fn perform(cluster: &mut Cluster, command: &Command) -> Result<()> {
         | Command::Isolate(_)
         | Command::Heal
         | Command::Unreachable(..)
+        | Command::Exited(..)
         | Command::Messages(_) => move_messages(cluster, command),
     }
 }
@@ -267,7 +274,7 @@ fn request(cluster: &mut Cluster, command: &Command) -> Result<()> {
             let mode = if *lease { ReadMode::Lease } else { ReadMode::ReadIndex };
             cluster.step(name.0, Input::Read { id, mode })
         }
-        Command::Change { name, .. } => cluster.change(name.0, change_set(command)?),
+        Command::Change { name, .. } => cluster.change(name.0, change_set(cluster, command)?),
         Command::Transfer { name, to } => {
             let to = to.map(|to| to.0);
             cluster.step(name.0, Input::TransferLeadership { to })
@@ -276,7 +283,7 @@ fn request(cluster: &mut Cluster, command: &Command) -> Result<()> {
     }
 }
 
-fn change_set(command: &Command) -> Result<ChangeSet> {
+fn change_set(cluster: &Cluster, command: &Command) -> Result<ChangeSet> {
     let Command::Change { remove, demote, add, join, replace, by, promote, update, expect, .. } =
         command
     else {
@@ -285,14 +292,14 @@ fn change_set(command: &Command) -> Result<ChangeSet> {
     let learner = |auto_promote: bool| {
         move |id: &NodeId| Change::AddLearner {
             address: id.to_string().into(),
-            context: Bytes::new(),
+            context: cluster.context_of(*id),
             auto_promote,
         }
     };
     let replace = replace.zip(*by).map(|(old, new)| Change::Replace {
         old: old.0,
         address: new.0.to_string().into(),
-        context: Bytes::new(),
+        context: cluster.context_of(new.0),
     });
     let update = update.0.iter().map(|id| Change::Update {
         id: *id,
@@ -349,6 +356,7 @@ fn move_messages(cluster: &mut Cluster, command: &Command) -> Result<()> {
             }
         }
         Command::Heal => cluster.network.heal(),
+        Command::Exited(name, peer) => cluster.step(name.0, Input::PeerExited { id: peer.0 })?,
         Command::Unreachable(name, peer) => {
             cluster.step(name.0, Input::PeerUnreachable { id: peer.0 })?;
         }
