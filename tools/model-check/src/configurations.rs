@@ -3,7 +3,12 @@
 use kontiki_raft::NodeId;
 
 use crate::{
-    node::Event::{self, Crash, Heartbeat, Propose, Quiesce, Remove, Timeout, Wake},
+    node::{
+        Event::{
+            self, Campaign, Crash, Exited, Heartbeat, Propose, Quiesce, Remove, Timeout, Wake,
+        },
+        Setup,
+    },
     prefix::Step::{self, DeliverAll, Elect},
     properties::Goal,
 };
@@ -11,6 +16,7 @@ use crate::{
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Configuration {
     pub(crate) name: &'static str,
+    pub(crate) setup: Setup,
     pub(crate) prefix: &'static [Step],
     /// How often an event may occur in total, and at which nodes.
     pub(crate) budgets: &'static [(u8, Event, &'static [NodeId])],
@@ -21,12 +27,35 @@ pub(crate) struct Configuration {
     /// Duplicated responses could otherwise cause retransmissions forever.
     pub(crate) appends_max: u64,
     pub(crate) goals: &'static [Goal],
+    /// Situations that must be unreachable.
+    pub(crate) never: &'static [Goal],
 }
 
 const N1: NodeId = NodeId(1);
 const N2: NodeId = NodeId(2);
 const N3: NodeId = NodeId(3);
 const ALL: &[NodeId] = &[N1, N2, N3];
+
+const PLAIN: Setup = Setup { is_sticky: false, lease_reader: None, witness: None };
+const STICKY: Setup = Setup { is_sticky: true, ..PLAIN };
+const LEASES: Setup = Setup { lease_reader: Some(N1), ..STICKY };
+const WITNESS: Setup = Setup { witness: Some(N3), ..PLAIN };
+
+/// The defaults of a configuration.
+pub(crate) const BASE: Configuration = Configuration {
+    name: "",
+    setup: PLAIN,
+    prefix: STABLE,
+    budgets: &[],
+    deferred_sync: &[],
+    term_max: 2,
+    appends_max: 4,
+    goals: &[],
+    never: &[],
+};
+
+/// n1 is the leader, and no follower has received its first append.
+const ELECTED: &[Step] = &[Elect { candidate: N1, voter: N3 }];
 
 /// n1 is the leader, and every node has committed its no-op entry.
 pub(crate) const STABLE: &[Step] = &[Elect { candidate: N1, voter: N2 }, DeliverAll];
@@ -49,6 +78,7 @@ pub(crate) const SHORT: &[Configuration] = &[
         term_max: 2,
         appends_max: 2,
         goals: &[Goal::TwoLeaders, Goal::Commit],
+        ..BASE
     },
     Configuration {
         name: "election-crash",
@@ -58,6 +88,7 @@ pub(crate) const SHORT: &[Configuration] = &[
         term_max: 1,
         appends_max: 2,
         goals: &[Goal::Commit, Goal::UnsyncedEntry],
+        ..BASE
     },
     Configuration {
         name: "voter-crash",
@@ -72,6 +103,7 @@ pub(crate) const SHORT: &[Configuration] = &[
         term_max: 1,
         appends_max: 2,
         goals: &[Goal::Commit],
+        ..BASE
     },
     Configuration {
         name: "replication",
@@ -81,6 +113,7 @@ pub(crate) const SHORT: &[Configuration] = &[
         term_max: 1,
         appends_max: 4,
         goals: &[Goal::CommandApplied, Goal::UnsyncedEntry],
+        ..BASE
     },
     Configuration {
         name: "failover",
@@ -90,6 +123,7 @@ pub(crate) const SHORT: &[Configuration] = &[
         term_max: 2,
         appends_max: 4,
         goals: &[Goal::TwoLeaders, Goal::OldEntryCommitted, Goal::Conflict],
+        ..BASE
     },
     Configuration {
         name: "quiescence",
@@ -99,6 +133,7 @@ pub(crate) const SHORT: &[Configuration] = &[
         term_max: 2,
         appends_max: 4,
         goals: &[Goal::QuiescentLeaderReplaced, Goal::Conflict],
+        ..BASE
     },
     Configuration {
         name: "figure-8",
@@ -108,6 +143,7 @@ pub(crate) const SHORT: &[Configuration] = &[
         term_max: 4,
         appends_max: 4,
         goals: &[Goal::QuorumOverruled, Goal::Conflict, Goal::OldEntryCommitted],
+        ..BASE
     },
     Configuration {
         name: "membership",
@@ -117,6 +153,85 @@ pub(crate) const SHORT: &[Configuration] = &[
         term_max: 2,
         appends_max: 8,
         goals: &[Goal::MembershipChanged, Goal::TwoLeaders],
+        ..BASE
+    },
+    Configuration {
+        name: "fast-failover",
+        setup: STICKY,
+        budgets: &[(2, Exited(N1), &[N2, N3]), (1, Propose, &[N1])],
+        goals: &[Goal::TwoLeaders, Goal::OldEntryCommitted, Goal::Conflict],
+        ..BASE
+    },
+    Configuration {
+        name: "false-evidence",
+        setup: STICKY,
+        budgets: &[(2, Exited(N1), &[N2]), (1, Exited(N2), &[N3]), (1, Propose, &[N1])],
+        never: &[Goal::TwoLeaders],
+        goals: &[Goal::CommandApplied],
+        ..BASE
+    },
+    Configuration {
+        name: "lease",
+        setup: LEASES,
+        budgets: &[(2, Exited(N1), &[N2, N3]), (2, Campaign, &[N2]), (1, Crash, &[N3])],
+        prefix: ELECTED,
+        appends_max: 2,
+        goals: &[Goal::Lease, Goal::TwoLeaders],
+        ..BASE
+    },
+    Configuration {
+        name: "witness",
+        setup: WITNESS,
+        budgets: &[(1, Propose, &[N1]), (1, Exited(N2), &[N1]), (1, Crash, ALL)],
+        deferred_sync: ALL,
+        term_max: 1,
+        appends_max: 6,
+        goals: &[Goal::SingleCopy, Goal::UnsyncedEntry],
+        ..BASE
+    },
+    Configuration {
+        name: "witness-election",
+        setup: WITNESS,
+        budgets: &[
+            (1, Propose, &[N1]),
+            (1, Exited(N2), &[N1]),
+            (1, Timeout, &[N2, N3]),
+            (1, Exited(N1), &[N2]),
+        ],
+        appends_max: 5,
+        goals: &[Goal::SingleCopy, Goal::TwoLeaders, Goal::Conflict],
+        ..BASE
+    },
+    Configuration {
+        name: "witness-lease",
+        setup: Setup { witness: Some(N3), ..LEASES },
+        budgets: &[
+            (1, Exited(N2), &[N1]),
+            (1, Exited(N1), &[N3]),
+            (2, Campaign, &[N2]),
+            (1, Crash, &[N3]),
+        ],
+        prefix: ELECTED,
+        appends_max: 3,
+        goals: &[Goal::Lease, Goal::SingleCopy, Goal::TwoLeaders],
+        ..BASE
+    },
+    // The stickiness of n2 expires, so the lease depends on the witness alone.
+    Configuration {
+        name: "witness-stickiness",
+        setup: Setup { witness: Some(N3), ..LEASES },
+        budgets: &[(1, Timeout, &[N2]), (1, Exited(N1), &[N3]), (1, Crash, &[N3])],
+        goals: &[Goal::Lease],
+        ..BASE
+    },
+    Configuration {
+        name: "witness-removal",
+        setup: WITNESS,
+        budgets: &[(1, Remove(N1), &[N1]), (1, Exited(N2), &[N1])],
+        term_max: 1,
+        appends_max: 12,
+        goals: &[Goal::MembershipChanged],
+        ..BASE
     },
 ];
 
@@ -130,6 +245,7 @@ pub(crate) const LONG: &[Configuration] = &[
         term_max: 2,
         appends_max: 2,
         goals: &[Goal::TwoLeaders, Goal::Commit],
+        ..BASE
     },
     Configuration {
         name: "two-terms-crash",
@@ -139,6 +255,7 @@ pub(crate) const LONG: &[Configuration] = &[
         term_max: 2,
         appends_max: 2,
         goals: &[Goal::TwoLeaders, Goal::UnsyncedEntry],
+        ..BASE
     },
     Configuration {
         name: "two-proposals",
@@ -148,6 +265,7 @@ pub(crate) const LONG: &[Configuration] = &[
         term_max: 1,
         appends_max: 6,
         goals: &[Goal::CommandApplied, Goal::UnsyncedEntry],
+        ..BASE
     },
     Configuration {
         name: "heartbeat",
@@ -157,6 +275,7 @@ pub(crate) const LONG: &[Configuration] = &[
         term_max: 1,
         appends_max: 4,
         goals: &[Goal::CommandApplied, Goal::UnsyncedEntry],
+        ..BASE
     },
     Configuration {
         name: "failover-crash",
@@ -166,6 +285,7 @@ pub(crate) const LONG: &[Configuration] = &[
         term_max: 2,
         appends_max: 4,
         goals: &[Goal::TwoLeaders, Goal::OldEntryCommitted, Goal::Conflict, Goal::UnsyncedEntry],
+        ..BASE
     },
     Configuration {
         name: "quiescence-wake",
@@ -175,6 +295,7 @@ pub(crate) const LONG: &[Configuration] = &[
         term_max: 2,
         appends_max: 4,
         goals: &[Goal::QuiescentLeaderReplaced, Goal::Conflict],
+        ..BASE
     },
     Configuration {
         name: "figure-8-crash",
@@ -184,6 +305,7 @@ pub(crate) const LONG: &[Configuration] = &[
         term_max: 4,
         appends_max: 4,
         goals: &[Goal::QuorumOverruled, Goal::Conflict, Goal::OldEntryCommitted],
+        ..BASE
     },
     Configuration {
         name: "remove-follower",
@@ -193,6 +315,7 @@ pub(crate) const LONG: &[Configuration] = &[
         term_max: 2,
         appends_max: 8,
         goals: &[Goal::MembershipChanged, Goal::TwoLeaders],
+        ..BASE
     },
     Configuration {
         name: "remove-leader",
@@ -202,5 +325,6 @@ pub(crate) const LONG: &[Configuration] = &[
         term_max: 2,
         appends_max: 10,
         goals: &[Goal::MembershipChanged, Goal::TwoLeaders, Goal::UnsyncedEntry],
+        ..BASE
     },
 ];

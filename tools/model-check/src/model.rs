@@ -127,7 +127,7 @@ impl<'a> Model<'a> {
         }
         let nodes = IDS.map(|id| {
             let defers_sync = configuration.deferred_sync.contains(&id);
-            model.intern_node(Node::start(id, defers_sync, Disk::default()))
+            model.intern_node(Node::start(id, defers_sync, configuration.setup, Disk::default()))
         });
         let history = model.histories.intern(History::default(), History::default);
         let cluster = Cluster { nodes: nodes.into(), history };
@@ -264,6 +264,11 @@ impl<'a> Model<'a> {
         let views = views.map(|view| &self.views[view]);
         let mut history = self.histories[history].clone();
         history.observe(views)?;
+        if let Some(goal) =
+            self.configuration.never.iter().find(|it| it.is_reached(views, &history))
+        {
+            return Err(format!("forbidden situation: {goal:?}"));
+        }
         self.open_goals.retain(|goal| !goal.is_reached(views, &history));
         let next = self.histories.intern(history.clone(), || history);
         self.observations.insert(key, next);

@@ -9,8 +9,8 @@ use std::{
 
 use kontiki_raft::{
     Apply, Body, Bytes, Change, ChangeSet, Config, Effects, Entry, EntryId, Envelope, HardState,
-    Index, Input, LogWrite, Membership, Message, NodeId, Outbound, Payload, Proposal, ProposalId,
-    RaftCore, Recovered, Role, Timestamp, WriteBatch, WriteTicket,
+    Index, Input, LogWrite, Member, Membership, Message, NodeId, Outbound, Payload, Proposal,
+    ProposalId, RaftCore, Recovered, Role, Timestamp, WriteBatch, WriteTicket,
 };
 
 /// The members of every modeled cluster.
@@ -22,6 +22,17 @@ const NOW: Timestamp = Timestamp(1_000_000_000);
 /// Long enough to expire the election timer and the leader's check-quorum timer.
 const LONG_DELAY: Duration = Duration::from_secs(3);
 
+/// The features of a modeled cluster.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Setup {
+    /// Whether leader stickiness lasts, and fast failover is allowed. Otherwise, stickiness ends after
+    /// each step.
+    pub(crate) is_sticky: bool,
+    /// The node that serves lease reads. Its lease never expires, so a quorum must not time out.
+    pub(crate) lease_reader: Option<NodeId>,
+    pub(crate) witness: Option<NodeId>,
+}
+
 /// Something that happens to one node.
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
@@ -30,6 +41,10 @@ pub(crate) enum Event {
     Sync,
     /// A leader steps down for lack of a quorum. Any other node starts a pre-vote.
     Timeout,
+    /// The node starts a pre-vote without advancing its clock, unless stickiness prevents that.
+    Campaign,
+    /// The transport reports that this peer has exited, whether or not it has.
+    Exited(NodeId),
     Heartbeat,
     Propose,
     Remove(NodeId),
@@ -61,6 +76,7 @@ pub(crate) struct Node {
     id: NodeId,
     /// If false, a write becomes durable in the step that issues it.
     defers_sync: bool,
+    setup: Setup,
     pub(crate) core: RaftCore,
     pub(crate) disk: Disk,
     /// The log including pending writes.
@@ -77,9 +93,13 @@ pub(crate) fn length(index: Index) -> usize {
 
 impl Node {
     /// Starts a node from `disk`.
-    pub(crate) fn start(id: NodeId, defers_sync: bool, disk: Disk) -> Self {
-        let initial = Membership::of_voters(IDS.map(|id| (id, id.to_string())));
+    pub(crate) fn start(id: NodeId, defers_sync: bool, setup: Setup, disk: Disk) -> Self {
+        let mut initial = Membership::of_voters(IDS.map(|id| (id, id.to_string())));
+        for member in initial.members.iter_mut().filter(|it| Some(it.id) == setup.witness) {
+            member.context = Member::witness_context(&[]);
+        }
         let mut recovered = Recovered {
+            is_pristine: setup.is_sticky && disk.hard_state == HardState::default(),
             hard_state: disk.hard_state,
             memberships: vec![(EntryId::ZERO, Arc::new(initial))],
             ..Recovered::default()
@@ -94,10 +114,14 @@ impl Node {
             recovered.last = entry.id;
         }
         // One entry per message, so that old entries can be replicated without the leader's no-op.
-        let config = Config { append_bytes_max: 1, ..Config::new(id, id.get()) };
-        let core = RaftCore::new(config, recovered, NOW).expect("the durable state is consistent");
+        let mut config = Config { append_bytes_max: 1, ..Config::new(id, id.get()) };
+        config.clock_drift_ppm_max = u32::from(setup.lease_reader == Some(id));
+        let start =
+            if setup.witness == Some(id) { RaftCore::restore_witness } else { RaftCore::new };
+        let mut core = start(config, recovered, NOW).expect("the durable state is consistent");
+        core.allow_fast_failover(setup.is_sticky);
         let (log, pending) = (disk.log.clone(), VecDeque::new());
-        let mut node = Self { id, defers_sync, core, disk, log, pending, applied: 0 };
+        let mut node = Self { id, defers_sync, setup, core, disk, log, pending, applied: 0 };
         node.poll(&mut Vec::new());
         node
     }
@@ -117,7 +141,11 @@ impl Node {
 
     pub(crate) fn is_enabled(&self, event: &Event) -> bool {
         match event {
-            Event::Receive(..) | Event::Timeout | Event::Crash => true,
+            Event::Receive(..)
+            | Event::Timeout
+            | Event::Campaign
+            | Event::Exited(_)
+            | Event::Crash => true,
             Event::Sync => self.has_pending_write(),
             Event::Quiesce => !self.core.is_quiescent(),
             Event::Wake => self.core.is_quiescent(),
@@ -136,6 +164,8 @@ impl Node {
             Event::Receive(from, message) => self.core.step(NOW, Input::Message { from, message }),
             Event::Sync => self.sync(),
             Event::Timeout => self.core.step(NOW + LONG_DELAY, Input::Timeout),
+            Event::Campaign => self.core.step(NOW, Input::Campaign),
+            Event::Exited(id) => self.core.step(NOW, Input::PeerExited { id }),
             Event::Heartbeat => {
                 let deadline = self.core.next_deadline().expect("a leader has a heartbeat timer");
                 self.core.step(deadline, Input::Timeout);
@@ -151,7 +181,9 @@ impl Node {
             }
             Event::Quiesce => self.core.quiesce(NOW),
             Event::Wake => self.core.wake(NOW),
-            Event::Crash => *self = Self::start(self.id, self.defers_sync, self.disk.clone()),
+            Event::Crash => {
+                *self = Self::start(self.id, self.defers_sync, self.setup, self.disk.clone())
+            }
         }
         self.poll(&mut sent);
         while !self.defers_sync && self.has_pending_write() {
@@ -172,7 +204,7 @@ impl Node {
     fn poll(&mut self, sent: &mut Vec<Envelope>) {
         let mut effects = Effects::default();
         loop {
-            self.core.normalize_for_model_checking(NOW);
+            self.normalize();
             self.core.poll(NOW, &mut effects);
             if let Some(LogWrite { batch, ticket }) = effects.write.take() {
                 overwrite(&mut self.log, &batch.entries);
@@ -186,7 +218,15 @@ impl Node {
             let upto = self.log[self.applied - 1].id.index;
             self.core.step(NOW, Input::Applied { upto, durable: Index::ZERO });
         }
-        self.core.normalize_for_model_checking(NOW);
+        self.normalize();
+    }
+
+    fn normalize(&mut self) {
+        if self.setup.is_sticky {
+            self.core.normalize_with_stickiness(NOW);
+        } else {
+            self.core.normalize_for_model_checking(NOW);
+        }
     }
 
     /// Completes a message whose entry is not in the core's cache.

@@ -53,7 +53,8 @@ fn elect(
         deliver(model, state, is_vote)?;
         if model.view(state.cluster.nodes()[position(candidate)]).is_leader {
             state.network.retain(|&id| {
-                matches!(&model.actions[id].event, Event::Receive(_, message) if message.is_bulk())
+                let Event::Receive(_, message) = &model.actions[id].event else { return false };
+                matches!(message.body, Body::AppendEntries(_))
             });
             return Ok(());
         }

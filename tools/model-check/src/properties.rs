@@ -13,6 +13,10 @@ pub(crate) struct View {
     pub(crate) term: Term,
     pub(crate) is_leader: bool,
     pub(crate) is_quiescent: bool,
+    pub(crate) is_witness: bool,
+    pub(crate) is_degraded: bool,
+    /// Whether the node would serve a read without contacting its peers.
+    pub(crate) has_lease: bool,
     pub(crate) commit: usize,
     pub(crate) applied: usize,
     pub(crate) log: Vec<Item>,
@@ -29,6 +33,7 @@ pub(crate) struct Item {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Content {
     NoOp,
+    Stripped,
     Command { checksum: u32 },
     Membership { voter_bits: u64, is_joint: bool },
 }
@@ -41,6 +46,9 @@ impl View {
             term: status.term(),
             is_leader: status.soft_state.role == Role::Leader,
             is_quiescent: node.core.is_quiescent(),
+            is_witness: node.core.is_witness(),
+            is_degraded: node.core.redundancy().is_degraded,
+            has_lease: status.lease_until.is_some(),
             commit: length(status.commit_index),
             applied: node.applied,
             log: node.log.iter().map(Item::of).collect(),
@@ -52,6 +60,7 @@ impl View {
 impl Item {
     pub(crate) fn of(entry: &Entry) -> Self {
         let content = match &entry.payload {
+            payload if payload.is_stripped() => Content::Stripped,
             Payload::Blank => Content::NoOp,
             Payload::Command(_) | Payload::Session(_) => {
                 Content::Command { checksum: entry.checksum }
@@ -63,6 +72,17 @@ impl Item {
         };
         Self { term: entry.id.term, content }
     }
+
+    /// Whether both stand for the same entry. A witness strips everything except memberships.
+    fn matches(&self, other: &Self) -> bool {
+        let is_strippable = |it: &Self| !matches!(it.content, Content::Membership { .. });
+        let is_stripped = [self, other].iter().any(|it| it.content == Content::Stripped);
+        self == other
+            || (self.term == other.term
+                && is_stripped
+                && is_strippable(self)
+                && is_strippable(other))
+    }
 }
 
 /// Facts about the past that the nodes may have forgotten.
@@ -71,6 +91,8 @@ pub(crate) struct History {
     leaders: BTreeMap<Term, NodeId>,
     /// The committed log, with the earliest term in which each entry was known to be committed.
     committed: Vec<(Item, Term)>,
+    /// Whether a leader has reported that it relies on the witness.
+    was_degraded: bool,
 }
 
 impl History {
@@ -80,9 +102,11 @@ impl History {
             self.record(node)?;
         }
         check_log_matching(nodes)?;
+        check_leases(nodes)?;
+        check_witness(nodes)?;
         for (position, (item, committed_in)) in self.committed.iter().enumerate() {
             let entry = || format!("committed entry {}@{}", position + 1, item.term);
-            let holds = |log: &[Item]| log.get(position) == Some(item);
+            let holds = |log: &[Item]| log.get(position).is_some_and(|it| it.matches(item));
             for View { id, term, is_leader, log, .. } in nodes {
                 if *is_leader && committed_in <= term && !holds(log) {
                     let entry = entry();
@@ -93,12 +117,22 @@ impl History {
             if nodes.iter().filter(|node| holds(&node.durable)).count() < 2 {
                 return Err(format!("durability: {} is not on a quorum of disks", entry()));
             }
+            if !self.was_degraded && self.copies(nodes, position) < 2 {
+                return Err(format!("redundancy: {} has one copy in normal mode", entry()));
+            }
         }
         Ok(())
     }
 
+    /// Counts the disks that hold a committed entry with its content.
+    fn copies(&self, nodes: [&View; 3], position: usize) -> usize {
+        let item = Some(&self.committed[position].0);
+        nodes.iter().filter(|node| !node.is_witness && node.durable.get(position) == item).count()
+    }
+
     fn record(&mut self, node: &View) -> Result<(), String> {
         let View { id, term, .. } = *node;
+        self.was_degraded |= node.is_degraded;
         if node.is_leader {
             let first = *self.leaders.entry(term).or_insert(id);
             if first != id {
@@ -108,7 +142,7 @@ impl History {
         for (position, item) in node.log.iter().take(node.commit).enumerate() {
             match self.committed.get_mut(position) {
                 None => self.committed.push((*item, term)),
-                Some((known, committed_in)) if known == item => {
+                Some((known, committed_in)) if known.matches(item) => {
                     *committed_in = term.min(*committed_in);
                 }
                 Some(_) => {
@@ -128,10 +162,46 @@ fn check_log_matching(nodes: [&View; 3]) -> Result<(), String> {
     for (skip, (a, left)) in (1..).zip(logs()) {
         for (b, right) in logs().skip(skip) {
             let last = left.iter().zip(right).rposition(|(x, y)| x.term == y.term);
-            if let Some(last) = last.filter(|&last| left[..=last] != right[..=last]) {
+            let differs =
+                |&last: &usize| left[..=last].iter().zip(right).any(|(x, y)| !x.matches(y));
+            if let Some(last) = last.filter(differs) {
                 let entry = format!("{}@{}", last + 1, left[last].term);
                 return Err(format!("log matching: {a} and {b} have {entry} but differ up to it"));
             }
+        }
+    }
+    Ok(())
+}
+
+/// A lease read is stale if a later leader exists.
+fn check_leases(nodes: [&View; 3]) -> Result<(), String> {
+    for holder in nodes.iter().filter(|node| node.has_lease) {
+        if let Some(later) = nodes.iter().find(|node| node.is_leader && holder.term < node.term) {
+            return Err(format!(
+                "lease safety: {} was elected during the lease of {}",
+                later.id, holder.id
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn check_witness(nodes: [&View; 3]) -> Result<(), String> {
+    let last = |node: &View| (node.durable.last().map(|it| it.term), node.durable.len());
+    for node @ View { id, is_witness, .. } in nodes {
+        let is_misplaced = |item: &Item| match item.content {
+            Content::Command { .. } => *is_witness,
+            Content::Stripped => !is_witness,
+            Content::NoOp | Content::Membership { .. } => false,
+        };
+        if node.log.iter().any(is_misplaced) {
+            return Err(format!("witness contents: {id} stores the wrong kind of entry"));
+        }
+        if *is_witness && node.is_leader {
+            return Err(format!("witness leadership: {id} was elected"));
+        }
+        if nodes.iter().all(|other| other.is_witness || last(other) < last(node)) {
+            return Err(format!("electability: {id} would reject every data node after a restart"));
         }
     }
     Ok(())
@@ -158,6 +228,10 @@ pub(crate) enum Goal {
     UnsyncedEntry,
     /// The final membership of a change is committed.
     MembershipChanged,
+    /// A leader holds a read lease.
+    Lease,
+    /// A committed entry is on only one data node.
+    SingleCopy,
 }
 
 impl Goal {
@@ -176,7 +250,10 @@ impl Goal {
             }),
             Self::OldEntryCommitted => committed.any(|(item, term)| item.term < *term),
             Self::Conflict => nodes.iter().any(|node| {
-                node.durable.iter().zip(committed.clone()).any(|(own, (item, _))| own != item)
+                node.durable
+                    .iter()
+                    .zip(committed.clone())
+                    .any(|(own, (item, _))| !own.matches(item))
             }),
             Self::QuorumOverruled => leaders.any(|leader| {
                 leader.log.iter().enumerate().any(|(position, own)| {
@@ -187,6 +264,8 @@ impl Goal {
                     older.next().is_some_and(|first| older.any(|second| first == second))
                 })
             }),
+            Self::Lease => leaders.any(|leader| leader.has_lease),
+            Self::SingleCopy => (0..committed.len()).any(|at| history.copies(nodes, at) == 1),
             Self::UnsyncedEntry => nodes.iter().any(|node| node.log != node.durable),
             Self::MembershipChanged => committed.any(|(item, _)| {
                 matches!(item.content, Content::Membership { is_joint: false, .. })

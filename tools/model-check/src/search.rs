@@ -171,6 +171,7 @@ mod tests {
         term_max: 1,
         appends_max: 2,
         goals: &[Goal::Commit],
+        ..crate::configurations::BASE
     };
 
     /// Counts the cluster states without subsumption and saturation.

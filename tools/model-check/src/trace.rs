@@ -85,6 +85,8 @@ fn describe_event(event: &Event) -> String {
         }
         Event::Sync => "syncs its oldest pending write".to_owned(),
         Event::Timeout => "times out".to_owned(),
+        Event::Campaign => "campaigns".to_owned(),
+        Event::Exited(id) => format!("is told that {id} has exited"),
         Event::Heartbeat => "sends heartbeats".to_owned(),
         Event::Propose => "proposes a command".to_owned(),
         Event::Remove(id) => format!("proposes to remove {id}"),
@@ -126,6 +128,7 @@ fn describe_node(node: &Node) -> String {
 fn describe_log(log: &[Entry]) -> String {
     let describe = |entry: &Entry| match Item::of(entry).content {
         Content::NoOp => format!("{entry}"),
+        Content::Stripped => format!("{entry} stripped"),
         Content::Command { .. } => format!("{entry} command"),
         Content::Membership { is_joint: true, .. } => format!("{entry} joint"),
         Content::Membership { .. } => format!("{entry} membership"),

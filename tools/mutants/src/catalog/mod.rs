@@ -1,6 +1,7 @@
 //! The list of mutants.
 
 mod core;
+mod failover;
 mod groups;
 mod library;
 mod log;
@@ -43,6 +44,15 @@ pub const MODEL_CHECKED: &[(&str, &str)] = &[
     ("treat half of the voters as a majority", "election"),
     ("commit on half of an even number of voters", "membership"),
     ("remain the leader after adopting a higher term", "election"),
+    ("failover: end stickiness although", "lease"),
+    ("failover: announce no lease", "lease"),
+    ("failover: end stickiness when", "false-evidence"),
+    ("witness: campaign", "witness-election"),
+    ("witness: ignore leader stickiness", "witness-stickiness"),
+    ("witness: vote for a candidate", "witness-election"),
+    ("witness: receive uncommitted", "witness"),
+    ("witness: receive entries that the leader", "witness"),
+    ("witness: receive commands", "witness"),
 ];
 
 /// Returns all mutants.
@@ -57,6 +67,7 @@ pub fn all() -> impl Iterator<Item = &'static Mutant> {
         server::MUTANTS,
         groups::MUTANTS,
         library::MUTANTS,
+        failover::MUTANTS,
     ]
     .into_iter()
     .flatten()

@@ -1,0 +1,54 @@
+//! Mutants of fast failover, forwarded proposals and witnesses.
+
+use super::{Mutant, Patch};
+
+const fn core(name: &'static str, patches: &'static [Patch]) -> Mutant {
+    Mutant { name, krate: "raft", patches }
+}
+
+pub(super) const MUTANTS: &[Mutant] = &[
+    core(
+        "failover: end stickiness although the leader may hold a lease",
+        &[("Following::is_leader_lease_free", "self.session.is_lease_free()", "true")],
+    ),
+    core(
+        "failover: announce no lease although lease reads are enabled",
+        &[("Node::is_lease_free", "&& self.config.clock_drift_ppm_max == 0", "")],
+    ),
+    core(
+        "failover: end stickiness when another follower exits",
+        &[("RaftCore::on_peer_exited", "!is_leader ||", "")],
+    ),
+    core("witness: campaign", &[("Node::can_campaign", "return false;", "")]),
+    core(
+        "witness: ignore leader stickiness",
+        &[("RaftCore::is_sticky", "self.node.now <", "!self.node.is_witness && self.node.now <")],
+    ),
+    core(
+        "witness: vote for a candidate that lacks its entries",
+        &[(
+            "RaftCore::on_request_vote",
+            "= request.last.is_up_to_date_with",
+            "= self.node.is_witness || request.last.is_up_to_date_with",
+        )],
+    ),
+    core(
+        "witness: receive uncommitted entries in normal mode",
+        &[("Leading::update_withholding", "if self.withholding.is_degraded", "if true")],
+    ),
+    core(
+        "witness: receive entries that the leader has not synced",
+        &[(
+            "Leading::update_withholding",
+            "held.min(node.writes.durable_index())",
+            "held.max(node.log.last().index)",
+        )],
+    ),
+    core(
+        "witness: receive commands",
+        &[
+            ("Leading::send_entries", "else if progress.is_witness()", "else if false"),
+            ("Node::can_store", "== self.is_witness", "|| true"),
+        ],
+    ),
+];
