@@ -26,6 +26,33 @@ tests:
         eval_time: 17m
         exp_samples: []
 
+  - name: in a cluster with the witness n3, the data node n2 restarts, and later falls behind
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kontiki",instance="n1"}', values: 1x30}
+      - {series: 'etcd_server_is_leader{job="kontiki",instance="n1"}', values: 1x30}
+      - {series: 'etcd_network_active_peers{job="kontiki",instance="n1",Remote="c"}', values: 1x30}
+      # The leader withholds uncommitted entries from the witness, which therefore always lags.
+      - {series: 'kontiki_follower_lag_entries{job="kontiki",instance="n1",peer="3"}', values: 5000x30}
+      - {series: 'kontiki_is_degraded{job="kontiki",instance="n1"}', values: 0x11 1 0x1 1x4 0x10}
+      - {series: 'kontiki_single_copy_entries{job="kontiki",instance="n1"}', values: 0x11 40 0x1 1+500x4 0x10}
+      - {series: 'up{job="kontiki",instance="n3"}', values: 1x30}
+      - {series: 'etcd_server_has_leader{job="kontiki",instance="n3"}', values: 1x30}
+      - {series: 'kontiki_is_degraded{job="kontiki",instance="n3"}', values: 0x30}
+      - {series: 'kontiki_single_copy_entries{job="kontiki",instance="n3"}', values: 0x30}
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing"}[15m])
+        eval_time: 15m
+        exp_samples: []
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 17m
+        exp_samples:
+          - {labels: '{alertname="KontikiSingleCopyWrites",instance="n1"}', value: 1}
+          - {labels: '{alertname="KontikiDegraded",instance="n1"}', value: 1}
+      - expr: ALERTS
+        eval_time: 20m
+        exp_samples: []
+
   - name: every other rule fires on its condition
     interval: 1m
     input_series:

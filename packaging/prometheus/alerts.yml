@@ -39,6 +39,24 @@ groups:
           summary: "Member {{ $labels.instance }} has no leader and cannot accept writes."
           runbook: troubleshooting/disaster-recovery.md
 
+      # Only the leader of a cluster with a witness reports such entries.
+      - alert: KontikiSingleCopyWrites
+        expr: kontiki_single_copy_entries > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} holds the only copy of committed writes. Restore the other data node."
+          runbook: operations/two-sites.md
+
+      # Also detects a slow data node while --require-two-copies rejects all writes.
+      - alert: KontikiDegraded
+        expr: kontiki_is_degraded == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Leader {{ $labels.instance }} needs the witness to commit, because a data node is down or slow."
+          runbook: operations/two-sites.md
+
       - alert: KontikiDiskFull
         expr: max by (job) (kontiki_alarms{alarm="NOSPACE"}) > 0
         labels: {severity: critical}
