@@ -33,4 +33,5 @@ guides! {
     testing: "testing.md",
     typed_applications: "typed-applications.md",
     upgrades: "upgrades.md",
+    witnesses: "witnesses.md",
 }

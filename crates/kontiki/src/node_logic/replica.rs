@@ -538,7 +538,7 @@ impl Replica {
                 let id = RequestId(id.get());
                 match self.core.term_at(at.index) {
                     Some(term) if term != at.term => {
-                        requests.on_superseded(id, at, answers);
+                        requests.close(id, Answer::Superseded { at }, answers);
                     }
                     _ => {
                         requests.on_overtaken(id, at, self.applied_index, answers);

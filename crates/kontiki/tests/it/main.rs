@@ -15,6 +15,7 @@ mod disk_faults;
 mod divergence;
 mod exactly_once;
 mod examples;
+mod failover;
 mod faults;
 mod harness;
 mod hosts;
@@ -37,3 +38,4 @@ mod test_cluster;
 #[cfg(feature = "tls")]
 mod tls;
 mod typed;
+mod witnesses;

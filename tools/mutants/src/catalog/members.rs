@@ -99,8 +99,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "on_append_entries_reply",
-            "if session != progress.session || self.round < round || last < received {",
-            "if self.round < round || last < received {",
+            "if self.round < round || last < received || !progress.accept_session(session) {",
+            "if self.round < round || last < received || (!progress.accept_session(session) && false) {",
         )],
     },
     Mutant {

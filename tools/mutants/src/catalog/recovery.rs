@@ -60,7 +60,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "counted",
-            "if !self.has_lost && self.corrupt.is_none_or(CorruptFollower::is_proven) {",
+            "if self.is_counted() {",
             "if self.corrupt.is_none_or(|corrupt| corrupt.is_proven() || true) {",
         )],
     },

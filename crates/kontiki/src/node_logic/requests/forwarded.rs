@@ -115,18 +115,17 @@ impl Requests {
     }
 
     /// Handles a request whose entry `at` can never commit. A forwarded proposal is retried.
-    pub(crate) fn on_superseded(&mut self, id: RequestId, at: EntryId, answers: &mut Answers) {
+    pub(super) fn on_superseded(&mut self, id: RequestId, at: EntryId, answers: &mut Answers) {
         let Some(request) = self.open.get_mut(id) else { return };
-        if let (Operation::Proposal { command, .. }, Some(retained)) =
+        let (Operation::Proposal { command, .. }, Some(retained)) =
             (&mut request.what, request.retained.take())
-        {
-            self.forwarded.retained_bytes -= retained.len();
-            self.command_bytes += retained.len();
-            self.appended.remove((at.index, at.term));
-            (*command, request.stage) = (retained, Stage::Submitted(None));
-        } else if request.unanswered().is_none() {
+        else {
             return self.close(id, Answer::Superseded { at }, answers);
-        }
+        };
+        self.forwarded.retained_bytes -= retained.len();
+        self.command_bytes += retained.len();
+        self.appended.remove((at.index, at.term));
+        (*command, request.stage) = (retained, Stage::Submitted(None));
         self.on_rejected(id, Rejection::NotLeader { leader: None }, answers);
     }
 
