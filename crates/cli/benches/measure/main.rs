@@ -2,6 +2,8 @@
 //!
 //! ```text
 //! cargo bench -p kontiki-cli --bench measure -- failover [KILLS]
+//! cargo bench -p kontiki-cli --bench measure -- resets [SECONDS]
+//! cargo bench -p kontiki-cli --bench measure -- witness [MEGABYTES]
 //! cargo bench -p kontiki-cli --bench measure -- catch-up [MEGABYTES]
 //! cargo bench -p kontiki-cli --bench measure -- replace
 //! cargo bench -p kontiki-cli --bench measure -- slow-link [MEGABYTES]
@@ -13,7 +15,7 @@
 //!
 //! `KONTIKI` selects a different server binary. In the `kubernetes` scenario, it also generates the
 //! load, unless `BENCH_KONTIKI` is set. The flags override those that the scenario passes to
-//! `kontiki bench kubernetes`.
+//! `kontiki bench kubernetes`. If `ETCD` names an etcd binary, `failover` measures it too.
 //!
 //! Three servers and the load run on loopback, with data on disk and etcd's default timeouts. The
 //! results assume an otherwise idle machine. `docs/performance.md` explains them.
@@ -25,6 +27,7 @@
 
 mod bystander;
 mod careless;
+mod failover;
 mod full_disk;
 mod kubernetes;
 #[path = "../../tests/e2e/members.rs"]
@@ -35,20 +38,23 @@ mod process;
 mod proxy;
 #[path = "../../tests/e2e/raw.rs"]
 mod raw;
+mod resets;
 mod secure;
 #[path = "../../tests/e2e/servers.rs"]
 #[expect(dead_code, reason = "shared with the tests")]
 mod servers;
+mod witness;
 mod writers;
 
 use std::{
+    path::PathBuf,
     process::ExitCode,
     time::{Duration, Instant},
 };
 
 use bystander::Bystander;
 use proxy::Links;
-use servers::{Servers, run, until};
+use servers::{Servers, run};
 use writers::Writers;
 
 fn main() -> ExitCode {
@@ -58,7 +64,9 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = arguments.collect();
     let number = arguments.first().and_then(|text| text.parse().ok());
     match what.as_str() {
-        "failover" => run(failover(number.unwrap_or(20))),
+        "failover" => run(failover::measure(number.unwrap_or(20))),
+        "resets" => return run(resets::measure(number.unwrap_or(600))),
+        "witness" => run(witness::measure(number.unwrap_or(5120))),
         "catch-up" => run(catch_up(number.unwrap_or(1024))),
         "replace" => run(replace()),
         "slow-link" => run(slow_link(number.unwrap_or(60))),
@@ -77,7 +85,8 @@ fn main() -> ExitCode {
             eprintln!(
                 "measure failover [KILLS] | catch-up [MEGABYTES] | replace | slow-link [MEGABYTES] \
                  | careless | careless-tls | kubernetes [MINUTES] [GB] [--FLAG=VALUE]... \
-                 | full-disk [ROUNDS] [MIN_MIB] [MAX_MIB] [SEED]"
+                 | full-disk [ROUNDS] [MIN_MIB] [MAX_MIB] [SEED] | resets [SECONDS] \
+                 | witness [MEGABYTES]"
             );
             return ExitCode::FAILURE;
         }
@@ -92,12 +101,15 @@ async fn cluster(flags: &[&str]) -> Servers {
     servers
 }
 
+/// The server binary.
+fn program() -> PathBuf {
+    std::env::var_os("KONTIKI").map_or_else(|| servers::binary().into(), PathBuf::from)
+}
+
 fn unstarted(flags: &[&str]) -> Servers {
     let mut servers = Servers::unstarted();
     servers.varies_threads = false;
-    if let Some(program) = std::env::var_os("KONTIKI") {
-        (0..3).for_each(|index| servers.set_program(index, program.as_ref()));
-    }
+    (0..3).for_each(|index| servers.set_program(index, &program()));
     let defaults =
         ["--heartbeat-interval=100", "--election-timeout=1000", "--log-segment-bytes=67108864"];
     defaults.iter().chain(flags).for_each(|flag| servers.set_flag(flag));
@@ -106,33 +118,6 @@ fn unstarted(flags: &[&str]) -> Servers {
 
 async fn pause(seconds: u64) {
     tokio::time::sleep(Duration::from_secs(seconds)).await;
-}
-
-/// Measures the write outage after the leader is killed.
-async fn failover(kills: usize) {
-    let mut servers = cluster(&[]).await;
-    let writers = Writers::start(&servers, 16).await;
-    let mut gaps = Vec::new();
-    for number in 1..=kills {
-        pause(2).await;
-        let leader = servers.leader().await;
-        let moment = Instant::now();
-        servers.kill(leader);
-        until("a write after the kill", async || writers.has_written_since(moment)).await;
-        let gap = writers.longest_gap(moment, Instant::now());
-        println!("kill {number}: writes unavailable for {} ms", gap.as_millis());
-        gaps.push(gap);
-        servers.start(leader);
-        servers.until_ready(leader).await;
-    }
-    gaps.sort_unstable();
-    let (least, most) = (gaps[0], gaps[gaps.len() - 1]);
-    println!(
-        "{kills} leader kills: writes unavailable for {} ms (median), range {} to {} ms",
-        gaps[gaps.len() / 2].as_millis(),
-        least.as_millis(),
-        most.as_millis()
-    );
 }
 
 /// The longest that a snapshot should delay writes.

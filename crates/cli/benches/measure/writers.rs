@@ -65,11 +65,6 @@ impl Writers {
         self.done.borrow().len()
     }
 
-    /// Whether a write that started after `moment` has completed.
-    pub(crate) fn has_written_since(&self, moment: Instant) -> Option<()> {
-        self.done.borrow().iter().rev().any(|(began, _)| moment < *began).then_some(())
-    }
-
     /// The longest interval between `from` and `to` in which no write was acknowledged.
     pub(crate) fn longest_gap(&self, from: Instant, to: Instant) -> Duration {
         self.gaps(from, to).into_iter().max().unwrap_or_default()
