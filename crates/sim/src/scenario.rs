@@ -196,7 +196,7 @@ const FIELDS: &[Field] = &[
         "trial",
         |s| s.trial as u64,
         |s, value| {
-            let mut known = Trial::ALL.into_iter().chain([Trial::Server, Trial::Restore]);
+            let mut known = Trial::ALL.into_iter().chain(Trial::MODES);
             s.trial = known.find(|trial| *trial as u64 == value).unwrap_or(Trial::None);
         },
     ),

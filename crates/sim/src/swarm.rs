@@ -13,6 +13,7 @@ mod backups;
 mod bounds;
 mod clients;
 mod draw;
+mod failover;
 mod kind;
 mod members;
 mod play;
@@ -34,6 +35,7 @@ use crate::{
     report::trace::{Failure, Listeners, Recorder, RunName, report_run},
     scenario::Scenario,
 };
+pub(crate) use draw::draw_for_application;
 pub(crate) use play::Play;
 #[cfg(feature = "server")]
 pub(crate) use runner::run_seeds;
@@ -70,11 +72,11 @@ pub fn play(scenario: &Scenario) -> Result<Seen, Failure> {
 fn play_recorded(scenario: &Scenario, recorder: Recorder) -> Result<Seen, Failure> {
     let recorder = Rc::new(RefCell::new(recorder));
     #[cfg(feature = "server")]
-    if scenario.trial == Trial::Server {
+    if scenario.trial.is_server() {
         return crate::server::play(scenario, recorder).map(|summary| summary.seen);
     }
     let mut play = Play::new(scenario);
-    if scenario.trial == Trial::Server {
+    if scenario.trial.is_server() {
         return Err(play
             .world
             .failure("this scenario requires the `server` feature of kontiki-sim"));

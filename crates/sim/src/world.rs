@@ -11,6 +11,7 @@ pub(crate) mod application;
 mod clients;
 mod congestion;
 pub mod disk;
+mod exits;
 mod faults;
 #[cfg(feature = "store")]
 pub(crate) mod kv;
@@ -22,6 +23,7 @@ mod no_store;
 pub(crate) mod node;
 pub(crate) mod rng;
 pub(crate) mod runtime;
+mod witnesses;
 
 use std::{
     cell::RefCell,
@@ -183,6 +185,10 @@ pub struct World {
     pub(crate) backups: Vec<CompletedBackup>,
     /// See [`kontiki::Builder::strict_log_limit`].
     pub(crate) has_strict_log_limit: bool,
+    /// Whether peers receive exit evidence, and some commands are declared unique.
+    pub(crate) has_failover: bool,
+    /// See [`kontiki::Builder::require_two_copies`].
+    pub(crate) requires_two_copies: bool,
     pub(crate) dice: Dice,
     /// The virtual time, in nanoseconds since the start of the run.
     pub(crate) now: u64,
@@ -287,6 +293,8 @@ impl World {
             cluster: CLUSTER_ID,
             backups: Vec::new(),
             has_strict_log_limit: false,
+            has_failover: false,
+            requires_two_copies: false,
             dice,
             now: 0,
             heap: BinaryHeap::new(),
@@ -493,7 +501,7 @@ impl World {
             term: status.soft_state.term,
             leader: status.soft_state.leader,
             commit: status.commit_index,
-            applied: process.applied(),
+            applied: if self.is_witness(id) { status.applied_index } else { process.applied() },
             commands: self.invariants.commands_at(process.applied()),
             last: status.last,
         })

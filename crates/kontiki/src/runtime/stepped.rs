@@ -13,7 +13,7 @@ use std::{
     },
 };
 
-use kontiki_raft::{Bytes, NodeId, Status, Term, Timestamp};
+use kontiki_raft::{Bytes, NodeId, Redundancy, Status, Term, Timestamp};
 
 use super::driver::{Driver, DriverParts, Resources, WorkerEvent};
 use crate::{
@@ -118,6 +118,11 @@ impl<S: StateMachine> SteppedNode<S> {
         self.driver.on_notice(now, Notice::Hashes { from, hashes });
     }
 
+    /// Delivers evidence that a peer's process has exited.
+    pub fn on_peer_exited(&mut self, now: Timestamp, id: NodeId) {
+        self.driver.on_notice(now, Notice::Exited(id));
+    }
+
     /// Delivers an event from a worker.
     pub fn on_worker(&mut self, now: Timestamp, event: impl Into<WorkerEvent<S::Response>>) {
         self.driver.on_internal(now, event.into());
@@ -126,6 +131,11 @@ impl<S: StateMachine> SteppedNode<S> {
     /// Returns the node's current status.
     pub fn status(&self) -> Status<'_> {
         self.driver.node.status()
+    }
+
+    /// Returns the state of a cluster with a witness.
+    pub fn redundancy(&self) -> Redundancy {
+        self.driver.node.replica().redundancy()
     }
 
     /// Returns the divergence detector.

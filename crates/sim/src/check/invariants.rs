@@ -25,6 +25,7 @@
 
 mod reopen;
 mod rules;
+mod witnesses;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -33,6 +34,7 @@ use kontiki_raft::{
     WriteBatch,
 };
 
+use self::witnesses::{Witnesses, is_copy_of};
 use crate::check::{
     log_view::Delta,
     model::command_of,
@@ -60,6 +62,7 @@ pub(crate) struct InvariantChecker {
     changes: Vec<(NodeId, usize)>,
     /// Entries committed since the last call of `take_newly_committed`.
     newly_committed: Vec<Entry>,
+    witnesses: Witnesses,
     pub(crate) leader_changes: u64,
     pub(crate) truncations: u64,
     pub(crate) torn_records: u64,
@@ -89,7 +92,10 @@ struct Known {
 
 impl InvariantChecker {
     pub(crate) fn new(genesis: Arc<Membership>) -> Self {
+        let mut witnesses = Witnesses::default();
+        witnesses.learn(&genesis, NodeId(0));
         Self {
+            witnesses,
             memberships: vec![(EntryId::ZERO, genesis)],
             changes: Vec::new(),
             membership_changes: 0,
@@ -259,12 +265,6 @@ impl InvariantChecker {
     pub(crate) fn is_blocked_by_learner(&self, nodes: &[NodeId]) -> bool {
         let last = |id: NodeId| self.history(id).view.last();
         let membership = |id: NodeId| &self.memberships[self.membership_at(last(id))].1;
-        let can_win = |&id: &NodeId| {
-            let is_older =
-                |voter| (last(voter).term, last(voter).index) <= (last(id).term, last(id).index);
-            membership(id).is_voter(id)
-                && membership(id).has_quorum(|voter| nodes.contains(&voter) && is_older(voter))
-        };
         let blocks = |&learner: &NodeId| {
             let is_needed_by = |&id: &NodeId| {
                 membership(id).is_voter(learner) && last(id).term < last(learner).term
@@ -274,7 +274,16 @@ impl InvariantChecker {
                 && !own.is_voter(learner)
                 && nodes.iter().any(is_needed_by)
         };
-        nodes.iter().any(blocks) && !nodes.iter().any(can_win)
+        nodes.iter().any(blocks) && !nodes.iter().any(|&id| self.can_win(id, nodes))
+    }
+
+    /// Whether the logs of `nodes` let them elect `id`.
+    fn can_win(&self, id: NodeId, nodes: &[NodeId]) -> bool {
+        let rank = |id| (self.last(id).term, self.last(id).index);
+        let (_, membership) = &self.memberships[self.membership_at(self.last(id))];
+        membership.is_voter(id)
+            && !self.is_witness(id)
+            && membership.has_quorum(|voter| nodes.contains(&voter) && rank(voter) <= rank(id))
     }
 
     /// Returns the size of the entries after `index` in a node's log.
@@ -315,6 +324,7 @@ impl InvariantChecker {
             self.on_reset(id, meta)?;
         }
         for entry in &batch.entries {
+            self.assert_storable(id, entry)?;
             self.learn(id, entry, leads)?;
             // Add the entry to the view now, because the next one is checked against it.
             let terms = vec![entry.id.term];
@@ -376,7 +386,7 @@ impl InvariantChecker {
             .ok_or_else(|| format!("{id} wrote entry {} after a gap in its log", entry.id))?;
         let prev = EntryId { index: prev_index, term: prev_term };
         if let Some(known) = self.known(entry.id) {
-            if known.prev_term != prev_term || known.entry != *entry {
+            if known.prev_term != prev_term || !is_copy_of(entry, &known.entry) {
                 return Err(format!(
                     "{id} wrote a conflicting version of entry {} after {prev}",
                     entry.id
@@ -396,6 +406,8 @@ impl InvariantChecker {
         }
         let mut membership = self.membership_at(prev);
         if let Payload::Membership(next) = &entry.payload {
+            let first = self.committed_membership().1.next_id;
+            self.witnesses.learn(next, first);
             membership = self.memberships.len();
             self.memberships.push((entry.id, Arc::clone(next)));
             if leads == Some(entry.id.term) {

@@ -8,6 +8,8 @@
 //! - A session's operation takes effect once, after it was first sent, however often it is retried.
 //! - Every request gets exactly one response, at most a grace period after its deadline.
 
+mod equal;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -148,6 +150,8 @@ pub(crate) struct Requests {
     operations: BTreeMap<Stamp, Index>,
     /// The session of each client that has one.
     sessions: BTreeMap<u64, SessionId>,
+    /// The committed entries of each pair of equal commands, by the first request number.
+    pairs: BTreeMap<u64, Vec<EntryId>>,
 }
 
 /// How long after its deadline a response may arrive, to allow for late timers and paused nodes.
@@ -205,6 +209,7 @@ impl Requests {
         number: u64,
         (at, effect): (EntryId, Index),
     ) -> Result<How, Violation> {
+        self.claim(number, at)?;
         let request = self.get_mut(number)?;
         if request.committed != Some(at) {
             return Err(format!(
@@ -349,7 +354,7 @@ impl Requests {
         request.outcome = Some((now, outcome));
         let deadline = request.deadline;
         self.open.remove(&(deadline, number));
-        Ok(())
+        self.check_pair(number)
     }
 
     /// Ends the in-flight requests of a process that has stopped.
@@ -364,6 +369,10 @@ impl Requests {
 
     /// Records that a command was committed.
     pub(crate) fn on_committed(&mut self, number: u64, at: EntryId) -> Result<(), Violation> {
+        if let Some(entries) = self.pairs.get_mut(&number) {
+            entries.push(at);
+            return self.check_pair(number);
+        }
         let request = self.get_mut(number)?;
         if let Some(earlier) = request.committed.replace(at) {
             return Err(format!("request #{number} was committed twice, as {earlier} and as {at}"));

@@ -60,7 +60,7 @@ impl Parameters {
 #[doc(alias = "generate")]
 #[must_use]
 pub fn draw(seed: u64, kinds: &[Kind]) -> Scenario {
-    let mut scenario = swarm::draw_with(seed, kinds);
+    let mut scenario = swarm::draw_for_application(seed, kinds);
     let mut rng = Draws::new(Dice::new(seed), Stream::Scenario, RNG_KEY);
     adapt_setup(&mut scenario.setup, &mut rng);
     scenario.trial = Trial::Server;
@@ -96,6 +96,10 @@ pub fn draw(seed: u64, kinds: &[Kind]) -> Scenario {
     // Not drawn, so that any range of seeds includes such runs.
     if seed % 7 == 3 && !Parameters::of(&scenario.setup).is_maintenance {
         make_scarce(&mut scenario, &mut rng);
+    }
+    if kinds.contains(&Kind::Failover) || seed % 5 == 4 {
+        Kind::Failover.add_to(&mut scenario, true);
+        scenario.trial = Trial::ServerFailover;
     }
     scenario
 }

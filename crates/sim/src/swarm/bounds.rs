@@ -6,6 +6,8 @@
 //! chance apply to the mean of many attempts, because a campaign of millions of virtual seconds
 //! must pass.
 
+mod failover;
+
 use std::{collections::VecDeque, ops::Range, time::Duration};
 
 use kontiki_log::LogOptions;
@@ -54,10 +56,20 @@ pub enum Trial {
     /// Backups are taken while faults are injected. One is restored into a new cluster, which adds
     /// members and meets the same faults.
     Restore,
+    /// Nodes receive true and false evidence of exited peers while faults are injected. Bounds the
+    /// time without a leader after an exit, and requires forwarded writes to succeed.
+    Failover,
+    /// Like [`Failover`](Self::Failover), with a witness. It is the last of 3, 5 or 7 initial nodes, or
+    /// is added later. Bounds the time without a commit, and the time to restore redundancy.
+    Witness,
+    /// Like [`Witness`](Self::Witness), but writes require two copies.
+    TwoCopies,
+    /// Like [`Server`](Self::Server), with true and false evidence of exited peers.
+    ServerFailover,
 }
 
 impl Trial {
-    /// All trials except [`Server`](Self::Server) and [`Restore`](Self::Restore).
+    /// The trials that affect only the end of a run.
     pub const ALL: [Self; 9] = [
         Self::None,
         Self::Calm,
@@ -69,6 +81,28 @@ impl Trial {
         Self::Diverged,
         Self::NeededServerRemoved,
     ];
+
+    /// The trials that also change the run before them.
+    pub(crate) const MODES: [Self; 6] = [
+        Self::Server,
+        Self::Restore,
+        Self::Failover,
+        Self::Witness,
+        Self::TwoCopies,
+        Self::ServerFailover,
+    ];
+
+    pub(super) const fn is_server(self) -> bool {
+        matches!(self, Self::Server | Self::ServerFailover)
+    }
+
+    pub(super) const fn has_witness(self) -> bool {
+        matches!(self, Self::Witness | Self::TwoCopies)
+    }
+
+    pub(super) const fn has_failover(self) -> bool {
+        self.has_witness() || matches!(self, Self::Failover | Self::ServerFailover)
+    }
 }
 
 /// The time that a correct cluster may take to recover.
@@ -78,7 +112,8 @@ impl Play {
     /// Runs the scenario's trial, if all members are available.
     pub(super) fn check_bounds(&mut self) -> Result<(), Failure> {
         let trial = self.scenario.trial;
-        if trial == Trial::None || !self.are_all_available() {
+        let is_partitioned = trial.has_failover() && self.scenario.rest != 0;
+        if trial == Trial::None || is_partitioned || !self.are_all_available() {
             return Ok(());
         }
         let mut draws = Draws::new(Dice::new(self.scenario.setup.seed), Stream::Bounds, 0);
@@ -86,7 +121,9 @@ impl Play {
         self.restart_for_trial(trial, needs_snapshot)?;
         self.seen.trials += 1;
         match trial {
-            Trial::None | Trial::Server | Trial::Restore => Ok(()),
+            Trial::None | Trial::Server | Trial::ServerFailover | Trial::Restore => Ok(()),
+            Trial::Failover => self.try_failover(&mut draws),
+            Trial::Witness | Trial::TwoCopies => self.try_witness(&mut draws),
             Trial::Calm => self.try_calm(&mut draws),
             Trial::SlowLink if needs_snapshot => self.try_slow_snapshot(&mut draws),
             Trial::SlowLink => self.try_slow_link(&mut draws),

@@ -70,8 +70,17 @@ pub fn draw(seed: u64) -> Scenario {
 #[doc(alias = "generate_with")]
 #[must_use]
 pub fn draw_with(seed: u64, kinds: &[Kind]) -> Scenario {
+    generate(seed, kinds, |_| true)
+}
+
+/// Like [`draw_with`], without the kinds that need the built-in state machine.
+pub(crate) fn draw_for_application(seed: u64, kinds: &[Kind]) -> Scenario {
+    generate(seed, kinds, |kind| !kind.is_mode())
+}
+
+fn generate(seed: u64, kinds: &[Kind], is_supported: fn(&Kind) -> bool) -> Scenario {
     let mut scenario = generate_base(seed);
-    for &kind in Kind::ALL {
+    for kind in Kind::ALL.iter().copied().filter(is_supported) {
         let is_asked = kinds.contains(&kind);
         kind.add_to(&mut scenario, is_asked);
     }

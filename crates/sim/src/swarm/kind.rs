@@ -88,15 +88,29 @@ kinds! {
     DamageInElections "damage-in-elections" 20,
     /// See [`Trial::Restore`].
     Restore "restore" 0,
+    /// See [`Trial::Failover`]. By default, only runs without another trial or mixed versions have
+    /// this kind or the next two.
+    Failover "failover" 25,
+    /// See [`Trial::Witness`].
+    Witness "witness" 30,
+    /// See [`Trial::TwoCopies`].
+    TwoCopies "two-copies" 20,
 }
 
 impl Kind {
+    /// Whether this kind changes how the nodes of the whole run are configured.
+    pub(super) const fn is_mode(self) -> bool {
+        matches!(self, Self::Failover | Self::Witness | Self::TwoCopies)
+    }
+
     /// Adds this fault kind to a scenario, always if `is_requested` and otherwise at random.
-    pub(super) fn add_to(self, scenario: &mut Scenario, is_requested: bool) {
+    pub(crate) fn add_to(self, scenario: &mut Scenario, is_requested: bool) {
         let dice = Dice::new(scenario.setup.seed);
         let number = FIRST_KEY + self as u64;
         let mut shape = Draws::new(dice, Stream::Shape, number);
-        if !shape.percent(self.percent()) && !is_requested {
+        let is_taken = scenario.trial != Trial::None || scenario.setup.has_versions;
+        let is_drawn = shape.percent(self.percent()) && !(self.is_mode() && is_taken);
+        if !is_drawn && !is_requested {
             return;
         }
         let draws = Draws::new(dice, Stream::Scenario, number);
@@ -141,12 +155,7 @@ impl Kind {
             Self::FullDisks => steps.add(fill_disk),
             Self::CarelessOperators => {
                 steps.scenario.is_careless = true;
-                steps.add(|draws, target| match draws.below(4) {
-                    0 => (What::Kill, [target, 0]),
-                    1 => (What::Destroy, [target, 0]),
-                    2 => (What::Demote, [target, 0]),
-                    _ => (What::Remove, [target, 0]),
-                });
+                steps.add(remove_carelessly);
             }
             Self::DisksSetBack => steps.add_often(roll_back),
             Self::DamageInChanges => steps.add(corrupt_in_change),
@@ -161,7 +170,19 @@ impl Kind {
             Self::MixedVersions => steps.change_versions(shape.log_uniform(1..=60)),
             Self::Diverged => steps.end_with(Trial::Diverged),
             Self::Restore => steps.end_with_restore(),
+            Self::Failover => steps.fail_over(Trial::Failover),
+            Self::Witness => steps.add_witness(Trial::Witness),
+            Self::TwoCopies => steps.add_witness(Trial::TwoCopies),
         }
+    }
+}
+
+fn remove_carelessly(draws: &mut Draws, target: u64) -> (What, [u64; 2]) {
+    match draws.below(4) {
+        0 => (What::Kill, [target, 0]),
+        1 => (What::Destroy, [target, 0]),
+        2 => (What::Demote, [target, 0]),
+        _ => (What::Remove, [target, 0]),
     }
 }
 
@@ -214,7 +235,42 @@ impl Steps<'_> {
         self.end_with(Trial::Restore);
         let setup = &mut self.scenario.setup;
         (setup.watchers, setup.lease_holders, setup.lockers) = (0, 0, 0);
-        setup.has_versions = false;
+        self.remove_versions();
+    }
+
+    /// Kills and restarts processes. In some runs, only a quorum recovers and the trial is skipped.
+    fn fail_over(&mut self, trial: Trial) {
+        self.scenario.trial = trial;
+        if self.draws.percent(50) {
+            self.scenario.rest = 0;
+        }
+        self.pause = self.pause.max(4_000_000);
+        self.add(|draws, target| match draws.below(6) {
+            0 => (What::Kill, [LEADER, 0]),
+            1 => (What::Kill, [target, 0]),
+            _ => (What::StartAll, [0; 2]),
+        });
+    }
+
+    /// Uses two or four data nodes, and a witness that either bootstraps with them or joins.
+    fn add_witness(&mut self, trial: Trial) {
+        self.remove_versions();
+        let nodes = *self.draws.pick(&[2, 3, 3, 3, 3, 3, 4, 5]);
+        self.scenario.setup.nodes = nodes;
+        if nodes % 2 == 0 {
+            let at = self.draws.millis(1_500..=2_900);
+            self.scenario.steps.push(Step { at, what: What::AddLearner, args: [1, 0] });
+        }
+        self.fail_over(trial);
+        if trial == Trial::TwoCopies {
+            // Writes need both data nodes, and leases cannot expire once a disk is lost.
+            self.end_with(trial);
+            (self.scenario.setup.lease_holders, self.scenario.setup.lockers) = (0, 0);
+        }
+    }
+
+    fn remove_versions(&mut self) {
+        self.scenario.setup.has_versions = false;
         self.scenario.steps.retain(|step| !matches!(step.what, What::Upgrade | What::Downgrade));
     }
 

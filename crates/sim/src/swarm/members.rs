@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use kontiki_raft::{Change, ChangeSet, EntryId, MemberRole, NodeId};
+use kontiki_raft::{Change, ChangeSet, EntryId, Member, MemberRole, NodeId};
 
 use super::{clients::leader, play::Play};
 use crate::{
@@ -56,7 +56,10 @@ impl Play {
             return Ok(());
         }
         let address = format!("a{}", self.addresses).into();
-        let context = self.world.member_context();
+        let mut context = self.world.member_context();
+        if self.requests_witness(what, member) {
+            context = Member::witness_context(&context);
+        }
         let change = match what {
             What::AddLearner => Change::AddLearner { address, context, auto_promote: arg == 1 },
             What::Promote => Change::Promote(member),
@@ -69,6 +72,17 @@ impl Play {
             _ => return Ok(()),
         };
         self.world.change_membership(asked, ChangeSet::one(change)).map(|_| ())
+    }
+
+    /// Usually keeps one witness. Every fourth request asks for the other kind of member, which the
+    /// leader may have to reject.
+    fn requests_witness(&self, what: What, member: NodeId) -> bool {
+        let (_, membership) = self.world.committed_membership();
+        let is_needed = match what {
+            What::AddLearner => !membership.has_witness(),
+            _ => membership.is_witness(member),
+        };
+        self.scenario.trial.has_witness() && is_needed != self.addresses.is_multiple_of(4)
     }
 
     /// Whether a requested change may still take effect.

@@ -8,6 +8,7 @@ use super::{
     Seen, Trial,
     backups::BackupClient,
     clients::{Client, leader},
+    failover::FailoverLoad,
     members::NO_MEMBERSHIP,
 };
 use crate::{
@@ -24,6 +25,7 @@ pub(crate) struct Play {
     pub(super) scenario: Scenario,
     pub(super) clients: Vec<Client>,
     backups: Option<BackupClient>,
+    failover: Option<FailoverLoad>,
     /// The nodes with a scheduled disk failure.
     failing: Vec<NodeId>,
     /// The entry of the last committed membership that was observed.
@@ -37,16 +39,20 @@ pub(crate) struct Play {
 impl Play {
     pub(super) fn new(scenario: &Scenario) -> Self {
         let clients = (1..=scenario.clients).map(|client| Client::new(scenario.setup.seed, client));
+        let new = if scenario.trial.has_witness() { World::with_witness } else { World::new };
         Self {
             clients: clients.collect(),
             backups: BackupClient::of(scenario),
-            ..Self::with_world(scenario, World::new(scenario.setup.clone()))
+            ..Self::with_world(scenario, new(scenario.setup.clone()))
         }
     }
 
     /// Prepares to run a scenario on an existing cluster, without the built-in clients.
-    pub(crate) fn with_world(scenario: &Scenario, world: World) -> Self {
+    pub(crate) fn with_world(scenario: &Scenario, mut world: World) -> Self {
+        world.has_failover = scenario.trial.has_failover();
+        world.requires_two_copies = scenario.trial == Trial::TwoCopies;
         Self {
+            failover: world.has_failover.then(|| FailoverLoad::new(scenario.setup.seed)),
             world,
             seen: Seen::default(),
             clients: Vec::new(),
@@ -82,6 +88,7 @@ impl Play {
             self.world.poll_application()?;
         }
         self.run_until(self.scenario.end)?;
+        self.failover = None;
         self.end_faults()
     }
 
@@ -101,6 +108,9 @@ impl Play {
             }
             if let Some(backups) = &mut self.backups {
                 backups.act(&mut self.world)?;
+            }
+            if let Some(failover) = &mut self.failover {
+                failover.act(&mut self.world)?;
             }
             self.poll_versions()?;
             self.world.poll_watchers()?;
@@ -400,7 +410,7 @@ impl Play {
                 self.widen(core)?;
                 // A change in flight may have removed the node that received the last request.
                 let Some(id) = self.world.any_member(core) else { return Ok(()) };
-                let number = if is_read {
+                let number = if is_read || self.world.lacks_second_copy() {
                     self.world.read(id, 0)?
                 } else {
                     let value = self.world.requests.next_number();
@@ -444,7 +454,8 @@ impl Play {
     /// Adds nodes to `core` if a change that was in flight when it was chosen requires a different
     /// quorum.
     fn widen(&mut self, core: &mut Vec<NodeId>) -> Result<(), Failure> {
-        let is_blocked = self.world.invariants.is_blocked_by_learner(core);
+        let is_blocked = self.world.invariants.is_blocked_by_learner(core)
+            || self.world.invariants.is_blocked_by_witness(core);
         let needed = self.world.choose_core(self.scenario.first, is_blocked);
         if needed.iter().all(|id| core.contains(id)) || (self.world.is_quorum(core) && !is_blocked)
         {

@@ -92,7 +92,7 @@ pub(super) struct Failed {
 }
 
 pub(super) fn draw(seed: u64, is_upgrade: bool) -> Scenario {
-    let mut scenario = swarm::draw(seed);
+    let mut scenario = swarm::draw_for_application(seed, &[]);
     let mut rng = Draws::new(Dice::new(seed), Stream::Scenario, RNG_KEY);
     let (setup, defaults) = (&mut scenario.setup, Setup::new(0, 1));
     (setup.machine, setup.has_versions) = (MachineKind::Memory, false);

@@ -86,6 +86,10 @@ pub enum Action {
 
 const STAMPED: u8 = 0x10;
 const GUARDED: u8 = 0x20;
+const UNIQUE: u8 = 0x40;
+const FLAGS: u8 = STAMPED | GUARDED | UNIQUE;
+/// The tag follows the request ID.
+const TAG_OFFSET: usize = 8;
 const NOTE: u8 = 0;
 const PUT: u8 = 1;
 const APPEND: u8 = 2;
@@ -97,6 +101,18 @@ const LEASE: u8 = 6;
 const LOCK: u8 = 7;
 
 impl Command {
+    /// Encodes the command with the result that [`is_unique`](Self::is_unique) returns for it.
+    pub(crate) fn encode_as(&self, is_unique: bool) -> Bytes {
+        let mut bytes = Vec::from(self.encode());
+        bytes[TAG_OFFSET] |= if is_unique { UNIQUE } else { 0 };
+        bytes.into()
+    }
+
+    /// See [`kontiki::StateMachine::is_unique`].
+    pub(crate) fn is_unique(bytes: &[u8]) -> bool {
+        bytes.get(TAG_OFFSET).is_some_and(|tag| tag & UNIQUE != 0)
+    }
+
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(48);
         bytes.extend_from_slice(&self.request.to_le_bytes());
@@ -146,7 +162,7 @@ impl Command {
         };
         let word = take_word(&mut rest)?;
         let value = || Bytes::copy_from_slice(rest);
-        let action = match tag & !(STAMPED | GUARDED) {
+        let action = match tag & !FLAGS {
             NOTE => Action::Note { value: word, padding: rest.len() },
             PUT => Action::Put { key: word, value: value() },
             APPEND => Action::Append { key: word, value: value() },
@@ -155,7 +171,7 @@ impl Command {
             PUT_WITH_LEASE | LOCK => {
                 let (lease, value) = rest.split_first_chunk()?;
                 let (lease, value) = (i64::from_le_bytes(*lease), Bytes::copy_from_slice(value));
-                match tag & !(STAMPED | GUARDED) {
+                match tag & !FLAGS {
                     LOCK => Action::Lock { key: word, value, lease },
                     _ => Action::PutWithLease { key: word, value, lease },
                 }

@@ -46,8 +46,8 @@ impl World {
     ) -> Result<u64, Failure> {
         let (request, action) =
             (self.requests.next_number(), Action::Note { value: envelope, padding: 0 });
-        let header =
-            Command { request, stamp: None, is_guarded: false, action: action.clone() }.encode();
+        let header = Command { request, stamp: None, is_guarded: false, action: action.clone() };
+        let header = header.encode_as(self.is_unique(request));
         let command = [&header[..], command].concat().into();
         let asked = match term {
             Some(term) => Asked::ProposeInTerm { command, term },

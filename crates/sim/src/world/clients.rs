@@ -55,7 +55,8 @@ impl World {
     ) -> Result<u64, Failure> {
         let is_store = self.setup.machine == MachineKind::Store;
         let (request, is_guarded) = (self.requests.next_number(), is_store && stamp.is_some());
-        let command = Command { request, stamp, is_guarded, action: action.clone() }.encode();
+        let command = Command { request, stamp, is_guarded, action: action.clone() };
+        let command = command.encode_as(self.is_unique(request));
         let write = Ask::Write { action, stamp };
         let Some(Stamp { session: client, sequence }) = stamp.filter(|_| !is_store) else {
             return self.propose(id, write, command, false);
@@ -68,6 +69,22 @@ impl World {
         let lowest_unanswered = sequence;
         let command = SessionCommand::Command { session, sequence, lowest_unanswered, command };
         self.propose(id, write, command.encode(), true)
+    }
+
+    /// Whether the state machine declares the command of this request unique.
+    pub(crate) fn is_unique(&self, request: u64) -> bool {
+        self.has_failover && request.is_multiple_of(2)
+    }
+
+    /// Proposes the same bytes on both nodes.
+    pub(crate) fn write_equal(&mut self, nodes: [NodeId; 2]) -> Result<(), Failure> {
+        let (request, action) = (self.requests.begin_pair(), Action::Note { value: 0, padding: 0 });
+        let command = Command { request, stamp: None, is_guarded: false, action };
+        for id in nodes {
+            let write = Ask::Write { action: command.action.clone(), stamp: None };
+            self.propose(id, write, command.encode(), false)?;
+        }
+        Ok(())
     }
 
     fn propose(

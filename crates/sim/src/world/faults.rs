@@ -95,6 +95,7 @@ impl World {
             self.interrupt(id);
             self.end_process(id);
             self.nodes[place(id)].disk.kill();
+            self.announce_exit(id);
         }
     }
 

@@ -344,6 +344,10 @@ impl StateMachine for SimMachine {
         })
     }
 
+    fn is_unique(command: &Bytes) -> bool {
+        Command::is_unique(command)
+    }
+
     fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(u64)) -> io::Result<()> {
         let Batch { commands, upto } = batch;
         if upto.index <= self.content.applied {

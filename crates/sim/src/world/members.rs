@@ -106,10 +106,17 @@ impl World {
             || process.has_failed_store()
     }
 
-    /// Whether every possible membership has an intact quorum without this node.
+    /// Whether every possible membership has an intact quorum without this node. That must include
+    /// a data voter for which a witness can vote.
     pub(crate) fn can_lose(&self, id: NodeId) -> bool {
         let mut memberships = self.possible_memberships().into_iter();
-        memberships.all(|m| m.has_quorum(|other| other != id && self.is_intact(other)))
+        memberships.all(|m| self.can_elect_without(&m, id))
+    }
+
+    fn can_elect_without(&self, membership: &Membership, id: NodeId) -> bool {
+        let remains = |other| other != id && self.is_intact(other);
+        let is_electable = |other| remains(other) && self.invariants.is_level_with_witnesses(other);
+        membership.has_quorum(remains) && membership.data_voters().any(is_electable)
     }
 
     /// Like [`can_lose`](Self::can_lose), even if a change in flight removes any other member.
@@ -117,7 +124,7 @@ impl World {
         let is_enough = |membership: &Membership, gone: NodeId| {
             let mut rest = membership.clone();
             rest.members.retain(|member| member.id != gone);
-            rest.has_quorum(|other| other != id && self.is_intact(other))
+            self.can_elect_without(&rest, id)
         };
         let memberships = self.possible_memberships();
         self.can_lose(id)
@@ -177,7 +184,7 @@ impl World {
     }
 
     /// Whether the node can run and has all the data that it acknowledged.
-    fn is_intact(&self, id: NodeId) -> bool {
+    pub(super) fn is_intact(&self, id: NodeId) -> bool {
         self.is_set_up(id) && !self.is_damaged(id)
     }
 
@@ -236,10 +243,12 @@ impl World {
         memberships.iter().all(|membership| membership.has_quorum(counts))
     }
 
-    /// Returns one of these nodes that is a running member.
+    /// Returns one of these nodes that is a running member and serves requests.
     pub(crate) fn any_member(&self, nodes: &[NodeId]) -> Option<NodeId> {
         let (_, membership) = self.committed_membership();
-        let fits = |id: &&NodeId| membership.member(**id).is_some() && self.is_up(**id);
+        let fits = |id: &&NodeId| {
+            membership.member(**id).is_some() && self.is_up(**id) && !self.is_witness(**id)
+        };
         nodes.iter().find(fits).copied()
     }
 

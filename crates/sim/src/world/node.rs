@@ -225,6 +225,11 @@ pub(crate) enum NodeEvent {
         incarnation: u64,
         event: Event,
     },
+    /// Evidence that a peer's process has exited.
+    PeerExited {
+        incarnation: u64,
+        peer: NodeId,
+    },
     /// A client request.
     Asked {
         incarnation: u64,
@@ -312,6 +317,7 @@ impl NodeEvent {
         match self {
             Self::Arrives { .. } | Self::Bulk { .. } => None,
             Self::Event { incarnation, .. }
+            | Self::PeerExited { incarnation, .. }
             | Self::Asked { incarnation, .. }
             | Self::Timer { incarnation }
             | Self::Synced { incarnation }

@@ -62,6 +62,8 @@ pub enum Stream {
     Lock,
     /// Task scheduling and randomness in a simulated server.
     Task,
+    /// Evidence that a process has exited.
+    Exit,
 }
 
 /// The random number generator of one run.

@@ -119,6 +119,7 @@ impl World {
                 self.handle_message(id, from, envelope.message)
             }
             NodeEvent::Event { event, .. } => self.handle(id, event),
+            NodeEvent::PeerExited { peer, .. } => self.on_peer_exited(id, peer),
             NodeEvent::Asked { number, asked, .. } => self.on_asked(id, number, asked),
             NodeEvent::Timer { .. } => {
                 let now = self.now;
@@ -208,6 +209,7 @@ impl World {
             self.note(Note::Committed { node: id, upto: status.commit_index });
         }
         self.invariants.observe(&status)?;
+        self.invariants.observe_redundancy(&status, &process.node.redundancy())?;
         self.observe_lease(id, lease.filter(|&until| now < until))?;
         if commits {
             for entry in self.invariants.take_newly_committed() {
@@ -269,11 +271,17 @@ impl World {
                 }
                 self.submit_log(id, job)
             }
+            Output::Apply(ApplyJob::Apply { .. }) if self.is_witness(id) => {
+                Err(format!("witness {id} applied entries or a snapshot"))
+            }
             Output::Apply(job) => {
                 if let ApplyJob::Apply { what, waiters } = &job {
                     self.check_apply(id, what, waiters)?;
                 }
                 self.submit_apply(id, job)
+            }
+            Output::SendSnapshot(it) if self.invariants.is_witness_for(id, it.to) => {
+                Err(format!("{id} sent a snapshot to witness {}", it.to))
             }
             Output::SendSnapshot(transfer) => self.begin_transfer(id, transfer),
             Output::CancelSnapshot(to, session) => self.cancel_transfer(id, to, session),
@@ -306,6 +314,12 @@ impl World {
 
     pub(crate) fn send(&mut self, id: NodeId, envelope: &Envelope) -> Checked {
         self.invariants.on_send(id, envelope)?;
+        if let Envelope { to, message: Message { term, body: Body::AppendEntries(append) } } =
+            envelope
+            && self.invariants.is_witness_for(id, *to)
+        {
+            self.invariants.on_append_to_witness((id, *term), *to, append)?;
+        }
         let bytes = encode(&envelope.message);
         let store = self.process(id)?.store;
         let node = self.node_mut(id);

@@ -58,6 +58,17 @@ fn a_requested_fault_kind_is_injected() {
     assert!(0 < seen.suspensions && 0 < seen.clock_jumps && 0 < seen.full_disks, "{seen:?}");
 }
 
+#[test]
+fn runs_with_fast_failover_and_witnesses_are_safe_and_recover() {
+    for kind in [Kind::Failover, Kind::Witness, Kind::TwoCopies] {
+        let options =
+            Options { seeds: Some(10), jobs: Some(2), kinds: vec![kind], ..Options::default() };
+        let report = run_many(&options, &|_| ());
+        assert!(report.failures.is_empty(), "{kind:?}: {:?}", report.failures);
+        assert!(0 < report.seen.trials && 0 < report.seen.kills, "{kind:?}: {:?}", report.seen);
+    }
+}
+
 /// Odd seeds catch up through a snapshot, and even seeds from the log.
 #[test]
 fn a_follower_on_a_slow_link_catches_up_under_load() {

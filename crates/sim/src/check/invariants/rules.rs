@@ -5,7 +5,7 @@ use kontiki_raft::{
     Recovered, Role, Status, Term, VoteKind,
 };
 
-use super::{InvariantChecker, Violation, index_of, place_of, position};
+use super::{InvariantChecker, Violation, index_of, is_copy_of, place_of, position};
 use crate::check::{log_view::LogView, node_history::Incarnation};
 
 impl InvariantChecker {
@@ -110,6 +110,7 @@ impl InvariantChecker {
             return Err(format!("{id} sent a message in stale term {term}; its term is {durable}"));
         }
         match &envelope.message.body {
+            Body::RequestVote(_) if self.is_witness(id) => Err(format!("witness {id} campaigned")),
             Body::RequestVoteReply(reply) if reply.granted && reply.kind != VoteKind::PreVote => {
                 history.assert_voted(reply.for_term, envelope.to)
             }
@@ -174,6 +175,12 @@ impl InvariantChecker {
         if self.leaders.get(&term) != Some(&id) {
             return Err(format!("{id} sent AppendEntries in term {term} without being its leader"));
         }
+        if let Some(meta) = append.witness_reset() {
+            if self.snapshot_meta(meta.last.index).as_ref() == Some(&meta) {
+                return Ok(());
+            }
+            return Err(format!("{id} sent a reset that is not in the committed log: {meta:?}"));
+        }
         let mut prev = append.prev;
         for entry in &append.entries {
             if entry.id.index != prev.index.next() || entry.id.term < prev.term {
@@ -182,9 +189,9 @@ impl InvariantChecker {
             if term < entry.id.term {
                 return Err(format!("{id} sent future-term entry {} in term {term}", entry.id));
             }
-            let is_other = self
-                .known(entry.id)
-                .is_some_and(|known| known.prev_term != prev.term || known.entry != *entry);
+            let is_other = self.known(entry.id).is_some_and(|known| {
+                known.prev_term != prev.term || !is_copy_of(entry, &known.entry)
+            });
             if is_other {
                 return Err(format!(
                     "{id} sent a version of entry {} that was never written",
@@ -389,6 +396,9 @@ impl InvariantChecker {
             self.committed_in.push(leads);
             if let Some(known) = self.known(EntryId { index, term }) {
                 let entry = known.entry.clone();
+                if let Payload::Membership(membership) = &entry.payload {
+                    self.witnesses.learn(membership, NodeId(0));
+                }
                 self.newly_committed.push(entry);
             }
         }
@@ -431,6 +441,15 @@ fn assert_successor(former: &Membership, next: &Membership) -> Result<(), &'stat
     }
     if !former.is_joint() && before != after && next.outgoing != before {
         return Err("a change of voters requires joint consensus with the previous voters");
+    }
+    let data_voters = next.data_voters().count();
+    if data_voters == 0 || data_voters + 1 < after.len() {
+        return Err("the voters must include a data node and at most one witness");
+    }
+    let is_converted =
+        |id| next.member(id).is_some_and(|it| it.is_witness() != former.is_witness(id));
+    if former.members.iter().any(|member| is_converted(member.id)) {
+        return Err("a member changed between witness and data node");
     }
     let is_new = |id: NodeId| former.member(id).is_none() && !former.outgoing.contains(&id);
     let is_given = |id: NodeId| former.next_id <= id && id < next.next_id;

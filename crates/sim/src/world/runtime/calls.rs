@@ -146,6 +146,7 @@ impl World {
         let how = match (returned, changed_at) {
             (Returned::Proposal(Ok(Applied { at, response })), _) => match response {
                 Reply::Response(effect) => {
+                    self.assert_copies(id, number, at)?;
                     self.requests.on_applied(id, now, number, (at, Index(effect)))?
                 }
                 Reply::Opened(session) => self.requests.on_opened(id, now, number, session, at)?,

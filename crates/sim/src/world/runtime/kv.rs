@@ -158,7 +158,7 @@ impl World {
     /// Audits the store on a crashed copy of the disk.
     pub(super) fn audit_kv_on(&mut self, id: NodeId, disk: Arc<SimDisk>) -> Checked {
         let (is_corrupt, durable) = (self.node(id).kv_is_corrupt, self.node(id).kv_durable);
-        if self.setup.machine != MachineKind::Store || is_corrupt {
+        if self.setup.machine != MachineKind::Store || is_corrupt || self.is_witness(id) {
             return Ok(());
         }
         let kv = self.open_kv_on(id, disk).map_err(|error| {

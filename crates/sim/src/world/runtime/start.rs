@@ -16,7 +16,9 @@ use kontiki::{
     with_causes,
 };
 use kontiki_log::{IdentityRequest, Log, LogError, Opened, Snapshots};
-use kontiki_raft::{Config, Index, Membership, NodeId, RestoreError, StoreId, Timestamp};
+use kontiki_raft::{
+    Config, Index, Membership, NodeId, Recovered, RestoreError, StoreId, Timestamp,
+};
 
 use super::{apply::WatchedReader, calls::Calls, compare::WINDOW, snapshots::SnapshotTransfers};
 use crate::{
@@ -29,6 +31,7 @@ use crate::{
         machine::{Machine, MachineKind, SimMachine},
         node::{Clock, Process, Saved},
         rng::Stream,
+        witnesses::allows_single_copy,
     },
 };
 
@@ -121,8 +124,12 @@ impl World {
         let Some((mut machine, mut sessions)) = self.open_machine(id)? else {
             return self.stay_down(id);
         };
-        let recovered_at =
-            recover(id, &mut recovered, &mut machine, sessions.as_mut(), Some(&snapshots));
+        let recovered_at = if self.is_witness(id) {
+            recovered.applied = recovered.log_start.index;
+            Ok(Start::of_witness())
+        } else {
+            recover(id, &mut recovered, &mut machine, sessions.as_mut(), Some(&snapshots))
+        };
         let start = match recovered_at {
             Ok(start) => start,
             Err(StartError::NoSnapshot { .. }) if self.may_lack_state(id) => {
@@ -132,6 +139,7 @@ impl World {
             Err(error) => return Err(format!("{id} cannot recover: {}", with_causes(&error))),
         };
         let position = start.position.clone();
+        let lacks_state = !position.has_state && !self.is_witness(id);
         let has_waiting = snapshots.newest().is_some();
         // Read this before the log is found intact, because only a snapshot may be corrupt.
         let may_lack_state = self.may_lack_state(id);
@@ -143,24 +151,22 @@ impl World {
         let newest = recovered.memberships.last().map(|(_, membership)| Arc::clone(membership));
         let membership = newest.ok_or_else(|| format!("{id} has no membership"))?;
         let clock = self.new_clock(id, count);
-        let config = self.config_of(id, count);
-        let has_had_peers = self.node(id).has_had_peers;
-        let replica = match Replica::restore(config, recovered, has_had_peers, clock.at(self.now)) {
+        let replica = match self.new_replica(id, count, recovered, clock.at(self.now)) {
             Ok(replica) => replica,
-            Err(RestoreError::DamagedAlone { .. }) if !has_had_peers => {
+            Err(RestoreError::DamagedAlone { .. }) if !self.node(id).has_had_peers => {
                 return self.abandon_disk(id);
             }
             Err(error) => return Err(format!("cannot start {id}: {error}")),
         };
-        if !position.has_state && !has_waiting && !may_lack_state {
+        if lacks_state && !has_waiting && !may_lack_state {
             return Err(format!("{id} lost its state, but no corruption was injected"));
         }
-        self.lost_states += u64::from(!position.has_state);
+        self.lost_states += u64::from(lacks_state);
         let transfers = SnapshotTransfers::new(self.invariants.commands_at(position.applied.index));
         let store = opened.identity.store;
         let node = self.new_node(id, store, (replica, start), clock.at(self.now));
         let server = self.node_mut(id);
-        server.kv_is_lost = !position.has_state;
+        server.kv_is_lost = lacks_state;
         server.incarnations += 1;
         let incarnation = server.incarnations;
         let found = Found {
@@ -188,6 +194,25 @@ impl World {
             Err(LogError::NoSpace { .. }) => Ok(None),
             Err(error) => Err(format!("cannot open the snapshots of {id}: {error}")),
         }
+    }
+
+    fn new_replica(
+        &self,
+        id: NodeId,
+        count: u64,
+        recovered: Recovered,
+        now: Timestamp,
+    ) -> Result<Replica, RestoreError> {
+        let config = self.config_of(id, count);
+        if self.is_witness(id) {
+            return Replica::restore_witness(config, recovered, now);
+        }
+        let mut replica = Replica::restore(config, recovered, self.node(id).has_had_peers, now)?;
+        replica.allow_fast_failover(self.allows_fast_failover(id));
+        if self.requires_two_copies {
+            replica.require_two_copies(allows_single_copy);
+        }
+        Ok(replica)
     }
 
     fn new_node(
@@ -231,6 +256,9 @@ impl World {
         let codec = SessionCodec::new();
         let features = Features::new(self.known_by(id), id);
         Ok(Some(match self.setup.machine {
+            _ if self.is_witness(id) => {
+                (SimMachine::new(Machine::default(), None, None, features), None)
+            }
             MachineKind::Memory => {
                 let application = self.application.as_ref().map(|it| it.open(self, id, None));
                 let application = application.transpose().map_err(|error| error.to_string())?;
