@@ -112,6 +112,7 @@ impl RaftCore {
             self.become_pre_candidate();
         } else if self.node.is_witness {
             self.become_follower(self.node.term, None); // stop reporting a silent leader
+            self.node.probe_membership();
         }
     }
 

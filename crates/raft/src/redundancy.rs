@@ -12,8 +12,8 @@
 //! mode is not persisted. The wrong mode costs availability or redundancy, but never consistency.
 
 use crate::{
-    Bytes, Entry, Index, NodeId, Payload, RaftCore, Timestamp, node::Node, progress::Progress,
-    replicate::Leading,
+    Bytes, Entry, Index, NodeId, Payload, RaftCore, Round, Timestamp, node::Node,
+    progress::Progress, replicate::Leading,
 };
 
 /// How well a cluster with a witness is protected against a further failure.
@@ -38,8 +38,19 @@ pub(crate) struct Withholding {
     /// The last index that a witness may receive. It never decreases.
     pub(crate) released: Index,
     is_degraded: bool,
+    /// In degraded mode, the latest round when an entry first needed the witness.
+    degraded_after: Option<Round>,
+    /// When the leader itself last resumed after a pause, which is not the fault of its followers.
+    resumed_at: Timestamp,
     /// The index that the data voters must reach next, and since when.
     target: Option<(Index, Timestamp)>,
+}
+
+impl Withholding {
+    /// Gives the data voters time to respond after the leader was paused or quiescent.
+    pub(crate) fn resume(&mut self, now: Timestamp) {
+        self.resumed_at = now;
+    }
 }
 
 impl RaftCore {
@@ -94,14 +105,23 @@ impl Leading {
     }
 
     /// Chooses the mode, and releases entries to the witnesses.
-    pub(crate) fn update_withholding(&mut self, node: &Node) {
+    pub(crate) fn update_withholding(&mut self, node: &mut Node) {
         if !self.progress.values().any(Progress::is_witness) {
             self.withholding = Withholding::default();
             return;
         }
         self.update_mode(node);
+        if !self.withholding.is_degraded {
+            self.withholding.degraded_after = None;
+        } else if self.withholding.degraded_after.is_none() && self.has_uncommitted() {
+            // An idle leader sends nothing, because that would wake quiescent followers.
+            self.withholding.degraded_after = Some(self.round);
+            self.broadcast_heartbeat(node);
+        }
         let mut released = node.commit_index;
-        if self.withholding.is_degraded {
+        // A leader that has lost its quorum cannot commit. Its entries would only make the witness
+        // reject the other candidates.
+        if self.withholding.degraded_after.is_some_and(|it| it < self.quorum_round(node)) {
             // A witness must not get ahead of every node that it could elect. The leader loses unsynced
             // entries in a crash, and cannot be elected once it has removed itself.
             let electable = node.memberships.current().data_voters();
@@ -115,7 +135,8 @@ impl Leading {
         let (membership, timeout) = (node.memberships.current(), node.config.election_timeout / 2);
         let is_available = membership.has_quorum(|id| {
             self.progress.get(&id).is_none_or(|progress| {
-                let acked_at = Timestamp(progress.acked_round.get()).max(self.woken_at);
+                let acked_at =
+                    Timestamp(progress.acked_round.get()).max(self.withholding.resumed_at);
                 let is_silent = node.quiescent.is_none()
                     && acked_at + timeout.max(2 * node.config.heartbeat_interval) <= node.now;
                 let is_failed = is_silent || progress.is_presumed_down || !progress.is_counted();
@@ -128,7 +149,7 @@ impl Leading {
         // Recovery has a shorter time limit, so that a slow follower does not make the mode flap.
         match state.target {
             Some((index, since)) if held < index => {
-                state.is_degraded |= since + timeout <= node.now;
+                state.is_degraded |= since.max(state.resumed_at) + timeout <= node.now;
             }
             target => {
                 let was_quick = target.is_some_and(|(_, since)| node.now < since + timeout / 2);
@@ -155,7 +176,9 @@ impl Leading {
     /// Returns the last committed index that did not rely on a witness for its second copy.
     fn two_copies_upto(&self, node: &Node) -> Index {
         let membership = node.memberships.current();
-        if !membership.has_witness() || !node.has_quorum_with_witnesses() {
+        let has_voting_witness =
+            membership.members.iter().any(|it| it.is_witness() && membership.is_voter(it.id));
+        if !has_voting_witness || !node.has_quorum_with_witnesses() {
             return node.commit_index;
         }
         // The match index of a follower that has not replied in this term is unknown.

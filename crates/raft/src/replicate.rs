@@ -37,7 +37,7 @@ pub(crate) struct Leading {
     pub(crate) round: Round,
     heartbeat_due: Timestamp,
     /// When quiescence last ended. No follower was asked for a response while it lasted.
-    pub(crate) woken_at: Timestamp,
+    woken_at: Timestamp,
     pub(crate) reads: Reads,
     pub(crate) transfer: Option<Transfer>,
     /// The pending membership change. There is at most one.
@@ -444,6 +444,7 @@ impl Leading {
     /// Gives the followers one election timeout to respond after quiescence.
     pub(crate) fn restart_timers(&mut self, node: &Node) {
         self.woken_at = node.now;
+        self.withholding.resume(node.now);
         self.heartbeat_due = node.now + node.config.heartbeat_interval;
     }
 
@@ -474,6 +475,9 @@ impl Leading {
         }
         if self.expire_transfer(node) == Next::Follower {
             return Next::Follower;
+        }
+        if self.heartbeat_due + node.config.election_timeout / 4 <= node.now {
+            self.withholding.resume(node.now);
         }
         if self.heartbeat_due <= node.now {
             self.heartbeat_due = node.now + node.config.heartbeat_interval;

@@ -13,8 +13,9 @@ use std::{ops::RangeInclusive, sync::Arc};
 use bytes::Bytes;
 
 use crate::{
-    AppendEntries, Change, Config, Entry, EntryId, Index, Member, Membership, NodeId, Payload,
-    RaftCore, Recovered, RestoreError, SnapshotMeta, Term, Timestamp, node::Node,
+    AppendEntries, Body, Change, Config, Entry, EntryId, Index, Member, Membership, NodeId,
+    Payload, RaftCore, Recovered, RequestVote, RestoreError, SnapshotMeta, Term, Timestamp,
+    VoteKind, node::Node,
 };
 
 /// The prefix of a witness's [`Member::context`]. Every log and codec already preserves that field.
@@ -148,6 +149,18 @@ impl RaftCore {
 }
 
 impl Node {
+    /// Sends a pre-vote for term 0, which no node grants. Like a data node's campaign, it makes the
+    /// leader report a removal that this witness has missed.
+    pub(crate) fn probe_membership(&mut self) {
+        let request =
+            RequestVote { kind: VoteKind::PreVote, for_term: Term::ZERO, last: self.log.last() };
+        if self.is_electable() {
+            for voter in self.other_voters() {
+                self.send(voter, Body::RequestVote(request));
+            }
+        }
+    }
+
     /// Returns whether the entries of `append` are meant for this kind of node.
     pub(crate) fn can_store(&self, append: &AppendEntries) -> bool {
         let fits = |entry: &Entry| match entry.payload {

@@ -185,21 +185,17 @@ pub(crate) const SHORT: &[Configuration] = &[
         budgets: &[(1, Propose, &[N1]), (1, Exited(N2), &[N1]), (1, Crash, ALL)],
         deferred_sync: ALL,
         term_max: 1,
-        appends_max: 6,
+        appends_max: 7,
         goals: &[Goal::SingleCopy, Goal::UnsyncedEntry],
         ..BASE
     },
     Configuration {
         name: "witness-election",
         setup: WITNESS,
-        budgets: &[
-            (1, Propose, &[N1]),
-            (1, Exited(N2), &[N1]),
-            (1, Timeout, &[N2, N3]),
-            (1, Exited(N1), &[N2]),
-        ],
+        prefix: ELECTED,
+        budgets: &[(1, Exited(N2), &[N1]), (1, Timeout, &[N2, N3])],
         appends_max: 5,
-        goals: &[Goal::SingleCopy, Goal::TwoLeaders, Goal::Conflict],
+        goals: &[Goal::SingleCopy, Goal::TwoLeaders],
         ..BASE
     },
     Configuration {
@@ -212,7 +208,7 @@ pub(crate) const SHORT: &[Configuration] = &[
             (1, Crash, &[N3]),
         ],
         prefix: ELECTED,
-        appends_max: 3,
+        appends_max: 5,
         goals: &[Goal::Lease, Goal::SingleCopy, Goal::TwoLeaders],
         ..BASE
     },
@@ -229,7 +225,7 @@ pub(crate) const SHORT: &[Configuration] = &[
         setup: WITNESS,
         budgets: &[(1, Remove(N1), &[N1]), (1, Exited(N2), &[N1])],
         term_max: 1,
-        appends_max: 12,
+        appends_max: 14,
         goals: &[Goal::MembershipChanged],
         ..BASE
     },

@@ -6,6 +6,10 @@ const fn core(name: &'static str, patches: &'static [Patch]) -> Mutant {
     Mutant { name, krate: "raft", patches }
 }
 
+const fn library(name: &'static str, patches: &'static [Patch]) -> Mutant {
+    Mutant { name, krate: "kontiki", patches }
+}
+
 pub(super) const MUTANTS: &[Mutant] = &[
     core(
         "failover: end stickiness although the leader may hold a lease",
@@ -34,7 +38,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     core(
         "witness: receive uncommitted entries in normal mode",
-        &[("Leading::update_withholding", "if self.withholding.is_degraded", "if true")],
+        &[(
+            "Leading::update_withholding",
+            "degraded_after.is_some_and(|it| it < self.quorum_round(node))",
+            "is_degraded || true",
+        )],
     ),
     core(
         "witness: receive entries that the leader has not synced",
@@ -50,5 +58,30 @@ pub(super) const MUTANTS: &[Mutant] = &[
             ("Leading::send_entries", "else if progress.is_witness()", "else if false"),
             ("Node::can_store", "== self.is_witness", "|| true"),
         ],
+    ),
+    core(
+        "witness: acknowledge a single copy although two are required",
+        &[("RaftCore::has_required_copies", "index < first ||", "true || index < first ||")],
+    ),
+    core(
+        "witness: become a data node through an update",
+        &[("Member::set_metadata", "if self.is_witness()", "if false")],
+    ),
+    core("witness: allow a second one", &[("check_witnesses", "if 1 < count", "if 9 < count")]),
+    library(
+        "failover: propose a command again although an equal one was applied",
+        &[("Forwarded::may_be_applied", "after < *last", "false && after < *last")],
+    ),
+    library(
+        "failover: claim an equal command that is not unique",
+        &[("Requests::owner_of", "is_unique(command)", "is_unique(command) || true")],
+    ),
+    library(
+        "failover: propose a command again while its leader is alive",
+        &[(
+            "Requests::on_leader_alive",
+            "self.close(id, Answer::Unknown { at: None }, answers);",
+            "self.on_rejected(id, Rejection::NotLeader { leader: None }, answers);",
+        )],
     ),
 ];
