@@ -11,6 +11,11 @@ use tokio::time::Instant;
 /// How long a live peer may need to reconnect, in addition to its round trips.
 const GRACE: Duration = Duration::from_millis(20);
 
+/// The grace period after a peer has proved to be alive while its port was closed, and how long that
+/// applies. Such a network may do it again while the peer is too busy to reconnect at once.
+const DISTRUSTED_GRACE: Duration = Duration::from_millis(400);
+const DISTRUST_PERIOD: Duration = Duration::from_secs(600);
+
 /// The round trips of the TCP, TLS and peer handshakes.
 const HANDSHAKE_ROUND_TRIPS: u32 = 3;
 
@@ -28,6 +33,9 @@ pub(super) struct Outage {
     lost_at: Option<Instant>,
     /// When any connection last closed.
     closed_at: Option<Instant>,
+    /// When a connection attempt last failed.
+    failed_at: Option<Instant>,
+    distrusted_until: Option<Instant>,
     /// The shortest time that a refusal has taken since then.
     round_trip: Option<Duration>,
     /// When to connect again, if that is before the backoff ends.
@@ -39,6 +47,10 @@ pub(super) struct Outage {
 impl Outage {
     /// Records the end of an established connection.
     pub(super) fn on_closed(&mut self, now: Instant, is_outbound: bool) {
+        // The inbound connections of a process that has exited close along with its port.
+        if !is_outbound && self.failed_at.is_some_and(|at| at + 2 * GRACE <= now) {
+            self.distrusted_until = Some(now + DISTRUST_PERIOD);
+        }
         self.lost_at = is_outbound.then_some(now).or(self.lost_at);
         (self.closed_at, self.round_trip) = (Some(now), None);
         self.retries.take_if(|(since, _)| *since + EVIDENCE_PERIOD <= now);
@@ -50,13 +62,15 @@ impl Outage {
     /// Records a connection attempt that failed at `now`. Returns whether the peer has probably
     /// exited, provided that no other connection to or from it is open.
     pub(super) fn on_failed(&mut self, started: Instant, now: Instant, error: &io::Error) -> bool {
+        self.failed_at = Some(now);
         let is_recent = self.lost_at.is_some_and(|at| now < at + EVIDENCE_PERIOD);
         let Some(closed_at) = self.closed_at.filter(|_| is_recent) else { return false };
         let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
         if is_refused {
             self.round_trip = Some(self.round_trip.unwrap_or(Duration::MAX).min(now - started));
         }
-        let due = closed_at + GRACE + self.round_trip.unwrap_or_default() * HANDSHAKE_ROUND_TRIPS;
+        let grace = if Some(now) < self.distrusted_until { DISTRUSTED_GRACE } else { GRACE };
+        let due = closed_at + grace + self.round_trip.unwrap_or_default() * HANDSHAKE_ROUND_TRIPS;
         // A busy machine inflates the round trip, so measure it again before waiting for that long.
         self.retry_at = (now < due).then(|| due.min(now + GRACE));
         is_refused && due <= now
@@ -94,6 +108,17 @@ mod tests {
         let (mut outage, start) = (Outage::default(), Instant::now());
         outage.on_closed(start, false);
         assert!(!is_exit(&mut outage, start + GRACE));
+    }
+
+    #[test]
+    fn a_peer_that_has_outlived_a_refusal_gets_longer_to_reconnect() {
+        let (mut outage, start) = (Outage::default(), Instant::now());
+        assert!(!is_exit(&mut outage, start));
+        let later = start + EVIDENCE_PERIOD;
+        outage.on_closed(later, false);
+        outage.on_closed(later, true);
+        assert!(!is_exit(&mut outage, later + GRACE));
+        assert!(is_exit(&mut outage, later + DISTRUSTED_GRACE));
     }
 
     #[test]
