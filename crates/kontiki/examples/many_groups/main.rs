@@ -21,7 +21,7 @@ use tempfile::TempDir;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-const USAGE: &str = "usage: many_groups DIRECTORY [idle|busy|restart]";
+const USAGE: &str = "usage: many_groups DIRECTORY [idle|busy|restart|failover]";
 const ROUNDS: usize = 3;
 
 /// A member process, which is killed when this is dropped.
@@ -167,6 +167,32 @@ fn restart(dir: &Path, groups: u64) -> Result<()> {
     Ok(())
 }
 
+/// Repeatedly kills the host that leads the most quiescent groups. Prints the time from the kill
+/// until a survivor has written to every group.
+fn failover(dir: &Path, groups: u64, (third, create): (&str, &str)) -> Result<()> {
+    const KILLS: usize = 9;
+    let mut cluster = Cluster::start(dir, "host")?;
+    cluster.processes[0].time(create, groups)?;
+    let (mut millis, mut killed) = (Vec::new(), Vec::new());
+    for _ in 0..KILLS {
+        cluster.processes[0].time("write", 0)?;
+        cluster.processes[1].time("write", 0)?;
+        cluster.all("quiesce", groups)?;
+        let leaders = cluster.all("lead", 0)?.into_iter().enumerate();
+        let (at, led) = leaders.max_by_key(|(_, led)| *led).ok_or("no processes")?;
+        let began = Instant::now();
+        cluster.processes.remove(at);
+        cluster.processes[0].time("write", 0)?;
+        millis.push(began.elapsed().as_millis());
+        killed.push(led);
+        cluster.insert_process(at)?;
+    }
+    millis.sort_unstable();
+    let (median, max) = (millis[KILLS / 2], millis[KILLS - 1]);
+    println!("| {groups} | {third} | {killed:?} | {median} ms | {max} ms |");
+    Ok(())
+}
+
 fn throughput(dir: &Path, (mode, groups, callers): (&'static str, u64, u64)) -> Result<u64> {
     let mut cluster = Cluster::start(dir, mode)?;
     cluster.processes[0].time("create", groups)?;
@@ -205,8 +231,10 @@ fn main() -> Result<()> {
     let arguments: Vec<String> = env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let (dir, parts) = match arguments[..] {
-        [dir] if !dir.starts_with('-') => (Path::new(dir), vec!["idle", "restart", "busy"]),
-        [dir, part @ ("idle" | "busy" | "restart")] => (Path::new(dir), vec![part]),
+        [dir] if !dir.starts_with('-') => {
+            (Path::new(dir), vec!["idle", "restart", "failover", "busy"])
+        }
+        [dir, part @ ("idle" | "busy" | "restart" | "failover")] => (Path::new(dir), vec![part]),
         [dir, mode, id, ref addresses @ ..] => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             return runtime.block_on(member::run(
@@ -227,6 +255,11 @@ fn main() -> Result<()> {
     }
     if parts.contains(&"restart") {
         restart(dir, 1_000)?;
+    }
+    if parts.contains(&"failover") {
+        println!("| Groups | Third host | Leaders killed | Median until all are writable | Max |");
+        failover(dir, 1_000, ("data", "create"))?;
+        failover(dir, 1_000, ("witness", "create-with-witness"))?;
     }
     if parts.contains(&"busy") { busy(dir) } else { Ok(()) }
 }

@@ -74,11 +74,8 @@ impl Member {
 
     async fn handle(&self, command: &str, number: u64) -> Result<u64> {
         match (command, self) {
-            ("create", Self::Host(host)) => {
-                let create = |group| {
-                    let host = host.clone();
-                    async move { host.create::<Nothing>(group, "nothing", [1, 2, 3]).await.map(drop) }
-                };
+            ("create" | "create-with-witness", Self::Host(host)) => {
+                let create = |group| create(host.clone(), group, command != "create");
                 let created = (0..number).map(create).collect::<JoinSet<_>>().join_all().await;
                 created.into_iter().try_for_each(|result| result)?;
             }
@@ -96,7 +93,7 @@ impl Member {
                 let writes: JoinSet<_> = self.groups()?.into_iter().map(write_once).collect();
                 writes.join_all().await;
             }
-            ("lead", _) => return Ok(self.led()?.len() as u64),
+            ("lead", Self::Host(host)) => return Ok(host.status().await?.leaders as u64),
             ("load", _) => return self.load(number).await,
             _ => return Err(format!("unknown command {command}").into()),
         }
@@ -130,6 +127,15 @@ impl Member {
         sleep(Duration::from_secs(SECONDS)).await;
         Ok((count.load(Ordering::Relaxed) - before) / SECONDS)
     }
+}
+
+async fn create(host: Host, group: u64, has_witness: bool) -> Result<()> {
+    if has_witness {
+        host.create_with_witness::<Nothing>(group, "nothing", [1, 2], 3).await?;
+    } else {
+        host.create::<Nothing>(group, "nothing", [1, 2, 3]).await?;
+    }
+    Ok(())
 }
 
 async fn write_once(raft: Raft<Nothing>) {

@@ -34,7 +34,7 @@ impl Host {
     ///
     /// # Errors
     ///
-    /// Fails if this host has no running replica of the group, or with [`GroupError::Backup`].
+    /// Fails if this host has no running data replica of the group, or with [`GroupError::Backup`].
     ///
     /// # Cancel safety
     ///
@@ -45,7 +45,7 @@ impl Host {
         group: impl Into<GroupId>,
         to: W,
     ) -> Result<(W, BackupInfo), GroupError> {
-        let raft = self.any(group.into())?;
+        let raft = self.data_replica(group.into())?;
         let (to, info) = raft.backup(Box::new(to)).await?;
         Ok((*(to as Box<dyn Any>).downcast().expect("the writer keeps its type"), info))
     }

@@ -1,6 +1,7 @@
 //! Host configuration, and the assembly of a host's components.
 
 use std::{
+    any::TypeId,
     collections::BTreeMap,
     fmt, io,
     net::TcpListener,
@@ -26,9 +27,10 @@ use super::{
     handle::Shared,
     log_writer::LogWriter,
     quiescence::mix,
+    replica_kind,
 };
 use crate::{
-    Clock, Compaction, MonotonicClock, StartError, StateMachine,
+    Clock, Compaction, MonotonicClock, StartError, StateMachine, Witness,
     api::handle::Phase,
     metrics::host::log_sync_seconds,
     runtime::{
@@ -66,6 +68,7 @@ pub struct HostBuilder {
     is_quiescence_enabled: bool,
     balances_leaders: bool,
     has_group_metrics: bool,
+    requires_two_copies: bool,
     disk: Arc<dyn Disk>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) encryption: Encryption,
@@ -119,10 +122,12 @@ impl Host {
             is_quiescence_enabled: true,
             balances_leaders: true,
             has_group_metrics: false,
+            requires_two_copies: false,
             disk: Arc::new(RealDisk),
             clock: Arc::new(MonotonicClock::new()),
             encryption: Encryption::default(),
         }
+        .witnesses_with(Machines::new(|_| Ok(Witness)))
     }
 }
 
@@ -189,9 +194,27 @@ impl HostBuilder {
 
     /// Like [`machines`](Self::machines), with further options.
     pub fn machines_with<S: StateMachine>(mut self, kind: &str, machines: Machines<S>) -> Self {
-        if self.kinds.insert(kind.into(), Arc::new(machines)).is_some() {
+        if replica_kind::is_witness(kind) {
+            self.problem.get_or_insert(format!("the machine kind {kind:?} is reserved"));
+        } else if TypeId::of::<S>() == TypeId::of::<Witness>() {
+            self.problem.get_or_insert(format!("a witness needs no machines; remove {kind:?}"));
+        } else if self.kinds.insert(kind.into(), Arc::new(machines)).is_some() {
             self.problem.get_or_insert(format!("the machine kind {kind:?} is registered twice"));
         }
+        self
+    }
+
+    /// Replaces the callbacks for the witnesses of all groups.
+    #[doc(hidden)] // public for the simulator
+    pub fn witnesses_with(mut self, machines: Machines<Witness>) -> Self {
+        self.kinds.insert(replica_kind::WITNESS.into(), Arc::new(machines));
+        self
+    }
+
+    /// Never acknowledges a command that only this host and a witness have stored. Set it on every
+    /// host. See [`Builder::require_two_copies`](crate::Builder::require_two_copies).
+    pub fn require_two_copies(mut self) -> Self {
+        self.requires_two_copies = true;
         self
     }
 
@@ -360,6 +383,7 @@ impl HostBuilder {
             balances_leaders,
             is_quiescence_enabled: self.is_quiescence_enabled,
             has_group_metrics: self.has_group_metrics,
+            requires_two_copies: self.requires_two_copies,
             kinds,
             clock: self.clock,
             seed,

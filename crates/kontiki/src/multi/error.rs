@@ -64,6 +64,9 @@ pub enum GroupError {
     /// The state machines of the group's kind have a different type than the one requested.
     #[error("the kind of {0} is registered with a different state machine type")]
     WrongType(GroupId),
+    /// The operation needs the group's data, but this host has only its witness.
+    #[error("this host has only the witness of {0}; use a host with a data replica")]
+    Witness(GroupId),
     /// A host has no state machines of this kind.
     #[error("{host} has no machines of kind {kind:?}; register them with `HostBuilder::machines`")]
     UnknownKind {

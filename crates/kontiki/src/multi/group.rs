@@ -4,8 +4,8 @@ use std::{sync::Arc, task::Waker, time::Duration};
 
 use kontiki_log::shared::{GroupId, HostId};
 use kontiki_raft::{
-    Body, Entry, EntryId, Envelope, MemberRole, Membership, Message, NodeId, Payload, Proposal,
-    Purpose, Role, StoreId, Term, Timestamp, VoteKind,
+    Body, Entry, EntryId, Envelope, Input, Member, MemberRole, Membership, Message, NodeId,
+    Payload, Proposal, Purpose, Role, StoreId, Term, Timestamp, VoteKind,
 };
 
 use super::{
@@ -54,6 +54,9 @@ pub(super) struct Usage {
     pub(super) running: usize,
     pub(super) quiescent: usize,
     pub(super) leaders: usize,
+    pub(super) witnesses: usize,
+    pub(super) degraded: usize,
+    pub(super) single_copy_entries: u64,
     /// The replicas that have a leader, and are still applying the log that they had at startup.
     pub(super) replaying: usize,
 }
@@ -65,6 +68,10 @@ impl Usage {
         self.running = self.running + new.running - old.running;
         self.quiescent = self.quiescent + new.quiescent - old.quiescent;
         self.leaders = self.leaders + new.leaders - old.leaders;
+        self.witnesses = self.witnesses + new.witnesses - old.witnesses;
+        self.degraded = self.degraded + new.degraded - old.degraded;
+        self.single_copy_entries =
+            self.single_copy_entries + new.single_copy_entries - old.single_copy_entries;
         self.replaying = self.replaying + new.replaying - old.replaying;
     }
 }
@@ -155,6 +162,16 @@ impl Group {
         self.instance.soft_state().role == Role::Leader
     }
 
+    pub(super) fn is_witness(&self) -> bool {
+        self.instance.replica().is_witness()
+    }
+
+    /// Reports the exit of a member. This takes effect before the next poll, so that a pre-vote
+    /// in the same turn is not rejected.
+    pub(super) fn on_member_exited(&mut self, now: Timestamp, id: NodeId) {
+        self.instance.core_mut().step(now, Input::PeerExited { id });
+    }
+
     /// Whether the latest or the committed membership has a member on `host`.
     pub(super) fn has_member_on(&self, host: HostId) -> bool {
         let committed = self.committed.iter().map(|(_, membership)| membership);
@@ -172,15 +189,19 @@ impl Group {
     }
 
     pub(super) fn placement(&self) -> Placement {
-        let hosts = |is_learner: bool| {
-            let members = self.membership.members.iter();
-            let members =
-                members.filter(|it| matches!(it.role, MemberRole::Learner { .. }) == is_learner);
+        let is_learner = |member: &Member| matches!(member.role, MemberRole::Learner { .. });
+        let hosts = |is_selected: &dyn Fn(&Member) -> bool| {
+            let members = self.membership.members.iter().filter(|it| is_selected(it));
             let mut hosts: Vec<_> = members.filter_map(placement::host_of).collect();
             hosts.sort_unstable();
             hosts
         };
-        Placement { voters: hosts(false), learners: hosts(true), leader: self.leader_host() }
+        Placement {
+            voters: hosts(&|it| !it.is_witness() && !is_learner(it)),
+            learners: hosts(&|it| !it.is_witness() && is_learner(it)),
+            witnesses: hosts(&Member::is_witness),
+            leader: self.leader_host(),
+        }
     }
 
     /// Repeats the latest [`HostEvent::LeaderChanged`] if it named a leader.
@@ -351,7 +372,7 @@ impl Group {
         }
         if !outputs.hashes.is_empty() {
             let hashes = std::mem::take(&mut outputs.hashes);
-            for (to, host) in self.others() {
+            for (to, host) in self.others().filter(|(id, _)| !self.membership.is_witness(*id)) {
                 peers.send_control(host, self.route_to(to), GroupMessage::Hashes(hashes.clone()));
             }
         }
@@ -404,7 +425,17 @@ impl Group {
         context.memory.update(&mut self.memory, replica.memory_bytes(), Account::Shared);
         let (quiescent, leaders) = (replica.is_quiescent().into(), self.is_leader().into());
         let replaying = (self.instance.is_replaying() && self.reported_leader.is_some()).into();
-        context.totals.update(&mut self.usage, Usage { running: 1, quiescent, leaders, replaying });
+        let redundancy = replica.redundancy();
+        let usage = Usage {
+            running: 1,
+            quiescent,
+            leaders,
+            witnesses: replica.is_witness().into(),
+            degraded: redundancy.is_degraded.into(),
+            single_copy_entries: redundancy.single_copy_entries,
+            replaying,
+        };
+        context.totals.update(&mut self.usage, usage);
     }
 
     /// Releases the group's shared resources before it stops.

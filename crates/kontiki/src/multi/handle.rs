@@ -13,7 +13,7 @@ use std::{
 
 use kontiki_log::shared::{GroupId, HostId};
 use kontiki_raft::{
-    Bytes, Change, ChangeError, ChangeSet, MemberRole, Membership, Promotion, Rejection, Timestamp,
+    Change, ChangeError, ChangeSet, MemberRole, Membership, Promotion, Rejection, Timestamp,
 };
 use tokio::sync::{oneshot, watch};
 
@@ -21,10 +21,10 @@ use super::{
     GroupError,
     backup::AnyWriter,
     engine::{Command, Input, Kinds, Reply},
-    placement,
+    placement, replica_kind,
 };
 use crate::{
-    BoxFuture, Clock, Fault, ProposeError, Raft, ReadError, Retry, StateMachine, Status,
+    BoxFuture, Clock, Fault, ProposeError, Raft, ReadError, Retry, StateMachine, Status, Witness,
     api::handle::{ChangeResult, Phase},
     backup::{BackupError, BackupInfo},
     runtime::mailbox::Mailbox,
@@ -109,6 +109,13 @@ pub struct HostStatus {
     pub stopped_groups: usize,
     /// The number of replicas that lead their group.
     pub leaders: usize,
+    /// The number of running replicas that are witnesses.
+    pub witnesses: usize,
+    /// The number of groups that this host leads and that need their witness to commit. See
+    /// [`Redundancy::is_degraded`](crate::Redundancy::is_degraded).
+    pub degraded_groups: usize,
+    /// The number of committed entries with a single copy, in the groups that this host leads.
+    pub single_copy_entries: u64,
     /// The size of the commands and entries that count towards the memory budget.
     pub memory_bytes: usize,
     /// The size of the shared log's segments, without preallocated ones.
@@ -138,6 +145,12 @@ pub(super) trait AnyRaft: Any + Send + Sync {
     fn read_barrier(&self) -> BoxFuture<'_, Result<(), ReadError>>;
     fn change(&self, change: ChangeSet) -> BoxFuture<'_, ChangeResult>;
     fn backup(&self, to: Box<dyn AnyWriter>) -> BoxFuture<'_, BackupResult>;
+}
+
+impl dyn AnyRaft {
+    fn is_witness(&self) -> bool {
+        (self as &dyn Any).is::<Raft<Witness>>()
+    }
 }
 
 type BackupResult = Result<(Box<dyn AnyWriter>, BackupInfo), BackupError>;
@@ -213,8 +226,20 @@ impl Host {
         hosts: impl IntoIterator<Item = impl Into<HostId>>,
     ) -> Result<Raft<S>, GroupError> {
         let (group, hosts) = (group.into(), self.check_hosts(hosts.into_iter().map(Into::into))?);
+        self.create_on(group, kind, hosts, None).await
+    }
+
+    /// `hosts` has been checked, and includes `witness`.
+    pub(super) async fn create_on<S: StateMachine>(
+        &self,
+        group: GroupId,
+        kind: &str,
+        hosts: Vec<HostId>,
+        witness: Option<HostId>,
+    ) -> Result<Raft<S>, GroupError> {
         let kind = self.check_kind::<S>(group, kind)?;
-        let created = self.request(|reply| Command::Create { group, kind, hosts, reply }).await;
+        let created =
+            self.request(|reply| Command::Create { group, kind, hosts, witness, reply }).await;
         if matches!(created, Err(GroupError::AlreadyExists(_))) {
             // Let the caller get the handle of a replica that another founder has just created.
             drop(self.wait_until_open(group).await);
@@ -227,7 +252,7 @@ impl Host {
         group: GroupId,
         kind: &str,
     ) -> Result<Arc<str>, GroupError> {
-        match self.0.kinds.get_key_value(kind) {
+        match self.0.kinds.get_key_value(kind).filter(|_| !replica_kind::is_witness(kind)) {
             Some((name, kind)) if kind.machine_type() == TypeId::of::<S>() => Ok(Arc::clone(name)),
             Some(_) => Err(GroupError::WrongType(group)),
             None => Err(GroupError::UnknownKind { host: self.id(), kind: kind.into() }),
@@ -257,10 +282,18 @@ impl Host {
     /// # Errors
     ///
     /// Fails if this host has no running replica of the group, or if `S` is not its type.
+    /// The type of a witness is [`Witness`].
     pub fn group<S: StateMachine>(&self, group: impl Into<GroupId>) -> Result<Raft<S>, GroupError> {
         let group = group.into();
         let raft = self.any(group)?;
-        (&*raft as &dyn Any).downcast_ref().cloned().ok_or(GroupError::WrongType(group))
+        (&*raft as &dyn Any).downcast_ref().cloned().ok_or_else(|| match raft.is_witness() {
+            true => GroupError::Witness(group),
+            false => GroupError::WrongType(group),
+        })
+    }
+
+    pub(super) fn data_replica(&self, group: GroupId) -> Listing {
+        Some(self.any(group)?).filter(|raft| !raft.is_witness()).ok_or(GroupError::Witness(group))
     }
 
     pub(super) fn any(&self, group: GroupId) -> Listing {
@@ -297,8 +330,8 @@ impl Host {
     }
 
     /// Replaces the group's voter on host `from` with a new one on host `to`. Call this on any host
-    /// that has a running replica of the group. `from` may be down. If `to` is already a voter and
-    /// `from` is not a member, this returns `Ok` without a change.
+    /// with a running data replica of the group. `from` may be down. If `to` is already a voter and
+    /// `from` is not a member, this returns `Ok` without a change. A witness stays a witness.
     ///
     /// The new replica catches up as a learner before it takes over the vote. The old one is then
     /// discarded by its host. This waits without a timeout, because the copy can take long.
@@ -325,8 +358,9 @@ impl Host {
         }
         let has_started = AtomicBool::new(false);
         let run = async {
-            let raft = self.any(group)?;
-            self.retrying(|| self.run_move(&*raft, group, (from, to), &has_started)).await
+            let raft = self.data_replica(group)?;
+            let plan = |membership: &Membership| plan_move(membership, group, from, to);
+            self.retrying(|| self.run_move(&*raft, (group, to), plan, &has_started)).await
         };
         match run.await {
             Err(GroupError::Moved(_)) if from == self.id() => {
@@ -340,11 +374,12 @@ impl Host {
         }
     }
 
-    async fn run_move(
+    /// Follows `plan` until the group has a new voter on `host`.
+    pub(super) async fn run_move(
         &self,
         raft: &dyn AnyRaft,
-        group: GroupId,
-        (from, to): (HostId, HostId),
+        (group, host): (GroupId, HostId),
+        plan: impl Fn(&Membership) -> Result<MoveStep, GroupError>,
         has_started: &AtomicBool,
     ) -> Result<(), GroupError> {
         let of_read = |error| GroupError::of_read(group, error);
@@ -353,13 +388,14 @@ impl Host {
             let status = raft.status().await.map_err(of_read)?;
             let is_settled =
                 status.membership_at.index <= status.commit_index && !status.membership.is_joint();
-            match is_settled.then(|| plan_move(&status.membership, group, from, to)).transpose()? {
+            match is_settled.then(|| plan(&status.membership)).transpose()? {
                 Some(MoveStep::Done) => return Ok(()),
-                Some(MoveStep::Start(_)) if has_started.load(Ordering::Relaxed) => {
+                Some(MoveStep::Start { .. }) if has_started.load(Ordering::Relaxed) => {
                     return Err(GroupError::MoveAborted(group));
                 }
-                Some(MoveStep::Start(change)) => {
-                    self.request(|reply| Command::CheckTarget { group, host: to, reply }).await?;
+                Some(MoveStep::Start { change, is_witness }) => {
+                    self.request(|reply| Command::CheckTarget { group, host, is_witness, reply })
+                        .await?;
                     // A leader that was restored from a snapshot may not know older entries.
                     let expect = Some(status.last);
                     match raft.change(ChangeSet { changes: vec![change], expect }).await {
@@ -378,7 +414,7 @@ impl Host {
         }
     }
 
-    /// Deletes a group on all hosts, permanently. Call this on any host with a running replica.
+    /// Deletes a group on all hosts, permanently. Call this on any host with a running data replica.
     ///
     /// Returns once the group has committed its deletion and this host has removed its data. Hosts
     /// that are down remove theirs when they return.
@@ -390,7 +426,7 @@ impl Host {
     /// an earlier attempt succeeded.
     pub async fn delete(&self, group: impl Into<GroupId>) -> Result<(), GroupError> {
         let group = group.into();
-        let raft = self.any(group)?;
+        let raft = self.data_replica(group)?;
         match self.retrying(|| self.commit_deletion(&*raft, group)).await {
             Ok(()) | Err(GroupError::Deleted(_)) => {}
             Err(error) => return Err(error),
@@ -474,7 +510,7 @@ impl Host {
     }
 
     /// Repeats an idempotent operation that fails during an election, until the request timeout.
-    async fn retrying<F: Future<Output = Result<(), GroupError>>>(
+    pub(super) async fn retrying<F: Future<Output = Result<(), GroupError>>>(
         &self,
         operation: impl Fn() -> F,
     ) -> Result<(), GroupError> {
@@ -521,7 +557,7 @@ impl fmt::Debug for Host {
 }
 
 pub(super) enum MoveStep {
-    Start(Change),
+    Start { change: Change, is_witness: bool },
     Wait,
     Done,
 }
@@ -548,8 +584,10 @@ pub(super) fn plan_move(
         (Some(host), _) => Err(GroupError::AlreadyPlaced { group, host }),
         (None, Some(_)) => Err(GroupError::AlreadyPlaced { group, host: to }),
         (None, None) => {
-            let (address, context) = (placement::address_of(to), Bytes::new());
-            Ok(MoveStep::Start(Change::Replace { old: old.id, address, context }))
+            let is_witness = old.is_witness();
+            let (address, context) = (placement::address_of(to), placement::context(is_witness));
+            let change = Change::Replace { old: old.id, address, context };
+            Ok(MoveStep::Start { change, is_witness })
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     api::handle::{HandleParts, QueueBudget},
     backup::{BackupError, BackupInfo, StateKind},
     metrics::NodeMetrics,
-    node_logic::{Applier, ApplierParts, Node, NodeSettings, Observer, recover},
+    node_logic::{Applier, ApplierParts, Node, NodeSettings, Observer, Start, recover},
     runtime::{
         driver::{Driver, DriverParts},
         start::{log_corruption, log_needs_snapshot},
@@ -106,6 +106,7 @@ pub(super) struct OpenParts {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) queue_budget: Arc<QueueBudget>,
     pub(super) has_metrics: bool,
+    pub(super) requires_two_copies: bool,
     pub(super) occupancy: Occupancy,
 }
 
@@ -158,15 +159,27 @@ impl<S: StateMachine> Kind for Machines<S> {
 
         let snapshots = parts.files.open(&spec).map_err(|error| StartError::Log(error.into()))?;
         let (id, machine) = (spec.node, &mut builder.machine);
-        let start = recover(id, &mut recovered, machine, sessions.as_mut(), Some(&snapshots))?;
+        let start = if builder.is_witness {
+            recovered.applied = recovered.log_start.index;
+            Start::of_witness()
+        } else {
+            recover(id, &mut recovered, machine, sessions.as_mut(), Some(&snapshots))?
+        };
         let observer = self.observe.as_ref().map(|observe| observe(&spec, &recovered));
         log_corruption(id, &recovered);
         log_needs_snapshot(id, &recovered);
         let label = parts.has_metrics.then(|| spec.group.0.to_string());
         let meters = label.map(|it| NodeMetrics::new(id, Some(&it), config.heartbeat_interval));
-        // The lost entries of a lone founder may have added other members, which then repair it.
-        let replica =
-            Replica::restore(config, recovered, true, clock.now()).map_err(StartError::Restore)?;
+        let replica = if builder.is_witness {
+            Replica::restore_witness(config, recovered, clock.now())
+        } else {
+            // The lost entries of a lone founder may have added other members, which then repair it.
+            Replica::restore(config, recovered, true, clock.now())
+        };
+        let mut replica = replica.map_err(StartError::Restore)?;
+        if parts.requires_two_copies {
+            replica.require_two_copies(S::allows_single_copy);
+        }
 
         let log = Arc::new(parts.reader);
         let applier = Applier::new(ApplierParts {

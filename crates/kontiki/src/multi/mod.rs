@@ -29,6 +29,7 @@ mod peers;
 mod placement;
 mod quiescence;
 mod recovery;
+mod replica_kind;
 mod snapshot_slots;
 mod start;
 mod survey;
@@ -36,6 +37,7 @@ mod threads;
 mod topology;
 mod transfers;
 mod wire;
+mod witnesses;
 
 pub use builder::{Assembled, HostBuilder};
 pub use engine::FrameSink;

@@ -1,7 +1,7 @@
 //! The other hosts: their addresses and health, and the frames that are being filled for them.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
@@ -32,6 +32,9 @@ const OVERHEAD_BYTES: usize = 64;
 /// The maximum number of wake notices that accompany one heartbeat.
 const WAKES_MAX: usize = 512;
 
+/// The number of a peer's incarnations that are remembered, to recognize their delayed frames.
+const INCARNATIONS_MAX: usize = 8;
+
 /// The address in the record of a forgotten host. The record keeps its data directory.
 const FORGOTTEN: &str = "forgotten";
 
@@ -43,6 +46,8 @@ pub(super) struct Peers {
     next_wake: u64,
     /// Health changes that the groups have not been told about.
     changes: Vec<(HostId, bool)>,
+    /// Exits that the groups have not been told about.
+    exits: Vec<HostId>,
     /// The data directories that any membership on this host has named since it started.
     member_stores: BTreeSet<(HostId, StoreId)>,
 }
@@ -58,6 +63,9 @@ struct Peer {
     /// The data directory that it has presented instead of the recorded one.
     presented_store: Option<StoreId>,
     incarnation: Option<u64>,
+    recent_incarnations: VecDeque<u64>,
+    /// The incarnation that has apparently exited, and the first epoch after it.
+    exit: Option<(u64, u64)>,
     /// The highest sequence number received from this incarnation.
     received: u64,
     heard_at: Timestamp,
@@ -91,9 +99,9 @@ pub(super) enum Admission {
 
 impl Peers {
     pub(super) fn new(network: Box<dyn Network>, store: StoreId, incarnation: u64) -> Self {
-        let (peers, changes) = (BTreeMap::new(), Vec::new());
+        let (peers, changes, exits) = (BTreeMap::new(), Vec::new(), Vec::new());
         let member_stores = BTreeSet::new();
-        Self { network, store, incarnation, peers, next_wake: 0, changes, member_stores }
+        Self { network, store, incarnation, peers, next_wake: 0, changes, exits, member_stores }
     }
 
     pub(super) fn configure(&mut self, host: HostId, address: &str) {
@@ -161,7 +169,12 @@ impl Peers {
     }
 
     pub(super) fn is_outdated(&self, host: HostId) -> bool {
-        self.peers.get(&host).is_some_and(|peer| peer.is_healthy && peer.is_outdated)
+        self.is_healthy(host) && self.was_outdated(host)
+    }
+
+    /// Whether the peer's last heartbeat came from an earlier version.
+    pub(super) fn was_outdated(&self, host: HostId) -> bool {
+        self.peers.get(&host).is_some_and(|peer| peer.is_outdated)
     }
 
     pub(super) fn presented_store(&self, host: HostId) -> Option<StoreId> {
@@ -230,6 +243,22 @@ impl Peers {
         std::mem::take(&mut self.changes)
     }
 
+    pub(super) fn take_exits(&mut self) -> Vec<HostId> {
+        std::mem::take(&mut self.exits)
+    }
+
+    /// Handles the network's evidence that a peer's process has exited.
+    pub(super) fn on_exited(&mut self, host: HostId) {
+        if self.peers.get_mut(&host).is_some_and(|peer| peer.mark_exited(host, &mut self.changes)) {
+            self.exits.push(host);
+        }
+    }
+
+    /// Whether the process that was healthy in `epoch` has apparently exited.
+    pub(super) fn has_exited_since(&self, host: HostId, epoch: u64) -> bool {
+        self.peers.get(&host).and_then(|peer| peer.exit).is_some_and(|(_, next)| epoch < next)
+    }
+
     /// Checks a frame's sender, and records it as evidence that the peer is alive.
     pub(super) fn admit(&mut self, now: Timestamp, host: HostId, header: Header) -> Admission {
         let peer = self.peers.entry(host).or_default();
@@ -244,6 +273,10 @@ impl Peers {
             }
             return Admission::WrongStore;
         }
+        if peer.remember(header.incarnation) && peer.mark_exited(host, &mut self.changes) {
+            self.exits.push(host);
+        }
+        peer.exit.take_if(|(exited, _)| *exited == header.incarnation);
         if peer.incarnation.replace(header.incarnation) != Some(header.incarnation) {
             peer.set_health(host, false, &mut self.changes);
             (peer.received, peer.is_stalled, peer.presented_store) = (0, false, None);
@@ -459,6 +492,24 @@ impl Peer {
         let unsent = self.frames[HostLane::Append as usize].len();
         unsent < free_bytes
             && self.append_capacity.saturating_sub(free_bytes) + unsent < APPEND_QUEUE_BYTES
+    }
+
+    /// Returns whether this is the first frame from `incarnation`.
+    fn remember(&mut self, incarnation: u64) -> bool {
+        let is_new = !self.recent_incarnations.contains(&incarnation);
+        if is_new {
+            self.recent_incarnations.truncate(INCARNATIONS_MAX - 1);
+            self.recent_incarnations.push_front(incarnation);
+        }
+        is_new
+    }
+
+    /// Records the exit of the current incarnation. Returns `false` if there is none, or if its
+    /// exit is already known.
+    fn mark_exited(&mut self, host: HostId, changes: &mut Vec<(HostId, bool)>) -> bool {
+        let Some(incarnation) = self.incarnation else { return false };
+        self.set_health(host, false, changes);
+        self.exit.replace((incarnation, self.epoch)).is_none_or(|(known, _)| known != incarnation)
     }
 
     fn set_health(&mut self, host: HostId, is_healthy: bool, changes: &mut Vec<(HostId, bool)>) {

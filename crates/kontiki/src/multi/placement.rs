@@ -1,13 +1,14 @@
 //! How hosts and deletion are recorded in a group's membership.
 //!
 //! A member's address is the decimal ID of its host. A group is deleted once a membership is
-//! committed in which a member has the deletion marker as its context.
+//! committed in which a member has the deletion marker as its metadata.
 
 use std::{fmt::Write, sync::Arc};
 
 use kontiki_log::shared::{GroupId, HostId};
 use kontiki_raft::{Bytes, Change, ChangeSet, Member, MemberRole, Membership, NodeId, StoreId};
 
+use super::replica_kind;
 use crate::runtime::start::cluster_hash;
 
 const DELETED: &[u8] = b"\0kontiki: group deleted\0";
@@ -32,20 +33,26 @@ pub(super) fn sole_member_on(membership: &Membership, host: HostId) -> Option<&M
     members.next().filter(|_| members.next().is_none())
 }
 
+/// The context of a new member.
+pub(super) fn context(is_witness: bool) -> Bytes {
+    if is_witness { Member::witness_context(&[]) } else { Bytes::new() }
+}
+
 /// The founding membership. It names each host's data directory, so that a wiped host cannot found
 /// the group again. `founders` must be sorted.
-pub(super) fn genesis(founders: &[(HostId, StoreId)]) -> Membership {
+pub(super) fn genesis(founders: &[(HostId, StoreId)], witness: Option<HostId>) -> Membership {
     let voters = (1..).zip(founders).map(|(id, (host, _))| (NodeId(id), address_of(*host)));
     let mut genesis = Membership::of_voters(voters);
-    for (member, (_, store)) in genesis.members.iter_mut().zip(founders) {
+    for (member, (host, store)) in genesis.members.iter_mut().zip(founders) {
         member.store = Some(*store);
+        member.context = context(witness == Some(*host));
     }
     genesis
 }
 
 /// Derives the cluster ID of a group from everything that defines its creation.
 pub(super) fn cluster_id(group: GroupId, kind: &str, genesis: &Membership) -> u64 {
-    let mut token = format!("{}\0{kind}", group.0);
+    let mut token = format!("{}\0{}", group.0, replica_kind::of_group(kind));
     for member in &genesis.members {
         write!(token, "\0{}", member.store.unwrap_or_default().get()).unwrap_or_default();
     }
@@ -64,5 +71,5 @@ pub(super) fn deletion(membership: &Membership) -> ChangeSet {
 }
 
 pub(super) fn is_deleted(membership: &Membership) -> bool {
-    membership.members.iter().any(|member| member.context == DELETED)
+    membership.members.iter().any(|member| member.metadata() == DELETED)
 }

@@ -44,6 +44,8 @@ pub(super) struct Quiescence {
     contact_at: Timestamp,
     has_probed: bool,
     was_quiescent: bool,
+    /// Set when a witness loses its leader. It sends no pre-vote that would wake a live one.
+    must_wake_leader: bool,
     /// Whether the replica's entry in the [`WakeQueue`] is still needed.
     needs_wake: bool,
 }
@@ -109,7 +111,13 @@ impl Group {
         match peers.seen_in(host, epoch) {
             _ if !self.is_quiescent() => self.quiescence.leader = None,
             Some(seen) => self.instance.core_mut().quiesce(seen),
-            None => self.on_leader_gone(now, leader),
+            None => {
+                self.on_leader_gone(now, leader);
+                self.quiescence.must_wake_leader = self.is_witness();
+                if peers.has_exited_since(host, epoch) {
+                    self.on_member_exited(now, leader);
+                }
+            }
         }
     }
 
@@ -190,7 +198,9 @@ impl Group {
             (state.has_probed, state.needs_wake) = (false, false);
         }
         let term = self.instance.soft_state().term;
-        if self.quiescence.acknowledged.is_some_and(|(_, acknowledged)| acknowledged < term) {
+        if std::mem::take(&mut self.quiescence.must_wake_leader)
+            || self.quiescence.acknowledged.is_some_and(|(_, acknowledged)| acknowledged < term)
+        {
             self.wake_leader(&mut context.peers);
         }
         if self.is_leader() {

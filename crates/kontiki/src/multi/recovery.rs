@@ -53,6 +53,9 @@ impl Host {
     /// earlier handles stop. The other `hosts` get new replicas, which become voters once they have
     /// caught up. `hosts` must include this host.
     ///
+    /// A witness cannot be the survivor, and the recovered group has none. The writes that a lost
+    /// replica had committed with only the witness are discarded.
+    ///
     /// Former replicas cannot rejoin. Each stops with [`GroupError::Superseded`] once it reaches a
     /// host of the recovered group. It keeps its data, unless its host gets a new replica.
     ///
@@ -76,10 +79,11 @@ impl Host {
     ) -> Result<RecoveryReport, GroupError> {
         let (group, hosts) = (group.into(), self.check_hosts(hosts.into_iter().map(Into::into))?);
         self.request(|reply| Command::Open { group, restarts: true, reply }).await?;
-        let raft = self.any(group)?;
+        let raft = self.data_replica(group)?;
         let status = raft.status().await.map_err(|error| GroupError::of_read(group, error))?;
         for &host in hosts.iter().filter(|&&host| host != self.id()) {
-            self.request(|reply| Command::CheckTarget { group, host, reply }).await?;
+            self.request(|reply| Command::CheckTarget { group, host, is_witness: false, reply })
+                .await?;
         }
         // Only a peer could repair a corrupt log.
         if status.damaged.is_none() || !self.status().await?.peers.is_empty() {

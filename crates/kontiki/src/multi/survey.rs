@@ -93,9 +93,11 @@ impl Answer {
         match &self.finding {
             Finding::Nothing => put(buf, 0),
             Finding::InProgress => put(buf, 1),
-            Finding::Placed(Placement { voters, learners, leader }) => {
+            Finding::Placed(Placement { voters, learners, leader, witnesses }) => {
                 put(buf, 2);
-                [voters, learners, leader.as_slice()].iter().for_each(|it| put_hosts(buf, it));
+                [voters, learners, leader.as_slice(), witnesses]
+                    .iter()
+                    .for_each(|it| put_hosts(buf, it));
             }
             Finding::Deleted => put(buf, 3),
             Finding::NoQuorum(group) => put_all(buf, [4, group.0]),
@@ -120,6 +122,7 @@ impl Answer {
                 voters: list(reader, host)?,
                 learners: list(reader, host)?,
                 leader: list(reader, host)?.pop(),
+                witnesses: list(reader, host)?,
             }),
             3 => Finding::Deleted,
             4 => Finding::NoQuorum(GroupId(reader.number()?)),

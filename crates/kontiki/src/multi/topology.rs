@@ -13,10 +13,12 @@ use super::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Placement {
-    /// The hosts with a voting replica, in ascending order.
+    /// The hosts with a voting data replica, in ascending order.
     pub voters: Vec<HostId>,
-    /// The hosts with a learner, such as the target of a move, in ascending order.
+    /// The hosts with a data learner, such as the target of a move, in ascending order.
     pub learners: Vec<HostId>,
+    /// The hosts with a witness, which serves no requests. There are two while it is being moved.
+    pub witnesses: Vec<HostId>,
     /// The leader's host, if the replica knows a leader.
     pub leader: Option<HostId>,
 }

@@ -451,8 +451,12 @@ mod tests {
             Heartbeat { is_stalled: true, accepts_quiescence: false, address, load: None };
         let load = Some(Load { leaders: 300, healthy_peers: 2, accepts_leaders: true });
         let (group, host) = (GroupId(2), HostId(3));
-        let placement =
-            Placement { voters: vec![host, HostId(4)], learners: vec![], leader: Some(host) };
+        let placement = Placement {
+            voters: vec![host, HostId(4)],
+            learners: vec![],
+            witnesses: vec![HostId(5)],
+            leader: Some(host),
+        };
         let mut items = vec![
             Item::Heartbeat(Heartbeat { load, ..heartbeat.clone() }),
             Item::Question(1, Question::Locate(group)),

@@ -1,5 +1,6 @@
 //! Hosts with many groups, on real threads, disks and loopback sockets.
 
+mod failover;
 mod isolation;
 mod recovery;
 
@@ -11,7 +12,8 @@ use std::{
 
 use kontiki::{
     Application, Command, Compaction, Context, EntryId, Fault, GroupError, GroupId, Host,
-    HostBuilder, Machines, ProposeError, Raft, StartError, StateMachine, Typed, with_causes,
+    HostBuilder, Machines, ProposeError, Raft, StartError, StateMachine, Typed, Witness,
+    with_causes,
 };
 use tempfile::TempDir;
 use tokio::{io::AsyncWriteExt, net::TcpStream};
@@ -238,6 +240,8 @@ async fn invalid_settings_and_foreign_directories_are_rejected() {
         (cluster.builder(2).advertise("0.0.0.0:7001"), "use HOST:PORT"),
         (cluster.builder(2).peers([(1, "a:1")]), "contains host 1 twice"),
         (cluster.builder(2).machines("list", |_| Ok(List::default())), "registered twice"),
+        (cluster.builder(2).machines("\0witness:a", |_| Ok(List::default())), "is reserved"),
+        (cluster.builder(2).machines("a", |_| Ok(Witness::default())), "needs no machines"),
         (cluster.builder(2).apply_threads(1), "at least 2"),
         (cluster.builder(2).listen(&cluster.addresses[0]), "cannot listen on"),
         (cluster.builder(2).data_dir(dir.join("1")), "another process is using"),

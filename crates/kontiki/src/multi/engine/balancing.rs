@@ -7,12 +7,15 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use kontiki_log::shared::{GroupId, HostId};
-use kontiki_raft::{MemberRole, NodeId, ProgressState, Timestamp};
+use kontiki_raft::{NodeId, ProgressState, Timestamp};
 
 use super::Engine;
 use crate::{
     Event,
-    multi::{group::Group, wire::Load},
+    multi::{
+        group::{Group, Usage},
+        wire::Load,
+    },
 };
 
 /// The maximum number of transfers to one peer in one round.
@@ -51,7 +54,9 @@ impl Engine {
     /// Returns the load that this host's heartbeats report.
     pub(super) fn load_report(&self) -> Load {
         let is_caught_up = self.unloaded == 0 && self.context.totals.replaying == 0;
-        let is_ready = is_caught_up && !self.is_draining && !self.context.is_full;
+        let Usage { running, witnesses, .. } = self.context.totals;
+        let can_lead = witnesses == 0 || witnesses < running;
+        let is_ready = can_lead && is_caught_up && !self.is_draining && !self.context.is_full;
         Load {
             leaders: self.context.totals.leaders as u64,
             healthy_peers: self.context.peers.healthy().len() as u64,
@@ -129,7 +134,7 @@ impl Engine {
         transfers
     }
 
-    /// Returns the group's voter on `host` if it can take over without delay.
+    /// Returns the group's data voter on `host` if it can take over without delay.
     fn successor_on(&self, now: Timestamp, group: &Group, host: HostId) -> Option<NodeId> {
         let (id, _) = group.others().find(|(_, it)| *it == host)?;
         let status = group.instance.replica().status();
@@ -144,7 +149,7 @@ impl Engine {
                     && now < progress.acked_at + self.context.election_timeout / 2
             }
         };
-        let is_voter = status.membership.member(id)?.role == MemberRole::Voter;
+        let is_voter = status.membership.data_voters().any(|voter| voter == id);
         (is_settled && is_current && is_voter).then_some(id)
     }
 }

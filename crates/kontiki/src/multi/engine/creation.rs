@@ -9,7 +9,9 @@ use super::{Engine, Reply};
 use crate::{
     GroupError,
     multi::{
-        HostLane, placement,
+        HostLane,
+        group::Group,
+        placement, replica_kind,
         wire::{GroupMessage, Invitation, Item, Presence, Route},
     },
 };
@@ -20,11 +22,16 @@ pub(super) struct Queries {
     open: BTreeMap<u64, Query>,
 }
 
+/// The hosts of new replicas, and the one among them that is to have a witness.
+type Targets<'a> = (&'a [HostId], Option<HostId>);
+
 struct Query {
     group: GroupId,
     kind: Arc<str>,
     /// The hosts in ascending order, with their responses.
     hosts: Vec<(HostId, Option<Presence>)>,
+    /// The host that is to have a witness.
+    witness: Option<HostId>,
     /// The cluster ID of the existing group, or `None` for a creation.
     existing: Option<u64>,
     deadline: Timestamp,
@@ -44,7 +51,7 @@ impl Engine {
         &mut self,
         now: Timestamp,
         (group, kind): (GroupId, Arc<str>),
-        hosts: &[HostId],
+        hosts: Targets<'_>,
         reply: Reply,
     ) {
         let error = match self.entries.get(&group).map(|entry| entry.state) {
@@ -60,12 +67,13 @@ impl Engine {
         &mut self,
         now: Timestamp,
         group: GroupId,
-        host: HostId,
+        (host, is_witness): (HostId, bool),
         reply: Reply,
     ) {
         let entry = &self.entries[&group];
-        let (kind, existing) = (Arc::clone(&entry.spec.kind), Some(entry.cluster));
-        self.ask(now, (group, kind), &[host], existing, reply);
+        let (kind, existing) =
+            (replica_kind::of_group(&entry.spec.kind).into(), Some(entry.cluster));
+        self.ask(now, (group, kind), (&[host], is_witness.then_some(host)), existing, reply);
     }
 
     pub(super) fn check_vacancy(
@@ -77,14 +85,14 @@ impl Engine {
     ) {
         // The restored group will have a cluster ID that no host knows.
         let unknown = Some(self.setup.random());
-        self.ask(now, group, &[host], unknown, reply);
+        self.ask(now, group, (&[host], None), unknown, reply);
     }
 
     fn ask(
         &mut self,
         now: Timestamp,
         (group, kind): (GroupId, Arc<str>),
-        hosts: &[HostId],
+        (hosts, witness): Targets<'_>,
         existing: Option<u64>,
         reply: Reply,
     ) {
@@ -93,15 +101,18 @@ impl Engine {
         let deadline = now + self.setup.settings.request_timeout;
         let id = self.queries.next_id;
         self.queries.next_id = id.wrapping_add(1);
-        self.queries.open.insert(id, Query { group, kind, hosts, existing, deadline, reply });
+        self.queries
+            .open
+            .insert(id, Query { group, kind, hosts, witness, existing, deadline, reply });
         self.send_query(id);
         self.evaluate(now, id);
     }
 
     fn send_query(&mut self, id: u64) {
-        let Query { group, kind, hosts, .. } = &self.queries.open[&id];
-        let item = Item::Query { id, group: *group, kind: Arc::clone(kind) };
+        let Query { group, kind, hosts, witness, .. } = &self.queries.open[&id];
         for (host, _) in hosts.iter().filter(|(_, presence)| presence.is_none()) {
+            let kind = replica_kind::of_member(kind, *witness == Some(*host));
+            let item = Item::Query { id, group: *group, kind };
             self.context.peers.send(*host, HostLane::Control, &item);
         }
     }
@@ -116,7 +127,7 @@ impl Engine {
     pub(super) fn presence(&self, group: GroupId, kind: &str) -> Presence {
         match self.entries.get(&group).map(|entry| (entry.state, entry.cluster)) {
             Some((ReplicaState::Deleted, _)) => Presence::Deleted,
-            _ if !self.setup.kinds.contains_key(kind) => Presence::UnknownKind,
+            _ if self.setup.machines(kind).is_none() => Presence::UnknownKind,
             // The restored group will have a cluster ID that no host knows.
             _ if self.restoring.contains(&group) => Presence::Present(0),
             Some((ReplicaState::Live, cluster)) => Presence::Present(cluster),
@@ -159,9 +170,11 @@ impl Engine {
         let own = |host: HostId| (host == self.identity.host).then_some(self.identity.store);
         let store_of = |host: HostId| own(host).or_else(|| peers.store_of(host));
         let founders = hosts.iter().map(|&(host, _)| Some((host, store_of(host)?)));
-        let genesis = founders.collect::<Option<Vec<_>>>().map(|it| placement::genesis(&it));
+        let genesis =
+            founders.collect::<Option<Vec<_>>>().map(|it| placement::genesis(&it, query.witness));
         let cluster =
             existing.or(genesis.as_ref().map(|it| placement::cluster_id(*group, kind, it)));
+        self.check_witness_support(query)?;
         for &(host, presence) in hosts {
             match presence {
                 Some(Presence::Deleted) => return Err(GroupError::Deleted(*group)),
@@ -190,6 +203,18 @@ impl Engine {
             Some(host) if query.deadline <= now => Err(GroupError::Unreachable(host)),
             _ => Ok(None),
         }
+    }
+
+    /// An earlier version would treat a witness as a data replica.
+    fn check_witness_support(&self, query: &Query) -> Result<(), GroupError> {
+        let Some(witness) = query.witness else { return Ok(()) };
+        if query.hosts.contains(&(witness, Some(Presence::UnknownKind))) {
+            return Err(GroupError::Outdated(witness));
+        }
+        let members = self.groups.get(query.group).into_iter().flat_map(Group::others);
+        let mut hosts = members.map(|it| it.1).chain(query.hosts.iter().map(|it| it.0));
+        let outdated = hosts.find(|host| self.context.peers.was_outdated(*host));
+        outdated.map_or(Ok(()), |host| Err(GroupError::Outdated(host)))
     }
 
     /// Whether another host's replica or tombstone gives way to a successor on this host.
@@ -222,8 +247,8 @@ impl Engine {
             let Some((host, store)) = placement::host_of(member).zip(member.store) else {
                 continue;
             };
-            let invitation =
-                Invitation { kind: Arc::clone(&kind), genesis: Arc::clone(&genesis), store };
+            let kind = replica_kind::of_member(&kind, member.is_witness());
+            let invitation = Invitation { kind, genesis: Arc::clone(&genesis), store };
             let route = Route { group, cluster, from: node, to: member.id };
             self.context.peers.send_control(host, route, GroupMessage::Create(invitation));
         }

@@ -295,7 +295,7 @@ impl Engine {
         let is_pristine = matches!(entry.stage, Stage::Loading { is_new: true });
         (entry.stage, entry.is_occupied) = (Stage::Opening, true);
         self.occupied += 1;
-        let (id, kind) = (entry.spec.node, setup.kinds.get(&entry.spec.kind).cloned());
+        let (id, kind) = (entry.spec.node, setup.machines(&entry.spec.kind));
         let (inbox, span) = (setup.inbox.clone(), group_span(&group.0.to_string()));
         let parts = OpenParts {
             spec: entry.spec.clone(),
@@ -308,6 +308,7 @@ impl Engine {
             clock: Arc::clone(&setup.clock),
             queue_budget: Arc::new(self.queue_budget.share()),
             has_metrics: setup.has_group_metrics,
+            requires_two_copies: setup.requires_two_copies,
             occupancy: Occupancy { group, inbox: inbox.clone(), span: span.clone() },
         };
         if let Some(kind) = kind.clone().filter(|_| entry.recovery.is_some()) {
@@ -432,7 +433,7 @@ impl Engine {
     pub(super) fn clean(&mut self, group: GroupId) {
         self.set_stage(group, Stage::Cleaning);
         let spec = self.entries[&group].spec.clone();
-        let Some(kind) = self.setup.kinds.get(&spec.kind).cloned() else {
+        let Some(kind) = self.setup.machines(&spec.kind) else {
             let (group, kind) = (group.0, &*spec.kind);
             return tracing::warn!(
                 group,

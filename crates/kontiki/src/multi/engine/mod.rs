@@ -7,6 +7,7 @@ mod balancing;
 mod creation;
 mod departures;
 mod fencing;
+mod health;
 mod lifecycle;
 mod maintenance;
 mod receive;
@@ -40,7 +41,7 @@ use self::{
     recovery::Recovery, restore::Restored, surveys::Survey,
 };
 use super::{
-    Executor, GroupError, HostEvent, HostStatus, Network, RecoveryReport,
+    Executor, GroupError, HostStatus, Network, RecoveryReport,
     events::{Subscribers, Subscription},
     group::{Context, Group, Usage},
     handle::Directory,
@@ -50,13 +51,14 @@ use super::{
     memory::MemoryBudget,
     peers::Peers,
     quiescence::{WakeQueue, mix},
+    replica_kind,
     snapshot_slots::SnapshotSlots,
     survey::{Findings, Question},
     transfers::{TransferEvent, Transfers},
     wire::Heartbeat,
 };
 use crate::{
-    Clock, Event, Fault, StartError,
+    Clock, Fault, StartError,
     api::handle::{Phase, QueueBudget},
     metrics::host::HostMetrics,
     node_logic::NodeSettings,
@@ -81,6 +83,7 @@ pub(super) type Kinds = BTreeMap<Arc<str>, Arc<dyn Kind>>;
 pub(super) enum Input {
     /// The permit holds the frame's share of its connection's capacity.
     Frame(HostId, Bytes, Option<OwnedSemaphorePermit>),
+    PeerExited(HostId),
     Command(Command),
     Log(Vec<LogReport>),
     Opened(GroupId, Result<Opened, StartError>),
@@ -102,12 +105,14 @@ pub(super) enum Command {
         group: GroupId,
         kind: Arc<str>,
         hosts: Vec<HostId>,
+        witness: Option<HostId>,
         reply: Reply,
     },
     /// Checks that `host` can take a replica of the group.
     CheckTarget {
         group: GroupId,
         host: HostId,
+        is_witness: bool,
         reply: Reply,
     },
     /// Checks that this host's discarded replica was moved to `host`.
@@ -171,6 +176,12 @@ impl FrameSink {
     pub fn deliver(&self, from: HostId, frame: Bytes, permit: Option<OwnedSemaphorePermit>) {
         self.0.push(Input::Frame(from, frame, permit));
     }
+
+    /// Reports evidence that a host's process has exited. Deliver its remaining frames first. See
+    /// [`Inbox::peer_exited`](crate::transport::Inbox::peer_exited).
+    pub fn peer_exited(&self, host: HostId) {
+        self.0.push(Input::PeerExited(host));
+    }
 }
 
 impl fmt::Debug for FrameSink {
@@ -191,6 +202,7 @@ pub(super) struct Setup {
     pub(super) is_quiescence_enabled: bool,
     pub(super) balances_leaders: bool,
     pub(super) has_group_metrics: bool,
+    pub(super) requires_two_copies: bool,
     pub(super) kinds: Arc<Kinds>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) seed: u64,
@@ -308,8 +320,13 @@ impl Engine {
 
     fn on_input(&mut self, now: Timestamp, input: Input) {
         match input {
-            Input::Frame(..) | Input::Command(_) if self.fault.is_some() => {}
+            Input::Frame(..) | Input::PeerExited(_) | Input::Command(_) if self.fault.is_some() => {
+            }
             Input::Frame(from, frame, _permit) => self.on_frame(now, from, frame),
+            Input::PeerExited(host) => {
+                self.context.peers.on_exited(host);
+                self.report_exits(now);
+            }
             Input::Command(command) => self.on_command(now, command),
             Input::Log(reports) => reports.into_iter().for_each(|it| self.on_log(now, it)),
             Input::Opened(group, result) => self.on_opened(group, result),
@@ -327,11 +344,11 @@ impl Engine {
 
     fn on_command(&mut self, now: Timestamp, command: Command) {
         match command {
-            Command::Create { group, kind, hosts, reply } => {
-                self.begin_creation(now, (group, kind), &hosts, reply);
+            Command::Create { group, kind, hosts, witness, reply } => {
+                self.begin_creation(now, (group, kind), (&hosts, witness), reply);
             }
-            Command::CheckTarget { group, host, reply } => {
-                self.check_target(now, group, host, reply);
+            Command::CheckTarget { group, host, is_witness, reply } => {
+                self.check_target(now, group, (host, is_witness), reply);
             }
             Command::ConfirmDeparture { group, host, reply } => {
                 self.confirm_departure(now, group, host, reply);
@@ -462,30 +479,6 @@ impl Engine {
         }
     }
 
-    /// Tells the groups about hosts that have failed or returned.
-    fn on_health_changes(&mut self, now: Timestamp) {
-        for (host, is_healthy) in self.context.peers.take_changes() {
-            self.context.subscribers.emit(&HostEvent::PeerChanged { host, is_healthy });
-            let member_on = |group: &Group| group.others().find(|(_, it)| *it == host);
-            // Any host may know of the removal of a replica that has no leader.
-            let is_affected =
-                |it: &Group| member_on(it).is_some() || (is_healthy && it.is_orphan());
-            let affected = self.groups.iter().filter(|(_, group)| is_affected(group));
-            for (id, member) in affected.map(|(id, it)| (id, member_on(it))).collect::<Vec<_>>() {
-                let Some(group) = self.groups.get_mut(id) else { continue };
-                if group.is_quiescent() {
-                    if group.must_wake_for(host, is_healthy, &self.context.peers) {
-                        self.wakes.push(id);
-                    }
-                } else if let Some((member, _)) = member.filter(|_| !is_healthy)
-                    && let Some(group) = self.groups.schedule(id)
-                {
-                    group.instance.handle(now, Event::PeerUnreachable { id: member });
-                }
-            }
-        }
-    }
-
     fn run_groups(&mut self, now: Timestamp, waker: &Waker) {
         let (context, mut stopped) = (&mut self.context, Vec::new());
         self.groups.run_round(now, waker, &mut stopped, |group, waker| {
@@ -533,6 +526,9 @@ impl Engine {
             quiescent_groups: totals.quiescent,
             stopped_groups: self.stopped_count(),
             leaders: totals.leaders,
+            witnesses: totals.witnesses,
+            degraded_groups: totals.degraded,
+            single_copy_entries: totals.single_copy_entries,
             memory_bytes: memory.used(),
             log_bytes: self.log_bytes,
             is_storage_full: *is_full || lacks_snapshot_space,
@@ -579,6 +575,10 @@ impl Drop for Engine {
 }
 
 impl Setup {
+    fn machines(&self, kind: &str) -> Option<Arc<dyn Kind>> {
+        self.kinds.get(replica_kind::machines(kind)).cloned()
+    }
+
     fn random(&mut self) -> u64 {
         self.seed = self.seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
         mix(self.seed)

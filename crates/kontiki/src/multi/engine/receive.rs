@@ -16,7 +16,7 @@ use crate::{
         HostLane, lineage,
         log_writer::LogRequest,
         peers::Admission,
-        placement,
+        placement, replica_kind,
         wire::{FrameReader, GroupMessage, Invitation, Item, Route},
     },
     transport::Notice,
@@ -45,6 +45,7 @@ impl Engine {
     ) -> Result<(), DecodeError> {
         let (header, mut reader) = FrameReader::new(frame)?;
         let admission = self.context.peers.admit(now, host, header);
+        self.report_exits(now); // before the messages of a new incarnation
         let sender = Sender { host, store: header.store, admission };
         while admission != Admission::WrongStore
             && let Some(item) = reader.next_item()?
@@ -160,12 +161,13 @@ impl Engine {
                 let member = committed.and_then(|(_, it)| placement::sole_member_on(it, host));
                 if let Some(member) = member.filter(|it| it.id == from) {
                     let ReplicaSpec { kind, genesis, .. } = self.entries[&route.group].spec.clone();
+                    let kind = replica_kind::of_member(&kind, member.is_witness());
                     let invitation =
                         Invitation { kind, genesis, store: member.store.unwrap_or(store) };
                     peers.send_control(host, route.reversed(), GroupMessage::Create(invitation));
                 }
             }
-            GroupMessage::ToReceiver(id, frame) => {
+            GroupMessage::ToReceiver(id, frame) if !group.is_witness() => {
                 let transfer = ((host, id), route.reversed());
                 self.context.transfers.on_frame(now, transfer, frame, &group.files, peers);
             }
@@ -173,6 +175,7 @@ impl Engine {
                 self.context.transfers.on_response(now, host, id, frame);
             }
             GroupMessage::Quiesce(_)
+            | GroupMessage::ToReceiver(..)
             | GroupMessage::WakeAck(_)
             | GroupMessage::Create(_)
             | GroupMessage::Removed
@@ -228,7 +231,7 @@ impl Engine {
             Some(entry) if !matches!(entry.stage, Stage::Gone) => {
                 self.retire(group, ReplicaState::Removed);
             }
-            _ if !self.setup.kinds.contains_key(&kind) => {
+            _ if self.setup.machines(&kind).is_none() => {
                 tracing::debug!(group = group.0, %kind, "cannot create a replica of an unknown kind");
             }
             _ => {

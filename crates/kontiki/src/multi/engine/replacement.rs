@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kontiki_log::shared::HostId;
-use kontiki_raft::{Bytes, Change, ChangeSet, MemberRole, Promotion, Timestamp};
+use kontiki_raft::{Change, ChangeSet, MemberRole, Promotion, Timestamp};
 
 use super::Engine;
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
     multi::{
         group::Group,
         handle::{MoveStep, plan_move},
-        placement,
+        placement, replica_kind,
         survey::Finding,
     },
 };
@@ -73,15 +73,15 @@ impl Engine {
         kinds: &[Arc<str>],
     ) -> Result<Vec<Change>, Finding> {
         let (peers, membership) = (&self.context.peers, &group.membership);
-        let kind = &self.entries[&group.id].spec.kind;
-        if !kinds.contains(kind) {
-            return Err(Finding::UnknownKind(Arc::clone(kind)));
+        let old = placement::member_on(membership, lost);
+        let kind = replica_kind::of_group(&self.entries[&group.id].spec.kind);
+        if old.is_some_and(|it| !it.is_witness()) && !kinds.iter().any(|it| **it == *kind) {
+            return Err(Finding::UnknownKind(kind.into()));
         }
         if group.instance.soft_state().leader.is_none() || !group.has_quorum(peers) {
             return Err(Finding::NoQuorum(group.id));
         }
-        let Some(old) = placement::member_on(membership, lost).filter(|_| group.is_settled())
-        else {
+        let Some(old) = old.filter(|_| group.is_settled()) else {
             return Ok(Vec::new());
         };
         if let MemberRole::Learner { promotion } = old.role {
@@ -90,14 +90,14 @@ impl Engine {
             if !matches!(promotion, Promotion::Replacing(_)) && !group.has_member_on(target) {
                 changes.push(Change::AddLearner {
                     address: placement::address_of(target),
-                    context: Bytes::new(),
+                    context: placement::context(old.is_witness()),
                     auto_promote: promotion == Promotion::WhenCaughtUp,
                 });
             }
             return Ok(changes);
         }
         match plan_move(membership, group.id, lost, target) {
-            Ok(MoveStep::Start(change)) => Ok(vec![change]),
+            Ok(MoveStep::Start { change, .. }) => Ok(vec![change]),
             // An earlier move to a third host can still complete if that host is running.
             Err(GroupError::AlreadyPlaced { host, .. })
                 if host == target || !(host == self.identity.host || peers.is_healthy(host)) =>

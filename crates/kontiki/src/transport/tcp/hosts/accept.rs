@@ -88,6 +88,7 @@ async fn handshake(shared: Arc<Shared>, stream: TcpStream) -> io::Result<((HostI
 }
 
 async fn read_frames(shared: Arc<Shared>, from: HostId, mut stream: Stream, sink: FrameSink) {
+    let _open = shared.open.register(from);
     let capacity = shared.settings.queue_bytes_max;
     let (permits, mut buf) = (Arc::new(Semaphore::new(capacity)), BytesMut::new());
     loop {

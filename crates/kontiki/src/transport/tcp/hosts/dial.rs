@@ -13,17 +13,18 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
     sync::{mpsc, watch},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{Shared, hello};
 use crate::{
     HostId,
     codec::frame::put_frame,
-    multi::HostLane,
+    multi::{FrameSink, HostLane},
     targets,
     transport::tcp::{
         lane::tune,
+        outage::Outage,
         stream::{Stream, Writer, split},
     },
 };
@@ -50,17 +51,29 @@ pub(super) struct Dialer {
 }
 
 impl Dialer {
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(mut self, sink: FrameSink) {
+        let mut outage = Outage::default();
         let (mut backoff, mut last_error) = (BACKOFF_MIN, String::new());
         loop {
             let address = self.address.borrow_and_update().clone();
+            let started = Instant::now();
             let connected = timeout(hello::TIMEOUT, self.connect(&address)).await;
             let error = match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 Ok(stream) => {
                     (backoff, last_error) = (BACKOFF_MIN, String::new());
-                    self.serve(stream).await
+                    let error = self.serve(stream).await;
+                    outage.on_closed(Instant::now(), true);
+                    error
                 }
-                Err(error) => error,
+                Err(error) => {
+                    if self.lane == HostLane::Control
+                        && outage.on_failed(started, Instant::now(), &error)
+                        && !self.shared.open.contains(self.host)
+                    {
+                        sink.peer_exited(self.host);
+                    }
+                    error
+                }
             };
             if self.frames.is_closed() {
                 return;
@@ -70,6 +83,10 @@ impl Dialer {
                 let peer = self.host.0;
                 tracing::warn!(target: targets::TCP, peer, address, error, "no connection to host");
                 last_error = error;
+            }
+            if let Some(delay) = outage.take_delay(Instant::now()) {
+                sleep(delay).await;
+                continue;
             }
             sleep(BACKOFF_MIN).await;
             drop(timeout(backoff - BACKOFF_MIN, self.shared.peer_connected.notified()).await);
@@ -87,6 +104,7 @@ impl Dialer {
 
     /// Sends frames until the connection fails or the address changes.
     async fn serve(&mut self, stream: Stream) -> io::Error {
+        let _open = self.shared.open.register(self.host);
         let Self { frames, state, address, .. } = self;
         // Frames for an earlier connection are outdated.
         while let Ok(frame) = frames.try_recv() {

@@ -5,6 +5,7 @@
 mod accept;
 mod dial;
 mod hello;
+mod open;
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +19,10 @@ use tokio::{
 };
 use tracing::Instrument;
 
-use self::dial::{Dialer, LaneState};
+use self::{
+    dial::{Dialer, LaneState},
+    open::OpenConnections,
+};
 use super::Encryption;
 use crate::{
     HostId,
@@ -44,6 +48,7 @@ struct Shared {
     settings: NetworkSettings,
     /// Ends the reconnect backoff when any peer connects, because it has probably just started.
     peer_connected: Notify,
+    open: OpenConnections,
 }
 
 /// The engine's end of the network.
@@ -72,7 +77,11 @@ pub(crate) struct Running {
 
 impl HostNetwork {
     pub(crate) fn new(settings: NetworkSettings) -> (Self, Connections) {
-        let shared = Arc::new(Shared { settings, peer_connected: Notify::new() });
+        let shared = Arc::new(Shared {
+            settings,
+            peer_connected: Notify::new(),
+            open: OpenConnections::default(),
+        });
         let (sender, dialers) = mpsc::unbounded_channel();
         let network = Self { shared: Arc::clone(&shared), peers: BTreeMap::new(), dialers: sender };
         (network, Connections { shared, dialers })
@@ -125,12 +134,14 @@ impl Connections {
         let (stop, mut stopped) = oneshot::channel();
         let run = async move {
             let mut tasks = JoinSet::new();
-            tasks.spawn(accept::run(shared, listener, sink).in_current_span());
+            tasks.spawn(accept::run(shared, listener, sink.clone()).in_current_span());
             loop {
                 tokio::select! {
                     _ = &mut stopped => break,
                     Some(_) = tasks.join_next() => {}
-                    Some(dialer) = dialers.recv() => drop(tasks.spawn(dialer.run().in_current_span())),
+                    Some(dialer) = dialers.recv() => {
+                        tasks.spawn(dialer.run(sink.clone()).in_current_span());
+                    }
                 }
             }
             tasks.shutdown().await;
