@@ -319,6 +319,7 @@ impl Replica {
 
     pub(super) fn release_memory(&mut self) {
         self.core.release_memory();
+        self.requests.release_retained();
         self.requests.shrink_to_fit();
         self.answers.shrink_to_fit();
         self.effects = Effects::default();

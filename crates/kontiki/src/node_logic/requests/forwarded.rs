@@ -114,6 +114,15 @@ impl Requests {
         }
     }
 
+    /// Drops the commands that are kept for a retry, because memory is scarce.
+    pub(crate) fn release_retained(&mut self) {
+        if 0 < self.forwarded.retained_bytes {
+            for (_, request) in self.open.iter_mut() {
+                self.forwarded.release(request.retained.take());
+            }
+        }
+    }
+
     /// Handles a request whose entry `at` can never commit. A forwarded proposal is retried.
     pub(super) fn on_superseded(&mut self, id: RequestId, at: EntryId, answers: &mut Answers) {
         let Some(request) = self.open.get_mut(id) else { return };
