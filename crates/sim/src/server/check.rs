@@ -25,7 +25,7 @@ use kontiki_server::{
 use kontiki_store::{Outcome, RangeRequest, Response, Store, StoredEvent};
 
 use super::{Coverage, coverage::Covered, executor::RpcId};
-use crate::world::{Checked, application::open_envelope};
+use crate::world::{Checked, application::open_envelope, machine::bytes_digest};
 
 pub(super) use auth::{Auth, AuthEdit, Intent, Principal, ROOT, Restriction};
 
@@ -86,6 +86,8 @@ pub(crate) struct Model {
     revisions: BTreeMap<i64, (Index, Vec<KeyValue>)>,
     /// By request number.
     proposals: BTreeMap<u64, Proposal>,
+    /// The digests of the committed commands that the server declares unique.
+    unique: BTreeSet<u64>,
     pub(super) rpcs: Vec<RpcRecord>,
     pub(super) membership: Membership,
     pub(super) leases: leases::Leases,
@@ -151,6 +153,7 @@ impl Model {
             states,
             revisions: BTreeMap::new(),
             proposals: BTreeMap::new(),
+            unique: BTreeSet::new(),
             rpcs: Vec::new(),
             membership,
             leases,
@@ -279,6 +282,12 @@ impl Model {
     fn apply(&mut self, entry: &Entry) -> Checked<Option<(Proposal, Reply)>> {
         let envelope =
             if let Payload::Command(data) = &entry.payload { open_envelope(data) } else { None };
+        if let Some((_, data)) = &envelope
+            && Machine::is_unique(data)
+            && !self.unique.insert(bytes_digest(data))
+        {
+            return Err(format!("entry {} repeats a command that is declared unique", entry.id));
+        }
         let command = envelope.as_ref().map(|(_, data)| Command { id: entry.id, data });
         let (mut machine, mut reply) = (self.machine.state_machine(), None);
         let batch = Batch { commands: command.as_slice(), upto: entry.id };

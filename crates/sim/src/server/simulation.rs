@@ -12,7 +12,7 @@ use std::{
 };
 
 use kontiki::Fault;
-use kontiki_raft::{Entry, Index, NodeId};
+use kontiki_raft::{Bytes, Entry, Index, NodeId};
 use kontiki_server::simulation::{Environment as _, Machine, Storage};
 use kontiki_store::Store;
 use tempfile::TempDir;
@@ -262,6 +262,10 @@ impl Application for Simulation {
 
     fn on_commit(&self, entry: &Entry) -> Checked {
         self.cluster.model.borrow_mut().commit(entry, self.cluster.scheduler.now())
+    }
+
+    fn is_unique(&self, command: &Bytes) -> bool {
+        Machine::is_unique(command)
     }
 
     fn audit(&self, id: NodeId, store: &Store) -> Checked {

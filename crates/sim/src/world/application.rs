@@ -47,7 +47,8 @@ impl World {
         let (request, action) =
             (self.requests.next_number(), Action::Note { value: envelope, padding: 0 });
         let header = Command { request, stamp: None, is_guarded: false, action: action.clone() };
-        let header = header.encode_as(self.is_unique(request));
+        let is_unique = self.application.as_ref().is_some_and(|it| it.is_unique(command));
+        let header = header.encode_as(is_unique);
         let command = [&header[..], command].concat().into();
         let asked = match term {
             Some(term) => Asked::ProposeInTerm { command, term },
@@ -86,6 +87,11 @@ pub(crate) trait Application: fmt::Debug {
 
     /// Called once per committed entry, in log order, before any node applies it.
     fn on_commit(&self, entry: &Entry) -> Checked;
+
+    /// See [`kontiki::StateMachine::is_unique`].
+    fn is_unique(&self, _command: &Bytes) -> bool {
+        false
+    }
 
     /// Checks a store against the committed log.
     #[cfg(feature = "store")]

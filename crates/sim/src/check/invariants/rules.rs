@@ -110,7 +110,10 @@ impl InvariantChecker {
             return Err(format!("{id} sent a message in stale term {term}; its term is {durable}"));
         }
         match &envelope.message.body {
-            Body::RequestVote(_) if self.is_witness(id) => Err(format!("witness {id} campaigned")),
+            // A request for term 0 cannot be granted. It only asks whether the sender was removed.
+            Body::RequestVote(it) if self.is_witness(id) && it.for_term != Term::ZERO => {
+                Err(format!("witness {id} campaigned"))
+            }
             Body::RequestVoteReply(reply) if reply.granted && reply.kind != VoteKind::PreVote => {
                 history.assert_voted(reply.for_term, envelope.to)
             }
