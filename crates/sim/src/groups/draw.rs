@@ -61,6 +61,8 @@ pub fn draw(seed: u64) -> Scenario {
     planner.transient_faults();
     planner.permanent_faults(scarcity);
     planner.idle_faults();
+    planner.exit_evidence();
+    planner.witnesses();
     let Planner { settings, mut steps, .. } = planner;
     steps.sort_by_key(|step| (step.phase, step.at));
     Scenario { settings, steps }
@@ -318,6 +320,25 @@ impl Planner {
             }
         }
         self.add_steady(at, Action::Delete, [group, 0]);
+    }
+
+    fn exit_evidence(&mut self) {
+        self.settings.exit_evidence = self.draws.percent(75).into();
+        let Settings { fault_micros, steady_micros, .. } = self.settings;
+        for (phase, micros) in [(Phase::Faults, fault_micros), (Phase::Steady, steady_micros)] {
+            for _ in 0..sometimes(&mut self.draws, 30, 1..=12) {
+                let at = Duration::from_micros(self.draws.below(micros));
+                let args = [self.host(), self.hosts(50)];
+                self.add(phase, at, Action::FalseExit, args);
+            }
+        }
+    }
+
+    fn witnesses(&mut self) {
+        // A group needs an operator if the only copy of an entry is corrupt.
+        if self.steps.iter().all(|step| step.action != Action::Corrupt) {
+            self.settings.witness_percent = sometimes(&mut self.draws, 50, 30..=100);
+        }
     }
 
     fn idle_faults(&mut self) {

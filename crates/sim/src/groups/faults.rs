@@ -116,6 +116,10 @@ fn of_network(
             impaired.hosts.extend([host, other]);
             "links cut"
         }
+        Action::FalseExit => {
+            hosts_in(hosts, second).into_iter().for_each(|to| hosts.report_exit(to, host));
+            "false reports of an exit"
+        }
         Action::Loss => {
             hosts.links.loss_percent = first;
             "periods of frame loss"

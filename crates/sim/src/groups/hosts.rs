@@ -36,6 +36,9 @@ use crate::{
 /// The number of recent events that a failure reports.
 const EVENTS_KEPT: usize = 60;
 
+/// The least time until a peer has evidence of an exit.
+const EXIT_DELAY: Duration = Duration::from_millis(20);
+
 /// The size of the shared log's segments.
 pub(super) const SEGMENT_BYTES: u64 = 64 << 10;
 
@@ -77,6 +80,8 @@ pub struct Hosts {
     pub observes_replicas: bool,
     /// Whether a process ends as soon as its disk returns an I/O error.
     pub exits_on_errors: bool,
+    /// Whether the peers of a killed process get evidence of its exit, as they do over TCP.
+    pub reports_exits: bool,
     pub(super) environment: Environment,
     pub(super) checker: SharedChecker,
     pub(super) handles: Handles,
@@ -123,6 +128,7 @@ impl Hosts {
             links: Links::default(),
             observes_replicas: true,
             exits_on_errors: true,
+            reports_exits: false,
             environment: Environment::new(),
             checker: SharedChecker::default(),
             handles: Handles::default(),
@@ -262,6 +268,19 @@ impl Hosts {
         self.end_process(host, false);
         let links = self.machines.keys().map(|&from| (from, host));
         lock(&self.environment.connections).disconnected.extend(links);
+        for to in self.ids() {
+            if self.reports_exits && !self.links.cut.contains(&(host, to)) {
+                let at = self.after(EXIT_DELAY + self.links.jitter) + EXIT_DELAY;
+                self.events.schedule(at, Event::Exited { host, to });
+            }
+        }
+    }
+
+    /// Gives host `to` evidence that the process of `host` has exited, which may be false.
+    pub fn report_exit(&self, to: u64, host: u64) {
+        if let Some(running) = &self.machines[&to].running {
+            running.parts.frames.peer_exited(host.into());
+        }
     }
 
     /// Replaces the disk of a host that is down with an empty one.

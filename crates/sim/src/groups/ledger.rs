@@ -9,7 +9,7 @@ use std::{
 
 use kontiki::{
     Batch, Command, EntryId, GroupId, HostBuilder, Index, Machines, SnapshotWriter, StateHash,
-    StateMachine,
+    StateMachine, Witness,
 };
 
 use super::checker::{SharedChecker, State};
@@ -93,8 +93,10 @@ impl Ledger {
         checker: &SharedChecker,
         meter: &Meter,
     ) -> HostBuilder {
+        let witnesses = Machines::new(|_| Ok(Witness::default()));
+        let builder = builder.witnesses_with(checked(witnesses, host, checker));
         [IN_MEMORY, PERSISTENT].into_iter().fold(builder, |builder, kind| {
-            let [checker, on_remove, observed] = [checker; 3].map(Arc::clone);
+            let (observer, checker) = (checker, Arc::clone(checker));
             let meter = meter.clone();
             let machines = Machines::new(move |group| {
                 let (replica, is_persistent) = ((host, group), kind == PERSISTENT);
@@ -104,20 +106,7 @@ impl Ledger {
                 let meter = meter.clone();
                 Ok(Self { replica, state, is_persistent, is_poisoned, checker, meter })
             });
-            let remove = move |group| {
-                lock(&on_remove).on_removed((host, group));
-                Ok(())
-            };
-            let mut machines = machines.on_remove(remove);
-            if lock(&observed).is_strict {
-                machines = machines.observed_by(move |spec, recovered| {
-                    lock(&observed).on_open(host, spec, recovered);
-                    let (checker, replica, node) =
-                        (Arc::clone(&observed), (host, spec.group), spec.node);
-                    Box::new(move |observation| lock(&checker).observe(replica, node, observation))
-                });
-            }
-            builder.machines_with(kind, machines)
+            builder.machines_with(kind, checked(machines, host, observer))
         })
     }
 
@@ -136,6 +125,28 @@ impl Ledger {
             }
         }
     }
+}
+
+/// Reports the replicas that `machines` open and remove to the checker.
+fn checked<S: StateMachine>(
+    machines: Machines<S>,
+    host: u64,
+    checker: &SharedChecker,
+) -> Machines<S> {
+    let [on_remove, observed] = [checker; 2].map(Arc::clone);
+    let remove = move |group| {
+        lock(&on_remove).on_removed((host, group));
+        Ok(())
+    };
+    let mut machines = machines.on_remove(remove);
+    if lock(&observed).is_strict {
+        machines = machines.observed_by(move |spec, recovered| {
+            lock(&observed).on_open(host, spec, recovered);
+            let (checker, replica, node) = (Arc::clone(&observed), (host, spec.group), spec.node);
+            Box::new(move |observation| lock(&checker).observe(replica, node, observation))
+        });
+    }
+    machines
 }
 
 impl StateMachine for Ledger {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use kontiki::{GroupError, GroupId, Raft, Role, Status};
+use kontiki::{GroupError, GroupId, Raft, Role, StateMachine, Status, Witness};
 
 use super::{Hosts, Ledger};
 use crate::{Failure, kernel::lock};
@@ -23,12 +23,12 @@ pub(super) fn check(hosts: &mut Hosts) -> Result<(), Failure> {
     }
     problem.map_or(Ok(()), |what| Err(hosts.failure(what)))?;
     for group in all_groups(hosts) {
-        for (host, raft) in replicas(hosts, group) {
+        for (host, raft) in replicas::<Ledger>(hosts, group) {
             let floor = lock(&hosts.checker).acknowledged(group);
             match hosts.block_on(async move { raft.read(Ledger::count).await })? {
                 Ok(count) => lock(&hosts.checker).on_response(group, floor, count),
                 // An operator's last request may still have been in progress.
-                Err(_) if !replicas(hosts, group).iter().any(|(id, _)| *id == host) => {}
+                Err(_) if !replicas::<Ledger>(hosts, group).iter().any(|(id, _)| *id == host) => {}
                 Err(error) => return Err(hosts.failure(format!("{group} on host {host}: {error}"))),
             }
         }
@@ -40,7 +40,7 @@ fn all_groups(hosts: &Hosts) -> BTreeSet<GroupId> {
     hosts.ids().into_iter().filter_map(|id| hosts.host(id)).flat_map(|host| host.groups()).collect()
 }
 
-fn replicas(hosts: &Hosts, group: GroupId) -> Vec<(u64, Raft<Ledger>)> {
+fn replicas<S: StateMachine>(hosts: &Hosts, group: GroupId) -> Vec<(u64, Raft<S>)> {
     hosts
         .ids()
         .into_iter()
@@ -59,14 +59,22 @@ fn reopen_stopped(hosts: &mut Hosts) -> Result<(), Failure> {
     Ok(())
 }
 
+fn statuses<S: StateMachine>(
+    hosts: &mut Hosts,
+    group: GroupId,
+) -> Result<Vec<(u64, Status)>, Failure> {
+    let mut statuses = Vec::new();
+    for (host, raft) in replicas::<S>(hosts, group) {
+        statuses.extend(hosts.block_on(async move { raft.status().await })?.map(|it| (host, it)));
+    }
+    Ok(statuses)
+}
+
 fn find_problem(hosts: &mut Hosts) -> Result<Option<String>, Failure> {
     let groups = all_groups(hosts);
     for &group in &groups {
-        let mut statuses = Vec::new();
-        for (host, raft) in replicas(hosts, group) {
-            statuses
-                .extend(hosts.block_on(async move { raft.status().await })?.map(|it| (host, it)));
-        }
+        let statuses =
+            [statuses::<Ledger>(hosts, group)?, statuses::<Witness>(hosts, group)?].concat();
         let is_deleted = |id| {
             hosts
                 .host(id)

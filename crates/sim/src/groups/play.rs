@@ -122,6 +122,7 @@ fn end_faults(hosts: &mut Hosts, load: &Load, scenario: &Scenario, phases: &[Pha
 fn create_hosts(settings: &Settings) -> Hosts {
     let mut hosts = Hosts::new(settings.seed, settings.hosts, configure(*settings));
     hosts.observes_replicas = false;
+    hosts.reports_exits = settings.exit_evidence == 1;
     let command_bytes = settings.command_bytes.max(settings.quiet_bytes).max(BUSY_BYTES_MAX);
     hosts.check_strictly(size(settings.memory_budget), size(command_bytes));
     hosts.set_queue_bytes(size(settings.queue_bytes));

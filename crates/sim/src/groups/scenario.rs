@@ -94,6 +94,10 @@ settings! {
     lease_reads: 0..=1,
     /// The largest deviation of a clock's rate.
     clock_drift_ppm: 0..=100_000,
+    /// Whether the peers of a killed process get evidence of its exit.
+    exit_evidence: 0..=1,
+    /// The percentage of the operators' groups that are created with a witness.
+    witness_percent: 0..=100,
 }
 
 /// The part of a run that a step belongs to.
@@ -136,6 +140,8 @@ actions! {
     /// Ends all transient faults of the network, the disks and the threads.
     Heal "heal" 0,
     Kill "kill" 1,
+    /// Reports the exit of a host to the hosts in a bit mask, although it may be running.
+    FalseExit "false-exit" 2,
     Crash "crash" 1,
     CrashAll "crash-all" 0,
     /// Cuts a host's power after a number of disk operations.

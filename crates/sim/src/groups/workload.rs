@@ -21,6 +21,7 @@ pub(super) struct Client {
     pub(super) draws: Draws,
     dice: Dice,
     host_count: u64,
+    witness_percent: u64,
     /// The number of group IDs in use.
     groups: Rc<Cell<u64>>,
     last_command: Rc<Cell<u64>>,
@@ -39,6 +40,7 @@ pub(super) fn spawn(hosts: &mut Hosts, settings: &Settings) -> Client {
         draws: Draws::new(dice, Stream::Client, 0),
         dice,
         host_count: settings.hosts,
+        witness_percent: settings.witness_percent,
         groups: Rc::default(),
         last_command: Rc::default(),
         last_client: Rc::default(),
@@ -187,6 +189,10 @@ impl Client {
                 (3..12, Ok(raft)) => drop(raft.shutdown().await),
                 (12..20, Ok(raft)) => drop(raft.snapshot_now().await),
                 (20..25, Ok(raft)) => drop(raft.campaign()),
+                (25..35, _) if 0 < self.witness_percent => {
+                    let to = other(&mut self);
+                    self.count("witnesses added", host.add_witness(group, to).await.is_ok());
+                }
                 _ => {
                     let (from, to) = (other(&mut self), other(&mut self));
                     self.count("replicas moved", host.move_replica(group, from, to).await.is_ok());
@@ -204,6 +210,11 @@ impl Client {
             founders.extend((!founders.contains(&other)).then_some(other));
         }
         let kind = *self.draws.pick(&[IN_MEMORY, PERSISTENT]);
+        if 0 < self.witness_percent && self.draws.percent(self.witness_percent) {
+            let witness = founders.remove(2);
+            let created = host.create_with_witness::<Ledger>(group, kind, founders, witness).await;
+            return self.count("groups created with a witness", created.is_ok());
+        }
         self.count("groups created", host.create::<Ledger>(group, kind, founders).await.is_ok());
     }
 }

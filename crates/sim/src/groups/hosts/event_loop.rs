@@ -23,6 +23,7 @@ use crate::{
 pub(super) enum Event {
     Turn(Actor),
     Deliver { from: u64, to: u64, frame: Vec<u8> },
+    Exited { host: u64, to: u64 },
     Job(Process, Worker, Job),
     Work(Work),
 }
@@ -38,6 +39,7 @@ impl Hosts {
         self.environment.advance_to(at);
         match event {
             Event::Turn(actor) => self.turn(actor),
+            Event::Exited { host, to } => self.report_exit(to, host),
             Event::Deliver { from, to, frame } => {
                 if let Some(running) = &self.machines[&to].running {
                     running.parts.frames.deliver(HostId(from), frame.into(), None);

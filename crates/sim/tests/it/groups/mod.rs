@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod balancing;
+mod failover;
 mod isolation;
 mod lifecycle;
 mod limits;
@@ -14,6 +15,7 @@ mod resources;
 mod restore;
 mod scenarios;
 mod topology;
+mod witnesses;
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
