@@ -20,7 +20,9 @@ const FILES: [&str; 8] = [
 ];
 
 /// Kontiki's own unary methods, whose messages are declared in `src/proto.rs`.
-const EXTENSIONS: [(&str, &str); 3] = [
+const EXTENSIONS: [(&str, &str); 5] = [
+    ("kontikipb.Cluster", "WitnessAdd"),
+    ("kontikipb.Maintenance", "Redundancy"),
     ("kontikipb.Cluster", "MemberReplace"),
     ("kontikipb.Maintenance", "Import"),
     ("kontikipb.Maintenance", "Top"),

@@ -76,7 +76,22 @@ function activeAlerts({ members, leader, voters, up, isBlind }) {
   /** @type {Alert[]} */
   const alerts = [];
   const quorum = Math.floor(voters / 2) + 1;
-  if (up < quorum && !leader) {
+  if (leader?.line?.is_degraded) {
+    alerts.push({
+      title: leader.line.is_single_copy ? `Only ${leader.listed.name} stores new writes.` : 'The leader needs the witness to commit.',
+      advice: 'A data node is down or behind, and the witness stores no data. Restart or replace that node.',
+      command: 'status --cluster',
+      runbook: 'operations/two-sites/single-copy-writes',
+    });
+  }
+  const awaited = members.filter(({ listed }) => members.some(({ line }) => line?.awaited?.includes(listed.node)));
+  if (awaited.length && !leader) {
+    alerts.push({
+      title: `Waiting for ${list(awaited.map((it) => it.listed.name), 'or')}.`,
+      advice: 'It still leads, or has writes that the other data nodes lack. Restart or reconnect it. A rebuild discards those writes.',
+      runbook: 'operations/two-sites/double-failures',
+    });
+  } else if (up < quorum && !leader) {
     const missing = members.filter((it) => it.listed.role === 'voter' && !it.isWell).map((it) => it.listed.name);
     alerts.push({
       title: `Quorum is lost: ${up} of ${voters} voters ${up === 1 ? 'is' : 'are'} reachable, and writes require ${quorum}.`,

@@ -26,6 +26,9 @@ import { ApiError, follow, session } from './api.js';
  * @property {number} latency_us
  * @property {number} election_timeout_ms
  * @property {string[]} faults
+ * @property {boolean} [is_degraded] whether this leader needs the witness to commit
+ * @property {boolean} [is_single_copy]
+ * @property {number[]} [awaited] the nodes of which one must return for an election
  * @property {Listed[]} members
  * @property {Peer[]} peers
  */
@@ -39,6 +42,7 @@ import { ApiError, follow, session } from './api.js';
  * @property {'voter' | 'learner' | 'leaving'} role
  * @property {number | null} replaces
  * @property {string[] | null} urls
+ * @property {boolean} [is_witness]
  */
 
 /**

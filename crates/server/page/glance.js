@@ -170,7 +170,7 @@ class Row {
     }
     this.name.textContent = listed.name;
     this.word.textContent = word;
-    this.address.textContent = listed.urls?.[0]?.replace(/^https?:\/\//, '') ?? '';
+    this.address.textContent = listed.urls?.[0]?.replace(/^https?:\/\//, '') ?? (listed.is_witness ? 'stores no data' : '');
     this.strip.show(line?.log ?? source?.line?.log ?? null, scale,
       { name: listed.name, match: peer?.match ?? null, isNow: line !== null, lag });
     this.lag.value(lag === null ? null : count(lag));

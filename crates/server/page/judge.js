@@ -83,7 +83,8 @@ export function judge(cluster) {
     // A leader that has not heard of a member knows nothing of its log: what was committed there is.
     const holds = isHeard ? peer.match : source?.line?.log.committed ?? null;
     const lag = peer && leading && holds !== null ? Math.max(0, leading.log.committed - holds) : null;
-    return { listed, state, word: WORDS[state], isWell: WELL.has(state), line, peer, source, lag };
+    const word = listed.is_witness && state === 'seen' ? 'witness' : WORDS[state];
+    return { listed, state, word, isWell: WELL.has(state), line, peer, source, lag };
   });
   const voters = members.filter((member) => member.listed.role === 'voter');
   const up = voters.filter((member) => member.isWell || member.state === 'full' || member.state === 'no-leader');

@@ -69,6 +69,7 @@ pub use server::{
     inspect::{BackupHash, backup_users},
     rebuild::{Rebuild, RebuildError, Rebuilt, Survivor},
     restore::{BackupError, BackupSummary, Restore, Restored},
+    witness::RunningWitness,
 };
 pub use state::import::HistoryHash;
 pub use telemetry::metrics;

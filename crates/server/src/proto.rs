@@ -28,14 +28,94 @@ pub mod kontikipb {
         /// The peer URLs of the new member. If empty, the old member's URLs are reused.
         #[prost(string, repeated, tag = "2")]
         pub peer_urls: Vec<String>,
+        /// The name of a new witness. If empty, the old name is reused. A data node announces its own.
+        #[prost(string, tag = "3")]
+        pub name: String,
     }
 
     impl MemberReplaceRequest {
         /// Creates a request to replace member `id` with a new member at `peer_urls`.
         #[must_use]
         pub fn new(id: u64, peer_urls: Vec<String>) -> Self {
-            Self { id, peer_urls }
+            Self { id, peer_urls, name: String::new() }
         }
+    }
+
+    /// Adds a witness, which votes but stores no data. The response is a `MemberAddResponse`.
+    #[derive(Clone, PartialEq, Eq, prost::Message)]
+    #[non_exhaustive]
+    pub struct WitnessAddRequest {
+        /// The name of the witness.
+        #[prost(string, tag = "1")]
+        pub name: String,
+        /// Its peer URLs.
+        #[prost(string, repeated, tag = "2")]
+        pub peer_urls: Vec<String>,
+    }
+
+    impl WitnessAddRequest {
+        /// Creates a request to add the witness `name` at `peer_urls`.
+        #[must_use]
+        pub fn new(name: String, peer_urls: Vec<String>) -> Self {
+            Self { name, peer_urls }
+        }
+    }
+
+    /// One member's view of the witness and of the copies of the data. The request is a `StatusRequest`.
+    #[derive(Clone, PartialEq, prost::Message)]
+    #[non_exhaustive]
+    pub struct RedundancyResponse {
+        /// The header of the responding server.
+        #[prost(message, optional, tag = "1")]
+        pub header: Option<super::etcdserverpb::ResponseHeader>,
+        /// The witness, and its replacement if one is pending.
+        #[prost(message, repeated, tag = "2")]
+        pub witnesses: Vec<WitnessStatus>,
+        /// Whether the responding server is the leader.
+        #[prost(bool, tag = "3")]
+        pub is_leader: bool,
+        /// On the leader, whether it needs the witness to commit.
+        #[prost(bool, tag = "4")]
+        pub is_degraded: bool,
+        /// On the leader, whether new entries commit without a second data node.
+        #[prost(bool, tag = "5")]
+        pub is_single_copy: bool,
+        /// On the leader, the number of committed entries that are not known to be on two data nodes.
+        #[prost(uint64, tag = "6")]
+        pub single_copy_entries: u64,
+        /// Without a leader, the members of which one must return, because the witness has rejected
+        /// this member's candidacy.
+        #[prost(uint64, repeated, tag = "7")]
+        pub awaited: Vec<u64>,
+    }
+
+    impl RedundancyResponse {
+        /// Returns the status of member `id`, if it is a witness.
+        #[must_use]
+        pub fn witness(&self, id: u64) -> Option<&WitnessStatus> {
+            self.witnesses.iter().find(|witness| witness.id == id)
+        }
+
+        /// Returns whether member `id` is a witness.
+        #[must_use]
+        pub fn is_witness(&self, id: u64) -> bool {
+            self.witness(id).is_some()
+        }
+    }
+
+    /// A witness in a [`RedundancyResponse`].
+    #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+    #[non_exhaustive]
+    pub struct WitnessStatus {
+        /// The member ID.
+        #[prost(uint64, tag = "1")]
+        pub id: u64,
+        /// On the leader, whether the witness has responded within the election timeout.
+        #[prost(bool, tag = "2")]
+        pub is_active: bool,
+        /// On the leader, the last index that the witness has acknowledged.
+        #[prost(uint64, tag = "3")]
+        pub match_index: u64,
     }
 
     /// One step of an import that preserves revisions. The response is an [`ImportResponse`].

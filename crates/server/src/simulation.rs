@@ -120,6 +120,10 @@ impl Machine {
         KvMachine::needs_no_space(command)
     }
 
+    pub fn is_unique(command: &Bytes) -> bool {
+        KvMachine::is_unique(command)
+    }
+
     /// Whether `command` is the empty transaction that releases the write window.
     pub fn is_barrier(command: &Bytes) -> bool {
         *command == crate::state::admission::barrier()

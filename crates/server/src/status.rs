@@ -177,6 +177,7 @@ impl From<StoreError> for Failure {
 impl From<ProposeError> for Failure {
     fn from(error: ProposeError) -> Self {
         Self::from(match error {
+            ProposeError::Rejected(Rejection::NoQuorum) => return Self(single_copy()),
             ProposeError::Rejected(rejection) => of_rejection(&rejection),
             // The write was definitely not applied. etcd has no equivalent; this error is
             // retryable.
@@ -362,6 +363,33 @@ pub(crate) fn joining() -> Status {
         "etcdserver: this member has not finished joining its cluster; retry or use another endpoint",
     )
 }
+
+/// `--require-two-copies` has rejected a write.
+fn single_copy() -> Status {
+    Status::unavailable(
+        "etcdserver: the write was rejected because only one data node is available and \
+         --require-two-copies is set; restart or replace the other data node",
+    )
+}
+
+pub(crate) fn transferee_is_witness(id: u64) -> Status {
+    Status::failed_precondition(format!(
+        "{}: member {id:x} is a witness, which cannot lead; choose a data node",
+        Refusal::BadLeaderTransferee.message()
+    ))
+}
+
+pub(crate) fn invalid_witness_name(bytes_max: usize) -> Status {
+    Status::invalid_argument(format!(
+        "etcdserver: the name of a witness must have 1 to {bytes_max} bytes, without `,` or `=`"
+    ))
+}
+
+/// A witness has received a request that needs data.
+pub(crate) fn witness() -> Status {
+    Status::unavailable("etcdserver: this member is a witness and stores no data; use a data node")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

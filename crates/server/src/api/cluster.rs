@@ -22,6 +22,9 @@ use crate::{
     status::{self, Failure, Refusal},
 };
 
+/// The longest name of a witness, which every membership entry repeats.
+const NAME_BYTES_MAX: usize = 255;
+
 /// `Cluster.MemberList`. The revision of its header is unset, as in etcd.
 pub(crate) async fn member_list(
     service: &Service,
@@ -39,7 +42,37 @@ pub(crate) async fn member_add(
     let pb::MemberAddRequest { peer_ur_ls, is_learner } = call.message;
     let peer_urls = supported_urls(service, &peer_ur_ls).await?;
     let newcomer = service.registry.newcomer(peer_urls, service.env.unix_time());
-    let members = change(service, &call.permit, |members| {
+    add(service, &call.permit, newcomer, is_learner).await
+}
+
+/// `kontikipb.Cluster.WitnessAdd`. It is a separate method because an older server would ignore a new
+/// field of `MemberAdd`, and add a data node.
+pub(crate) async fn witness_add(
+    service: &Service,
+    call: Admitted<kontikipb::WitnessAddRequest>,
+) -> Result<pb::MemberAddResponse, Failure> {
+    let kontikipb::WitnessAddRequest { name, peer_urls } = call.message;
+    let peer_urls = supported_urls(service, &peer_urls).await?;
+    service.wait_for_level(features::WITNESSES).await?;
+    let newcomer = service.registry.newcomer(peer_urls, service.env.unix_time());
+    add(service, &call.permit, into_witness(newcomer, name)?, false).await
+}
+
+/// A witness cannot announce its name, so its first record includes it.
+fn into_witness(newcomer: Member, name: String) -> Result<Member, Failure> {
+    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains([',', '=']) {
+        return Err(status::invalid_witness_name(NAME_BYTES_MAX).into());
+    }
+    Ok(Member { name, is_witness: true, ..newcomer })
+}
+
+async fn add(
+    service: &Service,
+    permit: &Permit,
+    newcomer: Member,
+    is_learner: bool,
+) -> Result<pb::MemberAddResponse, Failure> {
+    let members = change(service, permit, |members| {
         reject_used_urls(members, &newcomer.peer_urls, None)?;
         reject_early_change(service, members)?;
         let learners = members.iter().filter(|member| member.waits).count();
@@ -65,12 +98,12 @@ pub(crate) async fn member_add(
 }
 
 /// `kontikipb.Cluster.MemberReplace`: adds a server that atomically replaces a member once it has
-/// caught up.
+/// caught up. A witness is replaced by a witness.
 pub(crate) async fn member_replace(
     service: &Service,
     call: Admitted<kontikipb::MemberReplaceRequest>,
 ) -> Result<pb::MemberAddResponse, Failure> {
-    let kontikipb::MemberReplaceRequest { id, peer_urls } = call.message;
+    let kontikipb::MemberReplaceRequest { id, peer_urls, name } = call.message;
     let peer_urls = if peer_urls.is_empty() {
         service.registry.member(id).ok_or(Refusal::MemberNotFound)?.peer_urls
     } else {
@@ -83,6 +116,11 @@ pub(crate) async fn member_replace(
             return Err(status::replaced_already(id, other.id, &other.peer_urls).into());
         }
         reject_used_urls(members, &newcomer.peer_urls, Some(id))?;
+        let mut newcomer = newcomer.clone();
+        if old.is_witness {
+            let name = if name.is_empty() { &old.name } else { &name };
+            newcomer = into_witness(newcomer, name.clone())?;
+        }
         Ok(Change::Replace {
             old: old.node,
             address: members::address(&newcomer.peer_urls),

@@ -6,13 +6,13 @@ use kontiki::{Index, Role};
 use kontiki_store::{HashKv, Store, StoreError};
 
 use crate::{
-    api::{access::Admitted, kv},
+    api::{access::Admitted, kv, raft_status},
     config::features,
     net::budget::Share,
     proto::{
         API_VERSION,
         etcdserverpb::{self as pb, alarm_request::AlarmAction},
-        kontikipb::{TopRequest, TopResponse},
+        kontikipb::{RedundancyResponse, TopRequest, TopResponse},
     },
     state::{
         alarms, command,
@@ -36,20 +36,8 @@ pub(crate) async fn status(
 ) -> Result<pb::StatusResponse, Failure> {
     wait_until_joined(service).await?;
     let status = service.raft.status().await?;
-    let leader = service.registry.id_of(status.soft_state.leader);
-    let mut errors = Vec::new();
-    if leader == 0 {
-        errors.push(Refusal::NoLeader.message().to_owned());
-    }
-    if let Some(damaged) = &status.damaged {
-        // `kontiki status`, including older releases, matches "of the log are damaged".
-        errors.push(format!(
-            "kontiki: entries {} to {} of the log are damaged; this member cannot vote until it \
-             has recovered them from its peers",
-            damaged.start(),
-            damaged.end()
-        ));
-    }
+    let mut response = raft_status::status(&service.registry, &status);
+    let errors = &mut response.errors;
     if status.needs_snapshot.is_some() {
         errors.push("kontiki: the store was lost; waiting for a snapshot from a peer".to_owned());
     }
@@ -68,15 +56,9 @@ pub(crate) async fn status(
     let downgrade_target = service.registry.downgrade_target();
     Ok(pb::StatusResponse {
         header: Some(service.header(service.store.revision())),
-        version: API_VERSION.to_owned(),
         // The size in use includes unflushed data, and must not exceed the total.
         db_size: signed(service.store.size_bytes().max(size_in_use)),
         db_size_in_use: signed(size_in_use),
-        leader,
-        raft_index: status.commit_index.get(),
-        raft_term: status.soft_state.term.get(),
-        raft_applied_index: status.applied_index.get(),
-        errors,
         is_learner: service.registry.is_learner(),
         storage_version: API_VERSION.to_owned(),
         db_size_quota: signed(quota_bytes(service)),
@@ -84,7 +66,20 @@ pub(crate) async fn status(
             enabled: !downgrade_target.is_empty(),
             target_version: downgrade_target,
         }),
+        ..response
     })
+}
+
+/// `kontikipb.Maintenance.Redundancy`.
+pub(crate) async fn redundancy(
+    service: &Service,
+    _: Admitted<pb::StatusRequest>,
+) -> Result<RedundancyResponse, Failure> {
+    Ok(raft_status::redundancy(
+        &service.registry,
+        &service.raft.status().await?,
+        &service.settings.timing,
+    ))
 }
 
 /// Fails while a new member replays the cluster's history. If it replaces another member at the same
@@ -193,6 +188,9 @@ pub(crate) async fn move_leader(
     if target != service.registry.me().id {
         let member = service.registry.member(target).filter(|member| !member.is_learner);
         let member = member.ok_or(Refusal::BadLeaderTransferee)?;
+        if member.is_witness {
+            return Err(status::transferee_is_witness(target).into());
+        }
         // Raft never transfers leadership to a full server, so the request would time out.
         let full = pb::AlarmMember { member_id: target, alarm: pb::AlarmType::Nospace.into() };
         if service.registry.alarms().contains(&full) {
@@ -230,7 +228,7 @@ pub(crate) async fn alarm(
                     call.permit.propose(service, &restrictions::set_alarm(alarm, false)).await?;
                 }
                 if service.registry.alarms().contains(alarm) {
-                    service.raft.propose(command::disarm(alarm).into()).await?;
+                    service.raft.propose(service.make_unique(command::disarm(alarm))).await?;
                 }
             }
         }

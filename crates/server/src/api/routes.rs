@@ -48,14 +48,22 @@ pub(crate) async fn answer(
     let timeout = deadline::timeout(call.headers());
     let deadline = Deadline::after(&service.env, timeout);
     trace::begin(&service.telemetry, path, timeout);
-    let answer = match (check_metadata(service, path, call.headers()), UnaryRpc::from_path(path)) {
-        (Err(failure), _) => Err(failure),
-        (Ok(()), Some(rpc)) => {
+    let rpc = UnaryRpc::from_path(path);
+    if let Err(Failure(status)) = check_version(service, path, call.headers()) {
+        return refuse(&status);
+    }
+    if lacks_leader(service, call.headers())
+        && let Err(Failure(status)) = boxed(|| wait_for_leader(service, deadline)).await
+    {
+        return refuse(&status);
+    }
+    let answer = match rpc {
+        Some(rpc) => {
             let caller = Caller::of(call.headers(), call.extensions().get(), true);
             let handler = pin!(unary(service, &caller, share, rpc, Call::Http(call)));
             deadline.run(&service.env, handler).await
         }
-        (Ok(()), None) => boxed(|| serve_other(service, share, call, deadline)).await,
+        None => boxed(|| serve_other(service, share, call, deadline)).await,
     };
     match answer {
         Ok(answer) => {
@@ -64,11 +72,17 @@ pub(crate) async fn answer(
             }
             answer
         }
-        Err(Failure(status)) => {
-            trace::failed(&status);
-            grpc::refuse(&status)
-        }
+        Err(Failure(status)) => refuse(&status),
     }
+}
+
+fn refuse(status: &Status) -> Response {
+    trace::failed(status);
+    grpc::refuse(status)
+}
+
+async fn wait_for_leader(service: &Service, deadline: Deadline) -> Result<(), Failure> {
+    deadline.run(&service.env, pin!(service.wait_for_failover())).await
 }
 
 /// Boxes a future. Creating it here keeps it off the caller's stack frame as well.
@@ -115,8 +129,8 @@ fn is_rpc(path: &str) -> bool {
     UnaryRpc::from_path(path).is_some() || StreamingRpc::from_path(path).is_some()
 }
 
-/// Handles etcd's `client-api-version` and `hasleader` metadata.
-pub(crate) fn check_metadata(
+/// Handles etcd's `client-api-version` metadata.
+pub(crate) fn check_version(
     service: &Service,
     path: &str,
     headers: &HeaderMap,
@@ -129,10 +143,12 @@ pub(crate) fn check_metadata(
         .meters
         .client_versions
         .count(version, StreamingRpc::from_path(path).is_some());
-    if needs_leader(headers) && service.soft_state().leader.is_none() {
-        return Err(Refusal::NoLeader.into());
-    }
     Ok(())
+}
+
+/// Whether a request has etcd's `hasleader` metadata while this member has no leader.
+pub(crate) fn lacks_leader(service: &Service, headers: &HeaderMap) -> bool {
+    needs_leader(headers) && service.soft_state().leader.is_none()
 }
 
 pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
@@ -251,6 +267,7 @@ pub(crate) fn unary_rpc(path: &str) -> Result<UnaryRpc, Status> {
 }
 
 /// Serves a unary RPC.
+#[expect(clippy::too_many_lines, reason = "one line per RPC")]
 pub(crate) async fn unary(
     service: &Arc<Service>,
     caller: &Caller,
@@ -316,6 +333,8 @@ pub(crate) async fn unary(
         UnaryRpc::MemberRemove => unary!(cluster::member_remove),
         UnaryRpc::MemberUpdate => unary!(cluster::member_update),
         UnaryRpc::MemberReplace => unary!(cluster::member_replace),
+        UnaryRpc::WitnessAdd => unary!(cluster::witness_add),
+        UnaryRpc::Redundancy => unary!(maintenance::redundancy),
         UnaryRpc::Import => unary!(import::import),
         UnaryRpc::Top => unary!(maintenance::top),
         UnaryRpc::Alarm => unary!(maintenance::alarm),

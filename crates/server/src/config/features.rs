@@ -11,7 +11,7 @@
 //! | 2 | client URLs in the member records, so that they are listed while a member is down |
 //! | 3 | leases, users and roles |
 //! | 4 | authorization at apply, auth records, bounded writes, lease deadline reports, lock takeover, table hashes, manual alarms, import with revisions |
-//! | 5 | several peer URLs per member, import of a key that one revision deletes and then puts, `HashKV` that does not depend on compaction |
+//! | 5 | several peer URLs per member, import of a key that one revision deletes and then puts, `HashKV` that does not depend on compaction, request IDs, witnesses |
 
 /// The highest level that this version supports.
 pub(crate) const LEVEL: u64 = 5;
@@ -65,6 +65,12 @@ pub(crate) const IMPORT_AFTER_DELETION: u64 = 5;
 /// `HashKV` covers the keys at one revision, and no hash of an empty store is 0. Tools compare the
 /// hashes of members, so all members switch together.
 pub(crate) const STABLE_HASHES: u64 = 5;
+
+/// A forwarded command carries a request ID.
+pub(crate) const REQUEST_IDS: u64 = 5;
+
+/// A member can be a witness.
+pub(crate) const WITNESSES: u64 = 5;
 
 /// The cluster's feature level is higher than this server supports.
 #[doc(alias = "UnsupportedFeatureLevel")]

@@ -162,6 +162,8 @@ pub(crate) struct Checked {
     /// This server's address in `--initial-cluster`, if listed. Only set on the first start.
     pub(crate) listed: Option<String>,
     pub(crate) bootstrap_mode: BootstrapMode,
+    /// Whether the server is starting as a witness.
+    pub(crate) is_witness: bool,
 }
 
 /// The bootstrap mode.
@@ -229,6 +231,7 @@ impl ServerConfig {
             advertised,
             listed,
             bootstrap_mode,
+            is_witness: false,
         })
     }
 

@@ -87,6 +87,8 @@ pub struct ServerOptions {
     /// `--force-new-cluster`: runs a [`Rebuild`](crate::Rebuild) at startup, which can lose data. It
     /// has no effect if it was also set at the previous start, or if the data was just restored.
     pub forces_new_cluster: bool,
+    /// `--require-two-copies`: rejects writes that only this member and a witness would acknowledge.
+    pub requires_two_copies: bool,
     /// `--etcd-member-ids`: a new cluster with `https` peer URLs gets the same member and cluster IDs
     /// as on etcd. By default, it gets those of the corresponding `http` URLs.
     pub etcd_member_ids: bool,

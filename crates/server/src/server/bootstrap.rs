@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use kontiki::{DiscoverError, Discovered, Identity, MemberRole, with_causes};
+use kontiki::{DiscoverError, Discovered, Identity, MemberRole, Membership, NodeId, with_causes};
 use kontiki_tls::Tls;
 use tokio::{net::lookup_host, time::timeout};
 
@@ -42,6 +42,23 @@ pub(crate) fn has_https_ids(
         (false, false) => marker.clear().map(|()| false),
     };
     decided.map_err(|source| StartError::DataDir { path: marker.path().to_owned(), source })
+}
+
+/// Checks `--witness` against the kind of member that `node` was added as.
+pub(super) fn check_kind(
+    membership: &Membership,
+    node: NodeId,
+    is_witness: bool,
+) -> Result<(), ConfigError> {
+    let why = match (membership.is_witness(node), is_witness) {
+        (true, false) => "is required, because this member was added as a witness",
+        (false, true) => {
+            "this member was added as a data node; omit the flag, or remove the member, run \
+             `kontiki members add --witness` and use an empty data directory"
+        }
+        _ => return Ok(()),
+    };
+    Err(ConfigError::new("witness", why))
 }
 
 /// Adopts the identity in an existing data directory.
@@ -156,7 +173,7 @@ pub(crate) async fn resolve_mode(
                      --initial-cluster on all members",
                 );
             }
-            join(&others, &own, ("", JOIN_TIMEOUT), tls).await
+            join(&others, &own, ("", JOIN_TIMEOUT), checked.is_witness, tls).await
         }
         BootstrapMode::Joiner { others } => {
             if let Err(why) = discover(others, &own, Duration::ZERO, tls).await {
@@ -165,7 +182,7 @@ pub(crate) async fn resolve_mode(
                     "waiting to join the cluster{BOOTSTRAP_ADVICE}"
                 );
             }
-            join(others, &own, (BOOTSTRAP_ADVICE, JOIN_TIMEOUT), tls).await
+            join(others, &own, (BOOTSTRAP_ADVICE, JOIN_TIMEOUT), checked.is_witness, tls).await
         }
         BootstrapMode::Known { .. } => Ok((checked.bootstrap_mode.clone(), advertised)),
     }
@@ -191,10 +208,14 @@ async fn join(
     others: &[String],
     own: &[String],
     (advice, time_limit): (&'static str, Duration),
+    is_witness: bool,
     tls: Option<&Tls>,
 ) -> Result<(BootstrapMode, String), StartError> {
     match discover(others, own, time_limit, tls).await {
-        Ok((_, address)) => Ok((BootstrapMode::Joiner { others: others.to_vec() }, address)),
+        Ok((found, address)) => {
+            check_kind(&found.membership, found.id, is_witness)?;
+            Ok((BootstrapMode::Joiner { others: others.to_vec() }, address))
+        }
         Err(source) => {
             let advice =
                 if matches!(source, DiscoverError::Unreachable { .. }) { advice } else { "" };
@@ -351,7 +372,7 @@ mod tests {
         let others = ["127.0.0.1:1".to_owned()];
         let own = ["127.0.0.1:2".to_owned()];
         let error =
-            join(&others, &own, (BOOTSTRAP_ADVICE, Duration::ZERO), None).await.unwrap_err();
+            join(&others, &own, (BOOTSTRAP_ADVICE, Duration::ZERO), false, None).await.unwrap_err();
         assert!(error.to_string().ends_with("set --initial-cluster-state new on all members"));
     }
 

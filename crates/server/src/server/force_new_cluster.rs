@@ -29,7 +29,8 @@ pub(super) fn apply(data_dir: &Path, is_requested: bool, has_data: bool) -> Resu
         tracing::warn!(
             %report,
             "forced a new single-member cluster; remove --force-new-cluster, and add the other \
-             servers as new members with empty data directories"
+             servers as new members with empty data directories. If the cluster had a witness, \
+             acknowledged writes that only another data node stored are discarded"
         );
     } else {
         tracing::warn!("ignoring --force-new-cluster, because the server has no data");

@@ -1,5 +1,5 @@
 //! `--listen-metrics-urls`: listeners that serve only metrics and probes, for networks that must
-//! not reach the API.
+//! not reach the API. A witness also uses them for its client ports.
 
 use std::{
     convert::Infallible,
@@ -25,10 +25,10 @@ use tokio::{
 };
 
 use crate::{
-    RunningServer, StartError,
-    api::http,
-    config,
+    ServerOptions, StartError, config,
+    environment::BoxFuture,
     net::{
+        grpc::{Request, Response},
         http2,
         read_quota::ReadQuota,
         request_body::RequestBody,
@@ -36,7 +36,6 @@ use crate::{
         sockets::Listener,
         unix::UnixSocket,
     },
-    state::service::Service,
 };
 
 /// The time limit for the TLS handshake and for each request head. It also closes idle connections.
@@ -50,49 +49,50 @@ const HTTP2: http2::Settings =
     http2::Settings { streams_max: 8, keepalive_interval: None, keepalive_timeout: Duration::ZERO };
 
 /// The connection limit per port, which suffices for scrapers and probes.
-const CONNECTIONS_MAX: usize = 64;
+pub(super) const CONNECTIONS_MAX: usize = 64;
 
 /// The backoff after a failed `accept`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-impl RunningServer {
-    /// Binds [`listen_metrics_urls`](crate::ServerOptions::listen_metrics_urls).
-    pub(super) async fn serve_metrics(&mut self, tls: Option<Tls>) -> Result<(), StartError> {
-        let urls = self.options.listen_metrics_urls.clone();
-        let (secure, plain): (Vec<String>, Vec<String>) =
-            urls.into_iter().partition(|url| config::is_https(url));
-        let (plain, secure) =
-            (config::metrics_addresses(&plain)?, config::metrics_addresses(&secure)?);
-        let bound = schemes::listen(&plain, &secure, tls.as_ref()).await;
-        for socket in
-            bound.map_err(|(address, source)| StartError::ListenMetrics { address, source })?
-        {
-            let (service, is_stopping) = (Arc::clone(&self.service), self.stop.subscribe());
-            self.listeners.spawn(serve(socket, service, is_stopping));
-        }
-        if let Some(path) = &self.options.health_socket {
-            match UnixSocket::bind(path) {
-                Ok(socket) => {
-                    let (service, is_stopping) = (Arc::clone(&self.service), self.stop.subscribe());
-                    self.listeners.spawn(serve(
-                        (Listener::Unix(socket), Schemes::Http),
-                        service,
-                        is_stopping,
-                    ));
-                }
-                Err(error) => {
-                    let path = path.display();
-                    tracing::warn!(%path, %error, "cannot create the health socket");
-                }
-            }
-        }
-        Ok(())
-    }
+/// Responds to the requests of a port.
+pub(super) type Responder = Arc<dyn Fn(Request) -> BoxFuture<'static, Response> + Send + Sync>;
+
+pub(super) fn responder<S, F>(service: &Arc<S>, respond: fn(Arc<S>, Request) -> F) -> Responder
+where
+    S: Send + Sync + 'static,
+    F: Future<Output = Response> + Send + 'static,
+{
+    let service = Arc::clone(service);
+    Arc::new(move |request| Box::pin(respond(Arc::clone(&service), request)))
 }
 
-async fn serve(
+/// Binds [`listen_metrics_urls`](ServerOptions::listen_metrics_urls) and the health socket.
+pub(super) async fn bind(
+    options: &ServerOptions,
+    tls: Option<&Tls>,
+) -> Result<Vec<(Listener, Schemes)>, StartError> {
+    let (secure, plain): (Vec<String>, Vec<String>) =
+        options.listen_metrics_urls.iter().cloned().partition(|url| config::is_https(url));
+    let (plain, secure) = (config::metrics_addresses(&plain)?, config::metrics_addresses(&secure)?);
+    let bound = schemes::listen(&plain, &secure, tls).await;
+    let mut bound =
+        bound.map_err(|(address, source)| StartError::ListenMetrics { address, source })?;
+    if let Some(path) = &options.health_socket {
+        match UnixSocket::bind(path) {
+            Ok(socket) => bound.push((Listener::Unix(socket), Schemes::Http)),
+            Err(error) => {
+                let path = path.display();
+                tracing::warn!(%path, %error, "cannot create the health socket");
+            }
+        }
+    }
+    Ok(bound)
+}
+
+pub(super) async fn serve(
     (listener, schemes): (Listener, Schemes),
-    service: Arc<Service>,
+    respond: Responder,
+    connections_max: usize,
     mut is_stopping: watch::Receiver<bool>,
 ) {
     let mut connections = JoinSet::new();
@@ -101,9 +101,9 @@ async fn serve(
             biased;
             () = stopped(&mut is_stopping) => return,
             Some(_) = connections.join_next() => {}
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+            accepted = listener.accept(), if connections.len() < connections_max => match accepted {
                 Ok((stream, _)) => {
-                    let served = serve_connection(stream, schemes.clone(), Arc::clone(&service));
+                    let served = serve_connection(stream, schemes.clone(), Arc::clone(&respond));
                     connections.spawn(async {
                         if let Err(error) = served.await {
                             tracing::debug!(%error, "metrics connection closed with an error");
@@ -128,19 +128,18 @@ async fn stopped(is_stopping: &mut watch::Receiver<bool>) {
 async fn serve_connection(
     stream: TcpStream,
     schemes: Schemes,
-    service: Arc<Service>,
+    respond: Responder,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let stream = time::timeout(SILENCE_TIMEOUT, handshake(stream, schemes)).await??;
     let (mut received, sent) = tokio::io::split(stream);
     let (start, is_http2) = time::timeout(SILENCE_TIMEOUT, http2::detect(&mut received)).await??;
     let received = io::Cursor::new(start).chain(received);
     if is_http2 {
-        return serve_http2(received, sent, &service).await;
+        return serve_http2(received, sent, &respond).await;
     }
     let answer = service_fn(move |request: hyper::Request<_>| {
-        let request = request.map(RequestBody::Http1);
-        let service = Arc::clone(&service);
-        async move { Ok::<_, Infallible>(http::answer(&service, request).await) }
+        let response = respond(request.map(RequestBody::Http1));
+        async move { Ok::<_, Infallible>(response.await) }
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(SILENCE_TIMEOUT);
@@ -160,14 +159,14 @@ async fn handshake(stream: TcpStream, schemes: Schemes) -> io::Result<Stream> {
 async fn serve_http2(
     received: impl AsyncRead + Unpin,
     sent: impl AsyncWrite + Unpin,
-    service: &Arc<Service>,
+    respond: &Responder,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let quota = Arc::<ReadQuota>::default();
     let (is_closing, requested) = (AtomicBool::new(false), Notify::new());
     let stream = tokio::io::join(quota.reader(received), sent);
     let mut connection = pin!(http2::serve(stream, HTTP2, &is_closing, |request| {
         requested.notify_one();
-        http::answer(service, *request)
+        respond(*request)
     }));
     let idle =
         async { while time::timeout(SILENCE_TIMEOUT, requested.notified()).await.is_ok() {} };

@@ -8,16 +8,18 @@ pub(crate) mod listener;
 mod metrics_port;
 pub(crate) mod rebuild;
 pub(crate) mod restore;
+pub(crate) mod witness;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use kontiki::{Builder, Disk, Identity, LogOptions, Raft, RealDisk, with_causes};
+use kontiki::{Builder, Disk, Identity, LogOptions, Raft, RealDisk, StateMachine, with_causes};
 use kontiki_store::{OpenError, Store, StoreOptions, Torn};
 use kontiki_tls::Tls;
 use tokio::{sync::watch, task::JoinSet, time};
 
 use crate::{
     ServerOptions,
+    api::http,
     config::{
         self, BootstrapMode, Checked, ENTRY_BYTES_MAX, ServerConfig, memory, settings::Settings,
     },
@@ -125,6 +127,7 @@ impl Server {
     ) -> Result<RunningServer, StartError> {
         let (data_dir, wal_dir) = (config.data_dir.clone(), options.wal_dir.clone());
         let found = data_dir::identity(&data_dir)?;
+        found.iter().try_for_each(|it| bootstrap::check_kind(&it.genesis, it.node, false))?;
         let checked = config.check(found.is_some())?;
         let mut registry = MemberRegistry::from_config(&config, &checked);
         registry.limit_level(options.feature_level_max.unwrap_or(u64::MAX));
@@ -153,14 +156,9 @@ impl Server {
         }
         let reserve = Reserve::new(Arc::clone(&disk), store_dir(&config.data_dir), &options);
         let machine = KvMachine::new(&env, &settings, store, registry, readiness, reserve, tokens);
-        let mut node = node(&config, &disk, machine.clone(), bootstrap_mode, &listen_peers)
+        let node = data_node(&config, &options, &disk, machine.clone(), bootstrap_mode);
+        let node = configure_node(node, &config, &options, &listen_peers, &protection)
             .advertise(advertised);
-        if let Some(tls) = protection.peers.clone() {
-            node = node.tls(tls);
-        }
-        if let Some(faults) = &options.faults {
-            node = node.isolation(faults.isolation());
-        }
         let raft = node.start().await.map_err(StartError::Raft)?;
         if let Ok(status) = raft.status().await {
             machine.on_node_started(raft.identity().id, raft.identity().cluster, &status);
@@ -179,14 +177,10 @@ impl Server {
             settings,
             listeners,
         );
-        server
-            .companions
-            .spawn(tasks::certificates::run(Arc::clone(&server.service), protection.clone()));
-        let others = async {
-            server.serve_http(protection.clients.clone()).await?;
-            server.serve_metrics(protection.clients).await
-        };
-        if let Err(error) = others.await {
+        let Service { env, telemetry, .. } = &*server.service;
+        let (env, certificates) = (Arc::clone(env), telemetry.certificates.clone());
+        server.companions.spawn(tasks::certificates::run(env, certificates, protection.clone()));
+        if let Err(error) = server.serve_http(protection.clients.as_ref()).await {
             drop(server.shutdown().await); // report the listen error instead
             return Err(error);
         }
@@ -223,13 +217,13 @@ async fn listen(checked: &Checked, tls: Option<&Tls>) -> Result<Vec<Listener>, S
     bound.map_err(|(address, source)| StartError::Listen { address, source })
 }
 
-/// Configures the Raft node.
-fn node(
+/// Configures the storage and the leadership of a data node.
+fn data_node(
     config: &ServerConfig,
+    options: &ServerOptions,
     disk: &Arc<dyn Disk>,
     machine: KvMachine,
     bootstrap_mode: BootstrapMode,
-    listen: &[String],
 ) -> Builder<KvMachine> {
     let sizing = Sizing::of_log(&**disk, config);
     let builder = match bootstrap_mode {
@@ -238,27 +232,47 @@ fn node(
             Raft::joiner(machine).join(others)
         }
     };
-    let mut listen = listen.iter().map(|address| sockets::everywhere(address));
-    let builder = builder.listen(listen.next().unwrap_or_default());
-    listen
-        .fold(builder, Builder::also_listen)
+    let builder = if options.requires_two_copies { builder.require_two_copies() } else { builder };
+    builder
         .disk(Arc::clone(disk))
-        .data_dir(log_dir(&config.data_dir))
-        .cluster_token(config.initial_cluster_token.clone())
-        .request_timeout(config.request_timeout())
         .log_options(LogOptions {
             segment_bytes: sizing.log_segment_bytes,
             ..LogOptions::default()
         })
         .priority(config.priority)
+        .tune(|tuned| {
+            tuned.log_keep_bytes = config.log_keep_bytes;
+            tuned.log_bytes_max = sizing.log_bytes_max;
+            tuned.purge_entries_min = sizing.purge_entries_min;
+        })
+}
+
+/// Applies the Raft settings that data nodes and witnesses share.
+fn configure_node<S: StateMachine>(
+    mut builder: Builder<S>,
+    config: &ServerConfig,
+    options: &ServerOptions,
+    listen: &[String],
+    protection: &Protection,
+) -> Builder<S> {
+    if let Some(tls) = protection.peers.clone() {
+        builder = builder.tls(tls);
+    }
+    if let Some(faults) = &options.faults {
+        builder = builder.isolation(faults.isolation());
+    }
+    let mut listen = listen.iter().map(|address| sockets::everywhere(address));
+    let builder = builder.listen(listen.next().unwrap_or_default());
+    listen
+        .fold(builder, Builder::also_listen)
+        .data_dir(log_dir(&config.data_dir))
+        .cluster_token(config.initial_cluster_token.clone())
+        .request_timeout(config.request_timeout())
         .lease_reads(config.lease_reads_drift_ppm)
         .tune(|tuned| {
             tuned.heartbeat_interval = config.heartbeat_interval;
             tuned.election_timeout = config.election_timeout;
             tuned.entry_bytes_max = ENTRY_BYTES_MAX;
-            tuned.log_keep_bytes = config.log_keep_bytes;
-            tuned.log_bytes_max = sizing.log_bytes_max;
-            tuned.purge_entries_min = sizing.purge_entries_min;
         })
 }
 
@@ -370,6 +384,27 @@ impl RunningServer {
         let published = (config.data_dir.clone(), bootstrap::published(&config, advertised));
         let companions = tasks::start(&service, &options, published);
         Self { raft, service, client_addresses, stop, listeners, companions, config, options, disk }
+    }
+
+    /// Starts the listeners that serve no gRPC.
+    async fn serve_http(&mut self, tls: Option<&Tls>) -> Result<(), StartError> {
+        let manner = Manner::new(self.config.max_concurrent_streams, &self.options).http();
+        for socket in http_port::bind(&self.options, tls).await? {
+            let (service, is_stopping) = (Arc::clone(&self.service), self.stop.subscribe());
+            self.listeners.spawn(listener::serve(socket, service, manner, is_stopping));
+        }
+        for socket in metrics_port::bind(&self.options, tls).await? {
+            let respond = metrics_port::responder(&self.service, |service, request| async move {
+                http::answer(&service, request).await
+            });
+            self.listeners.spawn(metrics_port::serve(
+                socket,
+                respond,
+                metrics_port::CONNECTIONS_MAX,
+                self.stop.subscribe(),
+            ));
+        }
+        Ok(())
     }
 
     /// Waits until the server has a leader and has applied all entries that were committed when it

@@ -121,10 +121,13 @@ impl Rebuild {
     ///
     /// # Errors
     ///
-    /// Fails if the directory contains no readable identity.
+    /// Fails if the directory contains no readable identity, or belongs to a witness.
     pub fn survivor(&self) -> Result<Survivor, RebuildError> {
         let dir = self.log_dir();
         let found = Identity::of_dir(&RealDisk, &dir).map_err(RebuildError::Log)?;
+        if found.as_ref().is_some_and(|it| it.genesis.is_witness(it.node)) {
+            return Err(RebuildError::Log(LogError::Witness { path: self.data_dir.clone() }));
+        }
         found.map(Survivor).ok_or_else(|| RebuildError::NoServer { dir: self.data_dir.clone() })
     }
 

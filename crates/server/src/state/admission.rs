@@ -10,7 +10,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use kontiki::{Applied, Bytes, ProposeError, Rejection};
+use kontiki::{Applied, Bytes, ProposeError, Rejection, Term};
 use kontiki_store::{Request, TxnRequest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -46,6 +46,8 @@ struct Unresolved {
     permits: Option<OwnedSemaphorePermit>,
     /// Whether a task is proposing barriers. There is at most one.
     has_task: bool,
+    /// The term of the last applied barrier.
+    barrier_term: Option<Term>,
 }
 
 /// The share of the window that one proposal occupies.
@@ -87,7 +89,8 @@ impl Service {
     /// timeout or leader change would add another window of entries that no disk can reject.
     ///
     /// A follower's log may not contain the entry yet. The proof is therefore a barrier: a later
-    /// proposal of this member that has been applied.
+    /// proposal of this member that has been applied. The first barrier of a term proves nothing,
+    /// because it can overtake a forwarded proposal that is retried after the leader change.
     fn release_when_resolved(&self, permit: OwnedSemaphorePermit) {
         let shared = Arc::clone(&self.write_window.unresolved);
         {
@@ -104,14 +107,18 @@ impl Service {
         let backoff = self.settings.timing.election_timeout / BACKOFF_DIVISOR;
         self.env.spawn(Box::pin(async move {
             while let Some(_permits) = take_permits(&shared) {
-                while let Err(error) = raft.propose(barrier()).await {
-                    if matches!(
-                        error,
-                        ProposeError::Stopped(_) | ProposeError::Rejected(Rejection::Stopped)
-                    ) {
-                        break;
+                loop {
+                    match raft.propose(barrier()).await {
+                        Ok(Applied { at, .. }) => {
+                            if lock(&shared).barrier_term.replace(at.term) == Some(at.term) {
+                                break;
+                            }
+                        }
+                        Err(
+                            ProposeError::Stopped(_) | ProposeError::Rejected(Rejection::Stopped),
+                        ) => break,
+                        Err(_) => env.sleep(backoff).await,
                     }
-                    env.sleep(backoff).await;
                 }
             }
         }));

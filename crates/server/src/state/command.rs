@@ -10,12 +10,13 @@
 //! | `0xa5` | an [`AuthChange`] | 4 |
 //! | `0xa6` | a [`LeaseDeadline`] request or report | 4 |
 //! | `0xa7` | length-delimited [`Guards`], then an [`ImportRequest`] | 4 |
+//! | `0xa8` | a request ID of 16 bytes, then any other command | 5 |
 //! | other | a store command; the byte is the version of its encoding | |
 
 use std::{borrow::Cow, error::Error};
 
 use bytes::Bytes;
-use kontiki_store::{ImportCommand, KeyValue, Store, StoreCommand};
+use kontiki_store::{ImportCommand, KeyValue, LeaseCommand, Store, StoreCommand};
 use prost::Message;
 
 use crate::{
@@ -39,6 +40,10 @@ const GUARDED: u8 = 0xa4;
 const AUTH_CHANGE: u8 = 0xa5;
 const LEASE_DEADLINE: u8 = 0xa6;
 const IMPORT: u8 = 0xa7;
+const UNIQUE: u8 = 0xa8;
+
+/// The size of [`UNIQUE`] and a request ID.
+const ENVELOPE_BYTES: usize = 1 + size_of::<u128>();
 
 /// A decoded log entry.
 pub(super) enum LogCommand {
@@ -94,6 +99,7 @@ pub(super) struct Announcement {
 
 impl LogCommand {
     pub(super) fn decode(data: &Bytes) -> Result<Self, Box<dyn Error>> {
+        let data = if is_unique(data) { &data.slice(ENVELOPE_BYTES..) } else { data };
         let mut content = data.slice(data.len().min(1)..);
         Ok(match data.first().copied() {
             Some(ANNOUNCE) => Self::Announce { content, is_question: false },
@@ -129,6 +135,17 @@ impl LogCommand {
             Self::Store { command, .. } => command.needs_space(),
             Self::Auth(change) => change.needs_space,
             Self::Import { request, .. } => request.action() != ImportAction::Finish,
+        }
+    }
+
+    /// Whether the command is exempt from `--require-two-copies`, because losing it is harmless.
+    pub(super) fn allows_single_copy(&self) -> bool {
+        match self {
+            Self::Announce { .. } | Self::Disarm(_) | Self::Deadline(_) => true,
+            Self::Store { command, .. } => {
+                matches!(command, StoreCommand::Lease(LeaseCommand::Renew { .. }))
+            }
+            Self::Auth(_) | Self::Import { .. } => false,
         }
     }
 
@@ -200,4 +217,31 @@ pub(crate) fn lease_deadline(deadline: &LeaseDeadline) -> Vec<u8> {
 pub(crate) fn import(guard: Guard, request: &ImportRequest) -> Vec<u8> {
     let guards = Guards { all: vec![guard] }.encode_length_delimited_to_vec();
     [&[IMPORT], &guards[..], &request.encode_to_vec()].concat()
+}
+
+/// Wraps an encoded command in an envelope with a request ID, which does not affect its result.
+pub(super) fn with_request_id(id: u128, command: &[u8]) -> Vec<u8> {
+    [&[UNIQUE], &id.to_le_bytes()[..], command].concat()
+}
+
+pub(super) fn is_unique(command: &[u8]) -> bool {
+    command.first() == Some(&UNIQUE) && ENVELOPE_BYTES < command.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_one_complete_envelope_is_decoded() {
+        let renewal = guarded(Guard::ANONYMOUS, &LeaseCommand::Renew { ids: vec![7] }.encode());
+        let wrapped = Bytes::from(with_request_id(1, &renewal));
+        assert!(is_unique(&wrapped) && !is_unique(&renewal));
+        let decoded = LogCommand::decode(&wrapped).unwrap();
+        assert!(decoded.allows_single_copy() && !decoded.needs_space());
+        assert!(LogCommand::decode(&with_request_id(2, &wrapped).into()).is_err());
+        for length in 0..=ENVELOPE_BYTES {
+            assert!(LogCommand::decode(&wrapped.slice(..length)).is_err());
+        }
+    }
 }

@@ -21,10 +21,11 @@ use crate::{
     environment::Env,
     proto::etcdserverpb as pb,
     state::{
+        admission,
         alarms::{self, Alarms},
         apply,
         auth::{AuthStore, Guard, Tokens},
-        command::{Announcement, LogCommand},
+        command::{self, Announcement, LogCommand},
         leases::LeaseClock,
         members::{MemberInfo, MemberRegistry},
         readiness::{ImportEpoch, Readiness},
@@ -204,6 +205,15 @@ impl StateMachine for KvMachine {
 
     fn needs_no_space(command: &Bytes) -> bool {
         LogCommand::decode(command).is_ok_and(|command| !command.needs_space())
+    }
+
+    fn is_unique(command: &Bytes) -> bool {
+        command::is_unique(command)
+    }
+
+    fn allows_single_copy(command: &Bytes) -> bool {
+        *command == admission::barrier()
+            || LogCommand::decode(command).is_ok_and(|command| command.allows_single_copy())
     }
 
     fn is_brief(&self, command: &Bytes) -> bool {

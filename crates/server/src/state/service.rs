@@ -24,6 +24,7 @@ use crate::{
         admission::WriteWindow,
         auth::{AuthStore, Guard},
         command,
+        failover::Failover,
         lanes::{Lane, Lanes, NO_CONNECTION, Slot},
         leases::LeaseClock,
         machine::{KvMachine, Reply, Signals},
@@ -75,6 +76,7 @@ pub(crate) struct Service {
     pub(crate) in_flight: InFlightBytes,
     pub(crate) reserve: Arc<Reserve>,
     pub(super) write_window: WriteWindow,
+    pub(super) failover: Failover,
     lanes: Lanes,
     bcrypt_slots: Arc<Semaphore>,
     /// Backups are prepared one at a time, which bounds their memory.
@@ -128,6 +130,7 @@ impl Service {
             backup_slot: Arc::new(Semaphore::new(1)),
             hash_slot: Arc::new(Semaphore::new(1)),
             lanes: Lanes::default(),
+            failover: Failover::new(),
         }
     }
 
@@ -178,7 +181,7 @@ impl Service {
     pub(crate) async fn try_propose(&self, command: Vec<u8>) -> Result<Option<Outcome>, Failure> {
         let meters = &self.telemetry.meters;
         let pending = meters.proposal();
-        let proposal = self.propose_within_window(command.into());
+        let proposal = self.propose_within_window(self.make_unique(command));
         let (proposed, _) = trace::waiting(true, proposal, |applied| applied.at.index).await;
         pending.answered();
         match proposed.inspect_err(|_| meters.proposal_failed())?.response {

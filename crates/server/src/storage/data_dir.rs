@@ -181,6 +181,19 @@ impl PublishedIdentity {
 /// Creates the data directory and checks its file system. With `wal_dir`, the log directory is a
 /// symlink to it.
 pub(crate) fn prepare(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), StartError> {
+    prepare_dirs(data_dir, wal_dir, [log_dir(data_dir), store_dir(data_dir)])
+}
+
+/// Like [`prepare`], without a store.
+pub(crate) fn prepare_witness(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), StartError> {
+    prepare_dirs(data_dir, wal_dir, [log_dir(data_dir)])
+}
+
+fn prepare_dirs(
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+    dirs: impl IntoIterator<Item = PathBuf>,
+) -> Result<(), StartError> {
     let path = member_dir(data_dir);
     let failed = |source| StartError::DataDir { path: path.clone(), source };
     create_private(data_dir).and_then(|()| create_private(&path)).map_err(failed)?;
@@ -194,7 +207,7 @@ pub(crate) fn prepare(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Sta
     if let Some(wal_dir) = wal_dir {
         link_log(&log_dir(data_dir), wal_dir)?;
     }
-    for dir in [log_dir(data_dir), store_dir(data_dir)] {
+    for dir in dirs {
         fs::create_dir_all(&dir).map_err(failed)?; // each may be a separate volume
         check_locks(&RealDisk, &dir)?;
         if let Some(kind) = network_file_system(&dir) {

@@ -133,10 +133,9 @@ fn log_start_if_only_copy(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<Ind
     let request = IdentityRequest { cluster, node, genesis, new_store: store };
     let log = FileLog::new(Arc::clone(disk), dir.to_owned(), LogOptions::default());
     let recovered = Box::new(log).open(&request).map_err(RepairError::Log)?.recovered;
-    let has_peers = recovered
-        .memberships
-        .last()
-        .is_some_and(|(_, membership)| membership.replicas().iter().any(|other| *other != node));
+    let has_peers = recovered.memberships.last().is_some_and(|(_, membership)| {
+        membership.replicas().iter().any(|other| *other != node && !membership.is_witness(*other))
+    });
     let log_start = recovered.log_start.index;
     Ok((!has_peers && log_start != Index::ZERO).then_some(log_start))
 }

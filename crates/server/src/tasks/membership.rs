@@ -18,7 +18,10 @@ use crate::{
 pub(super) async fn announce(service: Arc<Service>) {
     let (signals, mut is_question) = (Arc::clone(&service.signals), true);
     loop {
+        let alarms = service.registry.own_alarms();
         match service.raft.propose(announcement(&service, is_question).into()).await {
+            // After a leader change, this entry may follow a newer announcement by a rejected write.
+            Ok(_) if alarms != service.registry.own_alarms() => is_question = false,
             Ok(_) => {
                 is_question = tokio::select! {
                     biased;

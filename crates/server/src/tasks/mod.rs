@@ -146,7 +146,7 @@ async fn persist_readiness(service: &Service) -> bool {
     false
 }
 
-/// Logs and counts leader changes.
+/// Records, logs and counts leader changes.
 async fn count_leaders(service: Arc<Service>) {
     let mut soft_state = service.raft.watch();
     let mut last = None;
@@ -156,6 +156,7 @@ async fn count_leaders(service: Arc<Service>) {
             service.telemetry.meters.leader_seen();
             tracing::info!(leader = service.registry.name_of(leader), "leader changed");
         }
+        service.note_leader(leader.is_some());
         last = leader;
         if soft_state.changed().await.is_err() {
             return;

@@ -108,15 +108,20 @@ async fn source(service: &Service) -> Option<Source> {
     if status.log_start.index == Index::ZERO {
         return Some(Source::Available);
     }
-    if status.membership.is_lone_voter(me.node) {
+    if status.membership.data_voters().eq([me.node]) && !status.membership.is_joint() {
         return Some(Source::Nowhere);
     }
     // Disks of the same age tend to fail together. Avoid quarantining all stores at once.
     let is_corrupt =
         |alarm: &AlarmMember| alarm.member_id != me.id && alarm.alarm() == AlarmType::Corrupt;
     let is_peer_corrupt = service.registry.alarms().iter().any(is_corrupt);
+    let is_copied = !status.redundancy.is_single_copy;
     let has_leader = status.soft_state.leader.is_some();
-    Some(if has_leader && !is_peer_corrupt { Source::Available } else { Source::Later })
+    Some(if has_leader && !is_peer_corrupt && is_copied {
+        Source::Available
+    } else {
+        Source::Later
+    })
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ pub(crate) struct Telemetry {
     pub(crate) top: Top,
     pub(crate) applied: Arc<ApplyCounts>,
     /// The side (`client` or `peer`), path and expiry time of each certificate file.
-    pub(crate) certificates: watch::Sender<BTreeSet<(&'static str, PathBuf, SystemTime)>>,
+    pub(crate) certificates: Certificates,
     node: Arc<dyn NodeInfo>,
     election_timeout: Duration,
 }
@@ -47,3 +47,6 @@ impl Telemetry {
         }
     }
 }
+
+/// The side, file and expiry time of each loaded certificate.
+pub(crate) type Certificates = watch::Sender<BTreeSet<(&'static str, PathBuf, SystemTime)>>;

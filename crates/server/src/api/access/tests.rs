@@ -193,10 +193,12 @@ async fn each_method_requires_its_permission() {
     let (server, root, user) = start(&dir).await;
     let own = [
         "/kontikipb.Cluster/MemberReplace",
+        "/kontikipb.Cluster/WitnessAdd",
         "/kontikipb.Maintenance/Import",
         "/kontikipb.Maintenance/Top",
     ];
     let mut paths = own.map(|path| (path.to_owned(), Root)).to_vec();
+    paths.push(("/kontikipb.Maintenance/Redundancy".to_owned(), Users));
     for (service, rows) in ROWS {
         paths.extend(rows.iter().map(|(name, required)| (format!("/{service}/{name}"), *required)));
     }

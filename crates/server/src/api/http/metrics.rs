@@ -5,42 +5,68 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use kontiki::Role;
+use kontiki::{Role, SoftState, Status};
 
 use super::peer_metrics;
 use crate::{
     api::maintenance::quota_bytes,
     proto::{API_VERSION, etcdserverpb::AlarmType},
-    state::service::Service,
-    telemetry::metrics::{
-        counter, gauge, head, histogram::write_histogram, process, recorder, sample,
+    state::{
+        members::{Member, MemberRegistry},
+        service::Service,
+        witness::{WitnessService, is_learner},
+    },
+    telemetry::{
+        Certificates,
+        metrics::{counter, gauge, head, histogram::write_histogram, process, recorder, sample},
     },
 };
 
 /// Writes all metrics of a server.
 pub(crate) async fn write(service: &Service, out: &mut String) -> fmt::Result {
+    write_member(&service.registry.me(), service.soft_state(), out)?;
     write_server(service, out)?;
-    write_raft(service, out).await?;
+    if let Ok(status) = service.raft.status().await {
+        write_raft(&status, out)?;
+    }
     write_store(service, out)?;
     write_watchers(service, out)?;
     write_applied(service, out)?;
-    write_certificates(service, out)?;
+    write_certificates(&service.telemetry.certificates, out)?;
     service.telemetry.meters.write(out)?;
     if !service.settings.http.has_basic_metrics {
         service.telemetry.meters.methods.write_latencies(out)?;
     }
+    write_process(&service.registry, out)
+}
+
+/// Writes all metrics of a witness.
+pub(super) fn write_witness(
+    service: &WitnessService,
+    status: &Status,
+    out: &mut String,
+) -> fmt::Result {
+    let me = Member { is_learner: is_learner(status), ..service.registry.me() };
+    write_member(&me, status.soft_state, out)?;
+    write_raft(status, out)?;
+    write_certificates(&service.certificates, out)?;
+    write_process(&service.registry, out)
+}
+
+/// Writes the metrics of the process and of the Raft library.
+fn write_process(registry: &MemberRegistry, out: &mut String) -> fmt::Result {
     process::write(out)?;
     if let Some(recorder) = recorder::installed() {
         recorder.write(out)?;
-        peer_metrics::write(recorder, &service.registry, out)?;
+        peer_metrics::write(recorder, registry, out)?;
     }
     Ok(())
 }
 
-fn write_certificates(service: &Service, out: &mut String) -> fmt::Result {
+fn write_certificates(certificates: &Certificates, out: &mut String) -> fmt::Result {
     let name = "kontiki_tls_certificate_expiry_timestamp_seconds";
     head(out, name, "gauge", "Unix time at which a loaded certificate file expires.")?;
-    for (side, path, expires) in &*service.telemetry.certificates.borrow() {
+    for (side, path, expires) in &*certificates.borrow() {
         let file =
             path.to_string_lossy().replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
         let seconds = expires.duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -50,14 +76,7 @@ fn write_certificates(service: &Service, out: &mut String) -> fmt::Result {
 }
 
 fn write_server(service: &Service, out: &mut String) -> fmt::Result {
-    let (soft_state, me) = (service.soft_state(), service.registry.me());
-    let flag = |is_so: bool| u64::from(is_so);
-    let has_leader = flag(soft_state.leader.is_some());
-    gauge(out, "etcd_server_has_leader", "Whether or not a leader exists.", has_leader)?;
-    let is_leader = flag(soft_state.role == Role::Leader);
-    gauge(out, "etcd_server_is_leader", "Whether or not this member is a leader.", is_leader)?;
-    let is_learner = flag(me.is_learner);
-    gauge(out, "etcd_server_is_learner", "Whether or not this member is a learner.", is_learner)?;
+    let me = service.registry.me();
     let what = "Number of members with this alarm active, as seen by this member.";
     head(out, "kontiki_alarms", "gauge", what)?;
     let alarms = service.alarms();
@@ -76,6 +95,19 @@ fn write_server(service: &Service, out: &mut String) -> fmt::Result {
     for member in service.registry.members().iter().filter(|member| member.id != me.id) {
         sample(out, name, &format!("Local=\"{:x}\",Remote=\"{:x}\"", me.id, member.id), 1)?;
     }
+    Ok(())
+}
+
+/// Writes the role, ID and version of this member.
+fn write_member(me: &Member, soft_state: SoftState, out: &mut String) -> fmt::Result {
+    let flag = |is_so: bool| u64::from(is_so);
+    let has_leader = flag(soft_state.leader.is_some());
+    gauge(out, "etcd_server_has_leader", "Whether or not a leader exists.", has_leader)?;
+    let is_leader = flag(soft_state.role == Role::Leader);
+    gauge(out, "etcd_server_is_leader", "Whether or not this member is a leader.", is_leader)?;
+    let is_learner = flag(me.is_learner);
+    gauge(out, "etcd_server_is_learner", "Whether or not this member is a learner.", is_learner)?;
+    gauge(out, "kontiki_is_witness", "Whether this member is a witness.", flag(me.is_witness))?;
     let id = format!("server_id=\"{:x}\"", me.id);
     head(out, "etcd_server_id", "gauge", "Server or member ID in hexadecimal format.")?;
     sample(out, "etcd_server_id", &id, 1)?;
@@ -105,8 +137,7 @@ fn write_levels(service: &Service, out: &mut String) -> fmt::Result {
     Ok(())
 }
 
-async fn write_raft(service: &Service, out: &mut String) -> fmt::Result {
-    let Ok(status) = service.raft.status().await else { return Ok(()) };
+fn write_raft(status: &Status, out: &mut String) -> fmt::Result {
     let committed = status.commit_index.get();
     let what = "The total number of consensus proposals committed.";
     gauge(out, "etcd_server_proposals_committed_total", what, committed)?;

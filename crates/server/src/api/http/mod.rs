@@ -8,8 +8,9 @@ pub(crate) mod gateway;
 mod metrics;
 pub mod page;
 mod peer_metrics;
+pub(crate) mod witness;
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{
@@ -53,14 +54,7 @@ pub(crate) async fn answer(service: &Arc<Service>, request: grpc::Request) -> Re
         _ if *request.method() != Method::GET => method_not_allowed(),
         "/health" => health(service, &query).await,
         "/metrics" => metrics_text(service).await,
-        "/version" => respond(
-            StatusCode::OK,
-            JSON,
-            format!(
-                "{{\"etcdserver\":\"{API_VERSION}\",\"etcdcluster\":\"{API_VERSION}\",\
-                 \"storage\":\"{API_VERSION}\"}}"
-            ),
-        ),
+        "/version" => version(),
         path => checks(service, path, &query).await,
     };
     let_read(&mut answer, HeaderValue::from_static("*")); // on every response, as in etcd
@@ -161,6 +155,10 @@ async fn health(service: &Arc<Service>, query: &Query<'_>) -> Response {
             .map(|why| format!("RANGE ERROR:{why}"))
     };
     service.telemetry.meters.health(reason.is_none());
+    health_response(reason)
+}
+
+fn health_response(reason: Option<String>) -> Response {
     match reason {
         None => respond(StatusCode::OK, TEXT, "{\"health\":\"true\",\"reason\":\"\"}"),
         Some(reason) => {
@@ -278,7 +276,12 @@ async fn checks(service: &Arc<Service>, path: &str, query: &Query<'_>) -> Respon
 
 async fn metrics_text(service: &Service) -> Response {
     let mut body = String::with_capacity(16 << 10);
-    if let Err(error) = metrics::write(service, &mut body).await {
+    let written = metrics::write(service, &mut body).await;
+    metrics_response(written, body)
+}
+
+fn metrics_response(written: fmt::Result, body: String) -> Response {
+    if let Err(error) = written {
         return text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n"));
     }
     respond(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", body)
@@ -299,6 +302,17 @@ fn respond(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Re
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     response
+}
+
+fn version() -> Response {
+    respond(
+        StatusCode::OK,
+        JSON,
+        format!(
+            "{{\"etcdserver\":\"{API_VERSION}\",\"etcdcluster\":\"{API_VERSION}\",\
+             \"storage\":\"{API_VERSION}\"}}"
+        ),
+    )
 }
 
 #[cfg(test)]

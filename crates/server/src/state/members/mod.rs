@@ -43,6 +43,8 @@ pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) peer_urls: Vec<String>,
     pub(crate) is_learner: bool,
+    /// A witness makes no announcements, so it has neither client URLs nor a feature level.
+    pub(crate) is_witness: bool,
     /// Whether this learner requires manual promotion.
     pub(crate) waits: bool,
     /// The member that this one replaces once it has caught up.
@@ -261,7 +263,7 @@ impl MemberRegistry {
         let mut inner = self.inner_mut();
         let Inner { members, levels, cluster_level, founding, .. } = &mut *inner;
         founding.on_membership(members);
-        levels.follow(at.index, members.iter().map(|member| member.node), cluster_level.level);
+        levels.follow(at.index, data_nodes(members), cluster_level.level);
         inner.is_removed = membership.has_removed(inner.me.node);
         inner.applied = Some(membership.clone());
     }
@@ -359,4 +361,9 @@ impl Inner {
             is_learner: member.is_learner,
         }
     }
+}
+
+/// The members that negotiate the feature level.
+fn data_nodes(members: &[Member]) -> impl Iterator<Item = NodeId> {
+    members.iter().filter(|member| !member.is_witness).map(|member| member.node)
 }

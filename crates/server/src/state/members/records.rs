@@ -9,7 +9,7 @@ use kontiki::{Bytes, Change, MemberRole, Membership, Promotion};
 use prost::Message as _;
 
 use super::{
-    Member, MemberRegistry,
+    Member, MemberRegistry, data_nodes,
     ids::{address, founder_id, member_id, urls_of, with_scheme},
     levels::ClusterLevel,
 };
@@ -85,6 +85,7 @@ impl MemberRegistry {
                 .map(|url| with_scheme(url, self.peer_scheme))
                 .collect(),
             is_learner: promotion.is_some(),
+            is_witness: member.is_witness(),
             waits: promotion == Some(Promotion::ByHand),
             replaces: match promotion {
                 Some(Promotion::Replacing(old)) => Some(old),
@@ -100,7 +101,7 @@ impl MemberRegistry {
         })
     }
 
-    /// Encodes the record of `member`.
+    /// Encodes the Raft context of `member`: its record, and whether it is a witness.
     pub(crate) fn record(&self, member: &Member) -> Bytes {
         let record = Record {
             id: member.id,
@@ -112,7 +113,8 @@ impl MemberRegistry {
             client_urls: member.client_urls.clone(),
             downgrade_target: member.downgrade_target.clone(),
         };
-        record.encode_to_vec().into()
+        let record = record.encode_to_vec();
+        if member.is_witness { kontiki::Member::witness_context(&record) } else { record.into() }
     }
 
     /// Returns the changes that add the missing records.
@@ -142,7 +144,7 @@ impl MemberRegistry {
     pub(crate) fn unpublished(&self, members: &[Member]) -> Vec<Change> {
         let inner = self.inner();
         let is_held = members.iter().any(|member| !member.downgrade_target.is_empty());
-        let due = inner.levels.due(members.iter().map(|member| member.node));
+        let due = inner.levels.due(data_nodes(members));
         let due = due.or_else(|| inner.founding_level(members)).filter(|_| !is_held);
         let level = due.unwrap_or(inner.levels.level());
         let has_urls = features::CLIENT_URLS <= level;
@@ -182,12 +184,12 @@ impl MemberRegistry {
 }
 
 fn decode_record(member: &kontiki::Member) -> Option<Record> {
-    Record::decode(&*member.context).ok().filter(|record| record.id != 0)
+    Record::decode(member.metadata()).ok().filter(|record| record.id != 0)
 }
 
 /// Returns the cluster ID in a member's record, if any.
 pub(super) fn recorded_cluster(member: &kontiki::Member) -> Option<u64> {
-    let record = Record::decode(&*member.context).ok();
+    let record = Record::decode(member.metadata()).ok();
     record.map(|record| record.cluster_id).filter(|id| *id != 0)
 }
 

@@ -167,7 +167,10 @@ async fn serve(
     }
     unwrap_metadata(call.headers_mut());
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-    routes::check_metadata(service, &path, call.headers())?;
+    routes::check_version(service, &path, call.headers())?;
+    if routes::lacks_leader(service, call.headers()) {
+        service.wait_for_failover().await?;
+    }
     // As in etcd's gateway, zero means no timeout.
     let timeout = deadline::timeout(call.headers()).filter(|timeout| !timeout.is_zero());
     let mut invocation = Invocation {

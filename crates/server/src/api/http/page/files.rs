@@ -42,6 +42,7 @@ const FILES: &[(&str, &str)] = files![
     "manual/troubleshooting/network.md",
     "manual/troubleshooting/disaster-recovery.md",
     "manual/operations/deployment.md",
+    "manual/operations/two-sites.md",
     "manual/operations/helm.md",
     "manual/operations/kubernetes.md",
     "manual/operations/tls.md",

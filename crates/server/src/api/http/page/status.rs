@@ -210,6 +210,9 @@ fn line(service: &Service, status: &Status) -> Value {
         "faults": faults(service, status),
         "members": members(service, status),
         "peers": peers(status),
+        "is_degraded": status.redundancy.is_degraded,
+        "is_single_copy": status.redundancy.is_single_copy,
+        "awaited": status.redundancy.awaited.iter().map(|node| node.0).collect::<Vec<_>>(),
     })
 }
 
@@ -288,6 +291,7 @@ fn members(service: &Service, status: &Status) -> Vec<Value> {
             "name": service.registry.name_of(member.id),
             "role": role,
             "replaces": replaces,
+            "is_witness": member.is_witness(),
             "urls": of(member.id).map(|member| &member.client_ur_ls),
         })
     });

@@ -1,0 +1,147 @@
+//! The lifecycle of a witness: a member that votes, but has no store and never leads.
+
+use std::{sync::Arc, time::Duration};
+
+use kontiki::Raft;
+use tokio::{sync::watch, task::JoinSet, time};
+
+use super::{
+    Server, bootstrap, configure_node, http_port, listen,
+    metrics_port::{self, responder},
+    run_blocking,
+};
+use crate::{
+    ServerOptions, api,
+    config::{BootstrapMode, Checked, ConfigError, ServerConfig, settings::Settings},
+    environment::System,
+    error::{ServerFault, ShutdownError, StartError},
+    net::tls::Protection,
+    state::{members::MemberRegistry, witness::WitnessService},
+    storage::data_dir,
+    tasks,
+    telemetry::Certificates,
+};
+
+/// The interval between checks for this member's removal.
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The connection limit per client port. A client that lists the witness as an endpoint stays
+/// connected, and each Kubernetes API server opens about a hundred connections.
+const CLIENTS_MAX: usize = 512;
+
+/// A handle to a running witness. Call [`shutdown`](Self::shutdown) to stop it.
+#[derive(Debug)]
+pub struct RunningWitness {
+    service: Arc<WitnessService>,
+    stop: watch::Sender<bool>,
+    tasks: JoinSet<()>,
+}
+
+impl Server {
+    /// Starts a member that was added as a witness. It ignores the settings of the store and of
+    /// authentication, and serves only its status, probes and metrics.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`start`](Self::start), or if the member was added as a data node.
+    pub async fn start_witness(
+        config: ServerConfig,
+        options: ServerOptions,
+    ) -> Result<RunningWitness, StartError> {
+        let (checked, others) = check(&config, &options)?;
+        let given = (config.clone(), options.clone());
+        let protection = run_blocking(move || {
+            let (config, options) = given;
+            data_dir::prepare_witness(&config.data_dir, options.wal_dir.as_deref())?;
+            Protection::new(&config, &options)
+        })
+        .await?;
+        let tls = protection.clients.as_ref();
+        let mut client_ports = listen(&checked, tls).await?;
+        client_ports.extend(http_port::bind(&options, tls).await?);
+        let (_, advertised) =
+            bootstrap::resolve_mode(&config, &checked, protection.peers.as_ref()).await?;
+        let metrics_ports = metrics_port::bind(&options, tls).await?;
+
+        let node = Raft::witness().join(others).advertise(advertised);
+        let node = configure_node(node, &config, &options, &checked.listen_peers, &protection);
+        let raft = node.start().await.map_err(StartError::Raft)?;
+        let registry = MemberRegistry::from_config(&config, &checked);
+        if let Some(identity) = data_dir::identity(&config.data_dir)? {
+            registry.recall(identity.node, &identity.genesis);
+        }
+        let (settings, certificates) = (Settings::new(&config, &options), Certificates::default());
+        let (stop, mut tasks) = (watch::Sender::new(false), JoinSet::new());
+        tasks.spawn(tasks::certificates::run(System::current(), certificates.clone(), protection));
+        let service = Arc::new(WitnessService { raft, registry, settings, certificates });
+        let clients = responder(&service, |service, request| async move {
+            api::witness::answer(&service, request).await
+        });
+        let probes = responder(&service, |service, request| async move {
+            api::http::witness::answer(&service, request).await
+        });
+        for (ports, respond, limit) in [
+            (client_ports, clients, CLIENTS_MAX),
+            (metrics_ports, probes, metrics_port::CONNECTIONS_MAX),
+        ] {
+            for port in ports {
+                tasks.spawn(metrics_port::serve(
+                    port,
+                    Arc::clone(&respond),
+                    limit,
+                    stop.subscribe(),
+                ));
+            }
+        }
+        tracing::info!("running as a witness");
+        Ok(RunningWitness { service, stop, tasks })
+    }
+}
+
+/// Validates the settings against the data directory. Also returns the addresses of the peers.
+fn check(
+    config: &ServerConfig,
+    options: &ServerOptions,
+) -> Result<(Checked, Vec<String>), StartError> {
+    if options.forces_new_cluster {
+        let why = "a witness stores no data; use a data node or a backup";
+        return Err(ConfigError::new("force-new-cluster", why).into());
+    }
+    let found = data_dir::identity(&config.data_dir)?;
+    found.iter().try_for_each(|it| bootstrap::check_kind(&it.genesis, it.node, true))?;
+    let checked = Checked { is_witness: true, ..config.check(found.is_some())? };
+    match checked.bootstrap_mode.clone() {
+        BootstrapMode::Joiner { others } | BootstrapMode::Known { others } => Ok((checked, others)),
+        BootstrapMode::Founder { .. } => {
+            let why = "a witness cannot bootstrap a cluster; start the data nodes, run `kontiki \
+                       members add --witness` and set --initial-cluster-state existing";
+            Err(ConfigError::new("witness", why).into())
+        }
+    }
+}
+
+impl RunningWitness {
+    /// Waits until the Raft node fails or the member is removed, and returns the cause.
+    pub async fn failed(&self) -> ServerFault {
+        while let Ok(status) = self.service.raft.status().await {
+            if status.membership.has_removed(status.identity.id)
+                && status.membership_at.index <= status.commit_index
+            {
+                return ServerFault::Removed;
+            }
+            time::sleep(REMOVAL_CHECK_INTERVAL).await;
+        }
+        ServerFault::Raft(self.service.raft.stopped().await)
+    }
+
+    /// Closes the listeners and stops the Raft node.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Raft node has failed.
+    pub async fn shutdown(mut self) -> Result<(), ShutdownError> {
+        self.stop.send_replace(true);
+        self.tasks.shutdown().await;
+        self.service.raft.clone().shutdown().await.map_err(ShutdownError::Raft)
+    }
+}
