@@ -63,6 +63,7 @@ pub(crate) fn run(args: RebuildArgs, stdout: &mut dyn io::Write) -> Result<(), F
          Rebuilding turns it into a new single-member cluster and cannot be undone.\n\
          Acknowledged writes that it has not received ARE LOST. Unacknowledged writes may become \
          committed.\n\
+         With a witness, the lost writes include all that were made while this member was down.\n\
          Before you continue, make sure that no other member can start with its old data. Those \
          members\n\
          could form a quorum of the old cluster and serve clients alongside the new one."

@@ -40,6 +40,9 @@ const SETTINGS: [&str; 6] =
 struct Description {
     nodes: u16,
     base_port: u16,
+    /// Whether the last of the initial servers is a witness.
+    #[serde(default)]
+    has_witness: bool,
     /// The numbers of the servers that were added or replaced.
     #[serde(default)]
     joiners: Vec<u16>,
@@ -72,6 +75,7 @@ pub(super) struct Cluster {
 pub(super) struct Server {
     pub(super) name: String,
     number: u16,
+    pub(super) is_witness: bool,
     pub(super) client_port: u16,
     peer_port: u16,
     /// The scheme of the server's URLs.
@@ -89,6 +93,8 @@ pub(super) struct ServerInfo {
     pub(super) endpoint: String,
     pub(super) peer_url: String,
     pub(super) is_running: bool,
+    #[serde(default)]
+    pub(super) is_witness: bool,
     /// Describes how the process exited, if it has.
     #[serde(default)]
     pub(super) ended: Option<String>,
@@ -121,7 +127,7 @@ impl Cluster {
     /// cluster.
     pub(super) fn start(
         data_dir: &Path,
-        (nodes, base_port): (u16, u16),
+        (nodes, base_port, has_witness): (u16, u16, bool),
         (cache_bytes, has_tls): (Option<usize>, bool),
         page: Option<String>,
     ) -> Result<Self, Failure> {
@@ -130,10 +136,17 @@ impl Cluster {
         })?;
         let known = Description::read(data_dir)?;
         let is_new = known.is_none();
-        let mut description = known.unwrap_or_else(|| Description::new(nodes, base_port));
+        let mut description = known
+            .unwrap_or_else(|| Description { has_witness, ..Description::new(nodes, base_port) });
         description.cache_bytes = cache_bytes;
         description.page = page;
         description.check(data_dir, nodes, base_port)?;
+        if has_witness && !description.has_witness {
+            return Err(Failure::usage(format!(
+                "{} contains a cluster without a witness; omit --witness, or choose another --data-dir",
+                data_dir.display()
+            )));
+        }
         if has_tls {
             let names = ["localhost", "127.0.0.1", "::1"].map(str::to_owned).to_vec();
             let made = make_certificates(&data_dir.join("tls"), names);
@@ -391,6 +404,7 @@ impl Server {
             },
             peer_url: format!("{}://127.0.0.1:{}", self.scheme, self.peer_port),
             is_running: false,
+            is_witness: self.is_witness,
             ended: None,
             faults: Vec::new(),
         }
@@ -476,6 +490,7 @@ impl Description {
             joiners,
             removed,
             highest: nodes,
+            has_witness: false,
             cache_bytes: None,
             page: None,
             certificates: None,
@@ -555,10 +570,12 @@ impl Description {
     fn plan(&self, data_dir: &Path, number: u16) -> Result<Server, Failure> {
         let scheme = if self.certificates.is_some() { "https" } else { "http" };
         let url = |port: u16| format!("{scheme}://127.0.0.1:{port}");
-        let joins = self.joiners.contains(&number) || self.nodes < number;
+        let founders = self.nodes.saturating_sub(self.has_witness.into());
+        let is_witness = self.has_witness && number == self.nodes;
+        let joins = self.joiners.contains(&number) || founders < number;
         // Initial members must all have the original `--initial-cluster`. A joining member needs
         // the current members, to discover the cluster through them.
-        let mut numbers = if joins { self.numbers() } else { (1..=self.nodes).collect() };
+        let mut numbers = if joins { self.numbers() } else { (1..=founders).collect() };
         if !numbers.contains(&number) {
             numbers.push(number);
         }
@@ -593,9 +610,20 @@ impl Description {
         if let Some(bytes) = self.cache_bytes {
             flag("--cache-bytes", bytes.to_string());
         }
+        command.extend(is_witness.then(|| "--witness".to_owned()));
         command.extend(SETTINGS.map(str::to_owned));
         let log = data_dir.join(format!("{name}.log"));
-        Ok(Server { name, number, client_port, peer_port, scheme, command, log, process: None })
+        Ok(Server {
+            name,
+            number,
+            is_witness,
+            client_port,
+            peer_port,
+            scheme,
+            command,
+            log,
+            process: None,
+        })
     }
 }
 

@@ -13,6 +13,7 @@ mod orders;
 mod page;
 mod screen;
 mod watch;
+mod witness;
 
 use std::{
     io,
@@ -74,6 +75,10 @@ pub(crate) struct DevArgs {
     #[arg(value_parser = clap::value_parser!(u16).range(1..=7))]
     nodes: u16,
 
+    /// Make the last server a witness, which votes but stores no data
+    #[arg(long)]
+    witness: bool,
+
     /// Directory for the servers' data and logs
     #[arg(long, global = true, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
@@ -104,6 +109,9 @@ pub(crate) struct DevArgs {
 pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     match args.order {
         Some(order) => orders::run(order, &args.data_dir).await,
+        None if args.witness && args.nodes < 3 => {
+            Err(Failure::usage("--witness requires --nodes 3 or more"))
+        }
         None => serve(args).await,
     }
 }
@@ -112,19 +120,16 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
     let mut interrupt = signal(SignalKind::interrupt()).map_err(Failure::new)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(Failure::new)?;
     // Held until the end, because dropping it deletes the directory.
-    let create = || tempfile::Builder::new().prefix("kontiki-dev-").tempdir();
-    let temporary =
-        args.ephemeral.then(create).transpose().map_err(|error| {
-            Failure::new(format!("cannot create a temporary directory: {error}"))
-        })?;
+    let temporary = args.ephemeral.then(temporary_dir).transpose()?;
     let data_dir = temporary.as_ref().map_or(args.data_dir, |dir| dir.path().to_path_buf());
 
     control::reject_if_running(&data_dir).await?;
     let page = page::listen(args.base_port + PAGE_PORT).await;
     let address = page.as_ref().ok().map(|(_, address)| address.clone());
+    let layout = (args.nodes, args.base_port, args.witness);
     let settings = (args.cache_bytes, args.tls);
     let origin = address.as_ref().map(page::Address::origin);
-    let mut cluster = Cluster::start(&data_dir, (args.nodes, args.base_port), settings, origin)?;
+    let mut cluster = Cluster::start(&data_dir, layout, settings, origin)?;
     let mut screen =
         Screen::new(data_dir_flag(&data_dir), address.as_ref().map(page::Address::url));
     let mut socket = match ControlSocket::open(&data_dir) {
@@ -147,6 +152,7 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
         Err(error) => screen.print_line(&format!("cannot start the web UI: {error}"))?,
     }
     screen.print_line(&cluster.greeting())?;
+    tokio::spawn(witness::register(cluster.describe_servers()));
     let mut watcher = Watcher::new(&cluster);
     let mut poll = time::interval(POLL_INTERVAL);
     loop {
@@ -179,6 +185,11 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
         "stopped; run the same command to restart with the existing data"
     })?;
     stopped
+}
+
+fn temporary_dir() -> Result<tempfile::TempDir, Failure> {
+    let created = tempfile::Builder::new().prefix("kontiki-dev-").tempdir();
+    created.map_err(|error| Failure::new(format!("cannot create a temporary directory: {error}")))
 }
 
 /// Opens a URL in the default browser.

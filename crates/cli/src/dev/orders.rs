@@ -214,9 +214,8 @@ impl Steps<'_> {
         let list = self.members(Some(name)).await?;
         let old = id_at(&list, &url)
             .ok_or_else(|| Failure::new(format!("{name} is not a member of the cluster")))?;
-        let mut others =
-            self.servers.iter().filter(|info| info.is_running && info.endpoint != endpoint);
-        let asked = others.next().ok_or_else(|| Failure::new("no other server is running"))?;
+        let asked = self.data_nodes().find(|info| info.is_running && info.endpoint != endpoint);
+        let asked = asked.ok_or_else(|| Failure::new("no other server is running"))?;
         let asked = asked.endpoint.clone();
         self.order(ControlRequest::Kill(name.to_owned())).await?;
         let start = self.start_command(name);
@@ -255,10 +254,14 @@ impl Steps<'_> {
         ))
     }
 
-    /// Connects to any reachable server other than `except`.
+    fn data_nodes(&self) -> impl Iterator<Item = &ServerInfo> {
+        self.servers.iter().filter(|info| !info.is_witness)
+    }
+
+    /// Connects to any reachable data node other than `except`.
     async fn client(&self, except: Option<&str>) -> Result<Connection, Failure> {
         let mut last = Failure::new("no other server is running");
-        for info in self.servers.iter().filter(|info| Some(info.name.as_str()) != except) {
+        for info in self.data_nodes().filter(|info| Some(info.name.as_str()) != except) {
             match super::connect(&info.endpoint, DIAL_TIMEOUT).await {
                 Ok(client) => return Ok(client),
                 Err(failure) => last = failure,

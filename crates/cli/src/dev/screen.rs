@@ -101,8 +101,10 @@ impl Screen {
         }
         let address = cluster.endpoint(index);
         let mut text = format!("{} {address} {}", server.name, view.state.name());
-        if matches!(view.state, State::Leader | State::Follower | State::Learner | State::NoLeader)
-        {
+        if matches!(
+            view.state,
+            State::Leader | State::Follower | State::Witness | State::Learner | State::NoLeader
+        ) {
             write!(text, " term {}", view.term).ok()?;
         }
         if view.pid != 0 && view.state != State::Dead {
@@ -192,7 +194,7 @@ fn table(rows: &[Row], width: usize) -> String {
                 State::Dead | State::Silent | State::NoLeader => {
                     console::style(cell).red().to_string()
                 }
-                State::Starting | State::Follower | State::Learner => cell,
+                State::Starting | State::Follower | State::Witness | State::Learner => cell,
             }
         }));
         text.push('\n');

@@ -42,6 +42,8 @@ pub(super) enum State {
     Starting,
     Leader,
     Follower,
+    /// Follows the leader, but stores no data.
+    Witness,
     /// Receives the log, but does not vote yet.
     Learner,
     /// Responds, but knows no leader.
@@ -57,6 +59,7 @@ impl State {
             Self::Starting => "starting",
             Self::Leader => "leader",
             Self::Follower => "follower",
+            Self::Witness => "witness",
             Self::Learner => "learner",
             Self::NoLeader => "no leader",
             Self::Silent => "no reply",
@@ -121,7 +124,7 @@ impl Watcher {
         self.last = views
             .map(|((server, last), response)| {
                 let (pid, ended) = server.process();
-                view(last, response, pid, ended)
+                view(last, response, pid, ended, server.is_witness)
             })
             .collect();
         self.measure();
@@ -165,6 +168,7 @@ fn view(
     response: Option<StatusResponse>,
     pid: u32,
     ended: Option<ExitStatus>,
+    is_witness: bool,
 ) -> View {
     // If the process has exited but the port responds, the user has started the server manually.
     let pid = if ended.is_some() && response.is_some() { 0 } else { pid };
@@ -175,6 +179,7 @@ fn view(
                 0 => State::NoLeader,
                 leader if leader == id => State::Leader,
                 _ if status.is_learner => State::Learner,
+                _ if is_witness => State::Witness,
                 _ => State::Follower,
             };
             View {

@@ -131,6 +131,20 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = CLUSTER)]
     force_new_cluster: bool,
 
+    /// Run a witness, which votes but stores no data; add it first with `kontiki members add
+    /// --witness`
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
+    #[arg(help_heading = CLUSTER)]
+    pub(super) witness: bool,
+
+    /// Reject writes while only one data node and the witness are available; set it on every data
+    /// node
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
+    #[arg(help_heading = CLUSTER)]
+    require_two_copies: bool,
+
     /// Maximum number of learners that await manual promotion
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     #[arg(alias = "experimental-max-learners", help_heading = CLUSTER)]
@@ -454,6 +468,7 @@ impl ServeArgs {
         options.grpc_keepalive_interval =
             Some(if is_disabled { Duration::ZERO } else { self.grpc_keepalive_interval });
         options.etcd_member_ids = self.etcd_member_ids;
+        options.requires_two_copies = self.require_two_copies;
         options.forces_new_cluster = self.force_new_cluster;
         options.max_learners = Some(self.max_learners);
         options.health_socket.clone_from(&self.health_socket);

@@ -23,7 +23,8 @@ use std::{
 };
 
 use kontiki_server::{
-    Faults, RecoverError, RunningServer, Server, ServerFault, StartError, metrics,
+    Faults, RecoverError, RunningServer, RunningWitness, Server, ServerFault, ShutdownError,
+    StartError, metrics,
 };
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -61,18 +62,13 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
         let mut stop = Stop::new(parent).map_err(Failure::new)?;
         let name = config.name.as_str();
         tracing::info!(name, data_dir = %config.data_dir.display(), "starting");
-        // A joining server may wait a long time to be added, so startup must be interruptible.
-        let server = tokio::select! {
-            started = Server::start_with(config.clone(), options) => {
-                started.map_err(|error| cannot_start(&error))?
-            }
-            reason = stop.requested() => {
-                tracing::info!(reason, "stopped during startup");
-                return Ok(());
-            }
-        };
-        supervisor::notify_ready();
-        tokio::spawn(free_memory::purge_periodically());
+        if args.witness {
+            let starting = Box::pin(Server::start_witness(config.clone(), options));
+            let Some(witness) = start(starting, &mut stop).await? else { return Ok(()) };
+            return until_witness_stopped(witness, stop).await;
+        }
+        let starting = Box::pin(Server::start_with(config.clone(), options));
+        let Some(server) = start(starting, &mut stop).await? else { return Ok(()) };
         Box::pin(until_stopped(server, stop)).await
     });
     // A hung task must not keep a stopped server's process alive.
@@ -82,6 +78,34 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
         tracing::error!("{failure}");
         failure.into_reported()
     })
+}
+
+/// Returns `None` if startup is interrupted. A joining server may wait a long time to be added.
+async fn start<T>(
+    starting: impl Future<Output = Result<T, StartError>>,
+    stop: &mut Stop,
+) -> Result<Option<T>, Failure> {
+    let server = tokio::select! {
+        started = starting => started.map_err(|error| cannot_start(&error))?,
+        reason = stop.requested() => {
+            tracing::info!(reason, "stopped during startup");
+            return Ok(None);
+        }
+    };
+    supervisor::notify_ready();
+    tokio::spawn(free_memory::purge_periodically());
+    Ok(Some(server))
+}
+
+async fn until_witness_stopped(witness: RunningWitness, mut stop: Stop) -> Result<(), Failure> {
+    tokio::select! {
+        fault = witness.failed() => match fault {
+            ServerFault::Removed => tracing::warn!("{fault}"),
+            fault => return Err(Failure::new(with_causes(&fault))),
+        },
+        reason = stop.requested() => tracing::info!(reason, "stopping"),
+    }
+    shut_down(witness.shutdown(), stop).await
 }
 
 /// Signals within this interval count as one request to stop.
@@ -117,13 +141,21 @@ async fn until_stopped(mut server: RunningServer, mut stop: Stop) -> Result<(), 
         };
     };
     tracing::info!(reason, "stopping");
+    shut_down(server.shutdown(), stop).await
+}
+
+/// Completes a graceful shutdown, unless a second request aborts it.
+async fn shut_down(
+    shutdown: impl Future<Output = Result<(), ShutdownError>>,
+    mut stop: Stop,
+) -> Result<(), Failure> {
     let second = async {
         // A tool that signals both a process and its group delivers one request twice.
         drop(tokio::time::timeout(SAME_SIGNAL, stop.requested()).await);
         stop.requested().await
     };
     tokio::select! {
-        done = server.shutdown() => done.map_err(|fault| Failure::new(with_causes(&fault)))?,
+        done = shutdown => done.map_err(|fault| Failure::new(with_causes(&fault)))?,
         reason = second => {
             return Err(Failure::new(format!("graceful shutdown aborted by a second {reason}")));
         }

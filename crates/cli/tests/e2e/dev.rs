@@ -297,3 +297,18 @@ fn dev_does_not_mix_two_clusters() {
     let told = String::from_utf8(output.stderr).unwrap();
     assert!(told.contains("--nodes 5 --base-port 4000"), "{told}");
 }
+
+#[test]
+fn dev_runs_and_replaces_a_witness() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let data_dir = format!("--data-dir={}", dir.path().join("data").display());
+        let base_port = format!("--base-port={}", free_base_port(3));
+        let dev = Dev::start(&dir.path().join("output"), &["--witness", &data_dir, &base_port]);
+        dev.until_printed(" witness").await;
+        let replaced = kontiki(&["dev", "replace", "n3", &data_dir]);
+        assert!(replaced.status.success(), "{replaced:?}");
+        assert!(!dir.path().join("data/n3/member/store").exists());
+    });
+}

@@ -5,12 +5,19 @@ use std::{
     net::TcpStream,
 };
 
-/// The value of one metric from `/metrics`.
-pub(crate) fn metric(endpoint: &str, name: &str) -> u64 {
+/// The complete response to a `GET` request.
+pub(crate) fn get(endpoint: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(endpoint).unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
+    let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).unwrap();
     let mut text = String::new();
     stream.read_to_string(&mut text).unwrap();
+    text
+}
+
+/// The value of one metric from `/metrics`.
+pub(crate) fn metric(endpoint: &str, name: &str) -> u64 {
+    let text = get(endpoint, "/metrics");
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.unwrap().parse().unwrap()
 }

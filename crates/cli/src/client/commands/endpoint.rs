@@ -12,7 +12,7 @@ use kontiki_server::proto::etcdserverpb::{
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use super::status::members;
+use super::{status::members, witness};
 use crate::{
     client::{ClientArgs, describe, output::Health},
     failure::Failure,
@@ -67,7 +67,9 @@ impl Which {
         if !self.cluster {
             return Ok(client.endpoints.clone());
         }
-        let members = members(client).await?;
+        let mut members = members(client).await?;
+        let view = witness::local_view(&members, client).await;
+        members.retain(|member| !view.is_witness(member.id));
         let unknown = members.iter().filter(|member| member.client_ur_ls.is_empty());
         let unknown: Vec<&str> = unknown.map(|member| &member.name[..]).collect();
         if !unknown.is_empty() {

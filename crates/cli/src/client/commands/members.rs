@@ -10,11 +10,11 @@ use kontiki_server::proto::{
         MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
         StatusRequest,
     },
-    kontikipb::MemberReplaceRequest,
+    kontikipb::{MemberReplaceRequest, RedundancyResponse},
 };
 use kontiki_server::status::Refusal;
 
-use super::status::status_of;
+use super::{status::status_of, witness};
 use crate::{
     client::{ClientArgs, Connection, Format, output::visible},
     failure::Failure,
@@ -41,7 +41,7 @@ const REPLACE_HELP: &str = "\
 Use this command when a member has lost its disk or moves to another machine. The new member joins
 as a learner. Once it has caught up, a single membership change promotes it and removes the old
 member. The output includes the command that starts the new member, which needs an empty --data-dir
-and --initial-cluster-state existing.";
+and --initial-cluster-state existing. A witness is replaced by a witness.";
 
 /// The API does not expose the servers' TLS settings, so the start command uses placeholders.
 const TLS_NOTE: &str = "\
@@ -76,6 +76,9 @@ enum Action {
         /// Keep the member as a learner until it is promoted manually
         #[arg(long)]
         learner: bool,
+        /// Add a witness, which votes but stores no data
+        #[arg(long, conflicts_with = "learner")]
+        witness: bool,
     },
     /// Replace a lost member with a new one
     #[command(after_help = REPLACE_HELP)]
@@ -89,7 +92,8 @@ enum Action {
         /// Name of the new member (default: the old member's name)
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
-        /// Replace the member even if it is reachable and another voter is not
+        /// Replace the member even if it is reachable and another voter is not, or it has the only copy of
+        /// some writes
         #[arg(long)]
         force: bool,
     },
@@ -141,33 +145,39 @@ pub(super) async fn members(
     let before =
         client.read_with_timeout(server.member_list(MemberListRequest { linearizable })).await?;
     let (summary, header, members) = match action {
-        Action::List { .. } => return Ok(client.output(stdout).members(&before)?),
-        Action::Add { name, peer_urls, learner } => {
+        Action::List { .. } => {
+            let view =
+                witness::local_view(if is_etcdctl { &[] } else { &before.members }, client).await;
+            return Ok(client.output(stdout).members(&before, &view.witnesses)?);
+        }
+        Action::Add { name, peer_urls, learner, witness } => {
             reject_used_name(&before, &name, None)?;
-            let urls = split(&peer_urls);
-            let add = MemberAddRequest { peer_ur_ls: urls, is_learner: learner };
-            let added = client.with_timeout(server.member_add(add)).await?;
+            let request = MemberAddRequest { peer_ur_ls: split(&peer_urls), is_learner: learner };
+            let added = client.with_timeout(add(&mut server, &name, request, witness)).await?;
             if client.write_out != Format::Simple {
                 return Ok(client.output(stdout).member_added(&added)?);
             }
-            (describe_added(&before, &added, &name, learner, client), added.header, added.members)
+            let summary = describe_added(&before, &added, &name, learner, witness, client);
+            (summary, added.header, added.members)
         }
         Action::Replace { old, peer_urls, name, force } => {
             let old = find(&before, &old)?;
+            let view = witness::leader_view(&before.members, client).await;
             if !force {
-                reject_needed(&before, old, client).await?;
+                reject_needed(&before, old, &view, client).await?;
             }
             let urls = peer_urls.as_deref().map_or_else(|| old.peer_ur_ls.clone(), split);
             let name = name.unwrap_or_else(|| old.name.clone());
             reject_used_name(&before, &name, Some(old.id))?;
-            let replace = MemberReplaceRequest::new(old.id, urls.clone());
+            let mut replace = MemberReplaceRequest::new(old.id, urls.clone());
+            replace.name.clone_from(&name);
             let added = client.with_timeout(server.member_replace(replace)).await?;
             let id = added.member.map_or(0, |member| member.id);
             let summary = format!(
                 "{}\nThe new member replaces {} once it has caught up.\n{}",
                 describe_change(&before, id, "added to"),
                 display_name(old),
-                start_command(&before, Some(old), &name, &urls, client)
+                start_command(&before, Some(old), &name, &urls, view.is_witness(old.id), client)
             );
             (summary, added.header, added.members)
         }
@@ -194,7 +204,20 @@ pub(super) async fn members(
         return Ok(writeln!(stdout, "{summary}")?);
     }
     // A second request would fail if this server has just been removed.
-    Ok(client.output(stdout).members(&MemberListResponse { header, members })?)
+    Ok(client.output(stdout).members(&MemberListResponse { header, members }, &[])?)
+}
+
+async fn add(
+    server: &mut Connection,
+    name: &str,
+    request: MemberAddRequest,
+    is_witness: bool,
+) -> Result<MemberAddResponse, tonic::Status> {
+    if is_witness {
+        witness::add(server, name, request.peer_ur_ls).await
+    } else {
+        server.member_add(request).await
+    }
 }
 
 /// Describes a new member and how to start it.
@@ -203,10 +226,11 @@ fn describe_added(
     added: &MemberAddResponse,
     name: &str,
     is_learner: bool,
+    is_witness: bool,
     client: &ClientArgs,
 ) -> String {
     let Member { id, peer_ur_ls: urls, .. } = added.member.clone().unwrap_or_default();
-    if Program::current() == Program::Etcdctl {
+    if Program::current() == Program::Etcdctl && !is_witness {
         // Scripts evaluate these variables.
         let cluster = added.members.iter().flat_map(|member| {
             let name = if member.id == id { name } else { &member.name };
@@ -230,7 +254,7 @@ fn describe_added(
         "The member joins as a learner and is promoted automatically once it has caught up."
     };
     let text = describe_change(before, id, "added to");
-    let start = start_command(before, None, name, &urls, client);
+    let start = start_command(before, None, name, &urls, is_witness, client);
     format!("{text}\n{fate}\n{start}\nTo undo this change, run: kontiki members remove {id:x}")
 }
 
@@ -293,17 +317,26 @@ fn reject_used_name(
 }
 
 /// Rejects replacing a reachable member while another voter is unreachable. That is usually the
-/// wrong member, and stopping it may lose the quorum.
+/// wrong member, and stopping it may lose the quorum. Also protects the only copy of any write.
 async fn reject_needed(
     list: &MemberListResponse,
     old: &Member,
+    view: &RedundancyResponse,
     client: &ClientArgs,
 ) -> Result<(), Failure> {
-    if old.is_learner || !responds(old, client).await {
+    if 0 < view.single_copy_entries && view.header.is_some_and(|it| it.member_id == old.id) {
+        return Err(Failure::new(format!(
+            "cannot replace {}: it has the only copy of {} entries; wait until another data node \
+             has caught up, or pass --force",
+            display_name(old),
+            view.single_copy_entries
+        )));
+    }
+    if old.is_learner || !responds(old, view, client).await {
         return Ok(());
     }
     for other in list.members.iter().filter(|other| !other.is_learner && other.id != old.id) {
-        if !responds(other, client).await {
+        if !responds(other, view, client).await {
             let (old, other) = (display_name(old), display_name(other));
             return Err(Failure::new(format!(
                 "cannot replace {old}: {old} is reachable but {other} is not, so the cluster \
@@ -314,14 +347,14 @@ async fn reject_needed(
     Ok(())
 }
 
-/// Whether a member responds at its advertised client URLs.
-async fn responds(member: &Member, client: &ClientArgs) -> bool {
+/// Whether a member responds at its advertised client URLs, or a witness to the leader.
+async fn responds(member: &Member, view: &RedundancyResponse, client: &ClientArgs) -> bool {
     for endpoint in &member.client_ur_ls {
         if status_of(endpoint, client).await.is_ok() {
             return true;
         }
     }
-    false
+    view.witness(member.id).is_some_and(|witness| witness.is_active)
 }
 
 /// The display name of a member.
@@ -335,6 +368,7 @@ fn start_command(
     gone: Option<&Member>,
     name: &str,
     urls: &[String],
+    is_witness: bool,
     client: &ClientArgs,
 ) -> String {
     let others = list.members.iter().filter(|member| Some(member.id) != gone.map(|gone| gone.id));
@@ -359,6 +393,9 @@ fn start_command(
             flag("listen-client-urls", &client_urls.join(",")),
         ],
     ];
+    if is_witness {
+        lines[0].insert(0, "--witness".to_owned());
+    }
     let mut note = "";
     if uses_tls(&client_urls) {
         let mut line = vec![file("cert-file", ".crt"), file("key-file", ".key")];
@@ -431,7 +468,7 @@ pub(super) async fn move_leader(
 }
 
 /// Searches the endpoints and then `members`. Returns a connection to the leader, and its ID.
-async fn leader(members: &[Member], client: &ClientArgs) -> Option<(Connection, u64)> {
+pub(super) async fn leader(members: &[Member], client: &ClientArgs) -> Option<(Connection, u64)> {
     let advertised = members.iter().flat_map(|member| &member.client_ur_ls);
     for endpoint in client.endpoints.iter().chain(advertised) {
         let Ok(mut candidate) = client.dial(endpoint).await else {

@@ -18,6 +18,7 @@ mod top;
 mod txn;
 mod txn_text;
 mod watch;
+mod witness;
 
 use std::io;
 

@@ -3,12 +3,14 @@
 use std::io;
 
 use clap::Args;
-use kontiki_server::proto::etcdserverpb::{
-    Member, MemberListRequest, StatusRequest, StatusResponse,
+use kontiki_server::proto::{
+    etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse},
+    kontikipb::RedundancyResponse,
 };
 
+use super::witness;
 use crate::{
-    client::{ClientArgs, output::visible},
+    client::{ClientArgs, Format, output::visible},
     failure::Failure,
 };
 
@@ -39,12 +41,35 @@ pub(super) async fn status(
             Err(failure) => failures.push(failure.to_string()),
         }
     }
+    let view = witness::leader_view(&members, client).await;
     if args.cluster {
-        failures.extend(find_others(&members, client, &mut rows).await);
+        failures.extend(find_others(&members, &view, client, &mut rows).await);
         failures.extend(without_leader(&members, &rows));
     }
     client.output(stdout).status(&rows)?;
+    for report in members.iter().filter_map(|member| describe_witness(member, &view)) {
+        match report {
+            Ok(line) if matches!(client.write_out, Format::Simple | Format::Table) => {
+                writeln!(stdout, "{line}")?;
+            }
+            Ok(_) => {}
+            Err(problem) => failures.push(problem),
+        }
+    }
     if failures.is_empty() { Ok(()) } else { Err(Failure::new(failures.join("\n       "))) }
+}
+
+/// Describes the health of `member`, if it is a witness.
+fn describe_witness(member: &Member, view: &RedundancyResponse) -> Option<Result<String, String>> {
+    let witness = view.witness(member.id)?;
+    let name = format!("witness {} ({:x})", visible(&member.name), member.id);
+    Some(if witness.is_active {
+        Ok(format!("{name}: following the leader, at index {}", witness.match_index))
+    } else if view.is_leader {
+        Err(format!("{name}: not responding to the leader; start or replace it"))
+    } else {
+        Err(format!("{name}: no leader reports on it; to query it, add its URL to --endpoints"))
+    })
 }
 
 type Row = (String, StatusResponse);
@@ -58,7 +83,12 @@ fn member_id((_, status): &Row) -> u64 {
 
 /// After a restart without a quorum, a server does not know the members' client URLs. Matches the
 /// given endpoints to those members, and returns the ones that are still missing.
-async fn find_others(members: &[Member], client: &ClientArgs, rows: &mut Vec<Row>) -> Vec<String> {
+async fn find_others(
+    members: &[Member],
+    view: &RedundancyResponse,
+    client: &ClientArgs,
+    rows: &mut Vec<Row>,
+) -> Vec<String> {
     let mut unknown: Vec<&Member> =
         members.iter().filter(|member| member.client_ur_ls.is_empty()).collect();
     for endpoint in &client.endpoints {
@@ -73,7 +103,7 @@ async fn find_others(members: &[Member], client: &ClientArgs, rows: &mut Vec<Row
             rows.push(row);
         }
     }
-    let missing = unknown.iter().map(|member| {
+    let missing = unknown.iter().filter(|member| !view.is_witness(member.id)).map(|member| {
         let name =
             if member.name.is_empty() { format!("{:x}", member.id) } else { visible(&member.name) };
         format!("{name}: client URL not known yet; start the member, or add its URL to --endpoints")

@@ -19,6 +19,7 @@ use kontiki_server::proto::{
         PutResponse, RangeResponse, StatusResponse, TxnResponse, WatchResponse,
         response_op::Response,
     },
+    kontikipb::WitnessStatus,
     mvccpb::{Event, KeyValue, event::EventType},
 };
 use kontiki_server::{BackupHash, BackupSummary};
@@ -277,15 +278,19 @@ impl Output<'_> {
                 json::line(self.stdout, &json::Members::new(&list, added.member.as_ref(), self.hex))
             }
             Format::Protobuf => self.protobuf(added),
-            _ => self.members(&list),
+            _ => self.members(&list, &[]),
         }
     }
 
-    pub(super) fn members(&mut self, answer: &MemberListResponse) -> io::Result<()> {
+    pub(super) fn members(
+        &mut self,
+        answer: &MemberListResponse,
+        witnesses: &[WitnessStatus],
+    ) -> io::Result<()> {
         match self.format {
-            Format::Simple => simple::members(self.stdout, answer),
+            Format::Simple => simple::members(self.stdout, answer, witnesses),
             Format::Json => json::line(self.stdout, &json::Members::new(answer, None, self.hex)),
-            Format::Table => table::members(self.stdout, answer),
+            Format::Table => table::members(self.stdout, answer, witnesses),
             Format::Fields => fields::members(self.stdout, answer),
             Format::Protobuf => self.protobuf(answer),
         }

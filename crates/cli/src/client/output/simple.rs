@@ -8,6 +8,7 @@ use kontiki_server::proto::{
         MemberListResponse, PutResponse, RangeResponse, StatusResponse, TxnResponse, WatchResponse,
         response_op::Response,
     },
+    kontikipb::WitnessStatus,
     mvccpb::KeyValue,
 };
 
@@ -86,11 +87,14 @@ pub(super) fn status(out: &mut dyn Write, rows: &[(String, StatusResponse)]) -> 
     })
 }
 
-pub(super) fn members(out: &mut dyn Write, answer: &MemberListResponse) -> io::Result<()> {
-    answer
-        .members
-        .iter()
-        .try_for_each(|member| writeln!(out, "{}", text::member_cells(member).join(", ")))
+pub(super) fn members(
+    out: &mut dyn Write,
+    answer: &MemberListResponse,
+    witnesses: &[WitnessStatus],
+) -> io::Result<()> {
+    answer.members.iter().try_for_each(|member| {
+        writeln!(out, "{}", text::member_cells(member, witnesses).join(", "))
+    })
 }
 
 /// Each line has a trailing space, because Go prints a protobuf message that way.

@@ -9,6 +9,7 @@ use kontiki_server::{
             DeleteRangeResponse, MemberListResponse, PutResponse, RangeResponse, StatusResponse,
             TxnResponse, response_op::Response,
         },
+        kontikipb::WitnessStatus,
         mvccpb::KeyValue,
     },
 };
@@ -75,9 +76,14 @@ pub(super) fn status(out: &mut dyn Write, rows: &[(String, StatusResponse)]) -> 
     draw(out, STATUS, &rows)
 }
 
-pub(super) fn members(out: &mut dyn Write, answer: &MemberListResponse) -> io::Result<()> {
+pub(super) fn members(
+    out: &mut dyn Write,
+    answer: &MemberListResponse,
+    witnesses: &[WitnessStatus],
+) -> io::Result<()> {
     let heading = ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
-    let rows: Vec<_> = answer.members.iter().map(text::member_cells).collect();
+    let rows: Vec<_> =
+        answer.members.iter().map(|member| text::member_cells(member, witnesses)).collect();
     draw(out, heading, &rows)
 }
 

@@ -1,6 +1,7 @@
 //! Text formatting that several output formats share.
 
 use kontiki_server::proto::etcdserverpb::{AlarmType, Member, StatusResponse};
+use kontiki_server::proto::kontikipb::WitnessStatus;
 
 /// The protocol's name for an alarm.
 pub(super) fn alarm_name(alarm: AlarmType) -> &'static str {
@@ -64,10 +65,12 @@ pub(super) fn status_cells(endpoint: &str, status: &StatusResponse) -> [String; 
 }
 
 /// The columns of a member. A member without a name has never started.
-pub(super) fn member_cells(member: &Member) -> [String; 6] {
+pub(super) fn member_cells(member: &Member, witnesses: &[WitnessStatus]) -> [String; 6] {
+    let status = if member.name.is_empty() { "unstarted" } else { "started" };
+    let is_witness = witnesses.iter().any(|witness| witness.id == member.id);
     [
         format!("{:x}", member.id),
-        if member.name.is_empty() { "unstarted" } else { "started" }.to_owned(),
+        if is_witness { "witness" } else { status }.to_owned(),
         visible(&member.name),
         member.peer_ur_ls.join(","),
         member.client_ur_ls.join(","),

@@ -8,7 +8,8 @@ use kontiki_server::proto::{etcdserverpb as pb, kontikipb, v3electionpb as elect
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{
-    Request, Status, Streaming, client::Grpc, metadata::AsciiMetadataValue, transport::Channel,
+    Code, Request, Status, Streaming, client::Grpc, metadata::AsciiMetadataValue,
+    transport::Channel,
 };
 use tonic_prost::ProstCodec;
 
@@ -38,9 +39,18 @@ impl Connection {
         match self.authenticate(pb::AuthenticateRequest { name, password }).await {
             Ok(answer) => self.token = answer.token.parse().ok(),
             Err(status) if status.message().ends_with("authentication is not enabled") => {}
+            // A witness has no users, and reports its status without a token.
+            Err(status) if status.code() == Code::FailedPrecondition && self.is_witness().await => {
+            }
             Err(status) => return Err(status),
         }
         Ok(())
+    }
+
+    /// Whether the server reports that it is a witness.
+    pub(in crate::client) async fn is_witness(&mut self) -> bool {
+        let response = Box::pin(self.redundancy(pb::StatusRequest {})).await;
+        response.is_ok_and(|it| it.header.is_some_and(|header| it.is_witness(header.member_id)))
     }
 
     /// Whether the server issued a token, which implies that authentication is enabled.
@@ -157,6 +167,8 @@ methods! {
         "/etcdserverpb.Cluster/MemberUpdate";
     member_replace(kontikipb::MemberReplaceRequest) -> pb::MemberAddResponse,
         "/kontikipb.Cluster/MemberReplace";
+    witness_add(kontikipb::WitnessAddRequest) -> pb::MemberAddResponse,
+        "/kontikipb.Cluster/WitnessAdd";
 
     auth_enable(pb::AuthEnableRequest) -> pb::AuthEnableResponse, "/etcdserverpb.Auth/AuthEnable";
     auth_disable(pb::AuthDisableRequest) -> pb::AuthDisableResponse,
@@ -192,6 +204,8 @@ methods! {
     hash_kv(pb::HashKvRequest) -> pb::HashKvResponse, "/etcdserverpb.Maintenance/HashKV";
     import(kontikipb::ImportRequest) -> kontikipb::ImportResponse, "/kontikipb.Maintenance/Import";
     top(kontikipb::TopRequest) -> kontikipb::TopResponse, "/kontikipb.Maintenance/Top";
+    redundancy(pb::StatusRequest) -> kontikipb::RedundancyResponse,
+        "/kontikipb.Maintenance/Redundancy";
     move_leader(pb::MoveLeaderRequest) -> pb::MoveLeaderResponse,
         "/etcdserverpb.Maintenance/MoveLeader";
     downgrade(pb::DowngradeRequest) -> pb::DowngradeResponse,

@@ -12,7 +12,7 @@ use std::{
 
 use clap::{ArgAction, Args};
 use http::{Uri, uri::Authority};
-use kontiki_server::proto::etcdserverpb as pb;
+use kontiki_server::{proto::etcdserverpb as pb, status::Refusal};
 use tokio::time::{self, Instant};
 use tonic::{Code, Status, transport::Endpoint};
 
@@ -129,14 +129,20 @@ impl ClientArgs {
     }
 
     /// With several endpoints, checks that a server responds, because a hung server still accepts
-    /// connections.
+    /// connections. Also skips a witness.
     async fn probe(&self, endpoint: &str, mut server: Connection) -> Result<Connection, Failure> {
         if 1 < self.endpoints.len() {
-            let answer = server.status(pb::StatusRequest {});
-            if time::timeout(self.dial_timeout, answer).await.is_err() {
-                let time = self.dial_timeout;
-                return Err(Failure::new(format!("{endpoint} did not respond within {time:?}")));
-            }
+            let is_witness = async {
+                let status = server.status(pb::StatusRequest {}).await;
+                // Only a server without a store reports no size.
+                status.is_ok_and(|status| status.db_size == 0) && server.is_witness().await
+            };
+            let problem = match time::timeout(self.dial_timeout, Box::pin(is_witness)).await {
+                Ok(false) => return Ok(server),
+                Ok(true) => "is a witness and stores no data".to_owned(),
+                Err(_) => format!("did not respond within {:?}", self.dial_timeout),
+            };
+            return Err(Failure::new(format!("{endpoint} {problem}")));
         }
         Ok(server)
     }
@@ -346,6 +352,10 @@ pub(crate) fn describe(status: &Status) -> String {
         format!("{}: {}", status.message(), with_advice(root_cause(status)))
     } else if status.message().ends_with("user name is empty") {
         format!("{}: authentication is required; pass --user NAME", status.message())
+    } else if status.message() == Refusal::NotForLearners.message()
+        && Program::current() != Program::Etcdctl
+    {
+        format!("{}: the server is a learner or a witness; use another endpoint", status.message())
     } else {
         status.message().to_owned()
     }

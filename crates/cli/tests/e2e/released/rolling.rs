@@ -71,6 +71,11 @@ fn upgrade_from(release: Release) {
             let mut leader = root.clients[index].clone();
             leader.role_add(format!("step{step}")).await.unwrap();
             load.until_progress().await;
+            // Leaders of both versions fail while the versions are mixed.
+            servers.kill(index);
+            load.until_progress().await;
+            servers.start(index);
+            root.transfer_leadership(index).await;
         }
         until_level(&servers, CURRENT_LEVEL).await;
         root.clients[0].clone().role_add("upgraded").await.unwrap();
@@ -270,6 +275,7 @@ impl Workload {
             let at = stored.kvs().binary_search_by_key(&key.as_bytes(), |pair| pair.key());
             let pair = &stored.kvs()[at.unwrap_or_else(|_| panic!("{key} is lost"))];
             assert_eq!((pair.value_str().unwrap(), pair.mod_revision()), (&*key, revision));
+            assert_eq!(pair.version(), 1, "{key} was applied twice");
         }
     }
 }
