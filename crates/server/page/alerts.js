@@ -78,7 +78,7 @@ function activeAlerts({ members, leader, voters, up, isBlind }) {
   const quorum = Math.floor(voters / 2) + 1;
   if (leader?.line?.is_degraded) {
     alerts.push({
-      title: leader.line.is_single_copy ? `Only ${leader.listed.name} stores new writes.` : 'The leader needs the witness to commit.',
+      title: `${leader.listed.name} ${leader.line.is_single_copy ? 'has the only copy of new writes' : 'needs the witness to commit'}.`,
       advice: 'A data node is down or behind, and the witness stores no data. Restart or replace that node.',
       command: 'status --cluster',
       runbook: 'operations/two-sites/single-copy-writes',

@@ -176,13 +176,11 @@ pub(crate) async fn resolve_mode(
             join(&others, &own, ("", JOIN_TIMEOUT), checked.is_witness, tls).await
         }
         BootstrapMode::Joiner { others } => {
+            let advice = if checked.is_witness { "" } else { BOOTSTRAP_ADVICE };
             if let Err(why) = discover(others, &own, Duration::ZERO, tls).await {
-                tracing::warn!(
-                    why = with_causes(&why),
-                    "waiting to join the cluster{BOOTSTRAP_ADVICE}"
-                );
+                tracing::warn!(why = with_causes(&why), "waiting to join the cluster{advice}");
             }
-            join(others, &own, (BOOTSTRAP_ADVICE, JOIN_TIMEOUT), checked.is_witness, tls).await
+            join(others, &own, (advice, JOIN_TIMEOUT), checked.is_witness, tls).await
         }
         BootstrapMode::Known { .. } => Ok((checked.bootstrap_mode.clone(), advertised)),
     }

@@ -4,7 +4,8 @@ use http::{Method, StatusCode};
 use kontiki::Status;
 
 use super::{
-    Query, health_response, is_known, method_not_allowed, metrics, metrics_response, text, version,
+    JSON, Query, health_response, is_known, method_not_allowed, metrics, metrics_response, respond,
+    text, version,
 };
 use crate::{
     net::grpc::{Request, Response},
@@ -17,7 +18,11 @@ pub(crate) async fn answer(service: &WitnessService, request: Request) -> Respon
     let unavailable = |why: &str| text(StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n"));
     let (path, query) = (request.uri().path(), Query(request.uri().query().unwrap_or_default()));
     if !is_known(path) {
-        return unavailable(status::witness().message());
+        // The format of the JSON gateway's errors.
+        let error = status::witness();
+        let (code, message) = (i32::from(error.code()), error.message());
+        let body = serde_json::json!({ "error": message, "code": code, "message": message });
+        return respond(StatusCode::SERVICE_UNAVAILABLE, JSON, body.to_string());
     }
     if request.method() != Method::GET {
         return method_not_allowed();
