@@ -6,6 +6,7 @@
 
 mod hosts;
 mod manual;
+mod two_sites;
 
 use std::{collections::BTreeSet, fs, ops::RangeInclusive};
 
@@ -40,6 +41,30 @@ struct Operator {
 }
 
 impl Operator {
+    fn new() -> Self {
+        Self { hosts: Hosts::new(), members: MEMBERS.into(), executed: BTreeSet::new() }
+    }
+
+    fn assert_covers(&self, pages: &[&'static str]) {
+        for block in pages.iter().copied().flat_map(blocks) {
+            let is_executed = self.executed.contains(&(block.page, block.commands.clone()));
+            assert!(is_executed || block.commands.starts_with("cargo "), "not tested: {block:#?}");
+        }
+    }
+
+    /// Like [`follow`](Self::follow), for some of the members.
+    fn follow_on(
+        &mut self,
+        members: &[usize],
+        page: &'static str,
+        section: &str,
+        steps: RangeInclusive<u32>,
+    ) {
+        let all = std::mem::replace(&mut self.members, members.into());
+        self.follow(page, section, steps);
+        self.members = all;
+    }
+
     /// Runs a range of numbered steps of a section, and returns the output of the last block.
     fn follow(&mut self, page: &'static str, section: &str, steps: RangeInclusive<u32>) -> String {
         let mut output = None;
@@ -64,7 +89,9 @@ impl Operator {
                 return members.map(|member| (CA_HOST, member)).collect();
             }
             "the CA host" => vec![CA_HOST],
-            "each member" | "each member that is still accessible" => members.collect(),
+            "each member" | "each member that is still accessible" | "the failed data node" => {
+                members.collect()
+            }
             "the survivor" | "each surviving member" => vec![SURVIVOR],
             "each other member" => members.filter(|member| *member != SURVIVOR).collect(),
             names => {
@@ -106,10 +133,8 @@ impl Operator {
     /// Installs and configures a new host, without starting its member.
     fn provision(&mut self, host: usize) {
         self.hosts.reimage(host);
-        let members = std::mem::replace(&mut self.members, vec![host]);
-        self.follow(DEPLOYMENT, "Deploy a cluster", 1..=1);
-        self.follow(DEPLOYMENT, "Deploy a cluster", 3..=5);
-        self.members = members;
+        self.follow_on(&[host], DEPLOYMENT, "Deploy a cluster", 1..=1);
+        self.follow_on(&[host], DEPLOYMENT, "Deploy a cluster", 3..=5);
     }
 
     /// Runs a client command against one member, retrying until it succeeds.
@@ -237,8 +262,7 @@ impl Operator {
 #[test]
 fn the_documented_procedures_work_in_sequence() {
     let _alone = alone();
-    let mut operator =
-        Operator { hosts: Hosts::new(), members: MEMBERS.into(), executed: BTreeSet::new() };
+    let mut operator = Operator::new();
 
     operator.follow(DEPLOYMENT, "Deploy a cluster", ALL_STEPS);
     operator.follow(AUTHENTICATION, "Create users and roles", ALL_STEPS);
@@ -250,11 +274,7 @@ fn the_documented_procedures_work_in_sequence() {
     operator.recover_from_quorum_loss();
     operator.rotate_ca();
     operator.require_client_certificates();
-
-    for block in COVERED_PAGES.into_iter().flat_map(blocks) {
-        let is_executed = operator.executed.contains(&(block.page, block.commands.clone()));
-        assert!(is_executed || block.commands.starts_with("cargo "), "not tested: {block:#?}");
-    }
+    operator.assert_covers(&COVERED_PAGES);
 }
 
 /// `E2E_ETCD_DIR` names a directory with a real `etcd`, `etcdctl` and `etcdutl`. By default, this
@@ -262,8 +282,7 @@ fn the_documented_procedures_work_in_sequence() {
 #[test]
 fn the_documented_rollback_to_etcd_is_exact() {
     let _alone = alone();
-    let mut operator =
-        Operator { hosts: Hosts::new(), members: MEMBERS.into(), executed: BTreeSet::new() };
+    let mut operator = Operator::new();
     operator.follow(DEPLOYMENT, "Deploy a cluster", 1..=9);
     MEMBERS.into_iter().for_each(|host| operator.hosts.install_etcd(host));
     let granted = operator.client(1, "lease grant 600");

@@ -38,7 +38,7 @@ const NOBODY: u32 = 65534;
 
 /// The only programs on `PATH`, besides `kontiki` and etcd's.
 const PROGRAMS: &str =
-    "bash cat chown cp curl date grep install ls mktemp mv openssl rm rmdir setpriv";
+    "bash cat chown cp curl date grep install ls mktemp mv openssl rm rmdir setpriv sleep";
 
 /// Standard input is the connection to the service manager. `$OWNER` is the service user.
 const PRELUDE: &str = r#"
@@ -331,9 +331,13 @@ impl Hosts {
 
     fn stop(&mut self, host: usize) {
         if self.pid(host).is_some() {
-            signal(self.servers[host].as_ref().unwrap(), Signal::TERM);
+            self.signal(host, Signal::TERM);
             poll(&format!("n{host} to stop"), || self.pid(host).is_none());
         }
+    }
+
+    pub(super) fn signal(&self, host: usize, number: Signal) {
+        signal(self.servers[host].as_ref().unwrap(), number);
     }
 
     fn restart(&mut self, host: usize) -> bool {
