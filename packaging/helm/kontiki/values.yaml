@@ -1,7 +1,25 @@
 # docs/operations/helm.md describes installation and operation.
 
-# The number of members: 3 or 5. Change it at any time.
+# The number of data pods: 3 or 5. Change it at any time. With a witness, it must be 2.
 replicas: 3
+
+# A third voter for two data pods, which stores no keys. Read docs/operations/two-sites.md first.
+witness:
+  # Fixed at installation.
+  enabled: false
+  # Rejects writes while a data pod is down, also during an upgrade, instead of storing one copy.
+  requireTwoCopies: false
+  # These replace the top-level values of the same names for the witness.
+  persistence:
+    size: 1Gi
+    storageClass: ""
+  resources:
+    requests: {cpu: 100m, memory: 64Mi}
+    limits: {memory: 256Mi}
+  nodeAffinity: {}
+  nodeSelector: {}
+  tolerations: []
+  topologySpreadConstraints: []
 
 # Build the image from packaging/Containerfile, and push it to your registry.
 image:

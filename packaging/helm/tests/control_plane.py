@@ -210,10 +210,13 @@ class ControlPlane:
         return list(self.call("GET", path_of(resource, group))["items"])
 
     def endpoints(self) -> list[tuple[str, Json]]:
-        """The ready endpoints of all Services, each with the name of its Service."""
+        """The ready endpoints of all Services, each with the name of its Service.
+
+        A pod that has none of a Service's named ports is in a slice without ports, and gets no traffic.
+        """
         return [
             (each["metadata"]["labels"]["kubernetes.io/service-name"], endpoint)
             for each in self.all("endpointslices", "discovery.k8s.io")
             for endpoint in each["endpoints"] or []
-            if endpoint["conditions"]["ready"]
+            if each["ports"] and endpoint["conditions"]["ready"]
         ]

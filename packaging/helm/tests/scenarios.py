@@ -32,6 +32,7 @@ CHART = ROOT / "packaging/helm/kontiki"
 PASSWORD = "correct horse"
 AUTH = "auth.enabled=true,auth.existingSecret=root"
 MONITORING = "serviceMonitor.enabled=true,prometheusRule.enabled=true"
+WITNESS = "replicas=2,witness.enabled=true"
 NO_QUORUM = "the existing cluster has no reachable quorum"
 
 # How long a test observes that nothing happens. The pods retry every second.
@@ -66,8 +67,11 @@ class Release:
     def upgrade(self, values: str) -> None:
         run("helm", "upgrade", self.name, CHART, "--reuse-values", "--set", values)
 
+    def pod_name(self, ordinal: int) -> str:
+        return f"{self.name}-{ordinal}"
+
     def pod(self, ordinal: int) -> Pod:
-        return self.kubelet.pods[f"{self.name}-{ordinal}"]
+        return self.kubelet.pods[self.pod_name(ordinal)]
 
     def exec(self, *arguments: str) -> None:
         """Like `kubectl exec` in the first pod."""
@@ -83,14 +87,17 @@ class Release:
 
     def has_voters(self, count: int) -> bool:
         found = sorted((each.get("name", ""), each.get("isLearner", False)) for each in self.client.members())
-        return found == [(f"{self.name}-{ordinal}", False) for ordinal in range(count)]
+        return found == [(self.pod_name(ordinal), False) for ordinal in range(count)]
 
     def is_rolled_out(self, count: int) -> bool:
-        found = self.plane.find(f"statefulsets/{self.name}", "apps")
+        return self.has_current_pods(self.name, count) and self.serving() == count
+
+    def has_current_pods(self, stateful_set: str, count: int) -> bool:
+        found = self.plane.find(f"statefulsets/{stateful_set}", "apps")
         status = found["status"]
         counts = [status.get(key) for key in ("replicas", "readyReplicas", "updatedReplicas")]
         is_current = status.get("observedGeneration") == found["metadata"]["generation"]
-        return is_current and counts == [count] * 3 and self.serving() == count
+        return is_current and counts == [count] * 3
 
     def settle(self, count: int) -> None:
         """Waits until `count` pods are ready and are the only members, and verifies the writes."""
@@ -136,6 +143,17 @@ class Release:
         self.wait_until_stopped()
 
 
+class WitnessRelease(Release):
+    """The last of the three ordinals stands for the witness."""
+
+    def pod_name(self, ordinal: int) -> str:
+        return f"{self.name}-witness-0" if ordinal == 2 else super().pod_name(ordinal)
+
+    def is_rolled_out(self, count: int) -> bool:
+        sets = {self.name: count - 1, f"{self.name}-witness": 1}
+        return all(self.has_current_pods(*each) for each in sets.items()) and self.serving() == count
+
+
 def client_tls(plane: ControlPlane, secret: str) -> ssl.SSLContext:
     until(f"the Secret {secret}", lambda: addons.read_secret(plane, secret))
     return ssl.create_default_context(cadata=(addons.read_secret(plane, secret) or {})["ca.crt"])
@@ -148,6 +166,11 @@ def rendering(kubelet: Kubelet) -> None:
     assert f"appVersion: {version}\n" in (CHART / "Chart.yaml").read_text(), "appVersion is outdated"
     for values, message in {
         "replicas=4": "replicas",
+        "replicas=2": "replicas",
+        "witness.enabled=true": "replicas",
+        "witness.requireTwoCopies=true": "witness.enabled=true",
+        "config.witness=true": "witness",
+        f"{WITNESS},fullnameOverride={'a' * 45}": "fullnameOverride",
         "replica=3": "replica",
         "auth.enabled=true": "existingSecret",
         "config.initial-cluster-state=new": "initial-cluster-state",
@@ -171,6 +194,13 @@ def rendering(kubelet: Kubelet) -> None:
     job = objects["ServiceMonitor"]["spec"]["endpoints"][0]["relabelings"][0]["replacement"]
     for rule in rules:
         assert set(re.findall(r'job="(.*?)"', rule["expr"])) == {job}, rule
+
+    run("helm", "template", CHART, "--set", "witness=null")
+    values = f"{WITNESS},witness.nodeSelector.site=third,fullnameOverride={'a' * 44}"
+    manifests = run("helm", "template", package, "--values", every_option, "--set", values)
+    items = json.loads(run(*apply, "--filename=-", stdin=manifests))["items"]
+    pods = [each["spec"]["template"]["spec"] for each in items if each["kind"] == "StatefulSet"]
+    assert [pod["nodeSelector"] for pod in pods] == [{"pool": "storage"}, {"site": "third"}]
 
 
 def install(release: Release) -> None:
@@ -406,8 +436,62 @@ def defaults(kubelet: Kubelet) -> None:
     release.wait_until_stopped()
 
 
+def keep_the_only_copy(release: Release) -> None:
+    say("a terminating data pod waits while it holds the only copy")
+    release.kubelet.down.add(release.pod_name(1))
+    until("the member to stop", lambda: release.serving() == 2)
+    release.load.wait_for_writes()
+    survivor = release.pod(0)
+    run("kubectl", "delete", "--wait=false", f"pod/{survivor.name}")
+    until("the hook to wait", lambda: "only one data pod has the latest writes" in survivor.output())
+    holds("the terminating pod keeps serving", survivor.is_serving)
+    release.kubelet.down.clear()
+    until("a new pod", lambda: release.pod(0) is not survivor)
+    release.settle(3)
+
+
+def require_two_copies(release: Release) -> None:
+    say("an upgrade of both StatefulSets, which sets requireTwoCopies")
+    release.upgrade("image.tag=next,witness.requireTwoCopies=true")
+    release.settle(3)
+    release.kubelet.down.add(release.pod_name(0))
+    until("the member to stop", lambda: release.serving() == 2)
+    release.client.read("kv/range", {"key": encode("key")})
+    with contextlib.suppress(Unavailable):
+        release.client.call("kv/put", {"key": encode("key")})
+        raise AssertionError("a write with a single copy was acknowledged")
+    release.kubelet.down.clear()
+    release.settle(3)
+
+
+def witness(kubelet: Kubelet) -> None:
+    say("two data pods and a witness")
+    release = WitnessRelease(kubelet, "sites-kontiki")
+    run("helm", "install", release.name, CHART, "--set", f"{WITNESS},tls.enabled=true,{AUTH}")
+    release.start_load(client_tls(release.plane, f"{release.name}-client-tls"), PASSWORD)
+    release.settle(3)
+    release.exec("status", "--cluster")
+    routed = {each["targetRef"]["name"] for service, each in release.plane.endpoints() if service == release.name}
+    assert routed == {release.pod_name(0), release.pod_name(1)}, routed
+
+    with release.keeping(2):
+        keep_the_only_copy(release)
+        require_two_copies(release)
+        for ordinal in (0, 2):
+            name, before = release.pod_name(ordinal), release.ids()
+            say(f"the loss of the volume of {name}")
+            release.lose_volumes(ordinal)
+            release.settle(3)
+            assert [member for member, _ in release.ids().items() - before.items()] == [name]
+    disable = "--set=replicas=3,witness.enabled=false,witness.requireTwoCopies=false"
+    expect_failure("is invalid", "helm", "upgrade", release.name, str(CHART), "--reuse-values", disable)
+    run("helm", "rollback", release.name)
+    release.settle(3)
+    release.uninstall()
+
+
 def main() -> None:
-    tests = {test.__name__: test for test in (rendering, lifecycle, templated, defaults)}
+    tests = {test.__name__: test for test in (rendering, lifecycle, templated, defaults, witness)}
     chosen = [tests[name] for name in sys.argv[1:] or tests]
     try:
         plane = ControlPlane()

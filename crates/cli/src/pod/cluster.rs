@@ -3,13 +3,19 @@
 use std::{collections::BTreeSet, fs, path::PathBuf, time::Duration};
 
 use kontiki_server::{
-    proto::{etcdserverpb as pb, kontikipb::MemberReplaceRequest},
+    proto::{
+        etcdserverpb as pb,
+        kontikipb::{MemberReplaceRequest, WitnessAddRequest},
+    },
     status::Refusal,
 };
 use tokio::{task::JoinSet, time};
 use tonic::Status;
 
-use super::{names::Names, plan::Member};
+use super::{
+    names::Names,
+    plan::{Member, Slot},
+};
 use crate::{
     client::{Connection, TlsArgs, connect, describe},
     failure::Failure,
@@ -27,6 +33,7 @@ const ROOT: &str = "root";
 #[derive(Clone, Debug)]
 pub(super) struct Cluster {
     pub(super) names: Names,
+    pub(super) has_witness: bool,
     pub(super) tls: TlsArgs,
     pub(super) root_password_file: Option<PathBuf>,
 }
@@ -41,13 +48,13 @@ pub(super) struct Session {
 }
 
 impl Cluster {
-    /// Connects to all pods concurrently, and checks that they respond. This needs no login.
+    /// Connects to all data pods concurrently, and checks that they respond. This needs no login.
     fn connect_all(&self) -> JoinSet<Result<Connection, Failure>> {
-        let connection = |ordinal| {
+        let connection = |slot| {
             let cluster = self.clone();
-            async move { cluster.connect(ordinal).await.map(|(connection, _)| connection) }
+            async move { cluster.connect(slot).await.map(|(connection, _)| connection) }
         };
-        (0..ORDINALS).map(connection).collect()
+        (0..ORDINALS).map(Slot::Data).map(connection).collect()
     }
 
     /// Returns a session with each member that has a quorum.
@@ -61,19 +68,30 @@ impl Cluster {
         sessions.join_all().await.into_iter().flatten().collect()
     }
 
-    /// Returns the ordinals of the pods that have a quorum, without logging in. A member checks the
+    /// Returns the pods that have a quorum, without logging in. A member checks the
     /// credentials of a linearizable request only after its read barrier.
-    pub(super) async fn survey_anonymously(&self) -> BTreeSet<u32> {
-        let probe = |ordinal| {
+    pub(super) async fn survey_anonymously(&self) -> BTreeSet<Slot> {
+        let probe = |slot| {
             let cluster = Self { root_password_file: None, ..self.clone() };
             async move {
-                let (connection, _) = cluster.connect(ordinal).await.ok()?;
+                let (connection, _) = cluster.connect(slot).await.ok()?;
                 let failure = cluster.log_in(connection).await.err();
-                failure.as_ref().is_none_or(is_denial).then_some(ordinal)
+                failure.as_ref().is_none_or(is_denial).then_some(slot)
             }
         };
-        let probes: JoinSet<_> = (0..ORDINALS).map(probe).collect();
-        probes.join_all().await.into_iter().flatten().collect()
+        let probes: JoinSet<_> = (0..ORDINALS).map(Slot::Data).map(probe).collect();
+        let witness = self.healthy_witness().await.map(|_| Slot::Witness);
+        probes.join_all().await.into_iter().flatten().chain(witness).collect()
+    }
+
+    /// Returns the ID of the witness if it has a leader. It serves no reads, and needs no login.
+    pub(super) async fn healthy_witness(&self) -> Option<u64> {
+        if !self.has_witness {
+            return None;
+        }
+        let mut witness = self.dial(Slot::Witness).await.ok()?;
+        let status = timed("read the status", witness.status(pb::StatusRequest {})).await.ok()?;
+        status.header.filter(|_| status.leader != 0).map(|header| header.member_id)
     }
 
     /// Returns a session with the first member that has a quorum. It logs in at one member at a
@@ -100,11 +118,15 @@ impl Cluster {
         Ok(session)
     }
 
-    /// Also returns whether authentication is enabled.
-    async fn connect(&self, ordinal: u32) -> Result<(Connection, bool), Failure> {
+    async fn dial(&self, slot: Slot) -> Result<Connection, Failure> {
         // The certificates are loaded into a copy of the options, so that renewals take effect.
-        let (url, tls) = (self.names.client_url(ordinal), self.tls.clone());
-        let mut connection = Box::pin(connect(&url, TIMEOUT, &tls)).await?;
+        let (url, tls) = (self.names.client_url(slot), self.tls.clone());
+        Box::pin(connect(&url, TIMEOUT, &tls)).await
+    }
+
+    /// Also returns whether authentication is enabled.
+    async fn connect(&self, slot: Slot) -> Result<(Connection, bool), Failure> {
+        let mut connection = self.dial(slot).await?;
         let status = connection.auth_status(pb::AuthStatusRequest {});
         let is_enabled = timed("read the authentication status", status).await?.enabled;
         Ok((connection, is_enabled))
@@ -125,7 +147,7 @@ impl Cluster {
     /// Enables authentication if a root password is configured. All pods may do so concurrently.
     pub(super) async fn require_authentication(&self) -> Result<(), Failure> {
         let Some(password) = self.root_password()? else { return Ok(()) };
-        let (mut server, is_enabled) = self.connect(self.names.ordinal).await?;
+        let (mut server, is_enabled) = self.connect(self.names.me).await?;
         if is_enabled {
             return Ok(());
         }
@@ -170,7 +192,7 @@ impl Session {
         let list = timed("reach a quorum", list).await?;
         let member = |member: &pb::Member| Member {
             id: member.id,
-            ordinal: names.ordinal_of(&member.name, &member.peer_ur_ls),
+            slot: names.slot_of(&member.name, &member.peer_ur_ls),
             is_learner: member.is_learner,
         };
         self.members = list.members.iter().map(member).collect();
@@ -184,6 +206,23 @@ impl Session {
         timed("add the member", self.connection.member_add(add)).await.map(drop)
     }
 
+    pub(super) async fn add_witness(
+        &mut self,
+        name: String,
+        peer_url: String,
+    ) -> Result<(), Failure> {
+        let add = self.connection.witness_add(WitnessAddRequest::new(name, vec![peer_url]));
+        timed("add the witness", add).await.map(drop)
+    }
+
+    /// Whether this member is a leader that has committed, or may commit, entries without a second copy.
+    pub(super) async fn holds_only_copy(&mut self) -> Result<bool, Failure> {
+        let state =
+            timed("read the redundancy", self.connection.redundancy(pb::StatusRequest {})).await?;
+        Ok(state.is_single_copy || state.single_copy_entries != 0)
+    }
+
+    /// The replacement of a witness is a witness.
     pub(super) async fn replace(&mut self, id: u64, peer_url: String) -> Result<(), Failure> {
         let replace = self.connection.member_replace(MemberReplaceRequest::new(id, vec![peer_url]));
         timed(&format!("replace member {id:x}"), replace).await.map(drop)

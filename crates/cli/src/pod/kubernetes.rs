@@ -1,4 +1,5 @@
-//! The requests to the Kubernetes API server: the StatefulSet's size and the bootstrap record.
+//! The requests to the Kubernetes API server: the StatefulSet's size, the bootstrap record and the
+//! stop lock.
 
 use std::{collections::BTreeMap, env, error::Error, fs, path::Path, time::Duration};
 
@@ -22,12 +23,14 @@ const RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// The keys of the bootstrap record's ConfigMap.
 const FOUNDERS: &str = "founders";
 const VOLUME_PREFIX: &str = "volume-";
+const STOPPING: &str = "stopping";
 
 /// The objects of one StatefulSet.
 #[derive(Debug)]
 pub(super) struct Api {
     stateful_set: String,
     record: String,
+    pods: String,
 }
 
 /// A request failed.
@@ -48,9 +51,23 @@ impl From<ApiError> for Failure {
 #[derive(Debug)]
 pub(super) struct Version(String);
 
+/// Lets one pod stop at a time. Its value is the name and UID of a terminating pod, so the deletion
+/// of that pod releases it.
+#[derive(Debug)]
+pub(super) enum StopLock {
+    Free(Version),
+    HeldBy(String),
+}
+
+#[derive(Deserialize)]
+struct Pod {
+    metadata: Metadata,
+}
+
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Metadata {
+    uid: String,
     resource_version: String,
     deletion_timestamp: Option<String>,
 }
@@ -78,6 +95,7 @@ impl Api {
         Self {
             stateful_set: format!("/apis/apps/v1/namespaces/{namespace}/statefulsets/{set}"),
             record: format!("/api/v1/namespaces/{namespace}/configmaps/{set}-bootstrap"),
+            pods: format!("/api/v1/namespaces/{namespace}/pods"),
         }
     }
 
@@ -103,6 +121,32 @@ impl Api {
 
     pub(super) async fn seal(&self, read: &Version, founders: u32) -> Result<(), ApiError> {
         self.set(read, FOUNDERS, &founders.to_string()).await
+    }
+
+    /// Reads the lock on behalf of the pod `me`, which may acquire it repeatedly.
+    pub(super) async fn stop_lock(&self, me: &str) -> Result<StopLock, ApiError> {
+        let map: ConfigMap = request(&self.record, None).await?;
+        if let Some((pod, uid)) = map.data.get(STOPPING).and_then(|it| it.split_once('/'))
+            && pod != me
+            && self.terminating_uid(pod).await?.as_deref() == Some(uid)
+        {
+            return Ok(StopLock::HeldBy(pod.to_owned()));
+        }
+        Ok(StopLock::Free(Version(map.metadata.resource_version)))
+    }
+
+    /// Does nothing if only the container restarts, because the lock would never be released.
+    pub(super) async fn acquire_stop_lock(&self, read: &Version, me: &str) -> Result<(), ApiError> {
+        let Some(uid) = self.terminating_uid(me).await? else { return Ok(()) };
+        self.set(read, STOPPING, &format!("{me}/{uid}")).await
+    }
+
+    async fn terminating_uid(&self, pod: &str) -> Result<Option<String>, ApiError> {
+        match request(&format!("{}/{pod}", self.pods), None).await {
+            Ok(Pod { metadata }) => Ok(metadata.deletion_timestamp.and(Some(metadata.uid))),
+            Err(error) if error.is_gone => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     /// Fails if the record has changed since it was read.

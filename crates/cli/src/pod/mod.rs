@@ -7,10 +7,10 @@ mod cluster;
 mod kubernetes;
 mod names;
 mod plan;
+mod pre_stop;
 mod volume;
 
 use std::{
-    collections::BTreeSet,
     env,
     io::{self, Write as _},
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -24,14 +24,14 @@ use clap::{Args, Subcommand};
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
-    time::{self, Instant},
+    time,
 };
 
 use crate::{client::TlsArgs, duration, failure::Failure};
 use cluster::{Cluster, Session, is_denial};
-use kubernetes::Api;
+use kubernetes::{Api, ApiError};
 use names::Names;
-use plan::{Start, Stop};
+use plan::{Size, Slot, Start};
 use volume::Volume;
 
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
@@ -40,9 +40,6 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a pod with data tries to find out whether it was removed, before it starts anyway.
 /// It allows for one request to a partitioned member.
 const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long a terminating pod waits for a quorum. It exceeds the duration of an election.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The chart sets these through the variables that also configure the server.
 #[derive(Args, Debug)]
@@ -74,6 +71,14 @@ pub(crate) struct PodArgs {
     #[arg(long, value_name = "FILE", env = "ROOT_PASSWORD_FILE")]
     root_password_file: Option<PathBuf>,
 
+    /// The release has a witness
+    #[arg(long, env = "HAS_WITNESS")]
+    has_witness: bool,
+
+    /// This pod runs the witness
+    #[arg(long, env = "KONTIKI_WITNESS", requires = "has_witness")]
+    witness: bool,
+
     #[command(flatten)]
     tls: TlsArgs,
 }
@@ -98,11 +103,16 @@ enum Action {
 }
 
 pub(crate) async fn run(args: PodArgs) -> Result<(), Failure> {
-    let names = Names::new(&args.name, &args.peer_url, &args.client_url)?;
+    let names = Names::new(&args.name, args.witness, &args.peer_url, &args.client_url)?;
     let mut pod = Pod {
-        me: names.ordinal,
+        me: names.me,
         api: Api::new(&args.namespace, &names.set),
-        cluster: Cluster { names, tls: args.tls, root_password_file: args.root_password_file },
+        cluster: Cluster {
+            names,
+            has_witness: args.has_witness,
+            tls: args.tls,
+            root_password_file: args.root_password_file,
+        },
         volume: Volume::new(args.data_dir),
         logged: String::new(),
     };
@@ -127,8 +137,7 @@ pub(crate) async fn run(args: PodArgs) -> Result<(), Failure> {
 const DENIED: &str = "cannot log in to the cluster; set auth.enabled, and put root's password in auth.existingSecret";
 
 struct Pod {
-    /// The ordinal of this pod.
-    me: u32,
+    me: Slot,
     api: Api,
     cluster: Cluster,
     volume: Volume,
@@ -170,7 +179,7 @@ impl Pod {
         if !plan::is_removed(self.me, members.as_deref()) {
             return Ok(Some(Vec::new()));
         }
-        if !plan::is_wanted(self.me, self.api.replicas().await?) {
+        if !self.size().await?.includes(self.me) {
             return Err(Failure::new(plan::SURPLUS));
         }
         let moved_to = self.volume.quarantine()?;
@@ -183,15 +192,14 @@ impl Pod {
         if session.as_ref().is_err_and(is_denial) {
             return Err(Failure::new(DENIED));
         }
-        let replicas = self.api.replicas().await?;
+        let size = self.size().await?;
         let (record, version) = self.api.record().await?;
         let members = session.as_ref().ok().map(|session| &*session.members);
         let peer_url = self.cluster.names.peer_url(self.me);
         let volume = self.volume.id();
-        let joined = match plan::start_empty(self.me, replicas, volume.as_deref(), &record, members)
-        {
-            Start::Register => {
-                self.api.register(&version, self.me, &self.volume.create_id()?).await?;
+        let joined = match plan::start_empty(self.me, size, volume.as_deref(), &record, members) {
+            Start::Register(ordinal) => {
+                self.api.register(&version, ordinal, &self.volume.create_id()?).await?;
                 return Ok(None);
             }
             Start::Seal(founders) => {
@@ -212,6 +220,10 @@ impl Pod {
                 let cause = session.err().map(|cause| format!(" ({cause})")).unwrap_or_default();
                 return Err(Failure::new(format!("{why}{cause}")));
             }
+            Start::Add if self.me == Slot::Witness => {
+                session?.add_witness(self.cluster.names.pod(self.me), peer_url).await?;
+                "joining as the witness".to_owned()
+            }
             Start::Add => {
                 session?.add(peer_url).await?;
                 "joining as a new member".to_owned()
@@ -222,7 +234,7 @@ impl Pod {
             }
         };
         self.log(joined);
-        Ok(Some(self.flags("existing", replicas)))
+        Ok(Some(self.flags("existing", size.replicas)))
     }
 
     fn flags(&self, state: &str, count: u32) -> Vec<String> {
@@ -282,7 +294,7 @@ impl Pod {
     async fn remove_surplus(&mut self, session: &mut Session) -> Result<(), Failure> {
         let mut result = Ok(());
         // The leader may reject one removal until an unreachable member is removed, so try all.
-        for id in plan::surplus(self.api.replicas().await?, &session.members) {
+        for id in plan::surplus(self.size().await?, &session.members) {
             match session.remove(id).await {
                 Ok(()) => self.log(format!("removed member {id:x} after a scale-down")),
                 Err(failure) => result = Err(failure),
@@ -291,52 +303,8 @@ impl Pod {
         result
     }
 
-    async fn pre_stop(&mut self) {
-        let mut quorum_seen = Instant::now();
-        while self.volume.has_data() {
-            let replicas = match self.api.replicas().await {
-                Ok(replicas) => Some(replicas),
-                Err(error) => error.is_gone.then_some(0),
-            };
-            if replicas.is_some_and(plan::is_shutdown) {
-                return;
-            }
-            let sessions = if replicas.is_none_or(|replicas| plan::is_wanted(self.me, replicas)) {
-                self.cluster.survey().await
-            } else {
-                // For a removal, the leader checks the health of the other members.
-                self.cluster.session().await.into_iter().collect()
-            };
-            let healthy: BTreeSet<u64> = sessions.iter().map(|it| it.served_by).collect();
-            let mut session = sessions.into_iter().next();
-            if session.is_some() {
-                quorum_seen = Instant::now();
-            } else if self.cluster.session().await.is_err_and(|failure| is_denial(&failure)) {
-                // An upgrade that enables authentication gives the password only to the new pods.
-                let healthy = self.cluster.survey_anonymously().await;
-                if plan::may_stop_without_members(self.me, replicas, &healthy) {
-                    return;
-                }
-                self.log(DENIED.to_owned());
-                time::sleep(RETRY_BACKOFF).await;
-                continue;
-            }
-            match plan::stop(self.me, replicas, session.as_ref().map(|it| &*it.members), &healthy) {
-                Stop::Now => return,
-                Stop::NoQuorum if QUORUM_TIMEOUT < quorum_seen.elapsed() => return,
-                Stop::NoQuorum => self.log("no quorum is reachable".to_owned()),
-                Stop::AfterRecovery => self.log("the quorum depends on this member".to_owned()),
-                Stop::AfterRemoval => {
-                    self.log("this member has not been removed yet".to_owned());
-                    if let Some(session) = &mut session
-                        && let Err(failure) = self.remove_surplus(session).await
-                    {
-                        self.log(failure.to_string());
-                    }
-                }
-            }
-            time::sleep(RETRY_BACKOFF).await;
-        }
+    async fn size(&self) -> Result<Size, ApiError> {
+        Ok(Size { replicas: self.api.replicas().await?, has_witness: self.cluster.has_witness })
     }
 
     /// Logs a line, unless it repeats the previous one.

@@ -1,20 +1,53 @@
 //! The decisions of a pod, as pure functions of what it has observed.
 //!
 //! The StatefulSet's `replicas` is the desired size, and pod N runs the member with ordinal N.
+//! A witness has a StatefulSet of its own, and joins the cluster that the data pods bootstrap.
 //! Observations may be stale by the time that a step runs. That is safe, because the leader
 //! validates each membership change, and the API server serializes changes to the [`Record`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The smallest cluster that tolerates a failure.
-const REPLICAS_MIN: u32 = 3;
+const VOTERS_MIN: u32 = 3;
+
+/// A pod of the release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Slot {
+    /// The data pod with this ordinal.
+    Data(u32),
+    Witness,
+}
+
+/// The desired pods.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Size {
+    /// The number of data pods.
+    pub(super) replicas: u32,
+    pub(super) has_witness: bool,
+}
+
+impl Size {
+    /// The pods that should be members, in order.
+    fn slots(self) -> impl Iterator<Item = Slot> {
+        (0..self.replicas).map(Slot::Data).chain(self.has_witness.then_some(Slot::Witness))
+    }
+
+    pub(super) fn includes(self, slot: Slot) -> bool {
+        self.slots().any(|it| it == slot)
+    }
+
+    /// Whether the StatefulSet is being stopped instead of resized, which keeps the membership.
+    pub(super) fn is_shutdown(self) -> bool {
+        self.replicas < VOTERS_MIN - u32::from(self.has_witness)
+    }
+}
 
 /// An entry of a linearizable member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Member {
     pub(super) id: u64,
-    /// `None` for a member outside the StatefulSet, which is never changed.
-    pub(super) ordinal: Option<u32>,
+    /// `None` for a member outside the release, which is never changed.
+    pub(super) slot: Option<Slot>,
     pub(super) is_learner: bool,
 }
 
@@ -41,8 +74,8 @@ impl Record {
 /// A step towards starting the server on an empty volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Start {
-    /// Register the empty volume in the record.
-    Register,
+    /// Register the empty volume in the record, under this ordinal.
+    Register(u32),
     /// Seal the record with this number of initial members.
     Seal(u32),
     /// Start as one of this number of initial members.
@@ -59,42 +92,44 @@ pub(super) enum Start {
 pub(super) const SURPLUS: &str = "this pod's ordinal is beyond the StatefulSet's replicas";
 const NOT_ALL_EMPTY: &str = "the volume is empty and no quorum is reachable; a new cluster is \
     bootstrapped once all pods have started with empty volumes";
+const NOT_TWO: &str = "the witness joins only a StatefulSet with 2 replicas";
+const NO_CLUSTER: &str = "the witness joins once both data pods are running";
 const NO_QUORUM: &str = "the volume is empty and the existing cluster has no reachable quorum; \
     restart the members that have data, or see \"Recover from quorum loss\" in \
     docs/operations/helm.md";
 
 /// Whether the cluster has removed the member whose data is on this pod's volume. `members` is
 /// `None` without a quorum, and the member must then start, because the quorum may depend on it.
-pub(super) fn is_removed(me: u32, members: Option<&[Member]>) -> bool {
-    members.is_some_and(|members| members.iter().all(|member| member.ordinal != Some(me)))
-}
-
-/// Whether the pod with this ordinal should be a member.
-pub(super) const fn is_wanted(ordinal: u32, replicas: u32) -> bool {
-    ordinal < replicas
-}
-
-/// Whether the StatefulSet is being stopped instead of resized, which keeps the membership.
-pub(super) const fn is_shutdown(replicas: u32) -> bool {
-    replicas < REPLICAS_MIN
+pub(super) fn is_removed(me: Slot, members: Option<&[Member]>) -> bool {
+    members.is_some_and(|members| members.iter().all(|member| member.slot != Some(me)))
 }
 
 /// The next step of a pod whose volume has no data. `volume` is its ID, if it has one.
 pub(super) fn start_empty(
-    me: u32,
-    replicas: u32,
+    me: Slot,
+    size: Size,
     volume: Option<&str>,
     record: &Record,
     members: Option<&[Member]>,
 ) -> Start {
-    if !is_wanted(me, replicas) {
+    if !size.includes(me) {
         return Start::Wait(SURPLUS);
     }
-    let is_registered = volume.is_some() && record.volumes.get(&me).map(String::as_str) == volume;
-    let founders = record.founders.filter(|founders| is_registered && me < *founders);
+    let replicas = size.replicas;
+    // An upgrade that enables the witness is rejected, but still creates its pod.
+    if me == Slot::Witness && replicas != VOTERS_MIN - 1 {
+        return Start::Wait(NOT_TWO);
+    }
+    let registered = record
+        .volumes
+        .iter()
+        .find(|(ordinal, id)| Slot::Data(**ordinal) == me && Some(id.as_str()) == volume);
+    let founders = record
+        .founders
+        .filter(|founders| registered.is_some_and(|(ordinal, _)| ordinal < founders));
     if let Some(members) = members {
         let find = |is_learner| {
-            members.iter().find(|it| it.ordinal == Some(me) && it.is_learner == is_learner)
+            members.iter().find(|it| it.slot == Some(me) && it.is_learner == is_learner)
         };
         return match (find(true), find(false), founders) {
             (Some(learner), ..) => Start::RemoveLearner(learner.id),
@@ -103,24 +138,25 @@ pub(super) fn start_empty(
             (None, None, _) => Start::Add,
         };
     }
+    let Slot::Data(ordinal) = me else { return Start::Wait(NO_CLUSTER) };
     let are_all_empty = (0..replicas).all(|ordinal| record.volumes.contains_key(&ordinal));
     match founders {
         Some(founders) => Start::Bootstrap(founders),
         None if record.founders.is_some() => Start::Wait(NO_QUORUM),
-        None if !is_registered => Start::Register,
-        None if are_all_empty && REPLICAS_MIN <= replicas => Start::Seal(replicas),
+        None if registered.is_none() => Start::Register(ordinal),
+        None if are_all_empty && !size.is_shutdown() => Start::Seal(replicas),
         None => Start::Wait(NOT_ALL_EMPTY),
     }
 }
 
 /// The members to remove after a scale-down. Voters stay until all remaining pods are voters.
-pub(super) fn surplus(replicas: u32, members: &[Member]) -> Vec<u64> {
-    if is_shutdown(replicas) {
+pub(super) fn surplus(size: Size, members: &[Member]) -> Vec<u64> {
+    if size.is_shutdown() {
         return Vec::new();
     }
-    let is_voter = |ordinal| members.iter().any(|it| it.ordinal == Some(ordinal) && !it.is_learner);
-    let is_complete = (0..replicas).all(is_voter);
-    let beyond = members.iter().filter(|it| it.ordinal.is_some_and(|ordinal| replicas <= ordinal));
+    let is_voter = |slot| members.iter().any(|it| it.slot == Some(slot) && !it.is_learner);
+    let is_complete = size.slots().all(is_voter);
+    let beyond = members.iter().filter(|it| it.slot.is_some_and(|slot| !size.includes(slot)));
     beyond.filter(|it| it.is_learner || is_complete).map(|it| it.id).collect()
 }
 
@@ -136,55 +172,73 @@ pub(super) enum Stop {
     NoQuorum,
 }
 
-/// `replicas` is `None` if the API server is unreachable. `healthy` holds the IDs of the members
-/// that have just served a linearizable read.
+/// `size` is `None` if the API server is unreachable. `healthy` holds the IDs of the members
+/// that have just served a linearizable read, and of a witness that has a leader.
 pub(super) fn stop(
-    me: u32,
-    replicas: Option<u32>,
+    me: Slot,
+    size: Option<Size>,
     members: Option<&[Member]>,
     healthy: &BTreeSet<u64>,
 ) -> Stop {
-    if replicas.is_some_and(is_shutdown) || is_removed(me, members) {
+    if size.is_some_and(Size::is_shutdown) || is_removed(me, members) {
         return Stop::Now;
     }
-    if replicas.is_some_and(|replicas| !is_wanted(me, replicas)) {
+    if size.is_some_and(|size| !size.includes(me)) {
         return Stop::AfterRemoval;
     }
     let Some(members) = members else { return Stop::NoQuorum };
     let has_quorum_without = |leaving: &[u64]| {
         let voters = || members.iter().filter(|it| !it.is_learner && !leaving.contains(&it.id));
-        let remaining = voters().filter(|it| it.ordinal != Some(me) && healthy.contains(&it.id));
+        let remaining = voters().filter(|it| it.slot != Some(me) && healthy.contains(&it.id));
         voters().count() < 2 * remaining.count()
     };
     // A scale-down may complete while this pod restarts.
-    let leaving = replicas.map(|replicas| surplus(replicas, members)).unwrap_or_default();
+    let leaving = size.map(|size| surplus(size, members)).unwrap_or_default();
     let is_safe = has_quorum_without(&[]) && has_quorum_without(&leaving);
     if is_safe { Stop::Now } else { Stop::AfterRecovery }
 }
 
-/// Whether a pod that may not list the members can stop. `healthy` holds the ordinals of the pods
-/// that have a quorum.
+/// Whether a pod that may not list the members can stop. `healthy` holds the pods that
+/// have a quorum.
 pub(super) fn may_stop_without_members(
-    me: u32,
-    replicas: Option<u32>,
-    healthy: &BTreeSet<u32>,
+    me: Slot,
+    size: Option<Size>,
+    healthy: &BTreeSet<Slot>,
 ) -> bool {
-    replicas.is_some_and(|it| is_wanted(me, it) && healthy.iter().copied().eq(0..it))
+    size.is_some_and(|it| it.includes(me) && healthy.iter().copied().eq(it.slots()))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{
+        Slot::{Data, Witness},
+        *,
+    };
+
+    const TWO_SITES: Size = Size { replicas: 2, has_witness: true };
+
+    const fn size(replicas: u32) -> Size {
+        Size { replicas, has_witness: false }
+    }
+
+    fn two_sites() -> Vec<Member> {
+        let mut members = voters(3);
+        members[2].slot = Some(Witness);
+        members
+    }
 
     /// Voters whose IDs equal their ordinals.
     fn voters(count: u32) -> Vec<Member> {
-        let voter =
-            |ordinal| Member { id: u64::from(ordinal), ordinal: Some(ordinal), is_learner: false };
+        let voter = |ordinal| Member {
+            id: u64::from(ordinal),
+            slot: Some(Data(ordinal)),
+            is_learner: false,
+        };
         (0..count).map(voter).collect()
     }
 
     fn with_learner(mut members: Vec<Member>, ordinal: u32) -> Vec<Member> {
-        members.push(Member { id: 99, ordinal: Some(ordinal), is_learner: true });
+        members.push(Member { id: 99, slot: Some(Data(ordinal)), is_learner: true });
         members
     }
 
@@ -194,20 +248,21 @@ mod tests {
 
     #[test]
     fn a_cluster_is_bootstrapped_once_all_volumes_are_registered() {
-        let start = |volume, record| start_empty(0, 3, volume, &record, None);
-        assert_eq!(start(None, record(0, None)), Start::Register);
+        let start = |volume, record| start_empty(Data(0), size(3), volume, &record, None);
+        assert_eq!(start(None, record(0, None)), Start::Register(0));
         assert_eq!(start(Some("v0"), record(2, None)), Start::Wait(NOT_ALL_EMPTY));
-        assert_eq!(start(Some("other"), record(3, None)), Start::Register);
+        assert_eq!(start(Some("other"), record(3, None)), Start::Register(0));
         assert_eq!(start(Some("v0"), record(3, None)), Start::Seal(3));
         assert_eq!(start(Some("v0"), record(3, Some(3))), Start::Bootstrap(3));
-        let alone = start_empty(0, 1, Some("v0"), &record(1, None), None);
+        let alone = start_empty(Data(0), size(1), Some("v0"), &record(1, None), None);
         assert_eq!(alone, Start::Wait(NOT_ALL_EMPTY));
     }
 
     #[test]
     fn a_late_founder_bootstraps_unless_it_was_removed() {
-        let start =
-            |members: &[_]| start_empty(4, 5, Some("v4"), &record(5, Some(5)), Some(members));
+        let start = |members: &[_]| {
+            start_empty(Data(4), size(5), Some("v4"), &record(5, Some(5)), Some(members))
+        };
         assert_eq!(start(&voters(5)), Start::Bootstrap(5));
         assert_eq!(start(&voters(3)), Start::Add);
     }
@@ -218,20 +273,27 @@ mod tests {
         for (replicas, founders) in [(3, 0), (3, 3), (3, 5), (5, 0), (5, 3), (5, 5)] {
             for me in 0..replicas {
                 for volume in [None, Some("new")] {
-                    let start = start_empty(me, replicas, volume, &record(5, Some(founders)), None);
+                    let start = start_empty(
+                        Data(me),
+                        size(replicas),
+                        volume,
+                        &record(5, Some(founders)),
+                        None,
+                    );
                     assert_eq!(start, Start::Wait(NO_QUORUM));
                 }
             }
         }
         // The volume was registered during a reinstallation, before a pod with data sealed the record.
-        let start = start_empty(0, 3, Some("v0"), &record(1, Some(0)), None);
+        let start = start_empty(Data(0), size(3), Some("v0"), &record(1, Some(0)), None);
         assert_eq!(start, Start::Wait(NO_QUORUM));
     }
 
     #[test]
     fn an_empty_pod_joins_a_running_cluster_whatever_the_record_holds() {
         for record in [record(0, None), record(3, None), record(3, Some(3))] {
-            let start = |me, members: &[_]| start_empty(me, 5, None, &record, Some(members));
+            let start =
+                |me, members: &[_]| start_empty(Data(me), size(5), None, &record, Some(members));
             assert_eq!(start(3, &voters(3)), Start::Add);
             assert_eq!(start(1, &voters(3)), Start::Replace(1));
             assert_eq!(start(1, &with_learner(voters(3), 1)), Start::RemoveLearner(99));
@@ -241,28 +303,28 @@ mod tests {
 
     #[test]
     fn data_is_quarantined_only_after_a_quorum_confirms_the_removal() {
-        assert!(!is_removed(3, None));
-        assert!(!is_removed(3, Some(&with_learner(voters(3), 3))));
-        assert!(is_removed(3, Some(&voters(3))));
+        assert!(!is_removed(Data(3), None));
+        assert!(!is_removed(Data(3), Some(&with_learner(voters(3), 3))));
+        assert!(is_removed(Data(3), Some(&voters(3))));
     }
 
     #[test]
     fn only_members_beyond_a_complete_cluster_are_removed() {
-        assert_eq!(surplus(3, &voters(5)), [3, 4]);
+        assert_eq!(surplus(size(3), &voters(5)), [3, 4]);
         for replicas in [0, 1, 2, 5] {
-            assert!(surplus(replicas, &voters(5)).is_empty());
+            assert!(surplus(size(replicas), &voters(5)).is_empty());
         }
-        assert_eq!(surplus(3, &with_learner(voters(5).split_off(1), 4)), [99]);
+        assert_eq!(surplus(size(3), &with_learner(voters(5).split_off(1), 4)), [99]);
         let mut members = voters(4);
-        members[3].ordinal = None;
-        assert!(surplus(3, &members).is_empty());
+        members[3].slot = None;
+        assert!(surplus(size(3), &members).is_empty());
     }
 
     #[test]
     fn a_pod_stops_only_if_the_other_voters_are_a_quorum() {
-        for replicas in [None, Some(3)] {
+        for replicas in [None, Some(size(3))] {
             let stop = |members: &[_], healthy: &[u64]| {
-                stop(2, replicas, Some(members), &healthy.iter().copied().collect())
+                stop(Data(2), replicas, Some(members), &healthy.iter().copied().collect())
             };
             assert_eq!(stop(&voters(3), &[0, 1, 2]), Stop::Now);
             assert_eq!(stop(&voters(3), &[1, 2]), Stop::AfterRecovery);
@@ -270,26 +332,53 @@ mod tests {
             assert_eq!(stop(&voters(4), &[0, 1, 2]), Stop::AfterRecovery);
             assert_eq!(stop(&voters(5), &[0, 1, 4]), Stop::Now);
         }
-        let with_size = |replicas| stop(2, Some(replicas), Some(&voters(5)), &[1, 3, 4].into());
+        let with_size =
+            |replicas| stop(Data(2), Some(size(replicas)), Some(&voters(5)), &[1, 3, 4].into());
         assert_eq!((with_size(5), with_size(3)), (Stop::Now, Stop::AfterRecovery));
-        assert_eq!(stop(2, Some(3), None, &BTreeSet::new()), Stop::NoQuorum);
+        assert_eq!(stop(Data(2), Some(size(3)), None, &BTreeSet::new()), Stop::NoQuorum);
     }
 
     #[test]
     fn a_pod_without_credentials_stops_only_if_all_pods_are_healthy() {
-        assert!(may_stop_without_members(1, Some(3), &[0, 1, 2].into()));
-        assert!(!may_stop_without_members(1, Some(3), &[0, 1].into()));
-        assert!(!may_stop_without_members(1, Some(3), &[0, 1, 2, 3].into()));
-        assert!(!may_stop_without_members(3, Some(3), &[0, 1, 2].into()));
-        assert!(!may_stop_without_members(1, None, &[0, 1, 2].into()));
+        assert!(may_stop_without_members(Data(1), Some(size(3)), &[0, 1, 2].map(Data).into()));
+        assert!(!may_stop_without_members(Data(1), Some(size(3)), &[0, 1].map(Data).into()));
+        assert!(!may_stop_without_members(Data(1), Some(size(3)), &[0, 1, 2, 3].map(Data).into()));
+        assert!(!may_stop_without_members(Data(3), Some(size(3)), &[0, 1, 2].map(Data).into()));
+        assert!(!may_stop_without_members(Data(1), None, &[0, 1, 2].map(Data).into()));
     }
 
     #[test]
     fn a_pod_leaves_on_a_scale_down_but_not_on_a_shutdown() {
-        let stop = |replicas, members: Option<&[_]>| stop(4, Some(replicas), members, &[].into());
+        let stop = |replicas, members: Option<&[_]>| {
+            stop(Data(4), Some(size(replicas)), members, &[].into())
+        };
         assert_eq!(stop(3, Some(&voters(5))), Stop::AfterRemoval);
         assert_eq!(stop(3, None), Stop::AfterRemoval);
         assert_eq!(stop(3, Some(&voters(4))), Stop::Now);
         assert_eq!(stop(0, Some(&voters(5))), Stop::Now);
+    }
+
+    #[test]
+    fn two_data_pods_bootstrap_and_the_witness_only_joins() {
+        let record = record(2, None);
+        assert_eq!(start_empty(Data(0), TWO_SITES, Some("v0"), &record, None), Start::Seal(2));
+        let start =
+            |size, members: Option<&[_]>| start_empty(Witness, size, None, &record, members);
+        assert_eq!(start(TWO_SITES, None), Start::Wait(NO_CLUSTER));
+        assert_eq!(start(TWO_SITES, Some(&voters(2))), Start::Add);
+        assert_eq!(start(TWO_SITES, Some(&two_sites())), Start::Replace(2));
+        let three = Size { replicas: 3, ..TWO_SITES };
+        assert_eq!(start(three, Some(&voters(3))), Start::Wait(NOT_TWO));
+        assert!(surplus(TWO_SITES, &two_sites()).is_empty());
+    }
+
+    #[test]
+    fn a_witness_counts_towards_the_quorum_of_a_terminating_pod() {
+        let stop =
+            |me, healthy: [u64; 2]| stop(me, Some(TWO_SITES), Some(&two_sites()), &healthy.into());
+        assert_eq!((stop(Data(0), [1, 2]), stop(Witness, [0, 1])), (Stop::Now, Stop::Now));
+        assert_eq!(stop(Data(0), [0, 1]), Stop::AfterRecovery);
+        assert_eq!(stop(Witness, [0, 2]), Stop::AfterRecovery);
+        assert!(!may_stop_without_members(Data(0), Some(TWO_SITES), &[Data(0), Data(1)].into()));
     }
 }

@@ -69,6 +69,9 @@ securityContext:
 - {name: KONTIKI_KEY, value: /etc/kontiki/client/tls.key}
 {{- end }}
 {{- end }}
+{{- if (.Values.witness).enabled }}
+- {name: HAS_WITNESS, value: "true"}
+{{- end }}
 {{- if .Values.auth.enabled }}
 - {name: ROOT_PASSWORD_FILE, value: /etc/kontiki/auth/password}
 {{- end }}

@@ -1,5 +1,6 @@
 {{- if .Values.networkPolicy.enabled }}
 {{- $members := dict "podSelector" (dict "matchLabels" (include "kontiki.selector" . | fromYaml)) }}
+{{- $status := ternary "" ", {port: status}" (not (.Values.witness).enabled) }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -9,9 +10,9 @@ spec:
   policyTypes: [Ingress]
   ingress:
     # Without TLS, anyone who can reach the peer port can impersonate a member.
-    - ports: [{port: peer}, {port: client}]
+    - ports: [{port: peer}, {port: client}{{ $status }}]
       from: [{{ toJson $members }}]
-    - ports: [{port: client}]
+    - ports: [{port: client}{{ $status }}]
       {{- with .Values.networkPolicy.clientsFrom }}
       from: {{ toJson . }}
       {{- end }}

@@ -17,6 +17,13 @@ rules:
     resources: [configmaps]
     resourceNames: [{{ $name }}-bootstrap]
     verbs: [get, patch]
+  {{- if (.Values.witness).enabled }}
+  # The two StatefulSets roll out concurrently, so their pods take turns to stop.
+  - apiGroups: [""]
+    resources: [pods]
+    resourceNames: [{{ $name }}-0, {{ $name }}-1, {{ $name }}-witness-0]
+    verbs: [get]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -1,28 +1,54 @@
-{{- $name := include "kontiki.name" . }}
-{{- $scheme := include "kontiki.scheme" . }}
 {{- with .Values.tls }}
 {{- if and (not .enabled) (or .client.existingSecret .client.issuerRef .client.requireCertificate .peer.existingSecret) }}
 {{- fail "the settings in tls.client and tls.peer have no effect; set tls.enabled=true" }}
 {{- end }}
 {{- end }}
+{{- /* `--reuse-values` from an earlier chart has no `witness`, hence the parentheses. */}}
+{{- if (.Values.witness).enabled }}
+{{- if lt 44 (len (include "kontiki.name" .)) }}
+{{- fail "the name of the witness's StatefulSet is too long; set fullnameOverride to at most 44 characters" }}
+{{- end }}
+{{- include "kontiki.statefulSet" (list . "data") }}
+{{- include "kontiki.statefulSet" (list . "witness") }}
+{{- else if (.Values.witness).requireTwoCopies }}
+{{- fail "witness.requireTwoCopies has no effect; set witness.enabled=true" }}
+{{- else }}
+{{- include "kontiki.statefulSet" (list . "") }}
+{{- end }}
+
+{{- /* Takes the root context and the component, which is empty in a release without a witness. */}}
+{{- define "kontiki.statefulSet" }}
+{{- $root := index . 0 }}
+{{- $component := index . 1 }}
+{{- with $root }}
+{{- $name := include "kontiki.name" . }}
+{{- $scheme := include "kontiki.scheme" . }}
+{{- $isWitness := eq $component "witness" }}
+{{- $own := ternary .Values.witness .Values $isWitness }}
+{{- $selector := include "kontiki.selector" . | fromYaml }}
+{{- /* The selector is immutable, so the API server rejects a change of witness.enabled. */}}
+{{- if $component }}
+{{- $_ := set $selector "app.kubernetes.io/component" $component }}
+{{- end }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  {{- include "kontiki.metadata" (list . "") | nindent 2 }}
+  {{- include "kontiki.metadata" (list . (ternary "-witness" "" $isWitness)) | nindent 2 }}
 spec:
   serviceName: {{ $name }}-peers
   # The pods read this field from the API server. The template does not depend on it, so scaling
   # restarts no pod.
-  replicas: {{ .Values.replicas }}
+  replicas: {{ ternary 1 .Values.replicas $isWitness }}
   # The first pod cannot become ready without a quorum.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
-      {{- include "kontiki.selector" . | nindent 6 }}
+      {{- toYaml $selector | nindent 6 }}
   template:
     metadata:
       labels:
-        {{- merge (include "kontiki.selector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+        {{- merge (dict) $selector .Values.podLabels | toYaml | nindent 8 }}
       annotations:
         {{- merge (dict "kubectl.kubernetes.io/default-container" "kontiki") .Values.podAnnotations | toYaml | nindent 8 }}
     spec:
@@ -32,13 +58,14 @@ spec:
       enableServiceLinks: false
       securityContext:
         {{- toYaml .Values.podSecurityContext | nindent 8 }}
-      {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" "topologySpreadConstraints" "priorityClassName" }}
-      {{- with get $.Values $key }}
+      {{- $placement := pick $own "nodeSelector" "tolerations" "topologySpreadConstraints" }}
+      {{- range $key, $value := merge $placement (pick .Values "imagePullSecrets" "priorityClassName") }}
+      {{- with $value }}
       {{ $key }}: {{ toJson . }}
       {{- end }}
       {{- end }}
       affinity:
-        {{- with .Values.nodeAffinity }}
+        {{- with $own.nodeAffinity }}
         nodeAffinity: {{ toJson . }}
         {{- end }}
         {{- $labels := include "kontiki.selector" . | fromYaml }}
@@ -60,6 +87,11 @@ spec:
             - {name: KONTIKI_LISTEN_CLIENT_URLS, value: "{{ $scheme }}://0.0.0.0:2379"}
             - {name: KONTIKI_LISTEN_PEER_URLS, value: "{{ $scheme }}://0.0.0.0:2380"}
             - {name: KONTIKI_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
+            {{- if $isWitness }}
+            - {name: KONTIKI_WITNESS, value: "true"}
+            {{- else if (.Values.witness).requireTwoCopies }}
+            - {name: KONTIKI_REQUIRE_TWO_COPIES, value: "true"}
+            {{- end }}
             {{- if .Values.tls.enabled }}
             - {name: KONTIKI_CERT_FILE, value: /etc/kontiki/client/tls.crt}
             - {name: KONTIKI_KEY_FILE, value: /etc/kontiki/client/tls.key}
@@ -76,7 +108,9 @@ spec:
               value: {{ if kindIs "float64" $value }}{{ int64 $value | quote }}{{ else }}{{ quote $value }}{{ end }}
             {{- end }}
           ports:
-            - {name: client, containerPort: 2379}
+            {{- /* The client Service routes only to ports named `client`. A selector would do the
+            same, but a rejected change of witness.enabled would leave it without endpoints. */}}
+            - {name: {{ ternary "status" "client" $isWitness }}, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
           lifecycle:
@@ -87,16 +121,17 @@ spec:
           # /livez checks only the local member, so a loss of quorum restarts no pod.
           {{- range $probe, $path := dict "startup" "/livez" "liveness" "/livez" "readiness" "/readyz" }}
           {{ $probe }}Probe:
-            {{- merge (dict "httpGet" (dict "path" $path "port" "metrics")) (get $.Values.probes $probe) | toYaml | nindent 12 }}
+            {{- merge (dict "httpGet" (dict "path" $path "port" "metrics")) (get $root.Values.probes $probe) | toYaml | nindent 12 }}
           {{- end }}
           resources:
-            {{- toYaml .Values.resources | nindent 12 }}
+            {{- toYaml $own.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/kontiki}
             {{- include "kontiki.credentialMounts" . | indent 12 }}
             {{- if .Values.tls.enabled }}
             - {name: peer-tls, mountPath: /etc/kontiki/peer, readOnly: true}
             {{- end }}
+        {{- if not $isWitness }}
         - name: reconciler
           {{- include "kontiki.container" . | nindent 10 }}
           command: [kontiki, pod, reconcile, --ready-port=2382]
@@ -113,13 +148,14 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/kontiki, readOnly: true}
             {{- include "kontiki.credentialMounts" . | indent 12 }}
+        {{- end }}
       {{- if or .Values.tls.enabled .Values.auth.enabled }}
       volumes:
         {{- if .Values.tls.enabled }}
         {{- range $side := list "client" "peer" }}
         - name: {{ $side }}-tls
           secret:
-            secretName: {{ (get $.Values.tls $side).existingSecret | default (printf "%s-%s-tls" $name $side) | quote }}
+            secretName: {{ (get $root.Values.tls $side).existingSecret | default (printf "%s-%s-tls" $name $side) | quote }}
         {{- end }}
         {{- end }}
         {{- if .Values.auth.enabled }}
@@ -141,8 +177,10 @@ spec:
           kontiki/scheme: {{ $scheme }}
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with .Values.persistence.storageClass }}
+        {{- with $own.persistence.storageClass }}
         storageClassName: {{ quote . }}
         {{- end }}
         resources:
-          requests: {storage: {{ .Values.persistence.size }}}
+          requests: {storage: {{ $own.persistence.size }}}
+{{- end }}
+{{- end }}

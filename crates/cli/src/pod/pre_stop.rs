@@ -1,0 +1,101 @@
+//! The hook that delays the termination of a pod while the cluster depends on its member.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tokio::time::{self, Instant};
+
+use super::{
+    DENIED, Pod, RETRY_BACKOFF,
+    cluster::is_denial,
+    kubernetes::StopLock,
+    plan::{self, Size, Stop},
+};
+use crate::failure::Failure;
+
+/// How long a terminating pod waits for a quorum. It exceeds the duration of an election.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
+
+impl Pod {
+    pub(super) async fn pre_stop(&mut self) {
+        let mut quorum_seen = Instant::now();
+        while self.volume.has_data()
+            && let Err(reason) = self.try_stop(&mut quorum_seen).await
+        {
+            self.log(reason.to_string());
+            time::sleep(RETRY_BACKOFF).await;
+        }
+    }
+
+    /// Fails with the reason to wait.
+    async fn try_stop(&mut self, quorum_seen: &mut Instant) -> Result<(), Failure> {
+        let size = match self.size().await {
+            Ok(size) if size.is_shutdown() => return Ok(()),
+            Err(error) if error.is_gone => return Ok(()),
+            size => size.ok(),
+        };
+        if !size.is_some_and(|size| size.has_witness) {
+            return self.check_cluster(size, quorum_seen).await;
+        }
+        // An upgrade terminates a pod of each StatefulSet at once, and each would find the other
+        // healthy. The acquisition fails if another pod has acquired the lock during the check.
+        let me = self.cluster.names.pod(self.me);
+        match self.api.stop_lock(&me).await? {
+            StopLock::HeldBy(pod) => {
+                *quorum_seen = Instant::now();
+                Err(Failure::new(format!("{pod} is stopping first")))
+            }
+            StopLock::Free(version) => {
+                self.check_cluster(size, quorum_seen).await?;
+                Ok(self.api.acquire_stop_lock(&version, &me).await?)
+            }
+        }
+    }
+
+    /// Fails while the cluster needs this member.
+    async fn check_cluster(
+        &mut self,
+        size: Option<Size>,
+        quorum_seen: &mut Instant,
+    ) -> Result<(), Failure> {
+        let mut sessions = if size.is_none_or(|size| size.includes(self.me)) {
+            self.cluster.survey().await
+        } else {
+            // For a removal, the leader checks the health of the other members.
+            self.cluster.session().await.into_iter().collect()
+        };
+        if !sessions.is_empty() {
+            *quorum_seen = Instant::now();
+        } else if self.cluster.session().await.is_err_and(|failure| is_denial(&failure)) {
+            // An upgrade that enables authentication gives the password only to the new pods.
+            let healthy = self.cluster.survey_anonymously().await;
+            let may_stop = plan::may_stop_without_members(self.me, size, &healthy);
+            return if may_stop { Ok(()) } else { Err(Failure::new(DENIED)) };
+        }
+        let mut healthy: BTreeSet<u64> = sessions.iter().map(|it| it.served_by).collect();
+        healthy.extend(self.cluster.healthy_witness().await);
+        // A degraded leader commits without the other data pod, even if that pod serves reads.
+        let mut is_only_copy = false;
+        if self.cluster.has_witness {
+            for session in &mut sessions {
+                is_only_copy |= session.holds_only_copy().await?;
+            }
+        }
+        let members = sessions.first().map(|it| &*it.members);
+        let reason = match plan::stop(self.me, size, members, &healthy) {
+            Stop::Now | Stop::AfterRecovery if is_only_copy => {
+                "only one data pod has the latest writes"
+            }
+            Stop::Now => return Ok(()),
+            Stop::NoQuorum if QUORUM_TIMEOUT < quorum_seen.elapsed() => return Ok(()),
+            Stop::NoQuorum => "no quorum is reachable",
+            Stop::AfterRecovery => "the quorum depends on this member",
+            Stop::AfterRemoval => {
+                if let Some(session) = sessions.first_mut() {
+                    self.remove_surplus(session).await?;
+                }
+                "this member has not been removed yet"
+            }
+        };
+        Err(Failure::new(reason))
+    }
+}
