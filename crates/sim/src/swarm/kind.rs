@@ -255,9 +255,9 @@ impl Steps<'_> {
     /// Uses two or four data nodes, and a witness that either bootstraps with them or joins.
     fn add_witness(&mut self, trial: Trial) {
         self.remove_versions();
-        let nodes = *self.draws.pick(&[2, 3, 3, 3, 3, 3, 4, 5]);
+        let nodes: u64 = *self.draws.pick(&[2, 3, 3, 3, 3, 3, 4, 5]);
         self.scenario.setup.nodes = nodes;
-        if nodes % 2 == 0 {
+        if nodes.is_multiple_of(2) {
             let at = self.draws.millis(1_500..=2_900);
             self.scenario.steps.push(Step { at, what: What::AddLearner, args: [1, 0] });
         }

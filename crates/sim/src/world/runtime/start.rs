@@ -124,12 +124,8 @@ impl World {
         let Some((mut machine, mut sessions)) = self.open_machine(id)? else {
             return self.stay_down(id);
         };
-        let recovered_at = if self.is_witness(id) {
-            recovered.applied = recovered.log_start.index;
-            Ok(Start::of_witness())
-        } else {
-            recover(id, &mut recovered, &mut machine, sessions.as_mut(), Some(&snapshots))
-        };
+        let recovered_at =
+            self.recover(id, &mut recovered, &mut machine, sessions.as_mut(), &snapshots);
         let start = match recovered_at {
             Ok(start) => start,
             Err(StartError::NoSnapshot { .. }) if self.may_lack_state(id) => {
@@ -194,6 +190,21 @@ impl World {
             Err(LogError::NoSpace { .. }) => Ok(None),
             Err(error) => Err(format!("cannot open the snapshots of {id}: {error}")),
         }
+    }
+
+    fn recover(
+        &self,
+        id: NodeId,
+        recovered: &mut Recovered,
+        machine: &mut SimMachine,
+        sessions: Option<&mut Sessions<u64>>,
+        snapshots: &Snapshots,
+    ) -> Result<Start, StartError> {
+        if self.is_witness(id) {
+            recovered.applied = recovered.log_start.index;
+            return Ok(Start::of_witness());
+        }
+        recover(id, recovered, machine, sessions, Some(snapshots))
     }
 
     fn new_replica(
