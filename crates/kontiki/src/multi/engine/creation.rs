@@ -207,11 +207,17 @@ impl Engine {
 
     /// An earlier version would treat a witness as a data replica.
     fn check_witness_support(&self, query: &Query) -> Result<(), GroupError> {
-        let Some(witness) = query.witness else { return Ok(()) };
-        if query.hosts.contains(&(witness, Some(Presence::UnknownKind))) {
+        let group = self.groups.get(query.group);
+        if query.witness.is_none() && !group.is_some_and(|it| it.membership.has_witness()) {
+            return Ok(());
+        }
+        if let Some(witness) = query.witness
+            && query.hosts.contains(&(witness, Some(Presence::UnknownKind)))
+        {
             return Err(GroupError::Outdated(witness));
         }
-        let members = self.groups.get(query.group).into_iter().flat_map(Group::others);
+        // A data replica can still be moved away from an outdated host.
+        let members = group.filter(|_| query.witness.is_some()).into_iter().flat_map(Group::others);
         let mut hosts = members.map(|it| it.1).chain(query.hosts.iter().map(|it| it.0));
         let outdated = hosts.find(|host| self.context.peers.was_outdated(*host));
         outdated.map_or(Ok(()), |host| Err(GroupError::Outdated(host)))
