@@ -40,7 +40,8 @@ async fn etcd_cluster(etcd: &Path) -> Servers {
             ["--name", "--data", "--listen", "--initial"].iter().any(|start| it.starts_with(start))
         });
         let (etcd, flags, endpoint) = (etcd.display(), flags.join("' '"), servers.endpoint(index));
-        let text = format!("#!/bin/sh\nexec '{etcd}' '{flags}' --advertise-client-urls=http://{endpoint}");
+        let text =
+            format!("#!/bin/sh\nexec '{etcd}' '{flags}' --advertise-client-urls=http://{endpoint}");
         let script = servers.dir.path().join(format!("etcd-{index}"));
         fs::write(&script, text).unwrap();
         fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();

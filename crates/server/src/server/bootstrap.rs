@@ -53,8 +53,9 @@ pub(super) fn check_kind(
     let why = match (membership.is_witness(node), is_witness) {
         (true, false) => "is required, because this member was added as a witness",
         (false, true) => {
-            "this member was added as a data node; omit the flag, or remove the member, run \
-             `kontiki members add --witness` and use an empty data directory"
+            "this member was added as a data node; omit the flag, or remove the member by the ID \
+             that `kontiki members` lists, run `kontiki members add --witness` and use \
+             an empty data directory"
         }
         _ => return Ok(()),
     };

@@ -15,6 +15,8 @@ pub(crate) struct WarningTracker {
     /// When the leader was first seen to be missing.
     leaderless: Option<Timestamp>,
     is_quorum_lost: bool,
+    /// Whether the members that the witness waits for have been named.
+    has_named_awaited: bool,
     is_stalled: bool,
     /// Unresponsive peers. Names are cached, because a removed member's name cannot be looked up.
     silent: BTreeMap<NodeId, String>,
@@ -25,6 +27,8 @@ pub(crate) struct WarningTracker {
 pub(crate) struct Moment {
     now: Timestamp,
     has_leader: bool,
+    /// See [`kontiki::Redundancy::awaited`].
+    awaited: Vec<NodeId>,
     /// The start time of the oldest pending disk write.
     oldest_write: Option<Timestamp>,
     /// The send time of the latest message that each peer acknowledged. Empty except on the leader.
@@ -36,6 +40,7 @@ impl From<&Status> for Moment {
         Self {
             now: status.now,
             has_leader: status.soft_state.leader.is_some(),
+            awaited: status.redundancy.awaited.clone(),
             oldest_write: status.oldest_write,
             peers: status.progress.iter().map(|peer| (peer.id, peer.acked_at)).collect(),
         }
@@ -46,6 +51,7 @@ impl From<&Status> for Moment {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Transition {
     QuorumLost,
+    MemberAwaited(String),
     LeaderFound,
     DiskStalled,
     DiskRecovered,
@@ -57,7 +63,14 @@ impl WarningTracker {
     pub(crate) fn new(election_timeout: Duration) -> Self {
         let (leaderless, silent) = (None, BTreeMap::new());
         let timeout = 3 * election_timeout;
-        Self { timeout, leaderless, is_quorum_lost: false, is_stalled: false, silent }
+        Self {
+            timeout,
+            leaderless,
+            is_quorum_lost: false,
+            has_named_awaited: false,
+            is_stalled: false,
+            silent,
+        }
     }
 
     /// Returns the conditions that started or ended since the previous call.
@@ -76,6 +89,11 @@ impl WarningTracker {
         } else if !self.is_quorum_lost && self.timeout < now - *self.leaderless.get_or_insert(now) {
             self.is_quorum_lost = true;
             transitions.push(Transition::QuorumLost);
+        }
+        let is_waiting = self.is_quorum_lost && !moment.awaited.is_empty();
+        if !std::mem::replace(&mut self.has_named_awaited, is_waiting) && is_waiting {
+            transitions
+                .extend(moment.awaited.iter().map(|&id| Transition::MemberAwaited(name(id))));
         }
         let is_stalled = moment.oldest_write.is_some_and(|at| DISK_STALL_THRESHOLD < now - at);
         if std::mem::replace(&mut self.is_stalled, is_stalled) != is_stalled {
@@ -109,6 +127,11 @@ impl Transition {
                 "no leader: a quorum is down or unreachable; writes are unavailable until quorum \
                  is restored",
             ),
+            Self::MemberAwaited(name) => tracing::warn!(
+                name,
+                "the witness rejects this member, because another data node leads or has later \
+                 writes; start or reconnect that node",
+            ),
             Self::LeaderFound => tracing::warn!("the cluster has a leader again"),
             Self::DiskStalled => tracing::warn!(
                 "disk stalled: a Raft log write has been pending for more than \
@@ -129,6 +152,15 @@ mod tests {
 
     fn at(seconds: u64) -> Timestamp {
         Timestamp(0) + Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn the_member_that_a_witness_waits_for_is_named_once() {
+        let found = warnings(&vec![Moment { awaited: vec![NodeId(2)], ..Moment::default() }; 8]);
+        assert!(
+            matches!(found[..], [(_, Transition::QuorumLost), (_, Transition::MemberAwaited(_))]),
+            "{found:?}"
+        );
     }
 
     /// Returns the warnings for samples taken one second apart.
