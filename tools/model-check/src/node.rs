@@ -182,7 +182,7 @@ impl Node {
             Event::Quiesce => self.core.quiesce(NOW),
             Event::Wake => self.core.wake(NOW),
             Event::Crash => {
-                *self = Self::start(self.id, self.defers_sync, self.setup, self.disk.clone())
+                *self = Self::start(self.id, self.defers_sync, self.setup, self.disk.clone());
             }
         }
         self.poll(&mut sent);

@@ -55,7 +55,7 @@ async fn run(name: &str, mut servers: Servers, kills: usize) {
     let (mut gaps, mut failed, mut sent) = (Vec::new(), 0, 0);
     for round in 0..kills {
         let leader = servers.leader().await;
-        let puts = kill_under_load(&mut servers, leader, round).await;
+        let puts = Box::pin(kill_under_load(&mut servers, leader, round)).await;
         let mut acknowledged: Vec<Instant> = puts.iter().filter_map(|it| it.acked_at).collect();
         acknowledged.sort_unstable();
         gaps.extend(acknowledged.windows(2).map(|pair| pair[1] - pair[0]).max());

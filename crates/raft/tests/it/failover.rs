@@ -22,7 +22,7 @@ fn fails_over(size: u64, seed: u64) -> bool {
         Cluster::bootstrap(size, config, Jitter(fastrand::Rng::with_seed(seed)), Timestamp(1));
     cluster.nodes.values_mut().for_each(|node| node.core.allow_fast_failover(true));
     cluster.run_for(Duration::from_secs(3));
-    let leader = cluster.leaders().next().unwrap();
+    let leader = cluster.leaders().next().expect("a leader is elected");
     cluster.nodes.remove(&leader);
     cluster.run_for(Duration::from_millis(20));
     let mut unaware: Vec<NodeId> = cluster.nodes.keys().copied().collect();

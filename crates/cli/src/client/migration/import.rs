@@ -356,7 +356,7 @@ impl Import {
                     .print_line("Verifying the copy. Pressing Ctrl-C now interrupts the import.");
             }
             let compared = self.compare(&mut follower);
-            if let Some(compared) = unless_interrupted(interrupts, compared).await? {
+            if let Some(compared) = Box::pin(unless_interrupted(interrupts, compared)).await? {
                 return Ok(compared);
             }
             self.copy.progress.print_line(

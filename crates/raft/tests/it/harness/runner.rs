@@ -166,8 +166,7 @@ fn perform(cluster: &mut Cluster, command: &Command) -> Result<()> {
     match command {
         Command::Cluster { .. } => Ok(()),
         Command::Node { name, log, term, vote, commit } => {
-            let vote = vote.map(|vote| vote.0);
-            let image = image(log, term.unwrap_or_default(), vote, *commit);
+            let image = image(log, term.unwrap_or_default(), vote.map(|it| it.0), *commit);
             cluster.start(name.0, image)
         }
         Command::Elect { name, term, votes } => {
