@@ -1,13 +1,6 @@
 //! A small cluster in this process, on real disks and loopback sockets.
 
-use std::{
-    future::Future,
-    io,
-    net::TcpListener,
-    path::PathBuf,
-    sync::atomic::{AtomicU16, Ordering},
-    time::Duration,
-};
+use std::{future::Future, io, path::PathBuf, time::Duration};
 
 use kontiki::{
     Builder, Command, Config, EntryId, LogOptions, Raft, Role, StartError, StateMachine,
@@ -145,13 +138,5 @@ pub(crate) fn free_address() -> String {
 
 /// Returns an unused port. See [`free_address`].
 pub(crate) fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let spread = u16::try_from(std::process::id() % 200).expect("below 200") * 100;
-    loop {
-        let offset = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = 10_000 + (spread + offset) % 20_000;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
-        }
-    }
+    kontiki_test_support::free_ports(1)[0]
 }
