@@ -204,7 +204,7 @@ fn assert_auth_output_formats(says: &dyn Fn(&str) -> String) {
         ("user get ann", r#","roles":["reader"]"#),
         ("user revoke-role ann reader", ""),
         ("user get ann", ""),
-        ("auth status", r#","authRevision":17"#),
+        ("auth status", r#","authRevision":19"#),
     ] {
         let printed = says(&format!("{line} -w json"));
         let (header, rest) = printed.split_once('}').unwrap();
