@@ -437,6 +437,14 @@ impl InvariantChecker {
         newest: HardState,
     ) -> Result<(), Violation> {
         let history = self.history_mut(id);
+        // Writes that were submitted during a sync may not have reached the log worker yet.
+        let is_written =
+            |own: HardState| (own.term, own.voted_for) == (newest.term, newest.voted_for);
+        let mut queued = history.waiting.iter().take(count);
+        let Some(last) = queued.rposition(|it| it.hard_state.is_some_and(is_written)) else {
+            return Err(format!("{id} wrote {newest:?}, which is outdated or was never submitted"));
+        };
+        let count = last + 1;
         let alone = history.hard_states_of(count);
         // A later write repeats the durable term and vote, with its own commit index.
         for own in history.waiting.iter_mut().take(count).filter_map(|it| it.hard_state.as_mut()) {
