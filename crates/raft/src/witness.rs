@@ -197,6 +197,9 @@ impl Node {
     /// Returns `prev` and the entry of a [reset](AppendEntries::witness_reset) to the commit index.
     pub(crate) fn reset_for_witness(&self) -> Option<(EntryId, Entry)> {
         let id = self.log.id_at(self.commit_index)?;
+        if id.index.prev() == Index::ZERO {
+            return Some((EntryId::ZERO, Entry::new(id, Payload::stripped()))); // an ordinary append
+        }
         let (_, membership) = self.memberships.at(id.index)?;
         let prev = EntryId { index: id.index.prev(), term: Term::ZERO };
         Some((prev, Entry::new(id, Payload::Membership(membership))))
