@@ -135,7 +135,7 @@ async fn a_learner_is_promoted_manually_demoted_and_removed() {
     assert!(!second.status().await.unwrap().is_removed());
     let membership = first.change_membership(ChangeSet::one(Change::Remove(id))).await.unwrap();
     assert_eq!(membership.members.len(), 1);
-    second.removed().await.unwrap();
+    tokio::time::timeout(WAIT_LIMIT, second.removed()).await.unwrap().unwrap();
     assert!(!first.status().await.unwrap().is_removed());
     second.shutdown().await.unwrap();
     first.propose("alone again").await.unwrap();
