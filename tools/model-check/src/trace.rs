@@ -86,7 +86,7 @@ fn describe_event(event: &Event) -> String {
         Event::Sync => "syncs its oldest pending write".to_owned(),
         Event::Timeout => "times out".to_owned(),
         Event::Campaign => "campaigns".to_owned(),
-        Event::Exited(id) => format!("is told that {id} has exited"),
+        Event::Exited(id) => format!("receives an exit report for {id}"),
         Event::Heartbeat => "sends heartbeats".to_owned(),
         Event::Propose => "proposes a command".to_owned(),
         Event::Remove(id) => format!("proposes to remove {id}"),
