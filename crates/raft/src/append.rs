@@ -26,6 +26,8 @@ pub(crate) struct Following {
     round: Round,
     /// The last index known to match this leader's log.
     received: Index,
+    /// The leader's commit index, while it is beyond `received`. A heartbeat can overtake entries.
+    pending_commit: Option<Index>,
     /// The match index last reported to the leader.
     reported: Index,
     /// Whether a reply is due even if the durable match index has not advanced.
@@ -204,6 +206,8 @@ impl Following {
 
     fn on_agreed(&mut self, node: &mut Node, upto: Index, commit: Index, held_by_all: Index) {
         self.received = self.received.max(upto);
+        let commit = self.pending_commit.map_or(commit, |pending| pending.max(commit));
+        self.pending_commit = (self.received < commit).then_some(commit);
         // Entries after `received` may come from another leader. Figure 2 therefore uses the
         // minimum of the leader's commit index and the last new entry.
         let commit = commit.min(self.received);
