@@ -57,6 +57,50 @@ set lease-reads 1
 set clock-drift-ppm 0
 ";
 
+/// A witness needs the first entry after the leader has purged it.
+const PURGED_FIRST_ENTRY: &str = "kontiki groups scenario 1
+set seed 402
+set focus 11
+set hosts 5
+set groups 11
+set fault-micros 12000000
+set steady-micros 6000000
+set clients 2
+set operators 2
+set command-bytes 1323
+set busy-rate 0
+set quiet-bytes 474
+set snapshot-after-bytes 5403901
+set keep-bytes 1632
+set slow-follower-bytes 13052
+set purge-entries 44
+set log-bytes-max 281389
+set memory-budget 66474
+set cache-bytes 353
+set queue-bytes 6052664
+set link-bandwidth 0
+set disk-bandwidth 0
+set disk-capacity 0
+set disk-quirks 0
+set apply-threads 2
+set job-micros 0
+set slow-apply-micros 0
+set snapshot-bytes 0
+set snapshot-micros 0
+set lease-reads 1
+set clock-drift-ppm 21352
+set exit-evidence 0
+set witness-percent 62
+at 865000 hang-disk 5
+at 3347000 disk-full 3 16384
+at 3942000 disk-full 1 1
+";
+
+#[test]
+fn a_witness_receives_a_purged_first_entry() {
+    groups::play(&PURGED_FIRST_ENTRY.parse().unwrap()).unwrap();
+}
+
 #[test]
 fn a_purge_does_not_remove_the_snapshot_that_a_new_replica_waits_for() {
     groups::play(&STALE_SNAPSHOT.parse().unwrap()).unwrap();
