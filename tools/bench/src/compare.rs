@@ -1,6 +1,13 @@
 //! Runs the same workloads on two servers in alternating rounds, and writes the report.
 
+mod bulk_writes;
+mod catch_up;
 mod chart;
+mod library;
+mod metrics;
+mod million_keys;
+mod schedule;
+mod stopwatch;
 mod summary;
 mod table;
 mod workloads;
@@ -11,15 +18,13 @@ use std::{
 };
 
 use clap::Args;
-use serde_json::Value;
 
 use self::{
+    schedule::{Results, Schedule},
     summary::{Row, Summary},
-    workloads::Workload,
 };
 use crate::{
     Result,
-    cluster::Cluster,
     load::parse_positive,
     machine::{self, Mount},
     server::Server,
@@ -55,7 +60,7 @@ pub(crate) struct Options {
     /// Directory for temporary server data; it must be on a disk (default: --out)
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Workloads to run, in this order (default: all but the watch and lease workloads)
+    /// Workloads to run, in this order (default: all but the watch-*, lease-* and library-* ones)
     #[arg(value_name = "WORKLOAD", value_parser = workloads::names())]
     workloads: Vec<String>,
 }
@@ -72,40 +77,37 @@ pub(crate) fn run(options: &Options) -> Result<String> {
     let mount = prepare_directories(options)?;
     let kontiki = Server::kontiki(options.kontiki.as_deref(), &options.server_flags)?;
     let names = ["Kontiki", if baseline.is_kontiki { "baseline" } else { "etcd" }];
-    let workloads = workloads::select(&options.workloads);
-
-    // Indexed by workload, side and round.
-    let mut results: Vec<[Vec<Value>; 2]> = vec![Default::default(); workloads.len()];
-    let mut lines = String::new();
-    for round in 1..=options.rounds {
-        for (side, server) in [&kontiki, &baseline].into_iter().enumerate() {
-            let mut cluster = Cluster::new(options.data_dir())?;
-            cluster.start(server, options.servers.into(), &[])?;
-            cluster.run_checked("load --key-space 100000 --clients 4")?;
-            for (workload, results) in workloads.iter().zip(&mut results) {
-                let label = format!("{}/{}/{round}", names[side], workload.name);
-                let (line, result) = cluster.run(&arguments(options, workload, &label, &mount))?;
-                eprintln!("{label:36} {:>9.0}/s", summary::throughput(&result));
-                lines += &(line + "\n");
-                results[side].push(result);
-            }
+    let schedule = Schedule { options, mount: &mount, servers: [&kontiki, &baseline], names };
+    let (mut workloads, mut skipped) = (Vec::new(), String::new());
+    for workload in workloads::select(&options.workloads) {
+        match schedule.check(workload) {
+            Ok(()) => workloads.push(workload),
+            Err(reason) => skipped += &format!("\nSkipped {}: {reason}.\n", workload.name),
         }
     }
+    eprint!("{skipped}");
+    let results = schedule.run(&workloads)?;
 
-    let row = |(workload, sides): (&Workload, [Vec<Value>; 2])| Row {
-        name: workload.name,
-        sides: sides.map(|rounds| Summary::of(&rounds)),
+    let lines: String =
+        results.iter().flatten().flatten().map(|it| it.to_string() + "\n").collect();
+    let named = workloads.iter().map(|workload| workload.name).zip(&results);
+    let row = |(name, sides): (_, &Results)| Row {
+        name,
+        sides: sides.each_ref().map(|rounds| Summary::of(rounds)),
     };
-    let rows: Vec<_> = workloads.into_iter().zip(results).map(row).collect();
+    let mut rows: Vec<_> = named.clone().map(row).collect();
     let Options { servers, rounds, seconds, .. } = options;
     let report = [
         machine::describe(&mount),
         format!("- Measured: {}\n- Baseline: {}\n", kontiki.describe(), baseline.describe()),
         format!("- Servers per cluster: {servers}, on loopback with the load generator\n"),
-        format!("- Rounds: {rounds}, of {seconds} s per workload; values are medians\n\n"),
-        table::render(names, &rows),
+        format!("- Rounds: {rounds}, with `--seconds {seconds}`; values are medians\n\n"),
+        table::render(names, &rows) + "\n",
+        metrics::render(names, named),
+        skipped,
     ]
     .concat();
+    rows.retain(Row::has_throughput);
     let chart = chart::render(names, &rows);
     for (name, text) in
         [("results.md", &report), ("results.jsonl", &lines), ("throughput.svg", &chart)]
@@ -131,10 +133,4 @@ fn prepare_directories(options: &Options) -> Result<Mount> {
         ));
     }
     Ok(mount)
-}
-
-fn arguments(options: &Options, workload: &Workload, label: &str, mount: &Mount) -> String {
-    let (arguments, seconds) = (workload.arguments, options.seconds);
-    let disk = mount.block_device().unwrap_or_default();
-    format!("{arguments} --duration={seconds} --warmup=1 --label={label} --disk={disk}")
 }

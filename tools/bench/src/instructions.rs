@@ -15,13 +15,15 @@ use std::{
 
 use clap::Args;
 
-use crate::{Result, cluster::Cluster, server::Server};
+use crate::{Result, cluster::Cluster, protocol::etcd, server::Server};
 
-const OPERATIONS: [&str; 2] = ["get", "put"];
-const REQUESTS: u64 = 5000;
+/// Each operation and its number of requests. Expensive ones need fewer for the same precision.
+const OPERATIONS: [(&str, u64); 5] =
+    [("get", 5000), ("range", 1000), ("put", 5000), ("txn", 2000), ("watch", 2000)];
 
 /// A single client makes every batch one request, however the threads are scheduled.
-const LOAD_FLAGS: &str = "--key-space 1000 --clients 1 --warmup 0 --op-timeout-ms 60000";
+const LOAD_FLAGS: &str =
+    "--key-space 1000 --range-keys 100 --clients 1 --warmup 0 --op-timeout-ms 60000";
 
 /// The thread count must not depend on the machine. Long timers keep idle work out of the count.
 const SERVER_FLAGS: &str =
@@ -81,11 +83,11 @@ fn read_baselines(path: &Path) -> Result<BTreeMap<String, Counts>> {
 
 fn measure(server: &Server, data_dir: &Path) -> Result<Counts> {
     let reference = count(server, data_dir, None)?;
-    let per_request = |operation: &str| {
+    let per_request = |(operation, requests): (&str, u64)| {
         let total = count(server, data_dir, Some(operation))?;
         let added =
             total.checked_sub(reference).ok_or("the reference run took more instructions")?;
-        Ok((operation.to_owned(), added / REQUESTS))
+        Ok((operation.to_owned(), added / requests))
     };
     OPERATIONS.into_iter().map(per_request).collect()
 }
@@ -101,14 +103,32 @@ fn count(server: &Server, data_dir: &Path, operation: Option<&str>) -> Result<u6
     wrapper[4].push(&profile);
     cluster.start(server, 1, &wrapper)?;
     cluster.run_checked(&format!("load {LOAD_FLAGS}"))?;
-    for each in OPERATIONS {
-        let total = 200 + if operation == Some(each) { REQUESTS } else { 0 };
-        cluster.run_checked(&format!("{each} {LOAD_FLAGS} --total {total}"))?;
+    for (each, requests) in OPERATIONS {
+        let total = 200 + if operation == Some(each) { requests } else { 0 };
+        match each {
+            "watch" => watched_puts(&cluster, total)?,
+            _ => cluster.run_checked(&format!("{each} {LOAD_FLAGS} --total {total}"))?,
+        }
     }
     cluster.terminate()?;
     let text = fs::read_to_string(&profile).unwrap_or_default();
     let total = text.lines().find_map(|line| line.strip_prefix("summary:")?.trim().parse().ok());
     total.ok_or_else(|| "Cachegrind wrote no instruction count".into())
+}
+
+/// Sends each put after the event of the previous one, so that the server cannot batch events.
+fn watched_puts(cluster: &Cluster, total: u64) -> Result {
+    let (mut writer, mut watcher) = (cluster.connect()?, cluster.connect()?);
+    let mut put = Vec::new();
+    etcd::put(&mut put, b"watched", &[b'v'; 256]);
+    for number in 0..total {
+        let revision = writer.request(etcd::PUT, &put, etcd::revision)?;
+        if number == 0 {
+            watcher.watch(0, b"watched", b"", revision)?;
+        }
+        watcher.receive_events(1, |_, _| ())?;
+    }
+    Ok(())
 }
 
 /// Returns the comparison as text, which is an error if any count exceeds the tolerance.

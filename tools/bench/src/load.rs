@@ -6,11 +6,13 @@
 mod clients;
 mod links;
 mod options;
+mod pod;
 mod procfs;
 mod report;
 mod requests;
 mod setup;
 mod stats;
+mod values;
 mod worker;
 
 use std::{
@@ -27,6 +29,7 @@ use std::{
 use serde_json::json;
 
 pub(crate) use self::options::{Endpoints, Options, Workload, parse_positive};
+pub(crate) use self::procfs::proc_sample;
 use self::{clients::MS, procfs::Sample, report::Object, stats::Stats, worker::Worker};
 use crate::{Result, machine::Mount, protocol::status::status_of};
 

@@ -40,6 +40,13 @@ impl Mount {
         mounts.max_by_key(|it| it.point.as_os_str().len())
     }
 
+    /// Returns `MAJOR:MINOR` of the entire disk, because cgroups cannot limit a partition.
+    pub(crate) fn disk_number(&self) -> Option<String> {
+        let device = Path::new("/sys/dev/block").join(&self.device);
+        let file = if device.join("partition").exists() { "../dev" } else { "dev" };
+        Some(fs::read_to_string(device.join(file)).ok()?.trim().into())
+    }
+
     pub(crate) fn block_device(&self) -> Option<String> {
         let target = fs::read_link(format!("/sys/dev/block/{}", self.device)).ok()?;
         Some(target.file_name()?.to_str()?.into())

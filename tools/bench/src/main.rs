@@ -25,7 +25,7 @@ type Result<T = (), E = String> = std::result::Result<T, E>;
 enum Command {
     /// Start Kontiki and etcd in turn, run the same workloads on both, and report the ratios
     Compare(compare::Options),
-    /// Count Kontiki's instructions per put and get, and check them against the baseline
+    /// Count Kontiki's instructions per request, and check them against the baseline
     Instructions(instructions::Options),
     /// Put single keys
     Put(Options),

@@ -50,6 +50,15 @@ impl Server {
         Ok(server)
     }
 
+    /// Returns the named tool in etcd's directory, or the Kontiki binary, which includes its tools.
+    pub(crate) fn tool(&self, name: &str) -> Command {
+        unconfigured(&if self.is_kontiki {
+            self.path.clone()
+        } else {
+            self.path.with_file_name(name)
+        })
+    }
+
     /// Returns the product, the version and any flags.
     pub(crate) fn describe(&self) -> String {
         let product = if self.is_kontiki { "Kontiki" } else { "etcd" };
@@ -60,12 +69,40 @@ impl Server {
     }
 }
 
+/// Returns a command without settings from the environment, which the report would not show.
+pub(crate) fn unconfigured(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    for (variable, _) in env::vars_os() {
+        if ["ETCD", "KONTIKI_"].iter().any(|it| variable.to_string_lossy().starts_with(it)) {
+            command.env_remove(variable);
+        }
+    }
+    command
+}
+
+/// Runs a command that must succeed, and returns its standard output.
+pub(crate) fn output_of(command: &mut Command) -> Result<String> {
+    let program = command.get_program().display().to_string();
+    let output = command.output().map_err(|error| format!("cannot run {program}: {error}"))?;
+    if !output.status.success() {
+        let log = String::from_utf8_lossy(&output.stderr);
+        return Err(format!("{program} failed ({}):\n{log}", output.status));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into())
+}
+
+/// Returns a Cargo command that runs in the directory of this package.
+pub(crate) fn cargo() -> Command {
+    let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    command.current_dir(env!("CARGO_MANIFEST_DIR"));
+    command
+}
+
 fn build_kontiki() -> Result<PathBuf> {
     eprintln!("building Kontiki with the release profile");
-    let output = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+    let output = cargo()
         .args(["build", "--release", "--locked", "--package", "kontiki-cli", "--bin", "kontiki"])
         .arg("--message-format=json-render-diagnostics")
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
         .stderr(Stdio::inherit())
         .output()
         .map_err(|error| format!("cannot run cargo: {error}; pass a binary with --kontiki"))?;

@@ -5,6 +5,7 @@
 mod load;
 mod with_kontiki;
 mod with_openraft;
+mod with_typed;
 
 use std::{
     env,
@@ -42,6 +43,8 @@ enum Library {
     Kontiki,
     /// Kontiki with `StateMachine::is_brief`, which applies small batches inline
     KontikiBrief,
+    /// Kontiki with a typed `Application` and `Raft::execute`
+    KontikiTyped,
     Openraft,
 }
 
@@ -50,6 +53,7 @@ impl Library {
         match self {
             Self::Kontiki => "kontiki",
             Self::KontikiBrief => "kontiki-brief",
+            Self::KontikiTyped => "kontiki-typed",
             Self::Openraft => "openraft",
         }
     }
@@ -125,6 +129,7 @@ fn run(library: Library, threads: usize, callers: usize, seconds: f64) -> Outcom
         let result = match library {
             Library::Kontiki => with_kontiki::run(callers, seconds, false).await?,
             Library::KontikiBrief => with_kontiki::run(callers, seconds, true).await?,
+            Library::KontikiTyped => with_typed::run(callers, seconds).await?,
             Library::Openraft => with_openraft::run(callers, seconds).await?,
         };
         println!("{result}");

@@ -11,11 +11,29 @@ pub(super) struct Row {
 }
 
 impl Row {
+    pub(super) fn has_throughput(&self) -> bool {
+        self.sides[0].median.is_finite()
+    }
+
     /// Formats the ratio of the median throughputs.
     pub(super) fn ratio(&self) -> String {
-        let ratio = self.sides[0].median / self.sides[1].median;
-        if ratio.is_finite() { format!("{ratio:.2}×") } else { "n/a".into() }
+        ratio(self.sides[0].median, self.sides[1].median)
     }
+}
+
+pub(super) fn ratio(numerator: f64, denominator: f64) -> String {
+    let ratio = numerator / denominator;
+    if ratio.is_finite() { format!("{ratio:.2}×") } else { "n/a".into() }
+}
+
+/// Describes one round by its throughput, or by all of its measurements if it has none.
+pub(super) fn progress(round: &Value) -> String {
+    if throughput(round).is_finite() {
+        return format!("{}/s", grouped(throughput(round)));
+    }
+    let fields = round.as_object().into_iter().flatten();
+    let numbers = fields.filter_map(|(name, value)| Some(format!("{name}={:.0}", value.as_f64()?)));
+    numbers.collect::<Vec<_>>().join(" ")
 }
 
 /// The results of one workload on one system. An operation of a watch workload is an event.
@@ -55,7 +73,7 @@ impl Summary {
     }
 }
 
-fn number(value: &Value) -> f64 {
+pub(super) fn number(value: &Value) -> f64 {
     value.as_f64().unwrap_or(f64::NAN)
 }
 
@@ -69,7 +87,7 @@ fn cpu_us(round: &Value) -> f64 {
     cpu_seconds * 1e6 / (throughput(round) * number(&round["seconds"]))
 }
 
-fn median(values: impl Iterator<Item = f64>) -> f64 {
+pub(super) fn median(values: impl Iterator<Item = f64>) -> f64 {
     let mut values: Vec<_> = values.collect();
     values.sort_by(f64::total_cmp);
     values[(values.len() - 1) / 2].midpoint(values[values.len() / 2])

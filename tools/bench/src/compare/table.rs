@@ -17,8 +17,8 @@ pub(super) fn render(names: [&str; 2], rows: &[Row]) -> String {
          | {ours} CPU µs/op | {theirs} CPU µs/op |\n\
          | --- | ---: | ---: | ---: | ---: |\n"
     );
-    let mut warnings = String::new();
-    for row in rows {
+    let rated: Vec<_> = rows.iter().filter(|row| row.has_throughput()).collect();
+    for row in &rated {
         let cells = |cell: fn(&Summary) -> String| row.sides.each_ref().map(cell).join(" | ");
         let rates = cells(|it| {
             format!("{} | {} to {}", grouped(it.median), grouped(it.min), grouped(it.max))
@@ -27,6 +27,14 @@ pub(super) fn render(names: [&str; 2], rows: &[Row]) -> String {
         let latencies = cells(|it| it.latency_ms.map(three_digits).join(" / "));
         cost +=
             &format!("| {} | {latencies} | {} |\n", row.name, cells(|it| three_digits(it.cpu_us)));
+    }
+    let tables = if rated.is_empty() { String::new() } else { format!("{throughput}\n{cost}") };
+    tables + &warnings(names, rows)
+}
+
+fn warnings(names: [&str; 2], rows: &[Row]) -> String {
+    let mut warnings = String::new();
+    for row in rows {
         for (system, side) in names.iter().zip(&row.sides).filter(|(_, it)| it.failures > 0) {
             let (name, count) = (row.name, side.failures);
             warnings += &format!("\nWarning: {count} operations of {name} failed on {system}.\n");
@@ -37,10 +45,10 @@ pub(super) fn render(names: [&str; 2], rows: &[Row]) -> String {
     if other > OTHER_CPU_PERCENT_MAX {
         warnings += &format!("\nWarning: other programs used up to {other:.0}% of the CPU.\n");
     }
-    format!("{throughput}\n{cost}{warnings}")
+    warnings
 }
 
-fn three_digits(value: f64) -> String {
+pub(super) fn three_digits(value: f64) -> String {
     match value {
         _ if !value.is_finite() => "n/a".into(),
         ..10.0 => format!("{value:.2}"),

@@ -1,19 +1,44 @@
 //! The named workloads of a comparison.
 
 use clap::builder::PossibleValuesParser;
+use serde_json::Value;
+
+use super::{catch_up, million_keys::Operation};
+use crate::{Result, cluster::Cluster};
 
 pub(super) struct Workload {
     pub(super) name: &'static str,
-    /// The command line of the load generator.
-    pub(super) arguments: &'static str,
+    pub(super) kind: Kind,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Kind {
+    /// A command line of the load generator.
+    Load(&'static str),
+    /// Large puts with the given `--values`.
+    LimitedDisk(&'static str),
+    LightWriter,
+    /// A measurement that needs one empty server.
+    SingleServer(fn(&mut Cluster) -> Result<Value>),
+    MillionKeys(Operation),
+    Library,
+}
+
+impl Kind {
+    pub(super) fn shares_cluster_with(self, next: Self) -> bool {
+        matches!(
+            (self, next),
+            (Self::Load(_), Self::Load(_)) | (Self::MillionKeys(_), Self::MillionKeys(_))
+        )
+    }
 }
 
 const fn workload(name: &'static str, arguments: &'static str) -> Workload {
-    Workload { name, arguments }
+    Workload { name, kind: Kind::Load(arguments) }
 }
 
 /// Reads come first, so that both systems serve them from the same data.
-static DEFAULT: [Workload; 10] = [
+static DEFAULT: [Workload; 19] = [
     workload("get-1", "get --clients 1 --conns 1 --target-leader"),
     workload("get-256", "get --clients 256 --conns 32"),
     workload("get-serializable-256", "get --serializable --clients 256 --conns 32"),
@@ -27,10 +52,20 @@ static DEFAULT: [Workload; 10] = [
         "put-16k-64",
         "put --prefix big/ --val-size 16384 --key-space 5000 --clients 64 --conns 16",
     ),
+    Workload { name: "limited-random", kind: Kind::LimitedDisk("random") },
+    Workload { name: "limited-kubernetes", kind: Kind::LimitedDisk("kubernetes") },
+    Workload { name: "light-writer", kind: Kind::LightWriter },
+    Workload { name: "catch-up-quiet", kind: Kind::SingleServer(catch_up::quiet_keys) },
+    Workload { name: "catch-up-prefix", kind: Kind::SingleServer(catch_up::shared_prefix) },
+    Workload { name: "backup", kind: Kind::MillionKeys(Operation::Backup) },
+    Workload { name: "restore", kind: Kind::MillionKeys(Operation::Restore) },
+    Workload { name: "restart", kind: Kind::MillionKeys(Operation::Restart) },
+    Workload { name: "list", kind: Kind::MillionKeys(Operation::List) },
 ];
 
 /// Grants come last, because the expiry of their leases would slow down a later workload.
-static OPTIONAL: [Workload; 5] = [
+static OPTIONAL: [Workload; 6] = [
+    Workload { name: "library-typed", kind: Kind::Library },
     workload("watch-paced", "watch --prefix w/ --watchers 1000 --rate 200 --clients 64 --conns 4"),
     workload("watch-1", "watch --prefix w/ --watchers 1000 --watchers-per-stream 63 --clients 1"),
     workload(
@@ -64,7 +99,8 @@ mod tests {
 
     #[test]
     fn every_workload_is_a_valid_command() {
-        for Workload { name, arguments } in all() {
+        for Workload { name, kind } in all() {
+            let Kind::Load(arguments) = kind else { continue };
             let words = ["kontiki-bench"].into_iter().chain(arguments.split(' '));
             assert!(crate::Command::try_parse_from(words).is_ok(), "{name}");
         }
@@ -76,7 +112,7 @@ mod tests {
             let names: Vec<_> = names.iter().map(ToString::to_string).collect();
             select(&names).iter().map(|workload| workload.name).collect()
         };
-        assert_eq!((selected(&[]).len(), selected(&["all"]).len()), (10, 15));
+        assert_eq!((selected(&[]).len(), selected(&["all"]).len()), (19, 25));
         assert_eq!(selected(&["watch-1", "get-1"]), ["watch-1", "get-1"]);
     }
 }

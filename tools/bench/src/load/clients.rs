@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::Plan;
 use super::stats::Stats;
+use super::values::Values;
 use crate::protocol::etcd::{self, WatchUpdate};
 use crate::protocol::h2::{Event, STATUS_RESET};
 
@@ -71,8 +72,7 @@ pub(super) struct Clients {
     pub(super) backoff: VecDeque<(u64, u32)>,
     pub(super) stats: Stats,
     pub(super) rng: fastrand::Rng,
-    /// Random bytes from which values are sliced.
-    pub(super) values: Vec<u8>,
+    pub(super) values: Values,
     pub(super) key_buf: Vec<u8>,
     pub(super) end_buf: Vec<u8>,
     pub(super) body: Vec<u8>,

@@ -4,6 +4,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 
 use clap::Args;
 
+use super::values::Content;
 use crate::Result;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +72,9 @@ pub(crate) struct Options {
     /// Value size in bytes
     #[arg(long, default_value_t = 256)]
     pub(super) val_size: usize,
+    /// Content of the values
+    #[arg(long, value_enum, default_value_t = Content::Random)]
+    pub(super) values: Content,
     /// Number of distinct keys
     #[arg(long, default_value_t = 100_000)]
     pub(super) key_space: u64,

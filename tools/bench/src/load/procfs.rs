@@ -34,7 +34,7 @@ fn field(text: &str, name: &str) -> u64 {
         .unwrap_or(0)
 }
 
-fn proc_sample(pid: u32) -> Proc {
+pub(crate) fn proc_sample(pid: u32) -> Proc {
     let tick = rustix::param::clock_ticks_per_second() as f64;
     let mut p = Proc { pid, ..Proc::default() };
     if let Ok(s) = read_to_string(format!("/proc/{pid}/stat"))

@@ -30,10 +30,6 @@ impl Clients {
         }
     }
 
-    fn value_at(&mut self) -> usize {
-        self.rng.usize(..=self.values.len() - self.plan.options.val_size)
-    }
-
     fn pick_kind(&mut self, i: u32) -> Kind {
         match self.plan.workload {
             Workload::Put | Workload::Watch => Kind::Put,
@@ -67,8 +63,8 @@ impl Clients {
         self.slots[i as usize].key = last.saturating_sub(first);
         for key in first..last {
             write_key(&mut self.key_buf, a.prefix.as_bytes(), a.key_size, key);
-            let v = self.value_at();
-            etcd::txn_put_op(&mut self.body, 2, &self.key_buf, &self.values[v..v + a.val_size]);
+            let value = self.values.pick(&mut self.rng);
+            etcd::txn_put_op(&mut self.body, 2, &self.key_buf, value);
         }
         etcd::TXN
     }
@@ -85,8 +81,8 @@ impl Clients {
             Kind::Put => {
                 let key = self.pick_key();
                 write_key(&mut self.key_buf, prefix, a.key_size, key);
-                let v = self.value_at();
-                etcd::put(&mut self.body, &self.key_buf, &self.values[v..v + a.val_size]);
+                let value = self.values.pick(&mut self.rng);
+                etcd::put(&mut self.body, &self.key_buf, value);
                 if plan.workload == Workload::Watch {
                     let at = self.body.len() - a.val_size;
                     let start = self.slots[i as usize].start;
@@ -112,15 +108,9 @@ impl Clients {
                 let key = self.pick_key();
                 self.slots[i as usize].key = key;
                 write_key(&mut self.key_buf, prefix, a.key_size, key);
-                let v = self.value_at();
+                let value = self.values.pick(&mut self.rng);
                 let rev = self.revisions[key as usize];
-                etcd::txn_cas(
-                    &mut self.body,
-                    &mut self.scratch,
-                    &self.key_buf,
-                    &self.values[v..v + a.val_size],
-                    rev,
-                );
+                etcd::txn_cas(&mut self.body, &mut self.scratch, &self.key_buf, value, rev);
                 etcd::TXN
             }
             Kind::Load => self.build_load(i),

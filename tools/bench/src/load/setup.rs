@@ -10,6 +10,7 @@ use rustix::event::epoll;
 use super::clients::{Clients, Kind, MS, Slot, State, WATCH_BIT, WatchStream};
 use super::links::Link;
 use super::stats::Stats;
+use super::values::Values;
 use super::worker::Worker;
 use super::{Plan, Workload};
 use crate::protocol::etcd;
@@ -75,7 +76,7 @@ impl Worker {
         let a = plan.options.clone();
         let seed = a.seed.wrapping_mul(0x1234_5678_9abc_def1).wrapping_add(thread as u64);
         let mut rng = fastrand::Rng::with_seed(seed);
-        let values = (0..(1 << 20) + a.val_size).map(|_| rng.u8(..)).collect();
+        let values = Values::new(a.values, a.val_size, &mut rng);
         let conns: Vec<usize> = (0..a.conns).filter(|c| c % threads == thread).collect();
         let n = plan.endpoints.len();
         let mut links: Vec<Link> = conns.iter().map(|c| Link::new(c % n, false)).collect();
@@ -149,7 +150,7 @@ impl Worker {
                     let end = etcd::prefix_end(a.prefix.as_bytes());
                     let first = if a.prefix.is_empty() { &[0u8][..] } else { a.prefix.as_bytes() };
                     self.clients.body.clear();
-                    etcd::watch_create(&mut self.clients.body, first, &end);
+                    etcd::watch_create(&mut self.clients.body, first, &end, 0);
                     let (conn, n) =
                         (self.clients.watches[w].conn, self.clients.watches[w].watchers);
                     if !self.links[conn].h2.can_open() {

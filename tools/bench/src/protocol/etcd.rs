@@ -60,12 +60,29 @@ pub(crate) fn txn_cas(
     put_bytes(buf, 1, key);
 }
 
-pub(crate) fn watch_create(buf: &mut Vec<u8>, key: &[u8], end: &[u8]) {
-    let n = bytes_field_len(key.len()) + bytes_field_len(end.len());
-    put_varint(buf, (1 << 3) | 2);
-    put_varint(buf, n as u64);
-    put_bytes(buf, 1, key);
-    put_bytes(buf, 2, end);
+/// Requests up to `limit` keys from `key` on. Revision 0 is the current one.
+pub(crate) fn page_request(key: &[u8], limit: u64, revision: u64) -> Vec<u8> {
+    let mut buf = Vec::new();
+    range(&mut buf, key, &[0], false);
+    put_uint(&mut buf, 3, limit);
+    put_uint(&mut buf, 4, revision);
+    buf
+}
+
+/// Returns the start of the next page, unless this range response is the last page.
+pub(crate) fn next_page_key(resp: &[u8]) -> Option<Vec<u8>> {
+    fields(resp).find(|f| f.0 == 3 && f.1.uint() != 0)?;
+    let (_, last) = fields(resp).filter(|f| f.0 == 2).last()?;
+    let (_, key) = fields(last.bytes()).find(|f| f.0 == 1)?;
+    Some([key.bytes(), &[0]].concat())
+}
+
+pub(crate) fn watch_create(buf: &mut Vec<u8>, key: &[u8], end: &[u8], start_revision: u64) {
+    let mut create = Vec::new();
+    put_bytes(&mut create, 1, key);
+    put_bytes(&mut create, 2, end);
+    put_uint(&mut create, 3, start_revision);
+    put_bytes(buf, 1, &create);
 }
 
 pub(crate) fn lease_grant(buf: &mut Vec<u8>, ttl: u64) {
@@ -253,6 +270,13 @@ mod tests {
                 0x1a, 5, 0x0a, 3, 0x0a, 1, b'k'
             ]
         );
+    }
+
+    #[test]
+    fn a_list_continues_after_the_last_key_of_a_page() {
+        let page = [0x12, 3, 0x0a, 1, b'a', 0x12, 3, 0x0a, 1, b'b', 0x18, 1];
+        assert_eq!(next_page_key(&page).unwrap(), b"b\0");
+        assert_eq!(next_page_key(&page[..10]), None);
     }
 
     #[test]

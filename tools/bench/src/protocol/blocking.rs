@@ -1,0 +1,116 @@
+//! A blocking client, for requests that depend on the previous response.
+
+use std::{
+    io::{Read, Write},
+    net::{SocketAddr, TcpStream},
+    time::Duration,
+};
+
+use super::{
+    etcd::{self, WatchUpdate},
+    h2::{Conn, Event},
+};
+use crate::Result;
+
+pub(crate) struct Client {
+    socket: TcpStream,
+    h2: Conn,
+    buffer: Vec<u8>,
+}
+
+impl Client {
+    /// Connects to `address`. `timeout` limits each read from the socket.
+    pub(crate) fn connect(address: SocketAddr, timeout: Duration) -> Result<Self> {
+        let socket = TcpStream::connect_timeout(&address, Duration::from_secs(2))
+            .and_then(|it| it.set_read_timeout(Some(timeout)).and(it.set_nodelay(true)).and(Ok(it)))
+            .map_err(|error| error.to_string())?;
+        let mut client =
+            Self { socket, h2: Conn::new(&address.to_string()), buffer: vec![0; 256 << 10] };
+        while !client.h2.is_ready() {
+            client.exchange(|_, _| ())?;
+        }
+        Ok(client)
+    }
+
+    /// Sends a unary request, and returns the decoded response. No watch may be open.
+    pub(crate) fn request<T>(
+        &mut self,
+        path: &'static str,
+        body: &[u8],
+        decode: impl Fn(&[u8]) -> T,
+    ) -> Result<T> {
+        self.open(path, body, true, 0)?;
+        let mut response = None;
+        while !self.exchange(|_, data| response = Some(decode(data)))? {}
+        response.ok_or_else(|| "no response".into())
+    }
+
+    /// Queues a new stream with one watcher. `token` identifies its events.
+    pub(crate) fn watch(
+        &mut self,
+        token: u32,
+        key: &[u8],
+        end: &[u8],
+        start_revision: u64,
+    ) -> Result {
+        let mut body = Vec::new();
+        etcd::watch_create(&mut body, key, end, start_revision);
+        self.open(etcd::WATCH, &body, false, token)
+    }
+
+    /// Waits for at least `count` watch events, and reports the token and revision of each.
+    pub(crate) fn receive_events(
+        &mut self,
+        count: u64,
+        mut on_event: impl FnMut(u32, u64),
+    ) -> Result {
+        let (mut received, mut is_canceled) = (0, false);
+        while received < count {
+            let has_ended = self.exchange(|token, data| {
+                etcd::watch_response(data, |update| match update {
+                    WatchUpdate::Created => {}
+                    WatchUpdate::Canceled => is_canceled = true,
+                    WatchUpdate::Event(_, revision, _) => {
+                        received += 1;
+                        on_event(token, revision);
+                    }
+                });
+            })?;
+            if has_ended || is_canceled {
+                return Err("the server canceled a watch".into());
+            }
+        }
+        Ok(())
+    }
+
+    fn open(&mut self, path: &'static str, body: &[u8], is_unary: bool, token: u32) -> Result {
+        if !self.h2.can_open() {
+            return Err("the server accepts no more streams".into());
+        }
+        self.h2.open(path, body, is_unary, token);
+        Ok(())
+    }
+
+    /// Sends the queued bytes and reads once. Returns whether a stream ended.
+    fn exchange(&mut self, mut on_message: impl FnMut(u32, &[u8])) -> Result<bool> {
+        self.socket.write_all(&self.h2.out).map_err(|it| format!("cannot send: {it}"))?;
+        self.h2.out.clear();
+        let length =
+            self.socket.read(&mut self.buffer).map_err(|it| format!("no response: {it}"))?;
+        if length == 0 {
+            return Err("connection closed".into());
+        }
+        let mut end = None;
+        let fed = self.h2.feed(&self.buffer[..length], &mut |event| match event {
+            Event::Message { token, data } => on_message(token, data),
+            Event::End { status, message, .. } => end = Some((status, message)),
+        });
+        fed.map_err(|error| error.0)?;
+        match end {
+            Some((status @ 1.., message)) => {
+                Err(format!("grpc {status}: {}", message.unwrap_or_default()))
+            }
+            _ => Ok(end.is_some()),
+        }
+    }
+}
