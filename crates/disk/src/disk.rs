@@ -154,6 +154,19 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
     /// Returns any I/O error from the file system.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
+    /// Reserves disk space for the first `len` bytes without writing them, and extends the file if
+    /// necessary. Existing data is unchanged, and the new bytes read as zeros.
+    ///
+    /// # Errors
+    ///
+    /// Returns any I/O error from the file system. The default implementation returns
+    /// `Unsupported`, as does [`RealDisk`](crate::RealDisk) except on Linux.
+    #[doc(alias = "fallocate", alias = "preallocate")]
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        let _ = len;
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Asks the operating system to evict a byte range from the page cache, so that the next read
     /// comes from the disk. This is only a hint, and dirty pages are not evicted.
     /// [`RealDisk`](crate::RealDisk) ignores it except on Linux.

@@ -1,6 +1,6 @@
 //! File access for Kontiki: the [`Disk`] trait, its implementations, and checksummed file formats.
 //!
-//! A *segment* is a preallocated, zero-filled file to which *frames* are appended. Each frame's
+//! A *segment* is a preallocated file of zeros to which *frames* are appended. Each frame's
 //! checksum is seeded with that of the previous frame, so reading a segment verifies the order and
 //! completeness of its frames. Where the chain breaks, [`Scan`] distinguishes a torn write from
 //! corruption. A torn write was never acknowledged and can be discarded. Corruption affects
@@ -22,6 +22,8 @@
 //! ```
 
 mod bytes;
+#[cfg(target_os = "linux")]
+mod closer;
 mod disk;
 mod error;
 mod frame;
@@ -37,6 +39,7 @@ mod segment;
 pub mod sim;
 mod small_file;
 mod spare;
+mod zero_fill;
 
 pub use bytes::ByteReader;
 pub use disk::{Disk, DiskFile, DiskLock, DiskSpace};
@@ -54,3 +57,4 @@ pub use search::{Survivors, find_survivors};
 pub use segment::{SEGMENT_HEADER_BYTES, SEGMENT_USER_BYTES, SegmentHeader, SegmentMagic};
 pub use small_file::SmallFile;
 pub use spare::{Spare, SparePool};
+pub use zero_fill::ZeroFill;

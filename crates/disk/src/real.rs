@@ -167,8 +167,20 @@ impl DiskFile for RealFile {
         wait_out("resize a file", || self.file.set_len(len))
     }
 
+    #[cfg(target_os = "linux")]
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        wait_out("allocate a file", || platform::allocate(&self.file, len))
+    }
+
     fn uncache(&self, offset: u64, len: u64) {
         platform::uncache(&self.file, offset, len);
+    }
+}
+
+#[cfg(target_os = "linux")]
+impl Drop for RealFile {
+    fn drop(&mut self) {
+        crate::closer::defer_close(&self.file);
     }
 }
 

@@ -400,6 +400,10 @@ impl DiskFile for SimFile {
         state.begin_op()?.map_or(Ok(()), Err)?;
         state.set_len(self.inode, len)
     }
+
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        self.state()?.allocate(self.inode, len)
+    }
 }
 
 #[derive(Debug)]

@@ -1,13 +1,14 @@
-//! Spare segments: preallocated, zero-filled files.
+//! Spare segments: preallocated files that read as zeros.
 //!
-//! Overwriting written blocks needs no file system journal commit, which gives 1.5 times the
-//! throughput of blocks that were only reserved (`docs/log-format.md`, "Preallocation").
+//! Their space is reserved without writing it. If the file system cannot do that, they are filled
+//! with zeros (`docs/log-format.md`, "Preallocation").
 //!
 //! On most file systems, a full disk is also detected during preallocation, before any write has
 //! been accepted. A copy-on-write file system can still run out of space on the overwrite. The
 //! spare then returns to the pool.
 
 use std::{
+    io,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -15,16 +16,15 @@ use std::{
     },
 };
 
-use crate::{Disk, DiskError, DiskFile, SEGMENT_HEADER_BYTES, SegmentHeader, growth::Sizes};
+use crate::{
+    Disk, DiskError, DiskFile, SEGMENT_HEADER_BYTES, SegmentHeader, growth::Sizes,
+    zero_fill::write_zeros,
+};
 
-/// Preallocation syncs after each step of this size, which bounds its effect on log latency. A log
+/// Zero-filling syncs after each step of this size, which bounds its effect on log latency. A log
 /// sync then waits for one step instead of the whole file. A step takes about as long as five small
 /// `fdatasync` calls.
 const STEP_BYTES: u64 = 1 << 20;
-
-/// The size of each write of zeros. A page cache with large folios stores one large write as one
-/// folio, and every small log write would then dirty all of it.
-const WRITE_BYTES: usize = 16 << 10;
 
 const PREFIX: &str = "spare-";
 
@@ -48,7 +48,7 @@ struct Shared {
     next_name: AtomicU64,
     /// Whether the last preallocation failed because the disk was full.
     is_full: AtomicBool,
-    /// The available spares, smallest first. Each has a regular size and is zero-filled and synced.
+    /// The available spares, smallest first. Each has a regular size, reads as zeros and is synced.
     /// The lock is not held during I/O.
     ready: Mutex<Vec<SpareFile>>,
 }
@@ -62,7 +62,7 @@ struct Growth {
     next: u64,
 }
 
-/// A preallocated segment file, zero-filled and synced.
+/// A preallocated segment file that reads as zeros and is synced.
 #[doc(alias = "preallocated")]
 #[derive(Debug)]
 pub struct Spare {
@@ -291,7 +291,7 @@ impl SparePool {
     fn make(&self, bytes: u64) -> Result<SpareFile, DiskError> {
         let number = self.shared.next_name.fetch_add(1, Ordering::Relaxed);
         let path = self.shared.dir.join(format!("{PREFIX}{number}"));
-        let made = self.write_zeros(&path, bytes);
+        let made = self.preallocate(&path, bytes);
         let is_full = matches!(made, Err(DiskError::NoSpace { .. }));
         self.shared.is_full.store(is_full, Ordering::Relaxed);
         if made.is_err() {
@@ -302,18 +302,22 @@ impl SparePool {
         Ok(SpareFile { file: made?, path, bytes })
     }
 
-    fn write_zeros(&self, path: &Path, bytes: u64) -> Result<Arc<dyn DiskFile>, DiskError> {
+    fn preallocate(&self, path: &Path, bytes: u64) -> Result<Arc<dyn DiskFile>, DiskError> {
         let file = self.shared.disk.create(path).map_err(DiskError::making("create", path))?;
-        let zeros = [0; WRITE_BYTES];
-        let (mut at, mut synced) = (0, 0);
-        while at < bytes {
-            let length = WRITE_BYTES.min(usize::try_from(bytes - at).unwrap_or(WRITE_BYTES));
-            file.write_at(at, &zeros[..length]).map_err(DiskError::making("write", path))?;
-            at += length as u64;
-            if synced + STEP_BYTES <= at || at == bytes {
-                file.sync_data().map_err(DiskError::making("sync", path))?;
-                synced = at;
+        let sync = || file.sync_data().map_err(DiskError::making("sync", path));
+        match file.allocate(bytes) {
+            Ok(()) => sync()?,
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                for step in 0..bytes.div_ceil(STEP_BYTES) {
+                    write_zeros(
+                        &*file,
+                        path,
+                        step * STEP_BYTES..bytes.min((step + 1) * STEP_BYTES),
+                    )?;
+                    sync()?;
+                }
             }
+            Err(error) => return Err(DiskError::making("allocate", path)(error)),
         }
         Ok(file)
     }

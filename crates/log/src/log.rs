@@ -18,7 +18,7 @@ use std::{
 
 use kontiki_disk::{
     Disk, DiskError, DiskLock, FRAME_ALIGN, FrameSpec, SEGMENT_HEADER_BYTES, SegmentHeader, Spare,
-    SparePool, Tail, encode_frame,
+    SparePool, Tail, ZeroFill, encode_frame,
 };
 use kontiki_raft::{EntryId, HardState, Index, Recovered, StoreId, WriteBatch};
 
@@ -56,7 +56,7 @@ pub struct LogOptions {
     ///
     /// Purging removes whole segments. A record that does not fit gets a larger segment.
     pub segment_bytes: u64,
-    /// The number of zero-filled segments to preallocate. Defaults to 2.
+    /// The number of segments to preallocate. Defaults to 2.
     #[doc(alias = "preallocate")]
     pub spares: usize,
     /// The seed that, with the store ID, determines the segment salts. A client that knows a salt
@@ -116,6 +116,7 @@ pub struct Log {
     spares: SparePool,
     current: Arc<Segment>,
     current_bytes: u64,
+    zero_fill: ZeroFill,
     /// The space in the last segment that is reserved for terms, votes and purges.
     reserve_bytes: u64,
     /// The position of the next record, and the sequence number and checksum of the previous one.
@@ -250,6 +251,7 @@ impl Log {
             spares,
             current: recovery.current,
             current_bytes: recovery.current_bytes,
+            zero_fill: ZeroFill::default(),
             reserve_bytes: reserve_bytes(segment_bytes),
             tail: recovery.tail,
             hard_state: recovery.hard_state,
@@ -514,6 +516,12 @@ impl Log {
         self.retry_if_urgent(is_urgent, |log| log.ensure_capacity(len, is_urgent))?;
         let spec = FrameSpec { seq: self.tail.seq + 1, ..*spec };
         let (offset, end) = (self.tail.offset, self.tail.offset + len);
+        if !is_urgent {
+            let Segment { file, path, .. } = &*self.current;
+            let zeroed =
+                self.zero_fill.before_write(&**file, path, offset..end, self.current_bytes);
+            self.or_poison(zeroed)?;
+        }
         let (crc_before, salt) = (self.tail.crc, self.current.salt);
         let encoded = encode_frame(&spec, offset, crc_before, salt, &mut self.buf);
         self.tail.remains_end = end; // a failed write may be partial
@@ -595,6 +603,7 @@ impl Log {
         self.spares.set_current(segment.number.into(), bytes);
         self.current = segment;
         self.current_bytes = bytes;
+        self.zero_fill = ZeroFill::default();
         Ok(())
     }
 
@@ -695,7 +704,7 @@ impl SegmentFactory<'_> {
     }
 }
 
-/// Preallocates zero-filled segments (spares). Clones share the same pool.
+/// Preallocates segments (spares). Clones share the same pool.
 #[doc(alias = "preallocator")]
 #[derive(Clone, Debug)]
 pub struct SpareMaker {

@@ -72,6 +72,18 @@ pub(crate) fn space(dir: &Path) -> io::Result<DiskSpace> {
 }
 
 #[cfg(target_os = "linux")]
+pub(crate) fn allocate(file: &File, len: u64) -> io::Result<()> {
+    use rustix::fs::{FallocateFlags, fallocate};
+    match rustix::io::retry_on_intr(|| fallocate(file, FallocateFlags::empty(), 0, len)) {
+        // A seccomp filter may report `EPERM`.
+        Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::PERM) => {
+            Err(io::ErrorKind::Unsupported.into())
+        }
+        result => Ok(result?),
+    }
+}
+
+#[cfg(target_os = "linux")]
 pub(crate) fn uncache(file: &File, offset: u64, len: u64) {
     use rustix::fs::{Advice, fadvise};
     if let Some(len) = std::num::NonZeroU64::new(len) {

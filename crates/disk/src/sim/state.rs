@@ -307,6 +307,18 @@ impl State {
         Ok(())
     }
 
+    /// Disks that allocate late cannot reserve space, like most network file systems.
+    pub(super) fn allocate(&mut self, id: InodeId, len: u64) -> io::Result<()> {
+        if self.habits.allocates_late {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        if len <= self.inode(id).volatile.len() as u64 {
+            return Ok(());
+        }
+        self.begin_op()?.map_or(Ok(()), Err)?;
+        self.set_len(id, len)
+    }
+
     pub(super) fn sync_data(&mut self, id: InodeId, fault: Option<io::Error>) -> io::Result<()> {
         let random = mix(self.seed, self.ops);
         let is_full = self.habits.allocates_late && self.capacity < self.used();

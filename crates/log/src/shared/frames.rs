@@ -6,7 +6,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use kontiki_disk::{
     Disk, FRAME_ALIGN, FrameSpec, SEGMENT_HEADER_BYTES, SEGMENT_USER_BYTES, SegmentHeader,
-    SegmentMagic, SparePool, encode_frame, first_segment_bytes, frame_len,
+    SegmentMagic, SparePool, ZeroFill, encode_frame, first_segment_bytes, frame_len,
 };
 use kontiki_raft::{Entry, StoreId};
 
@@ -164,12 +164,13 @@ pub(super) struct FrameWriter {
     /// A frame whose write failed with a full disk. It may be partly written, so it must be retried
     /// unchanged.
     unfinished: Option<Unfinished>,
+    zero_fill: ZeroFill,
 }
 
 impl FrameWriter {
     pub(super) fn new(mut maker: SegmentMaker, position: Position, index: SharedIndex) -> Self {
         maker.resize_spares(position.segment.number, position.segment_bytes, &index);
-        Self { maker, position, index, unfinished: None }
+        Self { maker, position, index, unfinished: None, zero_fill: ZeroFill::default() }
     }
 
     /// Writes a frame durably and adds its sections to the index. Call [`finish`](Self::finish)
@@ -188,7 +189,14 @@ impl FrameWriter {
         if !is_essential && self.maker.spares.count() == 0 {
             self.maker.spares.fill()?; // until this succeeds, the current segment is the reserve
         }
-        self.write(DATA, body, 0)
+        let frame = self.position.encode(DATA, body, 0);
+        if !is_essential {
+            let Position { ref segment, offset, segment_bytes, .. } = self.position;
+            let record = offset..offset + frame.bytes.len() as u64;
+            self.zero_fill.before_write(&*segment.file, &segment.path, record, segment_bytes)?;
+        }
+        self.unfinished = Some(frame);
+        self.finish()
     }
 
     /// The unused space in the current segment.
@@ -217,7 +225,7 @@ impl FrameWriter {
     pub(super) fn repeat_manifests(&mut self) -> Result<(), LogError> {
         self.finish()?;
         while let Some(padding) = self.position.padding_to_repeat() {
-            self.write(DATA, Body::default(), padding)?;
+            self.write(DATA, padding)?;
         }
         Ok(())
     }
@@ -236,7 +244,7 @@ impl FrameWriter {
             if self.free_bytes() < needed {
                 self.roll(needed + BLOCK_BYTES, false)?;
             } else {
-                self.write(DATA, Body::default(), padding.try_into().unwrap_or_default())?;
+                self.write(DATA, padding.try_into().unwrap_or_default())?;
             }
         }
     }
@@ -246,8 +254,9 @@ impl FrameWriter {
         let after = (self.position.segment.number + 1, self.position.data_seq);
         let next = self.maker.create(after, bytes, may_take_reserve, &self.index)?;
         self.position.unrepeated.clear();
-        let sealed = self.write(SEAL, Body::default(), 0);
+        let sealed = self.write(SEAL, 0);
         (self.position, self.unfinished) = (next, None);
+        self.zero_fill = ZeroFill::default();
         match sealed {
             // The seal only helps to detect a missing file.
             Err(LogError::NoSpace { .. }) => Ok(()),
@@ -255,9 +264,9 @@ impl FrameWriter {
         }
     }
 
-    /// Encodes and writes a frame of at least `len_min` bytes.
-    fn write(&mut self, kind: u8, body: Body, len_min: usize) -> Result<(), LogError> {
-        self.unfinished = Some(self.position.encode(kind, body, len_min));
+    /// Writes a frame without sections, of at least `len_min` bytes.
+    fn write(&mut self, kind: u8, len_min: usize) -> Result<(), LogError> {
+        self.unfinished = Some(self.position.encode(kind, Body::default(), len_min));
         self.finish()
     }
 
