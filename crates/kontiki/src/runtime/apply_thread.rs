@@ -5,8 +5,10 @@
 //!
 //! Waking this thread and then the event loop takes ten times as long as a put. The caller
 //! therefore applies [brief](StateMachine::is_brief) commands inline while this thread is idle.
+//! Other commands avoid the wakeups by polling if they arrive in quick succession.
 
 mod inline_limit;
+mod polling;
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -30,6 +32,7 @@ use crate::{
 };
 
 pub(crate) use inline_limit::InlineLimit;
+use polling::{Handoff, Poller};
 
 /// Component name in panic reports.
 pub(crate) const PART: &str = "apply";
@@ -72,6 +75,7 @@ struct Shared<S: StateMachine> {
     worker: Mutex<Option<ApplyWorker<S>>>,
     /// Number of unfinished jobs sent to the thread.
     waiting: AtomicUsize,
+    handoff: Handoff,
 }
 
 /// The node has stopped or must stop.
@@ -82,8 +86,11 @@ pub(crate) fn apply_thread<S: StateMachine>(
     worker: ApplyWorker<S>,
 ) -> (ApplyJobs<S>, ApplyThread<S>) {
     let events = worker.events.clone();
-    let shared =
-        Arc::new(Shared { worker: Mutex::new(Some(worker)), waiting: AtomicUsize::new(0) });
+    let shared = Arc::new(Shared {
+        worker: Mutex::new(Some(worker)),
+        waiting: AtomicUsize::new(0),
+        handoff: Handoff::default(),
+    });
     let (sender, receiver) = mpsc::channel();
     let thread = ApplyThread { jobs: receiver, shared: Arc::clone(&shared) };
     (ApplyJobs { jobs: sender, events, shared }, thread)
@@ -105,7 +112,14 @@ impl<S: StateMachine> ApplyJobs<S> {
             return;
         }
         self.shared.waiting.fetch_add(1, Ordering::Relaxed);
-        drop(self.jobs.send(job)); // a thread that exited has reported its fault
+        let is_awaited = !matches!(&job, ApplyJob::Apply { waiters, .. } if waiters.is_empty());
+        let send = || drop(self.jobs.send(job)); // a thread that exited has reported its fault
+        if is_awaited {
+            let is_done = || self.shared.waiting.load(Ordering::Acquire) == 0;
+            self.shared.handoff.send_awaited(send, is_done);
+        } else {
+            send();
+        }
     }
 }
 
@@ -113,12 +127,14 @@ impl<S: StateMachine> ApplyThread<S> {
     /// Runs until the channel closes or the state machine fails.
     pub(crate) fn run(self) {
         let Self { jobs, shared } = &self;
+        let mut poller = Poller::on_this_thread(&shared.handoff);
         while let Ok(Some(idle_timeout)) =
             shared.worker.lock().map(|it| it.as_ref().map(ApplyWorker::idle_timeout))
         {
-            let first = match idle_timeout {
-                None => jobs.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                Some(idle_timeout) => jobs.recv_timeout(idle_timeout),
+            let first = match (poller.poll(jobs), idle_timeout) {
+                (Some(job), _) => Ok(job),
+                (None, None) => jobs.recv().map_err(|_| RecvTimeoutError::Disconnected),
+                (None, Some(idle_timeout)) => jobs.recv_timeout(idle_timeout),
             };
             let first = match first {
                 Ok(job) => Some(job),
@@ -134,6 +150,7 @@ impl<S: StateMachine> ApplyThread<S> {
                 next
             });
             shared.waiting.fetch_sub(taken, Ordering::Release);
+            poller.on_turn(Instant::now(), taken);
             if turn.is_err() {
                 return;
             }

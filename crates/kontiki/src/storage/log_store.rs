@@ -252,7 +252,7 @@ impl LogReader for kontiki_log::shared::GroupReader {
     }
 }
 
-/// Preallocates zero-filled segments.
+/// Preallocates segments.
 impl Upkeep for SpareMaker {
     fn run(&mut self) -> Result<bool, LogFailure> {
         Ok(self.fill()?)

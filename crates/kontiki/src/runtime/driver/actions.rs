@@ -3,7 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use kontiki_log::Snapshots;
-use kontiki_raft::{Apply, EntryId, Index, Role, SnapshotMeta, SoftState, Timestamp, WriteBatch};
+use kontiki_raft::{
+    Apply, EntryId, Envelope, Index, Role, SnapshotMeta, SoftState, Timestamp, WriteBatch,
+};
 use tokio::sync::oneshot;
 use tracing::Span;
 
@@ -39,7 +41,7 @@ impl<S: StateMachine> Driver<S> {
         resources: &mut impl Resources<S>,
     ) {
         match action {
-            NodeAction::Send(envelope) => resources.send(envelope),
+            NodeAction::Send(envelope) => self.send(now, envelope, resources),
             NodeAction::Log(job) => self.submit_to_log(now, job, resources),
             NodeAction::Apply(job) => {
                 if let ApplyJob::Apply { what, waiters } = &job {
@@ -106,6 +108,14 @@ impl<S: StateMachine> Driver<S> {
                 self.on_snapshot_made(waiter, result, resources.snapshots());
             }
             NodeAction::Stop(fault) => self.on_stop(fault),
+        }
+    }
+
+    fn send(&mut self, now: Timestamp, envelope: Envelope, resources: &mut impl Resources<S>) {
+        if self.is_multi_group {
+            resources.send(envelope);
+        } else if let Some(envelope) = self.commit_delay.filter(now, envelope) {
+            resources.send(envelope);
         }
     }
 

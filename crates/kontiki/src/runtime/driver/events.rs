@@ -96,6 +96,7 @@ impl<S: StateMachine> Driver<S> {
 
     pub(crate) fn on_message(&mut self, now: Timestamp, delivery: Delivery) {
         let Delivery { from, message, .. } = delivery;
+        self.commit_delay.on_message(now, from, &message);
         self.node.handle(now, Event::Message { from, message });
     }
 

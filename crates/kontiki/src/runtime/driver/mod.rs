@@ -6,6 +6,7 @@
 //! thus shares one `fdatasync`, one message per follower and one wakeup.
 
 mod actions;
+mod commit_delay;
 mod dispatch;
 mod events;
 
@@ -34,6 +35,7 @@ use crate::{
 };
 
 pub(crate) use actions::Waiter;
+use commit_delay::CommitDelay;
 
 /// An event from a worker thread.
 #[derive(Debug)]
@@ -133,6 +135,7 @@ pub(crate) struct Driver<S: StateMachine> {
     clock: Arc<dyn Clock>,
     requests: mpsc::Receiver<Request<S>>,
     actions: Vec<NodeAction<S, Waiter<S>>>,
+    commit_delay: CommitDelay,
     /// The last log index, including pending writes.
     log_end: Index,
     /// The most recently truncated range.
@@ -204,6 +207,7 @@ impl<S: StateMachine> Driver<S> {
             clock,
             requests,
             actions: Vec::new(),
+            commit_delay: CommitDelay::default(),
             last_cut: None,
             queue_budget,
             soft_state,
@@ -244,6 +248,7 @@ impl<S: StateMachine> Driver<S> {
             self.execute(now, action, resources);
         }
         self.actions = actions;
+        self.commit_delay.take_due(now).for_each(|update| resources.send(update));
         self.maybe_publish(now);
         now
     }
@@ -271,7 +276,9 @@ impl<S: StateMachine> Driver<S> {
             Poll::Pending => {
                 let is_changing = self.is_status_stale || !self.node.replica().is_quiescent();
                 let status_at = (is_changing && self.has_subscribers()).then_some(self.status_at);
-                return Next::Wait(self.node.next_deadline().into_iter().chain(status_at).min());
+                let deadlines =
+                    [self.node.next_deadline(), status_at, self.commit_delay.next_deadline()];
+                return Next::Wait(deadlines.into_iter().flatten().min());
             }
         }
         Next::Again
