@@ -27,8 +27,8 @@ use crate::{
     },
     mvcc::hash::key_hash,
     storage::{
-        record::{HEADER_BYTES, Revision, Version},
-        segment::Location,
+        location::Location,
+        record::{Event, HEADER_BYTES, Revision, Version},
     },
 };
 
@@ -150,8 +150,16 @@ pub(crate) struct Hit<'a> {
     pub(crate) location: Location,
     /// The metadata of the version, if it is the newest one of its key.
     pub(crate) newest: Option<Version>,
-    /// The value, if it is cached.
+    /// The value as it is stored, if it is cached.
     pub(crate) value: Option<&'a [u8]>,
+}
+
+impl<'a> Hit<'a> {
+    /// The event, if its value is cached.
+    pub(crate) fn cached(&self, key: &'a [u8]) -> Option<Event<'a>> {
+        let is_compressed = self.location.is_compressed();
+        Some(Event { version: self.newest?, key, value: self.value?, is_compressed })
+    }
 }
 
 impl Newest {

@@ -48,6 +48,7 @@ mod store;
 mod watch;
 
 pub use api::{
+    compressed::CompressedRequest,
     request::{
         CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
         RangeRequest, Request, RequestOp, SortOrder, SortTarget, TxnRequest,
@@ -64,9 +65,15 @@ pub use leases::{Lease, LeaseCommand, LeaseExpiry, LeaseResponse, RENEWAL_SLACK}
 pub use maintenance::{scrub::ScrubCursor, write_times::WriteTimes};
 pub use mvcc::{
     deferred::Unread, hash::QuickHash, import::ImportCommand, metadata::MetadataCommand,
+    read::RangeSink,
 };
 pub use snapshot::{
-    StoreSnapshot, export::SnapshotBuilder, live_keys::LiveKeys, restore::RestoreError,
+    StoreSnapshot,
+    export::SnapshotBuilder,
+    latest::LatestEvents,
+    live_keys::LiveKeys,
+    loader::{Loaded, StoreLoader},
+    restore::RestoreError,
 };
 pub use storage::history::StoredEvent;
 pub use store::{Outcome, ReadBounds, Store, StoreCommand, StoreOptions, Torn};

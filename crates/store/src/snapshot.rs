@@ -16,7 +16,9 @@
 //! compact revision.
 
 pub(crate) mod export;
+pub(crate) mod latest;
 pub(crate) mod live_keys;
+pub(crate) mod loader;
 pub(crate) mod restore;
 
 use std::{fmt, io};

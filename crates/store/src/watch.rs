@@ -8,6 +8,7 @@
 
 mod catch_up;
 mod hub;
+mod recent;
 mod spans;
 
 use std::{
@@ -23,6 +24,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::{api::response::KeyValue, error::StoreError, mvcc::state::State, store::Store};
 use hub::{Found, Hub};
+pub(crate) use recent::RecentBatches;
 
 /// The memory overhead of an event, excluding its key and value. Rounded up.
 const EVENT_BYTES: usize = 256;

@@ -2,6 +2,8 @@
 
 mod disk;
 mod ports;
+mod values;
 
 pub use disk::{DiskHooks, HookedDisk};
 pub use ports::free_ports;
+pub use values::incompressible;

@@ -14,6 +14,7 @@ use std::{
 };
 
 use etcd_client::{Client, GetOptions, Txn, TxnOp, WatchOptions};
+use kontiki_test_support::incompressible;
 
 use crate::{
     process,
@@ -51,7 +52,7 @@ pub(crate) async fn measure(servers: Servers, endpoints: &[String]) {
     let leader = servers.leader().await;
     let mut client = servers.client(leader).await;
     for number in 0..LARGE_VALUES {
-        client.put(format!("large/{number}"), vec![b'x'; 1_000_000], None).await.unwrap();
+        client.put(format!("large/{number}"), incompressible(1_000_000), None).await.unwrap();
     }
     let endpoint = &endpoints[leader];
     latencies(&mut client).await;
@@ -214,7 +215,7 @@ fn put_large_values(to: &str, should_stop: &AtomicBool) {
     run(async {
         let mut client = client_of(to).await;
         while !should_stop.load(Ordering::Relaxed) {
-            client.put("large/0", vec![b'y'; 1_000_000], None).await.unwrap();
+            client.put("large/0", incompressible(1_000_000), None).await.unwrap();
         }
     });
 }

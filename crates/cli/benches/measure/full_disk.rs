@@ -14,6 +14,7 @@ use std::{
 
 use etcd_client::{Client, CompactionOptions, DeleteOptions, PutOptions, Txn, TxnOp};
 use fastrand::Rng;
+use kontiki_test_support::incompressible;
 use tokio::{task, time};
 
 use crate::{process::allocated_bytes, servers::Servers, unstarted};
@@ -78,7 +79,7 @@ impl Round {
         for index in 0..rng.usize(self.puts_max.div_ceil(2)..=self.puts_max) {
             let mut key = format!("{PREFIX}{number:x}/{index:x}/").into_bytes();
             key.resize(key.len().max(rng.usize(..=self.key_bytes_max)), b'k');
-            let value = vec![b'v'; rng.usize(self.value_bytes_max / 2..=self.value_bytes_max)];
+            let value = incompressible(rng.usize(self.value_bytes_max / 2..=self.value_bytes_max));
             bytes += key.len() + value.len();
             if REQUEST_BYTES_MAX < bytes {
                 break;
@@ -209,7 +210,8 @@ async fn recover(servers: &Servers, members: usize, lease: i64) -> Result<(), St
     retry("clear the alarms", async || has_no_alarms(&mut client).await).await?;
     for index in 0..members {
         let mut client = servers.client(index).await;
-        retry("put a key", async || client.put("again", vec![0; 1 << 20], None).await).await?;
+        retry("put a key", async || client.put("again", incompressible(1 << 20), None).await)
+            .await?;
     }
     Ok(())
 }

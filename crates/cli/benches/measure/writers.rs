@@ -7,6 +7,7 @@ use std::{
 };
 
 use etcd_client::Client;
+use kontiki_test_support::incompressible;
 use tokio::task::JoinHandle;
 
 use crate::servers::{Servers, client_of};
@@ -126,10 +127,10 @@ pub(crate) async fn trickle(servers: &Servers, index: usize) -> Rc<Cell<usize>> 
     let (counter, mut client) = (Rc::clone(&written), servers.client(index).await);
     drop(tokio::task::spawn_local(async move {
         let mut due = tokio::time::interval(Duration::from_micros(VALUE_BYTES as u64));
-        let value = vec![b'x'; VALUE_BYTES];
+        let value = incompressible(VALUE_BYTES);
         loop {
             due.tick().await;
-            if client.put("trickle", value.as_slice(), None).await.is_ok() {
+            if client.put("trickle", value.as_str(), None).await.is_ok() {
                 counter.set(counter.get() + VALUE_BYTES);
             }
         }

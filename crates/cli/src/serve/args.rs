@@ -293,6 +293,12 @@ pub(crate) struct ServeArgs {
     #[arg(value_parser = size::parse::<i64>, help_heading = STORAGE)]
     quota_backend_bytes: i64,
 
+    /// Compress values of 1 KiB or more in the log, between members and on disk
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_value = "true", default_missing_value = "true")]
+    #[arg(help_heading = STORAGE)]
+    compress_values: bool,
+
     /// Leader election priority; an up-to-date member with a higher value is preferred
     #[arg(long, value_name = "0-255", default_value_t = 0)]
     #[arg(help_heading = CLUSTER)]
@@ -473,6 +479,7 @@ impl ServeArgs {
         options.max_learners = Some(self.max_learners);
         options.health_socket.clone_from(&self.health_socket);
         options.grpc_keepalive_timeout = Some(self.grpc_keepalive_timeout);
+        options.has_no_compression = !self.compress_values;
         options.has_no_gateway = !self.enable_grpc_gateway;
         options.warning_unary_request_duration = Some(self.warning_unary_request_duration);
         options.warning_apply_duration = Some(self.warning_apply_duration);

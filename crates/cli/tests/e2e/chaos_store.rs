@@ -6,6 +6,8 @@ use std::{
     time::Duration,
 };
 
+use kontiki_test_support::incompressible;
+
 use crate::{
     load::{CLIENTS, Load, pause},
     servers::{Servers, kontiki, run, shared, until},
@@ -25,7 +27,7 @@ fn store_corruption_is_detected_and_the_store_is_resynchronized() {
         servers.start_all().await;
         let mut client = servers.client(0).await;
         for number in 0..400 {
-            client.put(format!("filler{number}"), vec![b'v'; 8000], None).await.unwrap();
+            client.put(format!("filler{number}"), incompressible(8000), None).await.unwrap();
         }
         let load = Load::start(&servers, CLIENTS).await;
         pause(Duration::from_secs(1)).await;

@@ -1,6 +1,7 @@
 //! Alarms, defragmentation, hashes and the status, as etcd's maintenance tools use them.
 
 use etcd_client::{AlarmAction, AlarmOptions, AlarmType, Client, CompactionOptions};
+use kontiki_test_support::incompressible;
 
 use crate::servers::{Servers, run, shared, until};
 
@@ -35,7 +36,7 @@ fn a_write_at_the_quota_raises_the_alarm_and_succeeds_right_after_the_recovery()
         let id = writer.status().await.unwrap().header().unwrap().member_id();
         for _ in 0..2 {
             let error = loop {
-                if let Err(error) = writer.put("k", vec![1; 4096], None).await {
+                if let Err(error) = writer.put("k", incompressible(4096), None).await {
                     break error.to_string();
                 }
             };
@@ -81,7 +82,7 @@ fn defragmentation_leaves_little_unused_space_and_keeps_the_hash() {
         })
         .await;
         for key in (0..30).chain(0..10) {
-            client.put(key.to_string(), vec![1; 50_000], None).await.unwrap();
+            client.put(key.to_string(), incompressible(50_000), None).await.unwrap();
         }
         let hash = client.hash_kv(0).await.unwrap().hash();
         let revision = compact(&mut client).await;
@@ -102,7 +103,7 @@ fn the_revision_of_an_endpoint_does_not_decrease_when_its_member_is_replaced() {
         let replaced = (leader + 1) % 3;
         let mut client = servers.client(leader).await;
         for _ in 0..20 {
-            client.put("k", vec![1; 500_000], None).await.unwrap();
+            client.put("k", incompressible(500_000), None).await.unwrap();
         }
         let mut observer = servers.client(replaced).await;
         let before = observer.get("other", None).await.unwrap().take_header().unwrap();

@@ -13,6 +13,7 @@ use std::{
 };
 
 use etcd_client::PutOptions;
+use kontiki_test_support::incompressible;
 
 use crate::{
     load::{CLIENTS, GAP_MAX, Load},
@@ -122,7 +123,7 @@ fn a_rolling_upgrade_and_downgrade_succeed_under_load() {
         servers.start_all().await;
         let mut client = servers.client(0).await;
         for number in 0..100 {
-            client.put(format!("filler{number}"), vec![b'v'; 8000], None).await.unwrap();
+            client.put(format!("filler{number}"), incompressible(8000), None).await.unwrap();
         }
         let load = Load::start(&servers, CLIENTS).await;
         let mut is_new = [false; 3];
@@ -260,4 +261,42 @@ async fn lead(servers: &Servers, index: usize) {
         (leader == index).then_some(())
     })
     .await;
+}
+
+/// Compression waits for the feature level, and members with different settings store the same bytes.
+#[test]
+fn values_are_compressed_once_all_members_support_it() {
+    const VALUE_BYTES: u16 = 60_000;
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::unstarted();
+        servers.set_env(2, "KONTIKI_FEATURE_LEVEL_MAX", "4".to_owned());
+        servers.set_env(1, "KONTIKI_COMPRESS_VALUES", "false".to_owned());
+        servers.start_all().await;
+        until_level(&servers, 4).await;
+        let is_compressed = async |servers: &Servers, index| {
+            let (mut client, value) = (servers.client(index).await, "v".repeat(VALUE_BYTES.into()));
+            let before = client.status().await.unwrap().raft_used_db_size();
+            client.put("k", value.as_str(), None).await.unwrap();
+            let size = until("all members have stored the same bytes", async || {
+                let mut sizes = Vec::new();
+                for member in 0..3 {
+                    let mut client = servers.client(member).await;
+                    assert!(
+                        client.get("k", None).await.unwrap().kvs()[0].value() == value.as_bytes()
+                    );
+                    sizes.push(client.status().await.unwrap().raft_used_db_size());
+                }
+                (before + 1_000 < sizes[0] && sizes == [sizes[0]; 3]).then_some(sizes[0])
+            });
+            size.await - before < i64::from(VALUE_BYTES / 2)
+        };
+        assert!(!is_compressed(&servers, 0).await);
+        servers.stop(2).await;
+        servers.set_env(2, "KONTIKI_FEATURE_LEVEL_MAX", CURRENT_LEVEL.to_string());
+        servers.start(2);
+        until_level(&servers, CURRENT_LEVEL).await;
+        assert!(is_compressed(&servers, 0).await);
+        assert!(!is_compressed(&servers, 1).await);
+    });
 }

@@ -82,33 +82,39 @@ async fn send(
     while 0 < backup.remaining() {
         let read = service.run_on(Lane::Bulk, NO_CONNECTION, move |service, _| {
             let bytes = backup.read(CHUNK_BYTES).map_err(|error| failed(service, &error))?;
-            Ok((backup, bytes))
+            let mut remaining = backup.remaining() + bytes.len() as u64;
+            let mut frames = Vec::with_capacity(bytes.len() + CHUNK_BYTES);
+            for chunk in bytes.chunks(CHUNK_BYTES) {
+                remaining -= chunk.len() as u64;
+                frames.extend_from_slice(&encode(bytes.slice_ref(chunk), remaining)?);
+            }
+            Ok((backup, frames.into()))
         });
-        let mut bytes;
-        (backup, bytes) = read.await?;
-        while !bytes.is_empty() {
-            let chunk = bytes.split_to(bytes.len().min(CHUNK_BYTES));
-            send_chunk(service, chunk, backup.remaining() + bytes.len() as u64, responses).await?;
-        }
+        let frames;
+        (backup, frames) = read.await?;
+        // The next batch is generated while the connection sends this one.
+        send_frames(service, frames, responses).await?;
     }
-    send_chunk(service, backup.checksum(), 0, responses).await
+    send_frames(service, encode(backup.checksum(), 0)?, responses).await
 }
 
 /// As in etcd, messages have no header, and `remaining_bytes` excludes the checksum.
-async fn send_chunk(
-    service: &Service,
-    blob: Bytes,
-    remaining_bytes: u64,
-    responses: &ResponseSender,
-) -> Result<(), Failure> {
+fn encode(blob: Bytes, remaining_bytes: u64) -> Result<Bytes, Failure> {
     let version = API_VERSION.to_owned();
-    let frame = grpc::encode_response(&pb::SnapshotResponse {
+    Ok(grpc::encode_response(&pb::SnapshotResponse {
         header: None,
         remaining_bytes,
         blob,
         version,
-    })?;
-    match service.env.timeout(STALL_TIMEOUT, responses.send(Ok(frame))).await {
+    })?)
+}
+
+async fn send_frames(
+    service: &Service,
+    frames: Bytes,
+    responses: &ResponseSender,
+) -> Result<(), Failure> {
+    match service.env.timeout(STALL_TIMEOUT, responses.send(Ok(frames))).await {
         Some(Ok(())) => Ok(()),
         Some(Err(_)) | None => {
             Err(failed(service, &io::Error::other("the client stopped reading")))

@@ -13,7 +13,9 @@ use kontiki_store::{
 use crate::{
     api::{
         access::{Admitted, Permit},
-        from_wire, to_wire,
+        from_wire,
+        range_frame::RangeFrame,
+        to_wire,
     },
     config::features,
     net::grpc,
@@ -28,6 +30,9 @@ use crate::{
 /// The interval between checks for a finished compaction.
 const COMPACTION_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Larger requests are compressed on another thread. This much takes about 100 µs.
+const INLINE_COMPRESSION_BYTES: usize = 64 << 10;
+
 /// `KV.Range`.
 pub(crate) async fn range(
     service: &Arc<Service>,
@@ -36,13 +41,11 @@ pub(crate) async fn range(
     let request = from_wire::range(call.message);
     request.validate()?;
     service.telemetry.meters.ranges(1);
-    let answered = |service: &Service, answer: RangeResponse| {
-        let header = service.header(answer.revision);
-        to_wire::range(answer, header)
-    };
     // Try inline first: a thread handoff costs about 50 µs, more than most reads.
     if let Some(answer) = service.store.try_get(&request) {
-        let answer = answered(service, service.report_corruption(answer)?);
+        let answer = service.report_corruption(answer)?;
+        let header = service.header(answer.revision);
+        let answer = to_wire::range(answer, header);
         if let Some(response) = grpc::try_reply(&answer, &call.share) {
             return Ok(response);
         }
@@ -50,7 +53,11 @@ pub(crate) async fn range(
     drop(call.charge); // release memory before waiting for more
     let request = Arc::new(request);
     let read = move |service: &Service, bounds: ReadBounds<'_>| {
-        service.store.range_within(&request, bounds).map(|answer| answered(service, answer))
+        let mut frame = RangeFrame::within(bounds);
+        let RangeResponse { revision, more, count, .. } =
+            service.store.range_into(&request, usize::MAX, bounds, &mut frame)?;
+        frame.set_totals(service.header(revision), more, count);
+        Ok(frame)
     };
     Box::pin(service.read(&call.share, read)).await
 }
@@ -173,9 +180,15 @@ pub(crate) async fn write(
         drop(counted);
         return Err(Box::pin(service.reject_for_quota()).await);
     }
-    let is_bounded =
-        matches!(request, Request::Txn(_)) && service.registry.has_level(features::BOUNDED_WRITES);
-    let command = if is_bounded { request.encode_bounded() } else { request.encode() };
+    let may_compress = Request::COMPRESSED_BYTES_MIN <= bytes
+        && service.settings.compresses_values
+        && service.registry.has_level(features::COMPRESSION);
+    let command = if may_compress && INLINE_COMPRESSION_BYTES < bytes {
+        Box::pin(service.run_blocking(move |service, _| Ok(encode(service, &request, true))))
+            .await?
+    } else {
+        encode(service, &request, may_compress)
+    };
     let outcome = match permit {
         Some(permit) => permit.propose(service, &command).await?,
         None => service.propose(command).await?,
@@ -188,4 +201,14 @@ pub(crate) async fn write(
         }
         other => unreachable!("unexpected response to a request: {other:?}"),
     }
+}
+
+/// Encodes a request in the latest form that all members support.
+fn encode(service: &Service, request: &Request, may_compress: bool) -> Vec<u8> {
+    if may_compress && let Some(command) = request.encode_compressed() {
+        return command;
+    }
+    let is_bounded =
+        matches!(request, Request::Txn(_)) && service.registry.has_level(features::BOUNDED_WRITES);
+    if is_bounded { request.encode_bounded() } else { request.encode() }
 }

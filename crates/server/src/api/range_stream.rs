@@ -13,7 +13,9 @@ use tonic::Status;
 use crate::{
     api::{
         access::{self, Caller, Permit},
-        from_wire, to_wire,
+        from_wire,
+        range_frame::RangeFrame,
+        to_wire,
     },
     net::{
         budget::Share,
@@ -89,10 +91,7 @@ async fn serve(
     let chunk_keys = if request.limit < 0 { CHUNK_KEYS_MAX } else { FIRST_CHUNK_KEYS };
     let mut next = Some(Cursor { request, revision: None, chunk_keys, sent: 0 });
     while let Some(cursor) = next {
-        let read = move |service: &Service, bounds: ReadBounds<'_>| {
-            let (chunk, next) = cursor.read(service, bounds)?;
-            Ok((pb::RangeStreamResponse { range_response: Some(chunk) }, next))
-        };
+        let read = move |service: &Service, bounds: ReadBounds<'_>| cursor.read(service, bounds);
         let frame;
         (frame, next) = service.read_frame(share, read).await?;
         permit.recheck(service)?;
@@ -173,30 +172,29 @@ impl Cursor {
         &self,
         service: &Service,
         bounds: ReadBounds<'_>,
-    ) -> Result<(pb::RangeResponse, Option<Self>), StoreError> {
+    ) -> Result<(RangeFrame, Option<Self>), StoreError> {
         let count = |request: RangeRequest| {
             let request = RangeRequest { count_only: true, limit: 0, ..request };
             service.store.range_within(&request, bounds)
         };
         if self.request.count_only {
             let counted = count(self.request.clone())?;
-            let header = Some(service.header(counted.revision));
-            return Ok((
-                pb::RangeResponse { header, count: counted.count, ..Default::default() },
-                None,
-            ));
+            let mut chunk = RangeFrame::within(bounds).chunk(0, 0);
+            chunk.set_totals(service.header(counted.revision), false, counted.count);
+            return Ok((chunk, None));
         }
-        let (chunk, revision, rest) = self.read_keys(service, bounds)?;
-        let sent = self.sent + i64::try_from(chunk.kvs.len()).expect("a chunk is bounded");
+        let (mut chunk, revision, rest) = self.read_keys(service, bounds)?;
+        let sent = self.sent + i64::try_from(chunk.pairs).expect("a chunk is bounded");
         match rest {
             Some(request) if sent != self.request.limit => {
                 let chunk_keys = next_chunk_keys(&chunk, service.settings.limits.request_bytes_max);
                 Ok((chunk, Some(Self { request, revision: Some(revision), chunk_keys, sent })))
             }
             rest => {
-                let (header, more) = (Some(service.header(revision)), rest.is_some());
+                let more = rest.is_some();
                 let count = sent + rest.map(count).transpose()?.map_or(0, |rest| rest.count);
-                Ok((pb::RangeResponse { header, more, count, ..chunk }, None))
+                chunk.set_totals(service.header(revision), more, count);
+                Ok((chunk, None))
             }
         }
     }
@@ -207,7 +205,7 @@ impl Cursor {
         &self,
         service: &Service,
         bounds: ReadBounds<'_>,
-    ) -> Result<(pb::RangeResponse, i64, Option<RangeRequest>), StoreError> {
+    ) -> Result<(RangeFrame, i64, Option<RangeRequest>), StoreError> {
         let mut keys = self.chunk_keys;
         if 0 < self.request.limit {
             keys = keys.min(usize::try_from(self.request.limit - self.sent).unwrap_or(keys));
@@ -216,20 +214,16 @@ impl Cursor {
         let limit = i64::try_from(keys + 1).expect("a chunk is bounded");
         let request = RangeRequest { limit, ..self.request.clone() };
         let page_bytes = CHUNK_BYTES_MAX + self.chunk_keys * ROW_BYTES;
-        let page = service.store.range_page(&request, page_bytes, bounds)?;
+        let mut chunk = RangeFrame::within(bounds).chunk(keys, CHUNK_BYTES_MAX);
+        let page = service.store.range_into(&request, page_bytes, bounds, &mut chunk)?;
         let revision = self.revision.unwrap_or(page.revision);
 
-        let mut kvs: Vec<_> = page.kvs.into_iter().map(to_wire::key_value).collect();
-        let keys = keys.min(fitting(&kvs));
-        let has_more = keys < kvs.len();
-        kvs.truncate(keys);
-        let chunk = pb::RangeResponse { kvs, ..Default::default() };
+        let has_more = chunk.is_truncated;
         let may_have_more = (has_more || page.more) && !request.range_end.is_empty();
-        let Some(last) = chunk.kvs.last().filter(|_| may_have_more) else {
+        if chunk.pairs == 0 || !may_have_more {
             return Ok((chunk, revision, None));
-        };
-
-        let key = Bytes::from([&last.key[..], &[0]].concat());
+        }
+        let key = Bytes::from([&chunk.last_key[..], &[0]].concat());
         let at = if request.revision <= 0 { revision } else { request.revision };
         let rest = RangeRequest { key, revision: at, ..self.request.clone() };
         // A page that ended at its size limit may also be the last one, so look ahead.
@@ -240,11 +234,11 @@ impl Cursor {
 }
 
 /// etcd's rule: double or halve the number of keys until a chunk is within a factor of two of the target.
-fn next_chunk_keys(previous: &pb::RangeResponse, target_bytes: usize) -> usize {
-    let keys = match previous.encoded_len() {
-        bytes if bytes < target_bytes / 2 => previous.kvs.len() * 2,
-        bytes if target_bytes.saturating_mul(2) < bytes => previous.kvs.len() / 2,
-        _ => previous.kvs.len(),
+fn next_chunk_keys(previous: &RangeFrame, target_bytes: usize) -> usize {
+    let keys = match previous.len() {
+        bytes if bytes < target_bytes / 2 => previous.pairs * 2,
+        bytes if target_bytes.saturating_mul(2) < bytes => previous.pairs / 2,
+        _ => previous.pairs,
     };
     keys.clamp(1, CHUNK_KEYS_MAX)
 }
@@ -262,12 +256,7 @@ mod tests {
     #[tokio::test]
     async fn a_compaction_before_the_first_read_does_not_end_the_stream() {
         let dir = tempfile::tempdir().unwrap();
-        let config = ServerConfig {
-            data_dir: dir.path().to_owned(),
-            listen_client_urls: vec!["http://127.0.0.1:0".into()],
-            listen_peer_urls: vec!["http://127.0.0.1:0".into()],
-            ..ServerConfig::default()
-        };
+        let config = ServerConfig::on_free_ports(dir.path());
         let server = Server::start(config).await.unwrap();
         assert!(server.ready().await);
         let service = &server.service;

@@ -16,7 +16,7 @@ use crate::{
         access::{self, Admitted, Caller, Guarded},
         auth, backup, cluster,
         deadline::{self, Deadline},
-        downgrade,
+        downgrade, gzip,
         health::Health,
         http::{self, debug_vars, gateway, page},
         import, kv, leases, locks, maintenance, range_stream, streams, watch,
@@ -57,6 +57,7 @@ pub(crate) async fn answer(
     {
         return refuse(&status);
     }
+    let compresses = rpc.is_some() && gzip::is_requested(call.headers());
     let answer = match rpc {
         Some(rpc) => {
             let caller = Caller::of(call.headers(), call.extensions().get(), true);
@@ -70,7 +71,11 @@ pub(crate) async fn answer(
             if !matches!(answer.body(), Body::Frames(_)) {
                 trace::answered();
             }
-            answer
+            if compresses {
+                boxed(|| gzip::compress_response(service, share, answer)).await
+            } else {
+                answer
+            }
         }
         Err(Failure(status)) => refuse(&status),
     }
@@ -176,7 +181,11 @@ async fn serve_other(
     let rpc = StreamingRpc::from_path(&path).ok_or_else(|| unknown_method(&path))?;
     let caller = Caller::of(call.headers(), call.extensions().get(), true);
     let needs_leader = needs_leader(call.headers());
-    let (answers, response) = grpc::stream(service.telemetry.meters.methods.get(&path));
+    let (mut answers, mut response) = grpc::stream(service.telemetry.meters.methods.get(&path));
+    if gzip::is_requested(call.headers()) {
+        answers =
+            gzip::compress_stream((Arc::clone(service), Arc::clone(share)), &mut response, answers);
+    }
     let (service, share) = (Arc::clone(service), Arc::clone(share));
     let client = Client { service, caller, share, needs_leader };
     tokio::spawn(client.stream_until(deadline, rpc, path, Call::Http(call), answers));

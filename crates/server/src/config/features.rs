@@ -11,7 +11,7 @@
 //! | 2 | client URLs in the member records, so that they are listed while a member is down |
 //! | 3 | leases, users and roles |
 //! | 4 | authorization at apply, auth records, bounded writes, lease deadline reports, lock takeover, table hashes, manual alarms, import with revisions |
-//! | 5 | several peer URLs per member, import of a key that one revision deletes and then puts, `HashKV` that does not depend on compaction, request IDs, witnesses |
+//! | 5 | several peer URLs per member, import of a key that one revision deletes and then puts, `HashKV` that does not depend on compaction, request IDs, witnesses, compressed values |
 
 /// The highest level that this version supports.
 pub(crate) const LEVEL: u64 = 5;
@@ -71,6 +71,9 @@ pub(crate) const REQUEST_IDS: u64 = 5;
 
 /// A member can be a witness.
 pub(crate) const WITNESSES: u64 = 5;
+
+/// Commands and records can hold compressed values.
+pub(crate) const COMPRESSION: u64 = 5;
 
 /// The cluster's feature level is higher than this server supports.
 #[doc(alias = "UnsupportedFeatureLevel")]

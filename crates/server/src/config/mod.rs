@@ -481,6 +481,20 @@ pub(crate) fn host_and_port(url: &str) -> Result<String, &'static str> {
 }
 
 #[cfg(test)]
+impl ServerConfig {
+    /// The configuration of a single member in a unit test.
+    pub(crate) fn on_free_ports(data_dir: &std::path::Path) -> Self {
+        let urls = || vec!["http://127.0.0.1:0".into()];
+        Self {
+            data_dir: data_dir.to_owned(),
+            listen_client_urls: urls(),
+            listen_peer_urls: urls(),
+            ..Self::default()
+        }
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::state::members::MemberRegistry;

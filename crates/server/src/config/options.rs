@@ -59,6 +59,9 @@ pub struct ServerOptions {
     /// `--quota-backend-bytes`: the size limit for keys, values and history. Above it, only deletes
     /// and compactions are accepted. By default, only disk space limits the size.
     pub quota_bytes: Option<u64>,
+    /// `--compress-values=false`: the writes that this member receives are not compressed. It still
+    /// stores and reads the compressed values of other members.
+    pub has_no_compression: bool,
     /// `--auth-token jwt,…`: enables JWT tokens. By default, tokens are signed with a secret that
     /// the cluster generates.
     pub jwt: Option<JwtOptions>,

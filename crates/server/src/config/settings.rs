@@ -25,6 +25,7 @@ pub(crate) struct Settings {
     pub(crate) auth: Auth,
     /// How linearizable reads confirm leadership.
     pub(crate) read_mode: ReadMode,
+    pub(crate) compresses_values: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -140,6 +141,7 @@ impl Settings {
                     || options.jwt.is_some()
                     || options.allows_passwordless_root,
             },
+            compresses_values: !options.has_no_compression,
             read_mode: match config.lease_reads_drift_ppm {
                 0 => ReadMode::ReadIndex,
                 _ => ReadMode::Lease,

@@ -1,20 +1,24 @@
 //! Restores a new cluster from a backup. Each initial member is restored from the same file, and
 //! starts with the same state.
 
+mod contents;
+
 use std::{
-    collections::{BTreeMap, HashSet},
-    fs::{self, File},
+    collections::HashSet,
+    fs::File,
     hash::{BuildHasher as _, RandomState},
-    io::{self, Seek as _, SeekFrom},
+    io,
+    os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::Arc,
+    thread,
 };
 
 use kontiki::{
     Disk, EntryId, IdentityRequest, LogError, LogOptions, Membership, NodeId, RealDisk, StoreId,
     begin_after,
 };
-use kontiki_store::{OpenError, RestoreError, SnapshotBuilder, Store, StoreOptions, StoredEvent};
+use kontiki_store::{Loaded, OpenError, RestoreError, Store, StoreLoader, StoreOptions};
 use prost::Message as _;
 
 use crate::{
@@ -22,8 +26,8 @@ use crate::{
     config::BootstrapMode,
     proto::mvccpb,
     state::{
-        auth::AuthTable,
-        backup::{CHECKSUM_BYTES, KeptLease, checksum_of},
+        backup::{CHECKSUM_BYTES, checksum_of},
+        machine::{is_no_space, restore_failed},
     },
     storage::{
         bolt::BoltReader,
@@ -32,6 +36,7 @@ use crate::{
         sizing::Sizing,
     },
 };
+use contents::Contents;
 
 /// An error from reading or restoring a backup.
 ///
@@ -172,30 +177,44 @@ impl BackupSummary {
 /// Opens a backup, and verifies its checksum if `needs_checksum` is set. Also returns the length
 /// without the checksum.
 pub(super) fn open(path: &Path, needs_checksum: bool) -> Result<(BoltReader, u64), BackupError> {
+    open_with(path, needs_checksum, |reader, length| Ok((reader, length)))
+}
+
+/// Like [`open`], but runs `read` while another thread verifies the checksum.
+fn open_with<T>(
+    path: &Path,
+    needs_checksum: bool,
+    read: impl FnOnce(BoltReader, u64) -> io::Result<T>,
+) -> Result<T, BackupError> {
     let failed = |source| BackupError::Read { path: path.to_owned(), source };
-    let mut file = File::open(path).map_err(failed)?;
+    let file = File::open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;
     if metadata.is_dir() {
         return Err(failed(io::ErrorKind::IsADirectory.into()));
     }
     let length = metadata.len();
     let length = match length % 512 {
-        CHECKSUM_BYTES => {
-            let pages = length - CHECKSUM_BYTES;
-            let sum = checksum_of(&file, pages).map_err(failed)?;
-            let mut told = Vec::new();
-            file.seek(SeekFrom::Start(pages)).map_err(failed)?;
-            io::Read::read_to_end(&mut file, &mut told).map_err(failed)?;
-            if sum != told && needs_checksum {
-                return Err(BackupError::Sum { path: path.to_owned() });
-            }
-            pages
-        }
+        CHECKSUM_BYTES => length - CHECKSUM_BYTES,
         0 if 0 < length && !needs_checksum => length,
         0 if 0 < length => return Err(BackupError::NoSum { path: path.to_owned() }),
         _ => return Err(BackupError::Sum { path: path.to_owned() }),
     };
-    Ok((BoltReader::new(file, length).map_err(failed)?, length))
+    thread::scope(|scope| {
+        let verify = || if needs_checksum { has_valid_checksum(&file, length) } else { Ok(true) };
+        let verifier = thread::Builder::new().spawn_scoped(scope, verify).map_err(failed)?;
+        let result = file.try_clone().and_then(|file| read(BoltReader::new(file, length)?, length));
+        if !verifier.join().expect("hashing does not panic").map_err(failed)? {
+            return Err(BackupError::Sum { path: path.to_owned() });
+        }
+        result.map_err(failed)
+    })
+}
+
+fn has_valid_checksum(file: &File, length: u64) -> io::Result<bool> {
+    let computed = checksum_of(file, length)?;
+    let mut stored = vec![0; computed.len()];
+    file.read_exact_at(&mut stored, length)?;
+    Ok(computed == stored)
 }
 
 /// Decodes a key of etcd's `key` bucket: the main revision, the sub revision, and whether it is a
@@ -225,6 +244,9 @@ pub struct Restore {
     pub skip_hash_check: bool,
     /// A separate directory for the Raft log, as in [`ServerOptions`](crate::ServerOptions).
     pub wal_dir: Option<PathBuf>,
+    /// Whether to compress large values. Members form a cluster only if they store the same bytes, so
+    /// restore all of them with the same setting and version.
+    pub compresses_values: bool,
 }
 
 /// The result of a restore.
@@ -237,22 +259,18 @@ pub struct Restored {
     pub keys: u64,
 }
 
-/// The result of scanning a backup.
-struct Found {
-    /// The latest main and sub revision of each live key.
-    newest: BTreeMap<Vec<u8>, (i64, u32)>,
-    /// The same for the keys that the last revision with events has deleted.
-    deleted: BTreeMap<Vec<u8>, (i64, u32)>,
-    revision: i64,
-    leases: Vec<(i64, i64)>,
-    saved: AuthTable,
-}
-
 impl Restore {
     /// Creates a request to restore the backup at `path` for a server with `config`.
     #[must_use]
     pub fn new(path: PathBuf, config: ServerConfig) -> Self {
-        Self { path, config, bump_revision: 1_000_000_000, skip_hash_check: false, wal_dir: None }
+        Self {
+            path,
+            config,
+            bump_revision: 1_000_000_000,
+            skip_hash_check: false,
+            wal_dir: None,
+            compresses_values: false,
+        }
     }
 
     /// Verifies the backup, then creates the data directory. Performs blocking I/O.
@@ -288,18 +306,18 @@ impl Restore {
             };
             founders.push((Self { config: config.clone(), ..self.clone() }, me, voters));
         }
-        let failed = |source| BackupError::Read { path: self.path.clone(), source };
-        let (reader, length) = open(&self.path, !self.skip_hash_check)?;
-        // One pass finds the keys. Each server then needs one pass to write a snapshot and one to
-        // load it.
-        let all = length * (1 + 2 * founders.len() as u64);
-        let mut meter = Meter { done: 0, all, on_progress };
-        let found = find(&reader, &mut meter).map_err(failed)?;
+        let mut meter = Meter { done: 0, all: 0, on_progress };
+        let (contents, length) = open_with(&self.path, !self.skip_hash_check, |reader, length| {
+            // One pass finds the keys, and each server needs another.
+            meter.all = length * (1 + founders.len() as u64);
+            Ok((Contents::scan(reader, length, &mut meter)?, length))
+        })?;
+        let mut keys = 0;
         let begun = founders.iter().map(|(one, ..)| one.begin());
         let begun: Vec<Restoring> = begun.collect::<Result<_, _>>()?;
         for (at, (one, me, voters)) in (0..).zip(&founders) {
-            meter.reach(length * (1 + 2 * at));
-            one.make(&reader, length, &found, (*me, voters), &mut meter)?;
+            meter.reach(length * (1 + at));
+            keys = one.make(&contents, length, (*me, voters), &mut meter)?;
         }
         for (restoring, (one, ..)) in begun.into_iter().zip(&founders) {
             // A leftover flag must not split the restored cluster.
@@ -309,9 +327,8 @@ impl Restore {
             one.preserve_ownership().map_err(|source| one.in_data_dir(source))?;
             restoring.finish().map_err(|source| one.in_data_dir(source))?;
         }
-        meter.reach(all);
-        let keys = found.newest.len() as u64;
-        Ok(Restored { revision: found.revision + self.bump_revision, keys })
+        meter.reach(meter.all);
+        Ok(Restored { revision: contents.revision + self.bump_revision, keys })
     }
 
     /// Gives the new files to the owner of the data directory, if it existed before the restore.
@@ -339,26 +356,27 @@ impl Restore {
         begun?.ok_or_else(|| BackupError::Occupied { dir: dir.clone() })
     }
 
-    /// Creates the store and the log of one server.
+    /// Creates the store and the log of one server. Returns the number of keys.
     fn make(
         &self,
-        reader: &BoltReader,
+        contents: &Contents,
         length: u64,
-        found: &Found,
         (me, voters): (u64, &[(u64, String)]),
         meter: &mut Meter<'_>,
-    ) -> Result<(), BackupError> {
+    ) -> Result<u64, BackupError> {
         let data_dir = &self.config.data_dir;
         data_dir::prepare(data_dir, self.wal_dir.as_deref())?;
-        let begin = self.fill_store(reader, found, meter)?;
+        let (Loaded { applied, digest, .. }, keys) = self.fill_store(contents, meter)?;
+        let begin = EntryId::new(applied.0, applied.1);
         let voters: Vec<(NodeId, &str)> =
             voters.iter().map(|(id, at)| (NodeId(*id), at.as_str())).collect();
         let genesis = Membership::of_voters(voters);
         // The cluster ID is the same for all members restored from this file, and differs from the
         // original cluster's.
-        let known = (&self.config.initial_cluster_token, length, found.revision, &genesis);
+        let known = (&self.config.initial_cluster_token, length, contents.revision, &genesis);
+        let stored = if self.compresses_values { digest } else { 0 };
         let identity = IdentityRequest {
-            cluster: crate::state::members::hash_of(format!("{known:?}").as_bytes()),
+            cluster: crate::state::members::hash_of(format!("{known:?}").as_bytes()) ^ stored,
             node: NodeId(me),
             genesis,
             new_store: StoreId(RandomState::new().hash_one(data_dir)),
@@ -366,34 +384,36 @@ impl Restore {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
         let segment_bytes = Sizing::of_log(&*disk, &self.config).log_segment_bytes;
         let options = LogOptions { segment_bytes, ..LogOptions::default() };
-        begin_after(&disk, &log_dir(data_dir), &identity, begin, options).map_err(BackupError::Log)
+        begin_after(&disk, &log_dir(data_dir), &identity, begin, options)
+            .map_err(BackupError::Log)?;
+        Ok(keys)
     }
 
     fn fill_store(
         &self,
-        reader: &BoltReader,
-        found: &Found,
+        contents: &Contents,
         meter: &mut Meter<'_>,
-    ) -> Result<EntryId, BackupError> {
-        let failed = |source| BackupError::Read { path: self.path.clone(), source };
-        let data_dir = &self.config.data_dir;
-        let path = data_dir.join("restore.tmp");
-        let made = File::options().read(true).write(true).create_new(true).open(&path);
-        let made = made.and_then(|file| fs::remove_file(&path).map(|()| file));
-        let file = made.map_err(|source| StartError::DataDir { path, source })?;
-        let written = write_snapshot(file, reader, found, self.bump_revision, meter);
-        let (file, at) = written.map_err(|source| match source.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                StartError::DataDir { path: data_dir.clone(), source }.into()
-            }
-            _ => failed(source),
-        })?;
+    ) -> Result<(Loaded, u64), BackupError> {
         let options = Sizing::of_store(&RealDisk, &self.config).store_options();
-        let options = StoreOptions { background: false, ..options };
-        let store = Store::open(&store_dir(data_dir), options).map_err(BackupError::Open)?;
-        store.restore(at, &mut Metered { file, meter }).map_err(BackupError::Store)?;
-        store.finish().map_err(|fatal| BackupError::Store(fatal.into()))?;
-        Ok(EntryId::new(at.0, at.1))
+        // Only the final index checkpoint is useful.
+        let options = StoreOptions { checkpoint_bytes: u64::MAX, flush_bytes: 1 << 20, ..options };
+        let store =
+            Store::open(&store_dir(&self.config.data_dir), options).map_err(BackupError::Open)?;
+        let revision = contents.revision.saturating_add(self.bump_revision);
+        let loaded =
+            StoreLoader::new(store, revision, contents.leases.clone()).and_then(|loader| {
+                let mut loader = loader.with_compression(self.compresses_values);
+                let keys = contents.load(&mut loader, revision, meter)?;
+                Ok((loader.finish()?, keys))
+            });
+        loaded.map_err(|error| match error {
+            RestoreError::Read(source) => BackupError::Read { path: self.path.clone(), source },
+            RestoreError::Fatal(fatal) => match restore_failed(fatal.clone().into()) {
+                error if is_no_space(&error) => self.in_data_dir(error),
+                _ => BackupError::Store(fatal.into()),
+            },
+            error => BackupError::Store(error),
+        })
     }
 }
 
@@ -406,114 +426,15 @@ struct Meter<'a> {
 
 impl Meter<'_> {
     fn add(&mut self, bytes: usize) {
-        self.reach(self.done + bytes as u64);
+        let done = self.done + bytes as u64;
+        // A report can cost more than a key.
+        if done >> 20 == self.done >> 20 { self.done = done } else { self.reach(done) }
     }
 
     fn reach(&mut self, done: u64) {
         self.done = done.min(self.all);
         (self.on_progress)(self.done, self.all);
     }
-}
-
-struct Metered<'a, 'b> {
-    file: File,
-    meter: &'a mut Meter<'b>,
-}
-
-impl io::Read for Metered<'_, '_> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let read = self.file.read(into)?;
-        self.meter.add(read);
-        Ok(read)
-    }
-}
-
-/// Scans a backup, and records the latest revision of each live key.
-fn find(reader: &BoltReader, meter: &mut Meter<'_>) -> io::Result<Found> {
-    let mut found = Found {
-        newest: BTreeMap::new(),
-        deleted: BTreeMap::new(),
-        revision: 1,
-        leases: Vec::new(),
-        saved: AuthTable::default(),
-    };
-    reader.bucket("key", &mut |key, value| {
-        meter.add(key.len() + value.len());
-        let (main, place, is_deletion) = revision(key)?;
-        if found.revision < main {
-            found.revision = main;
-            found.deleted.clear();
-        }
-        let kv = mvccpb::KeyValue::decode(value)?;
-        if kv.key.is_empty() {
-            return Ok(()); // it only records the revision
-        }
-        if is_deletion {
-            found.newest.remove(&kv.key[..]);
-            found.deleted.insert(kv.key.to_vec(), (main, place));
-        } else {
-            found.deleted.remove(&kv.key[..]);
-            found.newest.insert(kv.key.to_vec(), (main, place));
-        }
-        Ok(())
-    })?;
-    reader.bucket("meta", &mut |key, value| {
-        // After `compact 0`, etcd records revision 0, which no key can have.
-        let is_compaction = key == b"finishedCompactRev" || key == b"scheduledCompactRev";
-        if is_compaction && !value.starts_with(&[0; 8]) {
-            found.revision = found.revision.max(revision(value)?.0);
-        }
-        Ok(())
-    })?;
-    reader.bucket("lease", &mut |_, value| {
-        let lease = KeptLease::decode(value)?;
-        if lease.id != 0 && 0 < lease.ttl {
-            found.leases.push((lease.id, lease.ttl));
-        }
-        Ok(())
-    })?;
-    for bucket in ["auth", "authUsers", "authRoles"] {
-        reader.bucket(bucket, &mut |key, value| found.saved.read(bucket, key, value))?;
-    }
-    Ok(found)
-}
-
-/// Writes the live keys of a backup as a store snapshot. A watch can start at the snapshot's
-/// revision, so the deletions of that revision are included.
-fn write_snapshot(
-    file: File,
-    reader: &BoltReader,
-    found: &Found,
-    bump_revision: i64,
-    meter: &mut Meter<'_>,
-) -> io::Result<(File, (u64, u64))> {
-    let revision = found.revision.saturating_add(bump_revision);
-    let mut snapshot = SnapshotBuilder::new(file, revision, found.leases.iter().copied())?;
-    let leases: HashSet<i64> = found.leases.iter().map(|(id, _)| *id).collect();
-    let mut last = (0, 0);
-    reader.bucket("key", &mut |key, value| {
-        meter.add(key.len() + value.len());
-        let (main, place, _) = self::revision(key)?;
-        let kv = mvccpb::KeyValue::decode(value)?;
-        if main == revision && found.deleted.get(&kv.key[..]) == Some(&(main, place)) {
-            last = (main, place);
-            return snapshot.put(StoredEvent::new(&kv.key, &[], main).with_history(0, 0), place);
-        }
-        if found.newest.get(&kv.key[..]) != Some(&(main, place)) {
-            return Ok(());
-        }
-        last = (main, place);
-        let event = StoredEvent::new(&kv.key, &kv.value, main)
-            .with_history(kv.create_revision, kv.version)
-            .with_lease(if leases.contains(&kv.lease) { kv.lease } else { 0 });
-        snapshot.put(event, place)
-    })?;
-    if found.saved != AuthTable::default() {
-        let value = found.saved.encode_to_vec();
-        let (main, place) = if last.0 == revision { (last.0, last.1 + 1) } else { (revision, 0) };
-        snapshot.put(StoredEvent::new(&[], &value, main).with_history(main, 1), place)?;
-    }
-    snapshot.finish()
 }
 
 #[cfg(test)]
@@ -525,14 +446,14 @@ mod tests {
     fn a_snapshot_that_was_compacted_at_revision_zero_is_restored() {
         let mut writer = BoltWriter::default();
         let zero = [&[0; 8][..], b"_", &[0; 8]].concat();
-        writer.put(b"finishedCompactRev".to_vec(), zero.clone()).unwrap();
-        writer.put(b"scheduledCompactRev".to_vec(), zero).unwrap();
+        writer.put(b"finishedCompactRev", zero.clone()).unwrap();
+        writer.put(b"scheduledCompactRev", zero).unwrap();
         writer.end_bucket("meta").unwrap();
         let mut pages = Vec::new();
         let layout = writer.finish(&mut pages).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("db");
-        fs::write(&path, [layout.first_pages(), pages].concat()).unwrap();
+        std::fs::write(&path, [layout.first_pages(), pages].concat()).unwrap();
 
         let data_dir = dir.path().join("data");
         let config = ServerConfig { data_dir, log_segment_bytes: 1 << 20, ..Default::default() };

@@ -3,7 +3,11 @@
 //! Store commands are collected and applied together. The batch is split wherever a decision
 //! depends on earlier commands, so that results do not depend on how a member batches its log.
 
-use std::{io, sync::Arc, time::Instant};
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering},
+    time::Instant,
+};
 
 use kontiki::{Batch, EntryId};
 use kontiki_store::{Outcome, StoreCommand};
@@ -12,6 +16,7 @@ use crate::{
     proto::kontikipb::ImportRequest,
     state::{
         auth::{AuthState, Guard, is_legacy_change},
+        bulk_writes::BULK_BYTES_MIN,
         command::LogCommand,
         import,
         machine::{KvMachine, Reply, is_no_space, restore_failed},
@@ -40,6 +45,9 @@ pub(super) fn batch(
             let text = format!("cannot decode the command in entry {}: {error}", command.id);
             io::Error::new(io::ErrorKind::InvalidData, text)
         })?;
+        if matches!(decoded, LogCommand::Store { .. }) && command.data.len() < BULK_BYTES_MIN {
+            machine.signals.had_small_write.store(true, Ordering::Relaxed);
+        }
         applier.push(command.id, decoded)?;
     }
     let upto = (batch.upto.index.get(), batch.upto.term.get());

@@ -21,7 +21,7 @@ use prost::Message as _;
 use ring::digest::{Context, SHA256};
 
 use crate::{
-    proto::{API_VERSION, mvccpb},
+    proto::{API_VERSION, key_value, mvccpb},
     state::auth::AuthTable,
     storage::bolt::{BoltWriter, Layout},
 };
@@ -132,7 +132,10 @@ impl Pages {
             if event.version == 0 {
                 return put_tombstone(&mut self.writer, (event.mod_revision, place), event.key);
             }
-            self.writer.put(revision_key(event.mod_revision, place), kept(&event).encode_to_vec())
+            let key = revision_key(event.mod_revision, place);
+            self.writer.put_with(&key, key_value::encoded_len(&event), |out| {
+                key_value::encode(&event, out);
+            })
         })?;
         if has_more {
             self.writer.drain_into(out);
@@ -198,7 +201,7 @@ fn put_tombstone(writer: &mut BoltWriter, (main, place): (i64, u32), key: &[u8])
     writer.put([&revision_key(main, place)[..], b"t"].concat(), record.encode_to_vec())
 }
 
-pub(super) fn kept(event: &StoredEvent<'_>) -> mvccpb::KeyValue {
+pub(crate) fn kept(event: &StoredEvent<'_>) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
         key: Bytes::copy_from_slice(event.key),
         value: Bytes::copy_from_slice(event.value),

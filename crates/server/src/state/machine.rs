@@ -98,6 +98,8 @@ pub(crate) struct Signals {
     pub(crate) is_started: AtomicBool,
     /// A store failure detected outside the apply path, where Raft would not see it.
     pub(crate) store_fault: watch::Sender<Option<Fatal>>,
+    /// A small store command of any member was applied since this flag was last cleared.
+    pub(crate) had_small_write: AtomicBool,
     /// A lock key was taken over during its release.
     pub(crate) releases: Releases,
 }
@@ -234,7 +236,7 @@ impl StateMachine for KvMachine {
 
 /// Converts a restore error for Raft. Preserves the error kind so that a full disk is recognized,
 /// and wraps [`Fatal`] directly so that it can be downcast.
-pub(super) fn restore_failed(error: RestoreError) -> io::Error {
+pub(crate) fn restore_failed(error: RestoreError) -> io::Error {
     let RestoreError::Fatal(fatal) = error else { return io::Error::other(error) };
     let kind = match &fatal {
         Fatal::Io { source, .. } => source.downcast_ref().map(io::Error::kind),
@@ -244,7 +246,7 @@ pub(super) fn restore_failed(error: RestoreError) -> io::Error {
 }
 
 /// Whether an operation failed because the disk is full.
-pub(super) fn is_no_space(error: &io::Error) -> bool {
+pub(crate) fn is_no_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod alarms;
 mod apply;
 pub(crate) mod auth;
 pub(crate) mod backup;
+mod bulk_writes;
 pub(crate) mod command;
 pub(crate) mod failover;
 mod founding;

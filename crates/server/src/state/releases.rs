@@ -73,11 +73,7 @@ impl Releases {
 
 /// The key of a transaction that joins a queue: it creates the key, or else rewrites it in place.
 fn taken_over(command: &StoreCommand) -> Option<&Bytes> {
-    let (StoreCommand::Request(Request::Txn(txn)) | StoreCommand::Bounded(Request::Txn(txn))) =
-        command
-    else {
-        return None;
-    };
+    let Request::Txn(txn) = command.request()? else { return None };
     match (&txn.compare.first()?.target, txn.failure.first()?) {
         (CompareTarget::Create(0), RequestOp::Put(put)) if put.ignore_value => Some(&put.key),
         _ => None,

@@ -72,7 +72,7 @@ pub(super) fn during_import(store: &Store, command: StoreCommand) -> Result<Stor
         StoreCommand::Request(Request::Compact(compact)) => {
             (compact.revision < store.revision()).then_some(command)
         }
-        StoreCommand::Request(_) | StoreCommand::Bounded(_) => None,
+        _ if command.request().is_some() => None,
         StoreCommand::Lease(LeaseCommand::Revoke { id }) => is_unused(id).then_some(command),
         StoreCommand::Lease(LeaseCommand::Expire { mut leases }) => {
             leases.retain(|(id, _)| is_unused(*id));

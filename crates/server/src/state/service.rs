@@ -5,7 +5,6 @@ use std::{fmt, sync::Arc, time::Duration};
 use bytes::Bytes;
 use kontiki::SoftState;
 use kontiki_store::{Outcome, ReadBounds, Store, StoreError};
-use prost::Message;
 use tokio::sync::{Semaphore, watch};
 
 use crate::{
@@ -23,6 +22,7 @@ use crate::{
     state::{
         admission::WriteWindow,
         auth::{AuthStore, Guard},
+        bulk_writes::BulkWrites,
         command,
         failover::Failover,
         lanes::{Lane, Lanes, NO_CONNECTION, Slot},
@@ -76,6 +76,7 @@ pub(crate) struct Service {
     pub(crate) in_flight: InFlightBytes,
     pub(crate) reserve: Arc<Reserve>,
     pub(super) write_window: WriteWindow,
+    pub(super) bulk_writes: BulkWrites,
     pub(super) failover: Failover,
     lanes: Lanes,
     bcrypt_slots: Arc<Semaphore>,
@@ -127,6 +128,7 @@ impl Service {
             in_flight: InFlightBytes::default(),
             reserve: machine.reserve,
             write_window: WriteWindow::default(),
+            bulk_writes: BulkWrites::default(),
             backup_slot: Arc::new(Semaphore::new(1)),
             hash_slot: Arc::new(Semaphore::new(1)),
             lanes: Lanes::default(),
@@ -181,7 +183,7 @@ impl Service {
     pub(crate) async fn try_propose(&self, command: Vec<u8>) -> Result<Option<Outcome>, Failure> {
         let meters = &self.telemetry.meters;
         let pending = meters.proposal();
-        let proposal = self.propose_within_window(self.make_unique(command));
+        let proposal = self.propose_in_turn(self.make_unique(command));
         let (proposed, _) = trace::waiting(true, proposal, |applied| applied.at.index).await;
         pending.answered();
         match proposed.inspect_err(|_| meters.proposal_failed())?.response {
@@ -302,7 +304,7 @@ impl Service {
 
     /// Serves a read that may be large or slow. A large response is sized from the index, and the
     /// read waits until that much memory is available.
-    pub(crate) async fn read<M: Message>(
+    pub(crate) async fn read<M: grpc::IntoFrame>(
         self: &Arc<Self>,
         share: &Share,
         read: impl Fn(&Self, ReadBounds<'_>) -> Result<M, StoreError> + Clone + Send + 'static,
@@ -313,7 +315,7 @@ impl Service {
     }
 
     /// Like [`read`](Self::read), but returns one encoded message and an additional value.
-    pub(crate) async fn read_frame<M: Message, T: Send + 'static>(
+    pub(crate) async fn read_frame<M: grpc::IntoFrame, T: Send + 'static>(
         self: &Arc<Self>,
         share: &Share,
         read: impl Fn(&Self, ReadBounds<'_>) -> Result<(M, T), StoreError> + Clone + Send + 'static,
@@ -327,9 +329,7 @@ impl Service {
                 let answer =
                     read(service, ReadBounds { bytes_max, is_wanted: &lane.limit(is_wanted) });
                 match service.report_corruption(answer) {
-                    Ok((answer, beside)) => {
-                        Ok(Ok((grpc::encode_response(&answer)?, beside, charge)))
-                    }
+                    Ok((answer, beside)) => Ok(Ok((answer.into_frame()?, beside, charge))),
                     Err(StoreError::NeedsRoom { bytes }) => Ok(Err(Some(bytes))),
                     Err(StoreError::Unwanted) => Ok(Err(None)),
                     Err(error) => Err(error.into()),

@@ -41,8 +41,12 @@ pub(crate) struct Layout {
 impl Layout {
     /// The pages that precede the output of the [`BoltWriter`].
     pub(crate) fn first_pages(self) -> Vec<u8> {
-        let meta = |number| meta(number, self.root, self.pages);
-        [meta(0), meta(1), page(2, FREE_LIST, 0, &[])].concat()
+        let mut out = Vec::new();
+        for id in [0, 1] {
+            put_page(&mut out, (id, META, 0), &[&meta(id, self.root, self.pages)]);
+        }
+        put_page(&mut out, (2, FREE_LIST, 0), &[]);
+        out
     }
 
     pub(crate) fn file_bytes(self) -> u64 {
@@ -61,24 +65,41 @@ pub(crate) struct BoltWriter {
     pages: u64,
     /// The name and root page of each finished bucket.
     buckets: Vec<Child>,
-    pairs: Vec<(Vec<u8>, Vec<u8>)>,
-    pairs_bytes: usize,
+    /// The keys and values of the current leaf, and their lengths.
+    leaf: Vec<u8>,
+    lengths: Vec<(usize, usize)>,
     /// The pages of the current bucket that have no parent yet, starting with the leaves.
     levels: Vec<Vec<Child>>,
 }
 
 impl BoltWriter {
     /// Appends a pair to the current bucket. Fails unless keys are in ascending order.
-    pub(crate) fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> io::Result<()> {
-        if self.pairs.last().is_some_and(|(last, _)| key <= *last) {
-            return Err(io::Error::other("the keys of a bucket are out of order"));
+    pub(crate) fn put(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> io::Result<()> {
+        let value = value.as_ref();
+        self.put_with(key.as_ref(), value.len(), |out| out.extend_from_slice(value))
+    }
+
+    /// Like [`put`](Self::put), for a value of `value_len` bytes that `encode` appends.
+    pub(crate) fn put_with(
+        &mut self,
+        key: &[u8],
+        value_len: usize,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> io::Result<()> {
+        if let Some(&(last_key, last_value)) = self.lengths.last() {
+            if key <= &self.leaf[self.leaf.len() - last_value - last_key..][..last_key] {
+                return Err(io::Error::other("the keys of a bucket are out of order"));
+            }
+            let headers = HEADER_BYTES + (self.lengths.len() + 1) * ELEMENT_BYTES;
+            if PAGE_BYTES < headers + self.leaf.len() + key.len() + value_len {
+                self.end_leaf(0)?;
+            }
         }
-        let bytes = ELEMENT_BYTES + key.len() + value.len();
-        if PAGE_BYTES < HEADER_BYTES + self.pairs_bytes + bytes && !self.pairs.is_empty() {
-            self.end_leaf(0)?;
-        }
-        self.pairs_bytes += bytes;
-        self.pairs.push((key, value));
+        self.leaf.extend_from_slice(key);
+        let end = self.leaf.len() + value_len;
+        encode(&mut self.leaf);
+        assert_eq!(self.leaf.len(), end, "the value must have the announced length");
+        self.lengths.push((key.len(), value_len));
         Ok(())
     }
 
@@ -139,34 +160,40 @@ impl BoltWriter {
     fn end_branch(&mut self, level: usize, count: usize) -> io::Result<()> {
         let children: Vec<Child> = self.levels[level].drain(..count).collect();
         let first = children[0].0.clone();
-        let elements = children.into_iter().map(|(key, id)| {
-            Ok(([&to_u32(key.len())?.to_le_bytes()[..], &id.to_le_bytes()].concat(), key))
-        });
-        let content = encode_elements(&elements.collect::<io::Result<Vec<_>>>()?, None)?;
-        let id = self.write_page(BRANCH, count, &content)?;
+        let (mut elements, mut keys) = (Vec::new(), Vec::new());
+        for (key, id) in children {
+            // An element starts with the offset of its data, relative to itself.
+            let offset = count * ELEMENT_BYTES - elements.len() + keys.len();
+            elements
+                .extend([to_u32(offset)?, to_u32(key.len())?].map(u32::to_le_bytes).as_flattened());
+            elements.extend(id.to_le_bytes());
+            keys.extend(key);
+        }
+        let id = self.write_page(BRANCH, &elements, &keys)?;
         self.add_child(level + 1, (first, id))
     }
 
     fn end_leaf(&mut self, flags: u32) -> io::Result<()> {
-        let pairs = std::mem::take(&mut self.pairs);
-        self.pairs_bytes = 0;
-        let first = pairs.first().map(|(key, _)| key.clone()).unwrap_or_default();
-        let count = pairs.len();
-        let elements = pairs.into_iter().map(|(mut key, value)| {
-            let sizes = [to_u32(key.len())?.to_le_bytes(), to_u32(value.len())?.to_le_bytes()];
-            key.extend_from_slice(&value);
-            Ok((sizes.concat(), key))
-        });
-        let content = encode_elements(&elements.collect::<io::Result<Vec<_>>>()?, Some(flags))?;
-        let id = self.write_page(LEAF, count, &content)?;
+        let mut leaf = std::mem::take(&mut self.leaf);
+        let first = leaf[..self.lengths.first().map_or(0, |&(key, _)| key)].to_vec();
+        let mut data_at = self.lengths.len() * ELEMENT_BYTES;
+        let mut elements = Vec::with_capacity(data_at);
+        for (key, value) in self.lengths.drain(..) {
+            let fields = [flags, to_u32(data_at - elements.len())?, to_u32(key)?, to_u32(value)?];
+            elements.extend_from_slice(fields.map(u32::to_le_bytes).as_flattened());
+            data_at += key + value;
+        }
+        let id = self.write_page(LEAF, &elements, &leaf)?;
+        leaf.clear();
+        self.leaf = leaf;
         self.add_child(0, (first, id))
     }
 
-    fn write_page(&mut self, kind: u16, count: usize, content: &[u8]) -> io::Result<u64> {
-        let id = FIRST_PAGE + self.pages;
-        let page = page(id, kind, u16::try_from(count).map_err(io::Error::other)?, content);
-        self.pages += (page.len() / PAGE_BYTES) as u64;
-        self.out.extend_from_slice(&page);
+    fn write_page(&mut self, kind: u16, elements: &[u8], data: &[u8]) -> io::Result<u64> {
+        let (id, start) = (FIRST_PAGE + self.pages, self.out.len());
+        let count = u16::try_from(elements.len() / ELEMENT_BYTES).map_err(io::Error::other)?;
+        put_page(&mut self.out, (id, kind, count), &[elements, data]);
+        self.pages += ((self.out.len() - start) / PAGE_BYTES) as u64;
         Ok(id)
     }
 }
@@ -175,35 +202,21 @@ fn to_u32(length: usize) -> io::Result<u32> {
     u32::try_from(length).map_err(io::Error::other)
 }
 
-/// Encodes the element headers followed by their data. A header starts with `flags`, if any, and
-/// the offset of its data relative to the header.
-fn encode_elements(elements: &[(Vec<u8>, Vec<u8>)], flags: Option<u32>) -> io::Result<Vec<u8>> {
-    let (mut heads, mut all) = (Vec::new(), Vec::new());
-    for (at, (rest, data)) in elements.iter().enumerate() {
-        let place = (elements.len() - at) * ELEMENT_BYTES + all.len();
-        heads.extend(flags.into_iter().flat_map(u32::to_le_bytes));
-        heads.extend_from_slice(&to_u32(place)?.to_le_bytes());
-        heads.extend_from_slice(rest);
-        all.extend_from_slice(data);
-    }
-    heads.extend_from_slice(&all);
-    Ok(heads)
-}
-
-/// Encodes a page and its overflow pages.
-fn page(id: u64, kind: u16, count: u16, content: &[u8]) -> Vec<u8> {
-    let length = (HEADER_BYTES + content.len()).next_multiple_of(PAGE_BYTES);
+/// Appends a page and its overflow pages.
+fn put_page(out: &mut Vec<u8>, (id, kind, count): (u64, u16, u16), content: &[&[u8]]) {
+    let content_len: usize = content.iter().map(|part| part.len()).sum();
+    let length = (HEADER_BYTES + content_len).next_multiple_of(PAGE_BYTES);
     let overflow = u32::try_from(length / PAGE_BYTES - 1).unwrap_or(u32::MAX);
-    let mut page = Vec::with_capacity(length);
-    page.extend_from_slice(&id.to_le_bytes());
-    page.extend_from_slice(&kind.to_le_bytes());
-    page.extend_from_slice(&count.to_le_bytes());
-    page.extend_from_slice(&overflow.to_le_bytes());
-    page.extend_from_slice(content);
-    page.resize(length, 0);
-    page
+    let end = out.len() + length;
+    out.extend_from_slice(&id.to_le_bytes());
+    out.extend_from_slice(&kind.to_le_bytes());
+    out.extend_from_slice(&count.to_le_bytes());
+    out.extend_from_slice(&overflow.to_le_bytes());
+    content.iter().for_each(|part| out.extend_from_slice(part));
+    out.resize(end, 0);
 }
 
+/// The content of a meta page.
 fn meta(number: u64, root: u64, end: u64) -> Vec<u8> {
     let mut content = Vec::new();
     for field in [MAGIC, VERSION, PAGE_SIZE, 0] {
@@ -215,7 +228,7 @@ fn meta(number: u64, root: u64, end: u64) -> Vec<u8> {
     }
     let sum = fnv(&content);
     content.extend_from_slice(&sum.to_le_bytes());
-    page(number, META, 0, &content)
+    content
 }
 
 /// FNV-1a.
@@ -306,15 +319,15 @@ impl BoltReader {
             return Err(invalid_data("reference to a missing page"));
         }
         let at = id * self.page_bytes as u64;
-        let mut header = [0; HEADER_BYTES];
-        self.file.read_exact_at(&mut header, at)?;
-        let overflow = u64::from(u32::from_le_bytes(number(&header, 12)?));
+        let mut page = vec![0; self.page_bytes];
+        self.file.read_exact_at(&mut page, at)?;
+        let overflow = u64::from(u32::from_le_bytes(number(&page, 12)?));
         if self.pages - id <= overflow {
             return Err(invalid_data("page extends past the end of the file"));
         }
         let length = usize::try_from(overflow + 1).unwrap_or(usize::MAX) * self.page_bytes;
-        let mut page = vec![0; length];
-        self.file.read_exact_at(&mut page, at)?;
+        page.resize(length, 0);
+        self.file.read_exact_at(&mut page[self.page_bytes..], at + self.page_bytes as u64)?;
         self.elements(&page, depth, visit)
     }
 
@@ -443,7 +456,7 @@ mod tests {
     fn a_corrupt_file_returns_an_error_without_panicking() {
         let mut writer = BoltWriter::default();
         for number in 0..500_u32 {
-            writer.put(number.to_be_bytes().to_vec(), vec![1; 20]).unwrap();
+            writer.put(number.to_be_bytes(), vec![1; 20]).unwrap();
         }
         writer.end_bucket("key").unwrap();
         let (file, length) = finish(writer);

@@ -10,6 +10,7 @@ use kontiki_server::{
     Server, ServerConfig, ServerOptions, StartError,
     proto::etcdserverpb::{self as pb, downgrade_request::DowngradeAction},
 };
+use kontiki_test_support::incompressible;
 use tonic::{Code, Streaming, transport::Endpoint};
 use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
@@ -179,7 +180,7 @@ fn a_quota_leaves_capacity_for_deletions_and_compaction() {
         let server = Server::start_with(cluster.config(0), options).await.unwrap();
         assert!(server.ready().await);
         let mut client = etcd_client(server.client_addresses()[0].to_string()).await;
-        let value = vec![b'v'; 100_000];
+        let value = incompressible(100_000).into_bytes();
         let mut puts = tokio::task::JoinSet::new();
         for number in 0..40 {
             let (mut client, value) = (client.clone(), value.clone());
@@ -531,7 +532,7 @@ fn a_large_value_round_trips_through_every_server() {
             cluster.ready(at).await;
         }
         for (at, size) in [9 << 20, 10 << 20, (32 << 20) - 64].into_iter().enumerate() {
-            let value = vec![b'x'; size];
+            let value = incompressible(size).into_bytes();
             let put = pb::PutRequest { key: "k".into(), value: value.into(), ..Default::default() };
             cluster.client(at).await.put(put).await.unwrap();
             let range = pb::RangeRequest { key: "k".into(), ..Default::default() };

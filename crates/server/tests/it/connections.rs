@@ -3,7 +3,10 @@
 use std::{io::Read as _, net::SocketAddr, pin::pin, time::Duration};
 
 use bytes::Bytes;
-use flate2::{Compression, read::GzEncoder};
+use flate2::{
+    Compression,
+    read::{GzDecoder, GzEncoder},
+};
 use h2::{
     SendStream,
     client::{ResponseFuture, SendRequest},
@@ -255,6 +258,45 @@ fn large_stream_messages_are_served() {
         for id in (0..).take(lengths.len()) {
             let response = watch.next().await;
             assert_eq!((response.watch_id, response.created), (id, true));
+        }
+    });
+}
+
+#[test]
+fn only_a_client_that_compresses_gets_compressed_responses() {
+    runtime().block_on(async {
+        let dir = TempDir::new().unwrap();
+        let (_server, to) = start(&dir).await;
+        let put = pb::PutRequest {
+            key: "k".into(),
+            value: vec![7; 300_000].into(),
+            ..Default::default()
+        };
+        Client::connect(to).await.put(put).await.unwrap();
+        let range = pb::RangeRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
+        let mut client = connect(to).await;
+        for path in ["/etcdserverpb.KV/Range", "/etcdserverpb.KV/RangeStream"] {
+            let mut read = async |header| {
+                let (response, mut request) = open(
+                    &mut client,
+                    (Method::POST, path),
+                    &[GRPC, (header, "gzip")],
+                    framed(false, &range),
+                );
+                request.send_data(Bytes::new(), true).unwrap();
+                let ((head, mut body), mut frame) =
+                    (response.await.unwrap().into_parts(), Vec::new());
+                while let Some(data) = body.data().await.transpose().unwrap() {
+                    body.flow_control().release_capacity(data.len()).unwrap();
+                    frame.extend_from_slice(&data);
+                }
+                assert_eq!(frame, framed(head.headers.contains_key("grpc-encoding"), &frame[5..]));
+                frame.split_off(5)
+            };
+            let (plain, packed) = (read("grpc-accept-encoding").await, read("grpc-encoding").await);
+            let mut unpacked = Vec::new();
+            GzDecoder::new(&packed[..]).read_to_end(&mut unpacked).unwrap();
+            assert!(unpacked == plain && packed.len() < plain.len() / 10, "{path}");
         }
     });
 }

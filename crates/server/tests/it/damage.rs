@@ -11,6 +11,7 @@ use kontiki_server::{
     Rebuild, RecoverError, RepairError, Server, ServerConfig, ServerFault, StartError,
 };
 use kontiki_store::{Fatal, PutRequest, Request, Store, StoreOptions};
+use kontiki_test_support::incompressible;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -57,7 +58,7 @@ async fn client(cluster: &Cluster, at: usize) -> Client {
 async fn fill(cluster: &Cluster, count: usize) {
     let mut client = client(cluster, 0).await;
     for number in 0..count {
-        client.put(format!("key{number:04}"), vec![b'v'; 4000], None).await.unwrap();
+        client.put(format!("key{number:04}"), incompressible(4000), None).await.unwrap();
     }
 }
 

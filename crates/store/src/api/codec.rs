@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0         1
-//!   │ version │ body │          version is 1, or 2 for a bounded request; body starts with a tag
+//!   │ version │ body │          version is 1, 2 (bounded) or 3 (compressed); body starts with a tag
 //!
 //!   bytes     length (varint), then as many bytes
 //!   number    i64, zigzag, varint                       list   count (varint), then items
@@ -30,6 +30,7 @@ use bytes::Bytes;
 use kontiki_disk::ByteReader;
 
 use crate::{
+    api::compressed::CompressedRequest,
     api::request::{
         CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
         RangeRequest, Request, RequestOp, SortOrder, SortTarget, TxnRequest,
@@ -43,6 +44,7 @@ use crate::{
 
 const VERSION: u8 = 1;
 const BOUNDED_VERSION: u8 = 2;
+pub(super) const COMPRESSED_VERSION: u8 = 3;
 
 /// The maximum nesting depth. With etcd's default limit of 128 operations, a valid transaction
 /// nests at most 129 levels, because each level uses up at least one operation. The rest allows for
@@ -87,6 +89,9 @@ impl StoreCommand {
             [VERSION, GRANT..=EXPIRE, ..] => LeaseCommand::decode(bytes).map(Self::Lease),
             [VERSION, METADATA, body @ ..] => MetadataCommand::decode(body).map(Self::Metadata),
             [BOUNDED_VERSION, ..] => Request::decode_as(BOUNDED_VERSION, input).map(Self::Bounded),
+            [COMPRESSED_VERSION, ..] => Request::decode_as(COMPRESSED_VERSION, input)
+                .and_then(CompressedRequest::new)
+                .map(Self::Compressed),
             _ => Request::decode_as(VERSION, input).map(Self::Request),
         }
     }
@@ -183,7 +188,7 @@ impl Request {
         self.encode_as(BOUNDED_VERSION)
     }
 
-    fn encode_as(&self, version: u8) -> Vec<u8> {
+    pub(super) fn encode_as(&self, version: u8) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.encoded_len_hint());
         out.push(version);
         match self {

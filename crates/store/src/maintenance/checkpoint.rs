@@ -18,7 +18,7 @@ use parking_lot::RwLockReadGuard;
 use crate::{
     error::Fatal,
     index::{KeyEntry, Older, key::Key},
-    maintenance::writer::full,
+    maintenance::writer::{SYNC_BYTES, full},
     storage::{
         files::{DurableMark, Files},
         frame::Position,
@@ -43,9 +43,6 @@ const STEP_KEYS: usize = 500;
 
 /// A block is written when its content has this many bytes.
 const BLOCK_BYTES: usize = 256 << 10;
-
-/// The number of bytes between syncs. It is small enough not to delay other syncs for long.
-const SYNC_BYTES: usize = 4 << 20;
 
 /// The checkpoint that is being written, if any.
 #[derive(Debug, Default)]

@@ -22,11 +22,12 @@ use parking_lot::RwLockWriteGuard;
 use crate::{
     error::Fatal,
     index::{KeyEntry, key::Key},
-    maintenance::writer::full,
+    maintenance::writer::{SYNC_BYTES, full},
     storage::{
         frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, Position},
+        location::Location,
         record::{Event, Revision},
-        segment::{Location, Marks, SEGMENT_HEADER_BYTES, Segment},
+        segment::{Marks, SEGMENT_HEADER_BYTES, Segment},
         segments::{RetainedTombstones, SegmentUsage},
     },
     store::Shared,
@@ -78,9 +79,6 @@ const STEP_BYTES: u64 = 512 << 10;
 
 /// The number of index entries updated per step.
 const STEP_MOVES: usize = 500;
-
-/// The number of bytes between syncs. It is small enough not to delay other syncs for long.
-const SYNC_BYTES: usize = 4 << 20;
 
 /// The target size of a rewritten frame.
 const FRAME_BYTES: usize = 256 << 10;
@@ -301,14 +299,12 @@ impl Rewrite {
         let mut scan = segment.scan(self.offset, source.end);
         while self.offset < until {
             let Some((offset, header, frame)) = scan.next_intact()? else { break };
-            let mut location = Location { segment: number, offset: 0, len: 0 };
             let mut at = offset + FRAME_HEADER_BYTES as u64;
             let state = shared.read_state()?;
             for item in header.records(frame) {
                 let (event, record) = item.map_err(|what| segment.damaged(offset, what))?;
-                let too_long = |_| segment.damaged(offset, "record offset is out of range");
-                location.offset = u32::try_from(at).map_err(too_long)?;
-                location.len = u32::try_from(record.len()).map_err(too_long)?;
+                let location = Location::of(number, at, &event)
+                    .ok_or_else(|| segment.damaged(offset, "record offset is out of range"))?;
                 at += record.len() as u64;
                 let known = state.index.get(event.key);
                 if known.and_then(|key| key.location_of(event.version.at)) == Some(location) {

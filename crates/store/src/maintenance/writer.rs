@@ -12,13 +12,26 @@ use kontiki_disk::spawn_thread;
 use crate::{
     error::Fatal,
     maintenance::write_times::WriteTimer,
-    storage::{files::DurableMark, frame::Position, segment::Segment, tail::Chunk},
+    storage::{
+        files::{DurableMark, Format},
+        frame::Position,
+        segment::Segment,
+        tail::Chunk,
+    },
     store::Shared,
 };
 
-/// The pause after each compaction or checkpoint step. It limits them to about half of the disk
-/// bandwidth and half a CPU.
-const STEP_PAUSE: Duration = Duration::from_millis(2);
+/// The pause after a compaction or checkpoint step is as long as the step, within these limits. That
+/// leaves half of the disk bandwidth to other writes, however slow the disk is.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+
+/// Background writes are synced in steps of this size, because a sync of the Raft log waits for
+/// everything that is already queued at the disk.
+pub(crate) const SYNC_BYTES: usize = 1 << 20;
+
+/// A larger backlog is flushed in larger steps, so that a disk with slow syncs keeps up.
+const FLUSH_STEPS_MAX: usize = 8;
 
 /// The maximum number of steps between flushes.
 const STEPS_PER_FLUSH: usize = 16;
@@ -49,8 +62,8 @@ pub(crate) struct Flushed {
     pub(crate) since_checkpoint: u64,
     /// A restore has switched to another epoch, so this state must not write `STATE`.
     pub(crate) is_replaced: bool,
-    /// `STATE` has the format version that allows metadata.
-    pub(crate) has_metadata: bool,
+    /// The format version in `STATE`.
+    pub(crate) format: Format,
 }
 
 /// Spawns the writer thread. It exits on request or at the first error, which the next `apply`
@@ -66,11 +79,13 @@ pub(crate) fn spawn(shared: Arc<Shared>) -> io::Result<JoinHandle<()>> {
 
 fn run(shared: &Shared) -> Result<(), Fatal> {
     loop {
+        let mut began = WriteTimer::now();
         let mut is_busy = shared.maintenance_step()?;
         for _ in 0..STEPS_PER_FLUSH {
-            if !is_busy || shared.pause(STEP_PAUSE) {
+            if !is_busy || shared.pause(began.elapsed().clamp(PAUSE_MIN, PAUSE_MAX)) {
                 break;
             }
+            began = WriteTimer::now();
             is_busy = shared.maintenance_step()?;
         }
         if !is_busy && !shared.wait_for_work() {
@@ -151,9 +166,9 @@ impl Shared {
             state.tail.seal()
         };
         let mut is_full = false;
-        for part in chunks.chunk_by(|a, b| a.segment == b.segment) {
+        for part in flush_steps(&chunks) {
             match self.write(&mut flushed, part).map_err(|fatal| self.fail(fatal))? {
-                Written::Durable => {}
+                Written::Durable => _ = self.flush_done.notify_all(),
                 Written::NoSpace => {
                     self.remove_checkpoints();
                     is_full = true;
@@ -171,13 +186,16 @@ impl Shared {
         let (Some(first), Some(last)) = (chunks.first(), chunks.last()) else {
             return Ok(Written::Durable);
         };
-        if !flushed.has_metadata && !flushed.is_replaced && self.state.read().tables.had_metadata()
-        {
+        let format = {
+            let state = self.state.read();
+            Format::needed_for(state.tables.had_metadata(), state.tail.had_compressed())
+        };
+        if flushed.format < format && !flushed.is_replaced {
             // The format version must be durable before the first frame that needs it.
-            flushed.has_metadata = self.files.write_state(flushed.mark, true)?;
-            if !flushed.has_metadata {
+            if !self.files.write_state(flushed.mark, format)? {
                 return Ok(Written::NoSpace);
             }
+            flushed.format = format;
         }
         let known = self.state.read().segments.get(first.segment).and_then(|usage| {
             let segment = usage.segment.as_ref()?;
@@ -239,7 +257,7 @@ impl Shared {
     /// Records the durable position in `STATE`. Does nothing if the disk is full.
     pub(crate) fn persist_mark(&self, flushed: &mut Flushed) -> Result<(), Fatal> {
         let is_due = !flushed.is_replaced && flushed.persisted_mark != flushed.mark;
-        if is_due && self.files.write_state(flushed.mark, flushed.has_metadata)? {
+        if is_due && self.files.write_state(flushed.mark, flushed.format)? {
             flushed.persisted_mark = flushed.mark;
         }
         if flushed.persisted_mark == flushed.mark {
@@ -247,6 +265,20 @@ impl Shared {
         }
         Ok(())
     }
+}
+
+/// Groups chunks into steps with one sync each. A step stays within one segment.
+fn flush_steps(chunks: &[Arc<Chunk>]) -> impl Iterator<Item = &[Arc<Chunk>]> {
+    let backlog: usize = chunks.iter().map(|chunk| chunk.bytes.len()).sum();
+    let (step_bytes, mut bytes) = (SYNC_BYTES.max(backlog / FLUSH_STEPS_MAX), 0);
+    chunks.chunk_by(move |chunk, next| {
+        bytes += chunk.bytes.len();
+        let continues = chunk.segment == next.segment && bytes < step_bytes;
+        if !continues {
+            bytes = 0;
+        }
+        continues
+    })
 }
 
 /// The outcome of a write.

@@ -156,8 +156,10 @@ impl State {
                     let key = &put.key[..];
                     let mut len = put.value.len() as u64;
                     if put.ignore_value {
-                        len = written.get(key).copied().unwrap_or_else(|| self.value_len(key));
-                        size.copied += len;
+                        let known = written.get(key).map(|&len| (len, len));
+                        let (min, max) = known.unwrap_or_else(|| self.value_len(key));
+                        size.copied += min;
+                        len = max;
                     }
                     size.records += tombstone_bytes(key) + len;
                     written.insert(key, len);
@@ -183,9 +185,11 @@ impl State {
         size
     }
 
-    fn value_len(&self, key: &[u8]) -> u64 {
+    /// Bounds on the length of a key's value. They are equal unless it is compressed.
+    fn value_len(&self, key: &[u8]) -> (u64, u64) {
         let hit = self.index.get(key).and_then(|entry| entry.at(i64::MAX));
-        hit.map_or(0, |hit| u64::from(hit.location.len).saturating_sub(tombstone_bytes(key)))
+        let location = hit.map(|hit| hit.location).unwrap_or_default();
+        (location.value_len_min(key) as u64, location.value_len_max(key) as u64)
     }
 }
 

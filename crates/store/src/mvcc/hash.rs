@@ -186,6 +186,7 @@ impl Hasher<'_> {
             Scope::History => self.compact_revision != state.position.compact_revision,
             Scope::LiveKeys => self.upto < state.position.compact_revision,
         };
+        let mut covered = Vec::new();
         for item in header.records(frame) {
             let (event, record) = item.map_err(|what| Fatal::invalid_frame(header.seq, what))?;
             let at = event.version.at;
@@ -203,9 +204,20 @@ impl Hasher<'_> {
                 }
             };
             if is_covered {
-                // Records include their field lengths, so the concatenation is unambiguous.
-                self.crc = crc32c::crc32c_append(self.crc, record);
+                covered.push((event, record));
             }
+        }
+        drop(state);
+        let (mut value, mut plain) = (Vec::new(), Vec::new());
+        for (event, mut record) in covered {
+            // The hash does not depend on compression, so it survives a backup and restore.
+            if event.is_compressed {
+                plain.clear();
+                event.decompressed(&mut value)?.encode(&mut plain);
+                record = &plain;
+            }
+            // Records include their field lengths, so the concatenation is unambiguous.
+            self.crc = crc32c::crc32c_append(self.crc, record);
         }
         Ok(())
     }

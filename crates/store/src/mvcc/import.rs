@@ -203,7 +203,7 @@ impl State {
             self.watch_events.push(WatchEvent::new(key_value(key, &version, value.clone()), prev));
         }
         self.leases.move_key(key, entry.and_then(KeyEntry::live).map_or(0, |it| it.lease), lease);
-        let location = self.tail.push(&Event { version, key, value });
+        let location = self.tail.push(&Event::plain(version, key, value));
         self.index.replay(key, &version, location);
         Ok(())
     }

@@ -5,6 +5,9 @@
 //! memory are then fetched without a lock. Their files are held open, so they stay readable if
 //! compaction deletes them.
 
+mod chunks;
+mod sink;
+
 use std::{
     cmp::Ordering,
     collections::{BTreeMap, btree_map::Entry},
@@ -25,11 +28,15 @@ use crate::{
     mvcc::state::{State, complete, file_of},
     storage::{
         frame::Position,
-        record::{HEADER_BYTES, Revision, Version},
-        segment::{Location, Segment},
+        history::StoredEvent,
+        location::Location,
+        record::{Event, Revision, Version},
+        segment::Segment,
     },
     store::ReadBounds,
 };
+use chunks::{Chunks, Slice};
+pub use sink::RangeSink;
 
 /// The maximum number of rows to preallocate. It covers a typical response.
 const EXPECTED_MAX: usize = 1024;
@@ -37,9 +44,6 @@ const EXPECTED_MAX: usize = 1024;
 /// A step releases the lock after copying this many bytes, which takes about 50 µs. It can exceed
 /// the limit by one value.
 const STEP_BYTES: usize = 256 << 10;
-
-/// The maximum size of a response buffer, unless a single value is larger.
-const CHUNK_BYTES_MAX: usize = 64 << 20;
 
 /// The approximate overhead of a row, here and in the response, excluding its key and value.
 const ROW_BYTES: usize = 256;
@@ -91,6 +95,12 @@ pub(crate) struct Selection<'a> {
     matched: usize,
     /// The last key seen.
     cursor: Option<Key>,
+    /// Receives the result. Rows bypass `rows` as long as they are in memory and in order.
+    sink: Option<&'a mut (dyn RangeSink + 'static)>,
+    /// The bytes of keys and values that were copied under the lock.
+    copied: usize,
+    /// The last decompressed value.
+    scratch: Vec<u8>,
 }
 
 /// A key of the response, with the locations of its key and value bytes.
@@ -168,6 +178,9 @@ impl<'a> Selection<'a> {
             is_counted: false,
             matched: 0,
             cursor: None,
+            sink: None,
+            copied: 0,
+            scratch: Vec::new(),
         }
     }
 
@@ -226,7 +239,9 @@ impl<'a> Selection<'a> {
                 self.matched = count;
             }
             self.expected = count.min(self.picked_max()).min(EXPECTED_MAX);
-            self.rows.reserve(self.expected);
+            if !self.is_streamed() {
+                self.rows.reserve(self.expected);
+            }
         }
         let cursor = self.cursor.take();
         let cursor = cursor.as_deref().map(Bound::Excluded);
@@ -255,7 +270,7 @@ impl<'a> Selection<'a> {
         let mut block = Vec::with_capacity(BLOCK_KEYS);
         let mut keys_left = keys_max;
         let is_step = keys_max != usize::MAX;
-        let enough = if is_step { self.bytes.len() + STEP_BYTES } else { usize::MAX };
+        let enough = if is_step { self.copied + STEP_BYTES } else { usize::MAX };
         while 0 < keys_left {
             let rows_left = self.picked_max().saturating_sub(self.picked).max(1);
             let wanted = if self.is_counted { rows_left } else { usize::MAX };
@@ -267,7 +282,7 @@ impl<'a> Selection<'a> {
             }
             for &(key, entry) in &block {
                 self.visit(key, entry, state)?;
-                if enough <= self.bytes.len() || self.page_bytes <= self.needed {
+                if enough <= self.copied || self.page_bytes <= self.needed {
                     return Ok((!self.is_complete()).then(|| key.clone()));
                 }
             }
@@ -315,7 +330,9 @@ impl<'a> Selection<'a> {
 
     /// Whether the remaining keys cannot affect the result.
     fn is_complete(&self) -> bool {
-        self.is_counted && (self.picked_max() <= self.picked || self.page_bytes <= self.needed)
+        // A read that exceeds its memory limit reports only its size.
+        (self.is_counted || self.is_over_limit)
+            && (self.picked_max() <= self.picked || self.page_bytes <= self.needed)
     }
 
     /// Whether keys are visited in descending order, which allows the limit to be applied during
@@ -400,11 +417,7 @@ impl<'a> Selection<'a> {
     /// Adds the size of a row, which the index supplies. Returns `false` if the memory limit is
     /// exceeded.
     fn has_capacity(&mut self, key: &[u8], hit: Hit<'_>) -> bool {
-        let value = if self.needs_values() {
-            hit.location.record_len().saturating_sub(HEADER_BYTES + key.len())
-        } else {
-            0
-        };
+        let value = if self.needs_values() { hit.location.value_len_max(key) } else { 0 };
         self.needed = self.needed.saturating_add(ROW_BYTES + key.len() + value);
         if !self.is_over_limit && self.bounds.bytes_max < self.needed {
             self.is_over_limit = true;
@@ -415,29 +428,41 @@ impl<'a> Selection<'a> {
     }
 
     fn pick(&mut self, key: &[u8], hit: Hit<'_>, state: &State) -> Result<(), Fatal> {
-        let needs_values = self.needs_values();
-        match (hit.newest, hit.value) {
-            (Some(version), Some(value)) if needs_values => self.push(key, version, value),
-            (Some(version), _) if !needs_values => self.push(key, version, &[]),
-            (newest, _) => match state.tail.find(hit.location)? {
-                Some(event) => self.push(key, event.version, event.value),
-                None => {
-                    self.fetch_later(hit, state)?;
-                    self.push(key, newest.unwrap_or_default(), &[]);
-                }
-            },
+        let event = match (hit.newest, hit.cached(key)) {
+            (Some(version), _) if !self.needs_values() => Some(Event::plain(version, key, &[])),
+            (_, Some(event)) => Some(event),
+            (_, None) => state.tail.find(hit.location)?,
+        };
+        if event.is_none() {
+            self.fetch_later(hit, state)?;
         }
+        self.push(event.unwrap_or(Event::plain(hit.newest.unwrap_or_default(), key, &[])))
+    }
+
+    fn push(&mut self, event: Event<'_>) -> Result<(), Fatal> {
+        let (version, is_direct) = (event.version, self.is_streamed() && self.cold.is_empty());
+        let event = StoredEvent::decode(self.wanted_part(event), &mut self.scratch)?;
+        let bytes = event.key.len() + event.value.len();
+        self.copied += bytes;
+        if let Some(sink) = self.sink.as_mut().filter(|_| is_direct) {
+            if self.picked == 1 {
+                sink.reserve(self.expected, bytes);
+            }
+            sink.push(event);
+            return Ok(());
+        }
+        if self.rows.is_empty() {
+            // Estimate the total size from the first row.
+            self.bytes.expect(self.expected.saturating_mul(bytes));
+        }
+        let (key, value) = (self.bytes.add(event.key), self.bytes.add(event.value));
+        self.rows.push(Row { version, key, value });
         Ok(())
     }
 
-    fn push(&mut self, key: &[u8], version: Version, value: &[u8]) {
-        if self.rows.is_empty() {
-            // Estimate the total size from the first row.
-            self.bytes.expect(self.expected.saturating_mul(key.len() + value.len()));
-        }
-        let key = self.bytes.add(key);
-        let value = self.bytes.add(value);
-        self.rows.push(Row { version, key, value });
+    /// Omits a value that is not needed.
+    fn wanted_part<'e>(&self, event: Event<'e>) -> Event<'e> {
+        if self.needs_values() { event } else { Event::plain(event.version, event.key, &[]) }
     }
 
     /// Records the disk location of the next row's value.
@@ -457,11 +482,15 @@ impl<'a> Selection<'a> {
         mut self,
         fetched: &mut Vec<Fetched>,
     ) -> Result<RangeResponse, StoreError> {
-        self.fetch(fetched)?;
-        self.sort();
+        let mut reader = ColdReader { buf: Vec::new(), fetched };
+        if !self.is_streamed() {
+            self.fetch(&mut reader)?;
+            self.sort();
+        }
         let is_full_page = self.page_bytes != usize::MAX && self.is_complete();
         let limit = self.limit();
         self.rows.truncate(limit);
+        self.drain_into_sink(&mut reader)?;
         let bytes = self.bytes.freeze();
         let keys_only = self.request.keys_only;
         let kvs = self.rows.into_iter().map(|Row { version, key, value }| KeyValue {
@@ -501,90 +530,54 @@ impl<'a> Selection<'a> {
     }
 
     /// Fetches the uncached records in file order.
-    fn fetch(&mut self, fetched: &mut Vec<Fetched>) -> Result<(), StoreError> {
+    fn fetch(&mut self, reader: &mut ColdReader<'_>) -> Result<(), StoreError> {
         self.cold.sort_unstable_by_key(|cold| cold.location);
-        let mut buf = Vec::new();
-        let mut kept_bytes = 0;
-        for cold in &self.cold {
-            if !(self.bounds.is_wanted)() {
-                return Err(StoreError::Unwanted);
-            }
-            let segment = self
-                .sources
-                .get(&cold.location.segment)
-                .expect("the segment was saved with the record");
-            let event = segment.read(cold.location, &mut buf)?;
+        for cold in std::mem::take(&mut self.cold) {
+            let event = reader.read(self, &cold)?.decompressed(&mut self.scratch)?;
             let row = &mut self.rows[cold.position];
-            if event.key != self.bytes.get(row.key) || event.version.at != cold.at {
-                let what = "record key or revision does not match the index";
-                return Err(segment.damaged(cold.location.offset.into(), what).into());
-            }
-            row.version = event.version;
-            row.value = self.bytes.add(event.value);
-            kept_bytes += event.value.len();
-            if cold.is_newest && !self.request.keys_only && kept_bytes <= FETCHED_BYTES_MAX {
-                let (key, value) = (event.key.into(), event.value.into());
-                fetched.push(Fetched { key, at: cold.at, value });
-            }
+            (row.version, row.value) = (event.version, self.bytes.add(event.value));
         }
         Ok(())
     }
 }
 
-/// An append-only byte buffer made of chunks. Unlike a `Vec`, it never copies its contents to grow.
-#[derive(Debug, Default)]
-struct Chunks {
-    chunks: Vec<Vec<u8>>,
-    len: usize,
+/// Reads records from disk, and collects candidates for the cache.
+struct ColdReader<'a> {
+    buf: Vec<u8>,
+    fetched: &'a mut Vec<Fetched>,
 }
 
-/// A byte range within [`Chunks`].
-#[derive(Clone, Copy, Debug)]
-struct Slice {
-    chunk: usize,
-    start: usize,
-    end: usize,
-}
-
-impl Chunks {
-    /// Allocates the first chunk for an expected total of `bytes`, up to one step's worth.
-    fn expect(&mut self, bytes: usize) {
-        self.chunks.push(Vec::with_capacity(bytes.min(STEP_BYTES)));
-    }
-
-    /// Appends bytes and returns their location.
-    fn add(&mut self, new: &[u8]) -> Slice {
-        let has_capacity = |chunk: &Vec<u8>| new.len() <= chunk.capacity() - chunk.len();
-        if !self.chunks.last().is_some_and(has_capacity) {
-            // Chunks grow geometrically, because the allocator returns large ones to the system at
-            // once but retains small ones. Untouched pages use no memory.
-            let bytes = self.len.clamp(STEP_BYTES, CHUNK_BYTES_MAX);
-            self.chunks.push(Vec::with_capacity(new.len().max(bytes)));
+impl ColdReader<'_> {
+    fn read(&mut self, selection: &Selection<'_>, cold: &Cold) -> Result<Event<'_>, StoreError> {
+        if !(selection.bounds.is_wanted)() {
+            return Err(StoreError::Unwanted);
         }
-        self.len += new.len();
-        let number = self.chunks.len() - 1;
-        let chunk = &mut self.chunks[number];
-        let start = chunk.len();
-        chunk.extend_from_slice(new);
-        Slice { chunk: number, start, end: chunk.len() }
-    }
-
-    fn get(&self, at: Slice) -> &[u8] {
-        &self.chunks[at.chunk][at.start..at.end]
-    }
-
-    fn len(&self) -> usize {
-        self.len
-    }
-
-    fn freeze(self) -> Vec<Bytes> {
-        self.chunks.into_iter().map(Bytes::from).collect()
+        let segment = selection.sources.get(&cold.location.segment);
+        let segment = segment.expect("the segment was saved with the record");
+        let event = segment.read(cold.location, &mut self.buf)?;
+        let key = selection.bytes.get(selection.rows[cold.position].key);
+        if event.key != key || event.version.at != cold.at {
+            let what = "record key or revision does not match the index";
+            return Err(segment.damaged(cold.location.offset.into(), what).into());
+        }
+        // A large list would only evict values that are read more often.
+        let is_small = selection.needed <= FETCHED_BYTES_MAX;
+        if cold.is_newest && !selection.request.keys_only && is_small {
+            let (key, value) = (event.key.into(), event.value.into());
+            self.fetched.push(Fetched { key, at: cold.at, value });
+        }
+        Ok(selection.wanted_part(event))
     }
 }
 
-impl Slice {
-    fn of(self, chunks: &[Bytes]) -> Bytes {
-        chunks[self.chunk].slice(self.start..self.end)
+impl Event<'_> {
+    /// Copies the event, and decompresses its value.
+    pub(crate) fn to_key_value(self) -> Result<KeyValue, Fatal> {
+        let mut buf = Vec::new();
+        self.decompressed(&mut buf)?;
+        let value =
+            if self.is_compressed { buf.into() } else { Bytes::copy_from_slice(self.value) };
+        Ok(key_value(self.key, &self.version, value))
     }
 }
 

@@ -18,7 +18,6 @@ use crate::{
     error::StoreError,
     index::{Hit, KeyEntry, key::Key},
     mvcc::{read::Selection, state::State},
-    storage::record::HEADER_BYTES,
 };
 
 /// The maximum size in bytes of one command's range results. It is far above typical reads, and
@@ -113,7 +112,7 @@ impl<'a> ResponseBudget<'a> {
 
     /// Counts a value. Its length follows from the record length, so it need not be read.
     fn value(&mut self, key: &[u8], hit: Hit<'_>) -> Result<(), StoreError> {
-        self.take_bytes(hit.location.record_len().saturating_sub(HEADER_BYTES + key.len()))
+        self.take_bytes(hit.location.value_len_min(key))
     }
 
     fn take(&mut self, key_len: usize) -> Result<(), StoreError> {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::{
     api::{
+        compressed::Values,
         range_end::Span,
         request::{
             CompactRequest, Compare, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest,
@@ -27,8 +28,9 @@ use crate::{
     },
     storage::{
         frame::Position,
+        location::Location,
         record::{Event, Revision, Version},
-        segment::{Location, Segment},
+        segment::Segment,
         segments::Segments,
         tables::Tables,
         tail::Tail,
@@ -72,7 +74,7 @@ impl State {
     /// A rejected command has no effect. After [`StoreError::Fatal`], the state may be partly
     /// updated, and the caller must never expose it again.
     pub(crate) fn apply(&mut self, request: &Request) -> Result<Response, StoreError> {
-        self.apply_within(request, u64::MAX)
+        self.apply_within(request, u64::MAX, Values::Plain)
     }
 
     /// Like [`apply`](Self::apply), but a transaction may copy only `copied_max` value bytes.
@@ -80,6 +82,7 @@ impl State {
         &mut self,
         request: &Request,
         copied_max: u64,
+        values: Values,
     ) -> Result<Response, StoreError> {
         match request {
             Request::Put(put) => {
@@ -90,7 +93,7 @@ impl State {
                     return Err(StoreError::KeyNotFound);
                 }
                 self.reserve_ops(iter::once(WriteOp::Put(put)), u64::MAX)?;
-                self.write(|write| write.put(put)).map(Response::Put)
+                self.write(|write| write.put(put, values)).map(Response::Put)
             }
             Request::DeleteRange(delete) => {
                 let mut measure = ResponseBudget::new(self);
@@ -103,7 +106,7 @@ impl State {
                 let path = Self::path(txn, &plan);
                 self.check_response_size(path.iter().copied())?;
                 self.reserve_ops(path.iter().copied().filter_map(WriteOp::of), copied_max)?;
-                let mut response = self.write(|write| write.txn(txn, &plan))?;
+                let mut response = self.write(|write| write.txn(txn, &plan, values))?;
                 response.revision = self.position.revision;
                 Ok(Response::Txn(response))
             }
@@ -251,7 +254,11 @@ impl Write<'_> {
     }
 
     /// Applies a validated put.
-    pub(crate) fn put(&mut self, request: &PutRequest) -> Result<PutResponse, Fatal> {
+    pub(crate) fn put(
+        &mut self,
+        request: &PutRequest,
+        values: Values,
+    ) -> Result<PutResponse, Fatal> {
         let interest = self.state.watch_events.interest(&request.key);
         let wants_prev = interest.unwrap_or(false);
         let needs_prev = request.ignore_value || wants_prev;
@@ -264,9 +271,9 @@ impl Write<'_> {
             }
             _ => self.read_prev(&request.key, &Bytes::new())?.pop(),
         };
-        let value = match &prev {
-            Some(prev) if request.ignore_value => &prev.value,
-            _ => &request.value,
+        let (value, is_compressed) = match &prev {
+            Some(prev) if request.ignore_value => (&prev.value[..], false),
+            _ => values.stored(&request.value),
         };
         let lease = if request.ignore_lease {
             let live = self.state.index.get(&request.key).and_then(KeyEntry::live);
@@ -276,14 +283,17 @@ impl Write<'_> {
         };
         let at = self.next();
         let State { index, tail, watch_events, leases, .. } = &mut *self.state;
+        let mut event =
+            Event { version: Version::default(), key: &request.key, value, is_compressed };
         let old_lease = index.put(&request.key, at, lease, value, |version| {
-            if interest.is_some() {
-                // Copied, because the request may share a much larger buffer.
-                let kv = key_value(&request.key, version, Bytes::copy_from_slice(value));
-                watch_events.push(WatchEvent::new(kv, prev.clone().filter(|_| wants_prev)));
-            }
-            tail.push(&Event { version: *version, key: &request.key, value })
+            event.version = *version;
+            tail.push(&event)
         });
+        if interest.is_some() {
+            // Copied, because the request may share a much larger buffer.
+            watch_events
+                .push(WatchEvent::new(event.to_key_value()?, prev.clone().filter(|_| wants_prev)));
+        }
         leases.move_key(&request.key, old_lease, lease);
         self.ops += 1;
         Ok(PutResponse { revision: self.revision(), prev_kv })
@@ -315,7 +325,7 @@ impl Write<'_> {
                     watch_events.push(WatchEvent::new(kv, prev.filter(|_| wants_prev)));
                 }
                 hashes = hashes.wrapping_add(entry.hash(key));
-                freed += entry.delete(at, tail.push(&Event { version, key, value: &[] }));
+                freed += entry.delete(at, tail.push(&Event::plain(version, key, &[])));
                 response.deleted += 1;
                 deleted += 1;
                 key_bytes += key.len();
@@ -350,15 +360,15 @@ pub(crate) fn complete(
     key: &[u8],
     hit: Hit<'_>,
 ) -> Result<KeyValue, Fatal> {
-    if let (Some(version), Some(value)) = (&hit.newest, hit.value) {
-        return Ok(key_value(key, version, Bytes::copy_from_slice(value)));
+    if let Some(event) = hit.cached(key) {
+        return event.to_key_value();
     }
     let mut buf = Vec::new();
     let event = match tail.find(hit.location)? {
         Some(event) => event,
         None => file_of(segments, hit.location)?.read(hit.location, &mut buf)?,
     };
-    Ok(key_value(key, &event.version, Bytes::copy_from_slice(event.value)))
+    event.to_key_value()
 }
 
 /// The file that contains a record.

@@ -9,6 +9,7 @@ use std::{cmp::Ordering, collections::BTreeSet};
 
 use crate::{
     api::{
+        compressed::Values,
         range_end::Span,
         request::{Compare, CompareResult, CompareTarget, PutRequest, RequestOp, TxnRequest},
         response::{ResponseOp, TxnResponse},
@@ -185,18 +186,23 @@ fn is_related(result: CompareResult, order: Ordering) -> bool {
 
 impl Write<'_> {
     /// Runs the operations of a transaction that has been planned.
-    pub(crate) fn txn(&mut self, txn: &TxnRequest, plan: &Plan) -> Result<TxnResponse, Fatal> {
+    pub(crate) fn txn(
+        &mut self,
+        txn: &TxnRequest,
+        plan: &Plan,
+        values: Values,
+    ) -> Result<TxnResponse, Fatal> {
         let mut nested = plan.nested.iter();
         let mut responses = Vec::with_capacity(plan.branch(txn).len());
         for op in plan.branch(txn) {
             let plan = op_plan(op, &mut nested);
             responses.push(match (op, plan) {
                 (RequestOp::Range(range), _) => ResponseOp::Range(self.range(range)?),
-                (RequestOp::Put(put), _) => ResponseOp::Put(self.put(put)?),
+                (RequestOp::Put(put), _) => ResponseOp::Put(self.put(put, values)?),
                 (RequestOp::DeleteRange(delete), _) => {
                     ResponseOp::DeleteRange(self.delete_range(delete)?)
                 }
-                (RequestOp::Txn(txn), Some(plan)) => ResponseOp::Txn(self.txn(txn, plan)?),
+                (RequestOp::Txn(txn), Some(plan)) => ResponseOp::Txn(self.txn(txn, plan, values)?),
                 (RequestOp::Txn(_) | RequestOp::Empty, _) => {
                     unreachable!("State::plan rejects or resolves this case")
                 }

@@ -11,14 +11,13 @@ use crate::{
     storage::{
         frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, Position},
         history::StoredEvent,
-        record::{Event, Revision, Version},
         segment::SegmentHeader,
         tables::Tables,
     },
 };
 
 /// The target size of a frame.
-const FRAME_BYTES: usize = 1 << 20;
+pub(super) const FRAME_BYTES: usize = 1 << 20;
 /// The target size of a segment.
 const SEGMENT_BYTES: usize = 64 << 20;
 
@@ -29,7 +28,7 @@ const ITEM_BYTES_MAX: u64 = 1 << 30;
 const SALT: u32 = 1;
 
 /// The log index and term of a state that is built from a backup.
-const BEGIN: (u64, u64) = (1, 1);
+pub(super) const BEGIN: (u64, u64) = (1, 1);
 
 impl StoreSnapshot {
     /// Calls `each` with the latest version of every live key and its sub revision, in order of
@@ -150,10 +149,7 @@ impl<W: Write + Seek> SnapshotBuilder<W> {
     /// Returns any error from `out`, or [`io::ErrorKind::InvalidInput`] if the key and value exceed
     /// 1 GiB.
     pub fn put(&mut self, event: StoredEvent<'_>, sub_revision: u32) -> io::Result<()> {
-        let StoredEvent { key, value, mod_revision, create_revision, version, lease } = event;
-        let at = Revision { main: mod_revision, sub: sub_revision };
-        let version = Version { at, create_revision, version, lease };
-        let event = Event { version, key, value };
+        let event = event.at(sub_revision);
         check_size("a key-value pair", event.encoded_len() as u64)?;
         event.encode(&mut self.frame);
         self.records += 1;
@@ -228,7 +224,7 @@ impl<W: Write + Seek> SnapshotBuilder<W> {
     }
 }
 
-fn check_size(what: &str, bytes: u64) -> io::Result<()> {
+pub(super) fn check_size(what: &str, bytes: u64) -> io::Result<()> {
     if bytes <= ITEM_BYTES_MAX {
         return Ok(());
     }

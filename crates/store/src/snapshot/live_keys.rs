@@ -1,10 +1,9 @@
 //! Reads the live keys of a snapshot in batches, with bounded memory.
 //!
 //! The segments hold every version of every key, in revision order. A first scan marks the latest
-//! version of each live key in a bitmap. If the keys do not fit in the memory limit, the scan is
-//! repeated for one key range after another.
+//! version of each key.
 
-use std::{collections::BTreeMap, io};
+use std::io;
 
 use bytes::Bytes;
 
@@ -12,25 +11,21 @@ use crate::{
     error::Fatal,
     leases::Lease,
     mvcc::metadata::with_prefix,
-    snapshot::StoreSnapshot,
+    snapshot::{StoreSnapshot, latest::LatestEvents},
     storage::{
         frame::FrameHeader,
         history::{History, Part, StoredEvent},
-        record::{Event, Version, decode},
+        record::{Event, decode},
         segment::SEGMENT_HEADER_BYTES,
         tables::Tables,
     },
 };
 
 /// A batch ends with the frame that reaches this size.
-const BATCH_BYTES: u64 = 4 << 20;
+const BATCH_BYTES: u64 = 1 << 20;
 
-/// The memory for one key range is a fixed share of the snapshot, which bounds the number of scans.
-const MEMORY_SHARE: u64 = 48;
-const MEMORY_BYTES_MIN: u64 = 64 << 20;
-
-/// The approximate memory of a map entry, excluding its key.
-const ENTRY_BYTES: u64 = 56;
+/// The read-ahead. What remains of it at the end of a batch is read again.
+const WINDOW_BYTES: usize = 128 << 10;
 
 /// A callback for a live key and its position among the writes of its revision.
 type EachKey<'a> = dyn FnMut(StoredEvent<'_>, u32) -> io::Result<()> + 'a;
@@ -41,8 +36,7 @@ type EachKey<'a> = dyn FnMut(StoredEvent<'_>, u32) -> io::Result<()> + 'a;
 #[derive(Debug)]
 pub struct LiveKeys {
     history: History,
-    /// One bit per event.
-    live: Vec<u64>,
+    latest: LatestEvents,
     tables: Tables,
     cursor: Cursor,
     has_final_deletions: bool,
@@ -56,37 +50,32 @@ impl StoreSnapshot {
     /// Fails if the store is corrupt, or with [`io::ErrorKind::Interrupted`] once `is_wanted`
     /// returns `false`.
     pub fn live_keys(&self, is_wanted: &dyn Fn() -> bool) -> io::Result<LiveKeys> {
-        let bytes: u64 = self.history.parts.iter().map(Part::len).sum();
-        LiveKeys::new(self.history.clone(), MEMORY_BYTES_MIN.max(bytes / MEMORY_SHARE), is_wanted)
-    }
-}
-
-impl LiveKeys {
-    fn new(history: History, bytes_max: u64, is_wanted: &dyn Fn() -> bool) -> io::Result<Self> {
-        let (mut live, mut tables) = (Vec::new(), Tables::default());
-        let mut next = Some(Box::default());
-        while let Some(start) = next {
-            let mut range = KeyRange { start, bytes_max, ..KeyRange::default() };
+        let (history, mut tables) = (self.history.clone(), Tables::default());
+        let latest = LatestEvents::find(history.parts.iter().map(Part::len).sum(), |each_key| {
             let mut cursor = Cursor::default();
             tables = Tables::default();
             let mut replay = |trailer: &[u8]| tables.replay(trailer).map_err(io::Error::other);
-            while cursor.advance(&history, &mut replay, &mut |number, event| {
-                range.record(event.key, (!event.version.is_tombstone()).then_some(number));
+            while cursor.advance(&history, &mut replay, &mut |_, event, _| {
+                each_key(event.key);
                 Ok(())
             })? {
                 if !is_wanted() {
                     return Err(io::ErrorKind::Interrupted.into());
                 }
             }
-            live.resize(cursor.events.div_ceil(64), 0);
-            for number in range.latest.into_values() {
-                live[number / 64] |= 1 << (number % 64);
-            }
-            next = range.end;
-        }
-        Ok(Self { history, live, tables, cursor: Cursor::default(), has_final_deletions: false })
+            Ok(())
+        })?;
+        Ok(LiveKeys {
+            history,
+            latest,
+            tables,
+            cursor: Cursor::default(),
+            has_final_deletions: false,
+        })
     }
+}
 
+impl LiveKeys {
     /// Also yields the deletions of the snapshot's own revision, which have version 0. A store that
     /// is compacted at that revision retains them for watchers.
     #[must_use]
@@ -94,23 +83,28 @@ impl LiveKeys {
         Self { has_final_deletions: true, ..self }
     }
 
-    /// Passes the live keys of the next few megabytes to `each`, with their positions among the
+    /// Passes the live keys of the next megabyte to `each`, with their positions among the
     /// writes of their revisions. Returns `false` at the end of the snapshot.
     ///
     /// # Errors
     ///
     /// Fails if `each` fails or the store is corrupt. [Rewind](Self::rewind) before reading again.
     pub fn next_batch(&mut self, each: &mut EachKey<'_>) -> io::Result<bool> {
-        self.cursor.advance(&self.history, &mut |_| Ok(()), &mut |number, event| {
-            let is_final_deletion = self.has_final_deletions
-                && event.version.is_tombstone()
-                && event.version.at.main == self.history.position.revision;
-            if self.live[number / 64] & (1 << (number % 64)) == 0 && !is_final_deletion {
+        let mut buf = Vec::new();
+        self.cursor.advance(&self.history, &mut |_| Ok(()), &mut |number, event, record| {
+            let is_included = if event.version.is_tombstone() {
+                self.has_final_deletions && event.version.at.main == self.history.position.revision
+            } else {
+                self.latest.contains(number)
+            };
+            if !is_included {
                 return Ok(());
             }
-            let Version { at, create_revision, version, lease } = event.version;
-            let (key, value, mod_revision) = (event.key, event.value, at.main);
-            each(StoredEvent { key, value, mod_revision, create_revision, version, lease }, at.sub)
+            let event = decode(record).map_err(io::Error::other)?;
+            each(
+                StoredEvent::decode(event, &mut buf).map_err(io::Error::other)?,
+                event.version.at.sub,
+            )
         })
     }
 
@@ -132,45 +126,8 @@ impl LiveKeys {
     }
 }
 
-/// The latest event of each live key in `start..end`. The range shrinks to fit `bytes_max`.
-#[derive(Default)]
-struct KeyRange {
-    start: Box<[u8]>,
-    end: Option<Box<[u8]>>,
-    latest: BTreeMap<Box<[u8]>, usize>,
-    bytes: u64,
-    bytes_max: u64,
-}
-
-impl KeyRange {
-    /// Records the number of a put, or `None` for a deletion.
-    fn record(&mut self, key: &[u8], put: Option<usize>) {
-        if key < &*self.start || self.end.as_deref().is_some_and(|end| end <= key) {
-            return;
-        }
-        let cost = |key: &[u8]| key.len() as u64 + ENTRY_BYTES;
-        match (put, self.latest.get_mut(key)) {
-            (Some(number), Some(latest)) => *latest = number,
-            (Some(number), None) => {
-                self.latest.insert(key.into(), number);
-                self.bytes += cost(key);
-            }
-            (None, Some(_)) => {
-                self.latest.remove(key);
-                self.bytes -= cost(key);
-            }
-            (None, None) => {}
-        }
-        // The first key always stays, so that every range makes progress.
-        while self.bytes_max < self.bytes
-            && 1 < self.latest.len()
-            && let Some((last, _)) = self.latest.pop_last()
-        {
-            self.bytes -= cost(&last);
-            self.end = Some(last);
-        }
-    }
-}
+/// A callback for the number of an event, the event and its record.
+type EachEvent<'a> = dyn FnMut(usize, &Event<'_>, &[u8]) -> io::Result<()> + 'a;
 
 /// A position between two frames of a history.
 #[derive(Debug, Default)]
@@ -189,20 +146,20 @@ impl Cursor {
         &mut self,
         history: &History,
         each_trailer: &mut dyn FnMut(&[u8]) -> io::Result<()>,
-        each_event: &mut dyn FnMut(usize, &Event<'_>) -> io::Result<()>,
+        each_event: &mut EachEvent<'_>,
     ) -> io::Result<bool> {
         let Some(part) = history.parts.get(self.part) else { return Ok(false) };
         let mut each_frame = |header: &FrameHeader, frame: &[u8]| {
             for item in header.records(frame) {
-                let event = item.and_then(|(_, record)| decode(record));
-                each_event(self.events, &event.map_err(io::Error::other)?)?;
+                let (event, record) = item.map_err(io::Error::other)?;
+                each_event(self.events, &event, record)?;
                 self.events += 1;
             }
             each_trailer(header.trailer(frame))
         };
         let start = SEGMENT_HEADER_BYTES as u64 + self.file_bytes;
         if let Some((segment, end)) = part.file.as_ref().filter(|(_, end)| start < *end) {
-            let mut scan = segment.scan(start, *end);
+            let mut scan = segment.scan(start, *end).with_window(WINDOW_BYTES);
             let limit = self.file_bytes + BATCH_BYTES;
             while self.file_bytes < limit
                 && let Some((_, header, frame)) = scan.next_intact().map_err(io::Error::other)?
@@ -230,6 +187,8 @@ impl Cursor {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
     use crate::{DeleteRangeRequest, PutRequest, Request, Store, StoreCommand, StoreOptions};
 
@@ -264,23 +223,20 @@ mod tests {
     }
 
     #[test]
-    fn the_result_does_not_depend_on_the_memory_limit() {
+    fn every_scan_yields_the_live_keys() {
         for seed in 0..3 {
             let (store, model) = random_store(seed);
-            let history = store.snapshot().unwrap().history;
-            for bytes_max in [0, 5 * ENTRY_BYTES, u64::MAX] {
-                let mut keys = LiveKeys::new(history.clone(), bytes_max, &|| true).unwrap();
-                for _ in 0..2 {
-                    let mut found = Vec::new();
-                    let mut collect = |event: StoredEvent<'_>, _| {
-                        let key = Bytes::copy_from_slice(event.key);
-                        found.push((event.mod_revision, (key, event.value.len())));
-                        Ok(())
-                    };
-                    while keys.next_batch(&mut collect).unwrap() {}
-                    assert_eq!(found, Vec::from_iter(model.clone()), "seed {seed}, {bytes_max}");
-                    keys.rewind();
-                }
+            let mut keys = store.snapshot().unwrap().live_keys(&|| true).unwrap();
+            for _ in 0..2 {
+                let mut found = Vec::new();
+                let mut collect = |event: StoredEvent<'_>, _| {
+                    let key = Bytes::copy_from_slice(event.key);
+                    found.push((event.mod_revision, (key, event.value.len())));
+                    Ok(())
+                };
+                while keys.next_batch(&mut collect).unwrap() {}
+                assert_eq!(found, Vec::from_iter(model.clone()), "seed {seed}");
+                keys.rewind();
             }
         }
     }

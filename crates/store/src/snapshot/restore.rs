@@ -23,10 +23,11 @@ use crate::{
     mvcc::{capacity::WriteLimits, state::State},
     snapshot::{END, HEADER_BYTES, MAGIC, SEGMENT, VERSION, export::SnapshotBuilder},
     storage::{
-        files::{DurableMark, Files},
+        files::{DurableMark, Files, Format},
         frame::{FRAME_HEADER_BYTES, FrameHeader, HeaderAt, Position},
+        location::Location,
         record::{Event, Revision, decode},
-        recovery::{Opened, location_of},
+        recovery::Opened,
         segment::{SEGMENT_HEADER_BYTES, Segment, SegmentHeader},
         segments::{SegmentUsage, Segments},
         tables::Tables,
@@ -46,7 +47,7 @@ const SYNC_BYTES: usize = 8 << 20;
 const SEGMENTS_MAX: u32 = 1 << 20;
 
 /// The highest accepted revision. It leaves enough headroom that later commands cannot overflow.
-const REVISION_MAX: i64 = i64::MAX / 2;
+pub(super) const REVISION_MAX: i64 = i64::MAX / 2;
 
 /// The highest accepted segment number, frame number and generation, for the same reason.
 const NUMBER_MAX: u64 = u64::MAX / 2;
@@ -120,8 +121,7 @@ impl Store {
         let is_written = {
             // The lock keeps the old state from overwriting `STATE` with its own epoch.
             let mut flushed = old.flushed.lock();
-            let is_written =
-                opened.files.write_state(opened.flushed.mark, opened.flushed.has_metadata);
+            let is_written = opened.files.write_state(opened.flushed.mark, opened.flushed.format);
             // After an error, it is unknown which epoch a restart would find.
             flushed.is_replaced = is_written.map_err(|fatal| old.fail(fatal))?;
             flushed.is_replaced
@@ -159,6 +159,7 @@ fn build(old: &Shared, at: (u64, u64), from: &mut dyn io::Read) -> Result<Opened
         frame_seq: 0,
         position: Position::default(),
         frames: 0,
+        has_compressed: false,
     };
     let built = builder
         .read_all(&mut input, count)
@@ -297,6 +298,7 @@ struct Builder {
     frame_seq: u64,
     position: Position,
     frames: u64,
+    has_compressed: bool,
 }
 
 impl Builder {
@@ -388,9 +390,13 @@ impl Builder {
             // so it must be valid too.
             let (_, record) = item.map_err(RestoreError::Damaged)?;
             let event = decode(record).map_err(RestoreError::Damaged)?;
-            self.check(&event, header.position.revision)?;
+            if self.upto.revision < header.position.revision {
+                return Err(RestoreError::Damaged("event is out of order"));
+            }
+            check_event(&event, self.last, header.position.revision)?;
             self.last = event.version.at;
-            let location = location_of(number, at, record.len());
+            self.has_compressed |= event.is_compressed;
+            let location = Location::of(number, at, &event);
             let location = location.ok_or(RestoreError::Damaged("segment is too large"))?;
             self.index.replay(event.key, &event.version, location);
             at += record.len() as u64;
@@ -399,24 +405,6 @@ impl Builder {
         self.frame_seq = header.seq;
         self.position = header.position;
         self.frames += 1;
-        Ok(())
-    }
-
-    /// Rejects events that no store writes, and values that could overflow later.
-    fn check(&self, event: &Event<'_>, upto: i64) -> Result<(), RestoreError> {
-        let version = event.version;
-        if version.at <= self.last || upto < version.at.main || self.upto.revision < upto {
-            return Err(RestoreError::Damaged("event is out of order"));
-        }
-        let is_valid = if version.is_tombstone() {
-            version.create_revision == 0 && event.value.is_empty()
-        } else {
-            (1..=version.at.main).contains(&version.create_revision)
-                && (1..=version.at.main).contains(&version.version)
-        };
-        if !is_valid {
-            return Err(RestoreError::Damaged("invalid event"));
-        }
         Ok(())
     }
 
@@ -473,11 +461,33 @@ impl Builder {
             persisted_compact_revision: compact_revision,
             since_checkpoint: 0,
             is_replaced: false,
-            has_metadata: state.tables.had_metadata(),
+            format: Format::needed_for(state.tables.had_metadata(), self.has_compressed),
         };
         let (files, walked) = (self.files, compact_revision);
         Ok(Opened { files, state, flushed, walked, options, torn: None })
     }
+}
+
+/// Rejects events that no store writes, and values that could overflow later.
+pub(super) fn check_event(
+    event: &Event<'_>,
+    last: Revision,
+    upto: i64,
+) -> Result<(), RestoreError> {
+    let version = event.version;
+    if version.at <= last || upto < version.at.main {
+        return Err(RestoreError::Damaged("event is out of order"));
+    }
+    let is_valid = if version.is_tombstone() {
+        version.create_revision == 0 && event.value.is_empty()
+    } else {
+        (1..=version.at.main).contains(&version.create_revision)
+            && (1..=version.at.main).contains(&version.version)
+    };
+    if !is_valid {
+        return Err(RestoreError::Damaged("invalid event"));
+    }
+    Ok(())
 }
 
 /// A segment that is being written.

@@ -31,11 +31,28 @@ const STATE: &str = "STATE";
 const STATE_MAGIC: [u8; 8] = *b"KTKSTORE";
 /// The size of `STATE`: 44 bytes of content, plus the header and checksum of a small file.
 pub(crate) const STATE_BYTES: u64 = 64;
-/// Version 1 was a single database file.
-const STATE_VERSION: u32 = 2;
-/// The same layout, once trailers may hold metadata. Earlier releases reject this version instead
-/// of mistaking the metadata for corruption.
-const METADATA_VERSION: u32 = 3;
+/// The format version in `STATE`. It rises before the first frame that needs it is written, so that
+/// earlier releases reject the store instead of reporting corruption. Version 1 was a single
+/// database file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Format {
+    Events = 2,
+    /// Trailers may hold metadata.
+    Metadata = 3,
+    /// Values may also be compressed.
+    Compression = 4,
+}
+
+impl Format {
+    pub(crate) fn needed_for(has_metadata: bool, has_compressed: bool) -> Self {
+        match (has_compressed, has_metadata) {
+            (true, _) => Self::Compression,
+            (false, true) => Self::Metadata,
+            (false, false) => Self::Events,
+        }
+    }
+}
+
 /// The file name of version 1.
 const V1_FILE: &str = "events.redb";
 const SEGMENT: &str = "seg";
@@ -78,7 +95,7 @@ pub(crate) struct Files {
 pub(crate) struct Found {
     pub(crate) files: Files,
     pub(crate) mark: DurableMark,
-    pub(crate) has_metadata: bool,
+    pub(crate) format: Format,
     /// The segments, by sequence number and generation.
     pub(crate) segments: BTreeMap<(u64, u32), PathBuf>,
     /// The checkpoints, by the last frame that they cover.
@@ -100,39 +117,34 @@ impl Files {
         let names = disk.list(dir).map_err(io)?;
         if names.iter().any(|name| name == Path::new(V1_FILE)) {
             let path = dir.join(V1_FILE);
-            return Err(OpenError::Version { path, found: 1, known: STATE_VERSION });
+            return Err(OpenError::Version { path, found: 1, known: Format::Events as u32 });
         }
         let mut files = Self { disk, dir: dir.to_owned(), epoch: 1, secret, _lock: lock.into() };
         let state = files.state().read(&*files.disk).map_err(|error| state_error(dir, error))?;
-        let (mark, has_metadata) = match state {
+        let (mark, format) = match state {
             Some(state) => {
                 let state = State::decode(&state, dir)?;
                 (files.epoch, files.secret) = (state.epoch, state.secret);
-                (state.mark, state.has_metadata)
+                (state.mark, state.format)
             }
             None if names.iter().any(|name| has_extension(name, SEGMENT)) => {
                 let what = "the STATE file is missing, but segments exist";
                 return Err(OpenError::damaged(&dir.join(STATE), 0, what));
             }
             None => {
-                let written = files.write_state(DurableMark::default(), false);
+                let written = files.write_state(DurableMark::default(), Format::Events);
                 let written = written.map_err(|fatal| OpenError::from_fatal(dir, fatal))?;
                 if !written {
                     return Err(io(io::ErrorKind::StorageFull.into()));
                 }
-                (DurableMark::default(), false)
+                (DurableMark::default(), Format::Events)
             }
         };
         // A rename before a crash may not be durable yet. It must be before the files that it
         // supersedes are removed.
         files.sync_dir().map_err(io)?;
-        let mut found = Found {
-            files,
-            mark,
-            has_metadata,
-            segments: BTreeMap::new(),
-            checkpoints: BTreeMap::new(),
-        };
+        let mut found =
+            Found { files, mark, format, segments: BTreeMap::new(), checkpoints: BTreeMap::new() };
         for name in names {
             found.classify(&name).map_err(io)?;
         }
@@ -214,8 +226,8 @@ impl Files {
 
     /// Durably makes this the current epoch, and records its durable position. Returns `false` if
     /// the disk is full.
-    pub(crate) fn write_state(&self, mark: DurableMark, has_metadata: bool) -> Result<bool, Fatal> {
-        let state = State { epoch: self.epoch, secret: self.secret, mark, has_metadata };
+    pub(crate) fn write_state(&self, mark: DurableMark, format: Format) -> Result<bool, Fatal> {
+        let state = State { epoch: self.epoch, secret: self.secret, mark, format };
         match self.state().replace(&*self.disk, &state.encode()) {
             Ok(()) => Ok(true),
             Err(DiskError::NoSpace { .. }) => Ok(false),
@@ -275,13 +287,13 @@ struct State {
     epoch: u64,
     secret: u64,
     mark: DurableMark,
-    has_metadata: bool,
+    format: Format,
 }
 
 impl State {
     fn encode(&self) -> Vec<u8> {
         let DurableMark { segment_seq, offset, frame_seq } = self.mark;
-        let version = if self.has_metadata { METADATA_VERSION } else { STATE_VERSION };
+        let version = self.format as u32;
         let mut bytes = version.to_le_bytes().to_vec();
         for number in [self.epoch, self.secret, segment_seq, offset, frame_seq] {
             bytes.extend_from_slice(&number.to_le_bytes());
@@ -292,13 +304,14 @@ impl State {
     fn decode(bytes: &[u8], dir: &Path) -> Result<Self, OpenError> {
         let mut reader = ByteReader::new(bytes);
         let version = reader.u32().unwrap_or_default();
-        if !(STATE_VERSION..=METADATA_VERSION).contains(&version) {
-            let path = dir.join(STATE);
-            return Err(OpenError::Version { path, found: version, known: METADATA_VERSION });
-        }
+        let formats = [Format::Events, Format::Metadata, Format::Compression];
+        let Some(format) = formats.into_iter().find(|&format| format as u32 == version) else {
+            let (path, known) = (dir.join(STATE), Format::Compression as u32);
+            return Err(OpenError::Version { path, found: version, known });
+        };
         let mut parse = || {
             Some(Self {
-                has_metadata: version == METADATA_VERSION,
+                format,
                 epoch: reader.u64()?,
                 secret: reader.u64()?,
                 mark: DurableMark {

@@ -236,7 +236,7 @@ mod tests {
         let mut frame = vec![0; FRAME_HEADER_BYTES];
         let at = Revision { main: 7, sub: 0 };
         let version = Version { at, create_revision: 7, version: 1, lease: 0 };
-        Event { version, key: b"key", value: b"value" }.encode(&mut frame);
+        Event::plain(version, b"key", b"value").encode(&mut frame);
         let position =
             Position { applied_index: 9, applied_term: 2, revision: 7, compact_revision: 3 };
         FrameHeader::seal(&mut frame, 0, SALT, (FrameKind::Batch, 5, 4), &position, 1);

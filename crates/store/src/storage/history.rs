@@ -10,6 +10,7 @@ use crate::{
     mvcc::state::State,
     storage::{
         frame::{FrameHeader, HeaderAt, Position},
+        record::{Event, Revision, Version},
         segment::{SEGMENT_HEADER_BYTES, Segment, SegmentHeader},
         tail::Chunk,
     },
@@ -77,6 +78,23 @@ impl<'a> StoredEvent<'a> {
     pub const fn with_lease(self, lease: i64) -> Self {
         Self { lease, ..self }
     }
+
+    /// Converts a stored event. `buf` holds its value if that is compressed.
+    pub(crate) fn decode(event: Event<'a>, buf: &'a mut Vec<u8>) -> Result<Self, Fatal> {
+        let Event { version, key, value, .. } = event.decompressed(buf)?;
+        let Version { at, create_revision, version, lease } = version;
+        Ok(Self { key, value, mod_revision: at.main, create_revision, version, lease })
+    }
+
+    /// Returns the event to store with the sub revision `sub`.
+    pub(crate) fn at(self, sub: u32) -> Event<'a> {
+        let Self { key, value, mod_revision: main, create_revision, version, lease } = self;
+        Event::plain(
+            Version { at: Revision { main, sub }, create_revision, version, lease },
+            key,
+            value,
+        )
+    }
 }
 
 impl Store {
@@ -94,6 +112,16 @@ impl Store {
         &self,
         revision: i64,
         each: &mut dyn FnMut(StoredEvent<'_>) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        let mut buf = Vec::new();
+        self.scan_stored(revision, &mut |event| Ok(each(StoredEvent::decode(event, &mut buf)?)))
+    }
+
+    /// Like [`scan_events`](Self::scan_events), without decompressing values.
+    pub(crate) fn scan_stored(
+        &self,
+        revision: i64,
+        each: &mut dyn FnMut(Event<'_>) -> Result<ControlFlow<()>, Fatal>,
     ) -> Result<(), StoreError> {
         let shared = self.shared();
         let history = {
@@ -125,17 +153,7 @@ impl Store {
                         }
                     }
                 }
-                let (key, value) = (event.key, event.value);
-                let (mod_revision, version) = (at.main, event.version);
-                let flow = each(StoredEvent {
-                    key,
-                    value,
-                    mod_revision,
-                    create_revision: version.create_revision,
-                    version: version.version,
-                    lease: version.lease,
-                });
-                is_enough = flow.is_break();
+                is_enough = each(event)?.is_break();
             }
             Ok(if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         });

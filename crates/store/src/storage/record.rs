@@ -6,10 +6,13 @@
 //! ```
 //!
 //! Integers are little-endian. `len` is the length of the whole record, and `crc` is the CRC-32C of
-//! everything after that field. `kind` is 1 for a put and 2 for a deletion, in which create,
-//! version and lease are zero and the value is empty. Records are stored in frames, in revision
-//! order (see `frame`). Each has its own checksum, because most reads access a single record.
+//! everything after that field. `kind` is 1 for a put, 3 for a put with a compressed value, and 2
+//! for a deletion, in which create, version and lease are zero and the value is empty. Records are
+//! stored in frames, in revision order (see `frame`). Each has its own checksum, because most reads
+//! access a single record.
 #![warn(clippy::indexing_slicing, clippy::arithmetic_side_effects)]
+
+use crate::{error::Fatal, storage::compression};
 
 /// The position of a write in history: its transaction, and its index within the transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,16 +51,44 @@ impl Version {
 pub(crate) struct Event<'a> {
     pub(crate) version: Version,
     pub(crate) key: &'a [u8],
-    /// Empty in a tombstone.
+    /// The value as it is stored. Empty in a tombstone.
     pub(crate) value: &'a [u8],
+    pub(crate) is_compressed: bool,
 }
 
 /// The size of the header that precedes the key.
 pub(crate) const HEADER_BYTES: usize = 52;
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
+const COMPRESSED_PUT: u8 = 3;
 
-impl Event<'_> {
+impl<'a> Event<'a> {
+    /// Creates an event whose value is not compressed.
+    pub(crate) fn plain(version: Version, key: &'a [u8], value: &'a [u8]) -> Self {
+        Self { version, key, value, is_compressed: false }
+    }
+
+    /// Returns the event with its original value, which `buf` holds if it was compressed.
+    pub(crate) fn decompressed(self, buf: &'a mut Vec<u8>) -> Result<Self, Fatal> {
+        if !self.is_compressed {
+            return Ok(self);
+        }
+        let value = compression::decompress(self.value, buf).map_err(|what| Fatal::Corrupt {
+            file: std::path::PathBuf::new(),
+            offset: 0,
+            what: format!("revision {}: {what}", self.version.at.main),
+        })?;
+        Ok(Self::plain(self.version, self.key, value))
+    }
+
+    fn kind(&self) -> u8 {
+        match (self.version.is_tombstone(), self.is_compressed) {
+            (true, _) => DELETE,
+            (false, true) => COMPRESSED_PUT,
+            (false, false) => PUT,
+        }
+    }
+
     /// Returns the number of bytes that [`encode`](Self::encode) appends.
     pub(crate) fn encoded_len(&self) -> usize {
         HEADER_BYTES.saturating_add(self.key.len()).saturating_add(self.value.len())
@@ -74,7 +105,7 @@ impl Event<'_> {
         let mut header = [0; HEADER_BYTES - 4];
         let fields: [&[u8]; 9] = [
             &len.to_le_bytes(),
-            &[if self.version.is_tombstone() { DELETE } else { PUT }, 0, 0, 0],
+            &[self.kind(), 0, 0, 0],
             &self.version.at.sub.to_le_bytes(),
             &self.version.at.main.to_le_bytes(),
             &self.version.create_revision.to_le_bytes(),
@@ -179,13 +210,11 @@ fn parse(record: &[u8]) -> Result<Event<'_>, ParseError> {
         version: i64_at(record, 32).ok_or(SHORT)?,
         lease: i64_at(record, 40).ok_or(SHORT)?,
     };
-    let kind = record.get(8).ok_or(SHORT)?;
-    if *kind != if version.is_tombstone() { DELETE } else { PUT } {
-        return Err("unknown record kind");
-    }
+    let kind = *record.get(8).ok_or(SHORT)?;
     let key_len = usize::try_from(u32_at(record, 48).ok_or(SHORT)?).map_err(|_| SHORT)?;
     let content = record.get(HEADER_BYTES..).ok_or(SHORT)?;
     let (key, value) =
         content.split_at_checked(key_len).ok_or("key length exceeds record length")?;
-    Ok(Event { version, key, value })
+    let event = Event { version, key, value, is_compressed: kind == COMPRESSED_PUT };
+    if kind == event.kind() { Ok(event) } else { Err("unknown record kind") }
 }

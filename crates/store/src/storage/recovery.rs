@@ -30,11 +30,12 @@ use crate::{
     },
     mvcc::{capacity::WriteLimits, state::State},
     storage::{
-        files::{DurableMark, Files, Found},
+        files::{DurableMark, Files, Format, Found},
         frame::{FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Position, find_proof},
+        location::Location,
         parallel::{Task, spawn_or_run},
         record::Version,
-        segment::{Location, SEGMENT_HEADER_BYTES, Segment, Step, UNREADABLE},
+        segment::{SEGMENT_HEADER_BYTES, Segment, Step, UNREADABLE},
         segments::{SegmentUsage, Segments},
         tables::Tables,
         tail::Tail,
@@ -66,7 +67,7 @@ type Collected = (Key, Version, Location);
 pub(crate) fn recover(found: Found, options: StoreOptions) -> Result<Opened, OpenError> {
     let chain = Chain::choose(&found)?;
     let threads = if options.background { 2 } else { 1 };
-    let Found { files, mark, has_metadata, checkpoints, .. } = found;
+    let Found { files, mark, format, checkpoints, .. } = found;
     let mut older = checkpoints.values();
     let newest = older.next_back();
     // A crash can leave the previous checkpoint behind. Recovery may need its space.
@@ -89,7 +90,7 @@ pub(crate) fn recover(found: Found, options: StoreOptions) -> Result<Opened, Ope
         None => chain.read(mark, &files, None, threads)?.open(&files, &options, None),
     };
     let (state, flushed, torn) = built.expect("every loaded event has a location");
-    let flushed = Flushed { has_metadata, ..flushed };
+    let flushed = Flushed { format, ..flushed };
     if let Some(unfinished) = &chain.unfinished {
         remove(&files, &unfinished.path)?;
     }
@@ -331,7 +332,7 @@ impl Scanned {
         let mut at = offset + FRAME_HEADER_BYTES as u64;
         for item in header.records(frame) {
             let (event, record) = item.map_err(|what| segment.damaged(at, what))?;
-            let location = location_of(number, at, record.len());
+            let location = Location::of(number, at, &event);
             let location =
                 location.ok_or_else(|| segment.damaged(at, "record offset is out of range"))?;
             self.versions.push((event.key.into(), event.version, location));
@@ -478,7 +479,7 @@ impl Read {
             persisted_compact_revision: Position::default().compact_revision,
             since_checkpoint: scanned_bytes,
             is_replaced: false,
-            has_metadata: false,
+            format: Format::Events,
         };
         Some((state, flushed, torn))
     }
@@ -581,11 +582,6 @@ fn tail_after(
         _ => Tail::fresh(files.clone(), (header.last_seq, number + 1), last, segment_bytes),
     };
     (tail, mark)
-}
-
-/// Returns the location of a record, or `None` if its offset or length is out of range.
-pub(crate) fn location_of(segment: u32, offset: u64, len: usize) -> Option<Location> {
-    Some(Location { segment, offset: u32::try_from(offset).ok()?, len: u32::try_from(len).ok()? })
 }
 
 /// Truncates the segment at `end`, and rewrites and syncs the range from `from`. After a failed

@@ -26,6 +26,7 @@ use crate::{
     error::{Fatal, OpenError},
     storage::{
         frame::{FRAME_HEADER_BYTES, FRAME_VERSION, FrameHeader, HeaderAt},
+        location::Location,
         record::{Event, decode},
     },
 };
@@ -38,24 +39,6 @@ const VERSION: u32 = 1;
 
 /// The size of the read buffer for scans.
 const WINDOW_BYTES: usize = 1 << 20;
-
-/// The location of a record.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Location {
-    /// The segment's in-process number.
-    pub(crate) segment: u32,
-    /// The record's offset in the file.
-    pub(crate) offset: u32,
-    /// The record's length.
-    pub(crate) len: u32,
-}
-
-impl Location {
-    /// Returns the record's length as a `usize`.
-    pub(crate) fn record_len(self) -> usize {
-        usize::try_from(self.len).unwrap_or(usize::MAX)
-    }
-}
 
 /// The header of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -218,7 +201,14 @@ impl Segment {
 
     /// Scans the frames from `offset` to `end`.
     pub(crate) fn scan(&self, offset: u64, end: u64) -> Scan<'_> {
-        Scan { segment: self, offset, end, window: Vec::new(), window_offset: 0 }
+        Scan {
+            segment: self,
+            offset,
+            end,
+            window: Vec::new(),
+            window_offset: 0,
+            window_bytes: WINDOW_BYTES,
+        }
     }
 }
 
@@ -234,6 +224,7 @@ pub(crate) struct Scan<'a> {
     end: u64,
     window: Vec<u8>,
     window_offset: u64,
+    window_bytes: usize,
 }
 
 /// An unreadable frame is treated like any other broken frame. At the end of a segment it may be a
@@ -253,6 +244,11 @@ pub(crate) enum Step<'w> {
 }
 
 impl Scan<'_> {
+    /// Sets the size of the read buffer.
+    pub(crate) fn with_window(self, window_bytes: usize) -> Self {
+        Self { window_bytes, ..self }
+    }
+
     /// Reads the next frame.
     ///
     /// # Errors
@@ -306,7 +302,7 @@ impl Scan<'_> {
         let window_end = self.window_offset + self.window.len() as u64;
         if offset < self.window_offset || window_end < offset + len as u64 {
             let rest = usize::try_from(self.end - offset).unwrap_or(usize::MAX);
-            self.window.resize(len.max(WINDOW_BYTES).min(rest), 0);
+            self.window.resize(len.max(self.window_bytes).min(rest), 0);
             self.window_offset = offset;
             if let Err(error) = self.segment.file.read_at(offset, &mut self.window) {
                 // The unreadable part may be in the read-ahead, so retry with only the requested

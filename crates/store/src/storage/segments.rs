@@ -5,7 +5,10 @@ use std::{
     sync::Arc,
 };
 
-use crate::storage::segment::{Location, Segment, SegmentHeader};
+use crate::storage::{
+    location::Location,
+    segment::{Segment, SegmentHeader},
+};
 
 /// All segments, by their process-local numbers.
 #[derive(Debug, Default)]
@@ -116,15 +119,15 @@ impl Segments {
     /// Counts a record in an existing segment as live.
     pub(crate) fn add_live(&mut self, location: Location) {
         let usage = self.usage.get_mut(&location.segment).expect("indexed segments exist");
-        usage.live_bytes += u64::from(location.len);
-        self.live_bytes += u64::from(location.len);
+        usage.live_bytes += location.record_len() as u64;
+        self.live_bytes += location.record_len() as u64;
     }
 
     /// Counts a record as obsolete.
     pub(crate) fn subtract_live(&mut self, location: Location) {
         let usage = self.usage.get_mut(&location.segment).expect("indexed segments exist");
-        usage.live_bytes -= u64::from(location.len);
-        self.live_bytes -= u64::from(location.len);
+        usage.live_bytes -= location.record_len() as u64;
+        self.live_bytes -= location.record_len() as u64;
     }
 
     /// Bytes of records that the index points to.

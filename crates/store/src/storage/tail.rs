@@ -17,8 +17,9 @@ use crate::{
     storage::{
         files::Files,
         frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, Position},
+        location::Location,
         record::{Event, decode},
-        segment::{Location, SEGMENT_HEADER_BYTES, SegmentHeader},
+        segment::{SEGMENT_HEADER_BYTES, SegmentHeader},
     },
 };
 
@@ -56,6 +57,7 @@ pub(crate) struct Tail {
     frame_count: u32,
     /// The sum of the hashes of all appended records.
     changes: u64,
+    had_compressed: bool,
     /// The total size of the buffered frames.
     bytes: usize,
     segment_bytes: u64,
@@ -82,6 +84,7 @@ impl Tail {
             frame_start: 0,
             frame_count: 0,
             changes: 0,
+            had_compressed: false,
             bytes: 0,
             segment_bytes,
             complete_at: segment_bytes,
@@ -152,17 +155,19 @@ impl Tail {
 
     /// Appends an event to the open frame. Returns the location that its record will have.
     pub(crate) fn push(&mut self, event: &Event<'_>) -> Location {
-        let (before, len) = (self.open.bytes.len(), event.encoded_len());
+        let location = Location::of(self.open.segment, self.open.end(), event);
+        let before = self.open.bytes.len();
+        self.had_compressed |= event.is_compressed;
         event.encode(&mut self.open.bytes);
         let record = self.open.bytes.get(before..).unwrap_or_default();
         self.changes = self.changes.wrapping_add(record_hash(record));
         self.frame_count += 1;
-        let offset = u32::try_from(before).ok().and_then(|at| self.open.start.checked_add(at));
-        Location {
-            segment: self.open.segment,
-            offset: offset.expect("space in the segment was reserved"),
-            len: u32::try_from(len).expect("a record is far below 4 GiB"),
-        }
+        location.expect("space in the segment was reserved, and a record is below 1.75 GiB")
+    }
+
+    /// Whether a compressed record was appended since this buffer was created.
+    pub(crate) fn had_compressed(&self) -> bool {
+        self.had_compressed
     }
 
     /// Whether the open frame is the first of its segment.

@@ -8,7 +8,7 @@ use parking_lot::RwLockWriteGuard;
 use super::StoreOptions;
 use super::{BACKPRESSURE_INTERVAL, Outcome, ReadBounds, Shared, Store, StoreCommand};
 use crate::{
-    api::{request::Request, response::Response},
+    api::{compressed::Values, request::Request, response::Response},
     error::{Fatal, StoreError},
     mvcc::{deferred::Unread, state::State},
     watch::Publisher,
@@ -69,9 +69,12 @@ impl Store {
     ) -> Result<Vec<Result<Outcome, StoreError>>, Fatal> {
         self.apply_each(batch, upto, |state, index, command| match command {
             StoreCommand::Request(request) => state.apply(request).map(Outcome::Response),
-            StoreCommand::Bounded(request) => {
-                state.apply_within(request, state.limits.copied_bytes).map(Outcome::Response)
-            }
+            StoreCommand::Bounded(request) => state
+                .apply_within(request, state.limits.copied_bytes, Values::Plain)
+                .map(Outcome::Response),
+            StoreCommand::Compressed(request) => state
+                .apply_within(&request.0, state.limits.copied_bytes, Values::Tagged)
+                .map(Outcome::Response),
             StoreCommand::Lease(command) => state.apply_lease(index, command).map(Outcome::Lease),
             StoreCommand::Metadata(command) => {
                 state.apply_metadata(command).map(|revision| Outcome::Metadata { revision })
@@ -88,9 +91,7 @@ impl Store {
     #[doc(alias = "non_blocking", alias = "fast_path")]
     #[must_use]
     pub fn is_brief(&self, command: &StoreCommand) -> bool {
-        let (StoreCommand::Request(request) | StoreCommand::Bounded(request)) = command else {
-            return false;
-        };
+        let Some(request) = command.request() else { return false };
         let Some(shared) = self.live.try_read().map(|live| Arc::clone(&live.shared)) else {
             return false;
         };

@@ -1,7 +1,7 @@
 //! The commands that a store applies, and their results.
 
 use crate::{
-    api::{request::Request, response::Response},
+    api::{compressed::CompressedRequest, request::Request, response::Response},
     leases::{LeaseCommand, LeaseResponse},
     mvcc::{deferred::Unread, import::ImportCommand, metadata::MetadataCommand},
 };
@@ -20,15 +20,31 @@ pub enum StoreCommand {
     Bounded(Request),
     /// Events with explicit revisions.
     Import(ImportCommand),
+    /// A bounded client request with compressed values. See [`Request::encode_compressed`].
+    Compressed(CompressedRequest),
 }
 
 impl StoreCommand {
+    /// Returns the client request, if the command is one. In a [compressed](Self::Compressed)
+    /// request, the values of puts are opaque.
+    #[must_use]
+    pub fn request(&self) -> Option<&Request> {
+        match self {
+            Self::Request(request)
+            | Self::Bounded(request)
+            | Self::Compressed(CompressedRequest(request)) => Some(request),
+            Self::Lease(_) | Self::Metadata(_) | Self::Import(_) => None,
+        }
+    }
+
     /// Returns `true` if the command counts against the storage quota. See
     /// [`Request::needs_space`].
     #[must_use]
     pub fn needs_space(&self) -> bool {
         match self {
-            Self::Request(request) | Self::Bounded(request) => request.needs_space(),
+            Self::Request(request)
+            | Self::Bounded(request)
+            | Self::Compressed(CompressedRequest(request)) => request.needs_space(),
             Self::Lease(command) => matches!(command, LeaseCommand::Grant { .. }),
             Self::Metadata(_) => false,
             Self::Import(command) => !command.events.is_empty(),

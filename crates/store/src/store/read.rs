@@ -16,7 +16,7 @@ use crate::{
     error::StoreError,
     leases::Lease,
     mvcc::{
-        read::{FETCHED_BYTES_MAX, Fetched, Selection, readable, readable_in_txn},
+        read::{FETCHED_BYTES_MAX, Fetched, RangeSink, Selection, readable, readable_in_txn},
         state::State,
     },
 };
@@ -99,6 +99,32 @@ impl Store {
         page_bytes: usize,
         bounds: ReadBounds<'_>,
     ) -> Result<RangeResponse, StoreError> {
+        self.read_range(request, page_bytes, bounds, None)
+    }
+
+    /// Like [`range_page`](Self::range_page), but passes the key-value pairs to `sink` instead of
+    /// copying them into the response.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`range_within`](Self::range_within). The sink may have received some pairs.
+    pub fn range_into(
+        &self,
+        request: &RangeRequest,
+        page_bytes: usize,
+        bounds: ReadBounds<'_>,
+        sink: &mut (dyn RangeSink + 'static),
+    ) -> Result<RangeResponse, StoreError> {
+        self.read_range(request, page_bytes, bounds, Some(sink))
+    }
+
+    fn read_range(
+        &self,
+        request: &RangeRequest,
+        page_bytes: usize,
+        bounds: ReadBounds<'_>,
+        mut sink: Option<&mut (dyn RangeSink + 'static)>,
+    ) -> Result<RangeResponse, StoreError> {
         self.attempt(|shared, is_last| {
             let mut steps = Steps::begin(shared, is_last, bounds)?;
             let position = steps.state.position;
@@ -107,6 +133,9 @@ impl Store {
             let mut selection = selection.within(bounds);
             if page_bytes != usize::MAX {
                 selection = selection.page(page_bytes);
+            }
+            if let Some(sink) = sink.as_deref_mut() {
+                selection = selection.with_sink(sink);
             }
             if !steps.select(&mut selection)? {
                 return Ok(None);
@@ -200,7 +229,7 @@ impl Store {
     /// throughout, which excludes compaction.
     fn attempt<T>(
         &self,
-        read: impl Fn(&Shared, bool) -> Result<Option<T>, StoreError>,
+        mut read: impl FnMut(&Shared, bool) -> Result<Option<T>, StoreError>,
     ) -> Result<T, StoreError> {
         let shared = self.shared();
         for _ in 0..ATTEMPTS {

@@ -21,6 +21,7 @@ use crate::{
     },
     mvcc::{deferred::Pins, read::Fetched, state::State},
     storage::{files::Files, recovery::Opened},
+    watch::RecentBatches,
 };
 
 /// The state that readers, the apply thread and the writer thread share.
@@ -49,6 +50,7 @@ pub(crate) struct Shared {
     pub(crate) flush_done: Condvar,
     /// Values that were read from disk and wait to be cached.
     pub(crate) fetched: Mutex<Vec<Fetched>>,
+    pub(crate) recent_batches: Mutex<RecentBatches>,
     /// The error that closed the store.
     pub(crate) fatal: OnceLock<Fatal>,
 }
@@ -78,6 +80,7 @@ impl Shared {
             wake: Condvar::new(),
             flush_done: Condvar::new(),
             fetched: Mutex::new(Vec::new()),
+            recent_batches: Mutex::default(),
             fatal: OnceLock::new(),
             stats: Stats::of(&state),
             write_timer: WriteTimer::default(),

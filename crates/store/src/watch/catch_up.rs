@@ -5,6 +5,7 @@
 //! records, which is cheapest if few do. Each batch starts with a scan, and switches to a lookup
 //! once the scan has cost about as much as the lookup will. The work for one batch therefore
 //! depends on the batch size and the number of watched keys, but not on the size of the history.
+//! A watcher of only a few keys skips the scan.
 
 use std::{
     collections::BTreeMap,
@@ -13,9 +14,11 @@ use std::{
     sync::Arc,
 };
 
-use bytes::Bytes;
-
-use super::{EVENT_BYTES, MissedEvents, WatchEvent, WatcherId, hub::Missed};
+use super::{
+    EVENT_BYTES, MissedEvents, WatchEvent, WatcherId,
+    hub::Missed,
+    recent::{CachedBatch, Query},
+};
 use crate::{
     api::{
         range_end::{Bounds, Span},
@@ -24,13 +27,13 @@ use crate::{
     },
     error::{Fatal, StoreError},
     index::{KeyEntry, key::Key},
-    mvcc::{read::key_value, state::file_of},
-    storage::{
-        history::StoredEvent,
-        record::{Event, HEADER_BYTES, Revision},
-    },
+    mvcc::state::file_of,
+    storage::record::Revision,
     store::{ReadBounds, STEP_KEYS, Shared, Store},
 };
+
+/// Looking up this many keys costs less than positioning a scan.
+const LOOKUP_KEYS_MAX: usize = 16;
 
 /// A scan may always read this many bytes of records.
 const SCAN_BYTES_MIN: usize = 16 << 10;
@@ -70,29 +73,33 @@ impl Store {
         watcher: WatcherId,
         bounds: ReadBounds<'_>,
     ) -> Result<MissedEvents, StoreError> {
-        let (missed, upto) = self.with_state(|state| {
-            let revision = state.position.revision;
-            (self.watchers().hub.lock().begin_history(watcher.0, revision), revision)
+        let shared = self.shared();
+        let (missed, position) = self.with_state(|state| {
+            (
+                self.watchers().hub.lock().begin_history(watcher.0, state.position.revision),
+                state.position,
+            )
         })?;
         let found = MissedEvents { events: Vec::new(), rest: None };
-        let Some(Missed { keys: (key, range_end), from, wants_prev }) = missed else {
-            return Ok(found);
-        };
-        let span = Span::new(&key, &range_end);
+        let Some(Missed { keys, from, wants_prev, is_shared }) = missed else { return Ok(found) };
+        let query = Query { keys, wants_prev, compact_revision: position.compact_revision };
+        let (span, upto) = (Span::new(&query.keys.0, &query.keys.1), position.revision);
         let mut batch = Batch { span, upto, bounds, found, bytes: 0, last: 0 };
-        let key_count = match span.bounds() {
-            Some(keys) => self.with_state(|state| state.index.count(keys))?,
-            None => 0,
-        };
-        if batch.scan(self, from, key_count)?
-            && let Some(from) = batch.found.rest
-        {
-            batch.look_up(&self.shared(), from)?;
+        let cached = shared.recent_batches.lock().find(&query, from);
+        if let Some(cached) = cached {
+            batch.copy_from(&cached, from);
+            return Ok(batch.found);
         }
+        batch.read(self, from, query.compact_revision)?;
         if wants_prev {
             batch.add_previous(self)?;
         }
-        Ok(batch.found)
+        let Batch { found, bytes, .. } = batch;
+        if is_shared {
+            let (revisions, events) = (from..found.rest.unwrap_or(upto + 1), found.events.clone());
+            shared.recent_batches.lock().insert(CachedBatch { query, revisions, events, bytes });
+        }
+        Ok(found)
     }
 
     /// Returns the version that `kv` replaced, unless it is compacted.
@@ -124,10 +131,36 @@ struct Batch<'a> {
 }
 
 impl Batch<'_> {
-    fn push(&mut self, event: WatchEvent) {
+    /// Fills the batch with the events from revision `from`.
+    fn read(&mut self, store: &Store, from: i64, compact_revision: i64) -> Result<(), StoreError> {
+        let key_count = match self.span.bounds() {
+            Some(keys) => store.with_state(|state| state.index.count(keys))?,
+            None => 0,
+        };
+        if key_count <= LOOKUP_KEYS_MAX && compact_revision < from {
+            self.found.rest = Some(from);
+        } else if !self.scan(store, from, key_count)? {
+            return Ok(());
+        }
+        self.found.rest.map_or(Ok(()), |from| self.look_up(&store.shared(), from))
+    }
+
+    /// Like [`read`](Self::read), from a batch that another watcher has read.
+    fn copy_from(&mut self, cached: &CachedBatch, from: i64) {
+        self.found.rest = Some(cached.revisions.end).filter(|&end| end <= self.upto);
+        for event in cached.events.iter().skip_while(|event| event.kv.mod_revision < from) {
+            if self.upto < event.kv.mod_revision || self.ends_before(event.kv.mod_revision) {
+                break;
+            }
+            self.push(Arc::clone(event));
+        }
+    }
+
+    fn push(&mut self, event: impl Into<Arc<WatchEvent>>) {
+        let event = event.into();
         self.bytes += event.cost();
         self.last = event.kv.mod_revision;
-        self.found.events.push(Arc::new(event));
+        self.found.events.push(event);
     }
 
     /// Ends the batch before `revision` if it is full or canceled. A revision is never split.
@@ -145,21 +178,21 @@ impl Batch<'_> {
     fn scan(&mut self, store: &Store, from: i64, key_count: usize) -> Result<bool, StoreError> {
         let allowance = SCAN_BYTES_MIN + key_count * SCAN_BYTES_PER_KEY;
         let (mut scanned, mut current, mut is_sparse) = (0, 0, false);
-        store.scan_events(from, &mut |event| {
-            let revision = event.mod_revision;
+        store.scan_stored(from, &mut |event| {
+            let revision = event.version.at.main;
             if self.upto < revision || self.ends_before(revision) {
-                return ControlFlow::Break(());
+                return Ok(ControlFlow::Break(()));
             }
             let starts_revision = mem::replace(&mut current, revision) != revision;
             if starts_revision && allowance + self.bytes * SCAN_BYTES_PER_MATCH < scanned {
                 (self.found.rest, is_sparse) = (Some(revision), true);
-                return ControlFlow::Break(());
+                return Ok(ControlFlow::Break(()));
             }
-            scanned += HEADER_BYTES + event.key.len() + event.value.len();
+            scanned += event.encoded_len();
             if self.span.contains(event.key) {
-                self.push(WatchEvent::new(copy(event), None));
+                self.push(WatchEvent::new(event.to_key_value()?, None));
             }
-            ControlFlow::Continue(())
+            Ok(ControlFlow::Continue(()))
         })?;
         Ok(is_sparse)
     }
@@ -256,7 +289,7 @@ impl Selected {
             if self.upto < at.main {
                 break;
             }
-            let cost = EVENT_BYTES + 2 * location.record_len().saturating_sub(HEADER_BYTES);
+            let cost = EVENT_BYTES + 2 * (key.len() + location.value_len_max(key));
             self.versions.insert(at, (key.clone(), cost));
             self.bytes += cost;
             count += 1;
@@ -288,15 +321,12 @@ fn read_version(
     at: Revision,
     buf: &mut Vec<u8>,
 ) -> Result<Option<KeyValue>, Fatal> {
-    let owned = |event: Event<'_>| {
-        Some(key_value(event.key, &event.version, Bytes::copy_from_slice(event.value)))
-    };
     let state = shared.read_state()?;
     let Some(location) = state.index.get(key).and_then(|entry| entry.location_of(at)) else {
         return Ok(None);
     };
     if let Some(event) = state.tail.find(location)? {
-        return Ok(owned(event));
+        return event.to_key_value().map(Some);
     }
     let segment = Arc::clone(file_of(&state.segments, location)?);
     drop(state);
@@ -305,11 +335,5 @@ fn read_version(
         let what = "record key or revision does not match the index";
         return Err(segment.damaged(location.offset.into(), what));
     }
-    Ok(owned(event))
-}
-
-fn copy(event: StoredEvent<'_>) -> KeyValue {
-    let StoredEvent { key, value, mod_revision, create_revision, version, lease } = event;
-    let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
-    KeyValue { key, value, create_revision, mod_revision, version, lease }
+    event.to_key_value().map(Some)
 }

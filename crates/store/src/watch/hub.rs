@@ -134,6 +134,8 @@ pub(super) struct Missed {
     pub(super) keys: (Bytes, Bytes),
     pub(super) from: i64,
     pub(super) wants_prev: bool,
+    /// Whether the same keys have other watchers.
+    pub(super) is_shared: bool,
 }
 
 impl fmt::Debug for Hub {
@@ -575,8 +577,9 @@ impl Hub {
         let cursor = self.cursors.get_mut(&cursor)?;
         let from = cursor.from;
         cursor.from = from.max(revision + 1); // the watcher may start at a future revision
-        let keys = self.groups.get(&cursor.group)?.keys.clone();
-        Some(Missed { keys, from, wants_prev: self.watchers.get(&id)?.wants_prev })
+        let group = self.groups.get(&cursor.group)?;
+        let (keys, is_shared) = (group.keys.clone(), 1 < group.watchers);
+        Some(Missed { keys, from, is_shared, wants_prev: self.watchers.get(&id)?.wants_prev })
     }
 
     /// Records that a watcher has received its history, except for the revisions from `rest`

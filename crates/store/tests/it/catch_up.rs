@@ -120,3 +120,30 @@ fn a_watcher_of_quiet_keys_does_not_read_the_history_of_other_keys() {
         assert!(bytes_read < 40 * VALUE_BYTES, "{request:?} read {bytes_read} bytes");
     }
 }
+
+#[test]
+fn watchers_of_the_same_keys_share_one_scan() {
+    let metered = Metered::new(8 << 20);
+    let mut revisions: Vec<i64> = (0..40).map(|key| metered.put(&format!("k{key}"))).collect();
+    let streams = [0, 0, 17, 39].map(|first| {
+        let stream = metered.store.open_watch_stream(Arc::new(|| ()));
+        let (key, range_end, start_revision) = (bytes("k"), bytes("l"), revisions[first]);
+        let request = WatchRequest { key, range_end, start_revision, prev_kv: false };
+        metered.store.watch(&stream, &request).unwrap();
+        (first, stream)
+    });
+    for (number, (first, stream)) in streams.iter().enumerate() {
+        if number == 2 {
+            revisions.push(metered.put("k/after the shared scan"));
+        }
+        metered.bytes_read.store(0, Relaxed);
+        let mut received = Vec::new();
+        while let Some(Told::Behind(watcher)) = stream.take(1 << 20) {
+            let missed = metered.store.read_missed(watcher, (1 << 20) >> number).unwrap();
+            received.extend(missed.events.iter().map(|event| event.kv.mod_revision));
+            stream.go_on(watcher, &missed);
+        }
+        assert_eq!(received, revisions[*first..]);
+        assert_eq!(metered.bytes_read.load(Relaxed) == 0, number % 2 == 1, "watcher {number}");
+    }
+}

@@ -7,6 +7,7 @@ mod bounds;
 mod catch_up;
 mod codec;
 mod compact;
+mod compression;
 mod corruption;
 mod crash;
 mod differential;

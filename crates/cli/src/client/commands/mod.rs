@@ -2,6 +2,7 @@
 
 mod alarm;
 pub(super) mod auth;
+mod backup_file;
 mod check;
 mod downgrade;
 mod endpoint;

@@ -69,6 +69,10 @@ pub(super) struct RestoreArgs {
     /// Skip the checksum verification, for a file copied from an etcd data directory
     #[arg(long)]
     skip_hash_check: bool,
+
+    /// Compress large values; restore all members with this flag and the same version of Kontiki
+    #[arg(long)]
+    compress_values: bool,
 }
 
 /// etcd's tools keep the revision.
@@ -122,6 +126,7 @@ pub(super) fn restore(args: &RestoreArgs, stdout: &mut dyn io::Write) -> Result<
     restore.bump_revision = args.bump_revision;
     restore.wal_dir.clone_from(&args.wal_dir);
     restore.skip_hash_check = args.skip_hash_check;
+    restore.compresses_values = args.compress_values;
     let bar = ProgressBar::no_length();
     if let Ok(style) = ProgressStyle::with_template("{bar:40} {percent} %, {eta} left") {
         bar.set_style(style);

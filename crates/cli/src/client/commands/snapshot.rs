@@ -16,11 +16,13 @@ use kontiki_server::{
 };
 use tokio::time;
 
-use super::restore::{RestoreArgs, restore};
+use super::{
+    backup_file::BackupFile,
+    restore::{RestoreArgs, restore},
+};
 use crate::{
     client::{ClientArgs, Connection, describe, output::Output},
     failure::{Failure, with_causes},
-    platform,
     program::Program,
 };
 
@@ -201,7 +203,7 @@ async fn save(path: &Path, client: &ClientArgs, stdout: &mut dyn io::Write) -> R
     let is_current = is_up_to_date(&mut server).await;
     let started = client.with_timeout(server.snapshot(SnapshotRequest {}));
     let mut answers = started.await?;
-    let mut out = create_exclusive(&part).map_err(failed)?;
+    let locked = create_exclusive(&part).map_err(failed)?;
     let bar = ProgressBar::no_length();
     if let Ok(style) = ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left")
     {
@@ -209,16 +211,16 @@ async fn save(path: &Path, client: &ClientArgs, stdout: &mut dyn io::Write) -> R
     }
     let mut version = String::new();
     let received = async {
+        let mut out = BackupFile::new(&locked).map_err(failed)?;
         while let Some(answer) =
             answers.message().await.map_err(|status| Failure::new(describe(&status)))?
         {
-            out.write_all(&answer.blob).map_err(failed)?;
+            out.write(&answer.blob).map_err(failed)?;
             bar.inc(answer.blob.len() as u64);
             bar.set_length(bar.position() + answer.remaining_bytes);
             version = answer.version;
         }
-        platform::sync_file(&out).map_err(failed)?;
-        BackupSummary::of(&part).map_err(|error| to_failure(&error))?;
+        out.finish().map_err(failed)?;
         fs::rename(&part, &file).map_err(failed)
     };
     let done = received.await;

@@ -8,6 +8,7 @@ use std::{
 };
 
 use etcd_client::{Client, ConnectOptions, EventType, LeaseGrantOptions, PutOptions, WatchOptions};
+use kontiki_test_support::incompressible;
 
 use super::says;
 use crate::servers::{
@@ -117,7 +118,7 @@ fn a_backup_is_streamed_without_a_temporary_file_on_the_server() {
         for id in [-7, 7, i64::MIN, i64::MAX, -1] {
             client.lease_grant(600, Some(LeaseGrantOptions::new().with_id(id))).await.unwrap();
             let options = PutOptions::new().with_lease(id);
-            client.put(id.to_string(), vec![1; 1 << 20], Some(options)).await.unwrap();
+            client.put(id.to_string(), incompressible(1 << 20), Some(options)).await.unwrap();
         }
         let modified = || fs::metadata(servers.data_dir(0)).unwrap().modified().unwrap();
         let before = modified();
@@ -252,6 +253,24 @@ fn a_backup_ends_with_an_event_at_its_revision() {
             let again = dir.path().join("again.db");
             says(&endpoint, &format!("snapshot save {}", again.display()));
             assert_eq!(revision(&again), deleted + bump);
+        }
+    });
+}
+
+#[test]
+fn a_restore_compresses_values_on_request() {
+    let _shared = shared();
+    run(async {
+        let (servers, dir) = (cluster_with_one_key().await, directory());
+        servers.client(0).await.put("large", vec![1; 1 << 20], None).await.unwrap();
+        let file = dir.path().join("backup.db");
+        save(&servers, &file);
+        for (name, flags) in [("plain", &[][..]), ("compressed", &["--compress-values"])] {
+            let output = restore(&file, &dir.path().join(name), flags);
+            assert!(output.contains("2 keys"), "{output}");
+            let files = fs::read_dir(dir.path().join(name).join("member/store")).unwrap();
+            let bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
+            assert_eq!(1 << 20 < bytes, flags.is_empty(), "{name}: {bytes}");
         }
     });
 }

@@ -1,6 +1,7 @@
 //! Authorization is decided on current state.
 
 use kontiki_server::proto::{etcdserverpb as pb, v3electionpb};
+use kontiki_test_support::incompressible;
 
 use super::{
     STABLE_LEADER,
@@ -114,7 +115,7 @@ fn a_joining_member_rejects_anonymous_requests() {
         let mut servers = cluster(&[]).await;
         let root = enable_auth(&Api::at(&servers, 0)).await;
         for _ in 0..10 {
-            root.put("secret", &"x".repeat(500_000)).await.unwrap();
+            root.put("secret", &incompressible(500_000)).await.unwrap();
         }
         let new = servers.make_joiner();
         root.call::<()>(
@@ -212,7 +213,7 @@ fn access_can_be_revoked_at_the_quota() {
     run(async {
         let servers = cluster(&["--quota-backend-bytes=1000000"]).await;
         let root = enable_auth(&Api::at(&servers, 0)).await;
-        until("the quota", async || root.put("k", &"x".repeat(300_000)).await.err()).await;
+        until("the quota", async || root.put("k", &incompressible(300_000)).await.err()).await;
         until("all members are full", async || {
             (metric(&servers, 0, "kontiki_alarms").await? == 3).then_some(())
         })

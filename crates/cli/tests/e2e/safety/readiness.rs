@@ -6,6 +6,7 @@ use std::{
 };
 
 use kontiki_server::proto::etcdserverpb as pb;
+use kontiki_test_support::incompressible;
 
 use super::{
     client::{Api, http_get, next},
@@ -58,7 +59,7 @@ fn a_new_member_serves_once_it_has_the_data_and_a_vote() {
         let mut servers = cluster(&[]).await;
         let api = Api::at(&servers, 0);
         for _ in 0..10 {
-            api.put("k", &"x".repeat(500_000)).await.unwrap();
+            api.put("k", &incompressible(500_000)).await.unwrap();
         }
         let mut client = api.etcd().await;
         let new = servers.make_joiner();

@@ -218,6 +218,18 @@ pub(crate) fn encode_response<M: Message>(answer: &M) -> Result<Bytes, Status> {
     encode(answer, RESPONSE_BYTES_MAX)
 }
 
+/// A response message, which may already be partly encoded.
+pub(crate) trait IntoFrame {
+    /// Like [`encode_response`].
+    fn into_frame(self) -> Result<Bytes, Status>;
+}
+
+impl<M: Message> IntoFrame for M {
+    fn into_frame(self) -> Result<Bytes, Status> {
+        encode_response(&self)
+    }
+}
+
 /// Builds a response from an encoded frame.
 pub(crate) fn message(frame: Bytes) -> Response {
     response(Body::Message(frame))

@@ -10,6 +10,7 @@ use kontiki_store::{
     TxnRequest,
 };
 use kontiki_test_support::free_ports;
+use kontiki_test_support::incompressible;
 use tempfile::TempDir;
 use tokio::time;
 
@@ -93,7 +94,11 @@ async fn commit(service: &Service, what: &str, request: &Request) {
 }
 
 fn put(key: String, value_bytes: usize) -> PutRequest {
-    PutRequest { key: key.into(), value: vec![7; value_bytes].into(), ..PutRequest::default() }
+    PutRequest {
+        key: key.into(),
+        value: incompressible(value_bytes).into(),
+        ..PutRequest::default()
+    }
 }
 
 /// A transaction that creates many keys, whose tombstones are as large as their records.

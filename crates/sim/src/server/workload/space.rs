@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use kontiki::{Bytes, NodeId};
+use kontiki_disk::sim::splitmix;
 use kontiki_server::{
     ServerConfig,
     proto::etcdserverpb::{self as pb, request_op::Request},
@@ -110,7 +111,7 @@ pub(crate) async fn write_bulk(client: Client, number: u64) {
 }
 
 fn puts(client: &Client, fill: Fill) -> pb::TxnRequest {
-    let value = Bytes::from(vec![b'v'; to_usize(fill.value_bytes)]);
+    let value = value(fill.value_bytes);
     let (batch, width) = (client.below(fill.key_count), to_usize(fill.key_bytes));
     let put = |number: u64| {
         let key = format!("{:-<width$}", format!("{BULK_PREFIX}{batch:x}/{number:x}")).into();
@@ -118,6 +119,15 @@ fn puts(client: &Client, fill: Fill) -> pb::TxnRequest {
         pb::RequestOp { request: Some(Request::RequestPut(put)) }
     };
     pb::TxnRequest { success: (0..fill.puts).map(put).collect(), ..Default::default() }
+}
+
+/// A value that the server compresses by half for one length in three, and otherwise not at all.
+fn value(len: u64) -> Bytes {
+    let random = if len.is_multiple_of(3) { len / 2 } else { len };
+    let mut value = Vec::with_capacity(to_usize(len));
+    (0..random / 8).for_each(|at| value.extend_from_slice(&splitmix(at).to_le_bytes()));
+    value.resize(to_usize(len), b'v');
+    value.into()
 }
 
 /// Runs the documented procedure. Returns `None` if it has failed the run.

@@ -10,9 +10,9 @@ use crate::{
     storage::{
         files::{DurableMark, Files},
         frame::Position,
+        location::Location,
         parallel::{Task, spawn_or_run},
         record::{Revision, Version},
-        segment::Location,
         varint,
     },
 };

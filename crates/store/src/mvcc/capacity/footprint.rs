@@ -5,7 +5,10 @@
 
 use super::{FRAME_OVERHEAD, tombstone_bytes};
 use crate::{
-    api::request::{PutRequest, Request, RequestOp, TxnRequest},
+    api::{
+        compressed::CompressedRequest,
+        request::{PutRequest, Request, RequestOp, TxnRequest},
+    },
     mvcc::state::State,
     storage::record::HEADER_BYTES,
     store::{Store, StoreCommand},
@@ -46,7 +49,9 @@ impl Store {
             return 0;
         }
         let records = match command {
-            StoreCommand::Request(request) | StoreCommand::Bounded(request) => match request {
+            StoreCommand::Request(request)
+            | StoreCommand::Bounded(request)
+            | StoreCommand::Compressed(CompressedRequest(request)) => match request {
                 Request::Put(put) => self.put_growth(put),
                 Request::Txn(txn) => self.txn_growth(txn),
                 Request::DeleteRange(_) | Request::Compact(_) => 0,
@@ -71,7 +76,7 @@ impl Store {
 
     fn put_growth(&self, put: &PutRequest) -> u64 {
         let value = if put.ignore_value {
-            let copied = self.try_with_state(|state| state.value_len(&put.key));
+            let copied = self.try_with_state(|state| state.value_len(&put.key).1);
             copied.and_then(Result::ok).unwrap_or(UNKNOWN_VALUE_BYTES)
         } else {
             put.value.len() as u64

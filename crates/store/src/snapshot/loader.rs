@@ -1,0 +1,153 @@
+//! Fills a new store from a backup, while its background thread writes the earlier keys.
+
+use std::io;
+
+use crate::{
+    error::Fatal,
+    leases::Lease,
+    snapshot::{
+        export::{BEGIN, FRAME_BYTES, check_size},
+        restore::{REVISION_MAX, RestoreError, check_event},
+    },
+    storage::{
+        compression,
+        history::StoredEvent,
+        record::{Event, Revision},
+    },
+    store::Store,
+};
+
+/// Loads keys directly into a new store. The result equals that of restoring the output of a
+/// [`SnapshotBuilder`](crate::SnapshotBuilder), but each key is written only once.
+///
+/// Loading is not atomic. Discard the store's directory unless [`finish`](Self::finish) succeeds.
+#[derive(Debug)]
+pub struct StoreLoader {
+    store: Store,
+    revision: i64,
+    compresses: bool,
+    last: Revision,
+    /// The events of the next frame, with the lengths of their keys and values in `bytes`.
+    events: Vec<(Event<'static>, usize, usize)>,
+    bytes: Vec<u8>,
+}
+
+impl StoreLoader {
+    /// Starts a state at `revision`, with all earlier history compacted. `leases` yields `(id, ttl)`
+    /// pairs.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the revision is out of range, or the leases exceed 1 GiB.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the store has applied a command.
+    pub fn new(
+        store: Store,
+        revision: i64,
+        leases: impl IntoIterator<Item = (i64, i64)>,
+    ) -> Result<Self, RestoreError> {
+        assert_eq!(store.applied(), (0, 0), "the store must be new");
+        if !(1..=REVISION_MAX).contains(&revision) {
+            return Err(RestoreError::Damaged("revision is out of range"));
+        }
+        let shared = store.shared();
+        let mut state = shared.write_state()?;
+        for (id, ttl) in leases {
+            state.tables.set_lease(id, Some(Lease { id, ttl, renewed_at: BEGIN.0 }));
+        }
+        check_size("the lease table", state.tables.listing_bytes()).map_err(RestoreError::Read)?;
+        let (last, events, bytes) = Default::default();
+        Ok(Self { store, revision, compresses: false, last, events, bytes })
+    }
+
+    /// Compresses large values. Replicas must store the same bytes, so their
+    /// [digests](Loaded::digest) must be equal.
+    #[must_use]
+    pub fn with_compression(self, compresses: bool) -> Self {
+        Self { compresses, ..self }
+    }
+
+    /// Adds a key, as [`SnapshotBuilder::put`](crate::SnapshotBuilder::put) does.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the event is invalid or out of order, or if the disk fails or is full.
+    pub fn put(&mut self, event: StoredEvent<'_>, sub_revision: u32) -> Result<(), RestoreError> {
+        let event = event.at(sub_revision);
+        check_event(&event, self.last, self.revision)?;
+        check_size("a key-value pair", event.encoded_len() as u64).map_err(RestoreError::Read)?;
+        self.last = event.version.at;
+        let compressed =
+            self.compresses.then(|| compression::compress(event.key, event.value)).flatten();
+        let value = compressed.as_deref().unwrap_or(event.value);
+        self.bytes.extend_from_slice(event.key);
+        self.bytes.extend_from_slice(value);
+        let header =
+            Event { is_compressed: compressed.is_some(), ..Event::plain(event.version, &[], &[]) };
+        self.events.push((header, event.key.len(), value.len()));
+        if FRAME_BYTES / 4 <= self.bytes.len() {
+            self.end_frame()?;
+        }
+        Ok(())
+    }
+
+    /// Makes the state durable and closes the store.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk fails or is full.
+    pub fn finish(mut self) -> Result<Loaded, RestoreError> {
+        self.end_frame()?;
+        let shared = self.store.shared();
+        let mut state = shared.write_state()?;
+        (state.position.applied_index, state.position.applied_term) = BEGIN;
+        (state.position.revision, state.position.compact_revision) = (self.revision, self.revision);
+        let digest = state.tail.changes();
+        drop(state);
+        self.store.finish()?;
+        self.check_space()?;
+        Ok(Loaded { applied: BEGIN, digest })
+    }
+
+    fn end_frame(&mut self) -> Result<(), Fatal> {
+        let shared = self.store.shared();
+        let mut state = shared.write_state()?;
+        state.tail.begin();
+        let mut rest = &self.bytes[..];
+        for (header, key_len, value_len) in self.events.drain(..) {
+            let (key, value) = rest[..key_len + value_len].split_at(key_len);
+            rest = &rest[key_len + value_len..];
+            let location = state.tail.push(&Event { key, value, ..header });
+            state.index.replay(key, &header.version, location);
+        }
+        self.bytes.clear();
+        state.position.revision = state.position.revision.max(self.last.main);
+        state.end_frame();
+        let pending = state.tail.bytes();
+        drop(state);
+        shared.wake_writer(pending);
+        if shared.options.pending_bytes_max < pending {
+            shared.flush()?;
+        }
+        self.check_space()
+    }
+
+    fn check_space(&self) -> Result<(), Fatal> {
+        if self.store.is_full() {
+            return Err(Fatal::io("restore", io::Error::from(io::ErrorKind::StorageFull)));
+        }
+        Ok(())
+    }
+}
+
+/// The result of a [`StoreLoader`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Loaded {
+    /// The log index and term that the state corresponds to.
+    pub applied: (u64, u64),
+    /// A hash of the records as they are stored.
+    pub digest: u64,
+}
