@@ -112,8 +112,8 @@ mod tests {
 
     #[test]
     fn only_small_records_get_zeroed_blocks() {
-        assert_eq!(zeroed(&SimDisk::new(1), &[512; 2048]), FILE_BYTES - 16 * 4096);
-        assert_eq!(zeroed(&SimDisk::new(1), &[100_000, 512].repeat(10)), 0);
+        assert_eq!(zeroed(&SimDisk::new(), &[512; 2048]), FILE_BYTES - 16 * 4096);
+        assert_eq!(zeroed(&SimDisk::new(), &[100_000, 512].repeat(10)), 0);
     }
 
     #[test]

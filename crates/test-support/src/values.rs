@@ -2,7 +2,8 @@
 
 use kontiki_disk::sim::splitmix;
 
-/// Returns `len` letters that the server cannot compress. They depend only on `len`.
+/// Returns `len` letters that the server cannot compress. A shorter result is a prefix of a
+/// longer one.
 #[must_use]
 pub fn incompressible(len: usize) -> String {
     // LZ4 finds no repetition at a distance above 64 KiB.

@@ -172,14 +172,7 @@ pub(crate) async fn write(
     bytes: usize,
 ) -> Result<Response, Failure> {
     kontiki_store::validate(&request, service.settings.limits.txn_ops_max)?;
-    let counted = service.in_flight.count(bytes);
-    if let Some(quota) = service.settings.limits.quota_bytes
-        && request.needs_space()
-        && quota <= service.store.quota_usage_bytes() + counted.before
-    {
-        drop(counted);
-        return Err(Box::pin(service.reject_for_quota()).await);
-    }
+    let needs_space = request.needs_space();
     let may_compress = Request::COMPRESSED_BYTES_MIN <= bytes
         && service.settings.compresses_values
         && service.registry.has_level(features::COMPRESSION);
@@ -189,6 +182,15 @@ pub(crate) async fn write(
     } else {
         encode(service, &request, may_compress)
     };
+    // The quota counts compressed bytes.
+    let counted = service.in_flight.count(bytes.min(command.len()));
+    if let Some(quota) = service.settings.limits.quota_bytes
+        && needs_space
+        && quota <= service.store.quota_usage_bytes() + counted.before
+    {
+        drop(counted);
+        return Err(Box::pin(service.reject_for_quota()).await);
+    }
     let outcome = match permit {
         Some(permit) => permit.propose(service, &command).await?,
         None => service.propose(command).await?,
@@ -211,4 +213,26 @@ fn encode(service: &Service, request: &Request, may_compress: bool) -> Vec<u8> {
     let is_bounded =
         matches!(request, Request::Txn(_)) && service.registry.has_level(features::BOUNDED_WRITES);
     if is_bounded { request.encode_bounded() } else { request.encode() }
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_store::PutRequest;
+
+    use super::*;
+    use crate::{Server, ServerConfig, ServerOptions};
+
+    #[tokio::test]
+    async fn writes_in_flight_count_against_the_quota_with_their_compressed_size() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = ServerOptions { quota_bytes: Some(100_000), ..ServerOptions::default() };
+        let server =
+            Server::start_with(ServerConfig::on_free_ports(dir.path()), options).await.unwrap();
+        assert!(server.ready().await);
+        server.service.wait_for_level(features::COMPRESSION).await.unwrap();
+        let put =
+            PutRequest { key: "k".into(), value: vec![1; 50_000].into(), ..Default::default() };
+        let put = || Box::pin(write(&server.service, None, Request::Put(put.clone()), 50_000));
+        tokio::try_join!(put(), put(), put()).unwrap();
+    }
 }

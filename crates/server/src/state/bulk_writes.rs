@@ -64,18 +64,29 @@ impl Service {
 
     async fn propose_bulk(&self, command: Bytes) -> Result<Applied<Reply>, ProposeError> {
         let timing = self.settings.timing;
+        let deadline = self.env.now() + timing.request_timeout;
+        let left = || deadline.saturating_sub(self.env.now());
         let had_small_write = self.signals.had_small_write.swap(false, Ordering::Relaxed);
         let permits = self.bulk_writes.permits(command.len(), self.env.now(), had_small_write);
         let turn =
             self.env.timeout(timing.request_timeout, self.bulk_writes.window.acquire_many(permits));
-        let turn = turn.await.ok_or(ProposeError::Rejected(Rejection::Busy))?;
+        let turn = turn.await.ok_or_else(|| {
+            ProposeError::Rejected(match self.soft_state().leader {
+                Some(_) => Rejection::Busy,
+                None => Rejection::NotLeader { leader: None },
+            })
+        })?;
         let mut proposal = pin!(self.propose_within_window(command));
         // A proposal that was lost must not block the queue until it times out.
-        let result = self.env.timeout(timing.election_timeout, proposal.as_mut()).await;
+        let result = self.env.timeout(timing.election_timeout.min(left()), proposal.as_mut()).await;
         drop(turn);
         match result {
             Some(result) => result,
-            None => proposal.await,
+            None => self
+                .env
+                .timeout(left(), proposal)
+                .await
+                .unwrap_or(Err(ProposeError::Unknown { at: None })),
         }
     }
 }

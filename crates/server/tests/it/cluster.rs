@@ -456,7 +456,8 @@ fn a_server_that_needs_purged_entries_receives_a_snapshot() {
         let mut client = cluster.client(0).await;
         let put = |number: usize| pb::PutRequest {
             key: format!("k{:03}", number % 100).into(),
-            value: vec![u8::try_from(number % 251).expect("a byte"); 2000].into(),
+            // Compression halves it.
+            value: format!("{}{number:2000}", incompressible(2000)).into(),
             ..Default::default()
         };
         client.put(put(0)).await.unwrap();

@@ -262,7 +262,8 @@ fn a_fault_other_than_corruption_is_not_repaired() {
 /// Corrupts a byte of the first value in a file.
 fn damage_value(path: &Path) {
     let mut bytes = fs::read(path).unwrap();
-    let at = bytes.windows(64).position(|part| part == [b'v'; 64]).unwrap();
+    let value = incompressible(64);
+    let at = bytes.windows(64).position(|part| part == value.as_bytes()).unwrap();
     bytes[at] ^= 1;
     fs::write(path, bytes).unwrap();
 }
@@ -300,8 +301,9 @@ fn corruption_found_at_startup_is_also_repaired() {
         let len = |path: &&PathBuf| path.metadata().unwrap().len();
         let path = of_kind(&files, "seg").max_by_key(len).unwrap();
         let mut bytes = fs::read(path).unwrap();
+        let value = incompressible(64);
         let places: Vec<_> =
-            (0..bytes.len() - 64).filter(|at| bytes[*at..].starts_with(&[b'v'; 64])).collect();
+            (0..bytes.len() - 64).filter(|at| bytes[*at..].starts_with(value.as_bytes())).collect();
         bytes[places[places.len() / 2]] ^= 1;
         fs::write(path, bytes).unwrap();
         is_repaired(cluster).await;

@@ -261,8 +261,10 @@ impl Write<'_> {
     ) -> Result<PutResponse, Fatal> {
         let interest = self.state.watch_events.interest(&request.key);
         let wants_prev = interest.unwrap_or(false);
-        let needs_prev = request.ignore_value || wants_prev;
-        let prev = if needs_prev { self.newest(&request.key)? } else { None };
+        let prev =
+            if wants_prev { self.newest(&request.key, |it| it.to_key_value())? } else { None };
+        let copy = |event: Event<'_>| Ok((event.value.to_vec(), event.is_compressed));
+        let kept = if request.ignore_value { self.newest(&request.key, copy)? } else { None };
         let prev_kv = match &prev {
             _ if !request.prev_kv => None,
             Some(prev) if prev.value.len() <= self.bytes_left => {
@@ -271,9 +273,9 @@ impl Write<'_> {
             }
             _ => self.read_prev(&request.key, &Bytes::new())?.pop(),
         };
-        let (value, is_compressed) = match &prev {
-            Some(prev) if request.ignore_value => (&prev.value[..], false),
-            _ => values.stored(&request.value),
+        let (value, is_compressed) = match &kept {
+            Some((value, is_compressed)) => (&value[..], *is_compressed),
+            None => values.stored(&request.value),
         };
         let lease = if request.ignore_lease {
             let live = self.state.index.get(&request.key).and_then(KeyEntry::live);
@@ -291,8 +293,7 @@ impl Write<'_> {
         });
         if interest.is_some() {
             // Copied, because the request may share a much larger buffer.
-            watch_events
-                .push(WatchEvent::new(event.to_key_value()?, prev.clone().filter(|_| wants_prev)));
+            watch_events.push(WatchEvent::new(event.to_key_value()?, prev));
         }
         leases.move_key(&request.key, old_lease, lease);
         self.ops += 1;
@@ -337,12 +338,16 @@ impl Write<'_> {
         Ok(response)
     }
 
-    /// The newest version of a key, including the earlier writes of this command.
-    fn newest(&self, key: &[u8]) -> Result<Option<KeyValue>, Fatal> {
+    /// Converts the newest version of a key, including the earlier writes of this command.
+    fn newest<T>(
+        &self,
+        key: &[u8],
+        convert: impl FnOnce(Event<'_>) -> Result<T, Fatal>,
+    ) -> Result<Option<T>, Fatal> {
         let Some(hit) = self.state.index.get(key).and_then(|entry| entry.at(i64::MAX)) else {
             return Ok(None);
         };
-        complete(&self.state.tail, &self.state.segments, key, hit).map(Some)
+        with_event(&self.state.tail, &self.state.segments, key, hit, convert).map(Some)
     }
 
     fn next(&mut self) -> Revision {
@@ -360,15 +365,26 @@ pub(crate) fn complete(
     key: &[u8],
     hit: Hit<'_>,
 ) -> Result<KeyValue, Fatal> {
+    with_event(tail, segments, key, hit, |event| event.to_key_value())
+}
+
+/// Like [`complete`], but passes the event to `convert` as it is stored.
+fn with_event<T>(
+    tail: &Tail,
+    segments: &Segments,
+    key: &[u8],
+    hit: Hit<'_>,
+    convert: impl FnOnce(Event<'_>) -> Result<T, Fatal>,
+) -> Result<T, Fatal> {
     if let Some(event) = hit.cached(key) {
-        return event.to_key_value();
+        return convert(event);
     }
     let mut buf = Vec::new();
     let event = match tail.find(hit.location)? {
         Some(event) => event,
         None => file_of(segments, hit.location)?.read(hit.location, &mut buf)?,
     };
-    event.to_key_value()
+    convert(event)
 }
 
 /// The file that contains a record.

@@ -174,6 +174,7 @@ fn the_format_version_rises_with_the_first_compressed_value() {
         apply_compressed(&leader, &Request::Put(put("k", &"v".repeat(len)))).unwrap();
         leader.flush().unwrap();
         observed::copy(&leader, &follower).unwrap();
+        assert_eq!(follower.has_compressed_format(), expected == 4);
         for disk in &disks {
             let mut version = [0];
             disk.open(Path::new("/kv/STATE")).unwrap().read_at(16, &mut version).unwrap();
@@ -207,4 +208,13 @@ fn a_corrupt_compressed_command_causes_errors_and_no_panic() {
         unreadable += usize::from(store.range(&range("k", "")).is_err());
     }
     assert!(0 < rejected && 0 < unreadable);
+}
+
+#[test]
+fn a_copied_value_stays_compressed() {
+    let store = store();
+    apply_compressed(&store, &Request::Put(put("k", &"v".repeat(10_000)))).unwrap();
+    let size = store.size_in_use_bytes();
+    apply(&store, &Request::Put(PutRequest { ignore_value: true, ..put("k", "") })).unwrap();
+    assert_eq!(store.size_in_use_bytes(), 2 * size);
 }

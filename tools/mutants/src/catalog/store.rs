@@ -452,7 +452,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "deliver compacted events to watchers",
         krate: "store",
         patches: &[(
-            "scan_events",
+            "scan_stored",
             "if at.main <= compact_revision {",
             "if at.main <= compact_revision.min(0) {",
         )],
@@ -571,7 +571,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "silently skip events that are compacted during a scan",
         krate: "store",
         patches: &[(
-            "scan_events",
+            "scan_stored",
             "if is_overtaken { Err(",
             "if is_overtaken && history.position.revision == 0 { Err(",
         )],

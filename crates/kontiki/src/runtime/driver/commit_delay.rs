@@ -73,6 +73,9 @@ mod tests {
 
     const PEER: NodeId = NodeId(2);
 
+    /// The round of a commit index update.
+    const UPDATE: Round = Round(0);
+
     fn append(round: Round, entries: Vec<Entry>) -> Envelope {
         let append = AppendEntries {
             session: Session(1),
@@ -93,7 +96,7 @@ mod tests {
             now = now + interval;
             let entries = vec![Entry::new(EntryId::new(1, 1), Payload::Blank)];
             assert!(delay.filter(now, append(Round(1), entries)).is_some());
-            sent += u32::from(delay.filter(now, append(Round::UNANSWERED, Vec::new())).is_some());
+            sent += u32::from(delay.filter(now, append(UPDATE, Vec::new())).is_some());
             assert_eq!(delay.take_due(now).count(), 0);
         }
         (sent, now)
@@ -115,6 +118,6 @@ mod tests {
         let (_, now) = write(&mut delay, DELAY / 4);
         delay.on_message(now, PEER, &Message { term: Term(1), body: Body::ReadIndex { batch: 1 } });
         assert_eq!(delay.take_due(now).count(), 1);
-        assert!(delay.filter(now, append(Round::UNANSWERED, Vec::new())).is_some());
+        assert!(delay.filter(now, append(UPDATE, Vec::new())).is_some());
     }
 }

@@ -118,8 +118,8 @@ pub(crate) enum Refusal {
     #[error(
         "the nodes belong to different clusters ({dialer:016x} connecting to {acceptor:016x}); \
          check that they have the same initial member list and, after a restore, the same \
-         backup. A newly added member must join the existing cluster with an empty data \
-         directory"
+         backup and options. A newly added member must join the existing cluster with an empty \
+         data directory"
     )]
     Cluster { dialer: u64, acceptor: u64 },
     #[error("expected {wanted} at this address, but found {found}")]
