@@ -43,7 +43,7 @@ fn banned_words_do_not_occur() {
 }
 
 /// Tests of logic do not wait for time to pass: they say what time it is. Tests of real
-/// processes poll with a deadline, and are not asked here. Two files of the product wait for the
+/// processes poll with a deadline, and are not asked here. Three files of the product wait for the
 /// real system; their tests do not.
 #[test]
 fn logic_tests_do_not_sleep() {
@@ -52,7 +52,8 @@ fn logic_tests_do_not_sleep() {
         let is_measured = file.path.contains("/benches/");
         let is_logic = logic.iter().any(|dir| file.path.starts_with(&format!("crates/{dir}/")));
         let waits_for_system =
-            ["crates/disk/src/retry.rs", "crates/sim/src/user/run.rs"].contains(&&*file.path);
+            ["crates/disk/src/closer.rs", "crates/disk/src/retry.rs", "crates/sim/src/user/run.rs"]
+                .contains(&&*file.path);
         if is_measured || !is_logic || waits_for_system {
             continue;
         }
