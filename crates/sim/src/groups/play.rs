@@ -78,6 +78,11 @@ fn play_on(hosts: &mut Hosts, scenario: &Scenario) -> Result<Coverage, Failure> 
     load.start(hosts);
     monitor.run_until(hosts, hosts.now() + Duration::from_secs(1))?;
     monitor.settle(hosts)?;
+    if 0 < settings.witness_percent {
+        // A long stall can make a replica fall behind during the first wait. Until it has caught up,
+        // a permanent fault of the other data node would be a second failure.
+        monitor.settle(hosts)?;
+    }
     load.begin_steady();
     let steady_time = Duration::from_micros(settings.steady_micros);
     for (phase, duration) in [(Phase::Steady, steady_time), (Phase::Idle, IDLE_TIME)] {

@@ -96,6 +96,53 @@ at 3347000 disk-full 3 16384
 at 3942000 disk-full 1 1
 ";
 
+/// The log of one data node stalls until shortly before the other one fails.
+const LATE_STALL: &str = "kontiki groups scenario 1
+set seed 716
+set focus 18
+set hosts 5
+set groups 11
+set fault-micros 25000000
+set steady-micros 6000000
+set clients 5
+set operators 2
+set command-bytes 81
+set busy-rate 0
+set quiet-bytes 344
+set snapshot-after-bytes 16777216
+set keep-bytes 1
+set slow-follower-bytes 56089
+set purge-entries 32
+set log-bytes-max 210841
+set memory-budget 18191
+set cache-bytes 336070
+set queue-bytes 3955499
+set link-bandwidth 150000
+set disk-bandwidth 0
+set disk-capacity 0
+set disk-quirks 0
+set apply-threads 7
+set job-micros 0
+set slow-apply-micros 0
+set snapshot-bytes 0
+set snapshot-micros 0
+set lease-reads 1
+set clock-drift-ppm 0
+set exit-evidence 1
+set witness-percent 43
+at 605000 crash 3
+at 714000 duplicates 20
+at 13654000 stall 3 8227
+at 19300000 start 23
+at 24928000 stall 3 11400
+steady 1049000 deafen 1 31
+";
+
+#[test]
+fn a_witness_group_recovers_from_a_stall_before_the_next_failure() {
+    groups::play(&LATE_STALL.parse().unwrap()).unwrap();
+}
+
 #[test]
 fn a_witness_receives_a_purged_first_entry() {
     groups::play(&PURGED_FIRST_ENTRY.parse().unwrap()).unwrap();
