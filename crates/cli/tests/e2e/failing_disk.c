@@ -51,7 +51,14 @@ static int fails(int fd, const char *word, const char *part, int error) {
     return 1;
 }
 
+// The server calls fallocate without the C library, so a new spare segment fails at its first sync.
+static int is_new_spare(int fd) {
+    long long header = 0;
+    return commanded("full") && is_ours(fd, "/spare-") && pread(fd, &header, sizeof header, 0) > 0 && !header;
+}
+
 int fdatasync(int fd) {
+    if (is_new_spare(fd) && fails(fd, "full", "/raft/", ENOSPC)) return -1;
     if (fails(fd, "eio", "/", EIO)) return -1;
     if (commanded("slow") && is_ours(fd, "/raft/")) usleep(400 * 1000);
     while (commanded("stall") && is_ours(fd, "/raft/")) usleep(10 * 1000);

@@ -154,10 +154,11 @@ struct Worker {
 impl Worker {
     async fn work(mut self) {
         let mut sequence = 0;
+        let padding = kontiki_test_support::incompressible(self.bytes);
         while !self.is_stopping.get() {
             let key = format!("register/{}", fastrand::usize(..REGISTERS));
             sequence += 1;
-            let value = format!("{:0<1$}", format!("{}-{sequence}.", self.number), self.bytes);
+            let value = format!("{}-{sequence}.{padding}", self.number);
             let is_done = match fastrand::usize(..10) {
                 0..4 => self.put(key, value).await,
                 4 => self.swap(key, value).await,
