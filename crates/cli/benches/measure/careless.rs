@@ -80,7 +80,9 @@ pub(crate) async fn measure(servers: Servers, endpoints: &[String]) {
             ratio(loaded.0, baseline.0),
             ratio(loaded.1, baseline.1),
         );
-        check(endpoint, &mut client, (term, more)).await;
+        if !crate::is_etcd() {
+            check(endpoint, &mut client, (term, more)).await;
+        }
     }
 }
 

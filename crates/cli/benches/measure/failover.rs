@@ -1,16 +1,14 @@
 //! Kills the leader under an open-loop load, and measures the write gap and the failed requests.
 
 use std::{
-    env, fs,
-    os::unix::fs::PermissionsExt as _,
-    path::Path,
+    env,
     time::{Duration, Instant},
 };
 
 use etcd_client::{Client, GetOptions};
 use tokio::{task::JoinSet, time};
 
-use crate::{cluster, servers::Servers, unstarted};
+use crate::{SERVE_ETCD, cluster, servers::Servers, unstarted};
 
 /// 1,000 puts per second.
 const INTERVAL: Duration = Duration::from_millis(1);
@@ -26,29 +24,12 @@ const ETCD_KILLS_MAX: usize = 10;
 
 pub(crate) async fn measure(kills: usize) {
     run("Kontiki", cluster(&[]).await, kills).await;
-    if let Some(etcd) = env::var_os("ETCD") {
-        run("etcd", etcd_cluster(etcd.as_ref()).await, kills.min(ETCD_KILLS_MAX)).await;
+    if env::var_os("ETCD").is_some() {
+        let mut servers = unstarted(&[]);
+        (0..3).for_each(|index| servers.set_program(index, SERVE_ETCD.as_ref()));
+        servers.start_all().await;
+        run("etcd", servers, kills.min(ETCD_KILLS_MAX)).await;
     }
-}
-
-/// Starts etcd through scripts that replace the harness's arguments.
-async fn etcd_cluster(etcd: &Path) -> Servers {
-    let mut servers = unstarted(&[]);
-    for index in 0..3 {
-        let mut flags = servers.flags(index);
-        flags.retain(|it| {
-            ["--name", "--data", "--listen", "--initial"].iter().any(|start| it.starts_with(start))
-        });
-        let (etcd, flags, endpoint) = (etcd.display(), flags.join("' '"), servers.endpoint(index));
-        let text =
-            format!("#!/bin/sh\nexec '{etcd}' '{flags}' --advertise-client-urls=http://{endpoint}");
-        let script = servers.dir.path().join(format!("etcd-{index}"));
-        fs::write(&script, text).unwrap();
-        fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
-        servers.set_program(index, &script);
-    }
-    servers.start_all().await;
-    servers
 }
 
 async fn run(name: &str, mut servers: Servers, kills: usize) {

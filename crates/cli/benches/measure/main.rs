@@ -15,7 +15,8 @@
 //!
 //! `KONTIKI` selects a different server binary. In the `kubernetes` scenario, it also generates the
 //! load, unless `BENCH_KONTIKI` is set. The flags override those that the scenario passes to
-//! `kontiki bench kubernetes`. If `ETCD` names an etcd binary, `failover` measures it too.
+//! `kontiki bench kubernetes`. If `ETCD` names an etcd binary, `failover` measures it too. With
+//! `--etcd`, `catch-up`, `slow-link`, `careless` and `kubernetes` measure it instead of Kontiki.
 //!
 //! Three servers and the load run on loopback, with data on disk and etcd's default timeouts. The
 //! results assume an otherwise idle machine. `docs/performance.md` explains them.
@@ -59,7 +60,8 @@ use writers::Writers;
 
 fn main() -> ExitCode {
     // Cargo appends its own flag.
-    let mut arguments = std::env::args().skip(1).filter(|argument| argument != "--bench");
+    let mut arguments =
+        std::env::args().skip(1).filter(|argument| argument != "--bench" && argument != "--etcd");
     let what = arguments.next().unwrap_or_default();
     let arguments: Vec<String> = arguments.collect();
     let number = arguments.first().and_then(|text| text.parse().ok());
@@ -101,8 +103,17 @@ async fn cluster(flags: &[&str]) -> Servers {
     servers
 }
 
+const SERVE_ETCD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/measure/serve-etcd");
+
+fn is_etcd() -> bool {
+    std::env::args().any(|argument| argument == "--etcd")
+}
+
 /// The server binary.
 fn program() -> PathBuf {
+    if is_etcd() {
+        return SERVE_ETCD.into();
+    }
     std::env::var_os("KONTIKI").map_or_else(|| servers::binary().into(), PathBuf::from)
 }
 
@@ -204,7 +215,9 @@ const SLOW_LINK_BYTES: u64 = 12_500_000;
 /// while one megabyte per second is written.
 async fn slow_link(megabytes: usize) {
     let links = Links::default();
-    let mut servers = Servers::behind(&links).await;
+    let mut servers = Servers::unstarted_behind(&links).await;
+    (0..3).for_each(|index| servers.set_program(index, &program()));
+    servers.start_all().await;
     let leader = servers.leader().await;
     let follower = (leader + 1) % 3;
     let to_follower = || (0..3).map(|from| links.carried(from, follower)).sum::<u64>();
