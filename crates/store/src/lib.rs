@@ -69,6 +69,7 @@ pub use mvcc::{
 };
 pub use snapshot::{
     StoreSnapshot,
+    changes::{Change, ChangeCursor},
     export::SnapshotBuilder,
     latest::LatestEvents,
     live_keys::LiveKeys,

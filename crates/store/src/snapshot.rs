@@ -15,6 +15,7 @@
 //! Events that compaction has not removed yet are included. The reader identifies them from the
 //! compact revision.
 
+pub(crate) mod changes;
 pub(crate) mod export;
 pub(crate) mod latest;
 pub(crate) mod live_keys;
@@ -44,6 +45,7 @@ const WRITE_BYTES: usize = 1 << 20;
 /// An immutable point-in-time view of a [`Store`].
 ///
 /// It keeps its segment files open, so their disk space is not reclaimed until it is dropped.
+#[derive(Clone)]
 pub struct StoreSnapshot {
     pub(crate) history: History,
 }
@@ -81,6 +83,12 @@ impl StoreSnapshot {
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.history.position.revision
+    }
+
+    /// Returns the oldest readable revision, or -1 if the store was never compacted.
+    #[must_use]
+    pub fn compact_revision(&self) -> i64 {
+        self.history.position.compact_revision
     }
 
     /// Writes the snapshot to `out` in blocks of about 1 MiB. This call blocks, but the store can

@@ -24,6 +24,9 @@ use crate::{
 /// A batch ends with the frame that reaches this size.
 const BATCH_BYTES: u64 = 1 << 20;
 
+/// Compressed values expand up to 255 times, so a batch also ends once its values reach this size.
+const VALUE_BYTES_MAX: usize = 8 << 20;
+
 /// The read-ahead. What remains of it at the end of a batch is read again.
 const WINDOW_BYTES: usize = 128 << 10;
 
@@ -40,6 +43,8 @@ pub struct LiveKeys {
     tables: Tables,
     cursor: Cursor,
     has_final_deletions: bool,
+    /// The keys are those at this revision. All later events follow them.
+    revision: i64,
 }
 
 impl StoreSnapshot {
@@ -50,13 +55,28 @@ impl StoreSnapshot {
     /// Fails if the store is corrupt, or with [`io::ErrorKind::Interrupted`] once `is_wanted`
     /// returns `false`.
     pub fn live_keys(&self, is_wanted: &dyn Fn() -> bool) -> io::Result<LiveKeys> {
+        self.keys_from(self.revision(), is_wanted)
+    }
+
+    /// Like [`live_keys`](Self::live_keys), but yields every event that is not compacted.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`live_keys`](Self::live_keys).
+    pub fn uncompacted_events(&self, is_wanted: &dyn Fn() -> bool) -> io::Result<LiveKeys> {
+        self.keys_from(self.compact_revision(), is_wanted).map(LiveKeys::with_final_deletions)
+    }
+
+    fn keys_from(&self, revision: i64, is_wanted: &dyn Fn() -> bool) -> io::Result<LiveKeys> {
         let (history, mut tables) = (self.history.clone(), Tables::default());
         let latest = LatestEvents::find(history.parts.iter().map(Part::len).sum(), |each_key| {
             let mut cursor = Cursor::default();
             tables = Tables::default();
             let mut replay = |trailer: &[u8]| tables.replay(trailer).map_err(io::Error::other);
             while cursor.advance(&history, &mut replay, &mut |_, event, _| {
-                each_key(event.key);
+                if event.version.at.main <= revision {
+                    each_key(event.key);
+                }
                 Ok(())
             })? {
                 if !is_wanted() {
@@ -71,6 +91,7 @@ impl StoreSnapshot {
             tables,
             cursor: Cursor::default(),
             has_final_deletions: false,
+            revision,
         })
     }
 }
@@ -90,22 +111,32 @@ impl LiveKeys {
     ///
     /// Fails if `each` fails or the store is corrupt. [Rewind](Self::rewind) before reading again.
     pub fn next_batch(&mut self, each: &mut EachKey<'_>) -> io::Result<bool> {
-        let mut buf = Vec::new();
-        self.cursor.advance(&self.history, &mut |_| Ok(()), &mut |number, event, record| {
-            let is_included = if event.version.is_tombstone() {
-                self.has_final_deletions && event.version.at.main == self.history.position.revision
-            } else {
-                self.latest.contains(number)
-            };
-            if !is_included {
-                return Ok(());
-            }
-            let event = decode(record).map_err(io::Error::other)?;
-            each(
-                StoredEvent::decode(event, &mut buf).map_err(io::Error::other)?,
-                event.version.at.sub,
-            )
-        })
+        let (start, mut buf, mut bytes, mut stopped_at) = (self.cursor, Vec::new(), 0, None);
+        let has_more =
+            self.cursor.advance(&self.history, &mut |_| Ok(()), &mut |number, event, record| {
+                let is_included = if self.revision < event.version.at.main {
+                    true
+                } else if event.version.is_tombstone() {
+                    self.has_final_deletions && event.version.at.main == self.revision
+                } else {
+                    self.latest.contains(number)
+                };
+                if !is_included || number < start.yielded {
+                    return Ok(());
+                }
+                if VALUE_BYTES_MAX <= bytes {
+                    stopped_at.get_or_insert(number);
+                    return Ok(());
+                }
+                let stored = decode(record).map_err(io::Error::other)?;
+                let event = StoredEvent::decode(stored, &mut buf).map_err(io::Error::other)?;
+                bytes += event.value.len();
+                each(event, stored.version.at.sub)
+            })?;
+        if let Some(yielded) = stopped_at {
+            self.cursor = Cursor { yielded, ..start };
+        }
+        Ok(has_more)
     }
 
     /// Restarts the scan. It yields the same keys again.
@@ -130,7 +161,7 @@ impl LiveKeys {
 type EachEvent<'a> = dyn FnMut(usize, &Event<'_>, &[u8]) -> io::Result<()> + 'a;
 
 /// A position between two frames of a history.
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Cursor {
     part: usize,
     /// The bytes of frames read from the part's file.
@@ -138,6 +169,8 @@ struct Cursor {
     chunk: usize,
     /// The number of events before this position.
     events: usize,
+    /// The events below this number were yielded by a batch that ended early.
+    yielded: usize,
 }
 
 impl Cursor {
@@ -239,6 +272,34 @@ mod tests {
                 keys.rewind();
             }
         }
+    }
+
+    #[test]
+    fn compressed_values_do_not_enlarge_a_batch() {
+        let store = Store::in_memory(StoreOptions { background: false, ..StoreOptions::default() })
+            .unwrap();
+        for index in 1..=20 {
+            let put = PutRequest {
+                key: format!("{index}").into(),
+                value: vec![0; 1 << 20].into(),
+                ..Default::default()
+            };
+            let command =
+                StoreCommand::decode(&Request::Put(put).encode_compressed().unwrap()).unwrap();
+            store.apply_commands(&[(index, 1, command)], (index, 1)).unwrap();
+        }
+        let (mut keys, mut revisions, mut before) =
+            (store.snapshot().unwrap().live_keys(&|| true).unwrap(), Vec::new(), 0);
+        while keys
+            .next_batch(&mut |event, _| {
+                revisions.push(event.mod_revision);
+                Ok(())
+            })
+            .unwrap()
+        {
+            assert!(revisions.len() - std::mem::replace(&mut before, revisions.len()) <= 8);
+        }
+        assert_eq!(revisions, Vec::from_iter(2..22));
     }
 
     #[test]

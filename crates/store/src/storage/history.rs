@@ -38,8 +38,12 @@ pub(crate) struct Part {
 /// A callback that receives a frame's header and bytes.
 pub(crate) type EachFrame<'a> = dyn FnMut(&FrameHeader, &[u8]) -> Result<(), Fatal> + 'a;
 
-/// Like [`EachFrame`], but can stop the iteration.
-type UntilFrame<'a> = dyn FnMut(&FrameHeader, &[u8]) -> Result<ControlFlow<()>, Fatal> + 'a;
+/// The segment and file offset of a frame.
+pub(crate) type FrameAt = (SegmentHeader, u64);
+
+/// Like [`EachFrame`], but also receives the location, and can stop the iteration.
+type UntilFrame<'a> =
+    dyn FnMut(FrameAt, &FrameHeader, &[u8]) -> Result<ControlFlow<()>, Fatal> + 'a;
 
 /// A put or deletion in the store's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,7 +139,7 @@ impl Store {
         // always retained.
         let compact_revision = history.position.compact_revision;
         let (mut is_enough, mut is_overtaken) = (false, false);
-        let scanned = history.frames_from(revision, &mut |header, frame| {
+        let scanned = history.frames_from(revision, None, &mut |_, header, frame| {
             for item in header.records(frame) {
                 let (event, _) = item.map_err(|what| Fatal::invalid_frame(header.seq, what))?;
                 let at = event.version.at;
@@ -197,21 +201,29 @@ impl History {
     }
 
     /// Calls `each` for the frames that may contain events from `revision` onward, until it returns
-    /// `Break`.
-    fn frames_from(&self, revision: i64, each: &mut UntilFrame<'_>) -> Result<(), Fatal> {
+    /// `Break`. Skips the frames before `start`, unless its segment has been replaced.
+    pub(crate) fn frames_from(
+        &self,
+        revision: i64,
+        start: Option<FrameAt>,
+        each: &mut UntilFrame<'_>,
+    ) -> Result<(), Fatal> {
+        let offset_in = |part: &Part| start.filter(|it| it.0 == part.header).map(|it| it.1);
         // If a part's first frame ends before `revision`, so do all earlier parts. The search
         // starts at the newest part, because most watchers are only slightly behind.
         let mut first = 0;
         for (at, part) in self.parts.iter().enumerate().skip(1).rev() {
-            if part.first_revision()?.is_some_and(|ends| ends < revision) {
+            if offset_in(part).is_some()
+                || part.first_revision()?.is_some_and(|ends| ends < revision)
+            {
                 first = at;
                 break;
             }
         }
         for part in self.parts.iter().skip(first) {
-            let flow = part.frames_after(revision, &mut |header, frame| {
+            let flow = part.frames_after(revision, offset_in(part), &mut |at, header, frame| {
                 if revision <= header.position.revision {
-                    return each(header, frame);
+                    return each(at, header, frame);
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
@@ -257,24 +269,29 @@ impl Part {
 
     /// Calls `each` for all frames, in order.
     pub(crate) fn frames(&self, each: &mut EachFrame<'_>) -> Result<(), Fatal> {
-        let flow = self
-            .frames_after(0, &mut |header, frame| each(header, frame).map(ControlFlow::Continue));
+        let flow = self.frames_after(0, None, &mut |_, header, frame| {
+            each(header, frame).map(ControlFlow::Continue)
+        });
         flow.map(drop)
     }
 
     /// Like [`frames`](Self::frames), but stops at `Break`, and may skip frames that end before
-    /// `revision`.
+    /// `revision`. Starts at `offset`, if given.
     fn frames_after(
         &self,
         revision: i64,
+        offset: Option<u64>,
         each: &mut UntilFrame<'_>,
     ) -> Result<ControlFlow<()>, Fatal> {
         if let Some((segment, end)) = &self.file {
-            let start = segment.marks.before(revision).unwrap_or(SEGMENT_HEADER_BYTES as u64);
+            let start = offset
+                .map(|it| it.min(*end))
+                .or_else(|| segment.marks.before(revision))
+                .unwrap_or(SEGMENT_HEADER_BYTES as u64);
             let mut scan = segment.scan(start, *end);
             while let Some((at, header, frame)) = scan.next_intact()? {
                 segment.marks.note(header.position.revision, at + frame.len() as u64);
-                if each(&header, frame)?.is_break() {
+                if each((self.header, at), &header, frame)?.is_break() {
                     return Ok(ControlFlow::Break(()));
                 }
             }
@@ -286,7 +303,8 @@ impl Part {
                     unreachable!("in-memory frames are valid")
                 };
                 let (frame, after) = rest.split_at(header.frame_len());
-                if each(&header, frame)?.is_break() {
+                let at = u64::from(chunk.start) + (chunk.bytes.len() - rest.len()) as u64;
+                if offset <= Some(at) && each((self.header, at), &header, frame)?.is_break() {
                     return Ok(ControlFlow::Break(()));
                 }
                 rest = after;

@@ -174,28 +174,44 @@ impl Tables {
 
     /// Applies the entries of one or more trailers.
     pub(crate) fn replay(&mut self, entries: &[u8]) -> Result<(), ParseError> {
-        const TRUNCATED: ParseError = "a lease or metadata entry is truncated";
-        const INVALID: ParseError = "a lease or metadata entry is invalid";
-        let mut reader = ByteReader::new(entries);
-        while !reader.rest().is_empty() {
-            let [kind, ..] = reader.array::<8>().ok_or(TRUNCATED)?;
-            if matches!(kind, PUT_METADATA | DELETE_METADATA) {
-                let (key, value) = read_metadata(&mut reader).ok_or(TRUNCATED)?;
-                self.replace_metadata(key, (kind == PUT_METADATA).then_some(value));
-            } else {
-                let lease = read_lease(&mut reader).ok_or(TRUNCATED)?;
-                match kind {
-                    RESET => *self = Self { had_metadata: self.had_metadata, ..Self::default() },
-                    PUT_LEASE if lease.id != 0 && 0 < lease.ttl => {
-                        self.replace_lease(lease.id, Some(lease));
-                    }
-                    DELETE_LEASE => self.replace_lease(lease.id, None),
-                    _ => return Err(INVALID),
-                }
+        for entry in parse(entries) {
+            match entry? {
+                Entry::Reset => *self = Self { had_metadata: self.had_metadata, ..Self::default() },
+                Entry::Lease(id, lease) => self.replace_lease(id, lease),
+                Entry::Metadata(key, value) => self.replace_metadata(key, value),
             }
             self.are_used = true;
         }
         Ok(())
+    }
+}
+
+/// An entry of a trailer. `None` is a deletion.
+pub(crate) enum Entry<'a> {
+    Reset,
+    Lease(i64, Option<Lease>),
+    Metadata(&'a [u8], Option<&'a [u8]>),
+}
+
+/// Decodes one or more trailers. The caller must stop at the first error.
+pub(crate) fn parse(entries: &[u8]) -> impl Iterator<Item = Result<Entry<'_>, ParseError>> {
+    let mut reader = ByteReader::new(entries);
+    std::iter::from_fn(move || (!reader.rest().is_empty()).then(|| read_entry(&mut reader)))
+}
+
+fn read_entry<'a>(reader: &mut ByteReader<'a>) -> Result<Entry<'a>, ParseError> {
+    const TRUNCATED: ParseError = "a lease or metadata entry is truncated";
+    let [kind, ..] = reader.array::<8>().ok_or(TRUNCATED)?;
+    if matches!(kind, PUT_METADATA | DELETE_METADATA) {
+        let (key, value) = read_metadata(reader).ok_or(TRUNCATED)?;
+        return Ok(Entry::Metadata(key, (kind == PUT_METADATA).then_some(value)));
+    }
+    let lease = read_lease(reader).ok_or(TRUNCATED)?;
+    match kind {
+        RESET => Ok(Entry::Reset),
+        PUT_LEASE if lease.id != 0 && 0 < lease.ttl => Ok(Entry::Lease(lease.id, Some(lease))),
+        DELETE_LEASE => Ok(Entry::Lease(lease.id, None)),
+        _ => Err("a lease or metadata entry is invalid"),
     }
 }
 

@@ -5,6 +5,7 @@ mod bit_flips;
 mod bit_rot;
 mod bounds;
 mod catch_up;
+mod changes;
 mod codec;
 mod compact;
 mod compression;
