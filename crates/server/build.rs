@@ -69,7 +69,7 @@ fn services(descriptors: &FileDescriptorSet) -> Result<String, Box<dyn Error>> {
 /// The enums `UnaryRpc` and `StreamingRpc`, so that routing can match methods exhaustively.
 fn rpcs(descriptors: &FileDescriptorSet) -> Result<String, Box<dyn Error>> {
     let mut unary = EXTENSIONS.map(|(service, method)| (service.to_owned(), method)).to_vec();
-    let mut streaming = Vec::new();
+    let mut streaming = vec![("kontikipb.Maintenance".to_owned(), "SnapshotWithHistory")];
     for file in &descriptors.file {
         for service in &file.service {
             for method in &service.method {

@@ -77,3 +77,19 @@ tests:
           - {labels: '{alertname="KontikiSlowDisk"}', value: 1}
           - {labels: '{alertname="KontikiFollowerLagging"}', value: 1}
           - {labels: '{alertname="KontikiCertificateExpiring"}', value: 1}
+
+  - name: the archive stalls and then has a gap, while the audit log loses records
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_archive_lag_seconds{job="kontiki",instance="n1"}', values: 2x9 60+60x10}
+      - {series: 'kontiki_archive_lag_seconds{job="kontiki",instance="n2"}', values: 200+60x20}
+      - {series: 'kontiki_archive_gaps_total{job="kontiki",instance="n1"}', values: 0x17 1x2}
+      - {series: 'kontiki_audit_write_failures_total{job="kontiki",instance="n1"}', values: 0x20}
+      - {series: 'kontiki_audit_lost_records_total{job="kontiki",instance="n1"}', values: 0x17 5x2}
+    promql_expr_test:
+      - expr: ALERTS{alertname=~"KontikiA.*"}
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(ALERTS{alertname=~"KontikiA.*",alertstate="firing"})
+        eval_time: 19m
+        exp_samples: [{labels: '{}', value: 3}]

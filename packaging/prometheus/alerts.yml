@@ -101,3 +101,25 @@ groups:
         annotations:
           summary: "The certificate {{ $labels.file }} of {{ $labels.instance }} expires within 14 days."
           runbook: operations/tls.md
+
+      - alert: KontikiArchiveLagging
+        expr: min by (job) (kontiki_archive_lag_seconds) > 120
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Recent writes cannot be restored from the archive. Check the log of the leader."
+          runbook: operations/continuous-backup.md
+
+      - alert: KontikiArchiveGap
+        expr: increase(kontiki_archive_gaps_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Revisions were compacted before they were archived. `kontiki archive list` shows the gap."
+          runbook: operations/continuous-backup.md
+
+      - alert: KontikiAuditLogFailing
+        expr: increase(kontiki_audit_write_failures_total[10m]) + increase(kontiki_audit_lost_records_total[10m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its audit log, and may be losing records."
+          runbook: operations/audit-log.md

@@ -82,6 +82,8 @@ enum Command {
     Sim(sim::SimArgs),
     /// Force a new cluster from one surviving member after quorum loss (may lose data)
     Rebuild(rebuild::RebuildArgs),
+    /// List, verify, restore or export a continuous backup
+    Archive(Box<client::ArchiveArgs>),
     /// Print a shell completion script
     Completion(completion::CompletionArgs),
     /// Print the version and build commit
@@ -154,6 +156,7 @@ fn run(command: Command) -> Result<(), Failure> {
         #[cfg(feature = "sim")]
         Command::Sim(args) => sim::run(&args, &mut stdout),
         Command::Rebuild(args) => rebuild::run(args, &mut stdout),
+        Command::Archive(args) => one_thread()?.block_on(args.run(&mut stdout)),
         Command::Bench(args) => {
             let report = one_thread()?.block_on(bench::run(*args))?;
             stdout.write_all(report.as_bytes())?;

@@ -18,8 +18,8 @@ use crate::{
 };
 
 /// The commands that are omitted from the help of `etcdctl`.
-const NOT_IN_ETCDCTL: [&str; 8] =
-    ["dev", "serve", "preflight", "health", "bench", "labs", "sim", "rebuild"];
+const NOT_IN_ETCDCTL: [&str; 10] =
+    ["dev", "serve", "preflight", "health", "bench", "labs", "sim", "rebuild", "archive", "undo"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Program {

@@ -37,6 +37,8 @@
 //! contains etcd's error strings.
 
 mod api;
+pub mod archive;
+mod audit;
 mod config;
 mod environment;
 mod error;
@@ -54,11 +56,12 @@ mod tasks;
 mod telemetry;
 
 pub use api::http::page;
+pub use audit::{AuditLog, AuditOptions, AuditWriter};
 pub use config::{
     ConfigError, ServerConfig,
     faults::Faults,
     features::Outgrown,
-    options::{AutoCompaction, JwtOptions, ServerOptions},
+    options::{ArchiveOptions, AutoCompaction, JwtOptions, ServerOptions},
 };
 pub use error::{RecoverError, RepairError, ServerFault, ShutdownError, StartError};
 pub use kontiki::with_causes;

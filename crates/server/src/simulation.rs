@@ -17,8 +17,9 @@ use prost::Message;
 use tokio::sync::{mpsc, watch};
 
 use crate::{
-    Restore, ServerConfig, ServerOptions,
+    ArchiveOptions, Restore, ServerConfig, ServerOptions,
     api::{access::Caller, routes},
+    archive::{Archive, RestorePoint},
     config::{features, settings::Settings},
     net::{
         budget::{Budget, Share},
@@ -27,7 +28,10 @@ use crate::{
     proto::StreamingRpc,
     shutdown::Shutdown,
     state::{
-        auth::Tokens, machine::KvMachine, members::MemberRegistry, readiness::Readiness,
+        auth::{AuthTable, Tokens, text},
+        machine::KvMachine,
+        members::MemberRegistry,
+        readiness::Readiness,
         service::Service,
     },
     status::Failure,
@@ -36,6 +40,7 @@ use crate::{
 };
 
 pub use crate::{
+    archive::destination::Destination,
     environment::{BoxFuture, Completion, Environment, NodeInfo, Replication},
     state::machine::Reply,
 };
@@ -129,6 +134,11 @@ impl Machine {
         *command == crate::state::admission::barrier()
     }
 
+    /// Whether `command` announces an upload to the archive.
+    pub fn is_archive_intent(command: &Bytes) -> bool {
+        crate::state::command::is_archive_intent(command)
+    }
+
     /// Whether the member must restart with an empty store, to make space for a snapshot.
     pub fn needs_empty_store(fault: &Fault) -> bool {
         let Fault::Restore { source, .. } = fault else { return false };
@@ -183,6 +193,16 @@ pub struct Handlers {
 }
 
 impl Handlers {
+    /// Starts continuous backup, with objects of about `object_bytes`.
+    pub fn start_archive(&self, archive: Archive, options: ArchiveOptions, object_bytes: usize) {
+        self.service.env.spawn(Box::pin(tasks::archive::run(
+            Arc::clone(&self.service),
+            archive,
+            options,
+            object_bytes,
+        )));
+    }
+
     /// Begins an RPC on the connection with the given number, or on a new one. Returns the client's
     /// end and the task that serves it.
     pub fn call(
@@ -193,8 +213,11 @@ impl Handlers {
         common_name: Option<&str>,
         request: Bytes,
     ) -> (Rpc, BoxFuture<'static, ()>) {
-        let caller =
-            Caller { token: token.map(Into::into), common_name: common_name.map(Into::into) };
+        let caller = Caller {
+            token: token.map(Into::into),
+            common_name: common_name.map(Into::into),
+            address: None,
+        };
         let service = Arc::clone(&self.service);
         let connect = || Arc::new(service.budget.share());
         let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
@@ -274,4 +297,22 @@ pub fn restore(restore: &Restore) -> Result<(Membership, Store), Box<dyn Error>>
     let identity = data_dir::identity(dir)?.ok_or("the restored directory has no identity")?;
     let options = StoreOptions { background: false, ..StoreOptions::default() };
     Ok((identity.genesis, Store::open(&data_dir::store_dir(dir), options)?))
+}
+
+/// Opens an unencrypted archive on a simulated destination.
+pub fn archive(destination: Arc<dyn Destination>) -> Archive {
+    Archive { destination, key: None }
+}
+
+/// Returns whether authentication is enabled at a restore point, and the names of its users and roles.
+pub fn auth_of(point: &RestorePoint) -> io::Result<(bool, Vec<String>, Vec<String>)> {
+    let AuthTable { is_enabled, users, roles, secret, .. } = AuthTable::of_point(point)?;
+    if !secret.is_empty() {
+        return Err(io::Error::other("the archive contains the signing key"));
+    }
+    Ok((
+        is_enabled,
+        users.iter().map(|it| text(&it.name)).collect(),
+        roles.iter().map(|it| text(&it.name)).collect(),
+    ))
 }

@@ -6,6 +6,7 @@
 //!
 //! Requires the `server` feature.
 
+mod bucket;
 mod check;
 mod client;
 mod cluster;

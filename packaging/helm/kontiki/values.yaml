@@ -64,6 +64,33 @@ auth:
   existingSecret: ""
   passwordKey: password
 
+# Continuous backup; see docs/operations/continuous-backup.md.
+archive:
+  # Either s3://BUCKET/PREFIX, or a ReadWriteMany PersistentVolumeClaim.
+  url: ""
+  existingClaim: ""
+  # S3 settings, such as {AWS_REGION: eu-west-1, AWS_ENDPOINT_URL: "https://s3.example.com"}.
+  env: {}
+  # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Not needed with a workload identity.
+  credentialsSecret: ""
+  # A Secret whose entry `key` encrypts the archive. Keep a copy outside the cluster.
+  keySecret: ""
+  interval: 3s
+  snapshotInterval: 6h
+  retention: 168h
+
+# See docs/operations/audit-log.md.
+audit:
+  enabled: false
+  # `file` writes up to 1.1 GiB to the data volume. `stdout` leaves retention to your log collector.
+  output: stdout
+  # Key prefixes whose reads are recorded too.
+  readPrefixes: []
+
+serviceAccount:
+  # For example, the role of a workload identity.
+  annotations: {}
+
 # Fixed at installation. To grow a volume, edit its PersistentVolumeClaim.
 persistence:
   size: 20Gi

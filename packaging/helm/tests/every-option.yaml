@@ -10,6 +10,13 @@ tls:
     extraDnsNames: [store.example.com]
     requireCertificate: true
 auth: {enabled: true, existingSecret: root, passwordKey: other}
+archive:
+  url: s3://backups/production
+  env: {AWS_REGION: eu-west-1, AWS_ALLOW_HTTP: true}
+  credentialsSecret: s3
+  keySecret: archive
+audit: {enabled: true, output: file, readPrefixes: [secrets/, keys/]}
+serviceAccount: {annotations: {note: text}}
 persistence: {size: 100Gi, storageClass: fast}
 probes: {readiness: {periodSeconds: 2}}
 antiAffinity: {mode: preferred, topologyKey: topology.kubernetes.io/zone}

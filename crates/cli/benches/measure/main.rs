@@ -4,6 +4,8 @@
 //! cargo bench -p kontiki-cli --bench measure -- failover [KILLS]
 //! cargo bench -p kontiki-cli --bench measure -- resets [SECONDS]
 //! cargo bench -p kontiki-cli --bench measure -- witness [MEGABYTES]
+//! cargo bench -p kontiki-cli --bench measure -- archive [ROUNDS]
+//! cargo bench -p kontiki-cli --bench measure -- archive-memory [MEGABYTES]
 //! cargo bench -p kontiki-cli --bench measure -- catch-up [MEGABYTES]
 //! cargo bench -p kontiki-cli --bench measure -- replace
 //! cargo bench -p kontiki-cli --bench measure -- slow-link [MEGABYTES]
@@ -26,6 +28,7 @@
 #![expect(clippy::unwrap_used, reason = "an unexpected error ends the measurement")]
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "prints its results")]
 
+mod archive;
 mod bystander;
 mod careless;
 mod failover;
@@ -70,6 +73,8 @@ fn main() -> ExitCode {
         "resets" => return run(resets::measure(number.unwrap_or(600))),
         "witness" => run(witness::measure(number.unwrap_or(5120))),
         "catch-up" => run(catch_up(number.unwrap_or(1024))),
+        "archive" => run(archive::measure_throughput(number.unwrap_or(7))),
+        "archive-memory" => run(archive::measure_memory(number.unwrap_or(5120))),
         "replace" => run(replace()),
         "slow-link" => run(slow_link(number.unwrap_or(60))),
         "careless" => run(async {
@@ -88,7 +93,7 @@ fn main() -> ExitCode {
                 "measure failover [KILLS] | catch-up [MEGABYTES] | replace | slow-link [MEGABYTES] \
                  | careless | careless-tls | kubernetes [MINUTES] [GB] [--FLAG=VALUE]... \
                  | full-disk [ROUNDS] [MIN_MIB] [MAX_MIB] [SEED] | resets [SECONDS] \
-                 | witness [MEGABYTES]"
+                 | witness [MEGABYTES] | archive [ROUNDS] | archive-memory [MEGABYTES]"
             );
             return ExitCode::FAILURE;
         }
@@ -118,9 +123,13 @@ fn program() -> PathBuf {
 }
 
 fn unstarted(flags: &[&str]) -> Servers {
-    let mut servers = Servers::unstarted();
+    unstarted_with(3, flags)
+}
+
+fn unstarted_with(count: usize, flags: &[&str]) -> Servers {
+    let mut servers = Servers::unstarted_with(count);
     servers.varies_threads = false;
-    (0..3).for_each(|index| servers.set_program(index, &program()));
+    (0..count).for_each(|index| servers.set_program(index, &program()));
     let defaults =
         ["--heartbeat-interval=100", "--election-timeout=1000", "--log-segment-bytes=67108864"];
     defaults.iter().chain(flags).for_each(|flag| servers.set_flag(flag));

@@ -10,6 +10,7 @@ mod commands;
 mod migration;
 mod output;
 mod transport;
+mod undo;
 
 use std::{
     env,
@@ -24,7 +25,7 @@ use crate::duration;
 use output::Output;
 use transport::TransportArgs;
 
-pub(crate) use commands::{ClientCommand, Etcdutl};
+pub(crate) use commands::{ClientCommand, Etcdutl, archive::ArchiveArgs};
 pub(crate) use output::Format;
 pub(crate) use transport::{Connection, TlsArgs, connect, describe};
 

@@ -9,6 +9,8 @@ use tracing::level_filters::LevelFilter;
 use tracing_appender::non_blocking::WorkerGuard;
 
 use super::{
+    archive::ArchiveArgs,
+    audit::AuditArgs,
     auth_token::{self, AuthToken},
     auto_compaction,
     etcd_args::EtcdArgs,
@@ -379,6 +381,12 @@ pub(crate) struct ServeArgs {
     tls: TlsArgs,
 
     #[command(flatten)]
+    archive: ArchiveArgs,
+
+    #[command(flatten)]
+    pub(super) audit: AuditArgs,
+
+    #[command(flatten)]
     of_etcd: EtcdArgs,
 
     /// Stop when stdin is closed, so that the server does not outlive its parent process
@@ -458,6 +466,7 @@ impl ServeArgs {
         options.watch_progress_notify_interval = Some(self.watch_progress_notify_interval);
         options.cors.clone_from(&self.cors);
         options.host_whitelist.clone_from(&self.host_whitelist);
+        options.archive = self.archive.options();
         options.web_page = self.web_page;
         options.has_basic_metrics = self.metrics != "extensive";
         options.disk_reserve_bytes = self.disk_reserve_bytes;

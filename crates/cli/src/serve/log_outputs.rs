@@ -138,33 +138,43 @@ fn journal_entry(line: &[u8]) -> Vec<u8> {
     format!("PRIORITY={priority}\nSYSLOG_IDENTIFIER={name}\nMESSAGE={}\n", text.trim_end()).into()
 }
 
-struct LogFile {
-    path: PathBuf,
-    file: File,
-    bytes: u64,
+pub(super) struct LogFile {
+    pub(super) path: PathBuf,
+    pub(super) file: File,
+    pub(super) bytes: u64,
     rotation: Option<Rotation>,
     /// Compresses and removes rotated files. Lines would be dropped if the writer did this.
     cleanup: Option<JoinHandle<()>>,
 }
 
 impl LogFile {
-    fn open(path: PathBuf, rotation: Option<Rotation>) -> io::Result<Self> {
+    pub(super) fn open(path: PathBuf, rotation: Option<Rotation>) -> io::Result<Self> {
         let file = append_to(&path)?;
         let bytes = file.metadata()?.len();
         Ok(Self { path, file, bytes, rotation, cleanup: None })
     }
 
-    fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
+    pub(super) fn reopen(&mut self) -> io::Result<()> {
+        let file = append_to(&self.path)?;
+        (self.bytes, self.file) = (file.metadata()?.len(), file);
+        Ok(())
+    }
+
+    /// Whether a write of `length` bytes starts a new file.
+    pub(super) fn needs_rotation(&self, length: u64) -> bool {
+        0 < self.bytes
+            && self.rotation.is_some_and(|it| it.maxsize.saturating_mul(MIB) < self.bytes + length)
+    }
+
+    pub(super) fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
         let length = line.len() as u64;
         if let Some(rotation) = self.rotation
-            && 0 < self.bytes
-            && rotation.maxsize.saturating_mul(MIB) < self.bytes + length
+            && self.needs_rotation(length)
         {
             self.wait_for_cleanup();
             // If the rename fails, the current file keeps growing.
             if fs::rename(&self.path, backup(&self.path, SystemTime::now())).is_ok() {
-                self.file = append_to(&self.path)?;
-                self.bytes = 0;
+                self.reopen()?;
             }
             let (path, thread) = (self.path.clone(), thread::Builder::new());
             // If the thread cannot start, the next rotation cleans up.

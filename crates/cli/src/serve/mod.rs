@@ -1,6 +1,8 @@
 //! `kontiki serve`: runs one server until a signal or a fatal error stops it.
 
+mod archive;
 mod args;
+mod audit;
 mod auth_token;
 mod auto_compaction;
 mod config_file;
@@ -54,6 +56,10 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
     if args.locks_memory() {
         memory_lock::lock();
     }
+    // A witness serves no requests.
+    let audit =
+        if args.witness { None } else { args.audit.start(&config.name).map_err(Failure::usage)? };
+    options.audit_log = audit.as_ref().map(|(log, _)| log.clone());
     metrics::install();
     let runtime = runtime::build(args.threads()).map_err(Failure::new)?;
     let outcome = runtime.block_on(async {
@@ -73,6 +79,7 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
     });
     // A hung task must not keep a stopped server's process alive.
     runtime.shutdown_background();
+    drop(audit);
     outcome.map_err(|failure| {
         // Report the failure only once, as the last log line.
         tracing::error!("{failure}");

@@ -40,7 +40,10 @@ fn the_rules_use_exported_metrics_and_detect_a_dead_member_in_an_idle_cluster() 
     assert!(names.contains(&ACTIVE_PEERS), "{names:?}");
     let _shared = shared();
     run(async {
-        let mut servers = Servers::three().await;
+        let mut servers = Servers::unstarted();
+        servers.set_flag(&format!("--archive-url={}/archive", servers.dir.path().display()));
+        servers.set_flag("--audit-log=stdout");
+        servers.start_all().await;
         let leader = servers.leader().await;
         let endpoint = servers.endpoint(leader);
         // Gauges are first set up to a second after startup.

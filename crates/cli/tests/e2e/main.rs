@@ -8,6 +8,8 @@
 #![cfg_attr(not(feature = "slow-tests"), expect(dead_code, reason = "helpers of the slow tests"))]
 
 mod alert_rules;
+mod archive;
+mod audit;
 mod backup;
 mod bench_kubernetes;
 #[cfg(feature = "slow-tests")]
@@ -54,6 +56,7 @@ mod safety;
 mod servers;
 mod slow_watchers;
 mod tls;
+mod undo;
 mod wire;
 mod witness;
 mod worlds;

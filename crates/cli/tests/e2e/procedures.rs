@@ -20,6 +20,8 @@ const BACKUP: &str = "operations/backup-and-restore.md";
 const MEMBERSHIP: &str = "operations/membership.md";
 const MIGRATION: &str = "migrating-from-etcd.md";
 const TLS: &str = "operations/tls.md";
+const UNDO: &str = "operations/undo.md";
+const ARCHIVE: &str = "operations/continuous-backup.md";
 const UPGRADES: &str = "operations/upgrades.md";
 const RECOVERY: &str = "troubleshooting/disaster-recovery.md";
 
@@ -275,6 +277,30 @@ fn the_documented_procedures_work_in_sequence() {
     operator.rotate_ca();
     operator.require_client_certificates();
     operator.assert_covers(&COVERED_PAGES);
+}
+
+#[test]
+fn the_tutorial_undoes_a_deletion_and_the_archive_restores_the_cluster() {
+    let _alone = alone();
+    let mut operator = Operator::new();
+    operator.follow(DEPLOYMENT, "Deploy a cluster", 1..=9);
+    MEMBERS.into_iter().for_each(|host| operator.hosts.mount_archive(host));
+    operator.follow(ARCHIVE, "Enable continuous backup", ALL_STEPS);
+    let output = operator.follow(UNDO, "Tutorial", ALL_STEPS);
+    assert_eq!(output, "shop/color\nblue\nshop/limit\n25\nshop/owner\nann\n");
+    operator.put("before-the-restore");
+    let revision = operator.client(1, "get hello -w fields");
+    let revision = revision.lines().find_map(|line| line.strip_prefix("\"Revision\" : ")).unwrap();
+    poll("the upload", || {
+        operator
+            .hosts
+            .shell(1, "kontiki archive list")
+            .stdout
+            .contains(&format!("to revision {revision} "))
+    });
+    operator.follow(ARCHIVE, "Restore a cluster", ALL_STEPS);
+    operator.assert_serves("before-the-restore");
+    operator.assert_covers(&[ARCHIVE, UNDO]);
 }
 
 /// `E2E_ETCD_DIR` names a directory with a real `etcd`, `etcdctl` and `etcdutl`. By default, this

@@ -38,7 +38,7 @@ fn ask(endpoint: &str, args: &[&str]) -> String {
 }
 
 /// Returns unstarted servers whose directory contains the archive's files.
-fn unpack(archive: &[u8]) -> Servers {
+pub(crate) fn unpack(archive: &[u8]) -> Servers {
     let servers = Servers::unstarted();
     let decoder = ruzstd::decoding::StreamingDecoder::new(archive).unwrap();
     tar::Archive::new(decoder).unpack(servers.dir.path()).unwrap();

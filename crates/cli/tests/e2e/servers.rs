@@ -188,12 +188,17 @@ impl Servers {
 
     /// Configures three servers without starting them.
     pub(crate) fn unstarted() -> Self {
+        Self::unstarted_with(3)
+    }
+
+    /// Configures `count` servers without starting them.
+    pub(crate) fn unstarted_with(count: usize) -> Self {
         let (nodes, flags) = (Vec::new(), Vec::new());
         let mut servers =
             Self { dir: directory(), nodes, links: None, flags, varies_threads: true };
         TIMEOUT_FLAGS.iter().for_each(|flag| servers.set_flag(flag));
         servers.set_flag("--log-segment-bytes=1048576");
-        for _ in 0..3 {
+        for _ in 0..count {
             servers.make_node(false);
         }
         servers
@@ -318,6 +323,21 @@ impl Servers {
         }
         flags.extend(self.flags.iter().cloned());
         flags
+    }
+
+    /// Runs a `kontiki` command with the environment of the first server and the endpoints of all.
+    /// Returns its stdout, or its stderr if it fails.
+    pub(crate) fn command(&self, line: &str) -> Result<String, String> {
+        let mut command = Command::new(&self.nodes[0].program);
+        command.args(shlex::split(line).unwrap()).current_dir(self.dir.path()).stdin(Stdio::null());
+        let output = command
+            .envs(self.nodes[0].env.clone())
+            .env("KONTIKI_ENDPOINTS", self.endpoints().join(","))
+            .output()
+            .unwrap();
+        let [stdout, stderr] =
+            [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it).into_owned());
+        if output.status.success() { Ok(stdout) } else { Err(stderr) }
     }
 
     /// Starts a stopped server.

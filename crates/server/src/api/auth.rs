@@ -103,6 +103,10 @@ pub(crate) async fn authenticate(
     call: Admitted<pb::AuthenticateRequest>,
 ) -> Result<pb::AuthenticateResponse, Failure> {
     let pb::AuthenticateRequest { name, password } = call.message;
+    // An unknown name may be a password that was typed into the wrong field.
+    if service.auth.state().user(&name).is_some() {
+        call.permit.note_login(&name);
+    }
     // The hash that the password was last compared with, and whether it matched.
     let mut verified: Option<(Bytes, bool)> = None;
     // Each step takes time in which the table may change. The token is issued from the same
@@ -134,6 +138,7 @@ pub(crate) async fn authenticate(
             .await?;
             continue;
         }
+        call.permit.note_login(&name);
         let token = service.auth.tokens.issue(&service.env, &state, &name)?;
         let header = Some(service.header(service.store.revision()));
         return Ok(pb::AuthenticateResponse { header, token });

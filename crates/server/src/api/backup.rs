@@ -30,6 +30,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) async fn snapshot(
     service: Arc<Service>,
     caller: Caller,
+    has_history: bool,
     mut requests: Requests<pb::SnapshotRequest>,
     responses: ResponseSender,
 ) {
@@ -53,7 +54,8 @@ pub(crate) async fn snapshot(
             let _slot = slot; // held even if the client cancels
             service.readiness.check()?;
             let snapshot = service.store.snapshot().map_err(kontiki_store::StoreError::from)?;
-            Backup::prepare(&snapshot, is_wanted).map_err(|error| failed(service, &error))
+            Backup::prepare(&snapshot, has_history, is_wanted)
+                .map_err(|error| failed(service, &error))
         });
         let backup = prepared.await?;
         permit.recheck(&service)?;

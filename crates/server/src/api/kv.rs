@@ -12,7 +12,7 @@ use kontiki_store::{
 
 use crate::{
     api::{
-        access::{Admitted, Permit},
+        access::{Admitted, Permit, audit},
         from_wire,
         range_frame::RangeFrame,
         to_wire,
@@ -172,6 +172,7 @@ pub(crate) async fn write(
     bytes: usize,
 ) -> Result<Response, Failure> {
     kontiki_store::validate(&request, service.settings.limits.txn_ops_max)?;
+    let audited = service.settings.audit_log.is_some().then(|| Box::new(request.clone()));
     let needs_space = request.needs_space();
     let may_compress = Request::COMPRESSED_BYTES_MIN <= bytes
         && service.settings.compresses_values
@@ -195,6 +196,9 @@ pub(crate) async fn write(
         Some(permit) => permit.propose(service, &command).await?,
         None => service.propose(command).await?,
     };
+    if let Some(request) = audited {
+        audit::note_write(service, permit, &request, &outcome);
+    }
     match outcome {
         Outcome::Response(response) => Ok(response),
         // Read the results off the apply thread, to avoid delaying other writes.

@@ -55,6 +55,7 @@ pub(crate) async fn create(
                 if id == 0 && status.message() == Refusal::LeaseExists.message() => {}
             Err(failure) => return Err(failure),
             Ok(revision) => {
+                permit.note_lease(chosen);
                 let header = Some(service.header(revision));
                 let error = String::new();
                 return Ok(pb::LeaseGrantResponse { header, id: chosen, ttl, error });

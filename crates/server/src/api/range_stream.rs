@@ -269,7 +269,7 @@ mod tests {
 
         // The first read waits for this memory.
         let memory = share.take(usize::MAX).await.unwrap();
-        let caller = Caller { token: None, common_name: None };
+        let caller = Caller::default();
         let mut stream = pin!(range_stream(Arc::clone(service), caller, share, requests, sender));
         assert!(stream.as_mut().now_or_never().is_none());
         let put = Request::Put(PutRequest { key: "a".into(), ..PutRequest::default() });

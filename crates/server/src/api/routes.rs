@@ -230,7 +230,8 @@ impl Client {
     ) {
         let service = Arc::clone(&self.service);
         // As in etcd, a backup in progress survives the loss of the leader.
-        let needs_leader = self.needs_leader && !matches!(rpc, StreamingRpc::Snapshot);
+        let needs_leader = self.needs_leader
+            && !matches!(rpc, StreamingRpc::Snapshot | StreamingRpc::SnapshotWithHistory);
         let ended = {
             let handler = pin!(self.handle(rpc, path, call, answers.clone()));
             let is_watch = matches!(rpc, StreamingRpc::Watch | StreamingRpc::Observe);
@@ -254,9 +255,10 @@ impl Client {
                 let requests = Requests::new(call, limits, Arc::clone(&share), method);
                 range_stream::range_stream(service, caller, share, requests, answers).await;
             }
-            StreamingRpc::Snapshot => {
+            StreamingRpc::Snapshot | StreamingRpc::SnapshotWithHistory => {
+                let has_history = matches!(rpc, StreamingRpc::SnapshotWithHistory);
                 let requests = Requests::new(call, limits, share, method);
-                backup::snapshot(service, caller, requests, answers).await;
+                backup::snapshot(service, caller, has_history, requests, answers).await;
             }
             StreamingRpc::Observe => {
                 let requests = Requests::new(call, limits, share, method);
@@ -294,7 +296,9 @@ pub(crate) async fn unary(
                 $handler(service, request)
             }
             .await;
-            permit.check_response(service).and(response)
+            let response = permit.check_response(service).and(response);
+            permit.record(response.as_ref().err());
+            response
         }};
     }
     macro_rules! unary {

@@ -56,6 +56,9 @@ pub(crate) const MANUAL_ALARMS: u64 = 4;
 /// Events can be imported with their revisions.
 pub(crate) const IMPORT: u64 = 4;
 
+/// The uploader of an archive commits its intents as metadata records.
+pub(crate) const ARCHIVE: u64 = 4;
+
 /// A member's Raft address can list alternatives.
 pub(crate) const SEVERAL_PEER_URLS: u64 = 5;
 

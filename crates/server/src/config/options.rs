@@ -4,7 +4,7 @@ use std::{num::NonZeroU64, path::PathBuf, time::Duration};
 
 use kontiki_tls::TlsOptions;
 
-use crate::Faults;
+use crate::{AuditLog, Faults};
 
 /// Optional server settings. Start from the default and override fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -103,8 +103,42 @@ pub struct ServerOptions {
     pub health_socket: Option<PathBuf>,
     /// `--web-page`: the mode of the web UI, which is served at `/` on the client port.
     pub web_page: WebPage,
+    /// `--archive-url` and related flags: enables continuous backup.
+    pub archive: Option<ArchiveOptions>,
+    /// `--audit-log`: records writes, logins, denials and administrative changes.
+    pub audit_log: Option<AuditLog>,
     /// Fault injection controls, for demos and tests.
     pub faults: Option<Faults>,
+}
+
+/// The settings of continuous backup. Use the same ones on every member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ArchiveOptions {
+    /// `--archive-url`: a directory that all members share, or `s3://BUCKET/PREFIX`.
+    pub url: String,
+    /// `--archive-key-file`: the secret that encrypts and authenticates the objects.
+    pub key_file: Option<PathBuf>,
+    /// `--archive-interval`: the time between uploads of changes. Defaults to 3 seconds.
+    pub interval: Duration,
+    /// `--archive-snapshot-interval`: the longest time between snapshots. Defaults to 6 hours.
+    pub snapshot_interval: Duration,
+    /// `--archive-retention`: how long a point stays restorable. Defaults to 7 days. Zero keeps all.
+    pub retention: Duration,
+}
+
+impl ArchiveOptions {
+    /// Returns the default settings for the destination `url`.
+    #[must_use]
+    pub fn new(url: impl Into<String>) -> Self {
+        Self {
+            url: url.into(),
+            key_file: None,
+            interval: Duration::from_secs(3),
+            snapshot_interval: Duration::from_hours(6),
+            retention: Duration::from_hours(7 * 24),
+        }
+    }
 }
 
 /// The history retention policy for auto-compaction.

@@ -26,6 +26,8 @@ pub(crate) struct Settings {
     /// How linearizable reads confirm leadership.
     pub(crate) read_mode: ReadMode,
     pub(crate) compresses_values: bool,
+    pub(crate) has_archive: bool,
+    pub(crate) audit_log: Option<crate::AuditLog>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -142,6 +144,8 @@ impl Settings {
                     || options.allows_passwordless_root,
             },
             compresses_values: !options.has_no_compression,
+            has_archive: options.archive.is_some(),
+            audit_log: options.audit_log.clone(),
             read_mode: match config.lease_reads_drift_ppm {
                 0 => ReadMode::ReadIndex,
                 _ => ReadMode::Lease,

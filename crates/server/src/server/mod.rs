@@ -1,6 +1,7 @@
 //! The server lifecycle: starts, recovers and stops the store, the Raft node and the listeners.
 
 mod bootstrap;
+mod export;
 mod force_new_cluster;
 mod http_port;
 pub(crate) mod inspect;
@@ -20,6 +21,7 @@ use tokio::{sync::watch, task::JoinSet, time};
 use crate::{
     ServerOptions,
     api::http,
+    archive::Archive,
     config::{
         self, BootstrapMode, Checked, ENTRY_BYTES_MAX, ServerConfig, memory, settings::Settings,
     },
@@ -108,6 +110,7 @@ impl Server {
             config::http_addresses(&options.listen_client_http_urls).err(),
             config::metrics_addresses(&options.listen_metrics_urls).err(),
             Tokens::new(options).err(),
+            options.archive.as_ref().and_then(|it| tasks::archive::open(it).err()),
         ];
         invalid
             .into_iter()
@@ -133,9 +136,10 @@ impl Server {
         registry.limit_level(options.feature_level_max.unwrap_or(u64::MAX));
         run_blocking(move || data_dir::prepare(&data_dir, wal_dir.as_deref())).await?;
         let settings = (config.clone(), options.clone());
-        let (protection, tokens) = run_blocking(move || {
+        let (protection, tokens, archive) = run_blocking(move || {
             let protection = Protection::new(&settings.0, &settings.1)?;
-            Ok::<_, StartError>((protection, Tokens::new(&settings.1)?))
+            let archive = settings.1.archive.as_ref().map(tasks::archive::open).transpose()?;
+            Ok::<_, StartError>((protection, Tokens::new(&settings.1)?, archive))
         })
         .await?;
         let listeners = listen(&checked, protection.clients.as_ref()).await?;
@@ -177,9 +181,7 @@ impl Server {
             settings,
             listeners,
         );
-        let Service { env, telemetry, .. } = &*server.service;
-        let (env, certificates) = (Arc::clone(env), telemetry.certificates.clone());
-        server.companions.spawn(tasks::certificates::run(env, certificates, protection.clone()));
+        server.start_tasks(&protection, archive);
         if let Err(error) = server.serve_http(protection.clients.as_ref()).await {
             drop(server.shutdown().await); // report the listen error instead
             return Err(error);
@@ -386,6 +388,21 @@ impl RunningServer {
         Self { raft, service, client_addresses, stop, listeners, companions, config, options, disk }
     }
 
+    /// Starts the background tasks that use files or connections of their own.
+    fn start_tasks(&mut self, protection: &Protection, archive: Option<Archive>) {
+        let Service { env, telemetry, .. } = &*self.service;
+        let (env, certificates) = (Arc::clone(env), telemetry.certificates.clone());
+        self.companions.spawn(tasks::certificates::run(env, certificates, protection.clone()));
+        if let Some((archive, options)) = archive.zip(self.options.archive.clone()) {
+            self.companions.spawn(tasks::archive::run(
+                Arc::clone(&self.service),
+                archive,
+                options,
+                tasks::archive::OBJECT_BYTES,
+            ));
+        }
+    }
+
     /// Starts the listeners that serve no gRPC.
     async fn serve_http(&mut self, tls: Option<&Tls>) -> Result<(), StartError> {
         let manner = Manner::new(self.config.max_concurrent_streams, &self.options).http();
@@ -527,6 +544,7 @@ impl RunningServer {
     pub async fn shutdown(mut self) -> Result<(), ShutdownError> {
         self.stop.send_replace(true);
         while self.listeners.join_next().await.is_some() {}
+        tasks::archive::flush(&self.service).await;
         self.companions.shutdown().await;
         let store = Arc::clone(&self.service.store);
         store.wait_no_more();

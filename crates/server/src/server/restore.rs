@@ -23,6 +23,7 @@ use prost::Message as _;
 
 use crate::{
     ConfigError, ServerConfig, StartError,
+    archive::RestorePoint,
     config::BootstrapMode,
     proto::mvccpb,
     state::{
@@ -68,6 +69,16 @@ pub enum BackupError {
     NoSum {
         /// The file.
         path: PathBuf,
+    },
+    /// The backup does not contain the requested revision.
+    #[error(
+        "the backup holds only revisions {first} to {last}; `kontiki snapshot save --history` includes earlier ones"
+    )]
+    Revision {
+        /// The first restorable revision.
+        first: i64,
+        /// The last restorable revision.
+        last: i64,
     },
     /// The data directory already contains data.
     #[error("{} already contains data; restore into a new directory", dir.display())]
@@ -247,7 +258,13 @@ pub struct Restore {
     /// Whether to compress large values. Members form a cluster only if they store the same bytes, so
     /// restore all of them with the same setting and version.
     pub compresses_values: bool,
+    /// An earlier revision to restore from a backup with history. Leases, users and roles have no
+    /// history, and are restored as they were at the time of the backup.
+    pub revision: Option<i64>,
 }
+
+/// The restore of one member, its node ID, and the IDs and addresses of all members.
+type Founder = (Restore, u64, Vec<(u64, String)>);
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -270,6 +287,7 @@ impl Restore {
             skip_hash_check: false,
             wal_dir: None,
             compresses_values: false,
+            revision: None,
         }
     }
 
@@ -295,6 +313,55 @@ impl Restore {
         servers: &[ServerConfig],
         on_progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Restored, BackupError> {
+        let founders = self.founders(servers)?;
+        let mut meter = Meter { done: 0, all: 0, on_progress };
+        let contents = open_with(&self.path, !self.skip_hash_check, |reader, length| {
+            // One pass finds the keys, and each server needs another.
+            meter.all = length * (1 + founders.len() as u64);
+            Contents::scan(reader, length, self.revision, &mut meter)
+        })?;
+        if !contents.history.contains(&contents.revision) {
+            let (first, last) = contents.history.into_inner();
+            return Err(BackupError::Revision { first, last });
+        }
+        self.install(&contents, &founders, meter)
+    }
+
+    /// Like [`run_for`](Self::run_for), but restores a point of an archive. [`path`](Self::path) is used
+    /// only in error messages.
+    ///
+    /// # Errors
+    ///
+    /// See [`BackupError`].
+    pub fn run_from(
+        &self,
+        point: &RestorePoint,
+        servers: &[ServerConfig],
+        on_progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<Restored, BackupError> {
+        let contents = Contents::of_point(point)
+            .map_err(|source| BackupError::Read { path: self.path.clone(), source })?;
+        let meter = Meter { done: 0, all: contents.length * servers.len() as u64, on_progress };
+        self.install(&contents, &self.founders(servers)?, meter)
+    }
+
+    /// Checks the configurations and that the directories hold no data, without writing anything.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error that a restore for `servers` would return for that reason.
+    pub fn check(&self, servers: &[ServerConfig]) -> Result<(), BackupError> {
+        for (one, ..) in self.founders(servers)? {
+            if Restoring::is_occupied(&one.config.data_dir)
+                .map_err(|source| one.in_data_dir(source))?
+            {
+                return Err(BackupError::Occupied { dir: one.config.data_dir });
+            }
+        }
+        Ok(())
+    }
+
+    fn founders(&self, servers: &[ServerConfig]) -> Result<Vec<Founder>, BackupError> {
         if self.wal_dir.is_some() && 1 < servers.len() {
             return Err(ConfigError::new("wal-dir", "cannot be shared by several members").into());
         }
@@ -306,20 +373,23 @@ impl Restore {
             };
             founders.push((Self { config: config.clone(), ..self.clone() }, me, voters));
         }
-        let mut meter = Meter { done: 0, all: 0, on_progress };
-        let (contents, length) = open_with(&self.path, !self.skip_hash_check, |reader, length| {
-            // One pass finds the keys, and each server needs another.
-            meter.all = length * (1 + founders.len() as u64);
-            Ok((Contents::scan(reader, length, &mut meter)?, length))
-        })?;
+        Ok(founders)
+    }
+
+    fn install(
+        &self,
+        contents: &Contents<'_>,
+        founders: &[Founder],
+        mut meter: Meter<'_>,
+    ) -> Result<Restored, BackupError> {
         let mut keys = 0;
         let begun = founders.iter().map(|(one, ..)| one.begin());
         let begun: Vec<Restoring> = begun.collect::<Result<_, _>>()?;
-        for (at, (one, me, voters)) in (0..).zip(&founders) {
-            meter.reach(length * (1 + at));
-            keys = one.make(&contents, length, (*me, voters), &mut meter)?;
+        for (at, (one, me, voters)) in founders.iter().enumerate() {
+            meter.reach(meter.all - contents.length * (founders.len() - at) as u64);
+            keys = one.make(contents, (*me, voters), &mut meter)?;
         }
-        for (restoring, (one, ..)) in begun.into_iter().zip(&founders) {
+        for (restoring, (one, ..)) in begun.into_iter().zip(founders) {
             // A leftover flag must not split the restored cluster.
             Marker::force_disabled(&one.config.data_dir)
                 .set()
@@ -359,8 +429,7 @@ impl Restore {
     /// Creates the store and the log of one server. Returns the number of keys.
     fn make(
         &self,
-        contents: &Contents,
-        length: u64,
+        contents: &Contents<'_>,
         (me, voters): (u64, &[(u64, String)]),
         meter: &mut Meter<'_>,
     ) -> Result<u64, BackupError> {
@@ -373,7 +442,12 @@ impl Restore {
         let genesis = Membership::of_voters(voters);
         // The cluster ID is the same for all members restored from this file, and differs from the
         // original cluster's.
-        let known = (&self.config.initial_cluster_token, length, contents.revision, &genesis);
+        let known = (
+            &self.config.initial_cluster_token,
+            contents.fingerprint(digest),
+            contents.revision,
+            &genesis,
+        );
         let stored = if self.compresses_values { digest } else { 0 };
         let identity = IdentityRequest {
             cluster: crate::state::members::hash_of(format!("{known:?}").as_bytes()) ^ stored,
@@ -391,7 +465,7 @@ impl Restore {
 
     fn fill_store(
         &self,
-        contents: &Contents,
+        contents: &Contents<'_>,
         meter: &mut Meter<'_>,
     ) -> Result<(Loaded, u64), BackupError> {
         let options = Sizing::of_store(&RealDisk, &self.config).store_options();

@@ -10,11 +10,12 @@ use std::{
 };
 
 use kontiki::{Batch, EntryId};
-use kontiki_store::{Outcome, StoreCommand};
+use kontiki_store::{Outcome, Request, StoreCommand};
 
 use crate::{
     proto::kontikipb::ImportRequest,
     state::{
+        archive::is_intent,
         auth::{AuthState, Guard, is_legacy_change},
         bulk_writes::BULK_BYTES_MIN,
         command::LogCommand,
@@ -118,6 +119,12 @@ impl Applier<'_> {
             self.flush()?;
             allowed = allowed.and_then(|it| restrictions::during_import(&self.machine.store, it));
         }
+        if let Some(archive) = &self.machine.archive
+            && let Ok(StoreCommand::Request(Request::Compact(compact))) = &allowed
+        {
+            self.flush()?;
+            archive.before_compaction(&self.machine.store, compact.revision);
+        }
         match allowed {
             Ok(command @ StoreCommand::Metadata(_)) => return self.apply_now(at, command),
             Ok(command) => self.enqueue(at, command),
@@ -203,10 +210,13 @@ impl Applier<'_> {
             if let StoreCommand::Lease(command) = &command {
                 leases.on_term(term);
                 leases.on_applied(store, command);
-            } else if matches!(command, StoreCommand::Metadata(_))
+            } else if (matches!(command, StoreCommand::Metadata(_)) && !is_intent(&command))
                 || is_legacy_change(&command)
                 || import::deletes_legacy_auth(&command)
             {
+                if let Some(archive) = &self.machine.archive {
+                    archive.after_auth_change(store);
+                }
                 auth.reload();
                 self.auth = auth.state();
                 // Otherwise a crash could restore revoked access until a quorum returns.

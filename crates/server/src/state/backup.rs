@@ -1,6 +1,6 @@
 //! Generates a backup file in the format of `etcdctl snapshot save`, without using the disk.
 //!
-//! A backup contains the keys at one revision, without earlier history, and all leases, users and
+//! A backup contains the keys at one revision, optionally with their history, and all leases, users and
 //! roles. The SHA-256 of the pages follows them.
 //!
 //! Like a compacted etcd, it also contains the deletions of that revision. A watch may start there,
@@ -54,15 +54,24 @@ impl Backup {
     /// Computes the layout. Reads the whole snapshot, unless `is_wanted` returns `false`.
     pub(crate) fn prepare(
         snapshot: &StoreSnapshot,
+        has_history: bool,
         is_wanted: &dyn Fn() -> bool,
     ) -> io::Result<Self> {
-        let mut pages = Pages {
-            keys: snapshot.live_keys(is_wanted)?.with_final_deletions(),
-            last_event_revision: 1,
+        let (keys, compact_revision) = if has_history {
+            (snapshot.uncompacted_events(is_wanted)?, snapshot.compact_revision())
+        } else {
+            (snapshot.live_keys(is_wanted)?.with_final_deletions(), snapshot.revision())
+        };
+        let position = Position {
             revision: snapshot.revision(),
+            compact_revision,
             applied: snapshot.applied(),
+        };
+        let mut pages = Pages {
+            keys,
+            position,
             legacy_auth: AuthTable::default(),
-            writer: BoltWriter::default(),
+            encoder: Encoder::default(),
         };
         let mut discarded = Vec::new();
         let layout = loop {
@@ -109,15 +118,13 @@ impl Backup {
     }
 }
 
-/// Encodes a snapshot as the buckets of etcd's backend.
+/// Generates the pages of a snapshot.
 struct Pages {
     keys: LiveKeys,
-    revision: i64,
-    last_event_revision: i64,
-    applied: (u64, u64),
+    position: Position,
     /// Below feature level 4, users and roles are the value of the empty key.
     legacy_auth: AuthTable,
-    writer: BoltWriter,
+    encoder: Encoder,
 }
 
 impl Pages {
@@ -128,64 +135,102 @@ impl Pages {
                 self.legacy_auth = AuthTable::decode(event.value).map_err(io::Error::other)?;
                 return Ok(());
             }
-            self.last_event_revision = event.mod_revision;
-            if event.version == 0 {
-                return put_tombstone(&mut self.writer, (event.mod_revision, place), event.key);
-            }
-            let key = revision_key(event.mod_revision, place);
-            self.writer.put_with(&key, key_value::encoded_len(&event), |out| {
-                key_value::encode(&event, out);
-            })
+            self.encoder.put(&event, place)
         })?;
         if has_more {
-            self.writer.drain_into(out);
+            self.encoder.writer.drain_into(out);
             return Ok(None);
         }
+        let current = AuthTable::from_records(self.keys.metadata())?;
+        let auth = current.as_ref().map_or(&self.legacy_auth, |(table, _)| table);
+        let leases = self.keys.leases().iter().map(|lease| (lease.id, lease.ttl)).collect();
+        std::mem::take(&mut self.encoder).finish(self.position, &leases, auth, out).map(Some)
+    }
+}
+
+/// The position in history that a backup records.
+#[derive(Clone, Copy)]
+pub(crate) struct Position {
+    pub(crate) revision: i64,
+    pub(crate) compact_revision: i64,
+    /// The log index and term.
+    pub(crate) applied: (u64, u64),
+}
+
+/// Encodes a state as the buckets of etcd's backend.
+#[derive(Default)]
+pub(crate) struct Encoder {
+    pub(crate) writer: BoltWriter,
+    last_event_revision: i64,
+}
+
+impl Encoder {
+    pub(crate) fn put(&mut self, event: &StoredEvent<'_>, place: u32) -> io::Result<()> {
+        self.last_event_revision = event.mod_revision;
+        if event.version == 0 {
+            return put_tombstone(&mut self.writer, (event.mod_revision, place), event.key);
+        }
+        let key = revision_key(event.mod_revision, place);
+        self.writer
+            .put_with(&key, key_value::encoded_len(event), |out| key_value::encode(event, out))
+    }
+
+    /// Appends the remaining pages to `out`. `leases` maps IDs to TTLs.
+    pub(crate) fn finish(
+        mut self,
+        position: Position,
+        leases: &BTreeMap<i64, i64>,
+        auth: &AuthTable,
+        out: &mut Vec<u8>,
+    ) -> io::Result<Layout> {
         // A restore or an import can create a revision without events. No client can observe the
         // empty key, which `etcdutl` also uses to record a revision.
-        if std::mem::replace(&mut self.last_event_revision, 1) < self.revision {
-            put_tombstone(&mut self.writer, (self.revision, 0), &[])?;
+        if self.last_event_revision.max(1) < position.revision {
+            put_tombstone(&mut self.writer, (position.revision, 0), &[])?;
         }
         self.writer.end_bucket("key")?;
-        for (name, pairs) in self.small_buckets()? {
+        for (name, pairs) in small_buckets(position, leases, auth)? {
             pairs.into_iter().try_for_each(|(key, value)| self.writer.put(key, value))?;
             self.writer.end_bucket(name)?;
         }
-        std::mem::take(&mut self.writer).finish(out).map(Some)
+        self.writer.finish(out)
     }
+}
 
-    /// All buckets except `key`.
-    fn small_buckets(&self) -> io::Result<Vec<(&'static str, Bucket)>> {
-        let leases = self.keys.leases().into_iter().map(|lease| {
-            let kept = KeptLease { id: lease.id, ttl: lease.ttl, remaining_ttl: 0 };
-            (lease.id.to_be_bytes().to_vec(), kept.encode_to_vec())
-        });
-        let (index, term) = self.applied;
-        let compacted = revision_key(self.revision, 0);
-        let meta = [
-            ("consistent_index", index.to_be_bytes().to_vec()),
-            ("finishedCompactRev", compacted.clone()),
-            ("scheduledCompactRev", compacted),
-            ("storageVersion", API_VERSION.as_bytes().to_vec()),
-            ("term", term.to_be_bytes().to_vec()),
-        ];
-        let meta = meta.map(|(key, value)| (key.into(), value));
-        let mut buckets = vec![("lease", leases.collect()), ("meta", meta.into())];
-        let current = AuthTable::from_records(self.keys.metadata())?;
-        let auth = current.as_ref().map_or(&self.legacy_auth, |(table, _)| table);
-        for name in ["auth", "authUsers", "authRoles"] {
-            let mut bucket = Bucket::new();
-            let mut insert = |key, value| {
-                bucket.insert(key, value);
-                Ok(())
-            };
-            auth.write(&mut insert, name)?;
-            buckets.push((name, bucket));
-        }
-        let empty = ["alarm", "cluster", "members", "members_removed"];
-        buckets.extend(empty.map(|name| (name, Bucket::new())));
-        Ok(buckets)
+/// All buckets except `key`.
+fn small_buckets(
+    position: Position,
+    leases: &BTreeMap<i64, i64>,
+    auth: &AuthTable,
+) -> io::Result<Vec<(&'static str, Bucket)>> {
+    let leases = leases.iter().map(|(&id, &ttl)| {
+        (id.to_be_bytes().to_vec(), KeptLease { id, ttl, remaining_ttl: 0 }.encode_to_vec())
+    });
+    let Position { compact_revision, applied: (index, term), .. } = position;
+    let meta = [
+        ("consistent_index", index.to_be_bytes().to_vec()),
+        ("storageVersion", API_VERSION.as_bytes().to_vec()),
+        ("term", term.to_be_bytes().to_vec()),
+    ];
+    let compacted = ["finishedCompactRev", "scheduledCompactRev"]
+        .map(|key| (key, revision_key(compact_revision, 0)));
+    let meta = compacted.into_iter().filter(|_| 0 < compact_revision).chain(meta);
+    let mut buckets = vec![
+        ("lease", leases.collect()),
+        ("meta", meta.map(|(key, value)| (key.into(), value)).collect()),
+    ];
+    for name in ["auth", "authUsers", "authRoles"] {
+        let mut bucket = Bucket::new();
+        let mut insert = |key, value| {
+            bucket.insert(key, value);
+            Ok(())
+        };
+        auth.write(&mut insert, name)?;
+        buckets.push((name, bucket));
     }
+    let empty = ["alarm", "cluster", "members", "members_removed"];
+    buckets.extend(empty.map(|name| (name, Bucket::new())));
+    Ok(buckets)
 }
 
 /// Sorted by encoded key, as bbolt requires. Negative lease IDs, for example, come last.
@@ -199,6 +244,12 @@ fn revision_key(main: i64, place: u32) -> Vec<u8> {
 fn put_tombstone(writer: &mut BoltWriter, (main, place): (i64, u32), key: &[u8]) -> io::Result<()> {
     let record = mvccpb::KeyValue { key: Bytes::copy_from_slice(key), ..Default::default() };
     writer.put([&revision_key(main, place)[..], b"t"].concat(), record.encode_to_vec())
+}
+
+pub(crate) fn borrowed(pair: &mvccpb::KeyValue) -> StoredEvent<'_> {
+    StoredEvent::new(&pair.key, &pair.value, pair.mod_revision)
+        .with_history(pair.create_revision, pair.version)
+        .with_lease(pair.lease)
 }
 
 pub(crate) fn kept(event: &StoredEvent<'_>) -> mvccpb::KeyValue {

@@ -144,6 +144,7 @@ impl LogCommand {
             Self::Announce { .. } | Self::Disarm(_) | Self::Deadline(_) => true,
             Self::Store { command, .. } => {
                 matches!(command, StoreCommand::Lease(LeaseCommand::Renew { .. }))
+                    || super::archive::is_intent(command)
             }
             Self::Auth(_) | Self::Import { .. } => false,
         }
@@ -222,6 +223,12 @@ pub(crate) fn import(guard: Guard, request: &ImportRequest) -> Vec<u8> {
 /// Wraps an encoded command in an envelope with a request ID, which does not affect its result.
 pub(super) fn with_request_id(id: u128, command: &[u8]) -> Vec<u8> {
     [&[UNIQUE], &id.to_le_bytes()[..], command].concat()
+}
+
+/// Whether `command` announces an upload to the archive.
+pub(crate) fn is_archive_intent(command: &Bytes) -> bool {
+    let Ok(LogCommand::Store { command, .. }) = LogCommand::decode(command) else { return false };
+    super::archive::is_intent(&command)
 }
 
 pub(super) fn is_unique(command: &[u8]) -> bool {

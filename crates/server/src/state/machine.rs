@@ -24,6 +24,7 @@ use crate::{
         admission,
         alarms::{self, Alarms},
         apply,
+        archive::ArchiveTracker,
         auth::{AuthStore, Guard, Tokens},
         command::{self, Announcement, LogCommand},
         leases::LeaseClock,
@@ -74,6 +75,8 @@ pub(crate) struct KvMachine {
     pub(crate) applied: Arc<ApplyCounts>,
     pub(crate) readiness: Arc<Readiness>,
     pub(crate) restrictions: watch::Sender<Restrictions>,
+    /// `None` without continuous backup.
+    pub(crate) archive: Option<Arc<ArchiveTracker>>,
 }
 
 /// Notifications from the state machine to the rest of the server.
@@ -264,6 +267,7 @@ impl KvMachine {
         Self {
             registry: Arc::new(registry),
             signals: Arc::default(),
+            archive: settings.has_archive.then(Arc::default),
             reserve: Arc::new(reserve),
             leases: Arc::new(LeaseClock::new(
                 Arc::clone(env),

@@ -3,6 +3,7 @@
 pub(crate) mod admission;
 pub(crate) mod alarms;
 mod apply;
+pub(crate) mod archive;
 pub(crate) mod auth;
 pub(crate) mod backup;
 mod bulk_writes;

@@ -21,6 +21,7 @@ use crate::{
     shutdown::Shutdown,
     state::{
         admission::WriteWindow,
+        archive::ArchiveTracker,
         auth::{AuthStore, Guard},
         bulk_writes::BulkWrites,
         command,
@@ -75,6 +76,7 @@ pub(crate) struct Service {
     pub(crate) wakeups: Arc<Wakeups>,
     pub(crate) in_flight: InFlightBytes,
     pub(crate) reserve: Arc<Reserve>,
+    pub(crate) archive: Option<Arc<ArchiveTracker>>,
     pub(super) write_window: WriteWindow,
     pub(super) bulk_writes: BulkWrites,
     pub(super) failover: Failover,
@@ -127,6 +129,7 @@ impl Service {
             wakeups: Arc::default(),
             in_flight: InFlightBytes::default(),
             reserve: machine.reserve,
+            archive: machine.archive,
             write_window: WriteWindow::default(),
             bulk_writes: BulkWrites::default(),
             backup_slot: Arc::new(Semaphore::new(1)),

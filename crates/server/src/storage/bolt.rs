@@ -27,6 +27,7 @@ const BUCKET: u32 = 1;
 
 /// The first data page, after two meta pages and the free list.
 const FIRST_PAGE: u64 = 3;
+pub(crate) const FIRST_PAGES_BYTES: u64 = FIRST_PAGE * PAGE_SIZE as u64;
 
 /// Bounds recursion. With a fan-out of at least two, no valid tree is deeper.
 const DEPTH_MAX: usize = 40;

@@ -78,17 +78,25 @@ pub(crate) struct Restoring {
     _lock: Box<dyn DiskLock>,
 }
 
+fn is_empty(dir: &Path) -> io::Result<bool> {
+    match fs::read_dir(dir) {
+        Ok(mut entries) => Ok(entries.next().is_none()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
 impl Restoring {
+    /// Whether the directory has data other than that of an interrupted restore.
+    pub(crate) fn is_occupied(data_dir: &Path) -> io::Result<bool> {
+        Ok(!restore_marker(data_dir).exists() && !is_empty(data_dir)?)
+    }
+
     /// Starts a restore or restarts an interrupted one. Returns `None` if the directory has other
     /// data.
     pub(crate) fn begin(data_dir: &Path) -> io::Result<Option<Self>> {
         let mark = restore_marker(data_dir);
-        let is_empty = |dir: &Path| match fs::read_dir(dir) {
-            Ok(mut entries) => Ok(entries.next().is_none()),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
-            Err(error) => Err(error),
-        };
-        if !mark.exists() && !is_empty(data_dir)? {
+        if Self::is_occupied(data_dir)? {
             return Ok(None);
         }
         create_private(data_dir)?;

@@ -156,6 +156,14 @@ impl Reserve {
         usage.is_full
     }
 
+    /// Whether less than twice the reserve remains, so that deleted files should not be kept open.
+    pub(crate) fn needs_space(&self, store: &Store) -> bool {
+        let sample = self.usage().sample;
+        sample.is_some_and(|sample| {
+            sample.headroom(store.footprint_bytes()) <= self.reserve_bytes(sample)
+        })
+    }
+
     fn reserve_bytes(&self, sample: Sample) -> u64 {
         self.bytes.unwrap_or(sample.default_reserve)
     }

@@ -6,6 +6,7 @@ use kontiki::Role;
 use kontiki_store::{LeaseCommand, LeaseExpiry, LeaseResponse, Outcome};
 
 use crate::{
+    api::access::audit,
     config::features,
     state::{
         command,
@@ -50,7 +51,9 @@ pub(super) async fn expire(service: Arc<Service>) {
     loop {
         let next_check = service.env.sleep(LeaseExpiry::INTERVAL);
         if let Some(command) = service.leases.expired(service.soft_state().role == Role::Leader) {
-            match service.propose(command.encode()).await {
+            let result = service.propose(command.encode()).await;
+            audit::record_expiry(&service, command.ids(), result.as_ref().ok());
+            match result {
                 Ok(_) => service.telemetry.meters.leases_expired(command.ids().count()),
                 Err(Failure(status)) => {
                     tracing::debug!(error = status.message(), "cannot expire leases; retrying");

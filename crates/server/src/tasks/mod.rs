@@ -1,5 +1,6 @@
 //! The background tasks of a server.
 
+pub(crate) mod archive;
 mod auto_compaction;
 pub(crate) mod certificates;
 mod leases;

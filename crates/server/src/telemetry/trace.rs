@@ -104,6 +104,11 @@ pub(crate) fn follow<T>(
     CURRENT.scope(RefCell::new(Slot { client, trace: None }), call)
 }
 
+/// The address of the current request's client.
+pub(crate) fn client() -> Option<SocketAddr> {
+    CURRENT.try_with(|slot| slot.borrow().client).ok()
+}
+
 /// Takes the current trace, if any, so that the response body can finish it.
 pub(crate) fn take() -> Option<Box<Trace>> {
     CURRENT.try_with(|slot| slot.borrow_mut().trace.take()).ok().flatten()

@@ -3,6 +3,7 @@
 //! Keys and leases come from a fault-free replica that applies one entry at a time. Users, roles
 //! and authorization are modeled independently of the server, from what the clients requested.
 
+mod archive;
 mod auth;
 mod leases;
 mod locks;
@@ -52,6 +53,7 @@ pub(crate) struct State {
     /// After an import step: the first revision that is not compacted, and the events from there on.
     imported: Rc<(i64, Vec<KeyValue>)>,
     has_alarm: bool,
+    committed_at: Duration,
     hash: (u64, u64),
 }
 
@@ -196,7 +198,7 @@ impl Model {
         let import_before = self.store.metadata(IMPORT_STATE);
         let applied = self.apply(entry)?;
         let is_import_step = import_before != self.store.metadata(IMPORT_STATE);
-        let mut next = self.current().clone();
+        let mut next = State { committed_at: now, ..self.current().clone() };
         let restriction = match &applied {
             Some((Proposal { rpc: Some(rpc), .. }, Reply::Store(Ok(_)))) => {
                 match self.rpcs[*rpc].intent {

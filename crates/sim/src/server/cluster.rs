@@ -9,7 +9,9 @@ use std::{
 use kontiki::{Index, NodeId};
 use tokio::sync::watch;
 
-use super::{Coverage, check::Model, draw::Parameters, executor::Scheduler, member::Member};
+use super::{
+    Coverage, bucket::Bucket, check::Model, draw::Parameters, executor::Scheduler, member::Member,
+};
 use crate::report::trace::Note;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +63,8 @@ pub(super) struct Cluster {
     pub(super) parameters: Parameters,
     /// The clients' scheduler. Its clock is exact.
     pub(super) scheduler: Scheduler,
+    /// The archive's destination, in a run with continuous backup.
+    pub(super) bucket: Option<Bucket>,
     pub(super) phase: Cell<Phase>,
     pub(super) members: RefCell<BTreeMap<NodeId, Member>>,
     /// For each member, the oldest state that it may serve: what was committed when it last
@@ -79,10 +83,16 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new(parameters: Parameters, scheduler: Scheduler, model: Model) -> Self {
+    pub(super) fn new(
+        parameters: Parameters,
+        scheduler: Scheduler,
+        model: Model,
+        bucket: Option<Bucket>,
+    ) -> Self {
         Self {
             parameters,
             scheduler,
+            bucket,
             phase: Cell::new(Phase::Faults),
             members: RefCell::default(),
             floors: RefCell::default(),

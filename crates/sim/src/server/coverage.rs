@@ -28,6 +28,7 @@ events! {
     WatchRevoked "watches revoked",
     Backup "backups downloaded",
     Restore "clusters restored",
+    RestorePoint "archive points restored",
     Import "imports completed",
     RestrictedWrite "writes rejected during an import",
     RestrictedRead "reads rejected during an import",

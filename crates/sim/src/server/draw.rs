@@ -19,6 +19,8 @@ pub(super) struct Parameters {
     pub(super) is_restored: bool,
     /// The clients import data and raise alarms, instead of running the ordinary workload.
     pub(super) is_maintenance: bool,
+    /// The members upload to an archive.
+    pub(super) has_archive: bool,
     /// The longest delay of blocking work, such as password hashing.
     pub(super) blocking_micros_max: u64,
     pub(super) token_ttl: Duration,
@@ -52,6 +54,7 @@ impl Parameters {
             wall_clock_speed: *rng.pick(&[1, 20]),
             // Not drawn, so that any range of seeds includes such runs.
             is_maintenance: !is_restored && scarcity.is_none() && seed % 11 == 5,
+            has_archive: seed.is_multiple_of(3),
         }
     }
 }

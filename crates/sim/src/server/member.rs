@@ -186,7 +186,7 @@ impl Member {
         rpc: Option<RpcId>,
         command: &Bytes,
     ) -> Result<u64, Failure> {
-        if rpc.is_none() && !Machine::is_barrier(command) {
+        if rpc.is_none() && !Machine::is_barrier(command) && !Machine::is_archive_intent(command) {
             self.background_proposal_at = world.now();
         }
         let request = world.requests.next_number();

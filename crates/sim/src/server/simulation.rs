@@ -18,6 +18,7 @@ use kontiki_store::Store;
 use tempfile::TempDir;
 
 use super::{
+    bucket::Bucket,
     check::Model,
     client::Client,
     cluster::{Cluster, Phase},
@@ -81,9 +82,12 @@ impl Simulation {
             0,
             parameters,
         );
+        let bucket = parameters.has_archive.then(|| {
+            Bucket::new(Draws::new(world.dice, Stream::Task, 2), scheduler.clone(), parameters)
+        });
         Self {
             clients: RefCell::new(Executor::new(scheduler.clone())),
-            cluster: Rc::new(Cluster::new(parameters, scheduler, model)),
+            cluster: Rc::new(Cluster::new(parameters, scheduler, model, bucket)),
             dice: world.dice,
             time,
             client_count: Cell::new(0),
@@ -106,6 +110,9 @@ impl Simulation {
     pub(super) fn start_clients(&self, count: u64) {
         self.spawn(workload::administer);
         self.spawn(workload::detect_outages);
+        if self.cluster.bucket.is_some() {
+            self.spawn(workload::check_archive);
+        }
         if self.cluster.parameters.is_maintenance {
             (0..count.min(2)).for_each(|_| self.spawn(workload::import));
             return self.spawn(workload::interfere);
@@ -236,7 +243,8 @@ impl Application for Simulation {
             Scheduler::new(Arc::clone(&self.time), rng, world.setup.clock_drift, parameters)
                 .with_disk(Arc::clone(&node.disk));
         let config = founding::config(&world.setup, id, self.scratch.path());
-        let options = founding::options(parameters, self.outdated.borrow().contains(&id));
+        let mut options = founding::options(parameters, self.outdated.borrow().contains(&id));
+        options.archive = self.cluster.bucket.as_ref().map(|it| it.options.clone());
         let genesis = node.genesis.clone().unwrap_or_default();
         let storage = Storage {
             node: id,
@@ -253,6 +261,10 @@ impl Application for Simulation {
 
     fn on_start(&self, world: &World, id: NodeId) {
         let member = Member::start(world, id, self.cluster.parameters.scarcity);
+        if let Some(bucket) = &self.cluster.bucket {
+            let archive = bucket.archive(Some(member.server.scheduler.clone()));
+            member.handlers.start_archive(archive, bucket.options.clone(), bucket.object_bytes);
+        }
         self.cluster.members.borrow_mut().insert(id, member);
     }
 

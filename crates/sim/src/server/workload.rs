@@ -1,5 +1,6 @@
 //! What the simulated clients do. Each kind of client is one async function.
 
+mod archive;
 mod auth;
 mod contention;
 mod kv;
@@ -13,6 +14,7 @@ mod watch;
 
 use kontiki::Bytes;
 
+pub(super) use archive::check_archive;
 pub(super) use auth::administer;
 pub(super) use contention::{READERS, list_lightly, read_bulk, resume_watch};
 pub(super) use kv::{read_and_write, scan_anonymously};

@@ -3,6 +3,13 @@
 {{- fail "the settings in tls.client and tls.peer have no effect; set tls.enabled=true" }}
 {{- end }}
 {{- end }}
+{{- with .Values.archive }}
+{{- if and .url .existingClaim }}
+{{- fail "set only one of archive.url and archive.existingClaim" }}
+{{- else if and (not .url) (not .existingClaim) (or .env .credentialsSecret .keySecret) }}
+{{- fail "the settings in archive have no effect; set archive.url or archive.existingClaim" }}
+{{- end }}
+{{- end }}
 {{- /* `--reuse-values` from an earlier chart has no `witness`, hence the parentheses. */}}
 {{- if (.Values.witness).enabled }}
 {{- if lt 44 (len (include "kontiki.name" .)) }}
@@ -25,6 +32,8 @@
 {{- $scheme := include "kontiki.scheme" . }}
 {{- $isWitness := eq $component "witness" }}
 {{- $own := ternary .Values.witness .Values $isWitness }}
+{{- /* A witness must not be able to read the archive. */}}
+{{- $archive := ternary dict (.Values.archive | default dict) $isWitness }}
 {{- $selector := include "kontiki.selector" . | fromYaml }}
 {{- /* The selector is immutable, so the API server rejects a change of witness.enabled. */}}
 {{- if $component }}
@@ -82,6 +91,10 @@ spec:
         - name: kontiki
           {{- include "kontiki.container" . | nindent 10 }}
           command: [kontiki, pod, start]
+          {{- with $archive.credentialsSecret }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
           env:
             {{- include "kontiki.env" . | nindent 12 }}
             - {name: KONTIKI_LISTEN_CLIENT_URLS, value: "{{ $scheme }}://0.0.0.0:2379"}
@@ -101,6 +114,24 @@ spec:
             - {name: KONTIKI_PEER_CERT_FILE, value: /etc/kontiki/peer/tls.crt}
             - {name: KONTIKI_PEER_KEY_FILE, value: /etc/kontiki/peer/tls.key}
             - {name: KONTIKI_PEER_TRUSTED_CA_FILE, value: /etc/kontiki/peer/ca.crt}
+            {{- end }}
+            {{- if or $archive.url $archive.existingClaim }}
+            - {name: KONTIKI_ARCHIVE_URL, value: {{ $archive.url | default "/mnt/kontiki-archive" | quote }}}
+            {{- range $key, $value := pick $archive "interval" "snapshotInterval" "retention" }}
+            - {name: KONTIKI_ARCHIVE_{{ snakecase $key | upper }}, value: {{ quote $value }}}
+            {{- end }}
+            {{- end }}
+            {{- if $archive.keySecret }}
+            - {name: KONTIKI_ARCHIVE_KEY_FILE, value: /etc/kontiki/archive/key}
+            {{- end }}
+            {{- range $variable, $value := $archive.env }}
+            - {name: {{ $variable }}, value: {{ quote $value }}}
+            {{- end }}
+            {{- if (.Values.audit).enabled }}
+            - {name: KONTIKI_AUDIT_LOG, value: {{ eq (toString .Values.audit.output) "file" | ternary "/var/lib/kontiki/audit.jsonl" "stdout" }}}
+            {{- with .Values.audit.readPrefixes }}
+            - {name: KONTIKI_AUDIT_READ_PREFIXES, value: {{ join "," . | quote }}}
+            {{- end }}
             {{- end }}
             {{- range $flag, $value := .Values.config }}
             {{- /* Helm reads numbers as floats, and would print large ones with an exponent. */}}
@@ -127,6 +158,12 @@ spec:
             {{- toYaml $own.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/kontiki}
+            {{- if $archive.existingClaim }}
+            - {name: archive, mountPath: /mnt/kontiki-archive}
+            {{- end }}
+            {{- if $archive.keySecret }}
+            - {name: archive-key, mountPath: /etc/kontiki/archive, readOnly: true}
+            {{- end }}
             {{- include "kontiki.credentialMounts" . | indent 12 }}
             {{- if .Values.tls.enabled }}
             - {name: peer-tls, mountPath: /etc/kontiki/peer, readOnly: true}
@@ -149,8 +186,16 @@ spec:
             - {name: data, mountPath: /var/lib/kontiki, readOnly: true}
             {{- include "kontiki.credentialMounts" . | indent 12 }}
         {{- end }}
-      {{- if or .Values.tls.enabled .Values.auth.enabled }}
+      {{- if or .Values.tls.enabled .Values.auth.enabled $archive.existingClaim $archive.keySecret }}
       volumes:
+        {{- with $archive.existingClaim }}
+        - name: archive
+          persistentVolumeClaim: {claimName: {{ quote . }}}
+        {{- end }}
+        {{- with $archive.keySecret }}
+        - name: archive-key
+          secret: {secretName: {{ quote . }}}
+        {{- end }}
         {{- if .Values.tls.enabled }}
         {{- range $side := list "client" "peer" }}
         - name: {{ $side }}-tls

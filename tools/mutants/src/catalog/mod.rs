@@ -1,5 +1,6 @@
 //! The list of mutants.
 
+mod archive;
 mod core;
 mod failover;
 mod groups;
@@ -65,6 +66,7 @@ pub fn all() -> impl Iterator<Item = &'static Mutant> {
         store::MUTANTS,
         regressions::MUTANTS,
         server::MUTANTS,
+        archive::MUTANTS,
         groups::MUTANTS,
         library::MUTANTS,
         failover::MUTANTS,

@@ -7,16 +7,15 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "authorize on a joining or repairing member before it has caught up (regression)",
         krate: "server",
         patches: &[(
-            "admit",
-            "let needs = message.needs(); let access = needs.access;",
-            "let mut needs = message.needs();
-             let access = needs.access;
-             let is_range = matches!(message.subject(), trace::Subject::Keys(..));
+            "authorize",
+            "let access = permit.needs.access;",
+            "let access = permit.needs.access;
+             let is_range = permit.needs.needs_all_keys;
              if (access == Access::Change || (access == Access::Linearizable && is_range))
                  && !service.readiness.has_state()
                  && !service.auth.is_enabled()
              {
-                 needs.access = Access::Public;
+                 permit.needs.access = Access::Public;
              }",
         )],
     },
@@ -29,9 +28,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "authorize a linearizable read before its barrier (regression)",
         krate: "server",
         patches: &[
-            ("admit", "if needs_barrier {", "if needs_barrier && access != Access::Linearizable {"),
+            ("authorize", "if needs_barrier {", "if needs_barrier && access != Access::Linearizable {"),
             (
-                "admit",
+                "authorize",
                 "result => result?",
                 "result => {
                     let memory = result?;
@@ -78,7 +77,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "serve serializable reads while joining or repairing (regression)",
         krate: "server",
         patches: &[(
-            "admit",
+            "authorize",
             "access != Access::Diagnostic",
             "access != Access::Diagnostic && access != Access::Local",
         )],
@@ -87,7 +86,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "start a watch while joining or repairing (regression)",
         krate: "server",
         patches: &[(
-            "admit",
+            "authorize",
             "access != Access::Diagnostic",
             "access != Access::Diagnostic && !matches!(access, Access::Watch { .. })",
         )],
@@ -159,7 +158,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "serve a linearizable read during an import (regression)",
         krate: "server",
-        patches: &[("admit", "if import.is_some_and(ImportEpoch::is_importing) {", "if false {")],
+        patches: &[("authorize", "if permit.import.is_some_and(ImportEpoch::is_importing) {", "if false {")],
     },
     Mutant {
         name: "apply a delayed import step",

@@ -234,7 +234,7 @@ impl DelArgs {
 
 /// Returns `key` and `range_end` for etcd's API. An empty end selects one key, and a single zero
 /// byte means no upper bound.
-pub(super) fn range(
+pub(in crate::client) fn range(
     key: &OsStr,
     end: Option<&OsStr>,
     is_prefix: bool,

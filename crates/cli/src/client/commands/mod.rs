@@ -1,6 +1,7 @@
 //! The client subcommands and their dispatch.
 
 mod alarm;
+pub(super) mod archive;
 pub(super) mod auth;
 mod backup_file;
 mod check;
@@ -28,6 +29,7 @@ use clap::{Args, Subcommand};
 use super::{
     ClientArgs,
     migration::{import, make_mirror},
+    undo,
 };
 use crate::failure::Failure;
 
@@ -84,6 +86,9 @@ pub(crate) enum ClientCommand {
     Downgrade(Call<downgrade::DowngradeArgs>),
     /// Save, inspect or restore a backup
     Snapshot(Call<snapshot::SnapshotArgs>),
+    /// Restore the keys with a prefix to their state before a mistake
+    #[command(after_help = undo::EXAMPLES)]
+    Undo(Call<undo::UndoArgs>),
     /// Copy a running etcd cluster into this cluster, and replicate changes until the cutover
     #[command(after_help = import::EXAMPLES)]
     Import(Call<import::ImportArgs>),
@@ -145,6 +150,7 @@ impl ClientCommand {
             Self::Snapshot(Call { call, client }) => {
                 snapshot::snapshot(call, &client, stdout).await
             }
+            Self::Undo(Call { call, client }) => Box::pin(undo::undo(&call, client, stdout)).await,
             Self::Import(Call { call, client }) => import::import(call, &client, stdout).await,
             Self::MakeMirror(Call { call, client }) => {
                 Box::pin(make_mirror::make_mirror(call, &client, stdout)).await

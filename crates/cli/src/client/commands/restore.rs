@@ -7,17 +7,39 @@ use std::{
 };
 
 use clap::Args;
-use indicatif::{ProgressBar, ProgressStyle};
-use kontiki_server::{Restore, ServerConfig};
+use kontiki_server::{Restore, Restored, ServerConfig};
 
 use super::snapshot::to_failure;
-use crate::{failure::Failure, program::Program};
+use crate::{client::migration::copy::Progress, failure::Failure, program::Program};
 
 #[derive(Args, Debug)]
 pub(super) struct RestoreArgs {
     /// Path of the backup file
     file: PathBuf,
 
+    /// Revision to restore from a backup with history (default: the latest)
+    #[arg(long)]
+    revision: Option<i64>,
+
+    #[command(flatten)]
+    cluster: NewCluster,
+
+    /// Always in effect, because history is never restored
+    #[arg(long, hide = true)]
+    mark_compacted: bool,
+
+    /// Has no effect, because the store is not memory-mapped
+    #[arg(long, hide = true)]
+    initial_memory_map_size: Option<u64>,
+
+    /// Skip the checksum verification, for a file copied from an etcd data directory
+    #[arg(long)]
+    skip_hash_check: bool,
+}
+
+/// The flags that describe the cluster to create.
+#[derive(Args, Debug)]
+pub(super) struct NewCluster {
     /// Restore every member of --initial-cluster, each into a subdirectory of --data-dir
     #[arg(long, requires = "initial_cluster")]
     #[arg(conflicts_with_all = ["name", "initial_advertise_peer_urls"])]
@@ -58,18 +80,6 @@ pub(super) struct RestoreArgs {
     #[arg(value_parser = clap::value_parser!(i64).range(0..=1 << 60))]
     bump_revision: i64,
 
-    /// Always in effect, because history is never restored
-    #[arg(long, hide = true)]
-    mark_compacted: bool,
-
-    /// Has no effect, because the store is not memory-mapped
-    #[arg(long, hide = true)]
-    initial_memory_map_size: Option<u64>,
-
-    /// Skip the checksum verification, for a file copied from an etcd data directory
-    #[arg(long)]
-    skip_hash_check: bool,
-
     /// Compress large values; restore all members with this flag and the same version of Kontiki
     #[arg(long)]
     compress_values: bool,
@@ -80,7 +90,7 @@ fn default_bump() -> i64 {
     if Program::current() == Program::Kontiki { 1_000_000_000 } else { 0 }
 }
 
-impl RestoreArgs {
+impl NewCluster {
     /// The configurations of the members to restore.
     fn servers(&self) -> Result<Vec<ServerConfig>, Failure> {
         if !self.all {
@@ -117,27 +127,35 @@ impl RestoreArgs {
             ..ServerConfig::default()
         }
     }
+
+    /// Returns the request for the backup at `path`, and the members to restore.
+    pub(super) fn prepare(&self, path: PathBuf) -> Result<(Restore, Vec<ServerConfig>), Failure> {
+        let servers = self.servers()?;
+        let mut restore = Restore::new(path, servers.first().cloned().unwrap_or_default());
+        restore.bump_revision = self.bump_revision;
+        restore.wal_dir.clone_from(&self.wal_dir);
+        restore.compresses_values = self.compress_values;
+        Ok((restore, servers))
+    }
 }
 
 pub(super) fn restore(args: &RestoreArgs, stdout: &mut dyn io::Write) -> Result<(), Failure> {
-    let servers = args.servers()?;
-    let first = servers.first().cloned().unwrap_or_default();
-    let mut restore = Restore::new(args.file.clone(), first);
-    restore.bump_revision = args.bump_revision;
-    restore.wal_dir.clone_from(&args.wal_dir);
-    restore.skip_hash_check = args.skip_hash_check;
-    restore.compresses_values = args.compress_values;
-    let bar = ProgressBar::no_length();
-    if let Ok(style) = ProgressStyle::with_template("{bar:40} {percent} %, {eta} left") {
-        bar.set_style(style);
-    }
-    let restored = restore.run_for(&servers, &mut |done, all| {
-        bar.set_length(all);
-        bar.set_position(done);
-    });
-    bar.finish_and_clear();
-    let restored = restored.map_err(|error| to_failure(&error))?;
+    let (mut restore, servers) = args.cluster.prepare(args.file.clone())?;
+    (restore.skip_hash_check, restore.revision) = (args.skip_hash_check, args.revision);
+    let restored = restore
+        .run_for(&servers, &mut Progress::percent("Restoring"))
+        .map_err(|error| to_failure(&error))?;
+    print_next_steps(&args.cluster, &servers, &restored, "file", stdout)
+}
 
+/// `source` is what the other members must be restored from.
+pub(super) fn print_next_steps(
+    args: &NewCluster,
+    servers: &[ServerConfig],
+    restored: &Restored,
+    source: &str,
+    stdout: &mut dyn io::Write,
+) -> Result<(), Failure> {
     if Program::current() != Program::Kontiki {
         // Scripts wait for these words in the log of etcdutl.
         let members =
@@ -151,13 +169,16 @@ pub(super) fn restore(args: &RestoreArgs, stdout: &mut dyn io::Write) -> Result<
     let noun = if keys == 1 { "key" } else { "keys" };
     writeln!(stdout, "Restored {keys} {noun} at revision {revision} into {}.", dirs.join(", "))?;
     let is_alone = !args.initial_cluster.contains(',');
-    stdout.write_all(if is_alone {
-        b"Start the server:\n"
+    if is_alone {
+        writeln!(stdout, "Start the server:")?;
     } else if args.all {
-        b"Move each directory to its member's machine, then start all members:\n"
+        writeln!(stdout, "Move each directory to its member's machine, then start all members:")?;
     } else {
-        b"Restore the same file for every other member of --initial-cluster, then start them all:\n"
-    })?;
+        writeln!(
+            stdout,
+            "Restore the same {source} for every other member of --initial-cluster, then start them all:"
+        )?;
+    }
     for (server, dir) in servers.iter().zip(dirs) {
         let serve = if Program::current() == Program::Kontiki { "kontiki serve" } else { "etcd" };
         writeln!(stdout, "  {serve} --name {} --data-dir {dir} \u{2026}", server.name)?;

@@ -15,6 +15,7 @@ use kontiki_server::{
     proto::etcdserverpb::{RangeRequest, SnapshotRequest},
 };
 use tokio::time;
+use tonic::{Code, Status};
 
 use super::{
     backup_file::BackupFile,
@@ -36,6 +37,9 @@ Examples:
   kontiki snapshot restore backup.db --all --data-dir restored \\
     --initial-cluster n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380";
 
+const NO_HISTORY: &str =
+    "--history needs a newer Kontiki server; omit it for etcd, which always includes history";
+
 /// How long `save` waits for the member to confirm that it is up to date.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -53,6 +57,10 @@ enum Action {
     Save {
         /// Path of the backup file to write
         file: PathBuf,
+
+        /// Include all revisions since the last compaction, as etcd does
+        #[arg(long)]
+        history: bool,
     },
     #[command(flatten)]
     Offline(Offline),
@@ -92,7 +100,7 @@ pub(super) async fn snapshot(
     stdout: &mut dyn io::Write,
 ) -> Result<(), Failure> {
     match args.action {
-        Action::Save { file } => save(&file, client, stdout).await,
+        Action::Save { file, history } => save(&file, history, client, stdout).await,
         Action::Offline(command) => command.run(client.output(stdout)),
     }
 }
@@ -171,9 +179,23 @@ fn file_behind(path: &Path) -> Result<PathBuf, Failure> {
     Ok(path)
 }
 
+/// Returns the file that `path` names, and the temporary file to write first.
+pub(super) fn output_paths(path: &Path) -> Result<(PathBuf, PathBuf), Failure> {
+    let file = file_behind(path)?;
+    let mut part = file.clone().into_os_string();
+    part.push(".part");
+    Ok((file, part.into()))
+}
+
 /// Creates or truncates a private file, unless another process is writing it.
-fn create_exclusive(path: &Path) -> io::Result<File> {
-    let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+pub(super) fn create_exclusive(path: &Path) -> io::Result<File> {
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(path)?;
     // A file system without locks is still a valid destination.
     let is_locked = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
     // The other process may have just renamed the file, which is now its finished backup.
@@ -193,15 +215,27 @@ async fn is_up_to_date(server: &mut Connection) -> bool {
 }
 
 /// Writes a temporary file, and renames it once it is complete and verified.
-async fn save(path: &Path, client: &ClientArgs, stdout: &mut dyn io::Write) -> Result<(), Failure> {
+async fn save(
+    path: &Path,
+    has_history: bool,
+    client: &ClientArgs,
+    stdout: &mut dyn io::Write,
+) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::new(format!("{}: {error}", path.display()));
-    let file = file_behind(path)?;
-    let mut part = file.clone().into_os_string();
-    part.push(".part");
-    let part = PathBuf::from(part);
+    let (file, part) = output_paths(path)?;
     let mut server = client.connect().await?;
     let is_current = is_up_to_date(&mut server).await;
-    let started = client.with_timeout(server.snapshot(SnapshotRequest {}));
+    let started = client.with_timeout(async {
+        if !has_history {
+            return server.snapshot(SnapshotRequest {}).await;
+        }
+        server.snapshot_with_history(SnapshotRequest {}).await.map_err(|status| {
+            match status.code() {
+                Code::Unimplemented => Status::failed_precondition(NO_HISTORY),
+                _ => status,
+            }
+        })
+    });
     let mut answers = started.await?;
     let locked = create_exclusive(&part).map_err(failed)?;
     let bar = ProgressBar::no_length();

@@ -144,6 +144,21 @@ impl Hosts {
         format!("{}/n{host}{path}", self.dir.path().display()).into()
     }
 
+    /// Creates the directory of the audit log, and mounts the archive that all hosts share.
+    pub(super) fn mount_archive(&self, host: usize) {
+        let archive = self.dir.path().join("archive");
+        for dir in [
+            &self.path(host, "/mnt"),
+            &self.path(host, "/var/log"),
+            &self.path(host, "/var/log/kontiki"),
+            &archive,
+        ] {
+            create_dir(dir, 0o755);
+            chown(dir, Some(self.owner.0), Some(self.owner.1)).unwrap();
+        }
+        symlink(archive, self.path(host, "/mnt/kontiki-archive")).unwrap();
+    }
+
     /// The working directory of all shells. Sharing it replaces copying files between hosts.
     pub(super) fn shared_dir(&self) -> PathBuf {
         self.dir.path().join("shared")

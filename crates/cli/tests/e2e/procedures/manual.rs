@@ -56,7 +56,9 @@ pub(super) fn blocks(page: &'static str) -> Vec<Block> {
 const EXAMPLE_PORTS: [&str; 3] = ["2379", "2380", "2381"];
 
 /// Directories that exist separately for each test host.
-const HOST_PATHS: [&str; 7] = [
+const HOST_PATHS: [&str; 9] = [
+    "/mnt/kontiki-archive",
+    "/var/log/kontiki",
     "/etc/default/etcd",
     "/var/lib/etcd",
     "/etc/default/kontiki",

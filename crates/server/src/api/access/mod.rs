@@ -4,11 +4,16 @@
 //! stale or change at any time, so admission is never the last check. A read is checked again
 //! after it has read the store, and a write carries a [`Guard`] that is checked when it is applied.
 
+pub(crate) mod audit;
+mod events;
 mod needs;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+};
 
 use http::HeaderMap;
 use kontiki_store::Outcome;
@@ -26,6 +31,7 @@ use crate::{
     status::{self, Failure, Refusal},
     telemetry::trace,
 };
+use audit::Audit;
 use needs::Needs;
 
 pub(crate) use needs::{Guarded, queue_range};
@@ -36,6 +42,7 @@ pub(crate) struct Caller {
     pub(crate) token: Option<Arc<str>>,
     /// From the client certificate. Used only if there is no token.
     pub(crate) common_name: Option<Arc<str>>,
+    pub(crate) address: Option<SocketAddr>,
 }
 
 /// The common name of a connection's client certificate.
@@ -50,7 +57,7 @@ impl Caller {
         let token = token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token).into());
         let common_name =
             certificate.filter(|_| is_grpc).map(|CommonName(name)| name.as_str().into());
-        Self { token, common_name }
+        Self { token, common_name, address: trace::client() }
     }
 
     fn authenticate(&self, service: &Service, state: &AuthState) -> Result<Identity, Failure> {
@@ -105,11 +112,14 @@ pub(crate) async fn admit_unary<M: Guarded>(
     received: Received<M>,
 ) -> Result<Admitted<M>, Failure> {
     let Received { message, bytes, mut share, charge } = received;
-    let permit = admit(service, caller, &message).await?;
+    let mut permit = Permit::new(service, caller, &message);
+    authorize(service, &mut permit).await.inspect_err(|failure| permit.record(Some(failure)))?;
     let is_replicated =
         matches!(permit.needs.access, Access::Write | Access::Change | Access::Public);
     if is_replicated && service.settings.limits.request_bytes_max + M::OVERHEAD_BYTES < bytes {
-        return Err(Refusal::RequestTooLarge.into());
+        let failure = Refusal::RequestTooLarge.into();
+        permit.record(Some(&failure));
+        return Err(failure);
     }
     if let Some(memory) = &permit.memory {
         share = Arc::new(share.of_user(memory));
@@ -117,14 +127,21 @@ pub(crate) async fn admit_unary<M: Guarded>(
     Ok(Admitted { message, bytes, share, charge, permit: Arc::new(permit) })
 }
 
-/// Waits until this member may serve the request, including its read barrier, and authorizes it.
+/// Admits a request of a stream. Its audit record is written at once, because it may never end.
 pub(crate) async fn admit(
     service: &Service,
     caller: &Caller,
     message: &impl Guarded,
 ) -> Result<Permit, Failure> {
-    let needs = message.needs();
-    let access = needs.access;
+    let mut permit = Permit::new(service, caller, message);
+    let result = authorize(service, &mut permit).await;
+    permit.record(result.as_ref().err());
+    result.map(|()| permit)
+}
+
+/// Waits until this member may serve the request, including its read barrier, and authorizes it.
+async fn authorize(service: &Service, permit: &mut Permit) -> Result<(), Failure> {
+    let access = permit.needs.access;
     if access != Access::Diagnostic && !service.readiness.has_state() {
         // Boxed because it is rare, and would enlarge the future of every request.
         Box::pin(service.wait_for_state(access == Access::Local)).await?;
@@ -146,25 +163,24 @@ pub(crate) async fn admit(
     if needs_barrier {
         service.read_barrier().await?;
     }
-    let import = needs.needs_all_keys.then(|| service.readiness.import_epoch(&service.store));
-    let mut permit =
-        Permit { caller: caller.clone(), needs, identity: OnceLock::new(), memory: None, import };
+    permit.import =
+        permit.needs.needs_all_keys.then(|| service.readiness.import_epoch(&service.store));
     let memory = |permit: &Permit| -> Result<_, Failure> {
         Ok(permit.check(service, &service.auth.state())?.map(|grants| grants.memory.clone()))
     };
-    permit.memory = match memory(&permit) {
+    permit.memory = match memory(permit) {
         // This member may not have applied a recent grant or password yet.
         Err(_) if access == Access::Write => {
             service.read_barrier().await?;
             permit.identity.take();
-            memory(&permit)?
+            memory(permit)?
         }
         result => result?,
     };
-    if import.is_some_and(ImportEpoch::is_importing) {
+    if permit.import.is_some_and(ImportEpoch::is_importing) {
         return Err(status::importing().into());
     }
-    Ok(permit)
+    Ok(())
 }
 
 /// The credentials and requirements of an admitted request, for checking it again later.
@@ -178,9 +194,21 @@ pub(crate) struct Permit {
     pub(crate) memory: Option<UserMemory>,
     /// The epoch at admission, if the request must not see the keys of an unfinished import.
     import: Option<ImportEpoch>,
+    audit: Option<Box<Audit>>,
 }
 
 impl Permit {
+    fn new(service: &Service, caller: &Caller, message: &impl Guarded) -> Self {
+        Self {
+            caller: caller.clone(),
+            needs: message.needs(),
+            identity: OnceLock::new(),
+            memory: None,
+            import: None,
+            audit: Audit::begin(service, message),
+        }
+    }
+
     /// Authorizes the request against `state`. Returns `None` if it needs no credentials.
     pub(crate) fn check<'a>(
         &self,
@@ -202,7 +230,8 @@ impl Permit {
 
     /// Authorizes the request against the current state. Call it between reading data and sending it.
     pub(crate) fn recheck(&self, service: &Service) -> Result<(), Failure> {
-        self.check(service, &service.auth.state())?;
+        self.check(service, &service.auth.state())
+            .inspect_err(|failure| self.record(Some(failure)))?;
         // A lagging member can apply a whole import while a read runs.
         let has_changed = |epoch| epoch != service.readiness.import_epoch(&service.store);
         if self.import.is_some_and(has_changed) { Err(status::importing().into()) } else { Ok(()) }
@@ -237,7 +266,10 @@ impl Permit {
         let mut rejected_at = None;
         loop {
             match service.propose_guarded(&[self.guard(service)?], command).await {
-                Ok(Some(outcome)) => return Ok(outcome),
+                Ok(Some(outcome)) => {
+                    self.note_outcome(&outcome);
+                    return Ok(outcome);
+                }
                 Ok(None) => continue,
                 Err(Failure(status)) if status.message() == Refusal::NoSpace.message() => {}
                 Err(failure) => return Err(failure),

@@ -37,7 +37,7 @@ impl Access {
 }
 
 /// A request that is subject to access control.
-pub(crate) trait Guarded {
+pub(crate) trait Guarded: super::events::Audited {
     /// How far the request may exceed `--max-request-bytes`.
     const OVERHEAD_BYTES: usize = 0;
 

@@ -3,12 +3,14 @@
 use std::{
     fmt,
     sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
 };
 
 use kontiki::{Role, SoftState, Status};
 
 use super::peer_metrics;
 use crate::{
+    AuditLog,
     api::maintenance::quota_bytes,
     proto::{API_VERSION, etcdserverpb::AlarmType},
     state::{
@@ -32,6 +34,16 @@ pub(crate) async fn write(service: &Service, out: &mut String) -> fmt::Result {
     write_store(service, out)?;
     write_watchers(service, out)?;
     write_applied(service, out)?;
+    write_archive(service, out)?;
+    if let Some((lost, failures)) = service.settings.audit_log.as_ref().map(AuditLog::counts) {
+        counter(out, "kontiki_audit_lost_records_total", "Audit records that were dropped.", lost)?;
+        counter(
+            out,
+            "kontiki_audit_write_failures_total",
+            "Failed writes to the audit log.",
+            failures,
+        )?;
+    }
     write_certificates(&service.telemetry.certificates, out)?;
     service.telemetry.meters.write(out)?;
     if !service.settings.http.has_basic_metrics {
@@ -185,6 +197,36 @@ fn write_store(service: &Service, out: &mut String) -> fmt::Result {
     let bounds: Vec<f64> = times.buckets.iter().map(|(bound, _)| bound.as_secs_f64()).collect();
     let counts = times.buckets.iter().map(|(_, count)| *count).chain([times.longer]);
     write_histogram(out, name, "", (&bounds, counts), times.total)
+}
+
+fn write_archive(service: &Service, out: &mut String) -> fmt::Result {
+    let Some(archive) = &service.archive else { return Ok(()) };
+    let lag = match *archive.restorable_until.borrow() {
+        0 => service.uptime(),
+        until => service.env.unix_time().saturating_sub(Duration::from_millis(until)),
+    };
+    let what = "Age of the latest state that this member knows to be restorable from the archive.";
+    gauge(out, "kontiki_archive_lag_seconds", what, lag.as_secs_f64())?;
+    let counters = [
+        (
+            "kontiki_archive_failures_total",
+            "Failed attempts to update the archive.",
+            &archive.failures,
+        ),
+        (
+            "kontiki_archive_gaps_total",
+            "Gaps that this member has recorded in the archive.",
+            &archive.gaps,
+        ),
+        (
+            "kontiki_archive_uploaded_bytes_total",
+            "Bytes uploaded to the archive.",
+            &archive.uploaded_bytes,
+        ),
+    ];
+    counters
+        .into_iter()
+        .try_for_each(|(name, what, count)| counter(out, name, what, count.load(Ordering::Relaxed)))
 }
 
 fn write_watchers(service: &Service, out: &mut String) -> fmt::Result {

@@ -375,7 +375,9 @@ impl Session {
             .watchers
             .values()
             .filter_map(|watcher| {
-                Some((watcher.id, watcher.permit.check(&self.service, &auth).err()?))
+                let failure = watcher.permit.check(&self.service, &auth).err()?;
+                watcher.permit.record(Some(&failure));
+                Some((watcher.id, failure))
             })
             .collect();
         for (watch_id, failure) in denied {

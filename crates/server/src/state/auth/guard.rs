@@ -27,9 +27,9 @@ pub(crate) enum Need {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
 pub(crate) struct KeyRange {
     #[prost(bytes = "bytes", tag = "1")]
-    pub(super) key: Bytes,
+    pub(crate) key: Bytes,
     #[prost(bytes = "bytes", tag = "2")]
-    pub(super) end: Bytes,
+    pub(crate) end: Bytes,
 }
 
 impl Need {

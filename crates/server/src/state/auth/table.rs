@@ -12,6 +12,7 @@ use prost::{DecodeError, Message as _};
 
 use super::{ROOT, text};
 use crate::{
+    archive::RestorePoint,
     proto::authpb::{Role, User},
     status::Refusal,
 };
@@ -146,6 +147,36 @@ impl AuthTable {
         Ok(header.map(|HeaderRecord { is_enabled, revision, secret, version }| {
             (Self { is_enabled, revision, secret, ..table }, version)
         }))
+    }
+
+    /// Whether a metadata key belongs to the table.
+    pub(crate) fn is_record(key: &[u8]) -> bool {
+        key.starts_with(PREFIX)
+    }
+
+    /// Removes the signing key from a record or from the single-value form. With it, a reader of a
+    /// backup could issue tokens for the running cluster.
+    pub(crate) fn without_secret(key: &[u8], value: &[u8]) -> Vec<u8> {
+        let secret = Bytes::new();
+        let stripped = match key {
+            [] => Self::decode(value).map(|it| Self { secret, ..it }.encode_to_vec()),
+            HEADER_KEY => {
+                HeaderRecord::decode(value).map(|it| HeaderRecord { secret, ..it }.encode_to_vec())
+            }
+            _ => return value.to_vec(),
+        };
+        // An undecodable table must fail the restore instead of disabling authentication.
+        stripped.unwrap_or_else(|_| value.to_vec())
+    }
+
+    /// The table of a restore point, as a backup file would hold it.
+    pub(crate) fn of_point(point: &RestorePoint) -> Result<Self, DecodeError> {
+        let table =
+            match Self::from_records(point.tables.auth_records.clone().into_iter().collect())? {
+                Some((table, _)) => table,
+                None => Self::decode(point.tables.legacy_auth.clone())?,
+            };
+        Ok(Self { passwords: BTreeMap::new(), ..table })
     }
 
     /// Writes one of etcd's auth buckets.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::writer::Change;
 
 /// Well below the request size limit, which leaves room for one large value.
-const BYTES_MAX: usize = 512 << 10;
+pub(in crate::client) const BYTES_MAX: usize = 512 << 10;
 
 /// The default number of operations per transaction, equal to the servers' default limit.
 pub(in crate::client) const OPS_MAX: usize = 128;

@@ -33,13 +33,15 @@ use tonic::Status;
 use crate::failure::Failure;
 use writer::Change;
 
-pub(in crate::client) use batch::OPS_MAX;
+pub(in crate::client) use batch::{BYTES_MAX, OPS_MAX};
 pub(in crate::client) use heartbeat::{Heartbeat, is_alive};
 pub(in crate::client) use leases::Leases;
+pub(in crate::client) use pages::Pages;
 pub(in crate::client) use pass::{Compared, Task};
 pub(in crate::client) use progress::Progress;
 pub(in crate::client) use protection::Protection;
-pub(in crate::client) use side::{Side, is_transient};
+pub(in crate::client) use side::{Side, is_compacted, is_transient};
+pub(in crate::client) use spool::Spool;
 pub(in crate::client) use users::{Copied, UserCopier, Users};
 pub(in crate::client) use watch::Follower;
 pub(in crate::client) use writer::Writer;
@@ -92,7 +94,7 @@ impl From<Failure> for Stop {
 
 impl Copy {
     fn stop(side: &Side, status: &Status) -> Stop {
-        if side::is_compacted(status) { Stop::COMPACTED } else { side.failure(status).into() }
+        if is_compacted(status) { Stop::COMPACTED } else { side.failure(status).into() }
     }
 
     /// Maps a source key-value pair to the destination.

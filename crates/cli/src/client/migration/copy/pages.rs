@@ -19,11 +19,11 @@ const PAGE_KEYS: i64 = 2000;
 /// The number of keys in the first page.
 const FIRST_KEYS: i64 = 100;
 
-pub(super) struct Pages {
+pub(in crate::client) struct Pages {
     /// The revision of all pairs.
-    pub(super) revision: i64,
+    pub(in crate::client) revision: i64,
     /// The total number of pairs.
-    pub(super) count: i64,
+    pub(in crate::client) count: i64,
     pages: mpsc::Receiver<Result<Vec<KeyValue>, Status>>,
     page: std::vec::IntoIter<KeyValue>,
     /// A key to skip.
@@ -32,7 +32,7 @@ pub(super) struct Pages {
 
 impl Pages {
     /// Defaults to the latest revision.
-    pub(super) async fn open(
+    pub(in crate::client) async fn open(
         side: &Rc<Side>,
         prefix: &[u8],
         revision: i64,
@@ -65,12 +65,12 @@ impl Pages {
         Ok(Self { revision, count: counted.count, pages, page: Vec::new().into_iter(), without })
     }
 
-    pub(super) fn none() -> Self {
+    pub(in crate::client) fn none() -> Self {
         let (_, pages) = mpsc::channel(1);
         Self { revision: 0, count: 0, pages, page: Vec::new().into_iter(), without: Vec::new() }
     }
 
-    pub(super) async fn next(&mut self) -> Result<Option<KeyValue>, Status> {
+    pub(in crate::client) async fn next(&mut self) -> Result<Option<KeyValue>, Status> {
         loop {
             match self.page.next() {
                 Some(pair) if pair.key[..] == self.without[..] => {}

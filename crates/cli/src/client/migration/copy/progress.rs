@@ -35,7 +35,7 @@ impl Progress {
     }
 
     /// Starts a phase with the given number of keys.
-    pub(super) fn begin(&self, work: &'static str, keys: i64) {
+    pub(in crate::client) fn begin(&self, work: &'static str, keys: i64) {
         self.work.set(work);
         self.printed_at.set(Instant::now());
         self.bar.reset();
@@ -47,12 +47,35 @@ impl Progress {
     }
 
     /// Advances by the given number of keys.
-    pub(super) fn add(&self, keys: u64) {
+    pub(in crate::client) fn add(&self, keys: u64) {
         self.bar.inc(keys);
-        if self.bar.is_hidden() && LINE_INTERVAL <= self.printed_at.get().elapsed() {
-            self.printed_at.set(Instant::now());
+        if self.is_line_due() {
             let (done, all) = (self.bar.position(), self.bar.length().unwrap_or_default());
             self.print_line(&format!("{}: {done} of {all} keys", self.work.get()));
+        }
+    }
+
+    fn is_line_due(&self) -> bool {
+        let is_due = self.bar.is_hidden() && LINE_INTERVAL <= self.printed_at.get().elapsed();
+        if is_due {
+            self.printed_at.set(Instant::now());
+        }
+        is_due
+    }
+
+    /// Returns a callback for the completed and the total work. Dropping it clears the bar.
+    pub(in crate::client) fn percent(work: &'static str) -> impl FnMut(u64, u64) {
+        let progress = Self::new();
+        if let Ok(style) = ProgressStyle::with_template("{msg} {bar:40} {percent} %, {eta} left") {
+            progress.bar.set_style(style);
+        }
+        progress.bar.set_message(work);
+        move |done, total| {
+            progress.bar.set_length(total);
+            progress.bar.set_position(done);
+            if progress.is_line_due() {
+                progress.print_line(&format!("{work}: {} %", 100 * done / total.max(1)));
+            }
         }
     }
 

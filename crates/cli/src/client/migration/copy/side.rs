@@ -261,6 +261,6 @@ pub(in crate::client) fn is_transient(status: &Status) -> bool {
     }
 }
 
-pub(super) fn is_compacted(status: &Status) -> bool {
+pub(in crate::client) fn is_compacted(status: &Status) -> bool {
     status.message().ends_with("revision has been compacted")
 }

@@ -11,21 +11,21 @@ use prost::Message as _;
 
 use crate::failure::Failure;
 
-pub(super) struct Spool<K> {
+pub(in crate::client) struct Spool<K> {
     file: BufWriter<File>,
     /// The sort key, offset and length of each pair.
     entries: Vec<(K, u64, usize)>,
     end: u64,
 }
 
-impl<K: Ord + Copy> Spool<K> {
+impl<K: Ord + Clone> Spool<K> {
     /// The file is private and has no name, so it disappears with the process.
-    pub(super) fn new() -> Result<Self, Failure> {
+    pub(in crate::client) fn new() -> Result<Self, Failure> {
         let file = BufWriter::new(tempfile::tempfile().map_err(|error| failed(&error))?);
         Ok(Self { file, entries: Vec::new(), end: 0 })
     }
 
-    pub(super) fn add(&mut self, key: K, pair: &KeyValue) -> Result<(), Failure> {
+    pub(in crate::client) fn add(&mut self, key: K, pair: &KeyValue) -> Result<(), Failure> {
         let encoded = pair.encode_to_vec();
         self.file.write_all(&encoded).map_err(|error| failed(&error))?;
         self.entries.push((key, self.end, encoded.len()));
@@ -34,17 +34,17 @@ impl<K: Ord + Copy> Spool<K> {
     }
 
     /// Sorts by key, and then in order of insertion.
-    pub(super) fn sort(&mut self) -> Result<(), Failure> {
+    pub(in crate::client) fn sort(&mut self) -> Result<(), Failure> {
         self.entries.sort_unstable();
         self.file.flush().map_err(|error| failed(&error))
     }
 
-    pub(super) fn keys(&self) -> impl Iterator<Item = K> {
-        self.entries.iter().map(|(key, ..)| *key)
+    pub(in crate::client) fn keys(&self) -> impl Iterator<Item = K> {
+        self.entries.iter().map(|(key, ..)| key.clone())
     }
 
     /// Reads the pair at a position in the sorted order.
-    pub(super) fn read(&self, position: usize) -> Result<KeyValue, Failure> {
+    pub(in crate::client) fn read(&self, position: usize) -> Result<KeyValue, Failure> {
         let (_, offset, length) = self.entries[position];
         let mut encoded = vec![0; length];
         self.file.get_ref().read_exact_at(&mut encoded, offset).map_err(|error| failed(&error))?;
@@ -52,7 +52,7 @@ impl<K: Ord + Copy> Spool<K> {
     }
 }
 
-pub(super) fn failed(error: &io::Error) -> Failure {
+pub(in crate::client) fn failed(error: &io::Error) -> Failure {
     Failure::new(format!(
         "cannot use a temporary file in {}: {error}; set TMPDIR to a directory with room for the data",
         std::env::temp_dir().display()

@@ -1,0 +1,120 @@
+//! Measures the cost of continuous backup and of the audit log.
+
+use std::{
+    fs,
+    process::{Command, Stdio},
+    time::{Duration, Instant},
+};
+
+use crate::{
+    pause,
+    process::{self, Memory},
+    program,
+    servers::Servers,
+    unstarted, unstarted_with,
+};
+
+const VALUE_BYTES: usize = 16 << 10;
+
+/// The flags of an encrypted archive on the servers' disk.
+fn archive_flags(servers: &Servers) -> [String; 2] {
+    let dir = servers.dir.path();
+    fs::write(dir.join("key"), "0123456789abcdef".repeat(4)).unwrap();
+    [
+        format!("--archive-url={}/archive", dir.display()),
+        format!("--archive-key-file={}/key", dir.display()),
+    ]
+}
+
+pub(crate) async fn measure_throughput(rounds: usize) {
+    const VARIANTS: [&str; 3] = ["neither", "continuous backup", "audit log"];
+    let mut rates = vec![[0.0; 3]; rounds];
+    for (round, rates) in rates.iter_mut().enumerate() {
+        for variant in (round..round + 3).map(|it| it % 3) {
+            let mut servers = unstarted(&[]);
+            if variant == 1 {
+                archive_flags(&servers).iter().for_each(|flag| servers.set_flag(flag));
+            }
+            for index in (0..3).filter(|_| variant == 2) {
+                servers.set_env(
+                    index,
+                    "KONTIKI_AUDIT_LOG",
+                    format!("{}.audit", servers.data_dir(index).display()),
+                );
+            }
+            servers.start_all().await;
+            let output =
+                servers.command("bench put --clients=256 --conns=6 --duration=6s --json").unwrap();
+            rates[variant] = serde_json::from_str::<serde_json::Value>(&output).unwrap()["rate"]
+                .as_f64()
+                .unwrap();
+        }
+    }
+    for (variant, name) in VARIANTS.iter().enumerate() {
+        let (mut own, mut ratios): (Vec<_>, Vec<_>) =
+            rates.iter().map(|it| (it[variant], it[variant] / it[0])).unzip();
+        own.sort_by(f64::total_cmp);
+        ratios.sort_by(f64::total_cmp);
+        println!(
+            "{name}: {:.0} puts/s; ratio within a round {:.2} ({:.2} to {:.2})",
+            own[rounds / 2],
+            ratios[rounds / 2],
+            ratios[0],
+            ratios[rounds - 1]
+        );
+    }
+}
+
+/// Uploads and restores a snapshot of one server, whose memory is then mostly the key index.
+pub(crate) async fn measure_memory(megabytes: usize) {
+    let mut servers = unstarted_with(1, &["--cache-bytes=0"]);
+    servers.start_all().await;
+    let writers = (0..16).map(|first| (first..(megabytes << 20) / VALUE_BYTES).step_by(16));
+    let (client, mut tasks) = (servers.client(0).await, tokio::task::JoinSet::new());
+    // Compression finds no repetition at a distance above 64 KiB.
+    let pool: bytes::Bytes =
+        std::iter::repeat_with(|| fastrand::u8(..)).take(256 * VALUE_BYTES).collect();
+    for keys in writers {
+        let (mut client, pool) = (client.clone(), pool.clone());
+        tasks.spawn_local(async move {
+            for key in keys {
+                client
+                    .put(key.to_string(), &pool[key % 256 * VALUE_BYTES..][..VALUE_BYTES], None)
+                    .await
+                    .unwrap();
+            }
+        });
+    }
+    tasks.join_all().await;
+    servers.stop(0).await;
+    servers.start_all().await;
+    let idle = Memory::of(servers.process(0)).now;
+    servers.stop(0).await;
+
+    let (flags, began) = (archive_flags(&servers), Instant::now());
+    flags.iter().for_each(|flag| servers.set_flag(flag));
+    servers.start_all().await;
+    while !servers.log(0).contains("uploaded a snapshot") {
+        pause(1).await;
+    }
+    let (peak, size) = (
+        Memory::of(servers.process(0)).peak,
+        process::allocated_bytes(&servers.dir.path().join("archive")) >> 20,
+    );
+    println!(
+        "backup: {size} MB in {:.0?}; at most {peak} MB of memory, and {idle} MB without a backup",
+        began.elapsed()
+    );
+    servers.kill(0);
+    fs::remove_dir_all(servers.data_dir(0)).unwrap();
+
+    let (mut command, began, mut peak) = (Command::new(program()), Instant::now(), None);
+    command.args(["archive", "restore", "--data-dir"]).arg(servers.data_dir(0)).args(flags);
+    let mut restore = command.stdin(Stdio::null()).spawn().unwrap();
+    while restore.try_wait().unwrap().is_none() {
+        peak = peak.max(process::resident(restore.id()));
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    assert!(restore.wait().unwrap().success());
+    println!("restore: {:.0?}; at most {} MB of memory", began.elapsed(), peak.unwrap());
+}

@@ -1,0 +1,202 @@
+//! Reads the keys before a mistake and the deletions after it, from the cluster or its archive.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    io,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use kontiki_server::{
+    archive::{Archive, RestorePoint, Selection, Target},
+    proto::etcdserverpb::{
+        self as pb, watch_create_request::FilterType, watch_request::RequestUnion,
+    },
+};
+use tokio::{sync::mpsc, time};
+use tonic::Status;
+
+use super::Undo;
+use crate::{
+    client::{
+        Connection,
+        commands::kv,
+        migration::copy::{Pages, Progress, Spool, is_compacted},
+    },
+    failure::Failure,
+};
+
+/// A server ignores a progress request until the watcher has caught up, so it is repeated.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The state before the mistake.
+pub(super) struct Earlier {
+    /// In key order.
+    pub(super) keys: Spool<Bytes>,
+    /// The source, unless it is the cluster.
+    archive: Option<(Archive, RestorePoint)>,
+    /// Whether the revisions may be those of another cluster.
+    pub(super) is_foreign: bool,
+}
+
+/// The deletions that a watch has found so far.
+#[derive(Default)]
+struct Deletions {
+    keys: RefCell<BTreeSet<Bytes>>,
+    next_revision: Cell<i64>,
+    /// The compact revision, if the watch had to skip to it.
+    compacted: Cell<i64>,
+}
+
+impl Undo<'_> {
+    pub(super) async fn read_earlier(&self) -> Result<Earlier, Failure> {
+        let (revision, source) = (self.mistake.start() - 1, &self.args.archive);
+        let current = self.cluster.header(&self.range().0).await?.revision;
+        let is_foreign = current < *self.mistake.end();
+        if source.timeline.is_none() {
+            if is_foreign {
+                return Err(Failure::new(format!(
+                    "the cluster is only at revision {current}; to copy keys from the archive of another cluster, pass --timeline"
+                )));
+            }
+            if let Some(keys) = self.read_history(revision).await? {
+                return Ok(Earlier { keys, archive: None, is_foreign });
+            }
+        }
+        let Some(archive) = source.open()? else {
+            if source.timeline.is_some() {
+                return Err(Failure::usage("--timeline needs --archive-url"));
+            }
+            let oldest = self.watch_deletions(revision, revision).await?.compacted.get();
+            return Err(Failure::new(format!(
+                "revision {revision} is compacted, and the nearest restorable one is {oldest}; pass --archive-url to read from the archive"
+            )));
+        };
+        let mut selection = Selection::default();
+        (selection.target, selection.prefix) =
+            (Target::Revision(revision), self.prefix.to_vec().into());
+        selection.timeline.clone_from(&source.timeline);
+        let point = archive.fetch(&selection, &mut Progress::percent("Downloading")).await?;
+        self.progress.print_line(&format!("Using {} from the archive.", point.point()));
+        let mut keys = Spool::new()?;
+        point.for_each_key(&mut |pair| {
+            keys.add(pair.key.to_vec().into(), &pair)
+                .map_err(|failure| io::Error::other(failure.to_string()))
+        })?;
+        keys.sort()?;
+        Ok(Earlier { keys, archive: Some((archive, point)), is_foreign })
+    }
+
+    /// Returns `None` if the revision is compacted.
+    async fn read_history(&self, revision: i64) -> Result<Option<Spool<Bytes>>, Failure> {
+        let failed = |status| {
+            if is_compacted(&status) { Ok(None) } else { Err(self.cluster.failure(&status)) }
+        };
+        let mut pages = match Pages::open(&self.cluster, self.prefix, revision, Vec::new()).await {
+            Ok(pages) => pages,
+            Err(status) => return failed(status),
+        };
+        self.progress.begin("Reading", pages.count);
+        let mut keys = Spool::new()?;
+        loop {
+            match pages.next().await {
+                Ok(Some(pair)) => keys.add(pair.key.to_vec().into(), &pair)?,
+                Ok(None) => return keys.sort().map(|()| Some(keys)),
+                Err(status) => return failed(status),
+            }
+            self.progress.add(1);
+        }
+    }
+
+    fn range(&self) -> (Vec<u8>, Vec<u8>) {
+        kv::range(&self.args.prefix, None, true, false)
+    }
+
+    /// Returns the keys that were deleted after the mistake, up to revision `last`. A deleted key has
+    /// no revision, so only the history shows this.
+    pub(super) async fn later_deletions(
+        &self,
+        earlier: &Earlier,
+        last: i64,
+    ) -> Result<BTreeSet<Bytes>, Failure> {
+        let mut unknown_from = self.mistake.end() + 1;
+        if last < unknown_from || self.args.overwrite {
+            return Ok(BTreeSet::new());
+        }
+        let found = self.watch_deletions(unknown_from, last).await?;
+        let (mut keys, compacted) = (found.keys.take(), found.compacted.get());
+        if let Some((archive, point)) = &earlier.archive
+            && unknown_from < compacted
+        {
+            let (mut archived, end) = archive
+                .deletions(
+                    point,
+                    self.prefix,
+                    unknown_from..compacted,
+                    &mut Progress::percent("Reading later changes"),
+                )
+                .await?;
+            keys.append(&mut archived);
+            unknown_from = unknown_from.max(end + 1);
+        }
+        if unknown_from < compacted {
+            self.progress.print_line(&format!("Warning: revisions {unknown_from} to {} are compacted and not archived, so keys that were deleted in them are restored too", compacted - 1));
+        }
+        Ok(keys)
+    }
+
+    async fn watch_deletions(&self, first: i64, last: i64) -> Result<Deletions, Failure> {
+        let found = Deletions { next_revision: Cell::new(first), ..Deletions::default() };
+        while found.next_revision.get() <= last {
+            let watched =
+                self.cluster.ask(async |server| self.watch(server, &found, last).await).await;
+            watched.map_err(|status| self.cluster.failure(&status))?;
+        }
+        Ok(found)
+    }
+
+    /// Continues `found` up to revision `last`, or until the watch must skip compacted history.
+    async fn watch(
+        &self,
+        mut server: Connection,
+        found: &Deletions,
+        last: i64,
+    ) -> Result<(), Status> {
+        let ((key, range_end), (sender, requests)) = (self.range(), mpsc::channel(1));
+        // If the channel is full, the server has not read the previous request yet.
+        let send =
+            |request| drop(sender.try_send(pb::WatchRequest { request_union: Some(request) }));
+        send(RequestUnion::CreateRequest(pb::WatchCreateRequest {
+            key: key.into(),
+            range_end: range_end.into(),
+            start_revision: found.next_revision.get(),
+            filters: vec![FilterType::Noput.into()],
+            ..Default::default()
+        }));
+        let mut responses = server.watch_and_ask(requests).await?;
+        while found.next_revision.get() <= last {
+            let Ok(response) = time::timeout(PROGRESS_INTERVAL, responses.message()).await else {
+                send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+                continue;
+            };
+            let response = response?.ok_or_else(|| Status::unavailable("the watch has ended"))?;
+            if 0 < response.compact_revision {
+                found.compacted.set(response.compact_revision);
+                found.next_revision.set(response.compact_revision);
+                break;
+            } else if response.canceled {
+                return Err(Status::unavailable(response.cancel_reason));
+            } else if !response.created && response.events.is_empty() {
+                found
+                    .next_revision
+                    .update(|next| next.max(response.header.unwrap_or_default().revision + 1));
+            }
+            for pair in response.events.into_iter().filter_map(|event| event.kv) {
+                found.next_revision.set(pair.mod_revision + 1);
+                found.keys.borrow_mut().insert(pair.key);
+            }
+        }
+        Ok(())
+    }
+}

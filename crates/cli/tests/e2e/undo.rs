@@ -1,0 +1,67 @@
+//! Restoring a prefix of a running cluster.
+
+use crate::{
+    archive::{archiving_server, assert_fails, run_all, until_archived},
+    servers::{Servers, run, shared},
+};
+
+fn keys(servers: &Servers) -> String {
+    servers.command("get '' --prefix").unwrap().trim().replace('\n', " ")
+}
+
+#[test]
+fn a_mistake_is_undone_from_history_or_the_archive_and_later_changes_stay() {
+    let _shared = shared();
+    for is_compacted in [false, true] {
+        run(async {
+            let servers = archiving_server(&["--max-txn-ops=2"]).await;
+            let lease = servers.client(0).await.lease_grant(600, None).await.unwrap().id();
+            run_all(
+                &servers,
+                &format!(
+                    "put p/a 1; put p/b 1; put p/c 1; put p/d 1; put p/e 1 --lease {lease:x}; put q 1"
+                ),
+            );
+            run_all(&servers, "del p --from-key; put p/b wrong; put p/f wrong"); // revisions 8 to 10
+            run_all(
+                &servers,
+                &format!(
+                    "put p/c later; put p/d later; del p/d; put p/g later; lease revoke {lease:x}"
+                ),
+            );
+            if is_compacted {
+                run_all(&servers, "compact 14");
+                until_archived(&servers).await;
+                assert_fails(
+                    &servers,
+                    "undo p/ --revision 8 --archive-url=",
+                    &["nearest restorable one is 14"],
+                );
+            }
+            let undo = |flags| {
+                servers.command(&format!("undo p/ --revision 8 --through 10 {flags}")).unwrap()
+            };
+            let (before, plan) = (keys(&servers), undo("--dry-run").replace('"', ""));
+            let expected = [
+                "recreate p/a",
+                "revert p/b",
+                "skip (changed later) p/c",
+                "skip (changed later) p/d",
+                "skip (lease ended) p/e",
+                "delete p/f",
+            ];
+            assert_eq!(Vec::from_iter(plan.lines().take(6)), expected);
+            assert_eq!(keys(&servers), before);
+
+            run_all(&servers, "put p/a 1"); // as after an interruption
+            assert!(
+                undo("--detach-leases").contains("1 recreated, 1 reverted, 1 deleted, 2 skipped")
+            );
+            assert!(undo("").contains("0 recreated, 0 reverted, 0 deleted, 2 skipped"));
+            assert_eq!(keys(&servers), "p/a 1 p/b 1 p/c later p/e 1 p/g later");
+            undo("--overwrite");
+            assert_eq!(keys(&servers), "p/a 1 p/b 1 p/c 1 p/d 1 p/e 1 p/g later");
+            assert_fails(&servers, "undo p/ --revision 99", &["only at revision"]);
+        });
+    }
+}

@@ -1,0 +1,342 @@
+//! Collects what a request does, and writes its audit record.
+//!
+//! The record belongs to the request's [`Permit`], so it is written even if the client cancels.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use kontiki_store::{
+    DeleteRangeRequest, LeaseResponse, Outcome, PutRequest, Request, RequestOp, Response,
+    ResponseOp, TxnRequest, TxnResponse,
+};
+use tonic::{Code, Status};
+
+use super::{
+    Access, Permit,
+    events::{Audited, Fields, hex},
+};
+use crate::{
+    AuditLog,
+    audit::line::Line,
+    proto::etcdserverpb as pb,
+    state::{
+        auth::{Need, spans::span},
+        service::Service,
+    },
+    status::{Failure, Refusal},
+};
+
+/// The errors with which a request is denied.
+const DENIALS: [Refusal; 5] = [
+    Refusal::PermissionDenied,
+    Refusal::InvalidAuthToken,
+    Refusal::AuthFailed,
+    Refusal::AuthRevisionIsOld,
+    Refusal::UserEmpty,
+];
+
+#[derive(Debug)]
+pub(super) struct Audit {
+    log: AuditLog,
+    event: &'static str,
+    /// This member's revision when the request arrived.
+    prior_revision: i64,
+    notes: Mutex<Notes>,
+}
+
+#[derive(Debug, Default)]
+struct Notes {
+    fields: Fields,
+    /// The user of a login.
+    user: Option<String>,
+    /// The operations that were executed, once the outcome of a write is known.
+    ops: Option<Vec<Op>>,
+    /// The revision after the last command that was applied.
+    revision: Option<i64>,
+    result: Option<&'static str>,
+}
+
+#[derive(Debug)]
+struct Op {
+    kind: &'static str,
+    key: Bytes,
+    range_end: Bytes,
+    lease: i64,
+    deleted: Option<i64>,
+}
+
+impl Op {
+    fn new(kind: &'static str, key: &Bytes, range_end: &Bytes) -> Self {
+        Self { kind, key: key.clone(), range_end: range_end.clone(), lease: 0, deleted: None }
+    }
+
+    fn put(put: &PutRequest) -> Self {
+        Self { lease: put.lease, ..Self::new("put", &put.key, &Bytes::new()) }
+    }
+
+    fn delete(delete: &DeleteRangeRequest, deleted: i64) -> Self {
+        Self { deleted: Some(deleted), ..Self::new("delete", &delete.key, &delete.range_end) }
+    }
+
+    fn requested(need: &Need) -> Option<Self> {
+        match need {
+            Need::Read(range) => Some(Self::new("read", &range.key, &range.end)),
+            Need::Write(range) => Some(Self::new("write", &range.key, &range.end)),
+            _ => None,
+        }
+    }
+
+    fn write(&self, line: &mut Line<'_>) {
+        line.text("op", self.kind);
+        line.text("key", &self.key);
+        if !self.range_end.is_empty() {
+            line.text("range_end", &self.range_end);
+        }
+        if self.lease != 0 {
+            line.plain("lease", hex(self.lease));
+        }
+        if let Some(deleted) = self.deleted {
+            line.number("deleted", deleted);
+        }
+    }
+}
+
+fn response_of(outcome: &Outcome) -> Option<&Response> {
+    match outcome {
+        Outcome::Response(response) => Some(response),
+        Outcome::Unread(unread) => Some(unread.response()),
+        _ => None,
+    }
+}
+
+fn revision_of(outcome: &Outcome) -> Option<i64> {
+    if let Outcome::Lease(LeaseResponse::Done { revision }) | Outcome::Metadata { revision } =
+        outcome
+    {
+        return Some(*revision);
+    }
+    Some(match response_of(outcome)? {
+        Response::Put(it) => it.revision,
+        Response::DeleteRange(it) => it.revision,
+        Response::Txn(it) => it.revision,
+        Response::Compact(it) => it.revision,
+    })
+}
+
+fn add_executed(request: &Request, outcome: &Outcome, ops: &mut Vec<Op>) {
+    match (request, response_of(outcome)) {
+        (Request::Put(put), _) => ops.push(Op::put(put)),
+        (Request::DeleteRange(delete), Some(Response::DeleteRange(it))) => {
+            ops.push(Op::delete(delete, it.deleted));
+        }
+        (Request::Txn(txn), Some(Response::Txn(response))) => add_branch(txn, response, ops),
+        _ => {}
+    }
+}
+
+fn add_branch(txn: &TxnRequest, response: &TxnResponse, ops: &mut Vec<Op>) {
+    let branch = if response.succeeded { &txn.success } else { &txn.failure };
+    for pair in branch.iter().zip(&response.responses) {
+        match pair {
+            (RequestOp::Range(range), _) => ops.push(Op::new("read", &range.key, &range.range_end)),
+            (RequestOp::Put(put), _) => ops.push(Op::put(put)),
+            (RequestOp::DeleteRange(delete), ResponseOp::DeleteRange(it)) => {
+                ops.push(Op::delete(delete, it.deleted));
+            }
+            (RequestOp::Txn(txn), ResponseOp::Txn(response)) => add_branch(txn, response, ops),
+            _ => {}
+        }
+    }
+}
+
+/// Notes an applied write. Only the server's own writes have no `permit`.
+pub(crate) fn note_write(
+    service: &Service,
+    permit: Option<&Permit>,
+    request: &Request,
+    outcome: &Outcome,
+) {
+    match (permit, &service.settings.audit_log) {
+        (Some(permit), _) => {
+            permit.note(|notes| add_executed(request, outcome, notes.ops.get_or_insert_default()));
+        }
+        (None, Some(log)) => {
+            let mut ops = Vec::new();
+            add_executed(request, outcome, &mut ops);
+            let event =
+                if matches!(request, Request::Compact(_)) { "AutoCompact" } else { "LockCleanup" };
+            log.record(event, |line| {
+                if let Request::Compact(compact) = request {
+                    line.plain("compact_revision", compact.revision);
+                }
+                line.objects("ops", &ops, Op::write);
+                line.text("result", "ok");
+                line.number("revision", revision_of(outcome).unwrap_or_default());
+            });
+        }
+        (None, None) => {}
+    }
+}
+
+/// Records the leases that an expiry command has ended. Without an `outcome`, it may still end any.
+pub(crate) fn record_expiry(
+    service: &Service,
+    ids: impl Iterator<Item = i64>,
+    outcome: Option<&Outcome>,
+) {
+    let Some(log) = &service.settings.audit_log else { return };
+    let revision = outcome.and_then(revision_of);
+    for id in ids.filter(|id| revision.is_none() || service.store.lease(*id).is_none()) {
+        log.record("LeaseExpire", |line| {
+            line.plain("lease", hex(id));
+            line.text("result", revision.map_or("unknown", |_| "ok"));
+            if let Some(revision) = revision {
+                line.number("revision", revision);
+            }
+        });
+    }
+}
+
+/// Whether a range contains a key with `prefix`.
+fn overlaps(key: &Bytes, range_end: &Bytes, prefix: &Bytes) -> bool {
+    span(key, range_end).is_some_and(|(start, end)| {
+        start.starts_with(prefix) || (start < prefix && end.is_none_or(|end| *prefix < end))
+    })
+}
+
+impl Audit {
+    pub(super) fn begin<M: Audited>(service: &Service, message: &M) -> Option<Box<Self>> {
+        let log = service.settings.audit_log.clone()?;
+        let notes = Mutex::new(Notes { fields: message.fields(), ..Notes::default() });
+        Some(Box::new(Self {
+            log,
+            event: M::EVENT,
+            prior_revision: service.store.revision(),
+            notes,
+        }))
+    }
+
+    fn notes(&self) -> MutexGuard<'_, Notes> {
+        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Permit {
+    fn note(&self, note: impl FnOnce(&mut Notes)) {
+        if let Some(audit) = &self.audit {
+            note(&mut audit.notes());
+        }
+    }
+
+    pub(super) fn note_outcome(&self, outcome: &Outcome) {
+        self.note(|notes| notes.revision = revision_of(outcome));
+    }
+
+    pub(crate) fn note_lease(&self, id: i64) {
+        self.note(|notes| notes.fields.push(("lease", hex(id).into())));
+    }
+
+    pub(crate) fn note_login(&self, user: &str) {
+        self.note(|notes| notes.user = Some(user.to_owned()));
+    }
+
+    fn is_write(&self) -> bool {
+        matches!(self.needs.access, Access::Write | Access::Change)
+    }
+
+    /// Whether the request is recorded even if it is not denied.
+    fn is_audited(&self, audit: &Audit) -> bool {
+        let is_selected = |need: &Need| matches!(need, Need::Read(it) if audit.log.read_prefixes().iter().any(|prefix| overlaps(&it.key, &it.end, prefix)));
+        match audit.event {
+            pb::LeaseKeepAliveRequest::EVENT => false,
+            pb::AuthenticateRequest::EVENT | pb::SnapshotRequest::EVENT => true,
+            _ => self.is_write() || self.needs.all.iter().any(is_selected),
+        }
+    }
+
+    /// Writes the audit record. After that, only the denial of a stream adds another.
+    pub(crate) fn record(&self, failure: Option<&Failure>) {
+        let Some(audit) = &self.audit else { return };
+        let error = failure.map(|Failure(status)| status);
+        let result = match error.map(|status| (status.code(), status.message())) {
+            None => "ok",
+            Some((_, message)) if DENIALS.iter().any(|it| it.message() == message) => "denied",
+            Some((
+                Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown,
+                _,
+            )) if self.is_write() => "unknown",
+            Some(_) => "failed",
+        };
+        let mut notes = audit.notes();
+        let previous = notes.result.replace(result);
+        if previous != Some(result)
+            && (result == "denied" || (previous.is_none() && self.is_audited(audit)))
+        {
+            audit.log.record(audit.event, |line| self.write_record(audit, &notes, error, line));
+        }
+    }
+
+    fn write_record(
+        &self,
+        audit: &Audit,
+        notes: &Notes,
+        error: Option<&Status>,
+        line: &mut Line<'_>,
+    ) {
+        if let Some(user) = notes.user.as_ref().or_else(|| Some(&self.identity.get()?.name)) {
+            line.text("user", user);
+        }
+        if let Some(name) = &self.caller.common_name {
+            line.text("certificate", &**name);
+        }
+        if let Some(address) = self.caller.address {
+            line.plain("client", address);
+        }
+        notes.fields.iter().for_each(|(name, value)| line.text(name, value));
+        match &notes.ops {
+            Some(ops) => line.objects("ops", ops, Op::write),
+            None => line.objects(
+                "ops",
+                &Vec::from_iter(self.needs.all.iter().filter_map(Op::requested)),
+                Op::write,
+            ),
+        }
+        line.text("result", notes.result.unwrap_or_default());
+        if let Some(error) = error {
+            line.text("error", error.message());
+        }
+        match notes.revision {
+            Some(revision) => line.number("revision", revision),
+            None => line.number("prior_revision", audit.prior_revision),
+        }
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        if self.audit.as_ref().is_some_and(|audit| audit.notes().result.is_none()) {
+            self.record(Some(&Status::cancelled("the request was canceled or timed out").into()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_is_selected_if_it_can_return_a_key_with_the_prefix() {
+        let cases = [
+            ("s/a", "", true),
+            ("s", "", false),
+            ("a", "s/", false),
+            ("a", "s/a", true),
+            ("\0", "\0", true),
+            ("s0", "\0", false),
+            ("s/b", "s/a", false),
+        ];
+        for (key, end, expected) in cases {
+            assert_eq!(overlaps(&key.into(), &end.into(), &"s/".into()), expected, "{key} {end}");
+        }
+    }
+}

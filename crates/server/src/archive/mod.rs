@@ -1,0 +1,86 @@
+//! Reads the archive of a continuous backup.
+//!
+//! A server with [`ArchiveOptions`](crate::ArchiveOptions) uploads snapshots and changes to a directory
+//! or an S3 bucket. [`Archive::fetch`] reconstructs the state at a revision or a time.
+//! `docs/archive-format.md` in the repository specifies the format.
+
+mod catalog;
+pub(crate) mod destination;
+mod envelope;
+mod error;
+pub(crate) mod format;
+mod point;
+mod reader;
+mod remote;
+pub(crate) mod retention;
+mod spool;
+
+use std::{path::Path, sync::Arc};
+
+use bytes::Bytes;
+
+use destination::Destination;
+use format::{Object, Records, Segment};
+
+pub use catalog::{Point, Range, Target, Timeline};
+use envelope::Key;
+pub use error::{ArchiveError, Damage, DamageKind};
+pub use point::RestorePoint;
+pub(crate) use point::UNKNOWN_LEASE_TTL;
+pub use reader::Selection;
+
+/// A handle to an archive. Clones share the connection.
+#[derive(Clone, Debug)]
+pub struct Archive {
+    pub(crate) destination: Arc<dyn Destination>,
+    pub(crate) key: Option<Key>,
+}
+
+impl Archive {
+    /// Opens a directory or `s3://BUCKET/PREFIX`, without accessing it yet. The `AWS_*` environment
+    /// variables configure S3. For S3, this installs ring as the default provider of rustls, unless the
+    /// process has one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the URL, the S3 settings or the key file are invalid.
+    pub fn open(url: &str, key_file: Option<&Path>) -> Result<Self, ArchiveError> {
+        let key = key_file
+            .map(|path| {
+                Key::read(path)
+                    .map_err(|source| ArchiveError::Key { path: path.to_owned(), source })
+            })
+            .transpose()?;
+        let remote = remote::Remote::open(url).map_err(ArchiveError::Url)?;
+        Ok(Self { destination: Arc::new(remote), key })
+    }
+
+    /// Compresses and encrypts the content of the object `name`. `salt` must be random.
+    pub(crate) fn seal(&self, name: &str, salt: [u8; 32], content: &[u8]) -> Bytes {
+        envelope::seal(self.key.as_ref(), name, salt, content)
+    }
+
+    /// Downloads and verifies an object, and passes its content to `decode`.
+    pub(crate) async fn read<T>(
+        &self,
+        timeline: &str,
+        object: Object,
+        decode: impl FnOnce(Bytes) -> Result<T, DamageKind>,
+    ) -> Result<T, ArchiveError> {
+        let name = object.name(timeline);
+        let stored = self.destination.get(&name).await.map_err(ArchiveError::Destination)?;
+        let content = stored
+            .ok_or(DamageKind::Missing)
+            .and_then(|stored| envelope::open(self.key.as_ref(), &name, stored));
+        content.and_then(decode).map_err(|kind| Damage::new(timeline, object, kind).into())
+    }
+
+    pub(crate) async fn segment(
+        &self,
+        timeline: &str,
+        sequence: u64,
+    ) -> Result<Segment, ArchiveError> {
+        self.read(timeline, Object::Segment(sequence), |content| Records(content).segment(sequence))
+            .await
+    }
+}

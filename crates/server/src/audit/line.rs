@@ -1,0 +1,110 @@
+//! Formats one audit record. Keys are arbitrary bytes, which a JSON serializer cannot write as text.
+
+use std::{fmt::Display, io::Write as _, time::SystemTime};
+
+use chrono::{DateTime, SecondsFormat, Utc};
+
+/// Longer text is truncated, so that one request cannot displace many records.
+const TEXT_BYTES_MAX: usize = 4096;
+
+/// An open JSON object or array.
+pub(crate) struct Line<'a>(&'a mut Vec<u8>);
+
+impl Line<'_> {
+    pub(super) fn write(
+        out: &mut Vec<u8>,
+        member: &str,
+        event: &str,
+        fields: impl FnOnce(&mut Line<'_>),
+    ) {
+        out.push(b'{');
+        let mut line = Line(out);
+        line.text(
+            "time",
+            DateTime::<Utc>::from(SystemTime::now()).to_rfc3339_opts(SecondsFormat::Micros, true),
+        );
+        line.text("member", member);
+        line.text("event", event);
+        fields(&mut line);
+        out.extend_from_slice(b"}\n");
+    }
+
+    fn separate(&mut self) {
+        if !matches!(self.0.last(), Some(b'{' | b'[')) {
+            self.0.push(b',');
+        }
+    }
+
+    fn name(&mut self, name: &str) {
+        self.separate();
+        self.0.push(b'"');
+        self.0.extend_from_slice(name.as_bytes());
+        self.0.extend_from_slice(b"\":");
+    }
+
+    /// Adds a number or a Boolean.
+    pub(crate) fn number(&mut self, name: &str, value: impl Display) {
+        self.name(name);
+        write!(self.0, "{value}").expect("writing to memory cannot fail");
+    }
+
+    /// Adds a string that needs no escaping.
+    pub(crate) fn plain(&mut self, name: &str, value: impl Display) {
+        self.number(name, format_args!("\"{value}\""));
+    }
+
+    /// Adds a string that is printable ASCII even after JSON decoding, so that it is safe in a terminal.
+    pub(crate) fn text(&mut self, name: &str, value: impl AsRef<[u8]>) {
+        let value = value.as_ref();
+        self.name(name);
+        self.0.push(b'"');
+        for &byte in value.iter().take(TEXT_BYTES_MAX) {
+            match byte {
+                b'"' => self.0.extend_from_slice(br#"\""#),
+                b'\\' => self.0.extend_from_slice(br"\\\\"),
+                b' '..=b'~' => self.0.push(byte),
+                _ => write!(self.0, r"\\x{byte:02x}").expect("writing to memory cannot fail"),
+            }
+        }
+        if TEXT_BYTES_MAX < value.len() {
+            self.0.extend_from_slice(br"\\...");
+        }
+        self.0.push(b'"');
+    }
+
+    /// Adds an array of objects, unless it is empty.
+    pub(crate) fn objects<T>(&mut self, name: &str, items: &[T], fields: impl Fn(&T, &mut Self)) {
+        if items.is_empty() {
+            return;
+        }
+        self.name(name);
+        self.0.push(b'[');
+        for item in items {
+            self.separate();
+            self.0.push(b'{');
+            fields(item, self);
+            self.0.push(b'}');
+        }
+        self.0.push(b']');
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_key_stays_one_printable_string() {
+        let decoded = |key: &[u8]| {
+            let mut out = Vec::new();
+            Line::write(&mut out, "n1", "Put", |line| line.text("key", key));
+            serde_json::from_slice::<serde_json::Value>(&out).unwrap()["key"]
+                .as_str()
+                .unwrap()
+                .to_owned()
+        };
+        assert_eq!(decoded(b"a\"}\n\\x\x1b\xff"), r#"a"}\x0a\\x\x1b\xff"#);
+        assert!(!decoded(&Vec::from_iter(0..=255)).contains(char::is_control));
+        assert_eq!(decoded(&[b'k'; 5000]), "k".repeat(4096) + r"\...");
+    }
+}

@@ -1,0 +1,95 @@
+//! Decides whether a new leader continues the cluster's timeline or starts another one.
+
+use bytes::Bytes;
+
+use super::{UploadError, Uploader};
+use crate::{
+    archive::{
+        ArchiveError, DamageKind,
+        format::{Segment, timeline_name},
+    },
+    config::features,
+    state::archive::{Intent, Intents, Lineage},
+    status::{self, Failure},
+};
+
+/// An empty object with which uploaders test the destination.
+const PROBE: &str = "write-test";
+
+impl Uploader {
+    /// Returns an intent that identifies the timeline, and its last segment. That is the default one
+    /// if the timeline is new.
+    pub(super) async fn resume(&self) -> Result<(Intent, Segment), UploadError> {
+        let service = &self.service;
+        service.wait_for_level(features::ARCHIVE).await?;
+        let probe = || async {
+            self.archive
+                .destination
+                .create(PROBE, Bytes::new())
+                .await
+                .map_err(ArchiveError::Destination)
+        };
+        if probe().await? && probe().await? {
+            return Err(UploadError::Unconditional);
+        }
+
+        service.read_barrier().await?;
+        let cluster = service.raft.status().await.map_err(Failure::from)?.identity.cluster;
+        let lineage =
+            self.run_blocking(move |service| Lineage::of(&service.store, cluster)).await?;
+        let (lineage, intents) =
+            (lineage.ok_or_else(|| Failure(status::importing()))?, self.intents().await?);
+        let reason = match intents.latest() {
+            None => "this is the first upload of the cluster".to_owned(),
+            Some(latest) if latest.lineage != lineage => {
+                "the cluster was rebuilt, or has imported data".to_owned()
+            }
+            Some(latest) => match self.last_segment(latest, &intents).await? {
+                Ok(head) => {
+                    tracing::info!(
+                        timeline = latest.timeline,
+                        revision = head.revision,
+                        "continuing the archive"
+                    );
+                    return Ok((latest.clone(), head));
+                }
+                Err(reason) => reason,
+            },
+        };
+        // The segment may belong to an intent that was committed during the download.
+        service.read_barrier().await?;
+        if self.intents().await? != intents {
+            return Err(UploadError::Superseded);
+        }
+        let timeline = timeline_name(self.now(), self.random());
+        let generation = intents.latest().map_or(0, |it| it.generation + 1);
+        if generation == 0 {
+            tracing::info!(timeline, reason, "starting a new timeline in the archive");
+        } else {
+            tracing::warn!(timeline, reason, "starting a new timeline in the archive");
+        }
+        Ok((Intent { timeline, generation, lineage, ..Intent::default() }, Segment::default()))
+    }
+
+    /// Returns the segment to continue, or the reason why there is none. The segment of the `latest`
+    /// intent may not have been uploaded, but its predecessor was.
+    async fn last_segment(
+        &self,
+        latest: &Intent,
+        intents: &Intents,
+    ) -> Result<Result<Segment, String>, ArchiveError> {
+        let mut result = self.archive.segment(&latest.timeline, latest.sequence).await;
+        if matches!(&result, Err(ArchiveError::Damaged(it)) if it.kind == DamageKind::Missing) {
+            if latest.sequence <= 1 {
+                return Ok(Ok(Segment::default()));
+            }
+            result = self.archive.segment(&latest.timeline, latest.sequence - 1).await;
+        }
+        match result {
+            Ok(segment) if intents.contains(segment.id) => Ok(Ok(segment)),
+            Ok(_) => Ok(Err(format!("a copy of this cluster has continued {}", latest.timeline))),
+            Err(ArchiveError::Damaged(damage)) => Ok(Err(damage.to_string())),
+            Err(error) => Err(error),
+        }
+    }
+}
