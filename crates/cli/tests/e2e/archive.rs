@@ -74,7 +74,8 @@ pub(crate) async fn until_archived(servers: &Servers) -> String {
 async fn restored(source: &Servers, command: &str) -> Servers {
     let mut servers = Servers::unstarted_with(1);
     restore_into(source, &servers, command);
-    servers.start_all().await;
+    servers.start(0);
+    until("the server is ready", async || servers.log(0).find("ready to serve")).await;
     servers
 }
 
