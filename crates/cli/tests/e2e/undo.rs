@@ -65,3 +65,19 @@ fn a_mistake_is_undone_from_history_or_the_archive_and_later_changes_stay() {
         });
     }
 }
+
+#[test]
+fn another_clusters_write_at_the_same_revision_is_not_the_mistake() {
+    let _shared = shared();
+    run(async {
+        let (source, target) = (archiving_server(&[]).await, archiving_server(&[]).await);
+        run_all(&source, "put a 1; del a");
+        run_all(&target, "put b 1; put c 1");
+        let (timeline, dir) = (until_archived(&source).await, source.dir.path().display());
+        run_all(
+            &target,
+            &format!("undo '' --revision 3 --archive-url '{dir}/archive' --timeline {timeline}"),
+        );
+        assert_eq!(keys(&target), "a 1 b 1 c 1");
+    });
+}

@@ -1,7 +1,6 @@
 //! Downloads and verifies the objects of a range.
 
 use std::{
-    collections::BTreeSet,
     ops::ControlFlow::{self, Break, Continue},
     path::PathBuf,
 };
@@ -14,6 +13,7 @@ use super::{
     format::{Manifest, Object, Record, Records},
     point::Replay,
 };
+use crate::proto::mvccpb::KeyValue;
 
 /// The number of concurrent downloads. An object has about 4 MiB.
 const DOWNLOADS: usize = 6;
@@ -130,34 +130,34 @@ impl Archive {
         if is_intact { Ok(()) } else { timeline.refresh(self).await }
     }
 
-    /// Returns the keys with `prefix` that were deleted in `revisions`, which must be later than `point`.
-    /// Also returns the last revision examined, which is lower if the point's range ends earlier.
+    /// Passes the puts and deletions of `revisions`, which must be later than `point`, to `each`.
+    /// Returns the last revision that was read, which is lower if the point's range ends earlier.
     ///
     /// # Errors
     ///
     /// Fails if the archive is unreachable.
-    pub async fn deletions(
+    pub async fn events_after(
         &self,
         point: &RestorePoint,
-        prefix: &[u8],
         revisions: std::ops::Range<i64>,
         on_progress: &mut OnProgress<'_>,
-    ) -> Result<(BTreeSet<Bytes>, i64), ArchiveError> {
-        let (mut keys, mut last) = (BTreeSet::new(), point.point().revision);
-        let mut collect = |record| {
+        each: &mut dyn FnMut(&KeyValue),
+    ) -> Result<i64, ArchiveError> {
+        let mut last = point.point().revision;
+        let mut visit = |record| {
             let Record::Event(event) = record else { return Ok(Continue(())) };
             if revisions.end <= event.mod_revision {
                 return Ok(Break(()));
             }
             last = event.mod_revision;
-            if event.version == 0 && revisions.contains(&last) && event.key.starts_with(prefix) {
-                keys.insert(Bytes::copy_from_slice(&event.key));
+            if revisions.contains(&last) && !event.key.is_empty() {
+                each(&event);
             }
             Ok(Continue(()))
         };
-        match self.scan(&point.changes, on_progress, &mut collect).await {
-            Ok(()) => Ok((keys, last)),
-            Err(ArchiveError::Damaged(_)) => Ok((keys, last - 1)),
+        match self.scan(&point.changes, on_progress, &mut visit).await {
+            Ok(()) => Ok(last),
+            Err(ArchiveError::Damaged(_)) => Ok(last - 1),
             Err(error) => Err(error),
         }
     }

@@ -48,11 +48,15 @@ pub(super) async fn track_lag(service: Arc<Service>) {
 
 /// Expires overdue leases while this member is the leader.
 pub(super) async fn expire(service: Arc<Service>) {
+    // The leases of the last attempt, if it failed. Retries must not flood the audit log.
+    let mut unresolved = BTreeSet::new();
     loop {
         let next_check = service.env.sleep(LeaseExpiry::INTERVAL);
         if let Some(command) = service.leases.expired(service.soft_state().role == Role::Leader) {
             let result = service.propose(command.encode()).await;
-            audit::record_expiry(&service, command.ids(), result.as_ref().ok());
+            let ids = command.ids().filter(|id| result.is_ok() || !unresolved.contains(id));
+            audit::record_expiry(&service, ids, result.as_ref().ok());
+            unresolved = command.ids().filter(|_| result.is_err()).collect();
             match result {
                 Ok(_) => service.telemetry.meters.leases_expired(command.ids().count()),
                 Err(Failure(status)) => {

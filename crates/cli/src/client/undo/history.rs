@@ -1,28 +1,24 @@
 //! Reads the keys before a mistake and the deletions after it, from the cluster or its archive.
 
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeSet,
-    io,
-    time::Duration,
-};
+use std::{collections::BTreeSet, io, time::Duration};
 
 use bytes::Bytes;
 use kontiki_server::{
     archive::{Archive, RestorePoint, Selection, Target},
-    proto::etcdserverpb::{
-        self as pb, watch_create_request::FilterType, watch_request::RequestUnion,
+    proto::{
+        etcdserverpb::{self as pb, watch_create_request::FilterType, watch_request::RequestUnion},
+        mvccpb::KeyValue,
     },
 };
 use tokio::{sync::mpsc, time};
-use tonic::Status;
+use tonic::{Status, Streaming};
 
 use super::Undo;
 use crate::{
     client::{
         Connection,
         commands::kv,
-        migration::copy::{Pages, Progress, Spool, is_compacted},
+        migration::copy::{Pages, Progress, Spool, is_compacted, is_transient},
     },
     failure::Failure,
 };
@@ -36,39 +32,40 @@ pub(super) struct Earlier {
     pub(super) keys: Spool<Bytes>,
     /// The source, unless it is the cluster.
     archive: Option<(Archive, RestorePoint)>,
-    /// Whether the revisions may be those of another cluster.
-    pub(super) is_foreign: bool,
+    /// The keys and revisions of the mistake's puts, if the timeline may be that of another cluster.
+    /// The same revisions can have other writes in this one.
+    pub(super) puts: Option<BTreeSet<(Bytes, i64)>>,
 }
 
 /// The deletions that a watch has found so far.
 #[derive(Default)]
 struct Deletions {
-    keys: RefCell<BTreeSet<Bytes>>,
-    next_revision: Cell<i64>,
+    keys: BTreeSet<Bytes>,
+    next_revision: i64,
     /// The compact revision, if the watch had to skip to it.
-    compacted: Cell<i64>,
+    compacted: i64,
 }
 
 impl Undo<'_> {
     pub(super) async fn read_earlier(&self) -> Result<Earlier, Failure> {
         let (revision, source) = (self.mistake.start() - 1, &self.args.archive);
         let current = self.cluster.header(&self.range().0).await?.revision;
-        let is_foreign = current < *self.mistake.end();
+
         if source.timeline.is_none() {
-            if is_foreign {
+            if current < *self.mistake.end() {
                 return Err(Failure::new(format!(
                     "the cluster is only at revision {current}; to copy keys from the archive of another cluster, pass --timeline"
                 )));
             }
             if let Some(keys) = self.read_history(revision).await? {
-                return Ok(Earlier { keys, archive: None, is_foreign });
+                return Ok(Earlier { keys, archive: None, puts: None });
             }
         }
         let Some(archive) = source.open()? else {
             if source.timeline.is_some() {
                 return Err(Failure::usage("--timeline needs --archive-url"));
             }
-            let oldest = self.watch_deletions(revision, revision).await?.compacted.get();
+            let oldest = self.watch_deletions(revision, revision).await?.compacted;
             return Err(Failure::new(format!(
                 "revision {revision} is compacted, and the nearest restorable one is {oldest}; pass --archive-url to read from the archive"
             )));
@@ -85,7 +82,24 @@ impl Undo<'_> {
                 .map_err(|failure| io::Error::other(failure.to_string()))
         })?;
         keys.sort()?;
-        Ok(Earlier { keys, archive: Some((archive, point)), is_foreign })
+        let mut puts = source.timeline.as_ref().map(|_| BTreeSet::new());
+        if let Some(puts) = &mut puts {
+            let mut collect = |event: &KeyValue| {
+                if event.version != 0 && event.key.starts_with(self.prefix) {
+                    puts.insert((event.key.to_vec().into(), event.mod_revision));
+                }
+            };
+            let revisions = revision + 1..self.mistake.end() + 1;
+            archive
+                .events_after(
+                    &point,
+                    revisions,
+                    &mut Progress::percent("Reading the mistake"),
+                    &mut collect,
+                )
+                .await?;
+        }
+        Ok(Earlier { keys, archive: Some((archive, point)), puts })
     }
 
     /// Returns `None` if the revision is compacted.
@@ -124,20 +138,20 @@ impl Undo<'_> {
         if last < unknown_from || self.args.overwrite {
             return Ok(BTreeSet::new());
         }
-        let found = self.watch_deletions(unknown_from, last).await?;
-        let (mut keys, compacted) = (found.keys.take(), found.compacted.get());
+        let Deletions { mut keys, compacted, .. } =
+            self.watch_deletions(unknown_from, last).await?;
         if let Some((archive, point)) = &earlier.archive
             && unknown_from < compacted
         {
-            let (mut archived, end) = archive
-                .deletions(
-                    point,
-                    self.prefix,
-                    unknown_from..compacted,
-                    &mut Progress::percent("Reading later changes"),
-                )
+            let mut collect = |event: &KeyValue| {
+                if event.version == 0 && event.key.starts_with(self.prefix) {
+                    keys.insert(event.key.to_vec().into());
+                }
+            };
+            let mut on_progress = Progress::percent("Reading later changes");
+            let end = archive
+                .events_after(point, unknown_from..compacted, &mut on_progress, &mut collect)
                 .await?;
-            keys.append(&mut archived);
             unknown_from = unknown_from.max(end + 1);
         }
         if unknown_from < compacted {
@@ -147,54 +161,68 @@ impl Undo<'_> {
     }
 
     async fn watch_deletions(&self, first: i64, last: i64) -> Result<Deletions, Failure> {
-        let found = Deletions { next_revision: Cell::new(first), ..Deletions::default() };
-        while found.next_revision.get() <= last {
-            let watched =
-                self.cluster.ask(async |server| self.watch(server, &found, last).await).await;
-            watched.map_err(|status| self.cluster.failure(&status))?;
+        let mut found = Deletions { next_revision: first, ..Deletions::default() };
+        while found.next_revision <= last {
+            let opened = self
+                .cluster
+                .ask(async |server| self.watch(server, found.next_revision).await)
+                .await;
+            // Reading a long history can exceed the request timeout.
+            match found.follow(opened.map_err(|status| self.cluster.failure(&status))?, last).await
+            {
+                Err(status) if !is_transient(&status) => return Err(self.cluster.failure(&status)),
+                Err(_) => time::sleep(PROGRESS_INTERVAL).await,
+                Ok(()) => {}
+            }
         }
         Ok(found)
     }
 
-    /// Continues `found` up to revision `last`, or until the watch must skip compacted history.
-    async fn watch(
-        &self,
-        mut server: Connection,
-        found: &Deletions,
-        last: i64,
-    ) -> Result<(), Status> {
+    async fn watch(&self, mut server: Connection, start_revision: i64) -> Result<Watch, Status> {
         let ((key, range_end), (sender, requests)) = (self.range(), mpsc::channel(1));
-        // If the channel is full, the server has not read the previous request yet.
-        let send =
-            |request| drop(sender.try_send(pb::WatchRequest { request_union: Some(request) }));
-        send(RequestUnion::CreateRequest(pb::WatchCreateRequest {
-            key: key.into(),
-            range_end: range_end.into(),
-            start_revision: found.next_revision.get(),
-            filters: vec![FilterType::Noput.into()],
-            ..Default::default()
-        }));
-        let mut responses = server.watch_and_ask(requests).await?;
-        while found.next_revision.get() <= last {
+        send(
+            &sender,
+            RequestUnion::CreateRequest(pb::WatchCreateRequest {
+                key: key.into(),
+                range_end: range_end.into(),
+                start_revision,
+                filters: vec![FilterType::Noput.into()],
+                ..Default::default()
+            }),
+        );
+        Ok((sender, server.watch_and_ask(requests).await?))
+    }
+}
+
+type Watch = (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>);
+
+/// Sends a request, unless the server has not read the previous one yet.
+fn send(sender: &mpsc::Sender<pb::WatchRequest>, request: RequestUnion) {
+    drop(sender.try_send(pb::WatchRequest { request_union: Some(request) }));
+}
+
+impl Deletions {
+    /// Reads up to revision `last`, or until the watch must skip compacted history.
+    async fn follow(&mut self, (sender, mut responses): Watch, last: i64) -> Result<(), Status> {
+        while self.next_revision <= last {
             let Ok(response) = time::timeout(PROGRESS_INTERVAL, responses.message()).await else {
-                send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+                send(&sender, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
                 continue;
             };
             let response = response?.ok_or_else(|| Status::unavailable("the watch has ended"))?;
             if 0 < response.compact_revision {
-                found.compacted.set(response.compact_revision);
-                found.next_revision.set(response.compact_revision);
+                (self.compacted, self.next_revision) =
+                    (response.compact_revision, response.compact_revision);
                 break;
             } else if response.canceled {
-                return Err(Status::unavailable(response.cancel_reason));
+                return Err(Status::aborted(response.cancel_reason));
             } else if !response.created && response.events.is_empty() {
-                found
-                    .next_revision
-                    .update(|next| next.max(response.header.unwrap_or_default().revision + 1));
+                self.next_revision =
+                    self.next_revision.max(response.header.unwrap_or_default().revision + 1);
             }
             for pair in response.events.into_iter().filter_map(|event| event.kv) {
-                found.next_revision.set(pair.mod_revision + 1);
-                found.keys.borrow_mut().insert(pair.key);
+                self.next_revision = pair.mod_revision + 1;
+                self.keys.insert(pair.key);
             }
         }
         Ok(())

@@ -73,7 +73,10 @@ impl Undo<'_> {
         let mut pages =
             Pages::open(&self.cluster, self.prefix, 0, Vec::new()).await.map_err(failed)?;
         let deleted = self.later_deletions(earlier, pages.revision).await?;
-        let is_mistake = |revision| self.mistake.contains(&revision) && !earlier.is_foreign;
+        let is_mistake = |pair: &KeyValue, revision| match &earlier.puts {
+            Some(puts) => puts.contains(&(pair.key.clone(), revision)),
+            None => self.mistake.contains(&revision),
+        };
         let (mut plan, mut leases) = (
             Plan { writes: Spool::new()?, counts: Counts::default() },
             BTreeMap::from([(0, true)]),
@@ -96,12 +99,14 @@ impl Undo<'_> {
                 [&mut next_old, &mut next_current].map(|next| next.take_if(|it| it.key == key));
             self.progress.add(current.is_some().into());
             // A key that was created after the mistake is never deleted.
-            if old.is_none() && current.as_ref().is_some_and(|it| !is_mistake(it.create_revision)) {
+            if old.is_none()
+                && current.as_ref().is_some_and(|it| !is_mistake(it, it.create_revision))
+            {
                 continue;
             }
             let is_changed = current
                 .as_ref()
-                .map_or_else(|| deleted.contains(&key), |it| !is_mistake(it.mod_revision));
+                .map_or_else(|| deleted.contains(&key), |it| !is_mistake(it, it.mod_revision));
             let mod_revision = current.as_ref().map_or(0, |it| it.mod_revision);
             let mut write = KeyValue { key, mod_revision, ..old.unwrap_or_default() };
             if is_done(&write, current.as_ref()) {
