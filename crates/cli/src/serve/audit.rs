@@ -101,6 +101,8 @@ impl Write for AuditFile {
         }
         // The caller retries all lines, so remove those that were written.
         log.write_all(lines).inspect_err(|_| drop(log.file.set_len(log.bytes)))?;
+        // The file may be a new one. The lock only detects a second server, which cannot stop this one.
+        drop(log.file.try_lock());
         Ok(lines.len())
     }
 

@@ -263,6 +263,29 @@ fn a_rewrite_before_the_upload_does_not_move_an_auth_change() {
 }
 
 #[test]
+fn nothing_is_uploaded_to_an_empty_mount_point_or_without_the_key() {
+    let _shared = shared();
+    run(async {
+        let mut servers = archiving_server(&[]).await;
+        servers.stop(0).await;
+        servers.set_env(0, "KONTIKI_ARCHIVE_KEY_FILE", String::new());
+        servers.start_all().await;
+        until("the warning", async || servers.log(0).find("cannot update the archive")).await;
+        assert_eq!(timelines(&servers).len(), 1);
+
+        let servers = archiving_server(&[]).await;
+        run_all(&servers, "put a 1");
+        until_archived(&servers).await;
+        let [mounted, away] = ["archive", "away"].map(|name| servers.dir.path().join(name));
+        fs::rename(&mounted, &away).unwrap();
+        run_all(&servers, "put a 2");
+        until("the warning", async || servers.log(0).find("cannot update the archive")).await;
+        fs::rename(away, mounted).unwrap();
+        until_archived(&servers).await;
+    });
+}
+
+#[test]
 fn a_copied_or_restored_cluster_starts_its_own_timeline() {
     let _shared = shared();
     run(async {
@@ -318,6 +341,13 @@ fn retention_deletes_old_objects_and_an_earlier_snapshot_replaces_a_damaged_one(
         assert_eq!(state(&restored(&servers, "archive restore").await, "").1, keys);
 
         servers.set_flag("--archive-retention=1ms");
+        servers.set_flag("--archive-snapshot-interval=1h");
+        servers.start_all().await;
+        until("the check", async || servers.log(0).find("keeping the earlier ones")).await;
+        servers.stop(0).await;
+        run_all(&servers, "archive export out");
+
+        servers.set_flag("--archive-snapshot-interval=300ms");
         servers.start_all().await;
         until("the deletion", async || {
             servers.command("archive verify").ok().filter(|_| !first.exists())

@@ -72,8 +72,13 @@ fn another_clusters_write_at_the_same_revision_is_not_the_mistake() {
     run(async {
         let (source, target) = (archiving_server(&[]).await, archiving_server(&[]).await);
         run_all(&source, "put a 1; del a");
-        run_all(&target, "put b 1; put c 1");
+        run_all(&target, "put b 1; put c 1; compact 3");
         let (timeline, dir) = (until_archived(&source).await, source.dir.path().display());
+        assert_fails(
+            &target,
+            &format!("undo '' --revision 3 --archive-url '{dir}/archive'"),
+            &["another cluster"],
+        );
         run_all(
             &target,
             &format!("undo '' --revision 3 --archive-url '{dir}/archive' --timeline {timeline}"),

@@ -75,7 +75,7 @@ pub(super) fn system_time(millis: u64) -> SystemTime {
 
 impl Archive {
     /// Lists a timeline. Manifests are listed first, because they are written after their parts.
-    pub(super) async fn objects(&self, timeline: &str) -> Result<BTreeSet<Object>, ArchiveError> {
+    pub(crate) async fn objects(&self, timeline: &str) -> Result<BTreeSet<Object>, ArchiveError> {
         let mut objects = BTreeSet::new();
         for dir in ["snapshots", "parts", "changes"] {
             let names = self
@@ -176,10 +176,13 @@ pub(crate) struct Manifest {
     /// The size of the records of all parts.
     #[prost(uint64, tag = "7")]
     pub(crate) bytes: u64,
+    /// The cluster ID that clients see.
+    #[prost(fixed64, tag = "8")]
+    pub(crate) cluster_id: u64,
 }
 
 impl Manifest {
-    pub(super) fn parts(self) -> impl Iterator<Item = Object> {
+    pub(crate) fn parts(self) -> impl Iterator<Item = Object> {
         (0..self.parts).map(move |part| Object::Part(self.sequence, part))
     }
 

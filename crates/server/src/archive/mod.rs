@@ -60,6 +60,11 @@ impl Archive {
         envelope::seal(self.key.as_ref(), name, salt, content)
     }
 
+    /// Returns the content of the object `name`, given the result of its download.
+    pub(crate) fn unseal(&self, name: &str, stored: Option<Bytes>) -> Result<Bytes, DamageKind> {
+        envelope::open(self.key.as_ref(), name, stored.ok_or(DamageKind::Missing)?)
+    }
+
     /// Downloads and verifies an object, and passes its content to `decode`.
     pub(crate) async fn read<T>(
         &self,
@@ -69,9 +74,7 @@ impl Archive {
     ) -> Result<T, ArchiveError> {
         let name = object.name(timeline);
         let stored = self.destination.get(&name).await.map_err(ArchiveError::Destination)?;
-        let content = stored
-            .ok_or(DamageKind::Missing)
-            .and_then(|stored| envelope::open(self.key.as_ref(), &name, stored));
+        let content = self.unseal(&name, stored);
         content.and_then(decode).map_err(|kind| Damage::new(timeline, object, kind).into())
     }
 

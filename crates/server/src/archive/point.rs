@@ -64,6 +64,12 @@ impl RestorePoint {
         self.tables.stale_since
     }
 
+    /// Returns the ID of the cluster that has uploaded the point.
+    #[must_use]
+    pub const fn cluster_id(&self) -> u64 {
+        self.changes.snapshot.cluster_id
+    }
+
     /// Returns the TTL in seconds of each lease, by ID.
     #[must_use]
     pub const fn leases(&self) -> &BTreeMap<i64, i64> {

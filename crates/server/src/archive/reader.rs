@@ -39,7 +39,7 @@ type OnProgress<'a> = dyn FnMut(u64, u64) + 'a;
 #[derive(Clone, Debug)]
 pub(super) struct Span {
     timeline: String,
-    snapshot: Manifest,
+    pub(super) snapshot: Manifest,
     /// Whether the snapshot's parts are read before the segments that follow it.
     has_parts: bool,
     /// The last segment.

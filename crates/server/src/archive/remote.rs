@@ -28,7 +28,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use super::destination::Destination;
+use super::{destination::Destination, format::Object};
 use crate::environment::BoxFuture;
 
 /// The default of ten retries in three minutes would hide an outage from the log.
@@ -182,11 +182,23 @@ fn base_name(path: &Path) -> String {
 impl Destination for Remote {
     fn create(&self, name: &str, content: Bytes) -> BoxFuture<'static, io::Result<bool>> {
         let (store, path) = (Arc::clone(&self.store), self.path(name));
-        let private =
-            self.dir.as_ref().zip(name.split_once('/')).map(|(root, (top, _))| root.join(top));
+        let timeline = self.dir.as_ref().zip(name.split_once('/'));
+        let timeline =
+            timeline.map(|(root, (it, _))| (root.join(it), name == Object::Segment(1).name(it)));
         self.run(async move {
-            // `object_store` would let all users read the objects. If this fails, so does the write.
-            drop(private.map(|dir| DirBuilder::new().recursive(true).mode(0o700).create(dir)));
+            if let Some((dir, is_new)) = timeline {
+                // `object_store` would let all users read the directory, and would recreate it under an
+                // empty mount point.
+                let result = if is_new {
+                    DirBuilder::new().recursive(true).mode(0o700).create(&dir)
+                } else {
+                    fs::metadata(&dir).map(drop)
+                };
+                result.map_err(|error| Error::Generic {
+                    store: "directory",
+                    source: format!("{}: {error}", dir.display()).into(),
+                })?;
+            }
             match store.put_opts(&path, content.into(), PutMode::Create.into()).await {
                 Err(Error::AlreadyExists { .. }) => Ok(false),
                 result => result.map(|_| true),

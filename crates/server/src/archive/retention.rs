@@ -1,8 +1,10 @@
 //! Deletes the objects that no retained restore point needs.
 
+use std::collections::BTreeSet;
+
 use super::{
     Archive, ArchiveError,
-    format::{Object, Segment},
+    format::{Manifest, Object, Segment},
 };
 
 /// The objects of one timeline that may be deleted.
@@ -14,37 +16,42 @@ pub(crate) struct Cleanup<'a> {
     pub(crate) cutoff: u64,
     /// No snapshot before this sequence number can still be completed.
     pub(crate) settled: u64,
+    /// The listing of the timeline, taken after `head` was written.
+    pub(crate) objects: BTreeSet<Object>,
 }
 
 impl Cleanup<'_> {
     /// Returns the last missing object that the latest state needs, if any.
-    pub(crate) async fn find_missing(
-        &self,
-        archive: &Archive,
-    ) -> Result<Option<Object>, ArchiveError> {
-        let Some(snapshot) = self.head.snapshot else { return Ok(None) };
-        let objects = archive.objects(self.timeline).await?;
+    pub(crate) fn find_missing(&self) -> Option<Object> {
+        let snapshot = self.head.snapshot?;
         let segments = (snapshot.sequence + 1..=self.head.sequence).rev().map(Object::Segment);
         let mut needed =
             segments.chain(snapshot.parts()).chain([Object::Manifest(snapshot.sequence)]);
-        Ok(needed.find(|it| !objects.contains(it)))
+        needed.find(|it| !self.objects.contains(it))
     }
 
-    /// Deletes everything before the last complete snapshot that precedes the cutoff, and the parts of
-    /// abandoned snapshots.
-    pub(crate) async fn run(&self, archive: &Archive) -> Result<(), ArchiveError> {
-        let objects = archive.objects(self.timeline).await?;
-        let mut base = 0;
-        for manifest in objects.range(Object::Manifest(0)..Object::Manifest(self.head.sequence)) {
+    /// Returns the last snapshot that precedes the cutoff, if there are objects before it.
+    pub(crate) async fn find_base(
+        &self,
+        archive: &Archive,
+    ) -> Result<Option<Manifest>, ArchiveError> {
+        let mut base = None;
+        for manifest in
+            self.objects.range(Object::Manifest(0)..Object::Manifest(self.head.sequence))
+        {
             match archive.manifest(self.timeline, manifest.sequence()).await {
                 Ok(snapshot) if self.cutoff < snapshot.time => break,
-                Ok(snapshot) if snapshot.parts().all(|it| objects.contains(&it)) => {
-                    base = snapshot.sequence;
-                }
-                Ok(_) | Err(ArchiveError::Damaged(_)) => {}
+                Ok(snapshot) => base = Some(snapshot),
+                Err(ArchiveError::Damaged(_)) => {}
                 Err(error) => return Err(error),
             }
         }
+        Ok(base.filter(|base| self.objects.iter().any(|it| it.sequence() < base.sequence)))
+    }
+
+    /// Deletes everything before the intact snapshot `base`, and the parts of abandoned snapshots.
+    pub(crate) async fn run(&self, archive: &Archive, base: u64) -> Result<(), ArchiveError> {
+        let objects = &self.objects;
         let is_abandoned = |object: Object| matches!(object, Object::Part(sequence, _) if sequence < self.settled && !objects.contains(&Object::Manifest(sequence)));
         let obsolete =
             objects.iter().copied().filter(|it| it.sequence() < base || is_abandoned(*it));

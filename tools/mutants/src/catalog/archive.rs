@@ -8,8 +8,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "server",
         patches: &[(
             "Session::commit",
-            "uploader.retry(get).await != Some(object)",
-            "uploader.retry(get).await.is_none()",
+            "uploader.get(&name).await != Some(object)",
+            "uploader.get(&name).await.is_none()",
         )],
     },
     Mutant {
@@ -25,7 +25,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "archive: delete the snapshot that the oldest retained point needs",
         krate: "server",
-        patches: &[("Cleanup::run", "self.cutoff < snapshot.time", "false")],
+        patches: &[("find_base", "self.cutoff < snapshot.time", "false")],
     },
     Mutant {
         name: "archive: delete the parts of a snapshot in progress",

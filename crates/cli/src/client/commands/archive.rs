@@ -161,8 +161,8 @@ impl ArchiveArgs {
                         "some objects are unusable; only the listed ranges can be restored",
                     ));
                 }
-                if timelines.iter().all(|it| it.ranges.is_empty()) {
-                    return Err(Failure::new("the archive has no complete snapshot"));
+                if !timelines.last().is_some_and(Timeline::has_latest) {
+                    return Err(Failure::new("the latest changes have no complete snapshot yet"));
                 }
                 if !report.json {
                     writeln!(stdout, "All listed ranges are intact.")?;

@@ -32,8 +32,8 @@ pub(super) struct Earlier {
     pub(super) keys: Spool<Bytes>,
     /// The source, unless it is the cluster.
     archive: Option<(Archive, RestorePoint)>,
-    /// The keys and revisions of the mistake's puts, if the timeline may be that of another cluster.
-    /// The same revisions can have other writes in this one.
+    /// The keys and revisions of the mistake's puts, according to the archive. Another cluster,
+    /// even one with the same ID, can have other writes at those revisions.
     pub(super) puts: Option<BTreeSet<(Bytes, i64)>>,
 }
 
@@ -49,7 +49,8 @@ struct Deletions {
 impl Undo<'_> {
     pub(super) async fn read_earlier(&self) -> Result<Earlier, Failure> {
         let (revision, source) = (self.mistake.start() - 1, &self.args.archive);
-        let current = self.cluster.header(&self.range().0).await?.revision;
+        let pb::ResponseHeader { revision: current, cluster_id, .. } =
+            self.cluster.header(&self.range().0).await?;
 
         if source.timeline.is_none() {
             if current < *self.mistake.end() {
@@ -75,6 +76,11 @@ impl Undo<'_> {
             (Target::Revision(revision), self.prefix.to_vec().into());
         selection.timeline.clone_from(&source.timeline);
         let point = archive.fetch(&selection, &mut Progress::percent("Downloading")).await?;
+        if source.timeline.is_none() && point.cluster_id() != cluster_id {
+            return Err(Failure::new(
+                "another cluster has written this archive; to copy its keys, pass --timeline",
+            ));
+        }
         self.progress.print_line(&format!("Using {} from the archive.", point.point()));
         let mut keys = Spool::new()?;
         point.for_each_key(&mut |pair| {
@@ -82,24 +88,22 @@ impl Undo<'_> {
                 .map_err(|failure| io::Error::other(failure.to_string()))
         })?;
         keys.sort()?;
-        let mut puts = source.timeline.as_ref().map(|_| BTreeSet::new());
-        if let Some(puts) = &mut puts {
-            let mut collect = |event: &KeyValue| {
-                if event.version != 0 && event.key.starts_with(self.prefix) {
-                    puts.insert((event.key.to_vec().into(), event.mod_revision));
-                }
-            };
-            let revisions = revision + 1..self.mistake.end() + 1;
-            archive
-                .events_after(
-                    &point,
-                    revisions,
-                    &mut Progress::percent("Reading the mistake"),
-                    &mut collect,
-                )
-                .await?;
-        }
-        Ok(Earlier { keys, archive: Some((archive, point)), puts })
+        let mut puts = BTreeSet::new();
+        let mut collect = |event: &KeyValue| {
+            if event.version != 0 && event.key.starts_with(self.prefix) {
+                puts.insert((event.key.to_vec().into(), event.mod_revision));
+            }
+        };
+        let revisions = revision + 1..self.mistake.end() + 1;
+        archive
+            .events_after(
+                &point,
+                revisions,
+                &mut Progress::percent("Reading the mistake"),
+                &mut collect,
+            )
+            .await?;
+        Ok(Earlier { keys, archive: Some((archive, point)), puts: Some(puts) })
     }
 
     /// Returns `None` if the revision is compacted.

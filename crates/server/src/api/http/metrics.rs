@@ -3,7 +3,6 @@
 use std::{
     fmt,
     sync::atomic::{AtomicU64, Ordering},
-    time::Duration,
 };
 
 use kontiki::{Role, SoftState, Status};
@@ -201,10 +200,7 @@ fn write_store(service: &Service, out: &mut String) -> fmt::Result {
 
 fn write_archive(service: &Service, out: &mut String) -> fmt::Result {
     let Some(archive) = &service.archive else { return Ok(()) };
-    let lag = match *archive.restorable_until.borrow() {
-        0 => service.uptime(),
-        until => service.env.unix_time().saturating_sub(Duration::from_millis(until)),
-    };
+    let lag = archive.lag(service.env.unix_time()).unwrap_or_else(|| service.uptime());
     let what = "Age of the latest state that this member knows to be restorable from the archive.";
     gauge(out, "kontiki_archive_lag_seconds", what, lag.as_secs_f64())?;
     let counters = [

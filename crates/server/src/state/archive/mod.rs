@@ -75,6 +75,12 @@ impl ArchiveTracker {
         }
     }
 
+    /// The age of the latest restorable state, if there is one.
+    pub(crate) fn lag(&self, unix_time: Duration) -> Option<Duration> {
+        let until = *self.restorable_until.borrow();
+        (0 < until).then(|| unix_time.saturating_sub(Duration::from_millis(until)))
+    }
+
     /// Records the progress of the uploader.
     pub(crate) fn advance(&self, archived: (u64, i64), restorable_until: u64) {
         let mut backlog = self.backlog();

@@ -39,6 +39,9 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// The shortest time between two warnings about failures.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
+/// Every member warns once the lag exceeds two upload intervals by this much.
+const LAG_WARNING: Duration = Duration::from_secs(120);
+
 /// How long a shutdown waits for the last upload.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -56,7 +59,7 @@ enum UploadError {
     Unconditional,
     #[error("the snapshot was abandoned, because it kept compacted data on a nearly full disk")]
     DiskSpace,
-    /// Another uploader or an import has intervened.
+    /// Another uploader or an import has intervened, or the timeline was deleted.
     #[error("the timeline has changed")]
     Superseded,
 }
@@ -121,10 +124,13 @@ pub(crate) async fn flush(service: &Service) {
         // Times are in milliseconds, and an earlier upload may have the same one.
         service.env.sleep(Duration::from_millis(1)).await;
         tracker.flush.notify_one();
-        service
-            .env
-            .timeout(FLUSH_TIMEOUT, async { progress.wait_for(|until| now < *until).await.is_ok() })
-            .await;
+        let uploaded = async { progress.wait_for(|until| now < *until).await.is_ok() };
+        if service.env.timeout(FLUSH_TIMEOUT, uploaded).await.is_none() {
+            tracing::warn!(
+                revision = service.store.revision(),
+                "stopping before the last changes are archived; the next leader uploads them"
+            );
+        }
     }
 }
 
@@ -140,7 +146,7 @@ struct Uploader {
 impl Uploader {
     async fn track(&self) -> Infallible {
         let Service { env, store, reserve, .. } = &*self.service;
-        let mut seen = None;
+        let (mut seen, mut warned_at) = (None, env.now());
         loop {
             let read = self
                 .run_blocking(|service| (service.store.applied().0, Intents::load(&service.store)));
@@ -153,6 +159,15 @@ impl Uploader {
                     );
                 }
                 self.tracker.tick(env.now(), (index, self.now()), reserve.needs_space(store));
+            }
+            let lag = self.tracker.lag(env.unix_time()).unwrap_or_else(|| self.service.uptime());
+            if LAG_WARNING + 2 * self.options.interval < lag && warned_at + LAG_WARNING <= env.now()
+            {
+                warned_at = env.now();
+                tracing::warn!(
+                    ?lag,
+                    "the archive is behind; check the destination, and the version and settings of the leader"
+                );
             }
             env.sleep(SAMPLE_INTERVAL).await;
         }
@@ -226,6 +241,14 @@ impl Uploader {
         let (archive, name, salt) =
             (self.archive.clone(), name.to_owned(), self.service.env.random());
         self.run_blocking(move |_| archive.seal(&name, salt, &content)).await
+    }
+
+    /// Downloads an object, however long that takes.
+    async fn get(&self, name: &str) -> Option<Bytes> {
+        self.retry(|| async {
+            Ok(self.archive.destination.get(name).await.map_err(ArchiveError::Destination)?)
+        })
+        .await
     }
 
     /// Creates an object, however long that takes. Returns `false` if it exists, which may also be the

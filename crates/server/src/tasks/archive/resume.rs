@@ -88,7 +88,10 @@ impl Uploader {
         match result {
             Ok(segment) if intents.contains(segment.id) => Ok(Ok(segment)),
             Ok(_) => Ok(Err(format!("a copy of this cluster has continued {}", latest.timeline))),
-            Err(ArchiveError::Damaged(damage)) => Ok(Err(damage.to_string())),
+            // A member that lacks the key must not upload everything again as plaintext.
+            Err(ArchiveError::Damaged(damage)) if damage.kind != DamageKind::NeedsKey => {
+                Ok(Err(damage.to_string()))
+            }
             Err(error) => Err(error),
         }
     }

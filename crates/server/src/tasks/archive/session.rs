@@ -17,7 +17,6 @@ use tokio::sync::{Notify, mpsc};
 use super::{UploadError, Uploader};
 use crate::{
     archive::{
-        ArchiveError,
         format::{Manifest, Object, Segment, millis},
         retention::Cleanup,
     },
@@ -48,7 +47,7 @@ pub(super) async fn run(uploader: &Uploader) -> Result<Infallible, UploadError> 
         biased;
         result = session.upload_changes(&sender) => result,
         never = session.upload_snapshots(receiver) => match never {},
-        never = session.clean_up() => match never {},
+        result = session.clean_up() => result,
     }
 }
 
@@ -204,18 +203,8 @@ impl Session<'_> {
         let name = Object::Segment(segment.sequence).name(&intent.timeline);
         content.splice(..0, segment.encode_length_delimited_to_vec());
         let object = uploader.seal(&name, content).await?;
-        if !uploader.create(&name, &object).await {
-            let get = || async {
-                Ok(uploader
-                    .archive
-                    .destination
-                    .get(&name)
-                    .await
-                    .map_err(ArchiveError::Destination)?)
-            };
-            if uploader.retry(get).await != Some(object) {
-                return Err(UploadError::Superseded);
-            }
+        if !uploader.create(&name, &object).await && uploader.get(&name).await != Some(object) {
+            return Err(UploadError::Superseded);
         }
         self.publish(before.finished).await
     }
@@ -273,7 +262,8 @@ impl Session<'_> {
         }
     }
 
-    async fn clean_up(&self) -> Infallible {
+    async fn clean_up(&self) -> Result<Infallible, UploadError> {
+        let mut checked = None;
         let Uploader { service, options, .. } = self.uploader;
         loop {
             service
@@ -283,13 +273,16 @@ impl Session<'_> {
                     self.cleanup.notified(),
                 )
                 .await;
-            if let Err(error) = self.clean_up_once().await {
-                self.uploader.report(&error.into());
+            match self.clean_up_once(&mut checked).await {
+                Ok(()) => {}
+                Err(UploadError::Superseded) => return Err(UploadError::Superseded),
+                Err(error) => self.uploader.report(&error),
             }
         }
     }
 
-    async fn clean_up_once(&self) -> Result<(), ArchiveError> {
+    /// `checked` caches the sequence number of the last verified snapshot, and whether it is intact.
+    async fn clean_up_once(&self, checked: &mut Option<(u64, bool)>) -> Result<(), UploadError> {
         let Uploader { archive, options, .. } = self.uploader;
         let Progress { head, is_owner, pending, .. } = *self.progress();
         let retention =
@@ -299,8 +292,12 @@ impl Session<'_> {
             head,
             cutoff: self.uploader.now().saturating_sub(retention),
             settled: if is_owner { pending.unwrap_or(head.sequence) } else { 0 },
+            objects: archive.objects(&self.timeline.timeline).await?,
         };
-        if let Some(object) = cleanup.find_missing(archive).await? {
+        if 0 < head.sequence && cleanup.objects.is_empty() {
+            return Err(UploadError::Superseded);
+        }
+        if let Some(object) = cleanup.find_missing() {
             tracing::warn!(
                 object = object.name(cleanup.timeline),
                 "an object is missing from the archive; uploading a new snapshot"
@@ -310,6 +307,15 @@ impl Session<'_> {
                 Object::Manifest(sequence) | Object::Part(sequence, _) => sequence + 1,
             };
         }
-        cleanup.run(archive).await
+        let mut base = 0;
+        if let Some(snapshot) = cleanup.find_base(archive).await? {
+            let sequence = snapshot.sequence;
+            if checked.is_none_or(|it| it.0 != sequence) {
+                *checked =
+                    Some((sequence, self.uploader.is_intact(cleanup.timeline, snapshot).await?));
+            }
+            base = if *checked == Some((sequence, true)) { sequence } else { 0 };
+        }
+        Ok(cleanup.run(archive, base).await?)
     }
 }

@@ -33,6 +33,23 @@ impl Uploader {
         result
     }
 
+    /// Downloads a snapshot, and returns whether all of its parts are usable.
+    pub(super) async fn is_intact(
+        &self,
+        timeline: &str,
+        snapshot: Manifest,
+    ) -> Result<bool, UploadError> {
+        for part in snapshot.parts() {
+            let (archive, name) = (self.archive.clone(), part.name(timeline));
+            let stored = self.get(&name).await;
+            if let Err(error) = self.run_blocking(move |_| archive.unseal(&name, stored)).await? {
+                tracing::warn!(object = part.name(timeline), %error, "a snapshot in the archive is unusable; keeping the earlier ones");
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Drops a state that waits for its upload, once the disk needs the space.
     pub(super) async fn release_for_space(&self, state: &mut Option<StoreSnapshot>) -> Infallible {
         if let Some(compact_revision) = state.as_ref().map(StoreSnapshot::compact_revision) {
@@ -63,8 +80,9 @@ impl Uploader {
         state: StoreSnapshot,
     ) -> Result<Manifest, UploadError> {
         let Segment { sequence, id, time, revision, change_bytes, .. } = segment;
+        let cluster_id = self.service.registry.cluster_id();
         let mut manifest =
-            Manifest { sequence, id, time, revision, change_bytes, parts: 0, bytes: 0 };
+            Manifest { sequence, id, time, revision, change_bytes, parts: 0, bytes: 0, cluster_id };
         let uploading = Arc::new(()); // dropped with this future
         let wanted = Arc::downgrade(&uploading);
         let scan = self.run_blocking(move |_| state.live_keys(&|| 0 < wanted.strong_count()));
