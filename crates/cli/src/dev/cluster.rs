@@ -21,6 +21,8 @@ use crate::{
     serve::fault_command,
 };
 
+const AUDIT_LOG: &str = "KONTIKI_AUDIT_LOG";
+
 /// The file in the data directory that records the cluster's layout.
 const DESCRIPTION: &str = "dev.json";
 
@@ -420,11 +422,15 @@ impl Server {
         let log: File = log.map_err(|error| {
             Failure::new(format!("cannot write the log {}: {error}", self.log.display()))
         })?;
+        // Each member needs its own audit log.
+        let audit_log = env::var_os(AUDIT_LOG).filter(|path| !path.is_empty() && path != "stdout");
+        let audit_log = audit_log.map(|path| PathBuf::from(path).with_added_extension(&self.name));
         let mut child = Command::new(program)
             .args(self.command.iter().skip(1))
             .arg("--stop-with-stdin")
+            .envs(audit_log.map(|path| (AUDIT_LOG, path)))
             .stdin(Stdio::piped())
-            .stdout(Stdio::null())
+            .stdout(log.try_clone()?)
             .stderr(log)
             // Only this process receives Ctrl-C, and it then stops the servers.
             .process_group(0)

@@ -62,7 +62,8 @@ struct AuditFile(LogFile);
 impl AuditFile {
     fn open(path: &Path, rotation: Rotation) -> io::Result<Self> {
         // Rotation would rename a device or a pipe.
-        if fs::metadata(path).is_ok_and(|found| !found.is_file()) || path.starts_with("/dev/stdout")
+        if fs::metadata(path).is_ok_and(|found| !found.is_file())
+            || ["/dev/stdout", "/dev/stderr", "stderr", "-"].iter().any(|it| path == *it)
         {
             return Err(io::Error::other("expected a regular file, or `stdout`"));
         }

@@ -194,6 +194,7 @@ fn an_unusable_object_names_the_nearest_point_and_restores_nothing() {
             &["needs --archive-key-file"],
         );
         assert_fails(&servers, "archive export out --revision 9", &["point is revision 5 ("]);
+        assert_fails(&servers, "archive list --archive-url s3:/b", &["s3://BUCKET"]);
         assert_fails(
             &servers,
             "archive export out --time 2001-01-01T00:00:00Z",
@@ -271,7 +272,7 @@ fn nothing_is_uploaded_to_an_empty_mount_point_or_without_the_key() {
         servers.set_env(0, "KONTIKI_ARCHIVE_KEY_FILE", String::new());
         servers.start_all().await;
         until("the warning", async || servers.log(0).find("cannot update the archive")).await;
-        assert_eq!(timelines(&servers).len(), 1);
+        assert_fails(&servers, "archive list", &["no timeline is usable"]);
 
         let servers = archiving_server(&[]).await;
         run_all(&servers, "put a 1");

@@ -50,6 +50,8 @@ fn writes_logins_denials_and_selected_reads_are_recorded_without_secrets() {
         ] {
             servers.command(line).unwrap_err();
         }
+        let deletions = [1, 2, 3].map(|byte| TxnOp::delete(vec![byte; 600], None));
+        client.txn(Txn::new().and_then(deletions)).await.unwrap_err();
         until("the expiry", async || text(&servers).find("LeaseExpire")).await;
         servers.stop(0).await;
 
@@ -57,6 +59,7 @@ fn writes_logins_denials_and_selected_reads_are_recorded_without_secrets() {
         assert!(!text.contains("SECRET") && !text.contains("UNLOGGED"), "{text}");
         for expected in [
             json!({"event": "Txn", "ops": [{"op": "put", "key": r"s/\x0a\xff"}], "revision": 2}),
+            json!({"event": "Txn", "ops_omitted": 2, "result": "denied"}),
             json!({"event": "LeaseGrant", "lease": lease}),
             json!({"event": "LeaseExpire", "lease": lease, "result": "ok"}),
             json!({"event": "Range", "ops": [{"op": "read", "key": "s", "range_end": "t"}]}),

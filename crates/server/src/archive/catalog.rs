@@ -89,6 +89,18 @@ pub struct Timeline {
 }
 
 impl Archive {
+    /// Returns the names of all timelines, oldest first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the archive is unreachable.
+    pub async fn timeline_names(&self) -> Result<Vec<String>, ArchiveError> {
+        let mut names = self.destination.directories().await.map_err(ArchiveError::Destination)?;
+        names.retain(|name| format::is_timeline(name));
+        names.sort();
+        Ok(names)
+    }
+
     /// Lists the timeline `name`, or all timelines, oldest first. This reads only a few objects, so
     /// [`verify`](Self::verify) may find more damage.
     ///
@@ -96,9 +108,7 @@ impl Archive {
     ///
     /// Fails if the archive is unreachable or empty, or has no such timeline.
     pub async fn timelines(&self, name: Option<&str>) -> Result<Vec<Timeline>, ArchiveError> {
-        let mut names = self.destination.directories().await.map_err(ArchiveError::Destination)?;
-        names.retain(|name| format::is_timeline(name));
-        names.sort();
+        let names = self.timeline_names().await?;
         let mut timelines = Vec::new();
         for name in names.iter().filter(|it| name.is_none_or(|name| name == *it)) {
             let mut timeline = Timeline {

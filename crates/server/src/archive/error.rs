@@ -55,14 +55,14 @@ pub enum ArchiveError {
 
 fn describe_cause(cause: Option<&Damage>) -> String {
     cause.map_or_else(
-        || "no snapshot with its subsequent changes reaches that point".to_owned(),
+        || "it has expired, lies in a gap, or is not completely uploaded yet".to_owned(),
         Damage::to_string,
     )
 }
 
 fn describe_nearest(nearest: &[Point]) -> String {
     match nearest {
-        [] => "there is no restorable point".to_owned(),
+        [] => "no restorable point was found".to_owned(),
         [point] => format!("the nearest restorable point is {point}"),
         [before, .., after] => format!("the nearest restorable points are {before} and {after}"),
     }

@@ -64,6 +64,12 @@ impl RestorePoint {
         self.tables.stale_since
     }
 
+    /// Returns the name of the point's timeline.
+    #[must_use]
+    pub fn timeline(&self) -> &str {
+        &self.changes.timeline
+    }
+
     /// Returns the ID of the cluster that has uploaded the point.
     #[must_use]
     pub const fn cluster_id(&self) -> u64 {

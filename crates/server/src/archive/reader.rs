@@ -38,7 +38,7 @@ type OnProgress<'a> = dyn FnMut(u64, u64) + 'a;
 /// Consecutive objects of a timeline.
 #[derive(Clone, Debug)]
 pub(super) struct Span {
-    timeline: String,
+    pub(super) timeline: String,
     pub(super) snapshot: Manifest,
     /// Whether the snapshot's parts are read before the segments that follow it.
     has_parts: bool,
@@ -216,10 +216,10 @@ fn span_of(timeline: &str, range: &Range, at: usize) -> Span {
 fn choose(mut timelines: Vec<Timeline>, target: Target) -> Result<Timeline, ArchiveError> {
     let may_contain = |timeline: &Timeline| {
         let bounds = timeline.ranges.first().zip(timeline.ranges.last());
-        !timeline.damage.is_empty()
+        target == Target::Latest
+            || !timeline.damage.is_empty()
             || bounds.is_some_and(|(first, last)| {
-                target == Target::Latest
-                    || (target.compare(first.first).is_ge() && target.compare(last.last).is_le())
+                target.compare(first.first).is_ge() && target.compare(last.last).is_le()
             })
     };
     if timelines.iter().any(may_contain) {

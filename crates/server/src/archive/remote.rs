@@ -61,7 +61,9 @@ impl Remote {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
                 (open_bucket(bucket)?, Path::parse(prefix), None)
             }
-            ("file", dir) if !dir.is_empty() => {
+            ("file", dir)
+                if !dir.is_empty() && !["s3:", "s3//"].iter().any(|typo| dir.starts_with(typo)) =>
+            {
                 let dir = resolve(dir.as_ref())?;
                 (
                     Arc::new(LocalFileSystem::new().with_fsync(true)),
@@ -107,6 +109,14 @@ fn describe(error: &Error) -> io::Error {
     let causes = std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source());
     let (text, cause) =
         (error.to_string(), causes.last().map(ToString::to_string).unwrap_or_default());
+    let advice = match error {
+        Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => {
+            "check the credentials and their permissions: "
+        }
+        _ if text.contains("NoSuchBucket") => "the bucket does not exist: ",
+        _ => "",
+    };
+    let text = format!("{advice}{text}");
     io::Error::other(if text.contains(&cause) { text } else { format!("{text}: {cause}") })
 }
 

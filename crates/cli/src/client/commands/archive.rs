@@ -149,7 +149,15 @@ impl ArchiveArgs {
             .ok_or_else(|| Failure::usage("pass --archive-url, or set KONTIKI_ARCHIVE_URL"))?;
         let timeline = self.source.timeline.as_deref();
         match &self.action {
-            Action::List(report) => Ok(report.print(&archive.timelines(timeline).await?, stdout)?),
+            Action::List(report) => {
+                let timelines = archive.timelines(timeline).await?;
+                report.print(&timelines, stdout)?;
+                let is_unusable = |it: &Timeline| it.ranges.is_empty() && !it.damage.is_empty();
+                if timelines.iter().all(is_unusable) {
+                    return Err(Failure::new("no timeline is usable"));
+                }
+                Ok(())
+            }
             Action::Verify(report) => {
                 let mut timelines = archive.timelines(timeline).await?;
                 for timeline in &mut timelines {

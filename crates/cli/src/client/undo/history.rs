@@ -34,7 +34,9 @@ pub(super) struct Earlier {
     archive: Option<(Archive, RestorePoint)>,
     /// The keys and revisions of the mistake's puts, according to the archive. Another cluster,
     /// even one with the same ID, can have other writes at those revisions.
-    pub(super) puts: Option<BTreeSet<(Bytes, i64)>>,
+    pub(super) puts: BTreeSet<(Bytes, i64)>,
+    /// From this revision on, every write at one of the mistake's revisions belongs to it.
+    pub(super) assumed_from: i64,
 }
 
 /// The deletions that a watch has found so far.
@@ -59,7 +61,7 @@ impl Undo<'_> {
                 )));
             }
             if let Some(keys) = self.read_history(revision).await? {
-                return Ok(Earlier { keys, archive: None, puts: None });
+                return Ok(Earlier { keys, archive: None, puts: BTreeSet::new(), assumed_from: 0 });
             }
         }
         let Some(archive) = source.open()? else {
@@ -76,34 +78,46 @@ impl Undo<'_> {
             (Target::Revision(revision), self.prefix.to_vec().into());
         selection.timeline.clone_from(&source.timeline);
         let point = archive.fetch(&selection, &mut Progress::percent("Downloading")).await?;
-        if source.timeline.is_none() && point.cluster_id() != cluster_id {
-            return Err(Failure::new(
-                "another cluster has written this archive; to copy its keys, pass --timeline",
-            ));
+        let timeline = point.timeline();
+        // A cluster that is created again with the same flags has the same ID.
+        let is_own = point.cluster_id() == cluster_id
+            && archive.timeline_names().await?.last().is_some_and(|it| it == timeline);
+        if !is_own && source.timeline.is_none() {
+            return Err(Failure::new(format!(
+                "revision {revision} is in a timeline that may be of another cluster; to use it, pass --timeline {timeline}"
+            )));
         }
-        self.progress.print_line(&format!("Using {} from the archive.", point.point()));
+        self.progress.print_line(&format!("Using {} of timeline {timeline}.", point.point()));
         let mut keys = Spool::new()?;
         point.for_each_key(&mut |pair| {
             keys.add(pair.key.to_vec().into(), &pair)
                 .map_err(|failure| io::Error::other(failure.to_string()))
         })?;
         keys.sort()?;
+        let (puts, last) = self.read_mistake(&archive, &point).await?;
+        if last < *self.mistake.end() && !is_own {
+            self.progress.print_line(&format!("Warning: the archive ends at revision {last}, so later writes do not count as the mistake"));
+        }
+        let assumed_from = if is_own { last + 1 } else { i64::MAX };
+        Ok(Earlier { keys, archive: Some((archive, point)), puts, assumed_from })
+    }
+
+    /// Returns the puts of the mistake, and its last archived revision.
+    async fn read_mistake(
+        &self,
+        archive: &Archive,
+        point: &RestorePoint,
+    ) -> Result<(BTreeSet<(Bytes, i64)>, i64), Failure> {
         let mut puts = BTreeSet::new();
         let mut collect = |event: &KeyValue| {
             if event.version != 0 && event.key.starts_with(self.prefix) {
                 puts.insert((event.key.to_vec().into(), event.mod_revision));
             }
         };
-        let revisions = revision + 1..self.mistake.end() + 1;
-        archive
-            .events_after(
-                &point,
-                revisions,
-                &mut Progress::percent("Reading the mistake"),
-                &mut collect,
-            )
-            .await?;
-        Ok(Earlier { keys, archive: Some((archive, point)), puts: Some(puts) })
+        let revisions = *self.mistake.start()..self.mistake.end() + 1;
+        let mut on_progress = Progress::percent("Reading the mistake");
+        let last = archive.events_after(point, revisions, &mut on_progress, &mut collect).await?;
+        Ok((puts, last))
     }
 
     /// Returns `None` if the revision is compacted.
@@ -159,7 +173,7 @@ impl Undo<'_> {
             unknown_from = unknown_from.max(end + 1);
         }
         if unknown_from < compacted {
-            self.progress.print_line(&format!("Warning: revisions {unknown_from} to {} are compacted and not archived, so keys that were deleted in them are restored too", compacted - 1));
+            self.progress.print_line(&format!("Warning: revisions {unknown_from} to {} are not available; if they deleted keys, those are restored too", compacted - 1));
         }
         Ok(keys)
     }

@@ -99,7 +99,11 @@ pub(super) async fn undo(
 
 impl Undo<'_> {
     async fn run(&self, stdout: &mut dyn io::Write) -> Result<(), Failure> {
-        let plan = self.plan(&self.read_earlier().await?, stdout).await?;
+        let earlier = self.read_earlier().await?;
+        if earlier.keys.keys().next().is_none() {
+            self.progress.print_line("Warning: no key had this prefix before that revision");
+        }
+        let plan = self.plan(&earlier, stdout).await?;
         stdout.flush()?;
         let mut counts = plan.counts;
         if !self.args.dry_run {

@@ -73,9 +73,10 @@ impl Undo<'_> {
         let mut pages =
             Pages::open(&self.cluster, self.prefix, 0, Vec::new()).await.map_err(failed)?;
         let deleted = self.later_deletions(earlier, pages.revision).await?;
-        let is_mistake = |pair: &KeyValue, revision| match &earlier.puts {
-            Some(puts) => puts.contains(&(pair.key.clone(), revision)),
-            None => self.mistake.contains(&revision),
+        let is_mistake = |pair: &KeyValue, revision| {
+            self.mistake.contains(&revision)
+                && (earlier.assumed_from <= revision
+                    || earlier.puts.contains(&(pair.key.clone(), revision)))
         };
         let (mut plan, mut leases) = (
             Plan { writes: Spool::new()?, counts: Counts::default() },

@@ -31,6 +31,11 @@ impl Undo<'_> {
         stdout: &mut dyn io::Write,
     ) -> Result<(), Failure> {
         let total = writes.keys().count();
+        if OPS_MAX < total {
+            self.progress.print_line(&format!(
+                "Writing {total} keys; if this is interrupted, rerun the command."
+            ));
+        }
         self.progress.begin("Restoring", i64::try_from(total).unwrap_or(i64::MAX));
         let (mut batch, mut bytes, mut oversized) = (Vec::new(), 0, Vec::new());
         for position in 0..total {

@@ -26,6 +26,9 @@ use crate::{
     status::{Failure, Refusal},
 };
 
+/// Anyone can cause a denial, so its record lists only this much of the requested ranges.
+const DENIED_BYTES_MAX: usize = 1024;
+
 /// The errors with which a request is denied.
 const DENIALS: [Refusal; 5] = [
     Refusal::PermissionDenied,
@@ -62,16 +65,28 @@ struct Op {
     key: Bytes,
     range_end: Bytes,
     lease: i64,
+    keeps_lease: bool,
     deleted: Option<i64>,
 }
 
 impl Op {
     fn new(kind: &'static str, key: &Bytes, range_end: &Bytes) -> Self {
-        Self { kind, key: key.clone(), range_end: range_end.clone(), lease: 0, deleted: None }
+        Self {
+            kind,
+            key: key.clone(),
+            range_end: range_end.clone(),
+            lease: 0,
+            keeps_lease: false,
+            deleted: None,
+        }
     }
 
     fn put(put: &PutRequest) -> Self {
-        Self { lease: put.lease, ..Self::new("put", &put.key, &Bytes::new()) }
+        Self {
+            lease: put.lease,
+            keeps_lease: put.ignore_lease,
+            ..Self::new("put", &put.key, &Bytes::new())
+        }
     }
 
     fn delete(delete: &DeleteRangeRequest, deleted: i64) -> Self {
@@ -94,6 +109,9 @@ impl Op {
         }
         if self.lease != 0 {
             line.plain("lease", hex(self.lease));
+        }
+        if self.keeps_lease {
+            line.number("ignore_lease", true);
         }
         if let Some(deleted) = self.deleted {
             line.number("deleted", deleted);
@@ -276,6 +294,20 @@ impl Permit {
         }
     }
 
+    fn write_requested(&self, is_denied: bool, line: &mut Line<'_>) {
+        let (ops, mut bytes) = (Vec::from_iter(self.needs.all.iter().filter_map(Op::requested)), 0);
+        let exceeds_limit = |op: &Op| {
+            bytes += op.key.len() + op.range_end.len() + 32;
+            is_denied && DENIED_BYTES_MAX < bytes
+        };
+        let (shown, omitted) =
+            ops.split_at(ops.iter().position(exceeds_limit).map_or(ops.len(), |at| at.max(1)));
+        line.objects("ops", shown, Op::write);
+        if !omitted.is_empty() {
+            line.number("ops_omitted", omitted.len());
+        }
+    }
+
     fn write_record(
         &self,
         audit: &Audit,
@@ -295,11 +327,7 @@ impl Permit {
         notes.fields.iter().for_each(|(name, value)| line.text(name, value));
         match &notes.ops {
             Some(ops) => line.objects("ops", ops, Op::write),
-            None => line.objects(
-                "ops",
-                &Vec::from_iter(self.needs.all.iter().filter_map(Op::requested)),
-                Op::write,
-            ),
+            None => self.write_requested(notes.result == Some("denied"), line),
         }
         line.text("result", notes.result.unwrap_or_default());
         if let Some(error) = error {
