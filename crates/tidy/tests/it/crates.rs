@@ -154,7 +154,7 @@ fn only_the_disk_crate_touches_files() {
         "crates/test-support/",
         "crates/tidy/",
         "crates/cli/src/platform.rs", // a backup is no data of a server
-"crates/server/src/archive/remote.rs", // nor is an archive
+        "crates/server/src/archive/remote.rs", // nor is an archive
     ];
     for file in files("crates", "rs") {
         let code = File { text: file.without_tests().to_owned(), ..file.clone() };
