@@ -38,8 +38,10 @@ pub(super) struct Bucket {
 
 pub(super) struct State {
     objects: Objects,
+    /// The latest attempt to create each object. If it was lost, it may still overtake another one.
+    attempts: Objects,
     rng: Draws,
-    /// The share of requests that fail or are slow.
+    /// The share of requests that fail or are slow. At 100, none is delivered.
     pub(super) fault_percent: u64,
     /// The requests in flight, with their times of arrival.
     requests: Vec<(Duration, Box<Request>)>,
@@ -69,8 +71,14 @@ impl Bucket {
         options.retention = *rng.pick(&[0, 2, 10]) * wall_clock_speed * Duration::from_secs(1);
         let object_bytes =
             if scarcity.is_some() { 256 << 10 } else { *rng.pick(&[300, 2_000, 1 << 20]) };
-        let state =
-            State { objects: Objects::new(), rng, fault_percent: 0, requests: Vec::new(), clock };
+        let state = State {
+            objects: Objects::new(),
+            attempts: Objects::new(),
+            rng,
+            fault_percent: 0,
+            requests: Vec::new(),
+            clock,
+        };
         Self { options, object_bytes, state: Arc::new(Mutex::new(state)) }
     }
 
@@ -109,8 +117,10 @@ impl Connection {
             )
         };
         let (arrival, extra) = (delay(), delay());
-        let (is_delivered, is_answered) =
-            (!is_faulty || rng.percent(60), !is_faulty || rng.percent(30));
+        let (is_delivered, is_answered) = (
+            !is_faulty || (*fault_percent < 100 && rng.percent(60)),
+            !is_faulty || rng.percent(30),
+        );
         let (sender, mut response) = tokio::sync::oneshot::channel();
         if is_delivered {
             requests.push((
@@ -136,7 +146,14 @@ impl Connection {
 impl Destination for Connection {
     fn create(&self, name: &str, content: Bytes) -> BoxFuture<'static, io::Result<bool>> {
         let name = name.to_owned();
+        let mut state = lock(&self.state);
+        let earlier =
+            state.attempts.insert(name.clone(), content.clone()).filter(|_| state.rng.percent(70));
+        drop(state);
         self.request(move |objects| {
+            if let Some(earlier) = earlier {
+                objects.entry(name.clone()).or_insert(earlier);
+            }
             !objects.contains_key(&name) && objects.insert(name, content).is_none()
         })
     }

@@ -40,7 +40,7 @@ impl Operator<'_> {
     async fn run(&mut self) -> Checked {
         let client = self.client;
         while client.cluster.phase.get() != Phase::Recovered {
-            lock(&self.bucket.state).fault_percent = client.pick(&[0, 0, 5, 30, 100]);
+            lock(&self.bucket.state).fault_percent = client.pick(&[0, 0, 5, 30, 90, 100, 100]);
             client.sleep(client.millis(1_000, 8_000)).await;
             self.check().await?;
         }
