@@ -8,7 +8,7 @@ use prost::Message as _;
 use super::{Meter, revision};
 use crate::{
     archive::{RestorePoint, UNKNOWN_LEASE_TTL},
-    proto::mvccpb,
+    proto::key_value,
     state::{
         auth::AuthTable,
         backup::{KeptLease, borrowed},
@@ -33,15 +33,6 @@ pub(super) struct Contents<'a> {
 enum Events<'a> {
     File(BoltReader, LatestEvents),
     Point(&'a RestorePoint),
-}
-
-/// `mvccpb.KeyValue` without the fields that the scan does not need.
-#[derive(prost::Message)]
-struct Key {
-    #[prost(bytes = "vec", tag = "1")]
-    key: Vec<u8>,
-    #[prost(int64, tag = "6")]
-    lease: i64,
 }
 
 impl<'a> Contents<'a> {
@@ -82,7 +73,7 @@ impl<'a> Contents<'a> {
                 }
                 newest = newest.max(revision(key)?.0);
                 if at.is_none_or(|at| newest <= at) {
-                    each_key(&Key::decode(value)?.key);
+                    each_key(key_value::decode(value)?.key);
                 }
                 Ok(())
             })
@@ -112,7 +103,7 @@ impl<'a> Contents<'a> {
             // Leases have no history, and a key must not become permanent because its lease ended later.
             let mut count = 0;
             reader.bucket("key", &mut |_, value| {
-                let lease = Key::decode(value)?.lease;
+                let lease = key_value::decode(value)?.lease;
                 if latest.contains(count) && lease != 0 {
                     leases.entry(lease).or_insert(UNKNOWN_LEASE_TTL);
                 }
@@ -142,16 +133,16 @@ impl<'a> Contents<'a> {
                 if !latest.contains(count - 1) {
                     return Ok(());
                 }
-                let kv =
-                    mvccpb::KeyValue { mod_revision: main, ..mvccpb::KeyValue::decode(value)? };
+                let mut kv = key_value::decode(value)?;
+                kv.mod_revision = main;
                 if !is_deletion && kv.version == 0 && !kv.key.is_empty() {
                     return Err(io::Error::other(RestoreError::Damaged("invalid event")));
                 }
                 each(
                     if is_deletion {
-                        StoredEvent::new(&kv.key, &[], main).with_history(0, 0)
+                        StoredEvent::new(kv.key, &[], main).with_history(0, 0)
                     } else {
-                        borrowed(&kv)
+                        kv
                     },
                     sub,
                 )
