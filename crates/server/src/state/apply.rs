@@ -3,11 +3,7 @@
 //! Store commands are collected and applied together. The batch is split wherever a decision
 //! depends on earlier commands, so that results do not depend on how a member batches its log.
 
-use std::{
-    io,
-    sync::{Arc, atomic::Ordering},
-    time::Instant,
-};
+use std::{io, sync::Arc, time::Instant};
 
 use kontiki::{Batch, EntryId};
 use kontiki_store::{Outcome, Request, StoreCommand};
@@ -41,15 +37,18 @@ pub(super) fn batch(
         applied: None,
         respond,
     };
+    let mut has_small_write = false;
     for command in batch.commands {
         let decoded = LogCommand::decode(command.data).map_err(|error| {
             let text = format!("cannot decode the command in entry {}: {error}", command.id);
             io::Error::new(io::ErrorKind::InvalidData, text)
         })?;
-        if matches!(decoded, LogCommand::Store { .. }) && command.data.len() < BULK_BYTES_MIN {
-            machine.signals.had_small_write.store(true, Ordering::Relaxed);
-        }
+        has_small_write |=
+            matches!(decoded, LogCommand::Store { .. }) && command.data.len() < BULK_BYTES_MIN;
         applier.push(command.id, decoded)?;
+    }
+    if has_small_write {
+        machine.bulk_writes.note_small_write(machine.env.now());
     }
     let upto = (batch.upto.index.get(), batch.upto.term.get());
     if applier.applied == Some(upto) { Ok(()) } else { applier.flush_to(upto) }

@@ -7,14 +7,17 @@
 
 use std::{
     pin::pin,
-    sync::{Mutex, PoisonError, atomic::Ordering},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use kontiki::{Applied, Bytes, ProposeError, Rejection};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::state::{machine::Reply, service::Service};
+use crate::{
+    environment::Env,
+    state::{admission::barrier, machine::Reply, service::Service},
+};
 
 /// Commands of at least this size are queued.
 pub(super) const BULK_BYTES_MIN: usize = 64 << 10;
@@ -27,26 +30,63 @@ const NARROWING: usize = 16;
 const NARROW_PERIOD: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(super) struct BulkWrites {
-    window: Semaphore,
+pub(crate) struct BulkWrites {
+    /// Held by the write at the head of the queue, which waits for the window.
+    head: tokio::sync::Mutex<()>,
+    window: Arc<Semaphore>,
     narrow_until: Mutex<Duration>,
 }
 
 impl Default for BulkWrites {
     fn default() -> Self {
-        Self { window: Semaphore::new(WINDOW_BYTES as usize), narrow_until: Mutex::default() }
+        let window = Arc::new(Semaphore::new(WINDOW_BYTES as usize));
+        Self { head: tokio::sync::Mutex::default(), window, narrow_until: Mutex::default() }
     }
 }
 
 impl BulkWrites {
+    fn narrow_until(&self) -> MutexGuard<'_, Duration> {
+        self.narrow_until.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that a small store command of any member was applied.
+    pub(super) fn note_small_write(&self, now: Duration) {
+        *self.narrow_until() = now + NARROW_PERIOD;
+    }
+
     /// The share of the window that a command of `bytes` takes.
-    fn permits(&self, bytes: usize, now: Duration, had_small_write: bool) -> u32 {
-        let mut until = self.narrow_until.lock().unwrap_or_else(PoisonError::into_inner);
-        if had_small_write {
-            *until = now + NARROW_PERIOD;
-        }
-        let weight = if now < *until { bytes.saturating_mul(NARROWING) } else { bytes };
+    fn permits(&self, bytes: usize, now: Duration) -> u32 {
+        let weight =
+            if now < *self.narrow_until() { bytes.saturating_mul(NARROWING) } else { bytes };
         u32::try_from(weight).unwrap_or(u32::MAX).min(WINDOW_BYTES)
+    }
+
+    async fn acquire(&self, bytes: usize, env: &Env) -> OwnedSemaphorePermit {
+        let _head = self.head.lock().await;
+        let permit = Arc::clone(&self.window).acquire_many_owned(self.permits(bytes, env.now()));
+        permit.await.expect("the window is never closed")
+    }
+}
+
+/// The share of the window that one proposal occupies.
+struct Turn<'a> {
+    service: &'a Service,
+    /// `None` once it is released.
+    permit: Option<OwnedSemaphorePermit>,
+    /// A proposal that was lost must not block the queue until it times out.
+    ends_at: Duration,
+}
+
+impl Drop for Turn<'_> {
+    /// A canceled proposal is still in the log, so its turn lasts until a later one is applied.
+    fn drop(&mut self) {
+        let Some(permit) = self.permit.take() else { return };
+        let (env, raft) = (Arc::clone(&self.service.env), Arc::clone(&self.service.raft));
+        let left = self.ends_at.saturating_sub(env.now());
+        self.service.env.spawn(Box::pin(async move {
+            env.timeout(left, raft.propose(barrier())).await;
+            drop(permit);
+        }));
     }
 }
 
@@ -63,28 +103,26 @@ impl Service {
     }
 
     async fn propose_bulk(&self, command: Bytes) -> Result<Applied<Reply>, ProposeError> {
-        let timing = self.settings.timing;
-        let deadline = self.env.now() + timing.request_timeout;
-        let left = || deadline.saturating_sub(self.env.now());
-        let had_small_write = self.signals.had_small_write.swap(false, Ordering::Relaxed);
-        let permits = self.bulk_writes.permits(command.len(), self.env.now(), had_small_write);
-        let turn =
-            self.env.timeout(timing.request_timeout, self.bulk_writes.window.acquire_many(permits));
-        let turn = turn.await.ok_or_else(|| {
+        let (env, timing) = (&self.env, self.settings.timing);
+        let deadline = env.now() + timing.request_timeout;
+        // A write that is proposed just before its deadline would have an unknown outcome.
+        let queue_timeout = timing.request_timeout.saturating_sub(2 * timing.election_timeout);
+        let permit = env.timeout(queue_timeout, self.bulk_writes.acquire(command.len(), env)).await;
+        let permit = permit.ok_or_else(|| {
             ProposeError::Rejected(match self.soft_state().leader {
                 Some(_) => Rejection::Busy,
                 None => Rejection::NotLeader { leader: None },
             })
         })?;
+        let ends_at = env.now() + timing.election_timeout;
+        let mut turn = Turn { service: self, permit: Some(permit), ends_at };
         let mut proposal = pin!(self.propose_within_window(command));
-        // A proposal that was lost must not block the queue until it times out.
-        let result = self.env.timeout(timing.election_timeout.min(left()), proposal.as_mut()).await;
-        drop(turn);
+        let result = env.timeout(timing.election_timeout, proposal.as_mut()).await;
+        turn.permit = None;
         match result {
             Some(result) => result,
-            None => self
-                .env
-                .timeout(left(), proposal)
+            None => env
+                .timeout(deadline.saturating_sub(env.now()), proposal)
                 .await
                 .unwrap_or(Err(ProposeError::Unknown { at: None })),
         }
@@ -93,42 +131,79 @@ impl Service {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use futures_util::FutureExt as _;
-    use kontiki_store::{PutRequest, Request};
+    use kontiki_store::{Outcome, PutRequest, Request};
+    use tempfile::TempDir;
 
     use super::*;
-    use crate::{Server, ServerConfig};
+    use crate::{RunningServer, Server, ServerConfig, status::Failure};
 
     #[test]
-    fn the_window_is_narrow_only_after_a_small_write() {
+    fn the_window_is_narrow_only_shortly_after_a_small_write() {
         let writes = BulkWrites::default();
-        let fitting = |now, had_small| WINDOW_BYTES / writes.permits(1 << 20, now, had_small);
-        assert_eq!(fitting(Duration::ZERO, false), 16);
-        assert_eq!(fitting(Duration::ZERO, true), 1);
-        assert_eq!(fitting(NARROW_PERIOD / 2, false), 1);
-        assert_eq!(fitting(NARROW_PERIOD, false), 16);
+        let fitting = |now| WINDOW_BYTES / writes.permits(1 << 20, now);
+        assert_eq!(fitting(Duration::ZERO), 16);
+        writes.note_small_write(Duration::ZERO);
+        assert_eq!(fitting(NARROW_PERIOD / 2), 1);
+        assert_eq!(fitting(NARROW_PERIOD), 16);
+    }
+
+    /// Starts a server whose window is narrow.
+    async fn start() -> (RunningServer, TempDir) {
+        let dir = tempfile::tempdir().unwrap();
+        let server = Server::start(ServerConfig::on_free_ports(dir.path())).await.unwrap();
+        assert!(server.ready().await);
+        put(&server.service, 1).await.unwrap();
+        (server, dir)
+    }
+
+    fn put(
+        service: &Service,
+        bytes: usize,
+    ) -> impl Future<Output = Result<Outcome, Failure>> + Unpin {
+        let put =
+            PutRequest { key: "k".into(), value: vec![1; bytes].into(), ..Default::default() };
+        Box::pin(service.propose(Request::Put(put).encode()))
     }
 
     #[tokio::test]
     async fn a_small_write_overtakes_queued_large_ones() {
-        let dir = tempfile::tempdir().unwrap();
-        let server = Server::start(ServerConfig::on_free_ports(dir.path())).await.unwrap();
-        assert!(server.ready().await);
-        let service = Arc::clone(&server.service);
-        let put = |bytes| {
-            let put =
-                PutRequest { key: "k".into(), value: vec![1; bytes].into(), ..Default::default() };
-            Box::pin(service.propose(Request::Put(put).encode()))
-        };
-        put(1).await.unwrap();
-        let mut large = [1 << 20; 4].map(put);
+        let (server, _dir) = start().await;
+        let service = &server.service;
+        let mut large = [1 << 20; 4].map(|bytes| put(service, bytes));
         assert!(large.iter_mut().all(|put| put.now_or_never().is_none()));
-        put(1).await.unwrap();
+        put(service, 1).await.unwrap();
         assert_eq!(service.store.revision(), 4, "two small writes and a large one");
         for put in large {
             put.await.unwrap();
         }
+    }
+
+    #[tokio::test]
+    async fn a_canceled_write_keeps_its_turn_until_it_is_applied() {
+        let (server, _dir) = start().await;
+        let service = &server.service;
+        for _ in 0..4 {
+            assert!(put(service, 1 << 20).now_or_never().is_none());
+        }
+        put(service, 1 << 20).await.unwrap();
+        assert_eq!(
+            service.store.revision(),
+            4,
+            "a small write, the first canceled one and the last"
+        );
+    }
+
+    #[tokio::test]
+    async fn a_queued_write_is_rejected_before_it_is_too_late_to_commit() {
+        let (server, _dir) = start().await;
+        let service = &server.service;
+        let _window = service.bulk_writes.acquire(usize::MAX, &service.env).await;
+        let timing = service.settings.timing;
+        tokio::time::pause();
+        let put = service.propose_bulk(vec![0; BULK_BYTES_MIN].into());
+        let result =
+            service.env.timeout(timing.request_timeout - timing.election_timeout, put).await;
+        assert!(matches!(result, Some(Err(ProposeError::Rejected(Rejection::Busy)))));
     }
 }

@@ -26,6 +26,7 @@ use crate::{
         apply,
         archive::ArchiveTracker,
         auth::{AuthStore, Guard, Tokens},
+        bulk_writes::BulkWrites,
         command::{self, Announcement, LogCommand},
         leases::LeaseClock,
         members::{MemberInfo, MemberRegistry},
@@ -77,6 +78,8 @@ pub(crate) struct KvMachine {
     pub(crate) restrictions: watch::Sender<Restrictions>,
     /// `None` without continuous backup.
     pub(crate) archive: Option<Arc<ArchiveTracker>>,
+    pub(super) bulk_writes: Arc<BulkWrites>,
+    pub(super) env: Env,
 }
 
 /// Notifications from the state machine to the rest of the server.
@@ -101,8 +104,6 @@ pub(crate) struct Signals {
     pub(crate) is_started: AtomicBool,
     /// A store failure detected outside the apply path, where Raft would not see it.
     pub(crate) store_fault: watch::Sender<Option<Fatal>>,
-    /// A small store command of any member was applied since this flag was last cleared.
-    pub(crate) had_small_write: AtomicBool,
     /// A lock key was taken over during its release.
     pub(crate) releases: Releases,
 }
@@ -267,6 +268,8 @@ impl KvMachine {
         Self {
             registry: Arc::new(registry),
             signals: Arc::default(),
+            bulk_writes: Arc::default(),
+            env: Arc::clone(env),
             archive: settings.has_archive.then(Arc::default),
             reserve: Arc::new(reserve),
             leases: Arc::new(LeaseClock::new(
