@@ -150,6 +150,8 @@ impl Watchers {
 pub(crate) struct PendingEvents {
     watchers: Arc<Watchers>,
     events: Vec<WatchEvent>,
+    /// The size of their values, which are not compressed.
+    value_bytes: usize,
 }
 
 /// Holds the hub's lock until the events of a batch are published.
@@ -157,7 +159,7 @@ pub(crate) struct Publisher<'a>(Option<MutexGuard<'a, Hub>>);
 
 impl PendingEvents {
     pub(crate) fn for_watchers(watchers: &Arc<Watchers>) -> Self {
-        Self { watchers: Arc::clone(watchers), events: Vec::new() }
+        Self { watchers: Arc::clone(watchers), events: Vec::new(), value_bytes: 0 }
     }
 
     /// Returns `None` if the key is not watched, and otherwise whether a watcher needs its previous
@@ -168,10 +170,17 @@ impl PendingEvents {
     }
 
     pub(crate) fn push(&mut self, event: WatchEvent) {
+        self.value_bytes +=
+            event.kv.value.len() + event.prev_kv.as_ref().map_or(0, |it| it.value.len());
         self.events.push(event);
     }
 
+    pub(crate) fn value_bytes(&self) -> u64 {
+        self.value_bytes as u64
+    }
+
     pub(crate) fn take(&mut self) -> Vec<WatchEvent> {
+        self.value_bytes = 0;
         std::mem::take(&mut self.events)
     }
 }

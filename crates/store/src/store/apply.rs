@@ -111,7 +111,9 @@ impl Store {
         let mut responses = Vec::with_capacity(batch.len());
         let mut state = shared.begin_frame()?;
         for (index, term, command) in batch {
-            if frame_bytes < state.tail.frame_bytes() + state.tables.changed_bytes() {
+            let stored_bytes = state.tail.frame_bytes() + state.tables.changed_bytes();
+            // Compressed and previous values make the events much larger than the frame.
+            if frame_bytes < stored_bytes.max(state.watch_events.value_bytes()) {
                 self.publish_frame(&shared, state);
                 state = shared.begin_frame()?;
             }

@@ -417,6 +417,27 @@ fn a_command_is_brief_unless_it_waits_for_a_lock_a_file_or_many_keys() {
     assert!(!store.is_brief(&command), "a watcher needs an uncached previous value");
 }
 
+#[test]
+fn large_watch_events_end_a_frame() {
+    let options = StoreOptions { pending_bytes_max: 4 << 10, ..StoreOptions::default() };
+    let store = Store::open_on(Arc::new(MemoryDisk::default()), Path::new("/s"), options).unwrap();
+    let put = |index, key, bytes| {
+        let (key, value) = (Bytes::from(key), vec![0; bytes].into());
+        (index, 1, Request::Put(PutRequest { key, value, ..PutRequest::default() }))
+    };
+    store.apply(&[put(1, "a", 5 << 10)], (1, 1)).unwrap();
+    let stream = store.open_watch_stream(Arc::new(|| {}));
+    let watched = crate::WatchRequest { key: "a".into(), prev_kv: true, ..Default::default() };
+    store.watch(&stream, &watched).unwrap();
+    let frames = || {
+        store.shared().flush().unwrap();
+        store.shared().flushed.lock().mark.frame_seq
+    };
+    let before = frames();
+    store.apply(&[put(2, "a", 0), put(3, "b", 0), put(4, "b", 0)], (4, 1)).unwrap();
+    assert_eq!(frames() - before, 2);
+}
+
 /// Compaction wakes the writer while it holds the state, so no thread may hold `signal` while
 /// waiting for the state.
 #[test]
