@@ -82,6 +82,28 @@ fn writes_logins_denials_and_selected_reads_are_recorded_without_secrets() {
 }
 
 #[test]
+fn a_request_that_is_not_authorized_has_a_small_record() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::unstarted_with(2);
+        servers.set_env(0, "KONTIKI_AUDIT_LOG", format!("{}/audit", servers.dir.path().display()));
+        servers.set_flag("--bcrypt-cost=4");
+        servers.start_all().await;
+        run_all(&servers, "user add root:r; auth enable");
+        servers.client(0).await.get("a", None).await.unwrap_err(); // applies the change on this member
+        let mut client = servers.client(0).await;
+        let deletions = (0..100).map(|byte| TxnOp::delete(vec![byte; 5000], None));
+        let txn = Txn::new().and_then(Vec::from_iter(deletions));
+        client.txn(txn.clone()).await.unwrap_err();
+        // Without a quorum, the request ends before it can be denied.
+        servers.kill(1);
+        client.txn(txn).await.unwrap_err();
+        until("the record", async || text(&servers).find(r#""result":"failed""#)).await;
+        assert!(text(&servers).lines().all(|line| line.len() < 4096));
+    });
+}
+
+#[test]
 fn a_crash_is_marked_and_a_moved_file_is_reopened() {
     let _shared = shared();
     run(async {

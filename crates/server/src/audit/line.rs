@@ -7,8 +7,14 @@ use chrono::{DateTime, SecondsFormat, Utc};
 /// Longer text is truncated, so that one request cannot displace many records.
 const TEXT_BYTES_MAX: usize = 4096;
 
+/// The limit in a [brief](Line::make_brief) record.
+const BRIEF_TEXT_BYTES_MAX: usize = 256;
+
 /// An open JSON object or array.
-pub(crate) struct Line<'a>(&'a mut Vec<u8>);
+pub(crate) struct Line<'a> {
+    out: &'a mut Vec<u8>,
+    text_bytes_max: usize,
+}
 
 impl Line<'_> {
     pub(super) fn write(
@@ -18,7 +24,7 @@ impl Line<'_> {
         fields: impl FnOnce(&mut Line<'_>),
     ) {
         out.push(b'{');
-        let mut line = Line(out);
+        let mut line = Line { out, text_bytes_max: TEXT_BYTES_MAX };
         line.text(
             "time",
             DateTime::<Utc>::from(SystemTime::now()).to_rfc3339_opts(SecondsFormat::Micros, true),
@@ -29,23 +35,28 @@ impl Line<'_> {
         out.extend_from_slice(b"}\n");
     }
 
+    /// Truncates the following strings earlier.
+    pub(crate) fn make_brief(&mut self) {
+        self.text_bytes_max = BRIEF_TEXT_BYTES_MAX;
+    }
+
     fn separate(&mut self) {
-        if !matches!(self.0.last(), Some(b'{' | b'[')) {
-            self.0.push(b',');
+        if !matches!(self.out.last(), Some(b'{' | b'[')) {
+            self.out.push(b',');
         }
     }
 
     fn name(&mut self, name: &str) {
         self.separate();
-        self.0.push(b'"');
-        self.0.extend_from_slice(name.as_bytes());
-        self.0.extend_from_slice(b"\":");
+        self.out.push(b'"');
+        self.out.extend_from_slice(name.as_bytes());
+        self.out.extend_from_slice(b"\":");
     }
 
     /// Adds a number or a Boolean.
     pub(crate) fn number(&mut self, name: &str, value: impl Display) {
         self.name(name);
-        write!(self.0, "{value}").expect("writing to memory cannot fail");
+        write!(self.out, "{value}").expect("writing to memory cannot fail");
     }
 
     /// Adds a string that needs no escaping.
@@ -57,35 +68,51 @@ impl Line<'_> {
     pub(crate) fn text(&mut self, name: &str, value: impl AsRef<[u8]>) {
         let value = value.as_ref();
         self.name(name);
-        self.0.push(b'"');
-        for &byte in value.iter().take(TEXT_BYTES_MAX) {
+        self.out.push(b'"');
+        for &byte in value.iter().take(self.text_bytes_max) {
             match byte {
-                b'"' => self.0.extend_from_slice(br#"\""#),
-                b'\\' => self.0.extend_from_slice(br"\\\\"),
-                b' '..=b'~' => self.0.push(byte),
-                _ => write!(self.0, r"\\x{byte:02x}").expect("writing to memory cannot fail"),
+                b'"' => self.out.extend_from_slice(br#"\""#),
+                b'\\' => self.out.extend_from_slice(br"\\\\"),
+                b' '..=b'~' => self.out.push(byte),
+                _ => write!(self.out, r"\\x{byte:02x}").expect("writing to memory cannot fail"),
             }
         }
-        if TEXT_BYTES_MAX < value.len() {
-            self.0.extend_from_slice(br"\\...");
+        if self.text_bytes_max < value.len() {
+            self.out.extend_from_slice(br"\\...");
         }
-        self.0.push(b'"');
+        self.out.push(b'"');
     }
 
     /// Adds an array of objects, unless it is empty.
     pub(crate) fn objects<T>(&mut self, name: &str, items: &[T], fields: impl Fn(&T, &mut Self)) {
+        self.objects_within(usize::MAX, name, items, fields);
+    }
+
+    /// Like [`objects`](Self::objects), but stops once the array exceeds `bytes_max`. Returns the number
+    /// of omitted items.
+    pub(crate) fn objects_within<T>(
+        &mut self,
+        bytes_max: usize,
+        name: &str,
+        items: &[T],
+        fields: impl Fn(&T, &mut Self),
+    ) -> usize {
         if items.is_empty() {
-            return;
+            return 0;
         }
         self.name(name);
-        self.0.push(b'[');
-        for item in items {
+        let (start, mut items) = (self.out.len(), items.iter());
+        self.out.push(b'[');
+        while self.out.len() - start <= bytes_max
+            && let Some(item) = items.next()
+        {
             self.separate();
-            self.0.push(b'{');
+            self.out.push(b'{');
             fields(item, self);
-            self.0.push(b'}');
+            self.out.push(b'}');
         }
-        self.0.push(b']');
+        self.out.push(b']');
+        items.len()
     }
 }
 

@@ -26,8 +26,9 @@ use crate::{
     status::{Failure, Refusal},
 };
 
-/// Anyone can cause a denial, so its record lists only this much of the requested ranges.
-const DENIED_BYTES_MAX: usize = 1024;
+/// Anyone can send a request that is denied or ends before its authorization. Its record lists about
+/// this much of the requested ranges.
+const UNAUTHORIZED_BYTES_MAX: usize = 1024;
 
 /// The errors with which a request is denied.
 const DENIALS: [Refusal; 5] = [
@@ -282,7 +283,7 @@ impl Permit {
             Some((
                 Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown,
                 _,
-            )) if self.is_write() => "unknown",
+            )) if self.is_write() && self.is_admitted => "unknown",
             Some(_) => "failed",
         };
         let mut notes = audit.notes();
@@ -294,17 +295,11 @@ impl Permit {
         }
     }
 
-    fn write_requested(&self, is_denied: bool, line: &mut Line<'_>) {
-        let (ops, mut bytes) = (Vec::from_iter(self.needs.all.iter().filter_map(Op::requested)), 0);
-        let exceeds_limit = |op: &Op| {
-            bytes += op.key.len() + op.range_end.len() + 32;
-            is_denied && DENIED_BYTES_MAX < bytes
-        };
-        let (shown, omitted) =
-            ops.split_at(ops.iter().position(exceeds_limit).map_or(ops.len(), |at| at.max(1)));
-        line.objects("ops", shown, Op::write);
-        if !omitted.is_empty() {
-            line.number("ops_omitted", omitted.len());
+    fn write_requested(&self, bytes_max: usize, line: &mut Line<'_>) {
+        let ops = Vec::from_iter(self.needs.all.iter().filter_map(Op::requested));
+        let omitted = line.objects_within(bytes_max, "ops", &ops, Op::write);
+        if 0 < omitted {
+            line.number("ops_omitted", omitted);
         }
     }
 
@@ -315,6 +310,11 @@ impl Permit {
         error: Option<&Status>,
         line: &mut Line<'_>,
     ) {
+        let mut ops_bytes_max = usize::MAX;
+        if !self.is_admitted || notes.result == Some("denied") {
+            ops_bytes_max = UNAUTHORIZED_BYTES_MAX;
+            line.make_brief();
+        }
         if let Some(user) = notes.user.as_ref().or_else(|| Some(&self.identity.get()?.name)) {
             line.text("user", user);
         }
@@ -327,7 +327,7 @@ impl Permit {
         notes.fields.iter().for_each(|(name, value)| line.text(name, value));
         match &notes.ops {
             Some(ops) => line.objects("ops", ops, Op::write),
-            None => self.write_requested(notes.result == Some("denied"), line),
+            None => self.write_requested(ops_bytes_max, line),
         }
         line.text("result", notes.result.unwrap_or_default());
         if let Some(error) = error {

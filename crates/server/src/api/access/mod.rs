@@ -180,6 +180,7 @@ async fn authorize(service: &Service, permit: &mut Permit) -> Result<(), Failure
     if permit.import.is_some_and(ImportEpoch::is_importing) {
         return Err(status::importing().into());
     }
+    permit.is_admitted = true;
     Ok(())
 }
 
@@ -194,6 +195,8 @@ pub(crate) struct Permit {
     pub(crate) memory: Option<UserMemory>,
     /// The epoch at admission, if the request must not see the keys of an unfinished import.
     import: Option<ImportEpoch>,
+    /// Whether [`authorize`] has succeeded. Until then, the request has no effect.
+    is_admitted: bool,
     audit: Option<Box<Audit>>,
 }
 
@@ -205,6 +208,7 @@ impl Permit {
             identity: OnceLock::new(),
             memory: None,
             import: None,
+            is_admitted: false,
             audit: Audit::begin(service, message),
         }
     }
