@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import addons
 from client import Client, Load, Unavailable, encode
@@ -351,30 +352,80 @@ def lose_quorum(release: Release) -> None:
     recover(release)
 
 
+def create_claim(plane: ControlPlane, name: str, access_mode: str) -> Path:
+    """Returns the directory of the claim's volume."""
+    spec = {"accessModes": [access_mode], "resources": {"requests": {"storage": "1Gi"}}}
+    created = plane.call("POST", path_of("persistentvolumeclaims"), {"metadata": {"name": name}, "spec": spec})
+    directory: Path = WORK / "volumes" / created["metadata"]["uid"]
+    until(f"the volume of {name}", directory.exists)
+    return directory
+
+
+def restore_command(manual: str) -> str:
+    command: str
+    (command,) = re.findall(r"```text\n(kontiki snapshot restore .*?)```", manual, re.DOTALL)
+    return command.replace("NAMESPACE", NAMESPACE)
+
+
 def lose_everything(release: Release) -> None:
     say("the loss of all volumes, and a restore")
     release.load.stop()
     release.exec("snapshot", "save", "/var/lib/kontiki/kontiki.db")
-    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-    created = release.plane.call("POST", path_of("persistentvolumeclaims"), {"metadata": {"name": "backup"}, "spec": claim})
-    backups = WORK / "volumes" / created["metadata"]["uid"]
-    until("the backup volume", backups.exists)
-    run("mv", release.pod(0).volumes["data"] / "kontiki.db", backups)
+    run("mv", release.pod(0).volumes["data"] / "kontiki.db", create_claim(release.plane, "backup", "ReadWriteOnce"))
     release.lose_volumes(0, 1, 2)
     release.expect_waiting(0, 1, 2)
 
     def restore(spec: Json, manual: str) -> None:
-        (command,) = re.findall(r"```text\n(kontiki snapshot restore .*?)```", manual, re.DOTALL)
-        spec["containers"][0]["command"] = command.replace("NAMESPACE", NAMESPACE).split()
+        spec["containers"][0]["command"] = restore_command(manual).split()
         spec["containers"][0]["volumeMounts"].append({"name": "backup", "mountPath": "/backup"})
         spec["volumes"].append({"name": "backup", "persistentVolumeClaim": {"claimName": "backup"}})
 
     recover(release, restore)
 
 
+def restore_from_archive(release: Release) -> None:
+    say("enabling continuous backup and the audit log")
+    create_claim(release.plane, "archive", "ReadWriteMany")
+    addons.create_secret(release.plane, "archive-key", {"key": run("openssl", "rand", "-hex", "32")})
+    release.upgrade("archive.existingClaim=archive,archive.keySecret=archive-key,audit.enabled=true")
+    release.settle(3)
+    release.load.stop()
+    release.exec("put", "audited", "value")
+    until("an audit record", lambda: '"op":"put","key":"audited"' in release.pod(0).output())
+
+    server = release.pod(0).containers[0]
+    revision = release.client.read("kv/range", {"key": encode("audited")})["header"]["revision"]
+    verify = server.exec_command(["kontiki", "archive", "verify"])
+
+    def is_archived() -> bool:
+        done = subprocess.run(verify, env=server.env, capture_output=True, text=True, check=False)
+        return done.returncode == 0 and f"to revision {revision} " in done.stdout
+
+    until("the last write in the archive", is_archived)
+
+    say("the loss of all volumes, and a restore from the archive")
+    member = release.pod(0).spec
+    release.lose_volumes(0, 1, 2)
+    release.expect_waiting(0, 1, 2)
+
+    def restore(spec: Json, manual: str) -> None:
+        def of_archive(items: list[Json]) -> list[Json]:
+            return [each for each in items if "archive" in each["name"].lower()]
+
+        container = spec["containers"][0]
+        command = restore_command(manual).replace("snapshot restore /backup/kontiki.db", "archive restore")
+        container["command"] = command.split()
+        container["env"] = of_archive(member["containers"][0]["env"])
+        container["volumeMounts"] += of_archive(member["containers"][0]["volumeMounts"])
+        spec["volumes"] += of_archive(member["volumes"])
+
+    recover(release, restore)
+
+
 def lifecycle(kubelet: Kubelet) -> None:
     release = Release(kubelet, "kontiki")
-    for step in (install, evict, scale, lose_one_volume, upgrade, reinstall, lose_quorum, lose_everything):
+    disasters = (lose_quorum, lose_everything, restore_from_archive)
+    for step in (install, evict, scale, lose_one_volume, upgrade, reinstall, *disasters):
         step(release)
     release.uninstall()
 
