@@ -55,14 +55,31 @@ pub(crate) async fn measure_throughput(rounds: usize) {
             rates.iter().map(|it| (it[variant], it[variant] / it[0])).unzip();
         own.sort_by(f64::total_cmp);
         ratios.sort_by(f64::total_cmp);
+        let (median, min, max) = (ratios[rounds / 2], ratios[0], ratios[rounds - 1]);
         println!(
-            "{name}: {:.0} puts/s; ratio within a round {:.2} ({:.2} to {:.2})",
-            own[rounds / 2],
-            ratios[rounds / 2],
-            ratios[0],
-            ratios[rounds - 1]
+            "{name}: {:.0} puts/s; ratio within a round {median:.2} ({min:.2} to {max:.2})",
+            own[rounds / 2]
         );
+        if let Some((low, high)) = median_interval(&ratios).filter(|_| variant != 0) {
+            println!("  95% confidence interval of the median: {low:.2} to {high:.2}");
+        }
     }
+}
+
+/// A 95% confidence interval of the median, for any distribution. It needs at least six samples.
+fn median_interval(sorted: &[f64]) -> Option<(f64, f64)> {
+    // The number of samples below the true median has a binomial distribution.
+    let count = sorted.len();
+    let (mut probability, mut tail, mut interval) = (0.5_f64.powf(count as f64), 0.0, None);
+    for below in 0..count / 2 {
+        tail += probability;
+        if 0.025 < tail {
+            break;
+        }
+        interval = Some((sorted[below], sorted[count - 1 - below]));
+        probability *= (count - below) as f64 / (below + 1) as f64;
+    }
+    interval
 }
 
 /// Uploads and restores a snapshot of one server, whose memory is then mostly the key index.

@@ -18,7 +18,8 @@
 //! `KONTIKI` selects a different server binary. In the `kubernetes` scenario, it also generates the
 //! load, unless `BENCH_KONTIKI` is set. The flags override those that the scenario passes to
 //! `kontiki bench kubernetes`. If `ETCD` names an etcd binary, `failover` measures it too. With
-//! `--etcd`, `catch-up`, `slow-link`, `careless` and `kubernetes` measure it instead of Kontiki.
+//! `--etcd`, `catch-up`, `replace`, `slow-link`, `careless` and `kubernetes` measure it instead of
+//! Kontiki.
 //!
 //! Three servers and the load run on loopback, with data on disk and etcd's default timeouts. The
 //! results assume an otherwise idle machine. `docs/performance.md` explains them.
@@ -73,7 +74,7 @@ fn main() -> ExitCode {
         "resets" => return run(resets::measure(number.unwrap_or(600))),
         "witness" => run(witness::measure(number.unwrap_or(5120))),
         "catch-up" => run(catch_up(number.unwrap_or(1024))),
-        "archive" => run(archive::measure_throughput(number.unwrap_or(7))),
+        "archive" => run(archive::measure_throughput(number.unwrap_or(21))),
         "archive-memory" => run(archive::measure_memory(number.unwrap_or(5120))),
         "replace" => run(replace()),
         "slow-link" => run(slow_link(number.unwrap_or(60))),

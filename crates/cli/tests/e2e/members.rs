@@ -10,9 +10,11 @@ use crate::servers::{Servers, until};
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Servers {
-    /// Replaces a server with a new one, and stops the old one. Returns the new server.
+    /// Replaces a server with a new one of the same binary, and stops the old one. Returns the new
+    /// server.
     pub(crate) async fn replace(&mut self, old: usize) -> usize {
         let new = self.make_joiner();
+        self.set_program(new, &self.program(old));
         self.add_member(new).await;
         self.remove_member(old).await;
         self.kill(old);

@@ -293,6 +293,10 @@ impl Servers {
         program.clone_into(&mut self.nodes[index].program);
     }
 
+    pub(crate) fn program(&self, index: usize) -> PathBuf {
+        self.nodes[index].program.clone()
+    }
+
     /// Returns a server's command-line arguments.
     pub(crate) fn flags(&self, index: usize) -> Vec<String> {
         let node = &self.nodes[index];
