@@ -20,12 +20,13 @@ const FILES: [&str; 8] = [
 ];
 
 /// Kontiki's own unary methods, whose messages are declared in `src/proto.rs`.
-const EXTENSIONS: [(&str, &str); 5] = [
+const EXTENSIONS: [(&str, &str); 6] = [
     ("kontikipb.Cluster", "WitnessAdd"),
     ("kontikipb.Maintenance", "Redundancy"),
     ("kontikipb.Cluster", "MemberReplace"),
     ("kontikipb.Maintenance", "Import"),
     ("kontikipb.Maintenance", "Top"),
+    ("kontikipb.Maintenance", "Timeline"),
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -63,6 +63,16 @@ pub mod kontikipb {
         }
     }
 
+    /// The cluster's place in its archive. The request is a `StatusRequest`.
+    #[derive(Clone, PartialEq, prost::Message)]
+    #[non_exhaustive]
+    pub struct TimelineResponse {
+        /// The timeline to which the cluster last uploaded. It is empty if there is none, or if the
+        /// cluster was rebuilt or has imported data since.
+        #[prost(string, tag = "1")]
+        pub timeline: String,
+    }
+
     /// One member's view of the witness and of the copies of the data. The request is a `StatusRequest`.
     #[derive(Clone, PartialEq, prost::Message)]
     #[non_exhaustive]

@@ -2,6 +2,8 @@
 
 #[cfg(feature = "slow-tests")]
 mod chaos;
+mod faults;
+mod s3;
 
 use std::{fs, os::unix::fs::symlink, path::PathBuf, process::Command, time::SystemTime};
 
@@ -16,9 +18,7 @@ use crate::{
 pub(crate) async fn archiving_server(flags: &[&str]) -> Servers {
     let mut servers = Servers::unstarted_with(1);
     fs::write(servers.dir.path().join("key"), "0123456789abcdef".repeat(4)).unwrap();
-    for (name, file) in [("KONTIKI_ARCHIVE_URL", "archive"), ("KONTIKI_ARCHIVE_KEY_FILE", "key")] {
-        servers.set_env(0, name, servers.dir.path().join(file).display().to_string());
-    }
+    set_archiving(&mut servers, true);
     ["--archive-interval=100ms", "--bcrypt-cost=4"]
         .iter()
         .chain(flags)
@@ -26,6 +26,14 @@ pub(crate) async fn archiving_server(flags: &[&str]) -> Servers {
     servers.start_all().await;
     until_archived(&servers).await;
     servers
+}
+
+/// Enables or disables the archive for the next start, and for commands.
+pub(crate) fn set_archiving(servers: &mut Servers, is_enabled: bool) {
+    for (name, file) in [("KONTIKI_ARCHIVE_URL", "archive"), ("KONTIKI_ARCHIVE_KEY_FILE", "key")] {
+        let path = servers.dir.path().join(file).display().to_string();
+        servers.set_env(0, name, if is_enabled { path } else { String::new() });
+    }
 }
 
 pub(crate) fn run_all(servers: &Servers, commands: &str) {
@@ -283,6 +291,21 @@ fn nothing_is_uploaded_to_an_empty_mount_point_or_without_the_key() {
         until("the warning", async || servers.log(0).find("cannot update the archive")).await;
         fs::rename(away, mounted).unwrap();
         until_archived(&servers).await;
+    });
+}
+
+#[test]
+fn a_restored_cluster_without_the_key_uploads_nothing() {
+    let _shared = shared();
+    run(async {
+        let mut servers = archiving_server(&[]).await;
+        servers.kill(0);
+        fs::remove_dir_all(servers.data_dir(0)).unwrap();
+        restore_into(&servers, &servers, "archive restore");
+        servers.set_env(0, "KONTIKI_ARCHIVE_KEY_FILE", String::new());
+        servers.start_all().await;
+        until("the warning", async || servers.log(0).find("needs --archive-key-file")).await;
+        assert_fails(&servers, "archive list", &["no timeline is usable"]);
     });
 }
 

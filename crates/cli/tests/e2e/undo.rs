@@ -1,7 +1,9 @@
 //! Restoring a prefix of a running cluster.
 
+use std::fs;
+
 use crate::{
-    archive::{archiving_server, assert_fails, run_all, until_archived},
+    archive::{archiving_server, assert_fails, run_all, set_archiving, until_archived},
     servers::{Servers, run, shared},
 };
 
@@ -84,5 +86,44 @@ fn another_clusters_write_at_the_same_revision_is_not_the_mistake() {
             &format!("undo '' --revision 3 --archive-url '{dir}/archive' --timeline {timeline}"),
         );
         assert_eq!(keys(&target), "a 1 b 1 c 1");
+    });
+}
+
+#[test]
+fn the_timeline_of_an_earlier_cluster_with_the_same_id_needs_confirmation() {
+    let _shared = shared();
+    run(async {
+        let mut servers = archiving_server(&[]).await;
+        run_all(&servers, "put a old; del a");
+        until_archived(&servers).await;
+        servers.kill(0);
+        fs::remove_dir_all(servers.data_dir(0)).unwrap();
+        set_archiving(&mut servers, false);
+        servers.start_all().await;
+        set_archiving(&mut servers, true);
+        run_all(&servers, "put a new; del a; compact 3");
+        assert_fails(&servers, "undo a --revision 3", &["another cluster"]);
+    });
+}
+
+#[test]
+fn a_deletion_after_a_gap_in_the_archive_is_kept() {
+    let _shared = shared();
+    run(async {
+        let mut servers = archiving_server(&[]).await;
+        run_all(&servers, "put p/a 1; put p/b 1; del p/ --prefix"); // revisions 2 to 4
+        until_archived(&servers).await;
+        servers.stop(0).await;
+        set_archiving(&mut servers, false);
+        servers.start_all().await;
+        run_all(&servers, "put q 1; put q 2; put q 3; compact 7 --physical");
+        servers.stop(0).await;
+        set_archiving(&mut servers, true);
+        servers.start_all().await;
+        until_archived(&servers).await;
+        run_all(&servers, "put p/a 2; del p/a; put q 4; put q 5");
+        until_archived(&servers).await;
+        run_all(&servers, "compact 11; undo p/ --revision 4");
+        assert_eq!(keys(&servers), "p/b 1 q 5");
     });
 }

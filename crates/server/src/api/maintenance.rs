@@ -12,10 +12,12 @@ use crate::{
     proto::{
         API_VERSION,
         etcdserverpb::{self as pb, alarm_request::AlarmAction},
-        kontikipb::{RedundancyResponse, TopRequest, TopResponse},
+        kontikipb::{RedundancyResponse, TimelineResponse, TopRequest, TopResponse},
     },
     state::{
-        alarms, command,
+        alarms,
+        archive::{Intents, Lineage},
+        command,
         lanes::{Lane, NO_CONNECTION},
         restrictions,
         service::Service,
@@ -68,6 +70,18 @@ pub(crate) async fn status(
         }),
         ..response
     })
+}
+
+/// `kontikipb.Maintenance.Timeline`.
+pub(crate) async fn timeline(
+    service: &Service,
+    _: Admitted<pb::StatusRequest>,
+) -> Result<TimelineResponse, Failure> {
+    service.read_barrier().await?;
+    let lineage = Lineage::of(&service.store, service.raft.status().await?.identity.cluster);
+    let intents = Intents::load(&service.store);
+    let own = intents.latest().filter(|it| Some(it.lineage) == lineage);
+    Ok(TimelineResponse { timeline: own.map(|it| it.timeline.clone()).unwrap_or_default() })
 }
 
 /// `kontikipb.Maintenance.Redundancy`.

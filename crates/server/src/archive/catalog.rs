@@ -158,11 +158,23 @@ impl Timeline {
         }
     }
 
+    /// Discards the damage that precedes the oldest snapshot, because retention deletes those objects.
+    pub(super) fn discard_expired_damage(&mut self) {
+        if let Some(oldest) = self.manifests().next() {
+            self.damage.retain(|it| oldest <= it.object.sequence());
+        }
+    }
+
+    /// The sequence numbers of the listed snapshots, in order.
+    fn manifests(&self) -> impl Iterator<Item = u64> + use<> {
+        let manifests = self.objects.range(Object::Manifest(0)..Object::Part(0, 0));
+        Vec::from_iter(manifests.map(|it| it.sequence())).into_iter()
+    }
+
     async fn find_ranges(&mut self, archive: &Archive) -> Result<(), ArchiveError> {
         self.end = self.objects.iter().map(|it| it.sequence()).max().unwrap_or_default();
         self.ranges.clear();
-        let manifests = self.objects.range(Object::Manifest(0)..Object::Part(0, 0));
-        for sequence in manifests.map(|it| it.sequence()).collect::<Vec<_>>() {
+        for sequence in self.manifests() {
             let result = archive.manifest(&self.name, sequence).await;
             let Some(snapshot) = self.note(result)? else { continue };
             // A manifest follows the segment that commits it.
@@ -232,7 +244,7 @@ impl Timeline {
         result: Result<T, ArchiveError>,
     ) -> Result<Option<T>, ArchiveError> {
         match result {
-            Err(ArchiveError::Damaged(damage)) => {
+            Err(ArchiveError::Damaged(damage) | ArchiveError::Unreadable(damage)) => {
                 self.add(damage);
                 Ok(None)
             }

@@ -41,6 +41,9 @@ pub enum ArchiveError {
     /// An object is unusable.
     #[error(transparent)]
     Damaged(#[from] Damage),
+    /// The archive is reachable, but the request for one object has failed. A retry may succeed.
+    #[error(transparent)]
+    Unreadable(Damage),
     /// The requested point cannot be restored.
     #[error("cannot restore {target}: {}; {}", describe_cause(cause.as_ref()), describe_nearest(nearest))]
     Unavailable {
@@ -55,7 +58,7 @@ pub enum ArchiveError {
 
 fn describe_cause(cause: Option<&Damage>) -> String {
     cause.map_or_else(
-        || "it has expired, lies in a gap, or is not completely uploaded yet".to_owned(),
+        || "it has expired, lies in a gap, or is after the end of the archive".to_owned(),
         Damage::to_string,
     )
 }
@@ -70,18 +73,25 @@ fn describe_nearest(nearest: &[Point]) -> String {
 
 /// An object that cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{name} {kind}")]
+#[error("{name} {kind}{}", cause.as_ref().map(|it| format!(": {it}")).unwrap_or_default())]
 pub struct Damage {
     /// The path of the object within the archive.
     pub name: String,
     /// The reason.
     pub kind: DamageKind,
     pub(super) object: Object,
+    /// The error of the request, if the object is unreadable.
+    cause: Option<Box<str>>,
 }
 
 impl Damage {
     pub(super) fn new(timeline: &str, object: Object, kind: DamageKind) -> Self {
-        Self { name: object.name(timeline), kind, object }
+        Self { name: object.name(timeline), kind, object, cause: None }
+    }
+
+    pub(super) fn unreadable(timeline: &str, object: Object, cause: &io::Error) -> Self {
+        let cause = Some(cause.to_string().into());
+        Self { cause, ..Self::new(timeline, object, DamageKind::Unreadable) }
     }
 }
 
@@ -92,6 +102,8 @@ impl Damage {
 pub enum DamageKind {
     #[error("is missing")]
     Missing,
+    #[error("cannot be read")]
+    Unreadable,
     #[error("is truncated or altered (checksum mismatch)")]
     Checksum,
     #[error("is encrypted, and needs --archive-key-file")]

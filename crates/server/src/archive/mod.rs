@@ -73,7 +73,14 @@ impl Archive {
         decode: impl FnOnce(Bytes) -> Result<T, DamageKind>,
     ) -> Result<T, ArchiveError> {
         let name = object.name(timeline);
-        let stored = self.destination.get(&name).await.map_err(ArchiveError::Destination)?;
+        let stored = match self.destination.get(&name).await {
+            Ok(stored) => stored,
+            Err(cause) => {
+                // During an outage, the caller must not try every other object.
+                self.timeline_names().await?;
+                return Err(ArchiveError::Unreadable(Damage::unreadable(timeline, object, &cause)));
+            }
+        };
         let content = self.unseal(&name, stored);
         content.and_then(decode).map_err(|kind| Damage::new(timeline, object, kind).into())
     }

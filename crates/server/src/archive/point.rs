@@ -42,6 +42,8 @@ pub struct RestorePoint {
     latest: LatestEvents,
     /// The segments from the point's snapshot to the end of its range.
     pub(super) changes: Span,
+    /// The segments of each later range of the timeline.
+    pub(super) later_changes: Vec<Span>,
 }
 
 impl fmt::Debug for RestorePoint {
@@ -68,12 +70,6 @@ impl RestorePoint {
     #[must_use]
     pub fn timeline(&self) -> &str {
         &self.changes.timeline
-    }
-
-    /// Returns the ID of the cluster that has uploaded the point.
-    #[must_use]
-    pub const fn cluster_id(&self) -> u64 {
-        self.changes.snapshot.cluster_id
     }
 
     /// Returns the TTL in seconds of each lease, by ID.
@@ -199,7 +195,11 @@ impl Replay {
         Ok(Continue(()))
     }
 
-    pub(super) fn finish(self, changes: Span) -> io::Result<RestorePoint> {
+    pub(super) fn finish(
+        self,
+        changes: Span,
+        later_changes: Vec<Span>,
+    ) -> io::Result<RestorePoint> {
         let Self { point, mut tables, events, has_unknown_leases, .. } = self;
         let latest = LatestEvents::find(events.bytes, |each_key| {
             events.for_each(&mut |event| {
@@ -207,7 +207,14 @@ impl Replay {
                 Ok(())
             })
         })?;
-        let point = RestorePoint { point, tables: Tables::default(), events, latest, changes };
+        let point = RestorePoint {
+            point,
+            tables: Tables::default(),
+            events,
+            latest,
+            changes,
+            later_changes,
+        };
         if has_unknown_leases {
             point.for_each_key(&mut |key| {
                 if key.lease != 0 {

@@ -72,7 +72,7 @@ impl Archive {
         let mut timeline = choose(self.timelines(selection.timeline.as_deref()).await?, target)?;
         loop {
             let range = timeline.range_of(target).ok_or_else(|| timeline.unavailable(target))?;
-            let result = self.replay(&timeline.name, range, selection, on_progress).await;
+            let result = self.replay(&timeline, range, selection, on_progress).await;
             if let Some(point) = timeline.note(result)? {
                 return Ok(point);
             }
@@ -82,20 +82,23 @@ impl Archive {
 
     async fn replay(
         &self,
-        timeline: &str,
+        timeline: &Timeline,
         range: &Range,
         selection: &Selection,
         on_progress: &mut OnProgress<'_>,
     ) -> Result<RestorePoint, ArchiveError> {
         let is_early_enough = |it: &Manifest| selection.target.compare(it.point()).is_ge();
         let at = range.snapshots.iter().rposition(is_early_enough).unwrap_or_default();
-        let span = span_of(timeline, range, at);
+        let span = span_of(&timeline.name, range, at);
         let dir = selection.temp_dir.clone().unwrap_or_else(std::env::temp_dir);
         let failed = |source| ArchiveError::Spool { dir: dir.clone(), source };
         let mut replay =
             Replay::new(&dir, selection, span.snapshot.point(), range.last).map_err(failed)?;
         self.scan(&span, on_progress, &mut |record| replay.apply(record).map_err(failed)).await?;
-        replay.finish(Span { has_parts: false, end: range.end, ..span }).map_err(failed)
+        let changes = |span, range: &Range| Span { has_parts: false, end: range.end, ..span };
+        let later = timeline.ranges.iter().filter(|it| range.end < it.end);
+        let later = later.map(|it| changes(span_of(&timeline.name, it, 0), it)).collect();
+        replay.finish(changes(span, range), later).map_err(failed)
     }
 
     /// Reads every object that a restorable point needs, and updates the ranges and the damage of
@@ -127,23 +130,49 @@ impl Archive {
             is_intact &= timeline.note(result)?.is_some();
             done += span.len();
         }
-        if is_intact { Ok(()) } else { timeline.refresh(self).await }
+        if !is_intact {
+            timeline.refresh(self).await?;
+            timeline.discard_expired_damage();
+        }
+        Ok(())
     }
 
     /// Passes the puts and deletions of `revisions`, which must be later than `point`, to `each`.
-    /// Returns the last revision that was read, which is lower if the point's range ends earlier.
+    /// Returns the revisions among them that the archive lacks, in order.
     ///
     /// # Errors
     ///
-    /// Fails if the archive is unreachable.
+    /// Fails if a request to the archive fails.
     pub async fn events_after(
         &self,
         point: &RestorePoint,
         revisions: std::ops::Range<i64>,
         on_progress: &mut OnProgress<'_>,
         each: &mut dyn FnMut(&KeyValue),
+    ) -> Result<Vec<std::ops::Range<i64>>, ArchiveError> {
+        let (mut missing, mut next) = (Vec::new(), revisions.start);
+        for span in std::iter::once(&point.changes).chain(&point.later_changes) {
+            let first = span.snapshot.revision + 1;
+            if revisions.end <= first.max(next) {
+                break;
+            }
+            missing.push(next..first);
+            next = next.max(self.events_of(span, &revisions, on_progress, each).await? + 1);
+        }
+        missing.push(next..revisions.end);
+        missing.retain(|it| !it.is_empty());
+        Ok(missing)
+    }
+
+    /// Passes the events of `revisions` in one span to `each`. Returns the last revision that was read.
+    async fn events_of(
+        &self,
+        span: &Span,
+        revisions: &std::ops::Range<i64>,
+        on_progress: &mut OnProgress<'_>,
+        each: &mut dyn FnMut(&KeyValue),
     ) -> Result<i64, ArchiveError> {
-        let mut last = point.point().revision;
+        let mut last = span.snapshot.revision;
         let mut visit = |record| {
             let Record::Event(event) = record else { return Ok(Continue(())) };
             if revisions.end <= event.mod_revision {
@@ -155,9 +184,9 @@ impl Archive {
             }
             Ok(Continue(()))
         };
-        match self.scan(&point.changes, on_progress, &mut visit).await {
+        match self.scan(span, on_progress, &mut visit).await {
             Ok(()) => Ok(last),
-            Err(ArchiveError::Damaged(_)) => Ok(last - 1),
+            Err(ArchiveError::Damaged(_)) => Ok(span.snapshot.revision.max(last - 1)),
             Err(error) => Err(error),
         }
     }

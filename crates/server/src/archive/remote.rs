@@ -114,6 +114,21 @@ fn describe(error: &Error) -> io::Error {
             "check the credentials and their permissions: "
         }
         _ if text.contains("NoSuchBucket") => "the bucket does not exist: ",
+        _ if cause.contains("UnknownIssuer") => {
+            "the endpoint's certificate is not trusted; set SSL_CERT_FILE to its CA certificate: "
+        }
+        _ if cause.contains("CaUsedAsEndEntity") => {
+            "the endpoint uses a CA certificate as its own; issue one with CA:FALSE: "
+        }
+        _ if cause.contains("No CA certificates") => {
+            "check that SSL_CERT_FILE names a readable PEM file: "
+        }
+        _ if cause.contains("InvalidContentType") => {
+            "the endpoint does not use TLS; check AWS_ENDPOINT_URL: "
+        }
+        _ if text.contains("as Duration") => {
+            "AWS_TIMEOUT and the other timeouts need a unit, as in 60s: "
+        }
         _ => "",
     };
     let text = format!("{advice}{text}");
@@ -156,12 +171,16 @@ fn open_bucket(bucket: &str) -> io::Result<Arc<dyn ObjectStore>> {
 
 /// Rejects the settings with which `object_store` would panic or fail at the first request.
 fn check_settings(builder: &AmazonS3Builder) -> Result<(), String> {
-    use AmazonS3ConfigKey::{AccessKeyId, Client, Endpoint, Region, S3Endpoint, Token};
+    use AmazonS3ConfigKey::{
+        AccessKeyId, Client, Endpoint, Region, S3Endpoint, SecretAccessKey, Token,
+    };
     let get = |key| builder.get_config_value(&key);
-    for key in [AccessKeyId, Token, Region] {
+    for key in [AccessKeyId, SecretAccessKey, Token, Region] {
         let is_valid = |byte: u8| {
             if key == Region {
                 byte.is_ascii_alphanumeric() || b"-_".contains(&byte)
+            } else if key == SecretAccessKey {
+                !byte.is_ascii_control()
             } else {
                 byte.is_ascii_graphic()
             }
@@ -181,7 +200,10 @@ fn check_settings(builder: &AmazonS3Builder) -> Result<(), String> {
                 .to_owned())
         }
         Some("http" | "https") => Ok(()),
-        _ => Err("AWS_ENDPOINT_URL must be a URL that starts with https:// or http://".to_owned()),
+        _ => Err(
+            "AWS_ENDPOINT_URL must be a URL without spaces that starts with https:// or http://"
+                .to_owned(),
+        ),
     }
 }
 

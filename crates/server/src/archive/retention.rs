@@ -10,7 +10,7 @@ use super::{
 /// The objects of one timeline that may be deleted.
 pub(crate) struct Cleanup<'a> {
     pub(crate) timeline: &'a str,
-    /// The uploader's last segment. The manifest that it names is published.
+    /// The last segment.
     pub(crate) head: Segment,
     /// Every point from this time on stays restorable.
     pub(crate) cutoff: u64,
@@ -21,7 +21,8 @@ pub(crate) struct Cleanup<'a> {
 }
 
 impl Cleanup<'_> {
-    /// Returns the last missing object that the latest state needs, if any.
+    /// Returns the last missing object that the latest state needs, if any. The manifest that `head`
+    /// names must be published.
     pub(crate) fn find_missing(&self) -> Option<Object> {
         let snapshot = self.head.snapshot?;
         let segments = (snapshot.sequence + 1..=self.head.sequence).rev().map(Object::Segment);
@@ -42,7 +43,7 @@ impl Cleanup<'_> {
             match archive.manifest(self.timeline, manifest.sequence()).await {
                 Ok(snapshot) if self.cutoff < snapshot.time => break,
                 Ok(snapshot) => base = Some(snapshot),
-                Err(ArchiveError::Damaged(_)) => {}
+                Err(ArchiveError::Damaged(_) | ArchiveError::Unreadable(_)) => {}
                 Err(error) => return Err(error),
             }
         }

@@ -166,7 +166,7 @@ impl ArchiveArgs {
                 report.print(&timelines, stdout)?;
                 if timelines.iter().any(|it| !it.damage.is_empty()) {
                     return Err(Failure::new(
-                        "some objects are unusable; only the listed ranges can be restored",
+                        "some objects are unusable; only the listed ranges can be restored; after a key change, verify each timeline with --timeline and its key",
                     ));
                 }
                 if !timelines.last().is_some_and(Timeline::has_latest) {
@@ -181,7 +181,7 @@ impl ArchiveArgs {
                 let (restore, servers) = cluster.prepare("the downloaded data".into())?;
                 restore.check(&servers).map_err(|error| to_failure(&error))?;
                 let point = point.fetch(&archive, timeline, &restore.config.data_dir).await?;
-                writeln!(stdout, "Restoring {}.", point.point())?;
+                writeln!(stdout, "Restoring {}.", describe(&point))?;
                 let restored = restore
                     .run_from(&point, &servers, &mut Progress::percent("Restoring"))
                     .map_err(|error| to_failure(&error))?;
@@ -189,10 +189,14 @@ impl ArchiveArgs {
             }
             Action::Export { file, point } => {
                 let point = point.export(&archive, timeline, file).await?;
-                Ok(writeln!(stdout, "Exported {point} to {}.", file.display())?)
+                Ok(writeln!(stdout, "Exported {} to {}.", describe(&point), file.display())?)
             }
         }
     }
+}
+
+fn describe(point: &RestorePoint) -> String {
+    format!("{} of timeline {}", point.point(), point.timeline())
 }
 
 impl PointArgs {
@@ -225,7 +229,7 @@ impl PointArgs {
         archive: &Archive,
         timeline: Option<&str>,
         path: &Path,
-    ) -> Result<Point, Failure> {
+    ) -> Result<RestorePoint, Failure> {
         let failed = |error| Failure::new(format!("{}: {error}", path.display()));
         let (complete, part) = output_paths(path)?;
         let file = create_exclusive(&part).map_err(failed)?;
@@ -234,7 +238,7 @@ impl PointArgs {
             platform::sync_file(&file)
                 .and_then(|()| fs::rename(&part, complete))
                 .map_err(failed)?;
-            Ok(point.point())
+            Ok(point)
         });
         exported.inspect_err(|_| drop(fs::remove_file(&part)))
     }

@@ -206,6 +206,7 @@ methods! {
     top(kontikipb::TopRequest) -> kontikipb::TopResponse, "/kontikipb.Maintenance/Top";
     redundancy(pb::StatusRequest) -> kontikipb::RedundancyResponse,
         "/kontikipb.Maintenance/Redundancy";
+    timeline(pb::StatusRequest) -> kontikipb::TimelineResponse, "/kontikipb.Maintenance/Timeline";
     move_leader(pb::MoveLeaderRequest) -> pb::MoveLeaderResponse,
         "/etcdserverpb.Maintenance/MoveLeader";
     downgrade(pb::DowngradeRequest) -> pb::DowngradeResponse,

@@ -11,7 +11,7 @@ use kontiki_server::{
     },
 };
 use tokio::{sync::mpsc, time};
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::Undo;
 use crate::{
@@ -51,8 +51,7 @@ struct Deletions {
 impl Undo<'_> {
     pub(super) async fn read_earlier(&self) -> Result<Earlier, Failure> {
         let (revision, source) = (self.mistake.start() - 1, &self.args.archive);
-        let pb::ResponseHeader { revision: current, cluster_id, .. } =
-            self.cluster.header(&self.range().0).await?;
+        let current = self.cluster.header(&self.range().0).await?.revision;
 
         if source.timeline.is_none() {
             if current < *self.mistake.end() {
@@ -79,9 +78,7 @@ impl Undo<'_> {
         selection.timeline.clone_from(&source.timeline);
         let point = archive.fetch(&selection, &mut Progress::percent("Downloading")).await?;
         let timeline = point.timeline();
-        // A cluster that is created again with the same flags has the same ID.
-        let is_own = point.cluster_id() == cluster_id
-            && archive.timeline_names().await?.last().is_some_and(|it| it == timeline);
+        let is_own = self.own_timeline().await? == timeline;
         if !is_own && source.timeline.is_none() {
             return Err(Failure::new(format!(
                 "revision {revision} is in a timeline that may be of another cluster; to use it, pass --timeline {timeline}"
@@ -102,7 +99,18 @@ impl Undo<'_> {
         Ok(Earlier { keys, archive: Some((archive, point)), puts, assumed_from })
     }
 
-    /// Returns the puts of the mistake, and its last archived revision.
+    /// Returns the timeline that the cluster uploads to, or an empty string. The cluster ID cannot
+    /// identify it, because a cluster that is created again with the same flags has the same ID.
+    async fn own_timeline(&self) -> Result<String, Failure> {
+        match self.cluster.ask(async |mut server| server.timeline(pb::StatusRequest {}).await).await
+        {
+            Ok(response) => Ok(response.timeline),
+            Err(status) if status.code() == Code::Unimplemented => Ok(String::new()),
+            Err(status) => Err(self.cluster.failure(&status)),
+        }
+    }
+
+    /// Returns the puts of the mistake, and the revision up to which the archive has all of them.
     async fn read_mistake(
         &self,
         archive: &Archive,
@@ -116,8 +124,9 @@ impl Undo<'_> {
         };
         let revisions = *self.mistake.start()..self.mistake.end() + 1;
         let mut on_progress = Progress::percent("Reading the mistake");
-        let last = archive.events_after(point, revisions, &mut on_progress, &mut collect).await?;
-        Ok((puts, last))
+        let missing =
+            archive.events_after(point, revisions, &mut on_progress, &mut collect).await?;
+        Ok((puts, missing.first().map_or(*self.mistake.end(), |it| it.start - 1)))
     }
 
     /// Returns `None` if the revision is compacted.
@@ -152,14 +161,14 @@ impl Undo<'_> {
         earlier: &Earlier,
         last: i64,
     ) -> Result<BTreeSet<Bytes>, Failure> {
-        let mut unknown_from = self.mistake.end() + 1;
-        if last < unknown_from || self.args.overwrite {
+        let first = self.mistake.end() + 1;
+        if last < first || self.args.overwrite {
             return Ok(BTreeSet::new());
         }
-        let Deletions { mut keys, compacted, .. } =
-            self.watch_deletions(unknown_from, last).await?;
+        let Deletions { mut keys, compacted, .. } = self.watch_deletions(first, last).await?;
+        let mut missing = Vec::from_iter((first < compacted).then_some(first..compacted));
         if let Some((archive, point)) = &earlier.archive
-            && unknown_from < compacted
+            && first < compacted
         {
             let mut collect = |event: &KeyValue| {
                 if event.version == 0 && event.key.starts_with(self.prefix) {
@@ -167,13 +176,13 @@ impl Undo<'_> {
                 }
             };
             let mut on_progress = Progress::percent("Reading later changes");
-            let end = archive
-                .events_after(point, unknown_from..compacted, &mut on_progress, &mut collect)
+            missing = archive
+                .events_after(point, first..compacted, &mut on_progress, &mut collect)
                 .await?;
-            unknown_from = unknown_from.max(end + 1);
         }
-        if unknown_from < compacted {
-            self.progress.print_line(&format!("Warning: revisions {unknown_from} to {} are not available; if they deleted keys, those are restored too", compacted - 1));
+        for revisions in missing {
+            let (first, last) = (revisions.start, revisions.end - 1);
+            self.progress.print_line(&format!("Warning: revisions {first} to {last} are not available; if they deleted keys, those are restored too"));
         }
         Ok(keys)
     }

@@ -120,8 +120,9 @@ impl Undo<'_> {
             "{start}: {recreated} recreated, {reverted} reverted, {deleted} deleted, {} skipped.",
             changed + expired
         )?;
+        let overwrite = "--overwrite; that discards their later changes, even if the mistake did not affect them";
         for (action, flag) in
-            [(Action::SkipChanged, "--overwrite"), (Action::SkipExpired, "--detach-leases")]
+            [(Action::SkipChanged, overwrite), (Action::SkipExpired, "--detach-leases")]
         {
             if 0 < counts[action as usize] {
                 writeln!(stdout, "To restore the keys that are marked `{action}`, pass {flag}.")?;

@@ -22,16 +22,8 @@ impl Uploader {
     pub(super) async fn resume(&self) -> Result<(Intent, Segment), UploadError> {
         let service = &self.service;
         service.wait_for_level(features::ARCHIVE).await?;
-        let probe = || async {
-            self.archive
-                .destination
-                .create(PROBE, Bytes::new())
-                .await
-                .map_err(ArchiveError::Destination)
-        };
-        if probe().await? && probe().await? {
-            return Err(UploadError::Unconditional);
-        }
+        // A full destination rejects the probe, but its timeline must continue for retention to run.
+        let probe = self.probe().await;
 
         service.read_barrier().await?;
         let cluster = service.raft.status().await.map_err(Failure::from)?.identity.cluster;
@@ -56,6 +48,9 @@ impl Uploader {
                 Err(reason) => reason,
             },
         };
+        // The last segment is also missing from an unwritable mount point with nothing mounted.
+        probe?;
+        self.check_key().await?;
         // The segment may belong to an intent that was committed during the download.
         service.read_barrier().await?;
         if self.intents().await? != intents {
@@ -69,6 +64,33 @@ impl Uploader {
             tracing::warn!(timeline, reason, "starting a new timeline in the archive");
         }
         Ok((Intent { timeline, generation, lineage, ..Intent::default() }, Segment::default()))
+    }
+
+    /// Checks that the destination accepts writes, and rejects a second one with the same name.
+    pub(super) async fn probe(&self) -> Result<(), UploadError> {
+        let destination = &self.archive.destination;
+        let create = || async {
+            destination.create(PROBE, Bytes::new()).await.map_err(ArchiveError::Destination)
+        };
+        if create().await? && create().await? { Err(UploadError::Unconditional) } else { Ok(()) }
+    }
+
+    /// Fails if the archive is encrypted and this member has no key. A restored or rebuilt cluster
+    /// would otherwise upload the same data as plaintext.
+    async fn check_key(&self) -> Result<(), ArchiveError> {
+        let archive = &self.archive;
+        if archive.key.is_some() {
+            return Ok(());
+        }
+        for timeline in archive.timeline_names().await?.iter().rev() {
+            for object in archive.objects(timeline).await? {
+                match archive.read(timeline, object, |_| Ok(())).await {
+                    Err(ArchiveError::Damaged(damage)) if damage.kind != DamageKind::NeedsKey => {}
+                    result => return result,
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns the segment to continue, or the reason why there is none. The segment of the `latest`

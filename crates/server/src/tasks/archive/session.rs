@@ -40,8 +40,8 @@ pub(super) async fn run(uploader: &Uploader) -> Result<Infallible, UploadError> 
     let (timeline, head) = uploader.resume().await?;
     let progress = Mutex::new(Progress { head, ..Progress::default() });
     let session = Session { uploader, timeline, progress, cleanup: Notify::new() };
-    // The previous uploader may have stopped before it published the manifest.
-    session.publish(head.snapshot).await?;
+    // If the destination is full, no upload succeeds before a cleanup.
+    session.cleanup.notify_one();
     let (sender, receiver) = mpsc::channel(1);
     tokio::select! {
         biased;
@@ -115,8 +115,11 @@ impl Session<'_> {
         snapshots: &mpsc::Sender<(Segment, StoreSnapshot)>,
     ) -> Result<Infallible, UploadError> {
         let Uploader { service, tracker, options, .. } = self.uploader;
-        let mut cursor =
-            Some(self.progress().head).filter(|it| 0 < it.sequence).map(|it| it.cursor());
+        let head = self.progress().head;
+        self.uploader.retry(|| self.uploader.probe()).await;
+        // The previous uploader may have stopped before it published the manifest.
+        self.publish(head.snapshot).await?;
+        let mut cursor = (0 < head.sequence).then(|| head.cursor());
         loop {
             let interval = service.env.sleep(options.interval);
             let changes = self.read_changes(cursor).await?;
@@ -297,7 +300,8 @@ impl Session<'_> {
         if 0 < head.sequence && cleanup.objects.is_empty() {
             return Err(UploadError::Superseded);
         }
-        if let Some(object) = cleanup.find_missing() {
+        // Before this session's first upload, the latest manifest may not be published yet.
+        if is_owner && let Some(object) = cleanup.find_missing() {
             tracing::warn!(
                 object = object.name(cleanup.timeline),
                 "an object is missing from the archive; uploading a new snapshot"

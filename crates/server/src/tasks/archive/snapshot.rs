@@ -6,7 +6,10 @@ use kontiki_store::{Change, LiveKeys, StoreSnapshot};
 
 use super::{SAMPLE_INTERVAL, UploadError, Uploader};
 use crate::{
-    archive::format::{Manifest, Object, Segment},
+    archive::{
+        ArchiveError,
+        format::{Manifest, Object, Segment},
+    },
     state::archive::encode::append,
     storage::repair,
 };
@@ -33,7 +36,8 @@ impl Uploader {
         result
     }
 
-    /// Downloads a snapshot, and returns whether all of its parts are usable.
+    /// Downloads a snapshot, and returns whether all of its parts are usable. A failed download is not
+    /// retried here, so that the next cleanup can choose a later snapshot.
     pub(super) async fn is_intact(
         &self,
         timeline: &str,
@@ -41,7 +45,7 @@ impl Uploader {
     ) -> Result<bool, UploadError> {
         for part in snapshot.parts() {
             let (archive, name) = (self.archive.clone(), part.name(timeline));
-            let stored = self.get(&name).await;
+            let stored = archive.destination.get(&name).await.map_err(ArchiveError::Destination)?;
             if let Err(error) = self.run_blocking(move |_| archive.unseal(&name, stored)).await? {
                 tracing::warn!(object = part.name(timeline), %error, "a snapshot in the archive is unusable; keeping the earlier ones");
                 return Ok(false);
