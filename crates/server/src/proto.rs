@@ -63,7 +63,7 @@ pub mod kontikipb {
         }
     }
 
-    /// The cluster's place in its archive. The request is a `StatusRequest`.
+    /// The cluster's position in its archive. The request is a `StatusRequest`.
     #[derive(Clone, PartialEq, prost::Message)]
     #[non_exhaustive]
     pub struct TimelineResponse {
@@ -71,6 +71,10 @@ pub mod kontikipb {
         /// cluster was rebuilt or has imported data since.
         #[prost(string, tag = "1")]
         pub timeline: String,
+        /// The last segment that the cluster may have uploaded. A copy of the cluster wrote any later
+        /// ones.
+        #[prost(uint64, tag = "2")]
+        pub sequence: u64,
     }
 
     /// One member's view of the witness and of the copies of the data. The request is a `StatusRequest`.

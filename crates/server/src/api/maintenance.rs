@@ -16,7 +16,7 @@ use crate::{
     },
     state::{
         alarms,
-        archive::{Intents, Lineage},
+        archive::{Intent, Intents, Lineage},
         command,
         lanes::{Lane, NO_CONNECTION},
         restrictions,
@@ -81,7 +81,8 @@ pub(crate) async fn timeline(
     let lineage = Lineage::of(&service.store, service.raft.status().await?.identity.cluster);
     let intents = Intents::load(&service.store);
     let own = intents.latest().filter(|it| Some(it.lineage) == lineage);
-    Ok(TimelineResponse { timeline: own.map(|it| it.timeline.clone()).unwrap_or_default() })
+    let Intent { timeline, sequence, .. } = own.cloned().unwrap_or_default();
+    Ok(TimelineResponse { timeline, sequence })
 }
 
 /// `kontikipb.Maintenance.Redundancy`.

@@ -85,7 +85,7 @@ pub struct Timeline {
     pub damage: Vec<Damage>,
     objects: BTreeSet<Object>,
     /// The highest sequence number.
-    end: u64,
+    pub(super) end: u64,
 }
 
 impl Archive {

@@ -49,7 +49,7 @@ impl Object {
         })
     }
 
-    pub(super) const fn sequence(self) -> u64 {
+    pub(crate) const fn sequence(self) -> u64 {
         let (Self::Segment(sequence) | Self::Manifest(sequence) | Self::Part(sequence, _)) = self;
         sequence
     }

@@ -14,7 +14,7 @@ use kontiki_store::LatestEvents;
 use super::{
     Point, Selection, Target,
     format::{AuthRecord, LeaseRecord, Record, system_time},
-    reader::Span,
+    reader::Changes,
     spool::Spool,
 };
 use crate::proto::mvccpb::KeyValue;
@@ -40,10 +40,7 @@ pub struct RestorePoint {
     pub(crate) tables: Tables,
     events: Spool,
     latest: LatestEvents,
-    /// The segments from the point's snapshot to the end of its range.
-    pub(super) changes: Span,
-    /// The segments of each later range of the timeline.
-    pub(super) later_changes: Vec<Span>,
+    pub(super) changes: Changes,
 }
 
 impl fmt::Debug for RestorePoint {
@@ -69,7 +66,13 @@ impl RestorePoint {
     /// Returns the name of the point's timeline.
     #[must_use]
     pub fn timeline(&self) -> &str {
-        &self.changes.timeline
+        &self.changes.first.timeline
+    }
+
+    /// Returns the sequence number of the last segment that the timeline had when it was listed.
+    #[must_use]
+    pub const fn last_sequence(&self) -> u64 {
+        self.changes.end
     }
 
     /// Returns the TTL in seconds of each lease, by ID.
@@ -195,11 +198,7 @@ impl Replay {
         Ok(Continue(()))
     }
 
-    pub(super) fn finish(
-        self,
-        changes: Span,
-        later_changes: Vec<Span>,
-    ) -> io::Result<RestorePoint> {
+    pub(super) fn finish(self, changes: Changes) -> io::Result<RestorePoint> {
         let Self { point, mut tables, events, has_unknown_leases, .. } = self;
         let latest = LatestEvents::find(events.bytes, |each_key| {
             events.for_each(&mut |event| {
@@ -207,14 +206,7 @@ impl Replay {
                 Ok(())
             })
         })?;
-        let point = RestorePoint {
-            point,
-            tables: Tables::default(),
-            events,
-            latest,
-            changes,
-            later_changes,
-        };
+        let point = RestorePoint { point, tables: Tables::default(), events, latest, changes };
         if has_unknown_leases {
             point.for_each_key(&mut |key| {
                 if key.lease != 0 {

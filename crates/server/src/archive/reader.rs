@@ -46,6 +46,18 @@ pub(super) struct Span {
     end: u64,
 }
 
+/// The part of a timeline that follows a point's snapshot.
+pub(super) struct Changes {
+    /// The segments up to the end of the point's range.
+    pub(super) first: Span,
+    /// The segments of each later range.
+    later: Vec<Span>,
+    /// A failed download that may have shortened the ranges.
+    unreadable: Option<Damage>,
+    /// The last segment of the timeline.
+    pub(super) end: u64,
+}
+
 impl Span {
     fn len(&self) -> u64 {
         u64::from(self.has_parts) * u64::from(self.snapshot.parts) + self.end
@@ -98,7 +110,14 @@ impl Archive {
         let changes = |span, range: &Range| Span { has_parts: false, end: range.end, ..span };
         let later = timeline.ranges.iter().filter(|it| range.end < it.end);
         let later = later.map(|it| changes(span_of(&timeline.name, it, 0), it)).collect();
-        replay.finish(changes(span, range), later).map_err(failed)
+        let is_later = |it: &Damage| span.snapshot.sequence < it.object.sequence();
+        let unreadable = timeline
+            .damage
+            .iter()
+            .find(|it| it.kind == DamageKind::Unreadable && is_later(it))
+            .cloned();
+        let first = changes(span, range);
+        replay.finish(Changes { first, later, unreadable, end: timeline.end }).map_err(failed)
     }
 
     /// Reads every object that a restorable point needs, and updates the ranges and the damage of
@@ -151,7 +170,8 @@ impl Archive {
         each: &mut dyn FnMut(&KeyValue),
     ) -> Result<Vec<std::ops::Range<i64>>, ArchiveError> {
         let (mut missing, mut next) = (Vec::new(), revisions.start);
-        for span in std::iter::once(&point.changes).chain(&point.later_changes) {
+        let changes = &point.changes;
+        for span in std::iter::once(&changes.first).chain(&changes.later) {
             let first = span.snapshot.revision + 1;
             if revisions.end <= first.max(next) {
                 break;
@@ -161,7 +181,10 @@ impl Archive {
         }
         missing.push(next..revisions.end);
         missing.retain(|it| !it.is_empty());
-        Ok(missing)
+        match &changes.unreadable {
+            Some(damage) if !missing.is_empty() => Err(ArchiveError::Unreadable(damage.clone())),
+            _ => Ok(missing),
+        }
     }
 
     /// Passes the events of `revisions` in one span to `each`. Returns the last revision that was read.

@@ -78,7 +78,7 @@ impl Undo<'_> {
         selection.timeline.clone_from(&source.timeline);
         let point = archive.fetch(&selection, &mut Progress::percent("Downloading")).await?;
         let timeline = point.timeline();
-        let is_own = self.own_timeline().await? == timeline;
+        let is_own = self.has_uploaded(&point).await?;
         if !is_own && source.timeline.is_none() {
             return Err(Failure::new(format!(
                 "revision {revision} is in a timeline that may be of another cluster; to use it, pass --timeline {timeline}"
@@ -99,13 +99,15 @@ impl Undo<'_> {
         Ok(Earlier { keys, archive: Some((archive, point)), puts, assumed_from })
     }
 
-    /// Returns the timeline that the cluster uploads to, or an empty string. The cluster ID cannot
-    /// identify it, because a cluster that is created again with the same flags has the same ID.
-    async fn own_timeline(&self) -> Result<String, Failure> {
+    /// Returns whether the point's whole timeline comes from this cluster. The cluster ID does not show
+    /// that, because a copy has the same ID, as does a cluster that is created with the same flags.
+    async fn has_uploaded(&self, point: &RestorePoint) -> Result<bool, Failure> {
         match self.cluster.ask(async |mut server| server.timeline(pb::StatusRequest {}).await).await
         {
-            Ok(response) => Ok(response.timeline),
-            Err(status) if status.code() == Code::Unimplemented => Ok(String::new()),
+            Ok(own) => {
+                Ok(own.timeline == point.timeline() && point.last_sequence() <= own.sequence)
+            }
+            Err(status) if status.code() == Code::Unimplemented => Ok(false),
             Err(status) => Err(self.cluster.failure(&status)),
         }
     }

@@ -19,6 +19,8 @@ pub(super) struct Bucket {
     pub(super) unreadable: BTreeSet<String>,
     /// These objects are deleted at the next download of a snapshot part.
     pub(super) expiring: Vec<String>,
+    /// The number of listings within a timeline. Listing all of its objects takes three.
+    pub(super) listings: usize,
 }
 
 pub(super) struct S3(Arc<Mutex<Bucket>>);
@@ -116,8 +118,9 @@ impl Bucket {
     }
 
     /// Without a prefix, lists the top-level directories.
-    fn list(&self, query: &str) -> String {
+    fn list(&mut self, query: &str) -> String {
         let prefix = query.split('&').find_map(|it| it.strip_prefix("prefix="));
+        self.listings += usize::from(prefix.is_some());
         let item = |name: &String| match prefix {
             Some(prefix) => name.starts_with(prefix).then(|| {
                 let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";

@@ -6,7 +6,7 @@ use super::{UploadError, Uploader};
 use crate::{
     archive::{
         ArchiveError, DamageKind,
-        format::{Segment, timeline_name},
+        format::{Object, Segment, timeline_name},
     },
     config::features,
     state::archive::{Intent, Intents, Lineage},
@@ -15,6 +15,9 @@ use crate::{
 
 /// An empty object with which uploaders test the destination.
 const PROBE: &str = "write-test";
+
+/// The number of segments per timeline that are tried to find out whether it is encrypted.
+const KEY_CHECKS_MAX: usize = 3;
 
 impl Uploader {
     /// Returns an intent that identifies the timeline, and its last segment. That is the default one
@@ -38,6 +41,9 @@ impl Uploader {
             }
             Some(latest) => match self.last_segment(latest, &intents).await? {
                 Ok(head) => {
+                    if head.sequence == 0 {
+                        self.check_key().await?;
+                    }
                     tracing::info!(
                         timeline = latest.timeline,
                         revision = head.revision,
@@ -82,15 +88,19 @@ impl Uploader {
         if archive.key.is_some() {
             return Ok(());
         }
+        let mut undecided = Ok(());
         for timeline in archive.timeline_names().await?.iter().rev() {
-            for object in archive.objects(timeline).await? {
-                match archive.read(timeline, object, |_| Ok(())).await {
+            let objects = archive.objects(timeline).await?;
+            let segments = objects.into_iter().filter(|it| matches!(it, Object::Segment(_)));
+            for segment in segments.rev().take(KEY_CHECKS_MAX) {
+                match archive.read(timeline, segment, |_| Ok(())).await {
                     Err(ArchiveError::Damaged(damage)) if damage.kind != DamageKind::NeedsKey => {}
+                    result @ Err(ArchiveError::Unreadable(_)) => undecided = result,
                     result => return result,
                 }
             }
         }
-        Ok(())
+        undecided
     }
 
     /// Returns the segment to continue, or the reason why there is none. The segment of the `latest`

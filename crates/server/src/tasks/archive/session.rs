@@ -300,6 +300,11 @@ impl Session<'_> {
         if 0 < head.sequence && cleanup.objects.is_empty() {
             return Err(UploadError::Superseded);
         }
+        // The next upload fails if the timeline belongs to a copy of this cluster, whose retention may
+        // be longer.
+        if !is_owner && cleanup.objects.iter().any(|it| head.sequence < it.sequence()) {
+            return Ok(());
+        }
         // Before this session's first upload, the latest manifest may not be published yet.
         if is_owner && let Some(object) = cleanup.find_missing() {
             tracing::warn!(
