@@ -362,9 +362,8 @@ def create_claim(plane: ControlPlane, name: str, access_mode: str) -> Path:
 
 
 def restore_command(manual: str) -> str:
-    command: str
     (command,) = re.findall(r"```text\n(kontiki snapshot restore .*?)```", manual, re.DOTALL)
-    return command.replace("NAMESPACE", NAMESPACE)
+    return str(command).replace("NAMESPACE", NAMESPACE)
 
 
 def lose_everything(release: Release) -> None:
