@@ -179,9 +179,15 @@ fn run(plan: &Plan) -> Result<u64> {
     let deleted = recover(&mut hosts, plan.groups)?;
     check_reads(&mut hosts, &acknowledged, deleted)?;
     for (host, group) in (0..3).flat_map(|host| (deleted..plan.groups).map(move |it| (host, it))) {
-        hosts[host].run(&format!("write {group} 100"))?;
+        if let Err(error) = hosts[host].run(&format!("write {group} 100")) {
+            return Err(format!("{error}; is_storage_full: {:?}", are_full(&mut hosts)?).into());
+        }
     }
     Ok(deleted)
+}
+
+fn are_full(hosts: &mut [Process]) -> Result<Vec<bool>> {
+    hosts.iter_mut().map(|host| Ok(host.run("is-full")? != [0])).collect()
 }
 
 /// The documented procedure: deletes groups until no host reports a full disk.
@@ -193,9 +199,7 @@ fn recover(hosts: &mut [Process], groups: u64) -> Result<u64> {
     // A lagging replica may fill its disk again as it catches up.
     while quiet_intervals < 3 {
         sleep(POLL_INTERVAL);
-        let reports =
-            hosts.iter_mut().map(|host| host.run("is-full")).collect::<Result<Vec<_>>>()?;
-        if reports.concat() == [0; 3] && pending.is_empty() {
+        if are_full(hosts)? == [false; 3] && pending.is_empty() {
             quiet_intervals += 1;
             continue;
         }
