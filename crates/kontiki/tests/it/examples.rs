@@ -6,6 +6,7 @@ use std::{
     path::PathBuf,
     process::{Child, Command, Stdio},
     sync::mpsc,
+    time::Instant,
 };
 
 use crate::common::{WAIT_LIMIT, free_port};
@@ -61,8 +62,10 @@ fn the_job_queue_applies_each_acknowledged_command_once_across_100_kills() {
         nodes[victim - 1] = None;
         nodes[victim - 1] = start(victim, "work");
         let restarted = nodes[victim - 1].as_ref().unwrap().0.id();
-        let mut is_serving = false;
+        let (mut is_serving, deadline) = (false, Instant::now() + WAIT_LIMIT);
         while !is_serving {
+            // The other nodes keep printing.
+            assert!(Instant::now() < deadline, "node {victim} does not serve after its restart");
             let (id, pid, line) = printed.recv_timeout(WAIT_LIMIT).unwrap();
             leader = if line.starts_with("leading") { id } else { leader };
             is_serving = pid == restarted && line.starts_with("submitted");
@@ -119,7 +122,9 @@ fn the_counter_survives_kill_9_of_any_node() {
         while printed.try_recv().is_ok() {} // discard earlier output
         nodes[at] = start(victim);
         // The restarted node continues from the cluster's count, which shows that it has caught up.
+        let deadline = Instant::now() + WAIT_LIMIT;
         last = loop {
+            assert!(Instant::now() < deadline, "node {victim} does not serve after its restart");
             let (id, count) = printed.recv_timeout(WAIT_LIMIT).unwrap();
             if id == victim && last < count {
                 break count;
