@@ -3,7 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use etcd_client::{AlarmAction, AlarmOptions, AlarmType, Client, GetOptions};
@@ -481,17 +481,24 @@ fn copy_dir(from: &Path, to: &Path) {
 #[test]
 fn a_server_with_writes_that_its_peers_lost_stops_and_preserves_them() {
     run(async {
-        let mut cluster = Cluster::start(3).await;
+        // An additional election would give the new entries another term.
+        let mut cluster =
+            Cluster::configured(3, |config| config.election_timeout = Duration::from_secs(2));
+        for at in 0..3 {
+            cluster.launch(at).await;
+        }
+        cluster.ready(0).await;
         fill(&cluster, 3).await;
         cluster.stop_all().await;
         let dir = |cluster: &Cluster, at: usize| cluster.config(at).data_dir;
         let copy = |cluster: &Cluster, at: usize| dir(cluster, at).with_extension("copy");
         for at in [1, 2] {
             copy_dir(&dir(&cluster, at), &copy(&cluster, at));
-        }
-        for at in 0..3 {
             cluster.launch(at).await;
         }
+        // As the leader, the first server would start another term when it stops.
+        cluster.ready(1).await;
+        cluster.launch(0).await;
         cluster.ready(0).await;
         for _ in 0..5 {
             client(&cluster, 0).await.put("lost", "lost", None).await.unwrap();
