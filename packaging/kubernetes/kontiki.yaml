@@ -98,7 +98,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: kontiki
-          image: kontiki:0.1.2
+          image: kontiki:0.1.3
           args: [serve]
           env:
             - name: POD_NAME
