@@ -82,10 +82,12 @@
 
 mod api;
 pub mod backup;
+mod clock;
 pub mod codec;
 mod error;
 #[cfg(any(doc, doctest))]
 pub mod guides;
+mod machine;
 mod metrics;
 mod multi;
 #[doc(hidden)]
@@ -94,6 +96,8 @@ mod platform;
 #[cfg(feature = "serde")]
 pub mod remote;
 mod runtime;
+mod standalone;
+mod state_kind;
 mod storage;
 mod targets;
 #[cfg(feature = "testing")]
@@ -107,11 +111,11 @@ pub use api::builder::Builder;
 pub use api::client_session::{ClientSession, NumberedCommand};
 pub use api::compaction::Compaction;
 pub use api::feature_levels::{FeatureLevelTooLow, FeatureLevels, LevelStatement};
-pub use api::handle::{Applied, NodeIdentity, Raft, Status};
+pub use api::handle::Raft;
 pub use api::leadership::Leadership;
-pub use api::machine::{Batch, Command, SnapshotWriter, StateHash, StateMachine};
-pub use api::session_batch::SessionBatch;
 pub use api::witness::Witness;
+pub use clock::{BoxFuture, Clock, MonotonicClock};
+pub use error::discover::DiscoverError;
 pub use error::{
     Fault, LogFailure, ProposeError, ReadError, Retry, SessionError, SnapshotError, StartError,
     TransferError, with_causes,
@@ -134,28 +138,35 @@ pub use kontiki_raft::{
 };
 #[cfg(feature = "tls")]
 pub use kontiki_tls as tls;
+pub use machine::applied_hash::AppliedHash;
+pub use machine::session_batch::SessionBatch;
+pub use machine::sessions::{
+    SessionChanges, SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionResponse,
+    SessionRows, SessionStep, SessionTable,
+};
+pub use machine::{Batch, Command, SnapshotWriter, StateHash, StateMachine};
 pub use metrics::entry_timing::EntryTimes;
 pub use multi::{
     GroupError, Host, HostBuilder, HostEvent, HostEvents, HostStatus, Machines, PeerStatus,
     Placement, RecoveryReport,
 };
-pub use node_logic::AppliedHash;
 pub use node_logic::event::{Action, Answer, Event, RequestId};
 pub use node_logic::replica::Replica;
-pub use node_logic::sessions::{
-    SessionChanges, SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionResponse,
-    SessionRows, SessionStep, SessionTable,
-};
-pub use runtime::clock::{BoxFuture, Clock, MonotonicClock};
+pub use node_logic::status::{NodeIdentity, Status};
+pub use node_logic::transfer::outgoing::Backlog;
+pub use runtime::request::Applied;
 pub use storage::log_store::{FileLog, LogReader, LogStore, LogWriter, OpenedLog, Upkeep};
+pub use storage::snapshot_store::{
+    CHUNK_BYTES_MAX, Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore,
+    SnapshotTransfer,
+};
 pub use storage::{memory_log::MemoryLog, recovered::RecoveredBuilder};
 pub use transport::channel::ChannelTransport;
 pub use transport::isolation::Isolation;
-pub use transport::tcp::{DiscoverError, Discovered, TcpTransport, discover};
+pub use transport::tcp::{Discovered, TcpTransport, discover};
 pub use transport::{
-    Backlog, CHUNK_BYTES_MAX, Closed, Inbox, KnownStores, Lane, Links, Local, PeerBacklog,
-    PeerTraffic, Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore,
-    SnapshotTransfer, StoreCheck, Transport, message_bytes,
+    Closed, Inbox, KnownStores, Lane, Links, Local, PeerBacklog, PeerTraffic, StoreCheck,
+    Transport, message_bytes,
 };
 #[cfg(feature = "serde")]
 pub use typed::{
@@ -177,7 +188,7 @@ pub mod host_parts {
             driver::{Resources, WorkerEvent},
             event_loop::{Next, Runnable},
             mailbox::defer_deliveries,
-            stepped::{Proposal, SteppedNode, SteppedWorkers},
         },
+        standalone::stepped::{Proposal, SteppedNode, SteppedWorkers},
     };
 }

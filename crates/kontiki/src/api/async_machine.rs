@@ -64,7 +64,7 @@ pub trait AsyncStateMachine: Send + 'static {
         &mut self,
         batch: SessionBatch<'_, Self::Response>,
     ) -> io::Result<()> {
-        Err(super::machine::sessions_unsupported(&batch))
+        Err(crate::machine::sessions_unsupported(&batch))
     }
 
     /// Checks a command before this node proposes it.

@@ -8,7 +8,7 @@ use kontiki_raft::{Config, NodeId};
 
 use crate::{
     Clock, Compaction, Isolation, LogStore, Raft, SessionLimits, SessionResponse, StateMachine,
-    Transport, backup::ReadSeek, runtime::clock::lease_drift, storage::snapshots::SessionCodec,
+    Transport, backup::ReadSeek, clock::lease_drift, machine::snapshots::SessionCodec,
     transport::tcp::Encryption,
 };
 

@@ -1,10 +1,5 @@
 //! Log retention settings.
 
-use kontiki_raft::SnapshotMeta;
-use tokio::sync::oneshot;
-
-use crate::SnapshotError;
-
 /// Snapshot and log retention settings. See [`Builder::compaction`](crate::Builder::compaction).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compaction {
@@ -32,6 +27,3 @@ impl Default for Compaction {
         }
     }
 }
-
-/// Reply channel of a manual snapshot request.
-pub(crate) type SnapshotReply = oneshot::Sender<Result<SnapshotMeta, SnapshotError>>;

@@ -6,25 +6,25 @@ mod admin;
 mod backup;
 mod proposals;
 mod reads;
-mod request;
 mod status;
 #[cfg(feature = "serde")]
 mod weak;
 
-use std::{any::Any, cell::Cell, fmt, panic::AssertUnwindSafe, sync::Arc};
+use std::{any::Any, fmt, panic::AssertUnwindSafe, sync::Arc};
 
-use kontiki_raft::{NodeId, Rejection, SoftState, StoreId};
+use kontiki_raft::{Rejection, SoftState};
 use tokio::sync::{mpsc, watch};
 
-pub(crate) use self::request::{
-    BackupReply, ChangeResult, ProposeResult, Proposed, Request, SessionResult,
-};
 #[cfg(feature = "serde")]
 pub(crate) use self::weak::WeakRaft;
-pub use self::{proposals::Applied, status::Status};
-pub(crate) use super::queue_budget::QueueBudget;
 use crate::{
-    Fault, ProposeError, ReadError, SnapshotError, StateMachine, node_logic::SessionPolicy,
+    Fault, NodeIdentity, ProposeError, ReadError, SnapshotError, StateMachine,
+    node_logic::SessionPolicy,
+    runtime::{
+        handle_parts::{APPLIES_FOR, HandleParts, Phase},
+        queue_budget::QueueBudget,
+        request::Request,
+    },
 };
 
 /// A handle to a running Raft node and its state machine.
@@ -40,70 +40,6 @@ pub struct Raft<S: StateMachine> {
     session_policy: Option<SessionPolicy>,
     extension: Option<AssertUnwindSafe<Arc<dyn Any + Send + Sync>>>,
     application: Arc<str>,
-}
-
-/// The node, cluster and store IDs of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NodeIdentity {
-    /// The node ID.
-    pub id: NodeId,
-    /// The cluster ID, a hash of the initial membership.
-    pub cluster: u64,
-    /// The ID of the node's data directory.
-    pub store: StoreId,
-}
-
-/// Lifecycle state of a node.
-#[derive(Clone, Debug)]
-pub(crate) enum Phase {
-    Running,
-    /// The event loop has ended and the threads are being joined.
-    Stopping(Fault),
-    /// All resources have been released.
-    Stopped(Fault),
-}
-
-impl Phase {
-    pub(crate) fn fault(&self) -> Fault {
-        match self {
-            // The event loop was dropped before its first poll.
-            Self::Running => Fault::RuntimeEnded,
-            Self::Stopping(fault) | Self::Stopped(fault) => fault.clone(),
-        }
-    }
-}
-
-/// Constructor arguments of a handle.
-pub(crate) struct HandleParts<S: StateMachine> {
-    pub(crate) requests: mpsc::Sender<Request<S>>,
-    pub(crate) queue_budget: Arc<QueueBudget>,
-    pub(crate) phase: watch::Receiver<Phase>,
-    pub(crate) soft_state: watch::Receiver<SoftState>,
-    pub(crate) identity: NodeIdentity,
-    pub(crate) session_policy: Option<SessionPolicy>,
-    pub(crate) extension: Option<Arc<dyn Any + Send + Sync>>,
-    /// See [`Builder::application_name`](crate::Builder::application_name).
-    pub(crate) application: Arc<str>,
-}
-
-thread_local! {
-    /// The node whose state machine runs on this thread.
-    static APPLIES_FOR: Cell<Option<NodeIdentity>> = const { Cell::new(None) };
-}
-
-/// Marks the current thread as running a state machine until dropped.
-pub(crate) struct Applying;
-
-/// Marks the current thread as running the state machine of `identity`.
-pub(crate) fn applying_for(identity: NodeIdentity) -> Applying {
-    APPLIES_FOR.set(Some(identity));
-    Applying
-}
-
-impl Drop for Applying {
-    fn drop(&mut self) {
-        APPLIES_FOR.set(None);
-    }
 }
 
 /// Why a request did not reach the node.

@@ -1,4 +1,4 @@
-//! The application-facing API: configuration, the node handle and the state machine trait.
+//! The application-facing API: configuration and the node handle.
 
 pub(crate) mod async_machine;
 pub(crate) mod builder;
@@ -7,8 +7,5 @@ pub(crate) mod compaction;
 pub(crate) mod feature_levels;
 pub(crate) mod handle;
 pub(crate) mod leadership;
-pub(crate) mod machine;
-mod queue_budget;
-pub(crate) mod session_batch;
 mod wait;
 pub(crate) mod witness;

@@ -4,8 +4,10 @@ use std::panic::{self, AssertUnwindSafe};
 
 use tokio::{sync::oneshot, time::sleep};
 
-use super::{client_session::RETRY_BACKOFF, handle::Request};
-use crate::{Raft, ReadError, Rejection, Retry, StateMachine, node_logic::WatchFn};
+use super::client_session::RETRY_BACKOFF;
+use crate::{
+    Raft, ReadError, Rejection, Retry, StateMachine, node_logic::WatchFn, runtime::request::Request,
+};
 
 impl<S: StateMachine> Raft<S> {
     /// Waits until `predicate` holds for the local state.

@@ -5,23 +5,23 @@
 //! [`verify`] checks one without restoring it. `docs/library/backups.md` describes the procedure
 //! and the file format.
 
-mod error;
 pub(crate) mod format;
 mod marker;
 mod restore;
 mod source;
 
-use std::{fmt, io::Read};
+use std::io::Read;
 
 use kontiki_raft::EntryId;
 
-pub use error::BackupError;
 pub(crate) use restore::ReadSeek;
 #[doc(hidden)] // public for the simulator
 pub use restore::{Restore, Target};
 pub(crate) use source::HeldSnapshot;
 #[doc(hidden)] // public for the simulator
 pub use source::PreparedBackup;
+
+pub use crate::{error::backup::BackupError, state_kind::StateKind};
 
 /// The description of a backup, which is stored in its header.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,39 +52,6 @@ impl BackupInfo {
             return Err(BackupError::WrongKind { found: self.kind, expected: kind });
         }
         Ok(())
-    }
-}
-
-/// A kind of state machine. A backup can only be restored into the kind that wrote it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum StateKind {
-    /// A [`StateMachine`](crate::StateMachine) that keeps its state in memory.
-    InMemory,
-    /// A state machine that implements [`durable_applied`](crate::StateMachine::durable_applied).
-    Persistent,
-    /// A typed application.
-    Typed,
-}
-
-impl StateKind {
-    /// `has_extension` is whether an adapter has configured the builder, which only `Typed` does.
-    pub(crate) const fn of(has_extension: bool, is_persistent: bool) -> Self {
-        match (has_extension, is_persistent) {
-            (true, _) => Self::Typed,
-            (false, true) => Self::Persistent,
-            (false, false) => Self::InMemory,
-        }
-    }
-}
-
-impl fmt::Display for StateKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::InMemory => "an in-memory state machine",
-            Self::Persistent => "a persistent state machine",
-            Self::Typed => "a typed application",
-        })
     }
 }
 

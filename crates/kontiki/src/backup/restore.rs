@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     LogStore, OpenedLog, RecoveredBuilder, StartError, StateMachine,
-    storage::snapshots::{self, Sessions, is_no_space},
+    machine::snapshots::{self, Sessions, is_no_space},
     targets,
 };
 

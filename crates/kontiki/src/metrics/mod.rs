@@ -5,7 +5,6 @@
 
 pub(crate) mod entry_timing;
 mod help;
-pub(crate) mod host;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -728,7 +727,7 @@ mod tests {
             parts.filter(|name| name.starts_with("kontiki_")).collect()
         };
         let node = include_str!("mod.rs").split("#[cfg(test)]").next().unwrap();
-        let code = [node, include_str!("host.rs")].concat();
+        let code = [node, include_str!("../multi/metrics.rs")].concat();
         let page = include_str!("../../../../docs/metrics.md");
         let page = page.split("## Server metrics").next().unwrap();
         assert_eq!(names(&code, '"'), names(page, '`'));

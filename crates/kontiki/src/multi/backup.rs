@@ -9,7 +9,7 @@ use kontiki_log::shared::{GroupId, HostId};
 use tokio::sync::watch;
 
 use super::{GroupError, Host, engine::Command};
-use crate::{Raft, StateMachine, api::handle::Phase, backup::BackupInfo};
+use crate::{Raft, StateMachine, backup::BackupInfo, runtime::handle_parts::Phase};
 
 /// A writer of any type.
 pub(super) trait AnyWriter: Write + Any + Send {}

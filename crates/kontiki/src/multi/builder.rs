@@ -31,14 +31,10 @@ use super::{
 };
 use crate::{
     Clock, Compaction, MonotonicClock, StartError, StateMachine, Witness,
-    api::handle::Phase,
-    metrics::host::log_sync_seconds,
-    runtime::{
-        clock::lease_drift,
-        event_loop::Runnable,
-        mailbox::Mailbox,
-        start::{cluster_hash, node_settings, setting},
-    },
+    clock::lease_drift,
+    multi::metrics::log_sync_seconds,
+    runtime::{event_loop::Runnable, handle_parts::Phase, mailbox::Mailbox},
+    standalone::start::{cluster_hash, node_settings, setting},
     transport::tcp::Encryption,
 };
 

@@ -25,9 +25,8 @@ use super::{
 };
 use crate::{
     BoxFuture, Clock, Fault, ProposeError, Raft, ReadError, Retry, StateMachine, Status, Witness,
-    api::handle::{ChangeResult, Phase},
     backup::{BackupError, BackupInfo},
-    runtime::mailbox::Mailbox,
+    runtime::{handle_parts::Phase, mailbox::Mailbox, request::ChangeResult},
 };
 
 /// The maximum number of voters in a group.

@@ -29,18 +29,18 @@ use super::{Job, Pool, engine::Input, snapshot_slots::SnapshotSlot};
 use crate::{
     AppliedHash, Clock, Event, Fault, NodeIdentity, Replica, SnapshotTransfer, SnapshotWriter,
     StateMachine,
-    api::handle::{Phase, applying_for},
+    machine::snapshots::{self, Frozen},
     node_logic::{
         Allowance, Applier, ApplyEvent, ApplyJob, LogEvent, LogJob, PurgeUrgency, StoredRead,
         remove_snapshots, remove_snapshots_upto,
     },
     runtime::{
-        apply_thread,
         driver::{Driver, Resources, Waiter, WorkerEvent},
         event_loop::Next,
+        handle_parts::{Phase, applying_for},
         mailbox::Mailbox,
     },
-    storage::snapshots::{self, Frozen},
+    standalone::apply_thread,
     transport::Notice,
 };
 

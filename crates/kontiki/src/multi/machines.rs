@@ -16,15 +16,16 @@ use super::{
 };
 use crate::{
     Builder, Clock, NodeIdentity, Raft, Replica, SessionResponse, StartError, StateMachine,
-    api::handle::{HandleParts, QueueBudget},
     backup::{BackupError, BackupInfo, StateKind},
+    machine::snapshots::{self, SessionCodec, Sessions},
     metrics::NodeMetrics,
     node_logic::{Applier, ApplierParts, Node, NodeSettings, Observer, Start, recover},
     runtime::{
         driver::{Driver, DriverParts},
-        start::{log_corruption, log_needs_snapshot},
+        handle_parts::HandleParts,
+        queue_budget::QueueBudget,
     },
-    storage::snapshots::{self, SessionCodec, Sessions},
+    standalone::start::{log_corruption, log_needs_snapshot},
 };
 
 type Callback<T> = Box<dyn Fn(GroupId) -> io::Result<T> + Send + Sync>;

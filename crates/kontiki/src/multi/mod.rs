@@ -25,6 +25,8 @@ mod lineage;
 mod log_writer;
 mod machines;
 mod memory;
+mod metrics;
+mod net;
 mod peers;
 mod placement;
 mod quiescence;

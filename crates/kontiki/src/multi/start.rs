@@ -11,12 +11,9 @@ use super::{
 };
 use crate::{
     GroupError, StartError,
-    api::handle::Phase,
-    runtime::{
-        event_loop,
-        start::{message_bytes_max, random, setting},
-    },
-    transport::tcp::hosts::{HostNetwork, NetworkSettings},
+    multi::net::{HostNetwork, NetworkSettings},
+    runtime::{event_loop, handle_parts::Phase},
+    standalone::start::{message_bytes_max, random, setting},
 };
 
 impl HostBuilder {

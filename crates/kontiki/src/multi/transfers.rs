@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     Reception, SnapshotSink, SnapshotSource, SnapshotStore, SnapshotTransfer,
+    machine::snapshots::is_no_space,
     node_logic::{
         DirSnapshots,
         transfer::{
@@ -34,7 +35,6 @@ use crate::{
         },
     },
     runtime::mailbox::Mailbox,
-    storage::snapshots::is_no_space,
     transport::Notice,
     with_causes,
 };

@@ -10,12 +10,14 @@ use kontiki_raft::{
     Apply, Bytes, Entry, EntryId, Index, Membership, Payload, Rejection, SnapshotMeta, Term,
 };
 
-use super::{AppliedHash, applied_hash::HashWindow};
 use crate::{
-    Batch, Command, Fault, LogFailure, LogReader, ReadError, RequestId, SessionBatch, SessionId,
-    SessionRefusal, SessionStep, SessionTable, StateMachine,
-    api::session_batch::BatchOutcome,
-    storage::snapshots::{Frozen, Sessions, is_no_space, restore},
+    AppliedHash, Batch, Command, Fault, LogFailure, LogReader, ReadError, RequestId, SessionBatch,
+    SessionStep, SessionTable, StateMachine,
+    machine::{
+        applied_hash::HashWindow,
+        session_batch::BatchOutcome,
+        snapshots::{Frozen, Reply, Sessions, is_no_space, restore},
+    },
     targets,
 };
 
@@ -95,20 +97,6 @@ pub enum ApplyEvent<R> {
     NotFrozen(io::Error),
     /// The state machine failed and accepts no more jobs.
     Failed(Fault),
-}
-
-/// The result of applying an entry, returned to its proposer.
-#[derive(Debug)]
-#[expect(clippy::exhaustive_enums, reason = "a driver must handle every reply")]
-pub enum Reply<R> {
-    /// The state machine's response, which is cached for a duplicate command.
-    Response(R),
-    /// A session was opened.
-    Opened(SessionId),
-    /// The session was closed.
-    Closed,
-    /// The command was not applied.
-    Refused(SessionRefusal),
 }
 
 /// The position of a state machine in the log.

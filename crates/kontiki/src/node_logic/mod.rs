@@ -5,10 +5,10 @@
 //! internal and has no stability guarantee.
 
 mod allowance;
-mod applied_hash;
 mod apply;
 mod comparison;
 pub(crate) mod event;
+pub mod lifecycle;
 pub(crate) mod log_queue;
 pub(crate) mod log_worker;
 mod node;
@@ -19,16 +19,15 @@ pub(crate) mod replica;
 pub(crate) mod requests;
 mod sequence_map;
 mod session_maintenance;
-pub(crate) mod sessions;
 mod snapshot_scheduler;
 mod space;
+pub(crate) mod status;
 mod stored_read;
 pub mod transfer;
 pub(crate) mod unclaimed;
 
 pub(crate) use allowance::Allowance;
-pub use applied_hash::AppliedHash;
-pub use apply::{Applier, ApplierParts, ApplyEvent, ApplyJob, Position, ReadFn, Reply, WatchFn};
+pub use apply::{Applier, ApplierParts, ApplyEvent, ApplyJob, Position, ReadFn, WatchFn};
 pub use comparison::{Comparison, Finding};
 pub use log_worker::{
     FULL_RETRY, LogEvent, LogJob, LogNext, LogWorker, UPKEEP_RETRY, UpkeepNext, upkeep_step,
@@ -37,9 +36,12 @@ pub(crate) use node::PurgeUrgency;
 pub use node::{Node, NodeAction, NodeSettings};
 pub use observation::{Observation, Observer};
 pub use recovery::{Start, recover, remove_snapshots, remove_snapshots_upto};
-pub use sessions::SessionPolicy;
 pub use space::{SpaceSource, SpaceSources};
 pub use stored_read::{StoredEvent, StoredRead};
 
+pub use crate::machine::{
+    applied_hash::AppliedHash,
+    sessions::SessionPolicy,
+    snapshots::{Frozen, Reply, SessionCodec, Sessions},
+};
 pub use crate::storage::snapshot_files::DirSnapshots;
-pub use crate::storage::snapshots::{Frozen, SessionCodec, Sessions};

@@ -16,7 +16,7 @@ use kontiki_raft::{EntryId, Index, Membership, NodeId, Recovered, SnapshotMeta, 
 use super::Position;
 use crate::{
     StartError, StateMachine,
-    storage::snapshots::{Sessions, is_no_space, restore},
+    machine::snapshots::{Sessions, is_no_space, restore},
     targets,
 };
 

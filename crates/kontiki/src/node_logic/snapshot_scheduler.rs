@@ -286,7 +286,7 @@ impl<R> SnapshotScheduler<R> {
     /// Handles the result of writing a snapshot.
     pub(super) fn on_written(&mut self, now: Timestamp, result: Result<SnapshotMeta, io::Error>) {
         self.is_writing = false;
-        self.lacks_space = result.as_ref().is_err_and(crate::storage::snapshots::is_no_space);
+        self.lacks_space = result.as_ref().is_err_and(crate::machine::snapshots::is_no_space);
         match result {
             Ok(meta) => {
                 self.on_newer(&meta);

@@ -7,7 +7,7 @@ use kontiki_raft::{Change, ChangeSet};
 use super::{TIMEOUT, tune_for_tests};
 use crate::{
     BoxFuture, Builder, ChannelTransport, MemoryLog, ProposeError, Raft, StartError, StateMachine,
-    api::handle::Request,
+    runtime::request::Request,
 };
 
 /// One release of an application: its state machine and its settings. Pass it to

@@ -20,16 +20,11 @@ use tracing::Span;
 
 pub(crate) mod channel;
 pub(crate) mod isolation;
-mod snapshots;
 pub(crate) mod tcp;
 
-pub use snapshots::{
-    CHUNK_BYTES_MAX, Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore,
-    SnapshotTransfer,
-};
-
 use crate::{
-    AppliedHash, BoxFuture, DiscoverError, Discovered, Fault, Isolation, error::with_causes,
+    AppliedHash, Backlog, BoxFuture, DiscoverError, Discovered, Fault, Isolation, SnapshotStore,
+    SnapshotTransfer, error::with_causes,
 };
 
 /// The span for all log events of a group.
@@ -146,15 +141,6 @@ pub struct PeerTraffic {
     pub is_connected: bool,
     /// The number of times that connection was lost.
     pub disconnections: u64,
-}
-
-/// The size of a send queue.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Backlog {
-    /// The number of messages or chunks.
-    pub count: u64,
-    /// The approximate size in bytes.
-    pub bytes: u64,
 }
 
 /// The local node's identity and configuration, as passed to a transport.

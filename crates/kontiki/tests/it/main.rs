@@ -30,6 +30,7 @@ mod released;
 mod remote;
 mod replica;
 mod replica_members;
+mod runtimes;
 mod session_upgrades;
 mod sessions;
 mod snapshots;

@@ -1,9 +1,9 @@
-//! The modules of the server form layers with one-way dependencies.
+//! The modules of the server and of the library form layers with one-way dependencies.
 
 use kontiki_tidy::{File, Import, files, imports};
 
 /// Each layer may import only the layers after it.
-const LAYERS: &[&str] = &[
+const SERVER_LAYERS: &[&str] = &[
     "simulation",
     "server",
     "tasks",
@@ -23,20 +23,50 @@ const LAYERS: &[&str] = &[
     "platform",
 ];
 
+const LIBRARY_LAYERS: &[&str] = &[
+    "testing",
+    "remote",
+    "typed",
+    "multi",
+    "standalone",
+    "api",
+    "runtime",
+    "metrics",
+    "transport",
+    "backup",
+    "node_logic",
+    "codec",
+    "machine",
+    "storage",
+    "error",
+    "state_kind",
+    "clock",
+    "platform",
+    "targets",
+];
+
 const SRC: &str = "crates/server/src";
 
-fn violations(files: &[File]) -> Vec<String> {
-    let rank = |name: &str| LAYERS.iter().position(|layer| *layer == name);
+fn violations(src: &str, layers: &[&str], files: &[File]) -> Vec<String> {
+    let rank = |name: &str| layers.iter().position(|layer| *layer == name);
     let is_downward =
         |it: &Import| rank(&it.from[0]).zip(rank(&it.to)).is_some_and(|(from, to)| from < to);
-    let rejected = imports(SRC, files).into_iter().filter(|import| !is_downward(import));
+    let rejected = imports(src, files).into_iter().filter(|import| !is_downward(import));
     rejected.map(|it| format!("{} imports {}", it.from.join("::"), it.to)).collect()
 }
 
 #[test]
 fn server_layers_import_only_lower_layers() {
-    let found = violations(&files(SRC, "rs"));
-    assert!(found.is_empty(), "imports must follow the order {LAYERS:?}:\n{}", found.join("\n"));
+    let found = violations(SRC, SERVER_LAYERS, &files(SRC, "rs"));
+    assert!(found.is_empty(), "imports must follow {SERVER_LAYERS:?}:\n{}", found.join("\n"));
+}
+
+/// The one exception is released API: `StateMachine::configure` takes a `Builder`.
+#[test]
+fn library_layers_import_only_lower_layers() {
+    let src = "crates/kontiki/src";
+    let found = violations(src, LIBRARY_LAYERS, &files(src, "rs"));
+    assert_eq!(found, ["machine imports api"], "imports must follow {LIBRARY_LAYERS:?}");
 }
 
 /// Checks a small crate in which `code` is the module `state::auth`.
@@ -45,6 +75,8 @@ fn violations_of(code: &str) -> Vec<String> {
                 pub use api::{kv::Put, Get as Range}; pub use kontiki_tls as tls;";
     let sources = [("lib", root), ("state/mod", "mod auth;"), ("state/auth", code)];
     violations(
+        SRC,
+        SERVER_LAYERS,
         &sources.map(|(stem, text)| File { path: format!("{SRC}/{stem}.rs"), text: text.into() }),
     )
 }

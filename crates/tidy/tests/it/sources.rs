@@ -86,7 +86,8 @@ fn deterministic_code_uses_no_io_clock_or_randomness() {
         "unsafe",
     ];
     let core = files("crates/raft/src", "rs");
-    let node = files("crates/kontiki/src/node_logic", "rs");
+    let mut node = files("crates/kontiki/src/node_logic", "rs");
+    node.extend(files("crates/kontiki/src/machine", "rs"));
     assert!(!core.is_empty() && !node.is_empty(), "a deterministic directory has moved");
     // Unit tests of the node logic may use the runtime's channels.
     let node = node.into_iter().map(|file| File { text: file.without_tests().to_owned(), ..file });

@@ -5,8 +5,11 @@ use std::time::Duration;
 use kontiki_raft::{ChangeSet, NodeId, Role, SnapshotMeta, SoftState};
 use tokio::sync::oneshot;
 
-use super::{ChangeResult, Raft, Request, SubmitError};
-use crate::{ProposeError, ReadError, SnapshotError, StateMachine, TransferError};
+use super::{Raft, SubmitError};
+use crate::{
+    ProposeError, ReadError, SnapshotError, StateMachine, TransferError,
+    runtime::request::{ChangeResult, Request},
+};
 
 /// Fallback for a transfer whose outcome is never observed. The protocol itself aborts a transfer
 /// after an election timeout.

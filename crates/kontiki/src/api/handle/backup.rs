@@ -7,10 +7,11 @@ use std::{
 
 use tokio::sync::oneshot;
 
-use super::{Raft, Request};
+use super::Raft;
 use crate::{
     SnapshotError, StateMachine,
     backup::{BackupError, BackupInfo, PreparedBackup, StateKind},
+    runtime::request::Request,
 };
 
 impl<S: StateMachine> Raft<S> {

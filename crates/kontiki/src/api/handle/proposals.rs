@@ -2,21 +2,16 @@
 
 use std::sync::Arc;
 
-use kontiki_raft::{Bytes, EntryId, Term};
+use kontiki_raft::{Bytes, Term};
 use tokio::sync::oneshot;
 use tracing::Span;
 
-use super::{ProposeResult, Proposed, Raft, Request, SessionResult};
-use crate::{ProposeError, StateMachine, targets};
-
-/// The result of an applied command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Applied<R> {
-    /// The command's log entry.
-    pub at: EntryId,
-    /// The local state machine's response.
-    pub response: R,
-}
+use super::Raft;
+use crate::{
+    ProposeError, StateMachine,
+    runtime::request::{ProposeResult, Proposed, Request, SessionResult},
+    targets,
+};
 
 impl<S: StateMachine> Raft<S> {
     /// Proposes a session command without retrying.

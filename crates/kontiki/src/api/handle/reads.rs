@@ -5,8 +5,8 @@ use std::panic::{self, AssertUnwindSafe};
 use kontiki_raft::{Index, ReadMode};
 use tokio::sync::oneshot;
 
-use super::{Raft, Request};
-use crate::{ReadError, StateMachine, node_logic::ReadFn};
+use super::Raft;
+use crate::{ReadError, StateMachine, node_logic::ReadFn, runtime::request::Request};
 
 impl<S: StateMachine> Raft<S> {
     /// Performs a linearizable read, which observes every write acknowledged before this call.

@@ -1,122 +1,12 @@
-//! The status of a node, and the methods that report it.
+//! The methods that report a node's status.
 
-use std::ops::RangeInclusive;
-
-use kontiki_raft::{
-    EntryId, Index, Membership, NodeId, ProgressStatus, Redundancy, SoftState, Timestamp,
-};
+use kontiki_raft::{Index, SoftState};
 use tokio::sync::{oneshot, watch};
 
-use super::{NodeIdentity, Raft, Request};
-use crate::{EntryTimes, Fault, ReadError, StateMachine};
-
-/// A point-in-time view of a node.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct Status {
-    /// The node's IDs.
-    pub identity: NodeIdentity,
-    /// The role, term and known leader.
-    pub soft_state: SoftState,
-    /// The node's vote in the current term.
-    pub voted_for: Option<NodeId>,
-    /// The index of the last committed entry.
-    pub commit_index: Index,
-    /// The index of the last applied entry.
-    pub applied_index: Index,
-    /// The index of the last entry that is durable on this node.
-    pub durable_index: Index,
-    /// The entry that precedes the first retained entry.
-    pub log_start: EntryId,
-    /// The last log entry. Pass it as [`ChangeSet::expect`](crate::ChangeSet::expect) to make a
-    /// change conditional on the current [`membership`](Self::membership).
-    pub last: EntryId,
-    /// The most recent range of uncommitted entries that was truncated because it conflicted with
-    /// the leader's log (§5.3). Reset on restart.
-    #[doc(alias = "truncated")]
-    pub last_cut: Option<RangeInclusive<Index>>,
-    /// The approximate size of the log entries in bytes.
-    pub log_bytes: u64,
-    /// The current membership.
-    pub membership: Membership,
-    /// The entry that set the membership, or the last entry of the snapshot that contained it.
-    pub membership_at: EntryId,
-    /// The time of this status on the node's clock.
-    pub now: Timestamp,
-    /// The expiry time of the leader's read lease, if it holds one.
-    pub lease_until: Option<Timestamp>,
-    /// The target of the leadership transfer in progress.
-    pub transfer_to: Option<NodeId>,
-    /// The corrupt log range that awaits repair. The node does not vote or campaign until it is
-    /// repaired.
-    #[doc(alias = "corrupt")]
-    pub damaged: Option<RangeInclusive<Index>>,
-    /// Set if the state machine is missing purged entries. It applies nothing until it receives a
-    /// snapshot that covers this index.
-    pub needs_snapshot: Option<Index>,
-    /// The latest index at which this node's state hash matched a quorum of voters. 0 until enough
-    /// members have exchanged hashes.
-    pub agreed_index: Index,
-    /// An index at which members have diverged and no quorum of voters agrees.
-    #[doc(alias = "divergence")]
-    pub conflict: Option<Index>,
-    /// Whether the log disk or the state machine disk is full. A leader with a full disk rejects
-    /// proposals that need space.
-    pub is_storage_full: bool,
-    /// The submission time of the oldest write that is not yet durable.
-    pub oldest_write: Option<Timestamp>,
-    /// The replication progress of each peer. Empty unless this node is the leader.
-    pub progress: Vec<ProgressStatus>,
-    /// Whether a cluster with a witness has lost a copy of its data.
-    pub redundancy: Redundancy,
-}
-
-impl Status {
-    #[doc(hidden)] // public for the simulator
-    #[must_use]
-    pub fn new(identity: NodeIdentity, now: Timestamp, status: kontiki_raft::Status<'_>) -> Self {
-        Self {
-            identity,
-            soft_state: status.soft_state,
-            voted_for: status.voted_for,
-            commit_index: status.commit_index,
-            applied_index: status.applied_index,
-            durable_index: status.durable_index,
-            log_start: status.log_start,
-            last: status.last,
-            last_cut: None,
-            log_bytes: status.log_bytes,
-            membership: status.membership.clone(),
-            membership_at: status.membership_at,
-            now,
-            lease_until: status.lease_until,
-            transfer_to: status.transfer_to,
-            damaged: status.damaged,
-            needs_snapshot: status.needs_snapshot,
-            agreed_index: Index::ZERO,
-            conflict: None,
-            is_storage_full: status.is_storage_full,
-            oldest_write: status.oldest_write,
-            progress: status.progress,
-            redundancy: Redundancy::default(),
-        }
-    }
-
-    /// Returns the replication lag of peer `id` in entries. Returns `None` unless this node is the
-    /// leader and `id` is one of its peers.
-    #[must_use]
-    pub fn lag(&self, id: NodeId) -> Option<u64> {
-        let progress = self.progress.iter().find(|progress| progress.id == id)?;
-        Some(self.last.index.get().saturating_sub(progress.match_index.get()))
-    }
-
-    /// Returns whether this node's removal from the cluster is committed.
-    #[must_use]
-    pub fn is_removed(&self) -> bool {
-        self.membership_at.index <= self.commit_index
-            && self.membership.has_removed(self.identity.id)
-    }
-}
+use super::Raft;
+use crate::{
+    EntryTimes, Fault, NodeIdentity, ReadError, StateMachine, Status, runtime::request::Request,
+};
 
 impl<S: StateMachine> Raft<S> {
     /// Returns the node's current status.

@@ -6,8 +6,14 @@ use kontiki_raft::{Bytes, Rejection};
 use tokio::sync::{mpsc, oneshot};
 use tracing::Span;
 
-use super::{Proposed, QueueBudget, Raft, Request};
-use crate::{ProposeError, StateMachine};
+use super::Raft;
+use crate::{
+    ProposeError, StateMachine,
+    runtime::{
+        queue_budget::QueueBudget,
+        request::{Proposed, Request},
+    },
+};
 
 /// A handle for background work, which does not keep the node running.
 pub(crate) struct WeakRaft<S: StateMachine> {

@@ -23,7 +23,6 @@ use tokio::sync::watch;
 use super::{Engine, Input, Reply, recovery::Recovery, subscriptions::closed_event};
 use crate::{
     Fault, GroupError, HostEvent, NodeIdentity, StartError,
-    api::handle::Phase,
     multi::{
         Pool,
         group::Group,
@@ -34,6 +33,7 @@ use crate::{
         placement,
         wire::GroupMessage,
     },
+    runtime::handle_parts::Phase,
     transport::group_span,
     with_causes,
 };

@@ -59,13 +59,14 @@ use super::{
 };
 use crate::{
     Clock, Fault, StartError,
-    api::handle::{Phase, QueueBudget},
-    metrics::host::HostMetrics,
+    multi::metrics::HostMetrics,
     node_logic::NodeSettings,
     runtime::{
         driver::ExitGuard,
         event_loop::{Next, Runnable},
+        handle_parts::Phase,
         mailbox::Mailbox,
+        queue_budget::QueueBudget,
         scheduler::Scheduler,
     },
     with_causes,

@@ -5,9 +5,8 @@ use std::fmt;
 use kontiki_raft::{Session, Term};
 
 use crate::{
-    Bytes,
+    Bytes, SnapshotOffer,
     codec::{DecodeError, Reader, frame::put_frame, put, put_bytes, put_offer},
-    transport::SnapshotOffer,
 };
 
 /// A message from the sender.

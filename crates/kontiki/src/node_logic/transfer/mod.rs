@@ -11,7 +11,7 @@
 
 mod incoming;
 mod messages;
-mod outgoing;
+pub(crate) mod outgoing;
 mod slot;
 
 use std::io;
@@ -28,9 +28,8 @@ pub use self::{
 };
 pub use crate::codec::frame::FrameError;
 use crate::{
-    Bytes, SnapshotOffer,
+    Bytes, CHUNK_BYTES_MAX, SnapshotOffer,
     codec::{DecodeError, frame::take_frame},
-    transport::CHUNK_BYTES_MAX,
 };
 
 /// The maximum number of chunks that are in flight or not written yet.

@@ -8,7 +8,16 @@ use super::{
     TransferError,
     messages::{ReceiverMessage, SenderMessage, chunk_frame},
 };
-use crate::{Backlog, Bytes, SnapshotOffer};
+use crate::{Bytes, SnapshotOffer};
+
+/// The size of a send queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Backlog {
+    /// The number of messages or chunks.
+    pub count: u64,
+    /// The approximate size in bytes.
+    pub bytes: u64,
+}
 
 /// An outgoing snapshot transfer, which may span several connections.
 ///

@@ -12,13 +12,10 @@ use tracing::Span;
 use super::{Driver, Resources};
 use crate::{
     Answer, Applied, Fault, ProposeError, ReadError, RequestId, SnapshotError, StateMachine,
-    api::{
-        compaction::SnapshotReply,
-        handle::{BackupReply, ChangeResult, ProposeResult, SessionResult},
-    },
     backup::HeldSnapshot,
     error::with_causes,
     node_logic::{ApplyJob, LogJob, NodeAction, Reply},
+    runtime::request::{BackupReply, ChangeResult, ProposeResult, SessionResult, SnapshotReply},
     targets,
 };
 

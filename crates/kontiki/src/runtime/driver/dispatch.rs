@@ -8,8 +8,8 @@ use tokio::sync::watch;
 use super::{Driver, Waiter};
 use crate::{
     Event, Fault, ProposeError, StateMachine, Status,
-    api::handle::{Proposed, Request},
     metrics::{GAUGE_INTERVAL, QueueDepths},
+    runtime::request::{Proposed, Request},
     targets,
 };
 

@@ -27,10 +27,14 @@ use tokio::sync::{mpsc, watch};
 use super::event_loop::Next;
 use crate::{
     AppliedHash, Clock, Fault, NodeIdentity, SnapshotTransfer, StateMachine, Status,
-    api::handle::{HandleParts, Phase, QueueBudget, Request},
     metrics::NodeMetrics,
     node_logic::{
         ApplyEvent, ApplyJob, LogEvent, LogJob, Node, NodeAction, StoredEvent, StoredRead,
+    },
+    runtime::{
+        handle_parts::{HandleParts, Phase},
+        queue_budget::QueueBudget,
+        request::Request,
     },
 };
 
@@ -254,7 +258,7 @@ impl<S: StateMachine> Driver<S> {
     }
 
     /// Passes up to `count` queued requests to the node.
-    pub(super) fn accept_requests(&mut self, now: Timestamp, count: usize) {
+    pub(crate) fn accept_requests(&mut self, now: Timestamp, count: usize) {
         for _ in 0..count {
             let Ok(request) = self.requests.try_recv() else { break };
             self.on_request(now, request);

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use super::{Checked, Violation, ensure, named};
 use crate::{
     Builder, Command, Compaction, Raft, StateMachine,
-    api::handle::Request,
+    runtime::request::Request,
     testing::{TIMEOUT, tune_for_tests},
 };
 

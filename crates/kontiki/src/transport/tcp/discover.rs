@@ -13,7 +13,7 @@ use super::{
     handshake::{self, HandshakeError, Introduction},
     stream::Encryption,
 };
-use crate::{error::with_causes, targets};
+use crate::{DiscoverError, error::with_causes, targets};
 
 /// The identity that a joining node learns from its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,44 +90,6 @@ impl Discovered {
         let encryption = Encryption { tls: Some(tls.clone()) };
         discover_any(peers, own_addresses, patience, &encryption).await
     }
-}
-
-/// The error returned when a joining node cannot discover its identity.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum DiscoverError {
-    /// No peer responded.
-    #[error("cannot reach any peer ({peers}): {why}")]
-    Unreachable {
-        /// The peer addresses that were tried.
-        peers: String,
-        /// The last error.
-        why: String,
-    },
-    /// No member has this node's address.
-    #[error(
-        "no cluster member has the peer address {address}; add it first (with `kontiki members \
-         add` or a membership change), then start it"
-    )]
-    NotAMember {
-        /// This node's address.
-        address: String,
-    },
-    /// The member at this address was started with a different data directory.
-    #[error(
-        "the member at {address} (Raft ID {}) was previously started with a different data \
-         directory; start it with that directory, or replace the member",
-        id.get()
-    )]
-    Bound {
-        /// This node's address.
-        address: String,
-        /// The ID of the existing member.
-        id: NodeId,
-    },
-    /// The peers belong to different clusters.
-    #[error("the peers belong to different clusters ({0:016x} and {1:016x})")]
-    Clusters(u64, u64),
 }
 
 /// Time limit for one round of concurrent requests.

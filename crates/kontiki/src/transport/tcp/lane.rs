@@ -543,7 +543,7 @@ pub(super) async fn dial(
 }
 
 /// Disables Nagle's algorithm and enables dead peer detection.
-pub(super) fn tune(stream: &TcpStream) -> io::Result<()> {
+pub(crate) fn tune(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     platform::detect_dead_peer(&stream.into(), SILENCE_MAX)
 }

@@ -14,11 +14,10 @@ mod addresses;
 mod bulk;
 mod discover;
 mod handshake;
-pub(crate) mod hosts;
-mod lane;
-mod outage;
+pub(crate) mod lane;
+pub(crate) mod outage;
 mod peers;
-mod stream;
+pub(crate) mod stream;
 #[cfg(test)]
 mod tests;
 mod traffic;
@@ -36,8 +35,8 @@ use tokio::{net::TcpListener, sync::oneshot, task::JoinSet};
 use tracing::Instrument;
 
 use crate::{
-    AppliedHash, BoxFuture, Inbox, Lane, Links, Local, PeerBacklog, PeerTraffic, SnapshotTransfer,
-    Transport,
+    AppliedHash, BoxFuture, DiscoverError, Inbox, Lane, Links, Local, PeerBacklog, PeerTraffic,
+    SnapshotTransfer, Transport,
     codec::encode_hashes,
     error::with_causes,
     targets,
@@ -50,7 +49,7 @@ use traffic::Traffic;
 
 pub(crate) use stream::Encryption;
 
-pub use discover::{DiscoverError, Discovered, discover};
+pub use discover::{Discovered, discover};
 
 /// The default transport: framed messages over TCP.
 #[derive(Clone, Copy, Debug, Default)]

@@ -28,7 +28,7 @@ const IMMEDIATE_RETRIES_MAX: u32 = 20;
 
 /// The recent connection history of one lane.
 #[derive(Debug, Default)]
-pub(super) struct Outage {
+pub(crate) struct Outage {
     /// When an outbound connection last closed.
     lost_at: Option<Instant>,
     /// When any connection last closed.
@@ -46,7 +46,7 @@ pub(super) struct Outage {
 
 impl Outage {
     /// Records the end of an established connection.
-    pub(super) fn on_closed(&mut self, now: Instant, is_outbound: bool) {
+    pub(crate) fn on_closed(&mut self, now: Instant, is_outbound: bool) {
         // The inbound connections of a process that has exited close along with its port.
         if !is_outbound && self.failed_at.is_some_and(|at| at + 2 * GRACE <= now) {
             self.distrusted_until = Some(now + DISTRUST_PERIOD);
@@ -61,7 +61,7 @@ impl Outage {
 
     /// Records a connection attempt that failed at `now`. Returns whether the peer has probably
     /// exited, provided that no other connection to or from it is open.
-    pub(super) fn on_failed(&mut self, started: Instant, now: Instant, error: &io::Error) -> bool {
+    pub(crate) fn on_failed(&mut self, started: Instant, now: Instant, error: &io::Error) -> bool {
         self.failed_at = Some(now);
         let is_recent = self.lost_at.is_some_and(|at| now < at + EVIDENCE_PERIOD);
         let Some(closed_at) = self.closed_at.filter(|_| is_recent) else { return false };
@@ -77,7 +77,7 @@ impl Outage {
     }
 
     /// Returns the delay before the next attempt, unless the normal backoff applies.
-    pub(super) fn take_delay(&mut self, now: Instant) -> Option<Duration> {
+    pub(crate) fn take_delay(&mut self, now: Instant) -> Option<Duration> {
         self.retry_at.take().map(|at| at.saturating_duration_since(now))
     }
 }

@@ -12,18 +12,18 @@ use tokio::{
 use tokio_util::either::Either;
 
 /// An encrypted stream.
-pub(super) trait EncryptedStream:
+pub(crate) trait EncryptedStream:
     AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin
 {
 }
 impl<S: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> EncryptedStream for S {}
 
-pub(super) type Stream = Either<TcpStream, Box<dyn EncryptedStream>>;
-pub(super) type Reader = Either<OwnedReadHalf, ReadHalf<Box<dyn EncryptedStream>>>;
-pub(super) type Writer = Either<OwnedWriteHalf, WriteHalf<Box<dyn EncryptedStream>>>;
+pub(crate) type Stream = Either<TcpStream, Box<dyn EncryptedStream>>;
+pub(crate) type Reader = Either<OwnedReadHalf, ReadHalf<Box<dyn EncryptedStream>>>;
+pub(crate) type Writer = Either<OwnedWriteHalf, WriteHalf<Box<dyn EncryptedStream>>>;
 
 /// Splits a stream into independent halves.
-pub(super) fn split(stream: Stream) -> (Reader, Writer) {
+pub(crate) fn split(stream: Stream) -> (Reader, Writer) {
     match stream {
         Either::Left(plain) => {
             let (reader, writer) = plain.into_split();
@@ -54,7 +54,7 @@ fn protected(stream: kontiki_tls::Stream) -> Stream {
 #[cfg_attr(not(feature = "tls"), expect(clippy::unused_async, reason = "as with TLS"))]
 impl Encryption {
     /// Performs the server side of the TLS handshake, if enabled.
-    pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
+    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
             return tls.accept(stream).await.map(protected);
@@ -65,7 +65,7 @@ impl Encryption {
     /// Performs the client side of the TLS handshake, if enabled. The peer's certificate must be
     /// valid for its IP address or for the host of one of `addresses`.
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "as with TLS"))]
-    pub(super) async fn connect(
+    pub(crate) async fn connect(
         &self,
         stream: TcpStream,
         addresses: &[String],

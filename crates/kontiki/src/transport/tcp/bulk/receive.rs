@@ -13,17 +13,15 @@ use tokio::{
 
 use super::{Broken, FileLock, blocking, read_message, write};
 use crate::{
+    Reception, SnapshotSink,
     error::with_causes,
     node_logic::transfer::{
         IncomingTransfer, Offered, Refusal, SinkJob, TransferError, last_frame,
     },
     targets,
-    transport::{
-        Reception, SnapshotSink,
-        tcp::{
-            Shared,
-            stream::{Reader, Stream, Writer, split},
-        },
+    transport::tcp::{
+        Shared,
+        stream::{Reader, Stream, Writer, split},
     },
 };
 

@@ -12,18 +12,15 @@ use tokio::{sync::oneshot, task::JoinHandle};
 
 use super::{Broken, blocking, invite::invite, read_message, write};
 use crate::{
-    Backlog, SnapshotTransfer,
+    Backlog, SnapshotSource, SnapshotTransfer,
     error::with_causes,
     node_logic::transfer::{OutgoingTransfer, TransferError},
     targets,
-    transport::{
-        SnapshotSource,
-        tcp::{
-            Shared,
-            handshake::Channel,
-            lane::dial,
-            stream::{Stream, split},
-        },
+    transport::tcp::{
+        Shared,
+        handshake::Channel,
+        lane::dial,
+        stream::{Stream, split},
     },
 };
 

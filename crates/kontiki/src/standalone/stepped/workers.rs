@@ -16,9 +16,9 @@ use super::ManualClock;
 use crate::{
     LogWriter, NodeIdentity, StateMachine, Upkeep,
     node_logic::{Applier, ApplyJob, Frozen, LogJob, LogNext, UpkeepNext},
-    runtime::{
+    runtime::driver::WorkerEvent,
+    standalone::{
         apply_thread::{ApplyWorker, InlineLimit},
-        driver::WorkerEvent,
         log_thread::{LogRunner, Space, upkeep_turn},
     },
 };

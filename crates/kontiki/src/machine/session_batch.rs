@@ -5,8 +5,8 @@ use std::{fmt, io};
 use kontiki_raft::{Bytes, Entry, EntryId, Payload};
 
 use crate::{
-    Command, SessionChanges, SessionId, SessionStep, node_logic::Reply,
-    storage::snapshots::Sessions,
+    Command, SessionChanges, SessionId, SessionStep,
+    machine::snapshots::{Reply, Sessions},
 };
 
 /// Committed entries that may belong to client sessions. See

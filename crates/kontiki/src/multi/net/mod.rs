@@ -23,10 +23,10 @@ use self::{
     dial::{Dialer, LaneState},
     open::OpenConnections,
 };
-use super::Encryption;
 use crate::{
     HostId,
     multi::{FrameSink, HostLane, Network},
+    transport::tcp::Encryption,
 };
 
 /// Room for the windows of all concurrent snapshot transfers.

@@ -12,15 +12,17 @@ use tokio::{sync::mpsc, task::JoinSet};
 
 use super::{
     apply_thread::ApplyJobs,
-    driver::{Driver, Resources, TURN_MAX, WorkerEvent},
-    event_loop::{self, Next, Runnable},
     log_thread::{self, LogJobs},
-    scheduler::Scheduler,
 };
 use crate::{
     AppliedHash, Clock, Fault, Inbox, KnownStores, Links, SnapshotTransfer, StateMachine, Status,
-    api::handle::Phase,
     node_logic::{ApplyJob, LogJob, StoredRead, remove_snapshots, remove_snapshots_upto},
+    runtime::{
+        driver::{Driver, Resources, TURN_MAX, WorkerEvent},
+        event_loop::{self, Next, Runnable},
+        handle_parts::Phase,
+        scheduler::Scheduler,
+    },
     transport::InboxReceiver,
 };
 

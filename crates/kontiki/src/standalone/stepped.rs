@@ -15,12 +15,14 @@ use std::{
 
 use kontiki_raft::{Bytes, NodeId, Redundancy, Status, Term, Timestamp};
 
-use super::driver::{Driver, DriverParts, Resources, WorkerEvent};
 use crate::{
     Applied, AppliedHash, BoxFuture, Clock, Event, NodeIdentity, ProposeError, Raft, Replica,
     RequestId, StateMachine,
-    api::handle::QueueBudget,
     node_logic::{Comparison, LogEvent, Node, NodeSettings, Reply, Start},
+    runtime::{
+        driver::{Driver, DriverParts, Resources, WorkerEvent},
+        queue_budget::QueueBudget,
+    },
     transport::{Delivery, Notice},
 };
 

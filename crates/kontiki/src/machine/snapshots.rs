@@ -11,18 +11,29 @@
 use std::{
     fmt,
     io::{self, BufWriter, Read, Write},
-    sync::mpsc::Receiver,
 };
 
 use kontiki_log::Snapshots;
 use kontiki_raft::{Bytes, EntryId, SnapshotMeta};
-use tokio::sync::mpsc::UnboundedSender;
 
 use crate::{
-    Fault, SessionLimits, SessionResponse, SessionStep, SessionTable, SnapshotWriter, StartError,
-    StateMachine,
-    node_logic::{Reply, SessionPolicy},
+    Fault, SessionId, SessionLimits, SessionRefusal, SessionResponse, SessionStep, SessionTable,
+    SnapshotWriter, StartError, StateMachine, machine::sessions::SessionPolicy,
 };
+
+/// The result of applying an entry, returned to its proposer.
+#[derive(Debug)]
+#[expect(clippy::exhaustive_enums, reason = "a driver must handle every reply")]
+pub enum Reply<R> {
+    /// The state machine's response, which is cached for a duplicate command.
+    Response(R),
+    /// A session was opened.
+    Opened(SessionId),
+    /// The session was closed.
+    Closed,
+    /// The command was not applied.
+    Refused(SessionRefusal),
+}
 
 /// The session table of a state machine, with the codec for its cached responses.
 pub struct Sessions<R> {
@@ -104,7 +115,7 @@ impl<R> Sessions<R> {
     }
 
     /// Caches the response to a new command.
-    pub(crate) fn record(&mut self, session: crate::SessionId, sequence: u64, response: &R) {
+    pub(crate) fn record(&mut self, session: SessionId, sequence: u64, response: &R) {
         self.table.record(session, sequence, (self.codec.to_bytes)(response));
     }
 
@@ -145,22 +156,6 @@ impl<W: SnapshotWriter> Frozen<W> {
         buffered.write_all(&self.sessions)?;
         self.state.write_to(&mut buffered)?;
         buffered.flush()
-    }
-}
-
-/// Writes snapshots until the channel closes.
-pub(crate) fn run_snapshots<W, E>(
-    snapshots: &Snapshots,
-    jobs: &Receiver<Frozen<W>>,
-    events: &UnboundedSender<E>,
-) where
-    W: SnapshotWriter,
-    E: From<io::Result<SnapshotMeta>>,
-{
-    while let Ok(frozen) = jobs.recv() {
-        if events.send(E::from(write(snapshots, frozen))).is_err() {
-            return;
-        }
     }
 }
 

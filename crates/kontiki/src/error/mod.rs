@@ -3,11 +3,15 @@
 //! Request errors include their cause in their message. [`StartError`] and [`Fault`] expose theirs
 //! as a source; [`with_causes`] formats the whole chain.
 
+pub(crate) mod backup;
+pub(crate) mod discover;
+
 use std::{error::Error, io, path::PathBuf, sync::Arc};
 
 use kontiki_raft::{EntryId, Index, NodeId, Rejection, RestoreError, StoreId};
 
-use crate::{DiscoverError, HostId, backup::BackupError};
+use self::{backup::BackupError, discover::DiscoverError};
+use crate::HostId;
 
 /// An error from a log implementation. The default log returns [`kontiki_log::LogError`].
 pub type LogFailure = Box<dyn Error + Send + Sync>;

@@ -1,4 +1,9 @@
-//! The replicated state machine that applications implement.
+//! The replicated state machine that applications implement, with its sessions and snapshots.
+
+pub(crate) mod applied_hash;
+pub(crate) mod session_batch;
+pub(crate) mod sessions;
+pub(crate) mod snapshots;
 
 use std::io;
 
@@ -228,7 +233,7 @@ pub trait StateMachine: Send + 'static {
     }
 }
 
-pub(super) fn sessions_unsupported<R>(batch: &SessionBatch<'_, R>) -> io::Error {
+pub(crate) fn sessions_unsupported<R>(batch: &SessionBatch<'_, R>) -> io::Error {
     let upto = batch.upto();
     io::Error::other(format!(
         "cannot apply {upto}: `load_sessions` also requires `apply_with_sessions`"

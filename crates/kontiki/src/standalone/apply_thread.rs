@@ -25,10 +25,10 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::{
     Clock, NodeIdentity, StateMachine,
-    api::handle::applying_for,
+    machine::snapshots::Frozen,
     node_logic::{Applier, ApplyEvent, ApplyJob, SpaceSource},
-    runtime::{driver::WorkerEvent, log_thread::Space},
-    storage::snapshots::Frozen,
+    runtime::{driver::WorkerEvent, handle_parts::applying_for},
+    standalone::log_thread::Space,
 };
 
 pub(crate) use inline_limit::InlineLimit;

@@ -2,17 +2,26 @@
 
 use std::{sync::Arc, time::Duration};
 
-use kontiki_raft::{Bytes, ChangeSet, Index, Membership, NodeId, ReadMode, Term};
+use kontiki_raft::{
+    Bytes, ChangeSet, EntryId, Index, Membership, NodeId, ReadMode, SnapshotMeta, Term,
+};
 use tokio::sync::{oneshot, watch};
 use tracing::Span;
 
-use super::{Applied, Status};
 use crate::{
-    EntryTimes, ProposeError, ReadError, SnapshotError, StateMachine,
-    api::compaction::SnapshotReply,
+    EntryTimes, ProposeError, ReadError, SnapshotError, StateMachine, Status,
     backup::HeldSnapshot,
     node_logic::{ReadFn, Reply, WatchFn},
 };
+
+/// The result of an applied command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Applied<R> {
+    /// The command's log entry.
+    pub at: EntryId,
+    /// The local state machine's response.
+    pub response: R,
+}
 
 /// A request from a handle to the event loop.
 pub(crate) enum Request<S: StateMachine> {
@@ -69,6 +78,9 @@ pub(crate) struct Proposed<S: StateMachine> {
 pub(crate) type SessionResult<S> =
     Result<Applied<Reply<<S as StateMachine>::Response>>, ProposeError>;
 
+/// Reply channel of a manual snapshot request.
+pub(crate) type SnapshotReply = oneshot::Sender<Result<SnapshotMeta, SnapshotError>>;
+
 pub(crate) type BackupReply = oneshot::Sender<Result<HeldSnapshot, SnapshotError>>;
 
 pub(crate) type ChangeResult = Result<Arc<Membership>, ProposeError>;
@@ -76,7 +88,7 @@ pub(crate) type ChangeResult = Result<Arc<Membership>, ProposeError>;
 pub(crate) type ProposeResult<S> = Result<Applied<<S as StateMachine>::Response>, ProposeError>;
 
 impl<S: StateMachine> Request<S> {
-    /// The bytes that the request counts towards the [`QueueBudget`](super::QueueBudget).
+    /// The bytes that the request counts towards the [`QueueBudget`](super::queue_budget::QueueBudget).
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Propose(proposed) => proposed.command.len(),
@@ -87,7 +99,7 @@ impl<S: StateMachine> Request<S> {
     }
 
     /// Whether the response depends on the state machine making progress.
-    pub(super) fn needs_machine(&self) -> bool {
+    pub(crate) fn needs_machine(&self) -> bool {
         match self {
             Self::Propose(_)
             | Self::ProposeMany(_)

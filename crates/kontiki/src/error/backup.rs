@@ -4,8 +4,7 @@ use std::{error::Error, io, sync::Arc};
 
 use kontiki_raft::EntryId;
 
-use super::StateKind;
-use crate::{LogFailure, ReadError, SnapshotError, with_causes};
+use crate::{LogFailure, ReadError, SnapshotError, state_kind::StateKind, with_causes};
 
 /// The reason a backup could not be created, verified or restored. Each message includes its cause.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -120,7 +119,7 @@ impl BackupError {
     }
 
     /// Wraps a failure to read the node's own snapshot.
-    pub(super) fn snapshot(error: impl Into<io::Error>) -> Self {
+    pub(crate) fn snapshot(error: impl Into<io::Error>) -> Self {
         Self::Snapshot(SnapshotError::Failed(Arc::new(error.into())))
     }
 
@@ -128,7 +127,7 @@ impl BackupError {
         Self::Write(Arc::new(error))
     }
 
-    pub(super) fn read(error: io::Error) -> Self {
+    pub(crate) fn read(error: io::Error) -> Self {
         Self::Read(Arc::new(error))
     }
 }

@@ -33,7 +33,7 @@ pub struct AppliedHash {
 
 /// The hash state of the current window.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct HashWindow {
+pub(crate) struct HashWindow {
     /// Windows end at multiples of this length.
     length: u64,
     /// Whether this node has applied the window from its start.
@@ -48,26 +48,26 @@ impl HashWindow {
     /// The number of entries in a window. It should be large, because a batch ends at each window
     /// boundary, but small enough that a mostly idle cluster completes a few windows per hour. The
     /// value is an estimate.
-    pub(super) const LENGTH: u64 = 1024;
+    pub(crate) const LENGTH: u64 = 1024;
 
     /// Resumes hashing after `applied`. `state` is the state machine's hash at that index.
-    pub(super) fn after(applied: Index, length: u64, state: Option<StateHash>) -> Self {
+    pub(crate) fn after(applied: Index, length: u64, state: Option<StateHash>) -> Self {
         let is_complete = applied.get().is_multiple_of(length);
         Self { length, is_complete, entries: 0, changes: state.map_or(0, |state| state.changes) }
     }
 
-    pub(super) fn length(&self) -> u64 {
+    pub(crate) fn length(&self) -> u64 {
         self.length
     }
 
     /// Returns how many entries from `first` on belong to this window.
-    pub(super) fn remaining(&self, first: Index) -> usize {
+    pub(crate) fn remaining(&self, first: Index) -> usize {
         let before = first.get().saturating_sub(1) % self.length;
         usize::try_from(self.length - before).unwrap_or(usize::MAX)
     }
 
     /// Adds applied entries to the hash.
-    pub(super) fn add(&mut self, entries: &[Entry]) {
+    pub(crate) fn add(&mut self, entries: &[Entry]) {
         for Entry { id, payload, checksum } in entries {
             let kind: u64 = match payload {
                 Payload::Blank => 0,
@@ -84,7 +84,7 @@ impl HashWindow {
     }
 
     /// Returns the hashes at index `at`, given the state machine's hash there.
-    pub(super) fn hash(&self, at: Index, state: Option<StateHash>) -> AppliedHash {
+    pub(crate) fn hash(&self, at: Index, state: Option<StateHash>) -> AppliedHash {
         let StateHash { scheme, state, changes } = state.unwrap_or_default();
         let history = mix(self.entries ^ mix(changes.wrapping_sub(self.changes)));
         // Report the history of the window that ends at `at`, never of the empty window after it.

@@ -1,0 +1,8 @@
+//! The decisions at the edges of a node's life. Every runtime and the simulator call these, and
+//! only supply the I/O.
+
+pub mod recover;
+
+pub mod retention;
+
+pub mod space;

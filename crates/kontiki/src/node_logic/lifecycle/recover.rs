@@ -1,0 +1,1 @@
+//! Forced recovery after the loss of a quorum.

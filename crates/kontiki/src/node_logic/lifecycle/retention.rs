@@ -1,0 +1,1 @@
+//! Which snapshots a node keeps.

@@ -1,0 +1,62 @@
+//! What a node shares with its handles, apart from the [requests](super::request).
+
+use std::{any::Any, cell::Cell, sync::Arc};
+
+use kontiki_raft::SoftState;
+use tokio::sync::{mpsc, watch};
+
+use super::{queue_budget::QueueBudget, request::Request};
+use crate::{Fault, NodeIdentity, StateMachine, node_logic::SessionPolicy};
+
+/// Lifecycle state of a node.
+#[derive(Clone, Debug)]
+pub(crate) enum Phase {
+    Running,
+    /// The event loop has ended and the threads are being joined.
+    Stopping(Fault),
+    /// All resources have been released.
+    Stopped(Fault),
+}
+
+impl Phase {
+    pub(crate) fn fault(&self) -> Fault {
+        match self {
+            // The event loop was dropped before its first poll.
+            Self::Running => Fault::RuntimeEnded,
+            Self::Stopping(fault) | Self::Stopped(fault) => fault.clone(),
+        }
+    }
+}
+
+/// Constructor arguments of a handle.
+pub(crate) struct HandleParts<S: StateMachine> {
+    pub(crate) requests: mpsc::Sender<Request<S>>,
+    pub(crate) queue_budget: Arc<QueueBudget>,
+    pub(crate) phase: watch::Receiver<Phase>,
+    pub(crate) soft_state: watch::Receiver<SoftState>,
+    pub(crate) identity: NodeIdentity,
+    pub(crate) session_policy: Option<SessionPolicy>,
+    pub(crate) extension: Option<Arc<dyn Any + Send + Sync>>,
+    /// See [`Builder::application_name`](crate::Builder::application_name).
+    pub(crate) application: Arc<str>,
+}
+
+thread_local! {
+    /// The node whose state machine runs on this thread.
+    pub(crate) static APPLIES_FOR: Cell<Option<NodeIdentity>> = const { Cell::new(None) };
+}
+
+/// Marks the current thread as running a state machine until dropped.
+pub(crate) struct Applying;
+
+/// Marks the current thread as running the state machine of `identity`.
+pub(crate) fn applying_for(identity: NodeIdentity) -> Applying {
+    APPLIES_FOR.set(Some(identity));
+    Applying
+}
+
+impl Drop for Applying {
+    fn drop(&mut self) {
+        APPLIES_FOR.set(None);
+    }
+}

@@ -1,0 +1,8 @@
+//! A node with one group, which has its own threads, log and transport.
+
+pub(crate) mod apply_thread;
+pub(crate) mod log_thread;
+mod running;
+mod snapshot_thread;
+pub(crate) mod start;
+pub(crate) mod stepped;

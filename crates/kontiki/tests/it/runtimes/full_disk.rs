@@ -1,0 +1,1 @@
+//! Small and full disks.

@@ -1,0 +1,1 @@
+//! Shutdown during snapshots and restores.
