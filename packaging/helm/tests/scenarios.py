@@ -7,13 +7,9 @@ import re
 import ssl
 import subprocess
 import sys
-import threading
-import time
-from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import addons
-from client import Client, Load, Unavailable, encode
+from client import Client, Unavailable, encode
 from control_plane import (
     NAMESPACE,
     ROOT,
@@ -21,138 +17,26 @@ from control_plane import (
     ApiError,
     ControlPlane,
     Json,
-    in_background,
     issue_ca,
     path_of,
     run,
     until,
 )
-from kubelet import Kubelet, Pod
-
-CHART = ROOT / "packaging/helm/kontiki"
-PASSWORD = "correct horse"
-AUTH = "auth.enabled=true,auth.existingSecret=root"
-MONITORING = "serviceMonitor.enabled=true,prometheusRule.enabled=true"
-WITNESS = "replicas=2,witness.enabled=true"
-NO_QUORUM = "the existing cluster has no reachable quorum"
-
-# How long a test observes that nothing happens. The pods retry every second.
-OBSERVATION = 10
-
-
-def say(text: str) -> None:
-    print(time.strftime("%H:%M:%S"), text)
-
-
-def expect_failure(message: str, *command: str) -> None:
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode != 0 and message in done.stderr, f"{command} did not fail with {message}: {done.stderr}"
-
-
-def holds(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + OBSERVATION
-    while time.monotonic() < deadline:
-        assert condition(), f"expected that {what}"
-        time.sleep(0.2)
-
-
-class Release:
-    def __init__(self, kubelet: Kubelet, name: str) -> None:
-        self.kubelet, self.plane, self.name = kubelet, kubelet.plane, name
-
-    def start_load(self, tls: ssl.SSLContext | None, password: str | None) -> None:
-        self.client = Client(self.plane, self.name, tls, password)
-        self.load = Load(self.client.copy())
-        self.load.start()
-
-    def upgrade(self, values: str) -> None:
-        run("helm", "upgrade", self.name, CHART, "--reuse-values", "--set", values)
-
-    def pod_name(self, ordinal: int) -> str:
-        return f"{self.name}-{ordinal}"
-
-    def pod(self, ordinal: int) -> Pod:
-        return self.kubelet.pods[self.pod_name(ordinal)]
-
-    def exec(self, *arguments: str) -> None:
-        """Like `kubectl exec` in the first pod."""
-        server = self.pod(0).containers[0]
-        command = ["kontiki", *arguments, f"--user=root:{PASSWORD}", "--command-timeout=60s"]
-        subprocess.run(server.exec_command(command), env=server.env, check=True, stdout=subprocess.DEVNULL)
-
-    def serving(self) -> int:
-        return sum(pod.is_serving() for name, pod in self.kubelet.pods.copy().items() if name.startswith(self.name))
-
-    def ids(self) -> dict[str, str]:
-        return {each["name"]: each["ID"] for each in self.client.members() if "name" in each}
-
-    def has_voters(self, count: int) -> bool:
-        found = sorted((each.get("name", ""), each.get("isLearner", False)) for each in self.client.members())
-        return found == [(self.pod_name(ordinal), False) for ordinal in range(count)]
-
-    def is_rolled_out(self, count: int) -> bool:
-        return self.has_current_pods(self.name, count) and self.serving() == count
-
-    def has_current_pods(self, stateful_set: str, count: int) -> bool:
-        found = self.plane.find(f"statefulsets/{stateful_set}", "apps")
-        status = found["status"]
-        counts = [status.get(key) for key in ("replicas", "readyReplicas", "updatedReplicas")]
-        is_current = status.get("observedGeneration") == found["metadata"]["generation"]
-        return is_current and counts == [count] * 3
-
-    def settle(self, count: int) -> None:
-        """Waits until `count` pods are ready and are the only members, and verifies the writes."""
-        until(f"{count} ready voters", lambda: self.is_rolled_out(count) and self.has_voters(count), 600)
-        say(f"  {count} voters, {self.load.verify()}")
-
-    def lose_volumes(self, *ordinals: int) -> None:
-        """Kills the pods at once, deletes them and their claims, and waits for the new pods."""
-        old = {ordinal: self.pod(ordinal) for ordinal in ordinals}
-        names = {pod.name for pod in old.values()}
-        self.kubelet.down |= names
-        run("kubectl", "delete", "--wait=false", *(f"pvc/data-{name}" for name in names))
-        run("kubectl", "delete", "--wait=false", *(f"pod/{name}" for name in names))
-        until("new pods", lambda: all(self.pod(ordinal) is not pod for ordinal, pod in old.items()))
-        self.kubelet.down -= names
-
-    def expect_waiting(self, *ordinals: int) -> None:
-        pods = [self.pod(ordinal) for ordinal in ordinals]
-        until("the empty pods to wait", lambda: all(NO_QUORUM in pod.output() for pod in pods))
-        holds("no empty pod starts a server", lambda: not any(pod.is_serving() for pod in pods))
-
-    @contextlib.contextmanager
-    def keeping(self, count: int) -> Iterator[None]:
-        """Checks that at least `count` servers are running at all times."""
-        done = threading.Event()
-
-        def watch() -> None:
-            while not done.wait(0.1):
-                assert count <= self.serving(), f"fewer than {count} servers are running"
-
-        thread = in_background(watch)
-        yield
-        done.set()
-        thread.join()
-
-    def wait_until_stopped(self) -> None:
-        # The pods must not wait for each other until their grace period ends.
-        until("the pods to stop", lambda: not self.plane.all("pods"), 120)
-
-    def uninstall(self) -> None:
-        self.load.stop()
-        run("helm", "uninstall", self.name)
-        self.wait_until_stopped()
-
-
-class WitnessRelease(Release):
-    """The last of the three ordinals stands for the witness."""
-
-    def pod_name(self, ordinal: int) -> str:
-        return f"{self.name}-witness-0" if ordinal == 2 else super().pod_name(ordinal)
-
-    def is_rolled_out(self, count: int) -> bool:
-        sets = {self.name: count - 1, f"{self.name}-witness": 1}
-        return all(self.has_current_pods(*each) for each in sets.items()) and self.serving() == count
+from kubelet import Kubelet
+from release import (
+    AUTH,
+    CHART,
+    MONITORING,
+    PASSWORD,
+    WITNESS,
+    Release,
+    WitnessRelease,
+    create_claim,
+    expect_failure,
+    holds,
+    recover,
+    say,
+)
 
 
 def client_tls(plane: ControlPlane, secret: str) -> ssl.SSLContext:
@@ -325,23 +209,6 @@ def reinstall(release: Release) -> None:
     release.settle(3)
 
 
-def recover(release: Release, edit: Callable[[Json, str], None] = lambda *_: None) -> None:
-    """Follows the manual. `edit` adapts the specification of its pod."""
-    run("kubectl", "scale", f"statefulset/{release.name}", "--replicas=0")
-    release.wait_until_stopped()
-    manual = (ROOT / "docs/operations/helm.md").read_text()
-    (manifest,) = re.findall(r"```yaml\n(# rebuild.yaml\n.*?)```", manual, re.DOTALL)
-    pod = json.loads(run("kubectl", "create", "--dry-run=client", "--output=json", "--filename=-", stdin=manifest))
-    edit(pod["spec"], manual)
-    release.plane.call("POST", path_of("pods"), pod)
-    run("kubectl", "wait", "--for=jsonpath={.status.phase}=Succeeded", "--timeout=300s", "pod/rebuild")
-    run("kubectl", "delete", "pod/rebuild")
-    run("kubectl", "scale", f"statefulset/{release.name}", "--replicas=3")
-    release.load.clusters.clear()
-    release.load.start()
-    release.settle(3)
-
-
 def lose_quorum(release: Release) -> None:
     say("the loss of two of three volumes, and a rebuild")
     # A rebuild keeps only the survivor's data. A linearizable read makes it catch up first.
@@ -350,15 +217,6 @@ def lose_quorum(release: Release) -> None:
     release.lose_volumes(1, 2)
     release.expect_waiting(1, 2)
     recover(release)
-
-
-def create_claim(plane: ControlPlane, name: str, access_mode: str) -> Path:
-    """Returns the directory of the claim's volume."""
-    spec = {"accessModes": [access_mode], "resources": {"requests": {"storage": "1Gi"}}}
-    created = plane.call("POST", path_of("persistentvolumeclaims"), {"metadata": {"name": name}, "spec": spec})
-    directory: Path = WORK / "volumes" / created["metadata"]["uid"]
-    until(f"the volume of {name}", directory.exists)
-    return directory
 
 
 def restore_command(manual: str) -> str:
