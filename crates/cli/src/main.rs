@@ -95,6 +95,9 @@ enum Command {
     /// Manage the member of a pod of the Helm chart
     #[command(hide = true)]
     Pod(Box<pod::PodArgs>),
+    /// Label the running pods of the Helm chart before an upgrade
+    #[command(hide = true)]
+    LabelPods(pod::label::LabelArgs),
     #[command(flatten)]
     Client(Box<ClientCommand>),
 }
@@ -166,6 +169,7 @@ fn run(command: Command) -> Result<(), Failure> {
         Command::Watchdog => one_thread()?.block_on(job::watchdog::run()),
         Command::Completion(args) => completion::run(&args, &mut stdout),
         Command::Pod(args) => one_thread()?.block_on(pod::run(*args)),
+        Command::LabelPods(args) => one_thread()?.block_on(pod::label::run(args)),
         Command::Version => Ok(writeln!(stdout, "kontiki {VERSION}")?),
         Command::Client(command) => {
             one_thread()?.block_on(command.run(&mut stdout))?;

@@ -31,7 +31,8 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Replaces the name of the StatefulSet and the client Service. Fixed at installation.
+# Replaces the name of the StatefulSet and the client Service. Fixed at installation. Each alias of
+# this chart in a parent chart needs its own.
 fullnameOverride: ""
 clusterDomain: cluster.local
 
@@ -138,6 +139,11 @@ podSecurityContext:
 service:
   type: ClusterIP
   annotations: {}
+
+# In a subchart, a Job labels the running pods before each upgrade. Only pods from chart 0.1.2 need
+# it, and it requires an image of 0.1.3 or later.
+labelHook:
+  enabled: true
 
 # Node drains evict one member at a time.
 podDisruptionBudget:

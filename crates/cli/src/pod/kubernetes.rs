@@ -1,5 +1,5 @@
-//! The requests to the Kubernetes API server: the StatefulSet's size, the bootstrap record and the
-//! stop lock.
+//! The requests to the Kubernetes API server: the StatefulSet's size, the bootstrap record, the
+//! stop lock and the pods' labels.
 
 use std::{collections::BTreeMap, env, error::Error, fs, path::Path, time::Duration};
 
@@ -36,9 +36,17 @@ pub(super) struct Api {
 /// A request failed.
 #[derive(Debug)]
 pub(super) struct ApiError {
-    /// The object or the pod's permissions no longer exist, as after `helm uninstall`.
-    pub(super) is_gone: bool,
+    /// The status with which the API server has rejected it.
+    status: Option<StatusCode>,
     message: String,
+}
+
+impl ApiError {
+    /// Whether the object or the pod's permissions no longer exist, as after `helm uninstall`.
+    pub(super) fn is_gone(&self) -> bool {
+        let gone = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN, StatusCode::NOT_FOUND];
+        self.status.is_some_and(|status| gone.contains(&status))
+    }
 }
 
 impl From<ApiError> for Failure {
@@ -144,7 +152,7 @@ impl Api {
     async fn terminating_uid(&self, pod: &str) -> Result<Option<String>, ApiError> {
         match request(&format!("{}/{pod}", self.pods), None).await {
             Ok(Pod { metadata }) => Ok(metadata.deletion_timestamp.and(Some(metadata.uid))),
-            Err(error) if error.is_gone => Ok(None),
+            Err(error) if error.is_gone() => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -153,6 +161,20 @@ impl Api {
     async fn set(&self, read: &Version, key: &str, value: &str) -> Result<(), ApiError> {
         let patch = json!({"metadata": {"resourceVersion": read.0}, "data": {key: value}});
         request::<ConfigMap>(&self.record, Some(patch)).await.map(drop)
+    }
+}
+
+/// Sets a label of a pod, if the pod exists.
+pub(super) async fn label_pod(
+    namespace: &str,
+    pod: &str,
+    key: &str,
+    value: &str,
+) -> Result<(), ApiError> {
+    let patch = json!({"metadata": {"labels": {key: value}}});
+    match request::<Pod>(&format!("/api/v1/namespaces/{namespace}/pods/{pod}"), Some(patch)).await {
+        Err(error) if error.status != Some(StatusCode::NOT_FOUND) => Err(error),
+        _ => Ok(()),
     }
 }
 
@@ -168,18 +190,17 @@ fn parse_record(data: &BTreeMap<String, String>) -> Record {
 /// Gets an object, or applies a JSON merge patch to it.
 async fn request<T: DeserializeOwned>(path: &str, patch: Option<Value>) -> Result<T, ApiError> {
     let verb = if patch.is_some() { "patch" } else { "get" };
-    let failed = |is_gone, why: &str| ApiError {
-        is_gone,
+    let failed = |status, why: &str| ApiError {
+        status,
         message: format!("cannot {verb} {path} at the Kubernetes API server: {why}"),
     };
     let response = time::timeout(TIMEOUT, exchange(path, patch)).await;
-    let response = response.map_err(|_| failed(false, "request timed out"))?;
-    let (status, body) = response.map_err(|error| failed(false, &with_causes(&*error)))?;
+    let response = response.map_err(|_| failed(None, "request timed out"))?;
+    let (status, body) = response.map_err(|error| failed(None, &with_causes(&*error)))?;
     if !status.is_success() {
-        let gone = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN, StatusCode::NOT_FOUND];
-        return Err(failed(gone.contains(&status), &status.to_string()));
+        return Err(failed(Some(status), &status.to_string()));
     }
-    serde_json::from_slice(&body).map_err(|error| failed(false, &error.to_string()))
+    serde_json::from_slice(&body).map_err(|error| failed(None, &error.to_string()))
 }
 
 /// The credentials are read for each request, because the kubelet rotates them.

@@ -5,6 +5,7 @@
 
 mod cluster;
 mod kubernetes;
+pub(crate) mod label;
 mod names;
 mod plan;
 mod pre_stop;

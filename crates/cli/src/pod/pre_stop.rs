@@ -30,7 +30,7 @@ impl Pod {
     async fn try_stop(&mut self, quorum_seen: &mut Instant) -> Result<(), Failure> {
         let size = match self.size().await {
             Ok(size) if size.is_shutdown() => return Ok(()),
-            Err(error) if error.is_gone => return Ok(()),
+            Err(error) if error.is_gone() => return Ok(()),
             size => size.ok(),
         };
         if !size.is_some_and(|size| size.has_witness) {

@@ -18,9 +18,23 @@
 {{ .Release.Namespace }}/{{ include "kontiki.name" . }}
 {{- end -}}
 
-{{- define "kontiki.selector" -}}
+{{/* The selector of the StatefulSets, which is immutable. */}}
+{{- define "kontiki.releaseSelector" -}}
 app.kubernetes.io/name: kontiki
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end -}}
+
+{{/* Not empty in a subchart, whose release may include this chart several times. */}}
+{{- define "kontiki.isSubchart" -}}
+{{ if contains "/charts/" .Template.BasePath }}true{{ end }}
+{{- end -}}
+
+{{/* Selects the pods of one cluster. */}}
+{{- define "kontiki.selector" -}}
+{{ include "kontiki.releaseSelector" . }}
+{{- if include "kontiki.isSubchart" . }}
+kontiki/cluster: {{ include "kontiki.name" . | quote }}
+{{- end }}
 {{- end -}}
 
 {{- define "kontiki.labels" -}}
@@ -39,7 +53,7 @@ labels:
   {{- include "kontiki.labels" $root | nindent 2 }}
 {{- end -}}
 
-{{/* The settings that both containers share. */}}
+{{/* The settings that all containers share. */}}
 {{- define "kontiki.container" -}}
 {{- with .Values.image -}}
 image: "{{ .repository }}{{ if .digest }}@{{ .digest }}{{ else }}:{{ .tag | default $.Chart.AppVersion }}{{ end }}"

@@ -34,7 +34,8 @@
 {{- $own := ternary .Values.witness .Values $isWitness }}
 {{- /* A witness must not be able to read the archive. */}}
 {{- $archive := ternary dict (.Values.archive | default dict) $isWitness }}
-{{- $selector := include "kontiki.selector" . | fromYaml }}
+{{- $labels := include "kontiki.selector" . | fromYaml }}
+{{- $selector := include "kontiki.releaseSelector" . | fromYaml }}
 {{- /* The selector is immutable, so the API server rejects a change of witness.enabled. */}}
 {{- if $component }}
 {{- $_ := set $selector "app.kubernetes.io/component" $component }}
@@ -57,7 +58,7 @@ spec:
   template:
     metadata:
       labels:
-        {{- merge (dict) $selector .Values.podLabels | toYaml | nindent 8 }}
+        {{- merge (dict) $selector $labels .Values.podLabels | toYaml | nindent 8 }}
       annotations:
         {{- merge (dict "kubectl.kubernetes.io/default-container" "kontiki") .Values.podAnnotations | toYaml | nindent 8 }}
     spec:
@@ -77,7 +78,6 @@ spec:
         {{- with $own.nodeAffinity }}
         nodeAffinity: {{ toJson . }}
         {{- end }}
-        {{- $labels := include "kontiki.selector" . | fromYaml }}
         {{- $term := dict "topologyKey" .Values.antiAffinity.topologyKey "labelSelector" (dict "matchLabels" $labels) }}
         podAntiAffinity:
           {{- if eq .Values.antiAffinity.mode "required" }}
