@@ -69,7 +69,10 @@ pub use kontiki_tls as tls;
 pub use proto::API_VERSION;
 pub use server::{
     RunningServer, Server,
-    inspect::{BackupHash, backup_users},
+    inspect::{
+        BackupHash, backup_users,
+        member::{Origin, has_member_at},
+    },
     rebuild::{Rebuild, RebuildError, Rebuilt, Survivor},
     restore::{BackupError, BackupSummary, Restore, Restored},
     witness::RunningWitness,

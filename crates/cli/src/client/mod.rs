@@ -27,7 +27,7 @@ use transport::TransportArgs;
 
 pub(crate) use commands::{ClientCommand, Etcdutl, archive::ArchiveArgs};
 pub(crate) use output::Format;
-pub(crate) use transport::{Connection, TlsArgs, connect, describe};
+pub(crate) use transport::{Connection, TlsArgs, connect, connect_over, describe};
 
 /// Flags of every client command.
 #[derive(Args, Clone, Debug)]

@@ -1,6 +1,10 @@
 //! The requests to the members of the StatefulSet's cluster.
 
-use std::{collections::BTreeSet, fs, path::PathBuf, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::PathBuf,
+};
 
 use kontiki_server::{
     proto::{
@@ -9,23 +13,20 @@ use kontiki_server::{
     },
     status::Refusal,
 };
-use tokio::{task::JoinSet, time};
-use tonic::Status;
+use tokio::task::JoinSet;
 
 use super::{
     names::Names,
     plan::{Member, Slot},
+    responder::{self, Ids, Responder, timed},
 };
 use crate::{
-    client::{Connection, TlsArgs, connect, describe},
+    client::{Connection, TlsArgs},
     failure::Failure,
 };
 
-/// The time limit for a connection attempt or a request.
-const TIMEOUT: Duration = Duration::from_secs(5);
-
 /// The size of the largest cluster that the chart installs. Any quorum includes one of these pods.
-const ORDINALS: u32 = 5;
+pub(super) const ORDINALS: u32 = 5;
 
 const ROOT: &str = "root";
 
@@ -38,98 +39,122 @@ pub(super) struct Cluster {
     pub(super) root_password_file: Option<PathBuf>,
 }
 
-/// A connection to a member that has served a linearizable read.
+/// A connection to a member that advertises the dialed name, and has served a linearizable read.
 #[derive(Debug)]
 pub(super) struct Session {
     connection: Connection,
-    /// The ID of that member.
-    pub(super) served_by: u64,
+    slot: Slot,
+    pub(super) served_by: Ids,
     pub(super) members: Vec<Member>,
 }
 
 impl Cluster {
-    /// Connects to all data pods concurrently, and checks that they respond. This needs no login.
-    fn connect_all(&self) -> JoinSet<Result<Connection, Failure>> {
-        let connection = |slot| {
+    /// Connects to all data pods concurrently, and verifies them. This needs no login.
+    fn connect_all(&self) -> JoinSet<Result<Responder, Failure>> {
+        let responder = |slot| {
             let cluster = self.clone();
-            async move { cluster.connect(slot).await.map(|(connection, _)| connection) }
+            async move { Responder::connect(&cluster.names, slot, &cluster.tls).await }
         };
-        (0..ORDINALS).map(Slot::Data).map(connection).collect()
+        (0..ORDINALS).map(Slot::Data).map(responder).collect()
     }
 
-    /// Returns a session with each member that has a quorum.
+    /// Returns a session with each member that has a quorum. If the pods run several clusters, the
+    /// local member's takes precedence.
     pub(super) async fn survey(&self) -> Vec<Session> {
-        let session = |connection| {
+        let session = |responder| {
             let cluster = self.clone();
-            async move { cluster.log_in(connection).await }
+            async move { cluster.log_in(responder).await }
         };
-        let connections = self.connect_all().join_all().await.into_iter().flatten();
-        let sessions: JoinSet<_> = connections.map(session).collect();
-        sessions.join_all().await.into_iter().flatten().collect()
+        let responders = self.connect_all().join_all().await.into_iter().flatten();
+        let sessions: JoinSet<_> = responders.map(session).collect();
+        let mut sessions: Vec<_> = sessions.join_all().await.into_iter().flatten().collect();
+        let own = sessions.iter().find(|it| it.slot == self.names.me).or(sessions.first());
+        let cluster = own.map(|it| it.served_by.cluster);
+        sessions.retain(|it| Some(it.served_by.cluster) == cluster);
+        sessions
     }
 
-    /// Returns the pods that have a quorum, without logging in. A member checks the
-    /// credentials of a linearizable request only after its read barrier.
+    /// Returns the pods that have a quorum in the local member's cluster, without logging in. A
+    /// member checks the credentials of a linearizable request only after its read barrier.
     pub(super) async fn survey_anonymously(&self) -> BTreeSet<Slot> {
-        let probe = |slot| {
+        let probe = |responder: Responder| {
             let cluster = Self { root_password_file: None, ..self.clone() };
+            let found = (responder.slot, responder.ids);
             async move {
-                let (connection, _) = cluster.connect(slot).await.ok()?;
-                let failure = cluster.log_in(connection).await.err();
-                failure.as_ref().is_none_or(is_denial).then_some(slot)
+                let failure = cluster.log_in(responder).await.err();
+                failure.as_ref().is_none_or(is_denial).then_some(found)
             }
         };
-        let probes: JoinSet<_> = (0..ORDINALS).map(Slot::Data).map(probe).collect();
-        let witness = self.healthy_witness().await.map(|_| Slot::Witness);
-        probes.join_all().await.into_iter().flatten().chain(witness).collect()
+        let responders = self.connect_all().join_all().await.into_iter().flatten();
+        let probes: JoinSet<_> = responders.map(probe).collect();
+        let witness = self.witness_with_leader().await.map(|ids| (Slot::Witness, ids));
+        let found: Vec<_> = probes.join_all().await.into_iter().flatten().chain(witness).collect();
+        distinct_members(self.names.me, &found)
     }
 
-    /// Returns the ID of the witness if it has a leader. It serves no reads, and needs no login.
-    pub(super) async fn healthy_witness(&self) -> Option<u64> {
+    /// Returns the ID of the witness of the session's cluster, if it has a leader.
+    pub(super) async fn healthy_witness(&self, session: &Session) -> Option<u64> {
+        let Ids { cluster, member } = self.witness_with_leader().await?;
+        let is_listed =
+            session.members.iter().any(|it| it.id == member && it.slot == Some(Slot::Witness));
+        (is_listed && cluster == session.served_by.cluster).then_some(member)
+    }
+
+    async fn witness_with_leader(&self) -> Option<Ids> {
         if !self.has_witness {
             return None;
         }
-        let mut witness = self.dial(Slot::Witness).await.ok()?;
-        let status = timed("read the status", witness.status(pb::StatusRequest {})).await.ok()?;
-        status.header.filter(|_| status.leader != 0).map(|header| header.member_id)
+        responder::witness_with_leader(&self.names, &self.tls).await
     }
 
-    /// Returns a session with the first member that has a quorum. It logs in at one member at a
-    /// time, because each login computes a password hash.
+    /// Returns a session with the first member that has a quorum.
     pub(super) async fn session(&self) -> Result<Session, Failure> {
-        let (mut connections, mut errors) = (self.connect_all(), Vec::new());
-        while let Some(connection) = connections.join_next().await {
-            match async { self.log_in(connection.map_err(Failure::new)??).await }.await {
-                Ok(session) => return Ok(session),
-                Err(error) => errors.push(error.to_string()),
+        Ok(self.sessions(1).await?.swap_remove(0))
+    }
+
+    /// Returns a session with each cluster that has a quorum, and at least one. The pods run
+    /// several if the volumes of other survivors were kept after a rebuild.
+    pub(super) async fn session_per_cluster(&self) -> Result<Vec<Session>, Failure> {
+        self.sessions(usize::MAX).await
+    }
+
+    /// Returns between one and `limit` sessions, with distinct clusters. It logs in at one member at
+    /// a time, because each login computes a password hash.
+    async fn sessions(&self, limit: usize) -> Result<Vec<Session>, Failure> {
+        let mut responders = self.connect_all();
+        let mut sessions: Vec<Session> = Vec::new();
+        let mut errors = BTreeSet::new();
+        while sessions.len() < limit
+            && let Some(responder) = responders.join_next().await
+        {
+            let is_known = |ids: Ids| sessions.iter().any(|it| it.served_by.cluster == ids.cluster);
+            let session = match responder.map_err(Failure::new).flatten() {
+                Ok(responder) if is_known(responder.ids) => continue,
+                Ok(responder) => self.log_in(responder).await,
+                Err(failure) => Err(failure),
+            };
+            match session {
+                // A member that was catching up may have reported an earlier cluster ID at first.
+                Ok(session) if is_known(session.served_by) => {}
+                Ok(session) => sessions.push(session),
+                Err(failure) => drop(errors.insert(failure.to_string())),
             }
         }
-        errors.sort();
-        errors.dedup();
-        Err(Failure::new(format!("cannot list the members: {}", errors.join("; "))))
+        if sessions.is_empty() {
+            let errors = Vec::from_iter(errors).join("; ");
+            return Err(Failure::new(format!("cannot list the members: {errors}")));
+        }
+        Ok(sessions)
     }
 
-    async fn log_in(&self, mut connection: Connection) -> Result<Session, Failure> {
+    async fn log_in(&self, responder: Responder) -> Result<Session, Failure> {
+        let Responder { mut connection, slot, ids, .. } = responder;
         if let Some(password) = self.root_password()? {
             timed("log in as root", connection.log_in(ROOT, &password)).await?;
         }
-        let mut session = Session { connection, served_by: 0, members: Vec::new() };
+        let mut session = Session { connection, slot, served_by: ids, members: Vec::new() };
         session.refresh(&self.names).await?;
         Ok(session)
-    }
-
-    async fn dial(&self, slot: Slot) -> Result<Connection, Failure> {
-        // The certificates are loaded into a copy of the options, so that renewals take effect.
-        let (url, tls) = (self.names.client_url(slot), self.tls.clone());
-        Box::pin(connect(&url, TIMEOUT, &tls)).await
-    }
-
-    /// Also returns whether authentication is enabled.
-    async fn connect(&self, slot: Slot) -> Result<(Connection, bool), Failure> {
-        let mut connection = self.dial(slot).await?;
-        let status = connection.auth_status(pb::AuthStatusRequest {});
-        let is_enabled = timed("read the authentication status", status).await?.enabled;
-        Ok((connection, is_enabled))
     }
 
     fn root_password(&self) -> Result<Option<String>, Failure> {
@@ -147,10 +172,11 @@ impl Cluster {
     /// Enables authentication if a root password is configured. All pods may do so concurrently.
     pub(super) async fn require_authentication(&self) -> Result<(), Failure> {
         let Some(password) = self.root_password()? else { return Ok(()) };
-        let (mut server, is_enabled) = self.connect(self.names.me).await?;
-        if is_enabled {
+        let own = Responder::connect(&self.names, self.names.me, &self.tls).await?;
+        if own.requires_login {
             return Ok(());
         }
+        let mut server = own.connection;
         let name = || ROOT.to_owned();
         let add_user = async {
             let add = pb::AuthUserAddRequest {
@@ -178,6 +204,15 @@ impl Cluster {
     }
 }
 
+/// The pods that run distinct members of the same cluster as `me`. Without the member list, a stale
+/// name shows only as another cluster, or as a member that responds under two names.
+fn distinct_members(me: Slot, found: &[(Slot, Ids)]) -> BTreeSet<Slot> {
+    let own = found.iter().find(|(slot, _)| *slot == me).map(|(_, ids)| ids.cluster);
+    let peers = found.iter().filter(|(_, ids)| Some(ids.cluster) == own);
+    let by_member: BTreeMap<u64, Slot> = peers.map(|(slot, ids)| (ids.member, *slot)).collect();
+    by_member.into_values().collect()
+}
+
 /// Whether a member has rejected the credentials. The state of the quorum is then unknown.
 pub(super) fn is_denial(failure: &Failure) -> bool {
     let text = failure.to_string();
@@ -190,13 +225,14 @@ impl Session {
     pub(super) async fn refresh(&mut self, names: &Names) -> Result<(), Failure> {
         let list = self.connection.member_list(pb::MemberListRequest { linearizable: true });
         let list = timed("reach a quorum", list).await?;
+        responder::check_advertised(names, self.slot, &list)?;
         let member = |member: &pb::Member| Member {
             id: member.id,
             slot: names.slot_of(&member.name, &member.peer_ur_ls),
             is_learner: member.is_learner,
         };
         self.members = list.members.iter().map(member).collect();
-        self.served_by = list.header.map_or(0, |header| header.member_id);
+        self.served_by = Ids::of(list.header.as_ref())?;
         Ok(())
     }
 
@@ -235,21 +271,24 @@ impl Session {
     }
 }
 
-async fn timed<T>(
-    operation: &str,
-    request: impl Future<Output = Result<T, Status>>,
-) -> Result<T, Failure> {
-    let why = match time::timeout(TIMEOUT, request).await {
-        Ok(Ok(response)) => return Ok(response),
-        Ok(Err(status)) => describe(&status),
-        Err(_) => "request timed out".to_owned(),
-    };
-    Err(Failure::new(format!("cannot {operation}: {why}")))
-}
-
 #[cfg(test)]
 mod tests {
+    use tonic::Status;
+
     use super::*;
+
+    #[test]
+    fn a_stale_name_does_not_count_as_a_healthy_pod() {
+        let count = |cluster, member| {
+            let found = [
+                (Slot::Data(0), Ids { cluster: 7, member: 1 }),
+                (Slot::Data(1), Ids { cluster: 7, member: 2 }),
+                (Slot::Witness, Ids { cluster, member }),
+            ];
+            distinct_members(Slot::Data(0), &found).len()
+        };
+        assert_eq!([count(7, 3), count(8, 3), count(7, 2)], [3, 2, 2]);
+    }
 
     #[tokio::test]
     async fn rejected_credentials_are_not_a_lost_quorum() {

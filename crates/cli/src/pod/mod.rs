@@ -9,6 +9,7 @@ pub(crate) mod label;
 mod names;
 mod plan;
 mod pre_stop;
+mod responder;
 mod volume;
 
 use std::{
@@ -29,7 +30,7 @@ use tokio::{
 };
 
 use crate::{client::TlsArgs, duration, failure::Failure};
-use cluster::{Cluster, Session, is_denial};
+use cluster::{Cluster, ORDINALS, Session, is_denial};
 use kubernetes::{Api, ApiError};
 use names::Names;
 use plan::{Size, Slot, Start};
@@ -80,6 +81,10 @@ pub(crate) struct PodArgs {
     #[arg(long, env = "KONTIKI_WITNESS", requires = "has_witness")]
     witness: bool,
 
+    /// Peer domain from which the release is being moved
+    #[arg(long, value_name = "DOMAIN", env = "KONTIKI_PREVIOUS_SCOPE")]
+    previous_scope: Option<String>,
+
     #[command(flatten)]
     tls: TlsArgs,
 }
@@ -104,7 +109,8 @@ enum Action {
 }
 
 pub(crate) async fn run(args: PodArgs) -> Result<(), Failure> {
-    let names = Names::new(&args.name, args.witness, &args.peer_url, &args.client_url)?;
+    let mut names = Names::new(&args.name, args.witness, &args.peer_url, &args.client_url)?;
+    names.previous_domain = args.previous_scope;
     let mut pod = Pod {
         me: names.me,
         api: Api::new(&args.namespace, &names.set),
@@ -137,6 +143,9 @@ pub(crate) async fn run(args: PodArgs) -> Result<(), Failure> {
 
 const DENIED: &str = "cannot log in to the cluster; set auth.enabled, and put root's password in auth.existingSecret";
 
+const SEVERAL_CLUSTERS: &str = "the pods run several clusters; delete the claims of those that \
+    kept their data from before a rebuild or a restore";
+
 struct Pod {
     me: Slot,
     api: Api,
@@ -149,6 +158,7 @@ struct Pod {
 impl Pod {
     /// Replaces this process with the server. Returns only on failure.
     async fn start(&mut self) -> Result<(), Failure> {
+        self.check_domain()?;
         let flags = loop {
             match self.prepare().await {
                 Ok(Some(flags)) => break flags,
@@ -164,6 +174,23 @@ impl Pod {
         Err(Failure::new(format!("cannot run the server: {error}")))
     }
 
+    /// Rejects a volume from another release. Its server would contact that release's members, and
+    /// take the place of the original when that restarts.
+    fn check_domain(&self) -> Result<(), Failure> {
+        let names = &self.cluster.names;
+        let domain = names.domain();
+        match self.volume.other_domain(domain) {
+            Some(other) if Some(&other) != names.previous_domain.as_ref() => {
+                Err(Failure::new(format!(
+                    "cannot start in {domain}: the volume belongs to a member in {other}; run \
+                     `kontiki rebuild` to make a copy a separate cluster, or see \"Copy or move a \
+                     release\" in docs/operations/helm.md"
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Takes one step. Returns the server's flags once it may start.
     async fn prepare(&mut self) -> Result<Option<Vec<String>>, Failure> {
         if self.volume.has_data() {
@@ -175,10 +202,8 @@ impl Pod {
 
     /// A member restarts without the API server, which may be unavailable.
     async fn prepare_existing(&mut self) -> Result<Option<Vec<String>>, Failure> {
-        let session = time::timeout(REMOVAL_CHECK_TIMEOUT, self.cluster.session()).await;
-        let members = session.ok().and_then(Result::ok).map(|session| session.members);
-        if !plan::is_removed(self.me, members.as_deref()) {
-            return Ok(Some(Vec::new()));
+        if !self.is_removed().await {
+            return Ok(Some(self.restart_flags()));
         }
         if !self.size().await?.includes(self.me) {
             return Err(Failure::new(plan::SURPLUS));
@@ -188,11 +213,30 @@ impl Pod {
         Ok(None)
     }
 
-    async fn prepare_empty(&mut self) -> Result<Option<Vec<String>>, Failure> {
-        let session = self.cluster.session().await;
-        if session.as_ref().is_err_and(is_denial) {
-            return Err(Failure::new(DENIED));
+    async fn is_removed(&self) -> bool {
+        let excludes_me = |session: &Session| plan::is_removed(self.me, Some(&session.members));
+        let first = time::timeout(REMOVAL_CHECK_TIMEOUT, self.cluster.session()).await;
+        if !matches!(first, Ok(Ok(session)) if excludes_me(&session)) {
+            return false;
         }
+        // This waits for all pods, so it runs only before data would be moved.
+        self.cluster.session_per_cluster().await.is_ok_and(|all| all.iter().all(excludes_me))
+    }
+
+    /// After a move, the peers' recorded addresses are outdated, so the server needs the new ones.
+    fn restart_flags(&self) -> Vec<String> {
+        match self.cluster.names.previous_domain {
+            Some(_) => self.flags("existing", ORDINALS),
+            None => Vec::new(),
+        }
+    }
+
+    async fn prepare_empty(&mut self) -> Result<Option<Vec<String>>, Failure> {
+        let session = match self.cluster.session_per_cluster().await {
+            Err(failure) if is_denial(&failure) => return Err(Failure::new(DENIED)),
+            Ok(sessions) if 1 < sessions.len() => return Err(Failure::new(SEVERAL_CLUSTERS)),
+            sessions => sessions.map(|mut sessions| sessions.swap_remove(0)),
+        };
         let size = self.size().await?;
         let (record, version) = self.api.record().await?;
         let members = session.as_ref().ok().map(|session| &*session.members);

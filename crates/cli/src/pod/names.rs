@@ -1,5 +1,7 @@
 //! The names and URLs of a StatefulSet's pods, derived from those of the local pod.
 
+use std::net::IpAddr;
+
 use super::plan::Slot;
 use crate::failure::Failure;
 
@@ -14,14 +16,16 @@ pub(super) struct Names {
     pub(super) me: Slot,
     peer: Pattern,
     client: Pattern,
+    /// The peer domain from which the release is being moved.
+    pub(super) previous_domain: Option<String>,
 }
 
 /// A URL without the pod name that starts its host.
 #[derive(Clone, Debug)]
 struct Pattern {
     scheme: String,
-    /// The domain and the port, without the leading dot.
-    rest: String,
+    domain: String,
+    port: u16,
 }
 
 impl Names {
@@ -38,13 +42,13 @@ impl Names {
             ))
         })?;
         let pattern = |url: &str| match split_url(url) {
-            Some((scheme, host, rest)) if host == pod && !rest.contains(',') => {
-                Ok(Pattern { scheme: scheme.to_owned(), rest: rest.to_owned() })
-            }
-            _ => Err(Failure::usage(format!("{url}: expected one URL of the host {pod}.DOMAIN"))),
+            Some((host, pattern)) if host == pod && !url.contains(',') => Ok(pattern),
+            _ => Err(Failure::usage(format!(
+                "{url}: expected one URL of the host {pod}.DOMAIN:PORT"
+            ))),
         };
         let (peer, client) = (pattern(peer_url)?, pattern(client_url)?);
-        Ok(Self { set: set.to_owned(), me, peer, client })
+        Ok(Self { set: set.to_owned(), me, peer, client, previous_domain: None })
     }
 
     pub(super) fn pod(&self, slot: Slot) -> String {
@@ -62,8 +66,34 @@ impl Names {
         self.url(&self.client, slot)
     }
 
-    fn url(&self, Pattern { scheme, rest }: &Pattern, slot: Slot) -> String {
-        format!("{scheme}://{}.{rest}", self.pod(slot))
+    pub(super) fn peer_address(&self, slot: Slot) -> String {
+        self.address(&self.peer, slot)
+    }
+
+    pub(super) fn client_address(&self, slot: Slot) -> String {
+        self.address(&self.client, slot)
+    }
+
+    pub(super) const fn peer_port(&self) -> u16 {
+        self.peer.port
+    }
+
+    /// The domain of the pods' peer URLs, which includes the release's name and namespace.
+    pub(super) fn domain(&self) -> &str {
+        &self.peer.domain
+    }
+
+    /// Whether the client port uses TLS.
+    pub(super) fn uses_tls(&self) -> bool {
+        self.client.scheme == "https"
+    }
+
+    fn url(&self, pattern: &Pattern, slot: Slot) -> String {
+        format!("{}://{}", pattern.scheme, self.address(pattern, slot))
+    }
+
+    fn address(&self, Pattern { domain, port, .. }: &Pattern, slot: Slot) -> String {
+        format!("{}.{domain}:{port}", self.pod(slot))
     }
 
     /// The value of `--initial-cluster` that lists the first `count` data pods, and a local witness.
@@ -74,16 +104,32 @@ impl Names {
     }
 
     /// The pod of a member. A member has no name until it has started, and a restored member may
-    /// have an outdated URL.
+    /// have an outdated URL. The URL of a pod in another domain belongs to another release, whose
+    /// members can have the same names.
     pub(super) fn slot_of(&self, name: &str, peer_urls: &[String]) -> Option<Slot> {
         let urls = peer_urls.iter().filter_map(|url| split_url(url));
-        let hosts = urls.filter(|(.., rest)| *rest == self.peer.rest).map(|(_, host, _)| host);
-        let mut pods = hosts
-            .chain([name])
-            .flat_map(|pod| [split_pod(pod, false), split_pod(pod, true)])
-            .flatten();
-        pods.find(|(set, _)| *set == self.set).map(|(_, slot)| slot)
+        let pods: Vec<_> =
+            urls.filter_map(|(host, url)| Some((self.slot_named(host)?, url.domain))).collect();
+        if pods.is_empty() {
+            return self.slot_named(name);
+        }
+        let is_ours = |domain: &str| {
+            domain == self.domain() || Some(domain) == self.previous_domain.as_deref()
+        };
+        pods.into_iter().find(|(_, domain)| is_ours(domain)).map(|(slot, _)| slot)
     }
+
+    fn slot_named(&self, pod: &str) -> Option<Slot> {
+        let mut readings = [split_pod(pod, false), split_pod(pod, true)].into_iter().flatten();
+        readings.find(|(set, _)| *set == self.set).map(|(_, slot)| slot)
+    }
+}
+
+/// The domain of a `host:port`, or the host if it has none.
+pub(super) fn domain_of(address: &str) -> &str {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let is_ip = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    host.split_once('.').filter(|_| !is_ip).map_or(host, |(_, domain)| domain)
 }
 
 fn split_pod(pod: &str, is_witness: bool) -> Option<(&str, Slot)> {
@@ -94,11 +140,13 @@ fn split_pod(pod: &str, is_witness: bool) -> Option<(&str, Slot)> {
     Some((set, Slot::Data(ordinal.parse().ok()?)))
 }
 
-/// Splits a URL into the scheme, the first label of the host, and the rest.
-fn split_url(url: &str) -> Option<(&str, &str, &str)> {
+/// Splits a URL into the first label of its host, and the rest.
+fn split_url(url: &str) -> Option<(&str, Pattern)> {
     let (scheme, address) = url.split_once("://")?;
     let (host, rest) = address.split_once('.')?;
-    Some((scheme, host, rest))
+    let (domain, port) = rest.trim_end_matches('/').rsplit_once(':')?;
+    let port = port.parse().ok()?;
+    Some((host, Pattern { scheme: scheme.to_owned(), domain: domain.to_owned(), port }))
 }
 
 #[cfg(test)]
@@ -118,6 +166,22 @@ mod tests {
         assert_eq!(slot("a-b-3", "http://localhost:2380"), Some(Slot::Data(3)));
         assert_eq!(slot("replica", "https://a-b-3.elsewhere:2380"), None);
         assert_eq!(slot("c-3", "https://c-3.p:2380"), None);
+    }
+
+    #[test]
+    fn a_pod_of_another_namespace_is_recognized_only_during_a_move() {
+        let mut names = Names::new("a-1", false, "http://a-1.new:2", "http://a-1.new:1").unwrap();
+        let urls = ["http://a-2.old:2".to_owned()];
+        assert_eq!(names.slot_of("a-2", &urls), None);
+        names.previous_domain = Some("old".to_owned());
+        assert_eq!(names.slot_of("a-2", &urls), Some(Slot::Data(2)));
+    }
+
+    #[test]
+    fn a_host_without_a_domain_is_its_own_domain() {
+        let addresses = ["a-0.p.ns.svc:1", "localhost:1", "10.0.0.1:1", "[::ffff:10.0.0.1]:1"];
+        let domains = ["p.ns.svc", "localhost", "10.0.0.1", "[::ffff:10.0.0.1]"];
+        assert_eq!(addresses.map(domain_of), domains);
     }
 
     #[test]

@@ -71,8 +71,10 @@ impl Pod {
             let may_stop = plan::may_stop_without_members(self.me, size, &healthy);
             return if may_stop { Ok(()) } else { Err(Failure::new(DENIED)) };
         }
-        let mut healthy: BTreeSet<u64> = sessions.iter().map(|it| it.served_by).collect();
-        healthy.extend(self.cluster.healthy_witness().await);
+        let mut healthy: BTreeSet<u64> = sessions.iter().map(|it| it.served_by.member).collect();
+        if let Some(session) = sessions.first() {
+            healthy.extend(self.cluster.healthy_witness(session).await);
+        }
         // A degraded leader commits without the other data pod, even if that pod serves reads.
         let mut is_only_copy = false;
         if self.cluster.has_witness {

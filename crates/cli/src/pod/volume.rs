@@ -2,14 +2,15 @@
 
 use std::{
     fs::{self, DirBuilder, File},
-    io::{self, ErrorKind, Write as _},
+    io::{self, Write as _},
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
 };
 
-use kontiki_server::{Rebuild, RebuildError};
+use kontiki_server::{Origin, Rebuild, RebuildError};
 use ring::rand::{self, SystemRandom};
 
+use super::names::domain_of;
 use crate::{failure::Failure, platform};
 
 /// These files are in the `member` directory, so they are lost together with the member's data.
@@ -30,6 +31,14 @@ impl Volume {
     pub(super) fn has_data(&self) -> bool {
         let identity = Rebuild::new(self.data_dir.clone()).survivor();
         !matches!(identity, Err(RebuildError::NoServer { .. }))
+    }
+
+    /// The peer domain in which the member last ran, unless that is `domain`. A rebuilt member is
+    /// tied to none.
+    pub(super) fn other_domain(&self, domain: &str) -> Option<String> {
+        let addresses = Origin::of(&self.data_dir)?.peer_addresses;
+        let first = addresses.first()?;
+        addresses.iter().all(|it| domain_of(it) != domain).then(|| domain_of(first).to_owned())
     }
 
     /// The ID under which this volume was registered for bootstrap. It ends once the member has joined
@@ -65,20 +74,35 @@ impl Volume {
         self.write(TOKEN, token)
     }
 
-    /// Moves the data aside, and deletes the copy from an earlier removal.
+    /// Moves the data aside. It supersedes the copy from an earlier removal only if both are of one
+    /// cluster. Any other copy may be the last of its cluster, and is kept.
     pub(super) fn quarantine(&self) -> Result<PathBuf, Failure> {
         let to = self.data_dir.with_extension("removed");
+        let cluster = |dir: &Path| Origin::of(dir).map(|origin| origin.cluster);
         let moved = || {
-            match fs::remove_dir_all(&to) {
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-                _ => fs::rename(&self.data_dir, &to)?,
+            if cluster(&to).is_some_and(|earlier| Some(earlier) == cluster(&self.data_dir)) {
+                fs::remove_dir_all(&to)?;
+            } else if to.try_exists()? {
+                fs::rename(&to, self.unused_name()?)?;
             }
+            fs::rename(&self.data_dir, &to)?;
             sync_parents(&to, 1)
         };
         moved().map_err(|error| {
             Failure::new(format!("cannot move the data to {}: {error}", to.display()))
         })?;
         Ok(to)
+    }
+
+    fn unused_name(&self) -> io::Result<PathBuf> {
+        let mut number = 1_u64;
+        loop {
+            let path = self.data_dir.with_extension(format!("removed-{number}"));
+            if !path.try_exists()? {
+                return Ok(path);
+            }
+            number += 1;
+        }
     }
 
     fn read(&self, name: &str) -> Option<String> {
@@ -123,6 +147,19 @@ mod tests {
             assert_eq!(moved.id().as_ref(), Some(&id));
             assert_ne!(previous.replace(id.clone()), Some(id));
         }
+    }
+
+    #[test]
+    fn a_copy_of_an_unknown_cluster_is_never_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let volume = Volume::new(dir.path().join("data"));
+        let ids = [(); 3].map(|()| {
+            let id = volume.create_id().unwrap();
+            volume.quarantine().unwrap();
+            Some(id)
+        });
+        let copies = ["data.removed-1", "data.removed-2", "data.removed"];
+        assert_eq!(copies.map(|name| Volume::new(dir.path().join(name)).id()), ids);
     }
 
     #[test]

@@ -4,10 +4,9 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::Command,
 };
 
-use crate::servers::Servers;
+use crate::{servers::Servers, shim};
 
 /// The disk of one server.
 pub(crate) struct FailingDisk {
@@ -19,7 +18,7 @@ impl FailingDisk {
     /// notice and returns `None`.
     pub(crate) fn below(servers: &mut Servers, index: usize) -> Option<Self> {
         let dir = servers.dir.path().to_owned();
-        let shim = build(&dir)?;
+        let shim = shim::build("failing_disk", &dir)?;
         let control = dir.join(format!("disk-{index}"));
         fs::write(&control, "").unwrap();
         let data = servers.data_dir(index);
@@ -53,23 +52,5 @@ impl FailingDisk {
     /// Clears all faults.
     pub(crate) fn heal(&self) {
         fs::write(&self.control, "").unwrap();
-    }
-}
-
-fn build(dir: &Path) -> Option<PathBuf> {
-    let shim = dir.join("failing_disk.so");
-    if shim.exists() {
-        return Some(shim);
-    }
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/e2e/failing_disk.c");
-    let mut compiler = Command::new("cc");
-    compiler.args(["-O1", "-shared", "-fPIC", "-w", "-o"]).arg(&shim).arg(source).arg("-ldl");
-    match compiler.status() {
-        Ok(status) if status.success() => Some(shim),
-        Ok(status) => panic!("the shim does not compile: {status}"),
-        Err(error) => {
-            eprintln!("SKIPPED: a failing disk needs the C compiler cc: {error}");
-            None
-        }
     }
 }

@@ -45,6 +45,8 @@ mod lock_signals;
 mod maintenance;
 mod members;
 mod operation;
+#[cfg(target_os = "linux")]
+mod pod;
 #[cfg(all(feature = "slow-tests", target_os = "linux"))]
 mod procedures;
 #[expect(dead_code, reason = "measurements slow links down")]
@@ -54,6 +56,7 @@ mod rebuild;
 mod released;
 mod safety;
 mod servers;
+mod shim;
 mod slow_watchers;
 mod tls;
 mod undo;

@@ -1,5 +1,7 @@
 //! Reads the history hash and the users from a backup file.
 
+pub(crate) mod member;
+
 use std::{collections::BTreeMap, io, path::Path};
 
 use prost::Message as _;

@@ -22,7 +22,7 @@ use crate::{
     config::{host_and_port, raft_address},
     state::members,
     storage::{
-        data_dir::{log_dir, store_dir},
+        data_dir::{Marker, log_dir, store_dir},
         ownership::Owner,
     },
 };
@@ -86,6 +86,9 @@ pub enum RebuildError {
         /// The underlying I/O error.
         source: io::Error,
     },
+    /// The log was rewritten, but the file that records the rebuild cannot be written.
+    #[error("cannot record the rebuild in the data directory; rerun the command")]
+    Unrecorded(#[source] io::Error),
 }
 
 /// The identity of the member that owns a data directory.
@@ -146,6 +149,7 @@ impl Rebuild {
             adopted.map_err(|source| RebuildError::Ownership { dir, source })
         });
         let rebuilt = rebuilt?;
+        Marker::rebuilt(&self.data_dir).set().map_err(RebuildError::Unrecorded)?;
         adopted.into_iter().collect::<Result<(), _>>().map(|()| rebuilt)
     }
 

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kontiki::{Disk, DiskError, DiskLock, Identity, RealDisk, SmallFile};
+use kontiki::{Disk, DiskLock, Identity, RealDisk, SmallFile};
 
 use crate::{ServerConfig, StartError, config::ConfigError, platform};
 
@@ -135,6 +135,11 @@ impl Marker {
         Self(member_dir(data_dir).join("https-ids"))
     }
 
+    /// The [`PublishedIdentity`] predates a rebuild, so the member has left the peers that knew it.
+    pub(crate) fn rebuilt(data_dir: &Path) -> Self {
+        Self(member_dir(data_dir).join("rebuilt"))
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.0
     }
@@ -176,9 +181,10 @@ impl PublishedIdentity {
         Some(Self { name: name.to_owned(), peer_address: peer_address.to_owned() })
     }
 
-    pub(crate) fn write(&self, data_dir: &Path) -> Result<(), DiskError> {
+    pub(crate) fn write(&self, data_dir: &Path) -> io::Result<()> {
         let content = format!("{}\n{}", self.peer_address, self.name);
-        Self::file(data_dir).replace(&RealDisk, content.as_bytes())
+        Self::file(data_dir).replace(&RealDisk, content.as_bytes()).map_err(io::Error::other)?;
+        Marker::rebuilt(data_dir).clear()
     }
 
     fn file(data_dir: &Path) -> SmallFile {

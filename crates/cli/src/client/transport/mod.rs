@@ -13,13 +13,17 @@ use std::{
 use clap::{ArgAction, Args};
 use http::{Uri, uri::Authority};
 use kontiki_server::{proto::etcdserverpb as pb, status::Refusal};
-use tokio::time::{self, Instant};
+use tokio::{
+    net::TcpStream,
+    time::{self, Instant},
+};
 use tonic::{Code, Status, transport::Endpoint};
 
 use super::{ClientArgs, commands::auth};
 use crate::{duration, failure::Failure, program::Program};
 
 pub(crate) use connection::Connection;
+use tls::Route;
 pub(crate) use tls::TlsArgs;
 
 /// Connection tuning, with etcdctl's flag names.
@@ -306,17 +310,46 @@ pub(crate) async fn connect(
     connect_with(endpoint, dial_timeout, tls, &TransportArgs::default()).await
 }
 
+/// Like [`connect`], over an open socket. The connection never reconnects, so all its requests reach
+/// the same process.
+pub(crate) async fn connect_over(
+    socket: TcpStream,
+    endpoint: &str,
+    dial_timeout: Duration,
+    tls: &TlsArgs,
+) -> Result<Connection, Failure> {
+    let target = Target { endpoint, uri: locate(endpoint, tls)?, route: Route::Once(Some(socket)) };
+    open_channel(target, dial_timeout, tls, &TransportArgs::default()).await
+}
+
+/// A server, and how to reach it.
+struct Target<'a> {
+    /// As the user has written it.
+    endpoint: &'a str,
+    uri: Uri,
+    route: Route,
+}
+
 async fn connect_with(
     endpoint: &str,
     dial_timeout: Duration,
     tls: &TlsArgs,
     transport: &TransportArgs,
 ) -> Result<Connection, Failure> {
-    let (uri, socket) = match endpoint.split_once("://") {
-        Some(("unix", path)) => (Uri::from_static("http://localhost"), Some(path.into())),
-        Some(("unixs", path)) => (Uri::from_static("https://localhost"), Some(path.into())),
-        _ => (locate(endpoint, tls)?, None),
+    let (uri, route) = match endpoint.split_once("://") {
+        Some(("unix", path)) => (Uri::from_static("http://localhost"), Route::Unix(path.into())),
+        Some(("unixs", path)) => (Uri::from_static("https://localhost"), Route::Unix(path.into())),
+        _ => (locate(endpoint, tls)?, Route::Host),
     };
+    open_channel(Target { endpoint, uri, route }, dial_timeout, tls, transport).await
+}
+
+async fn open_channel(
+    Target { endpoint, uri, route }: Target<'_>,
+    dial_timeout: Duration,
+    tls: &TlsArgs,
+    transport: &TransportArgs,
+) -> Result<Connection, Failure> {
     let timeout = transport.keepalive_timeout.filter(|timeout| !timeout.is_zero());
     let patient = |endpoint: Endpoint| {
         endpoint
@@ -330,14 +363,14 @@ async fn connect_with(
     let failed =
         |why: String| Failure::new(format!("cannot reach {endpoint}: {}", with_advice(why)));
     let uses_tls = uri.scheme_str() == Some("https");
-    if !uses_tls && socket.is_none() {
+    if !uses_tls && matches!(route, Route::Host) {
         let channel = patient(uri.into()).connect().await;
         return Ok(Connection::new(channel.map_err(|error| failed(root_cause(&error)))?));
     }
     // The connector performs the TLS handshake, so tonic must treat the URL as plaintext.
     let plain = uri.to_string().replacen("https", "http", 1);
     let plain = plain.parse::<Uri>().map_err(Failure::usage)?;
-    let (connector, answered) = tls.connector(uses_tls, socket)?;
+    let (connector, answered) = tls.connector(uses_tls, route)?;
     let channel = patient(plain.into()).origin(uri).connect_with_connector(connector).await;
     // A silent server is reported by the request that times out.
     if let Ok(Ok(Err(why))) = time::timeout(dial_timeout, answered).await {

@@ -73,7 +73,7 @@ impl TlsArgs {
     pub(in crate::client) fn connector(
         &self,
         uses_tls: bool,
-        socket: Option<PathBuf>,
+        route: Route,
     ) -> Result<(Connector, oneshot::Receiver<Answered>), Failure> {
         let tls = match self.loaded.get() {
             _ if !uses_tls => None,
@@ -84,7 +84,7 @@ impl TlsArgs {
             }
         };
         let (first, answered) = oneshot::channel();
-        Ok((Connector { tls, socket, first: Some(first) }, answered))
+        Ok((Connector { tls, route, first: Some(first) }, answered))
     }
 
     /// Loads the files, for connections that negotiate `protocol` through ALPN.
@@ -102,12 +102,50 @@ impl TlsArgs {
 /// Whether the server responded, or the error.
 pub(in crate::client) type Answered = Result<(), String>;
 
+/// How a channel gets its sockets. It requests another one whenever its connection has closed.
+#[derive(Debug)]
+pub(in crate::client) enum Route {
+    /// Connects to the URI's host.
+    Host,
+    /// Connects to a Unix socket instead.
+    Unix(PathBuf),
+    /// Uses this socket, and never reconnects.
+    Once(Option<TcpStream>),
+}
+
+impl Route {
+    /// Returns the route of the next connection.
+    fn next(&mut self) -> Self {
+        match self {
+            Self::Host => Self::Host,
+            Self::Unix(path) => Self::Unix(path.clone()),
+            Self::Once(stream) => Self::Once(stream.take()),
+        }
+    }
+
+    async fn open(self, to: &Uri) -> io::Result<TcpStream> {
+        let stream = match self {
+            Self::Host => {
+                let host = to.host().unwrap_or_default().trim_matches(['[', ']']);
+                TcpStream::connect((host, to.port_u16().unwrap_or(443))).await?
+            }
+            Self::Unix(path) => {
+                // The I/O calls are the same for every stream socket.
+                let socket = OwnedFd::from(UnixStream::connect(path).await?.into_std()?);
+                return TcpStream::from_std(socket.into());
+            }
+            Self::Once(stream) => stream.ok_or_else(|| io::Error::other("connection closed"))?,
+        };
+        stream.set_nodelay(true)?;
+        Ok(stream)
+    }
+}
+
 /// Opens gRPC connections.
 #[derive(Debug)]
 pub(in crate::client) struct Connector {
     tls: Option<Tls>,
-    /// A Unix socket to use instead of the URI's host.
-    socket: Option<PathBuf>,
+    route: Route,
     /// Used by the first connection only.
     first: Option<oneshot::Sender<Answered>>,
 }
@@ -124,20 +162,12 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, to: Uri) -> Connecting {
-        let (tls, socket, first) = (self.tls.clone(), self.socket.clone(), self.first.take());
+        let tls = self.tls.clone();
+        let route = self.route.next();
+        let first = self.first.take();
         Box::pin(async move {
             let host = to.host().unwrap_or_default();
-            let stream = if let Some(path) = socket {
-                // The I/O calls are the same for every stream socket.
-                TcpStream::from_std(
-                    OwnedFd::from(UnixStream::connect(path).await?.into_std()?).into(),
-                )?
-            } else {
-                let bare = host.trim_matches(['[', ']']);
-                let stream = TcpStream::connect((bare, to.port_u16().unwrap_or(443))).await?;
-                stream.set_nodelay(true)?;
-                stream
-            };
+            let stream = route.open(&to).await?;
             let stream = match tls {
                 Some(tls) => tls.connect(stream, &[host.to_owned()]).await?,
                 None => Stream::Left(stream),
