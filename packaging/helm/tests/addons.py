@@ -4,43 +4,54 @@ import base64
 import time
 
 from control_plane import (
-    NAMESPACE,
     WORK,
     ControlPlane,
     Json,
     in_background,
     issue,
     issue_ca,
-    path_of,
 )
 
 HOSTS = WORK / "hosts"
 USAGES = {"server auth": "serverAuth", "client auth": "clientAuth"}
 
 
-def start(plane: ControlPlane) -> None:
-    HOSTS.touch()
-    HOSTS.chmod(0o644)
+class Resolver:
+    """Publishes the pods' names in a hosts file. Like CoreDNS, it can serve outdated records."""
 
+    def __init__(self) -> None:
+        # While this is set, a cached record outlives its pod.
+        self.is_caching = False
+        self.records: dict[str, str] = {}
+        HOSTS.touch()
+        HOSTS.chmod(0o644)
+
+    def refresh(self, views: list[ControlPlane]) -> None:
+        """Overwrites the file in place, because each container has a hard link to it."""
+        current = {
+            f"{endpoint['hostname']}.{service}.{view.namespace}.svc": endpoint["addresses"][0]
+            for view in views
+            for service, endpoint in view.endpoints()
+            if "hostname" in endpoint
+        }
+        self.records = current | self.records if self.is_caching else current
+        with HOSTS.open("r+") as file:
+            file.write("".join(f"{address} {name}\n" for name, address in sorted(self.records.items())).ljust(4000))
+
+
+RESOLVER = Resolver()
+
+
+def start(plane: ControlPlane) -> None:
     def loop() -> None:
         while True:
-            publish_names(plane)
-            provision_volumes(plane)
+            RESOLVER.refresh(plane.views)
+            for view in plane.views:
+                provision_volumes(view)
             issue_certificates(plane)
             time.sleep(1)
 
     in_background(loop)
-
-
-def publish_names(plane: ControlPlane) -> None:
-    """Overwrites the hosts file in place, because each container has a hard link to it."""
-    lines = [
-        f"{endpoint['addresses'][0]} {endpoint['hostname']}.{service}.{NAMESPACE}.svc\n"
-        for service, endpoint in plane.endpoints()
-        if "hostname" in endpoint
-    ]
-    with HOSTS.open("r+") as file:
-        file.write("".join(sorted(lines)).ljust(4000))
 
 
 def provision_volumes(plane: ControlPlane) -> None:
@@ -52,7 +63,7 @@ def provision_volumes(plane: ControlPlane) -> None:
             spec = {
                 "accessModes": claim["spec"]["accessModes"],
                 "capacity": claim["spec"]["resources"]["requests"],
-                "claimRef": {"namespace": NAMESPACE, "name": claim["metadata"]["name"], "uid": uid},
+                "claimRef": {"namespace": plane.namespace, "name": claim["metadata"]["name"], "uid": uid},
                 "hostPath": {"path": str(WORK / "volumes" / uid)},
             }
             plane.call("POST", "/api/v1/persistentvolumes", {"metadata": {"name": uid}, "spec": spec})
@@ -64,7 +75,7 @@ def read_secret(plane: ControlPlane, name: str) -> dict[str, str] | None:
 
 
 def create_secret(plane: ControlPlane, name: str, data: dict[str, str]) -> None:
-    plane.call("POST", path_of("secrets"), {"metadata": {"name": name}, "stringData": data})
+    plane.call("POST", plane.path_of("secrets"), {"metadata": {"name": name}, "stringData": data})
 
 
 def leaf(spec: Json, ca: tuple[str, str]) -> dict[str, str]:

@@ -11,7 +11,7 @@ import ssl
 import threading
 import time
 
-from control_plane import NAMESPACE, ControlPlane, Json, in_background, until
+from control_plane import ControlPlane, Json, in_background, until
 
 
 class Unavailable(Exception):
@@ -31,16 +31,19 @@ class Client:
         self.token = ""
 
     def copy(self) -> "Client":
-        return Client(self.plane, self.service, self.tls, self.password)
+        return type(self)(self.plane, self.service, self.tls, self.password)
+
+    def endpoints(self) -> list[Json]:
+        return [each for service, each in self.plane.endpoints() if service == self.service]
 
     def connect(self) -> None:
-        addresses = [each["addresses"][0] for service, each in self.plane.endpoints() if service == self.service]
+        addresses = [each["addresses"][0] for each in self.endpoints()]
         if not addresses:
             raise Unavailable("no ready endpoint")
         self.connection = http.client.HTTPConnection(self.service)
         self.connection.auto_open = 0
         stream = socket.create_connection((random.choice(addresses), 2379), 10)
-        name = f"{self.service}.{NAMESPACE}.svc"
+        name = f"{self.service}.{self.plane.namespace}.svc"
         self.connection.sock = self.tls.wrap_socket(stream, server_hostname=name) if self.tls else stream
         self.token = ""
         if self.password:

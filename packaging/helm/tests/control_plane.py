@@ -1,5 +1,6 @@
 """A Kubernetes control plane: the real API server, controllers and scheduler, and five node objects."""
 
+import copy
 import http.client
 import json
 import os
@@ -27,6 +28,7 @@ CONTROLLERS = [
     "disruption",
     "endpointslice",
     "garbagecollector",
+    "job",
     "persistentvolume-binder",
     "pvc-protection",
     "root-ca-cert-publisher",
@@ -92,12 +94,12 @@ def issue_ca(name: str) -> tuple[str, str]:
     return issue(name, ["basicConstraints=critical,CA:TRUE", "keyUsage=critical,keyCertSign"])
 
 
-def path_of(resource: str, group: str = "") -> str:
-    return f"/{f'apis/{group}' if group else 'api'}/v1/namespaces/{NAMESPACE}/{resource}"
-
-
 class ControlPlane:
+    """Requests refer to one namespace. `add_namespace` returns a view of another one."""
+
     def __init__(self) -> None:
+        self.namespace = NAMESPACE
+        self.views: list[ControlPlane] = []
         self.token = secrets.token_hex(16)
         self.connections = threading.local()
         ca = issue_ca("kubernetes-ca")
@@ -159,9 +161,25 @@ class ControlPlane:
             "--pvclaimbinder-sync-period=2s",
         )
 
-    def create_objects(self) -> None:
+    def add_namespace(self, name: str) -> "ControlPlane":
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}
-        self.call("POST", "/api/v1/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
+        self.call("POST", "/api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
+        view = copy.copy(self)
+        view.namespace = name
+        self.views.append(view)
+        return view
+
+    def path_of(self, resource: str, group: str = "") -> str:
+        return f"/{f'apis/{group}' if group else 'api'}/v1/namespaces/{self.namespace}/{resource}"
+
+    def kubectl(self, *arguments: str, stdin: str = "") -> str:
+        return run("kubectl", f"--namespace={self.namespace}", *arguments, stdin=stdin)
+
+    def helm(self, *arguments: str | Path) -> str:
+        return run("helm", f"--namespace={self.namespace}", *arguments)
+
+    def create_objects(self) -> None:
+        self.add_namespace(NAMESPACE)
         for name in (f"node-{number}" for number in range(5)):
             status = {"capacity": {"cpu": "8", "memory": "16Gi", "pods": "20"}}
             metadata = {"name": name, "labels": {"kubernetes.io/hostname": name}}
@@ -200,14 +218,14 @@ class ControlPlane:
     def find(self, resource: str, group: str = "") -> Json:
         """Returns None if the object does not exist."""
         try:
-            return self.call("GET", path_of(resource, group))
+            return self.call("GET", self.path_of(resource, group))
         except ApiError as error:
             if error.status != 404:
                 raise
             return None
 
     def all(self, resource: str, group: str = "") -> list[Json]:
-        return list(self.call("GET", path_of(resource, group))["items"])
+        return list(self.call("GET", self.path_of(resource, group))["items"])
 
     def endpoints(self) -> list[tuple[str, Json]]:
         """The ready endpoints of all Services, each with the name of its Service.

@@ -1,6 +1,6 @@
 """A stand-in for the kubelet: runs the scheduled pods' commands, probes and hooks as processes.
 
-Each pod has a network namespace and a new address. Each container is the first process of a PID
+Each pod has a network namespace and its own address. Each container is the first process of a PID
 namespace, and runs as the pod's user in a root directory with the files of packaging/Containerfile.
 """
 
@@ -30,24 +30,35 @@ from control_plane import (
     ControlPlane,
     Json,
     in_background,
-    path_of,
     run,
     until,
 )
 
 IMAGE = WORK / "image"
+# The image with this tag has the binary of that release, if the test was given one.
+RELEASED_TAG = "0.1.2"
+RELEASED_IMAGE = WORK / "released-image"
 NSENTER, UNSHARE = (shutil.which(name) or name for name in ("nsenter", "unshare"))
 RESTART_BACKOFF = 2
+POD_NUMBERS = itertools.count()
 
 
-def build_image() -> None:
+def prepare_host() -> None:
+    os.umask(0o022)
+    Path("/run/netns").mkdir(exist_ok=True)
+    run("mount", "-t", "tmpfs", "tmpfs", "/run/netns")
+    build_image(IMAGE, KONTIKI)
+    build_image(RELEASED_IMAGE, Path(os.environ.get("RELEASED", KONTIKI)))
+
+
+def build_image(image: Path, binary: Path) -> None:
     for directory in ("usr/bin", "etc", "proc", "dev"):
-        (IMAGE / directory).mkdir(parents=True)
-    shutil.copy(KONTIKI, IMAGE / "usr/bin/kontiki")
-    for file in [*re.findall(r"/\S+", run("ldd", KONTIKI)), "/etc/ssl/certs/ca-certificates.crt"]:
-        run("cp", "--parents", "--dereference", file, IMAGE)
-    os.link(HOSTS, IMAGE / "etc/hosts")
-    run("chmod", "-R", "a+rX", IMAGE)
+        (image / directory).mkdir(parents=True)
+    shutil.copy(binary, image / "usr/bin/kontiki")
+    for file in [*re.findall(r"/\S+", run("ldd", binary)), "/etc/ssl/certs/ca-certificates.crt"]:
+        run("cp", "--parents", "--dereference", file, image)
+    os.link(HOSTS, image / "etc/hosts")
+    run("chmod", "-R", "a+rX", image)
 
 
 def image_environment() -> dict[str, str]:
@@ -70,7 +81,8 @@ class Container:
                 self.env[entry["name"]] = pod.metadata[entry["valueFrom"]["fieldRef"]["fieldPath"].split(".")[1]]
             else:
                 self.env[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda found: self.env[found[1]], entry["value"])
-        run("cp", "--archive", "--link", IMAGE, self.root)
+        image = RELEASED_IMAGE if spec["image"].endswith(f":{RELEASED_TAG}") else IMAGE
+        run("cp", "--archive", "--link", image, self.root)
         run("mkdir", "--mode=1777", self.root / "dev/shm")
         for mount in spec["volumeMounts"]:
             target = self.root / mount["mountPath"].lstrip("/")
@@ -113,7 +125,8 @@ class Container:
                 namespaces = [NSENTER, f"--net=/run/netns/{self.pod.netns}", UNSHARE, "--pid", "--fork", "--mount-proc"]
                 self.process = self.spawn([*namespaces, f"--root={self.root}", *self.user(), *self.spec["command"]])
                 self.monitor()
-                assert self.process.wait() == 0 or self.is_killed, f"{self.log.name} ends with: {self.tail()}"
+                is_expected = self.is_killed or self.pod.name in self.pod.kubelet.failing
+                assert self.process.wait() == 0 or is_expected, f"{self.log.name} ends with: {self.tail()}"
                 self.is_started = self.is_ready = self.is_killed = False
                 if self.pod.spec["restartPolicy"] == "Never":
                     return
@@ -177,7 +190,7 @@ class Pod:
         self.name: str = self.metadata["name"]
         self.dir = WORK / "pods" / str(number)
         self.netns = f"pod{number}"
-        self.ip = f"10.77.{1 + number // 250}.{1 + number % 250}"
+        self.ip = kubelet.reusable.pop() if kubelet.reusable else f"10.77.{1 + number // 250}.{1 + number % 250}"
         self.deleted = threading.Event()
         self.volumes: dict[str, Path] = {}
         self.containers: list[Container] = []
@@ -217,7 +230,7 @@ class Pod:
 
     def call_unless_gone(self, method: str, subresource: str, body: Json) -> None:
         try:
-            self.plane.call(method, path_of(f"pods/{self.name}{subresource}"), body)
+            self.plane.call(method, self.plane.path_of(f"pods/{self.name}{subresource}"), body)
         except ApiError as error:
             if error.status not in (404, 409):
                 raise
@@ -232,7 +245,10 @@ class Pod:
         run("ip", "netns", "add", self.netns)
         run("ip", "link", "add", self.netns, "type", "veth", "peer", "name", "eth0", "netns", self.netns)
         run("ip", "link", "set", self.netns, "master", "pods", "up")
-        commands = f"link set lo up\nlink set eth0 up\naddress add {self.ip}/32 dev eth0\nroute add {GATEWAY} dev eth0\n"
+        # A reused address keeps its MAC address, so that the ARP caches stay valid.
+        mac = f"02:00:{socket.inet_aton(self.ip).hex(':')}"
+        commands = f"link set lo up\nlink set eth0 address {mac} up\n"
+        commands += f"address add {self.ip}/32 dev eth0\nroute add {GATEWAY} dev eth0\n"
         run("ip", "-netns", self.netns, "-batch", "-", stdin=commands)
         self.is_connected = False
         if self.name not in self.kubelet.partitioned:
@@ -257,7 +273,7 @@ class Pod:
                 files = {item["path"]: files[item["key"]] for item in secret["items"]}
         else:
             assert "serviceAccountToken" in volume["projected"]["sources"][0]
-            account = path_of(f"serviceaccounts/{self.spec['serviceAccountName']}/token")
+            account = self.plane.path_of(f"serviceaccounts/{self.spec['serviceAccountName']}/token")
             token = self.plane.call("POST", account, {"spec": {"expirationSeconds": 86400}})["status"]["token"]
             files = {"token": token, "ca.crt": (WORK / "ca.crt").read_text()}
         directory = self.dir / "volumes" / str(volume["name"])
@@ -268,6 +284,8 @@ class Pod:
 
 
 class Kubelet:
+    """Runs the pods of one namespace."""
+
     def __init__(self, plane: ControlPlane) -> None:
         self.plane = plane
         # The latest pod of each name.
@@ -275,14 +293,13 @@ class Kubelet:
         # The names of the pods whose processes are killed, and of those that reach no other pod.
         self.down: set[str] = set()
         self.partitioned: set[str] = set()
-        os.umask(0o022)
-        Path("/run/netns").mkdir(exist_ok=True)
-        run("mount", "-t", "tmpfs", "tmpfs", "/run/netns")
-        build_image()
+        # The names of the pods whose containers may exit with an error.
+        self.failing: set[str] = set()
+        # Addresses of deleted pods, which the next pods get.
+        self.reusable: list[str] = []
         in_background(self.loop)
 
     def loop(self) -> None:
-        numbers = itertools.count()
         while True:
             for found in self.plane.all("pods"):
                 name, uid = found["metadata"]["name"], found["metadata"]["uid"]
@@ -290,7 +307,7 @@ class Kubelet:
                     continue
                 is_new = name not in self.pods or self.pods[name].metadata["uid"] != uid
                 if is_new:
-                    self.pods[name] = Pod(self, found, next(numbers))
+                    self.pods[name] = Pod(self, found, next(POD_NUMBERS))
                 if "deletionTimestamp" in found["metadata"]:
                     self.pods[name].deleted.set()
                 if is_new:

@@ -7,7 +7,7 @@ import ssl
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from client import Client, Load
@@ -17,8 +17,6 @@ from control_plane import (
     ControlPlane,
     Json,
     in_background,
-    path_of,
-    run,
     until,
 )
 from kubelet import Kubelet, Pod
@@ -60,10 +58,13 @@ class Release:
         self.load.start()
 
     def upgrade(self, values: str) -> None:
-        run("helm", "upgrade", self.name, CHART, "--reuse-values", "--set", values)
+        self.plane.helm("upgrade", self.name, CHART, "--reuse-values", "--set", values)
 
     def pod_name(self, ordinal: int) -> str:
         return f"{self.name}-{ordinal}"
+
+    def owns(self, pod: str) -> bool:
+        return re.fullmatch(rf"{self.name}(-witness)?-\d+", pod) is not None
 
     def pod(self, ordinal: int) -> Pod:
         return self.kubelet.pods[self.pod_name(ordinal)]
@@ -75,7 +76,7 @@ class Release:
         subprocess.run(server.exec_command(command), env=server.env, check=True, stdout=subprocess.DEVNULL)
 
     def serving(self) -> int:
-        return sum(pod.is_serving() for name, pod in self.kubelet.pods.copy().items() if name.startswith(self.name))
+        return sum(pod.is_serving() for name, pod in self.kubelet.pods.copy().items() if self.owns(name))
 
     def ids(self) -> dict[str, str]:
         return {each["name"]: each["ID"] for each in self.client.members() if "name" in each}
@@ -104,8 +105,8 @@ class Release:
         old = {ordinal: self.pod(ordinal) for ordinal in ordinals}
         names = {pod.name for pod in old.values()}
         self.kubelet.down |= names
-        run("kubectl", "delete", "--wait=false", *(f"pvc/data-{name}" for name in names))
-        run("kubectl", "delete", "--wait=false", *(f"pod/{name}" for name in names))
+        self.plane.kubectl("delete", "--wait=false", *(f"pvc/data-{name}" for name in names))
+        self.plane.kubectl("delete", "--wait=false", *(f"pod/{name}" for name in names))
         until("new pods", lambda: all(self.pod(ordinal) is not pod for ordinal, pod in old.items()))
         self.kubelet.down -= names
 
@@ -130,11 +131,11 @@ class Release:
 
     def wait_until_stopped(self) -> None:
         # The pods must not wait for each other until their grace period ends.
-        until("the pods to stop", lambda: not self.plane.all("pods"), 120)
+        until("the pods to stop", lambda: not any(self.owns(each["metadata"]["name"]) for each in self.plane.all("pods")), 120)
 
     def uninstall(self) -> None:
         self.load.stop()
-        run("helm", "uninstall", self.name)
+        self.plane.helm("uninstall", self.name)
         self.wait_until_stopped()
 
 
@@ -149,18 +150,20 @@ class WitnessRelease(Release):
         return all(self.has_current_pods(*each) for each in sets.items()) and self.serving() == count
 
 
-def recover(release: Release, edit: Callable[[Json, str], None] = lambda *_: None) -> None:
-    """Follows the manual. `edit` adapts the specification of its pod."""
-    run("kubectl", "scale", f"statefulset/{release.name}", "--replicas=0")
+def recover(release: Release, edit: Callable[[Json, str], None] = lambda *_: None, survivors: Sequence[int] = ()) -> None:
+    """Follows the manual. `edit` adapts the specification of its pod. `survivors` are the other pods with data."""
+    release.plane.kubectl("scale", f"statefulset/{release.name}", "--replicas=0")
     release.wait_until_stopped()
     manual = (ROOT / "docs/operations/helm.md").read_text()
     (manifest,) = re.findall(r"```yaml\n(# rebuild.yaml\n.*?)```", manual, re.DOTALL)
-    pod = json.loads(run("kubectl", "create", "--dry-run=client", "--output=json", "--filename=-", stdin=manifest))
+    pod = json.loads(release.plane.kubectl("create", "--dry-run=client", "--output=json", "--filename=-", stdin=manifest))
     edit(pod["spec"], manual)
-    release.plane.call("POST", path_of("pods"), pod)
-    run("kubectl", "wait", "--for=jsonpath={.status.phase}=Succeeded", "--timeout=300s", "pod/rebuild")
-    run("kubectl", "delete", "pod/rebuild")
-    run("kubectl", "scale", f"statefulset/{release.name}", "--replicas=3")
+    release.plane.call("POST", release.plane.path_of("pods"), pod)
+    release.plane.kubectl("wait", "--for=jsonpath={.status.phase}=Succeeded", "--timeout=300s", "pod/rebuild")
+    release.plane.kubectl("delete", "pod/rebuild")
+    for ordinal in survivors:
+        release.plane.kubectl("delete", f"pvc/data-{release.pod_name(ordinal)}")
+    release.plane.kubectl("scale", f"statefulset/{release.name}", "--replicas=3")
     release.load.clusters.clear()
     release.load.start()
     release.settle(3)
@@ -169,7 +172,7 @@ def recover(release: Release, edit: Callable[[Json, str], None] = lambda *_: Non
 def create_claim(plane: ControlPlane, name: str, access_mode: str) -> Path:
     """Returns the directory of the claim's volume."""
     spec = {"accessModes": [access_mode], "resources": {"requests": {"storage": "1Gi"}}}
-    created = plane.call("POST", path_of("persistentvolumeclaims"), {"metadata": {"name": name}, "spec": spec})
+    created = plane.call("POST", plane.path_of("persistentvolumeclaims"), {"metadata": {"name": name}, "spec": spec})
     directory: Path = WORK / "volumes" / created["metadata"]["uid"]
     until(f"the volume of {name}", directory.exists)
     return directory

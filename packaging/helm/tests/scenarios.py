@@ -18,11 +18,11 @@ from control_plane import (
     ControlPlane,
     Json,
     issue_ca,
-    path_of,
     run,
     until,
 )
-from kubelet import Kubelet
+from identity import aliases, copied, neighbors
+from kubelet import Kubelet, prepare_host
 from release import (
     AUTH,
     CHART,
@@ -55,6 +55,7 @@ def rendering(kubelet: Kubelet) -> None:
         "witness.enabled=true": "replicas",
         "witness.requireTwoCopies=true": "witness.enabled=true",
         "config.witness=true": "witness",
+        "config.scope=other": "scope",
         f"{WITNESS},fullnameOverride={'a' * 45}": "fullnameOverride",
         "replica=3": "replica",
         "auth.enabled=true": "existingSecret",
@@ -123,7 +124,7 @@ def evict(release: Release) -> None:
         name = release.pod(ordinal).name
         eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
         try:
-            release.plane.call("POST", path_of(f"pods/{name}/eviction"), eviction)
+            release.plane.call("POST", release.plane.path_of(f"pods/{name}/eviction"), eviction)
         except ApiError as error:
             assert error.status == 429, error
             return False
@@ -399,12 +400,13 @@ def witness(kubelet: Kubelet) -> None:
 
 
 def main() -> None:
-    tests = {test.__name__: test for test in (rendering, lifecycle, templated, defaults, witness)}
+    tests = {test.__name__: test for test in (rendering, lifecycle, templated, defaults, witness, neighbors, copied, aliases)}
     chosen = [tests[name] for name in sys.argv[1:] or tests]
     try:
         plane = ControlPlane()
         addons.start(plane)
         addons.create_secret(plane, "root", {"password": f"{PASSWORD}\n"})
+        prepare_host()
         kubelet = Kubelet(plane)
         for test in chosen:
             test(kubelet)
