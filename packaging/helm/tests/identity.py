@@ -1,6 +1,7 @@
 """Tests with several clusters, which must not mistake each other's pods or volumes for their own."""
 
 import json
+import re
 import shutil
 import signal
 import threading
@@ -64,9 +65,10 @@ def neighbors(kubelet: Kubelet) -> None:
     until("the empty pod to wait", lambda: are_separate() and "DNS record may be stale" in pods[2].output())
     holds("the clusters stay separate", are_separate)
     assert not any(each.is_ready for pod in pods for each in pod.containers[1:]), "a reconciler trusts another release"
-    audit = [line for ordinal in ORDINALS for line in billing.pod(ordinal).output().splitlines() if '"op":' in line]
-    assert any(f'"{billing.pod(0).ip}:' in line for line in audit), "the audit log lacks the pods' logins"
-    assert not any(f'"{pod.ip}:' in line for pod in pods for line in audit), "a pod has logged in to another release"
+    audit = "".join(billing.pod(ordinal).output() for ordinal in ORDINALS)
+    logins = set(re.findall(r'"event":"Authenticate".*"client":"\D*([\d.]+)', audit))
+    assert billing.pod(0).ip in logins, "the audit log lacks the pods' logins"
+    assert logins.isdisjoint(pod.ip for pod in pods), "a pod has logged in to another release"
 
     say("the records expire")
     RESOLVER.is_caching = False
