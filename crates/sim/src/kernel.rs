@@ -1,11 +1,14 @@
-//! The parts that all simulations share: virtual time, scheduling and finite resources.
+//! The parts that all simulations share: virtual time, randomness, scheduling, finite resources and
+//! the minimizer.
 //!
-//! The types are independent of each other. None of them reads a real clock or starts a thread.
+//! None of them reads a real clock or starts a thread.
 
 mod channel;
+mod clock;
 mod events;
 mod meter;
 mod minimize;
+mod rng;
 #[cfg_attr(not(feature = "server"), expect(dead_code, reason = "the server uses all methods"))]
 mod tasks;
 #[cfg(feature = "server")]
@@ -15,9 +18,13 @@ mod timers;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub(crate) use channel::{Channel, UNLIMITED};
+pub(crate) use clock::{Clock, nanos};
 pub(crate) use events::{EventId, EventQueue};
 pub(crate) use meter::{Meter, MeteredDisk, Usage};
 pub(crate) use minimize::{Candidate, Search};
+pub use minimize::{Shrunk, kind_of};
+pub(crate) use rng::splitmix;
+pub use rng::{Dice, Draws, Stream};
 pub(crate) use tasks::{Tasks, Wakeups};
 #[cfg(feature = "server")]
 pub(crate) use threads::ThreadPool;

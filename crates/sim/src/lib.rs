@@ -37,6 +37,7 @@ mod world;
 
 pub use check::linear;
 pub use check::requests::{Ask, Outcome, Request};
+pub use kernel::{Dice, Draws, Stream};
 pub use report::book;
 pub use report::picture::Picture;
 pub use report::trace::{
@@ -50,7 +51,6 @@ pub use world::disk::SimDisk;
 pub use world::machine::MachineKind;
 pub use world::network::NetworkSettings;
 pub use world::node::{Counts, NodeStatus};
-pub use world::rng::{Dice, Draws, Stream};
 pub use world::{Setup, World};
 
 /// Compiles and runs the code blocks of the testing guide.

@@ -27,7 +27,9 @@ pub use draw::{draw, draw_with};
 pub use kind::Kind;
 pub use runner::{FailedWorld, Options, Progress, Report, current, run_many};
 pub use seen::Seen;
-pub use shrink::{Shrunk, fails_here, kind_of, shrink};
+pub use shrink::{fails_here, shrink};
+
+pub use crate::kernel::{Shrunk, kind_of};
 
 use std::{cell::RefCell, rc::Rc};
 

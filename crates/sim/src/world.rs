@@ -21,7 +21,6 @@ pub(crate) mod network;
 #[cfg(not(feature = "store"))]
 mod no_store;
 pub(crate) mod node;
-pub(crate) mod rng;
 pub(crate) mod runtime;
 mod witnesses;
 
@@ -49,15 +48,15 @@ use crate::{
         model::ReferenceModel,
         requests::{Request, Requests},
     },
+    kernel::{Dice, Stream, nanos},
     report::trace::{Failure, Note, Recorder},
     workload::versions::Versions,
     world::{
         application::Application,
         disk::{Habits, SimDisk},
         machine::MachineKind,
-        network::{Network, NetworkSettings, nanos},
+        network::{Network, NetworkSettings},
         node::{Counts, Node, NodeEvent, NodeStatus, Saved},
-        rng::{Dice, Stream},
         runtime::backups::CompletedBackup,
     },
 };

@@ -199,7 +199,7 @@ impl Model for Register {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::world::rng::{Dice, Draws, Stream};
+    use crate::kernel::{Dice, Draws, Stream};
 
     type Op = Operation<u8, u64>;
 

@@ -2,7 +2,32 @@
 
 use std::{ops::Range, time::Duration};
 
-use crate::swarm::{Shrunk, kind_of};
+use crate::scenario::Scenario;
+
+/// The result of minimizing a failing scenario.
+#[derive(Clone, Debug)]
+pub struct Shrunk<S = Scenario> {
+    /// The minimized scenario.
+    pub scenario: S,
+    /// The failure message of the minimized scenario.
+    pub what: String,
+    /// The number of candidate scenarios that were run.
+    pub tries: u64,
+}
+
+/// Returns the signature of a failure: the start of its message, with each number replaced by `#`.
+#[must_use]
+pub fn kind_of(what: &str) -> String {
+    let mut kind = String::new();
+    for letter in what.lines().next().unwrap_or_default().chars().take(120) {
+        match letter {
+            '0'..='9' if kind.ends_with('#') => {}
+            '0'..='9' => kind.push('#'),
+            other => kind.push(other),
+        }
+    }
+    kind
+}
 
 /// A scenario that consists of removable steps.
 pub(crate) trait Candidate: Clone {
@@ -97,5 +122,16 @@ impl<'a, S: Candidate> Search<'a, S> {
 
     pub(crate) fn is_exhausted(&self) -> bool {
         self.tries_max <= self.best.tries
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_signatures_ignore_numbers() {
+        assert_eq!(kind_of("n1 commits 12@3\nmore"), kind_of("n4 commits 7@11"));
+        assert_ne!(kind_of("n1 commits 12@3"), kind_of("n1 applies 12@3"));
     }
 }

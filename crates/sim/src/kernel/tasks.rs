@@ -10,8 +10,7 @@ use std::{
     task::{Context, Wake, Waker},
 };
 
-use super::lock;
-use crate::Draws;
+use super::{Draws, lock};
 
 /// The keys whose wakers have been woken. Clones share the set.
 #[derive(Clone, Debug)]

@@ -12,8 +12,8 @@ use kontiki_raft::{Bytes, NodeId};
 use super::lab::{Done, Lab};
 use crate::{
     check::requests::Outcome,
+    kernel::{Dice, Draws, Stream},
     workload::command::{Action, Stamp},
-    world::rng::{Dice, Draws, Stream},
 };
 
 /// How long a clerk waits for a response before it tries another server.

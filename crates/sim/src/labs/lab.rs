@@ -12,14 +12,10 @@ use kontiki_raft::{NodeId, Role, Term};
 use super::Keeps;
 use crate::{
     check::requests::Ask,
+    kernel::{Dice, Draws, Stream},
     report::trace::Failure,
     workload::command::Action,
-    world::{
-        Setup, World,
-        machine::MachineKind,
-        network::NetworkSettings,
-        rng::{Dice, Draws, Stream},
-    },
+    world::{Setup, World, machine::MachineKind, network::NetworkSettings},
 };
 
 /// The election timeout, as in the course's tests.

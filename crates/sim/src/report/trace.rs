@@ -27,7 +27,7 @@ pub use shiviz::{SHIVIZ_EXPRESSION, ShivizLog};
 pub(crate) use json::JsonLines;
 pub(crate) use listener::{Detail, report_run};
 
-use crate::world::rng::splitmix;
+use crate::kernel::splitmix;
 
 /// The number of recent events in a failure report.
 const NOTES_KEPT: usize = 48;

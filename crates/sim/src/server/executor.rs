@@ -14,8 +14,7 @@ use kontiki_server::simulation::{BoxFuture, Completion, Environment};
 use super::draw::Parameters;
 use crate::{
     Draws, SimDisk,
-    kernel::{Tasks, ThreadPool, Timers},
-    world::{network::nanos, node::Clock},
+    kernel::{Clock, Tasks, ThreadPool, Timers, nanos},
 };
 
 pub(super) use crate::kernel::lock;

@@ -7,13 +7,10 @@ use kontiki_raft::{Index, NodeId};
 
 use super::{Seen, Trial, clients::Client, play::Play};
 use crate::{
+    kernel::{Dice, Draws, Stream},
     report::trace::Failure,
     scenario::{Scenario, Step, What},
-    world::{
-        World,
-        network::NetworkSettings,
-        rng::{Dice, Draws, Stream},
-    },
+    world::{World, network::NetworkSettings},
 };
 
 /// The time that a healthy cluster may take to complete a backup or to add a member.

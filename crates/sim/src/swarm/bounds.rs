@@ -16,13 +16,9 @@ use kontiki_raft::{Change, ChangeSet, Config, NodeId};
 use super::{clients::leader, play::Play};
 use crate::{
     check::requests::{Outcome, Request},
+    kernel::{Dice, Draws, Stream},
     report::trace::Failure,
-    world::{
-        World,
-        network::NetworkSettings,
-        queue_bytes_max,
-        rng::{Dice, Draws, Stream},
-    },
+    world::{World, network::NetworkSettings, queue_bytes_max},
 };
 
 /// A targeted test that bounds a cost, such as recovery time or network traffic.

@@ -6,13 +6,10 @@ use kontiki_raft::{NodeId, ReadMode, Role};
 
 use crate::{
     check::requests::Outcome,
+    kernel::{Dice, Draws, Stream},
     report::trace::Failure,
     workload::command::{Action, Stamp, number},
-    world::{
-        World,
-        machine::MachineKind,
-        rng::{Dice, Draws, Stream},
-    },
+    world::{World, machine::MachineKind},
 };
 
 /// A client. Every second client has a session and retries its operations.

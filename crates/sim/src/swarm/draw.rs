@@ -7,13 +7,9 @@ use std::time::Duration;
 
 use super::{Kind, Trial};
 use crate::{
+    kernel::{Dice, Draws, Stream},
     scenario::{LEADER, Scenario, Step, What},
-    world::{
-        Setup,
-        machine::MachineKind,
-        network::NetworkSettings,
-        rng::{Dice, Draws, Stream},
-    },
+    world::{Setup, machine::MachineKind, network::NetworkSettings},
 };
 
 /// Groups of faults that are enabled together, each with its probability.

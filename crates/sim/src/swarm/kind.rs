@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::Trial;
 use crate::{
+    kernel::{Dice, Draws, Stream},
     scenario::{LEADER, Scenario, Step, What},
-    world::rng::{Dice, Draws, Stream},
 };
 
 macro_rules! kinds {

@@ -8,35 +8,10 @@ use std::{ops::Range, time::Duration};
 
 use super::{Scenario, play};
 use crate::{
-    kernel::{Candidate, Search},
+    kernel::{Candidate, Search, Shrunk},
     report::trace::Failure,
     world::network::NetworkSettings,
 };
-
-/// The result of minimizing a failing scenario.
-#[derive(Clone, Debug)]
-pub struct Shrunk<S = Scenario> {
-    /// The minimized scenario.
-    pub scenario: S,
-    /// The failure message of the minimized scenario.
-    pub what: String,
-    /// The number of candidate scenarios that were run.
-    pub tries: u64,
-}
-
-/// Returns the signature of a failure: the start of its message, with each number replaced by `#`.
-#[must_use]
-pub fn kind_of(what: &str) -> String {
-    let mut kind = String::new();
-    for letter in what.lines().next().unwrap_or_default().chars().take(120) {
-        match letter {
-            '0'..='9' if kind.ends_with('#') => {}
-            '0'..='9' => kind.push('#'),
-            other => kind.push(other),
-        }
-    }
-    kind
-}
 
 /// Searches for a smaller scenario that fails in the same way, running a limited number of
 /// candidates.
@@ -187,11 +162,5 @@ mod tests {
             recurs.then(|| (scenario.end, String::new()))
         };
         assert_eq!(shrink(&scenario, 500, &mut fails).unwrap().scenario.steps.len(), 2);
-    }
-
-    #[test]
-    fn failure_signatures_ignore_numbers() {
-        assert_eq!(kind_of("n1 commits 12@3\nmore"), kind_of("n4 commits 7@11"));
-        assert_ne!(kind_of("n1 commits 12@3"), kind_of("n1 applies 12@3"));
     }
 }

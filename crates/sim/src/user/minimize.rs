@@ -9,10 +9,9 @@ use super::{
 };
 use crate::{
     Recorder,
-    kernel::{Candidate, Search},
+    kernel::{Candidate, Search, Shrunk, kind_of},
     report::stopwatch::Stopwatch,
     scenario::{Scenario, What},
-    swarm::{Shrunk, kind_of},
 };
 
 const RUNS_MAX: u64 = 1_000;

@@ -6,9 +6,10 @@ use kontiki_raft::{Index, NodeId};
 
 use crate::{
     check::requests::{Ask, Outcome},
+    kernel::Draws,
     report::trace::Failure,
     workload::command::Action,
-    world::{World, rng::Draws},
+    world::World,
 };
 
 /// Sends a request to a random server and waits for it, with a timeout.

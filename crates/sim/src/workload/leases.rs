@@ -11,6 +11,7 @@ use kontiki_store::{LeaseCommand, LeaseExpiry, RENEWAL_SLACK};
 
 use crate::{
     check::requests::Ask,
+    kernel::{Dice, Draws, Stream, nanos},
     report::trace::{Failure, Note},
     workload::{
         caller::{Caller, Completion},
@@ -18,10 +19,8 @@ use crate::{
     },
     world::{
         Checked, World,
-        network::nanos,
         node::{Asked, NodeEvent},
         place,
-        rng::{Dice, Draws, Stream},
     },
 };
 

@@ -8,16 +8,14 @@ use std::time::Duration;
 use kontiki_store::LeaseCommand;
 
 use crate::{
+    kernel::{Dice, Draws, Stream},
     report::trace::Failure,
     workload::{
         caller::{Caller, Completion},
         command::{Action, number},
         leases::index_place,
     },
-    world::{
-        World,
-        rng::{Dice, Draws, Stream},
-    },
+    world::World,
 };
 
 /// The first of the keys that are used as locks. No other client accesses them.

@@ -19,13 +19,13 @@ use kontiki_store::{
 };
 
 use crate::{
+    kernel::{Dice, Draws, Stream},
     report::trace::{Failure, Note},
     workload::leases::{LEASED, LEASED_KEYS},
     world::{
         Checked, World,
         kv::{Kv, guard_key, value_key},
         place,
-        rng::{Dice, Draws, Stream},
     },
 };
 

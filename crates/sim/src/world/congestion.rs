@@ -5,8 +5,9 @@ use kontiki_raft::{Envelope, NodeId};
 
 use super::{Checked, World};
 use crate::{
+    kernel::Stream,
     report::trace::{Fate, Note, Summary},
-    world::{node::NodeEvent, rng::Stream},
+    world::node::NodeEvent,
 };
 
 /// The maximum duration of a slow read, in nanoseconds. It allows a new leader to replace the

@@ -10,8 +10,9 @@ use kontiki_raft::NodeId;
 
 use super::{World, nanos, place};
 use crate::{
+    kernel::Stream,
     report::trace::{Failure, Fault, Note},
-    world::{network::NetworkSettings, node::NodeEvent, rng::Stream},
+    world::{network::NetworkSettings, node::NodeEvent},
 };
 
 /// The maximum time for a peer to detect that a process has exited, if it detects it at all.

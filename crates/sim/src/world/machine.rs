@@ -17,6 +17,7 @@ use kontiki_store::LeaseCommand;
 #[cfg(not(feature = "store"))]
 use super::no_store::Granted;
 use crate::{
+    kernel::splitmix,
     workload::{
         command::{Action, Command, Stamp, take_word},
         versions::Features,
@@ -24,7 +25,6 @@ use crate::{
     world::{
         application::{ApplicationMachine, ENVELOPE_WITHOUT_SPACE, open_envelope},
         kv::{Fatal, Kv},
-        rng::splitmix,
     },
 };
 #[cfg(feature = "store")]

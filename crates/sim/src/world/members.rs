@@ -9,11 +9,9 @@ use kontiki_raft::{
 use super::{World, faults::lose_power, place};
 use crate::{
     check::requests::Ask,
+    kernel::Stream,
     report::trace::{Failure, Fault, Note},
-    world::{
-        node::{Asked, Backup, Node},
-        rng::Stream,
-    },
+    world::node::{Asked, Backup, Node},
 };
 
 impl World {

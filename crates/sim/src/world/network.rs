@@ -5,7 +5,7 @@ use std::time::Duration;
 use kontiki::Lane;
 use kontiki_raft::{Message, NodeId, Purpose};
 
-use crate::world::rng::{Dice, Stream};
+use crate::kernel::{Dice, Stream, nanos};
 
 /// Network behavior. Probabilities are per million messages.
 #[derive(Clone, Debug)]
@@ -286,10 +286,6 @@ fn place(id: NodeId) -> usize {
 
 fn is_reply(message: &Message) -> bool {
     message.body.purpose() == Purpose::Answer
-}
-
-pub(crate) fn nanos(duration: Duration) -> u64 {
-    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -27,13 +27,13 @@ use kontiki_raft::{Body, Envelope, LogWrite, Message, NodeId, Role};
 use self::outputs::{Output, Outputs};
 use crate::{
     check::model::command_of,
+    kernel::{Stream, nanos},
     report::trace::{Detail, Fate, Note, Summary, Undelivered},
     world::{
         Checked, World, encode,
-        network::{Arrivals, nanos},
+        network::Arrivals,
         node::{NO_MESSAGE, Node, NodeEvent, Process},
         place,
-        rng::Stream,
     },
 };
 

@@ -4,7 +4,7 @@ use kontiki_raft::Index;
 use kontiki_store::LeaseCommand;
 
 use super::{Effect, Machine};
-use crate::world::rng::splitmix;
+use crate::kernel::splitmix;
 
 /// A granted lease.
 #[derive(Clone, Copy, Debug)]

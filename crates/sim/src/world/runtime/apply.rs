@@ -15,14 +15,13 @@ use kontiki::{
 use kontiki_raft::{Apply, Entry, Index, NodeId, SnapshotMeta};
 
 use crate::{
+    kernel::{Stream, nanos},
     report::trace::Note,
     world::{
         Checked, World,
         kv::Fatal,
         machine::{MachineKind, SimMachine, SimSnapshot, Step},
-        network::nanos,
         node::{NodeEvent, Process, Saved},
-        rng::Stream,
     },
 };
 

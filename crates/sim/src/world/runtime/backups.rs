@@ -14,8 +14,9 @@ use kontiki_raft::{Index, NodeId};
 
 use super::calls::poll_once;
 use crate::{
+    kernel::nanos,
     report::trace::Failure,
-    world::{Checked, World, network::nanos},
+    world::{Checked, World},
 };
 
 /// A backup file.

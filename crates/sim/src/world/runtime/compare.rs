@@ -4,14 +4,13 @@ use kontiki::{AppliedHash, codec::encode_hashes, node_logic::remove_snapshots};
 use kontiki_raft::{Bytes, Index, NodeId};
 
 use crate::{
+    kernel::{Stream, nanos},
     report::trace::Failure,
     world::{
         Checked, World,
         machine::Flip,
-        network::nanos,
         node::{NO_MESSAGE, NodeEvent, Saved},
         place,
-        rng::Stream,
     },
 };
 

@@ -11,6 +11,7 @@ use kontiki_store::{Fatal, OpenError, StoreOptions};
 
 use super::start::is_full;
 use crate::{
+    kernel::{Stream, nanos},
     report::trace::Note,
     workload::versions::Features,
     world::{
@@ -20,9 +21,7 @@ use crate::{
         disk::SimDisk,
         kv::{self, Kv},
         machine::{Flip, Machine, MachineKind, SimMachine},
-        network::nanos,
         node::NodeEvent,
-        rng::Stream,
     },
 };
 

@@ -11,8 +11,9 @@ use kontiki_raft::{EntryId, NodeId};
 
 use crate::{
     check::watched_log::Done,
+    kernel::{Stream, nanos},
     report::trace::Note,
-    world::{Checked, World, network::nanos, node::NodeEvent, rng::Stream},
+    world::{Checked, World, node::NodeEvent},
 };
 
 /// The delay before the core learns of a purge.

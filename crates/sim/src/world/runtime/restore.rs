@@ -11,12 +11,14 @@ use kontiki_log::is_unused_dir;
 use kontiki_raft::{Entry, EntryId, NodeId, Payload};
 
 use super::backups::CompletedBackup;
-use crate::world::{
-    CLUSTER_ID, Checked, Setup, World, data_dir,
-    disk::{Fault, SimDisk},
-    faults::lose_power,
-    node::Saved,
-    rng::Draws,
+use crate::{
+    kernel::Draws,
+    world::{
+        CLUSTER_ID, Checked, Setup, World, data_dir,
+        disk::{Fault, SimDisk},
+        faults::lose_power,
+        node::Saved,
+    },
 };
 
 /// The only initial member of a restored cluster.

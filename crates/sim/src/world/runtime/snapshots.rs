@@ -20,14 +20,13 @@ use kontiki_log::SnapshotFileWriter;
 use kontiki_raft::{EntryId, Index, NodeId, Session, SnapshotMeta, Term};
 
 use crate::{
+    kernel::{Stream, nanos},
     report::trace::Note,
     world::{
         Checked, World,
         machine::{MachineKind, SimSnapshot},
-        network::nanos,
         node::NodeEvent,
         place,
-        rng::Stream,
     },
 };
 

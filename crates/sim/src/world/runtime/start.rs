@@ -23,14 +23,14 @@ use kontiki_raft::{
 use super::{apply::WatchedReader, calls::Calls, compare::WINDOW, snapshots::SnapshotTransfers};
 use crate::{
     check::watched_log::WatchedLog,
+    kernel::{Clock, Stream},
     report::trace::{Detail, Note},
     workload::versions::Features,
     world::{
         Checked, Setup, World, data_dir,
         disk::SimDisk,
         machine::{Machine, MachineKind, SimMachine},
-        node::{Clock, Process, Saved},
-        rng::Stream,
+        node::{Process, Saved},
         witnesses::allows_single_copy,
     },
 };
