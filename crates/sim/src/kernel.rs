@@ -6,6 +6,7 @@
 mod channel;
 mod clock;
 mod events;
+mod fifo;
 mod meter;
 mod minimize;
 mod rng;
@@ -20,12 +21,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub(crate) use channel::{Channel, UNLIMITED};
 pub(crate) use clock::{Clock, nanos};
 pub(crate) use events::{EventId, EventQueue};
+pub(crate) use fifo::Fifo;
 pub(crate) use meter::{Meter, MeteredDisk, Usage};
 pub(crate) use minimize::{Candidate, Search};
 pub use minimize::{Shrunk, kind_of};
 pub(crate) use rng::splitmix;
 pub use rng::{Dice, Draws, Stream};
-pub(crate) use tasks::{Tasks, Wakeups};
+pub(crate) use tasks::{TaskFuture, Tasks, Wakeups, poll_once};
 #[cfg(feature = "server")]
 pub(crate) use threads::ThreadPool;
 pub(crate) use timers::Timers;

@@ -32,6 +32,7 @@ use kontiki::NodeId;
 
 use crate::{
     Failure, Recorder, World,
+    kernel::lock,
     scenario::Scenario,
     swarm::{self, Options, Play, Progress, Report, Seen},
     world::node::Process,
@@ -86,7 +87,7 @@ pub fn run_many(options: &Options, progress: &(dyn Fn(Progress) + Sync)) -> (Rep
     let total = Mutex::new(Coverage::default());
     let report = swarm::run_seeds(options, progress, draw, &|scenario| {
         let summary = play(scenario, Rc::default())?;
-        total.lock().unwrap_or_else(PoisonError::into_inner).merge(&summary.coverage);
+        lock(&total).merge(&summary.coverage);
         Ok(summary.seen)
     });
     (report, total.into_inner().unwrap_or_else(PoisonError::into_inner))

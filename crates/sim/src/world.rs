@@ -24,18 +24,10 @@ pub(crate) mod node;
 pub(crate) mod runtime;
 mod witnesses;
 
-use std::{
-    cell::RefCell,
-    cmp::Reverse,
-    collections::{BTreeSet, BinaryHeap},
-    path::Path,
-    rc::Rc,
-    sync::Arc,
-    time::Duration,
-};
+use std::{cell::RefCell, collections::BTreeSet, path::Path, rc::Rc, sync::Arc, time::Duration};
 
 use kontiki_log::LogOptions;
-use kontiki_raft::{Bytes, Config, Index, Membership, NodeId};
+use kontiki_raft::{Bytes, Config, Index, Membership, NodeId, Timestamp};
 #[cfg(feature = "store")]
 use kontiki_store::StoreOptions;
 
@@ -48,7 +40,7 @@ use crate::{
         model::ReferenceModel,
         requests::{Request, Requests},
     },
-    kernel::{Dice, Stream, nanos},
+    kernel::{Dice, EventQueue, Stream, nanos},
     report::trace::{Failure, Note, Recorder},
     workload::versions::Versions,
     world::{
@@ -191,8 +183,7 @@ pub struct World {
     pub(crate) dice: Dice,
     /// The virtual time, in nanoseconds since the start of the run.
     pub(crate) now: u64,
-    heap: BinaryHeap<Reverse<ScheduledEvent>>,
-    next_due: u64,
+    events: EventQueue<(NodeId, NodeEvent)>,
     pub(crate) network: Network,
     pub(crate) nodes: Vec<Node>,
     pub(crate) invariants: InvariantChecker,
@@ -245,38 +236,6 @@ pub(crate) struct SnapshotCounts {
     pub(crate) installed: u64,
 }
 
-/// A scheduled event. Events are ordered by time, and ties are broken randomly.
-#[derive(Debug)]
-struct ScheduledEvent {
-    at: u64,
-    tiebreak: u64,
-    number: u64,
-    to: NodeId,
-    what: NodeEvent,
-}
-
-impl ScheduledEvent {
-    fn key(&self) -> (u64, u64, u64) {
-        (self.at, self.tiebreak, self.number)
-    }
-}
-impl PartialEq for ScheduledEvent {
-    fn eq(&self, other: &Self) -> bool {
-        self.key() == other.key()
-    }
-}
-impl Eq for ScheduledEvent {}
-impl PartialOrd for ScheduledEvent {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-impl Ord for ScheduledEvent {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.key().cmp(&other.key())
-    }
-}
-
 impl World {
     /// Creates a cluster with all nodes stopped.
     #[must_use]
@@ -296,8 +255,7 @@ impl World {
             requires_two_copies: false,
             dice,
             now: 0,
-            heap: BinaryHeap::new(),
-            next_due: 0,
+            events: EventQueue::with_random_ties(dice),
             network: Network::new(setup.network.clone(), dice, queue_bytes_max(&setup.config)),
             nodes: Vec::new(),
             invariants: InvariantChecker::new(Arc::new(genesis.clone())),
@@ -546,9 +504,14 @@ impl World {
     ///
     /// Returns an error if an invariant is violated.
     pub fn step(&mut self) -> Result<bool, Failure> {
-        let Some(Reverse(due)) = self.heap.pop() else { return Ok(false) };
-        self.advance_to(self.now.max(due.at));
-        self.dispatch(due.to, due.what).map_err(|broken| self.failure(broken))?;
+        self.step_until(u64::MAX)
+    }
+
+    /// Processes the next event. Returns `false` if none is due by `end`.
+    fn step_until(&mut self, end: u64) -> Result<bool, Failure> {
+        let Some((at, (to, what))) = self.events.pop(Timestamp(end)) else { return Ok(false) };
+        self.advance_to(self.now.max(at.get()));
+        self.dispatch(to, what).map_err(|broken| self.failure(broken))?;
         self.poll_application()?;
         Ok(true)
     }
@@ -572,9 +535,7 @@ impl World {
     /// Returns an error if an invariant is violated or the time limit is exceeded.
     pub fn run_for(&mut self, time: Duration) -> Result<(), Failure> {
         let end = self.now + nanos(time);
-        while self.heap.peek().is_some_and(|Reverse(due)| due.at <= end) {
-            self.step()?;
-        }
+        while self.step_until(end)? {}
         self.advance_to(end);
         match self.time_limit {
             Some(limit) if limit < self.now() => {
@@ -601,12 +562,10 @@ impl World {
             if condition(self) {
                 return Ok(true);
             }
-            let is_next = self.heap.peek().is_some_and(|Reverse(due)| due.at <= end);
-            if !is_next {
+            if !self.step_until(end)? {
                 self.run_for(Duration::from_nanos(end - self.now))?;
                 return Ok(condition(self));
             }
-            self.step()?;
         }
     }
 
@@ -618,10 +577,7 @@ impl World {
     }
 
     pub(crate) fn schedule(&mut self, at: u64, to: NodeId, what: NodeEvent) {
-        self.next_due += 1;
-        let number = self.next_due;
-        let tiebreak = self.dice.roll(Stream::Tiebreak, 0, number);
-        self.heap.push(Reverse(ScheduledEvent { at, tiebreak, number, to, what }));
+        self.events.schedule(Timestamp(at), (to, what));
     }
 
     pub(crate) fn note(&self, note: Note) {

@@ -4,23 +4,24 @@ use std::time::Duration;
 
 use kontiki_raft::Timestamp;
 
+use super::Fifo;
+
 /// Tracks when each thread is free. The caller runs the jobs.
 #[derive(Clone, Debug)]
 pub(crate) struct ThreadPool {
-    free_at: Vec<Timestamp>,
+    threads: Vec<Fifo>,
 }
 
 impl ThreadPool {
     /// Creates a pool with `count` idle threads, but at least one.
     pub(crate) fn new(count: usize) -> Self {
-        Self { free_at: vec![Timestamp(0); count.max(1)] }
+        Self { threads: vec![Fifo::default(); count.max(1)] }
     }
 
     /// Queues a job of a known duration behind all earlier jobs. Returns when it completes.
     pub(crate) fn schedule(&mut self, now: Timestamp, duration: Duration) -> Timestamp {
-        let Some(free_at) = self.free_at.iter_mut().min() else { return now + duration };
-        *free_at = now.max(*free_at) + duration;
-        *free_at
+        let first_free = self.threads.iter_mut().min().expect("a pool has at least one thread");
+        first_free.schedule(now, duration)
     }
 }
 

@@ -15,6 +15,7 @@ use std::{
 
 use super::{Lab, Report, SCENARIOS, Scenario};
 use crate::{
+    kernel::lock,
     report::{
         stopwatch::Stopwatch,
         trace::{Failure, Listeners, Recorder, RunName, report_run},
@@ -169,7 +170,7 @@ pub fn run(
             scope.spawn(|| {
                 while let Some(&(scenario, seed)) = plan.get(next.fetch_add(1, Ordering::Relaxed)) {
                     let run = run_one(scenario, seed);
-                    let mut ended = ended.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut ended = lock(&ended);
                     ended.push(run);
                     progress(Progress {
                         done: count(ended.len()),

@@ -11,7 +11,10 @@ use std::{
 };
 
 use super::{Kind, Scenario, Seen, draw_with, play, shrink::fails_here};
-use crate::report::{stopwatch::Stopwatch, trace::Failure};
+use crate::{
+    kernel::lock,
+    report::{stopwatch::Stopwatch, trace::Failure},
+};
 
 /// Options for [`run_many`]. If neither `seeds` nor `time` is set, 100 seeds are run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -94,7 +97,7 @@ pub(crate) fn run_seeds(
     let report = Mutex::new((Seen::default(), Vec::new()));
     let real_time = for_each_seed(options, progress, &|seed| {
         let result = run_one(draw(seed, &options.kinds), play);
-        let (seen, failures) = &mut *report.lock().unwrap_or_else(PoisonError::into_inner);
+        let (seen, failures) = &mut *lock(&report);
         result.map(|new| *seen = seen.and(new)).map_err(|failed| failures.push(*failed)).is_ok()
     });
     let (seen, mut failures) = report.into_inner().unwrap_or_else(PoisonError::into_inner);
@@ -125,8 +128,7 @@ pub(crate) fn for_each_seed(
                         return;
                     }
                     let has_passed = run(first.wrapping_add(number));
-                    let (done, failed) =
-                        &mut *counts.lock().unwrap_or_else(PoisonError::into_inner);
+                    let (done, failed) = &mut *lock(&counts);
                     (*done, *failed) = (*done + 1, *failed + u64::from(!has_passed));
                     let (done, failed) = (*done, *failed);
                     progress(Progress { done, failed, real_time: stopwatch.elapsed() });

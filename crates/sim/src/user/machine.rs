@@ -5,7 +5,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use kontiki::{Bytes, EntryId, Membership, NodeId, StateHash};
@@ -17,6 +17,7 @@ use super::{
 };
 use crate::{
     Draws,
+    kernel::lock,
     world::{Checked, application::ApplicationMachine, machine::SimSnapshot},
 };
 
@@ -33,10 +34,6 @@ pub(super) struct Shared {
     pub(super) diagnoses: bool,
     pub(super) restores: u64,
     pub(super) version: u32,
-}
-
-pub(super) fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The user's state machine on one node.

@@ -14,7 +14,7 @@ use kontiki::{Entry, EntryId, Index, NodeId, Payload, SessionLimits};
 use super::{
     CheckSummary,
     instance::Program,
-    machine::{Shared, UserMachine, lock},
+    machine::{Shared, UserMachine},
     proposals::{Proposal, Proposals},
     reference::Reference,
     replay::{LATER_REPLAY, NONDETERMINISTIC, Replay},
@@ -23,6 +23,7 @@ use super::{
 };
 use crate::{
     Dice, Draws, Failure, MachineKind, Recorder, Setup, Stream, World,
+    kernel::lock,
     report::trace::Note,
     scenario::{Scenario, Step, What},
     swarm::{self, Play, Trial},

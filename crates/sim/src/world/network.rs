@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use kontiki::Lane;
-use kontiki_raft::{Message, NodeId, Purpose};
+use kontiki_raft::{Message, NodeId, Purpose, Timestamp};
 
-use crate::kernel::{Dice, Stream, nanos};
+use super::place;
+use crate::kernel::{Dice, Fifo, Stream, nanos};
 
 /// Network behavior. Probabilities are per million messages.
 #[derive(Clone, Debug)]
@@ -81,8 +82,8 @@ struct Link {
     sent: u64,
     /// The arrival time of the last message in each lane, used for ordered delivery.
     last_arrival: [u64; 2],
-    /// When each lane's queue will be empty. The snapshot lane is last.
-    free_at: [u64; 3],
+    /// Each lane's send queue, which has the link's whole bandwidth. The snapshot lane is last.
+    queues: [Fifo; 3],
     /// The total bytes sent.
     bytes: u64,
     bulk_sent: u64,
@@ -205,15 +206,15 @@ impl Network {
             link.bytes += bytes;
             return Some(now);
         };
-        let free_at = link.free_at[lane].max(now);
-        let waiting = (free_at - now).saturating_mul(rate) / NANOS;
+        let queue = &mut link.queues[lane];
+        let waiting = nanos(queue.backlog(Timestamp(now))).saturating_mul(rate) / NANOS;
         // An empty queue accepts a message of any size.
         if lane != SNAPSHOTS && 0 < waiting && queue_bytes_max < waiting.saturating_add(bytes) {
             return None;
         }
         link.bytes += bytes;
-        link.free_at[lane] = free_at.saturating_add(bytes.saturating_mul(NANOS) / rate);
-        Some(link.free_at[lane])
+        let duration = Duration::from_nanos(bytes.saturating_mul(NANOS) / rate);
+        Some(queue.schedule(Timestamp(now), duration).get())
     }
 
     /// When data on a snapshot connection arrives. It arrives in order or not at all.
@@ -278,10 +279,6 @@ const MAX_STRAGGLE: u64 = 1_000_000_000;
 /// The link's RNG key.
 const fn key(from: NodeId, to: NodeId) -> u64 {
     from.get() << 16 | to.get()
-}
-
-fn place(id: NodeId) -> usize {
-    usize::try_from(id.get().saturating_sub(1)).unwrap_or(usize::MAX)
 }
 
 fn is_reply(message: &Message) -> bool {

@@ -1,10 +1,6 @@
 //! Drives the production apply worker with simulated delays, and checks the result of each job.
 
-use std::{
-    mem,
-    ops::RangeInclusive,
-    sync::{Mutex, PoisonError},
-};
+use std::{mem, ops::RangeInclusive, sync::Mutex};
 
 use kontiki::{
     Fault, LogFailure, LogReader, RequestId,
@@ -15,7 +11,7 @@ use kontiki::{
 use kontiki_raft::{Apply, Entry, Index, NodeId, SnapshotMeta};
 
 use crate::{
-    kernel::{Stream, nanos},
+    kernel::{Stream, lock, nanos},
     report::trace::Note,
     world::{
         Checked, World,
@@ -41,7 +37,7 @@ impl WatchedReader {
     }
 
     fn take(&self) -> Vec<Entry> {
-        mem::take(&mut self.read.lock().unwrap_or_else(PoisonError::into_inner))
+        mem::take(&mut lock(&self.read))
     }
 }
 
@@ -52,8 +48,7 @@ impl LogReader for WatchedReader {
         bytes_max: usize,
     ) -> Result<Vec<Entry>, LogFailure> {
         let entries = self.log.read(range, bytes_max.min(APPLY_BYTES))?;
-        let mut read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
-        read.extend_from_slice(&entries);
+        lock(&self.read).extend_from_slice(&entries);
         Ok(entries)
     }
 }

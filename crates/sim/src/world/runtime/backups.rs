@@ -12,9 +12,8 @@ use kontiki::{
 };
 use kontiki_raft::{Index, NodeId};
 
-use super::calls::poll_once;
 use crate::{
-    kernel::nanos,
+    kernel::{nanos, poll_once},
     report::trace::Failure,
     world::{Checked, World},
 };

@@ -1,20 +1,17 @@
 //! Submits requests through the production [`Raft`](kontiki::Raft) handle, and checks their results.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    task::{Context, Poll, Wake, Waker},
+    sync::Arc,
+    task::{Poll, Waker},
 };
 
-use kontiki::{
-    Applied, BoxFuture, ProposeError, ReadError, host_parts::Proposal, node_logic::Reply,
-};
+use kontiki::{Applied, ProposeError, ReadError, host_parts::Proposal, node_logic::Reply};
 use kontiki_raft::{EntryId, Index, Membership, NodeId, Rejection};
-use tokio::task::coop::unconstrained;
 
 use super::backups::BackupCall;
 use crate::{
     check::requests::{Ask, Outcome},
+    kernel::{TaskFuture, Tasks, poll_once},
     report::trace::{How, Note},
     world::{Checked, World, node::Asked},
 };
@@ -26,63 +23,22 @@ enum Returned {
     Change(Result<Arc<Membership>, ProposeError>),
 }
 
-/// The pending calls of one process, by request number.
+/// The pending calls of one process.
 #[derive(Default)]
 pub(crate) struct Calls {
-    pending: BTreeMap<u64, BoxFuture<'static, Returned>>,
-    woken: Woken,
+    /// Each task has the number of its request.
+    tasks: Tasks<u64, Returned>,
     pub(super) backup: Option<BackupCall>,
 }
 
-/// The number under which a backup waits for its read barrier.
+/// The task ID under which a backup waits for its read barrier.
 const BACKUP: u64 = u64::MAX;
 
-/// The requests that have a result, in order of completion.
-#[derive(Clone, Default)]
-struct Woken(Arc<Mutex<VecDeque<u64>>>);
-
-impl Woken {
-    fn lock(&self) -> MutexGuard<'_, VecDeque<u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-struct CallWaker(Woken, u64);
-
-impl Wake for CallWaker {
-    fn wake(self: Arc<Self>) {
-        self.0.lock().push_back(self.1);
-    }
-}
-
 impl Calls {
-    /// Polls a call, and keeps it if it is pending.
-    fn poll(&mut self, number: u64, mut call: BoxFuture<'static, Returned>) -> Option<Returned> {
-        let waker = Waker::from(Arc::new(CallWaker(self.woken.clone(), number)));
-        match poll_once(&mut call, &waker) {
-            Poll::Ready(returned) => Some(returned),
-            Poll::Pending => {
-                self.pending.insert(number, call);
-                None
-            }
-        }
-    }
-
     /// Returns the waker for the read barrier of a backup, which completes like a request.
     pub(super) fn barrier_waker(&self) -> Waker {
-        Waker::from(Arc::new(CallWaker(self.woken.clone(), BACKUP)))
+        self.tasks.runnable.waker(BACKUP)
     }
-
-    fn next_completed(&mut self) -> Option<(u64, Returned)> {
-        let number = self.woken.lock().pop_front()?;
-        let call = self.pending.remove(&number)?;
-        Some((number, self.poll(number, call)?))
-    }
-}
-
-/// Polls without tokio's task budget, because a simulation may run inside an async test.
-pub(super) fn poll_once<F: Future>(future: F, waker: &Waker) -> Poll<F::Output> {
-    std::pin::pin!(unconstrained(future)).poll(&mut Context::from_waker(waker))
 }
 
 impl World {
@@ -92,7 +48,7 @@ impl World {
         let node = &mut process.node;
         let raft = node.raft().clone();
         let proposal = |call: Proposal<u64>| Box::pin(async { Returned::Proposal(call.await) });
-        let call: BoxFuture<'static, Returned> = match asked {
+        let call: TaskFuture<Returned> = match asked {
             Asked::Propose { command, is_session: true } => proposal(node.propose_session(command)),
             Asked::Propose { command, is_session: false } => proposal(node.propose(command, None)),
             Asked::ProposeInTerm { command, term } => proposal(node.propose(command, Some(term))),
@@ -106,7 +62,7 @@ impl World {
                 Returned::Change(raft.change_membership_and_wait(change, timeout).await)
             }),
         };
-        let rejected = process.calls.poll(number, call);
+        let rejected = process.calls.tasks.start(number, call);
         node.accept_requests(process.clock.at(now));
         rejected.map_or(Ok(()), |returned| self.on_returned(id, number, returned, None))
     }
@@ -125,11 +81,13 @@ impl World {
     /// Collects the result of a request that the node has completed.
     pub(super) fn on_completed(&mut self, id: NodeId, changed_at: Option<EntryId>) -> Checked {
         let calls = &mut self.process(id)?.calls;
-        if calls.woken.lock().pop_front_if(|number| *number == BACKUP).is_some() {
+        // A turn may complete several requests, and reports them in the order of their wakeups.
+        let woken = calls.tasks.runnable.pop_earliest();
+        if woken == Some(BACKUP) {
             calls.backup.iter_mut().for_each(BackupCall::on_barrier);
             return Ok(());
         }
-        match calls.next_completed() {
+        match woken.and_then(|task| calls.tasks.resume(task)) {
             Some((number, returned)) => self.on_returned(id, number, returned, changed_at),
             None => Err(format!("{id} completed a request, but its caller received no result")),
         }
