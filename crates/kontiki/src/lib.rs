@@ -109,7 +109,6 @@ mod typed;
 pub use api::async_machine::{AsyncStateMachine, BlockOn};
 pub use api::builder::Builder;
 pub use api::client_session::{ClientSession, NumberedCommand};
-pub use api::compaction::Compaction;
 pub use api::feature_levels::{FeatureLevelTooLow, FeatureLevels, LevelStatement};
 pub use api::handle::Raft;
 pub use api::leadership::Leadership;
@@ -150,6 +149,7 @@ pub use multi::{
     GroupError, Host, HostBuilder, HostEvent, HostEvents, HostStatus, Machines, PeerStatus,
     Placement, RecoveryReport,
 };
+pub use node_logic::compaction::Compaction;
 pub use node_logic::event::{Action, Answer, Event, RequestId};
 pub use node_logic::replica::Replica;
 pub use node_logic::status::{NodeIdentity, Status};

@@ -3,7 +3,6 @@
 pub(crate) mod async_machine;
 pub(crate) mod builder;
 pub(crate) mod client_session;
-pub(crate) mod compaction;
 pub(crate) mod feature_levels;
 pub(crate) mod handle;
 pub(crate) mod leadership;

@@ -15,17 +15,19 @@ use super::{
     instance::{GroupFiles, Instance, Occupancy, TypedInstance},
 };
 use crate::{
-    Builder, Clock, NodeIdentity, Raft, Replica, SessionResponse, StartError, StateMachine,
+    Builder, Clock, NodeIdentity, Raft, SessionResponse, StartError, StateMachine,
     backup::{BackupError, BackupInfo, StateKind},
     machine::snapshots::{self, SessionCodec, Sessions},
     metrics::NodeMetrics,
-    node_logic::{Applier, ApplierParts, Node, NodeSettings, Observer, Start, recover},
+    node_logic::{
+        Applier, NodeSettings, Observer,
+        lifecycle::open::{OpenOptions, OpenedNode, StoredNode},
+    },
     runtime::{
         driver::{Driver, DriverParts},
         handle_parts::HandleParts,
         queue_budget::QueueBudget,
     },
-    standalone::start::{log_corruption, log_needs_snapshot},
 };
 
 type Callback<T> = Box<dyn Fn(GroupId) -> io::Result<T> + Send + Sync>;
@@ -153,44 +155,36 @@ impl<S: StateMachine> Kind for Machines<S> {
     }
 
     fn open(&self, parts: OpenParts) -> Result<Opened, StartError> {
-        let OpenParts { spec, identity, mut config, settings, mut recovered, clock, .. } = parts;
-        let (mut builder, mut sessions) = self.build(&spec)?;
+        let OpenParts { spec, identity, config, settings, recovered, clock, .. } = parts;
+        let (builder, sessions) = self.build(&spec)?;
         let session_policy = sessions.as_ref().map(|it| it.policy(builder.session_limits));
-        config.keeps_sessions = sessions.is_some();
 
         let snapshots = parts.files.open(&spec).map_err(|error| StartError::Log(error.into()))?;
-        let (id, machine) = (spec.node, &mut builder.machine);
-        let start = if builder.is_witness {
-            recovered.applied = recovered.log_start.index;
-            Start::of_witness()
-        } else {
-            recover(id, &mut recovered, machine, sessions.as_mut(), Some(&snapshots))?
-        };
-        let observer = self.observe.as_ref().map(|observe| observe(&spec, &recovered));
-        log_corruption(id, &recovered);
-        log_needs_snapshot(id, &recovered);
-        let label = parts.has_metrics.then(|| spec.group.0.to_string());
-        let meters = label.map(|it| NodeMetrics::new(id, Some(&it), config.heartbeat_interval));
-        let replica = if builder.is_witness {
-            Replica::restore_witness(config, recovered, clock.now())
-        } else {
-            // The lost entries of a lone founder may have added other members, which then repair it.
-            Replica::restore(config, recovered, true, clock.now())
-        };
-        let mut replica = replica.map_err(StartError::Restore)?;
-        if parts.requires_two_copies {
-            replica.require_two_copies(S::allows_single_copy);
-        }
-
         let log = Arc::new(parts.reader);
-        let applier = Applier::new(ApplierParts {
-            machine: builder.machine,
-            position: start.position.clone(),
+        let id = spec.node;
+        let mut stored = StoredNode {
+            id,
+            is_witness: builder.is_witness,
+            recovered,
             log: Arc::clone(&log) as _,
+            machine: builder.machine,
             sessions,
             snapshots: Some(snapshots.clone()),
-        });
-        let node = Node::new(replica, start, settings, clock.now());
+        };
+        let start = stored.recover()?;
+        let observer = self.observe.as_ref().map(|observe| observe(&spec, &stored.recovered));
+        let label = parts.has_metrics.then(|| spec.group.0.to_string());
+        let meters = label.map(|it| NodeMetrics::new(id, Some(&it), config.heartbeat_interval));
+        let options = OpenOptions {
+            config,
+            settings,
+            // The lost entries of a lone founder may have added other members, which then repair it.
+            has_had_peers: true,
+            requires_two_copies: parts.requires_two_copies,
+        };
+        let OpenedNode { node, applier } =
+            stored.open(start, options, clock.now()).map_err(StartError::Restore)?;
+        let applier = Applier::new(applier);
         let (queue_budget, driver_clock) = (parts.queue_budget, Arc::clone(&clock));
         let (mut driver, handle) =
             Driver::new(DriverParts { node, identity, clock: driver_clock, queue_budget, meters });
@@ -205,12 +199,20 @@ impl<S: StateMachine> Kind for Machines<S> {
     }
 
     fn inspect(&self, parts: OpenParts) -> Result<Survivor, StartError> {
-        let OpenParts { spec, mut recovered, .. } = parts;
-        let (mut builder, mut sessions) = self.build(&spec)?;
+        let OpenParts { spec, recovered, .. } = parts;
+        let (builder, sessions) = self.build(&spec)?;
         let snapshots = parts.files.open(&spec).map_err(|error| StartError::Log(error.into()))?;
-        let (id, machine) = (spec.node, &mut builder.machine);
-        let start = recover(id, &mut recovered, machine, sessions.as_mut(), Some(&snapshots))?;
-        Ok(Survivor { recovered, start })
+        let mut stored = StoredNode {
+            id: spec.node,
+            is_witness: builder.is_witness,
+            recovered,
+            log: Arc::new(parts.reader),
+            machine: builder.machine,
+            sessions,
+            snapshots: Some(snapshots),
+        };
+        let start = stored.recover()?;
+        Ok(Survivor { recovered: stored.recovered, start })
     }
 
     fn restore(

@@ -6,6 +6,7 @@
 
 mod allowance;
 mod apply;
+pub(crate) mod compaction;
 mod comparison;
 pub(crate) mod event;
 pub mod lifecycle;

@@ -18,13 +18,15 @@ use tokio::sync::mpsc;
 use tracing::{Instrument, Span};
 
 use crate::{
-    Builder, Clock, Compaction, Discovered, FileLog, Inbox, KnownStores, Local, LogStore,
-    MonotonicClock, NodeIdentity, OpenedLog, Raft, Replica, SessionLimits, StartError,
-    StateMachine, Transport,
+    Builder, Clock, Discovered, FileLog, Inbox, KnownStores, Local, LogStore, MonotonicClock,
+    NodeIdentity, OpenedLog, Raft, SessionLimits, StartError, StateMachine, Transport,
     backup::{Restore, StateKind, Target},
     machine::snapshots::Sessions,
     metrics::{NodeMetrics, log_sync_seconds},
-    node_logic::{Applier, ApplierParts, Node, NodeSettings, SessionPolicy, Start, recover},
+    node_logic::{
+        Applier, ApplierParts, NodeSettings, SessionPolicy, Start,
+        lifecycle::open::{OpenOptions, OpenedNode, StoredNode, node_settings},
+    },
     runtime::{
         driver::{Driver, DriverParts, WorkerEvent},
         handle_parts::HandleParts,
@@ -306,22 +308,6 @@ fn check_kind(request: &IdentityRequest, is_witness: bool) -> Result<(), StartEr
     }
 }
 
-pub(crate) fn node_settings(
-    config: &Config,
-    request_timeout: Option<Duration>,
-    compaction: Compaction,
-    can_save: bool,
-) -> NodeSettings {
-    NodeSettings {
-        request_timeout: request_timeout
-            .unwrap_or(Duration::from_secs(5) + 2 * config.election_timeout),
-        transfer_timeout: config.election_timeout,
-        reads_max: config.pending_reads_max,
-        can_save,
-        snapshot_after_bytes: compaction.snapshot_after_bytes,
-    }
-}
-
 /// Reads the identity of a data directory. Returns `None` for a new one.
 async fn identity_of(disk: Arc<dyn Disk>, dir: PathBuf) -> Result<Option<Identity>, StartError> {
     tokio::task::spawn_blocking(move || Identity::of_dir(&*disk, &dir))
@@ -354,9 +340,8 @@ struct Ready<S: StateMachine> {
 impl<S: StateMachine> Ready<S> {
     async fn start(self, transport: Box<dyn Transport>) -> Result<Raft<S>, StartError> {
         let Self { config, settings, clock, listen, opened, group, span, .. } = self;
-        let Opened { log, known_stores, state, snapshots } = opened;
-        let OpenedLog { identity, recovered, writer, reader, upkeep } = log;
-        let is_witness = identity.genesis.is_witness(identity.node);
+        let Opened { identity, log, known_stores, stored, start } = opened;
+        let snapshots = stored.snapshots.clone();
         let identity =
             NodeIdentity { id: identity.node, cluster: identity.cluster, store: identity.store };
         let has_had_peers = !known_stores.is_empty();
@@ -367,35 +352,25 @@ impl<S: StateMachine> Ready<S> {
             cluster: identity.cluster,
             store: identity.store,
             listen: listen.clone(),
-            membership: newest_membership(&recovered)?,
+            membership: newest_membership(&stored.recovered)?,
             known_stores: Arc::clone(&known_stores),
             snapshots: snapshots.clone().map(|files| Arc::new(DirSnapshots(files)) as _),
             message_bytes_max: message_bytes_max(&config),
         };
-        log_corruption(identity.id, &recovered);
         let heartbeat_interval = config.heartbeat_interval;
-        let replica = if is_witness {
-            Replica::restore_witness(config, recovered, clock.now())
-        } else {
-            log_needs_snapshot(identity.id, &recovered);
-            Replica::restore(config, recovered, has_had_peers, clock.now())
-        };
-        let mut replica = replica.map_err(StartError::Restore)?;
-        if self.requires_two_copies {
-            replica.require_two_copies(S::allows_single_copy);
-        }
+        let requires_two_copies = self.requires_two_copies;
+        let options = OpenOptions { config, settings, has_had_peers, requires_two_copies };
+        let OpenedNode { node, applier } =
+            stored.open(start, options, clock.now()).map_err(StartError::Restore)?;
         let links = transport
             .start(local, inbox.clone())
             .await
             .map_err(|source| StartError::Listen { address: listen, source })?;
 
         let (events, internal) = mpsc::unbounded_channel();
-        let node = Node::new(replica, state.start.clone(), settings, clock.now());
         let (events_of, group_of, joins) = (&events, group.as_deref(), Vec::new());
         let starter = Spawner { identity, group: group_of, span: &span, events: events_of, joins };
-        let threads = starter
-            .start(state, LogHandles { writer, reader, upkeep }, snapshots.clone())
-            .map_err(StartError::System)?;
+        let threads = starter.start(applier, log).map_err(StartError::System)?;
         let meters = Some(NodeMetrics::new(identity.id, group.as_deref(), heartbeat_interval));
         let (driver, handle) = Driver::new(DriverParts {
             node,
@@ -415,30 +390,6 @@ impl<S: StateMachine> Ready<S> {
     }
 }
 
-pub(crate) fn log_corruption(id: NodeId, recovered: &Recovered) {
-    if let Some(damaged) = &recovered.damaged {
-        let (first, last) = (damaged.start(), damaged.end());
-        tracing::error!(
-            target: targets::START,
-            %id, %first, %last,
-            "log is corrupt; this node will not vote or campaign until the leader has replicated \
-             these entries again",
-        );
-    }
-}
-
-pub(crate) fn log_needs_snapshot(id: NodeId, recovered: &Recovered) {
-    let Recovered { applied, log_start, .. } = recovered;
-    if *applied < log_start.index {
-        tracing::error!(
-            target: targets::START,
-            %id, %applied, %log_start,
-            "the state machine is missing entries that were purged from the log; waiting for a \
-             snapshot from the leader",
-        );
-    }
-}
-
 /// The storage configuration of a node.
 struct Disks {
     disk: Arc<dyn Disk>,
@@ -453,16 +404,10 @@ struct Disks {
 
 /// The state recovered from disk.
 struct Opened<S: StateMachine> {
-    log: OpenedLog,
+    identity: Identity,
+    log: LogHandles,
     known_stores: Arc<KnownStores>,
-    snapshots: Option<Snapshots>,
-    state: State<S>,
-}
-
-/// The state machine and its startup settings.
-struct State<S: StateMachine> {
-    machine: S,
-    sessions: Option<Sessions<S::Response>>,
+    stored: StoredNode<S>,
     start: Start,
 }
 
@@ -485,7 +430,7 @@ impl Disks {
                 return Err(setting("no log storage configured; set `data_dir` or `log_store`"));
             }
         };
-        let mut log = match &self.dir {
+        let log = match &self.dir {
             None => store.open(request).map_err(StartError::Log)?,
             Some(dir) => {
                 let target = Target { disk: &self.disk, dir, store, is_custom_log, request };
@@ -511,21 +456,25 @@ impl Disks {
             let files = Snapshots::open(self.disk, &dir).map_err(|e| StartError::Log(e.into()))?;
             snapshots = Some(files).filter(|_| !self.is_witness);
         }
-        let (id, recovered) = (log.identity.node, &mut log.recovered);
-        let start = if self.is_witness {
-            Start::of_witness()
-        } else {
-            recover(id, recovered, &mut machine, sessions.as_mut(), snapshots.as_ref())?
+        let OpenedLog { identity, recovered, writer, reader, upkeep } = log;
+        let mut stored = StoredNode {
+            id: identity.node,
+            is_witness: self.is_witness,
+            recovered,
+            log: reader,
+            machine,
+            sessions,
+            snapshots,
         };
-        let state = State { machine, sessions, start };
-        Ok(Opened { log, known_stores: Arc::new(known_stores), snapshots, state })
+        let start = stored.recover()?;
+        let log = LogHandles { writer, upkeep };
+        Ok(Opened { identity, log, known_stores: Arc::new(known_stores), stored, start })
     }
 }
 
 /// The log handles for the worker threads.
 struct LogHandles {
     writer: Box<dyn crate::LogWriter>,
-    reader: Arc<dyn crate::LogReader>,
     upkeep: Option<Box<dyn crate::Upkeep>>,
 }
 
@@ -541,11 +490,10 @@ struct Spawner<'a, R> {
 impl<R: Send + 'static> Spawner<'_, R> {
     fn start<S: StateMachine<Response = R>>(
         mut self,
-        state: State<S>,
+        parts: ApplierParts<S>,
         log_ends: LogHandles,
-        snapshots: Option<Snapshots>,
     ) -> io::Result<Threads<S>> {
-        let LogHandles { writer, reader, upkeep } = log_ends;
+        let LogHandles { writer, upkeep } = log_ends;
         let (log, jobs) = std_mpsc::channel();
         let (stored, stored_jobs) = std_mpsc::channel();
 
@@ -566,10 +514,10 @@ impl<R: Send + 'static> Spawner<'_, R> {
         let (log_thread, runner) = std_mpsc::channel();
         self.spawn(log_thread::PART, move || runner.into_iter().take(1).for_each(LogRunner::run))?;
         let log = LogJobs::new(log_loop.into_runner(), log, log_thread);
-        let (tell, log_reader) = (self.events.clone(), Arc::clone(&reader));
+        let (tell, log_reader) = (self.events.clone(), Arc::clone(&parts.log));
         self.spawn("reads", move || run_stored_reads(&log_reader, &stored_jobs, &tell))?;
 
-        let writer = match snapshots.clone() {
+        let writer = match parts.snapshots.clone() {
             None => None,
             Some(files) => {
                 let (writer, frozen) = std_mpsc::channel();
@@ -578,8 +526,6 @@ impl<R: Send + 'static> Spawner<'_, R> {
                 Some(writer)
             }
         };
-        let State { machine, sessions, start: Start { position, .. } } = state;
-        let parts = ApplierParts { machine, position, log: reader, sessions, snapshots };
         let (apply, thread) = apply_thread(ApplyWorker {
             identity: self.identity,
             applier: Applier::new(parts),

@@ -1,0 +1,138 @@
+//! Opens a node from its recovered log, its snapshots and its state machine.
+//!
+//! [`StoredNode::recover`] brings the state machine to a position in the log, and may block.
+//! [`StoredNode::open`] then builds the [`Node`] without any I/O.
+
+use std::{sync::Arc, time::Duration};
+
+use kontiki_log::Snapshots;
+use kontiki_raft::{Config, NodeId, Recovered, RestoreError, Timestamp};
+
+use crate::{
+    Compaction, LogReader, Replica, StartError, StateMachine,
+    node_logic::{ApplierParts, Node, NodeSettings, Sessions, Start, recover},
+    targets,
+};
+
+/// Everything that a node has kept from its earlier runs.
+#[derive(Debug)]
+pub struct StoredNode<S: StateMachine> {
+    /// The node's ID.
+    pub id: NodeId,
+    /// Whether the node is a witness, whose state machine is only a placeholder.
+    pub is_witness: bool,
+    /// The state that was recovered from the log.
+    pub recovered: Recovered,
+    /// Reads entries that are not in memory.
+    pub log: Arc<dyn LogReader>,
+    /// The state machine.
+    pub machine: S,
+    /// `None` if client sessions are disabled.
+    pub sessions: Option<Sessions<S::Response>>,
+    /// `None` if the node has no storage for snapshots.
+    pub snapshots: Option<Snapshots>,
+}
+
+/// The settings of one run of a node.
+#[derive(Clone, Debug)]
+#[expect(clippy::exhaustive_structs, reason = "only this crate and the simulator use it")]
+pub struct OpenOptions {
+    /// The protocol's settings. [`Config::keeps_sessions`] is derived from the session table.
+    pub config: Config,
+    /// See [`node_settings`].
+    pub settings: NodeSettings,
+    /// See [`Replica::restore`].
+    pub has_had_peers: bool,
+    /// See [`Builder::require_two_copies`](crate::Builder::require_two_copies).
+    pub requires_two_copies: bool,
+}
+
+/// A node that is ready to run. Its pending requests have waiters of type `W`.
+pub(crate) struct OpenedNode<S: StateMachine, W> {
+    pub(crate) node: Node<S, W>,
+    pub(crate) applier: ApplierParts<S>,
+}
+
+impl<S: StateMachine> StoredNode<S> {
+    /// Prepares the state machine for log replay, and records its applied index in `recovered`.
+    ///
+    /// # Errors
+    ///
+    /// See [`recover`].
+    pub fn recover(&mut self) -> Result<Start, StartError> {
+        let Self { id, recovered, machine, sessions, snapshots, .. } = self;
+        if self.is_witness {
+            // A witness applies nothing, so it never lacks the entries that it has purged.
+            recovered.applied = recovered.log_start.index;
+            return Ok(Start::of_witness());
+        }
+        recover(*id, recovered, machine, sessions.as_mut(), snapshots.as_ref())
+    }
+
+    /// Builds the node from the result of [`recover`](Self::recover).
+    pub(crate) fn open<W>(
+        self,
+        start: Start,
+        options: OpenOptions,
+        now: Timestamp,
+    ) -> Result<OpenedNode<S, W>, RestoreError> {
+        let Self { id, is_witness, recovered, log, machine, sessions, snapshots } = self;
+        let OpenOptions { mut config, settings, has_had_peers, requires_two_copies } = options;
+        config.keeps_sessions = sessions.is_some();
+        log_corruption(id, &recovered);
+        log_needs_snapshot(id, &recovered);
+        let mut replica = if is_witness {
+            Replica::restore_witness(config, recovered, now)?
+        } else {
+            Replica::restore(config, recovered, has_had_peers, now)?
+        };
+        if requires_two_copies {
+            replica.require_two_copies(S::allows_single_copy);
+        }
+        let position = start.position.clone();
+        let applier = ApplierParts { machine, position, log, sessions, snapshots };
+        Ok(OpenedNode { node: Node::new(replica, start, settings, now), applier })
+    }
+}
+
+/// Derives the timeouts and limits of a node. `can_save` is whether it has storage for snapshots.
+#[must_use]
+pub fn node_settings(
+    config: &Config,
+    request_timeout: Option<Duration>,
+    compaction: Compaction,
+    can_save: bool,
+) -> NodeSettings {
+    NodeSettings {
+        request_timeout: request_timeout
+            .unwrap_or(Duration::from_secs(5) + 2 * config.election_timeout),
+        transfer_timeout: config.election_timeout,
+        reads_max: config.pending_reads_max,
+        can_save,
+        snapshot_after_bytes: compaction.snapshot_after_bytes,
+    }
+}
+
+fn log_corruption(id: NodeId, recovered: &Recovered) {
+    if let Some(damaged) = &recovered.damaged {
+        let (first, last) = (damaged.start(), damaged.end());
+        tracing::error!(
+            target: targets::START,
+            %id, %first, %last,
+            "log is corrupt; this node will not vote or campaign until the leader has replicated \
+             these entries again",
+        );
+    }
+}
+
+fn log_needs_snapshot(id: NodeId, recovered: &Recovered) {
+    let Recovered { applied, log_start, .. } = recovered;
+    if *applied < log_start.index {
+        tracing::error!(
+            target: targets::START,
+            %id, %applied, %log_start,
+            "the state machine is missing entries that were purged from the log; waiting for a \
+             snapshot from the leader",
+        );
+    }
+}
