@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use kontiki::{DiscoverError, Discovered, Identity, MemberRole, Membership, NodeId, with_causes};
+use kontiki::{DiscoverError, Discovered, Identity, Membership, NodeId, with_causes};
 use kontiki_tls::Tls;
 use tokio::{net::lookup_host, time::timeout};
 
@@ -149,30 +149,17 @@ pub(crate) async fn resolve_mode(
             if others.is_empty() {
                 return Ok((checked.bootstrap_mode.clone(), advertised));
             }
-            let found = match discover(&others, &own, Duration::ZERO, tls).await {
-                // No peer is running yet.
-                Err(DiscoverError::Unreachable { .. }) => None,
-                Ok((found, _)) => {
-                    // An added server is not a voter yet, whereas an initial member is.
-                    let members = found.membership.members.iter();
-                    let members = members.filter(|member| member.role == MemberRole::Voter);
-                    let known: BTreeSet<(u64, &str)> =
-                        members.map(|member| (member.id.get(), &*member.address)).collect();
-                    let ours = voters.iter().map(|(id, at)| (*id, at.as_str())).collect();
-                    // With a different ID, this server is replacing the initial member at its
-                    // address, which remains a voter until the replacement completes.
-                    (known != ours || found.id.get() != *me).then_some(None)
-                }
-                Err(error) => Some(Some(error)),
-            };
-            let Some(why) = found else { return Ok((checked.bootstrap_mode.clone(), advertised)) };
-            if let Some(why) = why {
-                tracing::warn!(
+            let voters =
+                Membership::of_voters(voters.iter().map(|(id, at)| (NodeId(*id), at.as_str())));
+            match Discovered::may_bootstrap(&others, &own, NodeId(*me), &voters, tls).await {
+                Ok(true) => return Ok((checked.bootstrap_mode.clone(), advertised)),
+                Ok(false) => {}
+                Err(why) => tracing::warn!(
                     why = with_causes(&why),
                     "the peers already belong to a cluster and this server has no data; waiting \
                      to be added or to replace a member. To bootstrap a new cluster, use the same \
                      --initial-cluster on all members",
-                );
+                ),
             }
             join(&others, &own, ("", JOIN_TIMEOUT), checked.is_witness, tls).await
         }

@@ -2,6 +2,7 @@
 //! only supply the I/O.
 
 pub mod open;
+pub mod join;
 
 pub mod recover;
 

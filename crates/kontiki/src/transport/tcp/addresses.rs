@@ -24,11 +24,6 @@ pub(super) fn alternatives(address: &str) -> impl Iterator<Item = &str> {
     address.split(',')
 }
 
-/// Whether two addresses have an alternative in common.
-pub(super) fn overlap(one: &str, other: &str) -> bool {
-    alternatives(one).any(|at| alternatives(other).any(|it| it == at))
-}
-
 /// The candidate addresses of one peer.
 #[derive(Debug)]
 pub(super) struct PeerAddresses {

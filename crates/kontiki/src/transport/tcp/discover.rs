@@ -1,6 +1,6 @@
 //! Discovery: a newly added node learns its cluster and node IDs from its peers.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use kontiki_raft::{Membership, NodeId};
 use tokio::{
@@ -9,11 +9,17 @@ use tokio::{
 };
 
 use super::{
-    addresses::{PeerAddresses, overlap},
+    addresses::PeerAddresses,
     handshake::{self, HandshakeError, Introduction},
     stream::Encryption,
 };
-use crate::{DiscoverError, error::with_causes, targets};
+use crate::{
+    DiscoverError,
+    codec::Reader,
+    error::with_causes,
+    node_logic::lifecycle::join::{Listing, Policy, Response, Step, Wait, decide, overlap},
+    targets,
+};
 
 /// The identity that a joining node learns from its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +96,26 @@ impl Discovered {
         let encryption = Encryption { tls: Some(tls.clone()) };
         discover_any(peers, own_addresses, patience, &encryption).await
     }
+
+    /// Asks `peers` once whether the node may start as `founder` among the initial `voters`.
+    /// Returns `false` if their cluster awaits it as another member.
+    #[cfg(feature = "tls")]
+    #[doc(hidden)] // public for the server
+    pub async fn may_bootstrap(
+        peers: &[String],
+        own_addresses: &[String],
+        founder: NodeId,
+        voters: &Membership,
+        tls: Option<&kontiki_tls::Tls>,
+    ) -> Result<bool, DiscoverError> {
+        let encryption = Encryption { tls: tls.cloned() };
+        let round = Round::run(peers, &candidates(peers), own_addresses, &encryption).await;
+        let responses = round.responses(|id, found| Listing::awaited(found, id, founder, voters));
+        match decide(Policy::Bootstrap, &responses) {
+            Step::Bootstrap => Ok(true),
+            step => round.conclude(step).map(|_| false),
+        }
+    }
 }
 
 /// Time limit for one round of concurrent requests.
@@ -128,11 +154,13 @@ pub(super) async fn discover_any(
 ) -> Result<(Discovered, String), DiscoverError> {
     let end = Instant::now() + patience;
     // Reused across rounds, because a DNS lookup may outlast a round.
-    let addresses: Vec<_> =
-        peers.iter().map(|peer| PeerAddresses::new(peer, std::iter::empty())).collect();
+    let addresses = candidates(peers);
     let mut last_logged = String::new();
     loop {
-        let error = match round(peers, &addresses, own_addresses, encryption).await {
+        let round = Round::run(peers, &addresses, own_addresses, encryption).await;
+        let responses =
+            round.responses(|id, _| Listing::Awaited { id: id.get(), is_initial: false });
+        let error = match round.conclude(decide(Policy::Join, &responses)) {
             Err(error @ DiscoverError::Clusters(..)) => return Err(error),
             Err(error) => error,
             Ok(discovered) => return Ok(discovered),
@@ -152,97 +180,126 @@ pub(super) async fn discover_any(
     }
 }
 
-/// Queries all peers concurrently.
-async fn round(
-    peers: &[String],
-    addresses: &[Arc<PeerAddresses>],
-    own_addresses: &[String],
-    encryption: &Encryption,
-) -> Result<(Discovered, String), DiscoverError> {
-    let mut questions = JoinSet::new();
-    for (addresses, address) in
-        addresses.iter().flat_map(|at| own_addresses.iter().map(move |a| (at, a)))
-    {
-        let (addresses, address) = (Arc::clone(addresses), address.clone());
-        let encryption = encryption.clone();
-        questions.spawn(async move {
-            let asked = timeout(ROUND_TIMEOUT, ask(&addresses, &address, &encryption)).await;
-            let timed_out = || Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into());
-            (address, asked.unwrap_or_else(|_| timed_out()))
-        });
-    }
-    let mut answers = Vec::new();
-    let mut why = "no peer addresses were specified".to_owned();
-    while let Some(answer) = questions.join_next().await {
-        match answer {
-            Ok((address, Ok(introduction))) => answers.push((address, introduction)),
-            Ok((_, Err(error))) => why = with_causes(&error),
-            Err(_) => {} // the panic was already printed
-        }
-    }
-    let unreachable = || DiscoverError::Unreachable { peers: peers.join(", "), why };
-    conclude(answers, own_addresses).unwrap_or_else(|| Err(unreachable()))
+pub(super) fn candidates(peers: &[String]) -> Vec<Arc<PeerAddresses>> {
+    peers.iter().map(|peer| PeerAddresses::new(peer, std::iter::empty())).collect()
 }
 
-/// Combines the responses of one round.
-fn conclude(
-    mut answers: Vec<(String, Introduction)>,
-    own_addresses: &[String],
-) -> Option<Result<(Discovered, String), DiscoverError>> {
-    // A leftover node of an old cluster does not know the members added to the new one.
-    let is_member =
-        |(_, answer): &(String, Introduction)| matches!(answer, Introduction::Member { .. });
-    if answers.iter().any(is_member) {
-        let clusters: BTreeSet<u64> =
-            answers.iter().filter(|answer| is_member(answer)).map(|(_, a)| a.cluster()).collect();
-        answers.retain(|(_, answer)| clusters.contains(&answer.cluster()));
+/// The results of asking all peers once.
+struct Round<'a> {
+    peers: &'a [String],
+    own_addresses: &'a [String],
+    /// Each response, and the own address that was asked for.
+    introductions: Vec<(String, Introduction)>,
+    last_error: String,
+}
+
+impl<'a> Round<'a> {
+    /// Queries all peers concurrently.
+    async fn run(
+        peers: &'a [String],
+        addresses: &[Arc<PeerAddresses>],
+        own_addresses: &'a [String],
+        encryption: &Encryption,
+    ) -> Self {
+        let mut questions = JoinSet::new();
+        for (addresses, address) in
+            addresses.iter().flat_map(|at| own_addresses.iter().map(move |own| (at, own)))
+        {
+            let addresses = Arc::clone(addresses);
+            let address = address.clone();
+            let encryption = encryption.clone();
+            questions.spawn(async move {
+                let request = handshake::who_am_i(&address);
+                let asked = exchange(&addresses, &encryption, &request, ROUND_TIMEOUT).await;
+                (address, asked.and_then(|reader| Ok(Introduction::decode(reader)?)))
+            });
+        }
+        let mut introductions = Vec::new();
+        let mut last_error = "no peer addresses were specified".to_owned();
+        while let Some(answer) = questions.join_next().await {
+            match answer {
+                Ok((address, Ok(introduction))) => introductions.push((address, introduction)),
+                Ok((_, Err(error))) => last_error = with_causes(&error),
+                Err(_) => {} // the panic was already printed
+            }
+        }
+        Self { peers, own_addresses, introductions, last_error }
     }
-    let first = answers.first()?.1.cluster();
-    if let Some((_, other)) = answers.iter().find(|(_, answer)| answer.cluster() != first) {
-        return Some(Err(DiscoverError::Clusters(first, other.cluster())));
-    }
-    let (mut found, mut bound): (Option<(Discovered, String)>, _) = (None, None);
-    for (address, answer) in answers {
-        match answer {
-            Introduction::Member { cluster, id, membership } => {
-                if found.as_ref().is_none_or(|(found, _)| found.id < id) {
-                    found = Some((Discovered { cluster, id, membership }, address));
+
+    fn responses(&self, awaited: impl Fn(NodeId, &Membership) -> Listing) -> Vec<Response> {
+        let response = |(_, introduction): &(String, Introduction)| Response {
+            cluster: introduction.cluster(),
+            // The node changes no cluster, and starts only in one to which an operator has added it.
+            is_verified: true,
+            member: match introduction {
+                Introduction::Member { id, membership, .. } => awaited(*id, membership),
+                Introduction::Bound { id, .. } => {
+                    Listing::Taken { id: id.get(), is_learner: false }
                 }
-            }
-            Introduction::Bound { id, .. } => bound = bound.max(Some((id, address))),
-            Introduction::Unknown { .. } => {}
-        }
+                Introduction::Unknown { .. } => Listing::Absent,
+            },
+        };
+        self.introductions.iter().map(response).collect()
     }
-    Some(match (found, bound) {
-        // The response with the newer member at this address wins.
-        (Some(found), bound) if bound.as_ref().is_none_or(|(id, _)| *id < found.0.id) => Ok(found),
-        (_, Some((id, address))) => Err(DiscoverError::Bound { address, id }),
-        _ => Err(DiscoverError::NotAMember { address: own_addresses.join(" or ") }),
-    })
+
+    /// Returns the identity that `step` selects, or the reason to wait.
+    fn conclude(mut self, step: Step) -> Result<(Discovered, String), DiscoverError> {
+        Err(match step {
+            Step::Start { response } => match self.introductions.swap_remove(response) {
+                (address, Introduction::Member { cluster, id, membership }) => {
+                    return Ok((Discovered { cluster, id, membership }, address));
+                }
+                other => unreachable!("no member is awaited in {other:?}"),
+            },
+            Step::Wait(Wait::NoCluster | Wait::Unverified) => {
+                DiscoverError::Unreachable { peers: self.peers.join(", "), why: self.last_error }
+            }
+            Step::Wait(Wait::Clusters(one, other)) => DiscoverError::Clusters(one, other),
+            Step::Wait(Wait::NotAMember) => {
+                DiscoverError::NotAMember { address: self.own_addresses.join(" or ") }
+            }
+            Step::Wait(Wait::Taken { response, id }) => {
+                let (address, _) = self.introductions.swap_remove(response);
+                DiscoverError::Bound { address, id: NodeId(id) }
+            }
+            Step::Bootstrap
+            | Step::Add { .. }
+            | Step::Replace { .. }
+            | Step::RemoveLearner { .. } => {
+                unreachable!("a joining node cannot take the step {step:?}")
+            }
+        })
+    }
 }
 
-async fn ask(
+/// Sends one handshake request on a new connection, and returns the response.
+pub(super) async fn exchange(
     addresses: &Arc<PeerAddresses>,
-    address: &str,
     encryption: &Encryption,
-) -> Result<Introduction, HandshakeError> {
-    let mut race = addresses.race();
-    let mut refused = None;
-    loop {
-        let (at, stream) = match race.next().await {
-            Ok(connected) => connected,
-            Err(error) => return Err(refused.unwrap_or(HandshakeError::Io(error))),
-        };
-        let asked = async {
-            let mut stream = encryption.connect(stream, &addresses.texts()).await?;
-            handshake::ask(&mut stream, address).await
-        };
-        match asked.await {
-            Ok(introduction) => {
-                addresses.found(at);
-                return Ok(introduction);
+    request: &[u8],
+    time_limit: Duration,
+) -> Result<Reader, HandshakeError> {
+    let attempts = async {
+        let mut race = addresses.race();
+        let mut refused = None;
+        loop {
+            let (at, stream) = match race.next().await {
+                Ok(connected) => connected,
+                Err(error) => return Err(refused.unwrap_or(HandshakeError::Io(error))),
+            };
+            let asked = async {
+                let mut stream = encryption.connect(stream, &addresses.texts()).await?;
+                handshake::ask(&mut stream, request).await
+            };
+            match asked.await {
+                Ok(response) => {
+                    addresses.found(at);
+                    return Ok(response);
+                }
+                Err(error) => refused = Some(error),
             }
-            Err(error) => refused = Some(error),
         }
-    }
+    };
+    let timed_out = |_| Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into());
+    timeout(time_limit, attempts).await.unwrap_or_else(timed_out)
 }

@@ -197,19 +197,24 @@ where
     }
 }
 
-/// Requests the identity of the member at `address`.
-pub(crate) async fn ask<S>(stream: &mut S, address: &str) -> Result<Introduction, HandshakeError>
+/// Encodes the request for the identity of the member at `address`.
+pub(crate) fn who_am_i(address: &str) -> Vec<u8> {
+    let mut request = vec![WHO_AM_I];
+    put_address(&mut request, address);
+    request
+}
+
+/// Sends a request that opens no channel, and returns the response.
+pub(crate) async fn ask<S>(stream: &mut S, request: &[u8]) -> Result<Reader, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     write_handshake(stream, |buf| {
         put_version(buf);
-        buf.push(WHO_AM_I);
-        put_address(buf, address);
+        buf.extend_from_slice(request);
     })
     .await?;
-    let word = read_handshake(stream, &mut BytesMut::new(), INTRODUCTION_BYTES_MAX).await?;
-    Ok(Introduction::decode(word)?)
+    read_handshake(stream, &mut BytesMut::new(), INTRODUCTION_BYTES_MAX).await
 }
 
 /// Reads the handshake request. Further input remains in `received`.
@@ -389,7 +394,7 @@ impl Introduction {
         }
     }
 
-    fn decode(mut reader: Reader) -> Result<Self, DecodeError> {
+    pub(super) fn decode(mut reader: Reader) -> Result<Self, DecodeError> {
         let tag = reader.u8()?;
         let cluster = reader.number()?;
         let introduction = match tag {
@@ -504,9 +509,10 @@ mod tests {
                 introduce(&mut acceptor, &reported).await.unwrap();
                 incoming
             };
-            let (answer, incoming) = tokio::join!(ask(&mut dialer, "here:1"), serve);
+            let request = who_am_i("here:1");
+            let (answer, incoming) = tokio::join!(ask(&mut dialer, &request), serve);
             assert_eq!(incoming, HandshakeRequest::WhoAmI { address: "here:1".into() });
-            assert_eq!(answer.unwrap(), reported);
+            assert_eq!(Introduction::decode(answer.unwrap()).unwrap(), reported);
         }
     }
 

@@ -16,11 +16,11 @@ use kontiki_raft::{Membership, NodeId};
 use super::{
     Shared,
     accept::Incoming,
-    addresses::{PeerAddresses, overlap},
+    addresses::PeerAddresses,
     handshake::{Channel, Hello, Introduction, Refusal},
     lane::{LaneSender, ReversePath},
 };
-use crate::{Backlog, DiscoverError, Discovered, Lane};
+use crate::{Backlog, DiscoverError, Discovered, Lane, node_logic::lifecycle::join::overlap};
 
 /// The peer table. Its lock is never held across blocking operations.
 #[derive(Debug)]
