@@ -18,6 +18,7 @@ guides! {
     group_recovery: "group-recovery.md",
     host_disk_space: "host-disk-space.md",
     host_operations: "host-operations.md",
+    identity: "identity.md",
     leadership: "leadership.md",
     membership: "membership.md",
     monitoring: "monitoring.md",

@@ -114,11 +114,11 @@ pub use api::handle::Raft;
 pub use api::leadership::Leadership;
 pub use api::witness::Witness;
 pub use clock::{BoxFuture, Clock, MonotonicClock};
-pub use error::discover::DiscoverError;
 pub use error::{
     Fault, LogFailure, ProposeError, ReadError, Retry, SessionError, SnapshotError, StartError,
     TransferError, with_causes,
 };
+pub use error::{discover::DiscoverError, fence::Fence};
 pub use kontiki_disk::{
     Disk, DiskError, DiskFile, DiskLock, DiskSpace, MemoryDisk, RealDisk, SmallFile,
 };

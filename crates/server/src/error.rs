@@ -127,6 +127,10 @@ fn advice(error: &kontiki::StartError) -> &'static str {
     use kontiki::RestoreError::{AppliedBeyondLog, CommitBeyondLog, DamagedAlone};
     let why = match error {
         kontiki::StartError::Restore(why) => why,
+        kontiki::StartError::Scope { .. } => return " (see --scope and --previous-scope)",
+        kontiki::StartError::ForeignState { .. } => {
+            return " (member/store does not belong to member/raft)";
+        }
         // Recoverable corruption was already quarantined, so the whole log or its identity is lost.
         kontiki::StartError::Log(why)
             if why.downcast_ref().is_some_and(kontiki::LogError::is_damage) =>

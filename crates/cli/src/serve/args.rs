@@ -69,6 +69,15 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "DIR", help_heading = MEMBER)]
     wal_dir: Option<PathBuf>,
 
+    /// Name of the environment that the data directory belongs to; the first start records it, and
+    /// a start with another one fails, so that a copied disk cannot replace the original
+    #[arg(long, value_name = "TEXT", help_heading = MEMBER)]
+    scope: Option<String>,
+
+    /// Let a data directory of this scope move to --scope; the members in it must be stopped for good
+    #[arg(long, value_name = "TEXT", help_heading = MEMBER)]
+    previous_scope: Option<String>,
+
     /// URLs to listen on for client requests; unix://PATH and unixs://PATH are Unix sockets
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     #[arg(default_value = "http://localhost:2379", help_heading = NETWORK)]
@@ -477,6 +486,8 @@ impl ServeArgs {
         options.bcrypt_cost = Some(self.bcrypt_cost);
         options.allows_passwordless_root = self.allow_passwordless_root;
         options.wal_dir.clone_from(&self.wal_dir);
+        options.scope.clone_from(&self.scope);
+        options.previous_scope.clone_from(&self.previous_scope);
         options.listen_client_http_urls = named(&self.listen_client_http_urls);
         // As in etcd, a zero in either setting disables pings.
         let is_disabled = self.grpc_keepalive_timeout.is_zero();

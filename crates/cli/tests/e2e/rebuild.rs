@@ -1,6 +1,7 @@
 //! Rebuilding a cluster from one server after a permanent loss of quorum.
 
 mod identity;
+mod impostors;
 
 use crate::servers::{Servers, kontiki, run, shared, until};
 

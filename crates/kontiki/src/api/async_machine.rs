@@ -2,7 +2,7 @@
 
 use std::io;
 
-use kontiki_raft::{EntryId, Index, Membership};
+use kontiki_raft::{EntryId, Index, Membership, StoreId};
 use tokio::runtime::Handle;
 
 use crate::{Batch, Command, SessionBatch, SessionRows, SnapshotWriter, StateHash, StateMachine};
@@ -44,6 +44,25 @@ pub trait AsyncStateMachine: Send + 'static {
     /// in memory.
     fn durable_applied(&self) -> Option<Index> {
         None
+    }
+
+    /// Loads the stored owner.
+    ///
+    /// # Errors
+    ///
+    /// See [`StateMachine::load_owner`].
+    async fn load_owner(&mut self) -> io::Result<Option<StoreId>> {
+        Ok(None)
+    }
+
+    /// Durably stores the owner.
+    ///
+    /// # Errors
+    ///
+    /// See [`StateMachine::store_owner`].
+    async fn store_owner(&mut self, owner: StoreId) -> io::Result<()> {
+        let _ = owner;
+        Ok(())
     }
 
     /// Loads the stored client sessions.
@@ -156,6 +175,14 @@ impl<M: AsyncStateMachine> StateMachine for BlockOn<M> {
 
     fn durable_applied(&self) -> Option<Index> {
         self.0.durable_applied()
+    }
+
+    fn load_owner(&mut self) -> io::Result<Option<StoreId>> {
+        block_on(self.0.load_owner())
+    }
+
+    fn store_owner(&mut self, owner: StoreId) -> io::Result<()> {
+        block_on(self.0.store_owner(owner))
     }
 
     fn load_sessions(&mut self) -> io::Result<Option<SessionRows>> {

@@ -9,7 +9,7 @@ use kontiki_raft::{Config, NodeId};
 use crate::{
     Clock, Compaction, Isolation, LogStore, Raft, SessionLimits, SessionResponse, StateMachine,
     Transport, backup::ReadSeek, clock::lease_drift, machine::snapshots::SessionCodec,
-    transport::tcp::Encryption,
+    node_logic::lifecycle::record::Scope, transport::tcp::Encryption,
 };
 
 /// Configures and starts a node. Created by [`Raft::builder`] or [`Raft::joiner`].
@@ -25,6 +25,8 @@ pub struct Builder<S: StateMachine> {
     pub(crate) is_witness: bool,
     pub(crate) requires_two_copies: bool,
     pub(crate) join: Option<Vec<String>>,
+    pub(crate) seeds: Option<Vec<String>>,
+    pub(crate) scope: Scope,
     pub(crate) advertise: Option<String>,
     pub(crate) cluster_token: String,
     pub(crate) request_timeout: Option<Duration>,
@@ -46,6 +48,8 @@ pub struct Builder<S: StateMachine> {
     pub(crate) backup: Option<Box<dyn ReadSeek>>,
     /// State that an adapter shares between the node's handles.
     pub(crate) extension: Option<Arc<dyn Any + Send + Sync>>,
+    /// Tells an adapter the ID that a node has obtained from its seeds.
+    pub(crate) on_identified: fn(&mut S, NodeId),
     /// Starts an adapter's background work.
     pub(crate) on_start: fn(&Raft<S>),
 }
@@ -64,6 +68,8 @@ impl<S: StateMachine> Raft<S> {
             is_witness: false,
             requires_two_copies: false,
             join: None,
+            seeds: None,
+            scope: Scope::default(),
             advertise: None,
             cluster_token: String::new(),
             request_timeout: None,
@@ -83,14 +89,15 @@ impl<S: StateMachine> Raft<S> {
             application: Arc::default(),
             backup: None,
             extension: None,
+            on_identified: |_, _| {},
             on_start: |_| {},
         })
     }
 }
 
 impl<S: StateMachine> Raft<S> {
-    /// Returns a builder for a node that joins an existing cluster, which assigns its ID. Pass the
-    /// peer addresses to [`Builder::join`].
+    /// Returns a builder for a node whose ID is assigned by its cluster. Pass the peer addresses to
+    /// [`Builder::seeds`] or [`Builder::join`].
     pub fn joiner(machine: S) -> Builder<S> {
         Self::builder(0, machine)
     }
@@ -152,10 +159,63 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
+    /// Lets the node bootstrap a cluster, join it, or replace its own lost data, as needed. Give every
+    /// node the same addresses for its whole life, and create it with [`Raft::joiner`].
+    ///
+    /// | The data directory is | The seeds report | The node |
+    /// | --- | --- | --- |
+    /// | In use | | Restarts |
+    /// | Empty | That all of them are empty | Bootstraps a cluster of the seeds |
+    /// | Empty | A cluster without this address | Joins it, and becomes a voter once it has caught up |
+    /// | Empty | A cluster with this address | Replaces that member, under a new ID |
+    ///
+    /// Otherwise, [`start`](Self::start) waits without a time limit and logs the reason. No second
+    /// cluster is bootstrapped while any seed has its data, so list at least three seeds. Each must
+    /// be listed as it [advertises](Self::advertise) itself.
+    ///
+    /// Any node that reaches the peer port and has the [token](Self::cluster_token) can join. Use
+    /// TLS or a private network. Seeds require the default transport.
+    ///
+    /// ```
+    /// use kontiki::{Raft, StartError, StateMachine};
+    ///
+    /// async fn start<S: StateMachine>(machine: S, address: &str) -> Result<Raft<S>, StartError> {
+    ///     let seeds = ["10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"];
+    ///     Raft::joiner(machine).data_dir("/var/lib/myapp").listen(address).seeds(seeds).start().await
+    /// }
+    /// ```
+    #[doc(alias("discovery", "retry_join", "bootstrap_expect"))]
+    pub fn seeds<A: Into<String>>(mut self, seeds: impl IntoIterator<Item = A>) -> Self {
+        self.seeds = Some(seeds.into_iter().map(Into::into).collect());
+        self
+    }
+
+    /// Names the environment that the data directory belongs to, such as a Kubernetes namespace. Use
+    /// a value that is not copied with the disk. An empty name sets no scope.
+    ///
+    /// The first start with a scope records it. A start with another one, or with none, then fails
+    /// with [`StartError::Scope`](crate::StartError::Scope), so that a copy of the disk cannot
+    /// take the place of the original. [`force_single_member`](crate::force_single_member) clears it.
+    pub fn scope(mut self, name: impl Into<String>) -> Self {
+        self.scope.current = Some(name.into()).filter(|name| !name.is_empty());
+        self
+    }
+
+    /// Lets a data directory of the scope `name` move to the current [`scope`](Self::scope). Set it
+    /// only when the nodes in the previous scope are stopped for good.
+    pub fn previous_scope(mut self, name: impl Into<String>) -> Self {
+        self.scope.previous = Some(name.into());
+        self
+    }
+
     /// Sets the initial voters and their peer addresses.
     ///
     /// The list must be identical on all of these nodes and on every start. The cluster ID is
     /// derived from it, and nodes with different cluster IDs reject each other.
+    ///
+    /// A node that lists only itself bootstraps a new cluster whenever its data is lost, and serves
+    /// until a former peer [fences](crate::Fence) it. Prefer [`seeds`](Self::seeds) for a cluster that
+    /// may grow.
     ///
     /// With the TCP transport, an address can list alternatives, as in `a:7001,b:7001`. Peers use
     /// whichever they can reach. Such a node must call [`listen`](Self::listen), and its peers must

@@ -4,11 +4,11 @@
 //! the two. A retry from any node or process therefore cannot reuse a number for a different
 //! command, and needs no session state.
 //!
-//! A session ID is a log index, which a restored or rebuilt cluster may assign again. The high bits
+//! A session ID is a log index, which a restored, rebuilt or recreated cluster may assign again. The high bits
 //! of each sequence number therefore identify the cluster that opened the session:
 //!
 //! ```text
-//!   binary 10 │ hash of the cluster ID (24 bits) │ counter (38 bits)
+//!   binary 10 │ hash of the lineage (24 bits) │ counter (38 bits)
 //! ```
 
 use std::{
@@ -23,7 +23,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
     Applied, ProposeError, Raft, SessionCommand, SessionError, SessionId, SessionRefusal,
-    StateMachine, node_logic::Reply,
+    StateMachine,
+    node_logic::{
+        Reply,
+        lifecycle::lineage::{COUNTER_BITS, Lineage, SessionOrigin, TAG_MARKER},
+    },
 };
 
 /// A client session, which deduplicates retried commands for exactly-once semantics.
@@ -79,8 +83,8 @@ pub(crate) struct SequenceGuard {
 /// [`SessionError::Answered`]. While you keep it, the cluster also caches the responses to all
 /// later commands of the session.
 ///
-/// A cluster with another ID, such as a restored or rebuilt one, rejects the command with
-/// [`SessionError::Expired`].
+/// Any other cluster rejects the command with [`SessionError::Expired`], even a restored or rebuilt
+/// one, or one that was bootstrapped again with the same settings.
 #[doc(alias = "idempotent")]
 #[derive(Clone)]
 pub struct NumberedCommand {
@@ -97,15 +101,6 @@ pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Delay between attempts, so that retries do not worsen an overload.
 pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(50);
-
-const TAG_MARKER: u64 = 0b10 << 62;
-const COUNTER_BITS: u32 = 38;
-
-/// Returns the high bits of the sequence numbers of a cluster's sessions.
-fn cluster_tag(cluster: u64) -> u64 {
-    let hash = cluster.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> (COUNTER_BITS + 2);
-    TAG_MARKER | hash << COUNTER_BITS
-}
 
 /// Returns `None` for a number that a client or version 0.1.1 has assigned without a tag.
 fn tag_of(sequence: u64) -> Option<u64> {
@@ -155,16 +150,41 @@ impl<S: StateMachine> Raft<S> {
 
     pub(crate) async fn open_session(&self, deadline: Instant) -> Result<Sequencer, SessionError> {
         let Some(policy) = self.session_policy() else { return Err(SessionError::Off) };
+        let cluster = self.identity().cluster;
+        let tag = self.with_lineage(deadline, |lineage| lineage.session_tag(cluster)).await?;
         let applied = self.try_until(deadline, &policy.encode_open(), &mut true).await?;
         let Reply::Opened(id) = applied.response else {
             return Err(SessionError::Unknown);
         };
-        Ok(Sequencer::new(id, cluster_tag(self.identity().cluster) + 1))
+        Ok(Sequencer::new(id, tag + 1))
     }
 
-    /// Whether a sequence number was assigned in another cluster, or its counter has overflowed.
-    fn is_foreign(&self, sequence: u64) -> bool {
-        tag_of(sequence).is_some_and(|tag| tag != cluster_tag(self.identity().cluster))
+    /// Returns where a sequence number was assigned. One whose counter has overflowed is foreign.
+    pub(crate) async fn origin_of(
+        &self,
+        sequence: u64,
+        deadline: Instant,
+    ) -> Result<SessionOrigin, SessionError> {
+        let Some(tag) = tag_of(sequence) else { return Ok(SessionOrigin::Here) };
+        let cluster = self.identity().cluster;
+        self.with_lineage(deadline, |lineage| lineage.session_origin(cluster, tag)).await
+    }
+
+    /// Waits until `read` has a result. It has one as soon as a new cluster has committed an entry.
+    async fn with_lineage<T>(
+        &self,
+        deadline: Instant,
+        read: impl Fn(&Lineage) -> Option<T>,
+    ) -> Result<T, SessionError> {
+        loop {
+            if let Some(result) = read(&self.current_lineage()) {
+                return Ok(result);
+            }
+            match Box::pin(timeout_at(deadline, self.lineage_settled())).await {
+                Ok(settled) => settled.map_err(SessionError::Stopped)?,
+                Err(_) => return Err(SessionError::Rejected(Rejection::NoQuorum)),
+            }
+        }
     }
 
     /// `sequence` is any sequence number of the session.
@@ -173,7 +193,7 @@ impl<S: StateMachine> Raft<S> {
         (session, sequence): (SessionId, u64),
         deadline: Instant,
     ) -> Result<(), SessionError> {
-        if self.is_foreign(sequence) {
+        if self.origin_of(sequence, deadline).await? != SessionOrigin::Here {
             return Ok(());
         }
         self.try_until(deadline, &SessionCommand::Close { session }.encode(), &mut true)
@@ -234,8 +254,12 @@ impl<S: StateMachine> Raft<S> {
         if self.session_policy().is_none() {
             return (Err(SessionError::Off), is_certain);
         }
-        if self.is_foreign(command.sequence) {
-            return (Err(SessionError::Expired), is_certain);
+        match self.origin_of(command.sequence, deadline).await {
+            Ok(SessionOrigin::Here) => {}
+            Ok(SessionOrigin::Elsewhere | SessionOrigin::Past) => {
+                return (Err(SessionError::Expired), is_certain);
+            }
+            Err(error) => return (Err(error), is_certain),
         }
         let applied = self.try_until(deadline, &command.content, &mut is_certain).await;
         (applied.and_then(Self::response_of), is_certain)

@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, watch};
 pub(crate) use self::weak::WeakRaft;
 use crate::{
     Fault, NodeIdentity, ProposeError, ReadError, SnapshotError, StateMachine,
-    node_logic::SessionPolicy,
+    node_logic::{SessionPolicy, lifecycle::record::Record},
     runtime::{
         handle_parts::{APPLIES_FOR, HandleParts, Phase},
         queue_budget::QueueBudget,
@@ -37,6 +37,7 @@ pub struct Raft<S: StateMachine> {
     phase: watch::Receiver<Phase>,
     soft_state: watch::Receiver<SoftState>,
     identity: NodeIdentity,
+    record: Option<watch::Receiver<Record>>,
     session_policy: Option<SessionPolicy>,
     extension: Option<AssertUnwindSafe<Arc<dyn Any + Send + Sync>>>,
     application: Arc<str>,
@@ -58,6 +59,7 @@ impl<S: StateMachine> Raft<S> {
             phase,
             soft_state,
             identity,
+            record,
             session_policy,
             extension,
             application,
@@ -69,6 +71,7 @@ impl<S: StateMachine> Raft<S> {
             phase,
             soft_state,
             identity,
+            record,
             session_policy,
             extension,
             application,
@@ -179,6 +182,7 @@ impl<S: StateMachine> Clone for Raft<S> {
             phase: self.phase.clone(),
             soft_state: self.soft_state.clone(),
             identity: self.identity,
+            record: self.record.clone(),
             session_policy: self.session_policy,
             extension: self.extension.as_ref().map(|it| AssertUnwindSafe(Arc::clone(it))),
             application: Arc::clone(&self.application),

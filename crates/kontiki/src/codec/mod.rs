@@ -244,7 +244,7 @@ fn put_report(buf: &mut Vec<u8>, report: Report) {
     put_option(buf, report.needs_snapshot.map(Index::get));
 }
 
-fn put_option(buf: &mut Vec<u8>, number: Option<u64>) {
+pub(crate) fn put_option(buf: &mut Vec<u8>, number: Option<u64>) {
     buf.push(u8::from(number.is_some()));
     if let Some(number) = number {
         put(buf, number);
@@ -491,7 +491,7 @@ impl Reader {
         Ok(Report { priority, is_full, damaged, needs_snapshot })
     }
 
-    fn option(&mut self) -> Result<Option<u64>, DecodeError> {
+    pub(crate) fn option(&mut self) -> Result<Option<u64>, DecodeError> {
         Ok(match self.bool()? {
             false => None,
             true => Some(self.number()?),

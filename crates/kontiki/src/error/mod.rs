@@ -5,12 +5,14 @@
 
 pub(crate) mod backup;
 pub(crate) mod discover;
+pub(crate) mod fence;
 
 use std::{error::Error, io, path::PathBuf, sync::Arc};
 
+use kontiki_disk::DiskError;
 use kontiki_raft::{EntryId, Index, NodeId, Rejection, RestoreError, StoreId};
 
-use self::{backup::BackupError, discover::DiscoverError};
+use self::{backup::BackupError, discover::DiscoverError, fence::Fence};
 use crate::HostId;
 
 /// An error from a log implementation. The default log returns [`kontiki_log::LogError`].
@@ -155,6 +157,15 @@ pub enum Fault {
     Panicked {
         /// The name of the component.
         part: &'static str,
+    },
+    /// The node was serving in the place of another. Later starts fail with
+    /// [`StartError::Fenced`].
+    #[error("this node is fenced after committing {commit_index} log entries: {cause}")]
+    Fenced {
+        /// The evidence.
+        cause: Fence,
+        /// The last committed index. It bounds the number of writes that the node has acknowledged.
+        commit_index: Index,
     },
 }
 
@@ -461,6 +472,48 @@ pub enum StartError {
     /// restore was interrupted.
     #[error(transparent)]
     Backup(#[from] BackupError),
+    /// The node has been [fenced](Fault::Fenced), or was about to serve in the place of another.
+    #[error("this node is fenced, with {last_index} log entries: {cause}")]
+    Fenced {
+        /// The evidence.
+        cause: Fence,
+        /// The last index in the node's log.
+        last_index: Index,
+    },
+    /// The data directory was created in another [scope](crate::Builder::scope).
+    #[error(
+        "the data directory belongs to the scope {recorded:?}, but this node has the scope \
+         {configured:?}. If the directory is a copy, rebuild it as a separate cluster (`kontiki \
+         rebuild` or `force_single_member`). If the whole cluster has moved, set the previous scope \
+         to {recorded:?}"
+    )]
+    Scope {
+        /// The scope in the data directory.
+        recorded: String,
+        /// The scope of this node. Empty if it has none.
+        configured: String,
+    },
+    /// The file that records the cluster's lineage, the scope and a fence is unusable.
+    #[error("cannot use the lineage file")]
+    Lineage(#[source] DiskError),
+    /// The persistent state machine was written by another node. See
+    /// [`StateMachine::load_owner`](crate::StateMachine::load_owner).
+    #[error(
+        "the stored state belongs to another data directory (store ID {owner:016x}, but this log \
+         has {store:016x}); start the node with its own state, or move this one away to let the node \
+         rebuild it",
+        owner = owner.get(),
+        store = store.get()
+    )]
+    ForeignState {
+        /// The owner that the state machine has stored.
+        owner: StoreId,
+        /// The owner that this node expects.
+        store: StoreId,
+    },
+    /// The owner of a persistent state machine cannot be loaded or stored.
+    #[error("cannot access the owner of the state machine")]
+    Owner(#[source] io::Error),
 }
 
 /// Formats an error and its chain of sources on one line.

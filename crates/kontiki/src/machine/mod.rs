@@ -7,7 +7,7 @@ pub(crate) mod snapshots;
 
 use std::io;
 
-use kontiki_raft::{Bytes, EntryId, Index, Membership};
+use kontiki_raft::{Bytes, EntryId, Index, Membership, StoreId};
 
 use crate::{Builder, SessionBatch, SessionRows};
 
@@ -88,6 +88,33 @@ pub trait StateMachine: Send + 'static {
     /// after that index.
     fn durable_applied(&self) -> Option<Index> {
         None
+    }
+
+    /// Returns the owner that [`store_owner`](Self::store_owner) has stored, if any. Called at the
+    /// start of a persistent state machine.
+    ///
+    /// Implement both methods, so that a node rejects the database of another node or cluster with
+    /// [`StartError::ForeignState`](crate::StartError::ForeignState). Without them, any database is
+    /// accepted whose applied index lies within the log.
+    ///
+    /// # Errors
+    ///
+    /// An error prevents the start.
+    fn load_owner(&mut self) -> io::Result<Option<StoreId>> {
+        Ok(None)
+    }
+
+    /// Durably stores the owner with the state. Called at startup if the state has none, or is empty.
+    ///
+    /// The owner is local to this node: leave it out of snapshots, and keep it in
+    /// [`restore`](Self::restore).
+    ///
+    /// # Errors
+    ///
+    /// An error prevents the start.
+    fn store_owner(&mut self, owner: StoreId) -> io::Result<()> {
+        let _ = owner;
+        Ok(())
     }
 
     /// Returns whether the state machine's disk is full. Called after each batch, and once per

@@ -33,9 +33,9 @@ use crate::{
     Clock, Compaction, MonotonicClock, StartError, StateMachine, Witness,
     clock::lease_drift,
     multi::metrics::log_sync_seconds,
-    node_logic::lifecycle::open::node_settings,
+    node_logic::lifecycle::{lineage::cluster_hash, open::node_settings},
     runtime::{event_loop::Runnable, handle_parts::Phase, mailbox::Mailbox},
-    standalone::start::{cluster_hash, setting},
+    standalone::start::setting,
     transport::tcp::Encryption,
 };
 

@@ -15,13 +15,17 @@ use super::{
     instance::{GroupFiles, Instance, Occupancy, TypedInstance},
 };
 use crate::{
-    Builder, Clock, NodeIdentity, Raft, SessionResponse, StartError, StateMachine,
+    Builder, Clock, NodeIdentity, Raft, SessionResponse, StartError, StateMachine, StoreId,
     backup::{BackupError, BackupInfo, StateKind},
     machine::snapshots::{self, SessionCodec, Sessions},
     metrics::NodeMetrics,
     node_logic::{
         Applier, NodeSettings, Observer,
-        lifecycle::open::{OpenOptions, OpenedNode, StoredNode},
+        lifecycle::{
+            lineage::hash,
+            open::{OpenOptions, OpenedNode, StoredNode},
+            owner::check_owner,
+        },
     },
     runtime::{
         driver::{Driver, DriverParts},
@@ -156,7 +160,10 @@ impl<S: StateMachine> Kind for Machines<S> {
 
     fn open(&self, parts: OpenParts) -> Result<Opened, StartError> {
         let OpenParts { spec, identity, config, settings, recovered, clock, .. } = parts;
-        let (builder, sessions) = self.build(&spec)?;
+        let (mut builder, sessions) = self.build(&spec)?;
+        // The groups of a host share its store ID, but must not accept each other's state.
+        let owner = StoreId(identity.store.get() ^ hash(spec.group.0.to_le_bytes()));
+        check_owner(&mut builder.machine, owner, &recovered)?;
         let session_policy = sessions.as_ref().map(|it| it.policy(builder.session_limits));
 
         let snapshots = parts.files.open(&spec).map_err(|error| StartError::Log(error.into()))?;

@@ -9,7 +9,7 @@ use kontiki_log::shared::{GroupId, HostId};
 use kontiki_raft::{Bytes, Change, ChangeSet, Member, MemberRole, Membership, NodeId, StoreId};
 
 use super::replica_kind;
-use crate::standalone::start::cluster_hash;
+use crate::node_logic::lifecycle::lineage::cluster_hash;
 
 const DELETED: &[u8] = b"\0kontiki: group deleted\0";
 

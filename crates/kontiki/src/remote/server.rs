@@ -9,7 +9,11 @@ use super::{
 use crate::{
     Application, ExecuteError, NumberedCommand, Raft, Retry, SessionError, SessionId, Typed,
     api::client_session::{DEFAULT_TIMEOUT, deadline_after},
+    node_logic::lifecycle::lineage::SessionOrigin,
 };
+
+const OTHER_CLUSTER: &str = "the session belongs to another cluster; if the cluster was \
+    deliberately created anew, create a new client";
 
 impl<A: Application> Raft<Typed<A>> {
     /// Handles the request of a [remote client](crate::remote). Works on any node, and retries
@@ -35,6 +39,13 @@ impl<A: Application> Raft<Typed<A>> {
         operation: Operation<A::Command>,
         deadline: Instant,
     ) -> Result<Outcome<A::Response>, ExecuteError> {
+        if let Operation::Execute { sequence, .. } = operation
+            && self.origin_of(sequence, deadline).await? == SessionOrigin::Elsewhere
+        {
+            // After `Expired`, the client would open a session here. This may be a founder that has
+            // lost its data, while the other servers have the real cluster.
+            return Ok(Outcome::Unavailable(OTHER_CLUSTER.to_owned()));
+        }
         match operation {
             Operation::Open => {
                 let opened = self.open_session(deadline).await?;

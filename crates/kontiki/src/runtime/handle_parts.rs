@@ -6,7 +6,10 @@ use kontiki_raft::SoftState;
 use tokio::sync::{mpsc, watch};
 
 use super::{queue_budget::QueueBudget, request::Request};
-use crate::{Fault, NodeIdentity, StateMachine, node_logic::SessionPolicy};
+use crate::{
+    Fault, NodeIdentity, StateMachine,
+    node_logic::{SessionPolicy, lifecycle::record::Record},
+};
 
 /// Lifecycle state of a node.
 #[derive(Clone, Debug)]
@@ -35,6 +38,8 @@ pub(crate) struct HandleParts<S: StateMachine> {
     pub(crate) phase: watch::Receiver<Phase>,
     pub(crate) soft_state: watch::Receiver<SoftState>,
     pub(crate) identity: NodeIdentity,
+    /// `None` if the node has no lineage.
+    pub(crate) record: Option<watch::Receiver<Record>>,
     pub(crate) session_policy: Option<SessionPolicy>,
     pub(crate) extension: Option<Arc<dyn Any + Send + Sync>>,
     /// See [`Builder::application_name`](crate::Builder::application_name).

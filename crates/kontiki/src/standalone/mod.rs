@@ -3,6 +3,7 @@
 pub(crate) mod apply_thread;
 pub(crate) mod log_thread;
 mod running;
+mod seeds;
 mod snapshot_thread;
 pub(crate) mod start;
 pub(crate) mod stepped;

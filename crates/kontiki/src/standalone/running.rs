@@ -23,7 +23,7 @@ use crate::{
         handle_parts::Phase,
         scheduler::Scheduler,
     },
-    transport::InboxReceiver,
+    transport::{InboxReceiver, guard::Guard},
 };
 
 /// Job queues of the worker threads. Dropping them lets the threads drain and exit.
@@ -58,6 +58,8 @@ pub(crate) struct Standalone<S: StateMachine> {
     resources: Dedicated<S>,
     sources: Sources<S>,
     known_stores: Arc<KnownStores>,
+    /// Set while the lineage is pending.
+    guard: Option<Arc<Guard>>,
     /// The committed membership that `known_stores` reflects.
     known_stores_at: Option<EntryId>,
     /// The write of `known_stores` that is in flight.
@@ -83,8 +85,17 @@ impl<S: StateMachine> Standalone<S> {
         resources: Dedicated<S>,
         sources: Sources<S>,
         known_stores: Arc<KnownStores>,
+        guard: Arc<Guard>,
     ) -> Self {
-        Self { driver, resources, sources, known_stores, known_stores_at: None, stores_write: None }
+        Self {
+            driver,
+            resources,
+            sources,
+            known_stores,
+            guard: Some(guard),
+            known_stores_at: None,
+            stores_write: None,
+        }
     }
 
     /// Runs until the node stops or fails, then releases its resources.
@@ -112,10 +123,22 @@ impl<S: StateMachine> Standalone<S> {
             self.measure_peers(&status);
             self.forget_removed(&status);
         }
+        self.derive_lineage();
         match self.driver.next(waker) {
             Next::Wait(_) if self.poll_sources(waker) => Next::Again,
             next => next,
         }
+    }
+
+    /// Runs after each turn, so that no purge can come between a commit and its observation.
+    fn derive_lineage(&mut self) {
+        let replica = self.driver.node.replica();
+        self.guard.take_if(|guard| {
+            guard.update(|record| {
+                record.observe(replica);
+                !record.lineage.is_pending()
+            })
+        });
     }
 
     /// Registers `waker` with all queues, unless one has an input. Returns whether one had.

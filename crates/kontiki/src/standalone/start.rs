@@ -14,7 +14,7 @@ use std::{
 use kontiki_disk::Disk;
 use kontiki_log::{Identity, IdentityRequest, KnownPeers, LogOptions, Snapshots};
 use kontiki_raft::{Config, Member, Membership, NodeId, Recovered, RestoreError, StoreId};
-use tokio::sync::mpsc;
+use tokio::{net::TcpListener, sync::mpsc};
 use tracing::{Instrument, Span};
 
 use crate::{
@@ -25,7 +25,14 @@ use crate::{
     metrics::{NodeMetrics, log_sync_seconds},
     node_logic::{
         Applier, ApplierParts, NodeSettings, SessionPolicy, Start,
-        lifecycle::open::{OpenOptions, OpenedNode, StoredNode, node_settings},
+        lifecycle::{
+            fence::Place,
+            lineage::{cluster_hash, hash},
+            open::{OpenOptions, OpenedNode, StoredNode, node_settings},
+            owner::check_owner,
+            record::{Opening, Record, Scope},
+            seeds::Settings,
+        },
     },
     runtime::{
         driver::{Driver, DriverParts, WorkerEvent},
@@ -42,8 +49,9 @@ use crate::{
     targets,
     transport::{
         group_span,
+        guard::Guard,
         isolation::with_isolation,
-        tcp::{ConfiguredTcp, Hints},
+        tcp::{ConfiguredTcp, Hints, Seeded},
     },
 };
 
@@ -78,37 +86,18 @@ impl<S: StateMachine> Builder<S> {
         }
         let sessions = self.sessions.map(Sessions::new);
         self.choose_snapshot_storage();
+        let seeds = self.seed_settings()?;
         let restore = self.take_restore()?;
-        let keeps_identity = self.join.is_some() && self.log_store.is_some();
+        let keeps_identity = (self.join.is_some() || seeds.is_some()) && self.log_store.is_some();
         // A joining node adopts the policy recorded in the log.
         let session_policy = sessions.as_ref().map(|sessions| match self.join {
             Some(_) => SessionPolicy::default(),
             None => sessions.policy(self.session_limits),
         });
         self.config.keeps_sessions = sessions.is_some();
-        let others = self.join.clone().unwrap_or_default();
-        let encryption = std::mem::take(&mut self.encryption);
-        let hints = Hints { advertised: self.advertise.clone(), others, encryption };
-        let others = self.bind_others().await?;
-        let mut tcp = ConfiguredTcp { socket: self.socket.take(), others, hints };
-        let mut custom = self.transport.take();
-        let asked: &mut dyn Transport = match &mut custom {
-            Some(custom) => &mut **custom,
-            None => &mut tcp,
-        };
-        let (request, listen) = self.introduce(asked).await?;
-        check_kind(&request, self.is_witness)?;
-        if custom.is_none()
-            && let Err(source) = tcp.bind(&listen).await
-            && let Some(dir) = self.data_dir.clone()
-            && identity_of(Arc::clone(&self.disk), dir).await?.is_none()
-        {
-            // Fail before writing anything, so that the next attempt may bootstrap with different
-            // members. For an existing directory, storage errors are reported first.
-            return Err(StartError::Listen { address: listen, source });
-        }
-        let transport = custom.unwrap_or_else(|| Box::new(tcp));
-        let transport = with_isolation(transport, self.isolation);
+        let token = hash(self.cluster_token.bytes());
+        let token_to_join = seeds.as_ref().map(|_| token);
+        let (mut network, request, listen) = self.find_identity(seeds).await?;
         self.config.id = request.node;
         let clock = self.clock.take().unwrap_or_else(|| Arc::new(MonotonicClock::new()));
         let can_save = self.data_dir.is_some();
@@ -122,6 +111,9 @@ impl<S: StateMachine> Builder<S> {
             keeps_identity,
             is_witness: self.is_witness,
             restore,
+            shares_lineage: matches!(network, Network::Tcp(_)),
+            token,
+            scope: self.scope,
         };
         // Recovery may block for a long time, so it runs on the blocking pool.
         let (machine, within) = (self.machine, span.clone());
@@ -129,6 +121,11 @@ impl<S: StateMachine> Builder<S> {
         let opened = tokio::task::spawn_blocking(open)
             .await
             .map_err(|panic| StartError::System(io::Error::other(panic)))??;
+        warn_if_outgrown(self.bootstrap.len(), &*newest_membership(&opened.stored.recovered)?);
+        if let Network::Tcp(tcp) = &mut network {
+            opened.check_place(tcp, token_to_join).await?;
+        }
+        let transport = with_isolation(network.into_transport(), self.isolation);
         let ready = Ready {
             config,
             settings,
@@ -144,6 +141,33 @@ impl<S: StateMachine> Builder<S> {
             span,
         };
         ready.start(transport).await
+    }
+
+    /// Prepares the transport, and determines the node's identity and listen address.
+    async fn find_identity(
+        &mut self,
+        seeds: Option<Settings>,
+    ) -> Result<(Network, IdentityRequest, String), StartError> {
+        if let Some(mut custom) = self.transport.take() {
+            let (request, listen) = self.introduce(&mut *custom).await?;
+            check_kind(&request, self.is_witness)?;
+            return Ok((Network::Custom(custom), request, listen));
+        }
+        let mut tcp = self.configure_tcp(seeds.as_ref()).await?;
+        let (request, listen) = match seeds {
+            Some(seeds) => self.ask_seeds(seeds, &mut tcp).await?,
+            None => self.introduce(&mut tcp).await?,
+        };
+        check_kind(&request, self.is_witness)?;
+        if let Err(source) = tcp.bind(&listen).await
+            && let Some(dir) = self.data_dir.clone()
+            && identity_of(Arc::clone(&self.disk), dir).await?.is_none()
+        {
+            // Fail before writing anything, so that the next attempt may bootstrap with different
+            // members. For an existing directory, storage errors are reported first.
+            return Err(StartError::Listen { address: listen, source });
+        }
+        Ok((Network::Tcp(Box::new(tcp)), request, listen))
     }
 
     /// Validates the settings of [`restore`](Self::restore), if it was called.
@@ -191,16 +215,30 @@ impl<S: StateMachine> Builder<S> {
         Ok((request, listen))
     }
 
-    /// Binds the addresses of [`also_listen`](Self::also_listen).
-    async fn bind_others(&mut self) -> Result<Vec<tokio::net::TcpListener>, StartError> {
-        let mut listeners = Vec::new();
-        if self.transport.is_none() {
-            for address in std::mem::take(&mut self.also_listen) {
-                let bound = tokio::net::TcpListener::bind(&address).await;
-                listeners.push(bound.map_err(|source| StartError::Listen { address, source })?);
-            }
+    /// Also binds the addresses of [`also_listen`](Self::also_listen).
+    async fn configure_tcp(
+        &mut self,
+        seeds: Option<&Settings>,
+    ) -> Result<ConfiguredTcp, StartError> {
+        let mut others = Vec::new();
+        for address in std::mem::take(&mut self.also_listen) {
+            let bound = TcpListener::bind(&address).await;
+            others.push(bound.map_err(|source| StartError::Listen { address, source })?);
         }
-        Ok(listeners)
+        let adopt = |socket: std::net::TcpListener| {
+            socket.set_nonblocking(true)?;
+            TcpListener::from_std(socket)
+        };
+        let socket = self.socket.take().map(adopt).transpose().map_err(|source| {
+            StartError::Listen { address: self.listen.clone().unwrap_or_default(), source }
+        })?;
+        let hints = Hints {
+            advertised: seeds.map(|it| it.address.to_string()).or_else(|| self.advertise.clone()),
+            others: self.join.clone().or_else(|| self.seeds.clone()).unwrap_or_default(),
+            encryption: std::mem::take(&mut self.encryption),
+            ..Hints::default()
+        };
+        Ok(ConfiguredTcp { socket, others, hints })
     }
 
     /// Uses the stored identity, or discovers it from peers on the first start.
@@ -266,7 +304,7 @@ impl<S: StateMachine> Builder<S> {
     }
 
     /// Reads the identity of a node that has run before.
-    async fn stored_identity(&mut self) -> Result<Option<Identity>, StartError> {
+    pub(super) async fn stored_identity(&mut self) -> Result<Option<Identity>, StartError> {
         if let Some(log) = self.log_store.take() {
             let (found, log) = tokio::task::spawn_blocking(move || (log.identity(), log))
                 .await
@@ -293,6 +331,32 @@ impl<S: StateMachine> Builder<S> {
                  set `data_dir`, or implement `LogStore::snapshot_disk`",
             ),
         }
+    }
+}
+
+/// The transport of a starting node. Only the default one exchanges lineages, probes and claims.
+enum Network {
+    Tcp(Box<ConfiguredTcp>),
+    Custom(Box<dyn Transport>),
+}
+
+impl Network {
+    fn into_transport(self) -> Box<dyn Transport> {
+        match self {
+            Self::Tcp(tcp) => tcp,
+            Self::Custom(custom) => custom,
+        }
+    }
+}
+
+fn warn_if_outgrown(listed: usize, membership: &Membership) {
+    if listed == 1 && 1 < membership.members.len() {
+        tracing::warn!(
+            target: targets::START,
+            "`bootstrap` lists only this node, but the cluster has grown. After a loss of its disk, \
+             it would bootstrap a new cluster and accept writes until a peer fences it; use `seeds` \
+             or `join` instead",
+        );
     }
 }
 
@@ -340,7 +404,7 @@ struct Ready<S: StateMachine> {
 impl<S: StateMachine> Ready<S> {
     async fn start(self, transport: Box<dyn Transport>) -> Result<Raft<S>, StartError> {
         let Self { config, settings, clock, listen, opened, group, span, .. } = self;
-        let Opened { identity, log, known_stores, stored, start } = opened;
+        let Opened { identity, log, known_stores, guard, stored, start } = opened;
         let snapshots = stored.snapshots.clone();
         let identity =
             NodeIdentity { id: identity.node, cluster: identity.cluster, store: identity.store };
@@ -383,10 +447,11 @@ impl<S: StateMachine> Ready<S> {
         let has_strict_log_limit = self.has_strict_log_limit;
         let removals = tokio::task::JoinSet::new();
         let resources = Dedicated { links, threads, snapshots, removals, has_strict_log_limit };
-        let group = Standalone::new(driver, resources, sources, known_stores);
+        let record = Some(guard.subscribe());
+        let group = Standalone::new(driver, resources, sources, known_stores, guard);
         tokio::spawn(group.run(clock).instrument(span));
         let Self { session_policy, extension, application, .. } = self;
-        Ok(Raft::new(HandleParts { session_policy, extension, application, ..handle }))
+        Ok(Raft::new(HandleParts { record, session_policy, extension, application, ..handle }))
     }
 }
 
@@ -400,6 +465,11 @@ struct Disks {
     keeps_identity: bool,
     is_witness: bool,
     restore: Option<Restore>,
+    /// Whether the transport can exchange the lineage.
+    shares_lineage: bool,
+    /// The hash of the cluster token.
+    token: u64,
+    scope: Scope,
 }
 
 /// The state recovered from disk.
@@ -407,8 +477,33 @@ struct Opened<S: StateMachine> {
     identity: Identity,
     log: LogHandles,
     known_stores: Arc<KnownStores>,
+    guard: Arc<Guard>,
     stored: StoredNode<S>,
     start: Start,
+}
+
+impl<S: StateMachine> Opened<S> {
+    /// Connects the transport to the record, and checks that the node is not a copy that would take
+    /// the place of its original.
+    fn check_place<'a>(
+        &self,
+        tcp: &'a mut ConfiguredTcp,
+        token_to_join: Option<u64>,
+    ) -> impl Future<Output = Result<(), StartError>> + use<'a, S> {
+        let initial = Arc::new(self.identity.genesis.clone());
+        tcp.hints.seeded = token_to_join.map(|token| Seeded { token, initial });
+        tcp.hints.guard = Arc::clone(&self.guard);
+        let id = self.identity.node;
+        let last_index = self.stored.recovered.last.index;
+        let membership = newest_membership(&self.stored.recovered);
+        // The future must not borrow the state machine, which need not be `Sync`.
+        async move {
+            let advertised = tcp.hints.advertised.as_deref();
+            let place = Place { id, membership: &*membership?, advertised };
+            let fence = tcp.check_move(place, random()?).await;
+            fence.map_or(Ok(()), |cause| Err(StartError::Fenced { cause, last_index }))
+        }
+    }
 }
 
 impl Disks {
@@ -441,6 +536,7 @@ impl Disks {
             }
         };
         let (mut known_stores, mut snapshots) = (KnownStores::in_memory(), None);
+        let mut guard = Guard::default();
         if let Some(dir) = self.dir {
             self.disk.create_dir_all(&dir).map_err(|error| {
                 StartError::Log(format!("cannot create {}: {error}", dir.display()).into())
@@ -449,13 +545,25 @@ impl Disks {
                 let recorded = log.identity.record_in(&*self.disk, &dir);
                 recorded.map_err(|error| StartError::Log(error.into()))?;
             }
+            let opening = Opening {
+                identity: &log.identity,
+                recovered: &log.recovered,
+                shares_lineage: self.shares_lineage,
+                token: self.token,
+                scope: &self.scope,
+            };
+            let record = Record::open(&*self.disk, &dir, opening)?;
+            guard = Guard::new(record, Arc::clone(&self.disk), dir.clone());
             let failed = |dir| move |source| StartError::Peers { dir, source };
             let peers = KnownPeers::open(Arc::clone(&self.disk), &dir)
                 .map_err(|source| failed(dir.clone())(source.into()))?;
             known_stores = KnownStores::in_file(peers);
             let files = Snapshots::open(self.disk, &dir).map_err(|e| StartError::Log(e.into()))?;
             snapshots = Some(files).filter(|_| !self.is_witness);
+        } else if self.scope.current.is_some() {
+            return Err(setting("a scope requires a data directory; set `data_dir`"));
         }
+        check_owner(&mut machine, log.identity.store, &log.recovered)?;
         let OpenedLog { identity, recovered, writer, reader, upkeep } = log;
         let mut stored = StoredNode {
             id: identity.node,
@@ -468,7 +576,14 @@ impl Disks {
         };
         let start = stored.recover()?;
         let log = LogHandles { writer, upkeep };
-        Ok(Opened { identity, log, known_stores: Arc::new(known_stores), stored, start })
+        Ok(Opened {
+            identity,
+            log,
+            known_stores: Arc::new(known_stores),
+            guard: Arc::new(guard),
+            stored,
+            start,
+        })
     }
 }
 
@@ -579,23 +694,6 @@ pub(crate) fn message_bytes_max(config: &Config) -> usize {
     let entries = config.append_bytes_max.saturating_add(config.entry_bytes_max);
     // The overhead of a tiny command exceeds its payload.
     2 * config.uncommitted_bytes_max.max(entries) + (1 << 20)
-}
-
-/// Derives the cluster ID (FNV-1a). It guards against misconfiguration and is not a secret.
-pub(crate) fn cluster_hash(genesis: &Membership, token: &str) -> u64 {
-    let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
-    let mut mix = |bytes: &[u8]| {
-        for &byte in bytes {
-            hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
-        }
-    };
-    for member in &genesis.members {
-        mix(&member.id.get().to_le_bytes());
-        mix(member.address.as_bytes());
-        mix(&[u8::from(member.is_witness())]);
-    }
-    mix(token.as_bytes());
-    hash
 }
 
 pub(crate) fn random() -> Result<u64, StartError> {

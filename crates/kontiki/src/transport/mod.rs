@@ -15,16 +15,18 @@ use kontiki_raft::{
     Body, Change, Entry, EntryId, Envelope, Membership, Message, NodeId, Proposal, Purpose,
     Session, SnapshotMeta, StoreId,
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tracing::Span;
 
 pub(crate) mod channel;
+pub(crate) mod guard;
 pub(crate) mod isolation;
 pub(crate) mod tcp;
 
 use crate::{
-    AppliedHash, Backlog, BoxFuture, DiscoverError, Discovered, Fault, Isolation, SnapshotStore,
-    SnapshotTransfer, error::with_causes,
+    AppliedHash, Backlog, BoxFuture, DiscoverError, Discovered, Fault, Fence, Isolation,
+    ProposeError, SnapshotStore, SnapshotTransfer, error::with_causes,
+    node_logic::lifecycle::enroll::Enrollment,
 };
 
 /// The span for all log events of a group.
@@ -183,6 +185,25 @@ impl Local {
         known
             .filter(|known| *known != store)
             .map_or(StoreCheck::Same, |known| StoreCheck::Changed { known })
+    }
+
+    /// Responds to the discovery request of the node at `address`, given the current `membership`.
+    /// Unlike [`Discovered::find`], this considers store IDs that the membership does not record.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no member has the address, or if that member has already been started.
+    pub fn introduce(
+        &self,
+        membership: &Arc<Membership>,
+        address: &str,
+    ) -> Result<Discovered, DiscoverError> {
+        let found = Discovered::find(self.cluster, membership, address)?;
+        // A leader does not record its own store ID.
+        if found.id == self.id || self.known_stores.known(found.id).is_some() {
+            return Err(DiscoverError::Bound { address: address.to_owned(), id: found.id });
+        }
+        Ok(found)
     }
 }
 
@@ -373,6 +394,8 @@ pub(crate) enum Notice {
     Exited(NodeId),
     NotSent(Envelope),
     Fault(Fault),
+    Fenced(Fence),
+    Enroll(Enrollment, oneshot::Sender<Result<Arc<Membership>, ProposeError>>),
     SnapshotReceived { from: NodeId, meta: SnapshotMeta },
     SnapshotSent { to: NodeId, session: Session, sent: Option<EntryId> },
     PeerStore { id: NodeId, store: StoreId },
@@ -472,6 +495,22 @@ impl Inbox {
     pub fn refused(&self, fault: Fault) {
         // The node may have stopped already.
         drop(self.notices.send(Notice::Fault(fault)));
+    }
+
+    /// Stops the node because it is serving in the place of another.
+    pub(crate) fn fenced(&self, cause: Fence) {
+        // The node may have stopped already.
+        drop(self.notices.send(Notice::Fenced(cause)));
+    }
+
+    /// Adds the member for a node that has asked to join, and returns the committed membership.
+    pub(crate) async fn enroll(
+        &self,
+        enrollment: Enrollment,
+    ) -> Result<Arc<Membership>, ProposeError> {
+        let (reply, response) = oneshot::channel();
+        drop(self.notices.send(Notice::Enroll(enrollment, reply)));
+        response.await.unwrap_or(Err(ProposeError::Stopped(Fault::Shutdown)))
     }
 
     /// Reports that a snapshot from `from` is complete, verified and durable in

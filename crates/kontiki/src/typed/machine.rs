@@ -266,6 +266,7 @@ impl<A: Application> StateMachine for Typed<A> {
     fn configure(mut builder: Builder<Self>) -> Builder<Self> {
         builder.machine.negotiation.send_modify(|it| it.me = builder.config.id);
         builder.extension = Some(Arc::new(Client::new(builder.machine.negotiation.subscribe())));
+        builder.on_identified = |machine, id| machine.negotiation.send_modify(|it| it.me = id);
         builder.on_start = |raft| {
             let negotiation = raft.client().negotiation.clone();
             let is_new = raft.watch().borrow().term == Term(0);

@@ -19,6 +19,7 @@ mod failover;
 mod faults;
 mod harness;
 mod hosts;
+mod identity;
 mod leadership;
 mod lease_reads;
 mod lifecycle;

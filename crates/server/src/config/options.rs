@@ -90,6 +90,11 @@ pub struct ServerOptions {
     /// `--force-new-cluster`: runs a [`Rebuild`](crate::Rebuild) at startup, which can lose data. It
     /// has no effect if it was also set at the previous start, or if the data was just restored.
     pub forces_new_cluster: bool,
+    /// `--scope`: the environment that the data directory belongs to. See
+    /// [`Builder::scope`](kontiki::Builder::scope).
+    pub scope: Option<String>,
+    /// `--previous-scope`: lets a data directory of this scope move to [`scope`](Self::scope).
+    pub previous_scope: Option<String>,
     /// `--require-two-copies`: rejects writes that only this member and a witness would acknowledge.
     pub requires_two_copies: bool,
     /// `--etcd-member-ids`: a new cluster with `https` peer URLs gets the same member and cluster IDs

@@ -62,6 +62,18 @@ pub(super) fn check_kind(
     Err(ConfigError::new("witness", why))
 }
 
+/// Warns if this member of a larger cluster would bootstrap a cluster of its own after losing its disk.
+pub(super) fn warn_if_outgrown(config: &ServerConfig, membership: &Membership) {
+    let is_listed_alone = config.members().is_ok_and(|members| members.len() == 1);
+    if is_listed_alone && config.initial_cluster_state == "new" && 1 < membership.members.len() {
+        tracing::warn!(
+            "--initial-cluster lists only this member, but the cluster has grown. After a loss of its \
+             disk, it would bootstrap a new cluster and accept writes until a peer fences it; list \
+             all members, or set --initial-cluster-state existing"
+        );
+    }
+}
+
 /// Adopts the identity in an existing data directory.
 pub(crate) fn adopt_identity(
     config: &ServerConfig,

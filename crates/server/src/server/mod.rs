@@ -48,6 +48,7 @@ use crate::{
         reserve::Reserve,
         sizing::Sizing,
         snapshots,
+        store_owner::StoreOwner,
     },
     tasks,
 };
@@ -159,13 +160,16 @@ impl Server {
             readiness.begin_repair();
         }
         let reserve = Reserve::new(Arc::clone(&disk), store_dir(&config.data_dir), &options);
-        let machine = KvMachine::new(&env, &settings, store, registry, readiness, reserve, tokens);
+        let mut machine =
+            KvMachine::new(&env, &settings, store, registry, readiness, reserve, tokens);
+        machine.owner = Some(StoreOwner::new(Arc::clone(&disk), &store_dir(&config.data_dir)));
         let node = data_node(&config, &options, &disk, machine.clone(), bootstrap_mode);
         let node = configure_node(node, &config, &options, &listen_peers, &protection)
             .advertise(advertised);
         let raft = node.start().await.map_err(StartError::Raft)?;
         if let Ok(status) = raft.status().await {
             machine.on_node_started(raft.identity().id, raft.identity().cluster, &status);
+            bootstrap::warn_if_outgrown(&config, &status.membership);
         }
         if let Some(outgrown) = machine.registry.outgrown() {
             drop(raft.shutdown().await); // the applied state is intact
@@ -269,6 +273,8 @@ fn configure_node<S: StateMachine>(
         .fold(builder, Builder::also_listen)
         .data_dir(log_dir(&config.data_dir))
         .cluster_token(config.initial_cluster_token.clone())
+        .scope(options.scope.clone().unwrap_or_default())
+        .previous_scope(options.previous_scope.clone().unwrap_or_default())
         .request_timeout(config.request_timeout())
         .lease_reads(config.lease_reads_drift_ppm)
         .tune(|tuned| {

@@ -24,6 +24,7 @@ use crate::{
     storage::{
         data_dir::{Marker, log_dir, store_dir},
         ownership::Owner,
+        store_owner::StoreOwner,
     },
 };
 
@@ -177,10 +178,17 @@ impl Rebuild {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
         let context = |context: &Bytes| members::of_cluster(context, cluster);
         let report = force_single_member_with(&disk, &self.log_dir(), &request, &context);
-        report.map(Rebuilt).map_err(|error| match error {
+        let report = report.map_err(|error| match error {
             LogError::Damaged { .. } if !self.accept_damage => RebuildError::Damaged(error),
             error => RebuildError::Log(error),
-        })
+        })?;
+        // If the log was lost, the one that has just adopted the store's position is a new one.
+        let path = store_dir(&self.data_dir);
+        let cleared = StoreOwner::new(disk, &path).clear();
+        cleared.map_err(|error| {
+            RebuildError::Store(OpenError::Io { path, source: Arc::new(error) })
+        })?;
+        Ok(Rebuilt(report))
     }
 
     /// The store's last applied entry. Returns `None` for a corrupt or missing store, which is

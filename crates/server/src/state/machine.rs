@@ -37,6 +37,7 @@ use crate::{
     storage::{
         repair::{self, NeedsStoreSpace},
         reserve::{Claim, Reserve},
+        store_owner::StoreOwner,
     },
     telemetry::apply_counts::ApplyCounts,
 };
@@ -78,6 +79,8 @@ pub(crate) struct KvMachine {
     pub(crate) restrictions: watch::Sender<Restrictions>,
     /// `None` without continuous backup.
     pub(crate) archive: Option<Arc<ArchiveTracker>>,
+    /// `None` if the store has no directory of its own to be mistaken for another.
+    pub(crate) owner: Option<StoreOwner>,
     pub(super) bulk_writes: Arc<BulkWrites>,
     pub(super) env: Env,
 }
@@ -205,6 +208,14 @@ impl StateMachine for KvMachine {
         Some(Index(self.store.durable_applied()))
     }
 
+    fn load_owner(&mut self) -> io::Result<Option<kontiki::StoreId>> {
+        self.owner.as_ref().map_or(Ok(None), StoreOwner::load)
+    }
+
+    fn store_owner(&mut self, owner: kontiki::StoreId) -> io::Result<()> {
+        self.owner.as_ref().map_or(Ok(()), |file| file.store(owner))
+    }
+
     fn is_storage_full(&self) -> bool {
         self.store.is_full() || self.reserve.is_reached(&self.store)
     }
@@ -268,6 +279,7 @@ impl KvMachine {
         Self {
             registry: Arc::new(registry),
             signals: Arc::default(),
+            owner: None,
             bulk_writes: Arc::default(),
             env: Arc::clone(env),
             archive: settings.has_archive.then(Arc::default),

@@ -7,3 +7,4 @@ pub(crate) mod repair;
 pub(crate) mod reserve;
 pub(crate) mod sizing;
 pub(crate) mod snapshots;
+pub(crate) mod store_owner;

@@ -13,7 +13,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     library(
         "sessions: accept a command of another cluster (regression)",
-        &[("Raft::is_foreign", "tag != cluster_tag", "false && tag != cluster_tag")],
+        &[("Lineage::session_origin", "let is_own =", "let is_own = true ||")],
     ),
     library(
         "sessions: evict a session that caches nothing",

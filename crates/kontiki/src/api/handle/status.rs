@@ -5,7 +5,8 @@ use tokio::sync::{oneshot, watch};
 
 use super::Raft;
 use crate::{
-    EntryTimes, Fault, NodeIdentity, ReadError, StateMachine, Status, runtime::request::Request,
+    EntryTimes, Fault, NodeIdentity, ReadError, StateMachine, Status,
+    node_logic::lifecycle::lineage::Lineage, runtime::request::Request,
 };
 
 impl<S: StateMachine> Raft<S> {
@@ -87,6 +88,28 @@ impl<S: StateMachine> Raft<S> {
     #[must_use]
     pub fn identity(&self) -> NodeIdentity {
         self.identity
+    }
+
+    /// Returns a random number that all members of this cluster share. Unlike the cluster ID, it
+    /// differs if a cluster is bootstrapped again with the same settings.
+    ///
+    /// Returns `None` until the node has reached its peers. Clusters that were restored, rebuilt or
+    /// bootstrapped by version 0.1.2 or earlier have none, nor have those with a custom transport
+    /// and the groups of a [`Host`](crate::Host).
+    #[must_use]
+    pub fn lineage(&self) -> Option<u64> {
+        self.current_lineage().id
+    }
+
+    pub(crate) fn current_lineage(&self) -> Lineage {
+        self.record.as_ref().map_or(Lineage::NONE, |record| record.borrow().lineage)
+    }
+
+    /// Waits until the lineage is no longer pending.
+    pub(crate) async fn lineage_settled(&self) -> Result<(), Fault> {
+        let Some(mut record) = self.record.clone() else { return Ok(()) };
+        let settled = record.wait_for(|record| !record.lineage.is_pending()).await;
+        settled.map(drop).map_err(|_| self.fault())
     }
 
     /// Subscribes to this node's role, term and known leader.

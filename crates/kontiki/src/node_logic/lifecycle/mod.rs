@@ -1,8 +1,15 @@
 //! The decisions at the edges of a node's life. Every runtime and the simulator call these, and
 //! only supply the I/O.
 
-pub mod open;
+pub mod enroll;
+pub mod fence;
 pub mod join;
+pub mod lineage;
+pub mod open;
+pub mod owner;
+pub mod record;
+pub mod report;
+pub mod seeds;
 
 pub mod recover;
 

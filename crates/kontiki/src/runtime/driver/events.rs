@@ -2,13 +2,14 @@
 
 use std::{io, time::Instant};
 
-use kontiki_raft::{SnapshotMeta, Timestamp};
+use kontiki_raft::{Rejection, SnapshotMeta, Timestamp};
 
 use super::{Driver, WorkerEvent};
 use crate::{
-    Event, RequestId, StateMachine,
+    Event, Fault, ProposeError, RequestId, StateMachine,
     error::with_causes,
     node_logic::{ApplyEvent, LogEvent},
+    runtime::request::Request,
     targets,
     transport::{Delivery, Notice},
 };
@@ -23,7 +24,7 @@ impl<S: StateMachine> Driver<S> {
                 self.note_snapshot(result.as_ref());
                 self.node.on_snapshot(now, result);
             }
-            WorkerEvent::Panicked { part } => self.node.fail(crate::Fault::Panicked { part }),
+            WorkerEvent::Panicked { part } => self.node.fail(Fault::Panicked { part }),
         }
     }
 
@@ -103,6 +104,19 @@ impl<S: StateMachine> Driver<S> {
     pub(crate) fn on_notice(&mut self, now: Timestamp, notice: Notice) {
         let event = match notice {
             Notice::Fault(fault) => return self.node.fail(fault),
+            Notice::Fenced(cause) => {
+                let commit_index = self.node.status().commit_index;
+                return self.node.fail(Fault::Fenced { cause, commit_index });
+            }
+            Notice::Enroll(enrollment, reply) => {
+                let status = self.node.status();
+                let Some(change) = enrollment.change(&status) else {
+                    let changed = Rejection::MembershipChanged { now: status.membership_at };
+                    return drop(reply.send(Err(ProposeError::Rejected(changed))));
+                };
+                let request = Request::ChangeMembership { change, promoted_within: None, reply };
+                return self.on_request(now, request);
+            }
             Notice::Hashes { from, hashes } => return self.node.on_hashes(from, hashes),
             Notice::Exited(id) => return self.node.on_peer_exited(id),
             Notice::Unreachable(id) => Event::PeerUnreachable { id },

@@ -198,6 +198,7 @@ impl<S: StateMachine> Driver<S> {
             phase: phase_receiver,
             soft_state: soft_state_receiver,
             identity,
+            record: None,
             session_policy: None,
             extension: None,
             application: Arc::default(),

@@ -26,9 +26,8 @@ use tracing::Instrument;
 
 use super::{
     Shared, bulk,
-    handshake::{
-        self, Channel, HandshakeError, HandshakeRequest, Hello, Introduction, Refusal, Reply,
-    },
+    handshake::{self, Channel, HandshakeError, HandshakeRequest, Hello, Refusal, Reply, Welcome},
+    identity::Inquiry,
     lane::{LinkFrame, ReversePath, tune},
     stream::{Stream, split},
 };
@@ -38,6 +37,7 @@ use crate::{
         frame::{FrameError, take_frame},
     },
     error::with_causes,
+    node_logic::lifecycle::lineage::Conflict,
     targets,
     transport::current_group,
 };
@@ -93,6 +93,8 @@ pub(super) enum End {
     Frame(#[from] FrameError),
     #[error("invalid message")]
     Decode(#[from] DecodeError),
+    #[error(transparent)]
+    Lineage(#[from] Conflict),
 }
 
 /// Accepts connections until it is cancelled.
@@ -153,17 +155,31 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
         tune(&stream)?;
         let mut stream = shared.encryption.accept(stream).await?;
         let accepted = welcome(&mut stream, address, &mut received, shared).await?;
-        Ok(accepted.map(|accepted| (stream, accepted)))
+        Ok((stream, accepted))
     };
-    let (stream, (accepted, registration)) = match timeout(HANDSHAKE_TIMEOUT, welcome).await {
-        Ok(Ok(Some(accepted))) => accepted,
-        Ok(Ok(None)) => return, // a discovery request was served
-        Ok(Err(error)) => return shared.report_refused(address.ip(), &error),
+    match timeout(HANDSHAKE_TIMEOUT, welcome).await {
+        Ok(Ok((stream, Handshake::Peer(accepted, registration)))) => {
+            run_channel(stream, received, accepted, registration, address).await;
+        }
+        Ok(Ok((stream, Handshake::Inquiry(inquiry)))) => respond(stream, inquiry, shared).await,
+        Ok(Ok((_, Handshake::Served))) => {}
+        Ok(Err(error)) => shared.report_refused(address.ip(), &error),
         Err(_) => {
             let error = std::io::Error::new(std::io::ErrorKind::TimedOut, "handshake timed out");
-            return shared.report_refused(address.ip(), &error.into());
+            shared.report_refused(address.ip(), &error.into());
         }
-    };
+    }
+}
+
+/// Receives from an accepted peer until its connection ends.
+async fn run_channel(
+    stream: Stream,
+    received: BytesMut,
+    accepted: AcceptedPeer,
+    registration: Registration,
+    address: SocketAddr,
+) {
+    let shared = &Arc::clone(&accepted.shared);
     let (from, channel) = (accepted.hello.from, accepted.hello.channel);
     tracing::debug!(target: targets::TCP_ACCEPT, peer = %from, %channel, %address, "accepted");
     shared.table().wake_lanes(from);
@@ -200,7 +216,7 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
     };
     drop(accepted);
     match end {
-        End::Frame(_) | End::Decode(_) => {
+        End::Frame(_) | End::Decode(_) | End::Lineage(_) => {
             let error = with_causes(&end);
             tracing::error!(
                 target: targets::TCP_ACCEPT,
@@ -217,31 +233,39 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
     }
 }
 
-/// Performs the handshake. Returns the accepted peer, or `None` after a discovery request.
+/// The result of a successful handshake.
+enum Handshake {
+    Peer(AcceptedPeer, Registration),
+    /// The response may take longer than a handshake is allowed to.
+    Inquiry(Inquiry),
+    /// A discovery request was answered.
+    Served,
+}
+
+async fn respond(mut stream: Stream, inquiry: Inquiry, shared: &Shared) {
+    let response = shared.on_inquiry(inquiry).await;
+    // A node that gets no response asks again.
+    drop(timeout(HANDSHAKE_TIMEOUT, handshake::send(&mut stream, &response)).await);
+}
+
+/// Performs the handshake.
 async fn welcome(
     stream: &mut Stream,
     address: SocketAddr,
     received: &mut BytesMut,
     shared: &Arc<Shared>,
-) -> Result<Option<(AcceptedPeer, Registration)>, HandshakeError> {
+) -> Result<Handshake, HandshakeError> {
     let hello = match handshake::listen(stream, received).await? {
         HandshakeRequest::Hello(hello) => hello,
+        HandshakeRequest::Inquiry(inquiry) => return Ok(Handshake::Inquiry(inquiry)),
         HandshakeRequest::WhoAmI { address } => {
-            let introduction = match shared.table().introduce(shared.local.cluster, &address) {
-                // Its store ID is known locally, but not recorded in the membership yet.
-                Introduction::Member { cluster, id, .. }
-                    if shared.local.known_stores.known(id).is_some() =>
-                {
-                    Introduction::Bound { cluster, id }
-                }
-                introduction => introduction,
-            };
+            let introduction = shared.table().introduce(&shared.local, &address);
             tracing::info!(
                 target: targets::TCP_ACCEPT,
                 %address, ?introduction, "received a discovery request",
             );
             handshake::introduce(stream, &introduction).await?;
-            return Ok(None);
+            return Ok(Handshake::Served);
         }
     };
     let admitted = match shared.admit(&hello).await {
@@ -249,10 +273,11 @@ async fn welcome(
         Err(refusal) => Err(refusal),
     };
     match admitted {
-        Ok(accepted) => {
-            let reply = Reply::Welcome { store: shared.local.store, level: handshake::LEVEL };
-            handshake::answer(stream, &reply).await?;
-            Ok(Some(accepted))
+        Ok((accepted, registration)) => {
+            let lineage = shared.guard.record().lineage.id;
+            let welcome = Welcome { store: shared.local.store, level: handshake::LEVEL, lineage };
+            handshake::answer(stream, &Reply::Welcome(welcome)).await?;
+            Ok(Handshake::Peer(accepted, registration))
         }
         Err(refusal) => {
             handshake::answer(stream, &Reply::Refused(refusal.clone())).await?;
@@ -288,6 +313,11 @@ async fn receive_all<R: AsyncRead + Unpin>(
     loop {
         while let Some(payload) = take_frame(received, shared.local.message_bytes_max)? {
             if let Some(frame) = LinkFrame::decode(&payload) {
+                match frame {
+                    LinkFrame::Lineage(lineage) => shared.learn(lineage)?,
+                    LinkFrame::Listens { level } => shared.on_level(level),
+                    LinkFrame::Fetch => {}
+                }
                 on_frame(frame);
                 continue;
             }

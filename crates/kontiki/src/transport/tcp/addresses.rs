@@ -98,6 +98,11 @@ impl PeerAddresses {
         Arc::new(Self { known: watch::Sender::new(known) })
     }
 
+    /// The candidates of a node that has no fallback addresses.
+    pub(super) fn of(address: &str) -> Arc<Self> {
+        Self::new(address, std::iter::empty())
+    }
+
     /// The addresses under which the peer is known.
     pub(super) fn texts(&self) -> Vec<String> {
         let known = self.known.borrow();

@@ -180,8 +180,8 @@ pub(super) async fn discover_any(
     }
 }
 
-pub(super) fn candidates(peers: &[String]) -> Vec<Arc<PeerAddresses>> {
-    peers.iter().map(|peer| PeerAddresses::new(peer, std::iter::empty())).collect()
+fn candidates(peers: &[String]) -> Vec<Arc<PeerAddresses>> {
+    peers.iter().map(|peer| PeerAddresses::of(peer)).collect()
 }
 
 /// The results of asking all peers once.

@@ -12,6 +12,7 @@ use kontiki_log::{decode_membership, encode_membership};
 use kontiki_raft::{Membership, NodeId, StoreId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use super::identity::Inquiry;
 use crate::{
     Lane,
     codec::{
@@ -19,6 +20,7 @@ use crate::{
         frame::{FrameError, put_frame, take_frame},
         put, put_bytes,
     },
+    node_logic::lifecycle::lineage::Conflict,
 };
 
 const MAGIC: [u8; 8] = *b"kontiki\0";
@@ -33,15 +35,19 @@ pub(crate) const VERSION: u8 = 3;
 /// [`Body::ProposeReply`](kontiki_raft::Body::ProposeReply) is enough. Level 2 compares [state
 /// hashes](crate::AppliedHash). Level 3 can send on an inbound connection whose peer
 /// [listens](super::lane::LISTENS). Level 4 [fetches](super::lane::FETCH) snapshots from peers that
-/// cannot connect to it.
-pub(crate) const LEVEL: u64 = 4;
+/// cannot connect to it. Level 5 is [`LINEAGE_LEVEL`].
+pub(crate) const LEVEL: u64 = 5;
+
+/// The level from which a peer exchanges its [`Lineage`](super::lane::LINEAGE) and handles an
+/// [`Inquiry`].
+pub(crate) const LINEAGE_LEVEL: u64 = 5;
 
 /// Maximum size of a handshake request or of the reply to a hello.
 const HANDSHAKE_BYTES_MAX: usize = 512;
 /// Maximum size of an introduction, which includes a membership with application contexts.
 const INTRODUCTION_BYTES_MAX: usize = 1 << 20;
 /// Longer addresses are omitted. Any DNS name fits.
-const ADDRESS_BYTES_MAX: usize = 300;
+pub(crate) const ADDRESS_BYTES_MAX: usize = 300;
 
 /// The first message on a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,6 +59,8 @@ pub(crate) enum HandshakeRequest {
         /// The node's peer address.
         address: Arc<str>,
     },
+    /// Concerns the identity of either node.
+    Inquiry(Inquiry),
 }
 
 /// The purpose of a connection.
@@ -95,10 +103,20 @@ pub(crate) struct Hello {
 /// The response to a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
-    /// Accepted. Contains the responder's store ID and [`LEVEL`].
-    Welcome { store: StoreId, level: u64 },
+    /// Accepted.
+    Welcome(Welcome),
     /// Rejected.
     Refused(Refusal),
+}
+
+/// Describes a node that has accepted a [`Hello`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Welcome {
+    pub(crate) store: StoreId,
+    /// See [`LEVEL`].
+    pub(crate) level: u64,
+    /// Sent in the last of the reply's integers, which earlier levels reserve.
+    pub(crate) lineage: Option<u64>,
 }
 
 /// The response to a discovery request.
@@ -161,6 +179,8 @@ pub(crate) enum HandshakeError {
     Malformed(#[from] DecodeError),
     #[error(transparent)]
     Refused(Refusal),
+    #[error(transparent)]
+    Lineage(#[from] Conflict),
 }
 
 impl HandshakeError {
@@ -181,18 +201,18 @@ impl HandshakeError {
     }
 }
 
-/// Sends `hello` and returns the peer's store ID and level. Further input remains in `received`.
+/// Sends `hello` and returns the peer's welcome. Further input remains in `received`.
 pub(crate) async fn greet<S>(
     stream: &mut S,
     hello: &Hello,
     received: &mut BytesMut,
-) -> Result<(StoreId, u64), HandshakeError>
+) -> Result<Welcome, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     write_handshake(stream, |buf| hello.encode(buf)).await?;
     match Reply::decode(read_handshake(stream, received, HANDSHAKE_BYTES_MAX).await?)? {
-        Reply::Welcome { store, level } => Ok((store, level)),
+        Reply::Welcome(welcome) => Ok(welcome),
         Reply::Refused(refusal) => Err(HandshakeError::Refused(refusal)),
     }
 }
@@ -209,11 +229,7 @@ pub(crate) async fn ask<S>(stream: &mut S, request: &[u8]) -> Result<Reader, Han
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    write_handshake(stream, |buf| {
-        put_version(buf);
-        buf.extend_from_slice(request);
-    })
-    .await?;
+    send(stream, request).await?;
     read_handshake(stream, &mut BytesMut::new(), INTRODUCTION_BYTES_MAX).await
 }
 
@@ -248,6 +264,18 @@ where
     S: AsyncWrite + Unpin,
 {
     write_handshake(stream, |buf| introduction.encode(buf)).await
+}
+
+/// Sends an encoded request or response.
+pub(crate) async fn send<S>(stream: &mut S, message: &[u8]) -> io::Result<()>
+where
+    S: AsyncWrite + Unpin,
+{
+    write_handshake(stream, |buf| {
+        put_version(buf);
+        buf.extend_from_slice(message);
+    })
+    .await
 }
 
 async fn write_handshake<S>(stream: &mut S, encode: impl FnOnce(&mut Vec<u8>)) -> io::Result<()>
@@ -303,7 +331,7 @@ impl HandshakeRequest {
         let word = match reader.u8()? {
             HELLO => Self::Hello(Hello::decode(&mut reader)?),
             WHO_AM_I => Self::WhoAmI { address: address(&mut reader)? },
-            tag => return Err(DecodeError::Tag { what: "handshake request type", tag }),
+            tag => Self::Inquiry(Inquiry::decode(tag, &mut reader)?),
         };
         reader.finish()?;
         Ok(word)
@@ -417,7 +445,9 @@ impl Reply {
     fn encode(&self, buf: &mut Vec<u8>) {
         put_version(buf);
         let (tag, numbers): (u8, [u64; 3]) = match *self {
-            Self::Welcome { store, level } => (0, [store.get(), level, 0]),
+            Self::Welcome(Welcome { store, level, lineage }) => {
+                (0, [store.get(), level, lineage.unwrap_or(0)])
+            }
             Self::Refused(ref refusal) => match *refusal {
                 Refusal::Cluster { dialer, acceptor } => (1, [dialer, acceptor, 0]),
                 Refusal::WrongNode { wanted, found } => (2, [wanted.get(), found.get(), 0]),
@@ -441,7 +471,10 @@ impl Reply {
         reader.finish()?;
         let [a, b, c] = numbers;
         Ok(Self::Refused(match tag {
-            0 => return Ok(Self::Welcome { store: StoreId(a), level: b }),
+            0 => {
+                let lineage = Some(c).filter(|id| *id != 0);
+                return Ok(Self::Welcome(Welcome { store: StoreId(a), level: b, lineage }));
+            }
             1 => Refusal::Cluster { dialer: a, acceptor: b },
             2 => Refusal::WrongNode { wanted: NodeId(a), found: NodeId(b) },
             3 => Refusal::SameId { id: NodeId(a) },
@@ -473,9 +506,7 @@ mod tests {
 
     /// Runs a handshake in which the acceptor sends `reply`. Returns the dialer's result and the
     /// request that the acceptor received.
-    async fn run_connection(
-        reply: &Reply,
-    ) -> (Result<(StoreId, u64), HandshakeError>, HandshakeRequest) {
+    async fn run_connection(reply: &Reply) -> (Result<Welcome, HandshakeError>, HandshakeRequest) {
         let hello = hello(Channel::Messages(Lane::Append));
         let (mut dialer, mut acceptor) = tokio::io::duplex(1024);
         let serve = async {
@@ -489,9 +520,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_welcome_carries_the_store_id_and_level() {
-        let (greeted, incoming) =
-            run_connection(&Reply::Welcome { store: StoreId(5), level: 9 }).await;
-        assert_eq!(greeted.unwrap(), (StoreId(5), 9));
+        let welcome = Welcome { store: StoreId(5), level: 9, lineage: Some(3) };
+        let (greeted, incoming) = run_connection(&Reply::Welcome(welcome)).await;
+        assert_eq!(greeted.unwrap(), welcome);
         assert_eq!(incoming, HandshakeRequest::Hello(hello(Channel::Messages(Lane::Append))));
     }
 

@@ -29,15 +29,17 @@ use super::{
     Shared, accept,
     addresses::PeerAddresses,
     bulk,
-    handshake::{self, Channel, HandshakeError, Refusal},
+    handshake::{self, Channel, HandshakeError, LINEAGE_LEVEL, Welcome},
     outage::Outage,
     stream::{Reader, Stream, Writer, split},
     traffic::PeerCounts,
 };
 use crate::{
-    Backlog, Fault, Lane,
+    Backlog, Lane,
     codec::{self, frame},
-    message_bytes, platform, targets,
+    message_bytes,
+    node_logic::lifecycle::lineage::Lineage,
+    platform, targets,
 };
 
 /// The event loop's end of a lane's queue.
@@ -110,6 +112,9 @@ pub(super) const LISTENS: &[u8] = b"listens";
 const FETCH_LEVEL: u64 = 4;
 /// A transport-level frame that asks the peer to connect and fetch a snapshot.
 pub(super) const FETCH: &[u8] = b"fetch";
+/// A transport-level frame with what the sender knows about its cluster's lineage. It precedes all
+/// messages on a connection, and follows each change.
+pub(super) const LINEAGE: &[u8] = b"lineage";
 /// Queue capacity per lane. Larger than the replication window.
 const QUEUE_MAX: usize = 1024;
 /// Queue capacity for state hashes. They are sent periodically, so drops are harmless.
@@ -343,9 +348,15 @@ impl LaneTask {
         mut ended: Pin<&mut (dyn Future<Output = ()> + Send)>,
     ) -> io::Result<()> {
         let mut messages = Vec::new();
+        let mut record = self.shared.guard.subscribe();
+        record.mark_changed();
         loop {
             tokio::select! {
                 biased;
+                Ok(()) = record.changed() => {
+                    let lineage = record.borrow_and_update().lineage;
+                    self.put_lineage(lineage);
+                }
                 count = self.queue.recv_many(&mut messages, QUEUE_MAX) => if count == 0 {
                     return Ok(());
                 },
@@ -371,6 +382,15 @@ impl LaneTask {
             self.counts.sent(self.out.len());
             self.out.clear();
             self.out.shrink_to(2 * WRITE_BYTES);
+        }
+    }
+
+    fn put_lineage(&mut self, lineage: Lineage) {
+        if LINEAGE_LEVEL <= self.shared.table().level(self.peer) {
+            frame::put_frame(&mut self.out, |out| {
+                out.extend_from_slice(LINEAGE);
+                lineage.encode(out);
+            });
         }
     }
 
@@ -401,12 +421,9 @@ impl LaneTask {
 
     /// Logs a connection error once. Stops the node if the error is its own fault.
     fn report(&mut self, error: &HandshakeError) {
-        let (peer, local) = (self.peer, &self.shared.local);
-        if let HandshakeError::Refused(Refusal::StoreChanged { id, known, found }) = error
-            && *id == local.id
-        {
-            let (known, ours) = (*known, *found);
-            self.shared.inbox.refused(Fault::StoreChanged { peer, known, ours });
+        let peer = self.peer;
+        if let HandshakeError::Refused(refusal) = error {
+            self.shared.on_rejected(peer, refusal);
         }
         let text = crate::error::with_causes(error);
         let (address, lane) = (&self.address, self.lane);
@@ -449,12 +466,18 @@ pub(super) enum LinkFrame {
     Listens { level: u64 },
     /// See [`FETCH`].
     Fetch,
+    /// See [`LINEAGE`].
+    Lineage(Lineage),
 }
 
 impl LinkFrame {
     pub(super) fn decode(payload: &Bytes) -> Option<Self> {
         if *payload == *FETCH {
             return Some(Self::Fetch);
+        }
+        if payload.starts_with(LINEAGE) {
+            let mut reader = codec::Reader(payload.slice(LINEAGE.len()..));
+            return Lineage::decode(&mut reader).ok().map(Self::Lineage);
         }
         if !payload.starts_with(LISTENS) {
             return None;
@@ -470,7 +493,7 @@ async fn listen(shared: Arc<Shared>, peer: NodeId, mut reader: Reader, mut recei
     let last_active_ms = AtomicU64::new(0);
     let mut on_frame = |frame| match frame {
         LinkFrame::Fetch => bulk::start_fetch(&shared, peer),
-        LinkFrame::Listens { .. } => {} // irrelevant on an outbound connection
+        LinkFrame::Listens { .. } | LinkFrame::Lineage(_) => {}
     };
     accept::receive(&mut reader, &mut received, peer, &last_active_ms, &shared, &mut on_frame)
         .await;
@@ -525,21 +548,40 @@ pub(super) async fn dial(
         let mut received = BytesMut::new();
         let greeted = timeout(HANDSHAKE_TIMEOUT, async {
             let mut stream = shared.encryption.connect(stream, &addresses.texts()).await?;
-            let (store, level) = handshake::greet(&mut stream, &hello, &mut received).await?;
-            Ok((stream, store, level))
+            let welcome = handshake::greet(&mut stream, &hello, &mut received).await?;
+            Ok((stream, welcome))
         });
-        match greeted.await {
-            Ok(Ok((stream, store, level))) => {
-                addresses.found(at);
-                shared.check_store(peer, store).await.map_err(HandshakeError::Refused)?;
-                shared.table().set_level(peer, level);
-                return Ok((stream, received));
+        let error = match greeted.await {
+            Ok(Ok((stream, welcome))) => match verify(shared, peer, welcome).await {
+                Ok(()) => {
+                    addresses.found(at);
+                    return Ok((stream, received));
+                }
+                Err(error) => error,
+            },
+            Ok(Err(error)) => error,
+            Err(_) => {
+                refused = refused.or(Some(io::Error::from(io::ErrorKind::TimedOut).into()));
+                continue;
             }
-            // Try the other addresses. If all fail, a rejection is the most informative error.
-            Ok(Err(error)) => refused = Some(error),
-            Err(_) => refused = refused.or(Some(io::Error::from(io::ErrorKind::TimedOut).into())),
+        };
+        if channel == Channel::Messages(Lane::Control) {
+            shared.on_stranger(peer, at, &error).await;
         }
+        // Try the other addresses. If all fail, a rejection is the most informative error.
+        refused = Some(error);
     }
+}
+
+/// Checks the node that has accepted a connection to `peer`.
+async fn verify(shared: &Shared, peer: NodeId, welcome: Welcome) -> Result<(), HandshakeError> {
+    let Welcome { store, level, lineage } = welcome;
+    // The store comes first: a wiped node has another lineage too, and must be told that it is wiped.
+    shared.check_store(peer, store).await.map_err(HandshakeError::Refused)?;
+    shared.learn(Lineage::of_welcome(lineage))?;
+    shared.on_level(level);
+    shared.table().set_level(peer, level);
+    Ok(())
 }
 
 /// Disables Nagle's algorithm and enables dead peer detection.

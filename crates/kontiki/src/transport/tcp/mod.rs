@@ -14,6 +14,7 @@ mod addresses;
 mod bulk;
 mod discover;
 mod handshake;
+mod identity;
 pub(crate) mod lane;
 pub(crate) mod outage;
 mod peers;
@@ -40,13 +41,15 @@ use crate::{
     codec::encode_hashes,
     error::with_causes,
     targets,
-    transport::{StoreCheck, current_group},
+    transport::{StoreCheck, current_group, guard::Guard},
 };
 use handshake::{Channel, HandshakeError, Hello, Refusal};
 use lane::NotQueued;
 use peers::Table;
 use traffic::Traffic;
 
+pub(crate) use handshake::ADDRESS_BYTES_MAX;
+pub(crate) use identity::Seeded;
 pub(crate) use stream::Encryption;
 
 pub use discover::{Discovered, discover};
@@ -82,13 +85,13 @@ impl Transport for TcpTransport {
 #[derive(Debug)]
 pub(crate) struct ConfiguredTcp {
     /// A listener that is already bound.
-    pub(crate) socket: Option<std::net::TcpListener>,
+    pub(crate) socket: Option<TcpListener>,
     /// Listeners on further addresses.
     pub(crate) others: Vec<TcpListener>,
     pub(crate) hints: Hints,
 }
 
-/// Settings that the membership does not provide: alternative addresses and TLS.
+/// Settings that the membership does not provide.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hints {
     /// The address advertised to peers, regardless of the membership.
@@ -96,13 +99,16 @@ pub(crate) struct Hints {
     /// Fallback addresses for peers that may have moved.
     pub(crate) others: Vec<String>,
     pub(crate) encryption: Encryption,
+    pub(crate) guard: Arc<Guard>,
+    /// Set if nodes may ask to join.
+    pub(crate) seeded: Option<Seeded>,
 }
 
 impl ConfiguredTcp {
     /// Binds the socket, if it is not bound already.
     pub(crate) async fn bind(&mut self, address: &str) -> io::Result<()> {
         if self.socket.is_none() {
-            self.socket = Some(TcpListener::bind(address).await?.into_std()?);
+            self.socket = Some(TcpListener::bind(address).await?);
         }
         Ok(())
     }
@@ -117,8 +123,7 @@ impl Transport for ConfiguredTcp {
         Box::pin(async move {
             self.bind(&local.listen).await?;
             let socket = self.socket.ok_or(io::ErrorKind::NotConnected)?;
-            socket.set_nonblocking(true)?;
-            TcpLinks::run(TcpListener::from_std(socket)?, self.others, local, inbox, self.hints)
+            TcpLinks::run(socket, self.others, local, inbox, self.hints)
         })
     }
 
@@ -147,6 +152,8 @@ struct Shared {
     /// See [`Hints`].
     others: Vec<String>,
     encryption: Encryption,
+    guard: Arc<Guard>,
+    seeded: Option<Seeded>,
     /// The listener's address, for peers whose membership does not include this node.
     bound: String,
     /// Random, to distinguish this process from another with the same node ID.
@@ -185,13 +192,17 @@ impl Shared {
     /// Builds the handshake request for `to`.
     fn hello(&self, to: NodeId, channel: Channel) -> Hello {
         let Local { id, cluster, store, .. } = self.local;
-        let table = self.table();
-        let listen = match (&self.advertised, table.membership.member(id)) {
+        let listen = self.own_address();
+        Hello { cluster, from: id, to, store, incarnation: self.incarnation, channel, listen }
+    }
+
+    /// The address that this node announces to its peers.
+    fn own_address(&self) -> Arc<str> {
+        match (&self.advertised, self.table().membership.member(self.local.id)) {
             (Some(advertised), _) => Arc::clone(advertised),
             (None, Some(member)) => Arc::clone(&member.address),
             (None, None) => self.bound.as_str().into(),
-        };
-        Hello { cluster, from: id, to, store, incarnation: self.incarnation, channel, listen }
+        }
     }
 
     /// Validates a peer's handshake request.
@@ -214,34 +225,25 @@ impl Shared {
     /// no store ID for a member, the first one seen is persisted on the blocking pool. Store IDs of
     /// non-members are compared but not persisted.
     async fn check_store(&self, id: NodeId, found: StoreId) -> Result<(), Refusal> {
-        let (is_replica, bound) = {
-            let table = self.table();
-            let bound = table.membership.member(id).and_then(|member| member.store);
-            (table.membership.replicas().contains(&id), bound)
+        let membership = Arc::clone(&self.table().membership);
+        let is_recorded = membership.member(id).is_some_and(|member| member.store.is_some());
+        let check = if is_recorded {
+            self.local.check_peer(&membership, id, found)
+        } else {
+            let local = self.local.clone();
+            let check =
+                tokio::task::spawn_blocking(move || local.check_peer(&membership, id, found));
+            check.await.unwrap_or(StoreCheck::Unrecorded)
         };
-        match bound {
-            Some(known) if known == found => return Ok(()),
-            Some(known) => return Err(Refusal::StoreChanged { id, known, found }),
-            None if is_replica => self.check_known_store(id, found).await?,
-            None => match self.local.known_stores.known(id) {
-                Some(known) if known != found => {
-                    return Err(Refusal::StoreChanged { id, known, found });
-                }
-                _ => {}
-            },
-        }
-        self.inbox.peer_store(id, found);
-        Ok(())
-    }
-
-    async fn check_known_store(&self, id: NodeId, found: StoreId) -> Result<(), Refusal> {
-        let known_stores = Arc::clone(&self.local.known_stores);
-        let check = tokio::task::spawn_blocking(move || known_stores.check(id, found)).await;
         match check {
-            Ok(StoreCheck::Same) => Ok(()),
-            Ok(StoreCheck::Changed { known }) => Err(Refusal::StoreChanged { id, known, found }),
-            Ok(StoreCheck::Unrecorded) | Err(_) => Err(Refusal::Unrecorded),
+            StoreCheck::Same if is_recorded => {}
+            StoreCheck::Same => self.inbox.peer_store(id, found),
+            StoreCheck::Changed { known } => {
+                return Err(Refusal::StoreChanged { id, known, found });
+            }
+            StoreCheck::Unrecorded => return Err(Refusal::Unrecorded),
         }
+        Ok(())
     }
 
     fn uptime_ms(&self) -> u64 {
@@ -347,6 +349,8 @@ impl TcpLinks {
             advertised: hints.advertised.map(Into::into),
             others: hints.others,
             encryption: hints.encryption,
+            guard: hints.guard,
+            seeded: hints.seeded,
             bound: listener.local_addr()?.to_string(),
             incarnation,
             started_at: Instant::now(),
@@ -359,6 +363,7 @@ impl TcpLinks {
             refused: Mutex::default(),
         });
         shared.set_members(&membership);
+        shared.spawn(Arc::clone(&shared.guard).keep_saved());
         shared.spawn(accept::run(listener, Arc::clone(&shared)));
         Ok(Self { shared, transfers: BTreeMap::new() })
     }
@@ -464,6 +469,7 @@ impl Links for TcpLinks {
                 tasks.shutdown().await;
             }
             self.shared.receiving.close().await;
+            self.shared.guard.save().await;
         })
     }
 }

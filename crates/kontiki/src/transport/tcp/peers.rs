@@ -20,7 +20,9 @@ use super::{
     handshake::{Channel, Hello, Introduction, Refusal},
     lane::{LaneSender, ReversePath},
 };
-use crate::{Backlog, DiscoverError, Discovered, Lane, node_logic::lifecycle::join::overlap};
+use crate::{
+    Backlog, DiscoverError, Discovered, Lane, Local, node_logic::lifecycle::join::overlap,
+};
 
 /// The peer table. Its lock is never held across blocking operations.
 #[derive(Debug)]
@@ -125,8 +127,9 @@ impl Table {
     }
 
     /// Looks up the member at `address` for a discovery request.
-    pub(super) fn introduce(&self, cluster: u64, address: &str) -> Introduction {
-        match Discovered::find(cluster, &self.membership, address) {
+    pub(super) fn introduce(&self, local: &Local, address: &str) -> Introduction {
+        let cluster = local.cluster;
+        match local.introduce(&self.membership, address) {
             Ok(Discovered { cluster, id, membership }) => {
                 Introduction::Member { cluster, id, membership }
             }
@@ -303,16 +306,27 @@ mod tests {
         let mut membership = Membership::of_voters(voters);
         membership.members[1].store = Some(StoreId(7));
         let table = Table::new(Arc::new(membership.clone()));
-        match table.introduce(9, "b") {
+        let local = Local {
+            id: NodeId(1),
+            cluster: 9,
+            store: StoreId(1),
+            listen: String::new(),
+            membership: Arc::clone(&table.membership),
+            known_stores: Arc::new(crate::KnownStores::in_memory()),
+            snapshots: None,
+            message_bytes_max: 0,
+        };
+        assert_eq!(table.introduce(&local, "a"), Introduction::Bound { cluster: 9, id: NodeId(1) });
+        match table.introduce(&local, "b") {
             Introduction::Member { cluster: 9, id: NodeId(4), membership: received } => {
                 assert_eq!(*received, membership);
             }
             other => panic!("{other:?}"),
         }
-        assert_eq!(table.introduce(9, "c"), Introduction::Unknown { cluster: 9 });
+        assert_eq!(table.introduce(&local, "c"), Introduction::Unknown { cluster: 9 });
 
         membership.members[2].store = Some(StoreId(8));
         let table = Table::new(Arc::new(membership));
-        assert_eq!(table.introduce(9, "b"), Introduction::Bound { cluster: 9, id: NodeId(4) });
+        assert_eq!(table.introduce(&local, "b"), Introduction::Bound { cluster: 9, id: NodeId(4) });
     }
 }

@@ -252,8 +252,11 @@ impl Peer {
     }
 }
 
-const WELCOME: handshake::Reply =
-    handshake::Reply::Welcome { store: StoreId(1002), level: handshake::LEVEL };
+const WELCOME: handshake::Reply = handshake::Reply::Welcome(handshake::Welcome {
+    store: StoreId(1002),
+    level: handshake::LEVEL,
+    lineage: None,
+});
 
 /// Sends until a message arrives, because messages are dropped until the lane is connected.
 async fn receive(subject: &mut Subject, stream: &mut TcpStream, message: &Message) -> Message {
@@ -327,7 +330,11 @@ async fn a_wiped_peer_gets_no_messages() {
     let (mut stream, _) = peer.accept(Lane::Control, &WELCOME).await;
     receive(&mut subject, &mut stream, &message(0)).await; // its store is known by now
     drop(stream);
-    let wiped = handshake::Reply::Welcome { store: StoreId(1003), level: 0 };
+    let wiped = handshake::Reply::Welcome(handshake::Welcome {
+        store: StoreId(1003),
+        level: 0,
+        lineage: None,
+    });
     let (mut stream, _) = peer.accept(Lane::Control, &wiped).await;
     subject.links.send(Envelope { to: NodeId(2), message: message(1) });
     assert!(is_closed(&mut stream).await);
@@ -447,7 +454,11 @@ async fn a_proposal_reply_is_sent_once() {
 /// Returns the lanes that carry a proposal reply to a peer at `level`.
 async fn lanes_of_a_reply(level: u64) -> Vec<Lane> {
     let (peer, address) = Peer::new().await;
-    let welcome = handshake::Reply::Welcome { store: StoreId(1002), level };
+    let welcome = handshake::Reply::Welcome(handshake::Welcome {
+        store: StoreId(1002),
+        level,
+        lineage: None,
+    });
     let mut subject = subject(&address).await;
     let results = vec![(ProposalId(1), Ok(EntryId::new(7, 1)))];
     let answer = Message { term: Term(1), body: Body::ProposeReply(results) };

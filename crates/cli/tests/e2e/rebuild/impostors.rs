@@ -1,0 +1,116 @@
+//! A server never serves from a disk that takes another's place.
+
+use std::{fs, process::Command};
+
+use crate::servers::{Servers, end_of, kontiki, run, shared};
+
+/// Starts a server that must exit with an error, and returns the last line of its log.
+async fn failure_of(servers: &mut Servers, index: usize) -> String {
+    servers.start(index);
+    assert!(!end_of(servers.child(index), "the server exits").await.success());
+    servers.log(index).lines().last().unwrap().to_owned()
+}
+
+async fn written(servers: &mut Servers, count: usize) {
+    servers.start_all().await;
+    let mut client = servers.client(0).await;
+    for _ in 0..count {
+        client.put("key", "value", None).await.unwrap();
+    }
+}
+
+#[test]
+fn a_wiped_founder_of_a_rebuilt_cluster_is_fenced() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::unstarted_with(1);
+        written(&mut servers, 1).await;
+        servers.stop(0).await;
+        let dir = servers.data_dir(0);
+        let rebuild = ["rebuild", "--data-dir", dir.to_str().unwrap(), "--i-accept-data-loss"];
+        assert!(kontiki(&rebuild).status.success());
+        servers.start_all().await;
+        let second = servers.make_joiner();
+        servers.client(0).await.member_add([servers.peer_url(second)], None).await.unwrap();
+        servers.start(second);
+        servers.until_ready(second).await;
+
+        servers.mark_removed(second); // the first server's flags list only itself
+        servers.stop(0).await;
+        servers.start(0);
+        servers.until_ready(0).await;
+        assert!(servers.log(0).contains("--initial-cluster lists only this member"));
+        servers.kill(0);
+        fs::remove_dir_all(&dir).unwrap();
+        let error = failure_of(&mut servers, 0).await;
+        assert!(error.contains("this node is fenced after committing"), "{error}");
+        servers.kill(second);
+        let error = failure_of(&mut servers, 0).await;
+        assert!(error.contains("this node is fenced, with"), "{error}");
+    });
+}
+
+#[test]
+fn the_store_of_another_cluster_is_rejected() {
+    let _shared = shared();
+    run(async {
+        let mut own = Servers::unstarted_with(1);
+        let mut other = Servers::unstarted_with(1);
+        written(&mut own, 20).await;
+        written(&mut other, 1).await;
+        own.stop(0).await;
+        other.stop(0).await;
+        let store = own.data_dir(0).join("member/store");
+        let saved = own.data_dir(0).join("saved");
+        fs::rename(&store, &saved).unwrap();
+        fs::rename(other.data_dir(0).join("member/store"), &store).unwrap();
+        let error = failure_of(&mut own, 0).await;
+        assert!(error.contains("the stored state belongs to another data directory"), "{error}");
+
+        fs::remove_dir_all(&store).unwrap();
+        fs::rename(saved, store).unwrap();
+        own.start_all().await;
+        assert_eq!(own.client(0).await.get("key", None).await.unwrap().kvs()[0].version(), 20);
+    });
+}
+
+#[test]
+fn a_copy_does_not_take_over_its_running_original() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::three().await;
+        servers.stop(2).await;
+        let mut copies = Servers::unstarted();
+        let mut copy = Command::new("cp");
+        assert!(
+            copy.arg("-a")
+                .arg(servers.data_dir(2))
+                .arg(copies.data_dir(2))
+                .status()
+                .unwrap()
+                .success()
+        );
+        servers.start(2);
+        servers.until_ready(2).await;
+        let error = failure_of(&mut copies, 2).await;
+        assert!(error.contains("its data directory is a copy"), "{error}");
+        servers.client(2).await.put("key", "value", None).await.unwrap();
+    });
+}
+
+#[test]
+fn a_data_directory_keeps_its_scope_until_it_is_moved() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::unstarted_with(1);
+        servers.set_flag("--scope=production");
+        written(&mut servers, 1).await;
+        servers.stop(0).await;
+        servers.set_flag("--scope=staging");
+        let error = failure_of(&mut servers, 0).await;
+        assert!(error.contains("--previous-scope") && error.contains("production"), "{error}");
+        servers.set_flag("--previous-scope=production");
+        servers.start_all().await;
+        assert_eq!(servers.client(0).await.get("key", None).await.unwrap().count(), 1);
+    });
+}

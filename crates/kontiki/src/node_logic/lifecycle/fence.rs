@@ -1,0 +1,109 @@
+//! Detects a node that serves in the place of another: a wiped founder, or a copy of a disk.
+//!
+//! Only a store ID counts as evidence. A fence stops the node durably, and deletes nothing.
+
+use kontiki_raft::{Membership, NodeId, StoreId};
+
+use super::{
+    join::overlap,
+    record::Record,
+    report::{Report, State},
+};
+use crate::Fence;
+
+/// A member's statement that its cluster has another data directory at the receiver's address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Claim {
+    /// The sender's cluster ID.
+    pub cluster: u64,
+    /// The address as the membership has it. A stale name may have led to a node with another.
+    pub address: String,
+    /// The data directory that the cluster expects there.
+    pub store: StoreId,
+    /// See [`Lineage::token`](super::lineage::Lineage::token).
+    pub token: Option<u64>,
+}
+
+/// A running or starting member.
+#[derive(Clone, Copy, Debug)]
+#[expect(clippy::exhaustive_structs, reason = "the simulator constructs it")]
+pub struct Place<'a> {
+    /// The member's ID.
+    pub id: NodeId,
+    /// Its latest membership.
+    pub membership: &'a Membership,
+    /// The address that it announces to its peers, if one is configured.
+    pub advertised: Option<&'a str>,
+}
+
+impl<'a> Place<'a> {
+    /// Returns the member's address in the membership. It decides between copies of a directory.
+    #[must_use]
+    pub fn recorded(&self) -> Option<&'a str> {
+        self.membership.member(self.id).map(|member| &*member.address)
+    }
+
+    /// Returns the recorded address, if the member is about to announce another one. It must probe
+    /// that address first. A copy of a sole member cannot take anything over.
+    #[must_use]
+    pub fn moves_from(&self) -> Option<&'a str> {
+        let has_peers = 1 < self.membership.members.len();
+        self.recorded().filter(|recorded| {
+            has_peers && self.advertised.is_some_and(|advertised| !overlap(advertised, recorded))
+        })
+    }
+}
+
+impl Record {
+    /// Returns the claim to send after finding a stranger at the address of `peer`. `first_seen` is
+    /// the peer's entry in the known peers file, because a leader does not record its own store ID.
+    #[must_use]
+    pub fn claim(
+        &self,
+        place: Place<'_>,
+        peer: NodeId,
+        first_seen: Option<StoreId>,
+    ) -> Option<Claim> {
+        // A node that was removed no longer learns of changes.
+        place.recorded()?;
+        let member = place.membership.member(peer)?;
+        Some(Claim {
+            cluster: self.cluster,
+            address: member.address.to_string(),
+            // A member that has never run may have been added with a wrong address.
+            store: member.store.or(first_seen)?,
+            token: self.lineage.token,
+        })
+    }
+
+    /// Returns the fence that follows from a claim.
+    #[must_use]
+    pub fn on_claim(&self, place: Place<'_>, claim: &Claim) -> Option<Fence> {
+        let mut own = place.recorded().into_iter().chain(place.advertised);
+        let is_meant = own.any(|address| overlap(address, &claim.address));
+        // Another token is the operator's statement that this is a different cluster.
+        let is_distinct = claim.token.is_some_and(|token| Some(token) != self.lineage.token);
+        let is_wiped = is_meant && claim.store != self.store && !is_distinct;
+        (is_wiped && self.is_unproven(place.membership))
+            .then_some(Fence::Wiped { cluster: claim.cluster })
+    }
+
+    /// Returns the fence that follows when a peer rejects this node's store ID. Any other member
+    /// only stops, because it cannot serve without its peers.
+    #[must_use]
+    pub fn on_store_rejected(&self, place: Place<'_>) -> Option<Fence> {
+        self.is_unproven(place.membership).then_some(Fence::Wiped { cluster: self.cluster })
+    }
+
+    /// Returns the fence that follows from a probe of the node's own recorded address.
+    /// `incarnation` identifies this process, which the address may lead to.
+    #[must_use]
+    pub fn on_own_address(&self, incarnation: u64, report: &Report) -> Option<Fence> {
+        // A rebuilt directory keeps its store ID, but belongs to another cluster.
+        let is_same_cluster =
+            matches!(report.state, State::Member { cluster, .. } if cluster == self.cluster);
+        let is_twin = report.store == self.store && report.incarnation != incarnation;
+        (is_same_cluster && is_twin).then_some(Fence::Copy)
+    }
+}

@@ -1,0 +1,276 @@
+//! The `lineage` file: what a data directory knows about its origin, and whether it may serve.
+//!
+//! The file names its cluster and store IDs, and is ignored if they differ from the directory's. A
+//! rebuild therefore clears it, even if an older release performs it. Layout: `docs/log-format.md`.
+
+use std::path::Path;
+
+use kontiki_disk::{Disk, DiskError, SmallFile};
+use kontiki_log::{Identity, is_unused_dir};
+use kontiki_raft::{Index, MemberRole, Membership, Recovered, Role, StoreId, Term};
+
+use super::lineage::{self, Lineage};
+use crate::{
+    Fence, Replica, StartError,
+    codec::{DecodeError, Reader, put, put_bytes},
+};
+
+/// The contents of the file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Record {
+    /// The cluster ID. 0 while the directory is [reserved](Origin::Reserved).
+    pub cluster: u64,
+    /// The ID of the data directory.
+    pub store: StoreId,
+    /// How the node became a member.
+    pub origin: Origin,
+    /// What the node knows about its cluster's lineage.
+    pub lineage: Lineage,
+    /// See [`Builder::scope`](crate::Builder::scope).
+    pub scope: Option<String>,
+    /// Set if the directory must not serve.
+    pub fence: Option<Fence>,
+}
+
+/// How a node became a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::exhaustive_enums, reason = "each has an encoding")]
+pub enum Origin {
+    /// It has only a store ID so far, which it has reported to the seeds.
+    Reserved,
+    /// It bootstrapped a cluster alone, with no proof that the cluster is new.
+    SoleFounder,
+    /// It is one of several initial members that did not know each other's store IDs.
+    Cofounder,
+    /// It joined, was restored or rebuilt, or was initialized by an older release.
+    Other,
+}
+
+/// The scope settings of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(clippy::exhaustive_structs, reason = "the simulator constructs it")]
+pub struct Scope {
+    /// See [`Builder::scope`](crate::Builder::scope).
+    pub current: Option<String>,
+    /// See [`Builder::previous_scope`](crate::Builder::previous_scope).
+    pub previous: Option<String>,
+}
+
+/// A node whose log has just been opened.
+#[derive(Clone, Copy, Debug)]
+#[expect(clippy::exhaustive_structs, reason = "the simulator constructs it")]
+pub struct Opening<'a> {
+    /// The identity of the log.
+    pub identity: &'a Identity,
+    /// The contents of the log.
+    pub recovered: &'a Recovered,
+    /// Whether the node can store a lineage and exchange it with its peers.
+    pub shares_lineage: bool,
+    /// The hash of the cluster token.
+    pub token: u64,
+    /// The scope settings.
+    pub scope: &'a Scope,
+}
+
+impl Record {
+    /// Returns the record of a directory that has no file.
+    #[must_use]
+    pub fn without_lineage(cluster: u64, store: StoreId) -> Self {
+        Self {
+            cluster,
+            store,
+            origin: Origin::Other,
+            lineage: Lineage::NONE,
+            scope: None,
+            fence: None,
+        }
+    }
+
+    /// Returns the store ID of a directory without a log, which is `fresh` unless one is reserved.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read or written, or if the directory has data that has lost its
+    /// identity file.
+    pub fn reserve(disk: &dyn Disk, dir: &Path, fresh: StoreId) -> Result<StoreId, StartError> {
+        let found = Self::read(disk, dir).map_err(StartError::Lineage)?;
+        // Any other record has outlived its log, so its store ID stands for votes that are lost.
+        let found = found.filter(|record| record.origin == Origin::Reserved);
+        if found.is_none()
+            && !is_unused_dir(disk, dir).map_err(|error| StartError::Log(error.into()))?
+        {
+            let what = format!(
+                "{} has a node's data, but no identity file; move the directory away to let the \
+                 node rejoin its cluster",
+                dir.display()
+            );
+            return Err(StartError::Log(what.into()));
+        }
+        let store = found.map_or(fresh, |record| record.store);
+        // A record that was found may not be durable yet.
+        let reserved = Self { origin: Origin::Reserved, ..Self::without_lineage(0, store) };
+        reserved.write(disk, dir).map_err(StartError::Lineage)?;
+        Ok(store)
+    }
+
+    /// Loads or creates the record in `dir`, and checks that the node may start.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory is fenced or has another scope, or if the file is unusable.
+    pub fn open(disk: &dyn Disk, dir: &Path, opening: Opening<'_>) -> Result<Self, StartError> {
+        let Identity { cluster, store, .. } = *opening.identity;
+        let found = Self::read(disk, dir).map_err(StartError::Lineage)?;
+        let found = found.filter(|it| it.origin != Origin::Reserved);
+        let found = found.filter(|it| it.cluster == cluster && it.store == store);
+        let is_new = found.is_none() && is_unused(opening.recovered);
+        let stored = found.unwrap_or_else(|| Self::without_lineage(cluster, store));
+        let mut record = if is_new { Self::new(opening) } else { stored.clone() };
+        if let Some(cause) = record.fence {
+            return Err(StartError::Fenced { cause, last_index: opening.recovered.last.index });
+        }
+        record.enter(opening.scope)?;
+        record.lineage.is_partial |= !opening.shares_lineage;
+        if is_new || record != stored {
+            match record.write(disk, dir) {
+                // A member must be able to start in order to free space. The next start retries.
+                Err(DiskError::NoSpace { .. }) if !is_new => {}
+                written => written.map_err(StartError::Lineage)?,
+            }
+        }
+        Ok(record)
+    }
+
+    /// Returns the record of a node that has never voted or stored an entry.
+    fn new(opening: Opening<'_>) -> Self {
+        let Identity { cluster, store, genesis, .. } = opening.identity;
+        let is_initial = genesis.members.iter().all(|member| member.role == MemberRole::Voter);
+        let stores = lineage::of_stores(genesis);
+        let origin = match genesis.members.len() {
+            1 => Origin::SoleFounder,
+            _ if is_initial && stores.is_none() => Origin::Cofounder,
+            _ => Origin::Other,
+        };
+        let is_alone = origin == Origin::SoleFounder;
+        // The ID of a cluster that was bootstrapped from seeds is its lineage.
+        let of_seeds = stores.filter(|stores| stores == cluster);
+        let own = is_alone.then(|| lineage::of_store_ids([*store].into_iter()));
+        let lineage = Lineage {
+            id: of_seeds.or(own).filter(|_| opening.shares_lineage),
+            is_partial: false,
+            token: is_alone.then_some(opening.token),
+        };
+        Self { origin, lineage, ..Self::without_lineage(*cluster, *store) }
+    }
+
+    /// Adopts the configured scope, unless the directory was copied from another one.
+    fn enter(&mut self, scope: &Scope) -> Result<(), StartError> {
+        if let Some(recorded) = &self.scope
+            && self.scope != scope.current
+            && self.scope != scope.previous
+        {
+            let configured = scope.current.clone().unwrap_or_default();
+            return Err(StartError::Scope { recorded: recorded.clone(), configured });
+        }
+        self.scope.clone_from(&scope.current);
+        Ok(())
+    }
+
+    /// Derives a pending lineage from the log, if that is possible by now.
+    pub fn observe(&mut self, replica: &Replica) {
+        if !self.lineage.is_pending() {
+            return;
+        }
+        let status = replica.status();
+        let has_history = status.log_start.index == Index::ZERO && status.damaged.is_none();
+        if self.origin == Origin::Cofounder && has_history {
+            // Every leader records its peers' store IDs, and all logs agree on committed entries.
+            let memberships = replica.core().memberships();
+            let committed = memberships.take_while(|(at, _)| at.index <= status.commit_index);
+            self.lineage.id = committed.into_iter().find_map(|(_, it)| lineage::of_stores(it));
+        } else if status.soft_state.role == Role::Leader {
+            // None of its voters has a lineage either, so waiting would block sessions forever.
+            self.lineage.is_partial = true;
+        }
+    }
+
+    /// Whether the cluster consists of a founder that may have lost an earlier data directory.
+    pub(super) fn is_unproven(&self, membership: &Membership) -> bool {
+        let has_been_alone = matches!(
+            &membership.members[..], [only] if only.id.get() + 1 == membership.next_id.get()
+        );
+        self.origin == Origin::SoleFounder && has_been_alone
+    }
+
+    fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, DiskError> {
+        let file = file(dir);
+        let Some(content) = file.read(disk)? else { return Ok(None) };
+        let record = Self::decode(Reader(content.into()));
+        record.map(Some).map_err(|error| DiskError::damaged(file.path(), 0, error.to_string()))
+    }
+
+    /// Replaces the file in `dir` durably.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk is full or broken. The file then has its old or its new contents.
+    pub fn write(&self, disk: &dyn Disk, dir: &Path) -> Result<(), DiskError> {
+        let mut buf = Vec::new();
+        put(&mut buf, self.cluster);
+        put(&mut buf, self.store.get());
+        buf.push(match self.origin {
+            Origin::Reserved => 0,
+            Origin::SoleFounder => 1,
+            Origin::Cofounder => 2,
+            Origin::Other => 3,
+        });
+        self.lineage.encode(&mut buf);
+        put_bytes(&mut buf, self.scope.as_deref().unwrap_or_default().as_bytes());
+        match self.fence {
+            None => buf.push(0),
+            Some(Fence::Wiped { cluster }) => {
+                buf.push(1);
+                put(&mut buf, cluster);
+            }
+            Some(Fence::Copy) => buf.push(2),
+        }
+        file(dir).replace(disk, &buf)
+    }
+
+    fn decode(mut reader: Reader) -> Result<Self, DecodeError> {
+        let record = Self {
+            cluster: reader.number()?,
+            store: StoreId(reader.number()?),
+            origin: match reader.u8()? {
+                0 => Origin::Reserved,
+                1 => Origin::SoleFounder,
+                2 => Origin::Cofounder,
+                3 => Origin::Other,
+                tag => return Err(DecodeError::Tag { what: "origin", tag }),
+            },
+            lineage: Lineage::decode(&mut reader)?,
+            scope: Some(reader.text()?.to_string()).filter(|scope| !scope.is_empty()),
+            fence: match reader.u8()? {
+                0 => None,
+                1 => Some(Fence::Wiped { cluster: reader.number()? }),
+                2 => Some(Fence::Copy),
+                tag => return Err(DecodeError::Tag { what: "fence", tag }),
+            },
+        };
+        reader.finish()?;
+        Ok(record)
+    }
+}
+
+/// Whether a log has never stored a vote or an entry. Unlike `is_pristine`, this survives a crash
+/// between the creation of the log and that of the record.
+pub(super) fn is_unused(recovered: &Recovered) -> bool {
+    recovered.hard_state.term == Term(0)
+        && recovered.last.index == Index::ZERO
+        && recovered.damaged.is_none()
+}
+
+fn file(dir: &Path) -> SmallFile {
+    SmallFile::new(dir.join("lineage"), *b"KTKLINEA")
+}

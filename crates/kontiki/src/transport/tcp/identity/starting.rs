@@ -1,0 +1,171 @@
+//! What a node does on the network before it starts: it looks for its cluster, or for a copy of
+//! itself. Meanwhile, it responds only to probes.
+
+use std::{convert::Infallible, future::poll_fn, sync::Arc, task::Poll, time::Duration};
+
+use bytes::BytesMut;
+use kontiki_log::IdentityRequest;
+use tokio::{
+    net::TcpStream,
+    sync::watch,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use super::{
+    Inquiry, PROBE_TIMEOUT,
+    messages::{decode_grant, encode_report},
+    probe,
+};
+use crate::{
+    Fence,
+    node_logic::lifecycle::{
+        enroll::JoinRequest,
+        fence::Place,
+        report::{Report, State},
+        seeds::{Next, Probed, Search},
+    },
+    targets,
+    transport::tcp::{
+        ConfiguredTcp, Encryption,
+        addresses::PeerAddresses,
+        discover::exchange,
+        handshake::{self, HandshakeError, HandshakeRequest},
+    },
+    with_causes,
+};
+
+/// Delay after a round that has led nowhere.
+const ROUND_BACKOFF: Duration = Duration::from_millis(200);
+
+/// Time limit for a request to join, which includes a probe and a membership change.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Further connections wait in the listen queue.
+const CONNECTIONS_MAX: usize = 64;
+
+impl ConfiguredTcp {
+    /// Runs `search` until the node has an identity.
+    pub(crate) async fn search(&self, mut search: Search) -> IdentityRequest {
+        let report = watch::Sender::new(search.report());
+        let seeds: Vec<String> = search.peers().cloned().collect();
+        // Reused across rounds, because a DNS lookup may outlast a round.
+        let peers: Vec<_> = seeds.iter().map(|seed| PeerAddresses::of(seed)).collect();
+        let rounds = async {
+            let mut last_logged = String::new();
+            loop {
+                let next = search.on_round(&self.probe_all(&peers).await);
+                report.send_replace(search.report());
+                let why = match next {
+                    Next::Start(identity) => return identity,
+                    Next::Confirm => continue,
+                    Next::Request { peer, request } => match self.join(&peers[peer], request).await
+                    {
+                        Ok(identity) => return identity,
+                        Err(why) => format!("cannot join through the seed {}: {why}", seeds[peer]),
+                    },
+                    Next::Wait(why) => why,
+                };
+                if why != last_logged {
+                    tracing::info!(target: targets::TCP_DISCOVER, why, "this node has no data and is waiting for its cluster");
+                    last_logged = why;
+                }
+                sleep(ROUND_BACKOFF).await;
+            }
+        };
+        self.responding(report.subscribe(), rounds).await
+    }
+
+    /// Fences a member that is about to move, if its directory is in use at its recorded address.
+    pub(crate) async fn check_move(&self, place: Place<'_>, incarnation: u64) -> Option<Fence> {
+        let recorded = PeerAddresses::of(place.moves_from()?);
+        let guard = &self.hints.guard;
+        let record = guard.record().clone();
+        // The recorded address may be another name of this node.
+        let own = watch::Sender::new(Report {
+            store: record.store,
+            incarnation,
+            address: place.advertised.unwrap_or_default().into(),
+            state: State::Member { cluster: record.cluster, invitation: None },
+        });
+        let report =
+            self.responding(own.subscribe(), probe(&recorded, &self.hints.encryption)).await;
+        let cause = record.on_own_address(incarnation, &report.ok()?)?;
+        guard.update(|record| record.fence = Some(cause));
+        guard.save().await;
+        Some(cause)
+    }
+
+    async fn probe_all(&self, peers: &[Arc<PeerAddresses>]) -> Vec<Probed> {
+        let mut probes = JoinSet::new();
+        for (position, peer) in peers.iter().cloned().enumerate() {
+            let encryption = self.hints.encryption.clone();
+            probes.spawn(async move { (position, probe(&peer, &encryption).await) });
+        }
+        let mut results = probes.join_all().await;
+        results.sort_by_key(|(position, _)| *position);
+        results.into_iter().map(|(_, result)| result.map_err(|error| with_causes(&error))).collect()
+    }
+
+    async fn join(
+        &self,
+        peer: &Arc<PeerAddresses>,
+        request: JoinRequest,
+    ) -> Result<IdentityRequest, String> {
+        let encoded = Inquiry::Join(request.clone()).encode();
+        let response = exchange(peer, &self.hints.encryption, &encoded, JOIN_TIMEOUT).await;
+        let response = response.and_then(|reader| Ok(decode_grant(reader)?));
+        let grant = response.map_err(|error| with_causes(&error))??;
+        request.accept(&grant).ok_or_else(|| "the new member was removed again".to_owned())
+    }
+
+    /// Responds to probes with `report` until `work` completes.
+    async fn responding<T>(
+        &self,
+        report: watch::Receiver<Report>,
+        work: impl Future<Output = T>,
+    ) -> T {
+        tokio::select! {
+            biased;
+            result = work => result,
+            never = self.accept_probes(report) => match never {},
+        }
+    }
+
+    async fn accept_probes(&self, report: watch::Receiver<Report>) -> Infallible {
+        let mut connections = JoinSet::new();
+        loop {
+            while connections.try_join_next().is_some() {} // reap finished tasks
+            if CONNECTIONS_MAX <= connections.len() {
+                connections.join_next().await;
+            }
+            let accepted = poll_fn(|cx| {
+                let mut polls = self.socket.iter().chain(&self.others).map(|it| it.poll_accept(cx));
+                polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
+            });
+            match accepted.await {
+                Ok((stream, _)) => {
+                    let response = respond(stream, self.hints.encryption.clone(), report.clone());
+                    connections.spawn(timeout(PROBE_TIMEOUT, response));
+                }
+                // Most likely out of file descriptors. Back off until some are released.
+                Err(_) => sleep(ROUND_BACKOFF).await,
+            }
+        }
+    }
+}
+
+/// Closes any connection other than a probe. Its sender retries.
+async fn respond(
+    stream: TcpStream,
+    encryption: Encryption,
+    report: watch::Receiver<Report>,
+) -> Result<(), HandshakeError> {
+    let mut stream = encryption.accept(stream).await?;
+    let request = handshake::listen(&mut stream, &mut BytesMut::new()).await?;
+    if request == HandshakeRequest::Inquiry(Inquiry::Probe) {
+        let response = encode_report(&report.borrow());
+        handshake::send(&mut stream, &response).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,130 @@
+//! Lineages, scopes and the owners of persistent state machines.
+
+use std::{
+    fs, io,
+    sync::{Arc, Mutex},
+};
+
+use kontiki::{
+    Batch, Command, EntryId, Index, Raft, StartError, StateMachine, StoreId, with_causes,
+};
+
+use super::{founder, joiner, rebuild, start_all};
+use crate::common::{Cluster, small_log};
+
+#[tokio::test]
+async fn all_members_keep_one_lineage() {
+    let cluster = Cluster::new(3);
+    let nodes = start_all(&cluster).await;
+    for node in &nodes {
+        node.execute(1).await.unwrap();
+    }
+    let lineage = nodes[0].lineage();
+    assert!(lineage.is_some());
+    for node in nodes {
+        assert_eq!(node.lineage(), lineage);
+        node.shutdown().await.unwrap();
+    }
+    assert_eq!(founder(&cluster, 2).start().await.unwrap().lineage(), lineage);
+}
+
+#[tokio::test]
+async fn a_directory_starts_only_in_its_scope() {
+    let cluster = Cluster::new(1);
+    let start = async |scope: &str, previous: &str| {
+        let node = founder(&cluster, 1).scope(scope).previous_scope(previous).start().await?;
+        node.execute(1).await.unwrap();
+        node.shutdown().await.unwrap();
+        Ok::<_, StartError>(())
+    };
+    start("", "").await.unwrap();
+    start("production", "").await.unwrap();
+    for (scope, previous) in [("staging", ""), ("", ""), ("staging", "other")] {
+        let error = start(scope, previous).await.unwrap_err();
+        assert!(matches!(&error, StartError::Scope { recorded, .. } if recorded == "production"));
+    }
+    start("moved", "production").await.unwrap();
+    start("production", "").await.unwrap_err();
+    rebuild(&cluster.data_dir(1));
+    let rebuilt = joiner(&cluster.data_dir(1), &cluster.members[0].1, &[]).scope("drill");
+    assert_eq!(rebuilt.start().await.unwrap().execute(1).await.unwrap().0, 4);
+}
+
+#[tokio::test]
+async fn a_corrupt_lineage_file_is_reported_and_may_be_deleted() {
+    let cluster = Cluster::new(1);
+    let node = founder(&cluster, 1).start().await.unwrap();
+    node.execute(1).await.unwrap();
+    node.shutdown().await.unwrap();
+    let file = cluster.data_dir(1).join("lineage");
+    fs::write(&file, "corrupt").unwrap();
+    let error = with_causes(&founder(&cluster, 1).start().await.unwrap_err());
+    assert!(error.starts_with("cannot use the lineage file"), "{error}");
+    fs::remove_file(file).unwrap();
+    assert_eq!(founder(&cluster, 1).start().await.unwrap().execute(1).await.unwrap().0, 2);
+}
+
+/// Outlives its node, as a database file does.
+#[derive(Clone, Default)]
+pub(super) struct Database(Arc<Mutex<(Index, Option<StoreId>)>>);
+
+impl StateMachine for Database {
+    type Response = ();
+    type Snapshot = Vec<u8>;
+
+    fn apply(&mut self, _: Command<'_>) {}
+
+    fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(())) -> io::Result<()> {
+        self.0.lock().unwrap().0 = batch.upto.index;
+        batch.commands.iter().for_each(|_| respond(()));
+        Ok(())
+    }
+
+    fn snapshot(&mut self) -> io::Result<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn restore(&mut self, at: EntryId, _: &mut dyn io::Read) -> io::Result<()> {
+        self.0.lock().unwrap().0 = at.index;
+        Ok(())
+    }
+
+    fn durable_applied(&self) -> Option<Index> {
+        Some(self.0.lock().unwrap().0)
+    }
+
+    fn load_owner(&mut self) -> io::Result<Option<StoreId>> {
+        Ok(self.0.lock().unwrap().1)
+    }
+
+    fn store_owner(&mut self, owner: StoreId) -> io::Result<()> {
+        self.0.lock().unwrap().1 = Some(owner);
+        Ok(())
+    }
+}
+
+/// Applies one command to `database`, with the log of `cluster`.
+pub(super) async fn write_once(cluster: &Cluster, database: &Database) -> Result<(), StartError> {
+    let builder = Raft::builder(1, database.clone()).data_dir(cluster.data_dir(1));
+    let node = builder.bootstrap(cluster.members.clone()).log_options(small_log()).start().await?;
+    node.propose("x").await.unwrap();
+    node.shutdown().await.unwrap();
+    Ok(())
+}
+
+#[tokio::test]
+async fn another_clusters_database_is_rejected_and_an_unmarked_one_is_adopted() {
+    let clusters = [Cluster::new(1), Cluster::new(1)];
+    let databases = [Database::default(), Database::default()];
+    for (cluster, database) in clusters.iter().zip(&databases) {
+        write_once(cluster, database).await.unwrap();
+    }
+    let before = *databases[1].0.lock().unwrap();
+    let error = write_once(&clusters[0], &databases[1]).await.unwrap_err();
+    assert!(matches!(error, StartError::ForeignState { .. }), "{error}");
+    assert_eq!(*databases[1].0.lock().unwrap(), before);
+
+    databases[1].0.lock().unwrap().1 = None;
+    write_once(&clusters[1], &databases[1]).await.unwrap();
+    assert_eq!(databases[1].0.lock().unwrap().1, before.1);
+}

@@ -1,0 +1,194 @@
+//! Nodes that all have the same seeds.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::{BufRead as _, BufReader},
+    pin::pin,
+    process::{Command, Stdio},
+    sync::mpsc,
+    time::{Duration, Instant},
+};
+
+use kontiki::{Builder, ChannelTransport, Raft, StartError, Typed, with_causes};
+use tokio::time::timeout;
+
+use super::{
+    Node, configured, founder,
+    guards::{Database, write_once},
+};
+use crate::{
+    common::{Cluster, WAIT_LIMIT, eventually, free_address, quick},
+    examples::{Killed, example},
+    session_upgrades::Sum,
+};
+
+/// Several rounds of probes. A node that is going to start does so in its second round.
+const OBSERVATION: Duration = Duration::from_secs(1);
+
+fn seeds(cluster: &Cluster, count: usize) -> Vec<String> {
+    cluster.members[..count].iter().map(|(_, address)| address.clone()).collect()
+}
+
+/// The first `count` addresses are the seeds.
+fn node(cluster: &Cluster, position: usize, count: usize) -> Builder<Typed<Sum>> {
+    let (number, address) = &cluster.members[position];
+    configured(Raft::joiner(Typed::default()), &cluster.data_dir(*number))
+        .listen(address)
+        .seeds(seeds(cluster, count))
+}
+
+async fn until_voters(node: &Node, count: usize) {
+    eventually("all members are voters", || async {
+        let membership = node.status().await.ok()?.membership;
+        let is_complete = membership.members.len() == count && membership.voters().count() == count;
+        (is_complete && !membership.is_joint()).then_some(())
+    })
+    .await;
+}
+
+/// Each process prints the counter after each of its increments. A count that is printed twice shows
+/// that an acknowledged increment was lost.
+#[test]
+fn processes_bootstrap_grow_and_replace_themselves_under_load() {
+    const REPLACEMENT_LIMIT: Duration = Duration::from_secs(15);
+    let cluster = Cluster::new(5);
+    let (sender, printed) = mpsc::channel();
+    let start = |position: usize| {
+        let (number, address) = &cluster.members[position];
+        let mut command = Command::new(example("seeds"));
+        command.arg(cluster.data_dir(*number)).arg(address).args(seeds(&cluster, 3));
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        let pid = child.id();
+        let lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
+        let sender = sender.clone();
+        std::thread::spawn(move || lines.map(|line| sender.send((pid, line))).all(|it| it.is_ok()));
+        Killed(child)
+    };
+    let mut counts = BTreeSet::new();
+    let mut until_voter = |process: &Killed, members: usize, limit: Duration| {
+        let deadline = Instant::now() + limit;
+        loop {
+            let (pid, line) = printed.recv_timeout(limit).unwrap();
+            assert!(Instant::now() < deadline, "the node is no voter after {limit:?}: {line}");
+            let count: u64 = line.split(' ').next().unwrap().parse().unwrap();
+            assert!(counts.insert(count), "the count {count} was acknowledged twice");
+            if pid == process.0.id() && line.ends_with(&format!("a voter among {members} members"))
+            {
+                return;
+            }
+        }
+    };
+    let mut processes: Vec<Killed> = (0..3).map(start).collect();
+    processes.iter().for_each(|process| until_voter(process, 3, WAIT_LIMIT));
+    processes.extend((3..5).map(start));
+    processes.iter().for_each(|process| until_voter(process, 5, WAIT_LIMIT));
+    for position in 0..5 {
+        drop(processes.remove(position));
+        fs::remove_dir_all(cluster.data_dir(cluster.members[position].0)).unwrap();
+        processes.insert(position, start(position));
+        until_voter(&processes[position], 5, REPLACEMENT_LIMIT);
+    }
+}
+
+#[tokio::test]
+async fn no_second_cluster_is_bootstrapped_while_a_seed_has_its_data() {
+    let cluster = Cluster::new(3);
+    let start = |position| node(&cluster, position, 3).start();
+    let nodes: [Node; 3] = tokio::try_join!(start(0), start(1), start(2)).unwrap().into();
+    nodes[2].execute(1).await.unwrap();
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+    for number in [1, 2] {
+        fs::remove_dir_all(cluster.data_dir(number)).unwrap();
+    }
+    let mut either = pin!(async {
+        tokio::select! {
+            started = start(0) => started,
+            started = start(1) => started,
+        }
+    });
+    timeout(OBSERVATION, &mut either).await.expect_err("a seed started while another was down");
+    let _survivor = start(2).await.unwrap();
+    timeout(OBSERVATION, &mut either).await.expect_err("a seed started without a quorum");
+}
+
+#[tokio::test]
+async fn a_node_joins_only_a_cluster_that_has_seeds_and_its_token() {
+    let cluster = Cluster::new(2);
+    let first =
+        Cluster { members: cluster.members[..1].to_vec(), dir: tempfile::tempdir().unwrap() };
+    let closed = founder(&first, 1).start().await.unwrap();
+    closed.execute(1).await.unwrap();
+    timeout(OBSERVATION, node(&cluster, 1, 1).start()).await.unwrap_err();
+    closed.shutdown().await.unwrap();
+
+    // An existing cluster can switch to seeds.
+    let open = node(&first, 0, 1).start().await.unwrap();
+    timeout(OBSERVATION, node(&cluster, 1, 1).cluster_token("other").start()).await.unwrap_err();
+    assert_eq!(open.status().await.unwrap().membership.members.len(), 1);
+    let joined = node(&cluster, 1, 1).start().await.unwrap();
+    assert_eq!(joined.execute(1).await.unwrap().0, 2);
+    assert_eq!(joined.lineage(), open.lineage());
+}
+
+#[tokio::test]
+async fn a_witness_joins_and_replaces_itself() {
+    let cluster = Cluster::new(3);
+    let start = |position| node(&cluster, position, 2).start();
+    let (first, _second) = tokio::try_join!(start(0), start(1)).unwrap();
+    for expected in [3, 4] {
+        let builder = Raft::witness().data_dir(cluster.data_dir(3)).listen(&cluster.members[2].1);
+        let witness = builder.seeds(seeds(&cluster, 2)).tune(quick).start().await.unwrap();
+        let id = witness.identity().id;
+        assert!(expected <= id.get());
+        until_voters(&first, 3).await;
+        assert!(first.status().await.unwrap().membership.is_witness(id));
+        witness.shutdown().await.unwrap();
+        fs::remove_dir_all(cluster.data_dir(3)).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_node_whose_data_is_partly_lost_does_not_pass_for_empty() {
+    let cluster = Cluster::new(1);
+    let database = Database::default();
+    write_once(&cluster, &database).await.unwrap();
+    let start = |database: Database| {
+        let builder = Raft::joiner(database).data_dir(cluster.data_dir(1));
+        builder.listen(&cluster.members[0].1).seeds(seeds(&cluster, 1)).start()
+    };
+    fs::remove_file(cluster.data_dir(1).join("identity")).unwrap();
+    let error = with_causes(&start(Database::default()).await.unwrap_err());
+    assert!(error.contains("has a node's data, but no identity file"), "{error}");
+    fs::remove_dir_all(cluster.data_dir(1)).unwrap();
+    let error = with_causes(&start(database).await.unwrap_err());
+    assert!(error.starts_with("the state machine has data"), "{error}");
+}
+
+#[tokio::test]
+async fn invalid_settings_are_rejected_before_anything_is_written() {
+    let cluster = Cluster::new(1);
+    let valid = || node(&cluster, 0, 1);
+    let own = &cluster.members[0].1;
+    for (builder, expected) in [
+        (valid().seeds([""; 0]), "between 1 and 7"),
+        (valid().seeds((1..=8).map(|port| format!("a:{port}"))), "between 1 and 7"),
+        (valid().seeds(["http://a:1"]), "is not the `host:port` of a node"),
+        (valid().seeds([" a:1"]), "is not the `host:port` of a node"),
+        (valid().seeds([own.clone(), format!("{own},a:1")]), "more than one address"),
+        (valid().listen("0.0.0.0:7000"), "set `advertise`"),
+        (valid().listen("127.0.0.1:0"), "set `advertise`"),
+        (valid().join([free_address()]), "cannot be combined"),
+        (valid().bootstrap(cluster.members.clone()), "cannot be combined"),
+        (valid().restore(std::io::Cursor::new([])), "cannot be combined with `restore`"),
+        (valid().transport(ChannelTransport::new()), "requires the default transport"),
+    ] {
+        match builder.start().await {
+            Err(StartError::Setting { what }) => assert!(what.contains(expected), "{what}"),
+            other => panic!("{expected}: {other:?}"),
+        }
+        assert!(!cluster.data_dir(1).exists());
+    }
+}
