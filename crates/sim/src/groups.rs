@@ -80,9 +80,19 @@ pub fn run(seed: u64) -> Result<Coverage, Failure> {
 /// Runs consecutive seeds in parallel until a limit in `options` is reached.
 #[must_use]
 pub fn run_many(options: &Options, progress: &(dyn Fn(Progress) + Sync)) -> Report {
+    run_campaign(options, progress, |seed| {
+        SEED.set(Some(seed));
+        run(seed)
+    })
+}
+
+pub(crate) fn run_campaign(
+    options: &Options,
+    progress: &(dyn Fn(Progress) + Sync),
+    run: fn(u64) -> Result<Coverage, Failure>,
+) -> Report {
     let report = Mutex::new(Report::default());
     let real_time = for_each_seed(options, progress, &|seed| {
-        SEED.set(Some(seed));
         let result = catch_unwind(|| run(seed).map_err(|failure| failure.to_string()));
         let mut report = report.lock().unwrap_or_else(PoisonError::into_inner);
         match result.unwrap_or_else(|_| Err("the run panicked".to_owned())) {

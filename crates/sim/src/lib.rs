@@ -7,6 +7,7 @@
 //! - [`check()`] and [`check_machine`] simulate your own state machine. Start here.
 //! - [`swarm`] runs randomized fault schedules, and [`scenario`] saves them as text for replay.
 //! - [`groups`] runs hosts with many Raft groups.
+//! - [`identity`] runs two clusters with stale names, wiped disks and copies.
 //! - [`labs`] runs the lab tests of MIT's distributed systems course.
 //! - [`linear`] checks client histories for linearizability.
 //! - [`SimDisk`] injects storage faults, and can be used without the rest of the simulator.
@@ -24,6 +25,7 @@
 
 mod check;
 pub mod groups;
+pub mod identity;
 mod kernel;
 pub mod labs;
 mod report;

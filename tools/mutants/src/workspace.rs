@@ -24,9 +24,10 @@ pub const COPIED: [&str; 5] = ["crates", "docs", "examples", "tools", "README.md
 const PREFIX: &str = "mutated";
 
 /// The name and `main` of each simulation. They are added to `kontiki-sim` as examples.
-const DRIVERS: [(&str, &str); 3] = [
+const DRIVERS: [(&str, &str); 4] = [
     ("sim", include_str!("../drivers/sim.rs")),
     ("server", include_str!("../drivers/server.rs")),
+    ("identity", include_str!("../drivers/identity.rs")),
     ("groups", include_str!("../drivers/groups.rs")),
 ];
 

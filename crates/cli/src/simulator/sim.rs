@@ -12,7 +12,7 @@ use std::{
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use kontiki_sim::{
-    Listeners, fail_on_panic, groups,
+    Listeners, fail_on_panic, groups, identity,
     scenario::Scenario,
     server,
     swarm::{self, Kind, Options, Progress, Report, Shrunk},
@@ -53,6 +53,10 @@ pub(crate) struct SimArgs {
     /// Simulate hosts with many Raft groups
     #[arg(long, conflicts_with_all = ["server", "with"])]
     groups: bool,
+
+    /// Simulate two clusters with stale names, wiped disks, copies and rebuilds
+    #[arg(long, conflicts_with_all = ["server", "groups", "with", "replay", "shrink"])]
+    identity: bool,
 
     /// Number of runs (default: 100, or as many as fit in --minutes)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
@@ -117,6 +121,9 @@ pub(crate) fn run(args: &SimArgs, stdout: &mut dyn io::Write) -> Result<(), Fail
         jobs: args.jobs,
         kinds: args.with.clone(),
     };
+    if args.identity {
+        return run_identity(&options, stdout);
+    }
     make_dir(&args.out)?;
     minimize_before_abort(args.out.clone());
     if args.groups {
@@ -152,11 +159,7 @@ fn scenario_path(dir: &Path, seed: u64) -> PathBuf {
 
 fn run_groups(options: &Options, out: &Path, stdout: &mut dyn io::Write) -> Result<(), Failure> {
     let report = with_bar(options, |show| groups::run_many(options, show));
-    let (passed, failed) = (report.passed, report.failures.len());
-    writeln!(stdout, "{passed} runs passed, {failed} failed in {} s", report.real_time.as_secs())?;
-    for (what, count) in &report.coverage {
-        writeln!(stdout, "{count:>14}  {what}")?;
-    }
+    write_coverage(&report, stdout)?;
     for (&seed, failure) in &report.failures {
         fs::write(scenario_path(out, seed), groups::draw(seed).to_string())?;
         writeln!(stdout, "\nseed {seed}:\n{failure}")?;
@@ -164,7 +167,34 @@ fn run_groups(options: &Options, out: &Path, stdout: &mut dyn io::Write) -> Resu
     for &seed in report.failures.keys() {
         shrink_file(&scenario_path(out, seed), stdout)?;
     }
-    if failed == 0 { Ok(()) } else { Err(Failure::new(format!("{failed} runs failed"))) }
+    check_passed(&report)
+}
+
+/// A run is too short to need minimizing, so its seed is all that is reported.
+fn run_identity(options: &Options, stdout: &mut dyn io::Write) -> Result<(), Failure> {
+    let report = with_bar(options, |show| identity::run_many(options, show));
+    write_coverage(&report, stdout)?;
+    for (seed, failure) in &report.failures {
+        writeln!(stdout, "\nseed {seed}:\n{failure}")?;
+        writeln!(stdout, "to replay: kontiki sim --identity --seed {seed} --seeds 1")?;
+    }
+    check_passed(&report)
+}
+
+fn write_coverage(report: &groups::Report, stdout: &mut dyn io::Write) -> io::Result<()> {
+    let (passed, failed) = (report.passed, report.failures.len());
+    writeln!(stdout, "{passed} runs passed, {failed} failed in {} s", report.real_time.as_secs())?;
+    for (what, count) in &report.coverage {
+        writeln!(stdout, "{count:>14}  {what}")?;
+    }
+    Ok(())
+}
+
+fn check_passed(report: &groups::Report) -> Result<(), Failure> {
+    match report.failures.len() {
+        0 => Ok(()),
+        failed => Err(Failure::new(format!("{failed} runs failed"))),
+    }
 }
 
 type ShowProgress<'a> = &'a (dyn Fn(Progress) + Sync);

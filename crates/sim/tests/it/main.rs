@@ -6,6 +6,7 @@ mod determinism;
 mod drawn;
 mod found;
 mod groups;
+mod identity;
 mod labs;
 mod linear;
 mod picture;

@@ -4,6 +4,7 @@ mod archive;
 mod core;
 mod failover;
 mod groups;
+mod identity;
 mod library;
 mod log;
 mod members;
@@ -68,6 +69,7 @@ pub fn all() -> impl Iterator<Item = &'static Mutant> {
         server::MUTANTS,
         archive::MUTANTS,
         groups::MUTANTS,
+        identity::MUTANTS,
         library::MUTANTS,
         failover::MUTANTS,
     ]
@@ -81,7 +83,7 @@ impl Mutant {
     pub fn is_tested_by(&self, krate: &str) -> bool {
         match self.krate {
             _ if self.concerns_groups() => krate == "sim",
-            _ if self.concerns_server() => false, // must be detected by simulation
+            _ if self.concerns_server() || self.concerns_identity() => false, // must be detected by simulation
             "disk" | "log" => ["disk", "log", "sim"].contains(&krate),
             own => own == krate,
         }
@@ -92,6 +94,8 @@ impl Mutant {
     pub fn simulator(&self) -> &'static str {
         if self.concerns_groups() {
             "groups"
+        } else if self.concerns_identity() {
+            "identity"
         } else if self.concerns_server() {
             "server"
         } else {
@@ -109,6 +113,10 @@ impl Mutant {
         groups::MUTANTS.iter().any(|mutant| mutant.name == self.name)
     }
 
+    fn concerns_identity(&self) -> bool {
+        identity::MUTANTS.iter().any(|mutant| mutant.name == self.name)
+    }
+
     fn concerns_server(&self) -> bool {
         self.krate == "server" || server::MUTANTS.iter().any(|mutant| mutant.name == self.name)
     }
@@ -116,7 +124,12 @@ impl Mutant {
     /// Scales the number of seeds: bugs that reached a release tend to be hard to trigger.
     #[must_use]
     pub fn seeds(&self, base: u64) -> u64 {
-        if self.name.ends_with("(regression)") { base.saturating_mul(10) } else { base }
+        // A run of the identity simulation is short, and has only a few of the possible events.
+        if self.name.ends_with("(regression)") || self.concerns_identity() {
+            base.saturating_mul(10)
+        } else {
+            base
+        }
     }
 
     /// The configuration of the model checker that must detect this mutant, if any.

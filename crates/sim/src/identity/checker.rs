@@ -1,0 +1,112 @@
+//! The properties that hold at all times. They rely on what the operator knows about each volume.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kontiki::{
+    Local, NodeId,
+    node_logic::lifecycle::{lineage::SessionOrigin, record::Record},
+};
+
+use super::world::{Checked, Host, Standing};
+
+#[derive(Default)]
+pub(super) struct Checker {
+    /// The first violation.
+    pub(super) violation: Option<String>,
+    /// The acknowledged values of each family, in order.
+    pub(super) acknowledged: BTreeMap<u64, Vec<u64>>,
+    /// The volume that has run under each family, cluster ID and node ID.
+    volumes: BTreeMap<(u64, u64, NodeId), u64>,
+    sessions: BTreeSet<Session>,
+}
+
+/// The session of a client that outlives every cluster.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Session {
+    family: u64,
+    tag: u64,
+    /// It was tagged with a cluster ID, because an older release took part.
+    lacks_lineage: bool,
+}
+
+impl Checker {
+    pub(super) fn fail(&mut self, what: String) {
+        self.violation.get_or_insert(what);
+    }
+
+    pub(super) fn on_serving(&mut self, hosts: &[Host], host: usize, local: &Local) {
+        let Host { address, volume, .. } = &hosts[host];
+        if volume.is_fenced {
+            self.fail(format!("{address} serves although it was fenced"));
+        }
+        if volume.standing == Standing::Barred {
+            self.fail(format!("{address} serves from a copy of another member's disk"));
+        }
+        if volume.database.is_foreign {
+            self.fail(format!("{address} serves another cluster's database"));
+        }
+        let first = self.volumes.entry((volume.family, local.cluster, local.id));
+        if *first.or_insert(volume.serial) != volume.serial {
+            self.fail(format!("{address} serves as {}, whose log was lost", local.id));
+        }
+        let relatives = hosts.iter().filter(|other| other.volume.family == volume.family);
+        for other in relatives {
+            if other.volume.identity().is_some_and(|it| it.cluster != local.cluster) {
+                self.fail(format!(
+                    "{address} serves another cluster than {} has stored",
+                    other.address
+                ));
+            }
+        }
+    }
+
+    pub(super) fn on_fenced(&mut self, host: &Host) {
+        if host.volume.standing == Standing::Legitimate {
+            self.fail(format!("{} was stopped although it is legitimate", host.address));
+        }
+    }
+
+    pub(super) fn on_message(&mut self, receiver: &Host, from: NodeId, family: u64) {
+        if receiver.volume.family != family {
+            self.fail(format!(
+                "{} accepted a message from {from} of another cluster",
+                receiver.address
+            ));
+        }
+    }
+
+    pub(super) fn on_acknowledged(&mut self, family: u64, value: u64) {
+        self.acknowledged.entry(family).or_default().push(value);
+    }
+
+    /// Presents all sessions to a member, and opens one there if it `can_open`.
+    pub(super) fn use_sessions(&mut self, host: &Host, record: &Record, can_open: bool) {
+        let Record { cluster, lineage, .. } = *record;
+        let family = host.volume.family;
+        let is_mistaken = |session: &Session| {
+            // Only the cluster ID is left to compare if both clusters have had an older member.
+            let is_excused = session.lacks_lineage && lineage.is_partial;
+            let origin = lineage.session_origin(cluster, session.tag);
+            session.family != family && origin == Some(SessionOrigin::Here) && !is_excused
+        };
+        if !host.is_outdated && self.sessions.iter().any(is_mistaken) {
+            self.fail(format!("{} accepted the session of another cluster", host.address));
+        }
+        if let Some(tag) = lineage.session_tag(cluster).filter(|_| can_open) {
+            self.sessions.insert(Session { family, tag, lacks_lineage: lineage.is_partial });
+        }
+    }
+
+    /// Checks that a member accepts all sessions of its own cluster.
+    pub(super) fn check_own_sessions(&self, host: &Host, record: &Record) -> Checked {
+        let mut own = self.sessions.iter().filter(|it| it.family == host.volume.family);
+        let origin = |it: &Session| record.lineage.session_origin(record.cluster, it.tag);
+        if record.lineage.is_pending() || own.any(|it| origin(it) != Some(SessionOrigin::Here)) {
+            return Err(format!(
+                "{} does not accept the sessions of its own cluster",
+                host.address
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,290 @@
+//! Handshakes, messages, probes, claims and requests to join. The steps are those of the TCP
+//! transport.
+
+use std::{sync::Arc, time::Duration};
+
+use kontiki::{
+    DiscoverError, Discovered, Envelope, Event, Fence, NodeId, StoreCheck, StoreId,
+    node_logic::lifecycle::{
+        enroll::{Grant, JoinRequest},
+        fence::Place,
+        lineage::{Lineage, hash},
+        record::Record,
+        report::{Invitation, Report, State},
+    },
+};
+
+use super::{
+    network::{Respond, TIMEOUT},
+    world::{Kind, Pid, Stage, World},
+};
+
+/// A second process with the same ID is rejected if the first was active within this time.
+const RECENTLY: Duration = Duration::from_secs(1);
+
+/// An outbound connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Link {
+    Dialing,
+    Connected(Pid),
+}
+
+struct Hello {
+    cluster: u64,
+    from: NodeId,
+    to: NodeId,
+    store: StoreId,
+    incarnation: u64,
+    address: Arc<str>,
+}
+
+enum Reply {
+    Welcome {
+        server: Pid,
+        store: StoreId,
+        lineage: Lineage,
+    },
+    /// The responder is not the peer that was dialed.
+    Stranger,
+    StoreChanged,
+    AlreadyConnected,
+}
+
+impl World {
+    fn consult<T>(
+        &self,
+        host: usize,
+        decision: impl FnOnce(&Record, Place<'_>) -> Option<T>,
+    ) -> Option<T> {
+        let member = self.member(host).filter(|_| !self.hosts[host].is_outdated)?;
+        let advertised = Some(&*self.hosts[host].address);
+        decision(
+            &member.record,
+            Place { id: member.local.id, membership: &member.local.membership, advertised },
+        )
+    }
+
+    /// Returns whether there was a cause.
+    fn maybe_fence(&mut self, host: usize, cause: Option<Fence>) -> bool {
+        let fenced = cause.zip(self.member(host).map(|member| member.record.clone()));
+        fenced.map(|(cause, record)| self.fence(host, record, cause)).is_some()
+    }
+
+    /// Adds what a peer knows. Returns `false` if it has another lineage.
+    fn learn(&mut self, host: usize, lineage: Lineage) -> bool {
+        if self.hosts[host].is_outdated {
+            return true;
+        }
+        let is_same =
+            self.member_mut(host).is_some_and(|it| it.record.lineage.merge(lineage).is_ok());
+        if !is_same {
+            self.note(host, "peer of another lineage rejected", "");
+        }
+        is_same
+    }
+
+    /// Returns `false` if the peer has another data directory than before.
+    fn check_store(&mut self, host: usize, id: NodeId, store: StoreId) -> Option<bool> {
+        let local = &self.member(host)?.local;
+        match local.check_peer(&local.membership, id, store) {
+            StoreCheck::Same => self.handle(host, Event::PeerStore { id, store }),
+            StoreCheck::Changed { .. } => return Some(false),
+            StoreCheck::Unrecorded => return None,
+        }
+        self.member(host).map(|_| true)
+    }
+
+    pub(super) fn dial_peers(&mut self, pid: Pid) {
+        let member = self.member_mut(pid.host).expect("the member is serving");
+        let listed =
+            member.local.membership.members.iter().map(|it| (it.id, Arc::clone(&it.address)));
+        let mut candidates: Vec<_> = listed.chain(member.announced.clone()).collect();
+        candidates.retain(|(id, _)| *id != member.local.id && !member.links.contains_key(id));
+        for (to, address) in candidates {
+            let own = Arc::clone(&self.hosts[pid.host].address);
+            let member = self.member_mut(pid.host).expect("the member is serving");
+            member.links.insert(to, Link::Dialing);
+            member.announced.remove(&to);
+            let local = &member.local;
+            let hello = Hello {
+                cluster: local.cluster,
+                from: local.id,
+                to,
+                store: local.store,
+                incarnation: pid.incarnation,
+                address: own,
+            };
+            let serve = move |world: &mut Self, server, respond: Respond<Reply>| {
+                let reply = world.on_hello(server, hello);
+                respond(world, reply);
+            };
+            self.call(pid, &address.clone(), TIMEOUT, serve, move |world, reply| {
+                let links = &mut world.member_mut(pid.host).expect("the member is serving").links;
+                links.retain(|id, link| *id != to || *link != Link::Dialing);
+                if let Some(reply) = reply {
+                    world.on_reply(pid, to, &address, &reply);
+                }
+            });
+        }
+    }
+
+    fn on_hello(&mut self, server: Pid, hello: Hello) -> Option<Reply> {
+        let local = &self.member(server.host)?.local;
+        if hello.cluster != local.cluster || hello.to != local.id {
+            return Some(Reply::Stranger);
+        }
+        if !self.check_store(server.host, hello.from, hello.store)? {
+            return Some(Reply::StoreChanged);
+        }
+        let now = self.now;
+        let is_outdated = self.hosts[server.host].is_outdated;
+        let member = self.member_mut(server.host)?;
+        let sender = member.senders.get(&hello.from);
+        if sender.is_some_and(|(other, at)| *other != hello.incarnation && now < *at + RECENTLY) {
+            return Some(Reply::AlreadyConnected);
+        }
+        member.senders.insert(hello.from, (hello.incarnation, now));
+        member.announced.insert(hello.from, hello.address);
+        let lineage =
+            if is_outdated { Lineage::NONE } else { Lineage::of_welcome(member.record.lineage.id) };
+        Some(Reply::Welcome { server, store: member.local.store, lineage })
+    }
+
+    fn on_reply(&mut self, pid: Pid, peer: NodeId, address: &str, reply: &Reply) {
+        match *reply {
+            Reply::Welcome { server, store, lineage } => {
+                match self.check_store(pid.host, peer, store) {
+                    Some(true) if self.learn(pid.host, lineage) => {
+                        let member = self.member_mut(pid.host).expect("the member is serving");
+                        member.links.insert(peer, Link::Connected(server));
+                    }
+                    Some(false) => self.claim(pid, peer, address),
+                    Some(true) | None => {}
+                }
+            }
+            Reply::Stranger => self.claim(pid, peer, address),
+            Reply::StoreChanged => {
+                if !self.maybe_fence(pid.host, self.consult(pid.host, Record::on_store_rejected)) {
+                    self.note(pid.host, "wiped member stopped", "");
+                    self.checker.on_fenced(&self.hosts[pid.host]);
+                    self.exit(pid.host);
+                }
+            }
+            Reply::AlreadyConnected => {
+                let recorded =
+                    self.consult(pid.host, |_, place| place.recorded().map(str::to_owned));
+                self.call_all(pid, recorded.as_slice(), Self::report, move |world, reports| {
+                    let Some(report) = reports.into_iter().flatten().next() else { return };
+                    let cause = world
+                        .consult(pid.host, |it, _| it.on_own_address(pid.incarnation, &report));
+                    world.maybe_fence(pid.host, cause);
+                });
+            }
+        }
+    }
+
+    fn claim(&mut self, pid: Pid, peer: NodeId, address: &str) {
+        let first_seen = self.member(pid.host).and_then(|it| it.local.known_stores.known(peer));
+        let claim = self.consult(pid.host, |record, place| record.claim(place, peer, first_seen));
+        let Some(claim) = claim else { return };
+        let serve = move |world: &mut Self, server: Pid, _: Respond<()>| {
+            let cause = world.consult(server.host, |record, place| record.on_claim(place, &claim));
+            if !world.maybe_fence(server.host, cause) {
+                *world.coverage.entry("claim ignored").or_default() += 1;
+            }
+        };
+        self.call(pid, address, TIMEOUT, serve, |_, _| {});
+    }
+
+    /// Each message carries the sender's lineage, which precedes it on a real connection.
+    pub(super) fn send(&mut self, host: usize, envelope: Envelope) {
+        let (Some(sender), Some(member)) = (self.pid(host), self.member(host)) else { return };
+        let Envelope { to, message } = envelope;
+        let Some(&Link::Connected(receiver)) = member.links.get(&to) else { return };
+        let from = member.local.id;
+        let lineage = member.record.lineage;
+        let family = self.hosts[host].volume.family;
+        let delay = self.delay() / 4;
+        self.after(delay, move |world| {
+            let is_open = world.pid(receiver.host) == Some(receiver)
+                && world.is_connected(host, receiver.host);
+            if is_open && world.learn(receiver.host, lineage) {
+                world.checker.on_message(&world.hosts[receiver.host], from, family);
+                let now = world.now;
+                let member = world.member_mut(receiver.host).expect("the member is serving");
+                member.senders.insert(from, (sender.incarnation, now));
+                world.handle(receiver.host, Event::Message { from, message });
+            } else if world.pid(host) == Some(sender) {
+                world.member_mut(host).expect("the member is serving").links.remove(&to);
+            }
+        });
+    }
+
+    /// Responds to a probe.
+    pub(super) fn report(&self, server: Pid) -> Option<Report> {
+        let host = Some(&self.hosts[server.host]).filter(|host| !host.is_outdated)?;
+        let member = match &host.process.as_ref()?.stage {
+            Stage::Starting => return None,
+            Stage::Searching(search) => return Some(search.report()),
+            Stage::Serving(member) => member,
+        };
+        let invitation = self.token_to_join(server.host).map(|token| Invitation {
+            token,
+            initial: Arc::clone(&member.initial),
+            current: Arc::clone(&member.local.membership),
+        });
+        Some(Report {
+            store: member.local.store,
+            incarnation: server.incarnation,
+            address: Arc::clone(&host.address),
+            state: State::Member { cluster: member.local.cluster, invitation },
+        })
+    }
+
+    fn token_to_join(&self, host: usize) -> Option<u64> {
+        let host = &self.hosts[host];
+        (self.sites[host.site].kind == Kind::Seeds).then(|| hash(host.token.bytes()))
+    }
+
+    /// Responds to a discovery request, with the cluster ID and the member at `address`.
+    pub(super) fn introduce(
+        &self,
+        server: Pid,
+        address: &str,
+    ) -> Option<(u64, Result<Discovered, DiscoverError>)> {
+        let local = &self.member(server.host)?.local;
+        Some((local.cluster, local.introduce(&local.membership, address)))
+    }
+
+    pub(super) fn enroll(&mut self, server: Pid, request: JoinRequest, respond: Respond<Grant>) {
+        let token = self.token_to_join(server.host);
+        let member =
+            self.member(server.host).filter(|it| request.check(it.local.cluster, token).is_ok());
+        let Some(base) = member.map(|it| Arc::clone(&it.local.membership)) else {
+            return respond(self, None);
+        };
+        self.call_all(
+            server,
+            &[request.address.to_string()],
+            Self::report,
+            move |world, reports| {
+                let Ok(enrollment) = request.plan(base, reports[0].as_ref()) else {
+                    world.note(
+                        server.host,
+                        "unconfirmed request to join rejected",
+                        &request.address,
+                    );
+                    return respond(world, None);
+                };
+                let member = world.member(server.host).expect("the member is serving");
+                let Some(change) = enrollment.change(&member.replica.status()) else {
+                    return respond(world, None);
+                };
+                let grant = move |world: &mut Self, membership: Option<_>| {
+                    respond(world, membership.map(|it| enrollment.grant(it)));
+                };
+                world.change_membership(server.host, change, Box::new(grant));
+            },
+        );
+    }
+}

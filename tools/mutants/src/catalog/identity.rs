@@ -1,0 +1,105 @@
+//! Mutants of the identity rules. The simulation of identities must detect each.
+
+use super::{Mutant, Patch};
+
+const fn identity(name: &'static str, patches: &'static [Patch]) -> Mutant {
+    Mutant { name, krate: "kontiki", patches }
+}
+
+pub(super) const MUTANTS: &[Mutant] = &[
+    identity(
+        "identity: admit a peer of another lineage (regression)",
+        &[("Lineage::merge", "&& ours != theirs", "&& ours != theirs && false")],
+    ),
+    identity(
+        "identity: tag sessions with the cluster ID (regression)",
+        &[
+            ("Lineage::session_tag", "if self.is_partial {", "if true {"),
+            (
+                "Lineage::session_origin",
+                "(self.is_partial && tag(cluster) == found)",
+                "tag(cluster) == found",
+            ),
+        ],
+    ),
+    identity(
+        "identity: reject the sessions of an older member",
+        &[("Lineage::merge", "self.is_partial |= peer.is_partial;", "")],
+    ),
+    identity(
+        "identity: join whichever cluster a name leads to (regression)",
+        &[("Search::response", "is_named && it.token", "(is_named || true) && it.token")],
+    ),
+    identity(
+        "identity: start in another scope (regression)",
+        &[("Record::enter", "&& self.scope != scope.previous", "&& false")],
+    ),
+    identity(
+        "identity: move without probing the recorded address (regression)",
+        &[("Place::moves_from", "has_peers &&", "has_peers && false &&")],
+    ),
+    identity(
+        "identity: keep running beside the original (regression)",
+        &[(
+            "Record::on_own_address",
+            "is_same_cluster && is_twin",
+            "is_same_cluster && is_twin && false",
+        )],
+    ),
+    identity(
+        "identity: take the own process for the original",
+        &[(
+            "Record::on_own_address",
+            "report.incarnation != incarnation",
+            "(report.incarnation != incarnation || true)",
+        )],
+    ),
+    identity(
+        "identity: ignore claims (regression)",
+        &[("Record::on_claim", "(is_wiped &&", "(false && is_wiped &&")],
+    ),
+    identity(
+        "identity: obey a claim for another address",
+        &[("Record::on_claim", "is_wiped = is_meant &&", "is_wiped = (is_meant || true) &&")],
+    ),
+    identity(
+        "identity: obey a claim with another token",
+        &[("Record::on_claim", "&& !is_distinct", "&& (!is_distinct || true)")],
+    ),
+    identity(
+        "identity: fence a rebuilt cluster",
+        &[("Record::is_unproven", "self.origin == Origin::SoleFounder &&", "")],
+    ),
+    identity(
+        "identity: start although fenced (regression)",
+        &[("Record::open", "= record.fence {", "= record.fence.filter(|_| false) {")],
+    ),
+    identity(
+        "identity: accept another node's database (regression)",
+        &[("check_owner", "Some(owner) if has_data", "Some(owner) if false")],
+    ),
+    identity(
+        "identity: reuse the store ID of a lost log",
+        &[(
+            "Record::reserve",
+            "record.origin == Origin::Reserved",
+            "record.origin == Origin::Reserved || true",
+        )],
+    ),
+    identity(
+        "identity: bootstrap although a seed is unreachable",
+        &[(
+            "Search::genesis",
+            "let report = result",
+            "if result.is_err() { continue; } let report = result",
+        )],
+    ),
+    identity(
+        "identity: start after one round of probes",
+        &[("Search::on_round", "if unconfirmed ==", "if true || unconfirmed ==")],
+    ),
+    identity(
+        "identity: add a node without finding it at its address",
+        &[("JoinRequest::plan", "if !report.is_some_and(", "if false && !report.is_some_and(")],
+    ),
+];
