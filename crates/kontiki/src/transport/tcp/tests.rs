@@ -17,6 +17,7 @@ use crate::{
     transport::{InboxReceiver, Notice},
 };
 
+mod lineage;
 mod members;
 mod store;
 mod transfer;
@@ -268,8 +269,8 @@ async fn receive(subject: &mut Subject, stream: &mut TcpStream, message: &Messag
             assert_ne!(read.unwrap(), 0, "the connection was closed");
         }
         while let Some(payload) = frame::take_frame(&mut received, 10_000).unwrap() {
-            if payload.starts_with(lane::LISTENS) {
-                continue; // a node of this level sends this frame first
+            if lane::LinkFrame::decode(&payload).is_some() {
+                continue; // a node of this level sends such frames first
             }
             return codec::decode(payload).unwrap();
         }
