@@ -13,12 +13,15 @@ use std::{
     },
 };
 
-use kontiki_raft::{Bytes, NodeId, Redundancy, Status, Term, Timestamp};
+use kontiki_raft::{Bytes, NodeId, Redundancy, RestoreError, Status, Term, Timestamp};
 
 use crate::{
-    Applied, AppliedHash, BoxFuture, Clock, Event, NodeIdentity, ProposeError, Raft, Replica,
-    RequestId, StateMachine,
-    node_logic::{Comparison, LogEvent, Node, NodeSettings, Reply, Start},
+    Applied, AppliedHash, BoxFuture, Clock, Event, NodeIdentity, ProposeError, Raft, RequestId,
+    StateMachine,
+    node_logic::{
+        ApplierParts, Comparison, LogEvent, Reply, Start,
+        lifecycle::open::{OpenOptions, OpenedNode, StoredNode},
+    },
     runtime::{
         driver::{Driver, DriverParts, Resources, WorkerEvent},
         queue_budget::QueueBudget,
@@ -39,23 +42,35 @@ pub struct SteppedNode<S: StateMachine> {
 }
 
 impl<S: StateMachine> SteppedNode<S> {
-    /// Creates a node whose request queue holds `queue_bytes_max` bytes of commands.
-    pub fn new(
-        (replica, start): (Replica, Start),
+    /// Opens a node whose [recovery](StoredNode::recover) has returned `start`. Also returns the parts
+    /// of its applier.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the configuration or the recovered state is inconsistent.
+    pub fn open(
+        stored: StoredNode<S>,
+        start: Start,
+        options: OpenOptions,
         identity: NodeIdentity,
-        settings: NodeSettings,
-        queue_bytes_max: usize,
         now: Timestamp,
-    ) -> Self {
+    ) -> Result<(Self, ApplierParts<S>), RestoreError> {
+        let queue_budget = Arc::new(QueueBudget::new(options.config.uncommitted_bytes_max));
+        let OpenedNode { node, applier } = stored.open(start, options, now)?;
         let clock = Arc::new(ManualClock(AtomicU64::new(now.get())));
         let (driver, handle) = Driver::new(DriverParts {
-            node: Node::new(replica, start, settings, now),
+            node,
             identity,
             clock: Arc::clone(&clock) as _,
-            queue_budget: Arc::new(QueueBudget::new(queue_bytes_max)),
+            queue_budget,
             meters: None,
         });
-        Self { driver, raft: Raft::new(handle), clock }
+        Ok((Self { driver, raft: Raft::new(handle), clock }, applier))
+    }
+
+    /// Makes the node act like a release without fast failover.
+    pub fn disable_fast_failover(&mut self) {
+        self.driver.node.core_mut().allow_fast_failover(false);
     }
 
     /// Returns the node's identity.

@@ -348,6 +348,10 @@ impl StateMachine for SimMachine {
         Command::is_unique(command)
     }
 
+    fn allows_single_copy(command: &Bytes) -> bool {
+        super::witnesses::allows_single_copy(command)
+    }
+
     fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(u64)) -> io::Result<()> {
         let Batch { commands, upto } = batch;
         if upto.index <= self.content.applied {

@@ -8,17 +8,16 @@ use std::{
 };
 
 use kontiki::{
-    LogReader, NodeIdentity, Replica, StartError,
+    Compaction, NodeIdentity, StartError,
     host_parts::{SteppedNode, SteppedWorkers},
     node_logic::{
-        Applier, ApplierParts, NodeSettings, Position, SessionCodec, Sessions, Start, recover,
+        Applier, ApplierParts, SessionCodec, Sessions,
+        lifecycle::open::{OpenOptions, StoredNode, node_settings},
     },
     with_causes,
 };
 use kontiki_log::{IdentityRequest, Log, LogError, Opened, Snapshots};
-use kontiki_raft::{
-    Config, Index, Membership, NodeId, Recovered, RestoreError, StoreId, Timestamp,
-};
+use kontiki_raft::{Config, Index, Membership, NodeId, RestoreError, StoreId};
 
 use super::{apply::WatchedReader, calls::Calls, compare::WINDOW, snapshots::SnapshotTransfers};
 use crate::{
@@ -31,50 +30,30 @@ use crate::{
         disk::SimDisk,
         machine::{Machine, MachineKind, SimMachine},
         node::{Process, Saved},
-        witnesses::allows_single_copy,
     },
 };
 
 /// The parts of a new process other than its state machine.
 struct Found {
-    incarnation: u64,
     clock: Clock,
     node: SteppedNode<SimMachine>,
     log: Log,
+    apply_reader: Arc<WatchedReader>,
     snapshots: Snapshots,
-    transfers: SnapshotTransfers,
     log_start: Index,
-    store: StoreId,
     membership: Arc<Membership>,
 }
 
 impl Found {
     fn process(
         self,
-        machine: SimMachine,
-        sessions: Option<Sessions<u64>>,
-        position: Position,
+        parts: ApplierParts<SimMachine>,
+        incarnation: u64,
+        transfers: SnapshotTransfers,
         setup: &Setup,
     ) -> Process {
-        let Self {
-            incarnation,
-            clock,
-            node,
-            log,
-            snapshots,
-            transfers,
-            log_start,
-            store,
-            membership,
-        } = self;
-        let apply_reader = Arc::new(WatchedReader::new(log.reader()));
-        let parts = ApplierParts {
-            machine,
-            position,
-            log: Arc::clone(&apply_reader) as Arc<dyn LogReader>,
-            sessions,
-            snapshots: Some(snapshots.clone()),
-        };
+        let Self { clock, node, log, apply_reader, snapshots, log_start, membership } = self;
+        let store = node.identity().store;
         let applier = Applier::with_window(parts, WINDOW);
         let upkeep_bytes = usize::try_from(setup.log.segment_bytes / 16).unwrap_or(usize::MAX);
         let (reader, spares) = (log.reader(), Box::new(log.spares()));
@@ -119,14 +98,21 @@ impl World {
             Err(LogError::NoSpace { .. }) => return self.stay_down(id),
             Err(error) => return Err(format!("cannot open the log of {id}: {error}")),
         };
-        let mut recovered = opened.recovered;
         let Some(snapshots) = self.open_snapshots(id, disk)? else { return self.stay_down(id) };
-        let Some((mut machine, mut sessions)) = self.open_machine(id)? else {
+        let Some((machine, sessions)) = self.open_machine(id)? else {
             return self.stay_down(id);
         };
-        let recovered_at =
-            self.recover(id, &mut recovered, &mut machine, sessions.as_mut(), &snapshots);
-        let start = match recovered_at {
+        let apply_reader = Arc::new(WatchedReader::new(log.reader()));
+        let mut stored = StoredNode {
+            id,
+            is_witness: self.is_witness(id),
+            recovered: opened.recovered,
+            log: Arc::clone(&apply_reader) as _,
+            machine,
+            sessions,
+            snapshots: Some(snapshots.clone()),
+        };
+        let start = match stored.recover() {
             Ok(start) => start,
             Err(StartError::NoSnapshot { .. }) if self.may_lack_state(id) => {
                 return self.abandon_disk(id);
@@ -134,49 +120,52 @@ impl World {
             Err(error) if is_full(&error) => return self.stay_down(id),
             Err(error) => return Err(format!("{id} cannot recover: {}", with_causes(&error))),
         };
-        let position = start.position.clone();
-        let lacks_state = !position.has_state && !self.is_witness(id);
+        let lacks_state = !start.position.has_state && !self.is_witness(id);
         let has_waiting = snapshots.newest().is_some();
         // Read this before the log is found intact, because only a snapshot may be corrupt.
         let may_lack_state = self.may_lack_state(id);
-        let note = Note::opened(id, &recovered);
-        self.recorder.borrow_mut().note_with(note, Detail::Open(&recovered));
-        self.invariants.on_restart(id, &recovered)?;
+        let recovered = &stored.recovered;
+        let note = Note::opened(id, recovered);
+        self.recorder.borrow_mut().note_with(note, Detail::Open(recovered));
+        self.invariants.on_restart(id, recovered)?;
 
         let log_start = recovered.log_start.index;
         let newest = recovered.memberships.last().map(|(_, membership)| Arc::clone(membership));
         let membership = newest.ok_or_else(|| format!("{id} has no membership"))?;
         let clock = self.new_clock(id, count);
-        let replica = match self.new_replica(id, count, recovered, clock.at(self.now)) {
-            Ok(replica) => replica,
+        let identity = NodeIdentity { id, cluster: self.cluster, store: opened.identity.store };
+        let options = self.open_options(id, count);
+        let now = clock.at(self.now);
+        let (mut node, parts) = match SteppedNode::open(stored, start, options, identity, now) {
+            Ok(opened) => opened,
             Err(RestoreError::DamagedAlone { .. }) if !self.node(id).has_had_peers => {
                 return self.abandon_disk(id);
             }
             Err(error) => return Err(format!("cannot start {id}: {error}")),
         };
+        if !self.allows_fast_failover(id) {
+            node.disable_fast_failover();
+        }
         if lacks_state && !has_waiting && !may_lack_state {
             return Err(format!("{id} lost its state, but no corruption was injected"));
         }
         self.lost_states += u64::from(lacks_state);
-        let transfers = SnapshotTransfers::new(self.invariants.commands_at(position.applied.index));
-        let store = opened.identity.store;
-        let node = self.new_node(id, store, (replica, start), clock.at(self.now));
-        let server = self.node_mut(id);
-        server.kv_is_lost = lacks_state;
-        server.incarnations += 1;
-        let incarnation = server.incarnations;
-        let found = Found {
-            incarnation,
-            clock,
-            node,
-            log,
-            snapshots,
-            transfers,
-            log_start,
-            store,
-            membership,
-        };
-        let process = found.process(machine, sessions, position, &self.setup);
+        self.node_mut(id).kv_is_lost = lacks_state;
+        let found = Found { clock, node, log, apply_reader, snapshots, log_start, membership };
+        self.run_process(id, found, parts)
+    }
+
+    /// Makes an opened node the next incarnation, and runs its first turn.
+    fn run_process(
+        &mut self,
+        id: NodeId,
+        found: Found,
+        parts: ApplierParts<SimMachine>,
+    ) -> Checked {
+        let commands = self.invariants.commands_at(parts.position.applied.index);
+        let transfers = SnapshotTransfers::new(commands);
+        self.node_mut(id).incarnations += 1;
+        let process = found.process(parts, self.node(id).incarnations, transfers, &self.setup);
         self.node_mut(id).process = Some(process);
         self.after_restart(id)?;
         self.finish(id)
@@ -192,60 +181,18 @@ impl World {
         }
     }
 
-    fn recover(
-        &self,
-        id: NodeId,
-        recovered: &mut Recovered,
-        machine: &mut SimMachine,
-        sessions: Option<&mut Sessions<u64>>,
-        snapshots: &Snapshots,
-    ) -> Result<Start, StartError> {
-        if self.is_witness(id) {
-            recovered.applied = recovered.log_start.index;
-            return Ok(Start::of_witness());
-        }
-        recover(id, recovered, machine, sessions, Some(snapshots))
-    }
-
-    fn new_replica(
-        &self,
-        id: NodeId,
-        count: u64,
-        recovered: Recovered,
-        now: Timestamp,
-    ) -> Result<Replica, RestoreError> {
+    fn open_options(&self, id: NodeId, count: u64) -> OpenOptions {
         let config = self.config_of(id, count);
-        if self.is_witness(id) {
-            return Replica::restore_witness(config, recovered, now);
-        }
-        let mut replica = Replica::restore(config, recovered, self.node(id).has_had_peers, now)?;
-        replica.allow_fast_failover(self.allows_fast_failover(id));
-        if self.requires_two_copies {
-            replica.require_two_copies(allows_single_copy);
-        }
-        Ok(replica)
-    }
-
-    fn new_node(
-        &self,
-        id: NodeId,
-        store: StoreId,
-        parts: (Replica, Start),
-        now: Timestamp,
-    ) -> SteppedNode<SimMachine> {
-        let identity = NodeIdentity { id, cluster: self.cluster, store };
-        let queue_bytes_max = self.setup.config.uncommitted_bytes_max;
-        SteppedNode::new(parts, identity, self.settings(), queue_bytes_max, now)
-    }
-
-    fn settings(&self) -> NodeSettings {
-        let Setup { config, request_timeout, snapshot_bytes, .. } = &self.setup;
-        NodeSettings {
-            request_timeout: *request_timeout,
-            transfer_timeout: config.election_timeout,
-            reads_max: config.pending_reads_max,
-            can_save: true,
-            snapshot_after_bytes: if *snapshot_bytes == 0 { u64::MAX } else { *snapshot_bytes },
+        let snapshot_after_bytes = match self.setup.snapshot_bytes {
+            0 => u64::MAX,
+            bytes => bytes,
+        };
+        let compaction = Compaction { snapshot_after_bytes, ..Compaction::default() };
+        OpenOptions {
+            settings: node_settings(&config, Some(self.setup.request_timeout), compaction, true),
+            config,
+            has_had_peers: self.node(id).has_had_peers,
+            requires_two_copies: self.requires_two_copies,
         }
     }
 
