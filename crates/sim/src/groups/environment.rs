@@ -16,10 +16,7 @@ use kontiki::{
     host_parts::{Executor, HostLane, Job, Network, Pool},
 };
 
-use crate::{
-    kernel::{Channel, Meter, Timers, Wakeups, lock},
-    world::node::Clock as Drift,
-};
+use crate::kernel::{Channel, Clock as Drift, Meter, Timers, Wakeups, lock};
 
 /// The queue of the snapshot lane, which holds the windows of all transfers as in production.
 const SNAPSHOT_QUEUE_BYTES: usize = 32 << 20;

@@ -29,8 +29,7 @@ use super::{
 };
 use crate::{
     Dice, Draws, Failure, Recorder, SimDisk, Stream,
-    kernel::{Channel, EventId, EventQueue, MeteredDisk, Tasks, lock},
-    world::node::Clock as Drift,
+    kernel::{Channel, Clock as Drift, EventId, EventQueue, MeteredDisk, Tasks, lock},
 };
 
 /// The number of recent events that a failure reports.

@@ -19,6 +19,7 @@ use kontiki_raft::{
 
 use crate::{
     check::{node_history::NodeHistory, watched_log::WatchedLog},
+    kernel::Clock,
     world::{
         disk::SimDisk,
         kv::Kv,
@@ -30,8 +31,6 @@ use crate::{
         },
     },
 };
-
-pub(crate) use crate::kernel::Clock;
 
 /// One node.
 #[derive(Debug)]
