@@ -104,7 +104,10 @@ impl World {
             let own = Arc::clone(&self.hosts[pid.host].address);
             let member = self.member_mut(pid.host).expect("the member is serving");
             member.links.insert(to, Link::Dialing);
-            member.announced.remove(&to);
+            // The transport keeps the announced address of a member, and forgets a non-member.
+            if member.local.membership.member(to).is_none() {
+                member.announced.remove(&to);
+            }
             let local = &member.local;
             let hello = Hello {
                 cluster: local.cluster,

@@ -261,7 +261,8 @@ const WELCOME: handshake::Reply = handshake::Reply::Welcome(handshake::Welcome {
 
 /// Sends until a message arrives, because messages are dropped until the lane is connected.
 async fn receive(subject: &mut Subject, stream: &mut TcpStream, message: &Message) -> Message {
-    let mut received = bytes::BytesMut::new();
+    // A smaller read could end within a frame, whose start would be dropped with this buffer.
+    let mut received = bytes::BytesMut::with_capacity(64 << 10);
     loop {
         subject.links.send(Envelope { to: NodeId(2), message: message.clone() });
         let read = timeout(Duration::from_millis(20), stream.read_buf(&mut received)).await;
