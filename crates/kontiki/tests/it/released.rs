@@ -70,6 +70,11 @@ async fn data_of_462a811_opens_intact() {
     check_fixture(include_bytes!("../released/462a811-library.tar.zst")).await;
 }
 
+#[tokio::test]
+async fn data_of_bf7de4f_opens_intact() {
+    check_fixture(include_bytes!("../released/bf7de4f-library.tar.zst")).await;
+}
+
 /// Each fixture holds a snapshot, later log entries, client sessions, and an applied command
 /// whose response was never delivered.
 async fn check_fixture(archive: &[u8]) {

@@ -9,6 +9,7 @@ use crate::servers::{Servers, kontiki, run, shared, until};
 /// history includes a revoked lease, a compaction, a password change and a deleted user.
 const OF_206C5D1: &[u8] = include_bytes!("../../released/206c5d1-auth-leases.tar.zst");
 const OF_462A811: &[u8] = include_bytes!("../../released/462a811-auth-leases.tar.zst");
+const OF_BF7DE4F: &[u8] = include_bytes!("../../released/bf7de4f-auth-leases.tar.zst");
 
 #[test]
 fn the_data_directory_of_206c5d1_opens() {
@@ -18,6 +19,11 @@ fn the_data_directory_of_206c5d1_opens() {
 #[test]
 fn the_data_directory_of_462a811_opens() {
     assert_directory_opens(OF_462A811);
+}
+
+#[test]
+fn the_data_directory_of_bf7de4f_opens() {
+    assert_directory_opens(OF_BF7DE4F);
 }
 
 fn assert_directory_opens(fixture: &[u8]) {
@@ -35,6 +41,11 @@ fn the_backup_of_206c5d1_restores() {
 #[test]
 fn the_backup_of_462a811_restores() {
     assert_backup_restores(OF_462A811);
+}
+
+#[test]
+fn the_backup_of_bf7de4f_restores() {
+    assert_backup_restores(OF_BF7DE4F);
 }
 
 fn assert_backup_restores(fixture: &[u8]) {

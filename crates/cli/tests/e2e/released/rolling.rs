@@ -45,6 +45,12 @@ fn an_upgrade_from_462a811_keeps_writes_permissions_leases_and_locks() {
     upgrade_from(Release { commit: "462a811", level: 4 });
 }
 
+#[cfg(feature = "slow-tests")]
+#[test]
+fn an_upgrade_from_bf7de4f_keeps_writes_permissions_leases_and_locks() {
+    upgrade_from(Release { commit: "bf7de4f", level: 5 });
+}
+
 fn upgrade_from(release: Release) {
     let _shared = shared();
     run(Box::pin(async {
