@@ -59,6 +59,7 @@ mod reader;
 mod record;
 mod recover;
 mod replay;
+pub mod reserve;
 mod segment;
 pub mod shared;
 mod snapshot;

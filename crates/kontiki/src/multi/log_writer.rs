@@ -27,8 +27,11 @@ use super::engine::Input;
 use crate::{
     Clock,
     node_logic::{
-        FULL_RETRY, LogEvent, LogJob, PurgeUrgency, UpkeepNext, log_queue::Waiting,
-        log_worker::WRITE_BYTES_MAX, upkeep_step,
+        FULL_RETRY, LogEvent, LogJob, PurgeUrgency, UpkeepNext,
+        lifecycle::space::{CATCH_UP_AFTER, REMINDER_INTERVAL, reserved_write_bytes},
+        log_queue::Waiting,
+        log_worker::WRITE_BYTES_MAX,
+        upkeep_step,
     },
     runtime::{
         event_loop::{Next, Runnable},
@@ -39,18 +42,8 @@ use crate::{
 /// The log repeats its latest manifests after this long without a write.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 
-/// The interval between purge requests while the disk is full or a required purge is pending.
-const REMINDER_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Snapshots have the rest of the reserve to themselves for this long after the disk has filled up.
-const CATCH_UP_AFTER: Duration = Duration::from_secs(2);
-
 /// A frame takes at most half of a segment, but may always have this size.
 const FRAME_BYTES_MIN: u64 = 32 << 10;
-
-/// A frame with entries takes at most this fraction of a segment from the reserve, or one block.
-const RESERVED_FRAME_DIVISOR: u64 = 16;
-const RESERVED_FRAME_BYTES_MIN: u64 = 4 << 10;
 
 pub(super) enum LogRequest {
     Job(GroupId, LogJob),
@@ -256,10 +249,9 @@ impl LogWriter {
     fn measure(&mut self, now: Timestamp) -> LogSpace {
         let space = self.log.space();
         self.admission_bytes = space.admission_bytes;
-        let left = space.admission_bytes.saturating_sub(self.queued_bytes());
-        if left == 0 {
+        if space.is_full(self.queued_bytes(), self.low_since.is_some()) {
             self.low_since.get_or_insert(now);
-        } else if self.low_since.take_if(|_| space.segment_bytes <= left).is_some() {
+        } else if self.low_since.take().is_some() {
             self.preallocator.push(true);
         }
         space
@@ -375,8 +367,7 @@ impl LogWriter {
 
     /// Writes the short queues that let a group serve reads or free space, using the reserve.
     fn write_urgent(&mut self, space: LogSpace) -> Result<(), LogError> {
-        let bytes_max =
-            (space.segment_bytes / RESERVED_FRAME_DIVISOR).max(RESERVED_FRAME_BYTES_MIN);
+        let bytes_max = reserved_write_bytes(&space);
         loop {
             let groups = self.select(bytes_max, bytes_max, true);
             if groups.is_empty() || !self.write_whole(&groups, SharedLog::write_reserved)? {

@@ -21,7 +21,6 @@ pub(crate) mod requests;
 mod sequence_map;
 mod session_maintenance;
 mod snapshot_scheduler;
-mod space;
 pub(crate) mod status;
 mod stored_read;
 pub mod transfer;
@@ -30,6 +29,7 @@ pub(crate) mod unclaimed;
 pub(crate) use allowance::Allowance;
 pub use apply::{Applier, ApplierParts, ApplyEvent, ApplyJob, Position, ReadFn, WatchFn};
 pub use comparison::{Comparison, Finding};
+pub use lifecycle::space::{SpaceSource, SpaceSources};
 pub use log_worker::{
     FULL_RETRY, LogEvent, LogJob, LogNext, LogWorker, UPKEEP_RETRY, UpkeepNext, upkeep_step,
 };
@@ -37,7 +37,6 @@ pub(crate) use node::PurgeUrgency;
 pub use node::{Node, NodeAction, NodeSettings};
 pub use observation::{Observation, Observer};
 pub use recovery::{Start, recover, remove_snapshots, remove_snapshots_upto};
-pub use space::{SpaceSource, SpaceSources};
 pub use stored_read::{StoredEvent, StoredRead};
 
 pub use crate::machine::{

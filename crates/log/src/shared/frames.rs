@@ -19,6 +19,7 @@ use super::{
 use crate::{
     LogError,
     recover::write_durably,
+    reserve::segment_limit,
     segment::{self, Segment},
 };
 
@@ -37,9 +38,6 @@ const EMPTY_FRAME_BYTES: usize = frame_len(Manifest::len_with(0));
 
 /// Smaller segments would consist mostly of headers and padding.
 pub(super) const SEGMENT_BYTES_MIN: u64 = 64 << 10;
-
-/// A segment takes at most this fraction of the space that the log can use.
-const SEGMENT_SPACE_DIVISOR: u64 = 32;
 
 /// The space per group that is reserved for votes on a full disk.
 const VOTE_BYTES: u64 = 128;
@@ -138,7 +136,7 @@ impl SegmentMaker {
         let free = self.disk.space(&self.dir).map_or(u64::MAX, |it| it.free);
         let usable = free.saturating_add(self.spares.bytes() + index.lock().file_bytes());
         let smallest = first_segment_bytes(self.segment_bytes).max(SEGMENT_BYTES_MIN);
-        self.size_limit = (usable / SEGMENT_SPACE_DIVISOR).max(smallest).min(self.segment_bytes);
+        self.size_limit = segment_limit(usable, smallest).min(self.segment_bytes);
         match self.size_limit < self.segment_bytes.min(2 * bytes) {
             // The spares do not grow while the current segment is the first.
             true => self.spares.set_current(1, bytes.min(self.size_limit)),

@@ -23,19 +23,18 @@ use super::{
     rewrite,
     section::Head,
     shutdown::Shutdown,
+    space,
 };
 use crate::{
     LogError, LogOptions, OnDamage, SpareMaker,
     log::lock,
     record::{Merged, Start},
+    reserve::SEGMENTS_PER_LIMIT,
     segment,
 };
 
 /// Offsets in a segment must fit in 32 bits.
 const SEGMENT_BYTES_MAX: u64 = 2 << 30;
-
-/// The size limit covers at least this many segments, unless they would be too small.
-const SEGMENTS_PER_LIMIT: u64 = 8;
 
 /// The pending changes of one group.
 #[derive(Clone, Debug)]
@@ -211,7 +210,7 @@ impl SharedLog {
     /// unlimited, and only [`LogError::NoSpace`] reveals a full disk.
     #[must_use]
     pub fn space(&self) -> LogSpace {
-        LogSpace::measure(&self.frames, &self.index)
+        space::measure(&self.frames, &self.index)
     }
 
     /// Writes the changes of all groups as one frame, with one `fdatasync`. Each group may occur
@@ -378,8 +377,7 @@ impl SharedLog {
     ) -> Result<bool, LogError> {
         self.guarded(|log| {
             let (space, current) = (log.space(), log.frames.position.segment.number);
-            let affordable =
-                (space.usable_bytes / 4 * 3).max(SEGMENTS_PER_LIMIT * space.segment_bytes);
+            let affordable = space.affordable_bytes();
             let limit = log.bytes_max.min(affordable);
             log.quota.enforce(&log.index.lock(), (limit, current), requests);
             let pressure = Pressure { limit, is_disk_full, free_bytes: space.free_bytes };
@@ -395,8 +393,7 @@ impl SharedLog {
             requests.push(PurgeRequest { group, upto: log.next.prev(), is_required: true });
         }
         let spares = &self.frames.maker.spares;
-        let is_exhausted = space.free_bytes.is_some_and(|free| free < space.segment_bytes);
-        if before < requests.len() && is_exhausted && 1 < spares.count() {
+        if before < requests.len() && space.is_exhausted() && 1 < spares.count() {
             _ = spares.give_up();
         }
     }

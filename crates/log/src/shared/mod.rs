@@ -34,7 +34,8 @@ pub use reader::GroupReader;
 pub use registry::{
     HostIdentity, PeerRecord, Registration, RegistryRecord, ReplicaSpec, ReplicaState,
 };
-pub use space::LogSpace;
+
+pub use crate::reserve::LogSpace;
 
 /// The ID of a Raft group. The application chooses it, and must never reuse it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -9,6 +9,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use kontiki_raft::Index;
 
 use super::{GroupId, index::LogIndex};
+use crate::reserve::PurgeNeed;
 
 /// The groups are ranked again after the live data has grown by this fraction of the limit.
 const CHECK_DIVISOR: u64 = 32;
@@ -68,7 +69,8 @@ impl Quota {
         self.limit = limit;
         self.ranked_at.1 = self.ranked_at.1.min(live);
         let is_due = self.ranked_at.0 != current || self.ranked_at.1 + limit / CHECK_DIVISOR < live;
-        if live <= limit / 2 || !is_due {
+        let need = PurgeNeed::of(live, limit);
+        if need == PurgeNeed::None || !is_due {
             return;
         }
         self.ranked_at = (current, live);
@@ -80,7 +82,8 @@ impl Quota {
             if rest <= target {
                 break;
             }
-            let (start, is_required) = (log.start.at.index, 5 * eighth < live && 3 * eighth < rest);
+            let start = log.start.at.index;
+            let is_required = need == PurgeNeed::Required && 3 * eighth < rest;
             rest -= log.bytes;
             // If a group retains its entries, for example for a new replica, other groups purge
             // instead.
@@ -104,7 +107,7 @@ impl Quota {
             index.get(group).is_some_and(|it| it.start.at.index < demand.upto && !it.is_damaged())
         });
         let allowance = self.limit / 8 / self.demands.len().max(1) as u64;
-        let is_over = self.limit / 2 < index.live_bytes();
+        let is_over = PurgeNeed::of(index.live_bytes(), self.limit) != PurgeNeed::None;
         let pending = |(&group, demand): (&GroupId, &Demand)| {
             let has_grown = index.get(group).is_some_and(|it| demand.bytes + allowance < it.bytes);
             PendingPurge { group, upto: demand.upto, is_held: is_over && has_grown }

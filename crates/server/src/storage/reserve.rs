@@ -24,7 +24,7 @@ use std::{
     },
 };
 
-use kontiki::{Disk, DiskSpace};
+use kontiki::{Disk, DiskSpace, node_logic::lifecycle::space::Watermarks};
 use kontiki_store::Store;
 use tokio::sync::Notify;
 
@@ -286,7 +286,8 @@ impl Drop for InFlightGuard<'_> {
 
 /// Whether free space is below the reserve, with hysteresis to prevent flapping.
 fn is_below_reserve(free: u64, reserve: u64, was_full: bool) -> bool {
-    free < reserve.saturating_add(if was_full { reserve / HYSTERESIS_DIVISOR } else { 0 })
+    let resume_at = reserve.saturating_add(reserve / HYSTERESIS_DIVISOR);
+    Watermarks::new(reserve, resume_at).is_full(free, was_full)
 }
 
 /// Whether the quota is reached, with hysteresis.

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use kontiki::Disk;
+use kontiki::{Disk, node_logic::lifecycle::space};
 use kontiki_store::StoreOptions;
 
 use crate::{
@@ -13,14 +13,10 @@ use crate::{
 /// The default reserve: enough to rewrite two store segments and allocate two log segments.
 pub(super) const RESERVE_BYTES_MAX: u64 = 256 << 20;
 
-/// Caps the default reserve at an eighth of the disk.
-const RESERVE_DIVISOR: u64 = 8;
-
 /// Caps the log retained for lagging peers at a quarter of the disk.
 const LOG_DIVISOR: u64 = 4;
 
-/// Caps a log or store segment at a quarter of the default reserve of a small disk.
-const SEGMENT_DIVISOR: u64 = 4 * RESERVE_DIVISOR;
+/// The capacity never limits a log or store segment to less than this.
 const SEGMENT_LIMIT_MIN: u64 = 1 << 20;
 
 /// The minimum number of entries per log purge. On a small disk, the usual number of large entries
@@ -61,7 +57,7 @@ impl Sizing {
     /// The capacity never limits a segment to less than `segment_bytes_min`, which must not be 0.
     pub(crate) fn new(capacity: u64, segment_bytes_min: u64, config: &ServerConfig) -> Self {
         // A power of two, so that a file system whose reported size varies keeps its spares.
-        let segment_limit = 1 << (capacity / SEGMENT_DIVISOR).max(segment_bytes_min).ilog2();
+        let segment_limit = 1 << space::segment_limit(capacity, segment_bytes_min).ilog2();
         let log_limit = (capacity / LOG_DIVISOR).max(config.log_keep_bytes);
         let is_small = capacity < SMALL_DISK_BYTES;
         Self {
@@ -79,7 +75,7 @@ impl Sizing {
 
 /// The default of `--disk-reserve-bytes`.
 pub(super) fn default_reserve(capacity: u64) -> u64 {
-    RESERVE_BYTES_MAX.min(capacity / RESERVE_DIVISOR)
+    space::reserve_bytes(capacity, RESERVE_BYTES_MAX)
 }
 
 #[cfg(test)]

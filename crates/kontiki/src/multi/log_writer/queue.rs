@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 
 use kontiki_log::shared::{GroupId, GroupWrite};
-use kontiki_raft::{Bytes, Payload, WriteBatch};
+use kontiki_raft::{Bytes, WriteBatch};
 
-use crate::node_logic::log_queue::{Waiting, batch_bytes};
+use crate::node_logic::{
+    lifecycle::space,
+    log_queue::{Waiting, batch_bytes},
+};
 
 #[derive(Default)]
 pub(super) struct Queued {
@@ -60,13 +63,7 @@ impl Queued {
     /// Whether the group needs these entries to serve reads, to be deleted or to free space.
     pub(super) fn is_urgent(&mut self, needs_no_space: Option<fn(&Bytes) -> bool>) -> bool {
         for batch in &self.jobs.batches[self.ordinary_count..] {
-            let has_urgent = batch.entries.iter().any(|entry| match &entry.payload {
-                // The leader's no-op entry follows those of earlier terms.
-                _ if batch.hard_state.is_some_and(|state| entry.id.term < state.term) => true,
-                Payload::Blank | Payload::Membership(_) => true,
-                Payload::Command(command) => needs_no_space.is_some_and(|test| test(command)),
-                Payload::Session(_) => false,
-            });
+            let has_urgent = space::is_urgent(batch, needs_no_space);
             if has_urgent {
                 return true;
             }

@@ -1,1 +1,72 @@
-//! How a node divides its disk.
+//! How a node divides its disk, and when the disk counts as full.
+//!
+//! The sizes come from [`kontiki_log::reserve`], which the logs also call. This module adds the
+//! decisions that depend on commands and on the state machine.
+
+use std::time::Duration;
+
+pub use kontiki_log::reserve::{LogSpace, PurgeNeed, Watermarks, reserve_bytes, segment_limit};
+use kontiki_raft::{Bytes, Payload, WriteBatch};
+
+/// The interval between purge requests while the disk is full or a required purge is pending.
+pub(crate) const REMINDER_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Snapshots have the rest of the reserve to themselves for this long after the disk has filled up.
+pub(crate) const CATCH_UP_AFTER: Duration = Duration::from_secs(2);
+
+/// A write with entries takes at most this fraction of a segment from the reserve, or one block.
+const RESERVED_WRITE_DIVISOR: u64 = 16;
+const RESERVED_WRITE_BYTES_MIN: u64 = 4 << 10;
+
+/// The size up to which an [urgent](is_urgent) write may use the last of the reserve.
+pub(crate) fn reserved_write_bytes(space: &LogSpace) -> u64 {
+    (space.segment_bytes / RESERVED_WRITE_DIVISOR).max(RESERVED_WRITE_BYTES_MIN)
+}
+
+/// Whether a group needs these entries to serve reads, to be deleted or to free space.
+pub(crate) fn is_urgent(batch: &WriteBatch, needs_no_space: Option<fn(&Bytes) -> bool>) -> bool {
+    batch.entries.iter().any(|entry| match &entry.payload {
+        // The leader's no-op entry follows those of earlier terms.
+        _ if batch.hard_state.is_some_and(|state| entry.id.term < state.term) => true,
+        Payload::Blank | Payload::Membership(_) => true,
+        Payload::Command(command) => needs_no_space.is_some_and(|test| test(command)),
+        Payload::Session(_) => false,
+    })
+}
+
+/// A component that can report a full disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::exhaustive_enums, reason = "`SpaceSources` tracks every variant")]
+pub enum SpaceSource {
+    /// The log cannot write entries.
+    Log,
+    /// Log maintenance cannot preallocate a segment, so writes will soon fail.
+    Upkeep,
+    /// The state machine cannot persist its state, so applying will soon stall.
+    Machine,
+}
+
+/// The combined disk-full state. The disk is full if any source reports it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SpaceSources {
+    is_full: [bool; 3],
+}
+
+impl SpaceSources {
+    /// Updates one source. Returns the combined state if it changed.
+    pub fn set(&mut self, source: SpaceSource, is_full: bool) -> Option<bool> {
+        let before = self.is_full();
+        let [log, upkeep, machine] = &mut self.is_full;
+        match source {
+            SpaceSource::Log => *log = is_full,
+            SpaceSource::Upkeep => *upkeep = is_full,
+            SpaceSource::Machine => *machine = is_full,
+        }
+        Some(self.is_full()).filter(|&now| now != before)
+    }
+
+    /// Returns whether the disk is full.
+    pub fn is_full(&self) -> bool {
+        self.is_full.contains(&true)
+    }
+}
