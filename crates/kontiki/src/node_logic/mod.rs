@@ -29,14 +29,17 @@ pub(crate) mod unclaimed;
 pub(crate) use allowance::Allowance;
 pub use apply::{Applier, ApplierParts, ApplyEvent, ApplyJob, Position, ReadFn, WatchFn};
 pub use comparison::{Comparison, Finding};
-pub use lifecycle::space::{SpaceSource, SpaceSources};
+pub use lifecycle::{
+    retention::{remove_snapshots, remove_snapshots_upto},
+    space::{SpaceSource, SpaceSources},
+};
 pub use log_worker::{
     FULL_RETRY, LogEvent, LogJob, LogNext, LogWorker, UPKEEP_RETRY, UpkeepNext, upkeep_step,
 };
 pub(crate) use node::PurgeUrgency;
 pub use node::{Node, NodeAction, NodeSettings};
 pub use observation::{Observation, Observer};
-pub use recovery::{Start, recover, remove_snapshots, remove_snapshots_upto};
+pub use recovery::{Start, recover};
 pub use stored_read::{StoredEvent, StoredRead};
 
 pub use crate::machine::{

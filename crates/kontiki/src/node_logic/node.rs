@@ -20,6 +20,7 @@ use kontiki_raft::{
 use super::{
     Allowance, AppliedHash, ApplyEvent, ApplyJob, Comparison, Finding, LogEvent, LogJob, ReadFn,
     Reply, Start, StoredEvent, StoredRead, WatchFn,
+    lifecycle::retention,
     observation::{Observation, Observer, report_poll},
     promotions::{Promoted, Promotions},
     sequence_map::SequenceMap,
@@ -582,25 +583,25 @@ impl<S: StateMachine, W> Node<S, W> {
         self.settle_snapshots();
     }
 
-    /// Removes the snapshots that a persistent state machine has superseded, once the log no longer
-    /// continues from them or the disk is full. They would otherwise fill this disk before those of
-    /// the peers.
+    /// Removes the snapshots that a persistent state machine has superseded.
     fn maybe_remove_snapshots(&mut self, now: Timestamp) {
         if self.scheduler.is_in_memory() || 1 < Arc::strong_count(&self.snapshot_holds) {
             return;
         }
         self.scheduler.take_received();
-        let last = self.scheduler.durable_index();
-        if last == Index::ZERO || self.machine_durable < last {
-            return;
+        let newest = self.scheduler.durable_index();
+        if newest == Index::ZERO {
+            return; // the usual case, which needs no status
         }
         let Status { log_start, is_storage_full, progress, .. } = self.status();
+        let position = retention::Newest { last: newest, log_start: log_start.index };
+        let Some(last) = position.superseded(self.machine_durable, is_storage_full) else { return };
         // A transfer can resume only from the same file, and a full leader cannot write another.
         let is_needed = progress.iter().any(|it| {
             let is_behind = it.match_index < log_start.index || it.report.needs_snapshot.is_some();
             is_behind && now < it.acked_at + self.settings.request_timeout
         });
-        if !is_needed && (is_storage_full || last < log_start.index) {
+        if !is_needed {
             self.scheduler.forget(last);
             self.actions.push(NodeAction::RemoveSnapshots(last));
         }

@@ -112,27 +112,6 @@ pub fn recover<S: StateMachine>(
     Ok(Start { position, is_in_memory, newest })
 }
 
-/// Deletes all snapshots of a diverged node, because they may contain the diverged state. If a
-/// deletion fails, the state is compared again after the next start.
-pub fn remove_snapshots(snapshots: &Snapshots) {
-    remove_snapshots_upto(snapshots, Index(u64::MAX));
-}
-
-/// Deletes the snapshots that end at or before `upto`, and logs any failure.
-pub fn remove_snapshots_upto(snapshots: &Snapshots, upto: Index) {
-    let all = snapshots.list().into_iter();
-    for SnapshotInfo { meta, .. } in all.filter(|info| info.meta.last.index <= upto) {
-        if let Err(error) = snapshots.remove(meta.last) {
-            tracing::error!(
-                target: targets::RECOVERY,
-                at = %meta.last,
-                %error,
-                "cannot remove snapshot"
-            );
-        }
-    }
-}
-
 /// Returns the latest intact snapshot that the log continues from, and removes unusable ones.
 fn newest_usable(
     recovered: &Recovered,

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use kontiki::Disk;
+use kontiki::{Disk, Index, node_logic::lifecycle::retention::is_superseded_at_startup};
 
 use crate::storage::data_dir::log_dir;
 
@@ -15,7 +15,9 @@ use crate::storage::data_dir::log_dir;
 pub(crate) fn remove_superseded(disk: &dyn Disk, data_dir: &Path, applied: u64) {
     let dir = log_dir(data_dir).join("snapshot");
     for name in disk.list(&dir).unwrap_or_default() {
-        if last_index(&name).is_some_and(|index| index < applied) {
+        if last_index(&name)
+            .is_some_and(|last| is_superseded_at_startup(Index(last), Index(applied)))
+        {
             let path = dir.join(name);
             let file = path.display();
             match disk.remove(&path) {

@@ -218,11 +218,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     host(
         "groups: remove a snapshot that a follower is waiting for (regression)",
-        &[("Engine::remove_stale_snapshots", "stale.pop();", "")],
+        &[("Newest::stale", "self.last.min(self.log_start)", "self.log_start")],
     ),
     host(
         "groups: keep a snapshot that the log does not continue from",
-        &[("Engine::remove_stale_snapshots", "stale.pop();", "stale.clear();")],
+        &[("Newest::stale", "Index(1) < kept", "false && Index(1) < kept")],
     ),
     host(
         "groups: report free space although a required snapshot does not fit",

@@ -13,7 +13,7 @@ use crate::{
         log_writer::{Hold, LogRequest},
         wire::{GroupMessage, Route},
     },
-    node_logic::{LogEvent, PurgeUrgency},
+    node_logic::{LogEvent, PurgeUrgency, lifecycle::retention},
 };
 
 /// The log repeats a required purge every second. It has ended if no reminder arrives for this long.
@@ -94,8 +94,9 @@ impl Engine {
             return;
         };
         let mut stale = group.files.snapshots().list();
-        stale.pop();
-        stale.retain(|info| info.meta.last.index < upto.index);
+        let newest = stale.last().map_or(Index::ZERO, |info| info.meta.last.index);
+        let upto = retention::Newest { last: newest, log_start: upto.index }.stale();
+        stale.retain(|info| Some(info.meta.last.index) <= upto);
         if stale.is_empty() {
             return;
         }
