@@ -12,6 +12,8 @@ pub(crate) struct Storage {
     pub(crate) is_full: bool,
     /// Identifies commands that are accepted even when disks are full.
     needs_no_space: Option<fn(&Bytes) -> bool>,
+    /// The same for session entries, whose encoding the state machine does not know.
+    session_needs_no_space: Option<fn(&Bytes) -> bool>,
     /// When space last became available. The time before that does not count as a write stall.
     pub(crate) space_since: Timestamp,
     /// When this node last started a leadership transfer because of its disk.
@@ -30,6 +32,11 @@ impl RaftCore {
     #[doc(alias("accept_when_full", "nospace"))]
     pub fn take_without_space(&mut self, needs_no_space: fn(&Bytes) -> bool) {
         self.node.storage.needs_no_space = Some(needs_no_space);
+    }
+
+    /// Like [`take_without_space`](Self::take_without_space), for the contents of session entries.
+    pub fn take_sessions_without_space(&mut self, needs_no_space: fn(&Bytes) -> bool) {
+        self.node.storage.session_needs_no_space = Some(needs_no_space);
     }
 
     pub(crate) fn on_storage_space(&mut self, is_full: bool) {
@@ -51,8 +58,10 @@ impl Leading {
             Some(progress) => !progress.report.is_full,
             None => voter == id,
         };
-        // The predicate belongs to the state machine, which does not know the session encoding.
-        let needs_no_space = node.storage.needs_no_space.filter(|_| !proposal.is_session);
+        let needs_no_space = match proposal.is_session {
+            true => node.storage.session_needs_no_space,
+            false => node.storage.needs_no_space,
+        };
         (!node.storage.is_full && node.memberships.current().has_quorum(has_space))
             || needs_no_space.is_some_and(|needs_no_space| needs_no_space(&proposal.command))
     }

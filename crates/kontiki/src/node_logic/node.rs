@@ -20,7 +20,7 @@ use kontiki_raft::{
 use super::{
     Allowance, AppliedHash, ApplyEvent, ApplyJob, Comparison, Finding, LogEvent, LogJob, ReadFn,
     Reply, Start, StoredEvent, StoredRead, WatchFn,
-    lifecycle::retention,
+    lifecycle::{retention, space},
     observation::{Observation, Observer, report_poll},
     promotions::{Promoted, Promotions},
     sequence_map::SequenceMap,
@@ -174,6 +174,9 @@ impl<S: StateMachine, W> Node<S, W> {
     pub fn new(mut replica: Replica, start: Start, settings: NodeSettings, now: Timestamp) -> Self {
         replica.keep_responses();
         replica.take_without_space(S::needs_no_space);
+        replica.core_mut().take_sessions_without_space(|content| {
+            space::session_needs_no_space(content, S::needs_no_space)
+        });
         replica.identify_commands(S::is_unique);
         let Start { position, is_in_memory, newest } = start;
         let applied_index = position.applied.index;

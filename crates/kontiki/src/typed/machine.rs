@@ -235,6 +235,18 @@ impl<A: Application> StateMachine for Typed<A> {
         encoding::decode_command::<A::Command>(value).map(drop)
     }
 
+    /// Only called on a full disk, so decoding the command costs nothing otherwise.
+    fn needs_no_space(command: &Bytes) -> bool {
+        match Record::parse(command) {
+            Some(Record::Command(_, value)) => encoding::check_depth(value)
+                .and_then(|()| encoding::decode_command(value))
+                .is_ok_and(|command| A::needs_no_space(&command)),
+            // The command that frees space may need a newer version.
+            Some(Record::Statement(..) | Record::Raise(_)) => true,
+            Some(Record::Founding(..) | Record::Snapshot(..)) | None => false,
+        }
+    }
+
     fn snapshot(&mut self) -> io::Result<TypedSnapshot<A>> {
         TypedSnapshot::capture(&mut self.state, self.version, Arc::clone(&self.snapshot_bytes))
     }

@@ -90,6 +90,14 @@ pub trait Application: Serialize + DeserializeOwned + Send + 'static {
         FIRST_VERSION
     }
 
+    /// Returns whether `command` does not enlarge the state, as with a deletion. These commands are
+    /// accepted when the disk is full, so that the application can free space.
+    #[doc(alias = "frees_space")]
+    fn needs_no_space(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
+
     /// Converts the state of an earlier release. It is called if the state cannot be decoded as
     /// `Self`, or only by dropping data, unless a release with a higher [`VERSION`](Self::VERSION)
     /// wrote it. The result must equal the state that this release computes

@@ -45,7 +45,7 @@ impl SessionPolicy {
         bytes.into()
     }
 
-    pub(super) fn decode_open(content: &Bytes) -> Option<Self> {
+    pub(crate) fn decode_open(content: &Bytes) -> Option<Self> {
         let (&OPEN_WITH, mut rest) = content.split_first()? else { return None };
         let policy = Self::take(&mut rest)?;
         rest.is_empty().then_some(policy)

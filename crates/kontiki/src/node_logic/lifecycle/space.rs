@@ -8,6 +8,8 @@ use std::time::Duration;
 pub use kontiki_log::reserve::{LogSpace, PurgeNeed, Watermarks, reserve_bytes, segment_limit};
 use kontiki_raft::{Bytes, Payload, WriteBatch};
 
+use crate::machine::sessions::{SessionCommand, SessionPolicy};
+
 /// The interval between purge requests while the disk is full or a required purge is pending.
 pub(crate) const REMINDER_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -23,6 +25,16 @@ pub(crate) fn reserved_write_bytes(space: &LogSpace) -> u64 {
     (space.segment_bytes / RESERVED_WRITE_DIVISOR).max(RESERVED_WRITE_BYTES_MIN)
 }
 
+/// Whether a session entry may use the reserve. A client that wants to free space may have to open a
+/// session first, and the table's limits bound the space that sessions take.
+pub(crate) fn session_needs_no_space(content: &Bytes, needs_no_space: fn(&Bytes) -> bool) -> bool {
+    match SessionCommand::decode(content) {
+        Some(SessionCommand::Command { command, .. }) => needs_no_space(&command),
+        Some(SessionCommand::Open | SessionCommand::Close { .. }) => true,
+        None => SessionPolicy::decode_open(content).is_some(),
+    }
+}
+
 /// Whether a group needs these entries to serve reads, to be deleted or to free space.
 pub(crate) fn is_urgent(batch: &WriteBatch, needs_no_space: Option<fn(&Bytes) -> bool>) -> bool {
     batch.entries.iter().any(|entry| match &entry.payload {
@@ -30,7 +42,9 @@ pub(crate) fn is_urgent(batch: &WriteBatch, needs_no_space: Option<fn(&Bytes) ->
         _ if batch.hard_state.is_some_and(|state| entry.id.term < state.term) => true,
         Payload::Blank | Payload::Membership(_) => true,
         Payload::Command(command) => needs_no_space.is_some_and(|test| test(command)),
-        Payload::Session(_) => false,
+        Payload::Session(content) => {
+            needs_no_space.is_some_and(|test| session_needs_no_space(content, test))
+        }
     })
 }
 
