@@ -196,6 +196,7 @@ impl<S: StateMachine> Kind for Machines<S> {
         let (mut driver, handle) =
             Driver::new(DriverParts { node, identity, clock: driver_clock, queue_budget, meters });
         driver.is_multi_group = true;
+        driver.node.remove_stale_snapshots();
         driver.node.observer = observer;
         let (extension, application) = (builder.extension, Arc::clone(&spec.kind));
         let raft = Raft::new(HandleParts { session_policy, extension, application, ..handle });

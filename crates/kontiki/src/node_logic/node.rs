@@ -147,6 +147,8 @@ pub struct Node<S: StateMachine, W> {
     queued_reads: Arc<()>,
     /// Counts the backups that have yet to open their snapshot. Each holds a clone.
     snapshot_holds: Arc<()>,
+    /// The index up to which stale snapshots were removed. `None` while the node keeps them.
+    stale_removed_upto: Option<Index>,
     /// The number of [`StoredRead`]s in flight.
     stored_reads: usize,
     /// The deadline for the leadership transfer during a graceful shutdown.
@@ -205,6 +207,7 @@ impl<S: StateMachine, W> Node<S, W> {
             soft_state: replica.status().soft_state,
             queued_reads: Arc::new(()),
             snapshot_holds: Arc::new(()),
+            stale_removed_upto: None,
             stored_reads: 0,
             stop_at: None,
             fault: None,
@@ -357,6 +360,12 @@ impl<S: StateMachine, W> Node<S, W> {
     /// state machine can pass a snapshot while it is written, which would remove it at once.
     pub(crate) fn hold_snapshots(&self) -> Arc<()> {
         Arc::clone(&self.snapshot_holds)
+    }
+
+    /// From now on, removes each older snapshot as soon as the log no longer continues from it.
+    /// Otherwise, it stays until the next snapshot is written.
+    pub(crate) fn remove_stale_snapshots(&mut self) {
+        self.stale_removed_upto.get_or_insert(Index::ZERO);
     }
 
     /// Whether the state machine stores its state durably.
@@ -610,6 +619,26 @@ impl<S: StateMachine, W> Node<S, W> {
         }
     }
 
+    /// The start of the log moves with a purge, and also with the installation of a snapshot.
+    fn maybe_remove_stale_snapshots(&mut self) {
+        let Some(removed) = self.stale_removed_upto else { return };
+        self.scheduler.take_received();
+        let last = self.scheduler.durable_index();
+        // Usually only the newest snapshot is left, and no status is needed.
+        if last <= removed.next() || 1 < Arc::strong_count(&self.snapshot_holds) {
+            return;
+        }
+        let log_start = self.status().log_start.index;
+        // Until a received snapshot is restored, a crash may bring back the previous log.
+        if log_start <= self.applied_index
+            && let Some(upto) = (retention::Newest { last, log_start }).stale()
+            && removed < upto
+        {
+            self.stale_removed_upto = Some(upto);
+            self.actions.push(NodeAction::RemoveSnapshots(upto));
+        }
+    }
+
     /// Allows the removal of snapshots that a received one has replaced.
     fn settle_snapshots(&mut self) {
         if self.scheduler.has_unsettled() {
@@ -655,6 +684,7 @@ impl<S: StateMachine, W> Node<S, W> {
         self.scheduler.maybe_retry(now);
         self.take_orders(now);
         self.maybe_remove_snapshots(now);
+        self.maybe_remove_stale_snapshots();
         self.settle_promotions(now);
         if !self.replica.has_forwarded() {
             self.unclaimed.clear();

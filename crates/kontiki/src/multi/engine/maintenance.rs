@@ -9,11 +9,10 @@ use super::{Engine, lifecycle::Stage};
 use crate::{
     GroupError,
     multi::{
-        Pool,
         log_writer::{Hold, LogRequest},
         wire::{GroupMessage, Route},
     },
-    node_logic::{LogEvent, PurgeUrgency, lifecycle::retention},
+    node_logic::PurgeUrgency,
 };
 
 /// The log repeats a required purge every second. It has ended if no reminder arrives for this long.
@@ -84,27 +83,6 @@ impl Engine {
         if hold != Hold::None && group.instance.awaits_snapshot() {
             self.context.log.push(LogRequest::Release(id));
         }
-    }
-
-    /// After a purge, removes the snapshots that the log no longer continues from.
-    ///
-    /// The node decides about the newest one, because a follower may be waiting for it.
-    pub(super) fn remove_stale_snapshots(&mut self, id: GroupId, event: &LogEvent) {
-        let (&LogEvent::Purged { upto }, Some(group)) = (event, self.groups.get(id)) else {
-            return;
-        };
-        let mut stale = group.files.snapshots().list();
-        let newest = stale.last().map_or(Index::ZERO, |info| info.meta.last.index);
-        let upto = retention::Newest { last: newest, log_start: upto.index }.stale();
-        stale.retain(|info| Some(info.meta.last.index) <= upto);
-        if stale.is_empty() {
-            return;
-        }
-        // If this fails, the next start removes the files.
-        let job = group.files.job(move |files| {
-            stale.iter().for_each(|info| drop(files.snapshots().remove(info.meta.last)));
-        });
-        self.context.outputs.jobs.push((Pool::Io, job));
     }
 
     /// Fails the callers that wait for a new replica. It still opens once there is space.

@@ -383,7 +383,6 @@ impl Engine {
     fn on_log(&mut self, now: Timestamp, report: LogReport) {
         match report {
             LogReport::Event(group, event) => {
-                self.remove_stale_snapshots(group, &event);
                 if let Some(group) = self.schedule(now, group) {
                     group.instance.on_log(now, event);
                 }

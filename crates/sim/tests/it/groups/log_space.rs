@@ -277,9 +277,39 @@ fn an_older_snapshot_is_removed_once_the_log_is_purged_beyond_it() {
     cluster.create(1, 1, IN_MEMORY, [1, 2, 3]).unwrap();
     (0..20).for_each(|_| write_eventually(&mut cluster, 1, 1));
     cluster.run(2_000);
-    let files = cluster.hosts.disk(1).files();
+    assert_has_one_snapshot(&cluster, 1);
+}
+
+#[track_caller]
+fn assert_has_one_snapshot(cluster: &Cluster, host: u64) {
+    let files = cluster.hosts.disk(host).files();
     let snapshots = files.iter().filter(|path| path.iter().any(|part| part == "snapshots"));
     assert_eq!(snapshots.count(), 1, "{files:?}");
+}
+
+/// No purge follows an installation in an idle group, and a full disk accepts no entries to purge.
+#[test]
+fn an_older_snapshot_is_removed_once_a_received_one_has_replaced_the_log() {
+    let compaction =
+        Compaction { snapshot_after_bytes: MIB, keep_bytes: 1, slow_follower_bytes_max: 1 };
+    let mut cluster = Cluster::with(1, 3, move |builder| builder.compaction(compaction));
+    cluster.create_all(1);
+    let leader = cluster.leader(1);
+    let follower = after(leader);
+    let write_and_snapshot = |cluster: &mut Cluster, host: u64| {
+        (0..5).for_each(|_| write_eventually(cluster, host, 1));
+        let raft = cluster.raft(host, 1);
+        cluster.wait(async move { raft.snapshot_now().await }).unwrap();
+        cluster.run(1_000);
+    };
+    write_and_snapshot(&mut cluster, follower);
+    cluster.hosts.kill(follower);
+    write_and_snapshot(&mut cluster, leader);
+    cluster.hosts.start(follower);
+    cluster.run(10_000);
+    assert_eq!(cluster.count(follower, 1), 10);
+    assert!(cluster.hosts.coverage().contains_key("snapshots restored"));
+    assert_has_one_snapshot(&cluster, follower);
 }
 
 #[test]
