@@ -48,6 +48,10 @@ struct Shared {
     next_name: AtomicU64,
     /// Whether the last preallocation failed because the disk was full.
     is_full: AtomicBool,
+    /// The regular size that new spares do not exceed, unless a record needs more.
+    size_limit: AtomicU64,
+    /// Whether spares are only created on demand.
+    is_paused: AtomicBool,
     /// The available spares, smallest first. Each has a regular size, reads as zeros and is synced.
     /// The lock is not held during I/O.
     ready: Mutex<Vec<SpareFile>>,
@@ -175,6 +179,8 @@ impl SparePool {
             wanted,
             next_name: AtomicU64::new(next_name),
             is_full: AtomicBool::new(false),
+            size_limit: AtomicU64::new(u64::MAX),
+            is_paused: AtomicBool::new(false),
             ready: Mutex::new(ready),
         };
         Ok(Self { shared: Arc::new(shared) })
@@ -191,6 +197,41 @@ impl SparePool {
         *lock(&self.shared.growth) = Growth { current, next };
     }
 
+    /// Limits new spares to the largest regular size up to `bytes`, or to the first size. Returns
+    /// that size, and deletes the spares that are now [oversized](Self::is_oversized).
+    #[must_use]
+    pub fn limit_size(&self, bytes: u64) -> u64 {
+        let limit = self.shared.sizes.round_down(bytes);
+        self.shared.size_limit.store(limit, Ordering::Relaxed);
+        let oversized: Vec<_> =
+            self.ready().extract_if(.., |spare| self.is_oversized(spare.bytes)).collect();
+        for SpareFile { path, file, .. } in oversized {
+            drop(file); // an open file keeps its blocks allocated
+            // If this fails, the next start finds the file again.
+            drop(self.shared.disk.remove(&path));
+        }
+        limit
+    }
+
+    /// Returns whether a file is more than twice as large as the [limit](Self::limit_size). The
+    /// margin keeps a limit that varies by one size from discarding files.
+    #[must_use]
+    pub fn is_oversized(&self, bytes: u64) -> bool {
+        self.shared.size_limit.load(Ordering::Relaxed).saturating_mul(2) < bytes
+    }
+
+    /// While `is_paused`, [`fill`](Self::fill) does nothing, which leaves the rest of a nearly full
+    /// disk to other files. [`take`](Self::take) still creates a spare if it needs one.
+    pub fn set_paused(&self, is_paused: bool) {
+        self.shared.is_paused.store(is_paused, Ordering::Relaxed);
+    }
+
+    fn growth(&self) -> Growth {
+        let Growth { current, next } = *lock(&self.shared.growth);
+        let limit = self.shared.size_limit.load(Ordering::Relaxed);
+        Growth { current: current.min(limit), next: next.min(limit) }
+    }
+
     /// Preallocates one spare if the pool has fewer than the configured number. Returns `true` if
     /// it created one.
     ///
@@ -201,9 +242,9 @@ impl SparePool {
     ///
     /// Returns [`DiskError::NoSpace`] if the disk is full. Existing files are unaffected.
     pub fn fill(&self) -> Result<bool, DiskError> {
-        let Growth { current, .. } = *lock(&self.shared.growth);
+        let Growth { current, .. } = self.growth();
         let usable = self.ready().iter().filter(|spare| current <= spare.bytes).count();
-        if self.shared.wanted <= usable {
+        if self.shared.wanted <= usable || self.shared.is_paused.load(Ordering::Relaxed) {
             return Ok(false);
         }
         self.add(self.make_next(0)?);
@@ -280,7 +321,7 @@ impl SparePool {
     /// Creates a spare of the next size, and of at least `bytes`. If that does not fit, it falls
     /// back to the current size, so that growth alone never makes the disk count as full.
     fn make_next(&self, bytes: u64) -> Result<SpareFile, DiskError> {
-        let Growth { current, next } = *lock(&self.shared.growth);
+        let Growth { current, next } = self.growth();
         let least = self.shared.sizes.round_up(bytes).max(current);
         match self.make(least.max(next)) {
             Err(DiskError::NoSpace { .. }) if least < next => self.make(least),

@@ -50,6 +50,7 @@ mod codec;
 mod corruption;
 mod entries;
 mod error;
+mod file_sizes;
 mod force;
 mod identity;
 mod log;

@@ -26,9 +26,11 @@ use crate::{
     Identity, IdentityRequest, LogError, LogReader, RecoveryReport,
     corruption::{self, CorruptLog},
     entries::Entries,
+    file_sizes::FileSizes,
     identity,
     record::{self, Location, Merged, Start, encode_entry},
     recover::{Recovery, RecoveryFailure, Seal, recover, wipe, write_durably},
+    reserve::{LogSpace, Measurement, segment_limit},
     segment::{self, MAGIC, Segment, SegmentStart},
 };
 
@@ -116,6 +118,7 @@ pub struct Log {
     spares: SparePool,
     current: Arc<Segment>,
     current_bytes: u64,
+    file_sizes: FileSizes,
     zero_fill: ZeroFill,
     /// The space in the last segment that is reserved for terms, votes and purges.
     reserve_bytes: u64,
@@ -251,6 +254,7 @@ impl Log {
             spares,
             current: recovery.current,
             current_bytes: recovery.current_bytes,
+            file_sizes: FileSizes::default(),
             zero_fill: ZeroFill::default(),
             reserve_bytes: reserve_bytes(segment_bytes),
             tail: recovery.tail,
@@ -437,6 +441,7 @@ impl Log {
     #[doc(alias = "compact")]
     pub fn purge(&mut self, upto: EntryId) -> Result<EntryId, LogError> {
         self.sync()?;
+        self.leave_oversized_segment(upto)?;
         let (start, kept) = {
             let entries = self.entries();
             if let Some(known) = entries.id(upto.index) {
@@ -461,6 +466,51 @@ impl Log {
         self.sync()?;
         self.remove_segments_before(kept)?;
         Ok(at)
+    }
+
+    /// Rotates if a purge up to `upto` could then delete a segment that is too large for the disk.
+    /// On a full disk, no further entries would arrive to fill it.
+    fn leave_oversized_segment(&mut self, upto: EntryId) -> Result<(), LogError> {
+        if !self.spares.is_oversized(self.current_bytes) || upto.index < self.last().index {
+            return Ok(());
+        }
+        match self.finish_pending().and_then(|()| self.roll(0, true)) {
+            Err(LogError::NoSpace { .. }) => Ok(()), // the older segments can still be deleted
+            result => result,
+        }
+    }
+
+    /// Measures the remaining space, and keeps new segments small in comparison with it. On a
+    /// full disk, it also leaves the space of spares to snapshots. `was_full` is the previous state.
+    ///
+    /// If the disk does not report its free space, the result is unlimited.
+    pub fn adapt_to_disk(&mut self, was_full: bool) -> LogSpace {
+        // Readers share the lock, so it is not held while the new files are examined.
+        let shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
+        let new_segments = self.file_sizes.reconcile(&shared.segments);
+        drop(shared);
+        let file_bytes = self.file_sizes.add(&new_segments);
+        // Deleting oversized spares below changes neither this sum nor the unused space.
+        let spare_bytes = self.spares.bytes();
+        let disk = self.disk.space(&self.dir).ok();
+        let usable = disk.map_or(u64::MAX, |it| it.free.saturating_add(spare_bytes + file_bytes));
+        let unwritten_bytes = self.current_bytes - self.tail.offset;
+        let space = LogSpace::new(Measurement {
+            disk,
+            file_bytes,
+            unwritten_bytes,
+            spare_bytes,
+            segment_bytes: self.current_bytes.min(self.spares.limit_size(segment_limit(usable, 0))),
+            rewrite_bytes: 0,
+        });
+        let is_full = space.is_full(0, was_full);
+        self.spares.set_paused(is_full);
+        // Another program may take the released space, so votes and deletions need some other.
+        let spares_kept = usize::from(unwritten_bytes < self.current_bytes / 2);
+        if is_full && space.is_exhausted() && spares_kept < self.spares.count() {
+            _ = self.spares.give_up();
+        }
+        space
     }
 
     fn remove_segments_before(&self, kept: u32) -> Result<(), LogError> {

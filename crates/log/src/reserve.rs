@@ -88,6 +88,8 @@ pub struct LogSpace {
     pub catch_up_bytes: u64,
     /// The regular size of the current segment.
     pub segment_bytes: u64,
+    /// The written part of the segment files, including entries that are no longer needed.
+    pub written_bytes: u64,
     /// The file system's free space, if the disk reports it.
     pub(crate) free_bytes: Option<u64>,
     /// The size at which the log would reach the reserve.
@@ -102,13 +104,15 @@ impl LogSpace {
         let headroom = disk.map_or(0, |it| reserve_bytes(it.capacity, LOG_HEADROOM_BYTES_MAX));
         let reserve = headroom + RESERVE_SEGMENTS * segment_bytes + rewrite_bytes;
         let unused = free_bytes.unwrap_or(UNLIMITED) + measured.spare_bytes + unwritten_bytes;
+        let written_bytes = measured.file_bytes.saturating_sub(unwritten_bytes);
         Self {
             admission_bytes: unused.saturating_sub(reserve),
             entry_bytes: unused.saturating_sub((reserve / 2).max(rewrite_bytes + segment_bytes)),
             catch_up_bytes: unused.saturating_sub(rewrite_bytes + segment_bytes / 2),
             segment_bytes,
+            written_bytes,
             free_bytes,
-            usable_bytes: (unused + measured.file_bytes - unwritten_bytes).saturating_sub(reserve),
+            usable_bytes: (unused + written_bytes).saturating_sub(reserve),
         }
     }
 
@@ -118,6 +122,12 @@ impl LogSpace {
     pub const fn is_full(&self, queued_bytes: u64, was_full: bool) -> bool {
         let left = self.admission_bytes.saturating_sub(queued_bytes);
         Watermarks::new(1, self.segment_bytes).is_full(left, was_full)
+    }
+
+    /// Returns how much a log that only a purge can shrink needs one.
+    #[must_use]
+    pub fn purge_need(&self) -> PurgeNeed {
+        PurgeNeed::of(self.written_bytes, self.affordable_bytes())
     }
 
     /// The size limit that leaves space for snapshots and state machines.

@@ -156,6 +156,9 @@ impl Leading {
         if node.config.uncommitted_bytes_max < self.uncommitted_bytes + bytes || node.is_throttled {
             return Err(Rejection::Busy);
         }
+        if node.storage.exceeds_window(self.uncommitted_bytes, bytes) {
+            return Err(Rejection::Busy);
+        }
         let payload = if proposal.is_session { Payload::Session } else { Payload::Command };
         let payload = payload(proposal.command);
         if payload.is_stripped() {

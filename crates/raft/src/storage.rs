@@ -14,10 +14,21 @@ pub(crate) struct Storage {
     needs_no_space: Option<fn(&Bytes) -> bool>,
     /// The same for session entries, whose encoding the state machine does not know.
     session_needs_no_space: Option<fn(&Bytes) -> bool>,
+    /// The limit on uncommitted commands that the remaining space imposes.
+    window_bytes: Option<usize>,
     /// When space last became available. The time before that does not count as a write stall.
     pub(crate) space_since: Timestamp,
     /// When this node last started a leadership transfer because of its disk.
     last_transfer: Option<Timestamp>,
+}
+
+impl Storage {
+    /// Returns whether a command of `bytes` must wait for the `uncommitted` ones. A full disk admits
+    /// only commands that free space, and the uncommitted ones may be waiting for those.
+    pub(crate) fn exceeds_window(&self, uncommitted: usize, bytes: usize) -> bool {
+        self.window_bytes.is_some_and(|it| it < uncommitted + bytes && 0 < uncommitted)
+            && !self.is_full
+    }
 }
 
 /// The minimum interval between these transfers, in election timeouts. If no node is fit to lead,
@@ -37,6 +48,12 @@ impl RaftCore {
     /// Like [`take_without_space`](Self::take_without_space), for the contents of session entries.
     pub fn take_sessions_without_space(&mut self, needs_no_space: fn(&Bytes) -> bool) {
         self.node.storage.session_needs_no_space = Some(needs_no_space);
+    }
+
+    /// Rejects proposals as [`Busy`](crate::Rejection::Busy) while the uncommitted commands would
+    /// exceed `bytes`, so that a burst cannot overrun a small disk. One command is always allowed.
+    pub fn set_write_window(&mut self, bytes: Option<usize>) {
+        self.node.storage.window_bytes = bytes;
     }
 
     pub(crate) fn on_storage_space(&mut self, is_full: bool) {

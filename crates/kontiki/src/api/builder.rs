@@ -41,6 +41,7 @@ pub struct Builder<S: StateMachine> {
     pub(crate) clock: Option<Arc<dyn Clock>>,
     pub(crate) compaction: Compaction,
     pub(crate) has_strict_log_limit: bool,
+    pub(crate) has_disk_reserve: bool,
     pub(crate) sessions: Option<SessionCodec<S::Response>>,
     pub(crate) session_limits: SessionLimits,
     pub(crate) group: Option<Arc<str>>,
@@ -83,6 +84,7 @@ impl<S: StateMachine> Raft<S> {
             clock: None,
             compaction: Compaction::default(),
             has_strict_log_limit: false,
+            has_disk_reserve: true,
             sessions: None,
             session_limits: SessionLimits::default(),
             group: None,
@@ -331,6 +333,17 @@ impl<S: StateMachine> Builder<S> {
     /// limit is written during each transfer.
     pub fn strict_log_limit(mut self) -> Self {
         self.has_strict_log_limit = true;
+        self
+    }
+
+    /// Disables the disk reserve, for an application that manages the disk's space itself.
+    ///
+    /// By default, a node on a small disk purges its log early, and rejects proposals while it still
+    /// has space for a snapshot and for commands that [free space](StateMachine::needs_no_space).
+    /// Without the reserve, only the [`compaction`](Self::compaction) settings limit the log, and
+    /// the node writes until the disk is full.
+    pub fn without_disk_reserve(mut self) -> Self {
+        self.has_disk_reserve = false;
         self
     }
 

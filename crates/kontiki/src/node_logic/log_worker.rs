@@ -9,9 +9,12 @@
 use std::{error::Error, ops::RangeInclusive, time::Duration};
 
 use kontiki_log::LogError;
-use kontiki_raft::{EntryId, Index, LogWrite, WriteTicket};
+use kontiki_raft::{Bytes, EntryId, Index, LogWrite, WriteTicket};
 
-use super::log_queue::Waiting;
+use super::{
+    log_queue::Waiting,
+    log_reserve::{LogReserve, SpacePressure},
+};
 use crate::{LogFailure, LogWriter, Upkeep, targets};
 
 /// A job for the log. The protocol's limit on in-flight entries bounds the queue.
@@ -54,6 +57,8 @@ pub enum LogEvent {
         /// Whether the disk is full.
         is_full: bool,
     },
+    /// The disk is small for the log, or has ceased to be.
+    Pressure(SpacePressure),
 }
 
 /// The next step for the caller of [`LogWorker::step`].
@@ -84,7 +89,10 @@ pub struct LogWorker<L> {
     waiting: Waiting,
     /// Data that is written but not synced yet.
     unsynced: Option<Unsynced>,
+    /// Whether entries wait for space.
     is_full: bool,
+    is_reported_full: bool,
+    reserve: Option<LogReserve>,
     /// The number of batches to write next, if the whole queue did not fit.
     part_count: Option<usize>,
     has_failed: bool,
@@ -109,10 +117,40 @@ impl<L: LogWriter> LogWorker<L> {
             waiting: Waiting::default(),
             unsynced: None,
             is_full: false,
+            is_reported_full: false,
+            reserve: None,
             part_count: None,
             has_failed: false,
             bytes_since_maintenance: 0,
         }
+    }
+
+    /// Enables the disk reserve, if the log can measure its space. The caller must then call
+    /// [`on_interval`](Self::on_interval) once per `REMINDER_INTERVAL`.
+    pub(crate) fn enable_reserve(&mut self, needs_no_space: fn(&Bytes) -> bool) {
+        self.reserve = Some(LogReserve::new(needs_no_space));
+    }
+
+    pub(crate) fn has_reserve(&self) -> bool {
+        self.reserve.is_some()
+    }
+
+    /// Measures the disk, which other files may have filled or freed, and repeats a purge request.
+    pub(crate) fn on_interval(&mut self, is_upkeep_full: bool, events: &mut Vec<LogEvent>) {
+        self.reserve.iter_mut().for_each(LogReserve::on_interval);
+        self.measure(is_upkeep_full, events);
+    }
+
+    fn measure(&mut self, is_upkeep_full: bool, events: &mut Vec<LogEvent>) {
+        let Some(reserve) = &mut self.reserve else { return };
+        let Some(space) = self.log.adapt_to_disk(reserve.is_reached()) else {
+            self.reserve = None; // a custom log
+            return;
+        };
+        let has_failed = self.is_full || is_upkeep_full;
+        let pressure = reserve.on_measured(space, self.waiting.bytes as u64, has_failed);
+        events.extend(pressure.map(LogEvent::Pressure));
+        self.set_full(self.is_full, events);
     }
 
     /// Returns the underlying log. The worker does not track writes made through it.
@@ -191,14 +229,20 @@ impl<L: LogWriter> LogWorker<L> {
             self.set_full(false, events);
             return Ok(LogNext::Wait);
         }
+        let queued_bytes = self.waiting.bytes as u64;
+        if self.reserve.as_ref().is_some_and(|it| it.needs_measurement(queued_bytes)) {
+            self.measure(false, events);
+        }
         let queued = self.waiting.batches.len();
         let part = self.part_count.take().filter(|&count| count < queued);
         let batches = match part.and_then(|count| self.waiting.prefix(count)) {
             Some(prefix) => prefix,
             None => &self.waiting.batches,
         };
-        let (count, written) = (batches.len(), self.log.write(batches));
-        if !self.finish_write(count, written)? {
+        let count = batches.len();
+        let is_admitted = self.reserve.as_mut().is_none_or(|it| it.admit(batches, queued_bytes));
+        let written = is_admitted.then(|| self.log.write(batches));
+        if !written.map_or(Ok(false), |written| self.finish_write(count, written))? {
             // A failed attempt is expensive, so each step makes only one. They alternate, because
             // the whole queue can be the smaller write if it truncates or resets the log.
             self.part_count = (1 < queued && count == queued).then_some(1);
@@ -259,14 +303,19 @@ impl<L: LogWriter> LogWorker<L> {
     }
 
     fn set_full(&mut self, is_full: bool, events: &mut Vec<LogEvent>) {
-        if std::mem::replace(&mut self.is_full, is_full) != is_full {
+        self.is_full = is_full;
+        let is_full = is_full || self.reserve.as_ref().is_some_and(LogReserve::is_reached);
+        if std::mem::replace(&mut self.is_reported_full, is_full) != is_full {
             events.push(LogEvent::Space { is_full });
         }
     }
 
     fn purge(&mut self, upto: EntryId, events: &mut Vec<LogEvent>) -> Result<(), Failed> {
         match self.log.purge(upto) {
-            Ok(upto) => events.push(LogEvent::Purged { upto }),
+            Ok(upto) => {
+                events.push(LogEvent::Purged { upto });
+                self.measure(false, events);
+            }
             // A later purge will cover these entries.
             Err(error) if is_no_space(&*error) => {
                 let error = crate::with_causes(&*error);

@@ -11,6 +11,7 @@ mod comparison;
 pub(crate) mod event;
 pub mod lifecycle;
 pub(crate) mod log_queue;
+mod log_reserve;
 pub(crate) mod log_worker;
 mod node;
 mod observation;
@@ -33,6 +34,7 @@ pub use lifecycle::{
     retention::{remove_snapshots, remove_snapshots_upto},
     space::{SpaceSource, SpaceSources},
 };
+pub use log_reserve::SpacePressure;
 pub use log_worker::{
     FULL_RETRY, LogEvent, LogJob, LogNext, LogWorker, UPKEEP_RETRY, UpkeepNext, upkeep_step,
 };

@@ -19,8 +19,11 @@ use kontiki_raft::{
 
 use super::{
     Allowance, AppliedHash, ApplyEvent, ApplyJob, Comparison, Finding, LogEvent, LogJob, ReadFn,
-    Reply, Start, StoredEvent, StoredRead, WatchFn,
-    lifecycle::{retention, space},
+    Reply, SpacePressure, Start, StoredEvent, StoredRead, WatchFn,
+    lifecycle::{
+        retention,
+        space::{self, PurgeNeed},
+    },
     observation::{Observation, Observer, report_poll},
     promotions::{Promoted, Promotions},
     sequence_map::SequenceMap,
@@ -105,7 +108,7 @@ pub struct NodeSettings {
     pub snapshot_after_bytes: u64,
 }
 
-/// How much a shared log needs the space of a group's entries.
+/// How much a log needs the space of a group's entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PurgeUrgency {
     /// The entries that another replica needs are kept.
@@ -500,7 +503,20 @@ impl<S: StateMachine, W> Node<S, W> {
             }
             LogEvent::Purged { upto } => self.handle(now, Event::Purged { upto }),
             LogEvent::Space { is_full } => self.handle(now, Event::StorageSpace { is_full }),
+            LogEvent::Pressure(pressure) => self.on_pressure(now, pressure),
         }
+    }
+
+    fn on_pressure(&mut self, now: Timestamp, pressure: SpacePressure) {
+        self.core_mut().set_write_window(pressure.window_bytes);
+        let urgency = match pressure.purge {
+            PurgeNeed::None => return,
+            PurgeNeed::Optional => PurgeUrgency::Optional,
+            PurgeNeed::Required => PurgeUrgency::Required,
+        };
+        self.remove_stale_snapshots();
+        // The apply worker reports a persistent state machine's flushes without being asked.
+        self.compact(now, self.status().last.index, urgency);
     }
 
     /// Handles the result of a stored read.

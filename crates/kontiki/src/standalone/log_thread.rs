@@ -15,7 +15,7 @@ use std::{
     time::Instant,
 };
 
-use kontiki_raft::{EntryId, HardState, Index, WriteBatch};
+use kontiki_raft::{Bytes, EntryId, HardState, Index, WriteBatch};
 use metrics::Histogram;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -23,7 +23,9 @@ use crate::{
     LogFailure, LogReader, LogWriter, Upkeep,
     node_logic::{
         FULL_RETRY, LogEvent, LogJob, LogNext, LogWorker, SpaceSource, SpaceSources, StoredEvent,
-        StoredRead, UPKEEP_RETRY, UpkeepNext, upkeep_step,
+        StoredRead, UPKEEP_RETRY, UpkeepNext,
+        lifecycle::space::{LogSpace, REMINDER_INTERVAL},
+        upkeep_step,
     },
     targets,
 };
@@ -52,6 +54,10 @@ impl<E: From<LogEvent>> Space<E> {
             // The node may have stopped.
             drop(self.events.send(E::from(LogEvent::Space { is_full })));
         }
+    }
+
+    fn is_upkeep_full(&self) -> bool {
+        self.sources.lock().unwrap_or_else(PoisonError::into_inner).is_upkeep_full()
     }
 }
 
@@ -104,24 +110,48 @@ impl<E: From<LogEvent>, L: LogWriter> LogRunner<E, L> {
         Self { worker, jobs, events, space, upkeep, upkeep_bytes, reports, next }
     }
 
+    /// Enables the disk reserve if there is a predicate for the commands that may use it.
+    pub(crate) fn with_reserve(mut self, needs_no_space: Option<fn(&Bytes) -> bool>) -> Self {
+        if let Some(needs_no_space) = needs_no_space {
+            self.worker.enable_reserve(needs_no_space);
+        }
+        self
+    }
+
     /// Runs until the channel closes or the log fails.
     pub(crate) fn run(mut self) {
+        let mut measure_at = Instant::now();
         loop {
-            let job = match self.next {
-                LogNext::Wait => match self.jobs.recv() {
-                    Ok(job) => Some(job),
-                    Err(RecvError) => return,
-                },
-                LogNext::Retry => match self.jobs.recv_timeout(FULL_RETRY) {
-                    Ok(job) => Some(job),
-                    Err(RecvTimeoutError::Timeout) => None,
-                    // Shutting down. Writes that wait for space were never acknowledged.
-                    Err(RecvTimeoutError::Disconnected) => return,
-                },
-                LogNext::Sync => None,
+            let received = match self.next {
+                LogNext::Wait | LogNext::Retry => self.receive(&mut measure_at),
+                LogNext::Sync => Err(RecvTimeoutError::Timeout),
                 LogNext::Stop => return,
             };
-            self.turn(job);
+            // Shutting down. Writes that wait for space were never acknowledged.
+            if matches!(received, Err(RecvTimeoutError::Disconnected)) {
+                return;
+            }
+            self.turn(received.ok());
+        }
+    }
+
+    /// Waits for a job, until a retry or the next periodic measurement is due.
+    fn receive(&mut self, measure_at: &mut Instant) -> Result<LogJob, RecvTimeoutError> {
+        let mut timeout = (self.next == LogNext::Retry).then_some(FULL_RETRY);
+        if self.worker.has_reserve() {
+            let now = Instant::now();
+            if *measure_at <= now {
+                *measure_at = now + REMINDER_INTERVAL;
+                self.worker.on_interval(self.space.is_upkeep_full(), &mut self.reports);
+                self.send_reports();
+                // Spares may have been deleted or left out while the disk was full.
+                wake(self.upkeep.as_ref());
+            }
+            timeout = timeout.or(Some(*measure_at - now));
+        }
+        match timeout {
+            Some(timeout) => self.jobs.recv_timeout(timeout),
+            None => self.jobs.recv().map_err(|RecvError| RecvTimeoutError::Disconnected),
         }
     }
 
@@ -140,15 +170,19 @@ impl<E: From<LogEvent>, L: LogWriter> LogRunner<E, L> {
 
     fn step(&mut self) {
         self.next = self.worker.step(&mut self.reports);
+        self.send_reports();
+        if self.next != LogNext::Sync && self.worker.takes_upkeep(self.upkeep_bytes) {
+            wake(self.upkeep.as_ref());
+        }
+    }
+
+    fn send_reports(&mut self) {
         for report in self.reports.drain(..) {
             match report {
                 LogEvent::Space { is_full } => self.space.set(SpaceSource::Log, is_full),
                 // Queued writes are completed even if the node has stopped.
                 report => drop(self.events.send(E::from(report))),
             }
-        }
-        if self.next != LogNext::Sync && self.worker.takes_upkeep(self.upkeep_bytes) {
-            wake(self.upkeep.as_ref());
         }
     }
 }
@@ -242,6 +276,10 @@ impl LogWriter for TimedLog {
 
     fn purge(&mut self, upto: EntryId) -> Result<EntryId, LogFailure> {
         self.log.purge(upto)
+    }
+
+    fn adapt_to_disk(&mut self, was_full: bool) -> Option<LogSpace> {
+        self.log.adapt_to_disk(was_full)
     }
 }
 

@@ -102,7 +102,6 @@ impl<S: StateMachine> Builder<S> {
         let clock = self.clock.take().unwrap_or_else(|| Arc::new(MonotonicClock::new()));
         let can_save = self.data_dir.is_some();
         let settings = node_settings(&self.config, self.request_timeout, self.compaction, can_save);
-        let config = self.config.clone();
         let disks = Disks {
             disk: self.disk,
             dir: self.data_dir,
@@ -127,9 +126,10 @@ impl<S: StateMachine> Builder<S> {
         }
         let transport = with_isolation(network.into_transport(), self.isolation);
         let ready = Ready {
-            config,
+            config: self.config,
             settings,
             has_strict_log_limit: self.has_strict_log_limit,
+            has_disk_reserve: self.has_disk_reserve,
             requires_two_copies: self.requires_two_copies,
             clock,
             listen,
@@ -388,6 +388,7 @@ struct Ready<S: StateMachine> {
     config: Config,
     settings: NodeSettings,
     has_strict_log_limit: bool,
+    has_disk_reserve: bool,
     requires_two_copies: bool,
     clock: Arc<dyn Clock>,
     listen: String,
@@ -434,7 +435,8 @@ impl<S: StateMachine> Ready<S> {
         let (events, internal) = mpsc::unbounded_channel();
         let (events_of, group_of, joins) = (&events, group.as_deref(), Vec::new());
         let starter = Spawner { identity, group: group_of, span: &span, events: events_of, joins };
-        let threads = starter.start(applier, log).map_err(StartError::System)?;
+        let threads =
+            starter.start(applier, log, self.has_disk_reserve).map_err(StartError::System)?;
         let meters = Some(NodeMetrics::new(identity.id, group.as_deref(), heartbeat_interval));
         let (driver, handle) = Driver::new(DriverParts {
             node,
@@ -607,8 +609,12 @@ impl<R: Send + 'static> Spawner<'_, R> {
         mut self,
         parts: ApplierParts<S>,
         log_ends: LogHandles,
+        has_reserve: bool,
     ) -> io::Result<Threads<S>> {
-        let LogHandles { writer, upkeep } = log_ends;
+        let LogHandles { mut writer, upkeep } = log_ends;
+        if has_reserve {
+            writer.adapt_to_disk(false); // before preallocation takes the space of a snapshot
+        }
         let (log, jobs) = std_mpsc::channel();
         let (stored, stored_jobs) = std_mpsc::channel();
 
@@ -628,7 +634,8 @@ impl<R: Send + 'static> Spawner<'_, R> {
         let log_loop = LogLoop { log: writer, jobs, events, space, upkeep: wake_upkeep, syncs };
         let (log_thread, runner) = std_mpsc::channel();
         self.spawn(log_thread::PART, move || runner.into_iter().take(1).for_each(LogRunner::run))?;
-        let log = LogJobs::new(log_loop.into_runner(), log, log_thread);
+        let runner = log_loop.into_runner().with_reserve(has_reserve.then_some(S::needs_no_space));
+        let log = LogJobs::new(runner, log, log_thread);
         let (tell, log_reader) = (self.events.clone(), Arc::clone(&parts.log));
         self.spawn("reads", move || run_stored_reads(&log_reader, &stored_jobs, &tell))?;
 

@@ -3,7 +3,9 @@
 use std::{fmt, ops::RangeInclusive, path::PathBuf, sync::Arc};
 
 use kontiki_disk::Disk;
-use kontiki_log::{DamageReport, Identity, IdentityRequest, Log, LogOptions, SpareMaker};
+use kontiki_log::{
+    DamageReport, Identity, IdentityRequest, Log, LogOptions, SpareMaker, reserve::LogSpace,
+};
 use kontiki_raft::{Entry, EntryId, HardState, Index, Recovered, WriteBatch};
 
 use crate::{LogFailure, targets};
@@ -125,6 +127,13 @@ pub trait LogWriter: fmt::Debug + Send + 'static {
     fn is_nonblocking(&self) -> bool {
         false
     }
+
+    /// Measures the default log for the disk reserve. Other logs have none.
+    #[doc(hidden)]
+    fn adapt_to_disk(&mut self, was_full: bool) -> Option<LogSpace> {
+        let _ = was_full;
+        None
+    }
 }
 
 /// Reads entries from any thread, concurrently with the writer. May block.
@@ -229,6 +238,10 @@ impl LogWriter for Log {
 
     fn purge(&mut self, upto: EntryId) -> Result<EntryId, LogFailure> {
         Ok(Self::purge(self, upto)?)
+    }
+
+    fn adapt_to_disk(&mut self, was_full: bool) -> Option<LogSpace> {
+        Some(Self::adapt_to_disk(self, was_full))
     }
 }
 

@@ -272,6 +272,8 @@ fn configure_node<S: StateMachine>(
     listen
         .fold(builder, Builder::also_listen)
         .data_dir(log_dir(&config.data_dir))
+        // The server has its own reserve, which also counts the store's tombstones.
+        .without_disk_reserve()
         .cluster_token(config.initial_cluster_token.clone())
         .scope(options.scope.clone().unwrap_or_default())
         .previous_scope(options.previous_scope.clone().unwrap_or_default())

@@ -20,13 +20,29 @@ pub(crate) const CATCH_UP_AFTER: Duration = Duration::from_secs(2);
 const RESERVED_WRITE_DIVISOR: u64 = 16;
 const RESERVED_WRITE_BYTES_MIN: u64 = 4 << 10;
 
+/// Uncommitted entries may take this fraction of the space outside the reserve.
+const WINDOW_DIVISOR: u64 = 2;
+
+/// A smaller window would reject the few requests of a quiet group, which any reserve can take.
+const WINDOW_BYTES_MIN: usize = 64 << 10;
+
+/// A larger window is no limit, so that it does not change with each write to a large disk.
+const WINDOW_BYTES_MAX: usize = 1 << 30;
+
+/// Returns the limit on a leader's uncommitted entries. The proposals of one turn form a batch that
+/// cannot be split, so one that exceeded the remaining space could never be written.
+pub(crate) fn write_window(admission_bytes: u64) -> Option<usize> {
+    let bytes = usize::try_from(admission_bytes / WINDOW_DIVISOR).ok()?;
+    (bytes < WINDOW_BYTES_MAX).then_some(bytes.max(WINDOW_BYTES_MIN))
+}
+
 /// The size up to which an [urgent](is_urgent) write may use the last of the reserve.
 pub(crate) fn reserved_write_bytes(space: &LogSpace) -> u64 {
     (space.segment_bytes / RESERVED_WRITE_DIVISOR).max(RESERVED_WRITE_BYTES_MIN)
 }
 
 /// Whether a session entry may use the reserve. A client that wants to free space may have to open a
-/// session first, and the table's limits bound the space that sessions take.
+/// session first. Opening or closing one takes only a few bytes.
 pub(crate) fn session_needs_no_space(content: &Bytes, needs_no_space: fn(&Bytes) -> bool) -> bool {
     match SessionCommand::decode(content) {
         Some(SessionCommand::Command { command, .. }) => needs_no_space(&command),
@@ -77,6 +93,12 @@ impl SpaceSources {
             SpaceSource::Machine => *machine = is_full,
         }
         Some(self.is_full()).filter(|&now| now != before)
+    }
+
+    /// Returns whether log maintenance has found the disk full.
+    pub(crate) fn is_upkeep_full(&self) -> bool {
+        let [_, upkeep, _] = self.is_full;
+        upkeep
     }
 
     /// Returns whether the disk is full.
