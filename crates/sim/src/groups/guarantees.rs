@@ -30,6 +30,9 @@ const PROGRESS_LIMIT: Duration = Duration::from_secs(40);
 
 const STEP_DOWN_LIMIT: Duration = Duration::from_secs(10);
 
+/// A leader needs a heartbeat to learn that its followers have space, and perhaps an election.
+const ACCEPT_LIMIT: Duration = Duration::from_secs(10);
+
 /// A lower limit of the shared log has no effect.
 const LOG_LIMIT_MIN: u64 = 8 * SEGMENT_BYTES;
 
@@ -38,6 +41,7 @@ enum Obligation {
     Start(u64),
     FreeSpace(u64),
     ShrinkLog(u64),
+    AcceptWrites(GroupId),
     /// A request with its serial number.
     Complete(Request, GroupId, u64),
     CatchUp(GroupId, u64),
@@ -53,6 +57,10 @@ impl fmt::Display for Obligation {
             Self::ShrinkLog(host) => {
                 write!(f, "guarantee A: the log of host {host} stays above its limit")
             }
+            Self::AcceptWrites(group) => write!(
+                f,
+                "guarantee A: {group} rejects writes although all hosts report free space"
+            ),
             Self::Complete(request, group, _) => {
                 let guarantee = match request {
                     Request::Delete => 'A',
@@ -188,6 +196,10 @@ impl Monitor {
             (impaired.is_overloaded && group.0 == BUSY_GROUP && !impaired.are_disks_full)
                 || impaired.blocked.iter().any(|(_, blocked)| *blocked == group)
         };
+        let has_space = self.have_all_hosts_space(hosts, impaired);
+        let rejecting = self.load.groups_without_space(has_space).into_iter();
+        let rejecting = rejecting.filter(|&group| has_space && !is_exempt(group));
+        unmet.extend(rejecting.map(Obligation::AcceptWrites));
         // A leader whose snapshot threads hang cannot initialize a replica.
         let can_copy = !impaired.are_disks_full && impaired.snapshots.is_empty();
         for (serial, (request, group, _)) in self.load.pending() {
@@ -217,9 +229,21 @@ impl Monitor {
         }
     }
 
+    /// A leader keeps the last report of a replica that it cannot reach, and a replica that cannot
+    /// write its snapshot behaves as on a full disk. Neither shows in a host's status.
+    fn have_all_hosts_space(&self, hosts: &Hosts, impaired: &Impaired) -> bool {
+        let statuses = self.statuses.borrow();
+        let has_space = |host| statuses.get(&host).is_some_and(|it| !it.is_storage_full);
+        impaired.hosts.is_empty()
+            && impaired.snapshots.is_empty()
+            && hosts.ids().into_iter().all(has_space)
+    }
+
     fn time_limit(&self, obligation: Obligation) -> Duration {
-        if matches!(obligation, Obligation::StepDown(..)) {
-            return STEP_DOWN_LIMIT;
+        match obligation {
+            Obligation::StepDown(..) => return STEP_DOWN_LIMIT,
+            Obligation::AcceptWrites(_) => return ACCEPT_LIMIT,
+            _ => {}
         }
         let Settings { snapshot_bytes, snapshot_micros, link_bandwidth, disk_bandwidth, .. } =
             self.settings;
@@ -244,7 +268,8 @@ impl Monitor {
                 let error = self.load.pending().remove(&serial).map(|it| it.2).unwrap_or_default();
                 format!("\n  last error: {error}{}", replicas.describe(|_, of| of == group))
             }
-            Obligation::CatchUp(group, _)
+            Obligation::AcceptWrites(group)
+            | Obligation::CatchUp(group, _)
             | Obligation::Promote(group, _)
             | Obligation::StepDown(group, _) => replicas.describe(|_, of| of == group),
         }

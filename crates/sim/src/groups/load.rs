@@ -2,7 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell, RefMut},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     rc::Rc,
     time::Duration,
 };
@@ -63,6 +63,10 @@ struct Shared {
     impaired: RefCell<Impaired>,
     /// The requests in progress by serial number, each with its latest error.
     pending: RefCell<BTreeMap<u64, (Request, GroupId, String)>>,
+    /// The groups that have rejected the latest attempt of a pending write for lack of space.
+    without_space: RefCell<BTreeSet<GroupId>>,
+    /// Whether all hosts report free space.
+    has_space: Cell<bool>,
     serial: Cell<u64>,
     is_steady: Cell<bool>,
     has_ended: Cell<bool>,
@@ -79,6 +83,21 @@ impl Load {
 
     pub(super) fn pending(&self) -> BTreeMap<u64, (Request, GroupId, String)> {
         self.shared.pending.borrow().clone()
+    }
+
+    /// Returns the groups that reject writes for lack of space. While `has_space`, those are retried.
+    pub(super) fn groups_without_space(&self, has_space: bool) -> BTreeSet<GroupId> {
+        self.shared.has_space.set(has_space);
+        self.shared.without_space.borrow().clone()
+    }
+
+    /// Writes one small command. Returns the error, if any.
+    pub(super) async fn write_once(
+        self,
+        raft: Raft<Ledger>,
+        group: GroupId,
+    ) -> Option<ProposeError> {
+        self.client.write(&raft, group, &[8]).await
     }
 
     /// Marks the time from which only the busy group can be over its share of the memory.
@@ -203,6 +222,7 @@ impl Load {
                 load.write_quiet(&raft, group, bytes).await
             };
             self.retry((Request::Write, group), write).await;
+            self.shared.without_space.borrow_mut().remove(&group);
             let read = async |load: &mut Self, _: Host, raft: Raft<Ledger>| {
                 load.client
                     .read(&raft, group, ReadMode::ReadIndex)
@@ -225,6 +245,9 @@ impl Load {
         let is_exempt = group.0 == BUSY_GROUP
             || self.settings.memory_budget < FAIR_BUDGET_MIN
             || impaired.blocked.iter().any(|(_, blocked)| *blocked == group);
+        let lacks_space = matches!(error, ProposeError::Rejected(Rejection::NoSpace));
+        let mut without_space = self.shared.without_space.borrow_mut();
+        _ = if lacks_space { without_space.insert(group) } else { without_space.remove(&group) };
         let is_busy = matches!(error, ProposeError::Rejected(Rejection::Busy));
         lock(&self.client.checker).require(!was_steady || !is_busy || is_exempt, || {
             format!("guarantee C: {group} has one small request at a time, but rejects it as busy")
@@ -232,7 +255,8 @@ impl Load {
         // A blocked replica keeps the budget forever, and the reserve admits only small commands.
         let is_too_large = self.settings.memory_budget / 8 < bytes + ENTRY_OVERHEAD;
         let is_allowed = is_busy && is_too_large && !impaired.blocked.is_empty();
-        if impaired.are_disks_full || is_allowed { Ok(()) } else { Err(error.to_string()) }
+        let is_excused = impaired.are_disks_full && !(lacks_space && self.shared.has_space.get());
+        if is_excused || is_allowed { Ok(()) } else { Err(error.to_string()) }
     }
 
     pub(super) fn move_replica(

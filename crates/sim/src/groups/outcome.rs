@@ -2,9 +2,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use kontiki::{GroupError, GroupId, Raft, Role, StateMachine, Status, Witness};
+use kontiki::{
+    GroupError, GroupId, ProposeError, Raft, Rejection, Role, StateMachine, Status, Witness,
+};
 
-use super::{Hosts, Ledger};
+use super::{Hosts, Ledger, load::Load};
 use crate::{Failure, kernel::lock};
 
 /// The time for stalls to end, and for repairs, moves and snapshot retries to finish.
@@ -34,6 +36,37 @@ pub(super) fn check(hosts: &mut Hosts) -> Result<(), Failure> {
         }
     }
     hosts.run_for(Duration::ZERO)
+}
+
+/// Checks that each idle group accepts a write if all hosts report free space. It may reject the
+/// first attempt, because its leader has not heard from the followers since their disks were full.
+pub(super) fn check_writes(hosts: &mut Hosts, load: &Load) -> Result<(), Failure> {
+    for group in all_groups(hosts) {
+        if is_rejected(hosts, load, group)? {
+            hosts.run_for(Duration::from_secs(1))?;
+            if is_rejected(hosts, load, group)? {
+                let what = "rejects writes although all hosts report free space";
+                return Err(hosts.failure(format!("guarantee A: the idle group {group} {what}")));
+            }
+        }
+    }
+    hosts.run_for(Duration::ZERO)
+}
+
+/// Whether a write is rejected for lack of space, which no host reports.
+fn is_rejected(hosts: &mut Hosts, load: &Load, group: GroupId) -> Result<bool, Failure> {
+    let Some((_, raft)) = replicas::<Ledger>(hosts, group).pop() else { return Ok(false) };
+    let error = hosts.block_on(load.clone().write_once(raft, group))?;
+    if !matches!(error, Some(ProposeError::Rejected(Rejection::NoSpace))) {
+        return Ok(false);
+    }
+    for host in hosts.ids().into_iter().filter_map(|id| hosts.host(id)).collect::<Vec<_>>() {
+        let status = hosts.block_on(async move { host.status().await })?;
+        if !status.is_ok_and(|it| !it.is_storage_full) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 fn all_groups(hosts: &Hosts) -> BTreeSet<GroupId> {

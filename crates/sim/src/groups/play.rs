@@ -101,6 +101,7 @@ fn play_on(hosts: &mut Hosts, scenario: &Scenario) -> Result<Coverage, Failure> 
     }
     end_faults(hosts, &load, scenario, &[Phase::Steady, Phase::Idle]);
     outcome::check(hosts)?;
+    outcome::check_writes(hosts, &load)?;
     Ok(hosts.coverage())
 }
 

@@ -225,6 +225,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
         &[("Newest::stale", "Index(1) < kept", "false && Index(1) < kept")],
     ),
     host(
+        "groups: keep rejecting writes although all hosts report free space",
+        &[(
+            "Admission::set_limit",
+            "self.limit = limit;",
+            "self.limit = if self.is_exhausted() { 0 } else { limit };",
+        )],
+    ),
+    host(
         "groups: report free space although a required snapshot does not fit",
         &[("Engine::status", "now < self.purge_blocked_until ||", "")],
     ),
