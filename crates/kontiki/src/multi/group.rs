@@ -325,6 +325,7 @@ impl Group {
             context.memory.update(&mut self.memory, bytes, Account::Shared);
         }
         self.instance.set_allowance(context.memory.allowance(&self.memory));
+        self.instance.core_mut().set_write_window(context.admission.write_window());
         let is_full =
             context.is_full || context.admission.is_exhausted() || self.hold == Hold::Lasting;
         let now = self.instance.poll(waker, is_full, &mut context.outputs);

@@ -1,6 +1,6 @@
 //! Charges entries to the disk's free space when the engine accepts them, before they are written.
 
-use crate::node_logic::LogJob;
+use crate::node_logic::{LogJob, lifecycle::space};
 
 /// Both fields count from the start of the host, so they agree whatever is in flight.
 pub(in crate::multi) struct Admission {
@@ -26,6 +26,11 @@ impl Admission {
 
     pub(in crate::multi) fn set_limit(&mut self, limit: u64) {
         self.limit = limit;
+    }
+
+    /// The limit on each group's uncommitted entries.
+    pub(in crate::multi) fn write_window(&self) -> Option<usize> {
+        space::write_window(self.limit.saturating_sub(self.accepted_bytes))
     }
 
     /// Whether the accepted entries will reach the disk's reserve.
