@@ -4,7 +4,7 @@ use std::{sync::Arc, task::Waker, time::Duration};
 
 use kontiki_log::shared::{GroupId, HostId};
 use kontiki_raft::{
-    Body, Entry, EntryId, Envelope, Input, Member, MemberRole, Membership, Message, NodeId,
+    Body, Entry, EntryId, Envelope, Index, Input, Member, MemberRole, Membership, Message, NodeId,
     Payload, Proposal, Purpose, Role, StoreId, Term, Timestamp, VoteKind,
 };
 
@@ -23,7 +23,7 @@ use super::{
     transfers::Transfers,
     wire::{GroupMessage, Route},
 };
-use crate::{Event, Fault, runtime::event_loop::Next};
+use crate::{Event, Fault, node_logic::lifecycle::space, runtime::event_loop::Next};
 
 /// Routes to former members that are kept, because they may still lead or need their removal.
 const FORMER_ROUTES_MAX: usize = 8;
@@ -270,9 +270,16 @@ impl Group {
         let commands = append.entries.iter().filter(|entry| is_command(&entry.payload));
         match commands.map(Entry::byte_len).sum() {
             0 => Some(Account::Shared),
-            _ if self.hold != Hold::None => None,
+            _ if self.hold != Hold::None && !self.must_shrink_with(&append.entries) => None,
             bytes => memory.admit_entries(&self.memory, bytes),
         }
+    }
+
+    /// Whether a held replica needs these entries, because only a smaller state can be snapshotted.
+    fn must_shrink_with(&self, entries: &[Entry]) -> bool {
+        let needs_no_space = self.instance.needs_no_space();
+        self.instance.lacks_snapshot_space(Index(u64::MAX))
+            && entries.iter().any(|entry| space::frees_space(&entry.payload, needs_no_space))
     }
 
     /// Handles forwarded proposals. Those that exceed the allowance are rejected with `Busy`.

@@ -60,6 +60,8 @@ pub(super) enum LogRequest {
     NeedsNoSpace(GroupId, fn(&Bytes) -> bool),
     /// The group cannot purge until its held entries are written.
     Release(GroupId),
+    /// The group cannot purge until commands have made its state smaller.
+    Oversized(GroupId),
     /// Is echoed in [`LogReport::Progress`], which shows that the disk does not hang.
     Mark(u64),
     /// Whether preallocation has failed for lack of space.
@@ -200,6 +202,7 @@ impl LogWriter {
             }
             LogRequest::NeedsNoSpace(group, test) => _ = self.needs_no_space.insert(group, test),
             LogRequest::Release(group) => self.log.cancel_purge(group),
+            LogRequest::Oversized(group) => self.purges.on_oversized(group),
             LogRequest::Mark(mark) => self.mark = mark,
             LogRequest::Preallocation { is_full } => {
                 self.is_preallocation_full = is_full;
@@ -382,8 +385,12 @@ impl LogWriter {
     fn select(&mut self, space_bytes: u64, frame_bytes: u64, must_be_urgent: bool) -> Vec<GroupId> {
         let mut candidates: Vec<(u64, GroupId)> = Vec::new();
         for (&group, queued) in &mut self.queued {
-            let is_ready = !self.purges.is_held(group)
-                && (!must_be_urgent || queued.is_urgent(self.needs_no_space.get(&group).copied()));
+            let is_held = self.purges.is_held(group);
+            if is_held && !self.purges.is_oversized(group) {
+                continue;
+            }
+            let is_ready = !(must_be_urgent || is_held)
+                || queued.is_urgent(self.needs_no_space.get(&group).copied());
             candidates.extend(is_ready.then(|| (queued.bytes(), group)));
         }
         if space_bytes < candidates.iter().map(|(bytes, _)| bytes).sum::<u64>() {

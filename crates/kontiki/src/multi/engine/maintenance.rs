@@ -65,6 +65,7 @@ impl Engine {
         group.instance.compact(now, upto, urgency);
         if urgency != PurgeUrgency::Optional && group.instance.lacks_snapshot_space(upto) {
             self.purge_blocked_until = now + PURGE_REMINDER_TIMEOUT;
+            self.context.log.push(LogRequest::Oversized(id));
         }
     }
 

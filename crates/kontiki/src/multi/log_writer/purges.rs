@@ -27,6 +27,8 @@ pub(in crate::multi) enum Hold {
 #[derive(Default)]
 pub(super) struct Purges {
     held: BTreeSet<GroupId>,
+    /// The held groups whose snapshot does not fit on the disk.
+    oversized: BTreeSet<GroupId>,
     /// The purges that were pending at the last interval, and the number of their reminders.
     reminders: BTreeMap<(GroupId, Index), u32>,
 }
@@ -34,6 +36,15 @@ pub(super) struct Purges {
 impl Purges {
     pub(super) fn is_held(&self, group: GroupId) -> bool {
         self.held.contains(&group)
+    }
+
+    /// Whether the group's urgent entries are written although it is held.
+    pub(super) fn is_oversized(&self, group: GroupId) -> bool {
+        self.oversized.contains(&group)
+    }
+
+    pub(super) fn on_oversized(&mut self, group: GroupId) {
+        self.oversized.extend(self.held.get(&group));
     }
 
     /// Updates the held groups, and returns whether any was released. If `is_due`, reminds the groups
@@ -46,6 +57,7 @@ impl Purges {
     ) -> bool {
         let held = pending.iter().filter(|it| it.is_held).map(|it| it.group).collect();
         let before = std::mem::replace(&mut self.held, held);
+        self.oversized.retain(|group| self.held.contains(group));
         let is_released = !before.is_subset(&self.held);
         reports.extend(before.difference(&self.held).map(|&it| LogReport::Held(it, Hold::None)));
         reports.extend(self.held.difference(&before).map(|&it| LogReport::Held(it, Hold::Brief)));

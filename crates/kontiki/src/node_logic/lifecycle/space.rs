@@ -57,11 +57,17 @@ pub(crate) fn is_urgent(batch: &WriteBatch, needs_no_space: Option<fn(&Bytes) ->
         // The leader's no-op entry follows those of earlier terms.
         _ if batch.hard_state.is_some_and(|state| entry.id.term < state.term) => true,
         Payload::Blank | Payload::Membership(_) => true,
-        Payload::Command(command) => needs_no_space.is_some_and(|test| test(command)),
-        Payload::Session(content) => {
-            needs_no_space.is_some_and(|test| session_needs_no_space(content, test))
-        }
+        payload => needs_no_space.is_some_and(|test| frees_space(payload, test)),
     })
+}
+
+/// Whether an entry is a command that the state machine accepts on a full disk, or serves one.
+pub(crate) fn frees_space(payload: &Payload, needs_no_space: fn(&Bytes) -> bool) -> bool {
+    match payload {
+        Payload::Command(command) => needs_no_space(command),
+        Payload::Session(content) => session_needs_no_space(content, needs_no_space),
+        Payload::Blank | Payload::Membership(_) => false,
+    }
 }
 
 /// A component that can report a full disk.
