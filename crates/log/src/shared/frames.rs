@@ -247,6 +247,18 @@ impl FrameWriter {
         }
     }
 
+    /// Ends the current segment if one large frame has made it more than twice as large as the
+    /// limit. It can then be freed, although a full disk accepts no entries that would fill it.
+    pub(super) fn leave_oversized_segment(&mut self) -> Result<(), LogError> {
+        if self.position.segment_bytes <= 2 * self.maker.size_limit {
+            return Ok(());
+        }
+        match self.roll(0, false) {
+            Err(LogError::NoSpace { .. }) => Ok(()), // older segments can still be freed
+            result => result,
+        }
+    }
+
     fn roll(&mut self, bytes: u64, may_take_reserve: bool) -> Result<(), LogError> {
         self.repeat_manifests()?;
         let after = (self.position.segment.number + 1, self.position.data_seq);

@@ -376,6 +376,9 @@ impl SharedLog {
         requests: &mut Vec<PurgeRequest>,
     ) -> Result<bool, LogError> {
         self.guarded(|log| {
+            if is_disk_full {
+                log.frames.leave_oversized_segment()?;
+            }
             let (space, current) = (log.space(), log.frames.position.segment.number);
             let affordable = space.affordable_bytes();
             let limit = log.bytes_max.min(affordable);
