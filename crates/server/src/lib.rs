@@ -64,6 +64,9 @@ pub use config::{
     options::{ArchiveOptions, AutoCompaction, JwtOptions, ServerOptions},
 };
 pub use error::{RecoverError, RepairError, ServerFault, ShutdownError, StartError};
+/// For `kontiki pod`, which must decide as the server does. It is not a stable API.
+#[doc(hidden)]
+pub use kontiki::node_logic::lifecycle::join;
 pub use kontiki::with_causes;
 pub use kontiki_tls as tls;
 pub use proto::API_VERSION;

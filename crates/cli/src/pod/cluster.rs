@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use super::{
     names::Names,
-    plan::{Member, Slot},
+    plan::{Member, Quorum, Slot},
     responder::{self, Ids, Responder, timed},
 };
 use crate::{
@@ -222,6 +222,10 @@ pub(super) fn is_denial(failure: &Failure) -> bool {
 }
 
 impl Session {
+    pub(super) fn quorum(&self) -> Quorum<'_> {
+        Quorum { cluster: self.served_by.cluster, members: &self.members }
+    }
+
     pub(super) async fn refresh(&mut self, names: &Names) -> Result<(), Failure> {
         let list = self.connection.member_list(pb::MemberListRequest { linearizable: true });
         let list = timed("reach a quorum", list).await?;

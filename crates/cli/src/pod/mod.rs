@@ -33,7 +33,7 @@ use crate::{client::TlsArgs, duration, failure::Failure};
 use cluster::{Cluster, ORDINALS, Session, is_denial};
 use kubernetes::{Api, ApiError};
 use names::Names;
-use plan::{Size, Slot, Start};
+use plan::{Change, Size, Slot, Start};
 use volume::Volume;
 
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
@@ -143,9 +143,6 @@ pub(crate) async fn run(args: PodArgs) -> Result<(), Failure> {
 
 const DENIED: &str = "cannot log in to the cluster; set auth.enabled, and put root's password in auth.existingSecret";
 
-const SEVERAL_CLUSTERS: &str = "the pods run several clusters; delete the claims of those that \
-    kept their data from before a rebuild or a restore";
-
 struct Pod {
     me: Slot,
     api: Api,
@@ -170,12 +167,21 @@ impl Pod {
             }
         };
         let token = self.volume.token().map(|token| format!("--initial-cluster-token={token}"));
-        let error = Command::new(env::current_exe()?).arg("serve").args(flags).args(token).exec();
+        let names = &self.cluster.names;
+        // The chart does not set the scope, because it may run an image that lacks the flag.
+        let error = Command::new(env::current_exe()?)
+            .arg("serve")
+            .args(flags)
+            .args(token)
+            .arg(format!("--scope={}", names.domain()))
+            .args(names.previous_domain.iter().map(|domain| format!("--previous-scope={domain}")))
+            .exec();
         Err(Failure::new(format!("cannot run the server: {error}")))
     }
 
     /// Rejects a volume from another release. Its server would contact that release's members, and
-    /// take the place of the original when that restarts.
+    /// take the place of the original when that restarts. The server checks its scope too, but only
+    /// after this pod may have quarantined the data, and volumes from 0.1.2 have none.
     fn check_domain(&self) -> Result<(), Failure> {
         let names = &self.cluster.names;
         let domain = names.domain();
@@ -214,13 +220,13 @@ impl Pod {
     }
 
     async fn is_removed(&self) -> bool {
-        let excludes_me = |session: &Session| plan::is_removed(self.me, Some(&session.members));
         let first = time::timeout(REMOVAL_CHECK_TIMEOUT, self.cluster.session()).await;
-        if !matches!(first, Ok(Ok(session)) if excludes_me(&session)) {
+        if !matches!(first, Ok(Ok(session)) if plan::is_removed(self.me, &[session.quorum()])) {
             return false;
         }
         // This waits for all pods, so it runs only before data would be moved.
-        self.cluster.session_per_cluster().await.is_ok_and(|all| all.iter().all(excludes_me))
+        let sessions = self.cluster.session_per_cluster().await.unwrap_or_default();
+        plan::is_removed(self.me, &Vec::from_iter(sessions.iter().map(Session::quorum)))
     }
 
     /// After a move, the peers' recorded addresses are outdated, so the server needs the new ones.
@@ -232,54 +238,63 @@ impl Pod {
     }
 
     async fn prepare_empty(&mut self) -> Result<Option<Vec<String>>, Failure> {
-        let session = match self.cluster.session_per_cluster().await {
-            Err(failure) if is_denial(&failure) => return Err(Failure::new(DENIED)),
-            Ok(sessions) if 1 < sessions.len() => return Err(Failure::new(SEVERAL_CLUSTERS)),
-            sessions => sessions.map(|mut sessions| sessions.swap_remove(0)),
-        };
+        let sessions = self.cluster.session_per_cluster().await;
+        if sessions.as_ref().is_err_and(is_denial) {
+            return Err(Failure::new(DENIED));
+        }
         let size = self.size().await?;
         let (record, version) = self.api.record().await?;
-        let members = session.as_ref().ok().map(|session| &*session.members);
-        let peer_url = self.cluster.names.peer_url(self.me);
+        let quorums: Vec<_> = sessions.iter().flatten().map(Session::quorum).collect();
         let volume = self.volume.id();
-        let joined = match plan::start_empty(self.me, size, volume.as_deref(), &record, members) {
+        match plan::start_empty(self.me, size, volume.as_deref(), &record, &quorums) {
             Start::Register(ordinal) => {
                 self.api.register(&version, ordinal, &self.volume.create_id()?).await?;
-                return Ok(None);
+                Ok(None)
             }
             Start::Seal(founders) => {
                 self.api.seal(&version, founders).await?;
-                return Ok(None);
+                Ok(None)
             }
             Start::Bootstrap(founders) => {
                 self.volume.set_token(&record.token())?;
                 self.log(format!("bootstrapping a cluster of {founders} members"));
-                return Ok(Some(self.flags("new", founders)));
+                Ok(Some(self.flags("new", founders)))
             }
-            Start::RemoveLearner(id) => {
-                session?.remove(id).await?;
-                self.log(format!("removed learner {id:x} of an earlier attempt to join"));
-                return Ok(None);
+            Start::Change(position, change) => {
+                let may_start = self.change(&mut sessions?[position], change).await?;
+                Ok(may_start.then(|| self.flags("existing", size.replicas)))
             }
             Start::Wait(why) => {
-                let cause = session.err().map(|cause| format!(" ({cause})")).unwrap_or_default();
-                return Err(Failure::new(format!("{why}{cause}")));
+                let cause = sessions.err().map(|cause| format!(" ({cause})")).unwrap_or_default();
+                Err(Failure::new(format!("{why}{cause}")))
             }
-            Start::Add if self.me == Slot::Witness => {
-                session?.add_witness(self.cluster.names.pod(self.me), peer_url).await?;
+        }
+    }
+
+    /// Returns whether the cluster now awaits this pod.
+    async fn change(&mut self, session: &mut Session, change: Change) -> Result<bool, Failure> {
+        let peer_url = self.cluster.names.peer_url(self.me);
+        let joined = match change {
+            Change::RemoveLearner(id) => {
+                session.remove(id).await?;
+                self.log(format!("removed learner {id:x} of an earlier attempt to join"));
+                return Ok(false);
+            }
+            Change::Add if self.me == Slot::Witness => {
+                session.add_witness(self.cluster.names.pod(self.me), peer_url).await?;
                 "joining as the witness".to_owned()
             }
-            Start::Add => {
-                session?.add(peer_url).await?;
+            Change::Add => {
+                session.add(peer_url).await?;
                 "joining as a new member".to_owned()
             }
-            Start::Replace(id) => {
-                session?.replace(id, peer_url).await?;
+            Change::Replace(id) => {
+                session.replace(id, peer_url).await?;
                 format!("replacing member {id:x}, whose volume was lost")
             }
         };
         self.log(joined);
-        Ok(Some(self.flags("existing", size.replicas)))
+        Ok(true)
     }
 
     fn flags(&self, state: &str, count: u32) -> Vec<String> {

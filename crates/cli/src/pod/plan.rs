@@ -2,10 +2,13 @@
 //!
 //! The StatefulSet's `replicas` is the desired size, and pod N runs the member with ordinal N.
 //! A witness has a StatefulSet of its own, and joins the cluster that the data pods bootstrap.
+//! Whether to bootstrap, join, replace or give up data is decided by [`join`], as for any node.
 //! Observations may be stale by the time that a step runs. That is safe, because the leader
 //! validates each membership change, and the API server serializes changes to the [`Record`].
 
 use std::collections::{BTreeMap, BTreeSet};
+
+use kontiki_server::join::{self, Listing, Policy, Response, Step, Wait};
 
 /// The smallest cluster that tolerates a failure.
 const VOTERS_MIN: u32 = 3;
@@ -51,6 +54,13 @@ pub(super) struct Member {
     pub(super) is_learner: bool,
 }
 
+/// The linearizable member list of a verified responder.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Quorum<'a> {
+    pub(super) cluster: u64,
+    pub(super) members: &'a [Member],
+}
+
 /// The bootstrap record, which lets one set of volumes bootstrap a cluster, once.
 ///
 /// Each pod registers its empty volume under a random ID. When all have done so, the record is
@@ -80,13 +90,20 @@ pub(super) enum Start {
     Seal(u32),
     /// Start as one of this number of initial members.
     Bootstrap(u32),
+    /// Change the members of the quorum at this position.
+    Change(usize, Change),
+    Wait(&'static str),
+}
+
+/// A membership change on behalf of an empty volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Change {
     /// Add a member, and start as that member.
     Add,
     /// Register a replacement for this voter, and start as the replacement.
     Replace(u64),
     /// Remove the learner of an earlier attempt, which may be bound to a lost volume.
     RemoveLearner(u64),
-    Wait(&'static str),
 }
 
 pub(super) const SURPLUS: &str = "this pod's ordinal is beyond the StatefulSet's replicas";
@@ -94,14 +111,39 @@ const NOT_ALL_EMPTY: &str = "the volume is empty and no quorum is reachable; a n
     bootstrapped once all pods have started with empty volumes";
 const NOT_TWO: &str = "the witness joins only a StatefulSet with 2 replicas";
 const NO_CLUSTER: &str = "the witness joins once both data pods are running";
+const SEVERAL_CLUSTERS: &str = "the pods run several clusters; delete the claims of those that \
+    kept their data from before a rebuild or a restore";
 const NO_QUORUM: &str = "the volume is empty and the existing cluster has no reachable quorum; \
     restart the members that have data, or see \"Recover from quorum loss\" in \
     docs/operations/helm.md";
 
-/// Whether the cluster has removed the member whose data is on this pod's volume. `members` is
-/// `None` without a quorum, and the member must then start, because the quorum may depend on it.
-pub(super) fn is_removed(me: Slot, members: Option<&[Member]>) -> bool {
-    members.is_some_and(|members| members.iter().all(|member| member.slot != Some(me)))
+/// How `members` list this pod. `is_founder` is whether the sealed record names its volume.
+fn listing(me: Slot, members: &[Member], is_founder: bool) -> Listing {
+    // A learner is newer than the voter that it replaces.
+    let own = members.iter().filter(|it| it.slot == Some(me)).max_by_key(|it| it.is_learner);
+    match own {
+        None => Listing::Absent,
+        Some(&Member { id, is_learner: false, .. }) if is_founder => {
+            Listing::Awaited { id, is_initial: true }
+        }
+        // The client API does not show whether the member has run, so assume that it has.
+        Some(&Member { id, is_learner, .. }) => Listing::Taken { id, is_learner },
+    }
+}
+
+/// Unverified responders are omitted, because the record alone decides whether a cluster exists.
+fn responses(me: Slot, quorums: &[Quorum<'_>], is_founder: bool) -> Vec<Response> {
+    let response = |&Quorum { cluster, members }: &Quorum<'_>| Response {
+        cluster,
+        is_verified: true,
+        member: listing(me, members, is_founder),
+    };
+    quorums.iter().map(response).collect()
+}
+
+/// Whether the cluster has removed the member whose data is on this pod's volume.
+pub(super) fn is_removed(me: Slot, quorums: &[Quorum<'_>]) -> bool {
+    join::is_removed(&responses(me, quorums, false))
 }
 
 /// The next step of a pod whose volume has no data. `volume` is its ID, if it has one.
@@ -110,7 +152,7 @@ pub(super) fn start_empty(
     size: Size,
     volume: Option<&str>,
     record: &Record,
-    members: Option<&[Member]>,
+    quorums: &[Quorum<'_>],
 ) -> Start {
     if !size.includes(me) {
         return Start::Wait(SURPLUS);
@@ -127,25 +169,36 @@ pub(super) fn start_empty(
     let founders = record
         .founders
         .filter(|founders| registered.is_some_and(|(ordinal, _)| ordinal < founders));
-    if let Some(members) = members {
-        let find = |is_learner| {
-            members.iter().find(|it| it.slot == Some(me) && it.is_learner == is_learner)
-        };
-        return match (find(true), find(false), founders) {
-            (Some(learner), ..) => Start::RemoveLearner(learner.id),
-            (None, Some(_), Some(founders)) => Start::Bootstrap(founders),
-            (None, Some(voter), None) => Start::Replace(voter.id),
-            (None, None, _) => Start::Add,
-        };
+    let is_founder = founders.is_some();
+    let policy = Policy::Enroll { may_bootstrap: is_founder };
+    match join::decide(policy, &responses(me, quorums, is_founder)) {
+        // Only a founder is ever awaited.
+        Step::Bootstrap | Step::Start { .. } => {
+            founders.map_or(Start::Wait(NO_QUORUM), Start::Bootstrap)
+        }
+        Step::Add { response } => Start::Change(response, Change::Add),
+        Step::Replace { response, id } => Start::Change(response, Change::Replace(id)),
+        Step::RemoveLearner { response, id } => Start::Change(response, Change::RemoveLearner(id)),
+        Step::Wait(Wait::NoCluster) => complete_record(me, size, registered.is_some(), record),
+        Step::Wait(Wait::Clusters(..)) => Start::Wait(SEVERAL_CLUSTERS),
+        Step::Wait(Wait::Unverified | Wait::NotAMember | Wait::Taken { .. }) => {
+            Start::Wait(NO_QUORUM)
+        }
     }
+}
+
+/// The next step towards a sealed record, which would permit a bootstrap.
+fn complete_record(me: Slot, size: Size, is_registered: bool, record: &Record) -> Start {
     let Slot::Data(ordinal) = me else { return Start::Wait(NO_CLUSTER) };
-    let are_all_empty = (0..replicas).all(|ordinal| record.volumes.contains_key(&ordinal));
-    match founders {
-        Some(founders) => Start::Bootstrap(founders),
-        None if record.founders.is_some() => Start::Wait(NO_QUORUM),
-        None if registered.is_none() => Start::Register(ordinal),
-        None if are_all_empty && !size.is_shutdown() => Start::Seal(replicas),
-        None => Start::Wait(NOT_ALL_EMPTY),
+    let are_all_empty = (0..size.replicas).all(|ordinal| record.volumes.contains_key(&ordinal));
+    if record.founders.is_some() {
+        Start::Wait(NO_QUORUM)
+    } else if !is_registered {
+        Start::Register(ordinal)
+    } else if are_all_empty && !size.is_shutdown() {
+        Start::Seal(size.replicas)
+    } else {
+        Start::Wait(NOT_ALL_EMPTY)
     }
 }
 
@@ -180,7 +233,8 @@ pub(super) fn stop(
     members: Option<&[Member]>,
     healthy: &BTreeSet<u64>,
 ) -> Stop {
-    if size.is_some_and(Size::is_shutdown) || is_removed(me, members) {
+    let has_left = members.is_some_and(|members| listing(me, members, false) == Listing::Absent);
+    if size.is_some_and(Size::is_shutdown) || has_left {
         return Stop::Now;
     }
     if size.is_some_and(|size| !size.includes(me)) {
@@ -237,6 +291,10 @@ mod tests {
         (0..count).map(voter).collect()
     }
 
+    fn quorum(members: &[Member]) -> Quorum<'_> {
+        Quorum { cluster: 1, members }
+    }
+
     fn with_learner(mut members: Vec<Member>, ordinal: u32) -> Vec<Member> {
         members.push(Member { id: 99, slot: Some(Data(ordinal)), is_learner: true });
         members
@@ -248,23 +306,23 @@ mod tests {
 
     #[test]
     fn a_cluster_is_bootstrapped_once_all_volumes_are_registered() {
-        let start = |volume, record| start_empty(Data(0), size(3), volume, &record, None);
+        let start = |volume, record| start_empty(Data(0), size(3), volume, &record, &[]);
         assert_eq!(start(None, record(0, None)), Start::Register(0));
         assert_eq!(start(Some("v0"), record(2, None)), Start::Wait(NOT_ALL_EMPTY));
         assert_eq!(start(Some("other"), record(3, None)), Start::Register(0));
         assert_eq!(start(Some("v0"), record(3, None)), Start::Seal(3));
         assert_eq!(start(Some("v0"), record(3, Some(3))), Start::Bootstrap(3));
-        let alone = start_empty(Data(0), size(1), Some("v0"), &record(1, None), None);
+        let alone = start_empty(Data(0), size(1), Some("v0"), &record(1, None), &[]);
         assert_eq!(alone, Start::Wait(NOT_ALL_EMPTY));
     }
 
     #[test]
     fn a_late_founder_bootstraps_unless_it_was_removed() {
         let start = |members: &[_]| {
-            start_empty(Data(4), size(5), Some("v4"), &record(5, Some(5)), Some(members))
+            start_empty(Data(4), size(5), Some("v4"), &record(5, Some(5)), &[quorum(members)])
         };
         assert_eq!(start(&voters(5)), Start::Bootstrap(5));
-        assert_eq!(start(&voters(3)), Start::Add);
+        assert_eq!(start(&voters(3)), Start::Change(0, Change::Add));
     }
 
     /// This covers the loss of any number of volumes, and a partitioned pod.
@@ -278,34 +336,47 @@ mod tests {
                         size(replicas),
                         volume,
                         &record(5, Some(founders)),
-                        None,
+                        &[],
                     );
                     assert_eq!(start, Start::Wait(NO_QUORUM));
                 }
             }
         }
         // The volume was registered during a reinstallation, before a pod with data sealed the record.
-        let start = start_empty(Data(0), size(3), Some("v0"), &record(1, Some(0)), None);
+        let start = start_empty(Data(0), size(3), Some("v0"), &record(1, Some(0)), &[]);
         assert_eq!(start, Start::Wait(NO_QUORUM));
     }
 
     #[test]
     fn an_empty_pod_joins_a_running_cluster_whatever_the_record_holds() {
         for record in [record(0, None), record(3, None), record(3, Some(3))] {
-            let start =
-                |me, members: &[_]| start_empty(Data(me), size(5), None, &record, Some(members));
-            assert_eq!(start(3, &voters(3)), Start::Add);
-            assert_eq!(start(1, &voters(3)), Start::Replace(1));
-            assert_eq!(start(1, &with_learner(voters(3), 1)), Start::RemoveLearner(99));
+            let start = |me, members: &[_]| {
+                start_empty(Data(me), size(5), None, &record, &[quorum(members)])
+            };
+            assert_eq!(start(3, &voters(3)), Start::Change(0, Change::Add));
+            assert_eq!(start(1, &voters(3)), Start::Change(0, Change::Replace(1)));
+            assert_eq!(
+                start(1, &with_learner(voters(3), 1)),
+                Start::Change(0, Change::RemoveLearner(99))
+            );
             assert_eq!(start(5, &voters(3)), Start::Wait(SURPLUS));
         }
     }
 
     #[test]
     fn data_is_quarantined_only_after_a_quorum_confirms_the_removal() {
-        assert!(!is_removed(Data(3), None));
-        assert!(!is_removed(Data(3), Some(&with_learner(voters(3), 3))));
-        assert!(is_removed(Data(3), Some(&voters(3))));
+        assert!(!is_removed(Data(3), &[]));
+        assert!(!is_removed(Data(3), &[quorum(&with_learner(voters(3), 3))]));
+        assert!(is_removed(Data(3), &[quorum(&voters(3))]));
+    }
+
+    #[test]
+    fn several_clusters_permit_no_change() {
+        let members = voters(3);
+        let both = [Quorum { cluster: 2, members: &members[..1] }, quorum(&members)];
+        assert!(!is_removed(Data(2), &both));
+        let start = start_empty(Data(2), size(3), None, &record(3, Some(3)), &both);
+        assert_eq!(start, Start::Wait(SEVERAL_CLUSTERS));
     }
 
     #[test]
@@ -361,14 +432,14 @@ mod tests {
     #[test]
     fn two_data_pods_bootstrap_and_the_witness_only_joins() {
         let record = record(2, None);
-        assert_eq!(start_empty(Data(0), TWO_SITES, Some("v0"), &record, None), Start::Seal(2));
+        assert_eq!(start_empty(Data(0), TWO_SITES, Some("v0"), &record, &[]), Start::Seal(2));
         let start =
-            |size, members: Option<&[_]>| start_empty(Witness, size, None, &record, members);
-        assert_eq!(start(TWO_SITES, None), Start::Wait(NO_CLUSTER));
-        assert_eq!(start(TWO_SITES, Some(&voters(2))), Start::Add);
-        assert_eq!(start(TWO_SITES, Some(&two_sites())), Start::Replace(2));
+            |size, quorums: &[Quorum<'_>]| start_empty(Witness, size, None, &record, quorums);
+        assert_eq!(start(TWO_SITES, &[]), Start::Wait(NO_CLUSTER));
+        assert_eq!(start(TWO_SITES, &[quorum(&voters(2))]), Start::Change(0, Change::Add));
+        assert_eq!(start(TWO_SITES, &[quorum(&two_sites())]), Start::Change(0, Change::Replace(2)));
         let three = Size { replicas: 3, ..TWO_SITES };
-        assert_eq!(start(three, Some(&voters(3))), Start::Wait(NOT_TWO));
+        assert_eq!(start(three, &[quorum(&voters(3))]), Start::Wait(NOT_TWO));
         assert!(surplus(TWO_SITES, &two_sites()).is_empty());
     }
 

@@ -255,6 +255,12 @@ fn a_copied_volume_starts_only_after_a_rebuild() {
         // The rebuild does not exempt later copies.
         network.copy_volume(STAGING, SHOP_1);
         network.assert_rejects_volume(SHOP_1, STAGING).await;
+
+        // Without the announcement, the server's scope still rejects the copy.
+        fs::remove_file(network.data_dir(SHOP_1).join("member/announced")).unwrap();
+        let mut container = network.run(SHOP_1, &["pod", "start"]);
+        assert!(!end_of(&mut container.child, "the server exits").await.success());
+        assert!(container.log().contains("--previous-scope"));
     });
 }
 
