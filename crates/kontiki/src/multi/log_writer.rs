@@ -530,12 +530,9 @@ impl Runnable for LogWriter {
         let next = match self.step(self.clock.now()) {
             Ok(_) if self.is_stopping => Next::Stop,
             Ok(true) => Next::Again,
-            Ok(false) => {
-                // Snapshots and other programs fill the disk even while the log is idle.
-                let measure_at = Some(self.clock.now() + REMINDER_INTERVAL);
-                let deadlines = [self.retry_at, self.idle_at, self.remind_at, measure_at];
-                Next::Wait(deadlines.into_iter().flatten().min())
-            }
+            Ok(false) => Next::Wait(
+                [self.retry_at, self.idle_at, self.remind_at].into_iter().flatten().min(),
+            ),
             Err(error) => {
                 self.reports.push(LogReport::Failed(error));
                 Next::Stop

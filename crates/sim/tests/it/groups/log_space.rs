@@ -65,17 +65,6 @@ fn a_disk_that_is_full_of_applied_entries_recovers() {
     }
 }
 
-/// Otherwise, all hosts could report free space, and reject every write but the next one.
-#[test]
-fn an_idle_host_reports_that_its_disk_has_filled_up() {
-    let mut cluster = cluster(IN_MEMORY, 1, 1 << 30);
-    cluster.run(3_000);
-    assert!(!cluster.status(1).is_storage_full);
-    cluster.hosts.disk(1).set_capacity(0);
-    cluster.run(2_000);
-    assert!(cluster.status(1).is_storage_full);
-}
-
 #[test]
 fn a_follower_writes_a_backlog_that_is_larger_than_its_disk() {
     for kind in [IN_MEMORY, PERSISTENT] {
