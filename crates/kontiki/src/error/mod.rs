@@ -483,9 +483,9 @@ pub enum StartError {
     /// The data directory was created in another [scope](crate::Builder::scope).
     #[error(
         "the data directory belongs to the scope {recorded:?}, but this node has the scope \
-         {configured:?}. If the directory is a copy, rebuild it as a separate cluster (`kontiki \
-         rebuild` or `force_single_member`). If the whole cluster has moved, set the previous scope \
-         to {recorded:?}"
+         {configured:?}. If the setting is wrong, correct it. If the directory is a copy, rebuild it \
+         as a separate cluster (`kontiki rebuild` or `force_single_member`). If the whole cluster \
+         has moved, also set the previous scope to {recorded:?}"
     )]
     Scope {
         /// The scope in the data directory.

@@ -13,6 +13,7 @@ use super::lineage::{self, Lineage};
 use crate::{
     Fence, Replica, StartError,
     codec::{DecodeError, Reader, put, put_bytes},
+    targets,
 };
 
 /// The contents of the file.
@@ -172,6 +173,10 @@ impl Record {
         {
             let configured = scope.current.clone().unwrap_or_default();
             return Err(StartError::Scope { recorded: recorded.clone(), configured });
+        }
+        if let Some(from) = self.scope.as_ref().filter(|_| self.scope != scope.current) {
+            let to = scope.current.as_deref().unwrap_or_default();
+            tracing::warn!(target: targets::START, from, to, "changing the scope of the data directory");
         }
         self.scope.clone_from(&scope.current);
         Ok(())

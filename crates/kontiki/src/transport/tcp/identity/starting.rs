@@ -1,7 +1,9 @@
 //! What a node does on the network before it starts: it looks for its cluster, or for a copy of
 //! itself. Meanwhile, it responds only to probes.
 
-use std::{convert::Infallible, future::poll_fn, sync::Arc, task::Poll, time::Duration};
+use std::{
+    convert::Infallible, future::poll_fn, io::ErrorKind, sync::Arc, task::Poll, time::Duration,
+};
 
 use bytes::BytesMut;
 use kontiki_log::IdentityRequest;
@@ -40,6 +42,9 @@ const ROUND_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Time limit for a request to join, which includes a probe and a membership change.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+const NO_QUORUM: &str = "its cluster has not added this node in time, and may have no quorum; start \
+    the members that have data, or see \"Permanent loss of quorum\" in docs/library/recovery.md";
 
 /// Further connections wait in the listen queue.
 const CONNECTIONS_MAX: usize = 64;
@@ -115,7 +120,13 @@ impl ConfiguredTcp {
         let encoded = Inquiry::Join(request.clone()).encode();
         let response = exchange(peer, &self.hints.encryption, &encoded, JOIN_TIMEOUT).await;
         let response = response.and_then(|reader| Ok(decode_grant(reader)?));
-        let grant = response.map_err(|error| with_causes(&error))??;
+        let grant = response.map_err(|error| match error {
+            // The seed has just responded to a probe, so it is waiting for a leader.
+            HandshakeError::Io(error) if error.kind() == ErrorKind::TimedOut => {
+                NO_QUORUM.to_owned()
+            }
+            error => with_causes(&error),
+        })??;
         request.accept(&grant).ok_or_else(|| "the new member was removed again".to_owned())
     }
 
