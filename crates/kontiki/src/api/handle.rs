@@ -96,7 +96,7 @@ impl<S: StateMachine> Raft<S> {
 
     /// Shuts the node down gracefully. It stops accepting requests, transfers leadership if
     /// possible, syncs the log and joins its threads. Pending proposals fail with
-    /// [`ProposeError::Stopped`].
+    /// [`ProposeError::Stopped`]. A snapshot or a restore is canceled at its next write or read.
     ///
     /// # Errors
     ///

@@ -1,6 +1,7 @@
 //! The replicated state machine that applications implement, with its sessions and snapshots.
 
 pub(crate) mod applied_hash;
+pub(crate) mod cancellation;
 pub(crate) mod session_batch;
 pub(crate) mod sessions;
 pub(crate) mod snapshots;
@@ -78,6 +79,9 @@ pub trait StateMachine: Send + 'static {
     /// [`StorageFull`](io::ErrorKind::StorageFull) and
     /// [`QuotaExceeded`](io::ErrorKind::QuotaExceeded), which a running node retries until space is
     /// available. Reads use the old state in the meantime, so it must remain intact.
+    ///
+    /// Once the node has stopped, reading `from` fails. Return that error. The next start restores
+    /// the snapshot again.
     fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()>;
 
     /// Returns the last applied index whose effects survive a power failure.
@@ -308,7 +312,7 @@ pub trait SnapshotWriter: Send + 'static {
     ///
     /// # Errors
     ///
-    /// Any error discards the snapshot.
+    /// Any error discards the snapshot. Once the node has stopped, writing to `to` fails.
     fn write_to(self, to: &mut dyn io::Write) -> io::Result<()>;
 }
 

@@ -18,7 +18,8 @@ use kontiki_raft::{Bytes, EntryId, SnapshotMeta};
 
 use crate::{
     Fault, SessionId, SessionLimits, SessionRefusal, SessionResponse, SessionStep, SessionTable,
-    SnapshotWriter, StartError, StateMachine, machine::sessions::SessionPolicy,
+    SnapshotWriter, StartError, StateMachine,
+    machine::{cancellation::Cancellation, sessions::SessionPolicy},
 };
 
 /// The result of applying an entry, returned to its proposer.
@@ -141,6 +142,7 @@ pub struct Frozen<W> {
     /// The encoded session table. Empty if sessions are disabled.
     pub(crate) sessions: Vec<u8>,
     pub(crate) state: W,
+    pub(crate) cancellation: Cancellation,
 }
 
 impl<W: SnapshotWriter> Frozen<W> {
@@ -148,9 +150,10 @@ impl<W: SnapshotWriter> Frozen<W> {
     ///
     /// # Errors
     ///
-    /// Returns any error from `to` or the state machine.
+    /// Returns any error from `to` or the state machine. Fails once the node has stopped.
     pub fn write_to(self, to: &mut dyn Write) -> io::Result<()> {
-        let mut buffered = BufWriter::with_capacity(WRITE_BYTES, to);
+        // The guard is outside the buffer, so that even a small write fails at once.
+        let mut buffered = self.cancellation.guard(BufWriter::with_capacity(WRITE_BYTES, to));
         let sessions_bytes = u64::try_from(self.sessions.len()).map_err(io::Error::other)?;
         buffered.write_all(&sessions_bytes.to_le_bytes())?;
         buffered.write_all(&self.sessions)?;

@@ -4,7 +4,6 @@
 //! therefore has one job at a time, and a slow one holds only its own thread.
 
 use std::{
-    io,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc,
@@ -27,9 +26,11 @@ use tracing::Span;
 
 use super::{Job, Pool, engine::Input, snapshot_slots::SnapshotSlot};
 use crate::{
-    AppliedHash, Clock, Event, Fault, NodeIdentity, Replica, SnapshotTransfer, SnapshotWriter,
-    StateMachine,
-    machine::snapshots::{self, Frozen},
+    AppliedHash, Clock, Event, Fault, NodeIdentity, Replica, SnapshotTransfer, StateMachine,
+    machine::{
+        cancellation::Cancellation,
+        snapshots::{self, Frozen},
+    },
     node_logic::{
         Allowance, Applier, ApplyEvent, ApplyJob, LogEvent, LogJob, PurgeUrgency, StoredRead,
         remove_snapshots, remove_snapshots_upto,
@@ -72,8 +73,6 @@ struct Files {
     snapshots: Snapshots,
     log: Arc<GroupReader>,
     has_diverged: AtomicBool,
-    /// Set when the replica stops, which cancels its remaining jobs.
-    has_stopped: AtomicBool,
     occupancy: Occupancy,
 }
 
@@ -88,8 +87,8 @@ impl Drop for Files {
 
 impl GroupFiles {
     pub(super) fn new(snapshots: Snapshots, log: Arc<GroupReader>, occupancy: Occupancy) -> Self {
-        let (has_diverged, has_stopped) = (AtomicBool::new(false), AtomicBool::new(false));
-        Self(Arc::new(Files { snapshots, log, has_diverged, has_stopped, occupancy }))
+        let has_diverged = AtomicBool::new(false);
+        Self(Arc::new(Files { snapshots, log, has_diverged, occupancy }))
     }
 
     pub(super) fn snapshots(&self) -> &Snapshots {
@@ -100,37 +99,10 @@ impl GroupFiles {
         &self.0.occupancy.span
     }
 
-    fn has_stopped(&self) -> bool {
-        self.0.has_stopped.load(Ordering::Relaxed)
-    }
-
     /// Wraps `work` in a job that keeps the replica open.
     pub(super) fn job(&self, work: impl FnOnce(&Self) + Send + 'static) -> Job {
         let files = self.clone();
         Box::new(move || files.span().in_scope(|| work(&files)))
-    }
-}
-
-/// A captured state or its file. Writing it fails once the replica has stopped, so that a shutdown
-/// does not wait for a large snapshot.
-struct Cancelable<T>(T, GroupFiles);
-
-impl<W: SnapshotWriter> SnapshotWriter for Cancelable<W> {
-    fn write_to(self, to: &mut dyn io::Write) -> io::Result<()> {
-        self.0.write_to(&mut Cancelable(to, self.1))
-    }
-}
-
-impl io::Write for Cancelable<&mut dyn io::Write> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.1.has_stopped() {
-            return Err(io::Error::other("the replica has stopped"));
-        }
-        self.0.write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
     }
 }
 
@@ -226,6 +198,7 @@ pub(super) struct TypedInstance<S: StateMachine> {
     is_machine_full: bool,
     /// Whether the node was last told that the disk is full.
     is_reported_full: bool,
+    cancellation: Cancellation,
     files: GroupFiles,
 }
 
@@ -236,6 +209,7 @@ impl<S: StateMachine> TypedInstance<S> {
         files: GroupFiles,
         clock: Arc<dyn Clock>,
     ) -> Self {
+        let cancellation = applier.cancellation().clone();
         let machine = Machine {
             applier,
             identity: driver.identity,
@@ -254,6 +228,7 @@ impl<S: StateMachine> TypedInstance<S> {
             check_at: None,
             is_machine_full: false,
             is_reported_full: false,
+            cancellation,
             files,
         }
     }
@@ -261,10 +236,10 @@ impl<S: StateMachine> TypedInstance<S> {
     fn on_returned(&mut self, now: Timestamp, item: Returned<S>, jobs: &mut Vec<(Pool, Job)>) {
         match item {
             Returned::Event(event) => self.driver.on_internal(now, event),
-            Returned::Snapshot(Frozen { meta, sessions, state }, slot) => {
+            Returned::Snapshot(frozen, slot) => {
                 let write = move |files: &GroupFiles| {
-                    let (_slot, state) = (slot, Cancelable(state, files.clone()));
-                    snapshots::write(files.snapshots(), Frozen { meta, sessions, state })
+                    let _slot = slot;
+                    snapshots::write(files.snapshots(), frozen)
                 };
                 let job = reporting(&self.files, &self.returned, "snapshot", write);
                 jobs.push((Pool::Snapshot, job));
@@ -292,8 +267,8 @@ impl<S: StateMachine> TypedInstance<S> {
         };
         let Some(mut machine) = self.machine.take_if(|_| is_due || slot.is_some()) else { return };
         let (queue, returned) = (std::mem::take(&mut self.queue), self.returned.clone());
-        let run = move |files: &GroupFiles| {
-            if files.has_stopped() {
+        let run = move |_: &GroupFiles| {
+            if machine.applier.cancellation().is_canceled() {
                 return;
             }
             match catch_unwind(AssertUnwindSafe(|| machine.run(queue, slot, &returned))) {
@@ -493,10 +468,10 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
     }
 
     fn stop(self: Box<Self>) -> (Fault, watch::Sender<Phase>, Job) {
+        self.cancellation.cancel();
         let Self { driver, machine, queue, returned, files, .. } = *self;
         let (fault, phase) = driver.stop();
         files.0.has_diverged.store(matches!(fault, Fault::Diverged { .. }), Ordering::Relaxed);
-        files.0.has_stopped.store(true, Ordering::Relaxed);
         // A job that is still running drops its results, including the machine.
         let leftovers = (machine, returned.close(), queue);
         (fault, phase, files.job(move |_| drop(leftovers)))

@@ -15,8 +15,9 @@ use crate::{
     SessionStep, SessionTable, StateMachine,
     machine::{
         applied_hash::HashWindow,
+        cancellation::Cancellation,
         session_batch::BatchOutcome,
-        snapshots::{Frozen, Reply, Sessions, is_no_space, restore},
+        snapshots::{Frozen, Reply, Sessions, is_no_space},
     },
     targets,
 };
@@ -160,6 +161,7 @@ pub struct Applier<S: StateMachine> {
     /// Whether the latest batch left the session table in need of maintenance.
     needs_maintenance: bool,
     has_failed: bool,
+    cancellation: Cancellation,
 }
 
 /// A snapshot restore that is waiting for disk space. The file stays open, because a newer snapshot
@@ -199,6 +201,7 @@ impl<S: StateMachine> Applier<S> {
             watches: Vec::new(),
             needs_maintenance: false,
             has_failed: false,
+            cancellation: Cancellation::default(),
         }
     }
 
@@ -210,6 +213,11 @@ impl<S: StateMachine> Applier<S> {
     /// Returns the state machine mutably. See [`machine`](Self::machine).
     pub fn machine_mut(&mut self) -> &mut S {
         &mut self.parts.machine
+    }
+
+    /// Returns the flag that cancels this applier's restore and the snapshots that it has captured.
+    pub(crate) fn cancellation(&self) -> &Cancellation {
+        &self.cancellation
     }
 
     /// Returns whether any [`ApplyJob::Watch`] is waiting.
@@ -588,7 +596,7 @@ impl<S: StateMachine> Applier<S> {
         let Stalled { meta, source, backoff } = stalled;
         let (at, parts) = (meta.last, &mut self.parts);
         let sessions = parts.sessions.as_mut();
-        match restore(&mut parts.machine, sessions, &mut source.reader(), &meta) {
+        match self.cancellation.restore(&mut parts.machine, sessions, || source.reader(), &meta) {
             Ok(()) => {}
             Err(error) if is_no_space(&error) => {
                 tracing::warn!(
@@ -631,6 +639,7 @@ impl<S: StateMachine> Applier<S> {
             meta: SnapshotMeta { last: *applied, membership },
             sessions: sessions.unwrap_or_default(),
             state: parts.machine.snapshot()?,
+            cancellation: self.cancellation.clone(),
         })
     }
 

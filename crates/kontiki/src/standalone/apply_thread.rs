@@ -25,7 +25,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::{
     Clock, NodeIdentity, StateMachine,
-    machine::snapshots::Frozen,
+    machine::{cancellation::Cancellation, snapshots::Frozen},
     node_logic::{Applier, ApplyEvent, ApplyJob, SpaceSource},
     runtime::{driver::WorkerEvent, handle_parts::applying_for},
     standalone::log_thread::Space,
@@ -61,6 +61,7 @@ pub(crate) struct ApplyWorker<S: StateMachine> {
 pub(crate) struct ApplyJobs<S: StateMachine> {
     jobs: Sender<ApplyJob<S>>,
     events: Events<S>,
+    pub(crate) cancellation: Cancellation,
     shared: Arc<Shared<S>>,
 }
 
@@ -86,6 +87,7 @@ pub(crate) fn apply_thread<S: StateMachine>(
     worker: ApplyWorker<S>,
 ) -> (ApplyJobs<S>, ApplyThread<S>) {
     let events = worker.events.clone();
+    let cancellation = worker.applier.cancellation().clone();
     let shared = Arc::new(Shared {
         worker: Mutex::new(Some(worker)),
         waiting: AtomicUsize::new(0),
@@ -93,7 +95,7 @@ pub(crate) fn apply_thread<S: StateMachine>(
     });
     let (sender, receiver) = mpsc::channel();
     let thread = ApplyThread { jobs: receiver, shared: Arc::clone(&shared) };
-    (ApplyJobs { jobs: sender, events, shared }, thread)
+    (ApplyJobs { jobs: sender, events, cancellation, shared }, thread)
 }
 
 impl<S: StateMachine> ApplyJobs<S> {

@@ -181,8 +181,9 @@ impl<S: StateMachine> Standalone<S> {
         self.stores_write = Some(tokio::task::spawn_blocking(follow));
     }
 
-    /// Publishes the fault, closes the transport and joins the threads.
+    /// Cancels a snapshot or restore, publishes the fault, closes the transport and joins the threads.
     async fn stop(self) {
+        self.resources.threads.apply.cancellation.cancel();
         let (fault, phase) = self.driver.stop();
         drop(self.sources);
         let Dedicated { links, threads, snapshots, mut removals, .. } = self.resources;

@@ -1,1 +1,93 @@
-//! Shutdown during snapshots and restores.
+//! A shutdown does not wait for a snapshot or a restore, and loses nothing by canceling them.
+
+use kontiki::{Compaction, Index};
+
+use super::{Cluster, Machine, Runtime, Setup, gates::Gate, table};
+use crate::common::eventually;
+
+const VALUES: u32 = 8;
+const VALUE_BYTES: usize = 512 << 10;
+
+/// Snapshot files are written and read in chunks of 1 MiB, and the one at the gate completes.
+const CANCELED_BYTES_MAX: usize = 2 << 20;
+
+table!(a_shutdown_cancels_a_snapshot, a_shutdown_cancels_a_restore);
+
+async fn fill<M: Machine>(cluster: &Cluster<M>) {
+    for key in 0..VALUES {
+        cluster.put(1, key, VALUE_BYTES).await.unwrap();
+    }
+}
+
+/// Shuts member `id` down while it waits at `gate`, and opens the gate once its node has stopped.
+async fn shut_down_at<M: Machine>(cluster: &mut Cluster<M>, id: u64, gate: &Gate) {
+    gate.wait_for_arrival().await;
+    let mut roles = cluster.raft(id).watch();
+    let open = async {
+        while roles.changed().await.is_ok() {}
+        gate.open();
+    };
+    tokio::join!(cluster.take(id).unwrap().shutdown(), open);
+    assert!(gate.bytes() < CANCELED_BYTES_MAX, "the shutdown waited for {} bytes", gate.bytes());
+}
+
+async fn a_shutdown_cancels_a_snapshot<M: Machine>(runtime: Runtime) {
+    let mut cluster = Cluster::<M>::start(Setup::new(runtime)).await;
+    fill(&cluster).await;
+    let sizes = cluster.sizes(1).await;
+    let gates = cluster.gates(1).clone();
+    gates.snapshot.close();
+    let raft = cluster.raft(1);
+    let (snapshot, ()) =
+        tokio::join!(raft.snapshot_now(), shut_down_at(&mut cluster, 1, &gates.snapshot));
+    snapshot.unwrap_err();
+    let mut files = cluster.disk(1).files();
+    files.retain(|path| path.to_string_lossy().contains("snapshot"));
+    assert!(files.is_empty(), "{files:?}");
+
+    cluster.restart(1).await;
+    assert_eq!(cluster.sizes(1).await, sizes);
+    cluster.raft(1).snapshot_now().await.unwrap();
+}
+
+async fn a_shutdown_cancels_a_restore<M: Machine>(runtime: Runtime) {
+    let compaction =
+        Compaction { keep_bytes: 0, slow_follower_bytes_max: 1, ..Compaction::default() };
+    let setup = Setup { members: 3, compaction, ..Setup::new(runtime) };
+    let mut cluster = Cluster::<M>::start(setup).await;
+    cluster.put(3, VALUES, 10).await.unwrap();
+    let last = cluster.raft(3).status().await.unwrap().last.index;
+    cluster.stop(3).await;
+    cluster.sizes(1).await;
+    fill(&cluster).await;
+    cluster.delete(1, VALUES).await.unwrap();
+    for id in [1, 2] {
+        purge_beyond(&cluster, id, Index(last.get() + u64::from(VALUES) / 2)).await;
+    }
+
+    let gates = cluster.gates(3).clone();
+    gates.restore.close();
+    cluster.restart(3).await;
+    gates.restore.wait_for_arrival().await;
+    // This entry must not be applied to the old state after the restore was canceled.
+    cluster.put(1, VALUES + 1, 10).await.unwrap();
+    shut_down_at(&mut cluster, 3, &gates.restore).await;
+    let stored = M::open(cluster.disk(3)).unwrap();
+    if stored.stored().is_some() {
+        assert_eq!(stored.map().sizes(), [(VALUES, 10)].into());
+    }
+
+    cluster.disk(3).crash(0);
+    cluster.restart(3).await;
+    assert_eq!(cluster.sizes(3).await, cluster.sizes(1).await);
+}
+
+async fn purge_beyond<M: Machine>(cluster: &Cluster<M>, id: u64, index: Index) {
+    let raft = cluster.raft(id);
+    cluster.sizes(id).await;
+    raft.snapshot_now().await.unwrap();
+    eventually("the log is purged", || async {
+        (index < raft.status().await.unwrap().log_start.index).then_some(())
+    })
+    .await;
+}

@@ -1,0 +1,226 @@
+//! One Raft group on simulated disks, run by standalone nodes or by hosts.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use kontiki::{Compaction, Disk, Host, LogOptions, Raft};
+use kontiki_disk::sim::SimDisk;
+
+use super::{
+    gates::{GatedDisk, Gates},
+    machines::{Change, Machine, WriteError},
+};
+use crate::common::{eventually, free_address, quick, small_log};
+
+/// The data directory on each member's disk.
+pub(super) const DATA_DIR: &str = "data";
+
+/// The group's ID on hosts.
+pub(super) const GROUP: u64 = 1;
+
+const KIND: &str = "map";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Runtime {
+    Standalone,
+    Host,
+}
+
+/// The settings of all members.
+#[derive(Clone, Debug)]
+pub(super) struct Setup {
+    pub(super) runtime: Runtime,
+    /// The members have the IDs from 1 to this number.
+    pub(super) members: u64,
+    /// The size of each disk, which a persistent state machine shares with the log.
+    pub(super) capacity: u64,
+    pub(super) compaction: Compaction,
+    pub(super) log: LogOptions,
+    pub(super) request_timeout: Duration,
+}
+
+impl Setup {
+    /// One member with a large disk and small log segments.
+    pub(super) fn new(runtime: Runtime) -> Self {
+        Self {
+            runtime,
+            members: 1,
+            capacity: 1 << 40,
+            compaction: Compaction::default(),
+            log: small_log(),
+            request_timeout: Duration::from_secs(10),
+        }
+    }
+}
+
+pub(super) struct Cluster<M: Machine> {
+    /// A change takes effect when a member starts.
+    pub(super) setup: Setup,
+    members: BTreeMap<u64, Member<M>>,
+}
+
+struct Member<M: Machine> {
+    address: String,
+    disk: SimDisk,
+    gates: Arc<Gates>,
+    running: Option<Running<M>>,
+}
+
+/// A running member.
+pub(super) enum Running<M: Machine> {
+    Standalone(Raft<M>),
+    Host(Host),
+}
+
+impl<M: Machine> Running<M> {
+    pub(super) async fn shutdown(self) {
+        match self {
+            Self::Standalone(raft) => raft.shutdown().await.unwrap(),
+            Self::Host(host) => host.shutdown().await.unwrap(),
+        }
+    }
+}
+
+impl<M: Machine> Cluster<M> {
+    /// Starts all members, and waits until each of them serves reads.
+    pub(super) async fn start(setup: Setup) -> Self {
+        let ids = 1..=setup.members;
+        let member = |id| {
+            let disk = SimDisk::with_seed(id);
+            disk.set_capacity(setup.capacity);
+            (id, Member { address: free_address(), disk, gates: Arc::default(), running: None })
+        };
+        let members = ids.clone().map(member).collect();
+        let mut cluster = Self { setup, members };
+        for id in ids.clone() {
+            cluster.launch(id).await;
+        }
+        if cluster.setup.runtime == Runtime::Host {
+            cluster.host(1).create::<M>(GROUP, KIND, ids.clone()).await.unwrap();
+        }
+        for id in ids {
+            cluster.wait_until_open(id).await;
+            cluster.sizes(id).await;
+        }
+        cluster
+    }
+
+    /// Starts a member again, after shutting it down if it is running.
+    pub(super) async fn restart(&mut self, id: u64) {
+        self.stop(id).await;
+        self.launch(id).await;
+        self.wait_until_open(id).await;
+    }
+
+    /// Shuts a member down if it is running.
+    pub(super) async fn stop(&mut self, id: u64) {
+        if let Some(running) = self.take(id) {
+            running.shutdown().await;
+        }
+    }
+
+    /// Leaves the shutdown of a member to the caller.
+    pub(super) fn take(&mut self, id: u64) -> Option<Running<M>> {
+        self.members.get_mut(&id).unwrap().running.take()
+    }
+
+    async fn launch(&mut self, id: u64) {
+        let running = match self.setup.runtime {
+            Runtime::Standalone => Running::Standalone(self.launch_node(id).await),
+            Runtime::Host => Running::Host(self.launch_host(id).await),
+        };
+        self.members.get_mut(&id).unwrap().running = Some(running);
+    }
+
+    async fn launch_node(&self, id: u64) -> Raft<M> {
+        let machine = M::open(self.disk(id)).unwrap();
+        let is_new = self.disk(id).list(DATA_DIR.as_ref()).is_err();
+        // `join` uses the stored identity, which a forced recovery may have changed.
+        let builder = if is_new {
+            Raft::builder(id, machine).bootstrap(self.addresses())
+        } else {
+            Raft::joiner(machine).join(self.addresses().map(|(_, address)| address))
+        };
+        let builder = builder
+            .listen(&self.members[&id].address)
+            .disk(self.gated_disk(id))
+            .data_dir(DATA_DIR)
+            .log_options(self.setup.log.clone())
+            .compaction(self.setup.compaction)
+            .request_timeout(self.setup.request_timeout)
+            .tune(quick);
+        builder.start().await.unwrap()
+    }
+
+    async fn launch_host(&self, id: u64) -> Host {
+        let disk = self.disk(id).clone();
+        let builder = Host::builder(id)
+            .peers(self.addresses())
+            .machines(KIND, move |_| M::open(&disk))
+            .disk(self.gated_disk(id))
+            .data_dir(DATA_DIR)
+            .log_options(self.setup.log.clone())
+            .compaction(self.setup.compaction)
+            .request_timeout(self.setup.request_timeout)
+            .tune(quick);
+        builder.start().await.unwrap()
+    }
+
+    fn addresses(&self) -> impl Iterator<Item = (u64, String)> {
+        self.members.iter().map(|(id, member)| (*id, member.address.clone()))
+    }
+
+    fn gated_disk(&self, id: u64) -> Arc<dyn Disk> {
+        Arc::new(GatedDisk { disk: self.disk(id).clone(), gates: Arc::clone(self.gates(id)) })
+    }
+
+    async fn wait_until_open(&self, id: u64) {
+        if let Running::Host(host) = self.running(id) {
+            eventually("the replica is open", || async { host.group::<M>(GROUP).ok() }).await;
+        }
+    }
+
+    fn running(&self, id: u64) -> &Running<M> {
+        self.members[&id].running.as_ref().expect("the member is not running")
+    }
+
+    pub(super) fn disk(&self, id: u64) -> &SimDisk {
+        &self.members[&id].disk
+    }
+
+    pub(super) fn gates(&self, id: u64) -> &Arc<Gates> {
+        &self.members[&id].gates
+    }
+
+    pub(super) fn host(&self, id: u64) -> &Host {
+        match self.running(id) {
+            Running::Host(host) => host,
+            Running::Standalone(_) => panic!("the member is a standalone node"),
+        }
+    }
+
+    pub(super) fn raft(&self, id: u64) -> Raft<M> {
+        match self.running(id) {
+            Running::Standalone(raft) => raft.clone(),
+            Running::Host(host) => host.group(GROUP).unwrap(),
+        }
+    }
+
+    /// Stores a value of `size` bytes through member `id`.
+    pub(super) async fn put(&self, id: u64, key: u32, size: usize) -> Result<(), WriteError> {
+        M::write(&self.raft(id), Change::put(key, size)).await
+    }
+
+    /// Deletes a key through member `id`.
+    pub(super) async fn delete(&self, id: u64, key: u32) -> Result<(), WriteError> {
+        M::write(&self.raft(id), Change::Delete(key)).await
+    }
+
+    /// Waits for a linearizable read on member `id`, and returns the size of each key's value.
+    pub(super) async fn sizes(&self, id: u64) -> BTreeMap<u32, usize> {
+        let raft = self.raft(id);
+        eventually("the member serves reads", || async {
+            raft.read(|machine| machine.map().sizes()).await.ok()
+        })
+        .await
+    }
+}
