@@ -11,14 +11,11 @@
 use std::{fmt, ops::RangeInclusive, path::Path, sync::Arc};
 
 use kontiki_disk::Disk;
-use kontiki_raft::{
-    Bytes, Entry, EntryId, HardState, Index, Member, MemberRole, Membership, NodeId, Payload,
-    SnapshotMeta, WriteBatch,
-};
+use kontiki_raft::{Bytes, EntryId, ForcePlan, Index, Member, MemberRole, Membership, NodeId};
 
 use crate::{
-    Identity, IdentityRequest, Log, LogError, LogOptions, OnDamage, Opened, corruption, identity,
-    log, peers,
+    Identity, IdentityRequest, Log, LogError, LogOptions, OnDamage, Opened, Snapshots, corruption,
+    identity, log, peers,
 };
 
 /// Parameters for [`force_single_member`].
@@ -33,7 +30,8 @@ pub struct ForceRequest {
     /// set, this also allows the entire log to be missing.
     pub accept_loss: bool,
     /// The last entry that the state machine has applied durably, if it persists its state. If the
-    /// log ends before this entry, the log restarts after it and the state is preserved.
+    /// log ends before this entry, or is corrupt and has another entry in its place, the log restarts
+    /// after it and the state is preserved. Use term 0 if the state machine stores only the index.
     pub applied: Option<EntryId>,
     /// The options that the node normally opens its log with.
     pub log: LogOptions,
@@ -50,17 +48,19 @@ pub struct ForceReport {
     pub old_cluster: u64,
     /// The ID of the new cluster.
     pub new_cluster: u64,
-    /// The last entry in the node's log. Entries that other nodes committed after it are lost.
+    /// The last entry in the node's log. Entries that other nodes committed after it, or after
+    /// `begins_after` if that is set, are lost.
     pub last: EntryId,
     /// The node's commit index before the operation.
     pub commit: Index,
-    /// The number of entries after `commit`, up to `last`. They are now committed, although they
-    /// may never have been committed or acknowledged in the old cluster.
+    /// The number of entries after `commit`, up to `last`, that were kept and had not been applied.
+    /// They are now committed, although they may never have been committed or acknowledged in the old
+    /// cluster.
     pub declared_committed: u64,
-    /// The corrupt entries that the state machine had not applied. They are lost.
+    /// The corrupt entries that neither the state machine nor a snapshot contains. They are lost.
     pub damaged: Option<RangeInclusive<Index>>,
-    /// The state machine's applied position, if it was past the end of the log. The log now starts
-    /// after this entry.
+    /// The position of the state machine or of a snapshot, if the log did not contain that entry. The
+    /// log now starts after it.
     pub begins_after: Option<EntryId>,
     /// The other members of the old cluster.
     pub left_behind: Vec<NodeId>,
@@ -82,7 +82,16 @@ impl fmt::Display for ForceReport {
              {declared_committed} later entries are now committed, although they may never have \
              been acknowledged."
         )?;
-        write!(f, "Any entries that other servers committed after {last} are lost.")?;
+        let kept = self.begins_after.unwrap_or(*last);
+        write!(f, "Any entries that other servers committed after {kept} are lost.")?;
+        if kept.index < last.index {
+            let first = kept.index.next();
+            let last = last.index;
+            write!(
+                f,
+                "\nEntries {first} to {last} were discarded: they may not follow the state."
+            )?;
+        }
         if let Some(damaged) = &self.damaged {
             let (first, last) = (damaged.start(), damaged.end());
             write!(f, "\nEntries {first} to {last} were corrupt and are also lost.")?;
@@ -154,43 +163,36 @@ pub fn force_single_member_with(
         let what = format!("entries {} to {} are corrupt", damaged.start(), damaged.end());
         return Err(LogError::damaged(&dir.join("damaged"), 0, what).at(*damaged.start()));
     }
-    let old = recovered.memberships.last().map(|(_, membership)| Arc::clone(membership));
-    let old = old.unwrap_or_default();
-    let mut membership = single_member(&identity, &old, request);
+    // A snapshot matters only if it may contain entries that the log has lost.
+    let snapshot = match recovered.damaged {
+        Some(_) => Snapshots::open(Arc::clone(disk), dir)?.newest_intact(|_| true)?,
+        None => None,
+    };
+    let plan = ForcePlan::new(recovered, request.applied, snapshot.as_ref().map(|it| &it.meta));
+    let old = &plan.old_membership;
+    let mut membership = single_member(&identity, old, request);
     for member in &mut membership.members {
         member.context = context(&member.context);
     }
-    let begins_after = request.applied.filter(|at| recovered.last.index < at.index);
-    let before = begins_after.unwrap_or(recovered.last);
-    let term = recovered.hard_state.term.max(recovered.last.term).max(before.term).next();
-    let at = EntryId { index: before.index.next(), term };
+    let begins_after = plan.restarts_log.then_some(plan.kept);
     let report = ForceReport {
         node: identity.node,
         old_cluster: identity.cluster,
         new_cluster: request.cluster,
         last: recovered.last,
         commit: recovered.hard_state.commit,
-        declared_committed: recovered
-            .last
-            .index
-            .get()
-            .saturating_sub(recovered.hard_state.commit.max(recovered.log_start.index).get()),
-        damaged: recovered.damaged.as_ref().and_then(|damaged| lost(damaged, request.applied)),
+        declared_committed: plan.declared_committed,
+        damaged: (recovered.damaged.as_ref())
+            .and_then(|it| lost(it, begins_after.or(request.applied))),
         begins_after,
         left_behind: old.replicas().into_iter().filter(|&id| id != identity.node).collect(),
-        membership: at,
+        membership: plan.membership_at,
     };
 
     let new = Identity { cluster: request.cluster, ..identity };
     identity::replace(&**disk, dir, &new)?;
     peers::forget(&**disk, dir)?;
-    let hard_state = HardState { term, voted_for: Some(new.node), commit: at.index };
-    log.write(vec![WriteBatch {
-        hard_state: Some(hard_state),
-        entries: vec![Entry::new(at, Payload::Membership(Arc::new(membership)))],
-        is_repaired: recovered.damaged.is_some(),
-        reset_to: begins_after.map(|last| SnapshotMeta { last, membership: old }),
-    }])?;
+    log.write(vec![plan.write(new.node, membership)])?;
     log.sync()?;
     Ok(report)
 }

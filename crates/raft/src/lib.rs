@@ -67,6 +67,7 @@ mod effect;
 mod election;
 mod entry;
 mod failover;
+mod force;
 mod heartbeats;
 mod id;
 mod input;
@@ -110,6 +111,7 @@ pub use effect::{
     SoftState, WriteBatch, WriteTicket,
 };
 pub use entry::{Entry, Payload};
+pub use force::ForcePlan;
 pub use id::{
     EntryId, Index, NodeId, ProposalId, ReadId, Round, Session, StoreId, Term, Timestamp,
 };

@@ -59,6 +59,19 @@ pub struct Recovered {
     pub is_pristine: bool,
 }
 
+impl Recovered {
+    /// Returns the term of the entry at `index`, if it is in the log or is the last compacted entry.
+    #[must_use]
+    pub fn term_at(&self, index: Index) -> Option<Term> {
+        if index == self.log_start.index {
+            return Some(self.log_start.term);
+        }
+        let runs = self.term_runs.partition_point(|run| run.index <= index);
+        let run = self.term_runs.get(runs.checked_sub(1)?)?;
+        (self.log_start.index < index && index <= self.last.index).then_some(run.term)
+    }
+}
+
 /// The reason a node cannot start from its recovered state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

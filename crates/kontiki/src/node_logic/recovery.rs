@@ -183,12 +183,5 @@ fn is_covered(recovered: &Recovered, meta: &SnapshotMeta) -> bool {
 
 /// Returns the ID of the entry at `index`. Its term is 0 if unknown.
 fn id_at(recovered: &Recovered, index: Index) -> EntryId {
-    let Recovered { log_start, last, term_runs, .. } = recovered;
-    let runs = term_runs.partition_point(|run| run.index <= index);
-    let term = match runs.checked_sub(1).and_then(|run| term_runs.get(run)) {
-        _ if index == log_start.index => log_start.term,
-        Some(run) if log_start.index < index && index <= last.index => run.term,
-        _ => Term(0),
-    };
-    EntryId { index, term }
+    EntryId { index, term: recovered.term_at(index).unwrap_or(Term(0)) }
 }

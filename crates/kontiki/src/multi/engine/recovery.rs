@@ -17,8 +17,7 @@ use std::{
 
 use kontiki_log::shared::{GroupId, HostId, ReplicaSpec};
 use kontiki_raft::{
-    Bytes, EntryId, HardState, Member, MemberRole, Membership, NodeId, Payload, Recovered,
-    SnapshotMeta, Timestamp, WriteBatch,
+    Bytes, EntryId, ForcePlan, Member, MemberRole, NodeId, Recovered, Term, Timestamp,
 };
 use tokio::sync::oneshot;
 
@@ -106,8 +105,10 @@ impl Engine {
 
     fn recover(&mut self, group: GroupId, survivor: &Survivor, recovery: Recovery) {
         let (random, identity) = (self.setup.random(), self.identity);
-        let (entry, old) = (self.entry(group), survivor.membership());
-        let own = old.member(entry.spec.node).filter(|_| !placement::is_deleted(&old));
+        let entry = self.entry(group);
+        let plan = survivor.plan();
+        let old = &plan.old_membership;
+        let own = old.member(entry.spec.node).filter(|_| !placement::is_deleted(old));
         let founder = Member {
             id: entry.spec.node,
             role: MemberRole::Voter,
@@ -118,7 +119,8 @@ impl Engine {
         let marker = lineage::marker(Some(&entry.spec), old.next_id, random);
         let genesis = Arc::new(lineage::genesis(founder, marker));
         let membership = lineage::first_membership(&genesis, &recovery.hosts);
-        let (batch, report) = survivor.continue_with(entry.spec.node, membership);
+        let batch = plan.write(entry.spec.node, membership);
+        let report = survivor.report(entry.spec.node, &plan);
         tracing::warn!(group = group.0, %report, "recovering a group without a quorum");
         drop(recovery.report.send(report));
 
@@ -132,42 +134,24 @@ impl Engine {
 }
 
 impl Survivor {
-    fn membership(&self) -> Arc<Membership> {
-        self.recovered.memberships.last().map(|(_, it)| Arc::clone(it)).unwrap_or_default()
+    fn plan(&self) -> ForcePlan {
+        // A persistent state machine stores only the index. The term in `position` is the log's.
+        let applied = EntryId { index: self.start.position.applied.index, term: Term(0) };
+        let applied = (!self.start.is_in_memory).then_some(applied);
+        ForcePlan::new(&self.recovered, applied, self.start.newest.as_ref())
     }
 
-    /// Returns the write that commits all entries and then `membership`.
-    fn continue_with(&self, node: NodeId, membership: Membership) -> (WriteBatch, RecoveryReport) {
-        let Recovered { hard_state, log_start, last, damaged, .. } = &self.recovered;
-        let (applied, old) = (self.start.position.applied, self.membership());
-        let snapshot_term = self.start.newest.as_ref().map(|meta| meta.last.term);
-        let term = hard_state.term.max(last.term).max(snapshot_term.unwrap_or_default());
-        // A partly repaired log may have other entries than those that the state machine applied.
-        let is_doubtful = damaged.as_ref().is_some_and(|it| *it.start() <= applied.index);
-        let is_ahead = last.index < applied.index || (is_doubtful && !self.start.is_in_memory);
-        let kept = match is_ahead {
-            true if applied.term.get() == 0 => EntryId { term, ..applied },
-            true => applied,
-            false => *last,
-        };
-        let at = EntryId { index: kept.index.next(), term: term.next() };
-        let committed = hard_state.commit.max(log_start.index).max(applied.index);
-        let others = old.members.iter().filter(|member| member.id != node);
+    fn report(&self, node: NodeId, plan: &ForcePlan) -> RecoveryReport {
+        let others = plan.old_membership.members.iter().filter(|member| member.id != node);
         let mut left_behind: Vec<HostId> = others.filter_map(placement::host_of).collect();
         left_behind.sort_unstable();
-        let lost = damaged.as_ref().map(|it| at.index..=at.index.max(*it.end()));
-        let report = RecoveryReport {
-            last: kept,
-            declared_committed: kept.index.get().saturating_sub(committed.get()),
-            damaged: lost,
+        let first_lost = plan.membership_at.index;
+        let damaged = self.recovered.damaged.as_ref();
+        RecoveryReport {
+            last: plan.kept,
+            declared_committed: plan.declared_committed,
+            damaged: damaged.map(|it| first_lost..=first_lost.max(*it.end())),
             left_behind,
-        };
-        let batch = WriteBatch {
-            hard_state: Some(HardState { term: at.term, voted_for: Some(node), commit: at.index }),
-            entries: vec![kontiki_raft::Entry::new(at, Payload::Membership(Arc::new(membership)))],
-            is_repaired: damaged.is_some(),
-            reset_to: is_ahead.then_some(SnapshotMeta { last: kept, membership: old }),
-        };
-        (batch, report)
+        }
     }
 }

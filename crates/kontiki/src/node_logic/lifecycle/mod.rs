@@ -1,5 +1,5 @@
 //! The decisions at the edges of a node's life. Every runtime and the simulator call these, and
-//! only supply the I/O.
+//! only supply the I/O. Forced recovery is [`kontiki_raft::ForcePlan`], because the log needs it too.
 
 pub mod enroll;
 pub mod fence;
@@ -10,8 +10,6 @@ pub mod owner;
 pub mod record;
 pub mod report;
 pub mod seeds;
-
-pub mod recover;
 
 pub mod retention;
 

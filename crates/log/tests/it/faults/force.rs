@@ -5,8 +5,8 @@ use std::{path::Path, sync::Arc};
 use kontiki_disk::Disk;
 use kontiki_disk::sim::{Fault, SimDisk};
 use kontiki_log::{
-    ForceReport, ForceRequest, Identity, IdentityRequest, KnownPeers, Log, LogError, Opened,
-    force_single_member,
+    ForceReport, ForceRequest, Identity, IdentityRequest, KnownPeers, Log, LogError, LogOptions,
+    OnDamage, Opened, force_single_member,
 };
 use kontiki_raft::{EntryId, Index, NodeId, StoreId, Term};
 
@@ -214,4 +214,69 @@ fn a_corrupt_log_is_rejected_unless_the_loss_is_accepted() {
     let (_, opened) = open(&disk, NEW).unwrap();
     assert_eq!(opened.recovered.damaged, None, "no peer can resynchronize it");
     assert!(is_alone(&opened));
+}
+
+/// Creates a log that lost entry 7, and has received entries 7 to 10 of term 4 in its place. The
+/// repair is incomplete, so those may never have been committed.
+fn partly_repaired_node() -> SimDisk {
+    let disk = surviving_node();
+    let segment = Path::new(DIR).join("wal/0000000000000001.wal");
+    let (mut log, _) = open(&disk, 0xC1).expect("no fault is injected");
+    log.write(vec![batch([command(7, 3, 100)])]).expect("no fault is injected");
+    log.sync().expect("no fault is injected");
+    drop(log);
+    let used = disk.content(&segment).iter().rposition(|&byte| byte != 0);
+    disk.flip_bit(&segment, (used.expect("the segment has entries") as u64 - 90) * 8);
+    let options = LogOptions { on_damage: OnDamage::SetAside, ..options() };
+    let opened = Log::open(Arc::new(disk.clone()), Path::new(DIR), &request(), options);
+    let (mut log, _) = opened.expect("the corruption is quarantined");
+    log.write(vec![committed(4, 4, (7..=10).map(|index| command(index, 4, 100)))])
+        .expect("no fault is injected");
+    log.sync().expect("no fault is injected");
+    drop(log);
+    disk.kill();
+    disk
+}
+
+/// Entries 9 and 10 would be applied to a state that they do not follow, and new members would
+/// replay other entries than the survivor has applied.
+#[test]
+fn a_partly_repaired_log_that_contradicts_the_state_machine_is_discarded() {
+    let disk = partly_repaired_node();
+    let applied = EntryId::new(8, 5);
+    let report = force_after(&disk, true, Some(applied)).unwrap();
+    assert_eq!((report.begins_after, report.membership), (Some(applied), EntryId::new(9, 6)));
+    assert_eq!(report.declared_committed, 0);
+    let text = report.to_string();
+    assert!(text.contains("committed after 8@5 are lost"), "{text}");
+    assert!(text.contains("Entries 9 to 10 were discarded"), "{text}");
+    disk.crash(1);
+    let (_, opened) = open(&disk, NEW).unwrap();
+    assert!(is_alone(&opened) && opened.recovered.damaged.is_none());
+    assert_eq!(opened.recovered.log_start, applied);
+}
+
+#[test]
+fn a_partly_repaired_log_that_contains_the_applied_entry_is_kept() {
+    let disk = partly_repaired_node();
+    let report = force_after(&disk, true, Some(EntryId::new(8, 4))).unwrap();
+    assert_eq!((report.begins_after, report.membership), (None, EntryId::new(11, 5)));
+}
+
+#[test]
+fn discarding_a_partly_repaired_log_can_be_retried_after_any_interruption() {
+    let applied = EntryId::new(8, 5);
+    let disk = partly_repaired_node();
+    let first = disk.ops();
+    force_after(&disk, true, Some(applied)).unwrap();
+    for op in first..disk.ops() {
+        let disk = partly_repaired_node();
+        disk.halt_after(op);
+        drop(force_after(&disk, true, Some(applied))); // the last operation is only cleanup
+        disk.crash(op);
+        force_after(&disk, true, Some(applied)).unwrap();
+        let (_, opened) = open(&disk, NEW).unwrap();
+        assert!(is_alone(&opened), "operation {op}");
+        assert_eq!(opened.recovered.log_start, applied, "operation {op}");
+    }
 }

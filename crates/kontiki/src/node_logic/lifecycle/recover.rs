@@ -1,1 +1,0 @@
-//! Forced recovery after the loss of a quorum.
