@@ -242,7 +242,9 @@ impl StateMachine for KvMachine {
 
     fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(Reply)) -> io::Result<()> {
         // The level may rise as soon as this member is removed. It then stops because of the removal.
-        if let Some(outgrown) = self.registry.outgrown().filter(|_| !self.registry.is_removed()) {
+        if let Some(outgrown) = self.registry.outgrown()
+            && !self.registry.has_applied_removal()
+        {
             return Err(io::Error::other(outgrown));
         }
         apply::batch(self, &batch, respond)
@@ -301,6 +303,7 @@ impl KvMachine {
     pub(crate) fn on_node_started(&self, node: NodeId, cluster: u64, status: &Status) {
         self.signals.is_started.store(true, Ordering::Relaxed);
         self.registry.set_node(node);
+        self.registry.on_log_recovered(status);
         self.registry.know_rebuilt(cluster, &status.membership);
         self.registry.expect(&status.membership);
         if status.needs_snapshot.is_some() {
@@ -377,20 +380,4 @@ impl KvMachine {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::io::ErrorKind;
-
-    use super::*;
-
-    #[test]
-    fn a_restore_error_preserves_its_kind_and_corruption_details() {
-        let full = Arc::new(io::Error::from(ErrorKind::StorageFull));
-        let full = Fatal::Io { op: "restore", source: full };
-        assert_eq!(restore_failed(full.into()).kind(), ErrorKind::StorageFull);
-        let corrupt = Fatal::Corrupt { file: "1.seg".into(), offset: 7, what: String::new() };
-        assert!(repair::damage_in(&restore_failed(corrupt.into())).is_some());
-        let other = restore_failed(RestoreError::Truncated);
-        assert!(repair::damage_in(&other).is_none());
-        assert_eq!(other.kind(), ErrorKind::Other);
-    }
-}
+mod tests;

@@ -398,6 +398,31 @@ fn a_lone_server_with_a_corrupt_log_recovers_from_its_store() {
     });
 }
 
+#[test]
+fn a_removed_member_can_be_rebuilt() {
+    run(async {
+        let mut cluster = Cluster::start(3).await;
+        fill(&cluster, 3).await;
+        let status = client(&cluster, 0).await.status().await.unwrap();
+        let id = status.header().unwrap().member_id();
+        let mut peer = client(&cluster, 1).await;
+        eventually("the member is removed", async || peer.member_remove(id).await.ok()).await;
+        let fault = timeout(TIMEOUT, cluster.server(0).failed()).await.unwrap();
+        assert!(matches!(fault, ServerFault::Removed), "{fault}");
+        cluster.stop_all().await;
+
+        Rebuild::new(cluster.config(0).data_dir).run().unwrap();
+        cluster.launch(0).await;
+        tokio::select! {
+            biased;
+            fault = cluster.server(0).failed() => panic!("{fault}"),
+            () = cluster.ready(0) => {}
+        }
+        assert_eq!(count(&cluster, 0).await, 3);
+        cluster.stop_all().await;
+    });
+}
+
 /// The log directory was emptied, or its disk is missing.
 #[test]
 fn a_lone_server_without_its_log_recovers_from_its_store() {

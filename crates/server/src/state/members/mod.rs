@@ -7,6 +7,7 @@ mod founding;
 mod ids;
 mod levels;
 mod records;
+mod removal;
 #[cfg(test)]
 mod tests;
 
@@ -28,6 +29,7 @@ use self::{
     ids::{cluster_id, founder_id},
     levels::ClusterLevel,
     records::recorded_cluster,
+    removal::Removal,
 };
 use crate::{
     config::{BootstrapMode, Checked, ServerConfig, features, host_and_port, is_https},
@@ -77,7 +79,7 @@ struct Inner {
     /// Whether older log entries carry the cluster ID from before a rebuild.
     is_rebuilt: bool,
     me: Member,
-    is_removed: bool,
+    removal: Removal,
     /// New peer URLs of this server that are not recorded yet.
     moved_to: Option<Vec<String>>,
     /// The information that this server announces.
@@ -128,7 +130,7 @@ impl MemberRegistry {
                 cluster_id: cluster_id(members.iter().map(|member| member.id).collect()),
                 is_rebuilt: false,
                 me: founder.unwrap_or_default(),
-                is_removed: false,
+                removal: Removal::default(),
                 moved_to: None,
                 own: MemberInfo { name: me.to_owned(), ..MemberInfo::default() },
                 members,
@@ -193,11 +195,6 @@ impl MemberRegistry {
         self.inner().me.is_learner
     }
 
-    /// Whether this server has applied its own removal.
-    pub(crate) fn is_removed(&self) -> bool {
-        self.inner().is_removed
-    }
-
     /// Returns the member ID of a Raft node, or 0.
     pub(crate) fn id_of(&self, node: Option<NodeId>) -> u64 {
         let inner = self.inner();
@@ -225,7 +222,6 @@ impl MemberRegistry {
         if let Some(me) = inner.members.iter().find(|member| member.node == node) {
             inner.me = me.clone();
         }
-        inner.is_removed = inner.applied.as_ref().is_some_and(|known| known.has_removed(node));
     }
 
     /// Adopts the identity stored in the data directory, regardless of the current flags.
@@ -264,7 +260,7 @@ impl MemberRegistry {
         let Inner { members, levels, cluster_level, founding, .. } = &mut *inner;
         founding.on_membership(members);
         levels.follow(at.index, data_nodes(members), cluster_level.level);
-        inner.is_removed = membership.has_removed(inner.me.node);
+        inner.removal.on_applied(at);
         inner.applied = Some(membership.clone());
     }
 

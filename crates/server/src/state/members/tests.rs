@@ -112,7 +112,7 @@ fn records_identify_all_members_to_a_new_member() {
     newcomer.follow(AT, &membership);
     assert_eq!(newcomer.members(), registry.members());
     assert_eq!(newcomer.cluster_id(), registry.cluster_id());
-    assert!(!newcomer.is_removed(), "the server has not been added yet");
+    assert!(!newcomer.has_applied_removal(), "the server has not been added yet");
 }
 
 /// The log of a rebuilt cluster starts with the membership of the original one.
@@ -154,13 +154,13 @@ fn a_member_missing_from_a_later_membership_is_removed() {
     let mut later = membership;
     later.members.remove(0);
     registry.follow(AT, &later);
-    assert!(registry.is_removed());
+    assert!(registry.has_applied_removal());
     assert_eq!(registry.me().name, "a", "a removed server keeps its identity");
     let restarted = MemberRegistry::new(&[member("z")], "t", "z", false);
     restarted.follow(AT, &later);
-    assert!(!restarted.is_removed(), "the server has no identity yet");
+    assert!(!restarted.has_applied_removal(), "the server has no identity yet");
     restarted.set_node(NodeId(1));
-    assert!(restarted.is_removed());
+    assert!(restarted.has_applied_removal());
 }
 
 /// A joint membership needs a quorum of both voter sets. A server that stopped as soon as its
@@ -173,14 +173,14 @@ fn a_leaving_member_is_not_removed_yet() {
     joint.outgoing = vec![NodeId(1), NodeId(2)];
     joint.members[0].role = MemberRole::Leaving;
     registry.follow(AT, &joint);
-    assert!(!registry.is_removed());
+    assert!(!registry.has_applied_removal());
     assert_eq!(registry.members().len(), 1, "clients see the target membership");
     registry.set_node(NodeId(1));
-    assert!(!registry.is_removed(), "nor after a restart");
+    assert!(!registry.has_applied_removal(), "nor after a restart");
     joint.outgoing.clear();
     joint.members.remove(0);
     registry.follow(AT, &joint);
-    assert!(registry.is_removed());
+    assert!(registry.has_applied_removal());
 }
 
 /// An uncommitted entry may be truncated.
@@ -191,12 +191,12 @@ fn an_uncommitted_removal_removes_no_member() {
     later.members.remove(0);
     registry.expect(&later);
     registry.set_node(NodeId(1));
-    assert!(!registry.is_removed());
+    assert!(!registry.has_applied_removal());
     registry.follow(AT, &membership);
     assert_eq!(registry.members().len(), 2);
     registry.expect(&later);
     assert_eq!(registry.members().len(), 2, "the applied membership takes precedence");
-    assert!(!registry.is_removed());
+    assert!(!registry.has_applied_removal());
 }
 
 /// A corrupt log may end at a point where this server was still a learner.
