@@ -330,7 +330,8 @@ impl Host {
 
     /// Replaces the group's voter on host `from` with a new one on host `to`. Call this on any host
     /// with a running data replica of the group. `from` may be down. If `to` is already a voter and
-    /// `from` is not a member, this returns `Ok` without a change. A witness stays a witness.
+    /// `from` is not a member, this returns `Ok` without a change. The new member inherits the old
+    /// one's [context](crate::Member::context), and a witness stays a witness.
     ///
     /// The new replica catches up as a learner before it takes over the vote. The old one is then
     /// discarded by its host. This waits without a timeout, because the copy can take long.
@@ -584,8 +585,8 @@ pub(super) fn plan_move(
         (None, Some(_)) => Err(GroupError::AlreadyPlaced { group, host: to }),
         (None, None) => {
             let is_witness = old.is_witness();
-            let (address, context) = (placement::address_of(to), placement::context(is_witness));
-            let change = Change::Replace { old: old.id, address, context };
+            let address = placement::address_of(to);
+            let change = Change::Replace { old: old.id, address, context: old.context.clone() };
             Ok(MoveStep::Start { change, is_witness })
         }
     }

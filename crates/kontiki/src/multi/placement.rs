@@ -33,11 +33,6 @@ pub(super) fn sole_member_on(membership: &Membership, host: HostId) -> Option<&M
     members.next().filter(|_| members.next().is_none())
 }
 
-/// The context of a new member.
-pub(super) fn context(is_witness: bool) -> Bytes {
-    if is_witness { Member::witness_context(&[]) } else { Bytes::new() }
-}
-
 /// The founding membership. It names each host's data directory, so that a wiped host cannot found
 /// the group again. `founders` must be sorted.
 pub(super) fn genesis(founders: &[(HostId, StoreId)], witness: Option<HostId>) -> Membership {
@@ -45,7 +40,9 @@ pub(super) fn genesis(founders: &[(HostId, StoreId)], witness: Option<HostId>) -
     let mut genesis = Membership::of_voters(voters);
     for (member, (host, store)) in genesis.members.iter_mut().zip(founders) {
         member.store = Some(*store);
-        member.context = context(witness == Some(*host));
+        if witness == Some(*host) {
+            member.context = Member::witness_context(&[]);
+        }
     }
     genesis
 }

@@ -1,5 +1,6 @@
 //! Hosts with many groups, on real threads, disks and loopback sockets.
 
+mod contexts;
 mod failover;
 mod isolation;
 mod recovery;

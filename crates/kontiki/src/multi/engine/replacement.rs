@@ -90,7 +90,7 @@ impl Engine {
             if !matches!(promotion, Promotion::Replacing(_)) && !group.has_member_on(target) {
                 changes.push(Change::AddLearner {
                     address: placement::address_of(target),
-                    context: placement::context(old.is_witness()),
+                    context: old.context.clone(),
                     auto_promote: promotion == Promotion::WhenCaughtUp,
                 });
             }
