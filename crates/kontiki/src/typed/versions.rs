@@ -10,7 +10,7 @@
 
 use std::{collections::BTreeMap, io, time::Duration};
 
-use kontiki_raft::{Bytes, EntryId, Index, Membership, NodeId, Rejection};
+use kontiki_raft::{Bytes, EntryId, Index, Member, Membership, NodeId, Rejection};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout_at},
@@ -88,6 +88,8 @@ pub(super) struct Negotiation {
     stage: Stage,
     /// The initial voters. Empty on a node that has started from a snapshot.
     voters: Vec<NodeId>,
+    /// Whether the initial membership has a witness, which is not in `voters`.
+    has_initial_witness: bool,
     founders: BTreeMap<NodeId, Founder>,
     /// This node's initial state, while it may have to be compared or reported.
     pub(super) initial: Option<InitialState>,
@@ -103,6 +105,7 @@ impl Negotiation {
             epoch: 0,
             stage: Stage::Empty,
             voters: Vec::new(),
+            has_initial_witness: false,
             founders: BTreeMap::new(),
             initial: None,
         }
@@ -128,6 +131,7 @@ impl Negotiation {
         if at.index == Index::ZERO {
             // A joining node starts with a later membership, in which it is a learner.
             self.voters = membership.data_voters().collect();
+            self.has_initial_witness = membership.members.iter().any(Member::is_witness);
         }
         // A witness runs no application, so it supports every version.
         let data_nodes = membership.members.iter().filter(|member| !member.is_witness());
@@ -215,7 +219,10 @@ impl Negotiation {
     /// A cluster that an earlier release has founded stays at the first version, even if it has run
     /// no command: its silent members are waiting for their upgrade.
     fn version_without_silent_founders(&self) -> u64 {
-        if self.founders.values().filter(|it| it.is_new).count() <= self.voters.len() / 2 {
+        let new_founders = self.founders.values().filter(|it| it.is_new).count();
+        // Half of the data nodes are a quorum with a witness. Such a cluster needs no proof that it
+        // is new, because in every release that supports witnesses, a running founder reports.
+        if !self.has_initial_witness && new_founders <= self.voters.len() / 2 {
             return FIRST_VERSION.into();
         }
         let stated = self.members.iter().filter_map(|id| self.levels.known_by(*id));

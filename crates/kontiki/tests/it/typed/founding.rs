@@ -13,7 +13,7 @@ use kontiki::{
 use tokio::time::timeout;
 
 use super::{Lossy, Mixed, New, NewCommand, ONE, Old};
-use crate::common::WAIT_LIMIT;
+use crate::common::{WAIT_LIMIT, quick};
 
 const ADD: NewCommand = NewCommand::Add { times: None, step: 1 };
 
@@ -110,6 +110,24 @@ async fn an_absent_founder_does_not_lower_the_initial_version() {
     assert_eq!(version_of_command(&nodes.0).await, 2);
     let fault = with_causes(&mixed.start::<Old>(3).await.stopped().await);
     assert!(fault.contains("upgrade this node"), "{fault}");
+}
+
+#[tokio::test]
+async fn a_late_data_node_does_not_lower_the_initial_version_of_a_cluster_with_a_witness() {
+    let mixed = Mixed::default();
+    let witness = Raft::witness()
+        .bootstrap([(1, "n1"), (2, "n2"), (3, "n3")])
+        .bootstrap_witness(3)
+        .log_store(mixed.logs[2].clone())
+        .transport(mixed.network.clone())
+        .tune(quick);
+    let _witness = witness.start().await.unwrap();
+    let mut nodes = Vec::new();
+    for id in [1, 2] {
+        let node = mixed.builder::<New<true>>(id).bootstrap_witness(3).start().await.unwrap();
+        assert_eq!(version_of_command(&node).await, 2);
+        nodes.push(node);
+    }
 }
 
 #[tokio::test]
