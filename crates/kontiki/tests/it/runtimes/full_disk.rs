@@ -1,1 +1,254 @@
-//! Small and full disks.
+//! A small disk does not limit the total size of the writes, and a full one is recoverable.
+
+use std::{convert::Infallible, path::PathBuf, time::Duration};
+
+use kontiki::{
+    Compaction, Disk, LogOptions, Raft, Rejection,
+    remote::{Client, Connection, Request, Response},
+};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+
+use super::{
+    Cluster, Machine, Runtime, Setup, TypedMap,
+    cluster::DATA_DIR,
+    machines::{Change, Map, WriteError},
+    table,
+};
+use crate::common::{WAIT_LIMIT, eventually};
+
+const MIB: u64 = 1 << 20;
+
+const RETRY_AFTER: Duration = Duration::from_millis(20);
+
+/// The default settings on 128 MiB with commands of 256 KiB, scaled down by a factor of 16.
+const CAPACITY: u64 = 8 * MIB;
+const SEGMENT_BYTES: u64 = 4 * MIB;
+const VALUE_BYTES: usize = 16 << 10;
+
+/// The number of values that is as large as the disk.
+const VALUES_PER_DISK: u32 = 512;
+
+table!(
+    a_member_writes_twice_the_size_of_its_disk,
+    bursts_do_not_overrun_the_disks_of_a_cluster,
+    a_growing_state_fills_the_disk_until_it_is_deleted,
+    disks_that_another_program_has_filled_recover_after_restarts_and_deletions,
+);
+
+fn small_disk(runtime: Runtime, members: u64) -> Setup {
+    let log = LogOptions { segment_bytes: SEGMENT_BYTES, ..LogOptions::default() };
+    Setup { members, capacity: CAPACITY, log, ..Setup::new(runtime) }
+}
+
+/// Repeats an idempotent change through member 1 until it is acknowledged.
+async fn write<M: Machine>(cluster: &Cluster<M>, change: impl Fn() -> Change) {
+    let deadline = Instant::now() + WAIT_LIMIT;
+    while let Err(error) = M::write(&cluster.raft(1), change()).await {
+        assert!(Instant::now() < deadline, "{error}{}", describe(cluster).await);
+        sleep(RETRY_AFTER).await;
+    }
+}
+
+/// Returns the name and size of each file on a member's disk.
+fn files<M: Machine>(cluster: &Cluster<M>, id: u64) -> Vec<(PathBuf, u64)> {
+    let disk = cluster.disk(id);
+    let with_size = |path: PathBuf| disk.open(&path).and_then(|it| Ok((path, it.len()?))).ok();
+    disk.files().into_iter().filter_map(with_size).collect()
+}
+
+async fn describe<M: Machine>(cluster: &Cluster<M>) -> String {
+    let mut text = String::new();
+    for id in 1..=cluster.setup.members {
+        let status = cluster.raft(id).status().await;
+        let mut files = files(cluster, id);
+        files.retain(|(path, _)| path.starts_with(DATA_DIR));
+        text += &format!("\n{status:?}\n{} bytes used: {files:?}", cluster.disk(id).used());
+    }
+    text
+}
+
+async fn is_full<M: Machine>(raft: &Raft<M>) -> bool {
+    raft.status().await.unwrap().is_storage_full
+}
+
+async fn a_member_writes_twice_the_size_of_its_disk<M: Machine>(runtime: Runtime) {
+    let mut cluster = Cluster::<M>::start(small_disk(runtime, 1)).await;
+    for round in 0..2 * VALUES_PER_DISK {
+        write(&cluster, || Change::put(round % 2, VALUE_BYTES)).await;
+    }
+    cluster.put(1, 2, 7).await.unwrap();
+    cluster.restart(1).await;
+    assert_eq!(cluster.sizes(1).await, [(0, VALUE_BYTES), (1, VALUE_BYTES), (2, 7)].into());
+}
+
+async fn bursts_do_not_overrun_the_disks_of_a_cluster<M: Machine>(runtime: Runtime) {
+    let cluster = Cluster::<M>::start(small_disk(runtime, 3)).await;
+    // All callers are in flight at once, with half as much again as a disk holds.
+    let callers = tokio::task::LocalSet::new();
+    let mut tasks = JoinSet::new();
+    for caller in 0..VALUES_PER_DISK / 2 * 3 {
+        let raft = cluster.raft(u64::from(caller % 3 + 1));
+        let put = async move { drop(M::write(&raft, Change::put(0, VALUE_BYTES)).await) };
+        tasks.spawn_local_on(put, &callers);
+    }
+    callers.run_until(tasks.join_all()).await;
+    write(&cluster, || Change::put(1, 7)).await;
+    for id in 1..=3 {
+        assert_eq!(cluster.sizes(id).await, [(0, VALUE_BYTES), (1, 7)].into());
+    }
+}
+
+async fn a_growing_state_fills_the_disk_until_it_is_deleted<M: Machine>(runtime: Runtime) {
+    let cluster = Cluster::<M>::start(small_disk(runtime, 1)).await;
+    let raft = cluster.raft(1);
+    let mut count = 0;
+    loop {
+        // With more than half of the disk, the state leaves no space for a snapshot of itself.
+        let is_filled =
+            || async { (VALUES_PER_DISK / 2 < count && is_full(&raft).await).then_some(()) };
+        tokio::select! {
+            () = write(&cluster, || Change::put(count, VALUE_BYTES)) => count += 1,
+            () = eventually("the disk is full", is_filled) => break,
+        }
+    }
+    assert!(count as usize <= cluster.sizes(1).await.len());
+    for key in 1..=count {
+        write(&cluster, || Change::Delete(key)).await;
+    }
+    for _ in 0..VALUES_PER_DISK / 2 {
+        write(&cluster, || Change::put(1, VALUE_BYTES)).await;
+    }
+    assert_eq!(cluster.sizes(1).await, [(0, VALUE_BYTES), (1, VALUE_BYTES)].into());
+}
+
+/// Starts a cluster whose disks stay full until most keys are deleted. Returns the number of keys.
+async fn filled<M: Machine>(runtime: Runtime, members: u64) -> (Cluster<M>, u32) {
+    const KEYS: u32 = 48;
+    let log = LogOptions { segment_bytes: 256 << 10, ..LogOptions::default() };
+    // A persistent state machine then has no log that a purge could free.
+    let compaction =
+        Compaction { keep_bytes: 0, slow_follower_bytes_max: 256 << 10, ..Compaction::default() };
+    let setup = Setup { members, log, compaction, ..Setup::new(runtime) };
+    let cluster = Cluster::<M>::start(setup).await;
+    for key in 0..KEYS {
+        write(&cluster, || Change::put(key, 5 * VALUE_BYTES)).await;
+    }
+    for id in 1..=members {
+        cluster.sizes(id).await;
+        // The preallocated segments are all the space that the member has left.
+        eventually("two segments are preallocated", || async {
+            let is_spare =
+                |it: &(PathBuf, u64)| it.0.to_string_lossy().contains("spare") && 0 < it.1;
+            (files(&cluster, id).into_iter().filter(is_spare).count() == 2).then_some(())
+        })
+        .await;
+        cluster.disk(id).set_capacity(cluster.disk(id).used());
+    }
+    let count = put_until_rejected(&cluster, KEYS).await;
+    (cluster, count)
+}
+
+/// Uses up the space that is left in preallocated files. Returns the next unused key.
+async fn put_until_rejected<M: Machine>(cluster: &Cluster<M>, mut key: u32) -> u32 {
+    let deadline = Instant::now() + WAIT_LIMIT;
+    loop {
+        match M::write_once(&cluster.raft(1), Change::put(key, VALUE_BYTES / 4)).await {
+            Err(WriteError::Rejected(Rejection::NoSpace)) => return key,
+            Err(WriteError::Rejected(_)) => sleep(RETRY_AFTER).await,
+            Ok(()) | Err(WriteError::Other(_)) => key += 1,
+        }
+        assert!(Instant::now() < deadline, "the disks are not full{}", describe(cluster).await);
+    }
+}
+
+async fn wait_for_space<M: Machine>(cluster: &Cluster<M>) {
+    let deadline = Instant::now() + WAIT_LIMIT;
+    for id in 1..=cluster.setup.members {
+        while is_full(&cluster.raft(id)).await
+            || (cluster.setup.runtime == Runtime::Host
+                && cluster.host(id).status().await.unwrap().is_storage_full)
+        {
+            assert!(Instant::now() < deadline, "member {id} is full{}", describe(cluster).await);
+            sleep(RETRY_AFTER).await;
+        }
+    }
+}
+
+async fn disks_that_another_program_has_filled_recover_after_restarts_and_deletions<M: Machine>(
+    runtime: Runtime,
+) {
+    let (mut cluster, count) = filled::<M>(runtime, 3).await;
+    let acknowledged = cluster.sizes(1).await;
+    for id in 1..=3 {
+        cluster.restart(id).await;
+    }
+    for id in 1..=3 {
+        let sizes = cluster.sizes(id).await;
+        assert!(acknowledged.iter().all(|(key, size)| sizes.get(key) == Some(size)));
+    }
+    for key in 1..put_until_rejected(&cluster, count).await {
+        write(&cluster, || Change::Delete(key)).await;
+    }
+    wait_for_space(&cluster).await;
+    write(&cluster, || Change::put(1, VALUE_BYTES)).await;
+    for id in 1..=3 {
+        assert_eq!(cluster.sizes(id).await, [(0, 5 * VALUE_BYTES), (1, VALUE_BYTES)].into());
+    }
+}
+
+/// The sizes are not scaled down here, and no command may fail.
+#[tokio::test]
+async fn a_typed_node_with_default_settings_writes_twice_a_disk_of_128_mib() {
+    let log = LogOptions::default();
+    let setup = Setup { capacity: 128 * MIB, log, ..Setup::new(Runtime::Standalone) };
+    let cluster = Cluster::<TypedMap>::start(setup).await;
+    for _ in 0..1024 {
+        cluster.put(1, 0, 256 << 10).await.unwrap();
+    }
+}
+
+/// An earlier release leaves such a log behind when it fills a small disk.
+#[tokio::test]
+async fn a_node_recovers_from_segments_that_are_too_large_for_its_full_disk() {
+    let setup = Setup { capacity: 1 << 40, ..small_disk(Runtime::Standalone, 1) };
+    let mut cluster = Cluster::<TypedMap>::start(setup).await;
+    for _ in 0..28 {
+        cluster.put(1, 0, 250 << 10).await.unwrap();
+    }
+    let has_large_file = |it: &Cluster<_>| files(it, 1).iter().any(|it| SEGMENT_BYTES / 2 < it.1);
+    cluster.stop(1).await;
+    assert!(has_large_file(&cluster));
+    cluster.disk(1).set_capacity(cluster.disk(1).used());
+    cluster.restart(1).await;
+    eventually("the large files are gone", || async { (!has_large_file(&cluster)).then_some(()) })
+        .await;
+    cluster.put(1, 1, 7).await.unwrap();
+    cluster.restart(1).await;
+    assert_eq!(cluster.sizes(1).await, [(0, 250 << 10), (1, 7)].into());
+}
+
+struct Direct(Raft<TypedMap>);
+
+impl Connection<Map> for Direct {
+    type Error = Infallible;
+
+    async fn call(&self, request: &Request<Change>) -> Result<Response<()>, Infallible> {
+        let request = rmp_serde::from_slice(&rmp_serde::to_vec_named(request).unwrap()).unwrap();
+        Ok(self.0.serve(request).await)
+    }
+}
+
+#[tokio::test]
+async fn a_new_remote_client_frees_space_on_a_full_disk() {
+    for runtime in [Runtime::Standalone, Runtime::Host] {
+        let (cluster, count) = filled::<TypedMap>(runtime, 1).await;
+        let client = Client::new([Direct(cluster.raft(1))]);
+        for key in 0..count {
+            client.execute(Change::Delete(key)).await.unwrap();
+        }
+        client.execute(Change::put(0, 7)).await.unwrap();
+    }
+}

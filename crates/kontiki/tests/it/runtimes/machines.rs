@@ -27,7 +27,16 @@ pub(super) trait Machine: StateMachine + Sized {
     }
 
     async fn write(raft: &Raft<Self>, change: Change) -> Result<(), WriteError> {
-        Ok(raft.propose(change.encode()).await.map(drop)?)
+        Self::write_once(raft, change).await
+    }
+
+    /// Proposes the change without a session, and so without retries.
+    async fn write_once(raft: &Raft<Self>, change: Change) -> Result<(), WriteError> {
+        Ok(raft.propose(Self::command(&change)).await.map(drop)?)
+    }
+
+    fn command(change: &Change) -> Bytes {
+        change.encode()
     }
 }
 
@@ -109,6 +118,10 @@ impl Application for Map {
     fn apply(&mut self, change: Change, _: &Context) {
         self.change(change);
     }
+
+    fn needs_no_space(change: &Change) -> bool {
+        matches!(change, Change::Delete(_))
+    }
 }
 
 impl Machine for TypedMap {
@@ -118,6 +131,10 @@ impl Machine for TypedMap {
 
     fn map(&self) -> &Map {
         self
+    }
+
+    fn command(change: &Change) -> Bytes {
+        Self::encode(change).unwrap().0
     }
 
     async fn write(raft: &Raft<Self>, change: Change) -> Result<(), WriteError> {
@@ -137,6 +154,10 @@ impl StateMachine for ByteMap {
 
     fn apply(&mut self, command: Command<'_>) {
         self.0.change(Change::decode(command.data));
+    }
+
+    fn needs_no_space(command: &Bytes) -> bool {
+        Map::needs_no_space(&Change::decode(command))
     }
 
     fn snapshot(&mut self) -> io::Result<Vec<u8>> {
@@ -296,6 +317,10 @@ impl StateMachine for PersistentMap {
 
     fn is_storage_full(&self) -> bool {
         self.flush().is_err()
+    }
+
+    fn needs_no_space(command: &Bytes) -> bool {
+        Map::needs_no_space(&Change::decode(command))
     }
 
     fn snapshot(&mut self) -> io::Result<Vec<u8>> {
