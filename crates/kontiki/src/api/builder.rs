@@ -273,7 +273,8 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// The data directory, the log and a persistent state machine must be empty. If they were
     /// restored from this backup before, the node starts with its current data. If a restore is
-    /// interrupted, repeat it. Later starts do not need this call.
+    /// interrupted, repeat it. Remove this call afterwards: with it, a node that has lost its disk
+    /// restores the backup again, as a separate cluster that its former peers cannot fence.
     ///
     /// ```
     /// use std::fs::File;

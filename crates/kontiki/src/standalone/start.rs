@@ -13,7 +13,7 @@ use std::{
 
 use kontiki_disk::Disk;
 use kontiki_log::{Identity, IdentityRequest, KnownPeers, LogOptions, Snapshots};
-use kontiki_raft::{Config, Member, Membership, NodeId, Recovered, RestoreError, StoreId};
+use kontiki_raft::{Config, Index, Member, Membership, NodeId, Recovered, RestoreError, StoreId};
 use tokio::{net::TcpListener, sync::mpsc};
 use tracing::{Instrument, Span};
 
@@ -94,8 +94,8 @@ impl<S: StateMachine> Builder<S> {
             Some(_) => SessionPolicy::default(),
             None => sessions.policy(self.session_limits),
         });
-        self.config.keeps_sessions = sessions.is_some();
         let token = hash(self.cluster_token.bytes());
+        let listed = seeds.as_ref().map_or(self.bootstrap.len(), |it| it.seeds.len());
         let token_to_join = seeds.as_ref().map(|_| token);
         let (mut network, request, listen) = self.find_identity(seeds).await?;
         self.config.id = request.node;
@@ -120,7 +120,7 @@ impl<S: StateMachine> Builder<S> {
         let opened = tokio::task::spawn_blocking(open)
             .await
             .map_err(|panic| StartError::System(io::Error::other(panic)))??;
-        warn_if_outgrown(self.bootstrap.len(), &*newest_membership(&opened.stored.recovered)?);
+        warn_if_outgrown(listed, &*newest_membership(&opened.stored.recovered)?);
         if let Network::Tcp(tcp) = &mut network {
             opened.check_place(tcp, token_to_join).await?;
         }
@@ -353,9 +353,9 @@ fn warn_if_outgrown(listed: usize, membership: &Membership) {
     if listed == 1 && 1 < membership.members.len() {
         tracing::warn!(
             target: targets::START,
-            "`bootstrap` lists only this node, but the cluster has grown. After a loss of its disk, \
-             it would bootstrap a new cluster and accept writes until a peer fences it; use `seeds` \
-             or `join` instead",
+            "`bootstrap` or `seeds` lists only one node, but the cluster has grown. After a loss of its \
+             disk, that node would bootstrap a new cluster and accept writes until a peer fences it; \
+             list three seeds instead",
         );
     }
 }
@@ -517,6 +517,7 @@ impl Disks {
         mut sessions: Option<Sessions<S::Response>>,
     ) -> Result<Opened<S>, StartError> {
         let is_custom_log = self.log_store.is_some();
+        let is_filled = self.restore.is_some() && machine.durable_applied() == Some(Index::ZERO);
         let store = match (self.log_store, &self.dir) {
             (Some(store), _) => store,
             (None, Some(dir)) => {
@@ -564,6 +565,10 @@ impl Disks {
             snapshots = Some(files).filter(|_| !self.is_witness);
         } else if self.scope.current.is_some() {
             return Err(setting("a scope requires a data directory; set `data_dir`"));
+        }
+        if is_filled {
+            // The state is this node's, whatever the empty database was marked with.
+            machine.store_owner(log.identity.store).map_err(StartError::Owner)?;
         }
         check_owner(&mut machine, log.identity.store, &log.recovered)?;
         let OpenedLog { identity, recovered, writer, reader, upkeep } = log;

@@ -503,7 +503,7 @@ impl Inbox {
         drop(self.notices.send(Notice::Fenced(cause)));
     }
 
-    /// Adds the member for a node that has asked to join, and returns the committed membership.
+    /// Proposes the change, and returns the committed membership.
     pub(crate) async fn enroll(
         &self,
         enrollment: Enrollment,

@@ -134,6 +134,26 @@ async fn a_wiped_sole_founder_is_fenced_by_its_former_peers() {
 }
 
 #[tokio::test]
+async fn a_wiped_founder_is_fenced_after_its_address_was_removed_and_added_again() {
+    let cluster = Cluster::new(1);
+    let first = founder(&cluster, 1).start().await.unwrap();
+    let peers = grow(&cluster, &first).await;
+    let remove = Change::Remove(first.identity().id);
+    first.shutdown().await.unwrap();
+    fs::remove_dir_all(cluster.data_dir(1)).unwrap();
+    peers[0].execute(1).await.unwrap();
+    let address = cluster.members[0].1.as_str().into();
+    for change in
+        [remove, Change::AddLearner { address, context: Bytes::new(), auto_promote: true }]
+    {
+        peers[0].change_membership(ChangeSet::one(change)).await.unwrap();
+    }
+    let wiped = founder(&cluster, 1).start().await.unwrap();
+    let fault = timeout(WAIT_LIMIT, wiped.stopped()).await.expect("the founder keeps serving");
+    assert!(fault.to_string().starts_with("this node is fenced"), "{fault}");
+}
+
+#[tokio::test]
 async fn a_remote_client_leaves_a_wiped_founder_that_no_peer_has_reached() {
     let cluster = Cluster::new(1);
     let first = founder(&cluster, 1).start().await.unwrap();

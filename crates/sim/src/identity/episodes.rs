@@ -262,8 +262,10 @@ impl World {
             moved.scope.previous = mem::replace(&mut moved.scope.current, scope);
             self.enable(host);
             self.disturb(0)?;
+            // A member with seeds updates its own address.
+            let is_manual = self.sites[0].kind != Kind::Seeds;
             self.reconfigure(0, |membership| {
-                let is_outdated = membership.member(id)?.address != address;
+                let is_outdated = is_manual && membership.member(id)?.address != address;
                 is_outdated.then(|| Change::Update {
                     id,
                     address: Arc::clone(&address),

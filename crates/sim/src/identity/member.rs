@@ -105,6 +105,7 @@ impl World {
         let record = member.record.clone();
         let has_leader = member.replica.status().soft_state.leader.is_some();
         self.checker.use_sessions(&self.hosts[pid.host], &record, has_leader);
+        self.record_address(pid.host);
         if has_leader && self.draws.percent(40) {
             let value = self.next_serial();
             let command = Bytes::copy_from_slice(&value.to_le_bytes());

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use kontiki::{
     DiscoverError, Discovered, Envelope, Event, Fence, NodeId, StoreCheck, StoreId,
     node_logic::lifecycle::{
-        enroll::{Grant, JoinRequest},
+        enroll::{Enrollment, Grant, JoinRequest},
         fence::Place,
         lineage::{Lineage, hash},
         record::Record,
@@ -257,6 +257,19 @@ impl World {
     ) -> Option<(u64, Result<Discovered, DiscoverError>)> {
         let local = &self.member(server.host)?.local;
         Some((local.cluster, local.introduce(&local.membership, address)))
+    }
+
+    /// Lets a member with seeds record that it has moved.
+    pub(super) fn record_address(&mut self, host: usize) {
+        let member = self.member(host).filter(|_| self.token_to_join(host).is_some());
+        let change = member.and_then(|member| {
+            let base = Arc::clone(&member.local.membership);
+            let update = Enrollment::of_move(base, member.local.id, &self.hosts[host].address)?;
+            update.change(&member.replica.status())
+        });
+        if let Some(change) = change {
+            self.change_membership(host, change, Box::new(|_, _| {}));
+        }
     }
 
     pub(super) fn enroll(&mut self, server: Pid, request: JoinRequest, respond: Respond<Grant>) {

@@ -1,4 +1,4 @@
-//! How a member adds a node that has asked to join.
+//! How a member adds a node that has asked to join, and records its own move.
 //!
 //! Every request creates a new member, so no node ID is ever given to two data directories. The
 //! member reads its membership, then probes the address, and changes the membership only if it is
@@ -119,8 +119,13 @@ impl JoinRequest {
             None if self.is_witness => Member::witness_context(&[]),
             None => Bytes::new(),
         };
-        let add = match established.last() {
-            Some(old) => Change::Replace { old: old.id, address, context },
+        // An operator may have added one of them to replace a member at another address.
+        let intended = abandoned.iter().find_map(|member| match member.role {
+            MemberRole::Learner { promotion: Promotion::Replacing(old) } => Some(old),
+            _ => None,
+        });
+        let add = match established.last().map(|old| old.id).or(intended) {
+            Some(old) => Change::Replace { old, address, context },
             None => Change::AddLearner { address, context, auto_promote: true },
         };
         let changes = abandoned.iter().map(|it| Change::Remove(it.id)).chain([add]).collect();
@@ -141,6 +146,15 @@ impl JoinRequest {
 }
 
 impl Enrollment {
+    /// Plans the change that records the new `address` of the member `id`, if it has moved. Until
+    /// then, an empty node at the old address would replace it.
+    #[must_use]
+    pub fn of_move(base: Arc<Membership>, id: NodeId, address: &str) -> Option<Self> {
+        let member = base.member(id).filter(|member| !overlap(&member.address, address))?;
+        let update = Change::Update { id, address: address.into(), context: member.metadata() };
+        Some(Self { base, changes: vec![update] })
+    }
+
     /// Returns the change to propose, unless the membership has changed since it was planned.
     #[must_use]
     pub fn change(&self, status: &Status<'_>) -> Option<ChangeSet> {

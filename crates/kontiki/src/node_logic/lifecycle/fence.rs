@@ -1,6 +1,6 @@
 //! Detects a node that serves in the place of another: a wiped founder, or a copy of a disk.
 //!
-//! Only a store ID counts as evidence. A fence stops the node durably, and deletes nothing.
+//! Only a store ID or a cluster ID counts as evidence. A fence stops the node durably, and deletes nothing.
 
 use kontiki_raft::{Membership, NodeId, StoreId};
 
@@ -19,8 +19,8 @@ pub struct Claim {
     pub cluster: u64,
     /// The address as the membership has it. A stale name may have led to a node with another.
     pub address: String,
-    /// The data directory that the cluster expects there.
-    pub store: StoreId,
+    /// The data directory that the cluster expects there. `None` if the member has never run.
+    pub store: Option<StoreId>,
     /// See [`Lineage::token`](super::lineage::Lineage::token).
     pub token: Option<u64>,
 }
@@ -71,8 +71,7 @@ impl Record {
         Some(Claim {
             cluster: self.cluster,
             address: member.address.to_string(),
-            // A member that has never run may have been added with a wrong address.
-            store: member.store.or(first_seen)?,
+            store: member.store.or(first_seen),
             token: self.lineage.token,
         })
     }
@@ -84,7 +83,10 @@ impl Record {
         let is_meant = own.any(|address| overlap(address, &claim.address));
         // Another token is the operator's statement that this is a different cluster.
         let is_distinct = claim.token.is_some_and(|token| Some(token) != self.lineage.token);
-        let is_wiped = is_meant && claim.store != self.store && !is_distinct;
+        // A member that has never run may have been added with a wrong address. But a cluster with
+        // this node's cluster ID was bootstrapped by a predecessor with the same settings.
+        let is_successor = claim.store.map_or(claim.cluster == self.cluster, |it| it != self.store);
+        let is_wiped = is_meant && is_successor && !is_distinct;
         (is_wiped && self.is_unproven(place.membership))
             .then_some(Fence::Wiped { cluster: claim.cluster })
     }

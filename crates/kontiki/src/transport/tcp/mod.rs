@@ -364,6 +364,9 @@ impl TcpLinks {
         });
         shared.set_members(&membership);
         shared.spawn(Arc::clone(&shared.guard).keep_saved());
+        if shared.seeded.is_some() {
+            shared.spawn(Arc::clone(&shared).keep_address_recorded());
+        }
         shared.spawn(accept::run(listener, Arc::clone(&shared)));
         Ok(Self { shared, transfers: BTreeMap::new() })
     }

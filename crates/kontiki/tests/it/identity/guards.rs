@@ -128,3 +128,22 @@ async fn another_clusters_database_is_rejected_and_an_unmarked_one_is_adopted() 
     write_once(&clusters[1], &databases[1]).await.unwrap();
     assert_eq!(databases[1].0.lock().unwrap().1, before.1);
 }
+
+#[tokio::test]
+async fn a_restore_takes_over_an_empty_database_that_has_an_owner() {
+    let cluster = Cluster::new(1);
+    let builder = |database, number| {
+        let builder = Raft::builder(1, database).data_dir(cluster.data_dir(number));
+        builder.bootstrap(cluster.members.clone()).log_options(small_log())
+    };
+    let source = builder(Database::default(), 1).start().await.unwrap();
+    source.propose("x").await.unwrap();
+    let path = cluster.dir.path().join("backup");
+    source.backup(fs::File::create(&path).unwrap()).await.unwrap();
+    source.shutdown().await.unwrap();
+
+    let marked = Database(Arc::new(Mutex::new((Index::ZERO, Some(StoreId(7))))));
+    let restore = builder(marked.clone(), 2).restore(fs::File::open(path).unwrap());
+    let restored = restore.start().await.unwrap();
+    assert_eq!(marked.0.lock().unwrap().1, Some(restored.identity().store));
+}

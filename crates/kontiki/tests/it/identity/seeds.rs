@@ -10,7 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kontiki::{Builder, ChannelTransport, Raft, StartError, Typed, with_causes};
+use kontiki::{
+    Builder, Bytes, Change, ChangeSet, ChannelTransport, Raft, StartError, Typed, with_causes,
+};
 use tokio::time::timeout;
 
 use super::{
@@ -131,6 +133,40 @@ async fn a_node_joins_only_a_cluster_that_has_seeds_and_its_token() {
     let joined = node(&cluster, 1, 1).start().await.unwrap();
     assert_eq!(joined.execute(1).await.unwrap().0, 2);
     assert_eq!(joined.lineage(), open.lineage());
+}
+
+#[tokio::test]
+async fn a_moved_member_records_its_address_and_outlives_the_reuse_of_the_old_one() {
+    let cluster = Cluster::new(3);
+    let start = |position| node(&cluster, position, 2).start();
+    let (first, _second, third) = tokio::try_join!(start(0), start(1), start(2)).unwrap();
+    until_voters(&first, 3).await;
+    let id = third.identity().id;
+    third.shutdown().await.unwrap();
+    let address = free_address();
+    let _moved = node(&cluster, 2, 2).listen(&address).start().await.unwrap();
+    eventually("the membership has the new address", || async {
+        (*first.status().await.ok()?.membership.member(id)?.address == *address).then_some(())
+    })
+    .await;
+    let _new = node(&cluster, 2, 2).data_dir(cluster.data_dir(4)).start().await.unwrap();
+    until_voters(&first, 4).await;
+}
+
+#[tokio::test]
+async fn a_node_completes_the_replacement_that_an_operator_has_registered() {
+    let cluster = Cluster::new(4);
+    let start = |position| node(&cluster, position, 3).start();
+    let (first, _second, third) = tokio::try_join!(start(0), start(1), start(2)).unwrap();
+    let old = third.identity().id;
+    third.shutdown().await.unwrap();
+    first.execute(1).await.unwrap();
+    let address = cluster.members[3].1.as_str().into();
+    let replace = Change::Replace { old, address, context: Bytes::new() };
+    first.change_membership(ChangeSet::one(replace)).await.unwrap();
+    let _new = start(3).await.unwrap();
+    until_voters(&first, 3).await;
+    assert!(first.status().await.unwrap().membership.has_removed(old));
 }
 
 #[tokio::test]

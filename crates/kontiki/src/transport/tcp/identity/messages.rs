@@ -37,7 +37,7 @@ impl Inquiry {
                 buf.push(CLAIM);
                 put(&mut buf, *cluster);
                 put_bytes(&mut buf, address.as_bytes());
-                put(&mut buf, store.get());
+                put_option(&mut buf, store.map(StoreId::get));
                 put_option(&mut buf, *token);
             }
             Self::Join(JoinRequest { cluster, token, address, store, attempt, is_witness }) => {
@@ -60,7 +60,7 @@ impl Inquiry {
             CLAIM => Self::Claim(Claim {
                 cluster: reader.number()?,
                 address: reader.text()?.to_string(),
-                store: StoreId(reader.number()?),
+                store: reader.option()?.map(StoreId),
                 token: reader.option()?,
             }),
             JOIN => Self::Join(JoinRequest {
@@ -172,7 +172,8 @@ mod tests {
     fn all_messages_survive_their_encoding() {
         let store = StoreId(u64::MAX);
         let address: Arc<str> = "a:1".into();
-        let claim = Claim { cluster: 1, address: address.to_string(), store, token: Some(2) };
+        let claim =
+            Claim { cluster: 1, address: address.to_string(), store: Some(store), token: Some(2) };
         let join = JoinRequest {
             cluster: 1,
             token: 2,

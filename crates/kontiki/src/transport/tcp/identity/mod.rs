@@ -20,7 +20,7 @@ use super::{
 use crate::{
     Fault, Fence,
     node_logic::lifecycle::{
-        enroll::{Grant, JoinRequest},
+        enroll::{Enrollment, Grant, JoinRequest},
         fence::{Claim, Place},
         lineage::{Conflict, Lineage},
         record::Record,
@@ -31,6 +31,9 @@ use crate::{
 
 /// Time limit for a probe or a claim.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How often a member with seeds checks that the membership has its address.
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The settings of a member that lets nodes join.
 #[derive(Clone, Debug)]
@@ -105,6 +108,22 @@ impl Shared {
             id = %grant.id, address = &*request.address, "added a node that asked to join",
         );
         Ok(grant)
+    }
+
+    /// Keeps the address of a member with seeds up to date in the membership.
+    pub(super) async fn keep_address_recorded(self: Arc<Self>) {
+        let mut last_error = String::new();
+        loop {
+            let update = Enrollment::of_move(self.membership(), self.local.id, &self.own_address());
+            if let Some(update) = update
+                && let Err(error) = self.inbox.enroll(update).await
+                && error.to_string() != last_error
+            {
+                last_error = error.to_string();
+                tracing::warn!(target: targets::TCP, %error, "cannot record this node's new address; retrying");
+            }
+            tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
+        }
     }
 
     fn on_claim(&self, claim: &Claim) {
