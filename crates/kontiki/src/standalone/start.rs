@@ -509,25 +509,30 @@ impl<S: StateMachine> Opened<S> {
 }
 
 impl Disks {
+    /// Returns the application's log store, or the file log in the data directory.
+    fn take_log_store(&mut self) -> Result<Box<dyn LogStore>, StartError> {
+        match (self.log_store.take(), &self.dir) {
+            (Some(store), _) => Ok(store),
+            (None, Some(dir)) => {
+                let options = std::mem::take(&mut self.log_options);
+                Ok(Box::new(FileLog::new(Arc::clone(&self.disk), dir.clone(), options)))
+            }
+            (None, None) => {
+                Err(setting("no log storage configured; set `data_dir` or `log_store`"))
+            }
+        }
+    }
+
     /// Opens the data directory and restores the state machine to a position covered by the log.
     fn open<S: StateMachine>(
-        self,
+        mut self,
         request: &IdentityRequest,
         mut machine: S,
         mut sessions: Option<Sessions<S::Response>>,
     ) -> Result<Opened<S>, StartError> {
         let is_custom_log = self.log_store.is_some();
         let is_filled = self.restore.is_some() && machine.durable_applied() == Some(Index::ZERO);
-        let store = match (self.log_store, &self.dir) {
-            (Some(store), _) => store,
-            (None, Some(dir)) => {
-                let disk = Arc::clone(&self.disk);
-                Box::new(FileLog::new(disk, dir.clone(), self.log_options))
-            }
-            (None, None) => {
-                return Err(setting("no log storage configured; set `data_dir` or `log_store`"));
-            }
-        };
+        let store = self.take_log_store()?;
         let log = match &self.dir {
             None => store.open(request).map_err(StartError::Log)?,
             Some(dir) => {
