@@ -22,7 +22,7 @@ use crate::{
     config::{host_and_port, raft_address},
     state::members,
     storage::{
-        data_dir::{Marker, log_dir, store_dir},
+        data_dir::{Marker, log_dir, member_dir, store_dir},
         ownership::Owner,
         store_owner::StoreOwner,
     },
@@ -143,14 +143,17 @@ impl Rebuild {
     /// and [`accept_damage`](Self::accept_damage) is not set.
     pub fn run(&self) -> Result<Rebuilt, RebuildError> {
         self.survivor()?;
-        let rebuilt = self.force_single_member();
-        // Even a failed rebuild may have created files.
-        let adopted = [self.log_dir(), store_dir(&self.data_dir)].map(|dir| {
+        let rebuilt = self.force_single_member().and_then(|rebuilt| {
+            Marker::rebuilt(&self.data_dir).set().map_err(RebuildError::Unrecorded)?;
+            Ok(rebuilt)
+        });
+        // Even a failed rebuild may have created files. The log and the store may be behind links.
+        let dirs = [self.log_dir(), store_dir(&self.data_dir), member_dir(&self.data_dir)];
+        let adopted = dirs.map(|dir| {
             let adopted = Owner::of(&dir).map_or(Ok(()), |owner| owner.adopt(&dir));
             adopted.map_err(|source| RebuildError::Ownership { dir, source })
         });
         let rebuilt = rebuilt?;
-        Marker::rebuilt(&self.data_dir).set().map_err(RebuildError::Unrecorded)?;
         adopted.into_iter().collect::<Result<(), _>>().map(|()| rebuilt)
     }
 
