@@ -103,9 +103,9 @@ pub enum BackupError {
          state machine"
     )]
     Unfinished {
-        /// The [cluster](super::BackupInfo::cluster) of that backup.
+        /// The [cluster](crate::backup::BackupInfo::cluster) of that backup.
         cluster: u64,
-        /// The [last entry](super::BackupInfo::last) of that backup.
+        /// The [last entry](crate::backup::BackupInfo::last) of that backup.
         last: EntryId,
     },
     /// The data directory, the log or the state machine's disk failed or is full.

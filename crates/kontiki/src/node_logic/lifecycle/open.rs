@@ -1,7 +1,7 @@
 //! Opens a node from its recovered log, its snapshots and its state machine.
 //!
 //! [`StoredNode::recover`] brings the state machine to a position in the log, and may block.
-//! [`StoredNode::open`] then builds the [`Node`] without any I/O.
+//! `StoredNode::open` then builds the [`Node`] without any I/O.
 
 use std::{sync::Arc, time::Duration};
 
