@@ -1,18 +1,15 @@
 //! The simulation of identities.
 
-use kontiki_sim::{groups::Coverage, identity};
+use kontiki_sim::identity;
 
 use crate::tier::runs;
 
+const SEEDS: u64 = 200;
+
+/// Goes beyond the tier's share of the seeds until the rare events have occurred.
 #[test]
 fn runs_pass_and_reach_the_guards() {
-    let mut coverage = Coverage::new();
-    for seed in 1..=runs(200) {
-        let events =
-            identity::run(seed).unwrap_or_else(|failure| panic!("seed {seed}:\n{failure}"));
-        events.into_iter().for_each(|(event, count)| *coverage.entry(event).or_default() += count);
-    }
-    for event in [
+    let mut missing = vec![
         "wiped founder fenced",
         "copy fenced",
         "claim ignored",
@@ -20,9 +17,16 @@ fn runs_pass_and_reach_the_guards() {
         "start in another scope rejected",
         "start with a foreign database rejected",
         "power loss during a start",
-    ] {
-        assert!(coverage.contains_key(event), "no run has this event: {event}");
+    ];
+    for seed in 1..=SEEDS {
+        let events =
+            identity::run(seed).unwrap_or_else(|failure| panic!("seed {seed}:\n{failure}"));
+        missing.retain(|event| !events.contains_key(event));
+        if missing.is_empty() && runs(SEEDS) <= seed {
+            return;
+        }
     }
+    panic!("no run has these events: {missing:?}");
 }
 
 #[test]
