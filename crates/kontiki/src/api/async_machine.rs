@@ -5,7 +5,10 @@ use std::io;
 use kontiki_raft::{EntryId, Index, Membership, StoreId};
 use tokio::runtime::Handle;
 
-use crate::{Batch, Command, SessionBatch, SessionRows, SnapshotWriter, StateHash, StateMachine};
+use crate::{
+    Batch, Command, SessionBatch, SessionChanges, SessionRows, SnapshotWriter, StateHash,
+    StateMachine,
+};
 
 /// A [`StateMachine`] with async methods. Wrap it in [`BlockOn`] to run it.
 ///
@@ -224,4 +227,26 @@ impl<M: AsyncStateMachine> StateMachine for BlockOn<M> {
 
 fn block_on<T>(future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     Handle::try_current().map_err(io::Error::other)?.block_on(future)
+}
+
+impl<R> SessionBatch<'_, R> {
+    /// Like [`run`](Self::run), for an [`AsyncStateMachine`].
+    ///
+    /// # Errors
+    ///
+    /// See [`run`](Self::run).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the batch is incomplete and the node stops.
+    pub async fn run_async(
+        mut self,
+        mut apply: impl AsyncFnMut(Command<'_>) -> io::Result<R>,
+    ) -> io::Result<SessionChanges> {
+        while let Some(fresh) = self.next_fresh()? {
+            let response = apply(Command { id: fresh.id, data: &fresh.data }).await?;
+            self.respond(&fresh, response);
+        }
+        Ok(self.finish())
+    }
 }

@@ -29,9 +29,9 @@ pub(crate) struct BatchOutcome<R> {
 }
 
 /// A command that is not a duplicate.
-struct Fresh {
-    id: EntryId,
-    data: Bytes,
+pub(crate) struct Fresh {
+    pub(crate) id: EntryId,
+    pub(crate) data: Bytes,
     number: Option<(SessionId, u64)>,
 }
 
@@ -75,28 +75,8 @@ impl<'a, R> SessionBatch<'a, R> {
         Ok(self.finish())
     }
 
-    /// Like [`run`](Self::run), for an [`AsyncStateMachine`](crate::AsyncStateMachine).
-    ///
-    /// # Errors
-    ///
-    /// See [`run`](Self::run).
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, the batch is incomplete and the node stops.
-    pub async fn run_async(
-        mut self,
-        mut apply: impl AsyncFnMut(Command<'_>) -> io::Result<R>,
-    ) -> io::Result<SessionChanges> {
-        while let Some(fresh) = self.next_fresh()? {
-            let response = apply(Command { id: fresh.id, data: &fresh.data }).await?;
-            self.respond(&fresh, response);
-        }
-        Ok(self.finish())
-    }
-
     /// Replies to duplicates and session operations, up to the next command to apply.
-    fn next_fresh(&mut self) -> io::Result<Option<Fresh>> {
+    pub(crate) fn next_fresh(&mut self) -> io::Result<Option<Fresh>> {
         while let Some(Entry { id, payload, .. }) = self.entries.get(self.done) {
             self.done += 1;
             let id = *id;
@@ -116,14 +96,14 @@ impl<'a, R> SessionBatch<'a, R> {
         Ok(None)
     }
 
-    fn respond(&mut self, fresh: &Fresh, response: R) {
+    pub(crate) fn respond(&mut self, fresh: &Fresh, response: R) {
         if let Some((session, sequence)) = fresh.number {
             self.sessions.record(session, sequence, &response);
         }
         self.outcome.replies.push((fresh.id, Reply::Response(response)));
     }
 
-    fn finish(self) -> SessionChanges {
+    pub(crate) fn finish(self) -> SessionChanges {
         self.outcome.completed += self.done;
         self.sessions.table.take_changes()
     }
