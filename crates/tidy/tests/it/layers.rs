@@ -24,6 +24,9 @@ const SERVER_LAYERS: &[&str] = &[
 ];
 
 const LIBRARY_LAYERS: &[&str] = &[
+    // These two only re-export items, and nothing may import them.
+    "host_parts",
+    "host",
     "testing",
     "remote",
     "typed",
