@@ -13,7 +13,7 @@ use crate::{
 };
 
 const OTHER_CLUSTER: &str = "the session belongs to another cluster; if the cluster was \
-    deliberately created anew, create a new client";
+    recreated on purpose, create a new client";
 
 impl<A: Application> Raft<Typed<A>> {
     /// Handles the request of a [remote client](crate::remote). Works on any node, and retries
