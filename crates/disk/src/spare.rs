@@ -248,11 +248,12 @@ impl SparePool {
             return Ok(false);
         }
         self.add(self.make_next(0)?);
-        let outgrown = {
+        // The smallest spare is outgrown, or another thread has filled the pool in the meantime.
+        let surplus = {
             let mut ready = self.ready();
-            (self.shared.wanted < ready.len() && ready[0].bytes < current).then(|| ready.remove(0))
+            (self.shared.wanted < ready.len()).then(|| ready.remove(0))
         };
-        if let Some(SpareFile { path, .. }) = outgrown {
+        if let Some(SpareFile { path, .. }) = surplus {
             // If this fails, the next start removes the file.
             drop(self.shared.disk.remove(&path));
         }

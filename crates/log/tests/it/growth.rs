@@ -1,11 +1,16 @@
 //! Segments start small and grow to the configured size as the log is used.
 #![expect(clippy::unwrap_used, reason = "a test stops at its first unexpected result")]
 
-use std::{io, path::Path, sync::Arc};
+use std::{
+    io,
+    path::Path,
+    sync::{Arc, Mutex},
+};
 
-use kontiki_disk::{Call, Disk, MemoryDisk};
+use kontiki_disk::{Call, Disk, MemoryDisk, SparePool};
 use kontiki_log::{IdentityRequest, Log, LogError, LogOptions};
 use kontiki_raft::{Bytes, Entry, EntryId, Membership, NodeId, Payload, StoreId, WriteBatch};
+use kontiki_test_support::{DiskHooks, HookedDisk};
 
 const WAL: &str = "/n1/wal";
 
@@ -163,4 +168,29 @@ fn a_log_that_started_at_the_full_size_keeps_it() {
     drop(open_with(&disk, options));
     preallocate(&open(&disk));
     assert_eq!(sizes(&disk, ""), [256; 3]);
+}
+
+/// Fills the pool from within another preallocation, as a second thread could.
+#[derive(Debug, Default)]
+struct ConcurrentFill(Mutex<Option<SparePool>>);
+
+impl DiskHooks for ConcurrentFill {
+    fn before_create(&self, _: &Path) -> io::Result<()> {
+        let pool = self.0.lock().unwrap().take();
+        if let Some(pool) = pool {
+            while pool.fill().unwrap() {}
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn concurrent_preallocations_leave_no_surplus_spare() {
+    let (disk, hooks) = (MemoryDisk::volatile(), Arc::new(ConcurrentFill::default()));
+    disk.create_dir_all(Path::new(WAL)).unwrap();
+    let hooked = HookedDisk::new(disk.clone(), Arc::clone(&hooks));
+    let pool = SparePool::open(hooked, Path::new(WAL), 256 << 10, 2).unwrap();
+    *hooks.0.lock().unwrap() = Some(pool.clone());
+    pool.fill().unwrap();
+    assert_eq!(sizes(&disk, "spare"), [16, 16]);
 }

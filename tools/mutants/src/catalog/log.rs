@@ -4,6 +4,15 @@ use super::Mutant;
 
 pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
+        name: "keep the surplus spare of a concurrent preallocation (regression)",
+        krate: "disk",
+        patches: &[(
+            "SparePool::fill",
+            "(self.shared.wanted < ready.len())",
+            "(self.shared.wanted < ready.len() && ready[0].bytes < current)",
+        )],
+    },
+    Mutant {
         name: "skip the sync after a log write (pitfall D3)",
         krate: "log",
         patches: &[(
