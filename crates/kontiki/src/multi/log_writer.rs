@@ -125,7 +125,9 @@ pub(super) struct LogWriter {
     /// Whether garbage collection should use the thresholds for a full disk once.
     must_free_space: bool,
     idle_at: Option<Timestamp>,
+    /// The size of the log, and the number of its last segment, at the previous report.
     segment_bytes: u64,
+    current_segment: u32,
     is_stopping: bool,
 }
 
@@ -169,6 +171,7 @@ impl LogWriter {
             must_free_space: false,
             idle_at: Some(Timestamp(0)),
             segment_bytes: 0,
+            current_segment: 0,
             is_stopping: false,
         };
         (writer, preallocator)
@@ -513,8 +516,11 @@ impl LogWriter {
     fn flush_reports(&mut self) {
         let usage = self.log.usage();
         let before = std::mem::replace(&mut self.segment_bytes, usage.segment_bytes);
+        // The size stays the same if a new segment replaces a purged one.
+        let segment = self.log.current_segment();
+        let has_used_spare = std::mem::replace(&mut self.current_segment, segment) != segment;
         // Spares would take the space that snapshots need.
-        if before != usage.segment_bytes && self.low_since.is_none() {
+        if (before != usage.segment_bytes || has_used_spare) && self.low_since.is_none() {
             self.preallocator.push(true);
         }
         let admission_limit = self.received_bytes - self.queued_bytes() + self.admission_bytes;
@@ -530,9 +536,12 @@ impl Runnable for LogWriter {
         let next = match self.step(self.clock.now()) {
             Ok(_) if self.is_stopping => Next::Stop,
             Ok(true) => Next::Again,
-            Ok(false) => Next::Wait(
-                [self.retry_at, self.idle_at, self.remind_at].into_iter().flatten().min(),
-            ),
+            Ok(false) => {
+                // Snapshots and other programs fill the disk even while the log is idle.
+                let measure_at = Some(self.clock.now() + REMINDER_INTERVAL);
+                let deadlines = [self.retry_at, self.idle_at, self.remind_at, measure_at];
+                Next::Wait(deadlines.into_iter().flatten().min())
+            }
             Err(error) => {
                 self.reports.push(LogReport::Failed(error));
                 Next::Stop

@@ -206,6 +206,13 @@ impl SharedLog {
         SharedLogUsage { segment_bytes: guard.file_bytes(), live_bytes: guard.live_bytes() }
     }
 
+    /// Returns the number of the segment that is being written. Each new one uses a
+    /// [spare](Self::spares).
+    #[must_use]
+    pub fn current_segment(&self) -> u32 {
+        self.frames.position.segment.number
+    }
+
     /// Returns the remaining space. If the disk does not report its free space, the result is
     /// unlimited, and only [`LogError::NoSpace`] reveals a full disk.
     #[must_use]

@@ -233,6 +233,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     ),
     host(
+        "groups: preallocate only when the log changes its size (regression)",
+        &[("LogWriter::flush_reports", "|| has_used_spare", "|| (has_used_spare && false)")],
+    ),
+    host(
+        "groups: measure the disk only when the log has work (regression)",
+        &[("LogWriter::turn", "Some(self.clock.now() + REMINDER_INTERVAL)", "None")],
+    ),
+    host(
         "groups: report free space although a required snapshot does not fit",
         &[("Engine::status", "now < self.purge_blocked_until ||", "")],
     ),

@@ -65,6 +65,32 @@ fn a_disk_that_is_full_of_applied_entries_recovers() {
     }
 }
 
+/// A new segment can replace a purged one in the same turn, so that the log keeps its size.
+#[test]
+fn a_host_replaces_each_preallocated_segment_that_it_uses() {
+    let compaction = Compaction { keep_bytes: 0, ..Compaction::default() };
+    let mut cluster = Cluster::with(1, 1, move |builder| builder.compaction(compaction));
+    cluster.create(1, 1, PERSISTENT, [1]).unwrap();
+    for round in 0..100 {
+        write_eventually(&mut cluster, 1, 1);
+        cluster.run(3_000);
+        let files = cluster.hosts.disk(1).files();
+        let spares = files.iter().filter(|path| path.to_string_lossy().contains("spare"));
+        assert_eq!(spares.count(), 2, "round {round}: {files:?}");
+    }
+}
+
+/// Otherwise, all hosts could report free space, and reject every write but the next one.
+#[test]
+fn an_idle_host_reports_that_its_disk_has_filled_up() {
+    let mut cluster = cluster(IN_MEMORY, 1, 1 << 30);
+    cluster.run(3_000);
+    assert!(!cluster.status(1).is_storage_full);
+    cluster.hosts.disk(1).set_capacity(0);
+    cluster.run(2_000);
+    assert!(cluster.status(1).is_storage_full);
+}
+
 #[test]
 fn a_follower_writes_a_backlog_that_is_larger_than_its_disk() {
     for kind in [IN_MEMORY, PERSISTENT] {
