@@ -8,6 +8,8 @@ mod admission;
 mod purges;
 mod queue;
 mod recovery;
+#[cfg(test)]
+mod tests;
 
 use std::{collections::BTreeMap, sync::Arc, task::Waker, time::Duration};
 

@@ -528,3 +528,37 @@ impl Peer {
         changes.push((host, is_healthy));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Disconnected;
+
+    impl Network for Disconnected {
+        fn set_address(&mut self, _: HostId, _: &str) {}
+
+        fn remove(&mut self, _: HostId) {}
+
+        fn room(&self, _: HostId, _: HostLane) -> Option<usize> {
+            None
+        }
+
+        fn send(&mut self, _: HostId, _: HostLane, _: Vec<u8>) {}
+    }
+
+    /// A delayed frame may acknowledge a quiescence that the current process knows nothing of.
+    #[test]
+    fn each_change_of_incarnation_starts_an_epoch_but_only_a_new_one_is_an_exit() {
+        let host = HostId(2);
+        let store = StoreId(7);
+        let mut peers = Peers::new(Box::new(Disconnected), StoreId(1), 1);
+        peers.on_recorded(host, PeerRecord { store, address: "b:1".into() });
+        let epochs = [10, 10, 20, 10, 20].map(|incarnation| {
+            peers.admit(Timestamp(0), host, Header { store, incarnation, sequence: 0 });
+            peers.epoch(host)
+        });
+        assert_eq!(epochs, [0, 0, 1, 2, 3].map(Some));
+        assert_eq!(peers.take_exits(), [host]);
+    }
+}

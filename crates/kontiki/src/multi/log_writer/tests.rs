@@ -1,0 +1,56 @@
+//! The cooperation between the writer and the preallocator.
+
+use std::path::Path;
+
+use kontiki_disk::MemoryDisk;
+use kontiki_log::{
+    LogOptions,
+    shared::{HostId, HostIdentity},
+};
+use kontiki_raft::{Entry, EntryId, HardState, Membership, NodeId, Payload, StoreId, Term};
+
+use super::*;
+use crate::MonotonicClock;
+
+const GROUP: GroupId = GroupId(1);
+
+fn open(disk: &MemoryDisk) -> SharedLog {
+    let identity = HostIdentity { cluster: 7, host: HostId(1), store: StoreId(9) };
+    let options = LogOptions { segment_bytes: 64 << 10, ..LogOptions::default() };
+    let opened =
+        SharedLog::open(Arc::new(disk.clone()), Path::new("/d"), identity, &options, 1 << 30);
+    let (mut log, _) = opened.unwrap();
+    let genesis = Arc::new(Membership::of_voters([(NodeId(1), "1")]));
+    let spec = ReplicaSpec { group: GROUP, node: NodeId(1), kind: "kind".into(), genesis };
+    log.prepare(std::slice::from_ref(&spec)).unwrap();
+    log.register(&[RegistryRecord::Replica(spec)]).unwrap();
+    log
+}
+
+/// Appends the entry at `index`, purges all earlier ones, and deletes the unused segments.
+fn append_and_purge(log: &mut SharedLog, index: u64) {
+    let entry = Entry::new(EntryId::new(index, 1), Payload::Command(vec![7; 20_000].into()));
+    let hard_state = HardState { term: Term(1), voted_for: None, commit: Index(index - 1) };
+    let batch =
+        WriteBatch { hard_state: Some(hard_state), entries: vec![entry], ..WriteBatch::default() };
+    let purge = (1 < index).then(|| EntryId::new(index - 1, 1));
+    log.write(&[GroupWrite { group: GROUP, batches: &[batch], lost: None, purge }]).unwrap();
+    while log.collect_garbage(false, &mut Vec::new()).unwrap() {}
+}
+
+/// A new segment can replace a purged one between two reports, so that the log keeps its size.
+#[test]
+fn each_used_spare_is_replaced() {
+    let log = open(&MemoryDisk::volatile());
+    let mailboxes = (Mailbox::default(), Mailbox::default());
+    let clock = Arc::new(MonotonicClock::new());
+    let (mut writer, preallocator) = LogWriter::new(log, clock, mailboxes, Histogram::noop());
+    for index in 1..=40 {
+        append_and_purge(&mut writer.log, index);
+        writer.flush_reports();
+        let is_woken = !preallocator.signals.take(Waker::noop()).is_empty();
+        while preallocator.spares.fill().unwrap() {
+            assert!(is_woken, "a spare is missing after entry {index}");
+        }
+    }
+}
