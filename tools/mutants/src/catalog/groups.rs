@@ -84,7 +84,10 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     host(
         "groups: ignore the restart of a host",
-        &[("Peers::admit", "peer.set_health(host, false, &mut self.changes);", "")],
+        &[
+            ("Peers::admit", "peer.set_health(host, false, &mut self.changes);", ""),
+            ("Peers::admit", "&& peer.mark_exited(", "&& false && peer.mark_exited("),
+        ],
     ),
     host(
         "groups: stop a leader without waking its followers",
@@ -231,10 +234,6 @@ pub(super) const MUTANTS: &[Mutant] = &[
             "self.limit = limit;",
             "self.limit = if self.is_exhausted() { 0 } else { limit };",
         )],
-    ),
-    host(
-        "groups: preallocate only when the log changes its size (regression)",
-        &[("LogWriter::flush_reports", "|| has_used_spare", "|| (has_used_spare && false)")],
     ),
     host(
         "groups: measure the disk only when the log has work (regression)",

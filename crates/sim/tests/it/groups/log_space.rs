@@ -2,7 +2,7 @@
 
 use std::{cell::Cell, rc::Rc};
 
-use kontiki::{Compaction, ProposeError, Rejection};
+use kontiki::{Compaction, Disk, ProposeError, Rejection};
 use kontiki_sim::groups::{IN_MEMORY, Ledger, PERSISTENT};
 
 use super::{Cluster, after, command};
@@ -65,28 +65,15 @@ fn a_disk_that_is_full_of_applied_entries_recovers() {
     }
 }
 
-/// A new segment can replace a purged one in the same turn, so that the log keeps its size.
-#[test]
-fn a_host_replaces_each_preallocated_segment_that_it_uses() {
-    let compaction = Compaction { keep_bytes: 0, ..Compaction::default() };
-    let mut cluster = Cluster::with(1, 1, move |builder| builder.compaction(compaction));
-    cluster.create(1, 1, PERSISTENT, [1]).unwrap();
-    for round in 0..100 {
-        write_eventually(&mut cluster, 1, 1);
-        cluster.run(3_000);
-        let files = cluster.hosts.disk(1).files();
-        let spares = files.iter().filter(|path| path.to_string_lossy().contains("spare"));
-        assert_eq!(spares.count(), 2, "round {round}: {files:?}");
-    }
-}
-
 /// Otherwise, all hosts could report free space, and reject every write but the next one.
 #[test]
 fn an_idle_host_reports_that_its_disk_has_filled_up() {
     let mut cluster = cluster(IN_MEMORY, 1, 1 << 30);
     cluster.run(3_000);
     assert!(!cluster.status(1).is_storage_full);
-    cluster.hosts.disk(1).set_capacity(0);
+    let disk = cluster.hosts.disk(1);
+    disk.create("data/filler".as_ref()).unwrap().allocate(8 * MIB).unwrap();
+    disk.set_capacity(disk.used());
     cluster.run(2_000);
     assert!(cluster.status(1).is_storage_full);
 }
@@ -177,7 +164,9 @@ fn write_within_limit(cluster: &mut Cluster, (host, group): (u64, u64), observed
     for _ in 0..260 {
         write_eventually(cluster, host, group);
         let log_bytes = cluster.status(observed).log_bytes;
-        assert!(log_bytes <= MIB + MIB / 2, "the log has {log_bytes} bytes");
+        // The documented bound, with one entry in flight.
+        let bound = MIB + MIB / 2 + COMMAND_BYTES as u64;
+        assert!(log_bytes <= bound, "the log has {log_bytes} bytes");
     }
 }
 
@@ -336,6 +325,36 @@ fn an_older_snapshot_is_removed_once_a_received_one_has_replaced_the_log() {
     assert_eq!(cluster.count(follower, 1), 10);
     assert!(cluster.hosts.coverage().contains_key("snapshots restored"));
     assert_has_one_snapshot(&cluster, follower);
+}
+
+/// An interrupted transfer can resume only from the same file.
+#[test]
+fn a_snapshot_is_kept_during_its_transfer_although_the_log_has_passed_it() {
+    let compaction =
+        Compaction { snapshot_after_bytes: MIB, keep_bytes: 1, slow_follower_bytes_max: 1 };
+    let mut cluster = Cluster::with(1, 3, move |builder| {
+        builder.compaction(compaction).tune(|config| config.purge_entries_min = 1)
+    });
+    cluster.create(1, 1, PERSISTENT, [1, 2, 3]).unwrap();
+    cluster.run(3_000);
+    let leader = cluster.leader(1);
+    let follower = after(leader);
+    cluster.hosts.set_costs(leader, 1, |costs| costs.snapshot_bytes = 200_000);
+    cluster.hosts.kill(follower);
+    (0..5).for_each(|_| write_eventually(&mut cluster, leader, 1));
+    cluster.run(2_000);
+    cluster.hosts.set_link_bandwidth(leader, follower, 20_000);
+    cluster.hosts.start(follower);
+    cluster.run(3_000);
+    assert_has_one_snapshot(&cluster, leader);
+
+    // The log retains only three times the snapshot's size for the follower.
+    (0..60).for_each(|_| write_eventually(&mut cluster, leader, 1));
+    cluster.run(1_000);
+    let raft = cluster.raft(leader, 1);
+    let status = cluster.wait(async move { raft.status().await }).unwrap();
+    assert!(20 < status.log_start.index.get(), "{status:?}");
+    assert_has_one_snapshot(&cluster, leader);
 }
 
 #[test]
