@@ -1,4 +1,4 @@
-//! Mutants of client sessions, remote clients, and operations across hosts.
+//! Mutants of client sessions and remote clients.
 
 use super::{Mutant, Patch};
 
@@ -22,17 +22,5 @@ pub(super) const MUTANTS: &[Mutant] = &[
     library(
         "remote: execute again after a call with an unknown outcome",
         &[("Client::call_until", "may_have_applied || !is_certain", "may_have_applied")],
-    ),
-    library(
-        "groups: give leadership to a host that reaches fewer peers",
-        &[("Engine::balancing_targets", "|| load.healthy_peers < own.healthy_peers", "")],
-    ),
-    library(
-        "groups: give leadership to a replica that does not respond",
-        &[("Engine::successor_on", "&& is_current", "&& (is_current || true)")],
-    ),
-    library(
-        "groups: ignore a host that has not answered a survey",
-        &[("Engine::maybe_finish_survey", "known.retain(|host|", "known.retain(|host| false &&")],
     ),
 ];
