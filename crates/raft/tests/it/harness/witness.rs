@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kontiki_raft::{Bytes, Member, Membership, NodeId};
+use kontiki_raft::{Bytes, Index, Member, Membership, NodeId};
 
 use super::cluster::{Cluster, Result};
 
@@ -24,6 +24,10 @@ impl Cluster {
         let mode = if redundancy.is_degraded { "degraded" } else { "normal" };
         let mut line = format!("{mode} single-copy={}", redundancy.single_copy_entries);
         line.extend(redundancy.awaited.iter().map(|id| format!(" awaits {id}")));
+        let core = self.core(id)?;
+        let committed = (1..=core.status().commit_index.get()).map(Index);
+        let uncopied = committed.filter(|&index| !core.has_required_copies(index, None));
+        line.extend(uncopied.map(|index| format!(" lacks a copy of {index}")));
         self.print_as(id, &line)
     }
 }
