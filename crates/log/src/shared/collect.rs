@@ -27,6 +27,10 @@ const COPY_BYTES_MAX: u64 = 256 << 10;
 /// The size of the copies in one frame. It bounds the delay for other writes.
 const STEP_BYTES_MAX: u64 = 1 << 20;
 
+/// While the log exceeds its limit, collection takes this many steps for each step's worth of new
+/// data. It may have to rewrite all live data before it frees any, and must finish in time.
+const STEPS_PER_WRITTEN_STEP: u64 = 4;
+
 /// An upper bound of the header, padding and seal of a rewritten segment.
 const REWRITE_OVERHEAD_BYTES: u64 = 3 * BLOCK_BYTES;
 
@@ -59,6 +63,8 @@ pub(super) struct Collector {
     merge_into: Option<u32>,
     /// The current segment at the last check for sparse segments.
     merge_checked_in: u32,
+    /// The written part of the segments when the last call ended.
+    written_before: u64,
 }
 
 /// One pass over all groups that pin the oldest segment.
@@ -76,11 +82,42 @@ struct Pass {
 
 impl Collector {
     pub(super) fn new(index: SharedIndex) -> Self {
-        Self { index, pass: None, rewrite: None, merge_into: None, merge_checked_in: 0 }
+        Self {
+            index,
+            pass: None,
+            rewrite: None,
+            merge_into: None,
+            merge_checked_in: 0,
+            written_before: 0,
+        }
+    }
+
+    /// Performs one step, or enough to outpace the writes since the last call if the log exceeds
+    /// its limit. Returns whether more work is ready.
+    pub(super) fn run(
+        &mut self,
+        frames: &mut FrameWriter,
+        pressure: Pressure,
+        requests: &mut Vec<PurgeRequest>,
+    ) -> Result<bool, LogError> {
+        let new_bytes = self.written_bytes(frames).saturating_sub(self.written_before);
+        let mut has_more = self.step(frames, pressure, requests)?;
+        for _ in 0..new_bytes.div_ceil(STEP_BYTES_MAX) * STEPS_PER_WRITTEN_STEP {
+            if !has_more || self.index.lock().file_bytes() <= pressure.limit {
+                break;
+            }
+            has_more = self.step(frames, pressure, requests)?;
+        }
+        self.written_before = self.written_bytes(frames);
+        Ok(has_more)
+    }
+
+    fn written_bytes(&self, frames: &FrameWriter) -> u64 {
+        self.index.lock().file_bytes().saturating_sub(frames.free_bytes())
     }
 
     /// Returns whether more work is ready.
-    pub(super) fn step(
+    fn step(
         &mut self,
         frames: &mut FrameWriter,
         pressure: Pressure,

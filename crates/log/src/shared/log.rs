@@ -371,7 +371,7 @@ impl SharedLog {
         Ok(has_more)
     }
 
-    /// Performs one step of garbage collection, and returns whether to call it again. Adds the
+    /// Performs a bounded amount of garbage collection, and returns whether to call it again. Adds the
     /// groups that should purge their logs to `requests`.
     ///
     /// # Errors
@@ -391,7 +391,7 @@ impl SharedLog {
             let limit = log.bytes_max.min(affordable);
             log.quota.enforce(&log.index.lock(), (limit, current), requests);
             let pressure = Pressure { limit, is_disk_full, free_bytes: space.free_bytes };
-            log.collector.step(&mut log.frames, pressure, requests)
+            log.collector.run(&mut log.frames, pressure, requests)
         })
     }
 

@@ -235,6 +235,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
             "self.limit = if self.is_exhausted() { 0 } else { limit };",
         )],
     ),
+    Mutant {
+        name: "groups: let writes outpace garbage collection (regression)",
+        krate: "log",
+        patches: &[("Collector::run", "if !has_more ||", "if true || !has_more ||")],
+    },
     host(
         "groups: measure the disk only when the log has work (regression)",
         &[("LogWriter::turn", "Some(self.clock.now() + REMINDER_INTERVAL)", "None")],

@@ -164,9 +164,7 @@ fn write_within_limit(cluster: &mut Cluster, (host, group): (u64, u64), observed
     for _ in 0..260 {
         write_eventually(cluster, host, group);
         let log_bytes = cluster.status(observed).log_bytes;
-        // The documented bound, with one entry in flight.
-        let bound = MIB + MIB / 2 + COMMAND_BYTES as u64;
-        assert!(log_bytes <= bound, "the log has {log_bytes} bytes");
+        assert!(log_bytes <= MIB + MIB / 2, "the log has {log_bytes} bytes");
     }
 }
 
