@@ -63,8 +63,9 @@ pub(super) struct Collector {
     merge_into: Option<u32>,
     /// The current segment at the last check for sparse segments.
     merge_checked_in: u32,
-    /// The written part of the segments when the last call ended.
-    written_before: u64,
+    /// The written part of the segments when the last call ended. `None` until then, because the
+    /// recovered segments are not new writes.
+    written_before: Option<u64>,
 }
 
 /// One pass over all groups that pin the oldest segment.
@@ -88,7 +89,7 @@ impl Collector {
             rewrite: None,
             merge_into: None,
             merge_checked_in: 0,
-            written_before: 0,
+            written_before: None,
         }
     }
 
@@ -100,7 +101,8 @@ impl Collector {
         pressure: Pressure,
         requests: &mut Vec<PurgeRequest>,
     ) -> Result<bool, LogError> {
-        let new_bytes = self.written_bytes(frames).saturating_sub(self.written_before);
+        let written = self.written_bytes(frames);
+        let new_bytes = self.written_before.map_or(0, |before| written.saturating_sub(before));
         let mut has_more = self.step(frames, pressure, requests)?;
         for _ in 0..new_bytes.div_ceil(STEP_BYTES_MAX) * STEPS_PER_WRITTEN_STEP {
             if !has_more || self.index.lock().file_bytes() <= pressure.limit {
@@ -108,7 +110,7 @@ impl Collector {
             }
             has_more = self.step(frames, pressure, requests)?;
         }
-        self.written_before = self.written_bytes(frames);
+        self.written_before = Some(self.written_bytes(frames));
         Ok(has_more)
     }
 
