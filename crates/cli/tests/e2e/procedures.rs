@@ -11,7 +11,7 @@ mod two_sites;
 use std::{collections::BTreeSet, fs, ops::RangeInclusive};
 
 use crate::servers::alone;
-use hosts::{Hosts, Outcome, poll};
+use hosts::{Hosts, Outcome, poll, real_etcd_dir};
 use manual::{Block, blocks};
 
 const DEPLOYMENT: &str = "operations/deployment.md";
@@ -180,6 +180,22 @@ impl Operator {
         ids
     }
 
+    /// Waits until Kontiki, which stands in for etcd, has reached feature level 4.
+    ///
+    /// A restored cluster stays at level 3 until its last member has started. The first login creates
+    /// the token signing key, which at that level advances the revision. etcd has no such phase.
+    fn wait_for_stand_in(&mut self) {
+        for host in MEMBERS {
+            poll(&format!("feature level 4 on n{host}"), || {
+                let metrics =
+                    self.hosts.shell(host, &format!("curl -fsS http://10.0.0.{host}:2381/metrics"));
+                let level =
+                    metrics.stdout.lines().find_map(|it| it.strip_prefix("kontiki_feature_level "));
+                level.is_some_and(|level| 4 <= level.parse::<u64>().unwrap())
+            });
+        }
+    }
+
     fn upgrade(&mut self) {
         let before = MEMBERS.map(|host| self.hosts.pid(host));
         self.follow(UPGRADES, "Rolling upgrade", ALL_STEPS);
@@ -324,7 +340,11 @@ fn the_documented_rollback_to_etcd_is_exact() {
     };
     let before = state(&mut operator);
 
-    let output = operator.follow(MIGRATION, "Roll back to etcd", ALL_STEPS);
+    operator.follow(MIGRATION, "Roll back to etcd", 0..=3);
+    if real_etcd_dir().is_none() {
+        operator.wait_for_stand_in();
+    }
+    let output = operator.follow(MIGRATION, "Roll back to etcd", 4..=u32::MAX);
     assert!(output.contains("\"Count\" : 2"), "{output}");
     assert_eq!(state(&mut operator), before);
     operator.client(3, &format!("lease revoke {lease}"));

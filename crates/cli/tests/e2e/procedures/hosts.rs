@@ -125,11 +125,9 @@ impl Hosts {
         let mut install = Command::new("install");
         assert!(install.arg(binary()).arg(bin.join("kontiki")).status().unwrap().success());
         for name in ["etcd", "etcdctl", "etcdutl"] {
-            if let Some(real) = env::var_os("E2E_ETCD_DIR") {
+            if let Some(real) = real_etcd_dir() {
                 let mut install = Command::new("install");
-                assert!(
-                    install.arg(Path::new(&real).join(name)).arg(&bin).status().unwrap().success()
-                );
+                assert!(install.arg(real.join(name)).arg(&bin).status().unwrap().success());
             } else {
                 symlink("kontiki", bin.join(name)).unwrap();
             }
@@ -260,6 +258,9 @@ impl Hosts {
             config.replace("KONTIKI_", "ETCD_").replace("/var/lib/kontiki", "/var/lib/etcd");
         let client_urls = config.lines().find_map(|it| it.strip_prefix("ETCD_LISTEN_CLIENT_URLS="));
         let config = format!("{config}ETCD_ADVERTISE_CLIENT_URLS={}\n", client_urls.unwrap());
+        // etcd requires a peer to connect from an address in its certificate. Unlike real hosts,
+        // these all connect from 127.0.0.1, so n2 and n3 could not reach each other.
+        let config = format!("{config}ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION=true\n");
         fs::write(self.path(host, "/etc/default/etcd"), config).unwrap();
         create_dir(&self.create_state_dir(host, "etcd").join("member/snap"), 0o700);
     }
@@ -379,6 +380,11 @@ impl Hosts {
         fs::remove_dir_all(self.path(host, "")).unwrap();
         create_dir(&self.path(host, ""), 0o755);
     }
+}
+
+/// The directory with etcd's own programs. Without one, Kontiki runs under their names.
+pub(super) fn real_etcd_dir() -> Option<PathBuf> {
+    env::var_os("E2E_ETCD_DIR").map(PathBuf::from)
 }
 
 /// Creates a directory with a mode that does not depend on the umask.
