@@ -11,7 +11,7 @@ use crate::{
         Setup,
     },
     prefix::Step::{
-        self, Deliver, DeliverAll, Elect, LoseAll, LoseVotes, Perform, PerformUnsynced,
+        self, Deliver, DeliverAll, Duplicate, Elect, LoseAll, LoseVotes, Perform, PerformUnsynced,
     },
     properties::Goal,
 };
@@ -145,6 +145,22 @@ const fn deposed_after(fault: Event) -> [Step; 7] {
 
 const LOST_VOTE: &[Step] = &deposed_after(LoseVote);
 const ROLLED_BACK: &[Step] = &deposed_after(RollBack);
+
+/// Like [`ROLLED_BACK`], but n1 has detected the loss, and a delayed message can restore the entry.
+const KNOWN_LOSS: &[Step] = &[
+    Elect { candidate: N1, voter: N2 },
+    DeliverAll,
+    Perform(N1, Propose),
+    Duplicate(N2),
+    DeliverAll,
+    Elect { candidate: N3, voter: N2 },
+    LoseAll,
+    Perform(N2, RollBack),
+    Perform(N1, Heartbeat),
+    Deliver(N1, N2),
+    Deliver(N2, N1),
+    LoseAll,
+];
 
 /// The step `model` of `.ci/run`.
 pub(crate) const SHORT: &[Configuration] = &[
@@ -420,6 +436,14 @@ pub(crate) const SHORT: &[Configuration] = &[
         setup: EXTENSIONS,
         prefix: ROLLED_BACK,
         budgets: &[(1, Heartbeat, &[N1]), (1, Read, &[N2])],
+        goals: &[Goal::ReadAtDeposedLeader],
+        ..BASE
+    },
+    Configuration {
+        name: "read-known-loss",
+        setup: EXTENSIONS,
+        prefix: KNOWN_LOSS,
+        budgets: &[(1, Read, &[N2])],
         goals: &[Goal::ReadAtDeposedLeader],
         ..BASE
     },

@@ -18,6 +18,8 @@ pub(crate) enum Step {
     DeliverAll,
     /// The messages in flight from the first node to the second are delivered once.
     Deliver(NodeId, NodeId),
+    /// The messages in flight to this node are duplicated. The copies are in flight after the prefix.
+    Duplicate(NodeId),
     /// An event occurs at a node.
     Perform(NodeId, Event),
     /// The same, but the node does not sync the resulting writes.
@@ -36,8 +38,13 @@ pub(crate) fn run(
     mut state: State,
     steps: &[Step],
 ) -> Result<State, String> {
+    let mut duplicates = Vec::new();
     for step in steps {
         match *step {
+            Step::Duplicate(to) => {
+                let in_flight = state.network.iter().copied();
+                duplicates.extend(in_flight.filter(|&id| IDS[model.actions[id].node] == to));
+            }
             Step::Elect { candidate, voter } => elect(model, &mut state, candidate, voter)?,
             Step::DeliverAll => deliver(model, &mut state, |_| true)?,
             Step::Deliver(from, to) => deliver(model, &mut state, |action| {
@@ -56,6 +63,9 @@ pub(crate) fn run(
             Step::LoseVotes => state.network.retain(|&id| !is_vote(&model.actions[id])),
         }
     }
+    state.network.extend(duplicates);
+    state.network.sort_unstable();
+    state.network.dedup();
     Ok(state)
 }
 

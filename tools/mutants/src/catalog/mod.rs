@@ -68,6 +68,7 @@ pub const MODEL_CHECKED: &[(&str, &str)] = &[
     ("reads: trust a follower before", "read-new-leader"),
     ("reads: trust a follower that completes no quorum", "read-learner"),
     ("reads: trust a follower that lacks", "read-rollback"),
+    ("reads: trust a follower that is known", "read-known-loss"),
     ("reads: vouch for the leader", "read-lost-vote"),
 ];
 
