@@ -126,6 +126,9 @@ impl Collector {
         requests: &mut Vec<PurgeRequest>,
     ) -> Result<bool, LogError> {
         if self.rewrite.is_none() && self.delete_oldest(frames)? {
+            if pressure.is_disk_full {
+                restore_spare(frames); // a merge may have used it
+            }
             return Ok(true);
         }
         frames.finish()?;
@@ -165,7 +168,7 @@ impl Collector {
             self.pass = if has_capacity { Some(pass) } else { self.pass };
             return Ok(has_capacity);
         }
-        let target = pass.may_rewrite.then(|| self.segment_to_rewrite(current)).flatten();
+        let target = pass.may_rewrite.then(|| self.segment_to_rewrite(frames, pressure)).flatten();
         self.pass = Some(Pass { may_rewrite: target.is_some(), ..pass });
         match target {
             Some(number) => self.begin_rewrite(number..=number, frames, pressure),
@@ -237,19 +240,78 @@ impl Collector {
         None
     }
 
-    /// Returns the next segment to rewrite, if any segment would shrink by an eighth.
-    fn segment_to_rewrite(&self, current: u32) -> Option<u32> {
+    /// Returns the next segment to rewrite, if any segment would shrink by an eighth or space is
+    /// [scarce](Self::is_scarce).
+    fn segment_to_rewrite(&self, frames: &FrameWriter, pressure: Pressure) -> Option<u32> {
+        let is_scarce = self.is_scarce(frames, pressure);
+        let current = frames.position.segment.number;
         let index = self.index.lock();
-        let (&shrinking, _) = index.segments.range(..current).find(|(number, (_, bytes))| {
-            index.live_bytes_in(**number) + REWRITE_OVERHEAD_BYTES <= bytes / 8 * 7
-        })?;
-        let (&ordinary, _) = index.segments.range(index.rewritten_upto + 1..).next()?;
-        Some(shrinking.min(ordinary))
+        let copy_bytes = |number| index.live_bytes_in(number) + REWRITE_OVERHEAD_BYTES;
+        let (&ordinary, (_, ordinary_bytes)) =
+            index.segments.range(index.rewritten_upto + 1..).next()?;
+        let mut closed = index.segments.range(..current);
+        if let Some((&shrinking, _)) = closed.find(|(it, (_, len))| copy_bytes(**it) <= len / 8 * 7)
+        {
+            return Some(shrinking.min(ordinary));
+        }
+        // Segments are rewritten in order, and the next roll may take the space for this copy. No
+        // later segment could then be freed, however much garbage it has.
+        let is_last_chance = is_scarce && ordinary < current;
+        // A copy that is larger than its source must not cost the spare.
+        let bytes_max = ordinary_bytes + pressure.free_bytes.unwrap_or(0);
+        (is_last_chance && copy_bytes(ordinary) <= bytes_max).then_some(ordinary)
+    }
+
+    /// Whether the disk is so full that one more segment would leave no space to rewrite the
+    /// largest one.
+    fn is_scarce(&self, frames: &FrameWriter, pressure: Pressure) -> bool {
+        let Some(free) = pressure.free_bytes.filter(|_| pressure.is_disk_full) else {
+            return false;
+        };
+        let largest = self.index.lock().segments.values().map(|(_, bytes)| *bytes).max();
+        let needed = frames.maker.size_limit + largest.unwrap_or(0) + REWRITE_OVERHEAD_BYTES;
+        free.saturating_add(frames.maker.spares.bytes()) < needed
+    }
+
+    /// Returns the next segments to merge while space is scarce. Only the oldest segment can be
+    /// deleted, so entries move into later, sparse segments. Each source is deleted or shrunk before
+    /// the next merge, which therefore needs space for only one copy.
+    fn next_scarce_merge(
+        &self,
+        frames: &FrameWriter,
+        pressure: Pressure,
+    ) -> Option<RangeInclusive<u32>> {
+        let free = pressure.free_bytes.filter(|_| self.is_scarce(frames, pressure))?;
+        let maker = &frames.maker;
+        let spare_bytes = maker.spares.bytes() / maker.spares.count().max(1) as u64;
+        // Shrinking a source needs a file too.
+        let bytes_max = (free + spare_bytes).checked_sub(2 * REWRITE_OVERHEAD_BYTES)?;
+        let bytes_max = bytes_max.min(maker.size_limit);
+        let index = self.index.lock();
+        let newest_first = index.segments.range(..=index.rewritten_upto).rev();
+        let live: Vec<_> = newest_first.map(|(&it, _)| (it, index.live_bytes_in(it))).collect();
+        let sparse = live.iter().filter(|(_, bytes)| *bytes < REWRITE_OVERHEAD_BYTES).count();
+        // All older entries may have to move, which a small gain does not justify.
+        if sparse as u64 * REWRITE_OVERHEAD_BYTES < maker.size_limit / 8 {
+            return None;
+        }
+        live.iter().enumerate().find_map(|(at, &(target, mut total))| {
+            let fits = |(_, bytes): &&(u32, u64)| {
+                total += bytes;
+                total <= bytes_max
+            };
+            // Every merge moves some entry forward, so merging ends.
+            let sources = live[at + 1..].iter().take_while(fits).filter(|(_, bytes)| 0 < *bytes);
+            sources.last().map(|&(first, _)| first..=target)
+        })
     }
 
     /// Nearly empty segments accumulate behind one that stays pinned. This moves the entries of the
     /// rewritten segments into the newest of them, so that the others can be deleted.
     fn merge(&mut self, frames: &mut FrameWriter, pressure: Pressure) -> Result<bool, LogError> {
+        if let Some(sources) = self.next_scarce_merge(frames, pressure) {
+            return self.begin_rewrite(sources, frames, pressure);
+        }
         let (index, segment_bytes) = (self.index.lock(), frames.maker.size_limit);
         let current = frames.position.segment.number;
         if std::mem::replace(&mut self.merge_checked_in, current) != current {
@@ -291,7 +353,8 @@ impl Collector {
         frames: &mut FrameWriter,
         pressure: Pressure,
     ) -> Result<bool, LogError> {
-        let bytes = self.index.lock().live_bytes_in(*sources.end()) + REWRITE_OVERHEAD_BYTES;
+        let live: u64 = sources.clone().map(|it| self.index.lock().live_bytes_in(it)).sum();
+        let bytes = live + REWRITE_OVERHEAD_BYTES;
         let lacks_space = pressure.free_bytes.map_or(pressure.is_disk_full, |free| free < bytes);
         let uses_spare = lacks_space && 0 < frames.maker.spares.count();
         let result = self.reappend_metadata(*sources.end(), frames).and_then(|has_capacity| {
@@ -339,8 +402,8 @@ impl Collector {
             let path = rewrite::temporary_path(&maker.dir);
             ignore_missing(maker.disk.remove(&path)).map_err(LogError::io("remove", &path))?;
         }
-        if self.rewrite.is_none() && maker.spares.count() == 0 {
-            drop(maker.spares.fill()); // the next write of entries tries again
+        if self.rewrite.is_none() {
+            restore_spare(frames);
         }
         result
     }
@@ -363,6 +426,13 @@ impl Collector {
             }
         }
         Ok(body.is_empty() || append_if_fits(frames, body)?)
+    }
+}
+
+/// Preallocates a segment if none is left.
+fn restore_spare(frames: &FrameWriter) {
+    if frames.maker.spares.count() == 0 {
+        drop(frames.maker.spares.fill()); // the next write of entries tries again
     }
 }
 

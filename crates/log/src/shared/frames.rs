@@ -134,10 +134,13 @@ impl SegmentMaker {
     /// empty log never fills the disk.
     fn resize_spares(&mut self, number: u32, bytes: u64, index: &SharedIndex) {
         let free = self.disk.space(&self.dir).map_or(u64::MAX, |it| it.free);
-        let usable = free.saturating_add(self.spares.bytes() + index.lock().file_bytes());
+        let unused = free.saturating_add(self.spares.bytes());
+        let usable = unused.saturating_add(index.lock().file_bytes());
         let smallest = first_segment_bytes(self.segment_bytes).max(SEGMENT_BYTES_MIN);
         self.size_limit = segment_limit(usable, smallest).min(self.segment_bytes);
-        match self.size_limit < self.segment_bytes.min(2 * bytes) {
+        // A segment is freed only after the next one has begun, so two of the new size must fit.
+        let lacks_space = unused < 2 * (2 * bytes);
+        match lacks_space || self.size_limit < self.segment_bytes.min(2 * bytes) {
             // The spares do not grow while the current segment is the first.
             true => self.spares.set_current(1, bytes.min(self.size_limit)),
             false => self.spares.set_current(number.into(), bytes),

@@ -26,11 +26,11 @@ fn options() -> LogOptions {
     LogOptions { segment_bytes: 64 << 10, spares: 1, seed: 3, ..LogOptions::default() }
 }
 
-fn open(disk: &SimDisk) -> Result<(SharedLog, SharedOpened), LogError> {
+pub(super) fn open(disk: &SimDisk) -> Result<(SharedLog, SharedOpened), LogError> {
     SharedLog::open(Arc::new(disk.clone()), Path::new("data"), IDENTITY, &options(), 1 << 30)
 }
 
-fn spec(group: u64) -> ReplicaSpec {
+pub(super) fn spec(group: u64) -> ReplicaSpec {
     let genesis = Arc::new(Membership::of_voters([(NodeId(1), "1"), (NodeId(2), "2")]));
     ReplicaSpec { group: GroupId(group), node: NodeId(1), kind: "kind".into(), genesis }
 }

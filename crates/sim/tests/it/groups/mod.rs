@@ -8,6 +8,7 @@ mod isolation;
 mod lifecycle;
 mod limits;
 mod log;
+mod log_reserve;
 mod log_space;
 mod quiescence;
 mod recovery;
