@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{GroupError, GroupId, Host, ProposeError, Raft, ReadMode, Rejection};
+use kontiki::{GroupError, GroupId, Host, HostId, ProposeError, Raft, ReadMode, Rejection};
 
 use super::{
     Hosts, IN_MEMORY, Ledger, PERSISTENT,
@@ -135,7 +135,7 @@ impl Load {
             let (mut load, bytes) = (self.fork(), (per_interval / writers).max(8));
             hosts.spawn(async move {
                 while load.pause(BUSY_INTERVAL).await {
-                    if let Some((_, raft)) = load.replica(GroupId(BUSY_GROUP)) {
+                    if let Some((_, raft)) = load.replica(GroupId(BUSY_GROUP), None) {
                         load.client.write(&raft, GroupId(BUSY_GROUP), &[bytes]).await;
                     }
                 }
@@ -154,7 +154,10 @@ impl Load {
     }
 
     /// Returns a random running replica that no permanent fault affects.
-    fn replica(&mut self, group: GroupId) -> Option<(Host, Raft<Ledger>)> {
+    ///
+    /// On full disks, a replica that needs a snapshot may stay behind. The host of a `failed` attempt
+    /// is then avoided, as a client would.
+    fn replica(&mut self, group: GroupId, failed: Option<HostId>) -> Option<(Host, Raft<Ledger>)> {
         let impaired = self.shared.impaired.borrow();
         let handles = self.client.handles.borrow();
         let healthy = handles.iter().filter(|(id, _)| {
@@ -173,6 +176,9 @@ impl Load {
                 replicas.retain(|(host, _)| is_voter(host));
             }
         }
+        if impaired.are_disks_full && 1 < replicas.len() {
+            replicas.retain(|(host, _)| Some(host.id()) != failed);
+        }
         (!replicas.is_empty()).then(|| self.client.draws.pick(&replicas).clone())
     }
 
@@ -183,9 +189,11 @@ impl Load {
         mut attempt: impl AsyncFnMut(&mut Self, Host, Raft<Ledger>) -> Result<(), String>,
     ) {
         let serial = self.begin(request, group);
-        while let Some((host, raft)) = self.replica(group) {
+        let mut failed = None;
+        while let Some((host, raft)) = self.replica(group, failed) {
             let id = host.id();
             let Err(error) = attempt(self, host, raft).await else { break };
+            failed = Some(id);
             self.shared
                 .pending
                 .borrow_mut()
