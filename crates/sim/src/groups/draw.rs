@@ -5,7 +5,7 @@
 use std::{ops::RangeInclusive, time::Duration};
 
 use super::{
-    load::{BUSY_GROUP, LARGE_GROUPS},
+    load::{BUSY_GROUP, LARGE_COMMAND_RATE_MAX, LARGE_GROUPS},
     scenario::{Action, Phase, Scenario, Settings, Step},
 };
 use crate::{Dice, Draws, Stream};
@@ -113,6 +113,10 @@ fn limit_resources(settings: &mut Settings, draws: &mut Draws) {
             settings.snapshot_after_bytes.max(settings.snapshot_bytes / 8);
         settings.groups = settings.groups.max(3);
         settings.quiet_bytes = draws.within(500..=2_000);
+        // The manual requires a log of twice the bytes that are written while a replica is copied.
+        let rate = LARGE_GROUPS.len() as u64 * LARGE_COMMAND_RATE_MAX * settings.quiet_bytes;
+        let written_bytes = rate * settings.copy_micros() / 1_000_000;
+        settings.log_bytes_max = settings.log_bytes_max.max(2 * written_bytes);
     }
     if draws.percent(15) {
         // A replica may hold a snapshot, its successor and one that it receives.

@@ -245,12 +245,8 @@ impl Monitor {
             Obligation::AcceptWrites(_) => return ACCEPT_LIMIT,
             _ => {}
         }
-        let Settings { snapshot_bytes, snapshot_micros, link_bandwidth, disk_bandwidth, .. } =
-            self.settings;
-        let micros_at = |rate| (snapshot_bytes * 1_000_000).checked_div(rate).unwrap_or(0);
-        // A snapshot is written, read, sent, written and restored. It shares each resource.
-        let copy = 2 * snapshot_micros + micros_at(link_bandwidth) + 4 * micros_at(disk_bandwidth);
-        PROGRESS_LIMIT + 6 * Duration::from_micros(copy)
+        // A snapshot shares each resource.
+        PROGRESS_LIMIT + 6 * Duration::from_micros(self.settings.copy_micros())
     }
 
     /// Returns further lines for a failure message.

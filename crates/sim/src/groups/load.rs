@@ -26,6 +26,9 @@ pub(super) const LARGE_GROUPS: [u64; 2] = [2, 3];
 /// The group that may have a slow state machine.
 pub(super) const SLOW_GROUP: u64 = 4;
 
+/// The highest average number of commands per second that a large group receives.
+pub(super) const LARGE_COMMAND_RATE_MAX: u64 = 9;
+
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// The interval between the commands of each of the busy group's writers.

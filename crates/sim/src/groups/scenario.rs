@@ -198,6 +198,15 @@ actions! {
     Delete "delete" 1,
 }
 
+impl Settings {
+    /// The time to write, read, send, write and restore a large snapshot on idle hosts.
+    pub(super) fn copy_micros(&self) -> u64 {
+        let micros_at = |rate| (self.snapshot_bytes * 1_000_000).checked_div(rate).unwrap_or(0);
+        let io_micros = micros_at(self.link_bandwidth) + 4 * micros_at(self.disk_bandwidth);
+        2 * self.snapshot_micros + io_micros
+    }
+}
+
 impl Scenario {
     /// Returns the seed from which the run's remaining random decisions are derived.
     #[must_use]
