@@ -108,7 +108,7 @@ impl Node {
         }
         let batch = reads.open_batch(self.now, self.now + self.config.heartbeat_interval * 2);
         // A corrupt node may have lost its vote for a later leader, so its term proves nothing.
-        if self.corruption.is_none() && self.reports.would_reach(leader) {
+        if self.corruption.is_none() && self.reports.is_supported_by(leader) {
             let request = ReadRequest { batch, received, mode: reads.mode };
             let extension = Extension::new(self.term, vec![ExtensionItem::Read(request)]);
             self.reports.outbox.push((leader, extension));

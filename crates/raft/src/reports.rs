@@ -104,9 +104,8 @@ impl Reports {
         self.is_enabled() && !self.unsupported.contains(&id)
     }
 
-    /// Returns whether an extension can be expected to reach `id`. Only periodic reports reveal in
-    /// time that a peer does not support them.
-    pub(crate) fn would_reach(&self, id: NodeId) -> bool {
+    /// Returns whether `id` can be expected to send reports without a request.
+    pub(crate) fn is_periodic_with(&self, id: NodeId) -> bool {
         self.reporting == Some(Reporting::Periodic) && self.is_supported_by(id)
     }
 
@@ -154,6 +153,12 @@ impl RaftCore {
         if reporting == Reporting::Periodic {
             node.start_reporting();
         }
+    }
+
+    /// Withdraws an [`Input::ExtensionUnsupported`](crate::Input::ExtensionUnsupported), because the
+    /// peer has been upgraded. Periodic reports reveal that without this call.
+    pub fn note_extension_supported(&mut self, id: NodeId) {
+        self.node.reports.unsupported.remove(&id);
     }
 
     /// Requests new reports from all members, for one election timeout. Pass the result to

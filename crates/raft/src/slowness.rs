@@ -140,7 +140,8 @@ impl Assessment<'_> {
     fn is_faster(self, candidate: NodeId, leader: NodeId) -> bool {
         let node = self.node;
         // An unknown voter might be the one that makes the leader fast.
-        let is_known = node.memberships.current().voters().all(|id| node.reports.would_reach(id));
+        let is_known =
+            node.memberships.current().voters().all(|id| node.reports.is_periodic_with(id));
         let times = node.commit_time(leader).zip(node.commit_time(candidate));
         is_known
             && times.is_some_and(|(current, other)| is_much_longer(current, other))

@@ -1,6 +1,6 @@
 //! One running group on a host: routes its messages, and charges it to the host's budgets.
 
-use std::{sync::Arc, task::Waker, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, task::Waker, time::Duration};
 
 use kontiki_log::shared::{GroupId, HostId};
 use kontiki_raft::{
@@ -93,6 +93,8 @@ pub(super) struct Group {
     /// A membership with a lower `next_id` is from before the group was recovered.
     pub(super) founding_next_id: NodeId,
     routes: Vec<(NodeId, HostId)>,
+    /// The members that the core knows to ignore extensions, with their hosts.
+    without_extensions: BTreeMap<NodeId, HostId>,
     pub(super) quiescence: Quiescence,
     pub(super) hold: Hold,
     /// The term of the latest balancing transfer, and when to retry it if that term has not ended.
@@ -127,6 +129,7 @@ impl Group {
             committed: None,
             founding_next_id: NodeId(0),
             routes: Vec::new(),
+            without_extensions: BTreeMap::new(),
             quiescence: Quiescence::default(),
             hold: Hold::None,
             balancing_attempt: None,
@@ -333,6 +336,7 @@ impl Group {
             let bytes = self.instance.replica().memory_bytes();
             context.memory.update(&mut self.memory, bytes, Account::Shared);
         }
+        self.note_upgrades(&context.peers);
         self.instance.set_allowance(context.memory.allowance(&self.memory));
         self.instance.core_mut().set_write_window(context.admission.write_window());
         let is_full =
@@ -352,6 +356,14 @@ impl Group {
         match next {
             Next::Wait(_) if self.commit_updates.needs_turn() => Next::Again,
             next => next,
+        }
+    }
+
+    /// Resumes extensions to members whose hosts have been upgraded. No periodic report reveals that.
+    fn note_upgrades(&mut self, peers: &Peers) {
+        let is_upgraded = |_: &NodeId, host: &mut HostId| !peers.lacks_extensions(*host);
+        for (id, _) in self.without_extensions.extract_if(.., is_upgraded) {
+            self.instance.core_mut().note_extension_supported(id);
         }
     }
 
@@ -389,6 +401,7 @@ impl Group {
         for (to, extension) in outputs.extensions.drain(..) {
             let Some(host) = self.host_of(to) else { continue };
             if peers.lacks_extensions(host) {
+                self.without_extensions.insert(to, host);
                 self.instance.on_notice(now, Notice::ExtensionUnsupported(to));
             } else {
                 peers.send_control(host, self.route_to(to), GroupMessage::Extension(extension));
