@@ -37,6 +37,7 @@ mod start;
 mod survey;
 mod threads;
 mod topology;
+mod transfer_windows;
 mod transfers;
 mod wire;
 mod witnesses;

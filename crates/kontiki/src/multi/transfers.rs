@@ -22,6 +22,7 @@ use super::{
     instance::GroupFiles,
     peers::Peers,
     quiescence::mix,
+    transfer_windows::TransferWindows,
     wire::{GroupMessage, Item, Route},
 };
 use crate::{
@@ -93,6 +94,7 @@ struct Incoming {
 pub(super) struct Transfers {
     inbox: Mailbox<Input>,
     next_id: u64,
+    windows: TransferWindows,
     queued: BTreeMap<HostId, VecDeque<Outgoing>>,
     outgoing: BTreeMap<u64, Outgoing>,
     incoming: BTreeMap<(HostId, u64), Incoming>,
@@ -105,10 +107,11 @@ pub(super) struct Transfers {
 
 impl Transfers {
     /// `first_id` must differ on every start.
-    pub(super) fn new(inbox: Mailbox<Input>, first_id: u64) -> Self {
+    pub(super) fn new(inbox: Mailbox<Input>, first_id: u64, memory_budget: usize) -> Self {
         Self {
             inbox,
             next_id: first_id,
+            windows: TransferWindows::new(memory_budget),
             queued: BTreeMap::new(),
             outgoing: BTreeMap::new(),
             incoming: BTreeMap::new(),
@@ -260,17 +263,24 @@ impl Transfers {
                 self.end_incoming(key, Ok(()), peers);
             }
             TransferEvent::SinkOpened(key, Ok(Reception::Wanted(sink))) => {
+                let window = self.incoming_window(key);
                 self.step_incoming(now, key, peers, |transfer| {
-                    let protocol =
-                        IncomingTransfer::for_host(sink.next_chunk(), transfer.chunk_count);
+                    let protocol = IncomingTransfer::with_window(
+                        sink.next_chunk(),
+                        transfer.chunk_count,
+                        window,
+                    );
                     transfer.sink = Some(sink);
                     Ok(Some(transfer.protocol.insert(protocol).want()))
                 });
             }
             TransferEvent::ChunkWritten(key, sink, result) => {
+                let window = self.incoming_window(key);
                 self.step_incoming(now, key, peers, |transfer| {
                     transfer.sink = Some(sink);
-                    transfer.protocol.as_mut().map(|protocol| protocol.on_put(result)).transpose()
+                    let Some(protocol) = &mut transfer.protocol else { return Ok(None) };
+                    protocol.set_window(window);
+                    protocol.on_put(result).map(Some)
                 });
             }
             TransferEvent::SinkOpened(key, Err(error)) => {
@@ -280,6 +290,18 @@ impl Transfers {
                 self.end_incoming(key, result.map_err(TransferError::Sink), peers);
             }
         }
+    }
+
+    fn incoming_window(&self, key: (HostId, u64)) -> u64 {
+        let others = self.incoming.iter().filter(|(other, _)| **other != key);
+        let protocols = others.filter_map(|(_, it)| it.protocol.as_ref());
+        self.windows.beside(protocols.map(IncomingTransfer::unwritten_chunks))
+    }
+
+    fn outgoing_window(&self, id: u64) -> u64 {
+        let others = self.outgoing.iter().filter(|(other, _)| **other != id);
+        let protocols = others.filter_map(|(_, it)| it.protocol.as_ref());
+        self.windows.beside(protocols.map(OutgoingTransfer::unwritten_chunks))
     }
 
     /// Handles the response to a query, which may show that a transfer's frames have left the network.
@@ -308,15 +330,16 @@ impl Transfers {
         id: u64,
         step: impl FnOnce(&mut Outgoing) -> Result<bool, TransferError>,
     ) {
+        let window = self.outgoing_window(id);
         let Some(transfer) = self.outgoing.get_mut(&id) else { return };
         transfer.heard_at = now;
         match step(transfer) {
             Ok(false) => {}
             end => return self.end_outgoing(id, end.as_ref().map(drop)),
         }
-        let Some(number) = transfer.protocol.as_mut().and_then(OutgoingTransfer::next_read) else {
-            return;
-        };
+        // Each receiver grants a window of its own, and unsent chunks take this host's memory.
+        let protocol = transfer.protocol.as_mut().filter(|it| it.unwritten_chunks() < window);
+        let Some(number) = protocol.and_then(OutgoingTransfer::next_read) else { return };
         let mut source = transfer.source.take().expect("no other chunk is being read");
         let files = transfer.files.clone();
         self.run(&files, move |_| {

@@ -276,7 +276,7 @@ impl Engine {
             admission: Admission::default(),
             is_stalled: false,
             peers,
-            transfers: Transfers::new(setup.inbox.clone(), setup.random()),
+            transfers: Transfers::new(setup.inbox.clone(), setup.random(), setup.memory_budget),
             snapshot_slots: SnapshotSlots::new(setup.inbox.clone()),
             log: Vec::new(),
             outputs: Outputs::default(),

@@ -4,7 +4,7 @@
 use std::{collections::VecDeque, io};
 
 use super::{
-    HOST_WINDOW, RETRANSMISSIONS_MAX, Refusal, TransferError, WINDOW,
+    RETRANSMISSIONS_MAX, Refusal, TransferError, WINDOW,
     messages::{ReceiverMessage, SenderMessage},
 };
 use crate::{Bytes, codec::frame::FrameError, targets};
@@ -52,11 +52,7 @@ impl IncomingTransfer {
     }
 
     /// Like [`new`](Self::new), but for one of the many transfers that share a host's memory.
-    pub(crate) fn for_host(next_chunk: u64, chunk_count: u64) -> Self {
-        Self::with_window(next_chunk, chunk_count, HOST_WINDOW)
-    }
-
-    fn with_window(next_chunk: u64, chunk_count: u64, window: u64) -> Self {
+    pub(crate) fn with_window(next_chunk: u64, chunk_count: u64, window: u64) -> Self {
         let next = next_chunk.min(chunk_count);
         Self {
             queue: VecDeque::new(),
@@ -69,6 +65,16 @@ impl IncomingTransfer {
             is_skipping: false,
             corrupt_count: 0,
         }
+    }
+
+    /// Changes the window for later requests. Chunks that were requested may still arrive.
+    pub(crate) fn set_window(&mut self, window: u64) {
+        self.window = window;
+    }
+
+    /// Returns the number of chunks that are requested and not written.
+    pub(crate) fn unwritten_chunks(&self) -> u64 {
+        self.upto - self.next
     }
 
     /// Returns the frame that requests the next chunks. Send it at the start, and periodically as a
@@ -107,7 +113,8 @@ impl IncomingTransfer {
             Ok(()) => {
                 self.next += 1;
                 self.corrupt_count = 0;
-                self.upto = self.chunk_count.min(self.next.saturating_add(self.window));
+                let upto = self.chunk_count.min(self.next.saturating_add(self.window));
+                self.upto = self.upto.max(upto); // the window may have shrunk
                 Ok(self.want())
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {

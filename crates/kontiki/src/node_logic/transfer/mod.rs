@@ -33,9 +33,7 @@ use crate::{
 };
 
 /// The maximum number of chunks that are in flight or not written yet.
-const WINDOW: u64 = 16;
-/// The same on a host, which has several transfers in each direction.
-const HOST_WINDOW: u64 = 4;
+pub(crate) const WINDOW: u64 = 16;
 /// The maximum number of retransmissions of one corrupted chunk.
 const RETRANSMISSIONS_MAX: u32 = 3;
 /// The maximum size of a message, which is either a chunk or an offer with its membership.

@@ -88,6 +88,11 @@ impl OutgoingTransfer {
         Backlog { count, bytes: chunk_bytes.saturating_mul(count).min(self.offer.bytes) }
     }
 
+    /// Returns the number of chunks that are being read or were sent, and are not written yet.
+    pub(crate) fn unwritten_chunks(&self) -> u64 {
+        self.cursor.saturating_sub(self.next) + u64::from(self.reading.is_some())
+    }
+
     /// Returns the next requested chunk, unless a read is in flight. Report the result of reading
     /// it with [`on_read`](Self::on_read).
     pub fn next_read(&mut self) -> Option<u64> {

@@ -21,6 +21,8 @@ pub struct Links {
     pub replays_after: Option<Duration>,
     /// The maximum additional delay of a frame. Frames on one lane keep their order.
     pub jitter: Duration,
+    /// The additional delay of every frame.
+    pub delay: Duration,
 }
 
 impl Hosts {
@@ -49,7 +51,8 @@ impl Hosts {
         if let Some(at) = duplicate.or(replay) {
             self.events.schedule(at, Event::Deliver { from, to, frame: frame.clone() });
         }
-        let earliest = self.after(self.links.jitter) + Duration::from_micros(200);
+        let earliest =
+            self.after(self.links.jitter) + self.links.delay + Duration::from_micros(200);
         let last = self.arrivals.entry((from, to, lane)).or_default();
         *last = earliest.max(*last);
         self.events.schedule(*last, Event::Deliver { from, to, frame });

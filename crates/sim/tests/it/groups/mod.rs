@@ -17,6 +17,7 @@ mod restore;
 mod scenarios;
 mod topology;
 mod usable_copies;
+mod wide_area;
 mod witnesses;
 
 use std::{
