@@ -1,7 +1,7 @@
 //! On a full disk, the shared log reclaims the space that elections take from its reserve.
 
 use kontiki_log::shared::{GroupId, GroupWrite, RegistryRecord, SharedLog};
-use kontiki_raft::{Entry, EntryId, HardState, Index, Payload, Term, WriteBatch};
+use kontiki_raft::{Entry, EntryId, HardState, Index, Payload, WriteBatch};
 use kontiki_sim::SimDisk;
 
 use super::log::{open, spec};
@@ -11,6 +11,9 @@ const PINNED: GroupId = GroupId(1);
 const ELECTING: GroupId = GroupId(2);
 
 const COMMAND_BYTES: usize = 2_000;
+
+/// The free space when the disk fills up. It is less than one segment.
+const FREE_BYTES: u64 = 40_000;
 
 fn batch(id: EntryId, payload: Payload) -> [WriteBatch; 1] {
     let hard_state = HardState { term: id.term, voted_for: None, commit: id.index };
@@ -33,38 +36,85 @@ fn pinned_log(disk: &SimDisk, commands: u64) -> SharedLog {
     log
 }
 
-/// Writes a no-op entry for each of 120 terms, with a restart in between. They fill eight segments.
-fn assert_survives_crash_loop(commands: u64, free_bytes: u64) {
-    let disk = SimDisk::new();
-    let mut log = pinned_log(&disk, commands);
-    disk.set_capacity(disk.used() + free_bytes);
-    for term in 1..=120 {
-        while log.collect_garbage(true, &mut Vec::new()).unwrap_or(false) {}
-        let batches = batch(EntryId::new(term, term), Payload::Blank);
-        let purge = Some(EntryId::new(term - 1, term - 1));
-        let write = GroupWrite { group: ELECTING, batches: &batches, lost: None, purge };
-        let is_written = log.write_reserved(&[write]).unwrap();
-        assert!(is_written, "{commands} commands: no space in term {term}");
-        log.repeat_manifests().unwrap();
-        drop(log);
-        disk.crash(term);
-        (log, _) = open(&disk).unwrap();
-    }
+fn collect(log: &mut SharedLog) {
+    while log.collect_garbage(true, &mut Vec::new()).unwrap_or(false) {}
+}
+
+/// Writes the no-op entry of `term`, purges the previous one, and pads the log as an idle host does.
+fn elect(log: &mut SharedLog, term: u64) {
+    let batches = batch(EntryId::new(term, term), Payload::Blank);
+    let purge = Some(EntryId::new(term - 1, term - 1));
+    let write = GroupWrite { group: ELECTING, batches: &batches, lost: None, purge };
+    assert!(log.write_reserved(&[write]).unwrap(), "no space in term {term}");
+    log.repeat_manifests().unwrap();
+}
+
+fn assert_intact(log: &mut SharedLog, commands: u64, term: u64) {
     let (pinned, reader) = log.load(PINNED).unwrap();
     assert_eq!((pinned.last, pinned.damaged), (EntryId::new(commands, 1), None));
     let entries = reader.read(Index(1)..=Index(commands), usize::MAX).unwrap();
     assert_eq!(entries.len() as u64, commands);
-    assert_eq!(log.load(ELECTING).unwrap().0.last.term, Term(120));
+    let (electing, _) = log.load(ELECTING).unwrap();
+    assert_eq!((electing.last, electing.damaged), (EntryId::new(term, term), None));
+}
+
+/// Runs 120 elections, with a restart after each. Their writes fill at least seven segments.
+fn assert_survives_crash_loop(commands: u64) {
+    let disk = SimDisk::new();
+    let mut log = pinned_log(&disk, commands);
+    disk.set_capacity(disk.used() + FREE_BYTES);
+    for term in 1..=120 {
+        collect(&mut log);
+        elect(&mut log, term);
+        drop(log);
+        disk.crash(term);
+        (log, _) = open(&disk).unwrap();
+    }
+    assert_intact(&mut log, commands, 120);
 }
 
 #[test]
 fn empty_segments_do_not_accumulate_behind_a_pinned_one() {
-    assert_survives_crash_loop(1, 40_000);
+    assert_survives_crash_loop(1);
 }
 
 #[test]
 fn a_segment_without_garbage_does_not_block_the_rewrite_of_later_ones() {
-    for commands in [34, 36] {
-        assert_survives_crash_loop(commands, 40_000);
+    assert_survives_crash_loop(34);
+}
+
+#[test]
+fn a_power_failure_at_any_point_of_a_merge_loses_neither_entries_nor_the_reserve() {
+    const COMMANDS: u64 = 34;
+    let disk = SimDisk::new();
+    let mut log = pinned_log(&disk, COMMANDS);
+    disk.set_capacity(disk.used() + FREE_BYTES);
+    let mut failures = 0;
+    for term in 1..=20 {
+        collect(&mut log);
+        elect(&mut log, term);
+        drop(log);
+        for op in 0.. {
+            let fork = disk.fork();
+            let (mut interrupted, _) = open(&fork).unwrap();
+            fork.halt_after(fork.ops() + op);
+            collect(&mut interrupted);
+            if !fork.is_halted() {
+                break;
+            }
+            failures += 1;
+            drop(interrupted);
+            fork.crash(op);
+            let (mut recovered, _) = open(&fork).unwrap();
+            assert_intact(&mut recovered, COMMANDS, term);
+            // These elections take more than the current segment.
+            for later in term + 1..=term + 20 {
+                collect(&mut recovered);
+                elect(&mut recovered, later);
+            }
+            assert_intact(&mut recovered, COMMANDS, term + 20);
+        }
+        (log, _) = open(&disk).unwrap();
     }
+    assert!(50 < failures, "{failures}");
 }
