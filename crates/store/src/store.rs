@@ -144,6 +144,9 @@ impl Store {
         let mut live = self.live.write();
         let has_backpressure = live.shared.has_backpressure.load(Ordering::Acquire);
         new.shared.has_backpressure.store(has_backpressure, Ordering::Release);
+        if let Some(limit) = live.shared.log_limit.get() {
+            new.shared.log_limit.get_or_init(|| Arc::clone(limit));
+        }
         new.shared.write_timer.follow(&live.shared.write_timer);
         let mut old = std::mem::replace(&mut *live, new);
         self.watchers.restored(revision);
@@ -186,7 +189,7 @@ impl Store {
         closed_by.or(shared.read_corruption.get()).cloned()
     }
 
-    /// Makes all applied commands durable. If the disk is full, returns `Ok` without doing so;
+    /// Makes all applied commands durable, as far as [the log allows](Self::follow_log). If the disk is full, returns `Ok` without doing so;
     /// check [`is_full`](Self::is_full).
     ///
     /// # Errors
@@ -232,7 +235,8 @@ impl Store {
     /// Stops the background thread, flushes all events, writes an index checkpoint and records the
     /// durable position. Do not apply commands afterwards.
     ///
-    /// If the disk is full, returns `Ok` without persisting the remaining data.
+    /// If the disk is full, returns `Ok` without persisting the remaining data. Commands that
+    /// [the log lacks](Self::follow_log) are not persisted either.
     ///
     /// # Errors
     ///

@@ -62,6 +62,8 @@ struct Run {
     block: Block,
     keys: u64,
     is_walked: bool,
+    /// After the walk, the last frame that the blocks can refer to.
+    last_frame: Option<u64>,
 }
 
 /// A block that is being filled.
@@ -97,6 +99,7 @@ impl Shared {
         let Some(run) = &mut checkpointing.run else { return Ok(false) };
         match self.continue_checkpoint(run).map_err(|fatal| self.fail(fatal))? {
             Step::More => {}
+            Step::AwaitsLog => return Ok(false),
             Step::Done => checkpointing.run = None,
             Step::NoSpace => {
                 // Free the space of the partial file. If this fails, the next start removes it.
@@ -107,8 +110,11 @@ impl Shared {
         Ok(true)
     }
 
-    /// Writes a complete checkpoint of the durable state.
+    /// Writes a complete checkpoint of the durable state, unless the log lacks a part of the state.
     pub(crate) fn checkpoint_now(&self) -> Result<(), Fatal> {
+        if self.flush_limit() < self.state.read().position.applied_index {
+            return Ok(()); // the next start removes an unfinished file
+        }
         while self.is_checkpointing() {
             self.checkpoint_step()?;
         }
@@ -163,6 +169,7 @@ impl Shared {
             block: Block::default(),
             keys: 0,
             is_walked: false,
+            last_frame: None,
         }))
     }
 
@@ -189,9 +196,20 @@ impl Shared {
 
     /// Publishes the checkpoint once all records that it refers to are durable.
     fn finish_checkpoint(&self, run: &mut Run) -> Result<Step, Fatal> {
+        let last_frame = match run.last_frame {
+            Some(last_frame) => last_frame,
+            None => {
+                let mut state = self.write_state()?;
+                state.mark();
+                *run.last_frame.insert(state.tail.last_frame())
+            }
+        };
         self.flush()?;
         if self.is_full() {
             return Ok(Step::NoSpace);
+        }
+        if self.flushed.lock().mark.frame_seq < last_frame {
+            return Ok(Step::AwaitsLog);
         }
         if self.state.read().tables.are_used() {
             // Recovery takes the tables from a later frame. `STATE` must cover that frame, so that
@@ -223,6 +241,8 @@ impl Shared {
 /// The outcome of a step.
 enum Step {
     More,
+    /// The Raft log does not cover all records yet.
+    AwaitsLog,
     Done,
     NoSpace,
 }

@@ -101,8 +101,8 @@ fn run(shared: &Shared) -> Result<(), Fatal> {
             return Ok(());
         }
         shared.flush()?;
-        if shared.is_full() {
-            // Retry after the flush interval.
+        if shared.is_full() || 0 < shared.state.read().tail.bytes() {
+            // A full disk or the log has held frames back. Retry after the flush interval.
             shared.wake_writer(0);
         }
     }
@@ -145,7 +145,7 @@ impl Shared {
         }
     }
 
-    /// Makes all applied commands and the log position durable. If the disk is full, sets
+    /// Makes the applied commands that the log covers, and their position, durable. If the disk is full, sets
     /// [`is_full`](Self::is_full) and returns `Ok`, and the next call retries.
     ///
     /// Any error is fatal. After a failed sync, the page cache may differ from the disk, and only
@@ -153,6 +153,7 @@ impl Shared {
     pub(crate) fn flush(&self) -> Result<(), Fatal> {
         self.check()?;
         let mut flushed = self.flushed.lock();
+        let limit = self.flush_limit();
         let chunks = {
             let mut state = self.state.write();
             // Check again under the locks. Their previous holder may have failed during a command
@@ -163,7 +164,7 @@ impl Shared {
             }
             state.index.evict();
             state.mark();
-            state.tail.seal()
+            state.tail.seal_upto(limit)
         };
         let mut is_full = false;
         for part in flush_steps(&chunks) {

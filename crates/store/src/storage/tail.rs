@@ -16,7 +16,7 @@ use crate::{
     mvcc::hash::record_hash,
     storage::{
         files::Files,
-        frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, Position},
+        frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, HeaderAt, Position},
         location::Location,
         record::{Event, decode},
         segment::{SEGMENT_HEADER_BYTES, SegmentHeader},
@@ -44,6 +44,35 @@ impl Chunk {
     /// The file offset after the last frame.
     pub(crate) fn end(&self) -> u64 {
         u64::from(self.start) + self.bytes.len() as u64
+    }
+
+    /// Returns the header of the frame that begins `at` bytes into this chunk.
+    fn frame_at(&self, at: usize) -> Option<FrameHeader> {
+        match FrameHeader::read(self.bytes.get(at..)?, self.header.salt) {
+            HeaderAt::Intact(frame) => Some(frame),
+            HeaderAt::Version(_) | HeaderAt::Broken => None,
+        }
+    }
+
+    /// Returns the frames up to log index `limit` and the later ones, unless there are none of the former.
+    fn split(&self, limit: u64) -> Option<[Self; 2]> {
+        let (mut len, mut last) = (0, None);
+        while let Some(frame) = self.frame_at(len).filter(|it| it.position.applied_index <= limit) {
+            len += frame.frame_len();
+            last = Some(frame);
+        }
+        let last = last?;
+        let (earlier, later) = self.bytes.split_at(len);
+        let start = self.start + u32::try_from(len).expect("space in the segment was reserved");
+        Some([
+            Self {
+                bytes: earlier.to_vec(),
+                last_frame: last.seq,
+                position: last.position,
+                ..*self
+            },
+            Self { bytes: later.to_vec(), start, ..*self },
+        ])
     }
 }
 
@@ -253,6 +282,28 @@ impl Tail {
     pub(crate) fn seal(&mut self) -> Vec<Arc<Chunk>> {
         self.seal_chunk();
         self.sealed.iter().cloned().collect()
+    }
+
+    /// Like [`seal`](Self::seal), but returns only the frames up to log index `limit`.
+    pub(crate) fn seal_upto(&mut self, limit: u64) -> Vec<Arc<Chunk>> {
+        // While the log stalls, the open chunk keeps growing instead of leaving many small ones.
+        if self.open.frame_at(0).is_none_or(|first| first.position.applied_index <= limit) {
+            self.seal_chunk();
+        }
+        let mut count = self.sealed.partition_point(|chunk| chunk.position.applied_index <= limit);
+        // The log may be waiting for the space that flushing the earlier frames would free.
+        if let Some([earlier, later]) = self.sealed.get(count).and_then(|chunk| chunk.split(limit))
+        {
+            self.sealed[count] = Arc::new(later);
+            self.sealed.insert(count, Arc::new(earlier));
+            count += 1;
+        }
+        self.sealed.range(..count).cloned().collect()
+    }
+
+    /// The number of the last complete frame.
+    pub(crate) fn last_frame(&self) -> u64 {
+        self.open.last_frame
     }
 
     /// Removes the oldest `chunks`, which are durable. Returns them, so that the caller can free

@@ -16,6 +16,7 @@ use crate::{
     maintenance::{
         checkpoint::Checkpointing,
         compaction::Compaction,
+        log_limit::LogLimit,
         write_times::WriteTimer,
         writer::{Flushed, Signal},
     },
@@ -35,6 +36,8 @@ pub(crate) struct Shared {
     pub(crate) flushed: Mutex<Flushed>,
     /// The index of the last durable command.
     pub(crate) durable_applied: AtomicU64,
+    /// See [`Store::follow_log`](super::Store::follow_log).
+    pub(crate) log_limit: OnceLock<LogLimit>,
     /// The last flush failed because the disk was full.
     pub(crate) is_full: AtomicBool,
     /// Whether backpressure is enabled.
@@ -73,6 +76,7 @@ impl Shared {
             options,
             durable_applied: AtomicU64::new(flushed.position.applied_index),
             flushed: Mutex::new(flushed),
+            log_limit: OnceLock::new(),
             is_full: AtomicBool::new(false),
             has_backpressure: AtomicBool::new(true),
             torn,

@@ -18,6 +18,7 @@ mod full_disk;
 mod golden;
 mod import;
 mod large_batches;
+mod log_limit;
 mod metadata;
 mod put_delete;
 mod range;
