@@ -139,6 +139,7 @@ pub use kontiki_raft::{
 #[cfg(feature = "tls")]
 pub use kontiki_tls as tls;
 pub use machine::applied_hash::AppliedHash;
+pub use machine::durable_log::DurableLog;
 pub use machine::session_batch::SessionBatch;
 pub use machine::sessions::{
     SessionChanges, SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionResponse,

@@ -32,6 +32,8 @@ pub(crate) struct Following {
     reported: Index,
     /// Whether a reply is due even if the durable match index has not advanced.
     is_reply_due: bool,
+    /// The number of appends with entries since the last reply.
+    unanswered: usize,
 }
 
 /// The result of merging an append request into the log.
@@ -154,6 +156,8 @@ impl Following {
                 // Entries that are not durable yet are acknowledged when their write completes.
                 let is_durable = upto <= node.writes.durable_index();
                 self.is_reply_due |= is_answered && (is_empty || is_durable);
+                self.unanswered += usize::from(!is_empty);
+                self.is_reply_due |= node.is_receipt_due(self.unanswered);
                 self.on_agreed(node, upto, commit, held_by_all);
             }
             Merged::Conflict(hint) => self.reply(node, from, AppendResult::Conflict { prev, hint }),
@@ -231,6 +235,7 @@ impl Following {
             return;
         }
         self.is_reply_due = false;
+        self.unanswered = 0;
         self.reported = matched;
         self.reply(node, leader, AppendResult::Match(matched));
     }

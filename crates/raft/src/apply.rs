@@ -1,8 +1,7 @@
 //! Dispatch of committed entries to the state machine, and log compaction (§5.3, §7).
 //!
-//! An entry is passed to the state machine once it is committed *and* durable on this node. Both
-//! conditions always apply, even in a single-node cluster, so a write is durable on the node that
-//! acknowledges it to the client (pitfall D1).
+//! An entry is passed to the state machine once it is committed *and* durable on this node, so that
+//! stored state is never ahead of the log (pitfall D1). `early` has the only exception.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -12,6 +11,8 @@ use crate::{Apply, Entry, EntryId, Index, Membership, NodeId, RaftCore, Snapshot
 #[derive(Clone, Debug)]
 pub(crate) struct Applying {
     emitted: Index,
+    /// The last index that was dispatched before it was durable.
+    emitted_early: Index,
     applied: Index,
     /// The last applied index that survives power loss.
     durable: Index,
@@ -44,6 +45,7 @@ impl Applying {
     pub(crate) fn new(applied: Index, log_start: Index) -> Self {
         Self {
             emitted: applied,
+            emitted_early: Index::ZERO,
             applied,
             durable: Index::ZERO,
             is_awaiting_snapshot: applied < log_start,
@@ -63,6 +65,10 @@ impl Applying {
 
     pub(crate) fn emitted(&self) -> Index {
         self.emitted
+    }
+
+    pub(crate) fn emitted_early(&self) -> Index {
+        self.emitted_early
     }
 
     pub(crate) fn outstanding_bytes(&self) -> usize {
@@ -173,7 +179,7 @@ impl RaftCore {
 
 impl Node {
     pub(crate) fn emit_apply(&mut self, out: &mut Vec<Apply>) {
-        let target = self.commit_index.min(self.writes.durable_index());
+        let target = self.settled_index();
         if self.is_witness {
             return self.applying.skip_to(target);
         }
@@ -184,10 +190,7 @@ impl Node {
         if self.applying.install.is_some() || self.applying.is_awaiting_snapshot {
             return; // no entry can be applied until the snapshot is installed (pitfall M10)
         }
-        while self.applying.emitted < target
-            && self.applying.outstanding_bytes < self.config.unapplied_bytes_max
-            && (!self.is_throttled || self.applying.outstanding.is_empty())
-        {
+        while self.applying.emitted < target && self.can_emit_more() {
             let first = self.applying.emitted.next();
             let entries = self.log.cached(first..=target, self.config.unapplied_bytes_max);
             if let Some(last) = entries.last() {
@@ -202,9 +205,23 @@ impl Node {
                 self.applying.stored_upto = upto;
                 out.push(Apply::Stored(first..=upto));
             } else {
-                break; // one range of old entries at a time
+                return; // one range of old entries at a time
             }
         }
+        if self.early.is_some() && self.can_emit_more() {
+            let entries = self.early_entries(self.applying.emitted.next());
+            if let Some(last) = entries.last().map(|entry| entry.id.index) {
+                self.applying.on_emitted(last, entries.iter().map(Entry::byte_len).sum());
+                self.applying.emitted_early = last;
+                out.push(Apply::Entries(entries));
+            }
+        }
+    }
+
+    /// Returns whether the state machine's queue has room for another batch.
+    fn can_emit_more(&self) -> bool {
+        self.applying.outstanding_bytes < self.config.unapplied_bytes_max
+            && (!self.is_throttled || self.applying.outstanding.is_empty())
     }
 
     /// Returns the entry up to which the log should be purged, if any. Entries qualify once they
@@ -240,8 +257,7 @@ impl Node {
                 None => excess,
             });
         }
-        let settled = self.commit_index.min(self.writes.durable_index());
-        upto = upto.max(self.applying.purge_wanted.min(durable).min(settled));
+        upto = upto.max(self.applying.purge_wanted.min(durable).min(self.settled_index()));
         if upto <= from {
             return None;
         }
@@ -259,7 +275,7 @@ impl Node {
     /// Evicts old entries from the cache. Entries that are uncommitted or not yet durable always
     /// stay cached. Entries that wait for a slow state machine can be read back from the log.
     pub(crate) fn evict_cache(&mut self) {
-        let keep_after = self.writes.durable_index().min(self.commit_index);
+        let keep_after = self.settled_index();
         let bytes_max = self.config.log_cache_bytes_max;
         self.log.evict(bytes_max, keep_after);
         // Freeing unneeded entries early lets new ones reuse memory that is in the CPU cache.

@@ -41,7 +41,8 @@ use crate::{
 /// 1. Send messages at any time. Messages that depend on a pending write are withheld by the core.
 /// 2. Execute writes in order, and return each ticket in [`Input::Persisted`] once the write is
 ///    durable.
-/// 3. Apply entries in order. They are committed *and* locally durable.
+/// 3. Apply entries in order. They are committed *and* locally durable, unless the driver has called
+///    [`apply_early`](Self::apply_early).
 /// 4. Pass [`Input::Timeout`] at [`next_deadline`](Self::next_deadline). A late timeout affects
 ///    liveness but not safety.
 #[doc(alias = "RawNode")]
@@ -141,6 +142,7 @@ impl RaftCore {
             corrupt_peers: BTreeMap::new(),
             writes: Writes::new(last.index),
             applying: Applying::new(applied, log_start.index),
+            early: None,
             forwarded: Forwarded::new(rng.next_u64()),
             forwarded_reads: ForwardedReads::new(rng.next_u64()),
             sticky_until,
@@ -510,6 +512,7 @@ impl RaftCore {
     fn on_write_failed(&mut self, _ticket: &WriteTicket) {
         self.become_follower(self.node.term, None);
         self.state = State::Stopped;
+        self.pause_early_apply(true);
         self.node.waiting.clear();
         self.node.ready.clear();
     }

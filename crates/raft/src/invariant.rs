@@ -36,7 +36,7 @@ impl RaftCore {
             self.node.commit_index,
         );
         assert!(
-            emitted <= durable.max(known),
+            emitted <= durable.max(known).max(self.node.applying.emitted_early()),
             "dispatched index {emitted} exceeds the durable index {durable}",
         );
         assert!(

@@ -64,6 +64,7 @@ mod config;
 mod copies;
 mod core;
 mod corruption;
+mod early;
 mod effect;
 mod election;
 mod entry;

@@ -7,7 +7,7 @@ use crate::{
     Body, Bytes, Config, EntryId, Envelope, HardState, Index, Input, LogWrite, Message, NodeId,
     Outbound, ProposalOutcome, Purpose, ReadOutcome, Rejection, Report, SnapshotEffect, StoreId,
     Term, Timestamp, WriteBatch, WriteTicket, append::Contradiction, apply::Applying,
-    copies::Unblocking, corruption::Corruption, failover::Failover,
+    copies::Unblocking, corruption::Corruption, early::Early, failover::Failover,
     forwarded_reads::ForwardedReads, log::LogView, memberships::Memberships, priority::Tenures,
     propose::Forwarded, reports::Reports, rng::Rng, slowness::Observations, storage::Storage,
     write::Writes,
@@ -34,6 +34,8 @@ pub(crate) struct Node {
     pub(crate) corrupt_peers: BTreeMap<NodeId, (u64, Term)>,
     pub(crate) writes: Writes,
     pub(crate) applying: Applying,
+    /// See [`RaftCore::apply_early`](crate::RaftCore::apply_early).
+    pub(crate) early: Option<Early>,
     pub(crate) forwarded: Forwarded,
     pub(crate) forwarded_reads: ForwardedReads,
     /// The end of leader stickiness. Until then, this node neither votes nor campaigns, except in a

@@ -400,6 +400,22 @@ impl Progress {
         self.next_index = self.next_index.max(received.next());
     }
 
+    /// Frees the slots of messages that have arrived up to `received` and wait for a slow disk, by
+    /// merging them in pairs. Their bytes stay in the window until they are durable.
+    pub(crate) fn merge_arrived(&mut self, received: Index, messages_max: usize) {
+        let mut count = self.window.partition_point(|sent| sent.last <= received);
+        while (messages_max / 4).max(1) < count {
+            let unarrived = self.window.split_off(count);
+            let merged = |pair: &[InFlight]| {
+                let bytes = pair.iter().map(|sent| sent.bytes).sum();
+                pair.last().map(|&later| InFlight { bytes, ..later })
+            };
+            self.window = self.window.make_contiguous().chunks(2).filter_map(merged).collect();
+            count = self.window.len();
+            self.window.extend(unarrived);
+        }
+    }
+
     /// Detects data loss from a rejection. In `round`, the follower lacked the entry at `rejected`,
     /// and its log matched at most up to `hint`. A follower that has the entry at `match_index`
     /// never rejects an index up to it, and never hints at an earlier one. A rejection from a round

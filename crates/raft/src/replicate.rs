@@ -305,7 +305,9 @@ impl Leading {
         let Some(progress) = self.progress.get_mut(&to) else { return };
         let is_due = progress.state() == ProgressState::Replicate
             && progress.sent_commit() < node.commit_index
-            && (progress.is_idle() || progress.is_commit_overdue(node.now));
+            && (progress.is_idle()
+                || progress.is_commit_overdue(node.now)
+                || node.does_peer_apply_early(to));
         if is_due {
             let index = progress.match_index();
             // Every later round also carries this commit index, so a reply to one confirms receipt.
@@ -394,6 +396,9 @@ impl Leading {
             AppendResult::Match(matched) => {
                 progress.time_stored(node.now, received);
                 progress.on_match((matched, received), start, newest);
+                if node.early.is_some() {
+                    progress.merge_arrived(received, node.config.inflight_messages_max);
+                }
             }
             AppendResult::Conflict { prev, hint } => {
                 progress.detect_data_loss(prev.index, hint.index, round);

@@ -366,7 +366,7 @@ impl Node {
             .peers
             .keys()
             .filter_map(|&id| self.trusted_applied(id, &self.current_report(id)?.health));
-        let own = if self.is_witness { Index::ZERO } else { self.applying.applied() };
+        let own = if self.is_witness { Index::ZERO } else { self.settled_applied() };
         let highest = of_peers.fold(own, Index::max);
         let samples = &mut self.reports.applied_samples;
         samples.push_back((self.now, highest));
@@ -427,7 +427,7 @@ impl Node {
             echo_delay: Duration::ZERO,
             sync_time: self.own_sync_time(),
             round_trips: peers.clone().filter_map(round_trip).collect(),
-            applied: self.applying.applied(),
+            applied: self.settled_applied(),
             last: self.log.id_at(self.writes.durable_index()).unwrap_or_default(),
             is_log_corrupt: self.corruption.is_some(),
             is_state_corrupt: reports.is_state_corrupt,

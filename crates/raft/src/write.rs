@@ -39,8 +39,8 @@ pub(crate) struct Writes {
 #[derive(Clone, Copy, Debug)]
 struct InFlight {
     sequence: u64,
-    /// The lowest index that the write affects, or one past the end of the log if it has no
-    /// entries.
+    /// The lowest index that this write or a later one affects, or one past the end of the log if
+    /// they have no entries.
     first: Index,
     emitted: Timestamp,
 }
@@ -109,6 +109,9 @@ impl Writes {
         self.next_sequence += 1;
         let first = self.first_pending();
         let reset_to = self.reset.take().map(|(meta, _)| meta);
+        // A stalled disk leaves thousands of writes in flight, so the oldest one stands for all.
+        let overwritten = self.in_flight.iter_mut().rev().take_while(|write| first < write.first);
+        overwritten.for_each(|write| write.first = first);
         self.in_flight.push_back(InFlight { sequence, first, emitted: now });
         self.unwritten_from = last.next();
         if self.hard_state_pending {
@@ -146,7 +149,12 @@ impl Writes {
 
     /// Returns the last durable index.
     pub(crate) fn durable_index(&self) -> Index {
-        self.in_flight.iter().map(|write| write.first).fold(self.first_pending(), Index::min).prev()
+        self.in_flight
+            .front()
+            .map(|write| write.first)
+            .into_iter()
+            .fold(self.first_pending(), Index::min)
+            .prev()
     }
 
     /// Returns the sequence number of the write that persists the current term and vote.

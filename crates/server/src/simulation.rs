@@ -128,6 +128,10 @@ impl Machine {
         KvMachine::needs_no_space(command)
     }
 
+    pub fn needs_durable_log(command: &Bytes) -> bool {
+        KvMachine::needs_durable_log(command)
+    }
+
     pub fn allows_single_copy(command: &Bytes) -> bool {
         KvMachine::allows_single_copy(command)
     }

@@ -185,6 +185,8 @@ pub struct World {
     pub(crate) requires_two_copies: bool,
     /// Whether slow leaders transfer their leadership, as those of the server do.
     pub(crate) yields_when_slow: bool,
+    /// See [`kontiki::Builder::apply_early`].
+    pub(crate) applies_early: bool,
     pub(crate) dice: Dice,
     /// The virtual time, in nanoseconds since the start of the run.
     pub(crate) now: u64,
@@ -259,6 +261,7 @@ impl World {
             has_failover: false,
             requires_two_copies: false,
             yields_when_slow: false,
+            applies_early: false,
             dice,
             now: 0,
             events: EventQueue::with_random_ties(dice),
@@ -328,6 +331,7 @@ impl World {
             has_had_peers: false,
             stalled_until: 0,
             sync_stalled_until: 0,
+            extra_sync_time: 0,
             is_dead: false,
             incarnations: 0,
             held: None,

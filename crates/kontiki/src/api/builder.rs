@@ -25,6 +25,7 @@ pub struct Builder<S: StateMachine> {
     pub(crate) is_witness: bool,
     pub(crate) requires_two_copies: bool,
     pub(crate) yields_when_slow: bool,
+    pub(crate) applies_early: bool,
     pub(crate) join: Option<Vec<String>>,
     pub(crate) seeds: Option<Vec<String>>,
     pub(crate) scope: Scope,
@@ -70,6 +71,7 @@ impl<S: StateMachine> Raft<S> {
             is_witness: false,
             requires_two_copies: false,
             yields_when_slow: false,
+            applies_early: false,
             join: None,
             seeds: None,
             scope: Scope::default(),
@@ -425,6 +427,16 @@ impl<S: StateMachine> Builder<S> {
     /// See [Slow leaders](crate::guides::leadership#slow-leaders).
     pub fn yield_when_slow(mut self) -> Self {
         self.yields_when_slow = true;
+        self
+    }
+
+    /// Applies committed entries without waiting for this node's disk while that is slow, so that it
+    /// delays neither proposals nor reads here. Set it on every data node.
+    ///
+    /// It has no effect on a host's groups, or on a persistent state machine that does not implement
+    /// [`follow_log`](StateMachine::follow_log). See [Slow disks](crate::guides::state_machines#slow-disks).
+    pub fn apply_early(mut self) -> Self {
+        self.applies_early = true;
         self
     }
 

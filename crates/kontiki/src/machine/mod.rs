@@ -2,6 +2,7 @@
 
 pub(crate) mod applied_hash;
 pub(crate) mod cancellation;
+pub(crate) mod durable_log;
 pub(crate) mod session_batch;
 pub(crate) mod sessions;
 pub(crate) mod snapshots;
@@ -10,7 +11,7 @@ use std::io;
 
 use kontiki_raft::{Bytes, EntryId, Index, Membership, StoreId};
 
-use crate::{Builder, SessionBatch, SessionRows};
+use crate::{Builder, DurableLog, SessionBatch, SessionRows};
 
 /// The application state that Raft replicates. Every node applies the same commands in the same
 /// order.
@@ -92,6 +93,28 @@ pub trait StateMachine: Send + 'static {
     /// after that index.
     fn durable_applied(&self) -> Option<Index> {
         None
+    }
+
+    /// Lets a persistent state machine [apply entries early](crate::Builder::apply_early). Called once at
+    /// startup if that is enabled. Keep `log` and return `true` to accept.
+    ///
+    /// The state machine must then never make the effects of an index beyond [`DurableLog::index`]
+    /// durable, not even when it is dropped, or the node cannot restart after a crash. It must not wait
+    /// for that index while it applies a batch. One that syncs each batch therefore cannot accept.
+    fn follow_log(&mut self, log: DurableLog) -> bool {
+        drop(log);
+        false
+    }
+
+    /// Returns whether a command is never [applied early](crate::Builder::apply_early), because
+    /// applying it must store the state at once. Later entries wait with it.
+    #[must_use]
+    fn needs_durable_log(command: &Bytes) -> bool
+    where
+        Self: Sized,
+    {
+        let _ = command;
+        false
     }
 
     /// Returns the owner that [`store_owner`](Self::store_owner) has stored, if any. Called at the

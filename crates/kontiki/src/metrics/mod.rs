@@ -248,7 +248,7 @@ impl NodeMetrics {
         self.timeline.persisted.note(upto, now);
     }
 
-    /// Records entries that are committed and locally durable, and the requests they complete.
+    /// Records entries that are passed to the state machine, and the requests they complete.
     pub(crate) fn on_committed(
         &mut self,
         now: Timestamp,

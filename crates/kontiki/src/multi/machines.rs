@@ -189,6 +189,7 @@ impl<S: StateMachine> Kind for Machines<S> {
             has_had_peers: true,
             requires_two_copies: parts.requires_two_copies,
             yields_when_slow: false, // a host balances its leaders itself
+            applies_early: false, // its groups share a memory budget, which unsynced entries would fill
             reporting: Reporting::OnRequest,
         };
         let OpenedNode { node, applier } =

@@ -8,6 +8,7 @@ mod allowance;
 mod apply;
 pub(crate) mod compaction;
 mod comparison;
+mod early_apply;
 pub(crate) mod event;
 pub mod lifecycle;
 pub(crate) mod log_queue;

@@ -20,6 +20,7 @@ use kontiki_raft::{
 use super::{
     Allowance, AppliedHash, ApplyEvent, ApplyJob, Comparison, Finding, LogEvent, LogJob, ReadFn,
     Reply, SpacePressure, Start, StoredEvent, StoredRead, WatchFn,
+    early_apply::EarlyApply,
     lifecycle::{
         retention,
         space::{self, PurgeNeed},
@@ -33,8 +34,8 @@ use super::{
     surveys::Surveys,
 };
 use crate::{
-    Action, Answer, Event, Fault, ReadError, Replica, RequestId, SnapshotError, SnapshotTransfer,
-    StateMachine, node_logic::unclaimed::Unclaimed, targets,
+    Action, Answer, DurableLog, Event, Fault, ReadError, Replica, RequestId, SnapshotError,
+    SnapshotTransfer, StateMachine, node_logic::unclaimed::Unclaimed, targets,
 };
 
 /// The maximum number of concurrent reads of uncached entries. Each follower needs only a few.
@@ -147,6 +148,8 @@ pub struct Node<S: StateMachine, W> {
     promotions: Promotions,
     session_maintenance: SessionMaintenance,
     scheduler: SnapshotScheduler<W>,
+    /// `None` if entries are applied only once they are durable here.
+    early: Option<EarlyApply>,
     /// Detects divergence from the other members.
     comparison: Comparison,
     /// The time of the next state hash comparison.
@@ -220,6 +223,7 @@ impl<S: StateMachine, W> Node<S, W> {
                 newest,
                 applied_index,
             ),
+            early: None,
             comparison: Comparison::new(replica.id()),
             compare_at: Timestamp(0),
             applied_index,
@@ -244,6 +248,12 @@ impl<S: StateMachine, W> Node<S, W> {
         };
         node.report_applied(now);
         node
+    }
+
+    /// Applies entries before they are durable here, and reports through `log` when they are.
+    pub(crate) fn apply_early(&mut self, log: DurableLog) {
+        self.replica.core_mut().apply_early(S::needs_durable_log);
+        self.early = Some(EarlyApply::new(log));
     }
 
     /// Returns the node's current status.
@@ -464,13 +474,14 @@ impl<S: StateMachine, W> Node<S, W> {
         if self.stop_at.is_some() {
             return;
         }
+        self.core_mut().pause_early_apply(true);
         let others = self.status().membership.data_voters().any(|id| id != self.replica.id());
-        if others && self.soft_state.role == Role::Leader {
+        let must_transfer = others && self.soft_state.role == Role::Leader;
+        if must_transfer {
             self.handle(now, Event::TransferLeadership { to: None });
-            self.stop_at = Some(now + self.settings.transfer_timeout);
-        } else {
-            self.stop_at = Some(now);
         }
+        let must_wait = must_transfer || self.replica.core().is_apply_ahead();
+        self.stop_at = Some(if must_wait { now + self.settings.transfer_timeout } else { now });
     }
 
     /// Stops the node immediately. Only the first fault is reported.
@@ -762,6 +773,7 @@ impl<S: StateMachine, W> Node<S, W> {
             self.take(now, action);
         }
         self.replica_actions = pending;
+        self.follow_log();
         for (id, at, reply) in std::mem::take(&mut self.withheld) {
             self.respond(id, at, reply);
         }
@@ -786,6 +798,17 @@ impl<S: StateMachine, W> Node<S, W> {
             report_poll(observer, &self.replica.status(), &self.actions);
         }
         actions.append(&mut self.actions);
+    }
+
+    /// Lets the state machine store what the log now covers.
+    fn follow_log(&mut self) {
+        let Some(early) = &mut self.early else { return };
+        early.publish(self.replica.core());
+        if early.take_due_snapshot(self.replica.core()) {
+            self.actions.push(NodeAction::Apply(ApplyJob::Freeze));
+            let is_stopping = self.is_stopping();
+            self.core_mut().pause_early_apply(is_stopping);
+        }
     }
 
     /// Sends the core's health reports and disk probes, and completes the surveys that are due.
@@ -847,7 +870,13 @@ impl<S: StateMachine, W> Node<S, W> {
     fn take_orders(&mut self, now: Timestamp) {
         for order in self.scheduler.take_orders() {
             self.actions.push(match order {
-                SnapshotOrder::Take => NodeAction::Apply(ApplyJob::Freeze),
+                SnapshotOrder::Take => {
+                    let core = self.replica.core_mut();
+                    if self.early.as_mut().is_some_and(|early| early.defer_snapshot(core)) {
+                        continue;
+                    }
+                    NodeAction::Apply(ApplyJob::Freeze)
+                }
                 SnapshotOrder::Send { to, session, last } => {
                     let term = self.soft_state.term;
                     NodeAction::SendSnapshot(SnapshotTransfer { to, session, term, last })
@@ -962,7 +991,9 @@ impl<S: StateMachine, W> Node<S, W> {
     fn maybe_stop(&mut self, now: Timestamp) {
         let is_transferred =
             self.soft_state.leader.is_some_and(|leader| leader != self.replica.id());
-        if self.stop_at.is_some_and(|at| at <= now || is_transferred) {
+        // The state machine can store its final state only once the log has all of it.
+        let is_done = is_transferred && !self.replica.core().is_apply_ahead();
+        if self.stop_at.is_some_and(|at| at <= now || is_done) {
             self.fault.get_or_insert(Fault::Shutdown);
         }
         self.actions.extend(self.fault.take().map(NodeAction::Stop));

@@ -134,6 +134,7 @@ impl<S: StateMachine> Builder<S> {
             has_disk_reserve: self.has_disk_reserve,
             requires_two_copies: self.requires_two_copies,
             yields_when_slow: self.yields_when_slow,
+            applies_early: self.applies_early,
             clock,
             listen,
             opened,
@@ -395,6 +396,7 @@ struct Ready<S: StateMachine> {
     has_disk_reserve: bool,
     requires_two_copies: bool,
     yields_when_slow: bool,
+    applies_early: bool,
     clock: Arc<dyn Clock>,
     listen: String,
     opened: Opened<S>,
@@ -434,6 +436,7 @@ impl<S: StateMachine> Ready<S> {
             has_had_peers,
             requires_two_copies: self.requires_two_copies,
             yields_when_slow: self.yields_when_slow,
+            applies_early: self.applies_early,
             reporting: Reporting::Periodic,
         };
         let OpenedNode { node, applier } =

@@ -16,7 +16,7 @@ use crate::common::{Cluster, eventually, quick, small_log};
 
 /// Blocks syncs while the lock is held.
 #[derive(Debug, Default)]
-struct Stall(Mutex<()>);
+pub(crate) struct Stall(pub(crate) Mutex<()>);
 
 impl DiskHooks for Stall {
     fn before_sync_data(&self) -> io::Result<()> {

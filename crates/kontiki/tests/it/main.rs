@@ -13,6 +13,7 @@ mod custom_log;
 mod custom_transport;
 mod disk_faults;
 mod divergence;
+mod early_apply;
 mod exactly_once;
 mod examples;
 mod failover;

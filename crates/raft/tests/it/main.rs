@@ -1,6 +1,7 @@
 //! Integration tests of the Raft core: scripts, models and randomized clusters.
 
 mod distant;
+mod early_apply;
 mod failover;
 mod harness;
 mod hostile;

@@ -241,6 +241,7 @@ fn data_node(
     let builder = if options.requires_two_copies { builder.require_two_copies() } else { builder };
     let builder = if options.keeps_slow_leader { builder } else { builder.yield_when_slow() };
     builder
+        .apply_early()
         .disk(Arc::clone(disk))
         .log_options(LogOptions {
             segment_bytes: sizing.log_segment_bytes,

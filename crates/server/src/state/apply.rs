@@ -68,6 +68,13 @@ pub(super) fn skip(machine: &KvMachine, commands: &[Command<'_>], respond: &mut 
     }
 }
 
+/// Whether a command may change the auth table.
+pub(super) fn changes_auth(command: &StoreCommand) -> bool {
+    (matches!(command, StoreCommand::Metadata(_)) && !is_intent(command))
+        || is_legacy_change(command)
+        || import::deletes_legacy_auth(command)
+}
+
 struct Applier<'a> {
     machine: &'a KvMachine,
     auth: Arc<AuthState>,
@@ -223,10 +230,7 @@ impl Applier<'_> {
             if let StoreCommand::Lease(command) = &command {
                 leases.on_term(term);
                 leases.on_applied(store, command);
-            } else if (matches!(command, StoreCommand::Metadata(_)) && !is_intent(&command))
-                || is_legacy_change(&command)
-                || import::deletes_legacy_auth(&command)
-            {
+            } else if changes_auth(&command) {
                 if let Some(archive) = &self.machine.archive {
                     archive.after_auth_change(store);
                 }

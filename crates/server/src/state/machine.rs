@@ -9,8 +9,8 @@ use std::{
 };
 
 use kontiki::{
-    Batch, Command, EntryId, Index, LevelStatement, Membership, NodeId, SnapshotWriter, StateHash,
-    StateMachine, Status,
+    Batch, Command, DurableLog, EntryId, Index, LevelStatement, Membership, NodeId, SnapshotWriter,
+    StateHash, StateMachine, Status,
 };
 use kontiki_store::{Bytes, Fatal, Outcome, RestoreError, Store, StoreError, StoreSnapshot};
 use prost::Message;
@@ -219,6 +219,20 @@ impl StateMachine for KvMachine {
 
     fn durable_applied(&self) -> Option<Index> {
         Some(Index(self.store.durable_applied()))
+    }
+
+    fn follow_log(&mut self, log: DurableLog) -> bool {
+        self.store.follow_log(move || log.index().get());
+        true
+    }
+
+    fn needs_durable_log(command: &Bytes) -> bool {
+        LogCommand::decode(command).map_or(true, |command| match command {
+            LogCommand::Announce { .. } | LogCommand::Disarm(_) | LogCommand::Deadline(_) => false,
+            LogCommand::Store { command, .. } => apply::changes_auth(&command),
+            // The first is flushed at once, and the second may replace the store's files.
+            LogCommand::Auth(_) | LogCommand::Import { .. } => true,
+        })
     }
 
     fn load_owner(&mut self) -> io::Result<Option<kontiki::StoreId>> {

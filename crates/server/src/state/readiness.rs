@@ -181,12 +181,15 @@ impl Readiness {
         drop(self.phase.subscribe().wait_for(|_| self.has_failed()).await);
     }
 
-    /// Makes the caught-up store durable and removes the marker. Blocks.
-    pub(crate) fn persist(&self, store: &Store) -> io::Result<()> {
-        let (applied, _) = store.applied();
+    /// Makes the store durable up to `caught_up` and removes the marker. Blocks. Fails with
+    /// [`WouldBlock`](io::ErrorKind::WouldBlock) until the log is durable up to there.
+    pub(crate) fn persist(&self, store: &Store, caught_up: u64) -> io::Result<()> {
         store.flush().map_err(io::Error::other)?;
-        if store.durable_applied() < applied {
+        if store.is_full() {
             return Err(io::ErrorKind::StorageFull.into());
+        }
+        if store.durable_applied() < caught_up {
+            return Err(io::ErrorKind::WouldBlock.into());
         }
         match self.disk.remove(&self.dir.join(MARKER)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

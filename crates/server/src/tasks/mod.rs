@@ -108,6 +108,9 @@ async fn warn(service: Arc<Service>) {
     }
 }
 
+/// How often a member that has caught up checks for the sync of its log before it serves anyway.
+const LOG_SYNC_CHECKS: usize = 10;
+
 /// Marks the member ready once it has caught up and, if it joins as a voter, was promoted.
 async fn become_ready(service: Arc<Service>) {
     let had_state = service.readiness.has_state();
@@ -121,7 +124,8 @@ async fn become_ready(service: Arc<Service>) {
     if service.readiness.has_failed() {
         return;
     }
-    let mut is_durable = had_state || persist_readiness(&service).await;
+    let (caught_up, _) = service.store.applied();
+    let mut is_durable = had_state || persist_readiness(&service, caught_up).await;
     if service.registry.change_own_alarms(|alarms| alarms.corrupt = false) {
         tracing::info!("the store is repaired; clearing the CORRUPT alarm");
         service.signals.announce.notify_one();
@@ -134,7 +138,7 @@ async fn become_ready(service: Arc<Service>) {
     tracing::info!("ready to serve client requests");
     while !is_durable {
         service.env.sleep(ALARM_CHECK_INTERVAL).await;
-        is_durable = persist_readiness(&service).await;
+        is_durable = persist_readiness(&service, caught_up).await;
     }
 }
 
@@ -144,11 +148,18 @@ async fn has_caught_up(service: &Service) -> Result<bool, ReadError> {
     Ok(!readiness::awaits_promotion(&status.membership, service.registry.me().node))
 }
 
-async fn persist_readiness(service: &Service) -> bool {
-    let (readiness, store) = (Arc::clone(&service.readiness), Arc::clone(&service.store));
-    let result = service.env.run_blocking(move || readiness.persist(&store)).await;
-    let Some(Err(error)) = result else { return true };
-    tracing::debug!(%error, "cannot record that the store has caught up; retrying");
+/// Records that the store has caught up, and returns whether that has succeeded.
+async fn persist_readiness(service: &Service, caught_up: u64) -> bool {
+    for _ in 0..LOG_SYNC_CHECKS {
+        let (readiness, store) = (Arc::clone(&service.readiness), Arc::clone(&service.store));
+        let result = service.env.run_blocking(move || readiness.persist(&store, caught_up)).await;
+        let Some(Err(error)) = result else { return true };
+        tracing::debug!(%error, "cannot record that the store has caught up; retrying");
+        if error.kind() != std::io::ErrorKind::WouldBlock {
+            break;
+        }
+        service.env.sleep(RETRY_INTERVAL).await;
+    }
     false
 }
 

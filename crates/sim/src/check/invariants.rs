@@ -17,7 +17,9 @@
 //! | an elected leader has all committed entries (§5.4) | [`InvariantChecker::observe`] |
 //! | committed on a quorum of disks, in the leader's term (§5.4.2) | [`InvariantChecker::observe`] |
 //! | committed entries never change; indexes never decrease | [`InvariantChecker::observe`] |
-//! | entries are applied in order, once committed and locally durable (§5.4.3) | [`InvariantChecker::on_apply`] |
+//! | entries are applied in order, once committed (§5.4.3) | [`InvariantChecker::on_apply`] |
+//! | they are also locally durable, unless they may be applied early | [`InvariantChecker::assert_durable`] |
+//! | stored state and snapshots lie within the durable log | [`InvariantChecker::assert_within_log`] |
 //! | messages report only durable state (thesis §3.8) | [`InvariantChecker::on_send`] |
 //! | a disk retains acknowledged writes, unless corruption was injected | [`InvariantChecker::on_restart`] |
 //! | membership changes are valid and occur one at a time (§6) | [`InvariantChecker::observe`] |

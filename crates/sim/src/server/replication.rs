@@ -148,6 +148,10 @@ impl ApplicationMachine for ServerMachine {
         self.machine.state_machine().state_hash()
     }
 
+    fn follow_log(&mut self, log: kontiki::DurableLog) -> bool {
+        self.machine.state_machine().follow_log(log)
+    }
+
     fn is_storage_full(&self) -> bool {
         self.machine.state_machine().is_storage_full()
     }

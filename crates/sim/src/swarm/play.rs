@@ -53,6 +53,8 @@ impl Play {
         world.requires_two_copies =
             matches!(scenario.trial, Trial::TwoCopies | Trial::ServerTwoCopies);
         world.yields_when_slow = scenario.trial.is_server();
+        world.applies_early =
+            scenario.trial.is_server() || (world.has_failover && scenario.setup.seed % 4 < 2);
         Self {
             failover: world.has_failover.then(|| FailoverLoad::new(scenario.setup.seed)),
             world,

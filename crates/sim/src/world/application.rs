@@ -6,7 +6,7 @@
 
 use std::{any::Any, fmt, io};
 
-use kontiki::{Fault, StateHash};
+use kontiki::{DurableLog, Fault, StateHash};
 use kontiki_raft::{Bytes, Entry, EntryId, Membership, NodeId, Term};
 #[cfg(feature = "store")]
 use kontiki_store::Store;
@@ -152,6 +152,10 @@ pub(crate) trait ApplicationMachine: Any + fmt::Debug + Send {
     fn membership_changed(&mut self, at: EntryId, membership: &Membership);
 
     fn state_hash(&self) -> Option<StateHash>;
+
+    fn follow_log(&mut self, _log: DurableLog) -> bool {
+        false
+    }
 
     fn is_storage_full(&self) -> bool {
         false

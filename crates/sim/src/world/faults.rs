@@ -218,6 +218,11 @@ impl World {
         node.stalled_until = node.stalled_until.max(until);
     }
 
+    /// Adds `time` to every sync of a node's log.
+    pub fn slow_disk(&mut self, id: NodeId, time: Duration) {
+        self.nodes[place(id)].extra_sync_time = nanos(time);
+    }
+
     /// Ends a disk stall.
     pub fn end_stall(&mut self, id: NodeId) {
         self.nodes[place(id)].stalled_until = 0;

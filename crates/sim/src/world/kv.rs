@@ -96,6 +96,10 @@ impl Kv {
         Index(self.store.durable_applied())
     }
 
+    pub(crate) fn follow_log(&self, log: kontiki::DurableLog) {
+        self.store.follow_log(move || log.index().get());
+    }
+
     pub(crate) fn revision(&self) -> i64 {
         self.store.revision()
     }

@@ -9,7 +9,9 @@ mod leases;
 
 use std::{collections::BTreeMap, io};
 
-use kontiki::{Batch, SessionBatch, SessionRows, SnapshotWriter, StateHash, StateMachine};
+use kontiki::{
+    Batch, DurableLog, SessionBatch, SessionRows, SnapshotWriter, StateHash, StateMachine,
+};
 use kontiki_raft::{Bytes, EntryId, Index, Membership};
 #[cfg(feature = "store")]
 use kontiki_store::LeaseCommand;
@@ -253,6 +255,8 @@ pub(crate) struct SimMachine {
     pub(crate) application: Option<Box<dyn ApplicationMachine>>,
     /// The last persisted index, if the state machine is persistent.
     pub(crate) saved: Option<Index>,
+    /// Limits `saved` if entries are applied early.
+    pub(crate) durable_log: Option<DurableLog>,
     /// The client sessions of a persistent state machine.
     pub(crate) session_rows: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Applied commands that are not checked yet.
@@ -295,6 +299,7 @@ impl SimMachine {
             kv,
             application: None,
             saved,
+            durable_log: None,
             session_rows,
             steps,
             features,
@@ -305,6 +310,11 @@ impl SimMachine {
     /// Whether `content` matches the log. With a store, only the store diverges.
     pub(crate) fn matches_log(&self) -> bool {
         self.flip != Flip::Done || self.kv.is_some()
+    }
+
+    /// Whether the state must not be saved yet, because the durable log lacks a part of it.
+    pub(crate) fn is_ahead_of_log(&self) -> bool {
+        self.durable_log.as_ref().is_some_and(|log| log.index() < self.content.applied)
     }
 
     /// Returns the command to apply instead of the first of `commands`, if a divergence is pending.
@@ -346,6 +356,25 @@ impl StateMachine for SimMachine {
             #[cfg(feature = "store")]
             Action::Lease(command) => !matches!(command, LeaseCommand::Grant { .. }),
             _ => false,
+        })
+    }
+
+    fn follow_log(&mut self, log: DurableLog) -> bool {
+        if let Some(application) = &mut self.application {
+            return application.follow_log(log);
+        }
+        match &self.kv {
+            Some(kv) => kv.follow_log(log),
+            None => self.durable_log = Some(log),
+        }
+        true
+    }
+
+    #[cfg(feature = "server")]
+    fn needs_durable_log(command: &Bytes) -> bool {
+        // The server is the only application that applies entries early.
+        open_envelope(command).is_some_and(|(_, command)| {
+            kontiki_server::simulation::Machine::needs_durable_log(&command)
         })
     }
 

@@ -91,6 +91,10 @@ impl Kv {
         match self.never {}
     }
 
+    pub(crate) fn follow_log(&self, _: kontiki::DurableLog) {
+        match self.never {}
+    }
+
     pub(crate) fn durable_applied(&self) -> Index {
         match self.never {}
     }

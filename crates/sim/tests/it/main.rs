@@ -3,6 +3,7 @@
 mod backup;
 mod book;
 mod determinism;
+mod distant;
 mod drawn;
 mod found;
 mod groups;

@@ -220,7 +220,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "emit_apply",
-            "let target = self.commit_index.min(self.writes.durable_index());",
+            "let target = self.settled_index();",
             "let target = self.commit_index;",
         )],
     },

@@ -1,4 +1,4 @@
-//! Mutants of follower reads, of the windows between distant members, and of slow leaders.
+//! Mutants of follower reads, of the windows between distant members, and of slow disks and leaders.
 
 use super::{Mutant, copies::core};
 
@@ -83,4 +83,55 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "slowness: count a witness although two copies are required",
         &[("Node::commit_time", "self.single_copy_filter.is_none()", "true")],
     ),
+    core(
+        "early: apply a membership before it is durable",
+        &[(
+            "Node::early_entries",
+            "Payload::Membership(_) => false",
+            "Payload::Membership(_) => true",
+        )],
+    ),
+    core(
+        "early: apply a designated command within a batch",
+        &[(
+            "Node::early_entries",
+            "entries.truncate(1 + count);",
+            "let _ = (&mut entries, count);",
+        )],
+    ),
+    core("early: apply on a full disk", &[("Node::early_entries", "|| self.storage.is_full", "")]),
+    core(
+        "early: apply without a limit",
+        &[("Node::early_entries", "|| self.has_unsynced_backlog()", "")],
+    ),
+    core(
+        "early: report unsynced entries as a copy",
+        &[("Node::settled_applied", "applied.min(self.settled_index())", "applied")],
+    ),
+    core(
+        "early: withhold the commit index from a slow disk",
+        &[("Leading::maybe_send_commit", "|| node.does_peer_apply_early(to)", "")],
+    ),
+    core(
+        "early: keep the slots of messages that have arrived",
+        &[("Progress::merge_arrived", "(messages_max / 4).max(1) < count", "messages_max < count")],
+    ),
+    core(
+        "early: report arrivals only with heartbeats",
+        &[("Node::is_receipt_due", "self.early.is_some()", "false")],
+    ),
+    Mutant {
+        name: "early: flush the store beyond the durable log",
+        krate: "store",
+        patches: &[(
+            "Shared::flush",
+            "state.tail.seal_upto(limit)",
+            "state.tail.seal_upto(limit | u64::MAX)",
+        )],
+    },
+    Mutant {
+        name: "early: take a snapshot beyond the durable log",
+        krate: "kontiki",
+        patches: &[("EarlyApply::defer_snapshot", "core.is_apply_ahead()", "false")],
+    },
 ];

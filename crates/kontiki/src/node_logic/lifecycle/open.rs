@@ -9,7 +9,7 @@ use kontiki_log::Snapshots;
 use kontiki_raft::{Config, NodeId, Recovered, Reporting, RestoreError, Timestamp};
 
 use crate::{
-    Compaction, LogReader, Replica, StartError, StateMachine,
+    Compaction, DurableLog, LogReader, Replica, StartError, StateMachine,
     node_logic::{ApplierParts, Node, NodeSettings, Sessions, Start, recover},
     targets,
 };
@@ -36,6 +36,7 @@ pub struct StoredNode<S: StateMachine> {
 /// The settings of one run of a node.
 #[derive(Clone, Debug)]
 #[expect(clippy::exhaustive_structs, reason = "only this crate and the simulator use it")]
+#[expect(clippy::struct_excessive_bools, reason = "the settings are independent")]
 pub struct OpenOptions {
     /// The protocol's settings. [`Config::keeps_sessions`] is derived from the session table.
     pub config: Config,
@@ -47,6 +48,8 @@ pub struct OpenOptions {
     pub requires_two_copies: bool,
     /// See [`Builder::yield_when_slow`](crate::Builder::yield_when_slow).
     pub yields_when_slow: bool,
+    /// See [`Builder::apply_early`](crate::Builder::apply_early).
+    pub applies_early: bool,
     /// When the node sends health reports.
     pub reporting: Reporting,
 }
@@ -80,13 +83,14 @@ impl<S: StateMachine> StoredNode<S> {
         options: OpenOptions,
         now: Timestamp,
     ) -> Result<OpenedNode<S, W>, RestoreError> {
-        let Self { id, is_witness, recovered, log, machine, sessions, snapshots } = self;
+        let Self { id, is_witness, recovered, log, mut machine, sessions, snapshots } = self;
         let OpenOptions {
             mut config,
             settings,
             has_had_peers,
             requires_two_copies,
             yields_when_slow,
+            applies_early,
             reporting,
         } = options;
         config.keeps_sessions = sessions.is_some();
@@ -105,8 +109,16 @@ impl<S: StateMachine> StoredNode<S> {
         }
         replica.core_mut().enable_reports(reporting);
         let position = start.position.clone();
+        let is_in_memory = start.is_in_memory;
+        let mut node = Node::new(replica, start, settings, now);
+        if applies_early && !is_witness {
+            let durable_log = DurableLog::new(position.applied.index);
+            if is_in_memory || machine.follow_log(durable_log.clone()) {
+                node.apply_early(durable_log);
+            }
+        }
         let applier = ApplierParts { machine, position, log, sessions, snapshots };
-        Ok(OpenedNode { node: Node::new(replica, start, settings, now), applier })
+        Ok(OpenedNode { node, applier })
     }
 }
 

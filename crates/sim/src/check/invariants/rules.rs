@@ -25,14 +25,38 @@ impl InvariantChecker {
         if committed < last {
             return Err(format!("{id} applied {last}, but the commit index is {committed}"));
         }
-        if history.durable.last().index < last {
-            let durable = history.durable.last();
-            return Err(format!(
-                "{id} applied {last}, but its log is only durable up to {durable}"
-            ));
-        }
         self.history_mut(id).incarnation.dispatched = last;
         Ok(())
+    }
+
+    /// Checks an applied entry that must have waited for the node's own disk.
+    pub(crate) fn assert_durable(&self, id: NodeId, index: Index) -> Result<(), Violation> {
+        let durable = self.history(id).durable.last();
+        if durable.index < index {
+            return Err(format!(
+                "{id} applied {index}, but its log is only durable up to {durable}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks that the durable log has the committed entry at which a stored state or a snapshot ends.
+    pub(crate) fn assert_within_log(
+        &self,
+        id: NodeId,
+        stored: Option<Index>,
+    ) -> Result<(), Violation> {
+        let Some(index) = stored.filter(|&index| index != Index::ZERO) else { return Ok(()) };
+        let term = self.committed.get(place_of(index));
+        let durable = &self.history(id).durable;
+        if self.is_damaged(id) || term.is_some_and(|&term| durable.covers(EntryId { index, term }))
+        {
+            return Ok(());
+        }
+        Err(format!(
+            "{id} stored its state at {index}, but its durable log lacks that entry and ends at {}",
+            durable.last()
+        ))
     }
 
     /// Checks a snapshot that a node installs. It must be committed, and the log must continue from

@@ -1,4 +1,4 @@
-//! Tests of how long requests take between distant members, and while one disk stalls.
+//! Tests of how long requests take between distant members, and while one disk is slow or stalls.
 
 use std::{rc::Rc, time::Duration};
 
@@ -43,6 +43,8 @@ impl TestCluster {
         let parameters =
             Parameters { blocking_micros_max: 100, has_archive: false, ..Parameters::of(&setup) };
         let (mut world, simulation) = founding::found(setup, parameters, None).unwrap();
+        world.applies_early = true;
+        world.yields_when_slow = true;
         world.start_all().unwrap();
         world.run_for(Duration::from_secs(8)).unwrap();
         Self { world, simulation }
@@ -268,13 +270,61 @@ fn watches_share_a_barrier_only_if_they_arrived_before_it() {
     });
 }
 
+#[test]
+fn a_slow_disk_delays_no_member_and_loses_the_leadership() {
+    for role in [Role::Follower, Role::Leader] {
+        let mut cluster = TestCluster::start(3, Duration::from_millis(2));
+        let slow = cluster.member(role);
+        cluster.world.slow_disk(slow, Duration::from_millis(200));
+        for member in cluster.world.node_ids() {
+            cluster.run(async move |client| {
+                let session = Session { client, member };
+                let mut samples = Vec::new();
+                for _ in 0..7 {
+                    let put = pb::PutRequest { key: "k".into(), ..Default::default() };
+                    let get = pb::RangeRequest { key: "k".into(), ..Default::default() };
+                    samples.push(session.time(put).await + session.time(get).await);
+                    session.client.sleep(session.client.millis(0, 200)).await;
+                }
+                samples.sort();
+                assert!(samples[3] <= SLACK, "{member} with a slow {role:?}: {samples:?}");
+            });
+        }
+        cluster.world.run_for(Duration::from_secs(10)).unwrap();
+        assert_ne!(cluster.member(Role::Leader), slow);
+    }
+}
+
+#[test]
+fn a_member_with_a_stalled_disk_renews_leases() {
+    for role in [Role::Leader, Role::Follower] {
+        assert_eq!(renew_during_stall(3, role, 10, |_, _| {}), (Code::Ok, 0), "{role:?}");
+    }
+}
+
+/// Commits a change of the auth table, which a member applies only once its own log has it.
+fn block_apply(cluster: &mut TestCluster, stalled: NodeId) {
+    let member = cluster.world.node_ids().find(|&id| id != stalled).unwrap_or(stalled);
+    cluster.simulation.spawn(async move |client| {
+        let edit = auth::next_setup_step(&client).unwrap();
+        drop(auth::send_edit(&client, member, edit).await);
+    });
+    cluster.world.run_for(ROUND_TRIP).unwrap();
+}
+
 /// Renews a lease at the start of a disk stall of 4 s. Returns the code and the whole seconds.
-fn renew_during_stall(nodes: u64, role: Role, ttl: i64) -> (Code, u64) {
+fn renew_during_stall(
+    nodes: u64,
+    role: Role,
+    ttl: i64,
+    before: fn(&mut TestCluster, NodeId),
+) -> (Code, u64) {
     let mut cluster = TestCluster::start(nodes, Duration::from_millis(2));
     let member = cluster.member(role);
     cluster.run(async move |client| while leases::grant(&client, member, ttl).await.is_err() {});
     let id = *cluster.simulation.cluster.model.borrow().current().leases.first().unwrap();
-    cluster.world.stall(member, Duration::from_millis(4_200));
+    cluster.world.stall(member, Duration::from_millis(4_300));
+    before(&mut cluster, member);
     let outcome = Rc::new(std::cell::Cell::new(None));
     let slot = Rc::clone(&outcome);
     cluster.run(async move |client| {
@@ -287,17 +337,21 @@ fn renew_during_stall(nodes: u64, role: Role, ttl: i64) -> (Code, u64) {
 }
 
 #[test]
-fn a_member_with_a_stalled_disk_ends_its_keepalive_streams() {
+fn a_member_that_waits_for_its_stalled_disk_ends_its_keepalive_streams() {
     for role in [Role::Leader, Role::Follower] {
-        assert_eq!(renew_during_stall(3, role, 10), (Code::Unavailable, 2), "{role:?}");
+        assert_eq!(
+            renew_during_stall(3, role, 10, block_apply),
+            (Code::Unavailable, 2),
+            "{role:?}"
+        );
     }
 }
 
 #[test]
 fn a_keepalive_outlasts_a_stall_if_moving_is_useless_or_unnecessary() {
-    assert_eq!(renew_during_stall(1, Role::Leader, 10), (Code::Ok, 4));
-    assert_eq!(renew_during_stall(2, Role::Follower, 10), (Code::Ok, 4));
-    assert_eq!(renew_during_stall(3, Role::Follower, 60), (Code::Ok, 4));
+    assert_eq!(renew_during_stall(1, Role::Leader, 10, block_apply), (Code::Ok, 4));
+    assert_eq!(renew_during_stall(2, Role::Follower, 10, block_apply), (Code::Ok, 4));
+    assert_eq!(renew_during_stall(3, Role::Follower, 60, block_apply), (Code::Ok, 4));
 }
 
 /// The follower receives the request's write, but neither applies it in time nor learns of the expiry.
@@ -310,7 +364,8 @@ fn a_lagging_member_grants_no_lock_whose_lease_has_expired() {
         let session = Session { client, member };
         session.call(pb::LeaseGrantRequest { ttl: 2, id: 7 }).await;
     });
-    cluster.world.stall(member, Duration::from_millis(4_200));
+    cluster.world.stall(member, Duration::from_millis(4_300));
+    block_apply(&mut cluster, member);
     cluster.simulation.spawn(async move |client| {
         let session = Session { client, member };
         let request = lock::LockRequest { name: "lock".into(), lease: 7 };

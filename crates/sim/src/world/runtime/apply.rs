@@ -3,12 +3,12 @@
 use std::{mem, ops::RangeInclusive, sync::Mutex};
 
 use kontiki::{
-    Fault, LogFailure, LogReader, RequestId,
+    Fault, LogFailure, LogReader, RequestId, StateMachine as _,
     host_parts::WorkerEvent,
     node_logic::{ApplyEvent, ApplyJob, Frozen},
     with_causes,
 };
-use kontiki_raft::{Apply, Entry, Index, NodeId, SnapshotMeta};
+use kontiki_raft::{Apply, Entry, Index, NodeId, Payload, SnapshotMeta};
 
 use crate::{
     kernel::{Stream, lock, nanos},
@@ -53,6 +53,15 @@ impl LogReader for WatchedReader {
     }
 }
 
+/// Whether even a node that applies entries early must wait for its disk before this one.
+fn needs_durable_log(entry: &Entry) -> bool {
+    match &entry.payload {
+        Payload::Membership(_) => true,
+        Payload::Command(command) => SimMachine::needs_durable_log(command),
+        Payload::Blank | Payload::Session(_) => false,
+    }
+}
+
 impl World {
     /// Checks an apply job and records its waiters.
     pub(super) fn check_apply(
@@ -65,10 +74,17 @@ impl World {
             Apply::Entries(entries) => match (entries.first(), entries.last()) {
                 (Some(first), Some(last)) => {
                     self.invariants.on_apply(id, first.id.index, last.id.index)?;
+                    let is_awaited = |it: &&Entry| !self.applies_early || needs_durable_log(it);
+                    if let Some(entry) = entries.iter().rfind(is_awaited) {
+                        self.invariants.assert_durable(id, entry.id.index)?;
+                    }
                 }
                 _ => return Err(format!("{id} applied an empty batch")),
             },
-            Apply::Stored(range) => self.invariants.on_apply(id, *range.start(), *range.end())?,
+            Apply::Stored(range) => {
+                self.invariants.on_apply(id, *range.start(), *range.end())?;
+                self.invariants.assert_durable(id, *range.end())?;
+            }
             Apply::Snapshot(meta) => self.invariants.on_apply_snapshot(id, meta.last)?,
         }
         self.process(id)?.dispatched.extend(waiters);
@@ -185,6 +201,7 @@ impl World {
                 "{id} reports applied index {applied}, but its state machine differs"
             ));
         }
+        self.invariants.assert_within_log(id, applier.machine().durable_applied())?;
         if !applier.machine().matches_log() {
             return Ok(());
         }
@@ -270,6 +287,9 @@ impl World {
     pub(super) fn save(&mut self, id: NodeId) -> Checked {
         if self.setup.machine == MachineKind::Durable {
             let applier = self.process(id)?.workers.applier_mut();
+            if applier.machine().is_ahead_of_log() {
+                return Ok(());
+            }
             let content = applier.machine().content.clone();
             applier.machine_mut().saved = Some(content.applied);
             let session_rows = applier.machine().session_rows.clone();
@@ -287,6 +307,7 @@ impl World {
                 "{id} saved a snapshot that does not match the committed log: {meta:?}"
             ));
         }
+        self.invariants.assert_within_log(id, Some(meta.last.index))?;
         self.write_snapshot(id, frozen)
     }
 

@@ -209,6 +209,8 @@ impl World {
             Err(fatal) => return self.fail_kv(id, &fatal),
         };
         let durable = kv.durable_applied();
+        let awaits_log = durable < kv.applied().index;
+        self.invariants.assert_within_log(id, Some(durable))?;
         let node = self.node_mut(id);
         node.kv_durable = node.kv_durable.max(durable);
         self.store_flushes += 1;
@@ -220,6 +222,8 @@ impl World {
         } else if is_busy {
             let delay = self.small_delay(id, Stream::Checkpoint);
             self.schedule_flush(id, delay)?;
+        } else if awaits_log {
+            self.maybe_flush(id)?;
         }
         let count = self.count(id);
         if self.dice.chance(AUDITS, Stream::Checkpoint, id.get(), count) {

@@ -47,7 +47,8 @@ impl World {
             LogNext::Wait | LogNext::Stop => {}
             LogNext::Sync => {
                 self.process(id)?.is_syncing = true;
-                let at = (self.now + self.sync_delay(id)).max(self.node(id).stalled_until);
+                let delay = self.sync_delay(id) + self.node(id).extra_sync_time;
+                let at = (self.now + delay).max(self.node(id).stalled_until);
                 let node = self.node_mut(id);
                 node.sync_stalled_until = node.stalled_until;
                 self.schedule(at, id, NodeEvent::Synced { incarnation });

@@ -8,7 +8,7 @@ use std::{
 };
 
 use kontiki::{
-    Compaction, NodeIdentity, StartError,
+    Compaction, NodeIdentity, StartError, StateMachine as _,
     host_parts::{SteppedNode, SteppedWorkers},
     node_logic::{
         Applier, ApplierParts, SessionCodec, Sessions,
@@ -128,6 +128,7 @@ impl World {
         let note = Note::opened(id, recovered);
         self.recorder.borrow_mut().note_with(note, Detail::Open(recovered));
         self.invariants.on_restart(id, recovered)?;
+        self.invariants.assert_within_log(id, stored.machine.durable_applied())?;
 
         let log_start = recovered.log_start.index;
         let newest = recovered.memberships.last().map(|(_, membership)| Arc::clone(membership));
@@ -194,6 +195,7 @@ impl World {
             has_had_peers: self.node(id).has_had_peers,
             requires_two_copies: self.requires_two_copies,
             yields_when_slow: self.yields_when_slow,
+            applies_early: self.applies_early,
             reporting: Reporting::Periodic,
         }
     }
