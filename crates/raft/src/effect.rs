@@ -25,7 +25,8 @@ pub struct Effects {
     pub messages: Vec<Outbound>,
     /// A log write to persist. Writes must be executed in order.
     pub write: Option<LogWrite>,
-    /// Work for the state machine, in order. These entries are committed and locally durable.
+    /// Work for the state machine, in order. These entries are committed, and locally durable unless they
+    /// are [applied early](crate::RaftCore::apply_early).
     pub apply: Vec<Apply>,
     /// The outcomes of proposals.
     pub proposals: Vec<ProposalOutcome>,

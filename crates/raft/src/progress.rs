@@ -42,6 +42,8 @@ pub(crate) struct Progress {
     window: VecDeque<InFlight>,
     window_bytes: usize,
     stored_window: StoredWindow,
+    /// A probe with stored entries is not in the window, but it measures the link.
+    stored_probe: Option<InFlight>,
     /// Whether a tail loss probe is due. It is sent even if the window is full, because a window of
     /// lost messages would never drain.
     must_probe: bool,
@@ -126,6 +128,7 @@ impl Progress {
             window: VecDeque::new(),
             window_bytes: 0,
             stored_window: StoredWindow::default(),
+            stored_probe: None,
             must_probe: false,
             awaits: None,
             is_empty_probe: false,
@@ -290,6 +293,10 @@ impl Progress {
     pub(crate) fn on_stored_read(&mut self, last: Index, bytes: usize, round: Round) {
         // The read is obsolete after a conflict or a timeout, and a probe still needs its reply.
         let is_awaited = matches!(self.awaits, Some(Awaited::Answer(asked, _)) if asked == round);
+        if is_awaited && self.state == ProgressState::Probe {
+            self.stored_probe =
+                Some(InFlight { last, bytes, round, source: Source::Log { was_alone: true } });
+        }
         if is_awaited && self.state == ProgressState::Replicate && self.next_index <= last {
             let source = Source::Log { was_alone: self.next_index <= self.arrived().next() };
             self.awaits = None;
@@ -311,12 +318,17 @@ impl Progress {
     /// Adjusts the window of stored entries to the arrival of entries up to `received`.
     pub(crate) fn time_stored(&mut self, now: Timestamp, received: Index) {
         let arrived = self.arrived();
-        for sent in self.window.iter().take_while(|sent| sent.last <= received) {
+        let probe = self.stored_probe.take_if(|sent| sent.last <= received);
+        for sent in probe.iter().chain(self.window.iter().take_while(|sent| sent.last <= received))
+        {
             if let Source::Log { was_alone } = sent.source
                 && arrived < sent.last
             {
                 let took = now - Timestamp(sent.round.get());
                 self.stored_window.on_arrived(sent.bytes, took, was_alone);
+                if let Some(round_trip) = self.link.round_trip().filter(|_| was_alone) {
+                    self.stored_window.fit_to_link(sent.bytes, took, round_trip);
+                }
             }
         }
     }
@@ -545,6 +557,7 @@ impl Progress {
         self.window.clear();
         self.window_bytes = 0;
         self.stored_window = StoredWindow::default();
+        self.stored_probe = None;
         self.must_probe = false;
         self.awaits = None;
         self.is_empty_probe = false;

@@ -12,8 +12,8 @@ use crate::{
 /// Limits the stored entries in flight to about what the link holds.
 ///
 /// The log can be read much faster than most links deliver, and a long queue would only use memory and
-/// delay other traffic. The window therefore doubles with each round trip, until messages take longer
-/// than they do on an idle link.
+/// delay other traffic. The window therefore starts at the bandwidth that one message has shown, and
+/// doubles with each round trip, until messages take longer than they do on an idle link.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct StoredWindow {
     /// Another read may start while at most this many bytes are in flight.
@@ -21,6 +21,9 @@ pub(crate) struct StoredWindow {
     /// The time from a read to the reply that reports its arrival, without queueing.
     idle_time: Option<Duration>,
 }
+
+/// One measurement opens the window to at most this many messages, because it may be far too high.
+const FIRST_MESSAGES_MAX: u128 = 8;
 
 impl StoredWindow {
     pub(crate) fn admits(self, in_flight: usize) -> bool {
@@ -36,6 +39,13 @@ impl StoredWindow {
         } else if idle_time * 2 < took {
             self.bytes = self.bytes.saturating_sub(bytes / 2);
         }
+    }
+
+    /// Opens the window to what a link holds on which a lone message took `took`.
+    pub(crate) fn fit_to_link(&mut self, bytes: usize, took: Duration, round_trip: Duration) {
+        let sending_time = took.saturating_sub(round_trip).as_nanos().max(1);
+        let messages = (round_trip.as_nanos() / sending_time).min(FIRST_MESSAGES_MAX);
+        self.bytes = self.bytes.max(bytes.saturating_mul(usize::try_from(messages).unwrap_or(0)));
     }
 
     /// Keeps a window that something else limits from growing without bound.

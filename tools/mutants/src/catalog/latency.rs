@@ -48,6 +48,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
         &[("StoredWindow::admits", "in_flight <= self.bytes", "in_flight == 0")],
     ),
     core(
+        "distance: ignore the measured bandwidth",
+        &[(
+            "StoredWindow::fit_to_link",
+            ".min(FIRST_MESSAGES_MAX)",
+            ".min(FIRST_MESSAGES_MAX) / 100",
+        )],
+    ),
+    core(
         "distance: queue stored entries on a narrow link",
         &[("StoredWindow::admits", "in_flight <= self.bytes", "true")],
     ),
