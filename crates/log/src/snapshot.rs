@@ -33,8 +33,8 @@ pub use reader::{SnapshotReader, SnapshotSource};
 pub use receive::{Receiving, SnapshotReceiver};
 pub use writer::SnapshotFileWriter;
 
-/// A new file is synced after this many chunks (4 MiB). A larger sync would delay the log's syncs.
-const SYNC_CHUNKS: u64 = 4;
+/// A new file is synced after this many chunks (8 MiB). A larger sync would delay the log's syncs.
+const SYNC_CHUNKS: u64 = 8;
 
 /// A large file is freed in steps of this size. Freeing it at once would delay the log's syncs.
 const FREE_BYTES: u64 = 8 << 20;
