@@ -6,8 +6,8 @@ use kontiki_raft::{EntryId, Index, Membership, StoreId};
 use tokio::runtime::Handle;
 
 use crate::{
-    Batch, Command, SessionBatch, SessionChanges, SessionRows, SnapshotWriter, StateHash,
-    StateMachine,
+    Batch, Command, DurableLog, SessionBatch, SessionChanges, SessionRows, SnapshotWriter,
+    StateHash, StateMachine,
 };
 
 /// A [`StateMachine`] with async methods. Wrap it in [`BlockOn`] to run it.
@@ -47,6 +47,19 @@ pub trait AsyncStateMachine: Send + 'static {
     /// in memory.
     fn durable_applied(&self) -> Option<Index> {
         None
+    }
+
+    /// See [`StateMachine::follow_log`].
+    fn follow_log(&mut self, log: DurableLog) -> bool {
+        drop(log);
+        false
+    }
+
+    /// See [`StateMachine::needs_durable_log`].
+    #[must_use]
+    fn needs_durable_log(command: &crate::Bytes) -> bool {
+        let _ = command;
+        false
     }
 
     /// Loads the stored owner.
@@ -178,6 +191,14 @@ impl<M: AsyncStateMachine> StateMachine for BlockOn<M> {
 
     fn durable_applied(&self) -> Option<Index> {
         self.0.durable_applied()
+    }
+
+    fn follow_log(&mut self, log: DurableLog) -> bool {
+        self.0.follow_log(log)
+    }
+
+    fn needs_durable_log(command: &crate::Bytes) -> bool {
+        M::needs_durable_log(command)
     }
 
     fn load_owner(&mut self) -> io::Result<Option<StoreId>> {
