@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kontiki::{NodeId, Status, Timestamp};
+use kontiki::{NodeId, Slowness, Status, Timestamp};
 
 /// A write pending for longer counts as stalled. A healthy disk syncs in milliseconds.
 const DISK_STALL_THRESHOLD: Duration = Duration::from_secs(1);
@@ -20,6 +20,8 @@ pub(crate) struct WarningTracker {
     is_stalled: bool,
     /// Unresponsive peers. Names are cached, because a removed member's name cannot be looked up.
     silent: BTreeMap<NodeId, String>,
+    /// Slow members, with their cached names.
+    slow: BTreeMap<NodeId, String>,
 }
 
 /// A sample of the Raft status.
@@ -33,16 +35,19 @@ pub(crate) struct Moment {
     oldest_write: Option<Timestamp>,
     /// The send time of the latest message that each peer acknowledged. Empty except on the leader.
     peers: Vec<(NodeId, Timestamp)>,
+    slow: Vec<(NodeId, Slowness)>,
 }
 
 impl From<&Status> for Moment {
     fn from(status: &Status) -> Self {
+        let members = status.health.iter().flat_map(|health| &health.members);
         Self {
             now: status.now,
             has_leader: status.soft_state.leader.is_some(),
             awaited: status.redundancy.awaited.clone(),
             oldest_write: status.oldest_write,
             peers: status.progress.iter().map(|peer| (peer.id, peer.acked_at)).collect(),
+            slow: members.filter_map(|it| Some((it.id, it.slowness?))).collect(),
         }
     }
 }
@@ -57,6 +62,8 @@ pub(crate) enum Transition {
     DiskRecovered,
     PeerUnresponsive(String),
     PeerRecovered(String),
+    MemberSlow(String, Slowness),
+    MemberNoLongerSlow(String),
 }
 
 impl WarningTracker {
@@ -70,6 +77,7 @@ impl WarningTracker {
             has_named_awaited: false,
             is_stalled: false,
             silent,
+            slow: BTreeMap::new(),
         }
     }
 
@@ -116,6 +124,14 @@ impl WarningTracker {
                 transitions.push(Transition::PeerUnresponsive(name));
             }
         }
+        let has_ended = |id: &NodeId, _: &mut String| moment.slow.iter().all(|(it, _)| it != id);
+        let ended = self.slow.extract_if(.., has_ended);
+        transitions.extend(ended.map(|(_, name)| Transition::MemberNoLongerSlow(name)));
+        for &(id, cause) in &moment.slow {
+            if self.slow.insert(id, name(id)).is_none() {
+                transitions.push(Transition::MemberSlow(name(id), cause));
+            }
+        }
         transitions
     }
 }
@@ -142,6 +158,12 @@ impl Transition {
                 tracing::warn!(name, "peer is not responding; it is down or unreachable");
             }
             Self::PeerRecovered(name) => tracing::warn!(name, "peer is responding again"),
+            Self::MemberSlow(name, cause) => tracing::warn!(
+                name,
+                cause = cause.name(),
+                "member is much slower than its peers; it may lose the leadership",
+            ),
+            Self::MemberNoLongerSlow(name) => tracing::warn!(name, "member is no longer slow"),
         }
     }
 }
@@ -188,6 +210,19 @@ mod tests {
         assert_eq!(
             warnings(&moments),
             [(8, Transition::QuorumLost), (12, Transition::LeaderFound)]
+        );
+    }
+
+    #[test]
+    fn a_slow_member_and_its_recovery_are_each_reported_once() {
+        let normal = Moment { has_leader: true, ..Moment::default() };
+        let slow = Moment { slow: vec![(NodeId(2), Slowness::Disk)], ..normal.clone() };
+        assert_eq!(
+            warnings(&[normal.clone(), slow.clone(), slow, normal.clone(), normal]),
+            [
+                (1, Transition::MemberSlow("n2".into(), Slowness::Disk)),
+                (3, Transition::MemberNoLongerSlow("n2".into()))
+            ]
         );
     }
 
