@@ -10,7 +10,11 @@
 //! that it refers to are durable. A checkpoint is only an optimization: if it is missing or
 //! corrupt, recovery replays all segments. `docs/store-format.md` specifies the layout.
 
-use std::{mem, path::PathBuf, sync::Arc};
+use std::{
+    mem,
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+};
 
 use kontiki_disk::DiskFile;
 use parking_lot::RwLockReadGuard;
@@ -99,9 +103,10 @@ impl Shared {
         let Some(run) = &mut checkpointing.run else { return Ok(false) };
         match self.continue_checkpoint(run).map_err(|fatal| self.fail(fatal))? {
             Step::More => {}
-            Step::AwaitsLog => return Ok(false),
+            // The log may in turn be waiting for the space that this file and compaction would free.
+            Step::AwaitsLog if !self.is_space_wanted.load(Ordering::Relaxed) => return Ok(false),
             Step::Done => checkpointing.run = None,
-            Step::NoSpace => {
+            Step::AwaitsLog | Step::NoSpace => {
                 // Free the space of the partial file. If this fails, the next start removes it.
                 drop(self.files.remove(&Files::temporary(&run.path)));
                 checkpointing.run = None;
@@ -136,12 +141,14 @@ impl Shared {
     /// Frees the space of the completed checkpoints, which only speed up recovery. Errors are
     /// ignored, because the next write that finds the disk full tries again.
     pub(crate) fn remove_checkpoints(&self) {
+        self.is_space_wanted.store(true, Ordering::Relaxed);
         for path in self.files.checkpoints().unwrap_or_default() {
             drop(self.files.remove(&path));
         }
     }
 
     fn begin_checkpoint(&self) -> Result<Option<Run>, Fatal> {
+        self.is_space_wanted.store(false, Ordering::Relaxed);
         let (mark, position) = {
             let mut flushed = self.flushed.lock();
             flushed.since_checkpoint = 0;

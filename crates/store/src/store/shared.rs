@@ -40,6 +40,8 @@ pub(crate) struct Shared {
     pub(crate) log_limit: OnceLock<LogLimit>,
     /// The last flush failed because the disk was full.
     pub(crate) is_full: AtomicBool,
+    /// Whether checkpoints were removed to free space since the latest one began.
+    pub(crate) is_space_wanted: AtomicBool,
     /// Whether backpressure is enabled.
     pub(super) has_backpressure: AtomicBool,
     pub(super) torn: Option<Torn>,
@@ -78,6 +80,7 @@ impl Shared {
             flushed: Mutex::new(flushed),
             log_limit: OnceLock::new(),
             is_full: AtomicBool::new(false),
+            is_space_wanted: AtomicBool::new(false),
             has_backpressure: AtomicBool::new(true),
             torn,
             pins: Pins::default(),

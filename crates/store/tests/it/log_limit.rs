@@ -65,19 +65,27 @@ fn every_crash_leaves_exactly_what_the_log_covered_at_the_last_flush() {
 }
 
 #[test]
-fn a_checkpoint_waits_for_the_log() {
-    let disk = SimDisk::new();
-    let store = open(&disk);
-    let durable_log = follow_log(&store);
-    durable_log.store(1, Ordering::Relaxed);
-    apply_put(&store, "a", &"v".repeat(1_000));
-    apply_put(&store, "b", "early");
-    store.flush().unwrap();
-    while store.compact_step().unwrap() {}
-    assert_eq!(files(&disk, "ck").len(), 0);
-    durable_log.store(2, Ordering::Relaxed);
-    while store.compact_step().unwrap() {}
-    assert_eq!(files(&disk, "ck").len(), 1);
+fn a_checkpoint_waits_for_the_log_unless_its_space_is_needed() {
+    for is_space_needed in [false, true] {
+        let disk = SimDisk::new();
+        let store = open(&disk);
+        let durable_log = follow_log(&store);
+        durable_log.store(1, Ordering::Relaxed);
+        apply_put(&store, "a", &"v".repeat(1_000));
+        apply_put(&store, "b", "early");
+        store.flush().unwrap();
+        let finished_and_partial = || {
+            while store.compact_step().unwrap() {}
+            [files(&disk, "ck").len(), files(&disk, "tmp").len()]
+        };
+        assert_eq!(finished_and_partial(), [0, 1]);
+        if is_space_needed {
+            store.remove_checkpoints();
+        } else {
+            durable_log.store(2, Ordering::Relaxed);
+        }
+        assert_eq!(finished_and_partial(), [usize::from(!is_space_needed), 0]);
+    }
 }
 
 #[test]
