@@ -103,7 +103,10 @@ impl Node {
     fn has_unsynced_backlog(&self) -> bool {
         let (durable, last) = (self.writes.durable_index(), self.log.last().index);
         let bytes = self.log.sizes().between(durable, self.applying.emitted(), last);
-        u64::try_from(self.config.inflight_bytes_max).is_ok_and(|max| max < bytes)
+        // They must fit on the disk, because no snapshot can free space until they are written.
+        let max =
+            self.config.inflight_bytes_max.min(self.storage.window_bytes.unwrap_or(usize::MAX));
+        u64::try_from(max).is_ok_and(|max| max < bytes)
     }
 
     /// Returns whether follower `id` applies entries that it cannot acknowledge yet.

@@ -15,7 +15,7 @@ pub(crate) struct Storage {
     /// The same for session entries, whose encoding the state machine does not know.
     session_needs_no_space: Option<fn(&Bytes) -> bool>,
     /// The limit on uncommitted commands that the remaining space imposes.
-    window_bytes: Option<usize>,
+    pub(crate) window_bytes: Option<usize>,
     /// When space last became available. The time before that does not count as a write stall.
     pub(crate) space_since: Timestamp,
     /// When this node last started a leadership transfer because of its disk.
@@ -52,6 +52,7 @@ impl RaftCore {
 
     /// Rejects proposals as [`Busy`](crate::Rejection::Busy) while the uncommitted commands would
     /// exceed `bytes`, so that a burst cannot overrun a small disk. One command is always allowed.
+    /// It also limits the entries that are [applied early](Self::apply_early).
     pub fn set_write_window(&mut self, bytes: Option<usize>) {
         self.node.storage.window_bytes = bytes;
     }

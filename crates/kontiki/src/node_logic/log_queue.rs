@@ -19,6 +19,8 @@ pub(crate) struct Waiting {
     pub(crate) voted: Option<HardState>,
     pub(crate) lost: Option<RangeInclusive<Index>>,
     pub(crate) purge: Option<EntryId>,
+    /// See [`LogJob::Expedite`].
+    pub(crate) expedited: Index,
     pub(crate) is_probe_due: bool,
 }
 
@@ -35,6 +37,7 @@ impl Waiting {
             }
             LogJob::Lost(entries) => self.lost = Some(entries),
             LogJob::Purge(upto) => self.purge = Some(upto),
+            LogJob::Expedite(upto) => self.expedited = upto,
             LogJob::Probe => self.is_probe_due = true,
         }
     }

@@ -27,6 +27,9 @@ pub enum LogJob {
     Lost(RangeInclusive<Index>),
     /// Purge entries up to this one.
     Purge(EntryId),
+    /// Let the entries up to this index use the disk reserve. They were applied early, so no snapshot
+    /// can free space until they are written.
+    Expedite(Index),
     /// Check that the disk of an idle log responds.
     Probe,
 }
@@ -252,13 +255,16 @@ impl<L: LogWriter> LogWorker<L> {
             self.measure(false, events);
         }
         let queued = self.waiting.batches.len();
+        let expedited = self.waiting.expedited;
         let part = self.part_count.take().filter(|&count| count < queued);
         let batches = match part.and_then(|count| self.waiting.prefix(count)) {
             Some(prefix) => prefix,
             None => &self.waiting.batches,
         };
         let count = batches.len();
-        let is_admitted = self.reserve.as_mut().is_none_or(|it| it.admit(batches, queued_bytes));
+        let mut firsts = batches.iter().filter_map(|batch| batch.entries.first());
+        let is_admitted = self.reserve.as_mut().is_none_or(|it| it.admit(batches, queued_bytes))
+            || firsts.next_back().is_some_and(|first| first.id.index <= expedited);
         let written = is_admitted.then(|| self.log.write(batches));
         if !written.map_or(Ok(false), |written| self.finish_write(count, written))? {
             // A failed attempt is expensive, so each step makes only one. They alternate, because

@@ -873,9 +873,10 @@ impl<S: StateMachine, W> Node<S, W> {
                 SnapshotOrder::Take => {
                     let core = self.replica.core_mut();
                     if self.early.as_mut().is_some_and(|early| early.defer_snapshot(core)) {
-                        continue;
+                        NodeAction::Log(LogJob::Expedite(self.replica.dispatched_index()))
+                    } else {
+                        NodeAction::Apply(ApplyJob::Freeze)
                     }
-                    NodeAction::Apply(ApplyJob::Freeze)
                 }
                 SnapshotOrder::Send { to, session, last } => {
                     let term = self.soft_state.term;

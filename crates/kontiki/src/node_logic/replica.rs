@@ -336,6 +336,10 @@ impl Replica {
         self.id
     }
 
+    pub(super) fn dispatched_index(&self) -> Index {
+        self.dispatched_index
+    }
+
     pub(super) fn election_timeout(&self) -> Duration {
         self.election_timeout
     }

@@ -109,9 +109,10 @@ fn a_stalled_follower_keeps_up_with_more_messages_than_the_window_has_slots() {
 
 #[test]
 fn unsynced_entries_are_bounded() {
-    let setup = Setup { tune: |config| config.inflight_bytes_max = 100_000, ..EARLY };
-    for id in [N1, N2] {
+    let narrow = Setup { tune: |config| config.inflight_bytes_max = 100_000, ..EARLY };
+    for (setup, id, space) in [(narrow, N1, None), (narrow, N2, None), (EARLY, N2, Some(100_000))] {
         let mut cluster = with_slow_disk(setup, id, millis(900));
+        cluster.nodes.get_mut(&id).expect("the node runs").core.set_write_window(space);
         let before = applied(&cluster, id);
         for _ in 0..100 {
             cluster.write_at(N1, vec![7; 10_000].into());

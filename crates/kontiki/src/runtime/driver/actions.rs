@@ -222,7 +222,7 @@ impl<S: StateMachine> Driver<S> {
                  leader has replicated them again, which is automatic. Never restore a single \
                  member's data directory or disk from a backup or VM snapshot",
             ),
-            LogJob::Write(_) | LogJob::Purge(_) | LogJob::Probe => {}
+            LogJob::Write(_) | LogJob::Purge(_) | LogJob::Expedite(_) | LogJob::Probe => {}
         }
     }
 

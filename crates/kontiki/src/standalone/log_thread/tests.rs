@@ -517,3 +517,30 @@ fn a_full_nonblocking_log_continues_on_its_thread() {
     runner.try_recv().unwrap().run();
     assert_eq!(counts.get(), (1, 1));
 }
+
+#[test]
+fn only_entries_that_a_snapshot_waits_for_may_use_the_reserve() {
+    let disk = kontiki_disk::sim::SimDisk::new();
+    let request = kontiki_log::IdentityRequest {
+        cluster: 1,
+        node: NodeId(1),
+        genesis: Membership::of_voters([(NodeId(1), "n1")]),
+        new_store: kontiki_raft::StoreId(1),
+    };
+    let options = kontiki_log::LogOptions { segment_bytes: 64 << 10, ..Default::default() };
+    let opened = kontiki_log::Log::open(Arc::new(disk.clone()), "/n".as_ref(), &request, options);
+    let mut worker = LogWorker::new(opened.unwrap().0);
+    worker.enable_reserve(|_| false);
+    disk.set_capacity(disk.used());
+    let mut run = |job| {
+        worker.add(job);
+        let mut steps = std::iter::repeat_with(|| worker.step(&mut Vec::new()));
+        steps.find(|&next| next != LogNext::Sync).unwrap()
+    };
+
+    let mut writes = writes(3).1.into_iter().map(LogJob::Write);
+    assert_eq!(run(writes.next().unwrap()), LogNext::Wait, "the no-op entry is urgent");
+    assert_eq!(run(writes.next().unwrap()), LogNext::Retry);
+    assert_eq!(run(LogJob::Expedite(Index(2))), LogNext::Wait);
+    assert_eq!(run(writes.next().unwrap()), LogNext::Retry);
+}
