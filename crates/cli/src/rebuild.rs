@@ -16,7 +16,7 @@ Use this command only when a majority of the voters is permanently lost. It turn
 instead.
 
 Rebuilding can change the data in two ways:
-  - Acknowledged writes that this member never received are lost.
+  - Acknowledged writes that this member had not stored are lost.
   - Unacknowledged writes in this member's log become committed.
 
 Choose the survivor with the most up-to-date log, using each survivor's /metrics. Compare
