@@ -92,7 +92,7 @@ fn lag(cluster: &Cluster<WideArea>) -> u64 {
 fn stored_entries_fill_a_long_link() {
     // The link needs 0.8 s for 100 MB, and one message per round trip would need 6 s.
     let (mut cluster, _) = with_backlog(millis(50), 2_000);
-    cluster.run_for(millis(1_120));
+    cluster.run_for(millis(1_000));
     assert_eq!(lag(&cluster), 0);
 }
 
