@@ -32,7 +32,7 @@ pub(crate) struct Following {
     reported: Index,
     /// Whether a reply is due even if the durable match index has not advanced.
     is_reply_due: bool,
-    /// The number of appends with entries since the last reply.
+    /// The number of appends with entries since the last reply, if entries are applied early.
     unanswered: usize,
 }
 
@@ -156,7 +156,7 @@ impl Following {
                 // Entries that are not durable yet are acknowledged when their write completes.
                 let is_durable = upto <= node.writes.durable_index();
                 self.is_reply_due |= is_answered && (is_empty || is_durable);
-                self.unanswered += usize::from(!is_empty);
+                self.unanswered += usize::from(!is_empty && node.early.is_some());
                 self.is_reply_due |= node.is_receipt_due(self.unanswered);
                 self.on_agreed(node, upto, commit, held_by_all);
             }
