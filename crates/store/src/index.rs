@@ -14,13 +14,14 @@ mod entry;
 pub(crate) mod key;
 pub(crate) mod sorted;
 
-use std::ops::Bound;
+use std::ops::{Bound, ControlFlow};
 
 use crate::{
     api::range_end::{Bounds, Span},
     index::{
+        entry::cached_bytes,
         key::Key,
-        sorted::{Entry, SortedMap},
+        sorted::{Entry, LiveCount, SortedMap},
     },
     storage::{
         location::Location,
@@ -29,10 +30,14 @@ use crate::{
 };
 
 pub(crate) use entry::{Hit, KeyEntry, Older};
+pub(crate) use sorted::KeyRef;
 
 /// The maximum number of keys that one call of [`KeyIndex::evict`] visits. It bounds the lock hold
 /// time, and is chosen to be well above the number of puts in a batch.
 const EVICT_KEYS_MAX: usize = 8192;
+
+/// The cache may exceed its limit by this fraction until the next eviction. No larger value is cached.
+const OVERSHOOT_DIVISOR: usize = 8;
 
 /// An empty range.
 const NOTHING: Bounds<'static> = (Bound::Unbounded, Bound::Excluded(&[]));
@@ -41,33 +46,72 @@ const NOTHING: Bounds<'static> = (Bound::Unbounded, Bound::Excluded(&[]));
 #[derive(Debug)]
 pub(crate) struct KeyIndex {
     keys: SortedMap<KeyEntry>,
-    /// The number of keys whose newest version is a tombstone.
-    deleted: usize,
-    /// The total length of all keys.
-    key_bytes: usize,
-    /// The total length of the keys whose newest version is not a tombstone.
-    live_key_bytes: usize,
-    /// The sum of [`KeyEntry::hash`] over all keys. It does not cover values.
-    hash: u64,
-    /// The memory used by cached values.
-    hot_bytes: usize,
+    totals: Totals,
     hot_bytes_max: usize,
     /// The CLOCK hand: eviction continues after this key.
     hand: Option<Key>,
 }
 
+/// Sums over all entries.
+#[derive(Debug, Default)]
+struct Totals {
+    /// The number of keys whose newest version is a tombstone, and their length.
+    deleted: usize,
+    deleted_key_bytes: usize,
+    /// The length of the other keys.
+    live_key_bytes: usize,
+    /// The sum of [`KeyEntry::hash`]. It does not cover values.
+    hash: u64,
+    /// The memory used by cached values.
+    hot_bytes: usize,
+    /// The memory used by older versions and lease IDs.
+    history_bytes: usize,
+}
+
+impl Totals {
+    fn add(&mut self, key: &[u8], entry: &KeyEntry) {
+        if entry.is_tombstone() {
+            self.deleted += 1;
+            self.deleted_key_bytes += key.len();
+        } else {
+            self.live_key_bytes += key.len();
+        }
+        self.hash = self.hash.wrapping_add(entry.hash(key));
+        self.hot_bytes += entry.hot_bytes();
+        self.history_bytes += entry.history_bytes();
+    }
+
+    fn subtract(&mut self, key: &[u8], entry: &KeyEntry) {
+        if entry.is_tombstone() {
+            self.deleted -= 1;
+            self.deleted_key_bytes -= key.len();
+        } else {
+            self.live_key_bytes -= key.len();
+        }
+        self.hash = self.hash.wrapping_sub(entry.hash(key));
+        self.hot_bytes -= entry.hot_bytes();
+        self.history_bytes -= entry.history_bytes();
+    }
+
+    /// Adds a version that has no cached value.
+    fn push(&mut self, key: &[u8], entry: &mut KeyEntry, version: &Version, location: Location) {
+        self.subtract(key, entry);
+        entry.push(version, location);
+        self.add(key, entry);
+    }
+
+    /// Whether a cache with a limit of `bytes_max` accepts `value`. Eviction can lag far behind if
+    /// few keys have a cached value.
+    fn has_space(&self, value: &[u8], bytes_max: usize) -> bool {
+        let overshoot = bytes_max / OVERSHOOT_DIVISOR;
+        value.len() <= overshoot
+            && self.hot_bytes + cached_bytes(value) <= bytes_max.saturating_add(overshoot)
+    }
+}
+
 impl KeyIndex {
     pub(crate) fn new(hot_bytes_max: usize) -> Self {
-        Self {
-            keys: SortedMap::new(),
-            deleted: 0,
-            key_bytes: 0,
-            live_key_bytes: 0,
-            hash: 0,
-            hot_bytes: 0,
-            hot_bytes_max,
-            hand: None,
-        }
+        Self { keys: SortedMap::new(), totals: Totals::default(), hot_bytes_max, hand: None }
     }
 
     /// Builds the index from sorted entries without cached values.
@@ -75,21 +119,15 @@ impl KeyIndex {
         entries: impl IntoIterator<Item = (Key, KeyEntry)>,
         hot_bytes_max: usize,
     ) -> Self {
-        let keys = SortedMap::from_sorted(entries);
-        let (mut deleted, mut key_bytes, mut live_key_bytes, mut hash) = (0, 0, 0, 0_u64);
-        for (key, entry) in keys.iter() {
-            key_bytes += key.len();
-            deleted += usize::from(entry.newest.is_tombstone());
-            live_key_bytes += entry.live_key_bytes(key);
-            hash = hash.wrapping_add(entry.hash(key));
-        }
-        Self { keys, deleted, key_bytes, live_key_bytes, hash, ..Self::new(hot_bytes_max) }
+        let mut totals = Totals::default();
+        let entries = entries.into_iter().inspect(|(key, entry)| totals.add(key, entry));
+        Self { keys: SortedMap::from_sorted(entries), totals, hot_bytes_max, hand: None }
     }
 
     /// A hash of all keys and their newest versions, excluding values. It depends neither on the
     /// order of changes nor on compaction.
     pub(crate) fn hash(&self) -> u64 {
-        self.hash
+        self.totals.hash
     }
 
     /// Adds a previously written version without caching its value. The versions of a key must
@@ -97,28 +135,17 @@ impl KeyIndex {
     /// is obsolete and is ignored.
     pub(crate) fn replay(&mut self, key: &[u8], version: &Version, location: Location) {
         match self.keys.entry(key) {
-            Entry::Occupied(entry) if entry.newest.at() < version.at => {
-                self.hot_bytes -= entry.hot_cost();
-                self.deleted -= usize::from(entry.newest.is_tombstone());
-                self.deleted += usize::from(version.is_tombstone());
-                self.hash = self.hash.wrapping_sub(entry.hash(key));
-                self.live_key_bytes -= entry.live_key_bytes(key);
-                entry.push(version, location);
-                self.live_key_bytes += entry.live_key_bytes(key);
-                self.hash = self.hash.wrapping_add(entry.hash(key));
-                entry.hot = None;
-            }
-            Entry::Occupied(entry) => {
-                if let Some(known) = entry.location_of(version.at) {
+            Entry::Occupied(occupied) => occupied.update(|entry| {
+                if entry.newest_at() < version.at {
+                    self.totals.push(key, entry, version, location);
+                } else if let Some(known) = entry.location_of(version.at) {
                     entry.move_record(version.at, known, location);
                 }
-            }
+            }),
             Entry::Vacant(vacant) => {
-                self.deleted += usize::from(version.is_tombstone());
-                self.key_bytes += key.len();
-                let entry = vacant.insert(KeyEntry::new(version, location, None));
-                self.live_key_bytes += entry.live_key_bytes(key);
-                self.hash = self.hash.wrapping_add(entry.hash(key));
+                let entry = KeyEntry::new(version, location);
+                self.totals.add(key, &entry);
+                vacant.insert(entry);
             }
         }
     }
@@ -127,29 +154,21 @@ impl KeyIndex {
     pub(crate) fn after<'a>(
         &'a self,
         cursor: Option<&[u8]>,
-    ) -> impl Iterator<Item = (&'a Key, &'a KeyEntry)> + use<'a> {
-        let start = cursor.map_or(Bound::Unbounded, Bound::Excluded);
-        self.keys.range((start, Bound::Unbounded))
+    ) -> impl Iterator<Item = (KeyRef<'a>, &'a KeyEntry)> + use<'a> {
+        self.keys.range(after(cursor))
     }
 
     /// Removes all versions that are obsolete at `compact_revision`, without reporting their
     /// locations.
     pub(crate) fn compact_all(&mut self, compact_revision: i64) {
-        let (mut cursor, obsolete) = (None, &mut Vec::new());
-        loop {
-            cursor = self.compact(cursor.as_deref(), usize::MAX, compact_revision, obsolete);
-            if cursor.is_none() {
-                return;
-            }
-            obsolete.clear();
-        }
+        self.compact(None, usize::MAX, compact_revision, |_| {});
     }
 
     /// Calls `each` with the location of every version.
     pub(crate) fn locations(&self, each: &mut dyn FnMut(Location)) {
         for (_, entry) in self.keys.iter() {
             entry.older().iter().for_each(|older| each(older.location()));
-            each(entry.newest.location);
+            each(entry.newest().1);
         }
     }
 
@@ -157,15 +176,22 @@ impl KeyIndex {
         self.keys.get(key)
     }
 
-    pub(crate) fn get_mut(&mut self, key: &[u8]) -> Option<&mut KeyEntry> {
-        self.keys.get_mut(key)
+    /// Relocates the record of a key's version `at` to `to` if it is at `from`. Returns whether it was.
+    pub(crate) fn move_record(
+        &mut self,
+        key: &[u8],
+        at: Revision,
+        from: Location,
+        to: Location,
+    ) -> bool {
+        self.keys.update(key, |entry| entry.move_record(at, from, to)) == Some(true)
     }
 
     /// The keys of a span, in order.
     pub(crate) fn span<'a>(
         &'a self,
         span: Span<'_>,
-    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a KeyEntry)> + use<'a> {
+    ) -> impl DoubleEndedIterator<Item = (KeyRef<'a>, &'a KeyEntry)> + use<'a> {
         self.between(span.bounds().unwrap_or(NOTHING))
     }
 
@@ -173,7 +199,7 @@ impl KeyIndex {
     pub(crate) fn between<'a>(
         &'a self,
         bounds: Bounds<'_>,
-    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a KeyEntry)> + use<'a> {
+    ) -> impl DoubleEndedIterator<Item = (KeyRef<'a>, &'a KeyEntry)> + use<'a> {
         self.keys.range(bounds)
     }
 
@@ -187,76 +213,94 @@ impl KeyIndex {
         value: &[u8],
         write: impl FnOnce(&Version) -> Location,
     ) -> i64 {
-        let value = (value.len() <= self.hot_bytes_max / 8).then_some(value);
-        let mut old_lease = 0;
-        let entry = match self.keys.entry(key) {
-            Entry::Occupied(entry) => {
-                let (create_revision, version) = match entry.live() {
-                    Some(live) => {
-                        old_lease = live.lease;
-                        (live.create_revision, live.version + 1)
+        let Self { keys, totals, hot_bytes_max, .. } = self;
+        let created = Version { at, create_revision: at.main, version: 1, lease };
+        match keys.entry(key) {
+            Entry::Occupied(occupied) => occupied.update(|entry| {
+                let live = entry.live();
+                let version = live.map_or(created, |live| Version {
+                    at,
+                    lease,
+                    version: live.version + 1,
+                    ..live
+                });
+                totals.subtract(key, entry);
+                match entry.push(&version, write(&version)) {
+                    _ if !totals.has_space(value, *hot_bytes_max) => {}
+                    Some(mut old) if old.len() == value.len() => {
+                        old.copy_from_slice(value);
+                        entry.set_hot(Some(old));
                     }
-                    None => (at.main, 1),
-                };
-                let version = Version { at, create_revision, version, lease };
-                self.deleted -= usize::from(entry.newest.is_tombstone());
-                self.hash = self.hash.wrapping_sub(entry.hash(key));
-                self.hot_bytes -= entry.hot_cost();
-                self.live_key_bytes -= entry.live_key_bytes(key);
-                entry.push(&version, write(&version));
-                match (&mut entry.hot, value) {
-                    (Some(old), Some(new)) if old.len() == new.len() => old.copy_from_slice(new),
-                    (hot, value) => *hot = value.map(Box::from),
+                    _ => entry.set_hot(Some(value.into())),
                 }
-                entry
-            }
+                totals.add(key, entry);
+                live.map_or(0, |live| live.lease)
+            }),
             Entry::Vacant(vacant) => {
-                let version = Version { at, create_revision: at.main, version: 1, lease };
-                self.key_bytes += key.len();
-                vacant.insert(KeyEntry::new(&version, write(&version), value.map(Box::from)))
+                let mut entry = KeyEntry::new(&created, write(&created));
+                entry.set_hot(totals.has_space(value, *hot_bytes_max).then(|| value.into()));
+                totals.add(key, &entry);
+                vacant.insert(entry);
+                0
             }
-        };
-        self.hot_bytes += entry.hot_cost();
-        self.live_key_bytes += key.len();
-        self.hash = self.hash.wrapping_add(entry.hash(key));
-        old_lease
+        }
     }
 
-    /// The keys of a span, to be deleted with [`KeyEntry::delete`] one by one.
-    pub(crate) fn span_mut<'a>(
-        &'a mut self,
+    /// Deletes the live keys of a span in order. `write` receives each key with its live version, stores
+    /// the tombstone, and returns its revision and location.
+    pub(crate) fn delete<E>(
+        &mut self,
         span: Span<'_>,
-    ) -> impl Iterator<Item = (&'a Key, &'a mut KeyEntry)> + use<'a> {
-        self.keys.range_mut(span.bounds().unwrap_or(NOTHING))
-    }
-
-    /// Accounts for deleted keys, given their count, their total length, the sum of their hashes
-    /// and the size of their cached values.
-    pub(crate) fn release(&mut self, keys: usize, key_bytes: usize, hashes: u64, bytes: usize) {
-        self.live_key_bytes -= key_bytes;
-        self.deleted += keys;
-        self.hash = self.hash.wrapping_sub(hashes);
-        self.hot_bytes -= bytes;
+        mut write: impl FnMut(&[u8], Hit<'_>) -> Result<(Revision, Location), E>,
+    ) -> Result<(), E> {
+        let mut delete = |key: &[u8], entry: &mut KeyEntry| {
+            if let Some(hit) = entry.at(i64::MAX) {
+                let (at, location) = write(key, hit)?;
+                self.totals.push(key, entry, &Version::tombstone(at), location);
+            }
+            Ok(())
+        };
+        if let Span::One(key) = span {
+            // A range would take two searches.
+            return self.keys.update(key, |entry| delete(key, entry)).unwrap_or(Ok(()));
+        }
+        let mut scratch = Vec::new();
+        let ended = self.keys.update_range(span.bounds().unwrap_or(NOTHING), |key, entry| {
+            delete(key.load(&mut scratch), entry)
+                .map_or_else(ControlFlow::Break, ControlFlow::Continue)
+        });
+        ended.break_value().map_or(Ok(()), Err)
     }
 
     /// The number of live keys.
     pub(crate) fn live_len(&self) -> usize {
-        self.keys.len() - self.deleted
+        self.keys.len() - self.totals.deleted
     }
 
     /// The total length of the live keys.
     pub(crate) fn live_key_bytes(&self) -> usize {
-        self.live_key_bytes
+        self.totals.live_key_bytes
     }
 
     /// The total size of the tombstones that are the newest version of their key.
     pub(crate) fn tombstone_bytes(&self) -> u64 {
-        (self.deleted * HEADER_BYTES + self.key_bytes - self.live_key_bytes) as u64
+        (self.totals.deleted * HEADER_BYTES + self.totals.deleted_key_bytes) as u64
     }
 
-    /// The number of live keys between two bounds, if it can be computed without visiting them.
-    pub(crate) fn count_live(&self, bounds: Bounds<'_>) -> Option<usize> {
-        (self.deleted == 0).then(|| self.count(bounds))
+    /// The memory used by keys and versions, excluding cached values.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.keys.heap_bytes() + self.totals.history_bytes
+    }
+
+    /// Counts the keys between two bounds that exist at `revision`. Only those near keys that have
+    /// changed since are visited. Stops once there were more than `visited_max` of them.
+    pub(crate) fn count_live(
+        &self,
+        bounds: Bounds<'_>,
+        revision: i64,
+        visited_max: usize,
+    ) -> LiveCount {
+        self.keys.count_live(bounds, revision, visited_max)
     }
 
     /// Returns the number of keys within `bounds`, including deleted keys that are not compacted.
@@ -266,61 +310,82 @@ impl KeyIndex {
 
     /// Caches a value that was read from disk, if its version is still the newest.
     pub(crate) fn warm(&mut self, key: &[u8], at: Revision, value: Box<[u8]>) {
-        let Some(entry) = self.keys.get_mut(key) else { return };
-        let is_newest = entry.newest.at() == at;
-        if is_newest && entry.hot.is_none() && value.len() <= self.hot_bytes_max / 8 {
-            entry.hot = Some(value);
-            self.hot_bytes += entry.hot_cost();
+        if self.totals.has_space(&value, self.hot_bytes_max) {
+            self.keys.update(key, |entry| {
+                if entry.newest_at() == at && entry.hot_bytes() == 0 {
+                    entry.set_hot(Some(value));
+                    self.totals.hot_bytes += entry.hot_bytes();
+                }
+            });
         }
+    }
+
+    /// The memory used by cached values.
+    pub(crate) fn cached_bytes(&self) -> usize {
+        self.totals.hot_bytes
+    }
+
+    pub(crate) fn cache_limit(&self) -> usize {
+        self.hot_bytes_max
+    }
+
+    pub(crate) fn set_cache_limit(&mut self, bytes: usize) {
+        self.hot_bytes_max = bytes;
+    }
+
+    pub(crate) fn is_cache_over_limit(&self) -> bool {
+        self.hot_bytes_max < self.totals.hot_bytes
+    }
+
+    /// The number of calls of [`evict`](Self::evict) that visit every key.
+    pub(crate) fn evictions_per_round(&self) -> usize {
+        self.keys.len().div_ceil(EVICT_KEYS_MAX)
     }
 
     /// Evicts values with the CLOCK algorithm until the cache is within its limit. Each call visits
     /// a bounded number of keys, so the cache may exceed the limit until a later call.
     pub(crate) fn evict(&mut self) {
         let mut keys_left = EVICT_KEYS_MAX;
-        while self.hot_bytes_max < self.hot_bytes && 0 < keys_left {
-            let start = match &self.hand {
-                Some(hand) => Bound::Excluded(&**hand),
-                None => Bound::Unbounded,
-            };
-            let mut stopped_at = None;
-            for (key, entry) in self.keys.range_mut((start, Bound::Unbounded)) {
+        while self.is_cache_over_limit() && 0 < keys_left {
+            let hot_bytes = &mut self.totals.hot_bytes;
+            let stopped = self.keys.update_range(after(self.hand.as_deref()), |key, entry| {
                 keys_left -= 1;
-                if !entry.newest.take_touch() {
-                    self.hot_bytes -= entry.hot_cost();
-                    entry.hot = None;
+                *hot_bytes -= entry.hot_bytes();
+                entry.age();
+                *hot_bytes += entry.hot_bytes();
+                if *hot_bytes <= self.hot_bytes_max || keys_left == 0 {
+                    return ControlFlow::Break(key.to_key());
                 }
-                if self.hot_bytes <= self.hot_bytes_max || keys_left == 0 {
-                    stopped_at = Some(key.clone());
-                    break;
-                }
-            }
-            self.hand = stopped_at;
+                ControlFlow::Continue(())
+            });
+            self.hand = stopped.break_value();
         }
     }
 
-    /// Compacts up to `keys_max` keys after `cursor`, and appends the locations of the removed
+    /// Compacts up to `keys_max` keys after `cursor`, and passes the locations of the removed
     /// versions to `obsolete`. Returns the next cursor, or `None` after the last key.
     pub(crate) fn compact(
         &mut self,
         cursor: Option<&[u8]>,
         keys_max: usize,
         compact_revision: i64,
-        obsolete: &mut Vec<Location>,
+        mut obsolete: impl FnMut(Location),
     ) -> Option<Key> {
-        let start = cursor.map_or(Bound::Unbounded, Bound::Excluded);
-        let (mut deleted, mut key_bytes) = (0, 0);
-        let last = self.keys.retain_range((start, Bound::Unbounded), keys_max, |key, entry| {
-            // Only deleted keys are removed, and they have no cached value.
-            let remains = entry.compact(compact_revision, obsolete);
-            if !remains {
-                deleted += 1;
-                key_bytes += key.len();
+        self.keys.retain_range(after(cursor), keys_max, |key, entry| {
+            self.totals.history_bytes -= entry.history_bytes();
+            let remains = entry.compact(compact_revision, &mut obsolete);
+            if remains {
+                self.totals.history_bytes += entry.history_bytes();
+            } else {
+                // Only deleted keys are removed, and they have no cached value.
+                self.totals.deleted -= 1;
+                self.totals.deleted_key_bytes -= key.len();
             }
             remains
-        })?;
-        self.deleted -= deleted;
-        self.key_bytes -= key_bytes;
-        Some(last)
+        })
     }
+}
+
+fn after(cursor: Option<&[u8]>) -> Bounds<'_> {
+    (cursor.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)
 }

@@ -26,6 +26,7 @@ use crate::{
     api::request::{DeleteRangeRequest, PutRequest},
     error::StoreError,
     index::KeyIndex,
+    memory::{LEASED_KEY_BYTES, allocated},
     mvcc::{capacity::tombstone_bytes, state::State},
     storage::tables::{LEASE_ENTRY_BYTES, Tables},
 };
@@ -110,6 +111,7 @@ pub struct Lease {
 #[derive(Debug, Default)]
 pub(crate) struct LeaseKeys {
     keys: BTreeSet<(i64, Bytes)>,
+    bytes: usize,
 }
 
 impl LeaseKeys {
@@ -127,21 +129,30 @@ impl LeaseKeys {
         if from == to {
             return;
         }
-        let key = Bytes::copy_from_slice(key);
-        if from != 0 {
-            self.keys.remove(&(from, key.clone()));
+        let bytes = LEASED_KEY_BYTES + allocated(key.len());
+        let mut entry = (from, Bytes::copy_from_slice(key));
+        if from != 0 && self.keys.remove(&entry) {
+            self.bytes -= bytes;
         }
-        if to != 0 {
-            self.keys.insert((to, key));
+        entry.0 = to;
+        if to != 0 && self.keys.insert(entry) {
+            self.bytes += bytes;
         }
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Collects the attached keys after recovery or a restore.
     pub(crate) fn from_index(index: &KeyIndex, tables: &Tables) -> Self {
         let mut keys = Self::default();
         if !tables.leases().is_empty() {
+            let mut scratch = Vec::new();
             for (key, entry) in index.after(None) {
-                keys.move_key(key, 0, entry.live().map_or(0, |version| version.lease));
+                if let Some(version) = entry.live().filter(|version| version.lease != 0) {
+                    keys.move_key(key.load(&mut scratch), 0, version.lease);
+                }
             }
         }
         keys

@@ -41,6 +41,7 @@ mod error;
 mod index;
 mod leases;
 mod maintenance;
+mod memory;
 mod mvcc;
 mod snapshot;
 mod storage;

@@ -138,7 +138,8 @@ impl Store {
     }
 
     /// Replaces the current state with `opened`.
-    pub(crate) fn replace(&self, opened: Opened) -> std::io::Result<()> {
+    pub(crate) fn replace(&self, mut opened: Opened) -> std::io::Result<()> {
+        opened.state.index.set_cache_limit(self.shared().state.read().index.cache_limit());
         let new = Live::start(opened, &self.watchers)?;
         let revision = new.shared.state.read().position.revision;
         let mut live = self.live.write();

@@ -39,6 +39,15 @@ impl<'a> Span<'a> {
         }
     }
 
+    /// Returns whether the spans have a key in common.
+    pub(crate) fn overlaps(self, other: Span<'_>) -> bool {
+        let contains_start = |outer: Span<'_>, inner: Span<'_>| match inner {
+            Span::One(first) | Span::Until(first, _) | Span::From(first) => outer.contains(first),
+            Span::Empty => false,
+        };
+        contains_start(self, other) || contains_start(other, self)
+    }
+
     /// Returns whether the span contains `key`.
     pub(crate) fn contains(self, key: &[u8]) -> bool {
         match self {

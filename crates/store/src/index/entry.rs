@@ -2,10 +2,14 @@
 
 use std::{
     hint::black_box,
+    mem,
+    num::NonZeroI64,
     sync::atomic::{AtomicU32, Ordering},
 };
 
 use crate::{
+    index::sorted::Versioned,
+    memory::allocated,
     mvcc::hash::key_hash,
     storage::{
         location::Location,
@@ -13,8 +17,8 @@ use crate::{
     },
 };
 
-/// The allocator overhead of a cached value: its header and rounding.
-const VALUE_OVERHEAD: usize = 16;
+/// From this number on, the older versions of a key grow in smaller steps.
+const MANY_VERSIONS: usize = 4096;
 
 const CACHE_LINE_BYTES: usize = 64;
 
@@ -24,27 +28,35 @@ const PREFETCH_LINES_MAX: usize = 8;
 /// The versions of one key.
 #[derive(Debug)]
 pub(crate) struct KeyEntry {
-    pub(super) newest: Newest,
-    /// The cached value of `newest`, which a tombstone never has. It is a copy, because the value
-    /// in a command may share a much larger buffer.
-    pub(super) hot: Option<Box<[u8]>>,
+    newest: Newest,
+    body: Body,
     /// Fields that few keys need.
     more: Option<Box<More>>,
 }
 
 const _: () = assert!(size_of::<KeyEntry>() == 64, "a key entry must stay 64 bytes");
 
-/// The newest version and its location. Its lease is in [`More`].
+/// The revision and location of the newest version. Its lease is in [`More`].
 #[derive(Debug)]
-pub(super) struct Newest {
-    pub(super) main: i64,
-    create_revision: i64,
-    /// Zero in a tombstone.
-    version: i64,
+struct Newest {
+    main: i64,
     /// The highest bit is set if the value was read since eviction last visited it. No command
     /// writes enough keys to need that bit.
     sub: AtomicU32,
-    pub(super) location: Location,
+    location: Location,
+}
+
+#[derive(Debug)]
+enum Body {
+    Live {
+        create_revision: i64,
+        version: NonZeroI64,
+        /// The cached value. It is a copy, because the value in a command may share a much larger
+        /// buffer.
+        hot: Option<Box<[u8]>>,
+    },
+    /// A tombstone holds the version before it, or [`Older::NONE`]. Deleting a key thus needs no memory.
+    Deleted { previous: Older },
 }
 
 const TOUCHED: u32 = 1 << 31;
@@ -72,7 +84,40 @@ const _: () = assert!(size_of::<Older>() == 24, "a version must stay 24 bytes");
 
 const TOMBSTONE: u32 = 1 << 31;
 
+/// The older versions of a key, oldest first.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct History<'a> {
+    first: &'a [Older],
+    last: Option<Older>,
+}
+
+impl<'a> History<'a> {
+    pub(crate) fn len(self) -> usize {
+        self.first.len() + usize::from(self.last.is_some())
+    }
+
+    pub(crate) fn iter(self) -> impl DoubleEndedIterator<Item = Older> + use<'a> {
+        self.first.iter().copied().chain(self.last)
+    }
+
+    /// Omits the versions before `revision`.
+    pub(crate) fn since(self, revision: i64) -> Self {
+        let start = self.first.partition_point(|version| version.main < revision);
+        Self { first: &self.first[start..], last: self.last.filter(|last| revision <= last.main) }
+    }
+
+    /// The newest version for which `is_early` holds. It must hold for all before that one.
+    fn last_where(self, is_early: impl Fn(&Older) -> bool) -> Option<Older> {
+        self.last
+            .filter(&is_early)
+            .or_else(|| self.first[..self.first.partition_point(is_early)].last().copied())
+    }
+}
+
 impl Older {
+    /// No record is empty, so this is not a version.
+    const NONE: Self = Self { main: 0, sub: 0, segment: 0, offset: 0, len: 0 };
+
     pub(crate) fn new(at: Revision, location: Location, is_tombstone: bool) -> Self {
         let Location { segment, offset, len } = location;
         let len = if is_tombstone { len | TOMBSTONE } else { len };
@@ -118,12 +163,11 @@ impl<'a> Hit<'a> {
 }
 
 impl Newest {
-    fn new(version: &Version, location: Location) -> Self {
-        let Version { at, create_revision, version, .. } = *version;
-        Self { main: at.main, create_revision, version, sub: at.sub.into(), location }
+    fn new(at: Revision, location: Location) -> Self {
+        Self { main: at.main, sub: at.sub.into(), location }
     }
 
-    pub(super) fn at(&self) -> Revision {
+    fn at(&self) -> Revision {
         Revision { main: self.main, sub: self.sub.load(Ordering::Relaxed) & !TOUCHED }
     }
 
@@ -135,40 +179,76 @@ impl Newest {
     }
 
     /// Returns and clears the recently-read flag.
-    pub(super) fn take_touch(&mut self) -> bool {
+    fn take_touch(&mut self) -> bool {
         let sub = self.sub.get_mut();
         let was_touched = *sub & TOUCHED != 0;
         *sub &= !TOUCHED;
         was_touched
     }
+}
 
-    pub(super) fn is_tombstone(&self) -> bool {
-        self.version == 0
+impl Body {
+    fn new(version: &Version) -> Self {
+        let create_revision = version.create_revision;
+        match NonZeroI64::new(version.version) {
+            Some(version) => Self::Live { create_revision, version, hot: None },
+            None => Self::Deleted { previous: Older::NONE },
+        }
+    }
+}
+
+impl Versioned for KeyEntry {
+    fn revision(&self) -> i64 {
+        self.newest.main
+    }
+
+    /// This rarely needs the older versions, and does not keep the value in the cache.
+    fn is_live_at(&self, revision: i64) -> bool {
+        match self.body {
+            _ if self.newest.main <= revision => !self.is_tombstone(),
+            Body::Live { create_revision, .. } if create_revision <= revision => true,
+            _ => self.at(revision).is_some(),
+        }
     }
 }
 
 impl KeyEntry {
-    pub(super) fn new(version: &Version, location: Location, hot: Option<Box<[u8]>>) -> Self {
-        let more = (version.lease != 0)
-            .then(|| Box::new(More { lease: version.lease, older: Vec::new() }));
-        Self { newest: Newest::new(version, location), hot, more }
+    pub(super) fn new(version: &Version, location: Location) -> Self {
+        Self::restored(version, location, Vec::new())
     }
 
     /// Creates an entry for a recovered key.
-    pub(crate) fn restored(version: &Version, location: Location, older: Vec<Older>) -> Self {
-        let mut entry = Self::new(version, location, None);
-        if !older.is_empty() {
-            entry.more.get_or_insert_default().older = older;
+    pub(crate) fn restored(version: &Version, location: Location, mut older: Vec<Older>) -> Self {
+        let mut body = Body::new(version);
+        if let Body::Deleted { previous } = &mut body {
+            *previous = older.pop().unwrap_or(Older::NONE);
         }
-        entry
+        let more = (version.lease != 0 || !older.is_empty())
+            .then(|| Box::new(More { lease: version.lease, older: without_spare(older) }));
+        Self { newest: Newest::new(version.at, location), body, more }
+    }
+
+    /// Whether the newest version is a tombstone.
+    pub(super) fn is_tombstone(&self) -> bool {
+        matches!(self.body, Body::Deleted { .. })
+    }
+
+    /// The revision of the newest version.
+    pub(super) fn newest_at(&self) -> Revision {
+        self.newest.at()
     }
 
     /// The newest version, which may be a tombstone, and its location.
     pub(crate) fn newest(&self) -> (Version, Location) {
-        let Newest { create_revision, version, location, .. } = &self.newest;
-        let (create_revision, version, location) = (*create_revision, *version, *location);
-        let lease = self.more.as_ref().map_or(0, |more| more.lease);
-        (Version { at: self.newest.at(), create_revision, version, lease }, location)
+        let at = self.newest.at();
+        let version = match self.body {
+            Body::Live { create_revision, version, .. } => {
+                let lease = self.more.as_ref().map_or(0, |more| more.lease);
+                Version { at, create_revision, version: version.get(), lease }
+            }
+            Body::Deleted { .. } => Version::tombstone(at),
+        };
+        (version, self.newest.location)
     }
 
     /// Hashes the key and its newest version. Returns 0 for a tombstone, which compaction may
@@ -177,39 +257,25 @@ impl KeyEntry {
         self.live().map_or(0, |version| key_hash(key, &version))
     }
 
-    /// The length of `key`, or 0 if it is deleted.
-    pub(super) fn live_key_bytes(&self, key: &[u8]) -> usize {
-        if self.newest.is_tombstone() { 0 } else { key.len() }
-    }
-
-    /// The older versions, oldest first.
-    pub(crate) fn older(&self) -> &[Older] {
-        self.more.as_ref().map_or(&[], |more| &more.older)
+    pub(crate) fn older(&self) -> History<'_> {
+        let last = match self.body {
+            Body::Deleted { previous } if previous != Older::NONE => Some(previous),
+            _ => None,
+        };
+        History { first: self.more.as_ref().map_or(&[], |more| &more.older), last }
     }
 
     /// The version that is live at `revision`.
     pub(crate) fn at(&self, revision: i64) -> Option<Hit<'_>> {
         if self.newest.main <= revision {
-            if self.newest.is_tombstone() {
+            if self.is_tombstone() {
                 return None;
             }
-            let value = self.hot.as_deref().inspect(|_| self.newest.touch());
+            let value = self.hot().inspect(|_| self.newest.touch());
             let (version, location) = self.newest();
             return Some(Hit { at: version.at, location, newest: Some(version), value });
         }
-        let older = self.older();
-        let after = older.partition_point(|version| version.main <= revision);
-        older.get(after.checked_sub(1)?)?.hit()
-    }
-
-    /// Whether the key existed at `revision`. This rarely needs the older versions, and does not
-    /// keep the value in the cache.
-    pub(crate) fn is_live_at(&self, revision: i64) -> bool {
-        let is_live = !self.newest.is_tombstone();
-        if self.newest.main <= revision {
-            return is_live;
-        }
-        (is_live && self.newest.create_revision <= revision) || self.at(revision).is_some()
+        self.older().last_where(|version| version.main <= revision)?.hit()
     }
 
     /// The version that was live immediately before `bound`.
@@ -217,15 +283,13 @@ impl KeyEntry {
         if self.newest.at() < bound {
             return self.at(i64::MAX);
         }
-        let older = self.older();
-        let after = older.partition_point(|version| version.at() < bound);
-        older.get(after.checked_sub(1)?)?.hit()
+        self.older().last_where(|version| version.at() < bound)?.hit()
     }
 
     /// Prefetches the cached value and the lease into the CPU cache.
     pub(crate) fn prefetch(&self) {
         black_box(self.more.as_ref().map_or(0, |more| more.lease));
-        let value = self.hot.as_deref().unwrap_or_default();
+        let value = self.hot().unwrap_or_default();
         for byte in value.iter().step_by(CACHE_LINE_BYTES).take(PREFETCH_LINES_MAX) {
             black_box(*byte);
         }
@@ -233,22 +297,40 @@ impl KeyEntry {
 
     /// The newest version, unless it is a tombstone.
     pub(crate) fn live(&self) -> Option<Version> {
-        (!self.newest.is_tombstone()).then(|| self.newest().0)
+        (!self.is_tombstone()).then(|| self.newest().0)
     }
 
-    /// Makes `version` the newest one.
-    pub(super) fn push(&mut self, version: &Version, location: Location) {
-        let Self { newest, .. } = &*self;
-        let replaced = Older::new(newest.at(), newest.location, newest.is_tombstone());
-        self.newest = Newest::new(version, location);
-        let more = self.more.get_or_insert_default();
-        more.lease = version.lease;
-        if more.older.len() == more.older.capacity() {
-            // Most keys have few versions, so the minimum capacity of a `Vec`, four elements, would
-            // be wasteful.
-            more.older.reserve_exact(1 + more.older.len() / 2);
+    /// Makes `version` the newest one. Returns the cached value of the one before.
+    pub(super) fn push(&mut self, version: &Version, location: Location) -> Option<Box<[u8]>> {
+        let replaced = Older::new(self.newest.at(), self.newest.location, self.is_tombstone());
+        self.newest = Newest::new(version.at, location);
+        let hot = match mem::replace(&mut self.body, Body::new(version)) {
+            Body::Live { hot, .. } => hot,
+            Body::Deleted { previous: Older::NONE } => None,
+            Body::Deleted { previous } => {
+                self.push_older(previous);
+                None
+            }
+        };
+        match &mut self.body {
+            Body::Live { .. } => self.push_older(replaced),
+            Body::Deleted { previous } => *previous = replaced,
         }
-        more.older.push(replaced);
+        if let Some(more) = &mut self.more {
+            more.lease = version.lease;
+        }
+        hot
+    }
+
+    fn push_older(&mut self, version: Older) {
+        let older = &mut self.more.get_or_insert_default().older;
+        if older.len() == older.capacity() {
+            // Most keys have few versions, so the minimum capacity of a `Vec`, four elements, would
+            // be wasteful. A key with many must not double its memory in one step.
+            let divisor = if older.len() < MANY_VERSIONS { 2 } else { 8 };
+            older.reserve_exact(1 + older.len() / divisor);
+        }
+        older.push(version);
     }
 
     /// The location of the version created at `at`, if it is in the index.
@@ -256,12 +338,12 @@ impl KeyEntry {
         if self.newest.at() == at {
             return Some(self.newest.location);
         }
-        let older = self.older();
-        older.binary_search_by_key(&at, Older::at).ok().map(|found| older[found].location())
+        let found = self.older().last_where(|version| version.at() <= at)?;
+        (found.at() == at).then(|| found.location())
     }
 
     /// Relocates the record of version `at` to `to` if it is at `from`. Returns whether it was.
-    pub(crate) fn move_record(&mut self, at: Revision, from: Location, to: Location) -> bool {
+    pub(super) fn move_record(&mut self, at: Revision, from: Location, to: Location) -> bool {
         if self.newest.at() == at {
             let exists = self.newest.location == from;
             if exists {
@@ -269,23 +351,30 @@ impl KeyEntry {
             }
             return exists;
         }
-        let Some(more) = &mut self.more else { return false };
-        let found = more.older.binary_search_by_key(&at, Older::at).ok();
-        match found.and_then(|found| more.older.get_mut(found)) {
-            Some(older) if older.location() == from => {
-                *older = Older::new(at, to, older.is_tombstone());
-                true
+        let older = match (&mut self.body, &mut self.more) {
+            (Body::Deleted { previous }, _) if previous.at() == at => Some(previous),
+            (_, Some(more)) => {
+                let found = more.older.binary_search_by_key(&at, Older::at).ok();
+                found.and_then(|found| more.older.get_mut(found))
             }
-            _ => false,
-        }
+            (_, None) => None,
+        };
+        let older = older.filter(|older| older.location() == from);
+        older.map(|older| *older = Older::new(at, to, older.is_tombstone())).is_some()
     }
 
     /// Whether the index has a version after `at` and not after `compact_revision`. Such a version
     /// supersedes all earlier ones.
     pub(crate) fn covers(&self, at: Revision, compact_revision: i64) -> bool {
-        let older = self.older().iter().map(Older::at);
-        let mut versions = older.chain([self.newest.at()]);
-        versions.any(|version| at < version && version.main <= compact_revision)
+        self.last_upto(compact_revision).is_some_and(|last| at < last.at())
+    }
+
+    /// The newest version that is not after `revision`, even if it is a tombstone.
+    fn last_upto(&self, revision: i64) -> Option<Older> {
+        if self.newest.main <= revision {
+            return Some(Older::new(self.newest.at(), self.newest.location, self.is_tombstone()));
+        }
+        self.older().last_where(|version| version.main <= revision)
     }
 
     /// Whether the version created at `at` survives a compaction at `compact_revision`.
@@ -294,58 +383,90 @@ impl KeyEntry {
     /// survives only if it is at exactly this revision, because a watch may start there (etcd
     /// #18089, #19179).
     pub(crate) fn retains(&self, at: Revision, compact_revision: i64) -> bool {
-        if compact_revision < at.main {
-            return true;
-        }
-        let newest = (self.newest.at(), self.newest.is_tombstone());
-        let older = self.older().iter().map(|older| (older.at(), older.is_tombstone()));
-        let last = older.chain([newest]).take_while(|(at, _)| at.main <= compact_revision).last();
-        last.is_some_and(|(last, is_tombstone)| {
-            last == at && is_kept(last, is_tombstone, compact_revision)
-        })
+        compact_revision < at.main || self.oldest_kept(compact_revision) == Some(at)
     }
 
-    /// Removes the versions that [`retains`](Self::retains) rejects. Returns whether any remain.
-    pub(super) fn compact(&mut self, compact_revision: i64, obsolete: &mut Vec<Location>) -> bool {
+    /// The version up to `compact_revision` that survives a compaction, if any.
+    fn oldest_kept(&self, compact_revision: i64) -> Option<Revision> {
+        let last = self.last_upto(compact_revision)?;
+        is_kept(last.at(), last.is_tombstone(), compact_revision).then(|| last.at())
+    }
+
+    /// Removes the versions that [`retains`](Self::retains) rejects, and passes their locations to
+    /// `obsolete`. Returns whether any remain.
+    pub(super) fn compact(
+        &mut self,
+        compact_revision: i64,
+        obsolete: &mut impl FnMut(Location),
+    ) -> bool {
+        let kept = self.oldest_kept(compact_revision);
+        let is_obsolete = |at: Revision| at.main <= compact_revision && Some(at) != kept;
         if let Some(more) = &mut self.more {
             let versions = &mut more.older;
-            let mut old = versions.partition_point(|version| version.main <= compact_revision);
-            if compact_revision < self.newest.main {
-                // `newest` is after the compact revision, so the last old version may be needed.
-                let last = old.checked_sub(1).and_then(|last| versions.get(last));
-                old -=
-                    usize::from(last.is_some_and(|last| {
-                        is_kept(last.at(), last.is_tombstone(), compact_revision)
-                    }));
-            }
-            obsolete.extend(versions.drain(..old).map(|version| version.location()));
+            let count = versions.partition_point(|version| is_obsolete(version.at()));
+            versions.drain(..count).for_each(|version| obsolete(version.location()));
             if versions.is_empty() && more.lease == 0 {
                 self.more = None;
-            } else if versions.len() < versions.capacity() / 4 {
-                versions.shrink_to_fit();
+            } else if versions.len() < versions.capacity() / 2 {
+                *versions = without_spare(mem::take(versions));
             }
         }
-        let newest = &self.newest;
-        let is_old = newest.main <= compact_revision;
-        if is_old && !is_kept(newest.at(), newest.is_tombstone(), compact_revision) {
-            obsolete.push(newest.location);
-            return false;
+        if let Body::Deleted { previous } = &mut self.body
+            && *previous != Older::NONE
+            && is_obsolete(previous.at())
+        {
+            obsolete(mem::replace(previous, Older::NONE).location());
         }
-        true
+        let remains = !is_obsolete(self.newest.at());
+        if !remains {
+            obsolete(self.newest.location);
+        }
+        remains
+    }
+
+    fn hot(&self) -> Option<&[u8]> {
+        match &self.body {
+            Body::Live { hot, .. } => hot.as_deref(),
+            Body::Deleted { .. } => None,
+        }
+    }
+
+    /// Replaces the cached value, unless the key is deleted.
+    pub(super) fn set_hot(&mut self, value: Option<Box<[u8]>>) {
+        if let Body::Live { hot, .. } = &mut self.body {
+            *hot = value;
+        }
+    }
+
+    /// Drops the cached value, unless it was read since the last call.
+    pub(super) fn age(&mut self) {
+        if !self.newest.take_touch() {
+            self.set_hot(None);
+        }
     }
 
     /// The memory used by the cached value.
-    pub(super) fn hot_cost(&self) -> usize {
-        self.hot.as_ref().map_or(0, |hot| hot.len() + VALUE_OVERHEAD)
+    pub(super) fn hot_bytes(&self) -> usize {
+        self.hot().map_or(0, cached_bytes)
     }
 
-    /// Adds a tombstone. Returns the cache memory that this frees.
-    pub(crate) fn delete(&mut self, at: Revision, location: Location) -> usize {
-        let freed = self.hot_cost();
-        self.hot = None;
-        self.push(&Version::tombstone(at), location);
-        freed
+    /// The memory used by the lease and the older versions.
+    pub(super) fn history_bytes(&self) -> usize {
+        let more = self.more.as_deref();
+        more.map_or(0, |more| {
+            size_of::<More>() + allocated(more.older.capacity() * size_of::<Older>())
+        })
     }
+}
+
+/// The memory that a value uses in the cache.
+pub(super) fn cached_bytes(value: &[u8]) -> usize {
+    allocated(value.len().max(1))
+}
+
+/// Unlike `shrink_to_fit`, this never keeps the larger allocation.
+fn without_spare(versions: Vec<Older>) -> Vec<Older> {
+    if versions.len() == versions.capacity() { versions } else { versions.as_slice().to_vec() }
 }
 
 /// Whether the newest version up to the compact revision is retained.

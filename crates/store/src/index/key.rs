@@ -1,10 +1,11 @@
-//! The index's key type, which stores short keys inline.
+//! An owned key, which is stored inline if it is short.
 //!
-//! A tree search compares against several keys in each node. With heap-allocated keys, each
-//! comparison is a cache miss, whereas inline keys are contiguous. With a million 24-byte keys,
-//! this halves the lookup time and also uses less memory.
+//! A tree search compares against several separators in each node. With heap-allocated keys, each
+//! comparison is a cache miss, whereas inline keys are contiguous.
 
 use std::{borrow::Borrow, cmp::Ordering, fmt, hint::black_box, ops::Deref};
+
+use crate::memory::allocated;
 
 /// The longest inline key: 32 bytes minus the enum tag and the length.
 const INLINE_BYTES: usize = 30;
@@ -94,6 +95,13 @@ const BLOCK_KEYS: usize = 8;
 const PREFETCHED_BLOCKS_MAX: usize = 16;
 
 impl Key {
+    pub(crate) fn heap_bytes(&self) -> usize {
+        match &self.0 {
+            Repr::Inline { .. } => 0,
+            Repr::Heap(bytes) => allocated(bytes.len()),
+        }
+    }
+
     fn prefetch(&self) {
         black_box(matches!(self.0, Repr::Inline { .. }));
     }
@@ -109,6 +117,10 @@ impl<'a> Probe<'a> {
         bytes[..len].copy_from_slice(&key[..len]);
         let len = u8::try_from(key.len()).ok().filter(|&len| usize::from(len) <= INLINE_BYTES);
         Self { words: words(&bytes, len.unwrap_or(LONG)), key }
+    }
+
+    pub(crate) fn key(&self) -> &'a [u8] {
+        self.key
     }
 
     /// Compares the search key with a key in the map.

@@ -13,7 +13,9 @@
 //!
 //! The standard `BTreeMap` allocates eleven slots per node and uses eight on average. A leaf
 //! instead grows in small steps (see [`Leaf`]), so it has little unused capacity at any size. Its
-//! keys are contiguous, so a search touches few cache lines and a range scan iterates over slices.
+//! [keys] share their prefix and are contiguous, so a search touches few cache lines.
+//!
+//! Values change only through closures, so that each node can keep its count of [live] ones.
 //!
 //! Invariants, which the tests check after each operation:
 //!
@@ -22,13 +24,15 @@
 //! - Two adjacent leaves of a branch hold more than `N / 2` keys, and two adjacent branches more
 //!   than `N / 2` leaves.
 
+mod keys;
 mod leaf;
+mod live;
 mod range;
 mod run;
 #[cfg(test)]
 mod tests;
 
-use std::ops::Bound;
+use std::ops::{Bound, ControlFlow, Range};
 
 use crate::{
     api::range_end::Bounds,
@@ -36,9 +40,14 @@ use crate::{
 };
 
 use self::{
+    keys::PACKED_KEY_BYTES_MAX,
     leaf::Leaf,
+    live::Summary,
     run::{Node, Run},
 };
+
+pub(crate) use keys::KeyRef;
+pub(crate) use live::{LiveCount, Versioned};
 
 /// The maximum number of keys per leaf, and of leaves per branch. With a million keys, halving it
 /// makes insertion slightly faster and lookups slightly slower, and doubling it makes insertion
@@ -50,6 +59,8 @@ const FANOUT: usize = 96;
 pub(crate) struct SortedMap<V, const N: usize = FANOUT> {
     branches: Run<Branch<V, N>>,
     len: usize,
+    /// The total memory of the branches.
+    bytes: usize,
 }
 
 /// A sequence of leaves.
@@ -58,6 +69,9 @@ struct Branch<V, const N: usize> {
     leaves: Run<Leaf<V, N>>,
     /// The total number of keys in the leaves.
     len: usize,
+    summary: Summary,
+    /// The memory of the leaves, including their keys and values.
+    bytes: usize,
 }
 
 /// A position in the map: before the key at `at`, which may be the end of the leaf.
@@ -71,31 +85,45 @@ struct Position {
 /// The result of [`SortedMap::entry`].
 #[derive(Debug)]
 pub(crate) enum Entry<'a, V, const N: usize = FANOUT> {
-    /// The value of the key.
-    Occupied(&'a mut V),
+    Occupied(Occupied<'a, V, N>),
     Vacant(Vacant<'a, V, N>),
+}
+
+/// A key that is in the map.
+#[derive(Debug)]
+pub(crate) struct Occupied<'a, V, const N: usize = FANOUT> {
+    map: &'a mut SortedMap<V, N>,
+    position: Position,
 }
 
 /// The insertion point of a key that is not in the map.
 #[derive(Debug)]
 pub(crate) struct Vacant<'a, V, const N: usize = FANOUT> {
     map: &'a mut SortedMap<V, N>,
-    key: Key,
+    key: &'a [u8],
     position: Position,
 }
 
-impl<'a, V, const N: usize> Vacant<'a, V, N> {
-    pub(crate) fn insert(self, value: V) -> &'a mut V {
-        self.map.insert_at(self.position, self.key, value)
+impl<V: Versioned, const N: usize> Occupied<'_, V, N> {
+    pub(crate) fn update<T>(self, change: impl FnOnce(&mut V) -> T) -> T {
+        let Position { branch, leaf, at } = self.position;
+        let branch = &mut self.map.branches[branch];
+        branch.update_leaf(leaf, |leaf| leaf.update(at, |_, value| change(value)))
     }
 }
 
-impl<V, const N: usize> SortedMap<V, N> {
-    const _SPLITS: () = assert!(4 <= N, "both halves of a split node need a child");
+impl<V: Versioned, const N: usize> Vacant<'_, V, N> {
+    pub(crate) fn insert(self, value: V) {
+        self.map.insert_at(self.position, self.key, value);
+    }
+}
 
+impl<V: Versioned, const N: usize> SortedMap<V, N> {
     pub(crate) fn new() -> Self {
-        const { Self::_SPLITS };
-        Self { branches: Run::new(Branch::new(Leaf::new())), len: 0 }
+        const { assert!(4 <= N, "both halves of a split node need a child") };
+        const { assert!(N * PACKED_KEY_BYTES_MAX < 1 << 16, "offsets in a leaf have 16 bits") };
+        let branch = Branch::new(Run::new(Leaf::new()));
+        Self { bytes: branch.bytes, branches: Run::new(branch), len: 0 }
     }
 
     /// Bulk-loads a map from strictly ascending keys. Leaves keep some free capacity, so that the
@@ -104,29 +132,32 @@ impl<V, const N: usize> SortedMap<V, N> {
         let mut map = Self::new();
         let mut items = items.into_iter();
         loop {
-            let leaf = Leaf::from_sorted(items.by_ref().take(split_last(N)));
+            let leaf = Leaf::from_sorted(items.by_ref().take(split_last(N)), split_last(N));
             if leaf.is_empty() {
-                return map;
+                break;
             }
             map.push_leaf(leaf);
         }
+        map.branches.iter_mut().for_each(Branch::recount);
+        map.bytes = map.bytes_of(0..map.branches.len());
+        map
     }
 
-    /// Appends a leaf.
+    /// Appends a leaf. The caller must recount the branches.
     fn push_leaf(&mut self, leaf: Leaf<V, N>) {
         self.len += leaf.len();
-        let branch = self.branches.last_mut();
-        let last = branch.leaves.last_mut();
+        let leaves = &mut self.branches.last_mut().leaves;
+        let last = leaves.last_mut();
         if last.is_empty() {
-            *branch = Branch::new(leaf);
+            *last = leaf;
             return;
         }
         let separator = separator(last, &leaf);
-        if branch.leaves.len() < split_last(N) {
-            branch.len += leaf.len();
-            branch.leaves.push(separator, leaf);
+        if leaves.len() < split_last(N) {
+            leaves.push(separator, leaf);
         } else {
-            self.branches.push(separator, Branch::new(leaf));
+            leaves.shrink();
+            self.branches.push(separator, Branch::new(Run::new(leaf)));
         }
     }
 
@@ -137,17 +168,35 @@ impl<V, const N: usize> SortedMap<V, N> {
         leaf.search(&probe).ok().map(|at| &leaf.values()[at])
     }
 
-    pub(crate) fn get_mut(&mut self, key: &[u8]) -> Option<&mut V> {
-        let position = self.search(&Probe::new(key)).ok()?;
-        Some(self.value_mut(position))
+    /// Finds a key's value or its insertion point, in one search.
+    pub(crate) fn entry<'a>(&'a mut self, key: &'a [u8]) -> Entry<'a, V, N> {
+        match self.search(&Probe::new(key)) {
+            Ok(position) => Entry::Occupied(Occupied { map: self, position }),
+            Err(position) => Entry::Vacant(Vacant { map: self, key, position }),
+        }
     }
 
-    /// Finds a key's value or its insertion point, in one search.
-    pub(crate) fn entry(&mut self, key: &[u8]) -> Entry<'_, V, N> {
-        match self.search(&Probe::new(key)) {
-            Ok(position) => Entry::Occupied(self.value_mut(position)),
-            Err(position) => Entry::Vacant(Vacant { map: self, key: key.into(), position }),
+    /// Changes the value of a key, if it has one.
+    pub(crate) fn update<T>(&mut self, key: &[u8], change: impl FnOnce(&mut V) -> T) -> Option<T> {
+        let position = self.search(&Probe::new(key)).ok()?;
+        Some(Occupied { map: self, position }.update(change))
+    }
+
+    /// Changes the values of a range in order, until `change` breaks.
+    pub(crate) fn update_range<T>(
+        &mut self,
+        bounds: Bounds<'_>,
+        mut change: impl FnMut(KeyRef<'_>, &mut V) -> ControlFlow<T>,
+    ) -> ControlFlow<T> {
+        let (mut position, end) = self.positions(bounds).unwrap_or_default();
+        while position < end {
+            let mut part = self.part_of_leaf(position, end);
+            self.branches[position.branch].update_leaf(position.leaf, |leaf| {
+                part.try_for_each(|at| leaf.update(at, &mut change))
+            })?;
+            position = self.next_leaf(position);
         }
+        ControlFlow::Continue(())
     }
 
     /// Passes the first `keys_max` entries of a range to `keep`, which may modify the values, and
@@ -157,41 +206,69 @@ impl<V, const N: usize> SortedMap<V, N> {
         &mut self,
         bounds: Bounds<'_>,
         keys_max: usize,
-        mut keep: impl FnMut(&Key, &mut V) -> bool,
+        mut keep: impl FnMut(KeyRef<'_>, &mut V) -> bool,
     ) -> Option<Key> {
         let (start, end) = self.positions(bounds)?;
         let (mut position, mut keys_left, mut last) = (start, keys_max, None);
+        let len_before = self.len;
         // Small nodes are merged afterwards, so that positions stay valid during the loop.
         while position < end && 0 < keys_left {
-            let branch = &mut self.branches[position.branch];
-            let leaf = &mut branch.leaves[position.leaf];
-            let is_end = (position.branch, position.leaf) == (end.branch, end.leaf);
-            let leaf_end = if is_end { end.at } else { leaf.len() };
-            let seen = position.at..leaf_end.min(position.at.saturating_add(keys_left));
+            let part = self.part_of_leaf(position, end);
+            let seen = part.start..part.end.min(part.start.saturating_add(keys_left));
             keys_left -= seen.len();
-            last = leaf.keys()[seen.clone()].last().cloned().or(last);
-            let removed = leaf.retain(seen, &mut keep);
-            branch.len -= removed;
-            self.len -= removed;
-            position = match position {
-                _ if position.leaf + 1 < branch.leaves.len() => {
-                    Position { leaf: position.leaf + 1, at: 0, ..position }
-                }
-                _ => Position { branch: position.branch + 1, leaf: 0, at: 0 },
-            };
+            self.len -= self.branches[position.branch].update_leaf(position.leaf, |leaf| {
+                last = seen.clone().last().map(|at| leaf.key(at).to_key()).or(last.take());
+                let len = leaf.len();
+                leaf.retain(seen, &mut keep);
+                len - leaf.len()
+            });
+            position = self.next_leaf(position);
         }
-        let touched = start.branch..self.branches.len().min(position.branch + 1);
-        for branch in touched.clone() {
-            let leaves = &mut self.branches[branch].leaves;
-            leaves.merge_small(0..leaves.len());
+        if self.len < len_before {
+            self.merge_small(start.branch..self.branches.len().min(position.branch + 1));
+        }
+        last
+    }
+
+    /// Restores the invariants and the totals of branches that have lost keys.
+    fn merge_small(&mut self, touched: Range<usize>) {
+        for branch in &mut self.branches[touched.clone()] {
+            let len = branch.leaves.len();
+            branch.leaves.merge_small(0..len);
+            branch.recount();
         }
         self.branches.merge_small(touched);
-        last
+        self.bytes = self.bytes_of(0..self.branches.len());
     }
 
     /// Returns the number of keys.
     pub(crate) fn len(&self) -> usize {
         self.len
+    }
+
+    /// The memory of the keys, values and nodes, excluding what the values point to.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.bytes + self.branches.len() * (size_of::<Branch<V, N>>() + size_of::<Key>())
+    }
+
+    fn bytes_of(&self, branches: Range<usize>) -> usize {
+        self.branches[branches].iter().map(|branch| branch.bytes).sum()
+    }
+
+    /// Returns the indexes in the leaf of `position` that are before `end`.
+    fn part_of_leaf(&self, position: Position, end: Position) -> Range<usize> {
+        let is_end = (position.branch, position.leaf) == (end.branch, end.leaf);
+        let len = self.branches[position.branch].leaves[position.leaf].len();
+        position.at..if is_end { end.at } else { len }
+    }
+
+    /// Returns the start of the leaf after that of `position`, which may be past the last branch.
+    fn next_leaf(&self, position: Position) -> Position {
+        if position.leaf + 1 < self.branches[position.branch].leaves.len() {
+            Position { leaf: position.leaf + 1, at: 0, ..position }
+        } else {
+            Position { branch: position.branch + 1, leaf: 0, at: 0 }
+        }
     }
 
     /// Counts the keys between two bounds, at little more than the cost of finding the bounds.
@@ -247,21 +324,23 @@ impl<V, const N: usize> SortedMap<V, N> {
         }
     }
 
-    fn value_mut(&mut self, position: Position) -> &mut V {
-        &mut self.branches[position.branch].leaves[position.leaf].values_mut()[position.at]
-    }
-
-    fn insert_at(&mut self, position: Position, key: Key, value: V) -> &mut V {
-        let position = self.split_if_full(position, &key);
-        self.len += 1;
+    fn insert_at(&mut self, position: Position, key: &[u8], value: V) {
+        let position = self.split_if_full(position, key);
         let branch = &mut self.branches[position.branch];
+        let (before, after) = branch.update_leaf(position.leaf, |leaf| {
+            let before = leaf.heap_bytes();
+            leaf.insert(position.at, key, value);
+            (before, leaf.heap_bytes())
+        });
         branch.len += 1;
-        branch.leaves[position.leaf].insert(position.at, key, value)
+        branch.bytes = branch.bytes + after - before;
+        self.len += 1;
+        self.bytes = self.bytes + after - before;
     }
 
     /// Splits the leaf at `position` if it is full, and returns the resulting insertion point for
     /// `key`.
-    fn split_if_full(&mut self, mut position: Position, key: &Key) -> Position {
+    fn split_if_full(&mut self, mut position: Position, key: &[u8]) -> Position {
         let branch = &self.branches[position.branch];
         if branch.leaves[position.leaf].len() < N {
             return position;
@@ -273,8 +352,7 @@ impl<V, const N: usize> SortedMap<V, N> {
         let half = if is_end { split_last(N) } else { N / 2 };
 
         if branch.leaves.len() == N {
-            let (separator, right) = self.branches[position.branch].split_off(half);
-            self.branches.insert_after(position.branch, separator, right);
+            self.split_branch(position.branch, half);
             if half <= position.leaf {
                 position = Position {
                     branch: position.branch + 1,
@@ -283,17 +361,36 @@ impl<V, const N: usize> SortedMap<V, N> {
                 };
             }
         }
-        let leaves = &mut self.branches[position.branch].leaves;
-        let left = &mut leaves[position.leaf];
+        let branch = &mut self.branches[position.branch];
+        let bytes_of = |leaves: &Run<Leaf<V, N>>, count: usize| {
+            let halves = leaves[position.leaf..][..count].iter();
+            leaves.heap_bytes() + halves.map(Leaf::heap_bytes).sum::<usize>()
+        };
+        let before = bytes_of(&branch.leaves, 1);
+        let left = &mut branch.leaves[position.leaf];
         let right = left.split_off(half);
         let separator = separator(left, &right);
         // At the split point, only the separator determines which leaf gets the key.
-        let is_right = separator <= *key;
-        leaves.insert_after(position.leaf, separator, right);
+        let is_right = *separator <= *key;
+        branch.leaves.insert_after(position.leaf, separator, right);
+        let after = bytes_of(&branch.leaves, 2);
+        branch.bytes = branch.bytes + after - before;
+        self.bytes = self.bytes + after - before;
         match is_right {
             true => Position { leaf: position.leaf + 1, at: position.at - half, ..position },
             false => position,
         }
+    }
+
+    /// Moves the leaves of a branch from index `half` on into a new one.
+    fn split_branch(&mut self, at: usize, half: usize) {
+        let left = &mut self.branches[at];
+        self.bytes -= left.bytes;
+        let (separator, leaves) = left.leaves.split_off(half);
+        left.leaves.shrink();
+        left.recount();
+        self.branches.insert_after(at, separator, Branch::new(leaves));
+        self.bytes += self.bytes_of(at..at + 2);
     }
 }
 
@@ -303,29 +400,39 @@ const fn split_last(fanout: usize) -> usize {
 }
 
 /// Returns the shortest key that is greater than all of `left` and at most the first of `right`.
-fn separator<V, const N: usize>(left: &Leaf<V, N>, right: &Leaf<V, N>) -> Key {
-    let (Some(left), Some(right)) = (left.keys().last(), right.keys().first()) else {
-        unreachable!("adjacent leaves are never empty");
-    };
+fn separator<V: Versioned, const N: usize>(left: &Leaf<V, N>, right: &Leaf<V, N>) -> Key {
+    let (left, right) = (left.key(left.len() - 1).to_key(), right.key(0).to_key());
     assert!(left < right, "keys must ascend strictly: {left:?}, {right:?}");
-    let common = left.iter().zip(&**right).take_while(|(left, right)| left == right).count();
+    let common = left.iter().zip(&*right).take_while(|(left, right)| left == right).count();
     right[..=common].into()
 }
 
-impl<V, const N: usize> Branch<V, N> {
-    fn new(leaf: Leaf<V, N>) -> Self {
-        Self { len: leaf.len(), leaves: Run::new(leaf) }
+impl<V: Versioned, const N: usize> Branch<V, N> {
+    fn new(leaves: Run<Leaf<V, N>>) -> Self {
+        let mut branch = Self { leaves, len: 0, summary: Summary::default(), bytes: 0 };
+        branch.recount();
+        branch
     }
 
-    fn split_off(&mut self, at: usize) -> (Key, Self) {
-        let (separator, leaves) = self.leaves.split_off(at);
-        let len = leaves.iter().map(Leaf::len).sum();
-        self.len -= len;
-        (separator, Self { leaves, len })
+    /// Computes the totals from the leaves.
+    fn recount(&mut self) {
+        let leaves = self.leaves.iter();
+        self.len = leaves.clone().map(Leaf::len).sum();
+        self.summary = Summary::total(leaves.clone().map(Leaf::summary));
+        self.bytes = self.leaves.heap_bytes() + leaves.map(Leaf::heap_bytes).sum::<usize>();
+    }
+
+    /// Changes a leaf and updates the summary. The caller accounts for added and removed keys.
+    fn update_leaf<T>(&mut self, at: usize, change: impl FnOnce(&mut Leaf<V, N>) -> T) -> T {
+        let leaf = &mut self.leaves[at];
+        let before = leaf.summary();
+        let result = change(leaf);
+        self.summary.replace(before, leaf.summary());
+        result
     }
 }
 
-impl<V, const N: usize> Node for Branch<V, N> {
+impl<V: Versioned, const N: usize> Node for Branch<V, N> {
     fn is_small_with(&self, right: &Self) -> bool {
         self.len == 0 || right.len == 0 || self.leaves.len() + right.leaves.len() <= N / 2
     }
@@ -335,9 +442,9 @@ impl<V, const N: usize> Node for Branch<V, N> {
             *self = right;
         } else if right.len != 0 {
             let seam = self.leaves.len();
-            self.len += right.len;
             self.leaves.append(separator, right.leaves);
             self.leaves.merge_small(seam..seam + 1);
+            self.recount();
         }
     }
 }

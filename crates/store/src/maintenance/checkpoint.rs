@@ -186,11 +186,11 @@ impl Shared {
         }
         while !run.is_walked && run.block.content.len() < BLOCK_BYTES {
             let state = self.read_state()?;
-            let mut last = None;
+            let (mut last, mut scratch) = (None, Vec::new());
             for (seen, (key, entry)) in (1..).zip(state.index.after(run.cursor.as_deref())) {
-                run.block.push(key, entry, &state.segments);
+                run.block.push(key.load(&mut scratch), entry, &state.segments);
                 if seen == STEP_KEYS || BLOCK_BYTES <= run.block.content.len() {
-                    last = Some(key.clone());
+                    last = Some(key.to_key());
                     break;
                 }
             }
@@ -298,8 +298,8 @@ impl Block {
         varint::put(out, location.offset.into());
         varint::put(out, location.len.into());
         varint::put(out, older.len() as u64);
-        for version in older {
-            push_older(out, version, segments);
+        for version in older.iter() {
+            push_older(out, &version, segments);
         }
         self.count += 1;
     }

@@ -109,10 +109,8 @@ impl Compaction {
 impl State {
     /// Removes the obsolete versions of the keys after `cursor`. Returns the next cursor.
     pub(crate) fn remove_obsolete(&mut self, cursor: Option<&[u8]>, revision: i64) -> Option<Key> {
-        let mut obsolete = Vec::new();
-        let next = self.index.compact(cursor, STEP_KEYS, revision, &mut obsolete);
-        obsolete.into_iter().for_each(|location| self.segments.subtract_live(location));
-        next
+        self.index
+            .compact(cursor, STEP_KEYS, revision, |obsolete| self.segments.subtract_live(obsolete))
     }
 
     /// Seals the active segment if it is mostly obsolete, and returns its sequence number. The
@@ -193,6 +191,7 @@ impl Shared {
         if let Some(pass) = walk {
             let mut state = self.state.write();
             pass.cursor = state.remove_obsolete(pass.cursor.as_deref(), pass.revision);
+            self.stats.update_memory(&state);
             if pass.cursor.is_none()
                 && let Some(seq) = state.seal_obsolete_segment()
             {

@@ -428,8 +428,7 @@ impl Rewrite {
         let mut state = shared.state.write();
         let state_ref = &mut *state;
         for Move { key, at, from, to } in self.moves.iter().skip(self.moved).take(STEP_MOVES) {
-            let entry = state_ref.index.get_mut(key);
-            if entry.is_some_and(|entry| entry.move_record(*at, *from, *to)) {
+            if state_ref.index.move_record(key, *at, *from, *to) {
                 state_ref.segments.subtract_live(*from);
                 state_ref.segments.add_live(*to);
             }

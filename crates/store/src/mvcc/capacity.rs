@@ -18,6 +18,7 @@ use crate::{
         request::{DeleteRangeRequest, PutRequest, RequestOp},
     },
     error::StoreError,
+    index::sorted::Versioned as _,
     mvcc::state::State,
     storage::{
         frame::{FRAME_ALIGN, FRAME_HEADER_BYTES},
@@ -147,10 +148,10 @@ impl State {
         let mut size = WriteSize::default();
         // The value lengths of keys that `ops` have put and not deleted.
         let mut written: BTreeMap<&[u8], u64> = BTreeMap::new();
-        // The keys whose index entries `ops` have superseded.
+        // The keys and ranges whose index entries `ops` have superseded.
         let mut superseded: BTreeSet<&[u8]> = BTreeSet::new();
-        let mut ops = ops.peekable();
-        while let Some(op) = ops.next() {
+        let mut deleted: Vec<Span<'_>> = Vec::new();
+        for op in ops {
             match op {
                 WriteOp::Put(put) => {
                     let key = &put.key[..];
@@ -171,18 +172,28 @@ impl State {
                     for (key, _) in written.extract_if(bounds, |_, _| true) {
                         size.records += tombstone_bytes(key);
                     }
-                    for (key, entry) in self.index.span(span) {
-                        if entry.live().is_some() && !superseded.contains(&key[..]) {
-                            size.records += tombstone_bytes(key);
-                            if ops.peek().is_some() {
-                                superseded.insert(key);
-                            }
-                        }
+                    size.records += self.tombstones_in(span, &superseded, &deleted);
+                    match span {
+                        Span::One(key) => _ = superseded.insert(key),
+                        _ => deleted.push(span),
                     }
                 }
             }
         }
         size
+    }
+
+    /// The size of the tombstones for the live keys of `span`, except for those in `keys` or `spans`.
+    fn tombstones_in(&self, span: Span<'_>, keys: &BTreeSet<&[u8]>, spans: &[Span<'_>]) -> u64 {
+        let spans: Vec<_> = spans.iter().filter(|other| other.overlaps(span)).collect();
+        let (mut bytes, mut scratch) = (0, Vec::new());
+        for (key, _) in self.index.span(span).filter(|(_, entry)| entry.is_live_at(i64::MAX)) {
+            let key = key.load(&mut scratch);
+            if !keys.contains(key) && !spans.iter().any(|other| other.contains(key)) {
+                bytes += tombstone_bytes(key);
+            }
+        }
+        bytes
     }
 
     /// Bounds on the length of a key's value. They are equal unless it is compressed.

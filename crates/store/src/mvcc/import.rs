@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::{
     api::response::KeyValue,
     error::{Fatal, StoreError},
-    index::{KeyEntry, Older},
+    index::KeyEntry,
     mvcc::{
         capacity::tombstone_bytes,
         read::key_value,
@@ -187,7 +187,7 @@ impl State {
         // One revision puts a key at most once, and deletes it at most twice.
         let is_deletion = event.version == 0;
         let older = entry.older().iter().rev().take_while(|it| it.at().main == event.mod_revision);
-        let stored = older.map(Older::is_tombstone).chain([newest.is_tombstone()]);
+        let stored = older.map(|it| it.is_tombstone()).chain([newest.is_tombstone()]);
         let count = stored.filter(|is_tombstone| *is_tombstone == is_deletion).count();
         usize::from(is_deletion && follows_deletion) < count
     }

@@ -19,12 +19,12 @@ use bytes::Bytes;
 
 use crate::{
     api::{
-        range_end::Span,
+        range_end::{Bounds, Span},
         request::{RangeRequest, SortOrder, SortTarget},
         response::{KeyValue, RangeResponse},
     },
     error::{Fatal, StoreError},
-    index::{Hit, KeyEntry, key::Key},
+    index::{Hit, KeyEntry, KeyRef, key::Key},
     mvcc::state::{State, complete, file_of},
     storage::{
         frame::Position,
@@ -228,20 +228,15 @@ impl<'a> Selection<'a> {
             return entry.map_or(Ok(()), |entry| self.visit(key, entry, state)).map(|()| true);
         }
         let Some((first, end)) = span.bounds() else { return Ok(true) };
-        let is_first_step = self.cursor.is_none() && self.picked == 0;
-        if is_first_step && let Some(count) = state.index.count_live((first, end)) {
-            if self.is_plain() {
-                self.count = i64::try_from(count).expect("the key count fits in i64");
-                self.is_counted = true;
-                if self.request.count_only {
-                    return Ok(true);
-                }
-                self.matched = count;
+        let counted_max = keys_max.saturating_mul(COUNTED_PER_VISIT);
+        if self.needs_count() {
+            self.count_keys(state, (first, end), counted_max);
+            if !self.is_counted || self.request.count_only {
+                return Ok(self.is_counted);
             }
-            self.expected = count.min(self.picked_max()).min(EXPECTED_MAX);
-            if !self.is_streamed() {
-                self.rows.reserve(self.expected);
-            }
+            self.expect(self.matched);
+        } else if self.cursor.is_none() && self.picked == 0 {
+            self.expect(state.index.count_live((first, end), i64::MAX, counted_max).count);
         }
         let cursor = self.cursor.take();
         let cursor = cursor.as_deref().map(Bound::Excluded);
@@ -259,13 +254,11 @@ impl<'a> Selection<'a> {
     /// result.
     fn walk<'k>(
         &mut self,
-        mut keys: impl Iterator<Item = (&'k Key, &'k KeyEntry)>,
+        mut keys: impl Iterator<Item = (KeyRef<'k>, &'k KeyEntry)>,
         keys_max: usize,
         state: &State,
     ) -> Result<Option<Key>, Fatal> {
-        if self.only_counts() {
-            return Ok(self.count_keys(keys, keys_max.saturating_mul(COUNTED_PER_VISIT)));
-        }
+        let mut scratch = Vec::new();
         let reads_values = self.needs_values() && !self.request.count_only;
         let mut block = Vec::with_capacity(BLOCK_KEYS);
         let mut keys_left = keys_max;
@@ -281,9 +274,9 @@ impl<'a> Selection<'a> {
                 block.iter().for_each(|(_, entry)| entry.prefetch());
             }
             for &(key, entry) in &block {
-                self.visit(key, entry, state)?;
+                self.visit(key.load(&mut scratch), entry, state)?;
                 if enough <= self.copied || self.page_bytes <= self.needed {
-                    return Ok((!self.is_complete()).then(|| key.clone()));
+                    return Ok((!self.is_complete()).then(|| key.to_key()));
                 }
             }
             if block.len() < len || self.is_complete() {
@@ -291,41 +284,36 @@ impl<'a> Selection<'a> {
             }
             keys_left -= len;
         }
-        Ok(block.last().map(|&(key, _)| key.clone()))
+        Ok(block.last().map(|(key, _)| key.to_key()))
     }
 
-    /// Whether the remaining keys only affect `count` and `more`, as after a page of a list.
-    fn only_counts(&self) -> bool {
-        let is_full = self.request.count_only || self.picked_max() <= self.picked;
-        is_full && !self.is_counted && self.before.is_none() && !self.has_filters()
-    }
-
-    /// Like [`walk`](Self::walk), if [`only_counts`](Self::only_counts).
-    fn count_keys<'k>(
-        &mut self,
-        keys: impl Iterator<Item = (&'k Key, &'k KeyEntry)>,
-        keys_max: usize,
-    ) -> Option<Key> {
-        let (mut live, mut seen, mut last) = (0, 0, None);
-        for (key, entry) in keys.take(keys_max) {
-            live += usize::from(entry.is_live_at(self.at));
-            (seen, last) = (seen + 1, Some(key));
-        }
-        self.count += i64::try_from(live).expect("the key count fits in i64");
-        if !self.request.count_only {
-            self.matched += live;
-        }
-        last.filter(|_| seen == keys_max).cloned()
-    }
-
-    /// Whether this is an unfiltered, limited or count-only read of the current revision, so that
-    /// the index can supply the count.
-    fn is_plain(&self) -> bool {
-        self.before.is_none()
-            && self.at == self.current
-            && self.page_bytes == usize::MAX
+    /// Whether the index must first supply the count, because this is an unfiltered read that will not
+    /// visit every key, such as a page of a list.
+    fn needs_count(&self) -> bool {
+        !self.is_counted
+            && self.before.is_none()
             && (self.request.count_only || self.picked_max() != usize::MAX)
             && !self.has_filters()
+    }
+
+    /// Continues the count, and visits about `keys_max` keys at most.
+    fn count_keys(&mut self, state: &State, (first, end): Bounds<'_>, keys_max: usize) {
+        let first = self.cursor.as_deref().map_or(first, Bound::Excluded);
+        let counted = state.index.count_live((first, end), self.at, keys_max);
+        self.count += i64::try_from(counted.count).expect("the key count fits in i64");
+        if !self.request.count_only {
+            self.matched += counted.count;
+        }
+        self.is_counted = counted.stopped_at.is_none();
+        self.cursor = counted.stopped_at;
+    }
+
+    /// Preallocates the rows for a range of about `count` keys.
+    fn expect(&mut self, count: usize) {
+        self.expected = count.min(self.picked_max()).clamp(1, EXPECTED_MAX);
+        if !self.is_streamed() {
+            self.rows.reserve(self.expected);
+        }
     }
 
     /// Whether the remaining keys cannot affect the result.

@@ -16,7 +16,7 @@ use crate::{
         request::{DeleteRangeRequest, RangeRequest, RequestOp},
     },
     error::StoreError,
-    index::{Hit, KeyEntry, key::Key},
+    index::{Hit, KeyEntry, KeyRef},
     mvcc::{read::Selection, state::State},
 };
 
@@ -75,15 +75,16 @@ impl<'a> ResponseBudget<'a> {
 
     fn keys<'k>(
         &mut self,
-        keys: impl Iterator<Item = (&'k Key, &'k KeyEntry)>,
+        keys: impl Iterator<Item = (KeyRef<'k>, &'k KeyEntry)>,
         selection: &Selection<'_>,
     ) -> Result<(), StoreError> {
-        let mut left = selection.picked_max();
+        let (mut left, mut scratch) = (selection.picked_max(), Vec::new());
         for (key, entry) in keys {
             if left == 0 {
                 break;
             }
             let Some(hit) = entry.at(selection.at()) else { continue };
+            let key = key.load(&mut scratch);
             if !selection.passes(key, hit, self.state)? {
                 continue;
             }
@@ -101,8 +102,10 @@ impl<'a> ResponseBudget<'a> {
         if !request.prev_kv {
             return Ok(());
         }
+        let mut scratch = Vec::new();
         for (key, entry) in self.state.index.span(span) {
             if let Some(hit) = entry.at(i64::MAX) {
+                let key = key.load(&mut scratch);
                 self.take(key.len())?;
                 self.value(key, hit)?;
             }

@@ -308,31 +308,19 @@ impl Write<'_> {
         if request.prev_kv {
             response.prev_kvs = self.read_prev(&request.key, &request.range_end)?;
         }
-        let (mut deleted, mut key_bytes, mut hashes, mut freed) = (0, 0, 0_u64, 0);
         let State { index, tail, segments, watch_events, leases, .. } = &mut *self.state;
-        for (key, entry) in index.span_mut(Span::new(&request.key, &request.range_end)) {
-            let interest = watch_events.interest(key).filter(|_| entry.live().is_some());
-            let prev = match entry.at(i64::MAX) {
-                Some(hit) if interest == Some(true) => Some(complete(tail, segments, key, hit)?),
-                _ => None,
-            };
-            if let Some(live) = entry.live() {
-                leases.move_key(key, live.lease, 0);
-                let at = Revision { main: self.main, sub: self.next_sub };
-                self.next_sub = next_sub(self.next_sub);
-                let version = Version::tombstone(at);
-                if let Some(wants_prev) = interest {
-                    let kv = key_value(key, &version, Bytes::new());
-                    watch_events.push(WatchEvent::new(kv, prev.filter(|_| wants_prev)));
-                }
-                hashes = hashes.wrapping_add(entry.hash(key));
-                freed += entry.delete(at, tail.push(&Event::plain(version, key, &[])));
-                response.deleted += 1;
-                deleted += 1;
-                key_bytes += key.len();
+        index.delete(Span::new(&request.key, &request.range_end), |key, hit| {
+            let at = Revision { main: self.main, sub: self.next_sub };
+            let version = Version::tombstone(at);
+            if let Some(wants_prev) = watch_events.interest(key) {
+                let prev = wants_prev.then(|| complete(tail, segments, key, hit)).transpose()?;
+                watch_events.push(WatchEvent::new(key_value(key, &version, Bytes::new()), prev));
             }
-        }
-        index.release(deleted, key_bytes, hashes, freed);
+            leases.move_key(key, hit.newest.map_or(0, |live| live.lease), 0);
+            self.next_sub = next_sub(self.next_sub);
+            response.deleted += 1;
+            Ok::<_, Fatal>((at, tail.push(&Event::plain(version, key, &[]))))
+        })?;
         self.ops += 1;
         response.revision = self.revision();
         Ok(response)

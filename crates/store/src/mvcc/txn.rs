@@ -84,9 +84,10 @@ impl State {
                 return self.holds_for(guard, key, entry);
             }
         } else {
+            let mut scratch = Vec::new();
             for (key, entry) in self.index.span(span).filter(|(_, entry)| entry.live().is_some()) {
                 is_empty = false;
-                if !self.holds_for(guard, key, entry)? {
+                if !self.holds_for(guard, key.load(&mut scratch), entry)? {
                     return Ok(false);
                 }
             }

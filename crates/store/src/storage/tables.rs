@@ -68,6 +68,11 @@ impl Tables {
         &self.metadata
     }
 
+    /// The encoded size of the metadata records.
+    pub(crate) fn metadata_bytes(&self) -> usize {
+        self.metadata_bytes
+    }
+
     pub(crate) fn hash(&self) -> u64 {
         self.hash
     }

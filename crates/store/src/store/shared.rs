@@ -28,7 +28,7 @@ use crate::{
 /// The state that readers, the apply thread and the writer thread share.
 pub(crate) struct Shared {
     pub(crate) state: RwLock<State>,
-    pub(super) stats: Stats,
+    pub(crate) stats: Stats,
     pub(crate) write_timer: WriteTimer,
     pub(crate) files: Files,
     pub(crate) options: StoreOptions,

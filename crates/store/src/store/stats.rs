@@ -13,7 +13,7 @@ use crate::{
 
 /// Statistics that can be read without waiting for the state lock.
 #[derive(Debug, Default)]
-pub(super) struct Stats {
+pub(crate) struct Stats {
     revision: AtomicI64,
     compact_revision: AtomicI64,
     keys: AtomicUsize,
@@ -22,6 +22,8 @@ pub(super) struct Stats {
     quota_usage_bytes: AtomicU64,
     unflushed_bytes: AtomicUsize,
     footprint_bytes: AtomicU64,
+    pub(crate) memory_bytes: AtomicU64,
+    pub(crate) cached_bytes: AtomicUsize,
 }
 
 impl Stats {
@@ -53,6 +55,12 @@ impl Stats {
         let files = STATE_BYTES + self.disk_bytes.load(Ordering::Relaxed);
         self.footprint_bytes.store(files + state.unallocated_bytes(), Ordering::Relaxed);
         self.unflushed_bytes.store(state.tail.bytes(), Ordering::Relaxed);
+        self.update_memory(state);
+    }
+
+    pub(crate) fn update_memory(&self, state: &State) {
+        self.memory_bytes.store(state.memory_bytes(), Ordering::Relaxed);
+        self.cached_bytes.store(state.index.cached_bytes(), Ordering::Relaxed);
     }
 }
 

@@ -26,7 +26,7 @@ use crate::{
         response::KeyValue,
     },
     error::{Fatal, StoreError},
-    index::{KeyEntry, key::Key},
+    index::{KeyEntry, KeyRef, key::Key},
     mvcc::state::file_of,
     storage::record::Revision,
     store::{ReadBounds, STEP_KEYS, Shared, Store},
@@ -245,7 +245,7 @@ impl Batch<'_> {
             if keys.next().is_none() {
                 return Ok(Some(selected));
             }
-            cursor = last.cloned();
+            cursor = last.map(KeyRef::to_key);
         }
     }
 
@@ -276,20 +276,20 @@ struct Selected {
 
 impl Selected {
     /// Adds the versions of a key, and returns their number.
-    fn add(&mut self, key: &Key, entry: &KeyEntry) -> usize {
+    fn add(&mut self, key: KeyRef<'_>, entry: &KeyEntry) -> usize {
         let (newest, location) = entry.newest();
         if newest.at.main < self.from {
             return 0;
         }
-        let older = entry.older();
-        let first = older.partition_point(|version| version.at().main < self.from);
-        let older = older[first..].iter().map(|version| (version.at(), version.location()));
+        let key = key.to_key();
+        let older =
+            entry.older().since(self.from).iter().map(|version| (version.at(), version.location()));
         let mut count = 0;
         for (at, location) in older.chain(iter::once((newest.at, location))) {
             if self.upto < at.main {
                 break;
             }
-            let cost = EVENT_BYTES + 2 * (key.len() + location.value_len_max(key));
+            let cost = EVENT_BYTES + 2 * (key.len() + location.value_len_max(&key));
             self.versions.insert(at, (key.clone(), cost));
             self.bytes += cost;
             count += 1;

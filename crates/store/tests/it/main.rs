@@ -19,6 +19,7 @@ mod golden;
 mod import;
 mod large_batches;
 mod log_limit;
+mod memory;
 mod metadata;
 mod put_delete;
 mod range;

@@ -1,10 +1,17 @@
 //! Leaves, which store sorted keys and their values in parallel arrays.
 
-use std::{iter, ops::Range, slice};
+use std::{ops::Range, slice};
 
-use crate::index::key::{Key, Probe};
+use crate::{
+    index::key::{Key, Probe},
+    memory::allocated,
+};
 
-use super::run::Node;
+use super::{
+    keys::{KeyRef, Keys},
+    live::{Summary, Versioned},
+    run::Node,
+};
 
 /// Up to `N` keys and their values.
 ///
@@ -12,124 +19,149 @@ use super::run::Node;
 /// average, a growing leaf has half a step of unused capacity, and a shrinking leaf one and a half.
 #[derive(Debug)]
 pub(super) struct Leaf<V, const N: usize> {
-    keys: Vec<Key>,
+    keys: Keys,
     /// One value per key.
     values: Vec<V>,
+    summary: Summary,
 }
 
-impl<V, const N: usize> Leaf<V, N> {
+/// The keys and values in a part of a leaf.
+#[derive(Debug)]
+pub(super) struct Items<'a, V> {
+    keys: &'a Keys,
+    at: Range<usize>,
+    values: slice::Iter<'a, V>,
+}
+
+impl<V: Versioned, const N: usize> Leaf<V, N> {
     /// The capacity increment. Larger steps waste memory, and smaller ones reallocate more often.
-    pub(super) const STEP: usize = N.div_ceil(16);
+    pub(super) const STEP: usize = N.div_ceil(24);
 
     pub(super) fn new() -> Self {
-        Self { keys: Vec::new(), values: Vec::new() }
+        Self::of(Vec::new(), Vec::new())
+    }
+
+    fn of(keys: Vec<Key>, values: Vec<V>) -> Self {
+        Self { keys: Keys::new(keys), summary: Summary::of(&values), values }
     }
 
     /// Creates a leaf from at most `N` strictly ascending items.
-    pub(super) fn from_sorted(items: impl Iterator<Item = (Key, V)>) -> Self {
-        let mut leaf = Self { keys: Vec::with_capacity(N), values: Vec::with_capacity(N) };
-        leaf.extend(items);
-        assert!(leaf.keys.is_sorted_by(|a, b| a < b), "keys must ascend strictly");
+    pub(super) fn from_sorted(items: impl Iterator<Item = (Key, V)>, capacity: usize) -> Self {
+        let mut columns = (Vec::with_capacity(capacity), Vec::with_capacity(capacity));
+        columns.extend(items);
+        let (keys, values): (Vec<Key>, Vec<V>) = columns;
+        assert!(keys.is_sorted_by(|a, b| a < b), "keys must ascend strictly");
+        let mut leaf = Self::of(keys, values);
         leaf.shrink();
         leaf
     }
 
-    fn extend(&mut self, items: impl Iterator<Item = (Key, V)>) {
-        for (key, value) in items {
-            self.keys.push(key);
-            self.values.push(value);
-        }
-    }
-
     pub(super) fn len(&self) -> usize {
-        self.keys.len()
+        self.values.len()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.keys.is_empty()
+        self.values.is_empty()
     }
 
-    pub(super) fn keys(&self) -> &[Key] {
-        &self.keys
+    pub(super) fn key(&self, at: usize) -> KeyRef<'_> {
+        self.keys.get(at)
     }
 
     pub(super) fn values(&self) -> &[V] {
         &self.values
     }
 
-    pub(super) fn values_mut(&mut self) -> &mut [V] {
-        &mut self.values
+    pub(super) fn summary(&self) -> Summary {
+        self.summary
+    }
+
+    /// The memory of the keys and values, excluding what the values point to.
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.keys.heap_bytes() + allocated(self.values.capacity() * size_of::<V>())
     }
 
     /// Iterates over the items in an index range.
     pub(super) fn part(&self, part: Range<usize>) -> Items<'_, V> {
-        self.keys[part.clone()].iter().zip(&self.values[part])
-    }
-
-    /// Like [`part`](Self::part), with mutable values.
-    pub(super) fn part_mut(&mut self, part: Range<usize>) -> ItemsMut<'_, V> {
-        self.keys[part.clone()].iter().zip(&mut self.values[part])
+        Items { keys: &self.keys, values: self.values[part.clone()].iter(), at: part }
     }
 
     /// Returns the number of items that fit without reallocating.
     #[cfg(test)]
     pub(super) fn capacity(&self) -> usize {
-        self.keys.capacity().max(self.values.capacity())
+        self.values.capacity()
     }
 
     /// Returns the index of a key, or its insertion point as the error.
     pub(super) fn search(&self, probe: &Probe<'_>) -> Result<usize, usize> {
-        probe.search(&self.keys)
+        self.keys.search(probe)
     }
 
-    pub(super) fn insert(&mut self, at: usize, key: Key, value: V) -> &mut V {
-        if self.keys.len() == self.keys.capacity() {
-            self.keys.reserve_exact(Self::STEP);
+    pub(super) fn insert(&mut self, at: usize, key: &[u8], value: V) {
+        if self.values.len() == self.values.capacity() {
             self.values.reserve_exact(Self::STEP);
         }
+        self.summary.add(Summary::of_one(&value));
         self.keys.insert(at, key);
         self.values.insert(at, value);
-        &mut self.values[at]
     }
 
-    /// Removes the items in `part` that `keep` rejects, and returns their number.
+    /// Changes one value.
+    pub(super) fn update<T>(
+        &mut self,
+        at: usize,
+        change: impl FnOnce(KeyRef<'_>, &mut V) -> T,
+    ) -> T {
+        let value = &mut self.values[at];
+        let before = Summary::of_one(value);
+        let result = change(self.keys.get(at), value);
+        self.summary.replace(before, Summary::of_one(value));
+        result
+    }
+
+    /// Removes the items in `part` that `keep` rejects.
     pub(super) fn retain(
         &mut self,
         part: Range<usize>,
-        keep: &mut impl FnMut(&Key, &mut V) -> bool,
-    ) -> usize {
-        let mut kept = part.start;
-        for at in part.clone() {
-            if keep(&self.keys[at], &mut self.values[at]) {
-                if kept < at {
-                    self.keys.swap(kept, at);
-                    self.values.swap(kept, at);
-                }
-                kept += 1;
-            }
+        keep: &mut impl FnMut(KeyRef<'_>, &mut V) -> bool,
+    ) {
+        let mut is_kept = [true; N];
+        for at in part {
+            is_kept[at] = self.update(at, &mut *keep);
         }
-        self.keys.drain(kept..part.end);
-        self.values.drain(kept..part.end);
-        self.shrink();
-        part.end - kept
+        if is_kept.contains(&false) {
+            self.keys.rebuild(|keys| retain_marked(keys, &is_kept));
+            retain_marked(&mut self.values, &is_kept);
+            self.summary = Summary::of(&self.values);
+            self.shrink();
+        }
     }
 
     pub(super) fn split_off(&mut self, at: usize) -> Self {
-        let right = Self { keys: self.keys.split_off(at), values: self.values.split_off(at) };
+        let right =
+            Self::of(self.keys.rebuild(|keys| keys.split_off(at)), self.values.split_off(at));
+        self.summary = Summary::of(&self.values);
         self.shrink();
         right
     }
 
     /// Releases excess capacity. One step is kept, so that the next insertion does not reallocate.
     fn shrink(&mut self) {
-        if 2 * Self::STEP < self.keys.capacity() - self.keys.len() {
-            self.keys.shrink_to(self.keys.len() + Self::STEP);
-            self.values.shrink_to(self.values.len() + Self::STEP);
+        if 2 * Self::STEP < self.values.capacity() - self.len() {
+            // An allocator may shrink in place, which releases nothing.
+            let mut values = Vec::with_capacity(self.len() + Self::STEP);
+            values.append(&mut self.values);
+            self.values = values;
         }
     }
 }
 
-impl<V, const N: usize> Node for Leaf<V, N> {
+fn retain_marked<T>(items: &mut Vec<T>, is_kept: &[bool]) {
+    let mut is_kept = is_kept.iter();
+    items.retain(|_| is_kept.next() == Some(&true));
+}
+
+impl<V: Versioned, const N: usize> Node for Leaf<V, N> {
     fn is_small_with(&self, right: &Self) -> bool {
         self.is_empty() || right.is_empty() || self.len() + right.len() <= N / 2
     }
@@ -137,32 +169,36 @@ impl<V, const N: usize> Node for Leaf<V, N> {
     fn absorb(&mut self, _: Key, mut right: Self) {
         if self.is_empty() {
             *self = right;
-            return;
+        } else if !right.is_empty() {
+            self.keys.rebuild(|keys| keys.append(&mut right.keys.into_vec()));
+            self.values.reserve_exact(right.values.len());
+            self.values.append(&mut right.values);
+            self.summary.add(right.summary);
         }
-        self.keys.reserve_exact(right.keys.len());
-        self.values.reserve_exact(right.values.len());
-        self.keys.append(&mut right.keys);
-        self.values.append(&mut right.values);
     }
 }
 
-pub(super) type Items<'a, V> = iter::Zip<slice::Iter<'a, Key>, slice::Iter<'a, V>>;
-pub(super) type ItemsMut<'a, V> = iter::Zip<slice::Iter<'a, Key>, slice::IterMut<'a, V>>;
+impl<'a, V> Iterator for Items<'a, V> {
+    type Item = (KeyRef<'a>, &'a V);
 
-impl<'a, V, const N: usize> IntoIterator for &'a Leaf<V, N> {
-    type Item = (&'a Key, &'a V);
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        Some((self.keys.get(self.at.next()?), self.values.next()?))
+    }
+}
+
+impl<V> DoubleEndedIterator for Items<'_, V> {
+    #[inline]
+    fn next_back(&mut self) -> Option<Self::Item> {
+        Some((self.keys.get(self.at.next_back()?), self.values.next_back()?))
+    }
+}
+
+impl<'a, V: Versioned, const N: usize> IntoIterator for &'a Leaf<V, N> {
+    type Item = (KeyRef<'a>, &'a V);
     type IntoIter = Items<'a, V>;
 
     fn into_iter(self) -> Self::IntoIter {
-        self.keys.iter().zip(&self.values)
-    }
-}
-
-impl<'a, V, const N: usize> IntoIterator for &'a mut Leaf<V, N> {
-    type Item = (&'a Key, &'a mut V);
-    type IntoIter = ItemsMut<'a, V>;
-
-    fn into_iter(self) -> Self::IntoIter {
-        self.keys.iter().zip(&mut self.values)
+        self.part(0..self.len())
     }
 }

@@ -2,9 +2,9 @@
 
 use std::{ops::Bound, slice};
 
-use crate::{api::range_end::Bounds, index::key::Key};
+use crate::api::range_end::Bounds;
 
-use super::{Branch, SortedMap, leaf::Leaf};
+use super::{Branch, KeyRef, SortedMap, Versioned, leaf::Leaf};
 
 /// Yields the items of `front`, then those of each element of `middle`, then those of `back`. Each
 /// end refills itself from `middle`, and finally drains the other end.
@@ -55,9 +55,9 @@ where
     }
 }
 
-impl<V, const N: usize> SortedMap<V, N> {
+impl<V: Versioned, const N: usize> SortedMap<V, N> {
     /// Iterates over all items in order.
-    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (&Key, &V)> {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (KeyRef<'_>, &V)> {
         self.range((Bound::Unbounded, Bound::Unbounded))
     }
 
@@ -66,7 +66,7 @@ impl<V, const N: usize> SortedMap<V, N> {
     pub(crate) fn range<'a>(
         &'a self,
         bounds: Bounds<'_>,
-    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a V)> + use<'a, V, N> {
+    ) -> impl DoubleEndedIterator<Item = (KeyRef<'a>, &'a V)> + use<'a, V, N> {
         let (start, end) = self.positions(bounds).unwrap_or_default();
         let mut leaves = match &self.branches[start.branch..=end.branch] {
             [first, middle @ .., last] => Chain {
@@ -87,35 +87,6 @@ impl<V, const N: usize> SortedMap<V, N> {
         };
         Chain { front, middle: leaves, back }
     }
-
-    /// Like [`range`](Self::range), with mutable values.
-    pub(crate) fn range_mut<'a>(
-        &'a mut self,
-        bounds: Bounds<'_>,
-    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a mut V)> + use<'a, V, N> {
-        let (start, end) = self.positions(bounds).unwrap_or_default();
-        let mut leaves = match &mut self.branches[start.branch..=end.branch] {
-            [first, middle @ .., last] => Chain {
-                front: first.leaves[start.leaf..].iter_mut(),
-                middle: middle.iter_mut(),
-                back: last.leaves[..=end.leaf].iter_mut(),
-            },
-            only => Chain {
-                front: only[0].leaves[start.leaf..=end.leaf].iter_mut(),
-                middle: [].iter_mut(),
-                back: [].iter_mut(),
-            },
-        };
-        let first = leaves.next().expect("the position refers to an existing leaf");
-        let (front, back) = match leaves.next_back() {
-            Some(last) => {
-                let len = first.len();
-                (first.part_mut(start.at..len), last.part_mut(0..end.at))
-            }
-            None => (first.part_mut(start.at..end.at), [].iter().zip(&mut [])),
-        };
-        Chain { front, middle: leaves, back }
-    }
 }
 
 impl<'a, V, const N: usize> IntoIterator for &'a Branch<V, N> {
@@ -124,14 +95,5 @@ impl<'a, V, const N: usize> IntoIterator for &'a Branch<V, N> {
 
     fn into_iter(self) -> Self::IntoIter {
         self.leaves.iter()
-    }
-}
-
-impl<'a, V, const N: usize> IntoIterator for &'a mut Branch<V, N> {
-    type Item = &'a mut Leaf<V, N>;
-    type IntoIter = slice::IterMut<'a, Leaf<V, N>>;
-
-    fn into_iter(self) -> Self::IntoIter {
-        self.leaves.iter_mut()
     }
 }

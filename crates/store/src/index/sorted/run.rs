@@ -2,7 +2,10 @@
 
 use std::ops::{Deref, DerefMut, Range};
 
-use crate::index::key::{Key, Probe};
+use crate::{
+    index::key::{Key, Probe},
+    memory::allocated,
+};
 
 /// One or more children in order. Dereferences to a slice of them.
 #[derive(Debug)]
@@ -34,6 +37,19 @@ impl<T> Run<T> {
     #[cfg(test)]
     pub(super) fn separators(&self) -> &[Key] {
         &self.separators
+    }
+
+    /// The memory of the children and separators, excluding what the children point to.
+    pub(super) fn heap_bytes(&self) -> usize {
+        allocated(self.children.capacity() * size_of::<T>())
+            + allocated(self.separators.capacity() * size_of::<Key>())
+            + self.separators.iter().map(Key::heap_bytes).sum::<usize>()
+    }
+
+    /// Releases the unused capacity.
+    pub(super) fn shrink(&mut self) {
+        self.children.shrink_to_fit();
+        self.separators.shrink_to_fit();
     }
 
     pub(super) fn last_mut(&mut self) -> &mut T {

@@ -2,13 +2,25 @@
 
 use std::{
     collections::BTreeMap,
-    ops::{Bound, RangeBounds},
+    ops::{Bound, ControlFlow, RangeBounds},
 };
 
 use fastrand::Rng;
 
-use super::{Entry, Leaf, Run, SortedMap, split_last};
+use super::{Entry, KeyRef, Leaf, Run, SortedMap, Summary, Versioned, split_last};
 use crate::{api::range_end::Bounds, index::key::Key};
+
+/// The highest byte is the revision. Bit 0 says whether the value is live since then, and bit 1
+/// whether it was before.
+impl Versioned for u64 {
+    fn revision(&self) -> i64 {
+        self.to_be_bytes()[0].into()
+    }
+
+    fn is_live_at(&self, revision: i64) -> bool {
+        self & if self.revision() <= revision { 1 } else { 2 } != 0
+    }
+}
 
 /// Test helpers.
 impl<const N: usize> SortedMap<u64, N> {
@@ -18,7 +30,7 @@ impl<const N: usize> SortedMap<u64, N> {
 
     fn insert(&mut self, key: &[u8], value: u64) -> Option<u64> {
         match self.entry(key) {
-            Entry::Occupied(there) => Some(std::mem::replace(there, value)),
+            Entry::Occupied(there) => Some(there.update(|it| std::mem::replace(it, value))),
             Entry::Vacant(vacant) => {
                 vacant.insert(value);
                 None
@@ -41,12 +53,14 @@ impl<const N: usize> SortedMap<u64, N> {
 type Small = SortedMap<u64, 4>;
 type Model = BTreeMap<Key, u64>;
 
-/// Returns one of a few hundred keys, with or without a common prefix, and inline or on the heap.
+/// Returns one of about a thousand keys, with or without a common prefix. Few are too long to pack.
 fn random_key(rng: &mut Rng) -> Vec<u8> {
-    let prefix: &[u8] = match rng.u64(..4) {
-        0 => b"",
-        1 => b"/registry/",
-        2 => b"/registry/pods/default/a-pod-of-30",
+    let prefix: &[u8] = match rng.u64(..41) {
+        0..8 => b"",
+        8..16 => b"/registry/",
+        16..24 => b"/registry/pods/default/a-pod-of-30",
+        24..32 => b"/reg\xff\xff\xff",
+        32 => &[b'5'; 510],
         _ => b"\0",
     };
     let digits = rng.u64(..80);
@@ -63,7 +77,7 @@ fn random_bound<'a>(rng: &mut Rng, key: &'a [u8]) -> Bound<&'a [u8]> {
     }
 }
 
-impl<V, const N: usize> SortedMap<V, N> {
+impl<const N: usize> SortedMap<u64, N> {
     fn assert_invariants(&self) {
         let mut len = 0;
         assert_eq!(self.branches.len(), self.branches.separators().len() + 1);
@@ -83,30 +97,45 @@ impl<V, const N: usize> SortedMap<V, N> {
                 }
                 branch_len += leaf.len();
             }
-            assert_separated(&branch.leaves, |leaf| leaf.keys());
+            assert_separated(&branch.leaves);
+            assert_summary(branch.summary, Summary::total(branch.leaves.iter().map(Leaf::summary)));
+            let leaf_bytes: usize = branch.leaves.iter().map(Leaf::heap_bytes).sum();
+            assert_eq!(branch.bytes, branch.leaves.heap_bytes() + leaf_bytes);
             assert_eq!(branch.len, branch_len);
             len += branch_len;
         }
-        let first = |at: usize| self.branches[at].leaves[0].keys();
-        let last = |at: usize| self.branches[at].leaves.last().unwrap().keys();
         for (at, separator) in self.branches.separators().iter().enumerate() {
-            assert!(last(at).last() < Some(separator) && Some(separator) <= first(at + 1).first());
+            let left = self.branches[at].leaves.last().unwrap();
+            assert_between(left, separator, &self.branches[at + 1].leaves[0]);
         }
-        assert_eq!(self.len, len);
+        assert_eq!((self.len, self.bytes), (len, self.bytes_of(0..self.branches.len())));
     }
 }
 
-fn assert_leaf<V, const N: usize>(leaf: &Leaf<V, N>) {
-    assert!(leaf.len() <= N && leaf.len() == leaf.values().len());
-    assert!(leaf.keys().is_sorted_by(|a, b| a < b));
-    assert!(leaf.capacity() <= leaf.len() + 2 * Leaf::<V, N>::STEP, "too much unused capacity");
+fn assert_leaf<const N: usize>(leaf: &Leaf<u64, N>) {
+    assert!(leaf.len() <= N);
+    assert!(leaf.into_iter().map(|(key, _)| key.to_key()).is_sorted_by(|a, b| a < b));
+    assert!(leaf.into_iter().all(|(key, _)| key.len() == key.to_key().len()));
+    assert!(leaf.capacity() <= leaf.len() + 2 * Leaf::<u64, N>::STEP, "too much unused capacity");
+    assert_summary(leaf.summary(), Summary::of(leaf.values()));
 }
 
-fn assert_separated<T>(run: &Run<T>, keys: impl Fn(&T) -> &[Key]) {
+fn assert_summary(stored: Summary, exact: Summary) {
+    assert!(stored.live == exact.live && exact.revision <= stored.revision, "{stored:?} {exact:?}");
+}
+
+fn assert_separated<const N: usize>(run: &Run<Leaf<u64, N>>) {
     for (at, separator) in run.separators().iter().enumerate() {
-        let (left, right) = (keys(&run[at]), keys(&run[at + 1]));
-        assert!(left.last() < Some(separator) && Some(separator) <= right.first());
+        assert_between(&run[at], separator, &run[at + 1]);
     }
+}
+
+fn assert_between<const N: usize>(left: &Leaf<u64, N>, separator: &Key, right: &Leaf<u64, N>) {
+    assert!(left.key(left.len() - 1).to_key() < *separator && *separator <= right.key(0).to_key());
+}
+
+fn owned((key, value): (KeyRef<'_>, &u64)) -> (Key, u64) {
+    (key.to_key(), *value)
 }
 
 /// Returns the model's entries between two bounds, which may be inverted.
@@ -117,30 +146,51 @@ fn expected(model: &Model, bounds: Bounds<'_>) -> Vec<(Key, u64)> {
 
 fn assert_range<const N: usize>(map: &mut SortedMap<u64, N>, model: &Model, bounds: Bounds<'_>) {
     let mut expected = expected(model, bounds);
-    let owned = |(key, value): (&Key, &u64)| (key.clone(), *value);
     assert_eq!(map.count(bounds), expected.len());
     assert_eq!(map.range(bounds).map(owned).collect::<Vec<_>>(), expected);
-    let owned_mut = |(key, value): (&Key, &mut u64)| (key.clone(), *value);
-    assert_eq!(map.range_mut(bounds).map(owned_mut).collect::<Vec<_>>(), expected);
+    let mut updated = Vec::new();
+    let ended = map.update_range(bounds, |key, value| {
+        updated.push(owned((key, value)));
+        ControlFlow::<()>::Continue(())
+    });
+    assert!(ended.is_continue() && updated == expected);
+    for (revision, scanned_max) in [(0, 0), (200, 3), (250, usize::MAX), (255, 0)] {
+        let live = expected.iter().filter(|(_, value)| value.is_live_at(revision)).count();
+        assert_eq!(count_in_steps(map, bounds, revision, scanned_max).0, live);
+    }
     expected.reverse();
     assert_eq!(map.range(bounds).rev().map(owned).collect::<Vec<_>>(), expected);
-    assert_eq!(map.range_mut(bounds).rev().map(owned_mut).collect::<Vec<_>>(), expected);
+}
+
+/// Returns the number of live values, and the number of steps that counting them took.
+fn count_in_steps<const N: usize>(
+    map: &SortedMap<u64, N>,
+    (first, end): Bounds<'_>,
+    revision: i64,
+    scanned_max: usize,
+) -> (usize, usize) {
+    let (mut count, mut steps, mut cursor) = (0, 0, None::<Key>);
+    loop {
+        let first = cursor.as_deref().map_or(first, Bound::Excluded);
+        let counted = map.count_live((first, end), revision, scanned_max);
+        (count, steps, cursor) = (count + counted.count, steps + 1, counted.stopped_at);
+        if cursor.is_none() {
+            return (count, steps);
+        }
+    }
 }
 
 /// Iterates from both ends in random order until the iterator is exhausted.
 fn assert_meeting<const N: usize>(
-    map: &mut SortedMap<u64, N>,
+    map: &SortedMap<u64, N>,
     model: &Model,
     bounds: Bounds<'_>,
     rng: &mut Rng,
 ) {
     let expected = expected(model, bounds);
     let turns: Vec<bool> = (0..expected.len() + 2).map(|_| rng.bool()).collect();
-    let expected = expected.iter().map(|(key, value)| (key, *value));
-    let range = map.range(bounds).map(|(key, value)| (key, *value));
-    assert!(take_turns(range, &turns).eq(&take_turns(expected.clone(), &turns)));
-    let range = map.range_mut(bounds).map(|(key, value)| (key, *value));
-    assert!(take_turns(range, &turns).eq(&take_turns(expected, &turns)));
+    let range = map.range(bounds).map(owned);
+    assert_eq!(take_turns(range, &turns), take_turns(expected.into_iter(), &turns));
 }
 
 fn take_turns<T>(mut items: impl DoubleEndedIterator<Item = T>, turns: &[bool]) -> Vec<Option<T>> {
@@ -160,17 +210,17 @@ fn step<const N: usize>(map: &mut SortedMap<u64, N>, model: &mut Model, rng: &mu
         45..80 => match map.entry(&key) {
             Entry::Occupied(found) => {
                 let expected = model.get_mut(&*key).unwrap();
-                assert_eq!(found, expected);
-                (*found, *expected) = (value, value);
+                assert_eq!(found.update(|found| std::mem::replace(found, value)), *expected);
+                *expected = value;
             }
             Entry::Vacant(vacant) => {
-                assert_eq!(*vacant.insert(value), value);
+                vacant.insert(value);
                 assert_eq!(model.insert(Key::from(&*key), value), None);
             }
         },
         80..90 => {
             assert_eq!(map.get(&key), model.get(&*key));
-            assert_eq!(map.get_mut(&key), model.get_mut(&*key));
+            assert_eq!(map.update(&key, |value| *value), model.get(&*key).copied());
         }
         _ => {
             let bounds = (random_bound(rng, &key), random_bound(rng, &other));
@@ -190,7 +240,7 @@ fn retain<const N: usize>(
 ) {
     let mut seen = Vec::new();
     let last = map.retain_range(bounds, keys_max, |key, value| {
-        seen.push((key.clone(), *value));
+        seen.push((key.to_key(), *value));
         *value = value.wrapping_mul(5).wrapping_add(1);
         is_kept(*value)
     });
@@ -218,10 +268,10 @@ fn run<const N: usize>(seed: u64, steps: usize) {
             let (first, last) = (random_key(&mut rng), random_key(&mut rng));
             let bounds = (random_bound(&mut rng, &first), random_bound(&mut rng, &last));
             assert_range(&mut map, &model, bounds);
-            assert_meeting(&mut map, &model, bounds, &mut rng);
+            assert_meeting(&map, &model, bounds, &mut rng);
         }
     }
-    assert!(map.iter().eq(&model), "seed {seed}");
+    assert!(map.iter().map(owned).eq(model), "seed {seed}");
 }
 
 #[test]
@@ -248,7 +298,7 @@ fn ranges_match_the_model_for_all_bounds() {
             for first in bounds(&**first) {
                 for last in bounds(&**last) {
                     assert_range(&mut map, &model, (first, last));
-                    assert_meeting(&mut map, &model, (first, last), &mut rng);
+                    assert_meeting(&map, &model, (first, last), &mut rng);
                 }
             }
         }
@@ -259,19 +309,21 @@ fn ranges_match_the_model_for_all_bounds() {
 }
 
 #[test]
-fn range_mut_modifies_values() {
+fn update_range_modifies_values_until_it_breaks() {
     let items = (0..100u8).map(|key| (Key::from(&[key][..]), 0));
     let mut map = Small::from_sorted(items);
     let bounds = (Bound::Included(&[10][..]), Bound::Excluded(&[90][..]));
-    for (_, value) in map.range_mut(bounds) {
-        *value += 1;
+    for last in [29, 99] {
+        let ended = map.update_range(bounds, |key, value| {
+            *value += 1;
+            if key.to_key()[0] == last { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        assert_eq!(ended.is_break(), last == 29);
+        map.assert_invariants();
     }
-    for (_, value) in map.range_mut(bounds).rev() {
-        *value += 1;
-    }
-    *map.get_mut(&[95]).unwrap() = 3;
+    map.update(&[95], |value| *value = 3);
     let sum = |map: &Small| map.iter().map(|(_, value)| value).sum::<u64>();
-    assert_eq!((sum(&map), map.get(&[9]), map.get(&[10])), (163, Some(&0), Some(&2)));
+    assert_eq!((sum(&map), map.get(&[9]), map.get(&[10])), (103, Some(&0), Some(&2)));
 }
 
 #[test]
@@ -346,4 +398,18 @@ fn resumed_retain_range_visits_each_key_once() {
         assert!(seen.iter().copied().eq(0..300));
         assert!(map.iter().map(|(_, value)| *value).eq((0..300).step_by(7)));
     }
+}
+
+#[test]
+fn a_count_scans_only_leaves_that_changed_after_its_revision() {
+    let key = |at: u64| Key::from(&at.to_be_bytes()[..]);
+    // Every other key is deleted.
+    let mut map = SortedMap::<u64>::from_sorted((0..20_000).map(|at| (key(at), at % 2)));
+    let all = (Bound::Unbounded, Bound::Unbounded);
+    assert_eq!(count_in_steps(&map, all, 0, 0), (10_000, 1));
+    for at in [100, 10_000] {
+        map.insert(&key(at), 9 << 56 | 1);
+    }
+    assert_eq!(count_in_steps(&map, all, 9, 0), (10_002, 1));
+    assert_eq!(count_in_steps(&map, all, 8, 0), (10_000, 3));
 }
