@@ -69,6 +69,16 @@ pub enum StoreError {
     /// exceed the 4 GiB frame limit.
     #[error("request would write too much data; split it into smaller requests")]
     WriteTooLarge,
+    /// The tombstones of a range deletion or a revocation would exceed the limit that was passed to
+    /// [`Store::apply_limited`](crate::Store::apply_limited).
+    #[error("the deletion needs {bytes} bytes of memory, but only {bytes_max} are available")]
+    #[non_exhaustive]
+    DeletionTooLarge {
+        /// The size of the tombstones.
+        bytes: u64,
+        /// The limit.
+        bytes_max: u64,
+    },
     /// An [`ImportCommand`](crate::ImportCommand) has a malformed event, or one that precedes the
     /// current revision.
     #[error("an imported event is malformed or out of order")]

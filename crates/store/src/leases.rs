@@ -185,6 +185,7 @@ impl State {
                     return Err(StoreError::LeaseNotFound);
                 }
                 let mut reserved = self.revocation_bytes(id);
+                self.check_deletion(reserved)?;
                 self.reserve(reserved)?;
                 self.end_lease(id, &mut reserved)?;
             }
@@ -201,10 +202,15 @@ impl State {
                 return Ok(LeaseResponse::Renewed { revision: self.position.revision, ttls });
             }
             LeaseCommand::Expire { leases } => {
-                // Expiry must make progress even if the tombstones exceed a frame. The leader
-                // proposes it again for the leases that remain.
+                // Expiry must make progress even if the tombstones exceed a frame or the
+                // limit. The leader proposes it again for the leases that remain.
                 let needed: u64 = leases.iter().map(|&(id, _)| self.revocation_bytes(id)).sum();
-                let mut reserved = needed.min(self.command_bytes_max());
+                let first_keys =
+                    leases.iter().filter_map(|&(id, _)| self.leases.keys_of(id).next());
+                let bytes_max = first_keys
+                    .map(|key| tombstone_bytes(key))
+                    .fold(self.limits.deletion_bytes, u64::max);
+                let mut reserved = needed.min(bytes_max).min(self.command_bytes_max());
                 self.reserve(reserved)?;
                 for &(id, renewed_at) in leases {
                     let lease = self.tables.leases().get(&id);
@@ -217,24 +223,22 @@ impl State {
         Ok(LeaseResponse::Done { revision: self.position.revision })
     }
 
-    fn revocation_bytes(&self, id: i64) -> u64 {
+    pub(crate) fn revocation_bytes(&self, id: i64) -> u64 {
         self.leases.keys_of(id).map(|key| tombstone_bytes(key)).sum()
     }
 
     /// Deletes as many keys of a lease as `reserved` allows, in one revision. Removes the lease
     /// if none remain.
     fn end_lease(&mut self, id: i64, reserved: &mut u64) -> Result<(), StoreError> {
-        let mut keys = Vec::new();
-        for key in self.leases.keys_of(id) {
-            let Some(left) = reserved.checked_sub(tombstone_bytes(key)) else { break };
-            *reserved = left;
-            keys.push(key.clone());
-        }
         self.write(|write| {
-            keys.into_iter().try_for_each(|key| {
+            while let Some(key) = write.first_key_of(id)
+                && let Some(left) = reserved.checked_sub(tombstone_bytes(&key))
+            {
+                *reserved = left;
                 let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
-                write.delete_range(&delete).map(drop)
-            })
+                assert_eq!(write.delete_range(&delete)?.deleted, 1, "a leased key is live");
+            }
+            Ok(())
         })?;
         if self.leases.keys_of(id).next().is_none() {
             self.tables.set_lease(id, None);

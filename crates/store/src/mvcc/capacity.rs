@@ -6,6 +6,9 @@
 //! its first change. If the current segment lacks the space, the command starts a new one. If an
 //! empty segment lacks it too, the command is rejected.
 //!
+//! A frame is in memory until it is flushed, so a command can also come with a limit on its
+//! tombstones.
+//!
 //! Rejection depends only on replicated state, never on batching or file layout.
 
 mod footprint;
@@ -30,18 +33,23 @@ use crate::{
 /// The header and the maximum padding of a frame.
 const FRAME_OVERHEAD: u64 = (FRAME_HEADER_BYTES + FRAME_ALIGN) as u64;
 
-/// These limits decide the results of commands, so only tests may change them.
+/// A command that writes this much gets a buffer of its own, which is never grown or copied.
+const LARGE_WRITE_BYTES: u64 = 4 << 20;
+
+/// These limits decide the results of commands, so they must be the same on all replicas.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WriteLimits {
     /// The maximum size of a segment.
     segment_bytes: u64,
     /// The value bytes that a bounded transaction may copy through `ignore_value`.
     pub(crate) copied_bytes: u64,
+    /// The tombstone bytes that the current command may write for ranges and leases.
+    pub(crate) deletion_bytes: u64,
 }
 
 impl Default for WriteLimits {
     fn default() -> Self {
-        Self { segment_bytes: u32::MAX.into(), copied_bytes: 32 << 20 }
+        Self { segment_bytes: u32::MAX.into(), copied_bytes: 32 << 20, deletion_bytes: u64::MAX }
     }
 }
 
@@ -68,6 +76,8 @@ struct WriteSize {
     records: u64,
     /// The part of `records` that `ignore_value` copies.
     copied: u64,
+    /// The part of `records` that range deletions write.
+    deleted: u64,
 }
 
 /// The size of a tombstone, which is also that of a record without its value.
@@ -88,12 +98,31 @@ impl State {
         if self.command_bytes_max() < bytes {
             return Err(StoreError::WriteTooLarge);
         }
-        if !self.fits(bytes) {
+        let is_large = LARGE_WRITE_BYTES <= bytes;
+        if is_large || !self.fits(bytes) {
             self.end_frame();
             self.roll_unless_fits(bytes);
+            if is_large {
+                let frame_bytes = bytes + FRAME_OVERHEAD + self.tables.listing_bytes();
+                self.tail.start_chunk(usize::try_from(frame_bytes).unwrap_or_default());
+            }
             self.tail.begin();
         }
         Ok(())
+    }
+
+    /// Rejects the current command if `bytes` of tombstones exceed its limit.
+    pub(crate) fn check_deletion(&self, bytes: u64) -> Result<(), StoreError> {
+        let bytes_max = self.limits.deletion_bytes;
+        if bytes_max < bytes {
+            return Err(StoreError::DeletionTooLarge { bytes, bytes_max });
+        }
+        Ok(())
+    }
+
+    /// The size of the tombstones for all live keys.
+    pub(crate) fn deletable_bytes(&self) -> u64 {
+        (self.index.live_len() * HEADER_BYTES + self.index.live_key_bytes()) as u64
     }
 
     /// Like [`reserve`](Self::reserve), for the records of `ops`.
@@ -109,6 +138,7 @@ impl State {
         if copied_max < size.copied {
             return Err(StoreError::WriteTooLarge);
         }
+        self.check_deletion(size.deleted)?;
         self.reserve(size.records)
     }
 
@@ -125,7 +155,8 @@ impl State {
         self.tail.offset() + bytes + FRAME_ALIGN as u64 + trailer <= self.limits.segment_bytes
     }
 
-    /// Bounds the records of `ops` without an index lookup. `None` if they copy values.
+    /// Bounds the records of `ops` without an index lookup. `None` if they copy values, or
+    /// may delete many keys.
     fn upper_bound<'a>(&self, ops: impl Iterator<Item = WriteOp<'a>>) -> Option<u64> {
         let (mut bytes, mut deletes_range) = (0, false);
         for op in ops {
@@ -138,9 +169,13 @@ impl State {
                 }
             }
         }
+        if !deletes_range {
+            return Some(bytes);
+        }
         // A tombstone is no larger than the record that it deletes.
-        let deletable = bytes + self.segments.live_bytes() + self.tail.frame_bytes();
-        Some(if deletes_range { bytes + deletable } else { bytes })
+        let deletable = bytes + self.deletable_bytes();
+        (deletable <= self.limits.deletion_bytes.min(LARGE_WRITE_BYTES))
+            .then_some(bytes + deletable)
     }
 
     /// The exact size: an overestimate would reject log entries that earlier releases applied.
@@ -172,10 +207,14 @@ impl State {
                     for (key, _) in written.extract_if(bounds, |_, _| true) {
                         size.records += tombstone_bytes(key);
                     }
-                    size.records += self.tombstones_in(span, &superseded, &deleted);
+                    let tombstones = self.tombstones_in(span, &superseded, &deleted);
+                    size.records += tombstones;
                     match span {
                         Span::One(key) => _ = superseded.insert(key),
-                        _ => deleted.push(span),
+                        _ => {
+                            size.deleted += tombstones;
+                            deleted.push(span);
+                        }
                     }
                 }
             }

@@ -326,6 +326,11 @@ impl Write<'_> {
         Ok(response)
     }
 
+    /// The first key that is still attached to a lease.
+    pub(crate) fn first_key_of(&self, lease: i64) -> Option<Bytes> {
+        self.state.leases.keys_of(lease).next().cloned()
+    }
+
     /// Converts the newest version of a key, including the earlier writes of this command.
     fn newest<T>(
         &self,

@@ -171,6 +171,12 @@ impl Tail {
         number
     }
 
+    /// Makes the next frame the first of a chunk with this capacity. No frame may be open.
+    pub(crate) fn start_chunk(&mut self, capacity: usize) {
+        self.seal_chunk();
+        self.open.bytes = Vec::with_capacity(capacity);
+    }
+
     /// Begins the frame of a batch.
     pub(crate) fn begin(&mut self) {
         let open = &mut self.open;

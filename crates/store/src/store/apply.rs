@@ -67,21 +67,34 @@ impl Store {
         batch: &[(u64, u64, StoreCommand)],
         upto: (u64, u64),
     ) -> Result<Vec<Result<Outcome, StoreError>>, Fatal> {
-        self.apply_each(batch, upto, |state, index, command| match command {
-            StoreCommand::Request(request) => state.apply(request).map(Outcome::Response),
-            StoreCommand::Bounded(request) => state
-                .apply_within(request, state.limits.copied_bytes, Values::Plain)
-                .map(Outcome::Response),
-            StoreCommand::Compressed(request) => state
-                .apply_within(&request.0, state.limits.copied_bytes, Values::Tagged)
-                .map(Outcome::Response),
-            StoreCommand::Lease(command) => state.apply_lease(index, command).map(Outcome::Lease),
-            StoreCommand::Metadata(command) => {
-                state.apply_metadata(command).map(|revision| Outcome::Metadata { revision })
-            }
-            StoreCommand::Import(command) => {
-                state.apply_import(command).map(|revision| Outcome::Metadata { revision })
-            }
+        self.apply_limited(batch, upto, |_| None)
+    }
+
+    /// Like [`apply_commands`](Self::apply_commands), but limits the memory that a deletion takes.
+    ///
+    /// `deletion_bytes_max` returns the limit for the command at a log index, which must be the same
+    /// on every replica. If the [tombstones](Self::deletion_bytes) of a range deletion or a revocation
+    /// exceed it, the command fails with [`StoreError::DeletionTooLarge`]. An expiry deletes as many
+    /// keys as fit, but at least one, and keeps a lease until its last key is deleted.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`apply`](Self::apply).
+    ///
+    /// # Panics
+    ///
+    /// Same as [`apply`](Self::apply).
+    pub fn apply_limited(
+        &self,
+        batch: &[(u64, u64, StoreCommand)],
+        upto: (u64, u64),
+        deletion_bytes_max: impl Fn(u64) -> Option<u64>,
+    ) -> Result<Vec<Result<Outcome, StoreError>>, Fatal> {
+        self.apply_each(batch, upto, |state, index, command| {
+            state.limits.deletion_bytes = deletion_bytes_max(index).unwrap_or(u64::MAX);
+            let outcome = state.apply_command(index, command);
+            state.limits.deletion_bytes = u64::MAX;
+            outcome
         })
     }
 
@@ -183,6 +196,25 @@ impl Shared {
 }
 
 impl State {
+    fn apply_command(&mut self, index: u64, command: &StoreCommand) -> Result<Outcome, StoreError> {
+        match command {
+            StoreCommand::Request(request) => self.apply(request).map(Outcome::Response),
+            StoreCommand::Bounded(request) => self
+                .apply_within(request, self.limits.copied_bytes, Values::Plain)
+                .map(Outcome::Response),
+            StoreCommand::Compressed(request) => self
+                .apply_within(&request.0, self.limits.copied_bytes, Values::Tagged)
+                .map(Outcome::Response),
+            StoreCommand::Lease(command) => self.apply_lease(index, command).map(Outcome::Lease),
+            StoreCommand::Metadata(command) => {
+                self.apply_metadata(command).map(|revision| Outcome::Metadata { revision })
+            }
+            StoreCommand::Import(command) => {
+                self.apply_import(command).map(|revision| Outcome::Metadata { revision })
+            }
+        }
+    }
+
     fn assert_next(&self, index: u64) {
         let last = self.position.applied_index;
         assert!(last < index, "command {index} is not after applied index {last}");

@@ -1,7 +1,11 @@
 //! The commands that a store applies, and their results.
 
 use crate::{
-    api::{compressed::CompressedRequest, request::Request, response::Response},
+    api::{
+        compressed::CompressedRequest,
+        request::{Request, RequestOp, TxnRequest},
+        response::Response,
+    },
     leases::{LeaseCommand, LeaseResponse},
     mvcc::{deferred::Unread, import::ImportCommand, metadata::MetadataCommand},
 };
@@ -37,6 +41,20 @@ impl StoreCommand {
         }
     }
 
+    /// Returns `true` if the command deletes a range or ends a lease, so that its size does not limit
+    /// the number of keys that it deletes.
+    #[must_use]
+    pub fn may_delete_many(&self) -> bool {
+        match (self, self.request()) {
+            (_, Some(Request::DeleteRange(delete))) => !delete.range_end.is_empty(),
+            (_, Some(Request::Txn(txn))) => deletes_range(txn),
+            (Self::Lease(command), _) => {
+                matches!(command, LeaseCommand::Revoke { .. } | LeaseCommand::Expire { .. })
+            }
+            _ => false,
+        }
+    }
+
     /// Returns `true` if the command counts against the storage quota. See
     /// [`Request::needs_space`].
     #[must_use]
@@ -50,6 +68,14 @@ impl StoreCommand {
             Self::Import(command) => !command.events.is_empty(),
         }
     }
+}
+
+fn deletes_range(txn: &TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match op {
+        RequestOp::DeleteRange(delete) => !delete.range_end.is_empty(),
+        RequestOp::Txn(txn) => deletes_range(txn),
+        RequestOp::Put(_) | RequestOp::Range(_) | RequestOp::Empty => false,
+    })
 }
 
 /// The result of applying a [`StoreCommand`].

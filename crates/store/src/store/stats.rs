@@ -22,6 +22,7 @@ pub(crate) struct Stats {
     quota_usage_bytes: AtomicU64,
     unflushed_bytes: AtomicUsize,
     footprint_bytes: AtomicU64,
+    deletable_bytes: AtomicU64,
     pub(crate) memory_bytes: AtomicU64,
     pub(crate) cached_bytes: AtomicUsize,
 }
@@ -55,6 +56,7 @@ impl Stats {
         let files = STATE_BYTES + self.disk_bytes.load(Ordering::Relaxed);
         self.footprint_bytes.store(files + state.unallocated_bytes(), Ordering::Relaxed);
         self.unflushed_bytes.store(state.tail.bytes(), Ordering::Relaxed);
+        self.deletable_bytes.store(state.deletable_bytes(), Ordering::Relaxed);
         self.update_memory(state);
     }
 
@@ -151,6 +153,13 @@ impl Store {
     #[must_use]
     pub fn unflushed_bytes(&self) -> usize {
         self.shared().stats.unflushed_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the [`deletion_bytes`](Self::deletion_bytes) of a command that deletes all keys. Does
+    /// not block.
+    #[must_use]
+    pub fn deletable_bytes(&self) -> u64 {
+        self.shared().stats.deletable_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the largest [`size_bytes`](Self::size_bytes) that flushing and then deleting all

@@ -11,6 +11,7 @@ mod compact;
 mod compression;
 mod corruption;
 mod crash;
+mod deletion_limit;
 mod differential;
 mod export;
 mod faults;

@@ -3,12 +3,16 @@
 //! A deletion appends a tombstone for each key, and space is only reclaimed by a later compaction.
 //! Each live key therefore needs space for its tombstone in addition to its record.
 
+use std::collections::BTreeSet;
+
 use super::{FRAME_OVERHEAD, tombstone_bytes};
 use crate::{
     api::{
         compressed::CompressedRequest,
-        request::{PutRequest, Request, RequestOp, TxnRequest},
+        range_end::Span,
+        request::{DeleteRangeRequest, PutRequest, Request, RequestOp, TxnRequest},
     },
+    leases::LeaseCommand,
     mvcc::state::State,
     storage::record::HEADER_BYTES,
     store::{Store, StoreCommand},
@@ -37,9 +41,46 @@ impl State {
             self.index.live_len() as u64 * DELETION_OVERHEAD + self.index.live_key_bytes() as u64;
         self.tail.bytes() as u64 + tombstones + TABLE_COPIES * self.tables.listing_bytes()
     }
+
+    fn range_deletion_bytes(&self, delete: &DeleteRangeRequest) -> u64 {
+        match Span::new(&delete.key, &delete.range_end) {
+            Span::One(_) => 0,
+            span => self.tombstones_in(span, &BTreeSet::new(), &[]),
+        }
+    }
+
+    fn txn_deletion_bytes(&self, txn: &TxnRequest) -> u64 {
+        let op_bytes = |op: &RequestOp| match op {
+            RequestOp::DeleteRange(delete) => self.range_deletion_bytes(delete),
+            RequestOp::Txn(txn) => self.txn_deletion_bytes(txn),
+            RequestOp::Put(_) | RequestOp::Range(_) | RequestOp::Empty => 0,
+        };
+        let branch_bytes = |ops: &[RequestOp]| ops.iter().map(op_bytes).sum::<u64>();
+        branch_bytes(&txn.success).max(branch_bytes(&txn.failure))
+    }
 }
 
 impl Store {
+    /// Returns an upper bound on the tombstones that `command` would write now for ranges and leases.
+    /// They take that much memory until they are flushed. Blocks while it visits their keys.
+    #[must_use]
+    pub fn deletion_bytes(&self, command: &StoreCommand) -> u64 {
+        let shared = self.shared();
+        let state = shared.state.read();
+        let bytes = match (command, command.request()) {
+            (_, Some(Request::DeleteRange(delete))) => state.range_deletion_bytes(delete),
+            (_, Some(Request::Txn(txn))) => state.txn_deletion_bytes(txn),
+            (
+                StoreCommand::Lease(
+                    lease @ (LeaseCommand::Revoke { .. } | LeaseCommand::Expire { .. }),
+                ),
+                _,
+            ) => lease.ids().map(|id| state.revocation_bytes(id)).sum(),
+            _ => 0,
+        };
+        bytes.min(state.deletable_bytes())
+    }
+
     /// Estimates how much applying `command` adds to [`footprint_bytes`](Self::footprint_bytes).
     /// Assumes that every put creates a key, and that a transaction takes its larger branch.
     /// Returns 0 if the command [needs no space](StoreCommand::needs_space).

@@ -18,8 +18,11 @@ fn store(segment_bytes: u64) -> Store {
         ..StoreOptions::default()
     };
     let store = Store::in_memory(options).unwrap();
-    store.shared().state.write().limits =
-        WriteLimits { segment_bytes: SEGMENT_BYTES_MAX, copied_bytes: 1000 };
+    store.shared().state.write().limits = WriteLimits {
+        segment_bytes: SEGMENT_BYTES_MAX,
+        copied_bytes: 1000,
+        deletion_bytes: u64::MAX,
+    };
     store
 }
 
