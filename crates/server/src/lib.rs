@@ -42,6 +42,7 @@ mod audit;
 mod config;
 mod environment;
 mod error;
+mod memory;
 mod net;
 mod platform;
 pub mod proto;

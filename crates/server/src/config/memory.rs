@@ -20,15 +20,20 @@ const CLIENT_BYTES_MAX: u64 = 512 << 20;
 /// The cache size when the memory limit is unknown.
 const CACHE_BYTES_UNKNOWN: u64 = 256 << 20;
 
+/// The memory that this process may use, or `None` if that is unknown.
+pub(crate) fn detected_limit() -> Option<u64> {
+    memory(|path| fs::read_to_string(path).ok())
+}
+
 /// The default size of the value cache.
 pub(crate) fn default_cache_bytes() -> usize {
-    cache_bytes(memory(|path| fs::read_to_string(path).ok()))
+    cache_bytes(detected_limit())
 }
 
 /// The memory budget for in-flight requests and responses.
-pub(crate) fn client_bytes_max() -> usize {
-    let bytes = memory(|path| fs::read_to_string(path).ok())
-        .map_or(CLIENT_BYTES_MIN, |bytes| bytes / CLIENT_DIVISOR);
+pub(crate) fn client_bytes_max(limit: Option<u64>) -> usize {
+    let bytes =
+        limit.or_else(detected_limit).map_or(CLIENT_BYTES_MIN, |bytes| bytes / CLIENT_DIVISOR);
     usize::try_from(bytes.clamp(CLIENT_BYTES_MIN, CLIENT_BYTES_MAX)).unwrap_or(usize::MAX)
 }
 

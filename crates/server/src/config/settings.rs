@@ -6,7 +6,7 @@ use kontiki::ReadMode;
 use kontiki_tls::TlsOptions;
 
 use super::{
-    ServerConfig, is_https,
+    ServerConfig, is_https, memory,
     options::{ServerOptions, WebPage},
 };
 
@@ -35,6 +35,8 @@ pub(crate) struct Limits {
     pub(crate) request_bytes_max: usize,
     pub(crate) txn_ops_max: usize,
     pub(crate) quota_bytes: Option<u64>,
+    /// `None` disables the memory budget.
+    pub(crate) memory_bytes: Option<u64>,
     /// The maximum number of learners that await manual promotion.
     pub(crate) learners_max: usize,
 }
@@ -116,6 +118,7 @@ impl Settings {
                 request_bytes_max: config.max_request_bytes,
                 txn_ops_max: config.max_txn_ops,
                 quota_bytes: options.quota_bytes,
+                memory_bytes: memory::detected_limit(),
                 learners_max: options.max_learners.unwrap_or(LEARNERS_MAX),
             },
             timing: Timing {

@@ -20,7 +20,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::{config::memory, status::Refusal};
+use crate::{config, memory::MemoryBudget, status::Refusal};
 use intake::Intake;
 
 pub(crate) use intake::{Admission, Reservation};
@@ -118,8 +118,8 @@ pub(crate) struct Charge {
 
 impl Budget {
     /// Sizes the budget from the available memory.
-    pub(crate) fn new() -> Arc<Self> {
-        Self::with_bytes(memory::client_bytes_max())
+    pub(crate) fn new(memory: &Arc<MemoryBudget>) -> Arc<Self> {
+        Self::with_bytes(config::memory::client_bytes_max(memory.limit()))
     }
 
     pub(crate) fn with_bytes(bytes_max: usize) -> Arc<Self> {

@@ -19,6 +19,7 @@ use tokio::sync::{Mutex, Notify, watch};
 use crate::{
     config::{features, settings::Settings},
     environment::Env,
+    memory::MemoryBudget,
     proto::etcdserverpb as pb,
     state::{
         admission,
@@ -73,6 +74,7 @@ pub(crate) struct KvMachine {
     pub(crate) registry: Arc<MemberRegistry>,
     pub(crate) signals: Arc<Signals>,
     pub(crate) reserve: Arc<Reserve>,
+    pub(crate) memory: Arc<MemoryBudget>,
     pub(crate) leases: Arc<LeaseClock>,
     pub(crate) auth: Arc<AuthStore>,
     pub(crate) applied: Arc<ApplyCounts>,
@@ -329,6 +331,7 @@ impl KvMachine {
             env: Arc::clone(env),
             archive: settings.has_archive.then(Arc::default),
             reserve: Arc::new(reserve),
+            memory: MemoryBudget::new(settings.limits.memory_bytes),
             leases: Arc::new(LeaseClock::new(
                 Arc::clone(env),
                 &store,

@@ -10,6 +10,7 @@ use tokio::sync::{Semaphore, watch};
 use crate::{
     config::{features, settings::Settings},
     environment::{Env, Replication},
+    memory::MemoryBudget,
     net::{
         budget::{Budget, Charge, ConnectionId, SMALL_BYTES_MAX, Share},
         connections::Connections,
@@ -74,6 +75,7 @@ pub(crate) struct Service {
     pub(crate) handshakes: Handshakes,
     pub(crate) member_client: MemberClient,
     pub(crate) budget: Arc<Budget>,
+    pub(crate) memory: Arc<MemoryBudget>,
     pub(crate) leases: Arc<LeaseClock>,
     pub(crate) auth: Arc<AuthStore>,
     pub(crate) renewals: Renewals,
@@ -126,7 +128,8 @@ impl Service {
             signals,
             connections: Arc::new(Connections::new()),
             handshakes: Handshakes::new(),
-            budget: Budget::new(),
+            budget: Budget::new(&machine.memory),
+            memory: machine.memory,
             leases,
             auth,
             renewals: Renewals::default(),

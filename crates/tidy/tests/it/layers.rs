@@ -13,6 +13,7 @@ const SERVER_LAYERS: &[&str] = &[
     "storage",
     "net",
     "telemetry",
+    "memory",
     "error",
     "config",
     "audit",

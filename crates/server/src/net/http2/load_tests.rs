@@ -255,7 +255,7 @@ async fn waiting_requests_are_charged_for_a_wide_window_and_block_nothing() {
 /// Go's client sends each lease renewal in its own frame.
 #[tokio::test(start_paused = true)]
 async fn many_small_frames_wait_for_a_blocked_handler() {
-    let (response, mut body) = open(&mut connect(&Budget::new()).await, "/blocked");
+    let (response, mut body) = open(&mut connect(&Budget::with_bytes(512 << 20)).await, "/blocked");
     for _ in 0..30_000 {
         body.send_data(Bytes::from_static(&[7; 15]), false).unwrap();
     }
@@ -269,7 +269,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 async fn connect_raw(streams_max: u32) -> DuplexStream {
-    let mut socket = start(&Budget::new(), streams_max);
+    let mut socket = start(&Budget::with_bytes(512 << 20), streams_max);
     socket.write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[])].concat()).await.unwrap();
     socket
 }
