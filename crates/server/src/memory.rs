@@ -136,6 +136,14 @@ impl ClientMemory {
         budget.check_cache();
         true
     }
+
+    /// Changes the size of the charge even if that overdraws the budget, for memory that is already in use.
+    pub(crate) fn resize(&mut self, bytes: u64) {
+        // The sum wraps around if this is a decrease.
+        self.budget.clients.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
+        self.bytes = bytes;
+        self.budget.check_cache();
+    }
 }
 
 impl Drop for ClientMemory {

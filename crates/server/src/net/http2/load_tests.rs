@@ -25,8 +25,13 @@ use crate::{
     status::{Failure, Refusal},
 };
 
-const LIMITS: Limits =
-    Limits { request_bytes_max: 3 << 19, txn_ops_max: 128, quota_bytes: None, learners_max: 1 };
+const LIMITS: Limits = Limits {
+    request_bytes_max: 3 << 19,
+    txn_ops_max: 128,
+    quota_bytes: None,
+    memory_bytes: None,
+    learners_max: 1,
+};
 
 /// The budget under a memory limit of 512 MiB.
 const BUDGET_BYTES: usize = 64 << 20;
