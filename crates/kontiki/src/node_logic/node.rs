@@ -160,6 +160,8 @@ pub struct Node<S: StateMachine, W> {
     replay_until: Option<Index>,
     /// The last applied index that the state machine has made durable.
     machine_durable: Index,
+    /// The state machine will never need the entries up to this index again.
+    abandoned: Index,
     /// Since when a required purge has waited for that index to advance.
     unflushed_since: Option<Timestamp>,
     /// Whether the driver has reported a full disk.
@@ -230,6 +232,7 @@ impl<S: StateMachine, W> Node<S, W> {
             replay_until: Some(replica.status().last.index)
                 .filter(|last| applied_index < *last && !replica.is_witness()),
             machine_durable: if is_in_memory { Index::ZERO } else { applied_index },
+            abandoned: Index::ZERO,
             unflushed_since: None,
             is_disk_full: false,
             soft_state: replica.status().soft_state,
@@ -417,6 +420,14 @@ impl<S: StateMachine, W> Node<S, W> {
     /// Otherwise, it stays until the next snapshot is written.
     pub(crate) fn remove_stale_snapshots(&mut self) {
         self.stale_removed_upto.get_or_insert(Index::ZERO);
+    }
+
+    /// See [`Raft::abandon_state`](crate::Raft::abandon_state).
+    pub(crate) fn abandon_state(&mut self, now: Timestamp, upto: Index) {
+        // An entry that was applied early may not be in the durable log yet.
+        let upto = upto.min(self.applied_index).min(self.status().durable_index);
+        self.abandoned = self.abandoned.max(upto);
+        self.report_applied(now);
     }
 
     /// Whether the state machine stores its state durably.
@@ -741,9 +752,9 @@ impl<S: StateMachine, W> Node<S, W> {
     }
 
     /// Reports the applied and durable indexes to the replica. Entries that a snapshot covers count
-    /// as durable.
+    /// as durable, and so do abandoned ones.
     fn report_applied(&mut self, now: Timestamp) {
-        let durable = self.machine_durable.max(self.scheduler.durable_index());
+        let durable = self.machine_durable.max(self.scheduler.durable_index()).max(self.abandoned);
         self.handle(now, Event::Applied { upto: self.applied_index, durable });
     }
 

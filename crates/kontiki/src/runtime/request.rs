@@ -56,6 +56,8 @@ pub(crate) enum Request<S: StateMachine> {
     Status(oneshot::Sender<Status>),
     Health(oneshot::Sender<Health>),
     SetStateCorrupt(bool),
+    AbandonState(Index),
+    PurgeLog(Index),
     EntryTimes {
         index: Index,
         reply: oneshot::Sender<EntryTimes>,
@@ -139,6 +141,8 @@ impl<S: StateMachine> Request<S> {
             | Self::Status(_)
             | Self::Health(_)
             | Self::SetStateCorrupt(_)
+            | Self::AbandonState(_)
+            | Self::PurgeLog(_)
             | Self::EntryTimes { .. }
             | Self::WatchStatus(_)
             | Self::Campaign

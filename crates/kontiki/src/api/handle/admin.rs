@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kontiki_raft::{ChangeSet, NodeId, Role, SnapshotMeta, SoftState};
+use kontiki_raft::{ChangeSet, Index, NodeId, Role, SnapshotMeta, SoftState};
 use tokio::sync::oneshot;
 
 use super::{Raft, SubmitError};
@@ -129,6 +129,33 @@ impl<S: StateMachine> Raft<S> {
             Ok(Err(_)) => Err(TransferError::Stopped(self.fault())),
             Err(_) => Err(TransferError::TimedOut),
         }
+    }
+
+    /// Lets the log be purged up to `upto`, although the state machine has not made these entries
+    /// durable. After a restart, the node then needs a snapshot from a peer.
+    ///
+    /// This bounds the log of a persistent state machine that can no longer follow it, and that
+    /// ignores entries and snapshots until the node restarts. Call
+    /// [`set_state_corrupt`](Self::set_state_corrupt) first, and then confirm with
+    /// [`health`](Self::health) that a serving member has applied `upto`. Otherwise, the last copy of
+    /// the entries may be lost. Entries that this node has not applied yet are not affected.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node has stopped or is overloaded.
+    pub fn abandon_state(&self, upto: Index) -> Result<(), ReadError> {
+        self.submit(Request::AbandonState(upto), 0).map_err(|refused| self.read_error(&refused))
+    }
+
+    /// Purges the log up to `upto` regardless of the retention settings, as soon as these entries are
+    /// durably applied or [abandoned](Self::abandon_state). A follower that still needs them receives
+    /// a snapshot. [`Status::log_start`](crate::Status::log_start) shows the progress.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node has stopped or is overloaded.
+    pub fn purge_log(&self, upto: Index) -> Result<(), ReadError> {
+        self.submit(Request::PurgeLog(upto), 0).map_err(|refused| self.read_error(&refused))
     }
 
     /// Starts an election on this node, unless another node is the leader.
