@@ -102,7 +102,12 @@ impl Applying {
         }
     }
 
-    /// Returns whether the state machine needs entries that were purged.
+    /// Dispatches no further entry until a snapshot is installed, unless one is about to be.
+    pub(crate) fn await_snapshot(&mut self) {
+        self.is_awaiting_snapshot |= self.install.is_none();
+    }
+
+    /// Returns whether the state machine needs entries that were purged, or has requested a snapshot.
     pub(crate) fn is_awaiting_snapshot(&self) -> bool {
         self.is_awaiting_snapshot
     }

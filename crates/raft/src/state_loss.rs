@@ -15,7 +15,7 @@
 //! may be the only running node that has all committed entries. While it is the leader, it rejects
 //! proposals.
 
-use crate::{Index, NodeId, Recovered, RestoreError, node::Node, replicate::Leading};
+use crate::{Index, NodeId, RaftCore, Recovered, RestoreError, node::Node, replicate::Leading};
 
 /// Fails if the state machine needs a snapshot and no peer exists to supply one. A corrupt log may
 /// have lost the entries that added the peers, so `has_had_peers` takes precedence in that case.
@@ -37,6 +37,19 @@ pub(crate) fn check_state(
     Ok(())
 }
 
+impl RaftCore {
+    /// Treats the state machine as lost, although the log may have the entries that it needs. Has no
+    /// effect on a witness, or without another data node.
+    pub fn request_snapshot(&mut self) {
+        let node = &mut self.node;
+        let membership = node.memberships.current();
+        let is_data_peer = |id| id != node.config.id && !membership.is_witness(id);
+        if !node.is_witness && membership.replica_ids().any(is_data_peer) {
+            node.applying.await_snapshot();
+        }
+    }
+}
+
 impl Leading {
     /// Sends a snapshot to a follower that has reported needing one. Log replication to that
     /// follower continues concurrently.
@@ -51,6 +64,8 @@ impl Leading {
 impl Node {
     /// Returns the minimum snapshot index, if the state machine cannot continue without a snapshot.
     pub(crate) fn needs_snapshot(&self) -> Option<Index> {
-        self.applying.is_awaiting_snapshot().then(|| self.log.start().index)
+        // A snapshot cannot be installed in place of entries that were already dispatched.
+        let first = || self.log.start().index.max(self.applying.emitted().next());
+        self.applying.is_awaiting_snapshot().then(first)
     }
 }
