@@ -24,6 +24,9 @@ use crate::storage::record::Records;
 /// The size of the header that precedes the records.
 pub(crate) const FRAME_HEADER_BYTES: usize = 72;
 
+/// The two checksums at the start of a frame, which neither of them covers.
+pub(crate) const UNCOVERED_BYTES: usize = 8;
+
 /// The alignment of frames.
 pub(crate) const FRAME_ALIGN: usize = 8;
 
@@ -202,10 +205,19 @@ impl FrameHeader {
             && frame.len() == self.frame_len()
     }
 
+    /// The checksum of the whole frame.
+    pub(crate) fn checksum(&self) -> u32 {
+        self.crc
+    }
+
+    /// The offset of the trailer in the frame.
+    pub(crate) fn trailer_start(&self) -> usize {
+        usize::try_from(self.len.saturating_sub(self.trailer_len)).unwrap_or(usize::MAX)
+    }
+
     /// Returns the trailer of a complete frame.
     pub(crate) fn trailer<'a>(&self, frame: &'a [u8]) -> &'a [u8] {
-        let len = usize::try_from(self.trailer_len).unwrap_or(usize::MAX);
-        frame.len().checked_sub(len).and_then(|at| frame.get(at..)).unwrap_or_default()
+        frame.get(self.trailer_start()..).unwrap_or_default()
     }
 
     /// Returns the records of a complete frame.

@@ -178,6 +178,13 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
+/// Returns the length and the number of the whole records that `bytes` begins with, up to `count_max`.
+pub(crate) fn whole_records(bytes: &[u8], count_max: u32) -> (usize, u32) {
+    let mut records = Records::new(bytes, count_max);
+    let count = (0..count_max).find(|_| records.split().is_err()).unwrap_or(count_max);
+    (bytes.len().saturating_sub(records.rest.len()), count)
+}
+
 fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
     bytes.get(offset..)?.first_chunk().copied().map(u32::from_le_bytes)
 }

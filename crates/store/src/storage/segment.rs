@@ -31,6 +31,9 @@ use crate::{
     },
 };
 
+#[expect(dead_code, reason = "its users are being converted")]
+pub(crate) mod pieces;
+
 /// The size of the segment header, which is also the offset of the first frame.
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 64;
 
@@ -255,37 +258,50 @@ impl Scan<'_> {
     ///
     /// Fails if the frame has an unsupported version.
     pub(crate) fn step(&mut self) -> Result<Step<'_>, Fatal> {
-        let (offset, left) = (self.offset, self.end.saturating_sub(self.offset));
-        if left == 0 {
+        if self.is_at_end() {
             return Ok(Step::End);
         }
+        let offset = self.offset;
+        match self.header()?.and_then(|header| self.verify(&header).map(|()| header)) {
+            Ok(header) => {
+                self.offset += u64::from(header.len);
+                Ok(Step::Frame(offset, header, self.read(offset, header.frame_len())?))
+            }
+            Err(what) => Ok(Step::Broken(offset, what)),
+        }
+    }
+
+    fn is_at_end(&self) -> bool {
+        self.end <= self.offset
+    }
+
+    /// Reads the header of the next frame. The inner error is the reason why the frame is broken.
+    fn header(&mut self) -> Result<Result<FrameHeader, &'static str>, Fatal> {
+        let offset = self.offset;
+        let left = self.end - offset;
         if left < FRAME_HEADER_BYTES as u64 {
-            return Ok(Step::Broken(offset, "frame is truncated"));
+            return Ok(Err("frame is truncated"));
         }
         let salt = self.segment.header.salt;
-        let Ok(header) = self.read(offset, FRAME_HEADER_BYTES) else {
-            return Ok(Step::Broken(offset, UNREADABLE));
-        };
-        let header = match FrameHeader::read(header, salt) {
-            HeaderAt::Intact(header) => header,
-            HeaderAt::Broken => return Ok(Step::Broken(offset, "frame checksum mismatch")),
+        let Ok(header) = self.read(offset, FRAME_HEADER_BYTES) else { return Ok(Err(UNREADABLE)) };
+        match FrameHeader::read(header, salt) {
+            HeaderAt::Intact(header) if left < u64::from(header.len) => {
+                Ok(Err("frame is truncated"))
+            }
+            HeaderAt::Intact(header) => Ok(Ok(header)),
+            HeaderAt::Broken => Ok(Err("frame checksum mismatch")),
             HeaderAt::Version(found) => {
                 let what = format!("unsupported frame version {found}; expected {FRAME_VERSION}");
-                return Err(self.segment.damaged(offset, what));
+                Err(self.segment.damaged(offset, what))
             }
-        };
-        if left < u64::from(header.len) {
-            return Ok(Step::Broken(offset, "frame is truncated"));
         }
-        let Ok(frame) = self.read(offset, header.frame_len()) else {
-            return Ok(Step::Broken(offset, UNREADABLE));
-        };
-        if !header.covers(frame, salt) {
-            return Ok(Step::Broken(offset, "frame checksum mismatch"));
-        }
-        self.offset += u64::from(header.len);
-        let frame = self.read(offset, header.frame_len())?;
-        Ok(Step::Frame(offset, header, frame))
+    }
+
+    /// Reads all of the next frame into the window, and verifies it.
+    fn verify(&mut self, header: &FrameHeader) -> Result<(), &'static str> {
+        let salt = self.segment.header.salt;
+        let frame = self.read(self.offset, header.frame_len()).map_err(|_| UNREADABLE)?;
+        if header.covers(frame, salt) { Ok(()) } else { Err("frame checksum mismatch") }
     }
 
     /// Reads the next frame and its offset, treating a broken frame as corruption.

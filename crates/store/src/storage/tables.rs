@@ -204,6 +204,16 @@ pub(crate) fn parse(entries: &[u8]) -> impl Iterator<Item = Result<Entry<'_>, Pa
     std::iter::from_fn(move || (!reader.rest().is_empty()).then(|| read_entry(&mut reader)))
 }
 
+/// Returns the length of the whole entries that `bytes` begins with.
+pub(crate) fn whole_entries_len(bytes: &[u8]) -> usize {
+    let mut reader = ByteReader::new(bytes);
+    let mut len = 0;
+    while read_entry(&mut reader).is_ok() {
+        len = bytes.len() - reader.rest().len();
+    }
+    len
+}
+
 fn read_entry<'a>(reader: &mut ByteReader<'a>) -> Result<Entry<'a>, ParseError> {
     const TRUNCATED: ParseError = "a lease or metadata entry is truncated";
     let [kind, ..] = reader.array::<8>().ok_or(TRUNCATED)?;
