@@ -12,6 +12,7 @@
 
 mod entry;
 pub(crate) mod key;
+mod restore;
 pub(crate) mod sorted;
 
 use std::ops::{Bound, ControlFlow};

@@ -17,6 +17,7 @@
 
 pub(crate) mod changes;
 pub(crate) mod export;
+mod indexer;
 pub(crate) mod latest;
 pub(crate) mod live_keys;
 pub(crate) mod loader;

@@ -11,7 +11,7 @@
 //!
 //! Values stay on disk until they are read, so a restore needs only the memory of the index. The
 //! index is built in event order. Sorting the events first would be faster, but would hold them in
-//! memory twice.
+//! memory twice. Each segment is copied in blocks, and then verified and indexed from its file.
 
 use std::{io, sync::Arc};
 
@@ -20,15 +20,18 @@ use crate::{
     index::KeyIndex,
     leases::LeaseKeys,
     maintenance::writer::Flushed,
+    memory::{LEASED_KEY_BYTES, allocated},
     mvcc::{capacity::WriteLimits, state::State},
-    snapshot::{END, HEADER_BYTES, MAGIC, SEGMENT, VERSION, export::SnapshotBuilder},
+    snapshot::{
+        END, HEADER_BYTES, MAGIC, SEGMENT, VERSION, export::SnapshotBuilder, indexer::Indexer,
+    },
     storage::{
         files::{DurableMark, Files, Format},
         frame::{FRAME_HEADER_BYTES, FrameHeader, HeaderAt, Position},
         location::Location,
         record::{Event, Revision, decode},
         recovery::Opened,
-        segment::{SEGMENT_HEADER_BYTES, Segment, SegmentHeader},
+        segment::{SEGMENT_HEADER_BYTES, Segment, SegmentHeader, Step, UNREADABLE},
         segments::{SegmentUsage, Segments},
         tables::Tables,
         tail::Tail,
@@ -74,10 +77,23 @@ pub enum RestoreError {
     #[doc(alias = "corrupt", alias = "corruption")]
     #[error("the snapshot is corrupt: {0}")]
     Damaged(&'static str),
+    /// The state in the snapshot needs more memory than [`Store::restore_within`] allows.
+    #[error("the snapshot needs more than the {bytes_max} bytes of memory that are available")]
+    #[non_exhaustive]
+    NeedsMemory {
+        /// The limit.
+        bytes_max: u64,
+    },
     /// The disk failed. The store remains usable if the failure occurred before the final switch to
     /// the new state; call [`check`](Store::check) to find out.
     #[error(transparent)]
     Fatal(#[from] Fatal),
+}
+
+impl RestoreError {
+    pub(super) const fn check_memory(bytes: u64, bytes_max: u64) -> Result<(), Self> {
+        if bytes_max < bytes { Err(Self::NeedsMemory { bytes_max }) } else { Ok(()) }
+    }
 }
 
 impl Store {
@@ -90,7 +106,23 @@ impl Store {
     ///
     /// Returns [`RestoreError`] if the snapshot is invalid or the disk fails.
     pub fn restore(&self, at: (u64, u64), from: &mut dyn io::Read) -> Result<(), RestoreError> {
-        self.restore_with(at, from, 0)
+        self.restore_within(at, from, u64::MAX)
+    }
+
+    /// Like [`restore`](Self::restore), but limits the [memory](Self::memory_bytes) of the new state.
+    /// While it runs, the restore takes at most a few MiB more, in addition to the old state.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RestoreError::NeedsMemory`] as soon as it is certain that the new state would
+    /// exceed `memory_bytes_max`. Otherwise, same as [`restore`](Self::restore).
+    pub fn restore_within(
+        &self,
+        at: (u64, u64),
+        from: &mut dyn io::Read,
+        memory_bytes_max: u64,
+    ) -> Result<(), RestoreError> {
+        self.install(at, from, 0, memory_bytes_max)
     }
 
     /// Atomically deletes the entire state. Afterwards, [`applied`](Self::applied) returns `(0,
@@ -114,9 +146,19 @@ impl Store {
         from: &mut dyn io::Read,
         changes: u64,
     ) -> Result<(), RestoreError> {
+        self.install(at, from, changes, u64::MAX)
+    }
+
+    fn install(
+        &self,
+        at: (u64, u64),
+        from: &mut dyn io::Read,
+        changes: u64,
+        memory_bytes_max: u64,
+    ) -> Result<(), RestoreError> {
         let old = self.shared();
         old.check()?;
-        let mut opened = build(&old, at, from)?;
+        let mut opened = build(&old, at, from, memory_bytes_max)?;
         opened.state.tail.set_changes(changes);
         let is_written = {
             // The lock keeps the old state from overwriting `STATE` with its own epoch.
@@ -143,7 +185,12 @@ impl Store {
 }
 
 /// Builds the new state and makes it durable, without affecting the old one.
-fn build(old: &Shared, at: (u64, u64), from: &mut dyn io::Read) -> Result<Opened, RestoreError> {
+fn build(
+    old: &Shared,
+    at: (u64, u64),
+    from: &mut dyn io::Read,
+    memory_bytes_max: u64,
+) -> Result<Opened, RestoreError> {
     let mut input = Input { from, crc: 0 };
     let (position, count) = input.header()?;
     if at < (position.applied_index, position.applied_term) {
@@ -151,9 +198,11 @@ fn build(old: &Shared, at: (u64, u64), from: &mut dyn io::Read) -> Result<Opened
     }
     let files = old.files.next_epoch();
     files.remove_all().map_err(failed)?;
+    let index = KeyIndex::new(old.options.value_cache_bytes);
     let mut builder = Builder {
         files: files.clone(),
-        index: KeyIndex::new(old.options.value_cache_bytes),
+        indexer: Indexer::new(index, position.compact_revision, memory_bytes_max),
+        memory_bytes_max,
         tables: Tables::default(),
         segments: Segments::default(),
         upto: position,
@@ -166,6 +215,7 @@ fn build(old: &Shared, at: (u64, u64), from: &mut dyn io::Read) -> Result<Opened
     };
     let built = builder
         .read_all(&mut input, count)
+        .and_then(|()| builder.index_remaining_keys())
         .and_then(|()| builder.finish((position, at), old.options.clone()));
     if built.is_err() {
         // If this fails, the next start removes the files.
@@ -176,6 +226,18 @@ fn build(old: &Shared, at: (u64, u64), from: &mut dyn io::Read) -> Result<Opened
 
 fn failed(error: io::Error) -> Fatal {
     Fatal::io("restore", error)
+}
+
+/// Returns the error for the frame at `offset`, whose version a scan has rejected.
+fn unsupported_frame(segment: &Segment, offset: u64) -> RestoreError {
+    let mut head = [0; FRAME_HEADER_BYTES];
+    if let Err(error) = segment.file.read_at(offset, &mut head) {
+        return failed(error).into();
+    }
+    match FrameHeader::read(&head, segment.header.salt) {
+        HeaderAt::Version(found) => RestoreError::Version { found: found.into() },
+        HeaderAt::Intact(_) | HeaderAt::Broken => RestoreError::Damaged("frame is invalid"),
+    }
 }
 
 /// The snapshot stream.
@@ -234,38 +296,6 @@ impl Input<'_> {
         Ok((position, segments))
     }
 
-    /// Reads the next frame into `frame`. The segment has `left` bytes remaining.
-    fn frame(
-        &mut self,
-        salt: u32,
-        left: u64,
-        frame: &mut Vec<u8>,
-    ) -> Result<FrameHeader, RestoreError> {
-        let head: [u8; FRAME_HEADER_BYTES] = self.array()?;
-        let header = match FrameHeader::read(&head, salt) {
-            HeaderAt::Intact(header) => header,
-            HeaderAt::Version(found) => return Err(RestoreError::Version { found: found.into() }),
-            HeaderAt::Broken => return Err(RestoreError::Damaged("frame checksum mismatch")),
-        };
-        if left < u64::from(header.len) {
-            return Err(RestoreError::Damaged("frame is too large"));
-        }
-        frame.clear();
-        frame.extend_from_slice(&head);
-        // The length is untrusted, so the buffer grows only as data arrives.
-        let rest = u64::from(header.len) - FRAME_HEADER_BYTES as u64;
-        let read = io::Read::read_to_end(&mut io::Read::take(&mut *self.from, rest), frame);
-        read.map_err(RestoreError::Read)?;
-        if frame.len() < header.frame_len() {
-            return Err(RestoreError::Truncated);
-        }
-        self.crc = crc32c::crc32c_append(self.crc, &frame[FRAME_HEADER_BYTES..]);
-        if !header.covers(frame, salt) {
-            return Err(RestoreError::Damaged("frame checksum mismatch"));
-        }
-        Ok(header)
-    }
-
     /// Checks that the stream has ended.
     fn end(&mut self) -> Result<(), RestoreError> {
         match self.fill(&mut [0]) {
@@ -290,7 +320,8 @@ impl Fields<'_> {
 /// Builds a state from events in revision order.
 struct Builder {
     files: Files,
-    index: KeyIndex,
+    indexer: Indexer,
+    memory_bytes_max: u64,
     tables: Tables,
     segments: Segments,
     /// The position at the end of the snapshot.
@@ -345,30 +376,57 @@ impl Builder {
         let path = self.files.segment_path(&header);
         let segment = Segment::create(&*self.files.disk, path, header).map_err(failed)?;
         let mut output = Output { segment, at: SEGMENT_HEADER_BYTES as u64, unsynced: 0 };
-        let (mut waiting, mut frame) = (Vec::new(), Vec::new());
+        let mut block = Vec::new();
         while 0 < left {
-            let frame_header = input.frame(header.salt, left, &mut frame)?;
-            left -= u64::from(frame_header.len);
-            self.frame(number, output.at + waiting.len() as u64, &frame_header, &frame)?;
-            if WRITE_BYTES <= frame.len() {
-                // Avoid a second copy of a large frame.
-                for piece in waiting.chunks(WRITE_BYTES).chain(frame.chunks(WRITE_BYTES)) {
-                    output.write(piece).map_err(failed)?;
-                }
-                waiting.clear();
-                continue;
-            }
-            waiting.extend_from_slice(&frame);
-            if WRITE_BYTES <= waiting.len() || left == 0 {
-                output.write(&waiting).map_err(failed)?;
-                waiting.clear();
+            block
+                .resize(usize::try_from(left).map_or(WRITE_BYTES, |left| left.min(WRITE_BYTES)), 0);
+            input.fill(&mut block)?;
+            output.write(&block).map_err(failed)?;
+            left -= block.len() as u64;
+        }
+        drop(block);
+        let Output { segment, at: end, .. } = output;
+        self.scan(number, &segment, end)?;
+        segment.file.sync_data().map_err(failed)?;
+        self.last_seq = header.last_seq;
+        self.segments.insert(number, SegmentUsage::on_disk(Arc::new(segment), end));
+        Ok(())
+    }
+
+    /// Repeats the scan of all segments for the keys that the first pass had no memory for.
+    fn index_remaining_keys(&mut self) -> Result<(), RestoreError> {
+        while self.indexer.next_pass()? {
+            self.tables = Tables::default();
+            self.last = Revision::default();
+            self.frame_seq = 0;
+            self.position = Position::default();
+            for (number, usage) in self.segments.in_order() {
+                let segment = usage.segment.expect("the segment was written");
+                self.scan(number, &segment, usage.end)?;
             }
         }
-        output.segment.file.sync_data().map_err(failed)?;
-        self.last_seq = header.last_seq;
-        let usage = SegmentUsage::on_disk(Arc::new(output.segment), output.at);
-        self.segments.insert(number, usage);
         Ok(())
+    }
+
+    /// Verifies and indexes a copied segment.
+    fn scan(&mut self, number: u32, segment: &Segment, end: u64) -> Result<(), RestoreError> {
+        let mut scan = segment.scan(SEGMENT_HEADER_BYTES as u64, end);
+        let mut next = SEGMENT_HEADER_BYTES as u64;
+        loop {
+            match scan.step() {
+                Ok(Step::Frame(offset, header, frame)) => {
+                    next = offset + u64::from(header.len);
+                    self.frame(number, offset, &header, frame)?;
+                }
+                Ok(Step::End) => return Ok(()),
+                // The local disk is at fault, not the snapshot.
+                Ok(Step::Broken(_, UNREADABLE)) => {
+                    return Err(failed(io::Error::other(UNREADABLE)).into());
+                }
+                Ok(Step::Broken(_, what)) => return Err(RestoreError::Damaged(what)),
+                Err(_) => return Err(unsupported_frame(segment, next)),
+            }
+        }
     }
 
     fn frame(
@@ -401,7 +459,7 @@ impl Builder {
             self.has_compressed |= event.is_compressed;
             let location = Location::of(number, at, &event);
             let location = location.ok_or(RestoreError::Damaged("segment is too large"))?;
-            self.index.replay(event.key, &event.version, location);
+            self.indexer.add(&event, location)?;
             at += record.len() as u64;
         }
         self.tables.replay(header.trailer(frame)).map_err(RestoreError::Damaged)?;
@@ -440,11 +498,9 @@ impl Builder {
         }
         self.files.sync_dir().map_err(failed)?;
         let compact_revision = position.compact_revision;
-        let mut index = self.index;
-        index.compact_all(compact_revision);
+        let index = self.indexer.finish();
         index.locations(&mut |location| self.segments.add_live(location));
-        let leases = LeaseKeys::from_index(&index, &self.tables);
-        let state = State {
+        let mut state = State {
             index,
             tail,
             segments: self.segments,
@@ -452,11 +508,14 @@ impl Builder {
             durable_frame: mark.frame_seq,
             response_bytes_max: crate::mvcc::response_limit::RESPONSE_BYTES_MAX,
             limits: WriteLimits::default(),
-            leases,
+            leases: LeaseKeys::default(),
             tables: self.tables,
             watch_events: PendingEvents::default(),
             deferred_reads: Vec::new(),
         };
+        let bytes = state.memory_bytes() + leased_key_bytes(&state);
+        RestoreError::check_memory(bytes, self.memory_bytes_max)?;
+        state.leases = LeaseKeys::from_index(&state.index, &state.tables);
         let flushed = Flushed {
             position,
             mark,
@@ -469,6 +528,16 @@ impl Builder {
         let (files, walked) = (self.files, compact_revision);
         Ok(Opened { files, state, flushed, walked, options, torn: None })
     }
+}
+
+/// Returns the memory that the state's [`LeaseKeys`] will take.
+fn leased_key_bytes(state: &State) -> u64 {
+    if state.tables.leases().is_empty() {
+        return 0;
+    }
+    let entries = state.index.after(None);
+    let leased = entries.filter(|(_, entry)| entry.live().is_some_and(|live| live.lease != 0));
+    leased.map(|(key, _)| (LEASED_KEY_BYTES + allocated(key.len())) as u64).sum()
 }
 
 /// Rejects events that no store writes, and values that could overflow later.
