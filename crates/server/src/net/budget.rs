@@ -3,7 +3,11 @@
 //! The budget is global, with a limit per connection and per user. Memory is released when the
 //! bytes are sent or the connection closes. Small requests have a separate pool, also within a
 //! user's limit, so they never wait for large ones.
+//!
+//! These pools are upper limits. Every charge also counts against the member's [`MemoryBudget`],
+//! together with the lasting state of connections and streams: see [`account`].
 
+mod account;
 mod intake;
 
 use std::{
@@ -21,8 +25,10 @@ use tokio::{
 };
 
 use crate::{config, memory::MemoryBudget, status::Refusal};
+use account::{Account, Accounts};
 use intake::Intake;
 
+pub(crate) use account::{Kept, Purpose};
 pub(crate) use intake::{Admission, Reservation};
 
 /// Charges up to this size use the small pool.
@@ -36,6 +42,9 @@ const USER_PARTS: usize = 2;
 
 /// One stream message is charged at most this fraction of the budget.
 const STREAM_PARTS: usize = 16;
+
+/// A stream message is sent once this much of it fits the member's memory.
+const STREAM_START_BYTES: usize = 1 << 20;
 
 /// The response size limit is never lower than this, which is the most that a write can return.
 const RESPONSE_BYTES_MIN: usize = 256 << 20;
@@ -55,16 +64,36 @@ const SHORTAGE_INTERVAL: Duration = Duration::from_millis(500);
 /// Distinguishes open connections.
 pub(crate) type ConnectionId = usize;
 
-/// The budget of a server or of one user.
+/// The budget of a server.
 #[derive(Debug)]
 pub(crate) struct Budget {
     bytes_max: usize,
-    small: Arc<Semaphore>,
-    large: Arc<Semaphore>,
+    pools: Pools,
     /// Not part of `bytes_max`. See [`intake`].
     backlog: Arc<Semaphore>,
-    next_connection: AtomicUsize,
+    accounts: Arc<Accounts>,
     shortage: Shortage,
+}
+
+/// The limits for small and for large charges, of a server or of one user.
+#[derive(Debug)]
+struct Pools {
+    small: Arc<Semaphore>,
+    large: Arc<Semaphore>,
+}
+
+impl Pools {
+    fn new(bytes_max: usize) -> Self {
+        let small = bytes_max / PARTS;
+        Self {
+            small: Arc::new(Semaphore::new(small / UNIT_BYTES)),
+            large: Arc::new(Semaphore::new((bytes_max - small) / UNIT_BYTES)),
+        }
+    }
+
+    fn pool(&self, is_small: bool) -> Arc<Semaphore> {
+        Arc::clone(if is_small { &self.small } else { &self.large })
+    }
 }
 
 /// When memory was last requested and not available.
@@ -78,25 +107,29 @@ impl Shortage {
 
     /// Acquires `units` from `pool`, or records that they are not available.
     fn try_acquire(&self, pool: Arc<Semaphore>, units: u32) -> Option<OwnedSemaphorePermit> {
-        pool.try_acquire_many_owned(units).inspect_err(|_| *self.at() = Some(Instant::now())).ok()
+        pool.try_acquire_many_owned(units).inspect_err(|_| self.record()).ok()
+    }
+
+    fn record(&self) {
+        *self.at() = Some(Instant::now());
     }
 }
 
 /// One connection's share of the budget.
 #[derive(Clone, Debug)]
 pub(crate) struct Share {
-    connection: ConnectionId,
+    account: Arc<Account>,
     budget: Arc<Budget>,
     own: Arc<Semaphore>,
     /// The authenticated user's budget.
-    user: Option<Arc<Budget>>,
+    user: Option<Arc<Pools>>,
     responses: Arc<PendingResponses>,
     intake: Arc<Intake>,
 }
 
 /// A user's budget over all connections, created on first use.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct UserMemory(Arc<OnceLock<Arc<Budget>>>);
+pub(crate) struct UserMemory(Arc<OnceLock<Arc<Pools>>>);
 
 /// Tracks the responses of a connection that are not fully sent.
 #[derive(Debug)]
@@ -114,33 +147,37 @@ pub(crate) struct Charge {
     all: OwnedSemaphorePermit,
     own: OwnedSemaphorePermit,
     user: Option<OwnedSemaphorePermit>,
+    memory: Kept,
 }
 
 impl Budget {
     /// Sizes the budget from the available memory.
     pub(crate) fn new(memory: &Arc<MemoryBudget>) -> Arc<Self> {
-        Self::with_bytes(config::memory::client_bytes_max(memory.limit()))
+        Self::with_memory(config::memory::client_bytes_max(memory.limit()), Arc::clone(memory))
     }
 
+    /// A budget that only its pools limit.
     pub(crate) fn with_bytes(bytes_max: usize) -> Arc<Self> {
-        let small = bytes_max / PARTS;
+        Self::with_memory(bytes_max, MemoryBudget::new(None))
+    }
+
+    fn with_memory(bytes_max: usize, memory: Arc<MemoryBudget>) -> Arc<Self> {
         Arc::new(Self {
             bytes_max,
-            small: Arc::new(Semaphore::new(small / UNIT_BYTES)),
-            large: Arc::new(Semaphore::new((bytes_max - small) / UNIT_BYTES)),
+            pools: Pools::new(bytes_max),
             backlog: intake::backlog_pool(bytes_max),
-            next_connection: AtomicUsize::new(0),
+            accounts: Accounts::new(memory),
             shortage: Shortage::default(),
         })
     }
 
-    fn pool(&self, is_small: bool) -> Arc<Semaphore> {
-        Arc::clone(if is_small { &self.small } else { &self.large })
+    pub(crate) fn accounts(&self) -> &Accounts {
+        &self.accounts
     }
 
     /// Returns the total and the reserved bytes.
     pub(crate) fn usage(&self) -> (usize, usize) {
-        let free = self.small.available_permits() + self.large.available_permits();
+        let free = self.pools.small.available_permits() + self.pools.large.available_permits();
         (self.bytes_max, self.bytes_max.saturating_sub(free * UNIT_BYTES))
     }
 
@@ -153,7 +190,7 @@ impl Budget {
             shortage: Shortage::default(),
         };
         Share {
-            connection: self.next_connection.fetch_add(1, Ordering::Relaxed),
+            account: self.accounts.open(),
             budget: Arc::clone(self),
             own,
             user: None,
@@ -167,13 +204,51 @@ impl Share {
     /// Returns a share that also charges a user's budget.
     pub(crate) fn of_user(&self, memory: &UserMemory) -> Self {
         let bytes_max = self.budget.bytes_max / PARTS * USER_PARTS;
-        let user = memory.0.get_or_init(|| Budget::with_bytes(bytes_max));
+        let user = memory.0.get_or_init(|| Arc::new(Pools::new(bytes_max)));
         Self { user: Some(Arc::clone(user)), ..self.clone() }
     }
 
     /// An ID that is unique among open connections.
     pub(crate) fn connection_id(&self) -> ConnectionId {
-        self.connection
+        self.account.id
+    }
+
+    /// Charges state that lasts as long as the client wants, such as a watcher. Returns `None` if it
+    /// would take the memory that requests and responses need.
+    pub(crate) fn try_keep(&self, bytes: usize) -> Option<Kept> {
+        self.try_charge(Purpose::Stream, bytes)
+    }
+
+    /// Charges memory that no pool limits, unless it does not fit.
+    pub(crate) fn try_charge(&self, purpose: Purpose, bytes: usize) -> Option<Kept> {
+        let kept = self.account.try_charge(purpose, bytes);
+        if kept.is_none() {
+            self.budget.shortage.record();
+        }
+        kept
+    }
+
+    /// Charges memory that is already in use. See [`Kept::resize`].
+    pub(crate) fn charge_used(&self, purpose: Purpose, bytes: usize) -> Kept {
+        let mut kept = self.account.empty(purpose);
+        kept.resize(bytes);
+        kept
+    }
+
+    /// Everything that is charged to this connection.
+    pub(crate) fn charged_bytes(&self) -> u64 {
+        self.account.bytes()
+    }
+
+    /// Completes when the connection must be closed to free its memory.
+    pub(crate) async fn evicted(&self) {
+        self.account.evicted().await;
+    }
+
+    /// The largest charge that the member's memory can back right now. A small charge may have to wait.
+    pub(crate) fn chargeable_bytes_max(&self) -> usize {
+        let free = self.budget.accounts.free_bytes(Purpose::Large);
+        usize::try_from(free).unwrap_or(usize::MAX).max(SMALL_BYTES_MAX)
     }
 
     /// The size limit for the response to a read.
@@ -182,11 +257,11 @@ impl Share {
     }
 
     /// Reserves memory, waiting if necessary. A request for more than the pool reserves the entire
-    /// pool.
+    /// pool, and its full size of the member's memory.
     ///
     /// # Errors
     ///
-    /// On timeout.
+    /// On timeout, or if the data leaves less memory than that.
     pub(crate) async fn take(&self, bytes: usize) -> Result<Charge, Refusal> {
         // The common case needs no timer. Waiters are served first, so this is fair.
         if let Some(charge) = self.try_take(bytes) {
@@ -203,15 +278,16 @@ impl Share {
                 Some(user) => Some(user.pool(is_small).acquire_many_owned(own_units).await.ok()?),
                 None => None,
             };
-            let all = self.budget.pool(is_small).acquire_many_owned(all_units).await.ok()?;
-            Some(Charge { all, own, user })
+            let all = self.budget.pools.pool(is_small).acquire_many_owned(all_units).await.ok()?;
+            let memory = self.account.charge(purpose(is_small), bytes).await?;
+            Some(Charge { all, own, user, memory })
         });
         taken.await.ok().flatten().ok_or(Refusal::TooManyRequests)
     }
 
     /// Like [`take`](Self::take), but returns `None` instead of waiting.
     pub(crate) fn try_take(&self, bytes: usize) -> Option<Charge> {
-        self.try_take_of(bytes <= SMALL_BYTES_MAX, bytes)
+        self.try_take_of(bytes <= SMALL_BYTES_MAX, bytes, bytes)
     }
 
     /// Like [`try_take`](Self::try_take), for a stream message that is already encoded. It uses the large
@@ -220,18 +296,23 @@ impl Share {
     /// The charge is capped. Holding back an oversized message frees no memory, and charging all of it
     /// would block every other stream, or never succeed.
     pub(crate) fn try_take_for_stream(&self, bytes: usize) -> Option<Charge> {
-        self.try_take_of(false, bytes.min(self.budget.bytes_max / STREAM_PARTS))
+        let capped = bytes.min(self.budget.bytes_max / STREAM_PARTS);
+        let mut charge = self.try_take_of(false, capped, bytes.min(STREAM_START_BYTES))?;
+        charge.memory.resize(bytes);
+        Some(charge)
     }
 
-    fn try_take_of(&self, is_small: bool, bytes: usize) -> Option<Charge> {
+    /// Takes `bytes` from the pools, and `memory_bytes` from the member's memory.
+    fn try_take_of(&self, is_small: bool, bytes: usize, memory_bytes: usize) -> Option<Charge> {
         let (own_units, shared) = (self.own_units(bytes), &self.budget.shortage);
         let own = self.responses.shortage.try_acquire(Arc::clone(&self.own), own_units)?;
         let user = match &self.user {
             Some(user) => Some(shared.try_acquire(user.pool(is_small), own_units)?),
             None => None,
         };
-        let all = shared.try_acquire(self.budget.pool(is_small), units(bytes))?;
-        Some(Charge { all, own, user })
+        let all = shared.try_acquire(self.budget.pools.pool(is_small), units(bytes))?;
+        let memory = self.try_charge(purpose(is_small), memory_bytes)?;
+        Some(Charge { all, own, user, memory })
     }
 
     fn own_units(&self, bytes: usize) -> u32 {
@@ -241,21 +322,24 @@ impl Share {
     /// Keeps `charge` until the last byte of a response is dropped.
     pub(crate) fn hold(&self, response: Bytes, mut charge: Charge) -> Bytes {
         charge.shrink(response.len());
-        self.track(response, Some(charge))
+        self.track(response, Backing::Pooled { _charge: charge })
     }
 
     /// Holds a response that must be sent even if no memory is free. The stall timeout applies either way.
     pub(crate) fn hold_required(&self, response: Bytes) -> Bytes {
-        let charge = self.try_take(response.len());
-        self.track(response, charge)
+        let backing = match self.try_take(response.len()) {
+            Some(_charge) => Backing::Pooled { _charge },
+            None => Backing::Unpooled { _memory: self.charge_used(Purpose::Large, response.len()) },
+        };
+        self.track(response, backing)
     }
 
-    fn track(&self, response: Bytes, charge: Option<Charge>) -> Bytes {
+    fn track(&self, response: Bytes, backing: Backing) -> Bytes {
         self.responses.moved();
         self.responses.count.fetch_add(1, Ordering::Relaxed);
         Bytes::from_owner(Held {
             response,
-            _charge: charge,
+            _backing: backing,
             responses: Arc::clone(&self.responses),
         })
     }
@@ -315,14 +399,26 @@ impl Charge {
             let more = permit.num_permits().saturating_sub(bytes.div_ceil(UNIT_BYTES).max(1));
             drop(permit.split(more));
         }
+        self.memory.resize(bytes.min(self.memory.bytes()));
     }
 }
 
 /// A response that is being sent.
 struct Held {
     response: Bytes,
-    _charge: Option<Charge>,
+    _backing: Backing,
     responses: Arc<PendingResponses>,
+}
+
+/// The charge for a response.
+enum Backing {
+    Pooled {
+        _charge: Charge,
+    },
+    /// The pools were full, but the response had to be sent.
+    Unpooled {
+        _memory: Kept,
+    },
 }
 
 impl AsRef<[u8]> for Held {
@@ -336,6 +432,10 @@ impl Drop for Held {
         self.responses.moved();
         self.responses.count.fetch_sub(1, Ordering::Relaxed);
     }
+}
+
+fn purpose(is_small: bool) -> Purpose {
+    if is_small { Purpose::Small } else { Purpose::Large }
 }
 
 fn units(bytes: usize) -> u32 {

@@ -21,7 +21,7 @@ use tokio::{
     time,
 };
 
-use super::{Charge, PARTS, Share, WAIT_TIMEOUT, units};
+use super::{Charge, Kept, PARTS, Purpose, Share, WAIT_TIMEOUT, units};
 use crate::status::Refusal;
 
 /// The backlog pool is half as large as the budget, and one connection can use half of the pool.
@@ -46,6 +46,7 @@ pub(super) struct Intake {
 pub(crate) struct Reservation {
     _all: OwnedSemaphorePermit,
     _own: OwnedSemaphorePermit,
+    _memory: Kept,
 }
 
 /// The memory for a message that is being received.
@@ -94,13 +95,17 @@ impl Share {
     ///
     /// # Errors
     ///
-    /// If the pool or the connection's part of it is full.
+    /// If the pool or the connection's part of it is full, or the member has no memory to spare.
     pub(crate) fn reserve(&self, bytes: usize) -> Result<Reservation, Refusal> {
         let count = units(bytes.min(self.intake.backlog_bytes_max));
         let take = |pool: &Arc<Semaphore>| {
             Arc::clone(pool).try_acquire_many_owned(count).map_err(|_| Refusal::TooManyRequests)
         };
-        Ok(Reservation { _own: take(&self.intake.backlog)?, _all: take(&self.budget.backlog)? })
+        Ok(Reservation {
+            _own: take(&self.intake.backlog)?,
+            _all: take(&self.budget.backlog)?,
+            _memory: self.try_charge(Purpose::Large, bytes).ok_or(Refusal::TooManyRequests)?,
+        })
     }
 
     /// Like [`take`](Self::take), for a caller that holds `held` uncharged bytes while it waits.
