@@ -86,6 +86,20 @@ impl Store {
         shared.stats.update_memory(&state);
     }
 
+    /// Returns the number of leases.
+    #[must_use]
+    pub fn lease_count(&self) -> usize {
+        self.shared().state.read().tables.leases().len()
+    }
+
+    /// Returns the number of keys that are attached to a lease, and their total length.
+    #[must_use]
+    pub fn lease_key_sizes(&self, id: i64) -> (usize, usize) {
+        let shared = self.shared();
+        let state = shared.state.read();
+        state.leases.keys_of(id).fold((0, 0), |(count, bytes), key| (count + 1, bytes + key.len()))
+    }
+
     /// Estimates how much applying `command` adds to [`memory_bytes`](Self::memory_bytes). Assumes
     /// that every put creates a key with no common prefix, and that a transaction takes its larger
     /// branch.
