@@ -65,7 +65,10 @@ pub use error::{DecodeError, Fatal, OpenError, RequestError, StoreError};
 pub use leases::{Lease, LeaseCommand, LeaseExpiry, LeaseResponse, RENEWAL_SLACK};
 pub use maintenance::{scrub::ScrubCursor, write_times::WriteTimes};
 pub use mvcc::{
-    deferred::Unread, hash::QuickHash, import::ImportCommand, metadata::MetadataCommand,
+    deferred::{PinnedRange, Unread},
+    hash::QuickHash,
+    import::ImportCommand,
+    metadata::MetadataCommand,
     read::RangeSink,
 };
 pub use snapshot::{
@@ -80,5 +83,6 @@ pub use snapshot::{
 pub use storage::history::StoredEvent;
 pub use store::{Outcome, ReadBounds, Store, StoreCommand, StoreOptions, Torn};
 pub use watch::{
-    MissedEvents, Told, WatchCounts, WatchEvent, WatchRequest, WatchStream, WatcherId,
+    MissedEvents, OversizedRevision, Told, WatchCounts, WatchEvent, WatchRequest, WatchStream,
+    WatcherId,
 };

@@ -3,7 +3,7 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `state`, `txn`, `read` | writes, transactions and ranges |
-//! | `response_limit`, `deferred` | response size limits and deferred reads |
+//! | `response_limit`, `deferred` | response size limits, and deferred reads at pinned revisions |
 //! | `capacity` | limits on the bytes that one command writes |
 //! | `metadata` | replicated records outside the key space |
 //! | `import` | appending events with the revisions of another store |

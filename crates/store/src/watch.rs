@@ -5,9 +5,14 @@
 //! watcher that falls behind the buffer catches up from the history on disk
 //! ([`Store::read_missed`]). A watcher therefore costs nothing while other keys change, and a slow
 //! one delays neither other watchers nor writes.
+//!
+//! One revision can have more events than fit into memory. With [`Store::limit_watch_memory`] and
+//! [`Store::read_missed_in_parts`], they are never built together.
 
 mod catch_up;
 mod hub;
+mod oversized;
+mod pending;
 mod recent;
 mod spans;
 
@@ -15,19 +20,30 @@ use std::{
     fmt,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::{api::response::KeyValue, error::StoreError, mvcc::state::State, store::Store};
+use crate::{
+    api::response::KeyValue,
+    error::StoreError,
+    mvcc::{deferred::Pin, state::State},
+    store::Store,
+};
 use hub::{Found, Hub};
+pub use oversized::OversizedRevision;
+use pending::EventBatch;
+pub(crate) use pending::PendingEvents;
 pub(crate) use recent::RecentBatches;
 
 /// The memory overhead of an event, excluding its key and value. Rounded up.
 const EVENT_BYTES: usize = 256;
+
+/// The batches that lagging watchers share may take this fraction of the event buffer's limit.
+const RECENT_DIVISOR: usize = 4;
 
 /// A put or deletion of one key, as delivered to watchers.
 #[derive(Debug)]
@@ -39,11 +55,13 @@ pub struct WatchEvent {
     /// been compacted.
     pub prev_kv: Option<KeyValue>,
     encoded: OnceLock<Bytes>,
+    /// Set in the placeholder of an oversized revision, which is never delivered.
+    pin: Option<Arc<Pin>>,
 }
 
 impl WatchEvent {
     pub(crate) fn new(kv: KeyValue, prev_kv: Option<KeyValue>) -> Self {
-        Self { kv, prev_kv, encoded: OnceLock::new() }
+        Self { kv, prev_kv, encoded: OnceLock::new(), pin: None }
     }
 
     /// Returns `true` if the event is a deletion.
@@ -103,11 +121,30 @@ pub enum Told {
 pub struct MissedEvents {
     /// The events, in revision order. A revision is never split across batches.
     pub events: Vec<Arc<WatchEvent>>,
+    /// A revision that must be read in parts, instead of `events`. Only
+    /// [`Store::read_missed_in_parts`] returns one.
+    pub oversized: Option<OversizedRevision>,
+    /// The revision at which this batch starts.
+    from: i64,
     /// The revision at which the next batch starts, or `None` if this is the last one.
     rest: Option<i64>,
+    source: Source,
+}
+
+/// Why a watcher reads a batch from history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    /// It has no position in the event buffer.
+    Lag,
+    /// It has reached a placeholder in the event buffer, and continues there.
+    Placeholder,
 }
 
 impl MissedEvents {
+    fn empty(from: i64, source: Source) -> Self {
+        Self { events: Vec::new(), oversized: None, from, rest: None, source }
+    }
+
     /// Returns `true` if the batch includes every missed event that was applied before the read
     /// began.
     #[must_use]
@@ -132,58 +169,37 @@ pub struct WatchCounts {
 }
 
 /// All watchers of a store.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Watchers {
     hub: Mutex<Hub>,
     /// Set once a watcher has been added. Until then, writes skip the hub's lock.
     has_watchers: AtomicBool,
+    /// Apply keeps no events for a revision whose events cost more than this.
+    revision_bytes_max: AtomicUsize,
+}
+
+impl Default for Watchers {
+    fn default() -> Self {
+        Self {
+            hub: Mutex::default(),
+            has_watchers: AtomicBool::new(false),
+            revision_bytes_max: AtomicUsize::new(usize::MAX),
+        }
+    }
 }
 
 impl Watchers {
+    fn revision_bytes_max(&self) -> usize {
+        self.revision_bytes_max.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn restored(&self, revision: i64) {
         self.hub.lock().restored(revision);
     }
 }
 
-/// The events of the current batch that match a watcher.
-#[derive(Debug, Default)]
-pub(crate) struct PendingEvents {
-    watchers: Arc<Watchers>,
-    events: Vec<WatchEvent>,
-    /// The size of their values, which are not compressed.
-    value_bytes: usize,
-}
-
 /// Holds the hub's lock until the events of a batch are published.
 pub(crate) struct Publisher<'a>(Option<MutexGuard<'a, Hub>>);
-
-impl PendingEvents {
-    pub(crate) fn for_watchers(watchers: &Arc<Watchers>) -> Self {
-        Self { watchers: Arc::clone(watchers), events: Vec::new(), value_bytes: 0 }
-    }
-
-    /// Returns `None` if the key is not watched, and otherwise whether a watcher needs its previous
-    /// value.
-    pub(crate) fn interest(&self, key: &[u8]) -> Option<bool> {
-        let has_watchers = self.watchers.has_watchers.load(Ordering::Acquire);
-        if has_watchers { self.watchers.hub.lock().interest(key) } else { None }
-    }
-
-    pub(crate) fn push(&mut self, event: WatchEvent) {
-        self.value_bytes +=
-            event.kv.value.len() + event.prev_kv.as_ref().map_or(0, |it| it.value.len());
-        self.events.push(event);
-    }
-
-    pub(crate) fn value_bytes(&self) -> u64 {
-        self.value_bytes as u64
-    }
-
-    pub(crate) fn take(&mut self) -> Vec<WatchEvent> {
-        self.value_bytes = 0;
-        std::mem::take(&mut self.events)
-    }
-}
 
 impl Publisher<'_> {
     /// Must be called under the state lock, so that a reader who sees a revision in the state also
@@ -192,7 +208,7 @@ impl Publisher<'_> {
         Publisher(watchers.has_watchers.load(Ordering::Acquire).then(|| watchers.hub.lock()))
     }
 
-    pub(crate) fn publish(self, revision: i64, events: Vec<WatchEvent>) {
+    pub(crate) fn publish(self, revision: i64, events: EventBatch) {
         if let Some(mut hub) = self.0 {
             hub.publish(revision, events);
         }
@@ -225,7 +241,19 @@ impl WatchStream {
     #[doc(alias = "poll", alias = "next")]
     #[must_use]
     pub fn take(&self, bytes_max: usize) -> Option<Told> {
-        Some(match self.watchers.hub.lock().take(self.id, bytes_max)? {
+        self.take_if(bytes_max, &mut |_| true)
+    }
+
+    /// Like [`take`](Self::take), but first passes the [cost](WatchEvent::cost) of the events, summed
+    /// over the notified watchers, to `has_memory`. If that returns `false`, the events stay pending
+    /// and the result is `None`. The callback must not block or call into the store.
+    #[must_use]
+    pub fn take_if(
+        &self,
+        bytes_max: usize,
+        has_memory: &mut dyn FnMut(usize) -> bool,
+    ) -> Option<Told> {
+        Some(match self.watchers.hub.lock().take(self.id, bytes_max, has_memory)? {
             Found::Events(ids, events) => {
                 Told::Events(ids.into_iter().map(WatcherId).collect(), events)
             }
@@ -237,7 +265,20 @@ impl WatchStream {
     /// delivering the batch.
     #[doc(alias = "advance", alias = "resume")]
     pub fn go_on(&self, watcher: WatcherId, after: &MissedEvents) {
-        self.watchers.hub.lock().end_history(watcher.0, after.rest);
+        self.resume(watcher, after.source, after.rest);
+    }
+
+    /// Like [`go_on`](Self::go_on), for a batch that was not delivered. The watcher reads it again.
+    pub fn retry(&self, watcher: WatcherId, batch: &MissedEvents) {
+        self.resume(watcher, batch.source, Some(batch.from));
+    }
+
+    fn resume(&self, watcher: WatcherId, source: Source, rest: Option<i64>) {
+        let mut hub = self.watchers.hub.lock();
+        match (source, rest) {
+            (Source::Placeholder, Some(rest)) => hub.end_placeholder(watcher.0, rest),
+            _ => hub.end_history(watcher.0, rest),
+        }
     }
 
     fn add(&self, state: &State, request: &WatchRequest) -> Result<(WatcherId, i64), StoreError> {
@@ -316,6 +357,18 @@ impl Store {
     /// that fall further behind catch up from disk.
     pub fn set_watch_bytes_max(&self, bytes_max: usize) {
         self.watchers().hub.lock().bytes_max = bytes_max;
+    }
+
+    /// Like [`set_watch_bytes_max`](Self::set_watch_bytes_max), but also bounds all other events in
+    /// memory. The history that lagging watchers share takes a quarter of `bytes_max`. No events are
+    /// built for a revision that exceeds `bytes_max`: its watchers are told that they are
+    /// [behind](Told::Behind), and compaction waits until they have read it.
+    pub fn limit_watch_memory(&self, bytes_max: usize) {
+        let watchers = self.watchers();
+        watchers.revision_bytes_max.store(bytes_max, Ordering::Relaxed);
+        let mut hub = watchers.hub.lock();
+        hub.bytes_max = bytes_max;
+        hub.recent_bytes_max = bytes_max / RECENT_DIVISOR;
     }
 
     /// Returns the number of watchers.

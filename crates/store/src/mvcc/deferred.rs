@@ -12,9 +12,10 @@
 //!
 //! Compaction retains the versions that a response refers to until the response is dropped.
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+mod pages;
+mod pins;
 
-use parking_lot::Mutex;
+use std::{fmt, sync::Arc};
 
 use crate::{
     api::{
@@ -26,13 +27,15 @@ use crate::{
     storage::record::Revision,
     store::{ReadBounds, Shared},
 };
+pub use pages::PinnedRange;
+pub(crate) use pins::{Pin, Pins, Tenure};
 
 /// The maximum data that one command copies under the lock, including per-row overhead. It equals
 /// the size of one step of a read.
 pub(crate) const IMMEDIATE_READ_BYTES: usize = 256 << 10;
 
 /// A deferred part of a response.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct DeferredRead {
     /// The index of the operation within the command, with nested transactions flattened.
     pub(crate) op: usize,
@@ -44,6 +47,11 @@ pub(crate) struct DeferredRead {
 }
 
 impl DeferredRead {
+    /// A read of the revision `at`, outside of any write.
+    pub(crate) fn at(op: usize, request: &RangeRequest, at: i64, current: i64) -> Self {
+        Self { op, request: request.clone(), current, before: Revision { main: at + 1, sub: 0 } }
+    }
+
     fn selection(&self) -> Selection<'_> {
         Selection::before(&self.request, self.before, self.current)
     }
@@ -61,26 +69,14 @@ struct Inner {
     response: Response,
     parts: Vec<DeferredRead>,
     shared: Arc<Shared>,
-    pin: i64,
-}
-
-/// Reference counts of the revisions that deferred reads have pinned.
-#[derive(Debug, Default)]
-pub(crate) struct Pins(Mutex<BTreeMap<i64, usize>>);
-
-impl Pins {
-    /// Returns the revision up to which a compaction at `revision` may currently proceed.
-    pub(crate) fn limit(&self, revision: i64) -> i64 {
-        let oldest = self.0.lock().first_key_value().map(|(oldest, _)| *oldest);
-        oldest.map_or(revision, |oldest| revision.min(oldest - 1))
-    }
+    pin: Pin,
 }
 
 impl Unread {
     /// Must be called with the state locked, before any further command is applied.
     pub(crate) fn new(response: Response, parts: Vec<DeferredRead>, shared: &Arc<Shared>) -> Self {
-        let pin = parts.iter().map(|part| part.before.main).min().unwrap_or(i64::MAX);
-        *shared.pins.0.lock().entry(pin).or_default() += 1;
+        let oldest = parts.iter().map(|part| part.before.main - 1).min().unwrap_or(i64::MAX);
+        let pin = Pin::new(shared, oldest, Tenure::UntilDropped);
         Self(Arc::new(Inner { response, parts, shared: Arc::clone(shared), pin }))
     }
 
@@ -106,19 +102,14 @@ impl Unread {
         }
         Ok(response)
     }
-}
 
-impl Drop for Inner {
-    fn drop(&mut self) {
-        let mut pins = self.shared.pins.0.lock();
-        if let Some(count) = pins.get_mut(&self.pin) {
-            *count -= 1;
-            if *count == 0 {
-                pins.remove(&self.pin);
-            }
-        }
-        drop(pins);
-        self.shared.wake_writer(0); // a compaction may wait for it
+    /// Returns the deferred parts, for reading them in pages. Each has the index of its operation,
+    /// with nested transactions flattened. For a put or a deletion, it reads the previous values.
+    #[must_use]
+    pub fn parts(&self) -> Vec<(usize, PinnedRange)> {
+        let Inner { parts, shared, pin, .. } = &*self.0;
+        let pin = Arc::new(Pin::new(shared, pin.revision(), Tenure::Releasable));
+        parts.iter().map(|it| (it.op, PinnedRange::new(Arc::clone(&pin), it.clone()))).collect()
     }
 }
 

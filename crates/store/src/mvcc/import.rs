@@ -197,7 +197,7 @@ impl State {
         let at = Revision { main: mod_revision, sub };
         let version = Version { at, create_revision, version, lease };
         let entry = self.index.get(key);
-        if let Some(wants_prev) = self.watch_events.interest(key) {
+        if let Some(wants_prev) = self.watch_events.on_write(mod_revision, key) {
             let hit = entry.and_then(|entry| entry.at(i64::MAX)).filter(|_| wants_prev);
             let prev = hit.map(|hit| complete(&self.tail, &self.segments, key, hit)).transpose()?;
             self.watch_events.push(WatchEvent::new(key_value(key, &version, value.clone()), prev));

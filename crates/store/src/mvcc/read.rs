@@ -67,6 +67,10 @@ pub(crate) struct Selection<'a> {
     at: i64,
     /// Overrides `at`: versions from this revision onward are invisible.
     before: Option<Revision>,
+    /// The versions being read are protected from compaction.
+    is_pinned: bool,
+    /// Values that are fetched from disk are candidates for the cache.
+    is_caching: bool,
     /// The store's revision when the read began.
     current: i64,
     rows: Vec<Row>,
@@ -163,6 +167,8 @@ impl<'a> Selection<'a> {
             request,
             at,
             before: None,
+            is_pinned: false,
+            is_caching: true,
             current,
             rows: Vec::new(),
             picked: 0,
@@ -186,7 +192,15 @@ impl<'a> Selection<'a> {
 
     /// Reads the state that a command sees before its write at `bound`.
     pub(crate) fn before(request: &'a RangeRequest, bound: Revision, current: i64) -> Self {
-        Self { before: Some(bound), ..Self::new(request, bound.main, current) }
+        // Between two revisions, the index can count the keys without visiting them.
+        let before = (bound.sub != 0).then_some(bound);
+        let at = if before.is_some() { bound.main } else { bound.main - 1 };
+        Self { before, is_pinned: true, ..Self::new(request, at, current) }
+    }
+
+    /// For a page of a large read, which would only evict values that are read more often.
+    pub(crate) fn without_caching(self) -> Self {
+        Self { is_caching: false, ..self }
     }
 
     pub(crate) fn within(self, bounds: ReadBounds<'a>) -> Self {
@@ -210,7 +224,7 @@ impl<'a> Selection<'a> {
 
     /// Whether the versions being read are protected from compaction.
     pub(crate) fn is_pinned(&self) -> bool {
-        self.before.is_some()
+        self.is_pinned
     }
 
     /// The revision that is read.
@@ -550,7 +564,7 @@ impl ColdReader<'_> {
         }
         // A large list would only evict values that are read more often.
         let is_small = selection.needed <= FETCHED_BYTES_MAX;
-        if cold.is_newest && !selection.request.keys_only && is_small {
+        if cold.is_newest && !selection.request.keys_only && is_small && selection.is_caching {
             let (key, value) = (event.key.into(), event.value.into());
             self.fetched.push(Fetched { key, at: cold.at, value });
         }

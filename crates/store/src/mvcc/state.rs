@@ -259,7 +259,7 @@ impl Write<'_> {
         request: &PutRequest,
         values: Values,
     ) -> Result<PutResponse, Fatal> {
-        let interest = self.state.watch_events.interest(&request.key);
+        let interest = self.state.watch_events.on_write(self.main, &request.key);
         let wants_prev = interest.unwrap_or(false);
         let prev =
             if wants_prev { self.newest(&request.key, |it| it.to_key_value())? } else { None };
@@ -312,7 +312,7 @@ impl Write<'_> {
         index.delete(Span::new(&request.key, &request.range_end), |key, hit| {
             let at = Revision { main: self.main, sub: self.next_sub };
             let version = Version::tombstone(at);
-            if let Some(wants_prev) = watch_events.interest(key) {
+            if let Some(wants_prev) = watch_events.on_write(at.main, key) {
                 let prev = wants_prev.then(|| complete(tail, segments, key, hit)).transpose()?;
                 watch_events.push(WatchEvent::new(key_value(key, &version, Bytes::new()), prev));
             }

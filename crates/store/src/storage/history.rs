@@ -11,7 +11,10 @@ use crate::{
     storage::{
         frame::{FrameHeader, HeaderAt, Position},
         record::{Event, Revision, Version},
-        segment::{SEGMENT_HEADER_BYTES, Segment, SegmentHeader},
+        segment::{
+            SEGMENT_HEADER_BYTES, Segment, SegmentHeader,
+            pieces::{Piece, ScanPosition},
+        },
         tail::Chunk,
     },
     store::Store,
@@ -44,6 +47,16 @@ pub(crate) type FrameAt = (SegmentHeader, u64);
 /// Like [`EachFrame`], but also receives the location, and can stop the iteration.
 type UntilFrame<'a> =
     dyn FnMut(FrameAt, &FrameHeader, &[u8]) -> Result<ControlFlow<()>, Fatal> + 'a;
+
+/// The position of a piece of a frame, at which a later scan can resume.
+#[derive(Clone, Debug)]
+pub(crate) struct PieceAt {
+    segment: SegmentHeader,
+    position: ScanPosition,
+}
+
+/// A callback that receives a piece of a frame, and can stop the iteration.
+type UntilPiece<'a> = dyn FnMut(&PieceAt, &Piece<'_>) -> Result<ControlFlow<()>, Fatal> + 'a;
 
 /// A put or deletion in the store's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,13 +151,12 @@ impl Store {
         // Events at the compact revision may be obsolete and must be checked. Later events are
         // always retained.
         let compact_revision = history.position.compact_revision;
-        let (mut is_enough, mut is_overtaken) = (false, false);
-        let scanned = history.frames_from(revision, None, &mut |_, header, frame| {
-            for item in header.records(frame) {
-                let (event, _) = item.map_err(|what| Fatal::invalid_frame(header.seq, what))?;
+        let mut is_overtaken = false;
+        let scanned = history.pieces_from(revision, None, &mut |_, piece| {
+            for item in piece.records() {
+                let (event, _) = item.map_err(|it| Fatal::invalid_frame(piece.header.seq, it))?;
                 let at = event.version.at;
-                let is_wanted = revision <= at.main && !is_enough;
-                if !is_wanted {
+                if at.main < revision {
                     continue;
                 }
                 if at.main <= compact_revision {
@@ -157,9 +169,11 @@ impl Store {
                         }
                     }
                 }
-                is_enough = each(event)?.is_break();
+                if each(event)?.is_break() {
+                    return Ok(ControlFlow::Break(()));
+                }
             }
-            Ok(if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            Ok(ControlFlow::Continue(()))
         });
         scanned.map_err(|fatal| shared.fail_read(fatal))?; // this triggers the store's repair
         if is_overtaken { Err(StoreError::Compacted) } else { Ok(()) }
@@ -209,18 +223,7 @@ impl History {
         each: &mut UntilFrame<'_>,
     ) -> Result<(), Fatal> {
         let offset_in = |part: &Part| start.filter(|it| it.0 == part.header).map(|it| it.1);
-        // If a part's first frame ends before `revision`, so do all earlier parts. The search
-        // starts at the newest part, because most watchers are only slightly behind.
-        let mut first = 0;
-        for (at, part) in self.parts.iter().enumerate().skip(1).rev() {
-            if offset_in(part).is_some()
-                || part.first_revision()?.is_some_and(|ends| ends < revision)
-            {
-                first = at;
-                break;
-            }
-        }
-        for part in self.parts.iter().skip(first) {
+        for part in self.parts_from(revision, start.map(|it| it.0))? {
             let flow = part.frames_after(revision, offset_in(part), &mut |at, header, frame| {
                 if revision <= header.position.revision {
                     return each(at, header, frame);
@@ -232,6 +235,37 @@ impl History {
             }
         }
         Ok(())
+    }
+
+    /// Calls `each` for the pieces of the frames that may contain events from `revision` onward, until
+    /// it returns `Break`. Skips the pieces before `start`, unless its segment has been replaced.
+    pub(crate) fn pieces_from(
+        &self,
+        revision: i64,
+        start: Option<&PieceAt>,
+        each: &mut UntilPiece<'_>,
+    ) -> Result<(), Fatal> {
+        for part in self.parts_from(revision, start.map(|it| it.segment))? {
+            let start = start.filter(|it| it.segment == part.header).map(|it| it.position.clone());
+            if part.pieces_from(revision, start, each)?.is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Omits the parts that end before `revision`, or precede the segment `start`.
+    fn parts_from(&self, revision: i64, start: Option<SegmentHeader>) -> Result<&[Part], Fatal> {
+        // If a part's first frame ends before `revision`, so do all earlier parts. The search
+        // starts at the newest part, because most watchers are only slightly behind.
+        for (at, part) in self.parts.iter().enumerate().skip(1).rev() {
+            if start == Some(part.header)
+                || part.first_revision()?.is_some_and(|ends| ends < revision)
+            {
+                return Ok(&self.parts[at..]);
+            }
+        }
+        Ok(&self.parts)
     }
 }
 
@@ -253,9 +287,9 @@ impl Part {
             if let Some(revision) = segment.marks.first_revision() {
                 return Ok(Some(revision));
             }
-            let mut scan = segment.scan(SEGMENT_HEADER_BYTES as u64, *end);
-            if let Some((at, header, frame)) = scan.next_intact()? {
-                segment.marks.note(header.position.revision, at + frame.len() as u64);
+            let start = SEGMENT_HEADER_BYTES as u64;
+            if let Some(header) = segment.pieces(ScanPosition::at(start), *end).skip_frame()? {
+                segment.marks.note(header.position.revision, start + u64::from(header.len));
                 return Ok(Some(header.position.revision));
             }
         }
@@ -273,6 +307,40 @@ impl Part {
             each(header, frame).map(ControlFlow::Continue)
         });
         flow.map(drop)
+    }
+
+    /// Like [`History::pieces_from`], for this segment.
+    pub(crate) fn pieces_from(
+        &self,
+        revision: i64,
+        start: Option<ScanPosition>,
+        each: &mut UntilPiece<'_>,
+    ) -> Result<ControlFlow<()>, Fatal> {
+        let offset = start.as_ref().map(ScanPosition::offset);
+        let mut visit = |position, piece: &Piece<'_>| {
+            if piece.header.position.revision < revision {
+                return Ok(ControlFlow::Continue(()));
+            }
+            each(&PieceAt { segment: self.header, position }, piece)
+        };
+        if let Some((segment, end)) = &self.file {
+            let mark = || segment.marks.before(revision).unwrap_or(SEGMENT_HEADER_BYTES as u64);
+            let mut pieces =
+                segment.pieces(start.unwrap_or_else(|| ScanPosition::at(mark())), *end);
+            loop {
+                let position = pieces.position();
+                let Some(piece) = pieces.next_intact()? else { break };
+                if piece.is_last() {
+                    segment.marks.note(piece.header.position.revision, piece.end());
+                }
+                if visit(position, &piece)?.is_break() {
+                    return Ok(ControlFlow::Break(()));
+                }
+            }
+        }
+        self.unflushed_frames(offset, &mut |(_, at), header, frame| {
+            visit(ScanPosition::at(at), &Piece::whole(at, *header, frame))
+        })
     }
 
     /// Like [`frames`](Self::frames), but stops at `Break`, and may skip frames that end before
@@ -296,6 +364,15 @@ impl Part {
                 }
             }
         }
+        self.unflushed_frames(offset, each)
+    }
+
+    /// Calls `each` for the frames of the chunks from `offset` on, until it returns `Break`.
+    fn unflushed_frames(
+        &self,
+        offset: Option<u64>,
+        each: &mut UntilFrame<'_>,
+    ) -> Result<ControlFlow<()>, Fatal> {
         for chunk in &self.chunks {
             let mut rest = &chunk.bytes[..];
             while !rest.is_empty() {

@@ -126,7 +126,7 @@ impl Store {
         for (index, term, command) in batch {
             let stored_bytes = state.tail.frame_bytes() + state.tables.changed_bytes();
             // Compressed and previous values make the events much larger than the frame.
-            if frame_bytes < stored_bytes.max(state.watch_events.value_bytes()) {
+            if frame_bytes < stored_bytes || state.watch_events.is_full(frame_bytes) {
                 self.publish_frame(&shared, state);
                 state = shared.begin_frame()?;
             }
@@ -150,11 +150,12 @@ impl Store {
     }
 
     /// Ends the open frame, unlocks the state, and notifies watchers and the writer thread.
-    fn publish_frame(&self, shared: &Shared, mut state: RwLockWriteGuard<'_, State>) {
+    fn publish_frame(&self, shared: &Arc<Shared>, mut state: RwLockWriteGuard<'_, State>) {
         state.end_frame();
         state.index.evict();
         let bytes = state.tail.bytes();
-        let (revision, watch_events) = (state.position.revision, state.watch_events.take());
+        let revision = state.position.revision;
+        let watch_events = state.watch_events.take(shared);
         shared.stats.update(&state);
         let publisher = Publisher::of(&self.watchers);
         drop(state);

@@ -11,11 +11,12 @@ use super::{Shared, Store, TRY_LOCK_TIMEOUT};
 use crate::{
     api::{
         request::{RangeRequest, RequestOp, TxnRequest},
-        response::{RangeResponse, ResponseOp, TxnResponse},
+        response::{RangeResponse, Response, ResponseOp, TxnResponse},
     },
     error::StoreError,
     leases::Lease,
     mvcc::{
+        deferred::{DeferredRead, Pin, PinnedRange, Tenure, Unread},
         read::{FETCHED_BYTES_MAX, Fetched, RangeSink, Selection, readable, readable_in_txn},
         state::State,
     },
@@ -148,6 +149,19 @@ impl Store {
         })
     }
 
+    /// Like [`range`](Self::range), but only pins the revision. The result is then read in pages.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`range`](Self::range).
+    pub fn pin_range(&self, request: &RangeRequest) -> Result<PinnedRange, StoreError> {
+        let shared = self.shared();
+        let state = shared.read_state()?;
+        let at = readable(request.revision, &state.position)?;
+        let pin = Arc::new(Pin::new(&shared, at, Tenure::Releasable));
+        Ok(PinnedRange::new(pin, DeferredRead::at(0, request, at, state.position.revision)))
+    }
+
     /// A non-blocking [`range`](Self::range) for a single key. Returns `None` if the request has a
     /// range end, a writer holds the lock for too long, or the value is large or not in memory.
     #[must_use]
@@ -223,6 +237,32 @@ impl Store {
             let (revision, succeeded) = (position.revision, plan.succeeded);
             Ok(Some(TxnResponse { revision, succeeded, responses }))
         })
+    }
+
+    /// Like [`txn_read`](Self::txn_read), but only evaluates the comparisons, and defers all ranges.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`range`](Self::range).
+    ///
+    /// # Panics
+    ///
+    /// Same as [`txn_read`](Self::txn_read).
+    pub fn txn_read_deferred(&self, txn: &TxnRequest) -> Result<Unread, StoreError> {
+        assert!(txn.is_read_only(), "the transaction must be read-only");
+        let shared = self.shared();
+        let state = shared.read_state()?;
+        let revision = state.position.revision;
+        let plan = shared.fail_if_fatal(state.plan(txn))?;
+        let mut parts = Vec::new();
+        for (index, op) in plan.branch(txn).iter().enumerate() {
+            let RequestOp::Range(range) = op else { unreachable!("the transaction is read-only") };
+            let at = readable_in_txn(range.revision, &state.position)?;
+            parts.push(DeferredRead::at(index, range, at, revision));
+        }
+        let responses = vec![ResponseOp::Range(RangeResponse::default()); parts.len()];
+        let response = TxnResponse { revision, succeeded: plan.succeeded, responses };
+        Ok(Unread::new(Response::Txn(response), parts, &shared))
     }
 
     /// Retries a read that a compaction has invalidated. The last attempt holds the lock
@@ -335,7 +375,7 @@ impl<'a> Steps<'a> {
 
 impl Shared {
     /// Records a fatal error that a read has encountered.
-    fn fail_if_fatal<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
+    pub(crate) fn fail_if_fatal<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
         result.map_err(|error| match error {
             StoreError::Fatal(fatal) => self.fail_read(fatal).into(),
             rejection => rejection,

@@ -6,6 +6,8 @@
 //! once the scan has cost about as much as the lookup will. The work for one batch therefore
 //! depends on the batch size and the number of watched keys, but not on the size of the history.
 //! A watcher of only a few keys skips the scan.
+//!
+//! A batch ends before a revision that is [oversized](super::oversized).
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +17,7 @@ use std::{
 };
 
 use super::{
-    EVENT_BYTES, MissedEvents, WatchEvent, WatcherId,
+    EVENT_BYTES, MissedEvents, OversizedRevision, Source, WatchEvent, WatcherId,
     hub::Missed,
     recent::{CachedBatch, Query},
 };
@@ -27,7 +29,10 @@ use crate::{
     },
     error::{Fatal, StoreError},
     index::{KeyEntry, KeyRef, key::Key},
-    mvcc::state::file_of,
+    mvcc::{
+        deferred::{Pin, Tenure},
+        state::file_of,
+    },
     storage::record::Revision,
     store::{ReadBounds, STEP_KEYS, Shared, Store},
 };
@@ -73,6 +78,22 @@ impl Store {
         watcher: WatcherId,
         bounds: ReadBounds<'_>,
     ) -> Result<MissedEvents, StoreError> {
+        self.read_missed_in_parts(watcher, bounds, usize::MAX)
+    }
+
+    /// Like [`read_missed_within`](Self::read_missed_within), but a revision whose events
+    /// [cost](WatchEvent::cost) more than about `revision_bytes_max` forms a batch of its own. That
+    /// batch has no events, and is read from [`MissedEvents::oversized`].
+    ///
+    /// # Errors
+    ///
+    /// Same as [`read_missed`](Self::read_missed).
+    pub fn read_missed_in_parts(
+        &self,
+        watcher: WatcherId,
+        bounds: ReadBounds<'_>,
+        revision_bytes_max: usize,
+    ) -> Result<MissedEvents, StoreError> {
         let shared = self.shared();
         let (missed, position) = self.with_state(|state| {
             (
@@ -80,26 +101,67 @@ impl Store {
                 state.position,
             )
         })?;
-        let found = MissedEvents { events: Vec::new(), rest: None };
-        let Some(Missed { keys, from, wants_prev, is_shared }) = missed else { return Ok(found) };
+        let Some(Missed { keys, from, wants_prev, is_shared, pin }) = missed else {
+            return Ok(MissedEvents::empty(0, Source::Lag));
+        };
+        let one_revision = ReadBounds { bytes_max: revision_bytes_max, ..bounds };
+        if let Some(pin) = pin {
+            let found = MissedEvents {
+                rest: Some(from + 1),
+                ..MissedEvents::empty(from, Source::Placeholder)
+            };
+            return found.of(OversizedRevision::new(pin, from, keys, wants_prev), one_revision);
+        }
         let query = Query { keys, wants_prev, compact_revision: position.compact_revision };
         let (span, upto) = (Span::new(&query.keys.0, &query.keys.1), position.revision);
-        let mut batch = Batch { span, upto, bounds, found, bytes: 0, last: 0 };
+        let mut batch = Batch {
+            span,
+            upto,
+            bounds,
+            revision_bytes_max,
+            found: MissedEvents::empty(from, Source::Lag),
+            bytes: 0,
+            last: 0,
+            bytes_before_last: 0,
+            oversized: None,
+        };
         let cached = shared.recent_batches.lock().find(&query, from);
-        if let Some(cached) = cached {
-            batch.copy_from(&cached, from);
-            return Ok(batch.found);
+        match &cached {
+            Some(cached) => batch.copy_from(cached, from),
+            None => {
+                batch.read(self, from, query.compact_revision)?;
+                if wants_prev {
+                    batch.add_previous(self)?;
+                }
+            }
         }
-        batch.read(self, from, query.compact_revision)?;
-        if wants_prev {
-            batch.add_previous(self)?;
+        let Batch { mut found, bytes, oversized, .. } = batch;
+        if let Some(revision) =
+            oversized.filter(|_| found.events.is_empty() && found.rest == oversized)
+        {
+            found.rest = (revision < upto).then_some(revision + 1);
+            let pin = Arc::new(self.pin_events(revision)?);
+            return found
+                .of(OversizedRevision::new(pin, revision, query.keys, wants_prev), one_revision);
         }
-        let Batch { found, bytes, .. } = batch;
-        if is_shared {
+        if is_shared && cached.is_none() {
             let (revisions, events) = (from..found.rest.unwrap_or(upto + 1), found.events.clone());
-            shared.recent_batches.lock().insert(CachedBatch { query, revisions, events, bytes });
+            let bytes_max = self.watchers().hub.lock().recent_bytes_max;
+            let batch = CachedBatch { query, revisions, events, bytes };
+            shared.recent_batches.lock().insert(batch, bytes_max);
         }
         Ok(found)
+    }
+
+    /// Pins the events of a revision, and their previous values unless those are compacted.
+    fn pin_events(&self, revision: i64) -> Result<Pin, StoreError> {
+        let shared = self.shared();
+        let state = shared.read_state()?;
+        let compacted = state.position.compact_revision;
+        if revision < compacted {
+            return Err(StoreError::Compacted);
+        }
+        Ok(Pin::new(&shared, compacted.max(revision - 1), Tenure::Releasable))
     }
 
     /// Returns the version that `kv` replaced, unless it is compacted.
@@ -117,17 +179,39 @@ impl Store {
     }
 }
 
+impl MissedEvents {
+    /// Fills an empty batch with one revision. Its events are read now if they fit into `bounds`, as
+    /// they do for a watcher of only a few of its keys.
+    fn of(self, revision: OversizedRevision, bounds: ReadBounds<'_>) -> Result<Self, StoreError> {
+        let mut rest = revision.clone();
+        match rest.next_part(bounds) {
+            Ok(events) if rest.is_finished() => Ok(Self { events, ..self }),
+            Ok(_) => Ok(Self { oversized: Some(revision), ..self }),
+            // If the pin has ended, the next read finds out whether the revision still exists.
+            Err(StoreError::Unwanted | StoreError::Compacted) => {
+                Ok(Self { rest: Some(revision.revision()), ..self })
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
 /// A batch of missed events that is being read.
 struct Batch<'a> {
     span: Span<'a>,
     /// The last revision to read. Later events reach the watcher through the hub.
     upto: i64,
     bounds: ReadBounds<'a>,
+    revision_bytes_max: usize,
     found: MissedEvents,
     /// The total cost of the events in `found`.
     bytes: usize,
     /// The revision of the last event in `found`.
     last: i64,
+    /// The cost of the events before that revision.
+    bytes_before_last: usize,
+    /// A revision that was found to exceed `revision_bytes_max`.
+    oversized: Option<i64>,
 }
 
 impl Batch<'_> {
@@ -149,18 +233,36 @@ impl Batch<'_> {
     fn copy_from(&mut self, cached: &CachedBatch, from: i64) {
         self.found.rest = Some(cached.revisions.end).filter(|&end| end <= self.upto);
         for event in cached.events.iter().skip_while(|event| event.kv.mod_revision < from) {
-            if self.upto < event.kv.mod_revision || self.ends_before(event.kv.mod_revision) {
+            let revision = event.kv.mod_revision;
+            if self.upto < revision
+                || self.ends_before(revision)
+                || self.push(Arc::clone(event)).is_break()
+            {
                 break;
             }
-            self.push(Arc::clone(event));
         }
     }
 
-    fn push(&mut self, event: impl Into<Arc<WatchEvent>>) {
+    /// Adds an event. If that makes its revision oversized, ends the batch before the revision.
+    fn push(&mut self, event: impl Into<Arc<WatchEvent>>) -> ControlFlow<()> {
         let event = event.into();
+        let revision = event.kv.mod_revision;
+        if mem::replace(&mut self.last, revision) != revision {
+            self.bytes_before_last = self.bytes;
+        }
         self.bytes += event.cost();
-        self.last = event.kv.mod_revision;
-        self.found.events.push(event);
+        let events = &mut self.found.events;
+        // A single event cannot be divided.
+        let is_first = events.last().is_none_or(|last| last.kv.mod_revision != revision);
+        if is_first || self.bytes - self.bytes_before_last <= self.revision_bytes_max {
+            events.push(event);
+            return ControlFlow::Continue(());
+        }
+        events.truncate(events.partition_point(|event| event.kv.mod_revision < revision));
+        self.bytes = self.bytes_before_last;
+        self.found.rest = Some(revision);
+        self.oversized = Some(revision);
+        ControlFlow::Break(())
     }
 
     /// Ends the batch before `revision` if it is full or canceled. A revision is never split.
@@ -190,7 +292,7 @@ impl Batch<'_> {
             }
             scanned += event.encoded_len();
             if self.span.contains(event.key) {
-                self.push(WatchEvent::new(event.to_key_value()?, None));
+                return Ok(self.push(WatchEvent::new(event.to_key_value()?, None)));
             }
             Ok(ControlFlow::Continue(()))
         })?;
@@ -205,13 +307,16 @@ impl Batch<'_> {
         };
         let Some(selected) = self.select(shared, keys, from)? else { return Ok(()) };
         self.found.rest = (selected.upto < self.upto).then_some(selected.upto + 1);
+        self.oversized = selected.oversized;
         let mut buf = Vec::new();
         for (at, (key, _)) in selected.versions {
             if self.ends_before(at.main) {
                 break;
             }
             let kv = read_version(shared, &key, at, &mut buf).map_err(|it| shared.fail_read(it))?;
-            self.push(WatchEvent::new(kv.ok_or(StoreError::Compacted)?, None));
+            if self.push(WatchEvent::new(kv.ok_or(StoreError::Compacted)?, None)).is_break() {
+                break;
+            }
         }
         Ok(())
     }
@@ -225,8 +330,15 @@ impl Batch<'_> {
         from: i64,
     ) -> Result<Option<Selected>, Fatal> {
         let bytes_max = self.bounds.bytes_max.saturating_sub(self.bytes);
-        let mut selected =
-            Selected { from, upto: self.upto, versions: BTreeMap::new(), bytes: 0, bytes_max };
+        let mut selected = Selected {
+            from,
+            upto: self.upto,
+            versions: BTreeMap::new(),
+            bytes: 0,
+            bytes_max,
+            revision_bytes_max: self.revision_bytes_max,
+            oversized: None,
+        };
         let mut cursor: Option<Key> = None;
         loop {
             let state = shared.read_state()?;
@@ -254,10 +366,11 @@ impl Batch<'_> {
     fn add_previous(&mut self, store: &Store) -> Result<(), StoreError> {
         (self.bytes, self.last) = (0, 0);
         for event in mem::take(&mut self.found.events) {
-            if self.ends_before(event.kv.mod_revision) {
+            if self.ends_before(event.kv.mod_revision)
+                || self.push(WatchEvent::new(event.kv.clone(), store.before(&event.kv)?)).is_break()
+            {
                 break;
             }
-            self.push(WatchEvent::new(event.kv.clone(), store.before(&event.kv)?));
         }
         Ok(())
     }
@@ -272,6 +385,9 @@ struct Selected {
     versions: BTreeMap<Revision, (Key, usize)>,
     bytes: usize,
     bytes_max: usize,
+    revision_bytes_max: usize,
+    /// A revision after `upto` that exceeds `revision_bytes_max`.
+    oversized: Option<i64>,
 }
 
 impl Selected {
@@ -298,14 +414,19 @@ impl Selected {
         count
     }
 
-    /// Removes the newest revisions until the rest fits. The oldest one always remains, so that the
-    /// watcher makes progress.
+    /// Removes the newest revisions until the rest fits. The oldest one remains, so that the watcher
+    /// makes progress, unless it is oversized.
     fn trim(&mut self) {
         while self.bytes_max < self.bytes
             && let Some((oldest, _)) = self.versions.first_key_value()
             && let Some((&Revision { main, .. }, _)) = self.versions.last_key_value()
-            && oldest.main < main
         {
+            if oldest.main == main {
+                if self.bytes <= self.revision_bytes_max {
+                    return;
+                }
+                self.oversized = Some(main);
+            }
             let removed = self.versions.split_off(&Revision { main, sub: 0 });
             self.bytes -= removed.values().map(|(_, cost)| cost).sum::<usize>();
             self.upto = main - 1;
@@ -315,7 +436,7 @@ impl Selected {
 
 /// Reads one version of a key, without holding the lock during disk I/O. Returns `None` if
 /// compaction has removed it.
-fn read_version(
+pub(super) fn read_version(
     shared: &Shared,
     key: &[u8],
     at: Revision,

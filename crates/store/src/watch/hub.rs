@@ -17,6 +17,9 @@
 //! A cursor whose position was evicted is *behind*. Its watcher reads the missed events from the
 //! store's history, from its first undelivered revision through the current one, and then continues
 //! in the log.
+//!
+//! An oversized revision has only a *placeholder* in the log. A cursor that reaches it reads that one
+//! revision from history, and keeps its position.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -26,7 +29,8 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{WatchCounts, WatchEvent, spans::Spans};
+use super::{RECENT_DIVISOR, WatchCounts, WatchEvent, pending::EventBatch, spans::Spans};
+use crate::mvcc::deferred::Pin;
 
 /// The default limit for buffered events. Above it, the oldest are evicted.
 const BYTES_MAX: usize = 64 << 20;
@@ -53,6 +57,8 @@ pub(super) struct Hub {
     event_count: usize,
     bytes: usize,
     pub(super) bytes_max: usize,
+    /// The limit for the [batches](super::recent) that lagging watchers share.
+    pub(super) recent_bytes_max: usize,
 }
 
 /// The watchers of one key or range.
@@ -136,6 +142,8 @@ pub(super) struct Missed {
     pub(super) wants_prev: bool,
     /// Whether the same keys have other watchers.
     pub(super) is_shared: bool,
+    /// The pin of the placeholder at `from`, if the watcher has missed only that revision.
+    pub(super) pin: Option<Arc<Pin>>,
 }
 
 impl fmt::Debug for Hub {
@@ -163,6 +171,7 @@ impl Default for Hub {
             event_count: 0,
             bytes: 0,
             bytes_max: BYTES_MAX,
+            recent_bytes_max: BYTES_MAX / RECENT_DIVISOR,
         }
     }
 }
@@ -203,11 +212,22 @@ impl Hub {
         interest
     }
 
+    /// Adds the groups that watch `key`.
+    pub(super) fn add_groups(&self, key: &[u8], groups: &mut BTreeSet<u64>) {
+        self.spans.each(key, &mut |group| {
+            groups.insert(group);
+        });
+    }
+
     /// Publishes the events that advanced the store to `revision`.
-    pub(super) fn publish(&mut self, revision: i64, events: Vec<WatchEvent>) {
+    pub(super) fn publish(&mut self, revision: i64, batch: EventBatch) {
         let mut groups = Vec::new();
-        for event in events {
-            self.spans.each(&event.kv.key, &mut |group| groups.push(group));
+        let mut placeholders = batch.placeholders.into_iter();
+        for event in batch.events {
+            match event.pin.as_ref().and_then(|_| placeholders.next()) {
+                Some(placeholder) => groups.extend(placeholder.groups),
+                None => self.spans.each(&event.kv.key, &mut |group| groups.push(group)),
+            }
             let event = Arc::new(event);
             groups.drain(..).for_each(|group| self.append(group, &event));
         }
@@ -314,23 +334,38 @@ impl Hub {
     /// Returns the next notification of a stream, serving its cursors in turn. Returns `None` if
     /// every cursor is idle or reading history. `bytes_max` limits the total over all notified
     /// watchers, and is exceeded only to complete one revision for one watcher.
-    pub(super) fn take(&mut self, stream: u64, bytes_max: usize) -> Option<Found> {
+    /// Also returns `None` if `has_memory` rejects the cost of the next events.
+    pub(super) fn take(
+        &mut self,
+        stream: u64,
+        bytes_max: usize,
+        has_memory: &mut dyn FnMut(usize) -> bool,
+    ) -> Option<Found> {
         loop {
             let id = self.streams.get_mut(&stream)?.queue.pop_front()?;
             let Some(cursor) = self.cursors.get(&id) else { continue };
             let Some(group) = self.groups.get_mut(&cursor.group) else { continue };
             let is_behind = cursor.next.is_none_or(|next| next < group.first);
-            let share = bytes_max / cursor.watchers.len().max(1);
-            if 1 < cursor.watchers.len() && (is_behind || share < group.next_bytes(cursor.next)) {
+            let needs_history = is_behind || group.placeholder_at(cursor).is_some();
+            let count = cursor.watchers.len();
+            let share = bytes_max / count.max(1);
+            if 1 < count && (needs_history || share < group.next_bytes(cursor.next)) {
                 self.part(id);
-            } else if is_behind {
+            } else if needs_history {
                 let watcher = cursor.watchers.first().copied();
-                self.leave_log(id);
+                if is_behind {
+                    self.leave_log(id);
+                }
                 self.set_reading(id, true);
                 return watcher.map(Found::Behind);
             } else {
+                let (len, cost) = group.next_batch(cursor, share);
+                if 0 < cost && !has_memory(cost.saturating_mul(count)) {
+                    self.streams.get_mut(&stream)?.queue.push_front(id);
+                    return None;
+                }
                 let watchers = cursor.watchers.clone();
-                let events = self.take_events(id, share);
+                let events = self.take_events(id, len);
                 if !events.is_empty() {
                     return Some(Found::Events(watchers, events));
                 }
@@ -364,22 +399,20 @@ impl Hub {
         }
     }
 
-    fn take_events(&mut self, id: u64, bytes_max: usize) -> Vec<Arc<WatchEvent>> {
-        let (mut events, mut bytes, mut last) = (Vec::new(), 0, 0);
+    /// Advances a cursor by `len` events, and returns those that it wants.
+    fn take_events(&mut self, id: u64, len: usize) -> Vec<Arc<WatchEvent>> {
+        let mut events = Vec::new();
+        let mut last = 0;
         let Some(cursor) = self.cursors.get_mut(&id) else { return events };
         let group_id = cursor.group;
         let Some(group) = self.groups.get_mut(&group_id) else { return events };
         let mut next = cursor.next.unwrap_or(group.first);
-        for logged in group.log_from(next) {
+        for logged in group.log_from(next).take(len) {
             let revision = logged.event.kv.mod_revision;
-            if bytes_max <= bytes && last != revision {
-                break;
-            }
             logged.left -= 1;
             next += 1;
             last = revision;
             if cursor.from <= revision {
-                bytes += logged.event.cost();
                 events.push(Arc::clone(&logged.event));
             }
         }
@@ -572,14 +605,37 @@ impl Hub {
     /// reach it through the log. Returns `None` if the watcher was removed or is not behind.
     pub(super) fn begin_history(&mut self, id: u64, revision: i64) -> Option<Missed> {
         let cursor = self.reading(id)?;
+        let position = self.cursors.get(&cursor)?;
+        let group = self.groups.get(&position.group)?;
+        let missed = Missed {
+            keys: group.keys.clone(),
+            from: position.from,
+            wants_prev: self.watchers.get(&id)?.wants_prev,
+            is_shared: 1 < group.watchers,
+            pin: None,
+        };
+        // Without its pin, the watcher is an ordinary lagging one.
+        if let Some(placeholder) = group.placeholder_at(position)
+            && placeholder.pin.as_ref().is_some_and(|pin| pin.is_held())
+        {
+            let from = placeholder.kv.mod_revision;
+            return Some(Missed { from, pin: placeholder.pin.clone(), ..missed });
+        }
         self.leave_log(cursor);
         self.join_log(cursor);
         let cursor = self.cursors.get_mut(&cursor)?;
         let from = cursor.from;
         cursor.from = from.max(revision + 1); // the watcher may start at a future revision
-        let group = self.groups.get(&cursor.group)?;
-        let (keys, is_shared) = (group.keys.clone(), 1 < group.watchers);
-        Some(Missed { keys, from, is_shared, wants_prev: self.watchers.get(&id)?.wants_prev })
+        Some(missed)
+    }
+
+    /// Lets a watcher that has reached a placeholder continue in the log, from revision `rest`.
+    pub(super) fn end_placeholder(&mut self, id: u64, rest: i64) {
+        let Some(cursor) = self.reading(id).and_then(|it| self.cursors.get_mut(&it)) else {
+            return;
+        };
+        cursor.from = rest;
+        self.end_history(id, None);
     }
 
     /// Records that a watcher has received its history, except for the revisions from `rest`
@@ -603,6 +659,38 @@ impl Group {
     fn log_from(&mut self, next: u64) -> impl Iterator<Item = &mut Logged> {
         let skipped = usize::try_from(next.saturating_sub(self.first)).unwrap_or(usize::MAX);
         self.log.iter_mut().skip(skipped)
+    }
+
+    /// Iterates over the events that a cursor has not taken, unless it is behind.
+    fn pending(&self, cursor: &Cursor) -> impl Iterator<Item = &WatchEvent> {
+        let taken = cursor.next.and_then(|next| next.checked_sub(self.first));
+        let taken = taken.and_then(|taken| usize::try_from(taken).ok()).unwrap_or(usize::MAX);
+        self.log.range(taken.min(self.log.len())..).map(|logged| &*logged.event)
+    }
+
+    /// Returns the next event of a cursor, if that is the placeholder of a revision that it wants.
+    fn placeholder_at(&self, cursor: &Cursor) -> Option<&WatchEvent> {
+        let next = self.pending(cursor).next();
+        next.filter(|event| event.pin.is_some() && cursor.from <= event.kv.mod_revision)
+    }
+
+    /// Returns the number of events that a cursor takes next, and the cost of those that it wants.
+    /// They end with the revision that reaches `bytes_max`, or before a placeholder.
+    fn next_batch(&self, cursor: &Cursor, bytes_max: usize) -> (usize, usize) {
+        let mut len = 0;
+        let mut bytes = 0;
+        let mut last = 0;
+        for event in self.pending(cursor) {
+            let revision = event.kv.mod_revision;
+            let is_wanted = cursor.from <= revision;
+            if bytes_max <= bytes && last != revision || is_wanted && event.pin.is_some() {
+                break;
+            }
+            len += 1;
+            last = revision;
+            bytes += if is_wanted { event.cost() } else { 0 };
+        }
+        (len, bytes)
     }
 
     /// Returns the total cost of the events of the next revision.

@@ -9,8 +9,6 @@ use bytes::Bytes;
 
 use super::{EVENT_BYTES, WatchEvent};
 
-/// The limit on the total [cost](WatchEvent::cost) of the cached events.
-const BYTES_MAX: usize = 16 << 20;
 const BATCHES_MAX: usize = 64;
 
 /// Everything that determines the events of a revision.
@@ -39,14 +37,15 @@ impl RecentBatches {
         self.0.iter().find(|it| it.revisions.contains(&revision) && it.query == *query).cloned()
     }
 
-    pub(super) fn insert(&mut self, mut batch: CachedBatch) {
+    /// `bytes_max` limits the total [cost](WatchEvent::cost) of the cached events.
+    pub(super) fn insert(&mut self, mut batch: CachedBatch, bytes_max: usize) {
         batch.bytes += EVENT_BYTES + batch.query.keys.0.len() + batch.query.keys.1.len();
         let is_known = self.find(&batch.query, batch.revisions.start).is_some();
-        if is_known || batch.revisions.is_empty() || BYTES_MAX < batch.bytes {
+        if is_known || batch.revisions.is_empty() || bytes_max < batch.bytes {
             return;
         }
         self.0.push_back(Arc::new(batch));
-        while BATCHES_MAX < self.0.len() || BYTES_MAX < self.0.iter().map(|it| it.bytes).sum() {
+        while BATCHES_MAX < self.0.len() || bytes_max < self.0.iter().map(|it| it.bytes).sum() {
             self.0.pop_front();
         }
     }

@@ -91,6 +91,10 @@ impl Harness {
 struct Client {
     stream: WatchStream,
     takes: usize,
+    /// Larger revisions are read in parts.
+    revision_bytes_max: usize,
+    /// The number of such revisions.
+    oversized: usize,
     woken: Arc<AtomicUsize>,
     watchers: BTreeMap<WatcherId, Watched>,
 }
@@ -110,7 +114,14 @@ impl Client {
             count.fetch_add(1, Ordering::Relaxed);
         });
         let stream = store.open_watch_stream(wake);
-        Self { stream, takes: 0, woken, watchers: BTreeMap::new() }
+        Self {
+            stream,
+            takes: 0,
+            revision_bytes_max: usize::MAX,
+            oversized: 0,
+            woken,
+            watchers: BTreeMap::new(),
+        }
     }
 
     fn watch(&mut self, store: &Store, request: WatchRequest) {
@@ -123,19 +134,47 @@ impl Client {
     fn take(&mut self, store: &Store) -> bool {
         self.takes += 1;
         let bytes_max = [300, 2_000, 1 << 20][self.takes % 3];
-        match self.stream.take(bytes_max) {
+        let is_short = self.revision_bytes_max != usize::MAX && self.takes.is_multiple_of(5);
+        let mut is_refused = false;
+        let mut has_memory = |_| {
+            is_refused = is_short;
+            !is_short
+        };
+        match self.stream.take_if(bytes_max, &mut has_memory) {
+            None if is_refused => assert_eq!(self.stream.synced(), None),
             None => return false,
             Some(Told::Events(ids, events)) => {
                 assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), ids.len());
                 ids.into_iter().for_each(|id| self.receive(id, &events));
             }
             Some(Told::Behind(id)) => {
-                let missed = store.read_missed(id, 300).unwrap();
-                self.stream.go_on(id, &missed);
-                self.receive(id, &missed.events);
+                let bounds = ReadBounds { bytes_max: 300, ..ReadBounds::NONE };
+                let missed =
+                    store.read_missed_in_parts(id, bounds, self.revision_bytes_max).unwrap();
+                assert_eq!(self.stream.synced(), None);
+                if is_short {
+                    self.stream.retry(id, &missed);
+                } else {
+                    self.deliver(id, &missed);
+                }
             }
         }
         true
+    }
+
+    fn deliver(&mut self, id: WatcherId, missed: &MissedEvents) {
+        let mut events = missed.events.clone();
+        if let Some(mut revision) = missed.oversized.clone() {
+            self.oversized += 1;
+            while !revision.is_finished() {
+                let bounds = ReadBounds { bytes_max: 300, ..ReadBounds::NONE };
+                let part = revision.next_part(bounds).unwrap();
+                assert!(part.len() <= 2, "{} events in one part", part.len());
+                events.extend(part);
+            }
+        }
+        self.stream.go_on(id, missed);
+        self.receive(id, &events);
     }
 
     fn receive(&mut self, id: WatcherId, events: &[Arc<WatchEvent>]) {
@@ -171,10 +210,24 @@ impl Client {
 /// regardless of the consumer's read rate and the buffer size.
 #[test]
 fn every_watcher_receives_each_event_exactly_once() {
+    assert_eq!(check_random_watchers(usize::MAX), 0);
+}
+
+/// Most revisions with three events are oversized here.
+#[test]
+fn every_watcher_receives_each_event_of_oversized_revisions_exactly_once() {
+    assert!(100 < check_random_watchers(550));
+}
+
+/// Returns the number of revisions that were read in parts.
+fn check_random_watchers(revision_bytes_max: usize) -> usize {
     let (mut behind, mut idle) = (0, 0);
+    let mut oversized = 0;
     for seed in 0..40 {
         let mut harness = Harness::new(seed);
         let mut clients: Vec<Client> = (0..3).map(|_| Client::new(&harness.store)).collect();
+        harness.store.watchers().revision_bytes_max.store(revision_bytes_max, Ordering::Relaxed);
+        clients.iter_mut().for_each(|client| client.revision_bytes_max = revision_bytes_max);
         for _ in 0..400 {
             let client = usize::try_from(harness.random.below(3)).unwrap();
             match harness.random.below(20) {
@@ -210,13 +263,16 @@ fn every_watcher_receives_each_event_exactly_once() {
             assert_eq!(client.stream.synced(), Some(harness.store.revision()));
             idle += usize::from(client.stream.take(300).is_none());
             behind += client.woken.load(Ordering::Relaxed);
+            oversized += client.oversized;
         }
         drop(clients);
+        assert_eq!(harness.store.oldest_pin(), None);
         assert_eq!(harness.store.watcher_count(), 0);
         let hub = format!("{:?}", harness.store.watchers().hub.lock());
         assert!(hub.contains("watchers: 0"), "{hub}");
     }
     assert!(0 < behind && 0 < idle);
+    oversized
 }
 
 /// Watchers also receive the writes that a snapshot contains and this store never applied.
@@ -411,9 +467,10 @@ fn sparse_history_is_delivered_exactly_once_despite_cancellations() {
             let is_wanted = || 0 < steps.replace(steps.get().saturating_sub(1));
             let bytes_max = 1 << (8 + harness.random.below(9));
             let bounds = ReadBounds { bytes_max, is_wanted: &is_wanted };
-            let missed = harness.store.read_missed_within(id, bounds).unwrap();
-            client.stream.go_on(id, &missed);
-            client.receive(id, &missed.events);
+            let revision_bytes_max = if seed % 4 < 2 { usize::MAX } else { 550 };
+            let missed =
+                harness.store.read_missed_in_parts(id, bounds, revision_bytes_max).unwrap();
+            client.deliver(id, &missed);
         }
         client.check(&harness.reference);
     }
@@ -434,4 +491,122 @@ fn a_canceled_history_read_stops_at_once() {
     client.stream.go_on(id, &missed);
     while client.take(&harness.store) {}
     client.check(&harness.reference);
+}
+
+impl Harness {
+    /// Puts 3,000 keys, which are too many for a lookup in the index.
+    fn with_many_keys() -> Self {
+        let mut harness = Self::new(1);
+        harness.store.limit_watch_memory(20_000);
+        for number in 1_000..4_000 {
+            let key = Bytes::from(format!("m{number}"));
+            harness.content.insert(key.clone(), key.clone());
+            harness.apply(Request::Put(PutRequest {
+                value: key.clone(),
+                key,
+                ..Default::default()
+            }));
+        }
+        harness
+    }
+
+    fn delete_many_keys(&mut self) -> i64 {
+        let revision = self.store.revision() + 1;
+        let deleted = self.content.split_off(&b"m"[..]).into_iter();
+        self.reference.extend(deleted.map(|(key, old)| (revision, key, Bytes::new(), Some(old))));
+        let delete = DeleteRangeRequest { key: "m".into(), range_end: "n".into(), prev_kv: false };
+        self.apply(Request::DeleteRange(delete));
+        revision
+    }
+
+    fn compact_fully(&mut self, revision: i64) {
+        self.apply(Request::Compact(CompactRequest { revision, physical: false }));
+        self.store.flush().unwrap();
+        while self.store.compact_step().unwrap() {}
+    }
+
+    /// A client with an idle watcher of all keys, and one of a single key.
+    fn synced_client(&self) -> Client {
+        let mut client = Client { revision_bytes_max: 2_000, ..Client::new(&self.store) };
+        for (key, range_end) in [("k", "n"), ("m2000", "")] {
+            let (key, range_end) = (key.into(), range_end.into());
+            client.watch(
+                &self.store,
+                WatchRequest { key, range_end, start_revision: 0, prev_kv: true },
+            );
+        }
+        while client.take(&self.store) {}
+        client
+    }
+}
+
+#[test]
+fn a_synced_watcher_keeps_the_previous_values_of_an_oversized_revision_despite_compaction() {
+    let mut harness = Harness::with_many_keys();
+    let mut client = harness.synced_client();
+    harness.write();
+    let revision = harness.delete_many_keys();
+    harness.write();
+    let pending = harness.store.watch_counts().pending_events;
+    assert!((3..12).contains(&pending), "{pending} events are buffered");
+    harness.compact_fully(revision + 1);
+    assert_eq!(harness.store.oldest_pin(), Some(revision - 1));
+
+    while client.take(&harness.store) {}
+    client.check(&harness.reference);
+    assert_eq!(client.oversized, 1, "the watcher of one key needs no parts");
+    assert_eq!(harness.store.oldest_pin(), None);
+}
+
+#[test]
+fn a_revision_is_read_in_parts_while_it_is_flushed_and_rewritten() {
+    let mut harness = Harness::with_many_keys();
+    let start_revision = harness.delete_many_keys();
+    let mut client = Client::new(&harness.store);
+    let (key, range_end) = ("m".into(), "n".into());
+    client.watch(&harness.store, WatchRequest { key, range_end, start_revision, prev_kv: true });
+    let Some(Told::Behind(id)) = client.stream.take(300) else { panic!("the watcher is behind") };
+    let bounds = ReadBounds { bytes_max: 100_000, ..ReadBounds::NONE };
+    let missed = harness.store.read_missed_in_parts(id, bounds, 2_000).unwrap();
+    let mut revision = missed.oversized.unwrap();
+    let mut events = Vec::new();
+    while !revision.is_finished() {
+        events.extend(revision.next_part(bounds).unwrap());
+        let value = vec![0; 100_000].into();
+        harness.apply(Request::Put(PutRequest { key: "a".into(), value, ..PutRequest::default() }));
+        harness.store.defragment();
+        harness.compact_fully(harness.store.revision());
+    }
+    client.receive(id, &events);
+    client.check(&harness.reference);
+}
+
+/// The released reader returns whole revisions, even those for which apply has built no events.
+#[test]
+fn a_caller_that_does_not_ask_for_parts_gets_whole_revisions() {
+    let mut harness = Harness::with_many_keys();
+    let mut client = Client { revision_bytes_max: usize::MAX, ..harness.synced_client() };
+    harness.delete_many_keys();
+    while client.take(&harness.store) {}
+    client.check(&harness.reference);
+    assert_eq!(client.oversized, 0);
+}
+
+#[test]
+fn a_watcher_whose_pin_was_released_catches_up_like_any_other() {
+    for is_compacted in [false, true] {
+        let mut harness = Harness::with_many_keys();
+        let mut client = harness.synced_client();
+        let revision = harness.delete_many_keys();
+        harness.write();
+        harness.store.release_pins(revision);
+        if is_compacted {
+            harness.compact_fully(revision + 1);
+            let Some(Told::Behind(id)) = client.stream.take(300) else { panic!("it is behind") };
+            assert!(matches!(harness.store.read_missed(id, 300), Err(StoreError::Compacted)));
+        } else {
+            while client.take(&harness.store) {}
+            client.check(&harness.reference);
+        }
+    }
 }

@@ -15,7 +15,10 @@ use crate::support::{
     quiet, rejection,
     rng::Rng,
 };
-use kontiki_store::{RangeRequest, Request, Response, Store, StoreOptions};
+use kontiki_store::{
+    PinnedRange, RangeRequest, RangeResponse, ReadBounds, Request, Response, ResponseOp, Store,
+    StoreOptions,
+};
 
 fn env(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|value| value.parse().ok()).unwrap_or(default)
@@ -32,6 +35,15 @@ fn the_store_matches_the_naive_model_and_redb() {
             "replay with KONTIKI_STORE_SEED={seed} KONTIKI_STORE_SEEDS=1 KONTIKI_STORE_STEPS={steps}"
         );
     }
+}
+
+/// Reads a range in pages of one or a few keys.
+fn read_pages(mut range: PinnedRange, variant: usize) -> RangeResponse {
+    let mut kvs = Vec::new();
+    while !range.is_finished() {
+        kvs.extend(range.next_page([0, 700, usize::MAX][variant % 3], ReadBounds::NONE).unwrap());
+    }
+    RangeResponse { kvs, ..range.totals(ReadBounds::NONE).unwrap() }
 }
 
 struct Harness {
@@ -126,11 +138,21 @@ impl Harness {
             let txn = generate::read_only_txn(&mut self.rng, self.model.revision);
             let response = self.store().txn_read(&txn).map_err(|error| rejection(&error));
             assert_eq!(response, self.model.txn_read(&txn), "{txn:?}");
+            let paged = self.store().txn_read_deferred(&txn).map(|unread| {
+                let Response::Txn(mut response) = unread.response().clone() else { panic!() };
+                for (op, range) in unread.parts() {
+                    response.responses[op] = ResponseOp::Range(read_pages(range, self.log.len()));
+                }
+                response
+            });
+            assert_eq!(response, paged.map_err(|error| rejection(&error)), "{txn:?}");
         } else {
             let range = generate::range(&mut self.rng, self.model.revision);
             let response = self.store().range(&range).map_err(|error| rejection(&error));
             assert_eq!(response, self.model.range(&range), "{range:?}");
             assert_eq!(response, self.oracle.range(&range), "{range:?}");
+            let paged = self.store().pin_range(&range).map(|it| read_pages(it, self.log.len()));
+            assert_eq!(response, paged.map_err(|error| rejection(&error)), "{range:?}");
         }
     }
 
