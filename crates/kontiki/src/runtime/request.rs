@@ -57,7 +57,7 @@ pub(crate) enum Request<S: StateMachine> {
     Health(oneshot::Sender<Health>),
     SetStateCorrupt(bool),
     AbandonState(Index),
-    RequestSnapshot,
+    AwaitSnapshot,
     EntryTimes {
         index: Index,
         reply: oneshot::Sender<EntryTimes>,
@@ -142,7 +142,7 @@ impl<S: StateMachine> Request<S> {
             | Self::Health(_)
             | Self::SetStateCorrupt(_)
             | Self::AbandonState(_)
-            | Self::RequestSnapshot
+            | Self::AwaitSnapshot
             | Self::EntryTimes { .. }
             | Self::WatchStatus(_)
             | Self::Campaign

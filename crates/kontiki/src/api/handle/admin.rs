@@ -157,7 +157,7 @@ impl<S: StateMachine> Raft<S> {
     ///
     /// Fails if the node has stopped or is overloaded.
     pub fn request_snapshot(&self) -> Result<(), ReadError> {
-        self.submit(Request::RequestSnapshot, 0).map_err(|refused| self.read_error(&refused))
+        self.submit(Request::AwaitSnapshot, 0).map_err(|refused| self.read_error(&refused))
     }
 
     /// Starts an election on this node, unless another node is the leader.
