@@ -102,6 +102,22 @@ tests:
           - {labels: '{alertname="KontikiWitnessDiskFull",instance="n3"}', value: 1}
           - {labels: '{alertname="KontikiWitnessDiskFull",instance="n4"}', value: 1}
 
+  - name: the data outgrows the memory of a member
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_memory_capacity_bytes{job="kontiki",instance="n1"}', values: 100x12}
+      - {series: 'kontiki_memory_data_bytes{job="kontiki",instance="n1"}', values: 70 85x8 105x2}
+      - {series: 'kontiki_memory_is_full{job="kontiki",instance="n1"}', values: 0x9 1x2}
+      - {series: 'kontiki_memory_is_blocked{job="kontiki",instance="n1"}', values: 0x9 1x2}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing",alertname=~".*Memory.*"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="KontikiMemoryHigh"}', value: 1}
+      - expr: count(ALERTS{alertstate="firing",alertname=~".*Memory.*"})
+        eval_time: 11m
+        exp_samples: [{labels: '{}', value: 3}]
+
   - name: every other rule fires on its condition
     interval: 1m
     input_series:

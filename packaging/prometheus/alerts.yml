@@ -71,8 +71,30 @@ groups:
         expr: max by (job) (kontiki_alarms{alarm="NOSPACE"}) > 0
         labels: {severity: critical}
         annotations:
-          summary: "A member is out of disk space. Run `kontiki alarm list` to identify it."
+          summary: "A member is out of disk space or memory. Run `kontiki alarm list` to identify it."
           runbook: troubleshooting/disk-full.md
+
+      - alert: KontikiMemoryHigh
+        expr: kontiki_memory_data_bytes / kontiki_memory_capacity_bytes > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The data on {{ $labels.instance }} takes over 80% of its memory capacity."
+          runbook: operations/memory.md
+
+      - alert: KontikiMemoryFull
+        expr: kontiki_memory_is_full == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The memory of {{ $labels.instance }} is full. Delete keys and compact, or raise its limit."
+          runbook: operations/memory.md
+
+      - alert: KontikiMemberOutOfMemory
+        expr: kontiki_memory_is_blocked == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has stopped applying entries, because the data exceeds its memory limit."
+          runbook: operations/memory.md
 
       # A witness raises no NOSPACE alarm. It has no disk reserve either, so its writes fail only
       # some time after the disk has filled up.

@@ -39,8 +39,8 @@ const MEMBER_ALERTS = {
     runbook: 'troubleshooting/network/a-member-is-unreachable-or-partitioned',
   }),
   full: (name) => ({
-    title: `${name} is out of disk space or has reached its quota.`,
-    advice: 'Delete unneeded keys and compact the history, or add disk space. To list all affected members, run:',
+    title: `${name} is out of disk space or memory, or has reached its quota.`,
+    advice: 'Delete unneeded keys and compact the history, or add disk space or memory. To list all affected members, run:',
     command: 'alarm list',
     runbook: 'troubleshooting/disk-full/free-disk-space',
   }),

@@ -8,6 +8,10 @@
 //! The reserve covers the process, its bounded queues and a minimum for clients. The capacity goes to
 //! the data first, then to clients, and the rest to the value cache.
 
+mod capacity;
+mod correction;
+mod data;
+
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering},
@@ -15,10 +19,8 @@ use std::sync::{
 
 use tokio::sync::Notify;
 
-/// The reserve is an eighth of the limit, within these bounds, and at most half of it.
-const RESERVE_DIVISOR: u64 = 8;
-const RESERVE_BYTES_MIN: u64 = 64 << 20;
-const RESERVE_BYTES_MAX: u64 = 1 << 30;
+pub(crate) use capacity::{Capacity, MemoryReport};
+pub(crate) use data::DataClaim;
 
 /// Clients can always use this fraction of the reserve, so that they can delete data.
 const CLIENT_DIVISOR: u64 = 4;
@@ -28,6 +30,8 @@ const CLIENT_DIVISOR: u64 = 4;
 pub(crate) struct MemoryBudget {
     /// `None` if the budget is disabled.
     limit: Option<u64>,
+    capacity: Capacity,
+    store: data::Data,
     data: AtomicU64,
     clients: AtomicU64,
     /// Notified when the value cache may have to shrink.
@@ -47,6 +51,8 @@ impl MemoryBudget {
     pub(crate) fn new(limit: Option<u64>) -> Arc<Self> {
         Arc::new(Self {
             limit,
+            capacity: Capacity::of(limit),
+            store: data::Data::default(),
             data: AtomicU64::new(0),
             clients: AtomicU64::new(0),
             pressure: Notify::new(),
@@ -58,15 +64,17 @@ impl MemoryBudget {
         self.limit
     }
 
+    pub(crate) fn capacity(&self) -> Capacity {
+        self.capacity
+    }
+
     pub(crate) fn reserve_bytes(&self) -> u64 {
-        self.limit.map_or(RESERVE_BYTES_MAX, |limit| {
-            (limit / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX).min(limit / 2)
-        })
+        self.capacity.reserve_bytes
     }
 
     /// The most that the data may take.
     pub(crate) fn capacity_bytes(&self) -> u64 {
-        self.limit.map_or(u64::MAX, |limit| limit - self.reserve_bytes())
+        self.capacity.bytes
     }
 
     /// What clients can use even if the data has reached the capacity.

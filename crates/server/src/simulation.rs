@@ -112,7 +112,13 @@ impl Machine {
         if was_quarantined {
             readiness.begin_repair();
         }
-        let settings = Settings::new(config, options);
+        // Neither default may come from the host.
+        let cache_bytes = config.cache_bytes.or(Some(StoreOptions::default().value_cache_bytes));
+        let memory_limit_bytes = options.memory_limit_bytes.or(Some(0));
+        let settings = Settings::new(
+            &ServerConfig { cache_bytes, ..config.clone() },
+            &ServerOptions { memory_limit_bytes, ..options.clone() },
+        );
         let tokens = Tokens::new(options).map_err(io::Error::other)?;
         let reserve = Reserve::new(disk, dir, options);
         let inner = KvMachine::new(&env, &settings, store, registry, readiness, reserve, tokens);

@@ -164,6 +164,11 @@ impl From<StoreError> for Failure {
             StoreError::TooLarge | StoreError::WriteTooLarge => {
                 return Self(Status::resource_exhausted(format!("etcdserver: {error}")));
             }
+            StoreError::DeletionTooLarge { .. } => {
+                return Self(Status::resource_exhausted(format!(
+                    "etcdserver: {error}; delete the keys in smaller ranges, or raise the memory limit"
+                )));
+            }
             StoreError::InvalidImport => {
                 return Self(Status::invalid_argument(format!("etcdserver: {error}")));
             }
@@ -362,6 +367,14 @@ pub(crate) fn refetching() -> Status {
     Status::unavailable(
         "etcdserver: this member's store was corrupt and is being resynchronized from peers; use \
          another endpoint",
+    )
+}
+
+/// The member has stopped applying entries.
+pub(crate) fn out_of_memory() -> Status {
+    Status::unavailable(
+        "etcdserver: this member is out of memory and resumes once the data fits; use another \
+         endpoint, and delete keys and compact or raise the memory limit",
     )
 }
 

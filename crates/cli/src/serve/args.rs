@@ -210,13 +210,19 @@ pub(crate) struct ServeArgs {
     log_keep_bytes: u64,
 
     /// Maximum amount of Raft log to retain for a lagging follower before sending it a snapshot;
-    /// capped at a quarter of the disk
+    /// capped at a quarter of the disk, and lower with less than 8 GiB of memory
     #[arg(long, value_name = "BYTES", default_value_t = 1 << 30)]
     #[arg(value_parser = size::parse::<u64>, help_heading = STORAGE)]
     log_bytes_max: u64,
 
-    /// Size of the cache for recently written values (default: a quarter of the machine or cgroup
-    /// memory, up to 1 GiB)
+    /// Memory that this member may use; writes are rejected before it is reached. 0 disables the
+    /// limit (default: the limit of the cgroup or the machine, plus usable swap)
+    #[arg(long, value_name = "BYTES")]
+    #[arg(value_parser = memory_limit, help_heading = LIMITS)]
+    memory_limit_bytes: Option<u64>,
+
+    /// Maximum size of the cache for recently written values (default: a quarter of the memory
+    /// limit, up to 1 GiB)
     #[arg(long, value_name = "BYTES")]
     #[arg(value_parser = size::parse::<usize>, help_heading = LIMITS)]
     cache_bytes: Option<usize>,
@@ -484,6 +490,8 @@ impl ServeArgs {
         options.archive = self.archive.options();
         options.web_page = self.web_page;
         options.has_basic_metrics = self.metrics != "extensive";
+        options.memory_limit_bytes = self.memory_limit_bytes;
+        options.owns_process = true;
         options.disk_reserve_bytes = self.disk_reserve_bytes;
         options.quota_bytes =
             u64::try_from(self.quota_backend_bytes).ok().filter(|bytes| *bytes != 0);
@@ -567,6 +575,14 @@ impl ServeArgs {
 /// Removes empty entries.
 fn named(urls: &[String]) -> Vec<String> {
     urls.iter().filter(|url| !url.trim().is_empty()).cloned().collect()
+}
+
+/// A smaller limit would not even hold the process, and is probably missing its unit.
+fn memory_limit(text: &str) -> Result<u64, String> {
+    match size::parse::<u64>(text)? {
+        bytes if bytes == 0 || 32 << 20 <= bytes => Ok(bytes),
+        _ => Err("must be 0 or at least 32MiB".to_owned()),
+    }
 }
 
 fn web_page(text: &str) -> Result<WebPage, String> {

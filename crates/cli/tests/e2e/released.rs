@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The highest feature level of this build.
-const CURRENT_LEVEL: u64 = 5;
+const CURRENT_LEVEL: u64 = 6;
 
 /// Longer than all servers together take to restart.
 const LEASE_SECONDS: i64 = 60;

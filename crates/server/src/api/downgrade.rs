@@ -36,17 +36,13 @@ pub(crate) async fn downgrade(
         return Ok(answer(service));
     }
     let target = target(&call.message.version)?;
-    // A restore can compress values before the cluster has reached their feature level.
-    let is_compressed =
-        service.run_blocking(|service, _| Ok(service.store.has_compressed_format()));
-    let stored_level = if is_compressed.await? { features::COMPRESSION } else { 0 };
     let check = |members: &[Member]| {
         if members.iter().any(|member| !member.downgrade_target.is_empty()) {
             return Err(Refusal::DowngradeInProgress.into());
         }
         // The records may hold a higher level that is not applied yet.
         let recorded = members.iter().map(|member| member.cluster_level.level);
-        let level = recorded.fold(service.registry.levels().0.max(stored_level), u64::max);
+        let level = recorded.fold(service.registry.levels().0, u64::max);
         if features::PREVIOUS_LEVEL < level {
             return Err(status::no_way_back(level, features::PREVIOUS_LEVEL).into());
         }

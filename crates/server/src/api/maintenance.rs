@@ -42,10 +42,18 @@ pub(crate) async fn status(
     let status = service.raft.status().await?;
     let mut response = raft_status::status(&service.registry, &status);
     let errors = &mut response.errors;
-    if status.needs_snapshot.is_some() {
+    let is_blocked = service.readiness.is_out_of_memory();
+    if is_blocked {
+        let what = "out of memory; this member has stopped applying entries until the data fits";
+        errors.push(format!("kontiki: {what}"));
+    } else if service.memory.is_full() {
+        let what = "memory is full; delete keys and compact, or raise the memory limit";
+        errors.push(format!("kontiki: {what}"));
+    }
+    if status.needs_snapshot.is_some() && !is_blocked {
         errors.push("kontiki: the store was lost; waiting for a snapshot from a peer".to_owned());
     }
-    if status.is_storage_full {
+    if service.is_disk_full(&status) {
         let what = "disk full or quota exceeded; delete keys and compact, or free disk space";
         errors.push(format!("kontiki: {what}"));
     }

@@ -1,6 +1,6 @@
 //! The status responses that data nodes and witnesses derive from their Raft node.
 
-use kontiki::{Health, Problem, Redundancy, Role, Status, Tolerance};
+use kontiki::{Health, NodeId, Problem, Redundancy, Role, Status, Tolerance};
 
 use crate::{
     config::settings::Timing,
@@ -106,7 +106,7 @@ pub(super) fn health(
             applied_index: member.applied.map(kontiki::Index::get),
             is_safe_to_stop: member.is_safe_to_stop,
             is_partly_known: member.is_partly_known,
-            problems: member.problems.iter().map(|&it| problem(registry, it)).collect(),
+            problems: member.problems.iter().map(|&it| problem(registry, member.id, it)).collect(),
             slowness: member.slowness.map(|cause| HealthProblem {
                 name: cause.name().to_owned(),
                 description: cause.to_string(),
@@ -135,9 +135,18 @@ pub(super) fn tolerated_failures(health: &Health) -> Option<i64> {
     }
 }
 
-pub(super) fn problem(registry: &MemberRegistry, problem: Problem) -> HealthProblem {
+pub(super) fn problem(registry: &MemberRegistry, of: NodeId, problem: Problem) -> HealthProblem {
     let name = problem.name().to_owned();
+    let memory = registry.memory_reports().into_iter().find(|(member, _)| member.node == of);
+    let memory = memory.map(|(_, report)| report).unwrap_or_default();
     match problem {
+        // The library knows only that the member is full, or that its state is unusable.
+        Problem::StateCorrupt | Problem::DiskFull if memory.is_blocked => {
+            HealthProblem { name, description: "is out of memory".to_owned(), peer: 0 }
+        }
+        Problem::DiskFull if memory.is_full => {
+            HealthProblem { name, description: "has no memory for more data".to_owned(), peer: 0 }
+        }
         // The library's text has the node ID, which looks like the name of another member.
         Problem::NoLink(peer) => HealthProblem {
             name,

@@ -59,6 +59,8 @@ struct Queue {
     lines: Vec<u8>,
     /// The number of records after `lines` that were dropped.
     lost: u64,
+    /// Replaces [`QUEUE_BYTES_MAX`] on a member with little memory.
+    bytes_max: Option<usize>,
     next_warning: Option<Instant>,
 }
 
@@ -134,10 +136,14 @@ impl AuditLog {
         self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(crate) fn limit_queue(&self, bytes_max: usize) {
+        self.queue().bytes_max = Some(bytes_max);
+    }
+
     /// Adds a record, or counts it as lost.
     pub(crate) fn record(&self, event: &str, fields: impl FnOnce(&mut Line<'_>)) {
         let mut queue = self.queue();
-        if queue.lines.len() < QUEUE_BYTES_MAX {
+        if queue.lines.len() < queue.bytes_max.unwrap_or(QUEUE_BYTES_MAX) {
             return Line::write(&mut queue.lines, &self.0.options.member, event, fields);
         }
         queue.lost += 1;

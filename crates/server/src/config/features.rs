@@ -12,12 +12,13 @@
 //! | 3 | leases, users and roles |
 //! | 4 | authorization at apply, auth records, bounded writes, lease deadline reports, lock takeover, table hashes, manual alarms, import with revisions |
 //! | 5 | several peer URLs per member, import of a key that one revision deletes and then puts, `HashKV` that does not depend on compaction, request IDs, witnesses, compressed values |
+//! | 6 | memory limits for deletions, exemption of Kubernetes' compaction while the memory is full |
 
 /// The highest level that this version supports.
-pub(crate) const LEVEL: u64 = 5;
+pub(crate) const LEVEL: u64 = 6;
 
 /// The highest level that the previous release supports.
-pub(crate) const PREVIOUS_LEVEL: u64 = 4;
+pub(crate) const PREVIOUS_LEVEL: u64 = 5;
 
 /// The level that a quorum may give a new cluster while a founder has not reported. All services
 /// work at this level, and the missing founder may still run an earlier release.
@@ -77,6 +78,9 @@ pub(crate) const WITNESSES: u64 = 5;
 
 /// Commands and records can hold compressed values.
 pub(crate) const COMPRESSION: u64 = 5;
+
+/// A command can carry a limit on its tombstones, or an exemption from NOSPACE.
+pub(crate) const MEMORY_LIMITS: u64 = 6;
 
 /// The cluster's feature level is higher than this server supports.
 #[doc(alias = "UnsupportedFeatureLevel")]

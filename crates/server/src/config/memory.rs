@@ -20,14 +20,24 @@ const CLIENT_BYTES_MAX: u64 = 512 << 20;
 /// The cache size when the memory limit is unknown.
 const CACHE_BYTES_UNKNOWN: u64 = 256 << 20;
 
-/// The memory that this process may use, or `None` if that is unknown.
+/// The memory that this process can use without being throttled or swapped, or `None` if that is
+/// unknown. It sizes caches.
 pub(crate) fn detected_limit() -> Option<u64> {
-    memory(|path| fs::read_to_string(path).ok())
+    memory(read_file)
 }
 
-/// The default size of the value cache.
-pub(crate) fn default_cache_bytes() -> usize {
-    cache_bytes(detected_limit())
+/// The memory above which this process is killed, or `None` if that is unknown.
+pub(crate) fn detected_hard_limit() -> Option<u64> {
+    hard_limit(read_file)
+}
+
+fn read_file(path: &str) -> Option<String> {
+    fs::read_to_string(path).ok()
+}
+
+/// The default size of the value cache, for a member with the memory `limit`.
+pub(crate) fn default_cache_bytes(limit: Option<u64>) -> usize {
+    cache_bytes(limit.into_iter().chain(detected_limit()).min())
 }
 
 /// The memory budget for in-flight requests and responses.
@@ -43,45 +53,56 @@ fn cache_bytes(memory: Option<u64>) -> usize {
 }
 
 /// The minimum of physical memory and this process's cgroup limits, or `None` if all are unknown.
+/// Includes `memory.high`, above which the process is throttled.
 fn memory(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
-    let machine = read("/proc/meminfo").and_then(|text| {
-        let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-        let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-        Some(kib * 1024)
-    });
-    // In a container, the process's cgroup is mounted as the root, regardless of its host path.
-    let mut limits = limit_paths("", "");
-    limits.extend(limit_paths("memory", ""));
+    let limits = cgroup_values(&read, &["memory.max", "memory.high", "memory.limit_in_bytes"]);
+    meminfo(&read, "MemTotal:").into_iter().chain(limits).min()
+}
+
+/// The minimum of physical memory and the hard cgroup limits, plus the swap that the process may use.
+fn hard_limit(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
+    let limits = cgroup_values(&read, &["memory.max", "memory.limit_in_bytes"]);
+    let resident = meminfo(&read, "MemTotal:").into_iter().chain(limits).min()?;
+    let swap = match cgroup_values(&read, &["memory.swappiness"]).first() {
+        // In version 1, the process is then killed instead of being swapped out.
+        Some(0) => 0,
+        _ => meminfo(&read, "SwapTotal:").unwrap_or(0),
+    };
+    let swap = cgroup_values(&read, &["memory.swap.max"]).into_iter().fold(swap, u64::min);
+    let totals = cgroup_values(&read, &["memory.memsw.limit_in_bytes"]);
+    Some(totals.into_iter().fold(resident.saturating_add(swap), u64::min))
+}
+
+fn meminfo(read: impl Fn(&str) -> Option<String>, name: &str) -> Option<u64> {
+    let text = read("/proc/meminfo")?;
+    let line = text.lines().find_map(|line| line.strip_prefix(name))?;
+    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
+    Some(kib * 1024)
+}
+
+/// The numbers in the files `names` of this process's cgroup, and then of its ancestors.
+fn cgroup_values(read: impl Fn(&str) -> Option<String>, names: &[&str]) -> Vec<u64> {
+    let mut dirs = Vec::new();
     for line in read("/proc/self/cgroup").unwrap_or_default().lines() {
         // `0::/path` in version 2, `9:cpu,memory:/path` in version 1.
         let mut fields = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else { continue };
         let hierarchy = match controllers {
             "" => "",
-            controllers if controllers.split(',').any(|name| name == "memory") => "memory",
+            controllers if controllers.split(',').any(|name| name == "memory") => "/memory",
             _ => continue,
         };
-        // The limits of all ancestor cgroups apply too.
         let mut path = group.trim_matches('/');
         while !path.is_empty() {
-            limits.extend(limit_paths(hierarchy, path));
+            dirs.push(format!("{CGROUPS}{hierarchy}/{path}"));
             path = path.rsplit_once('/').map_or("", |(parent, _)| parent);
         }
     }
+    // In a container, the process's cgroup is mounted as the root, regardless of its host path.
+    dirs.extend([CGROUPS.to_owned(), format!("{CGROUPS}/memory")]);
+    let paths = dirs.iter().flat_map(|dir| names.iter().map(move |name| format!("{dir}/{name}")));
     // An unlimited cgroup reports `max` or a very large number.
-    let limits = limits.iter().filter_map(|path| read(path)?.trim().parse().ok());
-    machine.into_iter().chain(limits).min()
-}
-
-/// The paths of a cgroup's memory limit files. Includes `memory.high`, above which it is throttled.
-fn limit_paths(hierarchy: &str, group: &str) -> Vec<String> {
-    let names: &[&str] = match hierarchy {
-        "" => &["memory.max", "memory.high"],
-        _ => &["memory.limit_in_bytes"],
-    };
-    let parts = [CGROUPS, hierarchy, group].into_iter().filter(|part| !part.is_empty());
-    let dir = parts.collect::<Vec<_>>().join("/");
-    names.iter().map(|name| format!("{dir}/{name}")).collect()
+    paths.filter_map(|path| read(&path)?.trim().parse().ok()).collect()
 }
 
 #[cfg(test)]
@@ -90,10 +111,28 @@ mod tests {
 
     const MEMINFO: &str = "MemTotal:       16000000 kB\nMemFree:  1 kB\n";
 
+    fn reader(files: &[(&str, &str)]) -> impl Fn(&str) -> Option<String> {
+        |path| files.iter().find(|(name, _)| *name == path).map(|(_, text)| (*text).to_owned())
+    }
+
     fn with(files: &[(&str, &str)]) -> Option<u64> {
-        memory(|path| {
-            files.iter().find(|(name, _)| *name == path).map(|(_, text)| (*text).to_owned())
-        })
+        memory(reader(files))
+    }
+
+    #[test]
+    fn the_hard_limit_ignores_throttling_and_includes_usable_swap() {
+        let limit = |files: &[(&str, &str)]| hard_limit(reader(files));
+        let machine = ("/proc/meminfo", "MemTotal: 1000 kB\nSwapTotal: 100 kB\n");
+        assert_eq!(limit(&[]), None);
+        assert_eq!(limit(&[machine, ("/sys/fs/cgroup/memory.high", "5\n")]), Some(1_126_400));
+        let max = ("/sys/fs/cgroup/memory.max", "500\n");
+        assert_eq!(limit(&[machine, max]), Some(102_900));
+        assert_eq!(limit(&[machine, max, ("/sys/fs/cgroup/memory.swap.max", "0\n")]), Some(500));
+        let max = ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "500\n");
+        let total = ("/sys/fs/cgroup/memory/memory.memsw.limit_in_bytes", "700\n");
+        assert_eq!(limit(&[machine, max, total]), Some(700));
+        let no_swap = ("/sys/fs/cgroup/memory/memory.swappiness", "0\n");
+        assert_eq!(limit(&[machine, max, total, no_swap]), Some(500));
     }
 
     #[test]

@@ -71,11 +71,12 @@ pub struct ServerConfig {
     /// `--snapshot-catchup-entries`.
     pub log_keep_bytes: u64,
     /// `--log-bytes-max`: the size at which the log is compacted even if a member still needs the
-    /// entries. That member then receives a snapshot. The limit is capped at a quarter of the disk.
-    /// Comparable to etcd's `--snapshot-count`.
+    /// entries. That member then receives a snapshot. The limit is capped at a quarter of the disk,
+    /// and at the memory reserve if that is less than 1 GiB. Comparable to etcd's `--snapshot-count`.
     pub log_bytes_max: u64,
     /// `--cache-bytes`: the size of the cache of recent values. Defaults to a quarter of the
-    /// machine's or cgroup's memory, up to 1 GiB. etcd has no such flag.
+    /// memory limit, up to 1 GiB. The cache shrinks while keys or clients need the memory. etcd has
+    /// no such flag.
     pub cache_bytes: Option<usize>,
     /// `--priority`: the election priority. Members with a higher value are preferred as leader.
     /// etcd has no such flag.

@@ -59,6 +59,13 @@ pub struct ServerOptions {
     /// `--quota-backend-bytes`: the size limit for keys, values and history. Above it, only deletes
     /// and compactions are accepted. By default, only disk space limits the size.
     pub quota_bytes: Option<u64>,
+    /// `--memory-limit-bytes`: the memory that this member may use. Writes are rejected before it is
+    /// reached. Zero disables the limit. Defaults to the limit of the cgroup or the machine.
+    pub memory_limit_bytes: Option<u64>,
+    /// Whether all memory of the process counts toward
+    /// [`memory_limit_bytes`](Self::memory_limit_bytes), as it does in `kontiki serve`. It always
+    /// counts toward the default limit.
+    pub owns_process: bool,
     /// `--compress-values=false`: the writes that this member receives are not compressed. It still
     /// stores and reads the compressed values of other members.
     pub has_no_compression: bool,

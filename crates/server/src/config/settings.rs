@@ -25,6 +25,10 @@ pub(crate) struct Settings {
     pub(crate) auth: Auth,
     /// How linearizable reads confirm leadership.
     pub(crate) read_mode: ReadMode,
+    /// The size of the value cache while there is memory for it.
+    pub(crate) cache_bytes: usize,
+    /// Whether all memory of the process counts toward the limit.
+    pub(crate) measures_process: bool,
     pub(crate) compresses_values: bool,
     pub(crate) has_archive: bool,
     pub(crate) audit_log: Option<crate::AuditLog>,
@@ -113,12 +117,14 @@ impl Settings {
     pub(crate) fn new(config: &ServerConfig, options: &ServerOptions) -> Self {
         let trusts_common_name =
             options.client_tls.trusted_ca_file.is_some() && !options.ignores_client_common_name;
+        let memory_bytes =
+            options.memory_limit_bytes.or_else(memory::detected_hard_limit).filter(|it| *it != 0);
         Self {
             limits: Limits {
                 request_bytes_max: config.max_request_bytes,
                 txn_ops_max: config.max_txn_ops,
                 quota_bytes: options.quota_bytes,
-                memory_bytes: memory::detected_limit(),
+                memory_bytes,
                 learners_max: options.max_learners.unwrap_or(LEARNERS_MAX),
             },
             timing: Timing {
@@ -146,6 +152,10 @@ impl Settings {
                     || options.jwt.is_some()
                     || options.allows_passwordless_root,
             },
+            cache_bytes: config
+                .cache_bytes
+                .unwrap_or_else(|| memory::default_cache_bytes(memory_bytes)),
+            measures_process: options.owns_process || options.memory_limit_bytes.is_none(),
             compresses_values: !options.has_no_compression,
             has_archive: options.archive.is_some(),
             audit_log: options.audit_log.clone(),

@@ -49,6 +49,14 @@ pub trait Environment: fmt::Debug + Send + Sync {
 
     /// Fills `bytes` with random data that is suitable for keys.
     fn fill_random(&self, bytes: &mut [u8]);
+
+    /// The memory of the process that the kernel cannot discard, or `None` if that is unknown.
+    fn unreclaimable_bytes(&self) -> Option<u64> {
+        None
+    }
+
+    /// Blocks briefly, so that the allocator can return freed memory to the kernel.
+    fn wait_for_allocator(&self) {}
 }
 
 impl dyn Environment {

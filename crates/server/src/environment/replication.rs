@@ -47,6 +47,20 @@ pub trait Replication<R>: NodeInfo {
     /// Fails if the node has stopped or is overloaded.
     fn set_state_corrupt(&self, is_corrupt: bool) -> Result<(), ReadError>;
 
+    /// See [`Raft::abandon_state`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node has stopped or is overloaded.
+    fn abandon_state(&self, upto: Index) -> Result<(), ReadError>;
+
+    /// See [`Raft::request_snapshot`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node has stopped or is overloaded.
+    fn request_snapshot(&self) -> Result<(), ReadError>;
+
     /// See [`Raft::read_barrier_with`].
     fn read_barrier_with(&self, mode: ReadMode) -> BoxFuture<'_, Result<Index, ReadError>>;
 
@@ -104,6 +118,14 @@ impl<S: StateMachine> Replication<S::Response> for Raft<S> {
 
     fn set_state_corrupt(&self, is_corrupt: bool) -> Result<(), ReadError> {
         Self::set_state_corrupt(self, is_corrupt)
+    }
+
+    fn abandon_state(&self, upto: Index) -> Result<(), ReadError> {
+        Self::abandon_state(self, upto)
+    }
+
+    fn request_snapshot(&self) -> Result<(), ReadError> {
+        Self::request_snapshot(self)
     }
 
     fn read_barrier_with(&self, mode: ReadMode) -> BoxFuture<'_, Result<Index, ReadError>> {

@@ -1,6 +1,7 @@
 //! The production environment: tokio and the operating system.
 
 use std::{
+    fs, hint,
     num::NonZero,
     sync::Arc,
     thread,
@@ -12,6 +13,9 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::{runtime::Handle, task, time};
 
 use super::{BoxFuture, Completion, Env, Environment};
+
+/// A tenth of the time for which mimalloc retains freed memory.
+const ALLOCATOR_WAIT: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(crate) struct System {
@@ -57,5 +61,39 @@ impl Environment for System {
 
     fn fill_random(&self, bytes: &mut [u8]) {
         SystemRandom::new().fill(bytes).expect("the operating system provides randomness");
+    }
+
+    /// The usage of the cgroup would include other processes, whose memory no deletion can free.
+    fn unreclaimable_bytes(&self) -> Option<u64> {
+        unreclaimable_bytes(&fs::read_to_string("/proc/self/status").ok()?)
+    }
+
+    fn wait_for_allocator(&self) {
+        thread::sleep(ALLOCATOR_WAIT);
+        // mimalloc purges when a thread exits that has allocated something.
+        if let Ok(thread) = thread::Builder::new().spawn(|| drop(hint::black_box(Box::new(0)))) {
+            drop(thread.join());
+        }
+    }
+}
+
+fn unreclaimable_bytes(status: &str) -> Option<u64> {
+    let field = |name: &str| -> Option<u64> {
+        let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+        line.split_whitespace().next()?.parse().ok()
+    };
+    let others: u64 = ["RssShmem:", "VmSwap:", "VmPTE:"].into_iter().filter_map(field).sum();
+    Some((field("RssAnon:")? + others) * 1024)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mapped_files_are_reclaimable() {
+        let status = "VmRSS:\t 900 kB\nRssAnon:\t 100 kB\nRssFile:\t 800 kB\nVmSwap:\t 20 kB\n";
+        assert_eq!(unreclaimable_bytes(status), Some(120 << 10));
+        assert_eq!(unreclaimable_bytes("VmRSS:\t 900 kB\n"), None);
     }
 }

@@ -13,7 +13,9 @@ pub(crate) mod witness;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use kontiki::{Builder, Disk, Identity, LogOptions, Raft, RealDisk, StateMachine, with_causes};
+use kontiki::{
+    Builder, Disk, Identity, Index, LogOptions, Raft, RealDisk, StateMachine, with_causes,
+};
 use kontiki_store::{OpenError, Store, StoreOptions, Torn};
 use kontiki_tls::Tls;
 use tokio::{sync::watch, task::JoinSet, time};
@@ -22,11 +24,10 @@ use crate::{
     ServerOptions,
     api::http,
     archive::Archive,
-    config::{
-        self, BootstrapMode, Checked, ENTRY_BYTES_MAX, ServerConfig, memory, settings::Settings,
-    },
+    config::{self, BootstrapMode, Checked, ENTRY_BYTES_MAX, ServerConfig, settings::Settings},
     environment::{Env, System},
     error::{RecoverError, RepairError, ServerFault, ShutdownError, StartError},
+    memory::Capacity,
     net::{
         schemes::{self, Schemes},
         sockets,
@@ -46,7 +47,7 @@ use crate::{
         data_dir::{self, log_dir, store_dir},
         repair::{self, Repair, Source},
         reserve::Reserve,
-        sizing::Sizing,
+        sizing::{QueueSizing, Sizing},
         snapshots,
         store_owner::StoreOwner,
     },
@@ -55,6 +56,17 @@ use crate::{
 
 /// The interval between checks for a failure of the store's background thread.
 const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What has happened to the store before a start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum StoreOrigin {
+    Found,
+    Quarantined,
+    /// It ran out of memory and was cleared. Only a snapshot from `first` on may replace it.
+    Outgrown {
+        first: Index,
+    },
+}
 
 /// Starts servers.
 #[derive(Debug)]
@@ -99,7 +111,7 @@ impl Server {
         config: ServerConfig,
         options: ServerOptions,
     ) -> Result<RunningServer, StartError> {
-        Self::start_inner(config, options, Arc::new(RealDisk), false).await
+        Self::start_inner(config, options, Arc::new(RealDisk), StoreOrigin::Found).await
     }
 
     /// Returns the errors that `options` would cause at startup: in URLs, certificates and JWT
@@ -122,12 +134,12 @@ impl Server {
     }
 
     /// Like [`start_with`](Self::start_with). The log and the store use `disk`, which tests wrap to
-    /// limit its capacity. `is_repaired` means that the store was just quarantined.
+    /// limit its capacity.
     async fn start_inner(
         config: ServerConfig,
         options: ServerOptions,
         disk: Arc<dyn Disk>,
-        is_repaired: bool,
+        origin: StoreOrigin,
     ) -> Result<RunningServer, StartError> {
         let (data_dir, wal_dir) = (config.data_dir.clone(), options.wal_dir.clone());
         let found = data_dir::identity(&data_dir)?;
@@ -150,21 +162,24 @@ impl Server {
         let Checked { listen_peers, advertised: own_address, .. } = checked;
 
         let (env, settings) = (System::current(), Settings::new(&config, &options));
-        let (store, was_quarantined) = open_store(&config, Arc::clone(&disk)).await?;
+        let (store, was_quarantined) = open_store(&config, &settings, Arc::clone(&disk)).await?;
         if !options.forces_new_cluster {
             let data_dir = config.data_dir.clone();
             run_blocking(move || force_new_cluster::enable(&data_dir)).await;
         }
         let readiness = open_readiness(&config, &store).await?;
-        if is_repaired || was_quarantined {
+        if origin == StoreOrigin::Quarantined || was_quarantined {
             readiness.begin_repair();
         }
         let reserve = Reserve::new(Arc::clone(&disk), store_dir(&config.data_dir), &options);
         let mut machine =
             KvMachine::new(&env, &settings, store, registry, readiness, reserve, tokens);
         machine.owner = Some(StoreOwner::new(Arc::clone(&disk), &store_dir(&config.data_dir)));
+        if let StoreOrigin::Outgrown { first } = origin {
+            machine.await_snapshot(first);
+        }
         let node = data_node(&config, &options, &disk, machine.clone(), bootstrap_mode);
-        let node = configure_node(node, &config, &options, &listen_peers, &protection)
+        let node = configure_node(node, &config, &options, &settings, &listen_peers, &protection)
             .advertise(advertised);
         let raft = node.start().await.map_err(StartError::Raft)?;
         if let Ok(status) = raft.status().await {
@@ -260,6 +275,7 @@ fn configure_node<S: StateMachine>(
     mut builder: Builder<S>,
     config: &ServerConfig,
     options: &ServerOptions,
+    settings: &Settings,
     listen: &[String],
     protection: &Protection,
 ) -> Builder<S> {
@@ -285,21 +301,29 @@ fn configure_node<S: StateMachine>(
             tuned.heartbeat_interval = config.heartbeat_interval;
             tuned.election_timeout = config.election_timeout;
             tuned.entry_bytes_max = ENTRY_BYTES_MAX;
+            queue_sizing(settings).tune(tuned);
         })
+}
+
+fn queue_sizing(settings: &Settings) -> QueueSizing {
+    QueueSizing::new(Capacity::of(settings.limits.memory_bytes))
 }
 
 /// Opens the store on a blocking thread, because it scans all keys. Also returns whether a corrupt
 /// store was quarantined.
 async fn open_store(
     config: &ServerConfig,
+    settings: &Settings,
     disk: Arc<dyn Disk>,
 ) -> Result<(Arc<Store>, bool), StartError> {
     let data_dir = config.data_dir.clone();
     let path = store_dir(&data_dir);
-    let value_cache_bytes = config.cache_bytes.unwrap_or_else(memory::default_cache_bytes);
-    tracing::info!(value_cache_bytes, "opening the store");
+    let value_cache_bytes = settings.cache_bytes;
+    let memory_limit_bytes = settings.limits.memory_bytes;
+    tracing::info!(value_cache_bytes, memory_limit_bytes, "opening the store");
     let options =
-        StoreOptions { value_cache_bytes, ..Sizing::of_store(&*disk, config).store_options() };
+        queue_sizing(settings).limit_store(Sizing::of_store(&*disk, config).store_options());
+    let options = StoreOptions { value_cache_bytes, ..options };
     run_blocking(move || match Store::open_on(Arc::clone(&disk), &path, options.clone()) {
         Ok(store) => {
             if let Some(Torn { path, offset, bytes }) = store.torn() {
@@ -383,6 +407,9 @@ impl RunningServer {
             }
         }
         machine.registry.set_client_urls(client_urls);
+        let queues = queue_sizing(&settings);
+        machine.store.set_watch_bytes_max(queues.bytes);
+        settings.audit_log.iter().for_each(|log| log.limit_queue(queues.audit_bytes()));
         let is_stopping = shutdown.subscribe();
         let service =
             Arc::new(Service::new(machine, Arc::new(raft.clone()), env, settings, shutdown));
@@ -465,8 +492,9 @@ impl RunningServer {
     /// resynchronized from the Raft log or from peers. If `fault` reports corruption that
     /// [`failed`](Self::failed) has not returned, this first waits until another copy is known.
     ///
-    /// Also restarts a server whose disk has no space for both its outdated store and the store
-    /// from a received snapshot. The outdated store is deleted.
+    /// Also restarts a server whose disk or memory has no space for both its outdated store and the
+    /// store from a received snapshot, or that ran out of memory while its peers kept the data. The
+    /// outdated store is deleted.
     ///
     /// # Errors
     ///
@@ -478,8 +506,14 @@ impl RunningServer {
     #[doc(alias = "repair")]
     pub async fn recover(self, fault: ServerFault) -> Result<Self, RecoverError> {
         let fault = self.confirm(fault).await;
-        if repair::needs_store_space(&fault) {
-            return Box::pin(self.replace_store(fault)).await.map_err(RecoverError::Start);
+        let outgrown = match &fault {
+            ServerFault::Store(fatal) => repair::fresh_snapshot_from(fatal),
+            _ => None,
+        };
+        if outgrown.is_some() || repair::needs_store_space(&fault) {
+            let origin =
+                outgrown.map_or(StoreOrigin::Found, |first| StoreOrigin::Outgrown { first });
+            return Box::pin(self.replace_store(fault, origin)).await.map_err(RecoverError::Start);
         }
         let Some(damage) = repair::damage_of(&fault) else {
             if matches!(fault, ServerFault::Removed) {
@@ -511,7 +545,8 @@ impl RunningServer {
             })
         });
         let is_moved = moved.await.map_err(RecoverError::Start)?;
-        let started = Box::pin(Server::start_inner(config, options, disk, is_moved)).await;
+        let origin = if is_moved { StoreOrigin::Quarantined } else { StoreOrigin::Found };
+        let started = Box::pin(Server::start_inner(config, options, disk, origin)).await;
         let server = started.map_err(RecoverError::Start)?;
         if !is_moved {
             server.service.signals.store_fault.send_replace(planned.map(|it| it.damage));
@@ -533,7 +568,11 @@ impl RunningServer {
     }
 
     /// Restarts with an empty store, into which the Raft node restores its latest snapshot.
-    async fn replace_store(self, fault: ServerFault) -> Result<Self, StartError> {
+    async fn replace_store(
+        self,
+        fault: ServerFault,
+        origin: StoreOrigin,
+    ) -> Result<Self, StartError> {
         let cause = with_causes(&fault);
         tracing::warn!(cause, "deleting the outdated store to make space for a snapshot");
         let (config, options) = (self.config.clone(), self.options.clone());
@@ -545,7 +584,7 @@ impl RunningServer {
                 .map_err(|source| StartError::DataDir { path, source })
         })
         .await?;
-        Server::start_inner(config, options, disk, false).await
+        Server::start_inner(config, options, disk, origin).await
     }
 
     /// Announces the CORRUPT alarm before a repair. On failure, it is announced after the restart.
@@ -633,6 +672,9 @@ async fn removed(service: &Service) {
 
 #[cfg(test)]
 mod full_disk;
+
+#[cfg(test)]
+mod full_memory;
 
 #[cfg(test)]
 mod tests {

@@ -67,13 +67,15 @@ impl Server {
         let metrics_ports = metrics_port::bind(&options, tls).await?;
 
         let node = Raft::witness().join(others).advertise(advertised);
-        let node = configure_node(node, &config, &options, &checked.listen_peers, &protection);
+        let settings = Settings::new(&config, &options);
+        let node =
+            configure_node(node, &config, &options, &settings, &checked.listen_peers, &protection);
         let raft = node.start().await.map_err(StartError::Raft)?;
         let registry = MemberRegistry::from_config(&config, &checked);
         if let Some(identity) = data_dir::identity(&config.data_dir)? {
             registry.recall(identity.node, &identity.genesis);
         }
-        let (settings, certificates) = (Settings::new(&config, &options), Certificates::default());
+        let certificates = Certificates::default();
         let (stop, mut tasks) = (watch::Sender::new(false), JoinSet::new());
         tasks.spawn(tasks::certificates::run(System::current(), certificates.clone(), protection));
         tasks.spawn(measure_space(data_dir::log_dir(&config.data_dir)));

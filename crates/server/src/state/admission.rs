@@ -1,4 +1,4 @@
-//! Limits the disk space that in-flight proposals can take.
+//! Limits the disk space and the memory that in-flight proposals can take.
 //!
 //! The leader rejects writes once a disk is reported as full, but the proposals that it has already
 //! accepted still reach every disk. Each member therefore keeps its own proposals within the
@@ -16,7 +16,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::{
     environment::BoxFuture,
-    state::{command::LogCommand, deadline::Deadline, machine::Reply, service::Service},
+    state::{
+        command::LogCommand, deadline::Deadline, machine::Reply, memory::Exemptions,
+        service::Service,
+    },
 };
 
 /// The window is divided into this many permits, so that it can be resized without a new semaphore.
@@ -34,11 +37,16 @@ const BACKOFF_DIVISOR: u32 = 4;
 pub(crate) struct WriteWindow {
     permits: Arc<Semaphore>,
     unresolved: Arc<Mutex<Unresolved>>,
+    pub(super) exemptions: Exemptions,
 }
 
 impl Default for WriteWindow {
     fn default() -> Self {
-        Self { permits: Arc::new(Semaphore::new(PERMITS as usize)), unresolved: Arc::default() }
+        Self {
+            permits: Arc::new(Semaphore::new(PERMITS as usize)),
+            unresolved: Arc::default(),
+            exemptions: Exemptions::default(),
+        }
     }
 }
 
@@ -74,7 +82,8 @@ impl Service {
         &self,
         command: Bytes,
     ) -> Result<Applied<Reply>, ProposeError> {
-        let window = self.reserve.write_window(&self.store);
+        let memory_window = self.memory.capacity().write_window(self.memory.used_bytes());
+        let window = self.reserve.write_window(&self.store).min(memory_window);
         if UNLIMITED_BYTES <= window {
             return self.submit(command).await;
         }
@@ -93,7 +102,10 @@ impl Service {
     /// A request that expires or is canceled in a queue does not get here, because its future is
     /// dropped. That alone is not enough afterwards: when a paused process resumes, the Raft node can
     /// run before the request's timer.
-    fn submit(&self, command: Bytes) -> BoxFuture<'_, Result<Applied<Reply>, ProposeError>> {
+    pub(super) fn submit(
+        &self,
+        command: Bytes,
+    ) -> BoxFuture<'_, Result<Applied<Reply>, ProposeError>> {
         match Deadline::current().remaining(&self.env) {
             Some(timeout) => self.raft.propose_for(command, timeout),
             None => self.raft.propose(command),
@@ -144,19 +156,30 @@ impl Service {
         window: u64,
         command: &Bytes,
     ) -> Result<Option<OwnedSemaphorePermit>, Rejection> {
-        let growth = LogCommand::decode(command).map_or(0, |it| it.growth_bytes(&self.store));
+        let Some(command) = LogCommand::decode(command).ok() else { return Ok(None) };
+        let disk_growth = command.growth_bytes(&self.store);
+        let is_limited = self.memory.smallest_capacity_bytes() != u64::MAX;
+        let memory_growth = if is_limited { command.memory_growth_bytes() } else { 0 };
+        let growth = disk_growth.max(memory_growth);
         if growth == 0 {
             return Ok(None);
         }
-        if self.reserve.is_too_large(&self.store, growth) {
+        if self.reserve.is_too_large(&self.store, disk_growth) {
             return Err(Rejection::NoSpace);
         }
         // A write that exceeds the window runs alone.
         let permits = (growth.min(window) * u64::from(PERMITS)).div_ceil(window);
         let permits = u32::try_from(permits).unwrap_or(PERMITS);
-        let acquire = Arc::clone(&self.write_window.permits).acquire_many_owned(permits);
-        let permit = self.env.timeout(self.settings.timing.request_timeout, acquire).await;
-        permit.and_then(Result::ok).map(Some).ok_or(Rejection::Busy)
+        let semaphore = || Arc::clone(&self.write_window.permits);
+        // The common case needs no timer. Waiters are served first, so this is fair.
+        let mut permit = semaphore().try_acquire_many_owned(permits).ok();
+        if permit.is_none() {
+            let acquire = semaphore().acquire_many_owned(permits);
+            let acquired = self.env.timeout(self.settings.timing.request_timeout, acquire).await;
+            permit = Some(acquired.and_then(Result::ok).ok_or(Rejection::Busy)?);
+        }
+        // The writes that were ahead in the queue may have filled the memory.
+        if self.lacks_memory_for(memory_growth) { Err(Rejection::NoSpace) } else { Ok(permit) }
     }
 }
 

@@ -37,7 +37,7 @@ const UNEXPLAINED_BACKOFF: Duration = Duration::from_millis(50);
 /// The alarms of one member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Alarms {
-    /// A disk is full, or the quota is reached.
+    /// A disk or the memory is full, or the quota is reached.
     pub(crate) no_space: bool,
     /// The store was corrupt and is still being repaired.
     pub(crate) corrupt: bool,
@@ -77,6 +77,14 @@ impl Service {
     pub(crate) fn is_over_quota(&self) -> bool {
         let quota = self.settings.limits.quota_bytes;
         quota.is_some_and(|quota| quota <= self.store.quota_usage_bytes())
+    }
+
+    /// Whether a disk or the quota makes this member reject writes. Raft does not tell them from a lack
+    /// of memory.
+    pub(crate) fn is_disk_full(&self, status: &kontiki::Status) -> bool {
+        let lacks_memory = self.memory.is_full() || self.readiness.is_out_of_memory();
+        status.is_storage_full
+            && (!lacks_memory || self.store.is_full() || self.reserve.is_reached(&self.store))
     }
 
     /// Raises the NOSPACE alarm, and returns the error for a write that exceeds the quota.
@@ -123,7 +131,10 @@ impl Service {
         let (reserve, store) = (Arc::clone(&self.reserve), Arc::clone(&self.store));
         let sample = self.env.run_blocking(move || reserve.sample(&store));
         let is_sampled = self.env.timeout(UNEXPLAINED_TIMEOUT, sample).await.is_some();
-        self.store.is_full() || (is_sampled && self.reserve.is_reached(&self.store))
+        self.store.is_full()
+            || self.memory.is_full()
+            || self.readiness.is_out_of_memory()
+            || (is_sampled && self.reserve.is_reached(&self.store))
     }
 
     /// Waits until this member has applied all committed changes of alarms. Without a quorum, it gives

@@ -6,15 +6,16 @@
 use std::{io, sync::Arc, time::Instant};
 
 use kontiki::{Batch, Command, EntryId, ProposeError};
-use kontiki_store::{Outcome, Request, StoreCommand};
+use kontiki_store::{Outcome, Request, Store, StoreCommand};
 
 use crate::{
+    memory::DataClaim,
     proto::kontikipb::ImportRequest,
     state::{
         archive::is_intent,
         auth::{AuthState, Guard, is_legacy_change},
         bulk_writes::BULK_BYTES_MIN,
-        command::LogCommand,
+        command::{LogCommand, Terms},
         import,
         machine::{KvMachine, Reply, is_no_space, restore_failed},
         restrictions::{self, Restrictions},
@@ -35,6 +36,8 @@ pub(super) fn batch(
         pending: Vec::with_capacity(count),
         replies: Vec::with_capacity(count),
         applied: None,
+        deletion_limits: Vec::new(),
+        growth_bytes_max: machine.memory.growth_bytes_max(&machine.store),
         respond,
     };
     let mut has_small_write = false;
@@ -45,6 +48,9 @@ pub(super) fn batch(
         })?;
         has_small_write |=
             matches!(decoded, LogCommand::Store { .. }) && command.data.len() < BULK_BYTES_MIN;
+        if let Terms::Limited { deletion_bytes } = Terms::of(command.data) {
+            applier.deletion_limits.push((command.id.index.get(), deletion_bytes));
+        }
         applier.push(command.id, decoded)?;
     }
     if has_small_write {
@@ -54,7 +60,7 @@ pub(super) fn batch(
     if applier.applied == Some(upto) { Ok(()) } else { applier.flush_to(upto) }
 }
 
-/// Consumes commands after the store has failed. Their results are unknown to this member.
+/// Consumes commands after the store has failed or run out of memory. Their results are unknown to this member.
 pub(super) fn skip(machine: &KvMachine, commands: &[Command<'_>], respond: &mut dyn FnMut(Reply)) {
     for command in commands {
         // Alarms and feature levels do not depend on the store, and the repair consults them.
@@ -85,6 +91,10 @@ struct Applier<'a> {
     replies: Vec<Option<Reply>>,
     /// The index and term of the last flush.
     applied: Option<(u64, u64)>,
+    /// The limits that commands carry, by index.
+    deletion_limits: Vec<(u64, u64)>,
+    /// How much more the store may grow before its memory must be checked again.
+    growth_bytes_max: u64,
     respond: &'a mut dyn FnMut(Reply),
 }
 
@@ -147,7 +157,7 @@ impl Applier<'_> {
         }
         match allowed {
             Ok(command @ StoreCommand::Metadata(_)) => return self.apply_now(at, command),
-            Ok(command) => self.enqueue(at, command),
+            Ok(command) => return self.enqueue(at, command),
             Err(Failure(status)) => self.replies.push(Some(Reply::Rejected(status))),
         }
         Ok(())
@@ -194,14 +204,42 @@ impl Applier<'_> {
         Ok(guards.iter().all(|guard| self.auth.allows(&self.machine.store, guard)))
     }
 
-    fn enqueue(&mut self, at: EntryId, command: StoreCommand) {
+    fn enqueue(&mut self, at: EntryId, command: StoreCommand) -> io::Result<()> {
+        let claim = self.make_room(at, &command)?;
         self.pending.push((at.index.get(), at.term.get(), command));
         self.replies.push(None);
+        if claim.is_some() { self.flush() } else { Ok(()) }
+    }
+
+    /// Fails if this member lacks the memory for `command`. That never changes a command's result.
+    fn make_room(&mut self, at: EntryId, command: &StoreCommand) -> io::Result<Option<DataClaim>> {
+        let KvMachine { store, memory, .. } = self.machine;
+        let growth = Store::memory_growth_bytes(command);
+        if self.growth_bytes_max < growth {
+            // The estimates for the pending commands are too high.
+            self.flush()?;
+            self.growth_bytes_max = self.machine.make_room_for_growth(growth)?;
+        }
+        self.growth_bytes_max -= growth;
+        if !command.may_delete_many() {
+            return Ok(None);
+        }
+        let limit = self.deletion_limit(at.index.get()).unwrap_or(u64::MAX);
+        if memory.has_unused(store.deletable_bytes().min(limit)) {
+            return Ok(None);
+        }
+        self.flush()?;
+        self.machine.make_room_for_deletion(command, limit)
+    }
+
+    fn deletion_limit(&self, index: u64) -> Option<u64> {
+        let found = self.deletion_limits.binary_search_by_key(&index, |(index, _)| *index);
+        found.ok().map(|position| self.deletion_limits[position].1)
     }
 
     /// Applies a command that later decisions depend on.
     fn apply_now(&mut self, at: EntryId, command: StoreCommand) -> io::Result<()> {
-        self.enqueue(at, command);
+        self.enqueue(at, command)?;
         self.flush()
     }
 
@@ -217,7 +255,9 @@ impl Applier<'_> {
             self.machine.signals.releases.on_command(command);
         }
         let began = Instant::now();
-        let outcomes = store.apply_commands(&self.pending, upto).map_err(io::Error::other)?;
+        let outcomes = store.apply_limited(&self.pending, upto, |index| self.deletion_limit(index));
+        let outcomes = outcomes.map_err(io::Error::other)?;
+        self.machine.memory.update(store);
         applied.note(&self.pending, &outcomes, began.elapsed());
         let may_restrict = |command: &StoreCommand| {
             matches!(command, StoreCommand::Metadata(_) | StoreCommand::Import(_))

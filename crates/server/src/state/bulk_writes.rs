@@ -114,7 +114,7 @@ impl Service {
         command: Bytes,
     ) -> Result<Applied<Reply>, ProposeError> {
         if command.len() < BULK_BYTES_MIN {
-            return self.propose_within_window(command).await;
+            return self.propose_within_memory(command).await;
         }
         Box::pin(self.propose_bulk(command)).await
     }
@@ -136,7 +136,7 @@ impl Service {
         let proposed_at = env.now();
         let ends_at = proposed_at + timing.election_timeout;
         let mut turn = Turn { service: self, permit: Some(permit), ends_at };
-        let mut proposal = pin!(self.propose_within_window(command));
+        let mut proposal = pin!(self.propose_within_memory(command));
         let result = env.timeout(timing.election_timeout, proposal.as_mut()).await;
         if matches!(result, Some(Ok(_))) {
             let now = env.now();

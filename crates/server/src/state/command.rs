@@ -11,15 +11,20 @@
 //! | `0xa6` | a [`LeaseDeadline`] request or report | 4 |
 //! | `0xa7` | length-delimited [`Guards`], then an [`ImportRequest`] | 4 |
 //! | `0xa8` | a request ID of 16 bytes, then any other command | 5 |
+//! | `0xa9` | a limit on tombstones of 8 bytes, then a command without an envelope | 6 |
+//! | `0xaa` | a command without an envelope, which is accepted despite NOSPACE | 6 |
 //! | other | a store command; the byte is the version of its encoding | |
 
 use std::{borrow::Cow, error::Error};
 
 use bytes::Bytes;
-use kontiki_store::{ImportCommand, KeyValue, LeaseCommand, Store, StoreCommand};
+use kontiki_store::{
+    ImportCommand, KeyValue, LeaseCommand, Request, RequestOp, Store, StoreCommand,
+};
 use prost::Message;
 
 use crate::{
+    memory::MemoryReport,
     proto::{
         etcdserverpb as pb,
         kontikipb::{ImportAction, ImportRequest},
@@ -41,6 +46,14 @@ const AUTH_CHANGE: u8 = 0xa5;
 const LEASE_DEADLINE: u8 = 0xa6;
 const IMPORT: u8 = 0xa7;
 const UNIQUE: u8 = 0xa8;
+const LIMITED: u8 = 0xa9;
+const EXEMPT: u8 = 0xaa;
+
+/// Kubernetes writes the revision of its next compaction to this key.
+const COMPACTION_KEY: &[u8] = b"compact_rev_key";
+
+/// The digits of the largest revision.
+const REVISION_BYTES_MAX: usize = 19;
 
 /// The size of [`UNIQUE`] and a request ID.
 const ENVELOPE_BYTES: usize = 1 + size_of::<u128>();
@@ -95,11 +108,15 @@ pub(super) struct Announcement {
     /// only throttles proposals, so members that ignore it remain compatible.
     #[prost(uint64, tag = "19")]
     pub(super) write_window: u64,
+    /// It only affects proposals and the sender's own recovery.
+    #[prost(message, optional, tag = "20")]
+    pub(super) memory: Option<MemoryReport>,
 }
 
 impl LogCommand {
     pub(super) fn decode(data: &Bytes) -> Result<Self, Box<dyn Error>> {
-        let data = if is_unique(data) { &data.slice(ENVELOPE_BYTES..) } else { data };
+        let envelopes = data.len() - split_envelopes(data).1.len();
+        let data = if envelopes == 0 { data } else { &data.slice(envelopes..) };
         let mut content = data.slice(data.len().min(1)..);
         Ok(match data.first().copied() {
             Some(ANNOUNCE) => Self::Announce { content, is_question: false },
@@ -150,23 +167,57 @@ impl LogCommand {
         }
     }
 
-    /// Estimates how much the command adds to the store's footprint. Auth changes are not counted,
-    /// because each depends on the previous one and only one can take effect at a time.
-    pub(super) fn growth_bytes(self, store: &Store) -> u64 {
+    /// Whether the size of the command does not limit the number of keys that it deletes.
+    pub(super) fn may_delete_many(&self) -> bool {
+        matches!(self, Self::Store { command, .. } if command.may_delete_many())
+    }
+
+    /// Whether this is the transaction with which Kubernetes claims the next compaction.
+    pub(super) fn announces_compaction(&self) -> bool {
+        let Self::Store { command, .. } = self else { return false };
+        let Some(Request::Txn(txn)) = command.request() else { return false };
+        let [RequestOp::Put(put)] = &txn.success[..] else { return false };
+        put.key == COMPACTION_KEY
+            && put.value.len() <= REVISION_BYTES_MAX
+            && txn.failure.iter().all(|op| matches!(op, RequestOp::Range(_)))
+    }
+
+    /// Estimates how much the command adds to the store's memory. It is 0 for the commands that must
+    /// work while the memory is full, which replace or remove records.
+    pub(super) fn memory_growth_bytes(&self) -> u64 {
         match self {
-            Self::Announce { .. } | Self::Disarm(_) | Self::Deadline(_) | Self::Auth(_) => 0,
-            Self::Store { command, .. } => store.growth_bytes(&command),
-            Self::Import { request, .. } => {
-                let mut command = ImportCommand::default();
-                command.events = request
-                    .events
-                    .into_iter()
-                    .map(|it| KeyValue { key: it.key, value: it.value, ..KeyValue::default() })
-                    .collect();
-                store.growth_bytes(&StoreCommand::Import(command))
+            Self::Store { command, .. } if super::archive::is_intent(command) => 0,
+            Self::Store { command, .. } => Store::memory_growth_bytes(command),
+            Self::Auth(change) if change.needs_space => {
+                Store::memory_growth_bytes(&change.clone().into_store_command())
             }
+            Self::Import { request, .. } => Store::memory_growth_bytes(&events_of(request)),
+            Self::Announce { .. } | Self::Disarm(_) | Self::Deadline(_) | Self::Auth(_) => 0,
         }
     }
+
+    /// Estimates how much the command adds to the store's footprint. Auth changes are not counted,
+    /// because each depends on the previous one and only one can take effect at a time.
+    pub(super) fn growth_bytes(&self, store: &Store) -> u64 {
+        match self {
+            Self::Announce { .. } | Self::Disarm(_) | Self::Deadline(_) | Self::Auth(_) => 0,
+            Self::Store { command, .. } => store.growth_bytes(command),
+            Self::Import { request, .. } => store.growth_bytes(&events_of(request)),
+        }
+    }
+}
+
+/// The parts of an import request that take space.
+fn events_of(request: &ImportRequest) -> StoreCommand {
+    let mut command = ImportCommand::default();
+    let events = request.events.iter().map(|it| KeyValue {
+        key: it.key.clone(),
+        value: it.value.clone(),
+        lease: it.lease,
+        ..KeyValue::default()
+    });
+    command.events = events.collect();
+    StoreCommand::Import(command)
 }
 
 fn encode(kind: u8, content: &impl Message) -> Vec<u8> {
@@ -180,7 +231,9 @@ pub(crate) fn announcement(service: &Service, is_question: bool) -> Vec<u8> {
     let registry = &service.registry;
     let kind = if is_question { ANNOUNCE_AND_QUERY } else { ANNOUNCE };
     let level = registry.level_statement(is_question);
-    let MemberInfo { name, client_urls, alarms } = registry.own();
+    let MemberInfo { name, client_urls, alarms, .. } = registry.own();
+    let disk_window = Some(service.reserve.announced_window()).filter(|bytes| *bytes != 0);
+    let windows = disk_window.into_iter().chain(service.memory.capacity().announced_window());
     let announced = Announcement {
         id: registry.me().id,
         name,
@@ -188,7 +241,8 @@ pub(crate) fn announcement(service: &Service, is_question: bool) -> Vec<u8> {
         alarms: alarms.numbers(),
         feature_level: level.level,
         answers: level.answers.get(),
-        write_window: service.reserve.announced_window(),
+        write_window: windows.min().unwrap_or(0),
+        memory: Some(service.memory_report()).filter(|it| *it != MemoryReport::default()),
     };
     encode(kind, &announced)
 }
@@ -225,6 +279,51 @@ pub(super) fn with_request_id(id: u128, command: &[u8]) -> Vec<u8> {
     [&[UNIQUE], &id.to_le_bytes()[..], command].concat()
 }
 
+/// Limits the tombstones that an encoded command may write.
+pub(super) fn with_deletion_limit(bytes: u64, command: &[u8]) -> Bytes {
+    let (id, command) = split_request_id(command);
+    [id, &[LIMITED], &bytes.to_le_bytes(), command].concat().into()
+}
+
+/// Makes the leader accept an encoded command although the members are full.
+pub(super) fn exempt(command: &[u8]) -> Bytes {
+    let (id, command) = split_request_id(command);
+    [id, &[EXEMPT], command].concat().into()
+}
+
+/// What the envelope of a command says about memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Terms {
+    Ordinary,
+    Limited { deletion_bytes: u64 },
+    Exempt,
+}
+
+impl Terms {
+    pub(super) fn of(command: &[u8]) -> Self {
+        split_envelopes(command).0
+    }
+}
+
+fn split_request_id(command: &[u8]) -> (&[u8], &[u8]) {
+    command.split_at(if is_unique(command) { ENVELOPE_BYTES } else { 0 })
+}
+
+/// Returns the terms and the innermost command. An incomplete envelope is left in place, and then
+/// fails to decode.
+fn split_envelopes(command: &[u8]) -> (Terms, &[u8]) {
+    let (_, command) = split_request_id(command);
+    match command {
+        [EXEMPT, rest @ ..] => (Terms::Exempt, rest),
+        [LIMITED, rest @ ..] => {
+            rest.split_first_chunk().map_or((Terms::Ordinary, command), |(limit, rest)| {
+                (Terms::Limited { deletion_bytes: u64::from_le_bytes(*limit) }, rest)
+            })
+        }
+        _ => (Terms::Ordinary, command),
+    }
+}
+
 /// Whether `command` announces an upload to the archive.
 pub(crate) fn is_archive_intent(command: &Bytes) -> bool {
     let Ok(LogCommand::Store { command, .. }) = LogCommand::decode(command) else { return false };
@@ -238,6 +337,22 @@ pub(super) fn is_unique(command: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_terms_of_a_command_are_inside_its_request_id() {
+        let revoke = LeaseCommand::Revoke { id: 7 }.encode();
+        for command in [revoke.clone(), with_request_id(1, &revoke)] {
+            let limited = with_deletion_limit(300, &command);
+            assert_eq!(Terms::of(&limited), Terms::Limited { deletion_bytes: 300 });
+            assert_eq!(Terms::of(&exempt(&command)), Terms::Exempt);
+            assert_eq!(is_unique(&limited), is_unique(&command));
+            assert!(LogCommand::decode(&limited).unwrap().may_delete_many());
+            assert!(LogCommand::decode(&exempt(&limited)).is_err());
+            for length in 0..limited.len() {
+                assert!(LogCommand::decode(&limited.slice(..length)).is_err());
+            }
+        }
+    }
 
     #[test]
     fn only_one_complete_envelope_is_decoded() {

@@ -1,10 +1,12 @@
 //! The replicated state machine: the store and the views derived from it.
 
+mod memory;
+
 use std::{
     fmt, io,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
 };
 
@@ -16,6 +18,7 @@ use kontiki_store::{Bytes, Fatal, Outcome, RestoreError, Store, StoreError, Stor
 use prost::Message;
 use tokio::sync::{Mutex, Notify, watch};
 
+use self::memory::{Install, OutOfMemory};
 use crate::{
     config::{features, settings::Settings},
     environment::Env,
@@ -28,7 +31,7 @@ use crate::{
         archive::ArchiveTracker,
         auth::{AuthStore, Guard, Tokens},
         bulk_writes::BulkWrites,
-        command::{self, Announcement, LogCommand},
+        command::{self, Announcement, LogCommand, Terms},
         leases::LeaseClock,
         members::{MemberInfo, MemberRegistry},
         readiness::{ImportEpoch, Readiness},
@@ -112,6 +115,8 @@ pub(crate) struct Signals {
     pub(crate) store_fault: watch::Sender<Option<Fatal>>,
     /// The store is corrupt, and may now be quarantined.
     pub(crate) repair: watch::Sender<Option<Repair>>,
+    /// The earliest index of the snapshot that a blocked member waits for, or 0.
+    pub(crate) wanted_snapshot: AtomicU64,
     /// A lock key was taken over during its release.
     pub(crate) releases: Releases,
 }
@@ -160,7 +165,9 @@ impl StateMachine for KvMachine {
 
     fn snapshot(&mut self) -> io::Result<KvSnapshot> {
         if self.readiness.has_failed() {
-            return Err(io::Error::other("the store is corrupt and lacks recent entries"));
+            return Err(io::Error::other(
+                "the store is corrupt or out of memory, and lacks recent entries",
+            ));
         }
         let snapshot = self.store.snapshot().map_err(io::Error::other)?;
         let bytes = self.store.size_bytes() + self.store.unflushed_bytes() as u64;
@@ -169,22 +176,25 @@ impl StateMachine for KvMachine {
     }
 
     fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()> {
-        let at = (at.index.get(), at.term.get());
         let is_restoring = &self.applied.is_restoring;
         self.signals.releases.on_snapshot();
         is_restoring.store(true, Ordering::Relaxed);
         self.readiness.begin_install();
         // The limit is never reached. It counts the bytes that are read.
         let mut from = io::Read::take(from, u64::MAX);
-        let restored = self.auth.install_snapshot(|| self.store.restore(at, &mut from));
+        let restored = self.install(at, &mut from);
         is_restoring.store(false, Ordering::Relaxed);
         self.reload_restrictions();
-        if let Err(error) = restored.map_err(restore_failed) {
-            if is_no_space(&error) && self.signals.is_started.load(Ordering::Relaxed) {
-                io::copy(&mut from, &mut io::sink())?;
-                self.check_replaceable(u64::MAX - from.limit())?;
+        match restored {
+            Ok(Install::Done) => self.readiness.unblock(),
+            Ok(Install::Skipped) => {}
+            Err(error) => {
+                if is_no_space(&error) && self.signals.is_started.load(Ordering::Relaxed) {
+                    io::copy(&mut from, &mut io::sink())?;
+                    self.check_replaceable(u64::MAX - from.limit())?;
+                }
+                return Err(error);
             }
-            return Err(error);
         }
         // Any corruption has disappeared with the previous state.
         self.signals
@@ -203,6 +213,7 @@ impl StateMachine for KvMachine {
             self.signals.removed.notify_one();
         }
         self.reserve.retain_peers(|id| self.registry.member(id).is_some());
+        self.note_capacities();
         self.note_levels();
     }
 
@@ -246,11 +257,15 @@ impl StateMachine for KvMachine {
     }
 
     fn is_storage_full(&self) -> bool {
-        self.store.is_full() || self.reserve.is_reached(&self.store)
+        self.store.is_full()
+            || self.reserve.is_reached(&self.store)
+            || self.memory.is_full()
+            || (self.readiness.has_failed() && self.readiness.is_out_of_memory())
     }
 
     fn needs_no_space(command: &Bytes) -> bool {
-        LogCommand::decode(command).is_ok_and(|command| !command.needs_space())
+        Terms::of(command) == Terms::Exempt
+            || LogCommand::decode(command).is_ok_and(|command| !command.needs_space())
     }
 
     fn is_unique(command: &Bytes) -> bool {
@@ -282,14 +297,16 @@ impl StateMachine for KvMachine {
                 answered += 1;
                 respond(reply);
             });
-            let Some(damage) = result.as_ref().err().and_then(repair::damage_in) else {
-                return result;
-            };
-            self.readiness.fail();
-            self.signals.store_fault.send_replace(Some(damage));
+            let Err(error) = result else { return Ok(()) };
+            if let Some(damage) = repair::damage_in(&error) {
+                self.readiness.fail();
+                self.signals.store_fault.send_replace(Some(damage));
+            } else {
+                self.block(&error.downcast::<OutOfMemory>()?);
+            }
         }
         // An error would stop the Raft node. A peer may need its vote and its log to become the copy
-        // that the repair waits for. Skipped entries stay in the log, as they never become durable.
+        // that the repair waits for. Skipped entries stay in the log until a peer is known to have them.
         apply::skip(self, &batch.commands[answered..], respond);
         Ok(())
     }
@@ -323,6 +340,8 @@ impl KvMachine {
     ) -> Self {
         store.survive_corrupt_reads();
         reserve.sample(&store); // a member that restarts on a full disk must not accept writes
+        let memory = MemoryBudget::new(settings.limits.memory_bytes);
+        memory.open(&store, settings.cache_bytes, settings.measures_process);
         Self {
             registry: Arc::new(registry),
             signals: Arc::default(),
@@ -331,7 +350,7 @@ impl KvMachine {
             env: Arc::clone(env),
             archive: settings.has_archive.then(Arc::default),
             reserve: Arc::new(reserve),
-            memory: MemoryBudget::new(settings.limits.memory_bytes),
+            memory,
             leases: Arc::new(LeaseClock::new(
                 Arc::clone(env),
                 &store,
@@ -352,7 +371,7 @@ impl KvMachine {
         self.registry.on_log_recovered(status);
         self.registry.know_rebuilt(cluster, &status.membership);
         self.registry.expect(&status.membership);
-        if status.needs_snapshot.is_some() {
+        if status.needs_snapshot.is_some() && !self.readiness.is_out_of_memory() {
             self.readiness.begin_repair();
         }
         let corrupt = self.readiness.is_repairing();
@@ -366,7 +385,7 @@ impl KvMachine {
         let has_state = self.store.applied().0 != 0;
         // If the snapshot fits by now, or would not fit anyway, keep serving the current state.
         if has_state && free < bytes + BLOCK_SLACK && bytes <= free + self.store.size_bytes() {
-            return Err(io::Error::other(NeedsStoreSpace { bytes, free }));
+            return Err(io::Error::other(NeedsStoreSpace::Disk { bytes, free }));
         }
         Ok(())
     }
@@ -393,8 +412,18 @@ impl KvMachine {
         if id != self.registry.me().id {
             self.reserve.set_peer_window(id, announced.write_window);
         }
-        self.registry.on_announcement(at, id, MemberInfo { name, client_urls, alarms }, level);
+        let memory = announced.memory.unwrap_or_default();
+        let info = MemberInfo { name, client_urls, alarms, memory, answers: level.answers };
+        self.registry.on_announcement(at, id, info, level);
+        self.note_capacities();
         self.note_levels();
+    }
+
+    fn note_capacities(&self) {
+        let me = self.registry.me().id;
+        let reports = self.registry.memory_reports().into_iter();
+        let applying = reports.filter(|(member, report)| member.id != me && !report.is_blocked);
+        self.memory.set_peers(applying.map(|(_, report)| report.capacity()).collect());
     }
 
     fn note_levels(&self) {

@@ -18,6 +18,7 @@ pub(crate) mod lanes;
 pub(crate) mod leases;
 pub(crate) mod machine;
 pub(crate) mod members;
+mod memory;
 pub(crate) mod readiness;
 pub(crate) mod releases;
 pub(crate) mod renewals;

@@ -37,6 +37,8 @@ enum Phase {
     Joining,
     /// The store was lost or corrupted, and is being resynchronized.
     Repairing,
+    /// The store has stopped following the log for lack of memory.
+    OutOfMemory,
     /// The store is complete but possibly stale: no quorum was reached since the start.
     Restarted,
     /// The member has caught up since it started.
@@ -68,7 +70,7 @@ pub(crate) struct Readiness {
     import: AtomicU64,
     /// Whether a snapshot is being installed. Its keys are visible before `import` is updated.
     is_installing: AtomicBool,
-    /// Whether corruption has closed the store. Only a restart resets this.
+    /// Whether the store has stopped following the log. Unless it is empty, only a restart resets this.
     has_failed: AtomicBool,
     disk: Arc<dyn Disk>,
     /// The directory of the marker.
@@ -124,9 +126,10 @@ impl Readiness {
 
     /// Fails unless requests may be answered from the local state.
     pub(crate) fn check_state(&self) -> Result<(), Failure> {
-        match *self.phase.borrow() {
+        let phase = *self.phase.borrow();
+        match phase {
             Phase::Joining => Err(status::joining().into()),
-            Phase::Repairing => Err(status::refetching().into()),
+            Phase::Repairing | Phase::OutOfMemory => Err(self.failure()),
             Phase::Restarted | Phase::Ready => Ok(()),
         }
     }
@@ -171,6 +174,35 @@ impl Readiness {
     pub(crate) fn fail(&self) {
         self.has_failed.store(true, Ordering::Release);
         self.begin_repair();
+    }
+
+    /// Like [`fail`](Self::fail), for lack of memory.
+    pub(super) fn block(&self) {
+        self.phase.send_modify(|phase| {
+            self.has_failed.store(true, Ordering::Release);
+            *phase = Phase::OutOfMemory;
+        });
+    }
+
+    /// Lets a blocked member catch up, after a snapshot has filled its empty store.
+    pub(super) fn unblock(&self) {
+        self.phase.send_if_modified(|phase| {
+            let is_blocked = *phase == Phase::OutOfMemory;
+            if is_blocked {
+                self.has_failed.store(false, Ordering::Release);
+                *phase = Phase::Joining;
+            }
+            is_blocked
+        });
+    }
+
+    pub(crate) fn is_out_of_memory(&self) -> bool {
+        *self.phase.borrow() == Phase::OutOfMemory
+    }
+
+    /// The error for a request that has found the store [failed](Self::has_failed).
+    pub(crate) fn failure(&self) -> Failure {
+        if self.is_out_of_memory() { status::out_of_memory() } else { status::refetching() }.into()
     }
 
     pub(crate) fn has_failed(&self) -> bool {

@@ -39,7 +39,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between attempts to acquire the lock.
 const LOCK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The decision to stop the server and quarantine its store.
+/// The decision to stop the server and quarantine its store, or to delete one that
+/// [needs a fresh snapshot](NeedsFreshSnapshot).
 #[derive(Clone, Debug)]
 pub(crate) struct Repair {
     pub(crate) damage: Fatal,
@@ -93,12 +94,30 @@ pub(crate) fn damage(fatal: &Fatal) -> Option<Fatal> {
     matches!(fatal, Fatal::Corrupt { .. }).then(|| fatal.clone())
 }
 
-/// A received snapshot cannot be restored while the current store occupies the disk.
+/// A received snapshot cannot be restored while the current store occupies the disk or the memory.
 #[derive(Debug, thiserror::Error)]
-#[error("the snapshot needs {bytes} bytes, but the outdated store leaves only {free} bytes free")]
-pub(crate) struct NeedsStoreSpace {
-    pub(crate) bytes: u64,
-    pub(crate) free: u64,
+pub(crate) enum NeedsStoreSpace {
+    #[error(
+        "the snapshot needs {bytes} bytes, but the outdated store leaves only {free} bytes free"
+    )]
+    Disk { bytes: u64, free: u64 },
+    #[error(
+        "the snapshot needs more than the {bytes_max} bytes of memory that the outdated store leaves"
+    )]
+    Memory { bytes_max: u64 },
+}
+
+/// The store has stopped following the log for lack of memory, and the data of the peers now fits.
+#[derive(Debug, thiserror::Error)]
+#[error("the member ran out of memory, and needs a snapshot at index {first} or later")]
+pub(crate) struct NeedsFreshSnapshot {
+    pub(crate) first: Index,
+}
+
+/// The earliest index of the snapshot, if `fatal` was caused by [`NeedsFreshSnapshot`].
+pub(crate) fn fresh_snapshot_from(fatal: &Fatal) -> Option<Index> {
+    let Fatal::Io { source, .. } = fatal else { return None };
+    source.downcast_ref().map(|needed: &NeedsFreshSnapshot| needed.first)
 }
 
 /// Whether `fault` was caused by [`NeedsStoreSpace`].

@@ -1,12 +1,13 @@
-//! Limits that scale with the capacity of the disk.
+//! Limits that scale with the capacity of the disk, or with the memory.
 
 use std::path::Path;
 
-use kontiki::{Disk, node_logic::lifecycle::space};
+use kontiki::{Config, Disk, node_logic::lifecycle::space};
 use kontiki_store::StoreOptions;
 
 use crate::{
     ServerConfig,
+    memory::Capacity,
     storage::data_dir::{log_dir, store_dir},
 };
 
@@ -24,6 +25,9 @@ const SEGMENT_LIMIT_MIN: u64 = 1 << 20;
 const PURGE_ENTRIES: u64 = 1024;
 const SMALL_DISK_PURGE_ENTRIES: u64 = 16;
 const SMALL_DISK_BYTES: u64 = 4 << 30;
+
+/// A queue holds at least one full message of entries.
+const QUEUE_BYTES_MIN: u64 = 1 << 20;
 
 /// The limits of the log and the store on a disk of a given capacity.
 #[derive(Clone, Copy, Debug)]
@@ -73,6 +77,47 @@ impl Sizing {
     }
 }
 
+/// The sizes of the queues and buffers that the memory reserve covers. The largest reserve leaves
+/// their defaults unchanged.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct QueueSizing {
+    /// The size of each large queue.
+    pub(crate) bytes: usize,
+    /// Each entry in the log takes memory, so its size is limited too.
+    log_bytes_max: u64,
+}
+
+impl QueueSizing {
+    pub(crate) fn new(capacity: Capacity) -> Self {
+        let is_largest = capacity.reserve_bytes == Capacity::of(None).reserve_bytes;
+        Self {
+            bytes: usize::try_from(capacity.queue_bytes().max(QUEUE_BYTES_MIN))
+                .unwrap_or(usize::MAX),
+            log_bytes_max: if is_largest { u64::MAX } else { capacity.reserve_bytes },
+        }
+    }
+
+    pub(crate) fn tune(self, config: &mut Config) {
+        // The write window keeps the uncommitted entries well below the largest possible entry.
+        config.uncommitted_bytes_max = self.bytes.max(config.entry_bytes_max);
+        config.unapplied_bytes_max = self.bytes;
+        config.log_cache_bytes_max = config.log_cache_bytes_max.min(self.bytes / 2);
+        config.inflight_bytes_max = config.inflight_bytes_max.min(self.bytes);
+        config.log_bytes_max =
+            config.log_bytes_max.min(self.log_bytes_max.max(config.log_keep_bytes));
+    }
+
+    pub(crate) fn limit_store(self, mut options: StoreOptions) -> StoreOptions {
+        options.flush_bytes = options.flush_bytes.min(self.bytes / 2);
+        options.pending_bytes_max = self.bytes;
+        options
+    }
+
+    pub(crate) fn audit_bytes(self) -> usize {
+        self.bytes / 4
+    }
+}
+
 /// The default of `--disk-reserve-bytes`.
 pub(super) fn default_reserve(capacity: u64) -> u64 {
     space::reserve_bytes(capacity, RESERVE_BYTES_MAX)
@@ -84,6 +129,19 @@ mod tests {
 
     fn sizing(mebibytes: u64) -> Sizing {
         Sizing::new(mebibytes << 20, SEGMENT_LIMIT_MIN, &ServerConfig::default())
+    }
+
+    #[test]
+    fn plenty_of_memory_leaves_the_queues_unchanged() {
+        let defaults = Config { log_bytes_max: 5 << 30, ..Config::new(kontiki::NodeId(1), 0) };
+        let store = StoreOptions::default();
+        for limit in [None, Some(8 << 30)] {
+            let queues = QueueSizing::new(Capacity::of(limit));
+            let mut config = defaults.clone();
+            queues.tune(&mut config);
+            assert_eq!(format!("{config:?}"), format!("{defaults:?}"));
+            assert_eq!(format!("{:?}", queues.limit_store(store.clone())), format!("{store:?}"));
+        }
     }
 
     #[test]

@@ -70,7 +70,7 @@ pub(super) async fn expire(service: Arc<Service>) {
         let is_active =
             service.soft_state().role == Role::Leader && !service.readiness.has_failed();
         if let Some(command) = service.leases.expired(is_active) {
-            let result = service.propose(command.encode()).await;
+            let result = expire_in_parts(&service, &command).await;
             let ids = command.ids().filter(|id| result.is_ok() || !unresolved.contains(id));
             audit::record_expiry(&service, ids, result.as_ref().ok());
             unresolved = command.ids().filter(|_| result.is_err()).collect();
@@ -82,6 +82,25 @@ pub(super) async fn expire(service: Arc<Service>) {
             }
         }
         next_check.await;
+    }
+}
+
+/// Proposes an expiry, and repeats it while it deletes keys but leaves a lease. Each attempt deletes
+/// only as many keys as fit in memory.
+async fn expire_in_parts(service: &Service, command: &LeaseCommand) -> Result<Outcome, Failure> {
+    let LeaseCommand::Expire { leases } = command else { unreachable!("{command:?} is no expiry") };
+    let remains = |&(id, renewed_at): &(i64, u64)| {
+        service.store.lease(id).is_some_and(|lease| lease.renewed_at == renewed_at)
+    };
+    loop {
+        let revision = service.store.revision();
+        let outcome = service.propose(command.encode()).await?;
+        // No lease with keys ends during an import, whose own writes advance the revision.
+        let has_progressed =
+            revision < service.store.revision() && !service.restrictions.borrow().is_importing();
+        if !has_progressed || !leases.iter().any(remains) {
+            return Ok(outcome);
+        }
     }
 }
 

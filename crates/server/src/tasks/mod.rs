@@ -5,7 +5,9 @@ mod auto_compaction;
 pub(crate) mod certificates;
 mod leases;
 mod membership;
+mod memory;
 mod repair;
+mod resume;
 mod scrub;
 pub(crate) mod space;
 mod warnings;
@@ -55,7 +57,7 @@ pub(crate) fn essential(
     service: &Arc<Service>,
     published: Option<(PathBuf, PublishedIdentity)>,
 ) -> Vec<BoxFuture<'static, ()>> {
-    vec![
+    let mut tasks: Vec<BoxFuture<'static, ()>> = vec![
         Box::pin(become_ready(Arc::clone(service))),
         Box::pin(follow_alarms(Arc::clone(service))),
         Box::pin(repair::run(Arc::clone(service))),
@@ -67,7 +69,11 @@ pub(crate) fn essential(
         Box::pin(leases::expire(Arc::clone(service))),
         Box::pin(leases::report_deadlines(Arc::clone(service))),
         Box::pin(Arc::clone(&service.wakeups).dispatch(Arc::clone(&service.env))),
-    ]
+    ];
+    if service.memory.limit().is_some() {
+        tasks.push(Box::pin(memory::run(Arc::clone(service))));
+    }
+    tasks
 }
 
 /// Updates this member's alarms and announces changes.
@@ -79,8 +85,8 @@ async fn follow_alarms(service: Arc<Service>) {
         if service.signals.is_disarmed.swap(false, Ordering::Relaxed) {
             disarmed = status.conflict;
         }
-        // Raft learns later than a rejected write that the quota is reached.
-        let is_full = status.is_storage_full || service.is_over_quota();
+        // Raft learns later than a rejected write that the quota or the memory limit is reached.
+        let is_full = status.is_storage_full || service.is_over_quota() || service.memory.is_full();
         let is_news = service.registry.change_own_alarms(|alarms| {
             let muted_checks = service.signals.muted_checks.load(Ordering::Relaxed);
             service.signals.muted_checks.store(muted_checks.saturating_sub(1), Ordering::Relaxed);
@@ -145,7 +151,9 @@ async fn become_ready(service: Arc<Service>) {
 async fn has_caught_up(service: &Service) -> Result<bool, ReadError> {
     service.raft.read_barrier().await?;
     let status = service.raft.status().await?;
-    Ok(!readiness::awaits_promotion(&status.membership, service.registry.me().node))
+    // A blocked member passes barriers by skipping entries.
+    Ok(!service.readiness.is_out_of_memory()
+        && !readiness::awaits_promotion(&status.membership, service.registry.me().node))
 }
 
 /// Records that the store has caught up, and returns whether that has succeeded.

@@ -9,6 +9,7 @@ use std::{sync::Arc, time::Duration};
 use kontiki::{Health, Index, MemberHealth, Problem, ReadError, Status, with_causes};
 use kontiki_store::Fatal;
 
+use super::resume::Resumption;
 use crate::{
     proto::etcdserverpb::{AlarmMember, AlarmType},
     state::service::Service,
@@ -19,30 +20,41 @@ use crate::{
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of a search for another copy of the data.
-enum Search {
+pub(super) enum Search {
     Found(Source),
     /// There is none now, for this reason.
     Missing(String),
 }
 
-/// Signals a [`Repair`] once the store is corrupt and can be rebuilt.
+/// Signals a [`Repair`] once the store is corrupt or out of memory, and can be rebuilt.
 pub(crate) async fn run(service: Arc<Service>) {
     let mut faults = service.signals.store_fault.subscribe();
     let mut is_announced = false;
     let mut logged = None;
+    let mut resumption = None;
     loop {
         let damage = known_damage(&service);
+        let is_blocked = service.readiness.is_out_of_memory();
+        let is_unusable = damage.is_some() || is_blocked;
         // The announcement precedes the search, so that two corrupt members cannot rely on each
         // other. It is withdrawn if a snapshot replaces the store.
-        if damage.is_some() != is_announced {
-            if service.raft.set_state_corrupt(damage.is_some()).is_err() {
+        if is_unusable != is_announced {
+            if service.raft.set_state_corrupt(is_unusable).is_err() {
                 service.env.sleep(CHECK_INTERVAL).await;
                 continue;
             }
-            is_announced = damage.is_some();
+            is_announced = is_unusable;
         }
         let Some(damage) = damage else {
             logged = None;
+            if !is_blocked {
+                resumption = None;
+            } else if let Ok(Some(repair)) =
+                resumption.get_or_insert_with(Resumption::default).step(&service).await
+            {
+                service.signals.repair.send_replace(Some(repair));
+                return;
+            }
             service.env.timeout(CHECK_INTERVAL, faults.changed()).await;
             continue;
         };
@@ -108,6 +120,11 @@ async fn search(service: &Service) -> Result<Search, ReadError> {
             Search::Missing("the cluster has no other data node".to_owned())
         });
     }
+    search_other_members(service).await
+}
+
+/// Searches for a serving data voter. The peers must know that they cannot rely on this member.
+pub(super) async fn search_other_members(service: &Service) -> Result<Search, ReadError> {
     let health = service.raft.health().await?;
     // The log may have been purged in the meantime.
     let status = service.raft.status().await?;

@@ -188,6 +188,16 @@ impl Member {
                     world.accept_calls(self.id)?;
                     continue;
                 }
+                NodeRequest::AbandonState(upto) => {
+                    drop(process(world, self.id).node.raft().abandon_state(upto));
+                    world.accept_calls(self.id)?;
+                    continue;
+                }
+                NodeRequest::RequestSnapshot => {
+                    drop(process(world, self.id).node.raft().request_snapshot());
+                    world.accept_calls(self.id)?;
+                    continue;
+                }
                 NodeRequest::Propose { ref command, timeout, ref mut reply } => {
                     if world.now() < self.unknown_until && !Machine::needs_no_space(command) {
                         let caller = mem::replace(reply, tokio::sync::oneshot::channel().0);

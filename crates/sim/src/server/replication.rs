@@ -23,6 +23,8 @@ pub(super) enum NodeRequest {
     Status(oneshot::Sender<Status>),
     Health(oneshot::Sender<Result<Health, ReadError>>),
     SetStateCorrupt(bool),
+    AbandonState(Index),
+    RequestSnapshot,
     Propose {
         command: Bytes,
         /// The time until the deadline.
@@ -84,6 +86,16 @@ impl Replication<Reply> for RaftHandle {
 
     fn set_state_corrupt(&self, is_corrupt: bool) -> Result<(), ReadError> {
         lock(&self.inbox).push((None, NodeRequest::SetStateCorrupt(is_corrupt)));
+        Ok(())
+    }
+
+    fn abandon_state(&self, upto: Index) -> Result<(), ReadError> {
+        lock(&self.inbox).push((None, NodeRequest::AbandonState(upto)));
+        Ok(())
+    }
+
+    fn request_snapshot(&self) -> Result<(), ReadError> {
+        lock(&self.inbox).push((None, NodeRequest::RequestSnapshot));
         Ok(())
     }
 

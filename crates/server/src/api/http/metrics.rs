@@ -33,6 +33,7 @@ pub(crate) async fn write(service: &Service, out: &mut String) -> fmt::Result {
         write_slowness(&service.registry, &status, out)?;
     }
     write_store(service, out)?;
+    write_memory(service, out)?;
     write_watchers(service, out)?;
     write_applied(service, out)?;
     write_archive(service, out)?;
@@ -229,6 +230,22 @@ fn write_store(service: &Service, out: &mut String) -> fmt::Result {
     let bounds: Vec<f64> = times.buckets.iter().map(|(bound, _)| bound.as_secs_f64()).collect();
     let counts = times.buckets.iter().map(|(_, count)| *count).chain([times.longer]);
     write_histogram(out, name, "", (&bounds, counts), times.total)
+}
+
+fn write_memory(service: &Service, out: &mut String) -> fmt::Result {
+    let Service { memory, store, readiness, .. } = service;
+    let what = "Memory used by keys, history, leases and metadata.";
+    gauge(out, "kontiki_memory_data_bytes", what, memory.used_bytes().max(store.memory_bytes()))?;
+    let what = "Memory used by the value cache.";
+    gauge(out, "kontiki_memory_cache_bytes", what, store.cached_bytes())?;
+    let Some(limit) = memory.limit() else { return Ok(()) };
+    gauge(out, "kontiki_memory_limit_bytes", "The memory limit of this member.", limit)?;
+    let what = "The size of the data at which writes are rejected.";
+    gauge(out, "kontiki_memory_capacity_bytes", what, memory.capacity_bytes())?;
+    let what = "1 while the data has reached the memory capacity.";
+    gauge(out, "kontiki_memory_is_full", what, u64::from(memory.is_full()))?;
+    let what = "1 while this member applies no entries for lack of memory.";
+    gauge(out, "kontiki_memory_is_blocked", what, u64::from(readiness.is_out_of_memory()))
 }
 
 fn write_archive(service: &Service, out: &mut String) -> fmt::Result {

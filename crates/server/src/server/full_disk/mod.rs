@@ -14,7 +14,7 @@ use kontiki_test_support::incompressible;
 use tempfile::TempDir;
 use tokio::time;
 
-use super::{RunningServer, Server};
+use super::{RunningServer, Server, StoreOrigin};
 use crate::{
     ServerConfig, ServerOptions,
     config::features,
@@ -44,7 +44,9 @@ struct Member {
 impl Member {
     async fn start(&self) -> RunningServer {
         let (config, disk) = (self.config.clone(), Arc::clone(&self.disk));
-        Box::pin(Server::start_inner(config, ServerOptions::default(), disk, false)).await.unwrap()
+        Box::pin(Server::start_inner(config, ServerOptions::default(), disk, StoreOrigin::Found))
+            .await
+            .unwrap()
     }
 }
 

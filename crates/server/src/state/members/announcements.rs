@@ -2,10 +2,10 @@
 //!
 //! Announcements are not part of the replicated state, so snapshots do not contain them.
 
-use kontiki::{EntryId, LevelStatement};
+use kontiki::{EntryId, Index, LevelStatement};
 
 use super::{Member, MemberRegistry, ids::founder_id};
-use crate::{proto::etcdserverpb as pb, state::alarms::Alarms};
+use crate::{memory::MemoryReport, proto::etcdserverpb as pb, state::alarms::Alarms};
 
 /// The information that a member announces about itself.
 #[derive(Clone, Debug, Default)]
@@ -13,6 +13,17 @@ pub(crate) struct MemberInfo {
     pub(crate) name: String,
     pub(crate) client_urls: Vec<String>,
     pub(crate) alarms: Alarms,
+    pub(crate) memory: MemoryReport,
+    /// The latest question that the member had applied.
+    pub(crate) answers: Index,
+}
+
+/// The memory that the store of a peer takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct DataSize {
+    /// The peer had applied at least this entry.
+    pub(crate) applied: Index,
+    pub(crate) bytes: u64,
 }
 
 impl MemberRegistry {
@@ -87,6 +98,30 @@ impl MemberRegistry {
             alarms.kinds().map(i32::from).map(alarm)
         });
         alarms.collect()
+    }
+
+    /// Returns all members, and what they have announced about their memory.
+    pub(crate) fn memory_reports(&self) -> Vec<(Member, MemoryReport)> {
+        let inner = self.inner();
+        let report = |id| inner.announced.get(&id).map(|info| info.memory).unwrap_or_default();
+        inner.members.iter().map(|member| (member.clone(), report(member.id))).collect()
+    }
+
+    /// Returns the largest size among the most recent answers of the other voters.
+    pub(crate) fn latest_data_size(&self) -> Option<DataSize> {
+        let inner = self.inner();
+        let voters = inner.members.iter().filter(|it| it.id != inner.me.id && !it.is_learner);
+        let infos = voters.filter_map(|member| inner.announced.get(&member.id));
+        let size = |info: &MemberInfo| {
+            Some(DataSize { applied: info.answers, bytes: info.memory.data_bytes? })
+        };
+        infos.filter_map(size).max()
+    }
+
+    /// Whether another voter stores data.
+    pub(crate) fn has_other_data_voter(&self) -> bool {
+        let inner = self.inner();
+        inner.members.iter().any(|it| it.node != inner.me.node && !it.is_learner && !it.is_witness)
     }
 
     /// Clears an announced alarm.

@@ -222,7 +222,7 @@ fn line(service: &Service, status: &Status) -> Value {
 /// The failure tolerance, and what limits it.
 fn health(service: &Service, health: &Health) -> Value {
     let limit = health.limited_by().map(|(node, problem)| {
-        let problem = raft_status::problem(&service.registry, problem);
+        let problem = raft_status::problem(&service.registry, node, problem);
         json!({ "node": node.0, "problem": problem.name, "description": problem.description })
     });
     json!({

@@ -1,0 +1,126 @@
+//! Keeps proposals within the memory of the members.
+//!
+//! These decisions depend on local limits, so they are made before a command enters the log. A
+//! deletion carries its limit, and all members then reach the same result.
+
+use std::{
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use kontiki::{Applied, Bytes, ProposeError, Rejection};
+
+use crate::{
+    config::features,
+    memory::MemoryReport,
+    state::{
+        command::{self, LogCommand},
+        machine::Reply,
+        members::Member,
+        service::Service,
+    },
+};
+
+/// A deletion needs no limit if this much would remain after deleting all keys. A member that is
+/// behind may not know all of them.
+const PLENTY_BYTES: u64 = 1 << 30;
+
+/// The interval between the compaction transactions that one member exempts. Each API server sends
+/// one every five minutes.
+const EXEMPTION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// When the next compaction transaction may be exempted.
+#[derive(Debug, Default)]
+pub(super) struct Exemptions(Mutex<Duration>);
+
+impl Exemptions {
+    fn take(&self, now: Duration) -> bool {
+        let mut next = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = *next <= now;
+        if is_due {
+            *next = now + EXEMPTION_INTERVAL;
+        }
+        is_due
+    }
+}
+
+impl Service {
+    /// Like [`propose_within_window`](Self::propose_within_window), but limits a deletion, and lets
+    /// Kubernetes compact while the memory is full.
+    pub(super) async fn propose_within_memory(
+        &self,
+        command: Bytes,
+    ) -> Result<Applied<Reply>, ProposeError> {
+        let command = self.limit_deletion(command);
+        let result = self.propose_within_window(command.clone()).await;
+        if matches!(result, Err(ProposeError::Rejected(Rejection::NoSpace)))
+            && self.may_exempt(&command)
+        {
+            return self.submit(command::exempt(&command)).await;
+        }
+        result
+    }
+
+    fn limit_deletion(&self, command: Bytes) -> Bytes {
+        let spare = self.memory.smallest_capacity_bytes().saturating_sub(self.memory.used_bytes());
+        if self.store.deletable_bytes() + PLENTY_BYTES <= spare
+            || !self.registry.has_level(features::MEMORY_LIMITS)
+            || !LogCommand::decode(&command).is_ok_and(|it| it.may_delete_many())
+        {
+            return command;
+        }
+        command::with_deletion_limit(self.memory.deletion_bytes_max(&self.store), &command)
+    }
+
+    /// Kubernetes compacts only after it has written `compact_rev_key`. If that write were rejected,
+    /// the history would never shrink.
+    fn may_exempt(&self, command: &Bytes) -> bool {
+        let is_full = |(_, report): &(Member, MemoryReport)| report.is_full;
+        // The exempt writes must not add up to what would block the members.
+        let has_room =
+            self.memory.capacity().queue_bytes() / 2 <= self.memory.growth_bytes_max(&self.store);
+        has_room
+            && (self.memory.is_full() || self.registry.memory_reports().iter().any(is_full))
+            && self.registry.has_level(features::MEMORY_LIMITS)
+            && LogCommand::decode(command).is_ok_and(|it| it.announces_compaction())
+            && self.write_window.exemptions.take(self.env.now())
+    }
+
+    /// Whether a command that adds `growth` bytes must be rejected at once.
+    ///
+    /// The leader rejects most of them too, but only once it has applied the entries that fill its
+    /// memory. It also accepts metadata, so that a full disk does not prevent alarms.
+    pub(super) fn lacks_memory_for(&self, growth: u64) -> bool {
+        let capacity = self.memory.capacity();
+        let used = self.memory.used_bytes();
+        let is_too_large = capacity.deletion_bytes_max(used) / 2 < growth;
+        if growth == 0 || !(self.memory.is_full() || is_too_large) {
+            return false;
+        }
+        // Writes continue while a quorum has space. A member that has not announced any limit may.
+        let needed = self.store.memory_bytes().saturating_add(growth);
+        let me = self.registry.me().id;
+        let mut voters = self.registry.memory_reports();
+        voters.retain(|(member, _)| !member.is_learner);
+        let count = voters.len();
+        voters.retain(|(member, report)| {
+            let is_larger = capacity.bytes.max(needed) < report.capacity().bytes;
+            member.id != me && is_larger && !report.is_blocked
+        });
+        2 * voters.len() <= count || voters.iter().all(|(member, _)| member.is_witness)
+    }
+
+    /// What this member announces about its memory.
+    pub(super) fn memory_report(&self) -> MemoryReport {
+        let capacity = self.memory.capacity();
+        let is_limited = self.memory.limit().is_some();
+        let is_asked = self.registry.memory_reports().iter().any(|(_, it)| it.is_blocked);
+        MemoryReport {
+            capacity_bytes: is_limited.then_some(capacity.bytes),
+            reserve_bytes: if is_limited { capacity.reserve_bytes } else { 0 },
+            is_full: self.memory.is_full(),
+            is_blocked: self.readiness.is_out_of_memory(),
+            data_bytes: (is_asked && self.readiness.has_state()).then(|| self.store.memory_bytes()),
+        }
+    }
+}
