@@ -28,7 +28,7 @@ use crate::{
     index::KeyIndex,
     memory::{LEASED_KEY_BYTES, allocated},
     mvcc::{capacity::tombstone_bytes, state::State},
-    storage::tables::{LEASE_ENTRY_BYTES, Tables},
+    storage::tables::{LEASE_ENTRY_BYTES, Tables, metadata_entry_bytes},
 };
 
 use deadlines::LeaseDeadlines;
@@ -162,7 +162,7 @@ impl LeaseKeys {
 impl State {
     /// Rejects a put with a lease that does not exist.
     pub(crate) fn check_lease(&self, put: &PutRequest) -> Result<(), StoreError> {
-        let exists = put.lease == 0 || self.tables.leases().contains_key(&put.lease);
+        let exists = put.lease == 0 || self.intact_lease(put.lease).is_some();
         if exists { Ok(()) } else { Err(StoreError::LeaseNotFound) }
     }
 
@@ -193,7 +193,7 @@ impl State {
                 self.reserve(0)?;
                 let mut ttls = Vec::with_capacity(ids.len());
                 for id in ids {
-                    let lease = self.tables.leases().get(id).copied();
+                    let lease = self.intact_lease(*id);
                     ttls.push(lease.map(|lease| lease.ttl));
                     if let Some(lease) = lease {
                         self.tables.set_lease(*id, Some(Lease { renewed_at: index, ..lease }));
@@ -201,26 +201,44 @@ impl State {
                 }
                 return Ok(LeaseResponse::Renewed { revision: self.position.revision, ttls });
             }
-            LeaseCommand::Expire { leases } => {
-                // Expiry must make progress even if the tombstones exceed a frame or the
-                // limit. The leader proposes it again for the leases that remain.
-                let needed: u64 = leases.iter().map(|&(id, _)| self.revocation_bytes(id)).sum();
-                let first_keys =
-                    leases.iter().filter_map(|&(id, _)| self.leases.keys_of(id).next());
-                let bytes_max = first_keys
-                    .map(|key| tombstone_bytes(key))
-                    .fold(self.limits.deletion_bytes, u64::max);
-                let mut reserved = needed.min(bytes_max).min(self.command_bytes_max());
-                self.reserve(reserved)?;
-                for &(id, renewed_at) in leases {
-                    let lease = self.tables.leases().get(&id);
-                    if lease.is_some_and(|lease| lease.renewed_at == renewed_at) {
-                        self.end_lease(id, &mut reserved)?;
-                    }
-                }
-            }
+            LeaseCommand::Expire { leases } => self.expire(leases)?,
         }
         Ok(LeaseResponse::Done { revision: self.position.revision })
+    }
+
+    /// Ends the leases that were not renewed. This must make progress even if their tombstones exceed
+    /// a frame or the command's limit. The leader proposes it again for the leases that remain.
+    fn expire(&mut self, leases: &[(i64, u64)]) -> Result<(), StoreError> {
+        // Log entries without a limit must keep their results when they are replayed.
+        let is_limited = self.limits.deletion_bytes != u64::MAX;
+        let mark_bytes =
+            if is_limited { metadata_entry_bytes(&expired_key(0), &[]) as u64 } else { 0 };
+        let needed: u64 = leases.iter().map(|&(id, _)| self.revocation_bytes(id)).sum();
+        let first_keys = leases.iter().filter_map(|&(id, _)| self.leases.keys_of(id).next());
+        let bytes_max =
+            first_keys.map(|key| tombstone_bytes(key)).fold(self.limits.deletion_bytes, u64::max);
+        let total = needed.min(bytes_max).min(self.command_bytes_max().saturating_sub(mark_bytes));
+        self.reserve(total + mark_bytes)?;
+        let mut reserved = total;
+        for &(id, renewed_at) in leases {
+            let is_due =
+                self.tables.leases().get(&id).is_some_and(|it| it.renewed_at == renewed_at);
+            // A lease that fits into a command of its own is never split.
+            if !is_due || (is_limited && reserved < total && reserved < self.revocation_bytes(id)) {
+                continue;
+            }
+            self.end_lease(id, &mut reserved)?;
+            if is_limited && self.tables.leases().contains_key(&id) {
+                self.tables.set_metadata(&expired_key(id), Some(&[]));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a lease, unless its expiry has deleted some of its keys.
+    fn intact_lease(&self, id: i64) -> Option<Lease> {
+        let lease = self.tables.leases().get(&id).copied();
+        lease.filter(|_| !self.tables.metadata().contains_key(&expired_name(id)[..]))
     }
 
     pub(crate) fn revocation_bytes(&self, id: i64) -> u64 {
@@ -242,9 +260,21 @@ impl State {
         })?;
         if self.leases.keys_of(id).next().is_none() {
             self.tables.set_lease(id, None);
+            self.tables.set_metadata(&expired_key(id), None);
         }
         Ok(())
     }
+}
+
+/// The key of the metadata record that marks a lease as partly expired.
+fn expired_name(id: i64) -> [u8; 16] {
+    let mut name = *b"\0expired\0\0\0\0\0\0\0\0";
+    name[8..].copy_from_slice(&id.to_be_bytes());
+    name
+}
+
+fn expired_key(id: i64) -> Bytes {
+    Bytes::copy_from_slice(&expired_name(id))
 }
 
 #[cfg(test)]

@@ -67,6 +67,40 @@ fn an_expiry_above_its_limit_spans_revisions() {
 }
 
 #[test]
+fn a_partly_expired_lease_can_be_neither_renewed_nor_used() {
+    let store = leased();
+    let expire = StoreCommand::Lease(LeaseCommand::Expire { leases: vec![(7, 1)] });
+    apply(&store, expire.clone(), 4 * TOMBSTONE_BYTES).unwrap();
+    apply(&store, StoreCommand::Lease(LeaseCommand::Renew { ids: vec![7] }), 0).unwrap();
+    let attach = StoreCommand::Request(Request::Put(PutRequest { lease: 7, ..put("a", "v") }));
+    assert!(matches!(apply(&store, attach.clone(), 0), Err(StoreError::LeaseNotFound)));
+    apply(&store, expire, 6 * TOMBSTONE_BYTES).unwrap();
+    assert_eq!((store.key_count(), store.leases().len()), (0, 0));
+
+    // Its ID can be used again.
+    apply(&store, StoreCommand::Lease(LeaseCommand::Grant { id: 7, ttl: 9 }), 0).unwrap();
+    apply(&store, attach, 0).unwrap();
+}
+
+#[test]
+fn a_lease_that_fits_the_limit_expires_in_one_revision() {
+    let store = leased();
+    apply(&store, StoreCommand::Lease(LeaseCommand::Grant { id: 8, ttl: 9 }), 0).unwrap();
+    let granted_at = store.applied().0;
+    apply_batch(
+        &store,
+        &|key| Request::Put(PutRequest { lease: 8, ..put(key, "v") }),
+        &["k20".into()],
+    );
+    let expire =
+        StoreCommand::Lease(LeaseCommand::Expire { leases: vec![(8, granted_at), (7, 1)] });
+    for keys in [10, 0] {
+        apply(&store, expire.clone(), 10 * TOMBSTONE_BYTES).unwrap();
+        assert_eq!(store.key_count(), keys);
+    }
+}
+
+#[test]
 fn a_large_deletion_between_other_commands_survives_a_restart() {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
