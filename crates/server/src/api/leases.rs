@@ -9,7 +9,10 @@ use tokio::sync::oneshot;
 use crate::{
     api::access::{self, Admitted, Caller, Permit},
     config::features,
-    net::grpc::{self, Requests, ResponseSender},
+    net::{
+        budget::{Charge, Purpose, Share},
+        grpc::{self, Requests, ResponseSender},
+    },
     proto::etcdserverpb as pb,
     state::{
         command,
@@ -25,6 +28,18 @@ const TTL_MAX: i64 = 9_000_000_000;
 
 /// The maximum number of in-flight renewals per stream.
 const WAITING_MAX: usize = 4_096;
+
+/// This many renewals in flight are part of the charge for the stream.
+const WAITING_INCLUDED: usize = 16;
+
+/// The memory of a renewal in flight.
+const RENEWAL_BYTES: usize = 512;
+
+/// The memory of a lease or a key while it is listed and encoded, without the key's name.
+const LISTED_BYTES: usize = 56;
+
+/// A smaller listing is part of the charge for the request.
+const LISTING_INCLUDED_BYTES: usize = 4 << 10;
 
 /// A stalled member ends a keepalive stream after this fraction of the lease's TTL. Clients renew
 /// after a third of it, which leaves them time to try other members.
@@ -97,6 +112,8 @@ pub(crate) async fn time_to_live(
 ) -> Result<pb::LeaseTimeToLiveResponse, Failure> {
     let pb::LeaseTimeToLiveRequest { id, keys } = call.message;
     confirm_deadline(service, id).await;
+    let (count, name_bytes) = if keys { service.store.lease_key_sizes(id) } else { (0, 0) };
+    let _charge = charge_listing(&call.share, count * LISTED_BYTES + name_bytes).await?;
     let header = Some(service.header(service.store.revision()));
     let Some(lease) = service.store.lease(id) else {
         let ttl = -1;
@@ -110,6 +127,11 @@ pub(crate) async fn time_to_live(
         granted_ttl: lease.ttl,
         keys: if keys { service.store.lease_keys(id) } else { Vec::new() },
     })
+}
+
+/// Waits until a listing fits. Its response is encoded and charged before another request can run.
+async fn charge_listing(share: &Share, bytes: usize) -> Result<Option<Charge>, Refusal> {
+    if bytes <= LISTING_INCLUDED_BYTES { Ok(None) } else { share.take(bytes).await.map(Some) }
 }
 
 /// Asks the leader for a lease's deadline if this member's may be too late. Call it after a read
@@ -134,8 +156,9 @@ async fn confirm_deadline(service: &Service, id: i64) {
 /// `Lease.LeaseLeases`.
 pub(crate) async fn leases(
     service: &Service,
-    _: Admitted<pb::LeaseLeasesRequest>,
+    call: Admitted<pb::LeaseLeasesRequest>,
 ) -> Result<pb::LeaseLeasesResponse, Failure> {
+    let _charge = charge_listing(&call.share, service.store.lease_count() * LISTED_BYTES).await?;
     let header = Some(service.header(service.store.revision()));
     let mut leases: Vec<_> =
         service.store.leases().iter().map(|lease| pb::LeaseStatus { id: lease.id }).collect();
@@ -164,12 +187,19 @@ async fn serve_renewals(
     let mut shutdown = pin!(service.shutdown.wait());
     let mut waiting = VecDeque::new();
     let mut has_requests = true;
+    let mut memory = requests.share().charge_used(Purpose::Large, 0);
     while has_requests || !waiting.is_empty() {
+        if waiting.is_empty() {
+            waiting.shrink_to(WAITING_INCLUDED);
+        }
+        // Without memory, the stream continues with fewer renewals in flight.
+        let bytes = (waiting.len() + 1).saturating_sub(WAITING_INCLUDED) * RENEWAL_BYTES;
+        let has_room = waiting.len() < WAITING_MAX && memory.try_resize(bytes);
         tokio::select! {
             biased;
             () = &mut shutdown => return Err(Refusal::Stopped.into()),
             () = responses.closed() => break,
-            request = requests.next(), if has_requests && waiting.len() < WAITING_MAX => {
+            request = requests.next(), if has_requests && has_room => {
                 match request? {
                     Some(request) => waiting.push_back(renew(service, caller, request.id).await?),
                     None => has_requests = false,

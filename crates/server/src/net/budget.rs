@@ -201,6 +201,11 @@ impl Budget {
 }
 
 impl Share {
+    /// A share of no budget, for a listener that has its own limits.
+    pub(crate) fn detached() -> Self {
+        Budget::with_bytes(0).share()
+    }
+
     /// Returns a share that also charges a user's budget.
     pub(crate) fn of_user(&self, memory: &UserMemory) -> Self {
         let bytes_max = self.budget.bytes_max / PARTS * USER_PARTS;
@@ -247,7 +252,7 @@ impl Share {
 
     /// The largest charge that the member's memory can back right now. A small charge may have to wait.
     pub(crate) fn chargeable_bytes_max(&self) -> usize {
-        let free = self.budget.accounts.free_bytes(Purpose::Large);
+        let free = self.budget.accounts.free_bytes(Purpose::Large, true);
         usize::try_from(free).unwrap_or(usize::MAX).max(SMALL_BYTES_MAX)
     }
 

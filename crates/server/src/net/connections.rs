@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource::Nofile, Rlimit, getrlimit, setrlimit};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::platform::{highest_file_limit, open_files};
@@ -38,14 +38,21 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Raises the soft limit on open files to the hard limit. The usual 1,024 only protects programs
 /// that use `select`.
 pub(crate) fn raise_file_limit() {
-    let limit = getrlimit(Resource::Nofile);
+    let limit = getrlimit(Nofile);
     let raised = Rlimit { current: highest_file_limit(limit), ..limit };
     if raised != limit
-        && let Err(error) = setrlimit(Resource::Nofile, raised)
+        && let Err(error) = setrlimit(Nofile, raised)
     {
         let files_max = limit.current;
         tracing::info!(files_max, %error, "cannot raise the open file limit");
     }
+}
+
+/// What a new connection lacks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Resource {
+    Files,
+    Memory,
 }
 
 /// The registry of client connections.
@@ -93,7 +100,7 @@ pub(crate) struct OpenCall(Arc<Client>, Arc<Connections>);
 impl Connections {
     /// Uses the current limit on open files.
     pub(crate) fn new() -> Self {
-        let files_max = getrlimit(Resource::Nofile).current;
+        let files_max = getrlimit(Nofile).current;
         if let Some(files_max) = files_max.filter(|&files_max| files_max < FILES_MIN) {
             tracing::warn!(
                 files_max,
@@ -126,7 +133,9 @@ impl Connections {
         self: &Arc<Self>,
         open_files: impl FnOnce() -> Option<usize>,
     ) -> Option<Connection> {
-        if self.table().is_full(self.files_max, open_files) && !self.evict_idle().await {
+        if self.table().is_full(self.files_max, open_files)
+            && !self.evict_idle(Resource::Files).await
+        {
             return None;
         }
         let idle_since = AtomicU64::new(self.ended_calls.load(Ordering::Relaxed));
@@ -139,7 +148,7 @@ impl Connections {
     }
 
     /// Evicts the longest-idle connection. Returns false if none is idle.
-    pub(crate) async fn evict_idle(&self) -> bool {
+    pub(crate) async fn evict_idle(&self, lacking: Resource) -> bool {
         let Ok(permit) = self.closing.acquire().await else { return false };
         let mut table = self.table();
         let idle = table.clients.iter().filter(|(_, client)| client.is_idle());
@@ -149,13 +158,21 @@ impl Connections {
             table.warned_at = Some(Instant::now());
             let clients = table.clients.len();
             let all_are_busy = longest.is_none();
-            tracing::warn!(
-                clients,
-                all_are_busy,
-                "too many client connections for the open file limit; closing idle connections or \
-                 rejecting new ones. Raise the limit (LimitNOFILE, ulimit -n), or check for \
-                 clients that leak connections",
-            );
+            match lacking {
+                Resource::Files => tracing::warn!(
+                    clients,
+                    all_are_busy,
+                    "too many client connections for the open file limit; closing idle connections \
+                     or rejecting new ones. Raise the limit (LimitNOFILE, ulimit -n), or check for \
+                     clients that leak connections",
+                ),
+                Resource::Memory => tracing::warn!(
+                    clients,
+                    all_are_busy,
+                    "too many client connections for the memory limit; closing idle connections. \
+                     Raise the limit, or check for clients that leak connections or watchers",
+                ),
+            }
         }
         let Some(client) = longest.and_then(|id| table.clients.remove(&id)) else { return false };
         client.must_go.notify_one();

@@ -81,6 +81,9 @@ impl<R: AsyncRead + Unpin> AsyncRead for Tolerant<R> {
         let length = ready.len().min(buf.remaining());
         buf.put_slice(&ready[..length]);
         ready.advance(length);
+        if ready.is_empty() {
+            *ready = BytesMut::new(); // a large header block must not stay in memory
+        }
         Poll::Ready(Ok(()))
     }
 }
@@ -255,7 +258,7 @@ impl Filter {
         if let Some((stream, flags)) = self.opened.take() {
             write_fields(&rewritten, stream, flags & END_STREAM, out);
         }
-        self.held.clear();
+        self.held = BytesMut::new();
     }
 
     /// Stops filtering and leaves any error to `h2`. If blocks were already rewritten, forces a
@@ -264,8 +267,8 @@ impl Filter {
         if self.is_rewriting {
             write_fields(&[INVALID_FIELD], [0, 0, 0, 1], 0, out);
         }
-        out.unsplit(self.held.split());
-        out.unsplit(self.frame.split());
+        out.unsplit(std::mem::take(&mut self.held));
+        out.unsplit(std::mem::take(&mut self.frame));
         (self.block, self.opened) = (Vec::new(), None);
         self.position = Position::Open;
     }

@@ -29,7 +29,11 @@ const FRAMES_PER_TURN: usize = 512;
 /// A cancellation counts as this many frames, because the work that preceded it is wasted.
 const RESET_COST: usize = 32;
 
+const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
+const CONTINUATION: u8 = 9;
+
+const END_HEADERS: u8 = 0x4;
 
 /// The state that a connection's task shares with its [`QuotaReader`].
 #[derive(Debug, Default)]
@@ -37,6 +41,20 @@ pub(crate) struct ReadQuota {
     /// The cost of the frames that no earlier turn has paid for.
     spent: AtomicUsize,
     is_established: AtomicBool,
+    /// See [`Unparsed`].
+    http1_bytes: AtomicUsize,
+    block_bytes: AtomicUsize,
+    block_bytes_max: AtomicUsize,
+}
+
+/// Input that may be in memory although it is not part of a request yet.
+pub(crate) struct Unparsed {
+    /// The HTTP/1 input since the previous call of [`ReadQuota::take_unparsed`].
+    pub(crate) http1_bytes: usize,
+    /// The frames of an HTTP/2 header block whose last frame is missing.
+    pub(crate) block_bytes: usize,
+    /// The largest value that `block_bytes` has had.
+    pub(crate) block_bytes_max: usize,
 }
 
 /// The read half of a connection, which must be polled within [`ReadQuota::run`].
@@ -54,7 +72,7 @@ pub(crate) struct QuotaReader<R> {
 enum Position {
     Preface { matched: usize },
     Head { bytes: [u8; HEAD_LEN], filled: usize },
-    Payload { remaining: usize, is_reset: bool },
+    Payload { remaining: usize, is_reset: bool, ends_block: bool },
     Http1,
 }
 
@@ -80,6 +98,17 @@ impl ReadQuota {
     /// Whether the client has sent the HTTP/2 preface and its first frame, or has begun to send HTTP/1.
     pub(crate) fn is_established(&self) -> bool {
         self.is_established.load(Relaxed)
+    }
+
+    /// Only the connection's task uses the counters, so they need no atomic updates.
+    pub(crate) fn take_unparsed(&self) -> Unparsed {
+        let http1_bytes = self.http1_bytes.load(Relaxed);
+        self.http1_bytes.store(0, Relaxed);
+        Unparsed {
+            http1_bytes,
+            block_bytes: self.block_bytes.load(Relaxed),
+            block_bytes_max: self.block_bytes_max.load(Relaxed),
+        }
     }
 }
 
@@ -116,20 +145,27 @@ impl<R> QuotaReader<R> {
                     if *filled < HEAD_LEN {
                         break;
                     }
-                    let [a, b, c, kind, ..] = *bytes;
+                    let [a, b, c, kind, flags, ..] = *bytes;
                     let is_reset = kind == RST_STREAM;
                     spent += if is_reset { RESET_COST } else { 1 };
-                    Position::Payload {
-                        remaining: u32::from_be_bytes([0, a, b, c]) as usize,
-                        is_reset,
+                    let remaining = u32::from_be_bytes([0, a, b, c]) as usize;
+                    let is_block = matches!(kind, HEADERS | CONTINUATION);
+                    let ends_block = is_block && flags & END_HEADERS != 0;
+                    if is_block && !ends_block {
+                        let before = self.quota.block_bytes.fetch_add(remaining, Relaxed);
+                        self.quota.block_bytes_max.fetch_max(before + remaining, Relaxed);
                     }
+                    Position::Payload { remaining, is_reset, ends_block }
                 }
-                Position::Payload { remaining, is_reset } => {
+                Position::Payload { remaining, is_reset, ends_block } => {
                     *remaining -= take(*remaining).len();
                     if 0 < *remaining {
                         break;
                     }
                     self.quota.is_established.store(true, Relaxed);
+                    if *ends_block {
+                        self.quota.block_bytes.store(0, Relaxed);
+                    }
                     if *is_reset && FRAMES_PER_TURN <= spent {
                         self.position = FRAME_START;
                         break;
@@ -138,6 +174,7 @@ impl<R> QuotaReader<R> {
                 }
                 Position::Http1 => {
                     self.quota.is_established.store(true, Relaxed);
+                    self.quota.http1_bytes.fetch_add(length, Relaxed);
                     return length;
                 }
             };
@@ -240,7 +277,8 @@ mod tests {
             keepalive_timeout: std::time::Duration::ZERO,
         };
         let is_closing = AtomicBool::new(false);
-        let connection = pin!(http2::serve(socket, settings, &is_closing, |_| {
+        let share = crate::net::budget::Share::detached();
+        let connection = pin!(http2::serve(socket, settings, &share, &is_closing, |_| {
             accepted.fetch_add(1, Relaxed);
             async { http::Response::new(String::new()) }
         }));

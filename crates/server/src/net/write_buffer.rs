@@ -15,10 +15,13 @@ use std::{
 use bytes::{Buf as _, BytesMut};
 use tokio::io::AsyncWrite;
 
-use crate::net::buffers;
+use crate::net::{budget::Kept, buffers};
 
 /// The buffer is flushed early at this size. Larger writes bypass it.
 const BYTES_MAX: usize = 64 << 10;
+
+/// What a connection holds while its socket is full: this buffer, and that of TLS.
+const BLOCKED_BYTES: usize = 2 * BYTES_MAX;
 
 /// The writing half of a socket, for a connection that is polled by its [`Turns`].
 #[derive(Debug)]
@@ -39,6 +42,7 @@ pub(crate) struct Turns<'a, C: Future, W> {
     connection: Pin<&'a mut C>,
     buffered: Arc<Mutex<Buffered<W>>>,
     ended: Option<C::Output>,
+    memory: Option<Kept>,
 }
 
 impl<W: AsyncWrite + Unpin> WriteBuffer<W> {
@@ -131,7 +135,12 @@ impl<W: AsyncWrite + Unpin> AsyncWrite for WriteBuffer<W> {
 impl<'a, C: Future, W> Turns<'a, C, W> {
     /// `connection` writes to another handle of `buffer`.
     pub(crate) fn new(connection: Pin<&'a mut C>, buffer: WriteBuffer<W>) -> Self {
-        Self { connection, buffered: buffer.0, ended: None }
+        Self { connection, buffered: buffer.0, ended: None, memory: None }
+    }
+
+    /// Adds the output that waits for the socket to `memory`.
+    pub(crate) fn charged_to(self, memory: Kept) -> Self {
+        Self { memory: Some(memory), ..self }
     }
 }
 
@@ -139,14 +148,18 @@ impl<C: Future<Output: Unpin>, W: AsyncWrite + Unpin> Future for Turns<'_, C, W>
     type Output = C::Output;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<C::Output> {
-        let Self { connection, buffered, ended } = self.get_mut();
+        let Self { connection, buffered, ended, memory } = self.get_mut();
         if ended.is_none()
             && let Poll::Ready(end) = connection.as_mut().poll(cx)
         {
             *ended = Some(end);
         }
         let mut buffered = lock(buffered);
-        if let Err(error) = ready!(buffered.poll_send(cx)) {
+        let sent = buffered.poll_send(cx);
+        if let Some(memory) = memory {
+            memory.resize(if sent.is_pending() { BLOCKED_BYTES } else { 0 });
+        }
+        if let Err(error) = ready!(sent) {
             buffered.failure = Some(error.kind());
         }
         ended.take().map_or(Poll::Pending, Poll::Ready)

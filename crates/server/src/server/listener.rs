@@ -2,8 +2,12 @@
 //!
 //! Settings that clients can observe follow etcd.
 
+mod buffers;
+mod charges;
 mod connection;
 mod handler;
+#[cfg(test)]
+mod tests;
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -20,14 +24,16 @@ use crate::{
     ServerOptions,
     api::access::CommonName,
     net::{
-        connections::{Connection, Connections},
+        budget::{Kept, Purpose},
+        connections::{Connection, Connections, Resource},
         http2,
         schemes::Schemes,
         sockets::Listener,
     },
     state::service::Service,
 };
-use connection::{CLOSE_TIMEOUT, SILENCE_TIMEOUT, drive, stopped};
+use charges::{CONNECTION_BYTES, TLS_BYTES};
+use connection::{CLOSE_TIMEOUT, SILENCE_TIMEOUT, drive, evicted, stopped};
 use handler::{Handler, Protocols};
 
 /// etcd's `--grpc-keepalive-interval` and `--grpc-keepalive-timeout`.
@@ -81,6 +87,11 @@ pub(crate) async fn serve(
     let clients: &Arc<Connections> = &service.connections;
     let mut connections = JoinSet::new();
     let mut thread_kept = time::interval(THREAD_INTERVAL);
+    let accounts = service.budget.accounts();
+    // In its own task, because accepting can wait for evicted connections. Dropping the set ends it.
+    let mut reclaim = JoinSet::new();
+    let budget = Arc::clone(&service.budget);
+    reclaim.spawn(async move { budget.accounts().reclaim().await });
     loop {
         tokio::select! {
             biased;
@@ -88,6 +99,10 @@ pub(crate) async fn serve(
             Some(_) = connections.join_next() => {}
             accepted = listener.accept() => match accepted {
                 Ok((stream, address)) => {
+                    // If no connection is idle, the largest one makes room later.
+                    if accounts.is_crowded() {
+                        clients.evict_idle(Resource::Memory).await;
+                    }
                     // Dropping the socket closes it, and the client retries.
                     let Some(client) = clients.admit().await else { continue };
                     let service = Arc::clone(&service);
@@ -99,7 +114,7 @@ pub(crate) async fn serve(
                 }
                 Err(error) => {
                     // The usual cause is a lack of file descriptors.
-                    if !clients.evict_idle().await {
+                    if !clients.evict_idle(Resource::Files).await {
                         tracing::warn!(%error, "cannot accept a client connection");
                     }
                     time::sleep(ACCEPT_BACKOFF).await;
@@ -129,23 +144,35 @@ async fn serve_connection(
     service: Arc<Service>,
     mut is_stopping: watch::Receiver<bool>,
 ) {
+    let share = Arc::new(service.budget.share());
+    // The connection may take the memory of small requests at first, so that an operator can always connect.
+    if share.try_charge(Purpose::Request, CONNECTION_BYTES).is_none() {
+        return;
+    }
+    let mut memory = share.charge_used(Purpose::Session, CONNECTION_BYTES);
     let accepted = tokio::select! {
         biased;
-        accepted = handshake(&service, stream, schemes) => accepted,
+        accepted = handshake(&service, stream, schemes, &mut memory) => accepted,
+        () = evicted(&share, address) => None,
         () = client.must_go() => None,
         () = stopped(&mut is_stopping) => None,
     };
     let Some(stream) = accepted else { return };
     let is_trusted = service.settings.auth.trusts_common_name;
     let common_name = kontiki_tls::common_name(&stream).filter(|_| is_trusted).map(CommonName);
-    let (share, protocols) = (Arc::new(service.budget.share()), manner.protocols);
+    let protocols = manner.protocols;
     let handler = Handler { service, share, client, address, common_name, protocols };
     drive(stream, &handler, manner.http2, is_stopping).await;
 }
 
 /// Waits for the first byte and performs the TLS handshake, if any. Returns `None` on failure or
 /// timeout.
-async fn handshake(service: &Service, stream: TcpStream, schemes: Schemes) -> Option<Stream> {
+async fn handshake(
+    service: &Service,
+    stream: TcpStream,
+    schemes: Schemes,
+    memory: &mut Kept,
+) -> Option<Stream> {
     let mut first = [0];
     let Ok(Ok(1..)) = time::timeout(SILENCE_TIMEOUT, stream.peek(&mut first)).await else {
         return None;
@@ -156,6 +183,7 @@ async fn handshake(service: &Service, stream: TcpStream, schemes: Schemes) -> Op
         drop(time::timeout(CLOSE_TIMEOUT, reject_plaintext(stream)).await);
         return None;
     }
+    memory.resize(CONNECTION_BYTES + TLS_BYTES);
     let accepted = service.handshakes.run(tls.accept(stream)).await?;
     accepted.inspect_err(|error| tracing::info!(%error, "TLS handshake with a client failed")).ok()
 }

@@ -28,6 +28,7 @@ use crate::{
     ServerOptions, StartError, config,
     environment::BoxFuture,
     net::{
+        budget::Share,
         grpc::{Request, Response},
         http2,
         read_quota::ReadQuota,
@@ -164,7 +165,8 @@ async fn serve_http2(
     let quota = Arc::<ReadQuota>::default();
     let (is_closing, requested) = (AtomicBool::new(false), Notify::new());
     let stream = tokio::io::join(quota.reader(received), sent);
-    let mut connection = pin!(http2::serve(stream, HTTP2, &is_closing, |request| {
+    let share = Share::detached();
+    let mut connection = pin!(http2::serve(stream, HTTP2, &share, &is_closing, |request| {
         requested.notify_one();
         respond(*request)
     }));

@@ -10,25 +10,30 @@
 //!                         1/2                        3/8              1/4               0
 //! ```
 //!
+//! Only a connection that holds little for a purpose can go that far, so one client cannot starve the others.
+//!
 //! Some memory is in use before it can be refused, and the data can grow into what clients have
 //! borrowed. [`Accounts::reclaim`] then closes the connections that hold the most.
 
 use std::{
     cmp::Reverse,
     collections::BTreeMap,
+    future::poll_fn,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError, Weak,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
+    task::Poll,
     time::Duration,
 };
 
+use futures_util::task::AtomicWaker;
 use tokio::{sync::Notify, time};
 
 use super::ConnectionId;
 use crate::memory::{ClientMemory, MemoryBudget};
 
-/// A connection whose requests hold more than this cannot use the memory for small requests.
+/// A connection that holds more than this for one purpose is heavy.
 const LIGHT_BYTES_MAX: u64 = 256 << 10;
 
 /// Larger charges are counted at this size, so that their sum cannot overflow.
@@ -52,9 +57,13 @@ pub(crate) enum Purpose {
     Session,
     /// A large message, or data that waits in a buffer.
     Large,
-    /// A small request or response.
+    /// A small message.
     Small,
+    /// The state of a request that ends without the client's help.
+    Request,
 }
+
+const PURPOSES: usize = Purpose::Request as usize + 1;
 
 impl Purpose {
     fn is_lasting(self) -> bool {
@@ -82,10 +91,11 @@ pub(crate) struct Accounts {
 pub(super) struct Account {
     pub(super) id: ConnectionId,
     all: Arc<Accounts>,
-    lasting_bytes: AtomicU64,
-    passing_bytes: AtomicU64,
+    /// Indexed by [`Purpose`].
+    bytes: [AtomicU64; PURPOSES],
     is_evicted: AtomicBool,
-    eviction: Notify,
+    /// The connection's task checks at every turn, where a [`Notify`] would take a lock.
+    task: AtomicWaker,
 }
 
 /// Memory that is charged to a connection until this is dropped.
@@ -114,10 +124,9 @@ impl Accounts {
         let account = Arc::new(Account {
             id: self.next_id.fetch_add(1, Relaxed),
             all: Arc::clone(self),
-            lasting_bytes: AtomicU64::new(0),
-            passing_bytes: AtomicU64::new(0),
+            bytes: Default::default(),
             is_evicted: AtomicBool::new(false),
-            eviction: Notify::new(),
+            task: AtomicWaker::new(),
         });
         self.table().insert(account.id, Arc::downgrade(&account));
         account
@@ -127,33 +136,35 @@ impl Accounts {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The clients' limit, less this many eighths of their minimum.
-    fn limit_less(&self, eighths: u64) -> u64 {
-        self.memory.client_bytes_max() - self.memory.client_bytes_min() / 8 * eighths
+    /// The clients' limit, less this many sixteenths of their minimum.
+    fn limit_less(&self, sixteenths: u64) -> u64 {
+        self.memory.client_bytes_max() - self.memory.client_bytes_min() / 16 * sixteenths
     }
 
-    /// How much more can be charged for `purpose`.
-    pub(super) fn free_bytes(&self, purpose: Purpose) -> u64 {
-        let total = |eighths| self.limit_less(eighths).saturating_sub(self.memory.client_bytes());
-        let lasting =
-            |eighths| self.limit_less(eighths).saturating_sub(self.lasting_bytes.load(Relaxed));
-        match purpose {
-            Purpose::Stream => lasting(4).min(total(2)),
+    /// How much more a connection can charge for `purpose`.
+    pub(super) fn free_bytes(&self, purpose: Purpose, is_heavy: bool) -> u64 {
+        let total = |left| self.limit_less(left).saturating_sub(self.memory.client_bytes());
+        let lasting = |left| self.limit_less(left).saturating_sub(self.lasting_bytes.load(Relaxed));
+        match (purpose, is_heavy) {
+            (Purpose::Stream, _) | (Purpose::Session, true) => lasting(8).min(total(4)),
             // Large messages in flight must not keep a client from connecting.
-            Purpose::Session => lasting(3).min(total(1)),
-            Purpose::Large => total(2),
-            Purpose::Small => total(0),
+            (Purpose::Session, false) => lasting(6).min(total(2)),
+            // Requests must leave the memory that they need in order to end.
+            (Purpose::Request, true) => total(6),
+            (Purpose::Large, _) | (Purpose::Small, true) => total(4),
+            (Purpose::Small | Purpose::Request, false) => total(0),
         }
     }
 
-    /// Whether another `bytes` of sessions need memory that other lasting state holds.
-    pub(crate) fn is_crowded(&self, bytes: usize) -> bool {
-        self.limit_less(3) < self.lasting_bytes.load(Relaxed) + counted(bytes)
+    /// Whether an idle connection should make room for a new one. This begins before connections are
+    /// evicted for their size, by a margin for those that are still closing.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.limit_less(7) < self.lasting_bytes.load(Relaxed)
     }
 
     /// How much clients must give back, so that the budget holds and small requests find memory.
     fn excess_bytes(&self) -> u64 {
-        let lasting = self.lasting_bytes.load(Relaxed).saturating_sub(self.limit_less(3));
+        let lasting = self.lasting_bytes.load(Relaxed).saturating_sub(self.limit_less(6));
         lasting.max(self.memory.overdrawn_bytes())
     }
 
@@ -186,7 +197,7 @@ impl Accounts {
             }
             freed += account.bytes();
             if !account.is_evicted.swap(true, Relaxed) {
-                account.eviction.notify_one();
+                account.task.wake();
             }
         }
     }
@@ -194,7 +205,7 @@ impl Accounts {
 
 impl Account {
     pub(super) fn bytes(&self) -> u64 {
-        self.lasting_bytes.load(Relaxed) + self.passing_bytes.load(Relaxed)
+        self.bytes.iter().map(|bytes| bytes.load(Relaxed)).sum()
     }
 
     /// An empty charge.
@@ -214,12 +225,13 @@ impl Account {
         if kept.try_resize(bytes) {
             return Some(kept);
         }
-        if self.all.limit_less(2) < counted(bytes) {
+        if self.all.limit_less(4) < counted(bytes) {
             return None;
         }
-        let _first = match self.entitlement(purpose) {
-            Purpose::Small => self.all.small_waiters.lock().await,
-            _ => self.all.large_waiters.lock().await,
+        let _first = if purpose == Purpose::Small && !self.is_heavy(purpose) {
+            self.all.small_waiters.lock().await
+        } else {
+            self.all.large_waiters.lock().await
         };
         while !kept.try_resize(bytes) {
             time::sleep(RETRY_INTERVAL).await;
@@ -227,15 +239,17 @@ impl Account {
         Some(kept)
     }
 
-    /// Many small requests of one connection count as a large one, so that they cannot starve others.
-    fn entitlement(&self, purpose: Purpose) -> Purpose {
-        let is_heavy = LIGHT_BYTES_MAX < self.passing_bytes.load(Relaxed);
-        if purpose == Purpose::Small && is_heavy { Purpose::Large } else { purpose }
+    fn is_heavy(&self, purpose: Purpose) -> bool {
+        LIGHT_BYTES_MAX < self.bytes[purpose as usize].load(Relaxed)
     }
 
     /// Completes when the connection must be closed to free its memory.
     pub(super) async fn evicted(&self) {
-        self.eviction.notified().await;
+        poll_fn(|cx| {
+            self.task.register(cx.waker());
+            if self.is_evicted.load(Relaxed) { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
     }
 }
 
@@ -253,8 +267,12 @@ impl Kept {
     /// Changes the size. Returns `false`, and changes nothing, if an increase does not fit.
     pub(crate) fn try_resize(&mut self, bytes: usize) -> bool {
         let (account, bytes) = (&self.account, counted(bytes));
-        let fits = bytes <= self.bytes
-            || bytes - self.bytes <= account.all.free_bytes(account.entitlement(self.purpose));
+        if bytes == self.bytes {
+            return true;
+        }
+        let fits = bytes < self.bytes
+            || bytes - self.bytes
+                <= account.all.free_bytes(self.purpose, account.is_heavy(self.purpose));
         let is_resized = fits && self.memory.try_resize(bytes);
         if is_resized {
             self.record(bytes);
@@ -280,11 +298,9 @@ impl Kept {
         // The sums wrap around if this is a decrease.
         let change = bytes.wrapping_sub(self.bytes);
         self.bytes = bytes;
+        self.account.bytes[self.purpose as usize].fetch_add(change, Relaxed);
         if self.purpose.is_lasting() {
-            self.account.lasting_bytes.fetch_add(change, Relaxed);
             self.account.all.lasting_bytes.fetch_add(change, Relaxed);
-        } else {
-            self.account.passing_bytes.fetch_add(change, Relaxed);
         }
     }
 }
@@ -348,7 +364,9 @@ mod tests {
         let greedy = budget.share();
         let purposes = [Purpose::Stream, Purpose::Session, Purpose::Large, Purpose::Small];
         let held = purposes.map(|purpose| fill(&greedy, purpose));
-        assert_eq!(held.each_ref().map(|kept| kept.len() / 16), [8, 2, 2, 0], "in MiB");
+        assert_eq!(held.each_ref().map(Vec::len), [128, 5, 59, 5], "in units of 64 KiB");
+        assert_eq!(fill(&greedy, Purpose::Request).len(), 5);
+        assert!(budget.share().try_charge(Purpose::Session, 64 << 10).is_some());
         assert!(budget.share().try_take(SMALL_BYTES_MAX).is_some());
         assert_eq!(greedy.reserve(MIB).unwrap_err(), Refusal::TooManyRequests);
     }
@@ -357,7 +375,9 @@ mod tests {
     async fn events_are_sent_when_watchers_have_filled_the_memory() {
         let (_, budget) = budget(0);
         let share = budget.share();
-        let _watchers = [Purpose::Stream, Purpose::Session].map(|purpose| fill(&share, purpose));
+        let _watchers = fill(&share, Purpose::Stream);
+        let connect = || budget.share().try_charge(Purpose::Session, 64 << 10);
+        let _connections: Vec<_> = iter::from_fn(connect).collect();
         assert!(share.try_take_for_stream(10 * MIB).is_some());
     }
 
@@ -393,11 +413,7 @@ mod tests {
         // The budget is not overdrawn yet, but nothing would be left for small requests.
         memory.set_data_bytes(memory.capacity_bytes() - (64 << 20));
         assert_eq!(evicted().await, [false, true, false]);
-        assert_eq!(
-            evicted().await,
-            [false; 3],
-            "the memory of a closing connection counts as free"
-        );
+        assert_eq!(evicted().await, [false, true, false], "its memory counts as free");
     }
 
     #[tokio::test(start_paused = true)]

@@ -37,7 +37,7 @@ pub(super) struct Intake {
     receiving_bytes_max: usize,
     backlog: Arc<Semaphore>,
     backlog_bytes_max: usize,
-    /// Counts the arrivals of data for admitted messages.
+    /// Counts the calls to [`Share::on_received`].
     progress: AtomicUsize,
 }
 
@@ -159,7 +159,8 @@ impl Share {
         self.intake.progress.load(Relaxed)
     }
 
-    /// Records that data of an admitted message has arrived.
+    /// Records that data of an admitted message has arrived, or that a request has left the
+    /// connection's read buffer.
     pub(crate) fn on_received(&self) {
         self.intake.progress.fetch_add(1, Relaxed);
     }

@@ -88,6 +88,10 @@ impl<M: Message + Default> Requests<M> {
         Self { input, limits, share, method, of: PhantomData }
     }
 
+    pub(crate) fn share(&self) -> &Share {
+        &self.share
+    }
+
     /// Returns the next message, or `None` if the client has sent its last. Cancel safe.
     ///
     /// # Errors

@@ -11,7 +11,7 @@
 //! | `max_concurrent_streams` | not sent | not sent if unlimited | as grpc-go, and at most 2³¹−1 |
 //! | `max_frame_size` | 16 KiB | 16 KiB | default |
 //! | `header_table_size` | 4 KiB | 4 KiB | default |
-//! | `max_header_list_size` | 16 MiB | 16 MiB | [`FIELDS_BYTES_MAX`], because headers are not charged |
+//! | `max_header_list_size` | 16 MiB | 16 MiB | [`FIELDS_BYTES_MAX`], because headers are in memory before they are charged |
 //! | `data_frame_budget` | half the connection window | no limit | no limit |
 //! | `max_local_error_reset_streams` | 1,024 per connection | no limit; pauses reading | the same as grpc-go |
 //! | `max_pending_accept_reset_streams` | 20 | no limit | [`PENDING_RESETS_MAX`] |

@@ -25,13 +25,17 @@ use bytes::{Bytes, BytesMut};
 use h2::{Reason, RecvStream};
 
 use super::{FRAME_BYTES, STREAM_WINDOW_BYTES};
-use crate::net::request_body::RequestBody;
+use crate::net::{
+    budget::{Kept, Purpose, Share},
+    request_body::RequestBody,
+};
 
 /// The flow control windows that the bodies of one connection need.
 #[derive(Debug)]
 pub(super) struct Windows {
     parked_bytes: AtomicUsize,
     stream_bytes: AtomicU32,
+    share: Share,
 }
 
 /// The handler's end of a body that is still arriving.
@@ -62,6 +66,8 @@ struct Shared {
     parked_max: usize,
     /// This stream's part of the connection's parked bytes.
     parked: usize,
+    /// Covers the unread bytes that are not parked.
+    memory: Kept,
     connection: Arc<Windows>,
     reader: Option<Waker>,
     pump: Option<Waker>,
@@ -77,15 +83,21 @@ pub(super) fn open(stream: RecvStream, connection: &Arc<Windows>) -> (RequestBod
         buffer.release();
         return (RequestBody::Complete(data), None);
     }
+    let memory = connection.share.charge_used(Purpose::Large, buffer.unreleased);
     let connection = Arc::clone(connection);
-    let shared = Shared { buffer, parked_max: 0, parked: 0, connection, reader: None, pump: None };
+    let shared =
+        Shared { buffer, parked_max: 0, parked: 0, memory, connection, reader: None, pump: None };
     let shared = Arc::new(Mutex::new(shared));
     (RequestBody::Http2(Inbound(Arc::clone(&shared))), Some(Pump(shared)))
 }
 
 impl Windows {
-    pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self { parked_bytes: 0.into(), stream_bytes: STREAM_WINDOW_BYTES.into() })
+    pub(super) fn new(share: &Share) -> Arc<Self> {
+        Arc::new(Self {
+            parked_bytes: 0.into(),
+            stream_bytes: STREAM_WINDOW_BYTES.into(),
+            share: share.clone(),
+        })
     }
 
     pub(super) fn parked_bytes(&self) -> usize {
@@ -154,6 +166,16 @@ impl Shared {
             // The sum wraps around if this is a decrease.
             self.connection.parked_bytes.fetch_add(parked.wrapping_sub(before), Relaxed);
         }
+        self.update_memory();
+    }
+
+    fn update_memory(&mut self) {
+        self.memory.resize(self.buffer.unreleased.saturating_sub(self.parked));
+    }
+
+    fn release(&mut self) {
+        self.buffer.release();
+        self.update_memory();
     }
 
     fn wake_reader(&mut self) {
@@ -180,8 +202,8 @@ impl Inbound {
     /// called again, so the handler and the buffer together hold at most one window.
     pub(crate) fn poll_data(&self, cx: &Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
         let mut shared = lock(&self.0);
+        shared.release();
         let buffer = &mut shared.buffer;
-        buffer.release();
         if 0 < buffer.len() {
             return Poll::Ready(Some(Ok(buffer.take())));
         }
@@ -193,7 +215,7 @@ impl Inbound {
     }
 
     pub(crate) fn release(&self) {
-        lock(&self.0).buffer.release();
+        lock(&self.0).release();
     }
 
     pub(crate) fn is_end_stream(&self) -> bool {
@@ -229,7 +251,7 @@ impl Drop for Inbound {
         shared.parked_max = 0;
         shared.update_parked();
         drop(shared.buffer.take());
-        shared.buffer.release();
+        shared.release();
         shared.buffer.stream = None;
         shared.wake_pump();
     }

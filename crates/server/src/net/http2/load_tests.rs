@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use h2::{
     SendStream,
@@ -76,7 +77,7 @@ fn start(budget: &Arc<Budget>, streams_max: u32) -> DuplexStream {
     let share = Arc::new(budget.share());
     tokio::spawn(async move {
         let handle = |request| handle(request, Arc::clone(&share));
-        serve(server, settings, &AtomicBool::new(false), handle).await
+        serve(server, settings, &share, &AtomicBool::new(false), handle).await
     });
     client
 }

@@ -10,6 +10,7 @@ mod keepalive;
 mod load_tests;
 mod response;
 mod rounds;
+mod tables;
 #[cfg(test)]
 mod tests;
 mod throttle;
@@ -22,7 +23,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use h2::Reason;
 use tokio::{
@@ -30,12 +30,13 @@ use tokio::{
     task,
 };
 
-use crate::net::{grpc::Request, http2_fields::PREFACE};
+use crate::net::{budget::Share, grpc::Request, http2_fields::PREFACE};
 use builder::{CONNECTION_WINDOW_BYTES, builder};
 use inbound::Windows;
 use keepalive::Keepalive;
 use rounds::Rounds;
-use throttle::Throttle;
+use tables::Tables;
+use throttle::{Activity, Throttle};
 
 pub(crate) use builder::{FRAME_BYTES, STREAM_WINDOW_BYTES};
 pub(crate) use inbound::Inbound;
@@ -66,20 +67,22 @@ pub(crate) async fn detect(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<
 pub(crate) async fn serve<F, B>(
     io: impl AsyncRead + AsyncWrite + Unpin,
     settings: Settings,
+    share: &Share,
     is_closing: &AtomicBool,
     handle: impl Fn(Box<Request>) -> F,
 ) -> Result<(), h2::Error>
 where
     F: Future<Output = http::Response<B>>,
-    B: http_body::Body<Data = Bytes> + Unpin,
+    B: http_body::Body<Data: bytes::Buf + Default> + Unpin,
 {
-    let has_input = AtomicBool::new(false);
-    let io = Throttle::new(io, &has_input);
-    let mut connection = builder(settings.streams_max).handshake::<_, Bytes>(io).await?;
+    let activity = Activity::default();
+    let io = Throttle::new(io, &activity);
+    let mut connection = builder(settings.streams_max).handshake::<_, B::Data>(io).await?;
     let mut keepalive = Keepalive::new(&settings, connection.ping_pong());
     let rounds = Rounds::new();
     let (mut requests, mut pumps) = (FuturesUnordered::new(), FuturesUnordered::new());
-    let windows = Windows::new();
+    let windows = Windows::new(share);
+    let mut tables = Tables::new(share);
     let mut granted = Granted { parked_bytes: 0, stream_bytes: STREAM_WINDOW_BYTES };
     let mut is_draining = false;
     rounds
@@ -106,8 +109,10 @@ where
                     body
                 }));
                 requests.push(response::send(&handle, request, responder, &rounds));
+                tables.on_accepted();
             }
-            if has_input.swap(false, Ordering::Relaxed) {
+            tables.update(requests.len(), activity.spent.load(Ordering::Relaxed));
+            if activity.has_input.swap(false, Ordering::Relaxed) {
                 keepalive.on_input(rounds.turn_began());
             }
             if keepalive.take_timeout(cx) {
@@ -135,7 +140,10 @@ impl Granted {
     /// stream window.
     fn update(
         &mut self,
-        connection: &mut h2::server::Connection<impl AsyncRead + AsyncWrite + Unpin, Bytes>,
+        connection: &mut h2::server::Connection<
+            impl AsyncRead + AsyncWrite + Unpin,
+            impl bytes::Buf,
+        >,
         windows: &Windows,
         cx: &Context<'_>,
     ) {

@@ -6,7 +6,7 @@ use std::{
     task::{Poll, ready},
 };
 
-use bytes::Bytes;
+use bytes::Buf;
 use h2::{Reason, SendStream, server::SendResponse};
 use http::{Method, header::CONTENT_LENGTH};
 use http_body::Body;
@@ -18,12 +18,12 @@ use crate::net::grpc::Request;
 pub(super) async fn send<F, B>(
     handle: &impl Fn(Box<Request>) -> F,
     request: Box<Request>,
-    mut responder: SendResponse<Bytes>,
+    mut responder: SendResponse<B::Data>,
     rounds: &Rounds,
 ) -> Option<()>
 where
     F: Future<Output = http::Response<B>>,
-    B: Body<Data = Bytes> + Unpin,
+    B: Body<Data: Buf + Default> + Unpin,
 {
     let (mut stream, body) = {
         let is_head = request.method() == Method::HEAD;
@@ -50,9 +50,9 @@ where
     send_body(&mut stream, body, rounds).await
 }
 
-async fn send_body(
-    stream: &mut SendStream<Bytes>,
-    mut body: impl Body<Data = Bytes> + Unpin,
+async fn send_body<D: Buf + Default>(
+    stream: &mut SendStream<D>,
+    mut body: impl Body<Data = D> + Unpin,
     rounds: &Rounds,
 ) -> Option<()> {
     let mut is_first = true;
@@ -62,7 +62,7 @@ async fn send_body(
             Poll::Pending => stream.poll_reset(cx).map(|_| None),
         });
         let data = match next.await? {
-            None => return stream.send_data(Bytes::new(), true).ok(),
+            None => return stream.send_data(D::default(), true).ok(),
             Some(Err(_)) => {
                 stream.send_reset(Reason::INTERNAL_ERROR);
                 return None;
@@ -86,7 +86,7 @@ async fn send_body(
 }
 
 /// Waits until the client can accept more than is queued. Returns `None` if it cancels.
-async fn wait_for_capacity(stream: &mut SendStream<Bytes>) -> Option<()> {
+async fn wait_for_capacity(stream: &mut SendStream<impl Buf>) -> Option<()> {
     stream.reserve_capacity(1);
     while stream.capacity() == 0 {
         poll_fn(|cx| stream.poll_capacity(cx)).await?.ok()?;

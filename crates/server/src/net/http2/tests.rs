@@ -6,6 +6,7 @@ use std::{
     sync::{Arc, atomic::AtomicUsize},
 };
 
+use bytes::Bytes;
 use http_body::{Body, Frame};
 use tokio::{
     io::{AsyncWriteExt as _, DuplexStream, duplex},
@@ -46,7 +47,10 @@ where
     B: Body<Data = Bytes, Error: Send> + Unpin + Send,
 {
     let (client, server) = duplex(1 << 20);
-    tokio::spawn(async move { serve(server, SETTINGS, &AtomicBool::new(false), handle).await });
+    let share = Share::detached();
+    tokio::spawn(
+        async move { serve(server, SETTINGS, &share, &AtomicBool::new(false), handle).await },
+    );
     client
 }
 
@@ -160,7 +164,8 @@ async fn only_a_client_that_ignores_pings_is_disconnected() {
 async fn shutdown_waits_for_requests_in_flight() {
     let (io, server) = duplex(1 << 20);
     let (is_closing, release) = (AtomicBool::new(false), tokio::sync::Notify::new());
-    let mut served = pin!(serve(server, SETTINGS, &is_closing, |_| async {
+    let share = Share::detached();
+    let mut served = pin!(serve(server, SETTINGS, &share, &is_closing, |_| async {
         release.notified().await;
         text()
     }));
@@ -244,7 +249,7 @@ async fn requests_are_not_read_faster_than_they_run() {
     let count = Arc::clone(&served);
     tokio::spawn(async move {
         let io = tokio::io::join(server, tokio::io::sink());
-        serve(io, SETTINGS, &AtomicBool::new(false), |_| async {
+        serve(io, SETTINGS, &Share::detached(), &AtomicBool::new(false), |_| async {
             count.fetch_add(1, Ordering::Relaxed);
             time::advance(Duration::from_millis(2)).now_or_never();
             text()

@@ -8,7 +8,7 @@ use std::{
     io::{self, IoSlice},
     mem,
     pin::Pin,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     task::{Context, Poll, ready},
 };
 
@@ -16,28 +16,35 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 const ALLOWANCE_BYTES: usize = 256 << 10;
 
+/// What a [`Throttle`] reports to the task that polls it.
+#[derive(Default)]
+pub(super) struct Activity {
+    /// Set whenever bytes are read.
+    pub(super) has_input: AtomicBool,
+    /// The bytes read while blocked, minus the bytes written since.
+    pub(super) spent: AtomicUsize,
+}
+
 /// A socket whose two directions are polled by the same task.
 pub(super) struct Throttle<'a, T> {
     io: T,
-    /// Set whenever bytes are read.
-    has_input: &'a AtomicBool,
+    activity: &'a Activity,
     /// Whether the last write returned `Pending`.
     is_blocked: bool,
-    /// The bytes read while blocked, minus the bytes written since.
-    spent: usize,
     /// Whether a read waits for a write.
     is_paused: bool,
 }
 
 impl<'a, T> Throttle<'a, T> {
-    pub(super) fn new(io: T, has_input: &'a AtomicBool) -> Self {
-        Self { io, has_input, is_blocked: false, spent: 0, is_paused: false }
+    pub(super) fn new(io: T, activity: &'a Activity) -> Self {
+        Self { io, activity, is_blocked: false, is_paused: false }
     }
 
     fn on_write(&mut self, written: &Poll<io::Result<usize>>, cx: &Context<'_>) {
         self.is_blocked = written.is_pending();
         if let Poll::Ready(Ok(count)) = written {
-            self.spent = self.spent.saturating_sub(*count);
+            let spent = &self.activity.spent;
+            spent.store(spent.load(Relaxed).saturating_sub(*count), Relaxed);
             if mem::take(&mut self.is_paused) {
                 cx.waker().wake_by_ref();
             }
@@ -51,7 +58,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Throttle<'_, T> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.is_blocked && ALLOWANCE_BYTES <= self.spent {
+        if self.is_blocked && ALLOWANCE_BYTES <= self.activity.spent.load(Relaxed) {
             self.is_paused = true;
             return Poll::Pending;
         }
@@ -59,10 +66,10 @@ impl<T: AsyncRead + Unpin> AsyncRead for Throttle<'_, T> {
         ready!(Pin::new(&mut self.io).poll_read(cx, buf))?;
         let count = buf.filled().len() - before;
         if 0 < count {
-            self.has_input.store(true, Ordering::Relaxed);
+            self.activity.has_input.store(true, Relaxed);
         }
         if self.is_blocked {
-            self.spent += count;
+            self.activity.spent.fetch_add(count, Relaxed);
         }
         Poll::Ready(Ok(()))
     }

@@ -6,6 +6,7 @@ use std::{
     error::Error,
     future::poll_fn,
     io,
+    net::SocketAddr,
     pin::pin,
     sync::{
         Arc,
@@ -25,15 +26,17 @@ use tokio::{
     time,
 };
 
-use super::handler::{Handler, TrackedBody};
+use super::{
+    buffers::ReadBuffers,
+    handler::{Handler, TrackedBody},
+};
 use crate::{
     api::http::{
         self,
         gateway::{self, websocket::SessionSlot},
     },
     net::{
-        budget::Share,
-        connections::Connection,
+        budget::{Purpose, Share},
         grpc::Request,
         hang_up::HangUpReader,
         http2,
@@ -60,7 +63,7 @@ pub(super) async fn drive(
     settings: http2::Settings,
     mut is_stopping: watch::Receiver<bool>,
 ) {
-    let Handler { client, share, .. } = handler;
+    let Handler { client, share, address, .. } = handler;
     let (received, sent) = tokio::io::split(stream);
     let sent = WriteBuffer::new(sent);
     let buffer = sent.share();
@@ -78,20 +81,24 @@ pub(super) async fn drive(
         let stream = tokio::io::join(io::Cursor::new(start).chain(reader), sent);
         if is_http2 {
             let handle = |request| handler.handle(request);
-            return Ok(http2::serve(stream, settings, is_closing, handle).await?);
+            return Ok(http2::serve(stream, settings, share, is_closing, handle).await?);
         }
         serve_http1(stream, is_closing, |mut request| {
             received.set_armed(ends_with_connection(request.uri().path()));
+            share.on_received();
             session.offer_to(&mut request);
             handler.handle(Box::new(request))
         })
         .await
         .map_err(Box::<dyn Error + Send + Sync>::from)
     });
-    let mut turns = Turns::new(connection, buffer.share());
+    let output_memory = || share.charge_used(Purpose::Large, 0);
+    let mut turns = Turns::new(connection, buffer.share()).charged_to(output_memory());
+    let mut input = ReadBuffers::new(share, &quota);
     let ended = tokio::select! {
         biased;
         ended = quota.run(&mut turns) => ended,
+        () = out_of_memory(&mut input, share, *address) => return,
         () = never_established(&quota) => return,
         () = received.hung_up() => return,
         () = client.must_go() => {
@@ -115,7 +122,9 @@ pub(super) async fn drive(
         tracing::debug!(%error, "client connection closed with an error");
     } else if let Some(session) = session.take() {
         let _open = client.begin_call();
-        serve_upgraded(Turns::new(pin!(session), buffer), client, share, is_stopping).await;
+        let session = pin!(session);
+        let session = Turns::new(session, buffer).charged_to(output_memory());
+        serve_upgraded(session, handler, &mut input, is_stopping).await;
     }
 }
 
@@ -153,16 +162,41 @@ fn ends_with_connection(path: &str) -> bool {
 /// Drives a WebSocket session until it ends, or its connection must be closed.
 async fn serve_upgraded(
     session: impl Future<Output = ()>,
-    client: &Connection,
-    share: &Share,
+    Handler { client, share, address, .. }: &Handler,
+    input: &mut ReadBuffers<'_>,
     mut is_stopping: watch::Receiver<bool>,
 ) {
     tokio::select! {
+        biased;
         () = session => {}
+        () = out_of_memory(input, share, *address) => {}
         () = client.must_go() => {}
         () = share.stalled() => {}
         () = stopped(&mut is_stopping) => {}
     }
+}
+
+/// Completes when the connection must be closed for lack of memory, and logs why.
+async fn out_of_memory(input: &mut ReadBuffers<'_>, share: &Share, client: SocketAddr) {
+    tokio::select! {
+        biased;
+        () = input.overflowed() => tracing::warn!(
+            %client,
+            "closing a client connection: no memory is left for its incomplete request",
+        ),
+        () = evicted(share, client) => {}
+    }
+}
+
+/// Completes when the connection is the largest borrower of memory that is needed, and logs that.
+pub(super) async fn evicted(share: &Share, client: SocketAddr) {
+    share.evicted().await;
+    tracing::warn!(
+        %client,
+        bytes = share.charged_bytes(),
+        "closing the client connection that uses the most memory, because the member is at its \
+         memory limit. Raise the limit, or check the client for leaked watchers or streams",
+    );
 }
 
 /// Completes if the client does not start HTTP in time. gRPC clients send their preface immediately, and

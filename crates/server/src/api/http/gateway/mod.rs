@@ -123,6 +123,18 @@ pub(crate) fn ends_with_connection(path: &str) -> bool {
     })
 }
 
+/// Whether the client decides when a request for this path ends.
+pub(crate) fn waits_indefinitely(path: &str) -> bool {
+    matches!(
+        relative(path),
+        Some("/watch" | "/lock/lock" | "/election/campaign" | "/election/observe")
+    )
+}
+
+pub(crate) fn is_keepalive(path: &str) -> bool {
+    relative(path) == Some("/lease/keepalive")
+}
+
 /// Handles one request.
 pub(crate) async fn answer(service: &Arc<Service>, share: &Arc<Share>, call: Request) -> Response {
     let page = call.headers().get(ORIGIN).filter(|origin| is_allowed(service, origin)).cloned();
@@ -130,13 +142,18 @@ pub(crate) async fn answer(service: &Arc<Service>, share: &Arc<Share>, call: Req
         Ok(response) => response,
         Err(Failure(status)) => {
             trace::failed(&status);
-            respond(http_status(status.code()), Body::Plain(error_body(&status).into()))
+            refuse(&status)
         }
     };
     if let Some(page) = page {
         crate::api::http::let_read(&mut response, page);
     }
     response
+}
+
+/// The response for an error.
+pub(crate) fn refuse(status: &Status) -> Response {
+    respond(http_status(status.code()), Body::Plain(error_body(status).into()))
 }
 
 fn error_body(status: &Status) -> String {

@@ -43,15 +43,21 @@ use tonic::Status;
 use super::{Invocation, error_body, request};
 use crate::{
     environment::BoxFuture,
-    net::grpc::{Body, Call, Request, Response},
-    status::Failure,
+    net::{
+        budget::{Kept, Purpose},
+        grpc::{Body, Call, Request, Response},
+    },
+    status::{Failure, Refusal},
 };
 
-/// Incoming messages are buffered outside the memory budget. Stream requests are far smaller.
+/// Incoming messages are in memory before they are charged. Stream requests are far smaller.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 /// Larger responses are fragmented, so that they stay in the memory budget until they are sent.
 const FRAME_BYTES: usize = 64 << 10;
+
+/// The memory of a session and its RPC, in addition to that of the connection.
+const SESSION_BYTES: usize = 24 << 10;
 
 /// Reading pauses while this many requests wait for the handler.
 const QUEUED_MAX: usize = 8;
@@ -121,6 +127,10 @@ pub(super) fn accept(invocation: Invocation, mut request: Request) -> Result<Res
     let key = client_key(request.headers()).map_err(invalid)?;
     let slot = request.extensions().get::<SessionSlot>().cloned();
     let slot = slot.ok_or_else(|| invalid("use HTTP/1.1"))?;
+    let is_renewal = super::is_keepalive(request.uri().path());
+    let purpose = if is_renewal { Purpose::Session } else { Purpose::Stream };
+    let memory =
+        invocation.share.try_charge(purpose, SESSION_BYTES).ok_or(Refusal::TooManyRequests)?;
     let accept = STANDARD.encode(Sha1::digest([key.as_bytes(), GUID].concat()));
     let mut response = Response::new(Body::Done);
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -131,13 +141,13 @@ pub(super) fn accept(invocation: Invocation, mut request: Request) -> Result<Res
     if token(&request).is_some() {
         headers.insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
     }
-    let session = Box::pin(run(invocation, hyper::upgrade::on(&mut request)));
+    let session = Box::pin(run(invocation, hyper::upgrade::on(&mut request), memory));
     *slot.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(session);
     Ok(response)
 }
 
 /// Serves one RPC. Closing the socket cancels it.
-async fn run(invocation: Invocation, upgrade: OnUpgrade) {
+async fn run(invocation: Invocation, upgrade: OnUpgrade, _memory: Kept) {
     let Ok(upgraded) = upgrade.await else { return };
     let config = WebSocketConfig::default()
         .read_buffer_size(4 << 10)
@@ -157,10 +167,12 @@ async fn run(invocation: Invocation, upgrade: OnUpgrade) {
                 Err(error) => return Ok(close_frame(&error)),
             };
             let Invocation { service, share, method, .. } = &invocation;
+            share.on_received();
             for message in request::translate(service, share, method, text).await? {
+                let _memory = share.charge_used(Purpose::Large, message.len());
                 let Ok(_slot) = Arc::clone(&slots).acquire_owned().await else { break };
                 // A handler that has stopped reading needs no more requests.
-                drop(requests.send(Bytes::from_owner(Queued { message, _slot })));
+                drop(requests.send(Bytes::from_owner(Queued { message, _slot, _memory })));
             }
         }
         Ok(None)
@@ -205,6 +217,7 @@ async fn fail(mut sink: Sink, source: SplitStream<Socket>, frame: CloseFrame) ->
 struct Queued {
     message: Bytes,
     _slot: OwnedSemaphorePermit,
+    _memory: Kept,
 }
 
 impl AsRef<[u8]> for Queued {
@@ -227,9 +240,13 @@ async fn respond(
     };
     let mut body = pin!(invocation.run(call).await?);
     let (mut line, mut opcode) = (Vec::new(), Data::Text);
+    let mut buffer_memory = invocation.share.charge_used(Purpose::Stream, 0);
+    let mut memory = invocation.share.charge_used(Purpose::Large, 0);
     while let Some(frame) = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await {
         invocation.share.moved();
         let chunk = frame?.into_data().unwrap_or_default();
+        // The frame that is being sent is a copy.
+        memory.resize(chunk.len() + chunk.len().min(FRAME_BYTES));
         let lines = chunk.split_inclusive(|byte| *byte == b'\n');
         for piece in lines.flat_map(|line| line.chunks(FRAME_BYTES)) {
             line.extend_from_slice(piece);
@@ -240,6 +257,9 @@ async fn respond(
                 invocation.share.moved();
             }
         }
+        memory.resize(line.len());
+        // The socket's write buffer never shrinks.
+        buffer_memory.resize(buffer_memory.bytes().max(chunk.len().min(FRAME_BYTES)));
     }
     if line.is_empty() && opcode == Data::Text {
         Ok(())
