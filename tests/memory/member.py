@@ -1,0 +1,191 @@
+"""Members as processes, each in its own cgroup."""
+
+import os
+import shutil
+import socket
+import subprocess
+import tempfile
+import threading
+import time
+import urllib.request
+from collections.abc import Callable
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+import pytest
+
+import protobuf as pb
+from cgroup import Cgroup
+from client import TIMEOUT_SECONDS, Client
+
+MIB = 1 << 20
+TXN_OPS_MAX = 5_000
+PORTS = iter(range(int(os.environ.get("KONTIKI_CI_PORT", "23790")), 32_768))
+
+# With less free memory than this, the kernel evicts the program's code instead of killing it, and the
+# member crawls for minutes. That counts as a kill if it lasts this long.
+THRASHING_BYTES = 8 * MIB
+THRASHING_SECONDS = 3
+
+# A short log, so that a member that was down soon needs a snapshot.
+FLAGS = [f"--max-txn-ops={TXN_OPS_MAX}", f"--log-segment-bytes={8 * MIB}", f"--log-bytes-max={32 * MIB}"]
+
+
+def free_port() -> int:
+    """A port below the ephemeral range, where the thousands of client sockets cannot take it."""
+    for port in PORTS:
+        try:
+            socket.create_server(("127.0.0.1", port)).close()
+        except OSError:
+            continue
+        return port
+    raise OSError("no free port")
+
+
+class Member:
+    """Leaving its `with` block fails the test if the kernel has killed it."""
+
+    def __init__(self, limit_mib: int, name: str = "first") -> None:
+        try:
+            self.cgroup = Cgroup(limit_mib * MIB)
+        except OSError as error:
+            pytest.skip(f"cannot create a memory cgroup: {error}")
+        self.name = name
+        self.limit_mib = limit_mib
+        self.dir = Path(tempfile.mkdtemp(prefix="kontiki-memory-"))
+        self.port = free_port()
+        self.url = f"http://127.0.0.1:{self.port}"
+        self.peer_url = f"http://127.0.0.1:{free_port()}"
+        self.cluster = [f"--initial-cluster={name}={self.peer_url}"]
+        self.process: subprocess.Popen[bytes] | None = None
+        self.probe = "/readyz"
+        self.has_thrashed = False
+        self.is_done = threading.Event()
+        self.watchdog = threading.Thread(target=self.kill_if_thrashing)
+        self.watchdog.start()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        self.kill()
+        self.is_done.set()
+        self.watchdog.join()
+        kills = self.cgroup.kills() + self.has_thrashed
+        if kills or error:
+            print(f"the log of {self.name} ends with:\n{self.log()[-3000:]}")
+        self.cgroup.remove()
+        shutil.rmtree(self.dir)
+        assert kills == 0, f"{self.name} was killed for memory, with a limit of {self.limit_mib} MiB"
+
+    def kill_if_thrashing(self) -> None:
+        last_healthy = time.monotonic()
+        while not self.is_done.wait(0.2):
+            if self.cgroup.anonymous_bytes() < self.limit_mib * MIB - THRASHING_BYTES:
+                last_healthy = time.monotonic()
+            elif time.monotonic() > last_healthy + THRASHING_SECONDS and (process := self.process):
+                self.has_thrashed = True
+                process.kill()
+
+    def start(self) -> None:
+        command = [os.environ["KONTIKI"], "serve", f"--name={self.name}", f"--data-dir={self.dir / 'data'}"]
+        command += [f"--listen-client-urls={self.url}", f"--advertise-client-urls={self.url}"]
+        command += [f"--listen-peer-urls={self.peer_url}", f"--initial-advertise-peer-urls={self.peer_url}"]
+        with (self.dir / "log").open("ab") as log:
+            self.process = subprocess.Popen(self.cgroup.wrap(command + self.cluster + FLAGS), stdout=log, stderr=log)
+        self.until("it is ready", lambda: self.get(self.probe) is not None)
+
+    def kill(self) -> None:
+        if self.process:
+            if self.process.poll() is None:
+                print(f"{self.name} peaked at {self.peak_mib()} of {self.limit_mib} MiB")
+            self.process.kill()
+            self.process.wait()
+            self.process = None
+
+    def crash_and_restart(self) -> None:
+        self.kill()
+        self.start()
+
+    def join(self, leader: "Member") -> None:
+        """Starts as a learner, so that the leader does not depend on it."""
+        leader.call("Cluster/MemberAdd", pb.field(1, self.peer_url.encode()) + pb.field(2, True))
+        peers = f"{leader.name}={leader.peer_url},{self.name}={self.peer_url}"
+        self.cluster = [f"--initial-cluster={peers}", "--initial-cluster-state=existing"]
+        self.probe = "/livez"  # a learner is never ready
+        self.start()
+        self.catch_up(leader)
+
+    def catch_up(self, leader: "Member") -> None:
+        wanted = leader.applied_index()
+        self.until("it has caught up", lambda: self.applied_index() >= wanted)
+
+    def install_snapshot(self, leader: "Member") -> None:
+        """Stays down until the leader has discarded the entries that this member needs."""
+        self.kill()
+        needed = leader.applied_index() + 1
+
+        def is_discarded() -> bool:
+            # Deleting a long key that does not exist fills the log, even of a member that is full.
+            for _ in range(8):
+                leader.call("KV/DeleteRange", pb.field(1, os.urandom(MIB)))
+            return leader.metric("kontiki_log_first_index") > needed + 8
+
+        leader.until("the log is compacted", is_discarded)
+        installs = self.log().count("snapshot installed")
+        self.start()
+        self.catch_up(leader)
+        assert self.log().count("snapshot installed") > installs
+
+    def until(self, what: str, condition: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while True:
+            assert self.process and self.process.poll() is None, f"{self.name} has exited before {what}"
+            try:
+                if condition():
+                    return
+            except OSError:
+                pass  # it is not listening yet, or restarts to make room for a snapshot
+            assert time.monotonic() < deadline, f"{self.name} timed out before {what}"
+            time.sleep(0.1)
+
+    def call(self, method: str, request: bytes = b"") -> memoryview:
+        """A call on a new connection, as by an operator."""
+        client = Client(self.port)
+        try:
+            return client.call(method, request)
+        finally:
+            client.close()
+
+    def get(self, path: str) -> str:
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(self.url + path, timeout=TIMEOUT_SECONDS) as response:
+            return str(response.read().decode())
+
+    def metric(self, name: str) -> float:
+        samples = (line.rsplit(" ", 1) for line in self.get("/metrics").splitlines() if line.startswith(name))
+        return next((float(value) for found, value in samples if found.split("{")[0] == name), 0)
+
+    def applied_index(self) -> int:
+        return int(self.metric("kontiki_applied_index"))
+
+    def count(self, prefix: bytes) -> int:
+        serializable, count_only = pb.field(7, True), pb.field(9, True)
+        return pb.integer(self.call("KV/Range", pb.span(prefix) + serializable + count_only), 4)
+
+    def peak_mib(self) -> int:
+        """The highest resident memory of the current process."""
+        return self.status_mib("VmHWM:")
+
+    def resident_mib(self) -> int:
+        return self.status_mib("VmRSS:")
+
+    def status_mib(self, name: str) -> int:
+        assert self.process
+        lines = Path(f"/proc/{self.process.pid}/status").read_text().splitlines()
+        return next((int(line.split()[1]) >> 10 for line in lines if line.startswith(name)), 0)
+
+    def log(self) -> str:
+        path = self.dir / "log"
+        return path.read_text(errors="replace") if path.exists() else ""

@@ -1,0 +1,123 @@
+"""One test for each kind of load that can exhaust the memory of a member."""
+
+import os
+from collections.abc import Callable, Iterator
+
+import pytest
+
+import protobuf as pb
+from client import Client
+from crowd import Crowd
+from data import PREFIX, Data
+from member import Member
+
+PREV_KV = pb.field(3, True)
+
+
+@pytest.fixture
+def member() -> Iterator[Member]:
+    with Member(256) as started:
+        started.start()
+        yield started
+
+
+def test_a_member_rejects_keys_at_its_limit_and_recovers(member: Member) -> None:
+    data = Data(member)
+    accepted = data.fill(key_bytes=100)
+    assert accepted >= 800_000
+    member.crash_and_restart()
+    assert member.count(PREFIX) >= accepted
+    data.delete_all()
+    data.compact()
+    data.wait_until_writable()
+
+
+def test_recovery_takes_little_more_memory_than_serving() -> None:
+    with Member(1024) as member:
+        member.start()
+        assert Data(member).create(980_000) == 980_000
+        serving = member.resident_mib()
+        member.crash_and_restart()
+        assert member.count(PREFIX) == 980_000
+        assert member.peak_mib() <= serving + 32
+
+
+def test_a_prefix_with_650_000_keys_is_deleted_at_once(member: Member) -> None:
+    assert Data(member).create(650_000) == 650_000
+    assert pb.integer(member.call("KV/DeleteRange", pb.span(PREFIX)), 2) == 650_000
+    member.crash_and_restart()
+    assert member.count(PREFIX) == 0
+
+
+def test_a_member_installs_a_snapshot_of_the_keys_that_it_serves() -> None:
+    with Member(1024) as leader, Member(256, "second") as follower:
+        leader.start()
+        follower.join(leader)
+        assert Data(leader).create(600_000) == 800_000
+        follower.catch_up(leader)
+        follower.install_snapshot(leader)
+        assert follower.count(PREFIX) == 600_000
+
+
+def listed(member: Member) -> list[memoryview]:
+    return pb.parts(member.call("KV/Range", pb.span(PREFIX)), 2)
+
+
+def listed_in_txn(member: Member) -> list[memoryview]:
+    response = member.call("KV/Txn", pb.txn([pb.field(1, pb.span(PREFIX)), pb.put(b"other", b"x")]))
+    return pb.parts(pb.parts(pb.parts(response, 3)[0], 1)[0], 2)
+
+
+def deleted(member: Member) -> list[memoryview]:
+    return pb.parts(member.call("KV/DeleteRange", pb.span(PREFIX) + PREV_KV), 3)
+
+
+@pytest.mark.parametrize("read", [listed, listed_in_txn, deleted])
+def test_a_response_of_200_mb_is_served(member: Member, read: Callable[[Member], list[memoryview]]) -> None:
+    value = os.urandom(100_000)
+    assert Data(member).create(2_000, value=value) == 2_000
+    assert [bytes(pb.parts(kv, 5)[0]) == value for kv in read(member)] == [True] * 2_000
+
+
+CROWDS: dict[str, Callable[[Crowd], None]] = {
+    "streams": lambda crowd: crowd.streams(50_000),
+    "watchers": lambda crowd: crowd.watchers(1_000_000),
+    "websockets": lambda crowd: crowd.websockets(10_000),
+    "unfinished_headers": lambda crowd: crowd.unfinished_headers(2_000),
+    "unread_responses": lambda crowd: crowd.unread("KV/Range", pb.field(1, b"absent"), 200_000),
+}
+
+
+@pytest.mark.parametrize("load", CROWDS)
+def test_clients_are_turned_away_while_small_requests_succeed(member: Member, load: str) -> None:
+    crowd = Crowd(member)
+    if crowd.sockets_max < 3_000:
+        pytest.skip("the limit on open files is too low")
+    try:
+        CROWDS[load](crowd)
+        assert crowd.rejections == 1
+        member.call("KV/DeleteRange", pb.span(PREFIX))
+        member.get("/health")
+    finally:
+        crowd.close()
+
+
+def test_data_takes_back_the_memory_that_clients_have_borrowed(member: Member) -> None:
+    crowd = Crowd(member)
+    try:
+        crowd.streams(50_000)
+        assert Data(member).fill(key_bytes=10_000) >= 12_000
+    finally:
+        crowd.close()
+
+
+def test_a_watcher_receives_previous_values_that_exceed_the_memory(member: Member) -> None:
+    value = b"compressible " * 8_000
+    assert Data(member).create(4_000, value=value) == 4_000
+    watcher = Client(member.port)
+    stream = watcher.start("Watch/Watch", pb.watch(pb.span(PREFIX), prev_kv=True), end=False)
+    watcher.receive(stream)
+    member.call("KV/DeleteRange", pb.span(PREFIX))
+    events = pb.parts(watcher.receive(stream), 11)
+    watcher.close()
+    assert [bytes(pb.parts(pb.parts(event, 3)[0], 5)[0]) == value for event in events] == [True] * 4_000
