@@ -24,7 +24,7 @@ pub(crate) async fn supervise(
     tokio::select! {
         biased;
         () = responses.closed() => Ok(()),
-        () = service.readiness.wait_until_failed() => Err(status::refetching().into()),
+        () = service.readiness.wait_until_failed() => Err(service.readiness.failure()),
         () = leaderless(service), if needs_leader => Err(Refusal::NoLeader.into()),
         true = importing(service), if is_watch => Err(status::importing().into()),
         () = handler => Ok(()),
