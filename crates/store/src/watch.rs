@@ -45,6 +45,9 @@ const EVENT_BYTES: usize = 256;
 /// The batches that lagging watchers share may take this fraction of the event buffer's limit.
 const RECENT_DIVISOR: usize = 4;
 
+/// The events of one batch leave this fraction of the event buffer for its placeholders.
+const PLACEHOLDER_DIVISOR: usize = 4;
+
 /// A put or deletion of one key, as delivered to watchers.
 #[derive(Debug)]
 #[non_exhaustive]
@@ -174,7 +177,7 @@ pub(crate) struct Watchers {
     hub: Mutex<Hub>,
     /// Set once a watcher has been added. Until then, writes skip the hub's lock.
     has_watchers: AtomicBool,
-    /// Apply keeps no events for a revision whose events cost more than this.
+    /// Apply keeps no events for a revision that would bring the cost of its batch above this.
     revision_bytes_max: AtomicUsize,
 }
 
@@ -361,11 +364,13 @@ impl Store {
 
     /// Like [`set_watch_bytes_max`](Self::set_watch_bytes_max), but also bounds all other events in
     /// memory. The history that lagging watchers share takes a quarter of `bytes_max`. No events are
-    /// built for a revision that exceeds `bytes_max`: its watchers are told that they are
+    /// built for a revision that nearly fills `bytes_max`: its watchers are told that they are
     /// [behind](Told::Behind), and compaction waits until they have read it.
     pub fn limit_watch_memory(&self, bytes_max: usize) {
         let watchers = self.watchers();
-        watchers.revision_bytes_max.store(bytes_max, Ordering::Relaxed);
+        watchers
+            .revision_bytes_max
+            .store(bytes_max - bytes_max / PLACEHOLDER_DIVISOR, Ordering::Relaxed);
         let mut hub = watchers.hub.lock();
         hub.bytes_max = bytes_max;
         hub.recent_bytes_max = bytes_max / RECENT_DIVISOR;

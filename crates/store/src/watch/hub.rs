@@ -125,6 +125,20 @@ struct Stream {
     reading: usize,
 }
 
+/// The watchers of a key.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Interest {
+    pub(super) groups: usize,
+    needs_prev: bool,
+}
+
+impl Interest {
+    /// Returns `None` if there are none, and otherwise whether one needs the previous value.
+    pub(super) fn wants_prev(self) -> Option<bool> {
+        (0 < self.groups).then_some(self.needs_prev)
+    }
+}
+
 /// A notification for a stream.
 #[derive(Debug)]
 pub(super) enum Found {
@@ -201,13 +215,11 @@ impl Hub {
 
     // ------------------------------------------------------------------------- publishing
 
-    /// Returns `None` if the key is not watched, and otherwise whether a watcher needs its previous
-    /// value.
-    pub(super) fn interest(&self, key: &[u8]) -> Option<bool> {
-        let mut interest = None;
+    pub(super) fn interest(&self, key: &[u8]) -> Interest {
+        let mut interest = Interest::default();
         self.spans.each(key, &mut |group| {
-            let wants_prev = self.groups.get(&group).is_some_and(|group| 0 < group.want_prev);
-            interest = Some(interest.unwrap_or(false) || wants_prev);
+            interest.groups += 1;
+            interest.needs_prev |= self.groups.get(&group).is_some_and(|group| 0 < group.want_prev);
         });
         interest
     }

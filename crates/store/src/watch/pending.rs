@@ -1,7 +1,9 @@
 //! Collects the watch events of a batch while it is applied.
 //!
 //! The events of an oversized revision are discarded. One placeholder takes their position, and pins
-//! the history from which each watcher then reads them in parts.
+//! the history from which each watcher then reads them in parts. A revision is oversized if the
+//! batch would exceed the event buffer with it: evicting events would leave synced watchers without a
+//! pin.
 
 use std::{
     collections::BTreeSet,
@@ -9,7 +11,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use super::{WatchEvent, Watchers};
+use super::{WatchEvent, Watchers, hub::Interest};
 use crate::{
     api::response::KeyValue,
     mvcc::deferred::{Pin, Tenure},
@@ -23,8 +25,10 @@ pub(crate) struct PendingEvents {
     batch: EventBatch,
     /// The size of their values, which are not compressed.
     value_bytes: usize,
-    /// Their total [cost](WatchEvent::cost).
+    /// Their total [cost](WatchEvent::cost) in the event buffer, which counts it for each group.
     cost: usize,
+    /// The number of groups that watch the key of the next event.
+    groups: usize,
     latest: LatestRevision,
 }
 
@@ -60,8 +64,12 @@ impl PendingEvents {
     /// Returns `None` if the key is not watched, and otherwise whether a watcher needs its previous
     /// value.
     pub(crate) fn interest(&self, key: &[u8]) -> Option<bool> {
+        self.interest_in(key).wants_prev()
+    }
+
+    fn interest_in(&self, key: &[u8]) -> Interest {
         let has_watchers = self.watchers.has_watchers.load(Ordering::Acquire);
-        if has_watchers { self.watchers.hub.lock().interest(key) } else { None }
+        if has_watchers { self.watchers.hub.lock().interest(key) } else { Interest::default() }
     }
 
     /// Records a write. Returns `None` if it needs no event, and otherwise whether the event needs
@@ -73,7 +81,11 @@ impl PendingEvents {
                 self.watchers.hub.lock().add_groups(key, &mut placeholder.groups);
                 None
             }
-            _ => self.interest(key),
+            _ => {
+                let interest = self.interest_in(key);
+                self.groups = interest.groups;
+                interest.wants_prev()
+            }
         }
     }
 
@@ -87,9 +99,9 @@ impl PendingEvents {
         }
         self.value_bytes +=
             event.kv.value.len() + event.prev_kv.as_ref().map_or(0, |it| it.value.len());
-        self.cost += event.cost();
+        self.cost += event.cost() * self.groups;
         self.batch.events.push(event);
-        if self.watchers.revision_bytes_max() < self.cost - self.latest.cost_before {
+        if self.watchers.revision_bytes_max() < self.cost {
             self.discard_latest();
         }
     }
@@ -110,7 +122,8 @@ impl PendingEvents {
 
     /// Whether the events must be published before the next command. `bytes_max` limits their values.
     pub(crate) fn is_full(&self, bytes_max: u64) -> bool {
-        bytes_max < self.value_bytes as u64 || self.watchers.revision_bytes_max() < self.cost
+        // Half of the limit stays free for the next command.
+        bytes_max < self.value_bytes as u64 || self.watchers.revision_bytes_max() / 2 < self.cost
     }
 
     /// Ends the batch. The state must have been locked since it began, so that no compaction has

@@ -9,8 +9,8 @@ use std::{
 
 use super::*;
 use crate::{
-    CompactRequest, DeleteRangeRequest, PutRequest, ReadBounds, Request, RequestOp, StoreOptions,
-    TxnRequest, api::range_end::Span,
+    CompactRequest, DeleteRangeRequest, LeaseCommand, PutRequest, ReadBounds, Request, RequestOp,
+    StoreCommand, StoreOptions, TxnRequest, api::range_end::Span,
 };
 
 /// An event for comparison: revision, key, value and previous value.
@@ -609,4 +609,37 @@ fn a_watcher_whose_pin_was_released_catches_up_like_any_other() {
             client.check(&harness.reference);
         }
     }
+}
+
+/// One expiry makes a revision for each lease, and the buffer holds an event once for each group.
+#[test]
+fn many_small_revisions_of_one_command_do_not_overflow_the_event_buffer() {
+    let mut harness = Harness::new(1);
+    harness.store.limit_watch_memory(40_000);
+    let apply = |harness: &mut Harness, command| {
+        harness.index += 1;
+        let batch = [(harness.index, 1, StoreCommand::Lease(command))];
+        harness.store.apply_commands(&batch, (harness.index, 1)).unwrap().remove(0).unwrap();
+    };
+    let mut leases = Vec::new();
+    let key = |id| Bytes::from(format!("m{id}"));
+    let value = Bytes::from(vec![7; 1_000]);
+    for id in 1..=20 {
+        apply(&mut harness, LeaseCommand::Grant { id, ttl: 1 });
+        leases.push((id, harness.index));
+        let put =
+            PutRequest { key: key(id), value: value.clone(), lease: id, ..Default::default() };
+        harness.apply(Request::Put(put));
+    }
+    let mut client = harness.synced_client();
+    let (start, range_end) = ("l".into(), "n".into());
+    let request = WatchRequest { key: start, range_end, start_revision: 0, prev_kv: true };
+    client.watch(&harness.store, request);
+    let before = harness.store.revision();
+    apply(&mut harness, LeaseCommand::Expire { leases });
+    harness.compact_fully(before + 20);
+
+    while client.take(&harness.store) {}
+    let deleted = |id| (before + id, key(id), Bytes::new(), Some(value.clone()));
+    client.check(&(1..=20).map(deleted).collect::<Vec<_>>());
 }
