@@ -1,6 +1,7 @@
 //! Compresses the responses to clients that compress their requests, as grpc-go does.
 //!
-//! `grpc-accept-encoding` does not enable it, because most clients send that header by default.
+//! `grpc-accept-encoding` does not enable it, because most clients send that header by default. A
+//! message that is sent in pieces stays uncompressed, because its length is announced first.
 
 use std::{io::Write as _, mem, sync::Arc};
 
@@ -11,7 +12,7 @@ use flate2::{Compression, write::GzEncoder};
 use crate::{
     net::{
         budget::Share,
-        grpc::{self, Body, HEADER_LEN, Response, ResponseSender},
+        grpc::{self, Body, Framing, HEADER_LEN, Response, ResponseSender},
     },
     state::{lanes::Lane, service::Service},
 };
@@ -51,13 +52,19 @@ pub(super) fn compress_stream(
     response.headers_mut().insert(ENCODING, GZIP);
     let (sender, mut frames) = grpc::answers();
     Arc::clone(&service.env).spawn(Box::pin(async move {
+        let mut framing = Framing::default();
+        let mut is_whole = |frames: &Bytes| {
+            let begins_message = framing.is_between_messages();
+            framing.advance(frames);
+            begins_message && framing.is_between_messages()
+        };
         let forward = async {
             while let Ok(permit) = out.reserve().await
                 && let Some(next) = frames.recv().await
             {
                 permit.send(match next {
-                    Ok(frames) => Ok(compress(&service, &share, frames).await),
-                    Err(status) => Err(status),
+                    Ok(frames) if is_whole(&frames) => Ok(compress(&service, &share, frames).await),
+                    other => other,
                 });
             }
         };

@@ -2,27 +2,32 @@
 //!
 //! Stateless validation runs in the same order as in etcd. The receiving member proposes a write
 //! and responds once it has applied it. Reads are served from the local store without a log entry;
-//! a linearizable read has already passed its read barrier during admission.
+//! a linearizable read has already passed its read barrier during admission. A response that does
+//! not fit into memory is [streamed](super::streamed).
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use kontiki_store::{
-    CompactRequest, Outcome, RangeResponse, ReadBounds, Request, Response, Store, StoreError,
+    CompactRequest, Outcome, RangeResponse, ReadBounds, Request, Response, SortTarget, Store,
+    StoreError, Unread,
 };
+use tonic::{Code, Status};
 
 use crate::{
     api::{
         access::{Admitted, Permit, audit},
         from_wire,
         range_frame::RangeFrame,
+        streamed::{self, Outline, Recipient},
         to_wire,
     },
     config::features,
-    net::grpc,
-    proto::etcdserverpb as pb,
+    net::grpc::{self, Delivery, IntoFrame as _},
+    proto::etcdserverpb::{self as pb, response_op},
     state::{
         lanes::{Lane, NO_CONNECTION},
-        service::Service,
+        service::{ReadFailure, Service},
     },
     status::Failure,
 };
@@ -32,6 +37,11 @@ const COMPACTION_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Larger requests are compressed on another thread. This much takes about 100 µs.
 const INLINE_COMPRESSION_BYTES: usize = 64 << 10;
+
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const PUT: &str = "/etcdserverpb.KV/Put";
+const DELETE_RANGE: &str = "/etcdserverpb.KV/DeleteRange";
+const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// `KV.Range`.
 pub(crate) async fn range(
@@ -51,15 +61,25 @@ pub(crate) async fn range(
         }
     }
     drop(call.charge); // release memory before waiting for more
+    // Sorting needs all pairs at once.
+    let delivery =
+        if request.sort_target == SortTarget::Key { call.delivery } else { Delivery::Whole };
     let request = Arc::new(request);
+    let pinned = Arc::clone(&request);
     let read = move |service: &Service, bounds: ReadBounds<'_>| {
         let mut frame = RangeFrame::within(bounds);
         let RangeResponse { revision, more, count, .. } =
             service.store.range_into(&request, usize::MAX, bounds, &mut frame)?;
         frame.set_totals(service.header(revision), more, count);
-        Ok(frame)
+        Ok(frame.into_frame())
     };
-    Box::pin(service.read(&call.share, read)).await
+    let pin = move |service: &Service| {
+        let empty = to_wire::range(RangeResponse::default(), service.header(0));
+        let parts = vec![(0, service.store.pin_range(&pinned)?)];
+        Ok(Outline { response: response_op::Response::ResponseRange(empty), parts })
+    };
+    let recipient = Recipient { share: call.share, delivery, path: RANGE };
+    Box::pin(serve_read(service, recipient, read, pin)).await
 }
 
 /// `KV.Put`.
@@ -68,28 +88,22 @@ pub(crate) async fn put(
     call: Admitted<pb::PutRequest>,
 ) -> Result<grpc::Response, Failure> {
     let request = Request::Put(from_wire::put(call.message));
-    match write(service, Some(&call.permit), request, call.bytes).await? {
-        Response::Put(answer) => {
-            let header = service.header(answer.revision);
-            Ok(grpc::reply_within(&to_wire::put(answer, header), &call.share))
-        }
-        other => unreachable!("unexpected response to a put: {other:?}"),
-    }
+    let outcome = replicate(service, Some(&call.permit), request, call.bytes).await?;
+    drop(call.charge);
+    reply(service, Recipient { share: call.share, delivery: call.delivery, path: PUT }, outcome)
+        .await
 }
 
 /// `KV.DeleteRange`.
 pub(crate) async fn delete_range(
     service: &Arc<Service>,
     call: Admitted<pb::DeleteRangeRequest>,
-) -> Result<pb::DeleteRangeResponse, Failure> {
+) -> Result<grpc::Response, Failure> {
     let request = Request::DeleteRange(from_wire::delete_range(call.message));
-    match write(service, Some(&call.permit), request, call.bytes).await? {
-        Response::DeleteRange(answer) => {
-            let header = service.header(answer.revision);
-            Ok(to_wire::delete_range(answer, header))
-        }
-        other => unreachable!("unexpected response to a delete: {other:?}"),
-    }
+    let outcome = replicate(service, Some(&call.permit), request, call.bytes).await?;
+    drop(call.charge);
+    let recipient = Recipient { share: call.share, delivery: call.delivery, path: DELETE_RANGE };
+    reply(service, recipient, outcome).await
 }
 
 /// `KV.Txn`.
@@ -103,20 +117,124 @@ pub(crate) async fn txn(
         service.telemetry.meters.ranges(request.success.len());
         drop(call.charge); // release memory before waiting for more
         let request = Arc::new(request);
+        let pinned = Arc::clone(&request);
         let read = move |service: &Service, bounds: ReadBounds<'_>| {
-            let answer = service.store.txn_read_within(&request, bounds)?;
-            let header = service.header(answer.revision);
-            Ok(to_wire::txn(answer, header))
+            Ok(frame_of(service, Response::Txn(service.store.txn_read_within(&request, bounds)?)))
         };
-        return Box::pin(service.read(&call.share, read)).await;
+        let pin = move |service: &Service| {
+            Ok(outline_of(service, &service.store.txn_read_deferred(&pinned)?))
+        };
+        let recipient = Recipient { share: call.share, delivery: call.delivery, path: TXN };
+        return Box::pin(serve_read(service, recipient, read, pin)).await;
     }
-    match write(service, Some(&call.permit), Request::Txn(request), call.bytes).await? {
+    let outcome = replicate(service, Some(&call.permit), Request::Txn(request), call.bytes).await?;
+    drop(call.charge);
+    reply(service, Recipient { share: call.share, delivery: call.delivery, path: TXN }, outcome)
+        .await
+}
+
+/// Responds with the result of `read`. If that is too large, streams the same response from `pin`.
+async fn serve_read(
+    service: &Arc<Service>,
+    recipient: Recipient,
+    read: impl Fn(&Service, ReadBounds<'_>) -> Result<Result<Bytes, Status>, StoreError>
+    + Clone
+    + Send
+    + 'static,
+    pin: impl FnOnce(&Service) -> Result<Outline, StoreError> + Send + 'static,
+) -> Result<grpc::Response, Failure> {
+    let share = &recipient.share;
+    match service.read_charged(share, service.plan_read(share, recipient.delivery), read).await {
+        Ok((frame, charge)) => return Ok(grpc::message(share.hold(frame?, charge))),
+        Err(ReadFailure::TooLarge { bytes })
+            if recipient.delivery == Delivery::Pieces && bytes <= grpc::RESPONSE_BYTES_MAX => {}
+        Err(failure) => return Err(failure.into()),
+    }
+    let pin =
+        move |service: &Service, _: &dyn Fn() -> bool| Ok(service.report_corruption(pin(service))?);
+    let outline = service.run_on(Lane::Bulk, share.connection_id(), pin).await?;
+    Box::pin(streamed::respond(service, recipient, outline)).await
+}
+
+/// Responds to a write that was applied.
+async fn reply(
+    service: &Arc<Service>,
+    recipient: Recipient,
+    outcome: Outcome,
+) -> Result<grpc::Response, Failure> {
+    match outcome {
+        Outcome::Response(response) => {
+            Ok(grpc::message_within(frame_of(service, response)?, &recipient.share))
+        }
+        // Read the results off the apply thread, to avoid delaying other writes.
+        Outcome::Unread(unread) => {
+            Box::pin(reply_deferred(service, recipient, unread)).await.map_err(after_write)
+        }
+        other => unreachable!("unexpected response to a request: {other:?}"),
+    }
+}
+
+async fn reply_deferred(
+    service: &Arc<Service>,
+    recipient: Recipient,
+    unread: Unread,
+) -> Result<grpc::Response, Failure> {
+    let share = &recipient.share;
+    let whole = unread.clone();
+    let read =
+        move |service: &Service, bounds: ReadBounds<'_>| Ok(frame_of(service, whole.read(bounds)?));
+    match service.read_charged(share, service.plan_read(share, recipient.delivery), read).await {
+        Ok((frame, charge)) => return Ok(grpc::message(share.hold(frame?, charge))),
+        // The client cannot simply try again, and pieces need less memory.
+        Err(ReadFailure::TooLarge { .. } | ReadFailure::NoMemory)
+            if recipient.delivery == Delivery::Pieces => {}
+        Err(failure) => return Err(failure.into()),
+    }
+    let outline = outline_of(service, &unread);
+    drop(unread); // its pin has no deadline
+    streamed::respond(service, recipient, outline).await
+}
+
+/// A lack of memory for the response must not look like a rejection of the write.
+fn after_write(Failure(status): Failure) -> Failure {
+    if status.code() != Code::ResourceExhausted {
+        return Failure(status);
+    }
+    let text = "etcdserver: the write was applied, but its response does not fit into memory";
+    Status::unknown(text).into()
+}
+
+/// Converts the response to a put, a deletion or a transaction.
+fn wire_response(service: &Service, response: Response) -> response_op::Response {
+    use response_op::Response::{ResponseDeleteRange, ResponsePut, ResponseTxn};
+    match response {
+        Response::Put(answer) => {
+            let header = service.header(answer.revision);
+            ResponsePut(to_wire::put(answer, header))
+        }
+        Response::DeleteRange(answer) => {
+            let header = service.header(answer.revision);
+            ResponseDeleteRange(to_wire::delete_range(answer, header))
+        }
         Response::Txn(answer) => {
             let header = service.header(answer.revision);
-            Ok(grpc::reply_within(&to_wire::txn(answer, header), &call.share))
+            ResponseTxn(to_wire::txn(answer, header))
         }
-        other => unreachable!("unexpected response to a transaction: {other:?}"),
+        Response::Compact(_) => unreachable!("a compaction has its own handler"),
     }
+}
+
+fn frame_of(service: &Service, response: Response) -> Result<Bytes, Status> {
+    match wire_response(service, response) {
+        response_op::Response::ResponseRange(answer) => answer.into_frame(),
+        response_op::Response::ResponsePut(answer) => answer.into_frame(),
+        response_op::Response::ResponseDeleteRange(answer) => answer.into_frame(),
+        response_op::Response::ResponseTxn(answer) => answer.into_frame(),
+    }
+}
+
+fn outline_of(service: &Service, unread: &Unread) -> Outline {
+    Outline { response: wire_response(service, unread.response().clone()), parts: unread.parts() }
 }
 
 /// `KV.Compact`. With `physical`, waits without a server-side timeout until the space is reclaimed.
@@ -163,14 +281,31 @@ pub(crate) async fn compact_to(service: &Arc<Service>, revision: i64) -> Result<
     write(service, None, Request::Compact(request), 0).await.map(drop)
 }
 
-/// Validates and replicates a request, and waits until this member has applied it. Only the
-/// server's own writes have no `permit`.
+/// Like [`replicate`], and reads the response, which must be small.
 pub(crate) async fn write(
     service: &Arc<Service>,
     permit: Option<&Permit>,
     request: Request,
     bytes: usize,
 ) -> Result<Response, Failure> {
+    match replicate(service, permit, request, bytes).await? {
+        Outcome::Response(response) => Ok(response),
+        Outcome::Unread(unread) => {
+            let read = service.run_read(move |_, bounds| unread.read(bounds));
+            Box::pin(read).await.map_err(after_write)
+        }
+        other => unreachable!("unexpected response to a request: {other:?}"),
+    }
+}
+
+/// Validates and replicates a request, and waits until this member has applied it. Only the
+/// server's own writes have no `permit`.
+async fn replicate(
+    service: &Arc<Service>,
+    permit: Option<&Permit>,
+    request: Request,
+    bytes: usize,
+) -> Result<Outcome, Failure> {
     kontiki_store::validate(&request, service.settings.limits.txn_ops_max)?;
     let audited = service.settings.audit_log.is_some().then(|| Box::new(request.clone()));
     let needs_space = request.needs_space();
@@ -199,14 +334,7 @@ pub(crate) async fn write(
     if let Some(request) = audited {
         audit::note_write(service, permit, &request, &outcome);
     }
-    match outcome {
-        Outcome::Response(response) => Ok(response),
-        // Read the results off the apply thread, to avoid delaying other writes.
-        Outcome::Unread(unread) => {
-            Box::pin(service.run_read(move |_, bounds| unread.read(bounds))).await
-        }
-        other => unreachable!("unexpected response to a request: {other:?}"),
-    }
+    Ok(outcome)
 }
 
 /// Encodes a request in the latest form that all members support.

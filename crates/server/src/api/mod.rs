@@ -22,6 +22,7 @@ mod raft_status;
 mod range_frame;
 pub(crate) mod range_stream;
 pub(crate) mod routes;
+mod streamed;
 mod streams;
 pub(crate) mod to_wire;
 pub(crate) mod watch;

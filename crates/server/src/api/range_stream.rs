@@ -89,8 +89,10 @@ async fn serve(
 
     // etcd does not split a range with a negative limit.
     let chunk_keys = if request.limit < 0 { CHUNK_KEYS_MAX } else { FIRST_CHUNK_KEYS };
-    let mut next = Some(Cursor { request, revision: None, chunk_keys, sent: 0 });
+    let mut next = Some(Cursor { request, revision: None, chunk_keys, page_bytes_max: 0, sent: 0 });
     while let Some(cursor) = next {
+        // The other half is for the value that fills the page.
+        let cursor = Cursor { page_bytes_max: service.buffered_bytes_max(share) / 2, ..cursor };
         let read = move |service: &Service, bounds: ReadBounds<'_>| cursor.read(service, bounds);
         let frame;
         (frame, next) = service.read_frame(share, read).await?;
@@ -163,6 +165,8 @@ struct Cursor {
     /// already be compacted.
     revision: Option<i64>,
     chunk_keys: usize,
+    /// Makes chunks smaller than etcd's if memory is short.
+    page_bytes_max: usize,
     sent: i64,
 }
 
@@ -188,7 +192,10 @@ impl Cursor {
         match rest {
             Some(request) if sent != self.request.limit => {
                 let chunk_keys = next_chunk_keys(&chunk, service.settings.limits.request_bytes_max);
-                Ok((chunk, Some(Self { request, revision: Some(revision), chunk_keys, sent })))
+                Ok((
+                    chunk,
+                    Some(Self { request, revision: Some(revision), chunk_keys, sent, ..*self }),
+                ))
             }
             rest => {
                 let more = rest.is_some();
@@ -213,7 +220,7 @@ impl Cursor {
         // One more key shows whether the range continues, without a second read.
         let limit = i64::try_from(keys + 1).expect("a chunk is bounded");
         let request = RangeRequest { limit, ..self.request.clone() };
-        let page_bytes = CHUNK_BYTES_MAX + self.chunk_keys * ROW_BYTES;
+        let page_bytes = (CHUNK_BYTES_MAX + self.chunk_keys * ROW_BYTES).min(self.page_bytes_max);
         let mut chunk = RangeFrame::within(bounds).chunk(keys, CHUNK_BYTES_MAX);
         let page = service.store.range_into(&request, page_bytes, bounds, &mut chunk)?;
         let revision = self.revision.unwrap_or(page.revision);
@@ -268,7 +275,7 @@ mod tests {
         let (sender, mut responses) = grpc::answers();
 
         // The first read waits for this memory.
-        let memory = share.take(usize::MAX).await.unwrap();
+        let memory = share.take(share.response_bytes_max()).await.unwrap();
         let caller = Caller::default();
         let mut stream = pin!(range_stream(Arc::clone(service), caller, share, requests, sender));
         assert!(stream.as_mut().now_or_never().is_none());

@@ -248,8 +248,9 @@ impl Client {
             (service.settings.limits, service.telemetry.meters.methods.get(&path));
         match rpc {
             StreamingRpc::Watch => {
+                let delivery = call.delivery();
                 let requests = Requests::new(call, limits, Arc::clone(&share), method);
-                watch::watch(service, caller, share, requests, answers).await;
+                watch::watch(service, caller, share, delivery, requests, answers).await;
             }
             StreamingRpc::RangeStream => {
                 let requests = Requests::new(call, limits, Arc::clone(&share), method);
@@ -311,7 +312,7 @@ pub(crate) async fn unary(
         UnaryRpc::Range => serve!(kv::range),
         UnaryRpc::Put => serve!(kv::put),
         UnaryRpc::Txn => serve!(kv::txn),
-        UnaryRpc::DeleteRange => unary!(kv::delete_range),
+        UnaryRpc::DeleteRange => boxed(|| async { serve!(kv::delete_range) }).await,
         UnaryRpc::Compact => unary!(kv::compact),
         UnaryRpc::LeaseGrant => unary!(leases::grant),
         UnaryRpc::LeaseRevoke => unary!(leases::revoke),
@@ -370,6 +371,7 @@ async fn receive<M: Message + Default + Guarded + 'static>(
     call: Call,
 ) -> Result<Admitted<M>, Failure> {
     let limits = &service.settings.limits;
+    let delivery = call.delivery();
     let received: Received<M> = match call {
         Call::Http(mut call) => grpc::receive(&mut call, limits, share).await?,
         Call::Messages(mut messages) => {
@@ -378,7 +380,7 @@ async fn receive<M: Message + Default + Guarded + 'static>(
         Call::Channel(_) => unreachable!("only streaming RPCs use a channel"),
     };
     trace::received(received.message.subject(), received.bytes);
-    access::admit_unary(service, caller, received).await
+    access::admit_unary(service, caller, received, delivery).await
 }
 
 /// The error for an unknown method, with grpc-go's messages.

@@ -14,7 +14,7 @@ use crate::{
     net::{
         budget::{Budget, Charge, ConnectionId, SMALL_BYTES_MAX, Share},
         connections::Connections,
-        grpc,
+        grpc::{self, Delivery},
         handshakes::Handshakes,
         member_client::MemberClient,
     },
@@ -56,6 +56,76 @@ const RESPONSE_COPIES: usize = 2;
 
 /// The size limit for a response in the quick lane.
 const SMALL_READ_BYTES: usize = SMALL_BYTES_MAX / RESPONSE_COPIES;
+
+/// A large read gets this fraction of its size in addition, for concurrent writes.
+const HEADROOM_DIVISOR: usize = 8;
+
+/// A response that can be streamed is buffered only if its charge is at most this fraction of the
+/// free memory. The value cache then need not make room for it.
+const BUFFERED_DIVISOR: usize = 4;
+
+/// The size of the pieces of a streamed response: this fraction of the free memory, within bounds.
+const PIECE_DIVISOR: usize = 8;
+const PIECE_BYTES_MIN: usize = 64 << 10;
+const PIECE_BYTES_MAX: usize = 1 << 20;
+
+/// The retry interval of a stream while the memory budget is exhausted.
+pub(crate) const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A stream that gets no memory for this long ends, so that its client can continue elsewhere.
+pub(crate) const MEMORY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The events that wait for watchers may take this fraction of the memory reserve, up to a maximum.
+const EVENTS_DIVISOR: u64 = 16;
+const EVENT_BYTES_MAX: usize = 64 << 20;
+
+/// The first attempt of a read, and the size up to which it is repeated with more memory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReadPlan {
+    lane: Lane,
+    first_bytes: usize,
+    bytes_max: usize,
+}
+
+/// Why a charged read has failed.
+#[derive(Debug)]
+pub(crate) enum ReadFailure {
+    /// The response needs `bytes`, which exceeds the limit of its [`ReadPlan`].
+    TooLarge {
+        bytes: usize,
+    },
+    /// Its memory did not become free in time.
+    NoMemory,
+    Store(StoreError),
+    Other(Failure),
+}
+
+impl From<ReadFailure> for Failure {
+    fn from(failure: ReadFailure) -> Self {
+        match failure {
+            ReadFailure::TooLarge { .. } => StoreError::TooLarge.into(),
+            ReadFailure::NoMemory => Refusal::TooManyRequests.into(),
+            ReadFailure::Store(error) => error.into(),
+            ReadFailure::Other(failure) => failure,
+        }
+    }
+}
+
+/// The size of the next piece of a streamed response.
+pub(crate) fn piece_bytes(share: &Share) -> usize {
+    (share.chargeable_bytes_max() / PIECE_DIVISOR).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX)
+}
+
+/// The largest response that can be read with a charge of `bytes`.
+fn readable_within(bytes: usize) -> usize {
+    bytes / RESPONSE_COPIES / (HEADROOM_DIVISOR + 1) * HEADROOM_DIVISOR
+}
+
+/// The memory for events that wait for watchers. No larger revision is held in memory.
+pub(crate) fn event_bytes_max(memory: &MemoryBudget) -> usize {
+    let bytes = usize::try_from(memory.reserve_bytes() / EVENTS_DIVISOR).unwrap_or(usize::MAX);
+    bytes.min(EVENT_BYTES_MAX)
+}
 
 /// The shared state of one member.
 pub(crate) struct Service {
@@ -109,6 +179,7 @@ impl Service {
         shutdown: Shutdown,
     ) -> Self {
         let restrictions = machine.restrictions.subscribe();
+        machine.store.limit_watch_memory(event_bytes_max(&machine.memory));
         let KvMachine { store, registry, signals, leases, auth, applied, readiness, .. } = machine;
         Self {
             soft_state: raft.watch(),
@@ -241,7 +312,7 @@ impl Service {
         }
         // The state machine skips entries after a failure, so the barrier proves nothing.
         if self.readiness.has_failed() {
-            return Err(status::refetching().into());
+            return Err(self.readiness.failure());
         }
         barrier.map(drop).map_err(|error| {
             self.telemetry.meters.read_failed();
@@ -330,50 +401,92 @@ impl Service {
         pb::ResponseHeader { cluster_id, member_id, revision, raft_term }
     }
 
-    /// Serves a read that may be large or slow. A large response is sized from the index, and the
-    /// read waits until that much memory is available.
-    pub(crate) async fn read<M: grpc::IntoFrame>(
-        self: &Arc<Self>,
-        share: &Share,
-        read: impl Fn(&Self, ReadBounds<'_>) -> Result<M, StoreError> + Clone + Send + 'static,
-    ) -> Result<grpc::Response, Failure> {
-        let read = move |service: &Self, bounds: ReadBounds<'_>| Ok((read(service, bounds)?, ()));
-        let (frame, ()) = self.read_frame(share, read).await?;
-        Ok(grpc::message(frame))
+    /// The size limit for a response that must be in memory as a whole.
+    pub(crate) fn buffered_bytes_max(&self, share: &Share) -> usize {
+        // Connections and small requests keep a part of the clients' minimum.
+        let bytes = self.memory.client_bytes_max() - self.memory.client_bytes_min() / 4;
+        let bytes = readable_within(usize::try_from(bytes).unwrap_or(usize::MAX));
+        bytes.min(share.response_bytes_max())
     }
 
-    /// Like [`read`](Self::read), but returns one encoded message and an additional value.
+    /// Plans the read of a response. With [`Delivery::Pieces`], the caller streams one that is too large.
+    pub(crate) fn plan_read(&self, share: &Share, delivery: Delivery) -> ReadPlan {
+        let mut bytes_max = self.buffered_bytes_max(share);
+        if delivery == Delivery::Pieces {
+            let charge = share.chargeable_bytes_max() / BUFFERED_DIVISOR;
+            bytes_max = bytes_max.min(readable_within(charge));
+        }
+        ReadPlan { lane: Lane::Quick, first_bytes: SMALL_READ_BYTES, bytes_max }
+    }
+
+    /// Reads one encoded message and an additional value. The message is charged until it is sent.
     pub(crate) async fn read_frame<M: grpc::IntoFrame, T: Send + 'static>(
         self: &Arc<Self>,
         share: &Share,
         read: impl Fn(&Self, ReadBounds<'_>) -> Result<(M, T), StoreError> + Clone + Send + 'static,
     ) -> Result<(Bytes, T), Failure> {
-        let (mut lane, mut bytes_max) = (Lane::Quick, SMALL_READ_BYTES);
+        let encode = move |service: &Self, bounds: ReadBounds<'_>| {
+            read(service, bounds).map(|(message, beside)| (message.into_frame(), beside))
+        };
+        let plan = self.plan_read(share, Delivery::Whole);
+        let ((frame, beside), charge) = self.read_charged(share, plan, encode).await?;
+        Ok((share.hold(frame?, charge), beside))
+    }
+
+    /// Reads about `bytes` of a streamed response. It waits longer for memory than a request does,
+    /// because the response cannot be rejected any more.
+    pub(crate) async fn read_piece<T: Send + 'static>(
+        self: &Arc<Self>,
+        share: &Share,
+        bytes: usize,
+        read: impl Fn(&Self, ReadBounds<'_>) -> Result<T, StoreError> + Clone + Send + 'static,
+    ) -> Result<(T, Charge), ReadFailure> {
+        // A piece ends after the value that fills it.
+        let first_bytes = bytes + bytes / 4;
+        let plan =
+            ReadPlan { lane: Lane::Bulk, first_bytes, bytes_max: self.buffered_bytes_max(share) };
+        let deadline = self.env.now() + MEMORY_TIMEOUT;
+        loop {
+            match self.read_charged(share, plan, read.clone()).await {
+                Err(ReadFailure::NoMemory) if self.env.now() < deadline => {}
+                result => return result,
+            }
+            self.env.sleep(MEMORY_INTERVAL).await;
+        }
+    }
+
+    /// Serves a read that may be large or slow. A large result is sized from the index, and the read
+    /// waits until twice that much memory is available.
+    pub(crate) async fn read_charged<T: Send + 'static>(
+        self: &Arc<Self>,
+        share: &Share,
+        plan: ReadPlan,
+        read: impl Fn(&Self, ReadBounds<'_>) -> Result<T, StoreError> + Clone + Send + 'static,
+    ) -> Result<(T, Charge), ReadFailure> {
+        let mut lane = plan.lane;
+        let mut bytes_max = plan.first_bytes;
         loop {
             let bytes = bytes_max.saturating_mul(RESPONSE_COPIES);
-            let (slot, charge) = self.acquire_with_memory(lane, share, bytes).await?;
+            let acquired = self.acquire_with_memory(lane, share, bytes).await;
+            let (slot, charge) = acquired.map_err(|_| ReadFailure::NoMemory)?;
             let read = read.clone();
             let work = move |service: &Self, is_wanted: &dyn Fn() -> bool| {
                 let answer =
                     read(service, ReadBounds { bytes_max, is_wanted: &lane.limit(is_wanted) });
-                match service.report_corruption(answer) {
-                    Ok((answer, beside)) => Ok(Ok((answer.into_frame()?, beside, charge))),
-                    Err(StoreError::NeedsRoom { bytes }) => Ok(Err(Some(bytes))),
-                    Err(StoreError::Unwanted) => Ok(Err(None)),
-                    Err(error) => Err(error.into()),
-                }
+                Ok(service.report_corruption(answer).map(|answer| (answer, charge)))
             };
-            match self.run_in(slot, work).await? {
-                Ok((frame, beside, charge)) => return Ok((share.hold(frame, charge), beside)),
-                Err(None) => lane = Lane::Bulk,
-                Err(Some(bytes)) if share.response_bytes_max() < bytes => {
-                    return Err(StoreError::TooLarge.into());
+            match self.run_in(slot, work).await.map_err(ReadFailure::Other)? {
+                Ok(charged) => return Ok(charged),
+                Err(StoreError::Unwanted) => {}
+                Err(StoreError::NeedsRoom { bytes }) if plan.bytes_max < bytes => {
+                    return Err(ReadFailure::TooLarge { bytes });
                 }
-                // Leave headroom for concurrent writes.
-                Err(Some(bytes)) => {
-                    (lane, bytes_max) = (Lane::Bulk, bytes.saturating_add(bytes / 8));
+                Err(StoreError::NeedsRoom { bytes }) => {
+                    bytes_max = bytes.saturating_add(bytes / HEADROOM_DIVISOR);
                 }
+                Err(error) => return Err(ReadFailure::Store(error)),
             }
+            lane = Lane::Bulk;
         }
     }
 
@@ -384,7 +497,7 @@ impl Service {
         lane: Lane,
         share: &Share,
         bytes: usize,
-    ) -> Result<(Slot, Charge), Failure> {
+    ) -> Result<(Slot, Charge), Refusal> {
         let acquire = || trace::working(self.lanes.acquire(lane, share.connection_id()));
         let slot = acquire().await;
         // A slow read prefers the large pool, to leave the small one to quick requests.
@@ -397,26 +510,24 @@ impl Service {
         Ok((acquire().await, charge))
     }
 
-    /// Runs a store read of unknown size, without a memory limit.
+    /// Runs a store read whose result is small, but which may need much memory while it runs.
     pub(crate) async fn run_read<T: Send + 'static>(
         self: &Arc<Self>,
         read: impl Fn(&Self, ReadBounds<'_>) -> Result<T, StoreError> + Clone + Send + 'static,
     ) -> Result<T, Failure> {
-        let (mut lane, mut bytes_max) = (Lane::Quick, SMALL_READ_BYTES);
-        loop {
-            let read = read.clone();
-            let work = move |service: &Self, is_wanted: &dyn Fn() -> bool| {
-                let answer =
-                    read(service, ReadBounds { bytes_max, is_wanted: &lane.limit(is_wanted) });
-                Ok(service.report_corruption(answer))
-            };
-            match self.run_on(lane, NO_CONNECTION, work).await? {
-                Err(StoreError::Unwanted | StoreError::NeedsRoom { .. }) if lane == Lane::Quick => {
-                    (lane, bytes_max) = (Lane::Bulk, usize::MAX);
-                }
-                answer => return Ok(answer?),
-            }
+        let first = read.clone();
+        let work = move |service: &Self, is_wanted: &dyn Fn() -> bool| {
+            let is_wanted = &Lane::Quick.limit(is_wanted);
+            let answer = first(service, ReadBounds { bytes_max: SMALL_READ_BYTES, is_wanted });
+            Ok(service.report_corruption(answer))
+        };
+        match self.run_blocking(work).await? {
+            Err(StoreError::Unwanted | StoreError::NeedsRoom { .. }) => {}
+            answer => return Ok(answer?),
         }
+        let share = self.budget.share();
+        let plan = ReadPlan { lane: Lane::Bulk, ..self.plan_read(&share, Delivery::Whole) };
+        Ok(self.read_charged(&share, plan, read).await?.0)
     }
 
     /// Like [`run_on`](Self::run_on), for short work that is not attributed to a connection.

@@ -22,7 +22,7 @@ use kontiki_store::Outcome;
 use crate::{
     net::{
         budget::{Charge, Share, UserMemory},
-        grpc::Received,
+        grpc::{Delivery, Received},
     },
     state::{
         auth::{AuthState, Grants, Guard, Identity, Need},
@@ -105,6 +105,7 @@ pub(crate) struct Admitted<M> {
     /// The memory that a large request holds.
     pub(crate) charge: Option<Charge>,
     pub(crate) permit: Arc<Permit>,
+    pub(crate) delivery: Delivery,
 }
 
 /// Admits a unary request.
@@ -112,6 +113,7 @@ pub(crate) async fn admit_unary<M: Guarded>(
     service: &Service,
     caller: &Caller,
     received: Received<M>,
+    delivery: Delivery,
 ) -> Result<Admitted<M>, Failure> {
     let Received { message, bytes, mut share, charge } = received;
     let mut permit = Permit::new(service, caller, &message);
@@ -126,7 +128,7 @@ pub(crate) async fn admit_unary<M: Guarded>(
     if let Some(memory) = &permit.memory {
         share = Arc::new(share.of_user(memory));
     }
-    Ok(Admitted { message, bytes, share, charge, permit: Arc::new(permit) })
+    Ok(Admitted { message, bytes, share, charge, permit: Arc::new(permit), delivery })
 }
 
 /// Admits a request of a stream. Its audit record is written at once, because it may never end.

@@ -1,9 +1,10 @@
 //! The `Watch` service. One task serves all watchers of a stream.
 //!
 //! Only a few frames are buffered for a slow client. Its remaining events stay in the store, which
-//! tracks each watcher's position.
+//! tracks each watcher's position. Events are encoded only when there is memory for them.
 
 mod outbox;
+mod oversized;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -25,14 +26,18 @@ use crate::{
     api::access::{Caller, Permit, StreamRequests},
     environment::BoxFuture,
     net::{
-        budget::{ConnectionId, Share},
-        grpc::{self, Requests, ResponseSender},
+        budget::{Kept, Purpose, Share},
+        grpc::{self, Delivery, Requests, ResponseSender},
     },
     proto::etcdserverpb::{self as pb, watch_request::RequestUnion},
-    state::{lanes::Lane, service::Service},
+    state::{
+        lanes::Lane,
+        service::{MEMORY_INTERVAL, MEMORY_TIMEOUT, ReadFailure, Service, event_bytes_max},
+    },
     status::{Failure, Refusal},
 };
-use outbox::{EncodedEvents, EventOptions, Outbox};
+use outbox::{EncodedEvents, EventOptions, EventsSize, Outbox};
+use oversized::Reader;
 
 /// The target size of a batch of events. A revision is never split between batches.
 const BATCH_BYTES: usize = 1 << 20;
@@ -40,11 +45,17 @@ const BATCH_BYTES: usize = 1 << 20;
 /// Smaller frames are not charged to the memory budget.
 const CHARGED_BYTES_MIN: usize = 4 << 10;
 
-/// The retry interval while the memory budget is exhausted.
-const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
+/// A revision of history is read in parts if it exceeds this fraction of the event buffer. As many
+/// reads can run at once.
+const REVISION_DIVISOR: usize = 8;
 
-/// A stream that gets no memory for this long ends, so that its client can resume elsewhere.
-const MEMORY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The memory of a watcher here and in the store, and how many copies of its keys these keep.
+const WATCHER_BYTES: usize = 1536;
+const KEY_COPIES: usize = 3;
+
+/// Events are encoded once this fraction of the clients' minimum is free, even if they need more. No
+/// more may ever be free on a member that is full of watchers.
+const AWAITED_DIVISOR: u64 = 8;
 
 /// Events of a higher [`cost`] are encoded on another thread, to keep heartbeats on time.
 const INLINE_COST_MAX: usize = 16 << 20;
@@ -65,6 +76,7 @@ pub(crate) async fn watch(
     service: Arc<Service>,
     caller: Caller,
     share: Arc<Share>,
+    delivery: Delivery,
     requests: Requests<pb::WatchRequest>,
     responses: ResponseSender,
 ) {
@@ -77,7 +89,9 @@ pub(crate) async fn watch(
         auth_version: service.auth.state().version,
         service,
         caller,
+        buffers: share.charge_used(Purpose::Large, 0),
         share,
+        delivery,
         stream: Arc::new(stream),
         notify,
         watchers: BTreeMap::new(),
@@ -86,6 +100,9 @@ pub(crate) async fn watch(
         outbox: Outbox::default(),
         reply_bytes: 0,
         deferred: Vec::new(),
+        oversized: None,
+        lacks_memory: false,
+        history_cost: 0,
         starved_since: None,
         behind: VecDeque::new(),
         reading: None,
@@ -100,6 +117,7 @@ struct Session {
     service: Arc<Service>,
     caller: Caller,
     share: Arc<Share>,
+    delivery: Delivery,
     stream: Arc<WatchStream>,
     /// Notified when a watcher has new events.
     notify: Arc<Notify>,
@@ -115,7 +133,15 @@ struct Session {
     reply_bytes: usize,
     /// Must be encoded before anything else is added to the outbox.
     deferred: Vec<Batch>,
-    /// When the next frame first found no memory.
+    /// The charge for `outbox` and `deferred`.
+    buffers: Kept,
+    /// Is sent once the outbox is empty. No other events are taken until it has been sent.
+    oversized: Option<Oversized>,
+    /// Events were left in the store, because there was no memory for their encoding.
+    lacks_memory: bool,
+    /// The cost of a batch of history that was discarded for that reason.
+    history_cost: usize,
+    /// When the stream first found no memory.
     starved_since: Option<Duration>,
     /// Watchers that wait for their history to be read.
     behind: VecDeque<WatcherId>,
@@ -140,6 +166,7 @@ struct Watcher {
     wants_progress: bool,
     /// Events were sent in the current progress interval.
     sent_events: bool,
+    _memory: Kept,
 }
 
 /// etcd's cancel reason for an auth failure, or `None` for other failures.
@@ -165,61 +192,68 @@ struct History {
     missed: MissedEvents,
     /// A revision up to which these are all the events, or 0 if more may follow.
     complete_to: i64,
+    /// The size of the oversized revision, unless there is none or its pin has ended.
+    size: Option<EventsSize>,
+}
+
+/// A measured revision that does not fit into memory.
+struct Oversized {
+    watcher: WatcherId,
+    missed: MissedEvents,
+    size: EventsSize,
 }
 
 /// The result of reading a watcher's history.
-type Read = (WatcherId, Result<Result<History, StoreError>, Failure>);
+type Read = Result<Result<History, StoreError>, Failure>;
 
-/// Starts a history read, which is canceled when the returned future is dropped.
+/// The work that runs concurrently with a session.
+#[derive(Default)]
+struct Tasks {
+    reading: Option<BoxFuture<'static, Read>>,
+    /// Sends an oversized revision, and has the stream to itself.
+    sending: Option<BoxFuture<'static, Result<(), Failure>>>,
+    memory_backoff: Option<BoxFuture<'static, ()>>,
+}
+
+/// Starts a task, which is canceled when the returned future is dropped.
 ///
-/// The read is a separate task because it holds the connection's turn in the bulk lane while it
-/// waits. If only the session polled it, a session that awaits another bulk job would deadlock.
-fn spawn_read(
-    service: Arc<Service>,
-    connection: ConnectionId,
-    watcher: WatcherId,
-) -> BoxFuture<'static, Read> {
+/// A read holds the connection's turn in the bulk lane while it waits. If only the session polled it,
+/// a session that awaits another bulk job would deadlock.
+fn spawn<T: Send + 'static>(
+    service: &Service,
+    task: impl Future<Output = Result<T, Failure>> + Send + 'static,
+) -> BoxFuture<'static, Result<T, Failure>> {
     let (mut sender, result) = oneshot::channel();
-    Arc::clone(&service.env).spawn(Box::pin(async move {
+    service.env.spawn(Box::pin(async move {
         tokio::select! {
             biased;
             () = sender.closed() => {}
-            read = read_missed(service, connection, watcher) => drop(sender.send(read)),
+            output = task => drop(sender.send(output)),
         }
     }));
-    Box::pin(
-        async move { result.await.unwrap_or_else(|_| (watcher, Err(Refusal::Stopped.into()))) },
-    )
+    Box::pin(async move { result.await.unwrap_or_else(|_| Err(Refusal::Stopped.into())) })
 }
 
 impl Session {
     async fn run(mut self, mut requests: WatchRequests, responses: ResponseSender) {
         let service = Arc::clone(&self.service);
-        let mut reading: Option<BoxFuture<'_, Read>> = None;
+        let mut tasks = Tasks::default();
         let mut has_requests = true;
-        let mut memory_backoff = None;
         let interval = service.settings.timing.watch_progress_interval;
         let mut progress = service.env.sleep(interval);
         let mut shutdown = pin!(service.shutdown.wait());
         let mut permissions = service.auth.changes();
         let end = loop {
-            let mut is_idle = !self.collect();
-            // Fast path: the client has usually read everything, so send without polling the rest.
-            if !is_idle
-                && memory_backoff.is_none()
-                && let Ok(permit) = responses.try_reserve()
-                && let Some(frame) = self.next_frame()
-            {
-                permit.send(Ok(frame));
-                is_idle = !self.collect();
-            }
+            let is_idle = self.send_ready(&responses, &tasks);
             if !self.deferred.is_empty() {
                 match self.encode_deferred().await {
                     Ok(()) => continue,
                     Err(failure) => break failure,
                 }
             }
-            self.read_history(&mut reading);
+            if let Err(failure) = self.start_tasks(&responses, &mut tasks) {
+                break failure;
+            }
             tokio::select! {
                 biased;
                 () = &mut shutdown => break Refusal::Stopped.into(),
@@ -230,22 +264,28 @@ impl Session {
                     Ok(None) => has_requests = false, // a half-closed stream still receives events
                     Err(failure) => break failure,
                 },
-                Some((watcher, read)) = maybe(&mut reading) => {
-                    self.reading = None;
-                    if let Err(failure) = read.and_then(|read| self.send_missed(watcher, read)) {
+                Some(read) = maybe(&mut tasks.reading) => {
+                    if let Err(failure) = read.and_then(|read| self.send_missed(read)) {
                         break failure;
                     }
                 }
-                permit = responses.reserve(), if !is_idle && memory_backoff.is_none() => {
+                Some(sent) = maybe(&mut tasks.sending) => {
+                    tasks.sending = None;
+                    match sent {
+                        Ok(()) => self.end_oversized(),
+                        Err(failure) => break failure,
+                    }
+                }
+                permit = responses.reserve(), if !is_idle && tasks.memory_backoff.is_none() => {
                     let Ok(permit) = permit else { return };
                     match self.next_frame() {
                         Some(frame) => permit.send(Ok(frame)),
                         None if self.is_starved() => break out_of_memory(),
-                        None => memory_backoff = Some(service.env.sleep(MEMORY_INTERVAL)),
+                        None => tasks.memory_backoff = Some(service.env.sleep(MEMORY_INTERVAL)),
                     }
                 }
                 Ok(()) = permissions.changed() => self.cancel_unauthorized(),
-                Some(()) = maybe(&mut memory_backoff) => memory_backoff = None,
+                Some(()) = maybe(&mut tasks.memory_backoff) => tasks.memory_backoff = None,
                 () = self.notify.notified(), if is_idle => {}
                 () = &mut progress => {
                     progress = service.env.sleep(interval);
@@ -253,8 +293,47 @@ impl Session {
                 }
             }
         };
+        drop(tasks);
         // This fails only if the client has disconnected.
         drop(responses.send(Err(end.0)).await);
+    }
+
+    /// Collects events, and returns `true` if there is nothing to send now.
+    fn send_ready(&mut self, responses: &ResponseSender, tasks: &Tasks) -> bool {
+        let is_idle = !self.collect() || tasks.sending.is_some();
+        // Fast path: the client has usually read everything, so send without polling the rest.
+        if !is_idle
+            && tasks.memory_backoff.is_none()
+            && let Ok(permit) = responses.try_reserve()
+            && let Some(frame) = self.next_frame()
+        {
+            permit.send(Ok(frame));
+            return !self.collect();
+        }
+        is_idle
+    }
+
+    /// Starts what the session has to wait for. Fails if it has waited too long for memory.
+    fn start_tasks(
+        &mut self,
+        responses: &ResponseSender,
+        tasks: &mut Tasks,
+    ) -> Result<(), Failure> {
+        if tasks.sending.is_none() && self.outbox.is_empty() {
+            tasks.sending = self.send_oversized(responses);
+        }
+        self.read_history(&mut tasks.reading);
+        // With frames to send, the session tries again after each of them.
+        if self.outbox.is_empty() && tasks.memory_backoff.is_none() {
+            if !self.lacks_memory {
+                self.starved_since = None;
+            } else if self.is_starved() {
+                return Err(out_of_memory());
+            } else {
+                tasks.memory_backoff = Some(self.service.env.sleep(MEMORY_INTERVAL));
+            }
+        }
+        Ok(())
     }
 
     /// Applies backpressure to a client that sends requests and does not read the replies.
@@ -263,18 +342,73 @@ impl Session {
     }
 
     /// Drops a history read that has ended or whose watcher was canceled, and starts the next one.
-    fn read_history(&mut self, read: &mut Option<BoxFuture<'_, Read>>) {
+    fn read_history(&mut self, read: &mut Option<BoxFuture<'static, Read>>) {
         if self.reading.is_some() {
             return;
         }
         *read = None;
-        if self.may_read_history
-            && let Some(watcher) = self.behind.pop_front()
-        {
-            let (service, connection) = (Arc::clone(&self.service), self.share.connection_id());
-            self.reading = Some(watcher);
-            *read = Some(spawn_read(service, connection, watcher));
+        if !self.may_read_history || self.oversized.is_some() || self.behind.is_empty() {
+            return;
         }
+        if !self.has_memory(self.history_cost) {
+            self.lacks_memory = true;
+        } else if let Some(watcher) = self.behind.pop_front()
+            && let Some(&Watcher { wanted, .. }) = self.watchers.get(&watcher)
+        {
+            let (service, share) = (Arc::clone(&self.service), Arc::clone(&self.share));
+            self.reading = Some(watcher);
+            *read = Some(spawn(&self.service, read_missed(service, share, watcher, wanted)));
+        }
+    }
+
+    /// Starts to send the oversized revision, if there is one and its watcher is still authorized.
+    fn send_oversized(
+        &mut self,
+        responses: &ResponseSender,
+    ) -> Option<BoxFuture<'static, Result<(), Failure>>> {
+        self.oversized.as_ref()?;
+        self.cancel_unauthorized();
+        let Oversized { watcher, missed, size } = self.oversized.as_mut()?;
+        let (Some(watcher), Some(rest)) = (self.watchers.get(watcher), missed.oversized.take())
+        else {
+            self.oversized = None;
+            self.notify.notify_one(); // other watchers may have waited for it
+            return None;
+        };
+        let reader = Reader {
+            service: Arc::clone(&self.service),
+            share: Arc::clone(&self.share),
+            wanted: watcher.wanted,
+            rest,
+        };
+        Some(spawn(&self.service, reader.send(watcher.id, *size, self.delivery, responses.clone())))
+    }
+
+    fn end_oversized(&mut self) {
+        let Some(Oversized { watcher, missed, size }) = self.oversized.take() else { return };
+        self.stream.go_on(watcher, &missed);
+        self.service.telemetry.meters.events_sent(size.count);
+        if let Some(watcher) = self.watchers.get_mut(&watcher) {
+            watcher.sent_events |= 0 < size.count;
+        }
+    }
+
+    /// Whether there is memory to encode events of this [`cost`], half of which is their encoding.
+    fn has_memory(&self, cost: usize) -> bool {
+        let bytes = cost / 2;
+        if bytes + self.outbox.capacity() < CHARGED_BYTES_MIN {
+            return true;
+        }
+        let awaited_max = self.service.memory.client_bytes_min() / AWAITED_DIVISOR;
+        let bytes = bytes.min(usize::try_from(awaited_max).unwrap_or(usize::MAX));
+        self.share.try_charge(Purpose::Large, bytes).is_some()
+    }
+
+    /// Updates the charge for the buffers, except for `released` bytes that are about to be sent.
+    fn charge_buffers(&mut self, released: usize) {
+        let deferred: usize = self.deferred.iter().map(|batch| cost(&batch.events) / 2).sum();
+        let bytes = self.outbox.capacity() + deferred - released;
+        self.buffers.resize(if bytes < CHARGED_BYTES_MIN { 0 } else { bytes });
     }
 
     /// Moves events from the store to the outbox until it is full. Returns whether there is
@@ -283,13 +417,19 @@ impl Session {
         if self.outbox.has_capacity() {
             (self.may_read_history, self.reply_bytes) = (true, 0);
         }
-        while self.outbox.has_capacity() && self.deferred.is_empty() {
-            match self.stream.take(BATCH_BYTES) {
+        let mut has_memory = true;
+        while self.outbox.has_capacity() && self.deferred.is_empty() && self.oversized.is_none() {
+            let mut check = |cost| {
+                has_memory = self.has_memory(cost);
+                has_memory
+            };
+            match self.stream.take_if(BATCH_BYTES, &mut check) {
                 Some(Told::Events(watchers, events)) => self.send_events(&watchers, &events, 0),
                 Some(Told::Behind(watcher)) => self.behind.push_back(watcher),
                 None => break,
             }
         }
+        self.lacks_memory = !has_memory;
         if self.outbox.is_empty()
             && self.wants_progress
             && let Some(revision) = self.synced()
@@ -297,6 +437,7 @@ impl Session {
             self.wants_progress = false;
             self.send(&pb::WatchResponse { watch_id: NO_WATCHER, ..self.response(revision) });
         }
+        self.charge_buffers(0);
         !self.outbox.is_empty()
     }
 
@@ -306,12 +447,17 @@ impl Session {
         if length < CHARGED_BYTES_MIN {
             return self.outbox.pop();
         }
-        let charge = self.share.try_take_for_stream(length)?;
+        // The frame takes its charge along, so that full outboxes cannot block each other.
+        self.charge_buffers(length);
+        let Some(charge) = self.share.try_take_for_stream(length) else {
+            self.charge_buffers(0);
+            return None;
+        };
         self.starved_since = None;
         Some(self.share.hold(self.outbox.pop()?, charge))
     }
 
-    /// Records that the next frame found no memory, and returns whether it has waited for too long.
+    /// Records that the stream found no memory, and returns whether it has waited for too long.
     fn is_starved(&mut self) -> bool {
         let now = self.service.env.now();
         *self.starved_since.get_or_insert(now) + MEMORY_TIMEOUT <= now
@@ -421,6 +567,11 @@ impl Session {
             self.reject("mvcc: watcher range is empty");
             return Ok(());
         }
+        let bytes = WATCHER_BYTES + KEY_COPIES * (key.len() + request.range_end.len());
+        let Some(_memory) = self.share.try_keep(bytes) else {
+            self.reject(Refusal::TooManyRequests.message());
+            return Ok(());
+        };
         let Some(id) = self.free_id(request.watch_id) else {
             self.reject("mvcc: duplicate watch ID provided on the WatchStream");
             return Ok(());
@@ -453,6 +604,7 @@ impl Session {
                 start: request.start_revision,
                 wants_progress: request.progress_notify,
                 sent_events: false,
+                _memory,
             },
         );
         Ok(())
@@ -511,14 +663,24 @@ impl Session {
     // ----------------------------------------------------------------------- responses
 
     /// Queues a watcher's history, or cancels the watcher if the history is compacted.
-    fn send_missed(
-        &mut self,
-        watcher: WatcherId,
-        read: Result<History, StoreError>,
-    ) -> Result<(), Failure> {
+    fn send_missed(&mut self, read: Result<History, StoreError>) -> Result<(), Failure> {
+        let Some(watcher) = self.reading.take() else { return Ok(()) };
         let Some(&Watcher { id, .. }) = self.watchers.get(&watcher) else { return Ok(()) };
+        self.history_cost = 0;
         match read {
-            Ok(History { missed, complete_to }) => {
+            Ok(History { missed, size: Some(size), .. }) => {
+                self.oversized = Some(Oversized { watcher, missed, size });
+            }
+            // The pin has ended. The next read finds out whether the revision still exists.
+            Ok(History { missed, .. }) if missed.oversized.is_some() => {
+                self.stream.retry(watcher, &missed);
+            }
+            // Keeping the batch would take the very memory that is missing.
+            Ok(History { missed, .. }) if !self.has_memory(cost(&missed.events)) => {
+                self.history_cost = cost(&missed.events);
+                self.stream.retry(watcher, &missed);
+            }
+            Ok(History { missed, complete_to, .. }) => {
                 let mut rest = &missed.events[..];
                 while !rest.is_empty() {
                     let revisions = rest.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision);
@@ -647,17 +809,34 @@ impl Session {
     }
 }
 
-/// Reads what a watcher has missed, on another thread.
-async fn read_missed(service: Arc<Service>, connection: ConnectionId, watcher: WatcherId) -> Read {
-    let read = service.run_on(Lane::Bulk, connection, move |service, is_wanted| {
+/// Reads what a watcher has missed, on another thread, and measures it if it is oversized.
+async fn read_missed(
+    service: Arc<Service>,
+    share: Arc<Share>,
+    watcher: WatcherId,
+    wanted: EventOptions,
+) -> Read {
+    let read = service.run_on(Lane::Bulk, share.connection_id(), move |service, is_wanted| {
         let revision = service.store.revision();
         let bounds = ReadBounds { bytes_max: BATCH_BYTES, is_wanted };
-        Ok(service.store.read_missed_within(watcher, bounds).map(|missed| {
+        let revision_bytes_max = event_bytes_max(&service.memory) / REVISION_DIVISOR;
+        Ok(service.store.read_missed_in_parts(watcher, bounds, revision_bytes_max).map(|missed| {
             let complete_to = if missed.is_complete() { revision } else { 0 };
-            History { missed, complete_to }
+            History { missed, complete_to, size: None }
         }))
     });
-    (watcher, read.await)
+    let mut read = read.await?;
+    if let Ok(history) = &mut read
+        && let Some(rest) = history.missed.oversized.clone()
+    {
+        history.size = match (Reader { service, share, wanted, rest }).measure().await {
+            Ok(size) => Some(size),
+            Err(ReadFailure::Store(StoreError::Compacted)) => None,
+            Err(ReadFailure::NoMemory) => return Err(out_of_memory()),
+            Err(failure) => return Err(failure.into()),
+        };
+    }
+    Ok(read)
 }
 
 /// Awaits a future, if there is one.

@@ -67,6 +67,13 @@ pub(super) struct EncodedEvents {
     tails: Vec<BytesMut>,
 }
 
+/// The number of events, and their length as the field `events`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct EventsSize {
+    pub(super) count: usize,
+    pub(super) bytes: usize,
+}
+
 impl EventOptions {
     pub(super) fn of(request: &pb::WatchCreateRequest) -> Self {
         let skips = |kind: FilterType| request.filters.contains(&i32::from(kind));
@@ -86,6 +93,19 @@ impl EventOptions {
             .map(move |event| encoded(event, self.prev))
     }
 
+    /// The size of the events that pass the filters.
+    pub(super) fn measure(self, events: &[Arc<WatchEvent>]) -> EventsSize {
+        self.encode(events).fold(EventsSize::default(), |size, event| EventsSize {
+            count: size.count + 1,
+            bytes: size.bytes + field_len(event),
+        })
+    }
+
+    /// Encodes the events that pass the filters, as elements of the field `events`.
+    pub(super) fn encode_field(self, events: &[Arc<WatchEvent>]) -> Bytes {
+        encode_events(&self.encode(events).collect::<Vec<_>>(), false).freeze()
+    }
+
     /// Fails if `events` need a single message of more than `bytes_max`.
     pub(super) fn check_length(
         self,
@@ -97,8 +117,7 @@ impl EventOptions {
             return Ok(());
         }
         let fixed = encoding::message::encoded_len(HEADER_FIELD, header) + ID_AND_FLAG_BYTES_MAX;
-        let events: usize = self.encode(events).map(field_len).sum();
-        grpc::length_prefix(fixed + events, bytes_max).map(drop)
+        grpc::length_prefix(fixed + self.measure(events).bytes, bytes_max).map(drop)
     }
 }
 
@@ -109,6 +128,18 @@ impl EncodedEvents {
         events: &[Arc<WatchEvent>],
         wanted: EventOptions,
         bytes_max: usize,
+    ) -> Self {
+        Self::part(header, events, wanted, bytes_max, true)
+    }
+
+    /// Like [`new`](Self::new), for some events of a revision. Unless they are its last ones, every
+    /// response is a fragment.
+    pub(super) fn part(
+        header: &pb::ResponseHeader,
+        events: &[Arc<WatchEvent>],
+        wanted: EventOptions,
+        bytes_max: usize,
+        is_last: bool,
     ) -> Self {
         let events: Vec<&[u8]> = wanted.encode(events).collect();
         let mut field = BytesMut::new();
@@ -122,7 +153,7 @@ impl EncodedEvents {
             };
             let count = left.iter().take_while(fits).count().max(1);
             let (fragment, others) = left.split_at(count);
-            tails.push(encode_events(fragment, !others.is_empty()));
+            tails.push(encode_events(fragment, !(is_last && others.is_empty())));
             left = others;
         }
         Self { wanted, event_count: events.len(), header: field, tails }
@@ -140,6 +171,19 @@ impl Outbox {
             0 => true,
             1 => self.0[0].len() < JOINED_BYTES_MAX,
             _ => false,
+        }
+    }
+
+    /// The memory of the buffers.
+    pub(super) fn capacity(&self) -> usize {
+        self.0.iter().map(BytesMut::capacity).sum()
+    }
+
+    /// Joins all buffers.
+    pub(super) fn into_bytes(mut self) -> Bytes {
+        match self.0.make_contiguous() {
+            [only] => only.split().freeze(),
+            buffers => buffers.concat().into(),
         }
     }
 
@@ -192,6 +236,21 @@ impl Outbox {
         frame.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
         frame
     }
+}
+
+/// The start of a frame, up to the field `events`, which has `events_len` bytes.
+pub(super) fn message_head(
+    header: &pb::ResponseHeader,
+    watch_id: i64,
+    events_len: usize,
+) -> Result<Vec<u8>, Status> {
+    let mut head = vec![0; HEADER_LEN];
+    encoding::message::encode(HEADER_FIELD, header, &mut head);
+    encoding::int64::encode(WATCH_ID_FIELD, &watch_id, &mut head);
+    let length =
+        grpc::length_prefix(head.len() - HEADER_LEN + events_len, grpc::RESPONSE_BYTES_MAX)?;
+    head[1..HEADER_LEN].copy_from_slice(&length.to_be_bytes());
+    Ok(head)
 }
 
 /// The size of an encoded event as an element of the field `events`.

@@ -37,7 +37,7 @@ use unpack::{Payload, check_encoding};
 
 pub(crate) use read::read_all;
 pub(crate) use requests::Requests;
-pub(crate) use stream::{ResponseReceiver, ResponseSender, answers, stream};
+pub(crate) use stream::{Framing, ResponseReceiver, ResponseSender, answers, stream};
 
 /// An incoming HTTP request.
 pub(crate) type Request = http::Request<RequestBody>;
@@ -48,6 +48,24 @@ pub(crate) enum Call {
     Messages(Vec<Bytes>),
     /// The messages of a WebSocket or of a simulated stream.
     Channel(tokio::sync::mpsc::UnboundedReceiver<Bytes>),
+}
+
+/// How the transport of an RPC accepts response messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    /// It only passes bytes on, so a message can be sent while it is encoded.
+    Pieces,
+    /// It decodes each message, as the JSON gateway does.
+    Whole,
+}
+
+impl Call {
+    pub(crate) fn delivery(&self) -> Delivery {
+        match self {
+            Self::Http(_) => Delivery::Pieces,
+            Self::Messages(_) | Self::Channel(_) => Delivery::Whole,
+        }
+    }
 }
 
 /// An outgoing HTTP response.
@@ -188,11 +206,12 @@ pub(crate) fn reply<M: Message>(answer: &M) -> Response {
 /// Builds a response and charges it if memory is free. The response to a write must be sent either
 /// way.
 pub(crate) fn reply_within<M: Message>(answer: &M, share: &Share) -> Response {
-    match encode_response(answer) {
-        Ok(frame) if is_charged(&frame) => message(share.hold_required(frame)),
-        Ok(frame) => message(frame),
-        Err(status) => refuse(&status),
-    }
+    encode_response(answer).map_or_else(|status| refuse(&status), |it| message_within(it, share))
+}
+
+/// Like [`reply_within`], for an encoded frame.
+pub(crate) fn message_within(frame: Bytes, share: &Share) -> Response {
+    message(if is_charged(&frame) { share.hold_required(frame) } else { frame })
 }
 
 /// Builds a response, or returns `None` if no memory is free.

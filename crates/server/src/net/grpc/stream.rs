@@ -14,7 +14,10 @@ use tonic::Status;
 use super::{Body, HEADER_LEN, PIECE_BYTES, Response, announced, response};
 use crate::telemetry::metrics::Method;
 
-/// Sends encoded response frames, one or several at a time, with backpressure from the client.
+/// Sends encoded response frames, one or several at a time, with backpressure from the client. If the
+/// transport [allows](super::Delivery) it, a frame may also be sent in pieces. The first piece then
+/// has the whole prefix.
+///
 /// Dropping it ends the stream with `OK`. Sending a status ends the stream with that status.
 pub(crate) type ResponseSender = mpsc::Sender<Result<Bytes, Status>>;
 
@@ -29,7 +32,8 @@ pub(crate) fn answers() -> (ResponseSender, ResponseReceiver) {
 /// Creates a streaming response. Its messages are counted in the metrics of `method`.
 pub(crate) fn stream(method: Option<Arc<Method>>) -> (ResponseSender, Response) {
     let (answers, frames) = answers();
-    (answers, response(Body::Frames(Frames { frames, rest: Bytes::new(), method })))
+    let frames = Frames { frames, rest: Bytes::new(), method, framing: Framing::default() };
+    (answers, response(Body::Frames(frames)))
 }
 
 /// The outgoing frames of a stream.
@@ -39,6 +43,7 @@ pub(crate) struct Frames {
     /// The unsent part of the current frame.
     rest: Bytes,
     method: Option<Arc<Method>>,
+    framing: Framing,
 }
 
 impl Frames {
@@ -49,7 +54,7 @@ impl Frames {
             match ready!(self.frames.poll_recv(cx)) {
                 Some(Ok(frame)) => {
                     if let Some(method) = &self.method {
-                        method.sent(count_messages(&frame));
+                        method.sent(self.framing.advance(&frame));
                     }
                     self.rest = frame;
                 }
@@ -67,14 +72,30 @@ impl Frames {
     }
 }
 
-/// Counts the messages in a sequence of frames.
-fn count_messages(mut frames: &[u8]) -> u64 {
-    let mut count = 0;
-    while let Some(length) = announced(frames) {
-        count += 1;
-        frames = frames.get(HEADER_LEN + length..).unwrap_or_default();
+/// Follows the message boundaries of a response stream.
+#[derive(Debug, Default)]
+pub(crate) struct Framing {
+    /// The bytes that the current message still lacks.
+    missing: usize,
+}
+
+impl Framing {
+    pub(crate) fn is_between_messages(&self) -> bool {
+        self.missing == 0
     }
-    count
+
+    /// Passes over the next bytes, and returns the number of messages that begin in them.
+    pub(crate) fn advance(&mut self, mut bytes: &[u8]) -> u64 {
+        let mut count = 0;
+        loop {
+            let skipped = self.missing.min(bytes.len());
+            self.missing -= skipped;
+            bytes = &bytes[skipped..];
+            let Some(length) = announced(bytes) else { return count };
+            self.missing = length.saturating_add(HEADER_LEN);
+            count += 1;
+        }
+    }
 }
 
 #[cfg(test)]
@@ -84,7 +105,13 @@ mod tests {
     #[test]
     fn messages_are_counted_in_their_frames() {
         let frames = [&[0, 0, 0, 0, 2, 7, 7][..], &[0; 5], &[0, 0, 0, 0, 1, 7]].concat();
-        assert_eq!(count_messages(&frames), 3);
-        assert_eq!(count_messages(&[]), 0);
+        let mut framing = Framing::default();
+        assert_eq!(framing.advance(&frames), 3);
+        assert_eq!(framing.advance(&[]), 0);
+        assert_eq!(framing.advance(&[0, 0, 0, 0, 11, 7]), 1);
+        assert_eq!(framing.advance(&[0; 5]), 0, "a piece that looks like a frame");
+        assert!(!framing.is_between_messages());
+        assert_eq!(framing.advance(&[0; 5]), 0);
+        assert!(framing.is_between_messages());
     }
 }
