@@ -12,6 +12,7 @@
 
 mod entry;
 pub(crate) mod key;
+mod replay;
 mod restore;
 pub(crate) mod sorted;
 
@@ -31,6 +32,7 @@ use crate::{
 };
 
 pub(crate) use entry::{Hit, KeyEntry, Older};
+pub(crate) use replay::Batch;
 pub(crate) use sorted::KeyRef;
 
 /// The maximum number of keys that one call of [`KeyIndex::evict`] visits. It bounds the lock hold
@@ -101,6 +103,26 @@ impl Totals {
         self.add(key, entry);
     }
 
+    /// Removes the obsolete versions of a key. Returns whether any remain.
+    fn compact(
+        &mut self,
+        key_len: usize,
+        entry: &mut KeyEntry,
+        compact_revision: i64,
+        obsolete: &mut impl FnMut(Location),
+    ) -> bool {
+        self.history_bytes -= entry.history_bytes();
+        let remains = entry.compact(compact_revision, obsolete);
+        if remains {
+            self.history_bytes += entry.history_bytes();
+        } else {
+            // Only deleted keys are removed, and they have no cached value.
+            self.deleted -= 1;
+            self.deleted_key_bytes -= key_len;
+        }
+        remains
+    }
+
     /// Whether a cache with a limit of `bytes_max` accepts `value`. Eviction can lag far behind if
     /// few keys have a cached value.
     fn has_space(&self, value: &[u8], bytes_max: usize) -> bool {
@@ -113,16 +135,6 @@ impl Totals {
 impl KeyIndex {
     pub(crate) fn new(hot_bytes_max: usize) -> Self {
         Self { keys: SortedMap::new(), totals: Totals::default(), hot_bytes_max, hand: None }
-    }
-
-    /// Builds the index from sorted entries without cached values.
-    pub(crate) fn from_sorted(
-        entries: impl IntoIterator<Item = (Key, KeyEntry)>,
-        hot_bytes_max: usize,
-    ) -> Self {
-        let mut totals = Totals::default();
-        let entries = entries.into_iter().inspect(|(key, entry)| totals.add(key, entry));
-        Self { keys: SortedMap::from_sorted(entries), totals, hot_bytes_max, hand: None }
     }
 
     /// A hash of all keys and their newest versions, excluding values. It depends neither on the
@@ -139,8 +151,8 @@ impl KeyIndex {
             Entry::Occupied(occupied) => occupied.update(|entry| {
                 if entry.newest_at() < version.at {
                     self.totals.push(key, entry, version, location);
-                } else if let Some(known) = entry.location_of(version.at) {
-                    entry.move_record(version.at, known, location);
+                } else {
+                    entry.relocate(version.at, location);
                 }
             }),
             Entry::Vacant(vacant) => {
@@ -177,15 +189,9 @@ impl KeyIndex {
         self.keys.get(key)
     }
 
-    /// Relocates the record of a key's version `at` to `to` if it is at `from`. Returns whether it was.
-    pub(crate) fn move_record(
-        &mut self,
-        key: &[u8],
-        at: Revision,
-        from: Location,
-        to: Location,
-    ) -> bool {
-        self.keys.update(key, |entry| entry.move_record(at, from, to)) == Some(true)
+    /// Relocates the record of a key's version `at`, if that is known. Returns its former location.
+    pub(crate) fn relocate(&mut self, key: &[u8], at: Revision, to: Location) -> Option<Location> {
+        self.keys.update(key, |entry| entry.relocate(at, to))?
     }
 
     /// The keys of a span, in order.
@@ -373,16 +379,7 @@ impl KeyIndex {
         mut obsolete: impl FnMut(Location),
     ) -> Option<Key> {
         self.keys.retain_range(after(cursor), keys_max, |key, entry| {
-            self.totals.history_bytes -= entry.history_bytes();
-            let remains = entry.compact(compact_revision, &mut obsolete);
-            if remains {
-                self.totals.history_bytes += entry.history_bytes();
-            } else {
-                // Only deleted keys are removed, and they have no cached value.
-                self.totals.deleted -= 1;
-                self.totals.deleted_key_bytes -= key.len();
-            }
-            remains
+            self.totals.compact(key.len(), entry, compact_revision, &mut obsolete)
         })
     }
 }

@@ -342,25 +342,21 @@ impl KeyEntry {
         (found.at() == at).then(|| found.location())
     }
 
-    /// Relocates the record of version `at` to `to` if it is at `from`. Returns whether it was.
-    pub(super) fn move_record(&mut self, at: Revision, from: Location, to: Location) -> bool {
+    /// Relocates the record of version `at`, if that is known. Returns its former location.
+    pub(super) fn relocate(&mut self, at: Revision, to: Location) -> Option<Location> {
         if self.newest.at() == at {
-            let exists = self.newest.location == from;
-            if exists {
-                self.newest.location = to;
-            }
-            return exists;
+            return Some(mem::replace(&mut self.newest.location, to));
         }
         let older = match (&mut self.body, &mut self.more) {
-            (Body::Deleted { previous }, _) if previous.at() == at => Some(previous),
+            (Body::Deleted { previous }, _) if previous.at() == at => previous,
             (_, Some(more)) => {
-                let found = more.older.binary_search_by_key(&at, Older::at).ok();
-                found.and_then(|found| more.older.get_mut(found))
+                let found = more.older.binary_search_by_key(&at, Older::at).ok()?;
+                &mut more.older[found]
             }
-            (_, None) => None,
+            (_, None) => return None,
         };
-        let older = older.filter(|older| older.location() == from);
-        older.map(|older| *older = Older::new(at, to, older.is_tombstone())).is_some()
+        let moved = Older::new(at, to, older.is_tombstone());
+        Some(mem::replace(older, moved).location())
     }
 
     /// Whether the index has a version after `at` and not after `compact_revision`. Such a version

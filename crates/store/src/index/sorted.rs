@@ -24,6 +24,7 @@
 //! - Two adjacent leaves of a branch hold more than `N / 2` keys, and two adjacent branches more
 //!   than `N / 2` leaves.
 
+mod bulk;
 mod keys;
 mod leaf;
 mod live;

@@ -1,8 +1,8 @@
 //! Rewrites segments that are mostly obsolete, to reclaim their space.
 //!
 //! ```text
-//!   choose adjacent segments ─► copy live records to a .tmp ─► sync, rename, sync ─► update the
-//!   index, a few hundred records at a time ─► delete the old files
+//!   choose adjacent segments ─► copy live records to a .tmp ─► sync, rename, sync ─► read the
+//!   copy, and point the index to its records ─► delete the old files
 //! ```
 //!
 //! Readers do not need an obsolete tombstone, but recovery may. If an older segment still contains
@@ -17,17 +17,21 @@
 
 use std::{ops::Range, path::PathBuf, sync::Arc};
 
-use parking_lot::RwLockWriteGuard;
+use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 
 use crate::{
     error::Fatal,
-    index::{KeyEntry, key::Key},
+    index::KeyEntry,
     maintenance::writer::{SYNC_BYTES, full},
     storage::{
-        frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, Position},
-        location::Location,
-        record::{Event, Revision},
-        segment::{Marks, SEGMENT_HEADER_BYTES, Segment},
+        frame::{
+            FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, FrameKind, Position, WrittenRecords,
+        },
+        record::Event,
+        segment::{
+            Marks, SEGMENT_HEADER_BYTES, Segment,
+            pieces::{Piece, ScanPosition},
+        },
         segments::{RetainedTombstones, SegmentUsage},
     },
     store::Shared,
@@ -75,10 +79,10 @@ const RUN_MAX: usize = 8;
 const RUN_BYTES: u64 = 3 << 30;
 
 /// The number of bytes read per step.
-const STEP_BYTES: u64 = 512 << 10;
+pub(crate) const STEP_BYTES: usize = 512 << 10;
 
-/// The number of index entries updated per step.
-const STEP_MOVES: usize = 500;
+/// The number of records that are looked up per lock acquisition.
+const LOCKED_RECORDS: usize = 500;
 
 /// The target size of a rewritten frame.
 const FRAME_BYTES: usize = 256 << 10;
@@ -96,9 +100,10 @@ pub(crate) enum Progress {
 #[derive(Debug)]
 pub(crate) struct Rewrite {
     sources: Vec<(u32, SegmentUsage)>,
-    /// The index of the source being read, and the offset in it.
+    /// The index of the source being read, and the position in it. After the last source, it is the
+    /// position in the copy.
     reading: usize,
-    offset: u64,
+    position: ScanPosition,
     /// The number, temporary file and final path of the new segment.
     number: u32,
     target: Segment,
@@ -110,6 +115,8 @@ pub(crate) struct Rewrite {
     /// The start and the record count of the open frame in `out`.
     frame_start: usize,
     frame_count: u32,
+    /// The part of the open frame that is already in the file.
+    spilled: Option<Spilled>,
     /// The last frame read, and the last frame written.
     last_read: (u64, Position),
     last_written: u64,
@@ -118,9 +125,6 @@ pub(crate) struct Rewrite {
     walked: i64,
     floor: i64,
     tombstones: RetainedTombstones,
-    moves: Vec<Move>,
-    /// The number of `moves` that are applied to the index.
-    moved: usize,
     is_published: bool,
 }
 
@@ -132,13 +136,12 @@ pub(crate) enum Planned {
     NoSpace,
 }
 
-/// A record that was copied.
-#[derive(Debug)]
-struct Move {
-    key: Key,
-    at: Revision,
-    from: Location,
-    to: Location,
+/// The start of a large frame. Frame numbers must ascend, so the copy of a frame cannot be split.
+#[derive(Clone, Copy, Debug)]
+struct Spilled {
+    /// The file offset of the frame, whose header is written last.
+    offset: u64,
+    records: WrittenRecords,
 }
 
 impl Shared {
@@ -177,7 +180,7 @@ impl Shared {
         Ok(Planned::Rewrite(Box::new(Rewrite {
             sources,
             reading: 0,
-            offset: SEGMENT_HEADER_BYTES as u64,
+            position: ScanPosition::at(SEGMENT_HEADER_BYTES as u64),
             number,
             target,
             path,
@@ -191,8 +194,7 @@ impl Shared {
             walked,
             floor,
             tombstones: RetainedTombstones { clean_at: walked, ..RetainedTombstones::default() },
-            moves: Vec::new(),
-            moved: 0,
+            spilled: None,
             is_published: false,
         })))
     }
@@ -278,9 +280,8 @@ impl Rewrite {
             self.copy(shared)
         } else if !self.is_published {
             self.publish(shared)
-        } else if self.moved < self.moves.len() {
-            self.update_index(shared);
-            Ok(true)
+        } else if self.position.offset() < self.out_start {
+            self.update_index(shared).map(|()| true)
         } else {
             return self.clean_up(shared).map(|()| Progress::Done);
         }?;
@@ -295,40 +296,57 @@ impl Rewrite {
     fn copy(&mut self, shared: &Shared) -> Result<bool, Fatal> {
         let (number, source) = self.sources[self.reading].clone();
         let segment = source.segment.expect("complete segments are on disk");
-        let until = source.end.min(self.offset + STEP_BYTES);
-        let mut scan = segment.scan(self.offset, source.end);
-        while self.offset < until {
-            let Some((offset, header, frame)) = scan.next_intact()? else { break };
-            let mut at = offset + FRAME_HEADER_BYTES as u64;
-            let state = shared.read_state()?;
-            for item in header.records(frame) {
-                let (event, record) = item.map_err(|what| segment.damaged(offset, what))?;
-                let location = Location::of(number, at, &event)
-                    .ok_or_else(|| segment.damaged(offset, "record offset is out of range"))?;
-                at += record.len() as u64;
-                let known = state.index.get(event.key);
-                if known.and_then(|key| key.location_of(event.version.at)) == Some(location) {
-                    let to = self.keep(location, record);
-                    let (key, at) = (event.key.into(), event.version.at);
-                    self.moves.push(Move { key, at, from: location, to });
-                } else if self.is_needed_tombstone(&event, known) {
-                    self.keep(location, record);
-                    self.tombstones.bytes += record.len() as u64;
-                    self.tombstones.upto = self.tombstones.upto.max(event.version.at.main);
-                }
+        let until = self.position.offset() + STEP_BYTES as u64;
+        let mut pieces = segment.pieces(self.position.clone(), source.end).with_window(STEP_BYTES);
+        while let Some(piece) = pieces.next_intact()? {
+            self.copy_records(shared, &piece, &segment, number)?;
+            let is_full = FRAME_BYTES <= self.out.len() - self.frame_start;
+            let has_space = if piece.is_last() {
+                self.last_read = (piece.header.seq, piece.header.position);
+                !(is_full || self.spilled.is_some()) || self.seal_frame()?
+            } else {
+                !is_full || self.spill()?
+            };
+            if !has_space {
+                return Ok(false);
             }
-            drop(state);
-            self.offset = offset + u64::from(header.len);
-            self.last_read = (header.seq, header.position);
-            if FRAME_BYTES <= self.out.len() - self.frame_start {
-                self.seal_frame();
+            if until <= piece.end() {
+                break;
             }
         }
-        if source.end <= self.offset {
+        self.position = pieces.position();
+        if source.end <= self.position.offset() {
             self.reading += 1;
-            self.offset = SEGMENT_HEADER_BYTES as u64;
+            self.position = ScanPosition::at(SEGMENT_HEADER_BYTES as u64);
         }
         self.write_out(SYNC_BYTES / 4)
+    }
+
+    /// Copies the records of a piece that are still needed. `number` is that of `source`.
+    fn copy_records(
+        &mut self,
+        shared: &Shared,
+        piece: &Piece<'_>,
+        source: &Segment,
+        number: u32,
+    ) -> Result<(), Fatal> {
+        let mut state = shared.read_state()?;
+        for (seen, item) in (1_usize..).zip(piece.located(source, number)) {
+            let (event, record, location) = item?;
+            let known = state.index.get(event.key);
+            if known.and_then(|key| key.location_of(event.version.at)) == Some(location) {
+                self.keep(record);
+            } else if self.is_needed_tombstone(&event, known) {
+                self.keep(record);
+                self.tombstones.bytes += record.len() as u64;
+                self.tombstones.upto = self.tombstones.upto.max(event.version.at.main);
+            }
+            if seen.is_multiple_of(LOCKED_RECORDS) {
+                RwLockReadGuard::bump(&mut state);
+                shared.check()?;
+            }
+        }
+        Ok(())
     }
 
     /// Whether `event` is an obsolete tombstone that recovery still needs.
@@ -339,16 +357,13 @@ impl Rewrite {
             && !known.is_some_and(|key| key.covers(at, self.walked))
     }
 
-    /// Copies a record, and returns its new location.
-    fn keep(&mut self, from: Location, record: &[u8]) -> Location {
+    /// Copies a record.
+    fn keep(&mut self, record: &[u8]) {
         if self.frame_count == 0 {
             self.begin_frame();
         }
-        let offset = self.out_start + self.out.len() as u64;
-        let offset = u32::try_from(offset).expect("a copy is shorter than its sources");
         self.out.extend_from_slice(record);
         self.frame_count += 1;
-        Location { segment: self.number, offset, len: from.len }
     }
 
     fn begin_frame(&mut self) {
@@ -356,17 +371,48 @@ impl Rewrite {
         self.out.resize(self.frame_start + FRAME_HEADER_BYTES, 0);
     }
 
-    fn seal_frame(&mut self) {
+    /// Writes the open frame so far. Returns `false` if the disk is full.
+    fn spill(&mut self) -> Result<bool, Fatal> {
+        let start = self.frame_start + if self.spilled.is_some() { 0 } else { FRAME_HEADER_BYTES };
+        let offset = self.out_start + self.frame_start as u64;
+        let spilled =
+            self.spilled.get_or_insert(Spilled { offset, records: WrittenRecords::default() });
+        let records = &mut spilled.records;
+        records.count = self.frame_count;
+        records.len += self.out.len() - start;
+        records.crc = crc32c::crc32c_append(records.crc, &self.out[start..]);
+        self.frame_start = self.out.len();
+        self.write_out(0)
+    }
+
+    /// Completes the open frame. Returns `false` if the disk is full.
+    fn seal_frame(&mut self) -> Result<bool, Fatal> {
         if self.frame_count == 0 {
             self.begin_frame();
         }
+        if let Some(Spilled { records, .. }) = self.spilled {
+            let len = (records.len + self.out.len()).next_multiple_of(FRAME_ALIGN);
+            self.out.resize(len - records.len, 0);
+            if !self.spill()? {
+                return Ok(false);
+            }
+        }
         let (seq, position) = self.last_read;
         let what = (FrameKind::Rewritten, seq, seq - 1);
-        let (start, salt) = (self.frame_start, self.target.header.salt);
-        FrameHeader::seal(&mut self.out, start, salt, what, &position, self.frame_count);
+        let salt = self.target.header.salt;
+        if let Some(Spilled { offset, records }) = self.spilled.take() {
+            let header = FrameHeader::seal_written(salt, what, &position, records);
+            if full(self.target.file.write_at(offset, &header), "compact")?.is_none() {
+                return Ok(false);
+            }
+        } else {
+            let start = self.frame_start;
+            FrameHeader::seal(&mut self.out, start, salt, what, &position, self.frame_count);
+        }
         self.frame_count = 0;
         self.frame_start = self.out.len();
         self.last_written = seq;
+        Ok(true)
     }
 
     /// Writes the sealed frames if they have at least `least` bytes.
@@ -397,8 +443,9 @@ impl Rewrite {
 
     /// Makes the copy durable under its final name.
     fn publish(&mut self, shared: &Shared) -> Result<bool, Fatal> {
-        if 0 < self.frame_count || self.last_written < self.last_read.0 {
-            self.seal_frame();
+        let is_open = 0 < self.frame_count || self.last_written < self.last_read.0;
+        if is_open && !self.seal_frame()? {
+            return Ok(false);
         }
         if !self.write_out(0)? || !self.sync()? {
             return Ok(false);
@@ -412,6 +459,7 @@ impl Rewrite {
             files.remove(&self.path).map_err(|error| Fatal::io("compact", error))?;
             return Ok(false);
         }
+        self.target.path.clone_from(&self.path);
         let Segment { file, header, .. } = &self.target;
         let (file, path, marks) = (Arc::clone(file), self.path.clone(), Marks::default());
         let segment = Segment { file, path, header: *header, marks };
@@ -423,18 +471,36 @@ impl Rewrite {
         Ok(true)
     }
 
-    /// Updates the index for the next batch of copied records.
-    fn update_index(&mut self, shared: &Shared) {
-        let mut state = shared.state.write();
-        let state_ref = &mut *state;
-        for Move { key, at, from, to } in self.moves.iter().skip(self.moved).take(STEP_MOVES) {
-            if state_ref.index.move_record(key, *at, *from, *to) {
-                state_ref.segments.subtract_live(*from);
-                state_ref.segments.add_live(*to);
+    /// Points the index to the next records of the copy. Reading them again takes no memory, unlike
+    /// a list of all that were copied. Only retained tombstones are unknown to the index.
+    fn update_index(&mut self, shared: &Shared) -> Result<(), Fatal> {
+        let until = self.position.offset() + STEP_BYTES as u64;
+        let copy = &self.target;
+        let mut pieces = copy.pieces(self.position.clone(), self.out_start).with_window(STEP_BYTES);
+        while let Some(piece) = pieces.next_intact()? {
+            let mut state = shared.state.write();
+            for (seen, item) in (1_usize..).zip(piece.located(copy, self.number)) {
+                let (event, _, to) = item?;
+                if let Some(from) = state.index.relocate(event.key, event.version.at, to) {
+                    state.segments.subtract_live(from);
+                    state.segments.add_live(to);
+                }
+                if seen.is_multiple_of(LOCKED_RECORDS) {
+                    RwLockWriteGuard::bump(&mut state);
+                }
+            }
+            RwLockWriteGuard::unlock_fair(state);
+            if until <= piece.end() {
+                break;
             }
         }
-        self.moved += STEP_MOVES;
-        RwLockWriteGuard::unlock_fair(state);
+        self.position = pieces.position();
+        Ok(())
+    }
+
+    /// The size of the copy so far.
+    pub(crate) fn copied_bytes(&self) -> u64 {
+        self.out_start
     }
 
     /// Deletes the source segments.

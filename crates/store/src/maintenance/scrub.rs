@@ -3,7 +3,7 @@
 
 use crate::{
     error::Fatal,
-    storage::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentHeader},
+    storage::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentHeader, pieces::ScanPosition},
     store::{Store, random_u64},
 };
 
@@ -77,11 +77,11 @@ impl Segment {
         // Evict the range from the page cache, so that it is read from disk.
         self.file.uncache(offset, bytes_max.min(end - offset));
         let mut upto = offset.max(first);
-        let mut scan = self.scan(upto, end);
+        let mut frames = self.pieces(ScanPosition::at(upto), end);
         while upto - offset < bytes_max
-            && let Some((at, header, _)) = scan.next_intact()?
+            && let Some(header) = frames.skip_frame()?
         {
-            upto = at + u64::from(header.len);
+            upto += u64::from(header.len);
         }
         self.file.uncache(offset, upto - offset);
         Ok(upto)

@@ -82,6 +82,14 @@ pub(crate) struct FrameHeader {
     crc: u32,
 }
 
+/// The records of a frame that is too large to be completed in memory.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct WrittenRecords {
+    pub(crate) count: u32,
+    pub(crate) len: usize,
+    pub(crate) crc: u32,
+}
+
 /// The result of decoding a frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeaderAt {
@@ -151,6 +159,26 @@ impl FrameHeader {
         let (first, second) = crcs.split_at_mut(4);
         first.copy_from_slice(&crc.to_le_bytes());
         second.copy_from_slice(&header_crc.to_le_bytes());
+    }
+
+    /// Returns the header for padded records that are already written, given their length and their
+    /// unseeded checksum.
+    pub(crate) fn seal_written(
+        salt: u32,
+        what: (FrameKind, u64, u64),
+        position: &Position,
+        records: WrittenRecords,
+    ) -> Vec<u8> {
+        let mut header = vec![0; FRAME_HEADER_BYTES];
+        Self::seal(&mut header, 0, salt, what, position, records.count);
+        let len = u32::try_from(records.len.saturating_add(FRAME_HEADER_BYTES));
+        let len = len.expect("a copy is shorter than its sources");
+        let (crcs, covered) = header.split_at_mut(UNCOVERED_BYTES);
+        covered.split_at_mut(4).0.copy_from_slice(&len.to_le_bytes());
+        let header_crc = crc32c::crc32c_append(salt, covered);
+        let crc = crc32c::crc32c_combine(header_crc, records.crc, records.len);
+        crcs.copy_from_slice(&[crc.to_le_bytes(), header_crc.to_le_bytes()].concat());
+        header
     }
 
     /// Decodes a header without verifying the records.

@@ -5,24 +5,24 @@
 //! the store does not open. If it is at the end of the history, where a crash may have torn it, it
 //! is truncated. The Raft log still contains the truncated commands.
 //!
-//! Events are stored in revision order, but the index is in key order. Recovery therefore collects
-//! the events, sorts them on two threads, and bulk-loads the index.
+//! Recovery needs little more memory than the index had while it was served. It first finds the
+//! final compact revision, so that it never keeps an obsolete version. The checkpoint is decoded
+//! straight into the index, and the later records follow in small batches (see [`rebuild`]).
+
+mod rebuild;
 
 use std::{
     collections::BTreeMap,
-    iter::Peekable,
-    mem,
     path::{Path, PathBuf},
     sync::Arc,
-    thread, vec,
 };
 
 use kontiki_disk::{DiskFile, read_around};
-use parking_lot::Mutex;
 
+use self::rebuild::{Action, Halves, REWRITTEN, Rebuild};
 use crate::{
     error::{Fatal, OpenError},
-    index::{KeyEntry, KeyIndex, Older, key::Key},
+    index::KeyIndex,
     leases::LeaseKeys,
     maintenance::{
         checkpoint::{Loaded, load},
@@ -32,10 +32,10 @@ use crate::{
     storage::{
         files::{DurableMark, Files, Format, Found},
         frame::{FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Position, find_proof},
-        location::Location,
-        parallel::{Task, spawn_or_run},
-        record::Version,
-        segment::{SEGMENT_HEADER_BYTES, Segment, Step, UNREADABLE},
+        segment::{
+            SEGMENT_HEADER_BYTES, Segment, UNREADABLE,
+            pieces::{PieceStep, ScanPosition},
+        },
         segments::{SegmentUsage, Segments},
         tables::Tables,
         tail::Tail,
@@ -60,35 +60,33 @@ pub(crate) struct Opened {
     pub(crate) torn: Option<Torn>,
 }
 
-/// A version of a key, and its location.
-type Collected = (Key, Version, Location);
+/// The result of one attempt to rebuild the state.
+type Built = (State, Flushed, Option<Torn>);
 
 /// Rebuilds the state from the files.
 pub(crate) fn recover(found: Found, options: StoreOptions) -> Result<Opened, OpenError> {
     let chain = Chain::choose(&found)?;
-    let threads = if options.background { 2 } else { 1 };
     let Found { files, mark, format, checkpoints, .. } = found;
     let mut older = checkpoints.values();
     let newest = older.next_back();
     // A crash can leave the previous checkpoint behind. Recovery may need its space.
     older.try_for_each(|path| remove(&files, path))?;
-    let loaded = newest.and_then(|path| {
-        load(&files, path, threads, &|seq, generation, end| chain.number(seq, generation, end))
-    });
+    let loaded = newest.and_then(|path| load(&files, path));
     // The records that a checkpoint refers to were durable, even if `STATE` does not cover them.
     let mark = loaded.as_ref().map_or(mark, |loaded| mark.max(loaded.durable_mark()));
-    let with_checkpoint = match loaded {
-        Some(mut loaded) => {
-            let entries = mem::take(&mut loaded.entries);
-            let read = chain.read(mark, &files, Some(&loaded), threads)?;
-            read.open(&files, &options, Some(entries))
-        }
-        None => None,
-    };
-    let built = match with_checkpoint {
-        Some(built) => Some(built),
-        None => chain.read(mark, &files, None, threads)?.open(&files, &options, None),
-    };
+    let attempt =
+        |loaded, compact_revision| chain.build(mark, &files, loaded, compact_revision, &options);
+    let mut built = None;
+    if let Some(loaded) = &loaded {
+        built = attempt(Some(loaded), chain.last_compact_revision(Some(loaded)))?;
+    }
+    if built.is_none() {
+        built = attempt(None, chain.last_compact_revision(None))?;
+    }
+    if built.is_none() {
+        // The frame with that compact revision was readable only once.
+        built = attempt(None, Position::default().compact_revision)?;
+    }
     let (state, flushed, torn) = built.expect("every loaded event has a location");
     let flushed = Flushed { format, ..flushed };
     if let Some(unfinished) = &chain.unfinished {
@@ -170,15 +168,92 @@ impl Chain {
         Ok(())
     }
 
-    /// Returns the number of the segment if it has this generation and at least this length, or
-    /// else 0.
+    /// Returns the number of the segment if it has this generation and at least this length,
+    /// [`REWRITTEN`] if a copy has replaced it, or else 0.
     fn number(&self, seq: u64, generation: u32, end: u64) -> u32 {
-        let found = self.segments.binary_search_by_key(&seq, |segment| segment.header.seq);
-        let Ok(at) = found else { return 0 };
-        let segment = &self.segments[at];
+        let at = self.segments.partition_point(|segment| segment.header.last_seq < seq);
+        let Some(segment) = self.segments.get(at) else { return 0 };
+        if generation < segment.header.generation {
+            return REWRITTEN;
+        }
         let is_long_enough = segment.file.len().is_ok_and(|len| end <= len);
-        let is_match = segment.header.generation == generation && is_long_enough;
-        if is_match { number_of(at) } else { 0 }
+        let is_same = segment.header.seq == seq && segment.header.generation == generation;
+        if is_same && is_long_enough { number_of(at) } else { 0 }
+    }
+
+    /// Returns the compact revision of the last intact frame. Errors are left to the full scan.
+    fn last_compact_revision(&self, loaded: Option<&Loaded>) -> i64 {
+        let last_in = |at| {
+            let Job { segment, from, .. } = self.job(at, loaded);
+            let mut frames = segment.pieces(ScanPosition::at(from?), segment.file.len().ok()?);
+            std::iter::from_fn(|| frames.skip_frame().ok()?).last()
+        };
+        // Only the last segment can be without frames.
+        let last = (0..self.segments.len()).rev().take(2).find_map(last_in);
+        let covered = loaded.map(|loaded| loaded.position).unwrap_or_default();
+        covered.compact_revision.max(last.map_or(-1, |last| last.position.compact_revision))
+    }
+
+    /// Builds the state without the versions that are obsolete at `compact_revision`. Returns `None`
+    /// if the checkpoint is unusable, or if that revision turns out not to be compacted.
+    fn build(
+        &self,
+        mark: DurableMark,
+        files: &Files,
+        loaded: Option<&Loaded>,
+        compact_revision: i64,
+        options: &StoreOptions,
+    ) -> Result<Option<Built>, OpenError> {
+        let number = |seq, generation, end| self.number(seq, generation, end);
+        let halves = match loaded {
+            Some(loaded) => loaded.decode(compact_revision, options.background, &number),
+            None => Some([KeyIndex::new(0), KeyIndex::new(0)]),
+        };
+        let Some(halves) = halves.map(Halves::new) else { return Ok(None) };
+        let (read, mut index) = halves.rebuild(compact_revision, options.background, |rebuild| {
+            self.read(mark, files, loaded, rebuild)
+        });
+        let read = read?;
+        if read.position.compact_revision < compact_revision {
+            return Ok(None);
+        }
+        if compact_revision < read.position.compact_revision {
+            index.compact_all(read.position.compact_revision);
+        }
+        index.set_cache_limit(options.value_cache_bytes);
+        Ok(read.open(files, options, index))
+    }
+
+    /// Points the checkpoint's entries to the copies of the segments that were rewritten since, and
+    /// removes those that were not copied. This precedes the replay, so that keys which are long gone
+    /// take no memory beside the new ones.
+    /// Returns the scans of the copies, by their index.
+    fn relocate(
+        &self,
+        loaded: &Loaded,
+        rebuild: &mut Rebuild<'_>,
+    ) -> Result<BTreeMap<usize, Scanned>, OpenError> {
+        let last_seq = loaded.durable_mark().segment_seq;
+        let mut copies = BTreeMap::new();
+        for (at, segment) in self.segments.iter().enumerate() {
+            let header = &segment.header;
+            let job = self.job(at, Some(loaded));
+            if header.generation == 0 || last_seq < header.seq || job.is_known {
+                continue;
+            }
+            let fatal = |fatal| OpenError::from_fatal(&segment.path, fatal);
+            let scanned =
+                job.scan(&mut Tables::default(), rebuild, Action::Relocate).map_err(fatal)?;
+            if let Some((offset, what)) = scanned.broken {
+                return Err(fatal(segment.damaged(offset, what)));
+            }
+            copies.insert(at, scanned);
+        }
+        if !copies.is_empty() {
+            rebuild.apply(Action::Relocate);
+            rebuild.apply(Action::RemoveUncopied);
+        }
+        Ok(copies)
     }
 
     /// Reads all frames that the checkpoint does not cover.
@@ -187,22 +262,21 @@ impl Chain {
         mark: DurableMark,
         files: &Files,
         loaded: Option<&Loaded>,
-        threads: usize,
+        rebuild: &mut Rebuild<'_>,
     ) -> Result<Read, OpenError> {
         let end = self.segments.last().map_or(0, |last| last.header.last_seq);
         if end < mark.segment_seq {
             let missing = files.segment_path(&files.header(end + 1, 0));
             return Err(OpenError::damaged(&missing, 0, "segment is missing"));
         }
-        let jobs: Vec<Job<'_>> = (0..self.segments.len()).map(|at| self.job(at, loaded)).collect();
-        let scanned = scan_all(&jobs, threads);
+        let copies = loaded.map(|loaded| self.relocate(loaded, rebuild)).transpose()?;
         let begin = loaded.map(|loaded| (loaded.mark.frame_seq, loaded.position));
         let (frame_seq, position) = begin.unwrap_or_default();
         let mut read = Read { frame_seq, position, ..Read::default() };
         let mut before = Some(0);
-        let count = jobs.len();
-        for (at, (job, scanned)) in jobs.into_iter().zip(scanned).enumerate() {
-            let segment = job.segment;
+        let count = self.segments.len();
+        for (at, segment) in self.segments.iter().enumerate() {
+            let job = self.job(at, loaded);
             if before.is_some_and(|before| before != segment.header.prev_frame_seq) {
                 return Err(OpenError::damaged(
                     &segment.path,
@@ -210,11 +284,18 @@ impl Chain {
                     "frames before this segment are missing",
                 ));
             }
+            // A copy that reaches the checkpoint's mark has later records, and so have all after it.
+            let is_covered = loaded.is_some_and(|it| segment.header.last_seq < it.mark.segment_seq);
+            let scanned = match copies.as_ref().and_then(|copies| copies.get(&at)) {
+                Some(scanned) if is_covered => Ok(*scanned),
+                _ => job.scan(&mut read.tables, rebuild, Action::Replay),
+            };
             let scanned = scanned.map_err(|e| OpenError::from_fatal(&segment.path, e))?;
             before = scanned.last.map(|(seq, _)| seq).or(job.after_seq);
             read.scanned_bytes += job.from.map_or(0, |from| scanned.len.saturating_sub(from));
             read.add(segment, scanned, at + 1 == count, mark, files)?;
         }
+        rebuild.apply(Action::Replay);
         if read.frame_seq < mark.frame_seq {
             let path = read.segments.last().map_or_else(PathBuf::new, |last| last.0.path.clone());
             return Err(OpenError::damaged(&path, 0, "durable frames are missing"));
@@ -235,6 +316,7 @@ impl Chain {
             number,
             from: Some(SEGMENT_HEADER_BYTES as u64),
             after_seq: Some(header.prev_frame_seq),
+            is_known: false,
         };
         let Some(loaded) = loaded else { return whole };
         let known = loaded.segments.get(&header.seq);
@@ -243,9 +325,9 @@ impl Chain {
         if !is_known || mark.segment_seq < header.seq {
             whole
         } else if mark.segment_seq <= header.last_seq {
-            Job { from: Some(mark.offset), after_seq: Some(mark.frame_seq), ..whole }
+            Job { from: Some(mark.offset), after_seq: Some(mark.frame_seq), is_known, ..whole }
         } else {
-            Job { from: None, after_seq: None, ..whole }
+            Job { from: None, after_seq: None, is_known, ..whole }
         }
     }
 }
@@ -263,14 +345,13 @@ struct Job<'a> {
     from: Option<u64>,
     /// The last frame before that offset, if it is known.
     after_seq: Option<u64>,
+    /// The checkpoint covers at least a part of this very file.
+    is_known: bool,
 }
 
 /// The result of scanning a segment.
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Scanned {
-    versions: Vec<Collected>,
-    /// The trailers of its frames, concatenated.
-    trailers: Vec<u8>,
     /// The last intact frame, and the position after it.
     last: Option<(u64, Position)>,
     len: u64,
@@ -278,68 +359,42 @@ struct Scanned {
     broken: Option<(u64, &'static str)>,
 }
 
-/// Scans the segments on up to `threads` threads.
-fn scan_all(jobs: &[Job<'_>], threads: usize) -> Vec<Result<Scanned, Fatal>> {
-    let share = jobs.len().div_ceil(threads).max(1);
-    if threads <= 1 || jobs.len() <= 1 {
-        return jobs.iter().map(Job::scan).collect();
-    }
-    thread::scope(|scope| {
-        let running: Vec<_> = jobs
-            .chunks(share)
-            .map(|jobs| spawn_or_run(scope, || jobs.iter().map(Job::scan).collect::<Vec<_>>()))
-            .collect();
-        running.into_iter().flat_map(Task::join).collect()
-    })
-}
-
 impl Job<'_> {
-    fn scan(&self) -> Result<Scanned, Fatal> {
+    /// Replays the trailers of the intact frames into `tables`, and passes their records to `rebuild`.
+    fn scan(
+        &self,
+        tables: &mut Tables,
+        rebuild: &mut Rebuild<'_>,
+        action: Action,
+    ) -> Result<Scanned, Fatal> {
         let segment = self.segment;
         let len = segment.file.len().map_err(|error| segment.unreadable(0, &error))?;
         let mut scanned = Scanned { len, ..Scanned::default() };
         let Some(from) = self.from else { return Ok(scanned) };
         let mut last = self.after_seq.unwrap_or_default();
-        let mut scan = segment.scan(from, len);
+        let mut pieces = segment.pieces(ScanPosition::at(from), len);
         loop {
-            match scan.step()? {
-                Step::Frame(offset, header, frame) => {
-                    if header.seq <= last {
-                        return Err(segment.damaged(offset, "frame is out of order"));
-                    }
-                    last = header.seq;
-                    scanned.last = Some((last, header.position));
-                    scanned.collect(segment, (self.number, offset), &header, frame)?;
-                }
-                Step::End => return Ok(scanned),
-                Step::Broken(offset, what) => {
+            let piece = match pieces.step()? {
+                PieceStep::Piece(piece) => piece,
+                PieceStep::End => return Ok(scanned),
+                PieceStep::Broken(offset, what) => {
                     scanned.broken = Some((offset, what));
                     return Ok(scanned);
                 }
+            };
+            if piece.is_first() && piece.header.seq <= last {
+                return Err(segment.damaged(piece.offset, "frame is out of order"));
             }
+            last = piece.header.seq;
+            scanned.last = Some((last, piece.header.position));
+            for item in piece.located(segment, self.number) {
+                let (event, _, location) = item?;
+                rebuild.push(action, &event, location);
+            }
+            tables
+                .replay(piece.trailer)
+                .map_err(|what| segment.damaged(piece.frame_offset, what))?;
         }
-    }
-}
-
-impl Scanned {
-    fn collect(
-        &mut self,
-        segment: &Segment,
-        (number, offset): (u32, u64),
-        header: &FrameHeader,
-        frame: &[u8],
-    ) -> Result<(), Fatal> {
-        let mut at = offset + FRAME_HEADER_BYTES as u64;
-        for item in header.records(frame) {
-            let (event, record) = item.map_err(|what| segment.damaged(at, what))?;
-            let location = Location::of(number, at, &event);
-            let location =
-                location.ok_or_else(|| segment.damaged(at, "record offset is out of range"))?;
-            self.versions.push((event.key.into(), event.version, location));
-            at += record.len() as u64;
-        }
-        self.trailers.extend_from_slice(header.trailer(frame));
-        Ok(())
     }
 }
 
@@ -348,8 +403,6 @@ impl Scanned {
 struct Read {
     /// The segments and their lengths.
     segments: Vec<(Arc<Segment>, u64)>,
-    /// The versions of each segment, in revision order.
-    versions: Vec<Vec<Collected>>,
     tables: Tables,
     /// The last frame, and the position after it.
     frame_seq: u64,
@@ -370,9 +423,7 @@ impl Read {
         files: &Files,
     ) -> Result<(), OpenError> {
         let fatal = |fatal| OpenError::from_fatal(&segment.path, fatal);
-        let Scanned { versions, trailers, last, len, broken } = scanned;
-        let invalid_frame = |what| fatal(segment.damaged(0, what));
-        self.tables.replay(&trailers).map_err(invalid_frame)?;
+        let Scanned { last, len, broken } = scanned;
         if let Some((seq, position)) = last.filter(|(seq, _)| self.frame_seq < *seq) {
             (self.frame_seq, self.position) = (seq, position);
         }
@@ -400,7 +451,6 @@ impl Read {
                 (0 < bytes).then(|| Torn { path: segment.path.clone(), offset: end, bytes });
         }
         self.segments.push((Arc::clone(segment), end));
-        self.versions.push(versions);
         Ok(())
     }
 
@@ -423,39 +473,25 @@ impl Read {
         })
     }
 
-    /// Builds the state on top of the checkpoint's entries. Returns `None` if the checkpoint refers
-    /// to missing data.
-    fn open(
-        self,
-        files: &Files,
-        options: &StoreOptions,
-        entries: Option<Vec<Vec<(Key, KeyEntry)>>>,
-    ) -> Option<(State, Flushed, Option<Torn>)> {
-        let Self { segments: read, versions, frame_seq, position, scanned_bytes, torn, .. } = self;
-        let tables = self.tables;
-        let cache = options.value_cache_bytes;
-        let mut index = match entries {
-            Some(entries) => {
-                let mut index = KeyIndex::from_sorted(entries.into_iter().flatten(), cache);
-                for (key, version, location) in versions.iter().flatten() {
-                    index.replay(key, version, *location);
-                }
-                index
-            }
-            None => KeyIndex::from_sorted(sorted(versions, options.background), cache),
-        };
-        index.compact_all(position.compact_revision);
-        let mut segments = Segments::default();
-        for (at, (segment, end)) in read.iter().enumerate() {
-            segments.insert(number_of(at), SegmentUsage::on_disk(Arc::clone(segment), *end));
-        }
+    /// Builds the state. Returns `None` if the index refers to missing data.
+    fn open(self, files: &Files, options: &StoreOptions, index: KeyIndex) -> Option<Built> {
+        let Self { segments: read, tables, frame_seq, position, scanned_bytes, torn } = self;
+        let mut live_bytes = vec![0; read.len()];
         let mut is_complete = true;
-        index.locations(&mut |location| match location.segment {
-            0 => is_complete = false,
-            _ => segments.add_live(location),
+        index.locations(&mut |location| {
+            let at = (location.segment as usize).checked_sub(1);
+            match at.and_then(|at| live_bytes.get_mut(at)) {
+                Some(bytes) => *bytes += location.record_len() as u64,
+                None => is_complete = false,
+            }
         });
         if !is_complete {
             return None;
+        }
+        let mut segments = Segments::default();
+        for (at, ((segment, end), live_bytes)) in read.iter().zip(live_bytes).enumerate() {
+            let usage = SegmentUsage::on_disk(Arc::clone(segment), *end);
+            segments.insert(number_of(at), SegmentUsage { live_bytes, ..usage });
         }
         let (tail, mark) = tail_after(files, &read, (frame_seq, position), options.segment_bytes);
         let leases = LeaseKeys::from_index(&index, &tables);
@@ -599,65 +635,4 @@ fn truncate_and_sync(segment: &Segment, from: u64, end: u64, files: &Files) -> R
     }
     segment.file.sync_data().map_err(io)?;
     files.sync_dir().map_err(io)
-}
-
-/// Sorts the versions of all segments into index entries.
-fn sorted(
-    mut segments: Vec<Vec<Collected>>,
-    may_use_threads: bool,
-) -> impl Iterator<Item = (Key, KeyEntry)> {
-    let second: Vec<Collected> =
-        segments.split_off(segments.len() / 2).into_iter().flatten().collect();
-    let first: Vec<Collected> = segments.into_iter().flatten().collect();
-    let (first, second) = if may_use_threads {
-        let first = Mutex::new(first);
-        thread::scope(|scope| {
-            let first = spawn_or_run(scope, || sort(mem::take(&mut *first.lock())));
-            (sort(second), first.join())
-        })
-    } else {
-        (sort(first), sort(second))
-    };
-    Entries { first: first.into_iter().peekable(), second: second.into_iter().peekable() }
-}
-
-/// Sorts by key and revision.
-fn sort(mut versions: Vec<Collected>) -> Vec<Collected> {
-    versions.sort_unstable_by(|a, b| order(a).cmp(&order(b)));
-    versions
-}
-
-fn order((key, version, _): &Collected) -> (&Key, crate::storage::record::Revision) {
-    (key, version.at)
-}
-
-/// Merges two sorted lists of versions into index entries.
-struct Entries {
-    first: Peekable<vec::IntoIter<Collected>>,
-    second: Peekable<vec::IntoIter<Collected>>,
-}
-
-impl Entries {
-    fn next_version(&mut self, key: Option<&Key>) -> Option<Collected> {
-        let from = match (self.first.peek(), self.second.peek()) {
-            (Some(a), Some(b)) if order(b) < order(a) => &mut self.second,
-            (Some(_), _) => &mut self.first,
-            (None, _) => &mut self.second,
-        };
-        from.next_if(|(next, ..)| key.is_none_or(|key| next == key))
-    }
-}
-
-impl Iterator for Entries {
-    type Item = (Key, KeyEntry);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let (key, mut newest, mut location) = self.next_version(None)?;
-        let mut older = Vec::new();
-        while let Some((_, version, at)) = self.next_version(Some(&key)) {
-            older.push(Older::new(newest.at, location, newest.is_tombstone()));
-            (newest, location) = (version, at);
-        }
-        Some((key, KeyEntry::restored(&newest, location, older)))
-    }
 }

@@ -31,7 +31,6 @@ use crate::{
     },
 };
 
-#[expect(dead_code, reason = "its users are being converted")]
 pub(crate) mod pieces;
 
 /// The size of the segment header, which is also the offset of the first frame.

@@ -24,6 +24,7 @@ mod memory;
 mod metadata;
 mod put_delete;
 mod range;
+mod recovery_memory;
 mod restore_memory;
 mod snapshot;
 mod support;

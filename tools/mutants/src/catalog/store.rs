@@ -137,8 +137,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[
             (
                 "number",
-                "let is_match = segment.header.generation == generation && is_long_enough;",
-                "let is_match = is_long_enough;",
+                "if generation < segment.header.generation {",
+                "if generation == u32::MAX {",
+            ),
+            (
+                "number",
+                "let is_same = segment.header.seq == seq && segment.header.generation == generation;",
+                "let is_same = segment.header.seq == seq;",
             ),
             (
                 "job",
@@ -331,8 +336,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "store",
         patches: &[(
             "publish",
-            "if 0 < self.frame_count || self.last_written < self.last_read.0 {",
-            "if 0 < self.frame_count {",
+            "let is_open = 0 < self.frame_count || self.last_written < self.last_read.0;",
+            "let is_open = 0 < self.frame_count;",
         )],
     },
     Mutant {
@@ -357,9 +362,18 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "copy frames in a rewrite without verifying them",
         krate: "store",
         patches: &[(
-            "step",
-            "if !header.covers(frame, salt) {",
-            "if !header.covers(frame, salt) && header.seq == 0 {",
+            "verify",
+            "if header.covers(frame, salt) {",
+            "if header.covers(frame, salt) || header.seq != 0 {",
+        )],
+    },
+    Mutant {
+        name: "accept a large frame with a wrong checksum",
+        krate: "store",
+        patches: &[(
+            "verify_frame",
+            "if checksum != header.checksum() {",
+            "if checksum != header.checksum() && header.seq == 0 {",
         )],
     },
     Mutant {
@@ -375,9 +389,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "skip the checksums of checkpoint blocks",
         krate: "store",
         patches: &[(
-            "read_block",
-            "(crc == block.crc).then_some(content)",
-            "(crc == block.crc || !content.is_empty()).then_some(content)",
+            "refill",
+            "self.crc == self.block.crc",
+            "self.crc == self.block.crc || 0 < self.read",
         )],
     },
     Mutant {

@@ -309,6 +309,26 @@ fn ranges_match_the_model_for_all_bounds() {
 }
 
 #[test]
+fn maps_are_joined_and_thinned_at_any_key() {
+    let items = |keys: std::ops::Range<u8>| keys.map(|key| (Key::from(&[key][..]), key.into()));
+    let all = (Bound::Unbounded, Bound::Unbounded);
+    for split in 0..=60 {
+        let mut map = Small::from_sorted(items(0..split));
+        map.append(Small::from_sorted(items(split..60)));
+        map.assert_invariants();
+        let mut model: Model = items(0..60).collect();
+        assert_range(&mut map, &model, all);
+
+        let is_kept = |value: u64| value < split.into() && !value.is_multiple_of(7);
+        let removed: Vec<_> = items(0..60).filter(|(_, value)| !is_kept(*value)).collect();
+        map.retain_near(removed.iter().map(|(key, _)| &**key), |_, value| is_kept(*value));
+        map.assert_invariants();
+        model.retain(|_, value| is_kept(*value));
+        assert_range(&mut map, &model, all);
+    }
+}
+
+#[test]
 fn update_range_modifies_values_until_it_breaks() {
     let items = (0..100u8).map(|key| (Key::from(&[key][..]), 0));
     let mut map = Small::from_sorted(items);

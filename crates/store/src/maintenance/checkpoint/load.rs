@@ -1,17 +1,17 @@
 //! Loads an index checkpoint. A checkpoint that is invalid for any reason is ignored.
 
-use std::{collections::BTreeMap, path::Path, thread};
+use std::{collections::BTreeMap, iter, path::Path, sync::Arc, thread};
 
 use kontiki_disk::{ByteReader, DiskFile};
 
 use super::{BLOCK_HEADER_BYTES, HEADER_BYTES, MAGIC, VERSION};
 use crate::{
-    index::{KeyEntry, Older, key::Key},
+    index::{KeyEntry, KeyIndex, Older, key::Key},
     storage::{
         files::{DurableMark, Files},
         frame::Position,
         location::Location,
-        parallel::{Task, spawn_or_run},
+        parallel::spawn_or_run,
         record::{Revision, Version},
         varint,
     },
@@ -20,18 +20,27 @@ use crate::{
 /// The maximum block size. A larger length indicates corruption.
 const BLOCK_BYTES_MAX: u64 = 1 << 30;
 
+/// A larger block is read in parts. It holds a key with a long history.
+const READ_BYTES: usize = 1 << 20;
+
+/// More than the varints of a key, or of an older version, can take.
+const NUMBERS_BYTES_MAX: usize = 128;
+
+/// The smallest encoding of an older version.
+const OLDER_BYTES_MIN: usize = 5;
+
 /// The generation and end offset of each segment, keyed by sequence number.
 type SegmentEnds = BTreeMap<u64, (u32, u64)>;
 
-/// A loaded index, and the position in history that it covers.
+/// A checkpoint with an intact header and footer, and the position in history that it covers.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub(crate) mark: DurableMark,
     pub(crate) position: Position,
     /// The segments that the index refers to.
     pub(crate) segments: SegmentEnds,
-    /// Blocks of entries in key order.
-    pub(crate) entries: Vec<Vec<(Key, KeyEntry)>>,
+    file: Arc<dyn DiskFile>,
+    blocks: Vec<BlockAt>,
 }
 
 impl Loaded {
@@ -45,10 +54,46 @@ impl Loaded {
         });
         last.map_or(self.mark, |last| last.max(self.mark))
     }
+
+    /// Decodes the lower and the upper half of the keys, without what is obsolete at
+    /// `compact_revision`. `number` maps a segment's sequence number, generation and length to its
+    /// in-process number. Returns `None` if the checkpoint is corrupt.
+    pub(crate) fn decode(
+        &self,
+        compact_revision: i64,
+        may_use_threads: bool,
+        number: &dyn Fn(u64, u32, u64) -> u32,
+    ) -> Option<[KeyIndex; 2]> {
+        let numbers = self.segments.iter();
+        let numbers: Vec<_> =
+            numbers.map(|(&seq, &(generation, end))| (seq, number(seq, generation, end))).collect();
+        let decode = |blocks| {
+            let decoder = Decoder {
+                content: Content::new(&*self.file),
+                numbers: &numbers,
+                compact_revision,
+                key: None,
+            };
+            decoder.index(blocks)
+        };
+        let (lower, upper) = self.blocks.split_at(self.blocks.len().div_ceil(2));
+        let [lower, upper] = if may_use_threads {
+            thread::scope(|scope| {
+                let upper = spawn_or_run(scope, || decode(upper));
+                [decode(lower), upper.join()]
+            })
+        } else {
+            [decode(lower), decode(upper)]
+        };
+        let (lower, last) = lower?;
+        let (upper, _) = upper?;
+        let first = upper.after(None).next().map(|(key, _)| key.to_key());
+        first.is_none_or(|first| last.as_deref() < Some(&*first)).then_some([lower, upper])
+    }
 }
 
 /// The location of a block.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct BlockAt {
     offset: u64,
     len: usize,
@@ -56,15 +101,8 @@ struct BlockAt {
     crc: u32,
 }
 
-/// Loads the checkpoint at `path`. `number` maps a segment's sequence number, generation and length
-/// to its in-process number, or to 0 if it is missing. Returns `None` if the checkpoint is corrupt
-/// or belongs to another epoch.
-pub(crate) fn load(
-    files: &Files,
-    path: &Path,
-    threads: usize,
-    number: &(dyn Fn(u64, u32, u64) -> u32 + Sync),
-) -> Option<Loaded> {
+/// Opens the checkpoint at `path`. Returns `None` if it is corrupt or belongs to another epoch.
+pub(crate) fn load(files: &Files, path: &Path) -> Option<Loaded> {
     let file = files.disk.open(path).ok()?;
     let len = file.len().ok()?;
     let mut header = [0; HEADER_BYTES];
@@ -74,41 +112,11 @@ pub(crate) fn load(
         return None;
     }
     let (blocks, footer) = find_blocks(&*file, len)?;
-    let (keys, segments) = decode_footer(&read_block(&*file, &footer)?)?;
-    if blocks.iter().map(|block| u64::from(block.count)).sum::<u64>() != keys {
-        return None;
-    }
-    let numbers: BTreeMap<u64, u32> = segments
-        .iter()
-        .map(|(&seq, &(generation, end))| (seq, number(seq, generation, end)))
-        .collect();
-    let number = |seq| numbers.get(&seq).copied().unwrap_or(0);
-    let share = blocks.len().div_ceil(threads.max(1)).max(1);
-    let decode = |blocks: &[BlockAt]| -> Option<Vec<Vec<(Key, KeyEntry)>>> {
-        blocks
-            .iter()
-            .map(|block| decode_block(&read_block(&*file, block)?, block.count, &number))
-            .collect()
-    };
-    let decode = &decode;
-    let shares = if threads <= 1 {
-        vec![decode(&blocks)]
-    } else {
-        thread::scope(|scope| {
-            let running: Vec<_> = blocks
-                .chunks(share)
-                .map(|share| spawn_or_run(scope, move || decode(share)))
-                .collect();
-            running.into_iter().map(Task::join).collect()
-        })
-    };
-    let shares = shares.into_iter().collect::<Option<Vec<_>>>()?;
-    let entries: Vec<_> = shares.into_iter().flatten().collect();
-    let is_sorted = entries.is_sorted_by(|a, b| match (a.last(), b.first()) {
-        (Some((a, _)), Some((b, _))) => a < b,
-        _ => true,
-    });
-    is_sorted.then_some(Loaded { mark, position, segments, entries })
+    let mut content = Content::new(&*file);
+    content.begin(footer)?;
+    let (keys, segments) = content.parse(footer.len, decode_footer)?;
+    let is_complete = blocks.iter().map(|block| u64::from(block.count)).sum::<u64>() == keys;
+    is_complete.then_some(Loaded { mark, position, segments, file, blocks })
 }
 
 fn decode_header(header: &[u8; HEADER_BYTES]) -> Option<(u64, DurableMark, Position)> {
@@ -153,74 +161,177 @@ fn find_blocks(file: &dyn DiskFile, len: u64) -> Option<(Vec<BlockAt>, BlockAt)>
     }
 }
 
-/// Reads a block and verifies its checksum.
-fn read_block(file: &dyn DiskFile, block: &BlockAt) -> Option<Vec<u8>> {
-    let mut content = vec![0; block.len];
-    file.read_at(block.offset, &mut content).ok()?;
-    let mut head = u32::try_from(block.len).ok()?.to_le_bytes().to_vec();
-    head.extend_from_slice(&block.count.to_le_bytes());
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&head), &content);
-    (crc == block.crc).then_some(content)
+/// Reads the content of one block at a time. Its checksum is verified when its last byte is read.
+struct Content<'a> {
+    file: &'a dyn DiskFile,
+    block: BlockAt,
+    /// The number of bytes read from the block, and their checksum.
+    read: usize,
+    crc: u32,
+    buf: Vec<u8>,
+    parsed: usize,
 }
 
-fn decode_footer(content: &[u8]) -> Option<(u64, SegmentEnds)> {
-    let mut reader = ByteReader::new(content);
-    let keys = varint::take(&mut reader)?;
-    let count = varint::take(&mut reader)?;
+impl<'a> Content<'a> {
+    fn new(file: &'a dyn DiskFile) -> Self {
+        Self { file, block: BlockAt::default(), read: 0, crc: 0, buf: Vec::new(), parsed: 0 }
+    }
+
+    /// Continues with `block`. Fails unless all of the previous one was parsed.
+    fn begin(&mut self, block: BlockAt) -> Option<()> {
+        self.end()?;
+        let len = u32::try_from(block.len).ok()?;
+        self.crc = crc32c::crc32c(&[len.to_le_bytes(), block.count.to_le_bytes()].concat());
+        self.block = block;
+        self.read = 0;
+        Some(())
+    }
+
+    fn end(&self) -> Option<()> {
+        (self.bytes_left() == 0).then_some(())
+    }
+
+    fn bytes_left(&self) -> usize {
+        self.block.len - self.read + self.buf.len() - self.parsed
+    }
+
+    /// Runs `parse` on the next bytes, of which it may take up to `bytes_max`.
+    fn parse<T>(
+        &mut self,
+        bytes_max: usize,
+        parse: impl FnOnce(&mut ByteReader<'_>) -> Option<T>,
+    ) -> Option<T> {
+        if self.buf.len() - self.parsed < bytes_max && self.read < self.block.len {
+            self.refill(bytes_max.max(READ_BYTES))?;
+        }
+        let mut reader = ByteReader::new(&self.buf[self.parsed..]);
+        let parsed = parse(&mut reader)?;
+        self.parsed = self.buf.len() - reader.rest().len();
+        Some(parsed)
+    }
+
+    fn refill(&mut self, bytes: usize) -> Option<()> {
+        self.buf.drain(..self.parsed);
+        self.parsed = 0;
+        let kept = self.buf.len();
+        self.buf.resize(kept + bytes.min(self.block.len - self.read), 0);
+        let part = &mut self.buf[kept..];
+        self.file.read_at(self.block.offset + self.read as u64, part).ok()?;
+        self.crc = crc32c::crc32c_append(self.crc, part);
+        self.read += part.len();
+        (self.read < self.block.len || self.crc == self.block.crc).then_some(())
+    }
+}
+
+fn decode_footer(reader: &mut ByteReader<'_>) -> Option<(u64, SegmentEnds)> {
+    let keys = varint::take(reader)?;
+    let count = varint::take(reader)?;
     let mut segments = BTreeMap::new();
     for _ in 0..count {
-        let seq = varint::take(&mut reader)?;
-        segments.insert(seq, (varint::take_as(&mut reader)?, varint::take(&mut reader)?));
+        let seq = varint::take(reader)?;
+        segments.insert(seq, (varint::take_as(reader)?, varint::take(reader)?));
     }
     reader.rest().is_empty().then_some((keys, segments))
 }
 
-fn decode_block(
-    content: &[u8],
-    count: u32,
-    number: &dyn Fn(u64) -> u32,
-) -> Option<Vec<(Key, KeyEntry)>> {
-    let mut reader = ByteReader::new(content);
-    let mut key = Vec::new();
-    let mut entries: Vec<(Key, KeyEntry)> =
-        Vec::with_capacity(usize::try_from(count).ok()?.min(content.len() / 8));
-    for _ in 0..count {
-        let shared: usize = varint::take_as(&mut reader)?;
-        let suffix = varint::take_as(&mut reader)?;
-        if key.len() < shared {
-            return None;
-        }
-        key.truncate(shared);
-        key.extend_from_slice(reader.bytes(suffix)?);
-        let entry = decode_entry(&mut reader, number)?;
-        let is_next = entries.last().is_none_or(|(last, _)| **last < key[..]);
-        if !is_next {
-            return None;
-        }
-        entries.push((key.as_slice().into(), entry));
-    }
-    reader.rest().is_empty().then_some(entries)
+/// Decodes consecutive blocks.
+struct Decoder<'a> {
+    content: Content<'a>,
+    /// The in-process number of each segment, by ascending sequence number.
+    numbers: &'a [(u64, u32)],
+    compact_revision: i64,
+    /// The last key decoded.
+    key: Option<Vec<u8>>,
 }
 
-fn decode_entry(reader: &mut ByteReader<'_>, number: &dyn Fn(u64) -> u32) -> Option<KeyEntry> {
-    let at = take_revision(reader)?;
-    let version = varint::take(reader)?.cast_signed();
-    let create_revision = varint::take(reader)?.cast_signed();
-    let lease = varint::take(reader)?.cast_signed();
-    let newest = Version { at, create_revision, version, lease };
-    let segment = number(varint::take(reader)?);
-    let offset = varint::take_as(reader)?;
-    let location = Location { segment, offset, len: varint::take_as(reader)? };
-    let mut older = Vec::new();
-    for _ in 0..varint::take(reader)? {
-        let at = take_revision(reader)?;
-        let segment = number(varint::take(reader)?);
-        let offset = varint::take_as(reader)?;
-        let len = varint::take(reader)?;
-        let location = Location { segment, offset, len: u32::try_from(len >> 1).ok()? };
-        older.push(Older::new(at, location, len & 1 == 1));
+impl Decoder<'_> {
+    /// Returns the index of `blocks`, and their last key.
+    fn index(mut self, blocks: &[BlockAt]) -> Option<(KeyIndex, Option<Vec<u8>>)> {
+        let compact_revision = self.compact_revision;
+        let mut blocks = blocks.iter();
+        let mut keys_left = 0;
+        let mut is_complete = false;
+        let entries = iter::from_fn(|| {
+            if keys_left == 0 {
+                let Some(block) = blocks.next() else {
+                    is_complete = self.content.end().is_some();
+                    return None;
+                };
+                self.content.begin(*block)?;
+                keys_left = block.count;
+            }
+            keys_left -= 1;
+            Some((self.key()?, self.entry()?))
+        });
+        let index = KeyIndex::from_sorted(entries.fuse(), compact_revision);
+        is_complete.then_some((index, self.key))
     }
-    Some(KeyEntry::restored(&newest, location, older))
+
+    fn key(&mut self) -> Option<Key> {
+        let lengths = |reader: &mut ByteReader<'_>| -> Option<[usize; 2]> {
+            Some([varint::take_as(reader)?, varint::take_as(reader)?])
+        };
+        let [shared, suffix_len] = self.content.parse(NUMBERS_BYTES_MAX, lengths)?;
+        let is_first = self.key.is_none();
+        let key = self.key.get_or_insert_default();
+        self.content.parse(suffix_len, |reader| {
+            let suffix = reader.bytes(suffix_len)?;
+            let is_next = key.get(shared..)? < suffix || is_first;
+            key.truncate(shared);
+            key.extend_from_slice(suffix);
+            is_next.then(|| key.as_slice().into())
+        })
+    }
+
+    fn entry(&mut self) -> Option<KeyEntry> {
+        let numbers = self.numbers;
+        let (newest, location, count) = self.content.parse(NUMBERS_BYTES_MAX, |reader| {
+            let at = take_revision(reader)?;
+            let version = varint::take(reader)?.cast_signed();
+            let create_revision = varint::take(reader)?.cast_signed();
+            let lease = varint::take(reader)?.cast_signed();
+            let segment = take_segment(reader, numbers)?;
+            let offset = varint::take_as(reader)?;
+            let location = Location { segment, offset, len: varint::take_as(reader)? };
+            let count: usize = varint::take_as(reader)?;
+            Some((Version { at, create_revision, version, lease }, location, count))
+        })?;
+        if self.content.bytes_left() / OLDER_BYTES_MIN < count {
+            return None;
+        }
+        let mut older = Vec::new();
+        // Of the versions up to the compact revision, only the last can be needed.
+        let mut last_early = None;
+        for left in (1..=count).rev() {
+            let version = self.content.parse(NUMBERS_BYTES_MAX, |it| take_older(it, numbers))?;
+            if version.at().main <= self.compact_revision {
+                last_early = Some(version);
+                continue;
+            }
+            if older.is_empty() {
+                older.reserve_exact(left + usize::from(last_early.is_some()));
+                older.extend(last_early.take());
+            }
+            older.push(version);
+        }
+        older.extend(last_early.filter(|_| self.compact_revision < newest.at.main));
+        Some(KeyEntry::restored(&newest, location, older))
+    }
+}
+
+fn take_older(reader: &mut ByteReader<'_>, numbers: &[(u64, u32)]) -> Option<Older> {
+    let at = take_revision(reader)?;
+    let segment = take_segment(reader, numbers)?;
+    let offset = varint::take_as(reader)?;
+    let len = varint::take(reader)?;
+    let location = Location { segment, offset, len: u32::try_from(len >> 1).ok()? };
+    Some(Older::new(at, location, len & 1 == 1))
+}
+
+/// Returns the number of a segment, or 0 if the footer does not list it.
+fn take_segment(reader: &mut ByteReader<'_>, numbers: &[(u64, u32)]) -> Option<u32> {
+    let found = numbers.binary_search_by_key(&varint::take(reader)?, |&(seq, _)| seq);
+    Some(found.map_or(0, |at| numbers[at].1))
 }
 
 fn take_revision(reader: &mut ByteReader<'_>) -> Option<Revision> {

@@ -11,7 +11,8 @@ use crate::{
     error::Fatal,
     storage::{
         frame::{FRAME_HEADER_BYTES, FrameHeader, UNCOVERED_BYTES},
-        record::{Records, whole_records},
+        location::Location,
+        record::{Event, Records, whole_records},
         tables::whole_entries_len,
     },
 };
@@ -63,6 +64,22 @@ impl<'w> Piece<'w> {
     /// The file offset of the first of the [records](Self::records).
     pub(crate) fn records_offset(&self) -> u64 {
         self.offset + self.header_len() as u64
+    }
+
+    /// Returns each event with its record and its location in `segment`, which has this number.
+    pub(crate) fn located<'a>(
+        &self,
+        segment: &'a Segment,
+        number: u32,
+    ) -> impl Iterator<Item = Result<(Event<'w>, &'w [u8], Location), Fatal>> + use<'a, 'w> {
+        let mut offset = self.records_offset();
+        self.records().map(move |item| {
+            let (event, record) = item.map_err(|what| segment.damaged(offset, what))?;
+            let location = Location::of(number, offset, &event)
+                .ok_or_else(|| segment.damaged(offset, "record offset is out of range"))?;
+            offset += record.len() as u64;
+            Ok((event, record, location))
+        })
     }
 
     fn header_len(&self) -> usize {
