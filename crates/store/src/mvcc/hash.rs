@@ -1,30 +1,39 @@
 //! State hashes for detecting divergence between replicas: slow hashes of the retained history and
 //! of the keys at one revision, and a quick one that is updated with each change.
 
+use std::ops::ControlFlow;
+
 use crate::{
     api::response::HashKv,
     error::{Fatal, StoreError},
     leases::Lease,
-    mvcc::read::readable,
+    mvcc::{
+        deferred::{Pin, Tenure},
+        read::readable,
+    },
     storage::{
-        frame::{FrameHeader, Position},
+        frame::Position,
         history::History,
         record::{Event, Version},
+        segment::pieces::Piece,
     },
     store::{Shared, Store},
 };
+
+/// The number of records that are looked up per lock acquisition.
+const LOCKED_RECORDS: usize = 500;
 
 impl Store {
     /// Hashes the events that are retained from the compact revision through `revision`. A
     /// `revision` of zero or less means the current revision.
     ///
     /// The hash depends only on the applied commands. Restarts and the progress of background
-    /// compaction do not affect it.
+    /// compaction do not affect it. A compaction that is applied meanwhile keeps its data until the
+    /// hash is complete.
     ///
     /// # Errors
     ///
-    /// Same as [`range`](Self::range). Also returns [`StoreError::Compacted`] if a compaction is
-    /// applied during the scan, even if `revision` remains readable.
+    /// Same as [`range`](Self::range).
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, StoreError> {
         self.hash(revision, Scope::History)
     }
@@ -43,24 +52,20 @@ impl Store {
 
     fn hash(&self, revision: i64, scope: Scope) -> Result<HashKv, StoreError> {
         let shared = self.shared();
-        let (history, at) = {
-            let mut state = shared.write_state()?;
-            let at = readable(revision, &state.position)?;
-            (History::of(&mut state), at)
+        let mut state = shared.write_state()?;
+        let at = readable(revision, &state.position)?;
+        let compact_revision = state.position.compact_revision;
+        // Hashing a large store can take longer than the time between two compactions.
+        let oldest = match scope {
+            Scope::History => compact_revision,
+            Scope::LiveKeys => at,
         };
-        let compact_revision = history.position.compact_revision;
-        let mut hasher = Hasher {
-            shared: &shared,
-            scope,
-            crc: 0,
-            upto: at,
-            compact_revision,
-            is_compacted: false,
-        };
-        history.frames(&mut |header, frame| hasher.add(header, frame))?;
-        if hasher.is_compacted {
-            return Err(StoreError::Compacted);
-        }
+        let _pin = Pin::new(&shared, oldest, Tenure::UntilDropped);
+        let history = History::of(&mut state);
+        drop(state);
+        let mut hasher = Hasher { shared: &shared, scope, crc: 0, upto: at, compact_revision };
+        history
+            .pieces_from(0, None, &mut |_, piece| hasher.add(piece).map(ControlFlow::Continue))?;
         Ok(HashKv {
             hash: hasher.crc,
             compact_revision,
@@ -172,42 +177,40 @@ struct Hasher<'a> {
     crc: u32,
     upto: i64,
     compact_revision: i64,
-    /// Whether a compaction during the scan has invalidated the hash.
-    is_compacted: bool,
 }
 
 impl Hasher<'_> {
-    fn add(&mut self, header: &FrameHeader, frame: &[u8]) -> Result<(), Fatal> {
-        if self.is_compacted {
-            return Ok(());
-        }
-        let state = self.shared.read_state()?;
-        self.is_compacted = match self.scope {
-            Scope::History => self.compact_revision != state.position.compact_revision,
-            Scope::LiveKeys => self.upto < state.position.compact_revision,
-        };
-        let mut covered = Vec::new();
-        for item in header.records(frame) {
-            let (event, record) = item.map_err(|what| Fatal::invalid_frame(header.seq, what))?;
-            let at = event.version.at;
-            if self.upto < at.main {
-                break;
-            }
-            let entry = || state.index.get(event.key);
-            let is_covered = match self.scope {
-                Scope::History => {
-                    self.compact_revision < at.main
-                        || entry().is_some_and(|key| key.retains(at, self.compact_revision))
+    fn add(&mut self, piece: &Piece<'_>) -> Result<(), Fatal> {
+        let mut records = piece.records().peekable();
+        while records.peek().is_some() {
+            let state = self.shared.read_state()?;
+            let mut covered = Vec::new();
+            for item in records.by_ref().take(LOCKED_RECORDS) {
+                let (event, record) =
+                    item.map_err(|it| Fatal::invalid_frame(piece.header.seq, it))?;
+                let at = event.version.at;
+                let entry = || state.index.get(event.key);
+                let is_covered = match self.scope {
+                    _ if self.upto < at.main => false,
+                    Scope::History => {
+                        self.compact_revision < at.main
+                            || entry().is_some_and(|key| key.retains(at, self.compact_revision))
+                    }
+                    Scope::LiveKeys => {
+                        entry().and_then(|key| key.at(self.upto)).is_some_and(|hit| hit.at == at)
+                    }
+                };
+                if is_covered {
+                    covered.push((event, record));
                 }
-                Scope::LiveKeys => {
-                    entry().and_then(|key| key.at(self.upto)).is_some_and(|hit| hit.at == at)
-                }
-            };
-            if is_covered {
-                covered.push((event, record));
             }
+            drop(state);
+            self.add_covered(covered)?;
         }
-        drop(state);
+        Ok(())
+    }
+
+    fn add_covered(&mut self, covered: Vec<(Event<'_>, &[u8])>) -> Result<(), Fatal> {
         let (mut value, mut plain) = (Vec::new(), Vec::new());
         for (event, mut record) in covered {
             // The hash does not depend on compression, so it survives a backup and restore.

@@ -208,12 +208,6 @@ impl History {
         Self { position, parts }
     }
 
-    /// Calls `each` for all frames, in order. Verifies the checksums of frames that are read from
-    /// files.
-    pub(crate) fn frames(&self, each: &mut EachFrame<'_>) -> Result<(), Fatal> {
-        self.parts.iter().try_for_each(|part| part.frames(each))
-    }
-
     /// Calls `each` for the frames that may contain events from `revision` onward, until it returns
     /// `Break`. Skips the frames before `start`, unless its segment has been replaced.
     pub(crate) fn frames_from(
