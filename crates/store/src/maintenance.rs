@@ -6,12 +6,14 @@
 //! | `log_limit` | keeping the files within the Raft log |
 //! | `checkpoint` | index checkpoints |
 //! | `compaction`, `rewrite` | removal of obsolete versions from the index and the segments |
+//! | `schedule` | when checkpoints are due, and how they alternate with compaction |
 //! | `scrub` | detection of corruption in cold data |
 
 pub(crate) mod checkpoint;
 pub(crate) mod compaction;
 pub(crate) mod log_limit;
 pub(crate) mod rewrite;
+pub(crate) mod schedule;
 pub(crate) mod scrub;
 pub(crate) mod write_times;
 pub(crate) mod writer;

@@ -88,14 +88,7 @@ impl Shared {
     pub(crate) fn checkpoint_step(&self) -> Result<bool, Fatal> {
         let mut checkpointing = self.checkpointing.lock();
         if checkpointing.run.is_none() {
-            let since = self.flushed.lock().since_checkpoint;
-            if since < self.options.checkpoint_bytes || !self.may_checkpoint() {
-                return Ok(false);
-            }
-            // Each checkpoint causes the tables to be rewritten, which must not trigger the next
-            // one.
-            let tables = self.state.read().tables.repeated_bytes();
-            if since < self.options.checkpoint_bytes + tables {
+            if !self.is_checkpoint_due() || !self.may_checkpoint() {
                 return Ok(false);
             }
             checkpointing.run = self.begin_checkpoint().map_err(|fatal| self.fail(fatal))?;
@@ -123,7 +116,7 @@ impl Shared {
         while self.is_checkpointing() {
             self.checkpoint_step()?;
         }
-        if self.flushed.lock().since_checkpoint == 0 || !self.may_checkpoint() {
+        if self.bytes_since_checkpoint() == 0 || !self.may_checkpoint() {
             return Ok(());
         }
         self.checkpointing.lock().run =
@@ -154,6 +147,7 @@ impl Shared {
             flushed.since_checkpoint = 0;
             (flushed.mark, flushed.position)
         };
+        self.begin_checkpoint_interval();
         // Recovery replays only the frames after this mark, so they must list the tables.
         self.state.write().tables.repeat();
         let path = self.files.checkpoint_path(mark.frame_seq);

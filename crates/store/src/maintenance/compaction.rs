@@ -12,7 +12,10 @@ use parking_lot::RwLockWriteGuard;
 use crate::{
     error::Fatal,
     index::key::Key,
-    maintenance::rewrite::{Planned, Progress, Rewrite, Tolerance},
+    maintenance::{
+        rewrite::{Planned, Progress, Rewrite, STEP_BYTES, Tolerance},
+        schedule::CompactionWork,
+    },
     mvcc::state::State,
     storage::{files::DurableMark, segments::SegmentUsage},
     store::{Shared, Store},
@@ -20,6 +23,9 @@ use crate::{
 
 /// The number of keys per step, which holds the lock for about 50 µs.
 const STEP_KEYS: usize = 500;
+
+/// What a step over the keys counts in compaction's turn. A turn then covers more than a whole pass.
+const STEP_KEYS_BYTES: u64 = 8 * STEP_KEYS as u64;
 
 /// An active segment below this size is not sealed early, even if it is mostly obsolete.
 const EARLY_SEAL_BYTES_MIN: u64 = 1 << 20;
@@ -48,6 +54,7 @@ pub(crate) struct Compaction {
     rewrite: Option<Rewrite>,
     stall: Option<Stall>,
     defragmentation: Option<Defragmentation>,
+    pub(crate) work: CompactionWork,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,12 +94,17 @@ struct Walk {
 impl Compaction {
     /// The index must contain no version that is obsolete at `walked`.
     pub(crate) fn new(walked: i64) -> Self {
-        let (sealed_seq, walk, rewrite, stall, defragmentation) = Default::default();
-        Self { walked, done: walked, sealed_seq, walk, rewrite, stall, defragmentation }
+        let (sealed_seq, walk, rewrite, stall, defragmentation, work) = Default::default();
+        Self { walked, done: walked, sealed_seq, walk, rewrite, stall, defragmentation, work }
     }
 
     pub(crate) fn done(&self) -> i64 {
         self.done
+    }
+
+    /// Whether the compaction that began last has ended.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.walk.is_none() && self.walked <= self.done
     }
 
     /// Whether a segment rewrite is in progress.
@@ -182,23 +194,14 @@ impl Shared {
         let (due, mark, complete_seq) = self.durable_limits()?;
         let due = self.pins.limit(due);
         let mut compaction = self.compaction.lock();
-        let Compaction { walked, done, sealed_seq, walk, rewrite, stall, defragmentation } =
+        let Compaction { walked, done, sealed_seq, walk, rewrite, stall, defragmentation, work } =
             &mut *compaction;
         stall.take_if(|stall| stall.step(mark.frame_seq));
         if walk.is_none() && rewrite.is_none() && *walked < due {
             *walk = Some(Walk { revision: due, cursor: None });
         }
         if let Some(pass) = walk {
-            let mut state = self.state.write();
-            pass.cursor = state.remove_obsolete(pass.cursor.as_deref(), pass.revision);
-            self.stats.update_memory(&state);
-            if pass.cursor.is_none()
-                && let Some(seq) = state.seal_obsolete_segment()
-            {
-                *sealed_seq = Some(seq);
-                self.wake_writer(0);
-            }
-            RwLockWriteGuard::unlock_fair(state);
+            *sealed_seq = self.walk_step(pass, work).or(*sealed_seq);
             if pass.cursor.is_none() {
                 *walked = pass.revision;
                 *walk = None;
@@ -220,9 +223,17 @@ impl Shared {
             }
         }
         if let Some(step) = rewrite {
+            work.use_turn(STEP_BYTES as u64);
             match step.step(self).map_err(|fatal| self.fail(fatal))? {
                 Progress::More => {}
-                Progress::Done => *rewrite = None,
+                Progress::Done => {
+                    // The frame that a checkpoint appends can cause a merge of small segments,
+                    // which must not cause the next checkpoint.
+                    if step.has_dropped_records() || defragmentation.is_some() {
+                        work.copied_bytes += step.copied_bytes();
+                    }
+                    *rewrite = None;
+                }
                 Progress::NoSpace => {
                     (*rewrite, *defragmentation) = (None, None);
                     *stall = Some(Stall::after(mark.frame_seq));
@@ -240,6 +251,23 @@ impl Shared {
             return Ok(true);
         }
         Ok(false)
+    }
+
+    /// Removes the obsolete versions of the next keys. After the last key, returns the sequence
+    /// number of the active segment if it was sealed early.
+    fn walk_step(&self, pass: &mut Walk, work: &mut CompactionWork) -> Option<u64> {
+        let mut state = self.state.write();
+        let memory_before = state.index.memory_bytes();
+        pass.cursor = state.remove_obsolete(pass.cursor.as_deref(), pass.revision);
+        work.released_bytes += memory_before.saturating_sub(state.index.memory_bytes()) as u64;
+        work.use_turn(STEP_KEYS_BYTES);
+        self.stats.update_memory(&state);
+        let sealed_seq = if pass.cursor.is_none() { state.seal_obsolete_segment() } else { None };
+        if sealed_seq.is_some() {
+            self.wake_writer(0);
+        }
+        RwLockWriteGuard::unlock_fair(state);
+        sealed_seq
     }
 
     /// Plans a rewrite for the defragmentation, or else for compaction. Ends a defragmentation that

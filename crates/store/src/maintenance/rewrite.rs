@@ -125,6 +125,7 @@ pub(crate) struct Rewrite {
     walked: i64,
     floor: i64,
     tombstones: RetainedTombstones,
+    has_dropped_records: bool,
     is_published: bool,
 }
 
@@ -195,6 +196,7 @@ impl Shared {
             floor,
             tombstones: RetainedTombstones { clean_at: walked, ..RetainedTombstones::default() },
             spilled: None,
+            has_dropped_records: false,
             is_published: false,
         })))
     }
@@ -340,6 +342,8 @@ impl Rewrite {
                 self.keep(record);
                 self.tombstones.bytes += record.len() as u64;
                 self.tombstones.upto = self.tombstones.upto.max(event.version.at.main);
+            } else {
+                self.has_dropped_records = true;
             }
             if seen.is_multiple_of(LOCKED_RECORDS) {
                 RwLockReadGuard::bump(&mut state);
@@ -496,6 +500,10 @@ impl Rewrite {
         }
         self.position = pieces.position();
         Ok(())
+    }
+
+    pub(crate) fn has_dropped_records(&self) -> bool {
+        self.has_dropped_records
     }
 
     /// The size of the copy so far.

@@ -21,7 +21,10 @@ use crate::{
     store::Shared,
 };
 
-/// The pause after a compaction or checkpoint step is as long as the step, within these limits. That
+/// Short steps are repeated for this long before a pause, so that pauses do not dominate a large job.
+const WORK_MIN: Duration = Duration::from_millis(1);
+
+/// The pause after compaction or checkpoint work is as long as that work, within these limits. That
 /// leaves half of the disk bandwidth to other writes, however slow the disk is.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
@@ -33,8 +36,8 @@ pub(crate) const SYNC_BYTES: usize = 1 << 20;
 /// A larger backlog is flushed in larger steps, so that a disk with slow syncs keeps up.
 const FLUSH_STEPS_MAX: usize = 8;
 
-/// The maximum number of steps between flushes.
-const STEPS_PER_FLUSH: usize = 16;
+/// The maximum number of pauses between flushes.
+const PAUSES_PER_FLUSH: usize = 16;
 
 /// Requests to the writer thread.
 #[derive(Debug, Default)]
@@ -79,16 +82,14 @@ pub(crate) fn spawn(shared: Arc<Shared>) -> io::Result<JoinHandle<()>> {
 
 fn run(shared: &Shared) -> Result<(), Fatal> {
     loop {
-        let mut began = WriteTimer::now();
-        let mut is_busy = shared.maintenance_step()?;
-        for _ in 0..STEPS_PER_FLUSH {
-            if !is_busy || shared.pause(began.elapsed().clamp(PAUSE_MIN, PAUSE_MAX)) {
+        let mut worked = shared.work()?;
+        for _ in 0..PAUSES_PER_FLUSH {
+            if worked.is_none_or(|worked| shared.pause(worked.clamp(PAUSE_MIN, PAUSE_MAX))) {
                 break;
             }
-            began = WriteTimer::now();
-            is_busy = shared.maintenance_step()?;
+            worked = shared.work()?;
         }
-        if !is_busy && !shared.wait_for_work() {
+        if worked.is_none() && !shared.wait_for_work() {
             return Ok(());
         }
         let is_stopping = {
@@ -109,9 +110,17 @@ fn run(shared: &Shared) -> Result<(), Fatal> {
 }
 
 impl Shared {
-    /// Performs one maintenance step. A checkpoint takes priority over compaction.
-    pub(crate) fn maintenance_step(&self) -> Result<bool, Fatal> {
-        Ok(self.checkpoint_step()? || self.compact_step()?)
+    /// Performs maintenance steps for at least [`WORK_MIN`]. Returns the time that they took, or
+    /// `None` if no work is left.
+    fn work(&self) -> Result<Option<Duration>, Fatal> {
+        let began = WriteTimer::now();
+        while self.maintenance_step()? {
+            let worked = began.elapsed();
+            if WORK_MIN <= worked {
+                return Ok(Some(worked));
+            }
+        }
+        Ok(None)
     }
 
     /// Waits until a flush is due. Returns `false` if the store is closing.
@@ -300,4 +309,25 @@ pub(crate) fn full<T>(result: io::Result<T>, op: &'static str) -> Result<Option<
 
 pub(crate) fn is_no_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{CompactRequest, PutRequest, Request, Store, StoreOptions};
+
+    /// A step takes microseconds, so only a rare one fills the time between two pauses.
+    #[test]
+    fn compaction_does_not_pause_after_every_step() {
+        let options = StoreOptions { background: false, ..StoreOptions::default() };
+        let store = Store::in_memory(options).unwrap();
+        let put = |n: u64| PutRequest { key: n.to_string().into(), ..PutRequest::default() };
+        let mut batch: Vec<_> = (1..=50_000).map(|n| (n, 1, Request::Put(put(n)))).collect();
+        batch.push((50_001, 1, Request::Compact(CompactRequest { revision: 2, physical: false })));
+        store.apply(&batch, (50_001, 1)).unwrap();
+        store.flush().unwrap();
+        let shared = store.shared();
+        let pauses = std::iter::from_fn(|| shared.work().unwrap()).count();
+        assert!(pauses < 50, "{pauses} pauses in 100 steps");
+        assert_eq!(shared.compaction.lock().done(), 2);
+    }
 }

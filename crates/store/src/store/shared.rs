@@ -72,7 +72,11 @@ impl fmt::Debug for Shared {
 
 impl Shared {
     pub(super) fn new(opened: Opened) -> Self {
-        let Opened { files, state, flushed, walked, options, torn } = opened;
+        let Opened { files, state, mut flushed, walked, options, torn } = opened;
+        if flushed.since_checkpoint == 0 && files.checkpoints().is_ok_and(|it| it.is_empty()) {
+            // A restored snapshot has no checkpoint, so recovery would read all of it.
+            flushed.since_checkpoint = state.segments.disk_bytes();
+        }
         Self {
             files,
             options,

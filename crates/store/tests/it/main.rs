@@ -26,6 +26,7 @@ mod put_delete;
 mod range;
 mod recovery_memory;
 mod restore_memory;
+mod scaling;
 mod snapshot;
 mod support;
 mod threads;
