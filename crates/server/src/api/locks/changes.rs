@@ -34,7 +34,7 @@ pub(super) struct Changes {
 pub(super) enum Change {
     /// The next events, in order.
     Events(Vec<Arc<WatchEvent>>),
-    /// Events were compacted before they were read. The watch resumes at the current revision.
+    /// Events were compacted, or are too many to read. The watch resumes at the current revision.
     Gap,
     /// There were no recent events, possibly because this server is partitioned.
     Quiet,
@@ -80,14 +80,16 @@ impl Changes {
     async fn catch_up(&mut self, watcher: WatcherId) -> Result<Change, Failure> {
         let read = move |service: &Service, is_wanted: &dyn Fn() -> bool| {
             let bounds = ReadBounds { bytes_max: BATCH_BYTES, is_wanted };
-            Ok(service.report_corruption(service.store.read_missed_within(watcher, bounds)))
+            let missed = service.store.read_missed_in_parts(watcher, bounds, BATCH_BYTES);
+            Ok(service.report_corruption(missed))
         };
         match self.service.run_on(Lane::Bulk, NO_CONNECTION, read).await? {
-            Ok(missed) => {
+            Ok(missed) if missed.oversized.is_none() => {
                 self.stream.go_on(watcher, &missed);
                 Ok(Change::Events(missed.events))
             }
-            Err(StoreError::Compacted) => {
+            // Reading the current state costs less than reading an oversized revision.
+            Ok(_) | Err(StoreError::Compacted) => {
                 *self = Self::below(&self.service, &self.name).await?;
                 Ok(Change::Gap)
             }
