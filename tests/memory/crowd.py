@@ -92,12 +92,18 @@ class Crowd:
 
     def unfinished_headers(self, count: int) -> None:
         """Each connection sends a short block that decodes to 16,000 headers, and omits its end."""
+        previous = None
         with self.until_rejected():
             for _ in self.allowed(count):
                 client = self.connect()
                 # After the first request, the server passes header blocks straight to its decoder.
                 client.call("KV/Range", pb.field(1, b"absent"))
                 client.socket.sendall(frame(HEADERS, 0, client.next_id, b"\x90" * 16_000))
+                # The server can only reject it by closing the connection.
+                if previous:
+                    with contextlib.suppress(BlockingIOError):
+                        previous.read()
+                previous = client
 
     def unread(self, method: str, request: bytes, count: int) -> None:
         """Sends requests, and accepts none of their responses."""

@@ -60,6 +60,7 @@ class Member:
         self.cluster = [f"--initial-cluster={name}={self.peer_url}"]
         self.process: subprocess.Popen[bytes] | None = None
         self.probe = "/readyz"
+        self.sampled_bytes_max = 0
         self.has_thrashed = False
         self.is_done = threading.Event()
         self.watchdog = threading.Thread(target=self.kill_if_thrashing)
@@ -82,7 +83,9 @@ class Member:
     def kill_if_thrashing(self) -> None:
         last_healthy = time.monotonic()
         while not self.is_done.wait(0.2):
-            if self.cgroup.anonymous_bytes() < self.limit_mib * MIB - THRASHING_BYTES:
+            used = self.cgroup.anonymous_bytes()
+            self.sampled_bytes_max = max(self.sampled_bytes_max, used)
+            if used < self.limit_mib * MIB - THRASHING_BYTES:
                 last_healthy = time.monotonic()
             elif time.monotonic() > last_healthy + THRASHING_SECONDS and (process := self.process):
                 self.has_thrashed = True
@@ -98,8 +101,8 @@ class Member:
 
     def kill(self) -> None:
         if self.process:
-            if self.process.poll() is None:
-                print(f"{self.name} peaked at {self.peak_mib()} of {self.limit_mib} MiB")
+            print(f"{self.name} was seen to use {self.sampled_bytes_max // MIB} of {self.limit_mib} MiB")
+            self.sampled_bytes_max = 0
             self.process.kill()
             self.process.wait()
             self.process = None
