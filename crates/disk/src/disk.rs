@@ -10,6 +10,8 @@ use std::{
     sync::Arc,
 };
 
+use crate::BackgroundSync;
+
 /// The file system operations that Kontiki uses. All methods block.
 ///
 /// All storage I/O goes through this trait, so tests can substitute a disk that injects faults.
@@ -139,6 +141,16 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
     /// that data before retrying, or the retry may succeed without persisting it.
     #[doc(alias = "fsync", alias = "fdatasync")]
     fn sync_data(&self) -> io::Result<()>;
+
+    /// Like [`sync_data`](Self::sync_data), but may return before the sync has completed. The
+    /// default implementation completes it first, which keeps simulated disks deterministic.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`sync_data`](Self::sync_data), if the sync has already failed.
+    fn start_sync(&self) -> io::Result<BackgroundSync> {
+        self.sync_data().map(|()| BackgroundSync::default())
+    }
 
     /// Returns the file length in bytes.
     ///

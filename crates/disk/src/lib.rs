@@ -21,6 +21,7 @@
 //! # }
 //! ```
 
+mod background_sync;
 mod bytes;
 #[cfg(target_os = "linux")]
 mod closer;
@@ -41,6 +42,7 @@ mod small_file;
 mod spare;
 mod zero_fill;
 
+pub use background_sync::BackgroundSync;
 pub use bytes::ByteReader;
 pub use disk::{Disk, DiskFile, DiskLock, DiskSpace};
 pub use error::DiskError;

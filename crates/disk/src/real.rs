@@ -5,10 +5,11 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::Arc,
+    thread,
 };
 
 use crate::{
-    Disk, DiskFile, DiskLock, DiskSpace, platform,
+    BackgroundSync, Disk, DiskFile, DiskLock, DiskSpace, platform,
     retry::{has_code, retry},
     wait_out,
 };
@@ -157,6 +158,18 @@ impl DiskFile for RealFile {
 
     fn sync_data(&self) -> io::Result<()> {
         platform::sync_data(&self.file)
+    }
+
+    fn start_sync(&self) -> io::Result<BackgroundSync> {
+        let spawned = self.file.try_clone().and_then(|file| {
+            let file = Self { file };
+            thread::Builder::new().name("kontiki-sync".into()).spawn(move || file.sync_data())
+        });
+        match spawned {
+            Ok(thread) => Ok(BackgroundSync::running_on(thread)),
+            // The system is out of file descriptors or threads.
+            Err(_) => self.sync_data().map(|()| BackgroundSync::default()),
+        }
     }
 
     fn len(&self) -> io::Result<u64> {

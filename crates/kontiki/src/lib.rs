@@ -125,7 +125,7 @@ pub use kontiki_disk::{
 pub use kontiki_log::shared::{GroupId, HostId};
 pub use kontiki_log::{
     ForceReport, ForceRequest, Identity, IdentityRequest, KnownPeers, LogError, LogOptions,
-    OnDamage, begin_after, force_single_member, force_single_member_with,
+    OnDamage, SnapshotView, begin_after, force_single_member, force_single_member_with,
 };
 pub use kontiki_raft::{
     AppendEntries, AppendEntriesReply, AppendResult, Body, Bytes, Change, ChangeError, ChangeSet,

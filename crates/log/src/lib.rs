@@ -76,5 +76,5 @@ pub use reader::LogReader;
 pub use recover::{DamageReport, RecoveryReport, TornTail};
 pub use snapshot::{
     DamagedSnapshot, Receiving, SnapshotFileWriter, SnapshotInfo, SnapshotReader, SnapshotReceiver,
-    SnapshotSource, Snapshots,
+    SnapshotSource, SnapshotView, Snapshots,
 };

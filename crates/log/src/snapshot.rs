@@ -5,13 +5,15 @@
 //!
 //! # Invariants
 //!
-//! - A file gets its final name only after it is durable and has been verified by reading it back.
+//! - A file gets its final name only after it is durable and verified. A local snapshot may be the
+//!   only copy of the state, so it is read back. A received one is verified as it arrives.
 //! - The previous snapshot is kept as a fallback, in case the latest one suffers bit rot.
 //! - Snapshot errors do not affect the log, which uses other files, and are never fatal.
 
 mod format;
 mod reader;
 mod receive;
+mod view;
 mod writer;
 
 use std::{
@@ -24,13 +26,14 @@ use std::{
     },
 };
 
-use kontiki_disk::{Disk, DiskError, DiskFile};
+use kontiki_disk::{BackgroundSync, Disk, DiskError, DiskFile};
 use kontiki_raft::{EntryId, Index, SnapshotMeta, Term};
 
 use crate::LogError;
 
 pub use reader::{SnapshotReader, SnapshotSource};
 pub use receive::{Receiving, SnapshotReceiver};
+pub use view::SnapshotView;
 pub use writer::SnapshotFileWriter;
 
 /// A new file is synced after this many chunks (8 MiB). A larger sync would delay the log's syncs.
@@ -96,11 +99,15 @@ struct Shared {
     chunk_bytes: usize,
     next_temporary: AtomicU64,
     state: Mutex<State>,
+    /// The sync of the partial file. It outlives its receiver, so that the next one sees its error.
+    partial_sync: Mutex<BackgroundSync>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     files: BTreeMap<(Index, Term), SnapshotInfo>,
+    /// The entries of `files` that have a [view](SnapshotView) instead of a file.
+    views: BTreeMap<(Index, Term), SnapshotSource>,
     /// Each open source of a snapshot holds a clone.
     readers: BTreeMap<(Index, Term), Arc<()>>,
     damaged: Vec<DamagedSnapshot>,
@@ -180,7 +187,16 @@ impl Snapshots {
     ) -> Result<Self, LogError> {
         let (next_temporary, state) = (AtomicU64::new(0), Mutex::default());
         let has_dir = AtomicBool::new(true);
-        let shared = Arc::new(Shared { disk, dir, has_dir, chunk_bytes, next_temporary, state });
+        let partial_sync = Mutex::default();
+        let shared = Arc::new(Shared {
+            disk,
+            dir,
+            has_dir,
+            chunk_bytes,
+            next_temporary,
+            state,
+            partial_sync,
+        });
         let snapshots = Self { shared };
         let Some(names) = names else { return Ok(snapshots) };
         for name in names {
@@ -267,6 +283,10 @@ impl Snapshots {
     /// Returns [`LogError::Damaged`], [`LogError::NoSnapshot`] or an I/O error.
     pub fn verify(&self, last: EntryId) -> Result<(), LogError> {
         let result = self.source(last).and_then(SnapshotSource::verify);
+        // A view cannot be repaired, whatever the cause, and another one is cheap to create.
+        if result.is_err() && self.remove_view(last) {
+            return result;
+        }
         if let Err(error) = &result
             && error.is_damage()
         {
@@ -285,6 +305,18 @@ impl Snapshots {
         let number = self.shared.next_temporary.fetch_add(1, Ordering::Relaxed);
         let path = self.shared.dir.join(format!("making-{number}.{TEMPORARY}"));
         SnapshotFileWriter::new(self, path, meta)
+    }
+
+    /// Like [`begin`](Self::begin), but creates no file. The writer only computes checksums, and
+    /// readers get the same data from `view`. The snapshot does not survive a restart, so the state
+    /// that it describes must already be durable.
+    #[must_use]
+    pub fn begin_view(
+        &self,
+        meta: &SnapshotMeta,
+        view: Arc<dyn SnapshotView>,
+    ) -> SnapshotFileWriter {
+        SnapshotFileWriter::of_view(self, meta, view)
     }
 
     /// Opens a reader for the data of the snapshot that ends at `last`.
@@ -308,6 +340,9 @@ impl Snapshots {
         if !state.files.contains_key(&key(last)) {
             return Err(LogError::NoSnapshot { last });
         }
+        if let Some(source) = state.views.get(&key(last)) {
+            return Ok(source.clone());
+        }
         state.readers.retain(|_, readers| 1 < Arc::strong_count(readers));
         let reader = Arc::clone(state.readers.entry(key(last)).or_default());
         drop(state);
@@ -324,6 +359,8 @@ impl Snapshots {
     /// Returns [`LogError::NoSpace`] or another I/O error.
     pub fn receive(&self, offer: &SnapshotInfo) -> Result<Receiving, LogError> {
         let last = offer.meta.last;
+        // A view is not a durable copy.
+        self.remove_view(last);
         if self.contains(last) {
             match self.verify(last) {
                 Ok(()) => return Ok(Receiving::Here),
@@ -340,9 +377,13 @@ impl Snapshots {
         let (dir, disk) = (&self.shared.dir, self.disk());
         let SnapshotInfo { bytes, checksum, .. } = offer;
         let path = dir.join(format!("{}-{bytes:x}-{checksum:08x}.{PARTIAL}", name(last)));
-        for name in disk.list(dir).map_err(LogError::io("list", dir))? {
+        let names = disk.list(dir).map_err(LogError::io("list", dir))?;
+        // After a failed sync, the page cache may hold chunks that the disk lacks.
+        let may_resume = self.partial_sync().wait().is_ok();
+        for name in names {
             let other = dir.join(name);
-            if other.extension().is_some_and(|extension| extension == PARTIAL) && other != path {
+            let is_partial = other.extension().is_some_and(|extension| extension == PARTIAL);
+            if is_partial && (other != path || !may_resume) {
                 disk.remove(&other).map_err(LogError::io("remove", &other))?;
             }
         }
@@ -355,6 +396,9 @@ impl Snapshots {
     ///
     /// Returns any I/O error from the file system.
     pub fn remove(&self, last: EntryId) -> Result<(), LogError> {
+        if self.remove_view(last) {
+            return Ok(());
+        }
         let mut state = self.state();
         state.unsettled.remove(&key(last));
         if state.files.remove(&key(last)).is_none() {
@@ -364,6 +408,16 @@ impl Snapshots {
         let path = self.path(last);
         self.disk().remove(&path).map_err(LogError::io("remove", &path))?;
         self.disk().sync_dir(&self.shared.dir).map_err(LogError::io("sync", &self.shared.dir))
+    }
+
+    /// Removes the snapshot that ends at `last` if it is a view. Returns whether it was.
+    fn remove_view(&self, last: EntryId) -> bool {
+        let mut state = self.state();
+        let Some(view) = state.views.remove(&key(last)) else { return false };
+        state.files.remove(&key(last));
+        drop(state);
+        drop(view); // closing its files may be slow
+        true
     }
 
     /// Like [`remove`](Self::remove), but frees a large file in steps unless it is being read.
@@ -397,8 +451,22 @@ impl Snapshots {
         }
     }
 
-    /// Verifies a durable file by reading it back, renames it into place, and removes obsolete
-    /// snapshots.
+    /// Lists a view, unless the snapshot already exists, and removes obsolete snapshots.
+    fn publish_view(&self, source: SnapshotSource) -> SnapshotInfo {
+        let key = key(source.info().meta.last);
+        let mut state = self.state();
+        if let Some(existing) = state.files.get(&key) {
+            return existing.clone();
+        }
+        let info = source.info().clone();
+        state.files.insert(key, info.clone());
+        state.views.insert(key, source);
+        drop(state);
+        self.remove_old(Origin::Own);
+        info
+    }
+
+    /// Verifies a durable file, renames it into place, and removes obsolete snapshots.
     fn publish(
         &self,
         file: &Arc<dyn DiskFile>,
@@ -414,13 +482,16 @@ impl Snapshots {
                 "snapshot read back from disk differs from the one written",
             ));
         }
-        source.verify()?;
+        if origin == Origin::Own {
+            source.verify()?;
+        }
         let dir = &self.shared.dir;
         let named = self.path(info.meta.last);
         self.disk().rename(path, &named).map_err(DiskError::making("rename", path))?;
         self.disk().sync_dir(dir).map_err(LogError::io("sync", dir))?;
         let mut state = self.state();
         state.files.insert(key(info.meta.last), info.clone());
+        state.views.remove(&key(info.meta.last));
         if origin == Origin::Received {
             state.unsettled.insert(key(info.meta.last));
         }
@@ -474,6 +545,10 @@ impl Snapshots {
 
     fn path(&self, last: EntryId) -> PathBuf {
         self.shared.dir.join(format!("{}.{COMPLETE}", name(last)))
+    }
+
+    fn partial_sync(&self) -> MutexGuard<'_, BackgroundSync> {
+        self.shared.partial_sync.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -79,6 +79,12 @@ pub(crate) fn take_frame(
     Ok(Some(payload))
 }
 
+/// Returns how many bytes the first frame in `buf` lacks, if its header is complete.
+pub(crate) fn missing_bytes(buf: &[u8]) -> Option<usize> {
+    let (&[l0, l1, l2, l3, ..], payload) = buf.split_first_chunk::<HEADER_BYTES>()?;
+    usize::try_from(u32::from_le_bytes([l0, l1, l2, l3])).ok()?.checked_sub(payload.len())
+}
+
 fn checksum(length: [u8; 4], payload: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&length), payload)
 }

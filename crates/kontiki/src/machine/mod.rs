@@ -337,6 +337,16 @@ pub trait SnapshotWriter: Send + 'static {
     ///
     /// Any error discards the snapshot. Once the node has stopped, writing to `to` fails.
     fn write_to(self, to: &mut dyn io::Write) -> io::Result<()>;
+
+    /// Lets a persistent state machine send this snapshot from its own files, so that the node writes
+    /// no snapshot file. Runs on the same thread as [`write_to`](Self::write_to), just before it.
+    ///
+    /// `write_to` then only supplies the checksums, and the view must return the same bytes for as long
+    /// as it exists. The view is lost in a restart, but the log is purged up to the snapshot.
+    /// **Return one only after the state up to this snapshot is durable.**
+    fn persistent_view(&mut self) -> Option<std::sync::Arc<dyn crate::SnapshotView>> {
+        None
+    }
 }
 
 impl SnapshotWriter for Vec<u8> {

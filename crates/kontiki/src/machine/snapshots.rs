@@ -11,9 +11,10 @@
 use std::{
     fmt,
     io::{self, BufWriter, Read, Write},
+    sync::Arc,
 };
 
-use kontiki_log::Snapshots;
+use kontiki_log::{LogError, SnapshotFileWriter, SnapshotView, Snapshots};
 use kontiki_raft::{Bytes, EntryId, SnapshotMeta};
 
 use crate::{
@@ -146,6 +147,18 @@ pub struct Frozen<W> {
 }
 
 impl<W: SnapshotWriter> Frozen<W> {
+    /// Starts the snapshot, which has no file if the state machine provides a
+    /// [view](SnapshotWriter::persistent_view). Pass the result to [`write_to`](Self::write_to).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be created.
+    pub fn begin(&mut self, snapshots: &Snapshots) -> Result<SnapshotFileWriter, LogError> {
+        let Some(state) = self.state.persistent_view() else { return snapshots.begin(&self.meta) };
+        let prefix = [&(self.sessions.len() as u64).to_le_bytes()[..], &self.sessions].concat();
+        Ok(snapshots.begin_view(&self.meta, Arc::new(PrefixedView { prefix, state })))
+    }
+
     /// Writes the contents of the snapshot file.
     ///
     /// # Errors
@@ -162,13 +175,30 @@ impl<W: SnapshotWriter> Frozen<W> {
     }
 }
 
+/// The session table, followed by the state.
+#[derive(Debug)]
+struct PrefixedView {
+    prefix: Vec<u8>,
+    state: Arc<dyn SnapshotView>,
+}
+
+impl SnapshotView for PrefixedView {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        let start = usize::try_from(offset).unwrap_or(usize::MAX);
+        let prefix = self.prefix.get(start..).unwrap_or_default();
+        let (front, back) = buf.split_at_mut(prefix.len().min(buf.len()));
+        front.copy_from_slice(&prefix[..front.len()]);
+        self.state.read_at(offset.saturating_sub(self.prefix.len() as u64), back)
+    }
+}
+
 /// Writes a snapshot file durably.
 pub(crate) fn write<W: SnapshotWriter>(
     snapshots: &Snapshots,
-    frozen: Frozen<W>,
+    mut frozen: Frozen<W>,
 ) -> io::Result<SnapshotMeta> {
     let meta = frozen.meta.clone();
-    let mut file = snapshots.begin(&meta)?;
+    let mut file = frozen.begin(snapshots)?;
     frozen.write_to(&mut file)?;
     file.finish()?;
     Ok(meta)
@@ -244,5 +274,54 @@ impl<R> fmt::Debug for Sessions<R> {
 impl<W> fmt::Debug for Frozen<W> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Frozen").field("meta", &self.meta).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use kontiki_disk::{Disk, MemoryDisk};
+
+    use super::*;
+
+    #[derive(Clone, Debug)]
+    struct Durable(&'static [u8]);
+
+    impl SnapshotView for Durable {
+        fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+            (&self.0[usize::try_from(offset).unwrap()..]).read_exact(buf)
+        }
+    }
+
+    impl SnapshotWriter for Durable {
+        fn write_to(self, to: &mut dyn Write) -> io::Result<()> {
+            to.write_all(self.0)
+        }
+
+        fn persistent_view(&mut self) -> Option<Arc<dyn SnapshotView>> {
+            Some(Arc::new(self.clone()))
+        }
+    }
+
+    #[test]
+    fn a_view_follows_the_sessions_and_needs_no_file() {
+        let meta = SnapshotMeta { last: EntryId::new(9, 1), membership: Arc::default() };
+        for chunk_bytes in 1..20 {
+            let disk = Arc::new(MemoryDisk::volatile());
+            let snapshots =
+                Snapshots::open_with_chunks(disk.clone(), Path::new("/"), chunk_bytes).unwrap();
+            let frozen = Frozen {
+                meta: meta.clone(),
+                sessions: b"rows".to_vec(),
+                state: Durable(b"state"),
+                cancellation: Cancellation::default(),
+            };
+            write(&snapshots, frozen).unwrap();
+            let mut read = Vec::new();
+            snapshots.reader(meta.last).unwrap().read_to_end(&mut read).unwrap();
+            assert_eq!(read, b"\x04\0\0\0\0\0\0\0rowsstate");
+            assert!(disk.list(Path::new("/snapshot")).unwrap().is_empty());
+        }
     }
 }

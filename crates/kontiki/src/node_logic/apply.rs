@@ -596,7 +596,8 @@ impl<S: StateMachine> Applier<S> {
         let Stalled { meta, source, backoff } = stalled;
         let (at, parts) = (meta.last, &mut self.parts);
         let sessions = parts.sessions.as_mut();
-        match self.cancellation.restore(&mut parts.machine, sessions, || source.reader(), &meta) {
+        let open = || source.reader().without_caching();
+        match self.cancellation.restore(&mut parts.machine, sessions, open, &meta) {
             Ok(()) => {}
             Err(error) if is_no_space(&error) => {
                 tracing::warn!(

@@ -113,7 +113,7 @@ impl SnapshotReceiver {
         result.map_err(DiskError::making("write", &self.path))?;
         self.count(chunk, crc);
         if self.next.is_multiple_of(SYNC_CHUNKS)
-            && let Err(error) = self.file.sync_data()
+            && let Err(error) = self.snapshots.partial_sync().pace(&*self.file)
         {
             return Err(self.discard(error));
         }
@@ -194,7 +194,8 @@ impl SnapshotReceiver {
         self.file
             .set_len(at + trailer.len() as u64)
             .map_err(DiskError::making("truncate", &self.path))?;
-        self.file.sync_data().map_err(|error| self.discard(error))?;
+        let earlier = self.snapshots.partial_sync().wait();
+        earlier.and_then(|()| self.file.sync_data()).map_err(|error| self.discard(error))?;
         self.snapshots.publish(&self.file, &self.path, &self.offer, Origin::Received)
     }
 }

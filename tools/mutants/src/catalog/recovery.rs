@@ -211,7 +211,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "publish a snapshot without verifying it",
         krate: "log",
-        patches: &[("publish", "source.verify()?; let dir", "let dir")],
+        patches: &[("publish", "origin == Origin::Own", "false")],
     },
     Mutant {
         name: "remove the old snapshot before publishing the new one",

@@ -3,11 +3,11 @@
 use std::{
     io::{self, Read as _, Write as _},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex},
 };
 
 use kontiki_disk::sim::{Fault, SimDisk};
-use kontiki_log::{LogError, Receiving, SnapshotInfo, SnapshotReceiver, Snapshots};
+use kontiki_log::{LogError, Receiving, SnapshotInfo, SnapshotReceiver, SnapshotView, Snapshots};
 use kontiki_raft::{EntryId, Index, Membership, NodeId, SnapshotMeta};
 
 use super::model::DIR;
@@ -430,4 +430,64 @@ fn newest_intact_skips_unusable_snapshots() {
     assert_eq!(below(20), None);
     snapshots.remove(meta(30).last).unwrap();
     assert_eq!(snapshots.newest().unwrap().meta, meta(20));
+}
+
+#[derive(Debug)]
+struct View(Mutex<Vec<u8>>);
+
+impl SnapshotView for View {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        let offset = usize::try_from(offset).expect("the offset is in range");
+        let bytes = self.0.lock().expect("no thread has panicked");
+        bytes.get(offset..).unwrap_or_default().read_exact(buf)
+    }
+}
+
+fn make_view(snapshots: &Snapshots, index: u64) -> Arc<View> {
+    let view = Arc::new(View(Mutex::new(content(index))));
+    let mut writer = snapshots.begin_view(&meta(index), Arc::clone(&view) as _);
+    writer.write_all(&content(index)).expect("a view does not use the disk");
+    writer.finish().expect("a view does not use the disk");
+    view
+}
+
+/// The offer and the chunks equal those of a file, so a receiver cannot tell the difference.
+#[test]
+fn a_view_is_sent_like_a_file_without_writing_one() {
+    let disk = SimDisk::new();
+    let from = open(&disk).unwrap();
+    let view = make_view(&from, 30);
+    assert!(disk.files().is_empty());
+    assert_eq!(from.list(), sender(30).1.list());
+    let to = open(&SimDisk::new()).unwrap();
+    transfer(&to, &from, 30).unwrap();
+    assert_eq!(observe(&to, "received"), [30]);
+
+    for index in [40, 50] {
+        make_view(&from, index);
+    }
+    assert_eq!(observe(&from, "displaced"), [40, 50]);
+    assert_eq!(Arc::strong_count(&view), 1);
+    from.remove(meta(50).last).unwrap();
+    assert_eq!(observe(&from, "removed"), [40]);
+
+    // Only a file survives a restart, so a view neither counts as a received copy nor replaces one.
+    transfer(&from, &sender(40).1, 40).unwrap();
+    make_view(&from, 40);
+    assert_eq!(observe(&open(&disk).unwrap(), "restarted"), [40]);
+    from.remove(meta(40).last).unwrap();
+    assert!(disk.files().is_empty());
+}
+
+#[test]
+fn a_view_that_has_changed_or_is_unreadable_is_discarded() {
+    let changes: [fn(&mut Vec<u8>); 2] = [|bytes| bytes[250] ^= 1, |bytes| bytes.truncate(250)];
+    for change in changes {
+        let from = open(&SimDisk::new()).unwrap();
+        change(&mut make_view(&from, 30).0.lock().unwrap());
+        let source = from.source(meta(30).last).unwrap();
+        assert!(source.chunk(1).is_ok() && source.chunk(2).is_err());
+        assert!(from.verify(meta(30).last).is_err());
+        assert_eq!(from.newest(), None);
+    }
 }

@@ -25,14 +25,15 @@ use tokio::{
 
 use crate::{
     Bytes,
+    codec::frame::missing_bytes,
     node_logic::transfer::{ReceiveSlot, Refusal, SlotEntry, TransferError, take_message},
 };
 pub(super) use invite::{Invited, start_fetch};
 pub(super) use receive::receive;
 pub(super) use send::{Unsent, send};
 
-/// Read buffer size.
-const READ_BYTES: usize = 256 << 10;
+/// The read size while the length of the next message is unknown.
+const READ_BYTES: usize = 4 << 10;
 
 /// Why a connection has ended early.
 #[derive(Debug, thiserror::Error)]
@@ -123,7 +124,8 @@ where
         if let Some(message) = take_message(received).map_err(TransferError::Frame)? {
             return Ok(message);
         }
-        received.reserve(READ_BYTES);
+        // Growing in steps would copy each chunk several times. `take_message` has bounded its length.
+        received.reserve(missing_bytes(received).unwrap_or(READ_BYTES));
         let read = timeout(idle, reader.read_buf(received)).await;
         if read.map_err(|_| Broken::Silent(idle))?? == 0 {
             return Err(Broken::Io(io::ErrorKind::UnexpectedEof.into()));
