@@ -16,22 +16,29 @@
 //! compact revision.
 
 pub(crate) mod changes;
+mod cursor;
 pub(crate) mod export;
 mod indexer;
 pub(crate) mod latest;
 pub(crate) mod live_keys;
 pub(crate) mod loader;
+mod marker;
 pub(crate) mod restore;
+mod view;
 
-use std::{fmt, io};
+use std::{
+    fmt, io,
+    sync::{Arc, OnceLock, Weak},
+};
 
 use crate::{
     error::Fatal,
     storage::{
         frame::Position,
         history::{History, Part},
+        segment::{SEGMENT_HEADER_BYTES, pieces::ScanPosition},
     },
-    store::Store,
+    store::{Shared, Store},
 };
 
 pub(crate) const MAGIC: [u8; 8] = *b"ktkstore";
@@ -49,6 +56,13 @@ const WRITE_BYTES: usize = 1 << 20;
 #[derive(Clone)]
 pub struct StoreSnapshot {
     pub(crate) history: History,
+    /// A snapshot must not keep the index of a replaced state in memory.
+    store: Weak<Shared>,
+    /// The memory of the index, and the encoded size of the leases and metadata.
+    index_bytes: u64,
+    table_bytes: u64,
+    /// The end section, once it has been written.
+    end: Arc<OnceLock<Vec<u8>>>,
 }
 
 impl fmt::Debug for StoreSnapshot {
@@ -69,7 +83,13 @@ impl Store {
     pub fn snapshot(&self) -> Result<StoreSnapshot, Fatal> {
         let shared = self.shared();
         let mut state = shared.write_state()?;
-        Ok(StoreSnapshot { history: History::of(&mut state) })
+        Ok(StoreSnapshot {
+            history: History::of(&mut state),
+            store: Arc::downgrade(&shared),
+            index_bytes: state.index.memory_bytes() as u64,
+            table_bytes: state.tables.listing_bytes(),
+            end: Arc::default(),
+        })
     }
 }
 
@@ -92,6 +112,12 @@ impl StoreSnapshot {
         self.history.position.compact_revision
     }
 
+    /// Returns the encoded size of the leases and the metadata. A [scan](Self::live_keys) copies them.
+    #[must_use]
+    pub fn table_bytes(&self) -> u64 {
+        self.table_bytes
+    }
+
     /// Writes the snapshot to `out` in blocks of about 1 MiB. This call blocks, but the store can
     /// be used concurrently.
     ///
@@ -99,13 +125,14 @@ impl StoreSnapshot {
     ///
     /// Returns any error from `out`, or an error if a frame fails checksum verification.
     pub fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
-        let mut writer = Writer { out, crc: 0, waiting: Vec::new(), frames: 0, failure: None };
+        let mut writer = Writer { out, crc: 0, waiting: Vec::new(), frames: 0 };
         let parts = &self.history.parts;
         writer.put(&encode_header(&self.history.position, parts.len())?)?;
         for part in parts {
             writer.put_part(part)?;
         }
-        writer.finish()
+        let Writer { out, crc, frames, .. } = writer;
+        out.write_all(self.end.get_or_init(|| encode_end(frames, crc)))
     }
 }
 
@@ -115,9 +142,6 @@ struct Writer<'a> {
     crc: u32,
     waiting: Vec<u8>,
     frames: u64,
-    /// The error from `out`. It is saved here because a frame callback can only return a store
-    /// error.
-    failure: Option<io::Error>,
 }
 
 impl Writer<'_> {
@@ -127,24 +151,33 @@ impl Writer<'_> {
     }
 
     fn put_part(&mut self, part: &Part) -> io::Result<()> {
-        self.put(&[SEGMENT])?;
-        self.put(&part.header.encode())?;
-        self.put(&part.len().to_le_bytes())?;
-        let walked = part.frames(&mut |_, frame| {
-            self.frames += 1;
-            for piece in frame.chunks(WRITE_BYTES) {
-                self.waiting.extend_from_slice(piece);
-                if WRITE_BYTES <= self.waiting.len() {
-                    self.put_waiting().map_err(|error| self.keep(error))?;
-                }
+        self.put(&section_header(part))?;
+        if let Some((segment, end)) = &part.file {
+            let mut pieces = segment.pieces(ScanPosition::at(SEGMENT_HEADER_BYTES as u64), *end);
+            while let Some(piece) = pieces.next_intact().map_err(io::Error::other)? {
+                self.frames += u64::from(piece.is_first());
+                self.buffer(piece.bytes)?;
             }
-            Ok(())
-        });
-        match (walked, self.failure.take()) {
-            (Ok(()), _) => self.put_waiting(),
-            (Err(_), Some(failure)) => Err(failure),
-            (Err(fatal), None) => Err(io::Error::other(fatal)),
         }
+        for chunk in &part.chunks {
+            let mut start = 0;
+            while start < chunk.bytes.len() {
+                start += cursor::frame_in(chunk, start).0.frame_len();
+                self.frames += 1;
+            }
+            self.buffer(&chunk.bytes)?;
+        }
+        self.put_waiting()
+    }
+
+    fn buffer(&mut self, bytes: &[u8]) -> io::Result<()> {
+        for block in bytes.chunks(WRITE_BYTES) {
+            self.waiting.extend_from_slice(block);
+            if WRITE_BYTES <= self.waiting.len() {
+                self.put_waiting()?;
+            }
+        }
+        Ok(())
     }
 
     fn put_waiting(&mut self) -> io::Result<()> {
@@ -154,19 +187,18 @@ impl Writer<'_> {
         self.waiting.clear();
         Ok(())
     }
+}
 
-    fn keep(&mut self, error: io::Error) -> Fatal {
-        self.failure = Some(error);
-        Fatal::io("write a snapshot of", io::Error::other("the snapshot writer failed"))
-    }
+/// Encodes what precedes the frames of a segment.
+fn section_header(part: &Part) -> Vec<u8> {
+    [&[SEGMENT][..], &part.header.encode(), &part.len().to_le_bytes()].concat()
+}
 
-    fn finish(mut self) -> io::Result<()> {
-        self.put(&[END])?;
-        let frames = self.frames;
-        self.put(&frames.to_le_bytes())?;
-        let crc = self.crc;
-        self.out.write_all(&crc.to_le_bytes())
-    }
+/// Encodes the end section. `crc` is the checksum of all earlier bytes.
+fn encode_end(frames: u64, crc: u32) -> Vec<u8> {
+    let mut end = [&[END][..], &frames.to_le_bytes()].concat();
+    end.extend_from_slice(&crc32c::crc32c_append(crc, &end).to_le_bytes());
+    end
 }
 
 pub(crate) fn encode_header(position: &Position, segments: usize) -> io::Result<Vec<u8>> {

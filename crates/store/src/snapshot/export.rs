@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::{
     leases::Lease,
     mvcc::metadata::with_prefix,
-    snapshot::{END, HEADER_BYTES, SEGMENT, StoreSnapshot, encode_header},
+    snapshot::{END, HEADER_BYTES, SEGMENT, StoreSnapshot, cursor::Cursor, encode_header},
     storage::{
         frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, Position},
         history::StoredEvent,
@@ -41,9 +41,7 @@ impl StoreSnapshot {
         &self,
         each: &mut dyn FnMut(StoredEvent<'_>, u32) -> io::Result<()>,
     ) -> io::Result<()> {
-        let mut keys = self.live_keys(&|| true)?;
-        while keys.next_batch(each)? {}
-        Ok(())
+        self.keys_from(self.revision(), false, &|| true, Some(each)).map(drop)
     }
 
     /// Returns all leases.
@@ -66,15 +64,10 @@ impl StoreSnapshot {
 
     fn tables(&self) -> io::Result<Tables> {
         let mut tables = Tables::default();
-        for part in &self.history.parts {
-            let mut reason = None;
-            let read = part.frames(&mut |header, frame| {
-                reason = reason.or(tables.replay(header.trailer(frame)).err());
-                Ok(())
-            });
-            read.map_err(io::Error::other)?;
-            reason.map_or(Ok(()), |reason| Err(io::Error::other(reason)))?;
-        }
+        let mut cursor = Cursor::default();
+        while cursor.advance(&self.history, &mut |_, trailer| {
+            tables.replay(trailer).map_err(io::Error::other)
+        })? {}
         Ok(tables)
     }
 }

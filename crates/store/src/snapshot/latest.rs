@@ -34,7 +34,14 @@ impl LatestEvents {
         total_bytes: u64,
         scan: impl FnMut(&mut dyn FnMut(&[u8])) -> io::Result<()>,
     ) -> io::Result<Self> {
-        let bytes = MEMORY_BYTES_MIN.max(total_bytes / MEMORY_SHARE);
+        Self::find_in_memory(MEMORY_BYTES_MIN.max(total_bytes / MEMORY_SHARE), scan)
+    }
+
+    /// Like [`find`](Self::find), but keeps at most `bytes` of hashes.
+    pub(super) fn find_in_memory(
+        bytes: u64,
+        scan: impl FnMut(&mut dyn FnMut(&[u8])) -> io::Result<()>,
+    ) -> io::Result<Self> {
         Self::find_within(usize::try_from(bytes).unwrap_or(usize::MAX) / size_of::<Entry>(), scan)
     }
 
@@ -67,6 +74,15 @@ impl LatestEvents {
             }
         }
         Ok(Self(bits))
+    }
+
+    pub(super) fn insert(&mut self, position: usize) {
+        self.0.resize(self.0.len().max(position / 64 + 1), 0);
+        self.0[position / 64] |= 1 << (position % 64);
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.0.capacity() * size_of::<u64>()
     }
 
     /// Returns whether the event at `position`, counted from zero, is the latest of its key.

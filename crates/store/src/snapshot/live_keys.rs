@@ -8,30 +8,21 @@ use std::io;
 use bytes::Bytes;
 
 use crate::{
-    error::Fatal,
     leases::Lease,
     mvcc::metadata::with_prefix,
-    snapshot::{StoreSnapshot, latest::LatestEvents},
+    snapshot::{StoreSnapshot, cursor::Cursor, latest::LatestEvents, marker::Marker},
     storage::{
-        frame::FrameHeader,
-        history::{History, Part, StoredEvent},
-        record::{Event, decode},
-        segment::SEGMENT_HEADER_BYTES,
+        history::{History, StoredEvent},
+        record::{Event, Records, decode},
         tables::Tables,
     },
 };
 
-/// A batch ends with the frame that reaches this size.
-const BATCH_BYTES: u64 = 1 << 20;
-
-/// Compressed values expand up to 255 times, so a batch also ends once its values reach this size.
-const VALUE_BYTES_MAX: usize = 8 << 20;
-
-/// The read-ahead. What remains of it at the end of a batch is read again.
-const WINDOW_BYTES: usize = 128 << 10;
+/// A batch ends once its records, with their values decompressed, reach this size.
+const BATCH_BYTES: usize = 1 << 20;
 
 /// A callback for a live key and its position among the writes of its revision.
-type EachKey<'a> = dyn FnMut(StoredEvent<'_>, u32) -> io::Result<()> + 'a;
+pub(super) type EachKey<'a> = dyn FnMut(StoredEvent<'_>, u32) -> io::Result<()> + 'a;
 
 /// A resumable scan of the live keys of a [`StoreSnapshot`], in order of their last modification.
 ///
@@ -41,21 +32,38 @@ pub struct LiveKeys {
     history: History,
     latest: LatestEvents,
     tables: Tables,
-    cursor: Cursor,
-    has_final_deletions: bool,
+    filter: Filter,
+    progress: Progress,
+}
+
+/// Selects the events of a scan.
+#[derive(Clone, Copy, Debug)]
+struct Filter {
     /// The keys are those at this revision. All later events follow them.
     revision: i64,
+    has_final_deletions: bool,
+}
+
+#[derive(Debug, Default)]
+struct Progress {
+    cursor: Cursor,
+    /// The number of events before the cursor.
+    events: usize,
+    /// The selected records before the cursor. Those before `yielded_bytes` were yielded.
+    records: Vec<u8>,
+    yielded_bytes: usize,
 }
 
 impl StoreSnapshot {
-    /// Prepares a scan of the live keys. Reads the whole snapshot at least once.
+    /// Prepares a scan of the live keys. Reads the whole snapshot once, and delays compaction
+    /// meanwhile. If the store was compacted beyond the snapshot, or closed, it takes several reads.
     ///
     /// # Errors
     ///
     /// Fails if the store is corrupt, or with [`io::ErrorKind::Interrupted`] once `is_wanted`
     /// returns `false`.
     pub fn live_keys(&self, is_wanted: &dyn Fn() -> bool) -> io::Result<LiveKeys> {
-        self.keys_from(self.revision(), is_wanted)
+        self.keys_from(self.revision(), false, is_wanted, None)
     }
 
     /// Like [`live_keys`](Self::live_keys), but yields every event that is not compacted.
@@ -64,36 +72,95 @@ impl StoreSnapshot {
     ///
     /// Same as [`live_keys`](Self::live_keys).
     pub fn uncompacted_events(&self, is_wanted: &dyn Fn() -> bool) -> io::Result<LiveKeys> {
-        self.keys_from(self.compact_revision(), is_wanted).map(LiveKeys::with_final_deletions)
+        self.keys_from(self.compact_revision(), true, is_wanted, None)
     }
 
-    fn keys_from(&self, revision: i64, is_wanted: &dyn Fn() -> bool) -> io::Result<LiveKeys> {
-        let (history, mut tables) = (self.history.clone(), Tables::default());
-        let latest = LatestEvents::find(history.parts.iter().map(Part::len).sum(), |each_key| {
-            let mut cursor = Cursor::default();
-            tables = Tables::default();
-            let mut replay = |trailer: &[u8]| tables.replay(trailer).map_err(io::Error::other);
-            while cursor.advance(&history, &mut replay, &mut |_, event, _| {
-                if event.version.at.main <= revision {
-                    each_key(event.key);
-                }
-                Ok(())
-            })? {
-                if !is_wanted() {
-                    return Err(io::ErrorKind::Interrupted.into());
-                }
+    /// Like [`uncompacted_events`](Self::uncompacted_events) if `has_history`, or else like
+    /// [`live_keys`](Self::live_keys) with the [final deletions](LiveKeys::with_final_deletions). The
+    /// preparation already passes the events to `each`, which saves a scan if they are needed twice.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`live_keys`](Self::live_keys), or the first error from `each`.
+    pub fn scan_keys(
+        &self,
+        has_history: bool,
+        is_wanted: &dyn Fn() -> bool,
+        each: &mut EachKey<'_>,
+    ) -> io::Result<LiveKeys> {
+        let revision = if has_history { self.compact_revision() } else { self.revision() };
+        self.keys_from(revision, true, is_wanted, Some(each))
+    }
+
+    pub(super) fn keys_from(
+        &self,
+        revision: i64,
+        has_final_deletions: bool,
+        is_wanted: &dyn Fn() -> bool,
+        mut each: Option<&mut EachKey<'_>>,
+    ) -> io::Result<LiveKeys> {
+        let filter = Filter { revision, has_final_deletions };
+        let mut marker = Marker::new(self, revision, is_wanted)?;
+        let mut tables = Tables::default();
+        let mut cursor = Cursor::default();
+        let mut events = 0;
+        let mut buf = Vec::new();
+        while cursor.advance(&self.history, &mut |records, trailer| {
+            marker.mark(events, records.clone())?;
+            filter.select(records, &mut events, &marker.latest, |record| match &mut each {
+                Some(each) => yield_record(record, &mut buf, each).map(drop),
+                None => Ok(()),
+            })?;
+            tables.replay(trailer).map_err(io::Error::other)
+        })? {
+            if !is_wanted() {
+                return Err(io::ErrorKind::Interrupted.into());
             }
-            Ok(())
-        })?;
+        }
+        let history = self.history.clone();
         Ok(LiveKeys {
             history,
-            latest,
+            latest: marker.latest,
             tables,
-            cursor: Cursor::default(),
-            has_final_deletions: false,
-            revision,
+            filter,
+            progress: Progress::default(),
         })
     }
+}
+
+impl Filter {
+    /// Passes the selected records to `each`. `events` counts all records.
+    fn select(
+        self,
+        records: Records<'_>,
+        events: &mut usize,
+        latest: &LatestEvents,
+        mut each: impl FnMut(&[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        for item in records {
+            let (Event { version, .. }, record) = item.map_err(io::Error::other)?;
+            let is_selected = if self.revision < version.at.main {
+                true
+            } else if version.is_tombstone() {
+                self.has_final_deletions && version.at.main == self.revision
+            } else {
+                latest.contains(*events)
+            };
+            *events += 1;
+            if is_selected {
+                each(record)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Verifies a record and passes its event to `each`. Returns the length of its value.
+fn yield_record(record: &[u8], buf: &mut Vec<u8>, each: &mut EachKey<'_>) -> io::Result<usize> {
+    let stored = decode(record).map_err(io::Error::other)?;
+    let event = StoredEvent::decode(stored, buf).map_err(io::Error::other)?;
+    let len = event.value.len();
+    each(event, stored.version.at.sub).map(|()| len)
 }
 
 impl LiveKeys {
@@ -101,7 +168,7 @@ impl LiveKeys {
     /// is compacted at that revision retains them for watchers.
     #[must_use]
     pub fn with_final_deletions(self) -> Self {
-        Self { has_final_deletions: true, ..self }
+        Self { filter: Filter { has_final_deletions: true, ..self.filter }, ..self }
     }
 
     /// Passes the live keys of the next megabyte to `each`, with their positions among the
@@ -111,37 +178,46 @@ impl LiveKeys {
     ///
     /// Fails if `each` fails or the store is corrupt. [Rewind](Self::rewind) before reading again.
     pub fn next_batch(&mut self, each: &mut EachKey<'_>) -> io::Result<bool> {
-        let (start, mut buf, mut bytes, mut stopped_at) = (self.cursor, Vec::new(), 0, None);
-        let has_more =
-            self.cursor.advance(&self.history, &mut |_| Ok(()), &mut |number, event, record| {
-                let is_included = if self.revision < event.version.at.main {
-                    true
-                } else if event.version.is_tombstone() {
-                    self.has_final_deletions && event.version.at.main == self.revision
-                } else {
-                    self.latest.contains(number)
-                };
-                if !is_included || number < start.yielded {
-                    return Ok(());
-                }
-                if VALUE_BYTES_MAX <= bytes {
-                    stopped_at.get_or_insert(number);
-                    return Ok(());
-                }
-                let stored = decode(record).map_err(io::Error::other)?;
-                let event = StoredEvent::decode(stored, &mut buf).map_err(io::Error::other)?;
-                bytes += event.value.len();
-                each(event, stored.version.at.sub)
+        let Progress { cursor, events, records, yielded_bytes } = &mut self.progress;
+        if *yielded_bytes == records.len() {
+            records.clear();
+            *yielded_bytes = 0;
+            let has_more = cursor.advance(&self.history, &mut |piece, _| {
+                self.filter.select(piece, events, &self.latest, |record| {
+                    records.extend_from_slice(record);
+                    Ok(())
+                })
             })?;
-        if let Some(yielded) = stopped_at {
-            self.cursor = Cursor { yielded, ..start };
+            if !has_more {
+                return Ok(false);
+            }
         }
-        Ok(has_more)
+        let mut buf = Vec::new();
+        let mut bytes = 0;
+        // The records end with the buffer, so their number is not needed.
+        let mut rest = Records::new(&records[*yielded_bytes..], u32::MAX);
+        while bytes < BATCH_BYTES
+            && let Some(Ok((_, record))) = rest.next()
+        {
+            *yielded_bytes += record.len();
+            bytes += record.len().max(yield_record(record, &mut buf, each)?);
+        }
+        Ok(true)
+    }
+
+    /// Returns the memory that the scan keeps between batches, excluding the
+    /// [tables](StoreSnapshot::table_bytes). It takes one bit per event, and the frames that were not
+    /// flushed when the snapshot was taken.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        let chunks = self.history.parts.iter().flat_map(|part| &part.chunks);
+        let unflushed: usize = chunks.map(|chunk| chunk.bytes.len()).sum();
+        unflushed + self.latest.memory_bytes() + self.progress.records.capacity()
     }
 
     /// Restarts the scan. It yields the same keys again.
     pub fn rewind(&mut self) {
-        self.cursor = Cursor::default();
+        self.progress = Progress::default();
     }
 
     /// Returns the snapshot's leases.
@@ -154,67 +230,6 @@ impl LiveKeys {
     #[must_use]
     pub fn metadata(&self) -> Vec<(Bytes, Bytes)> {
         with_prefix(self.tables.metadata(), &[])
-    }
-}
-
-/// A callback for the number of an event, the event and its record.
-type EachEvent<'a> = dyn FnMut(usize, &Event<'_>, &[u8]) -> io::Result<()> + 'a;
-
-/// A position between two frames of a history.
-#[derive(Clone, Copy, Debug, Default)]
-struct Cursor {
-    part: usize,
-    /// The bytes of frames read from the part's file.
-    file_bytes: u64,
-    chunk: usize,
-    /// The number of events before this position.
-    events: usize,
-    /// The events below this number were yielded by a batch that ended early.
-    yielded: usize,
-}
-
-impl Cursor {
-    /// Visits the trailers and numbered events of the next batch. Returns `false` at the end.
-    fn advance(
-        &mut self,
-        history: &History,
-        each_trailer: &mut dyn FnMut(&[u8]) -> io::Result<()>,
-        each_event: &mut EachEvent<'_>,
-    ) -> io::Result<bool> {
-        let Some(part) = history.parts.get(self.part) else { return Ok(false) };
-        let mut each_frame = |header: &FrameHeader, frame: &[u8]| {
-            for item in header.records(frame) {
-                let (event, record) = item.map_err(io::Error::other)?;
-                each_event(self.events, &event, record)?;
-                self.events += 1;
-            }
-            each_trailer(header.trailer(frame))
-        };
-        let start = SEGMENT_HEADER_BYTES as u64 + self.file_bytes;
-        if let Some((segment, end)) = part.file.as_ref().filter(|(_, end)| start < *end) {
-            let mut scan = segment.scan(start, *end).with_window(WINDOW_BYTES);
-            let limit = self.file_bytes + BATCH_BYTES;
-            while self.file_bytes < limit
-                && let Some((_, header, frame)) = scan.next_intact().map_err(io::Error::other)?
-            {
-                each_frame(&header, frame)?;
-                self.file_bytes += frame.len() as u64;
-            }
-        } else if let Some(chunk) = part.chunks.get(self.chunk) {
-            let chunk = Part { header: part.header, file: None, chunks: vec![chunk.clone()] };
-            let mut visited = Ok(());
-            let read: Result<(), Fatal> = chunk.frames(&mut |header, frame| {
-                if visited.is_ok() {
-                    visited = each_frame(header, frame);
-                }
-                Ok(())
-            });
-            read.map_err(io::Error::other).and(visited)?;
-            self.chunk += 1;
-        } else {
-            *self = Self { part: self.part + 1, events: self.events, ..Self::default() };
-        }
-        Ok(true)
     }
 }
 

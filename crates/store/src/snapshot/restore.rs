@@ -15,6 +15,8 @@
 
 use std::{io, sync::Arc};
 
+use kontiki_disk::BackgroundSync;
+
 use crate::{
     error::Fatal,
     index::KeyIndex,
@@ -31,7 +33,10 @@ use crate::{
         location::Location,
         record::{Event, Revision, decode},
         recovery::Opened,
-        segment::{SEGMENT_HEADER_BYTES, Segment, SegmentHeader, Step, UNREADABLE},
+        segment::{
+            SEGMENT_HEADER_BYTES, Segment, SegmentHeader, UNREADABLE,
+            pieces::{Piece, PieceStep, ScanPosition},
+        },
         segments::{SegmentUsage, Segments},
         tables::Tables,
         tail::Tail,
@@ -43,8 +48,8 @@ use crate::{
 /// The size of each write.
 const WRITE_BYTES: usize = 1 << 20;
 
-/// The number of bytes between syncs. It is small enough not to delay other syncs for long.
-const SYNC_BYTES: usize = 8 << 20;
+/// The number of writes between syncs. It is small enough not to delay other syncs for long.
+const SYNC_WRITES: u64 = 8;
 
 /// The maximum number of segments, which is far more than any disk holds.
 const SEGMENTS_MAX: u32 = 1 << 20;
@@ -212,6 +217,7 @@ fn build(
         position: Position::default(),
         frames: 0,
         has_compressed: false,
+        sync: BackgroundSync::default(),
     };
     let built = builder
         .read_all(&mut input, count)
@@ -228,15 +234,14 @@ fn failed(error: io::Error) -> Fatal {
     Fatal::io("restore", error)
 }
 
-/// Returns the error for the frame at `offset`, whose version a scan has rejected.
-fn unsupported_frame(segment: &Segment, offset: u64) -> RestoreError {
+/// Converts the error of a scan that has stopped at `offset`.
+fn scan_failed(segment: &Segment, offset: u64, fatal: Fatal) -> RestoreError {
     let mut head = [0; FRAME_HEADER_BYTES];
-    if let Err(error) = segment.file.read_at(offset, &mut head) {
-        return failed(error).into();
-    }
-    match FrameHeader::read(&head, segment.header.salt) {
-        HeaderAt::Version(found) => RestoreError::Version { found: found.into() },
-        HeaderAt::Intact(_) | HeaderAt::Broken => RestoreError::Damaged("frame is invalid"),
+    let read = segment.file.read_at(offset, &mut head);
+    match read.map(|()| FrameHeader::read(&head, segment.header.salt)) {
+        Ok(HeaderAt::Version(found)) => RestoreError::Version { found: found.into() },
+        // The new file is corrupt, which must not be taken for corruption of the current state.
+        _ => Fatal::io("restore", fatal).into(),
     }
 }
 
@@ -333,6 +338,7 @@ struct Builder {
     position: Position,
     frames: u64,
     has_compressed: bool,
+    sync: BackgroundSync,
 }
 
 impl Builder {
@@ -372,25 +378,37 @@ impl Builder {
             return Err(RestoreError::Damaged("segment number or generation is out of range"));
         }
         let header = SegmentHeader { epoch: self.files.epoch, ..header };
-        let mut left = u64::from_le_bytes(input.array()?);
+        let len = u64::from_le_bytes(input.array()?);
         let path = self.files.segment_path(&header);
         let segment = Segment::create(&*self.files.disk, path, header).map_err(failed)?;
-        let mut output = Output { segment, at: SEGMENT_HEADER_BYTES as u64, unsynced: 0 };
-        let mut block = Vec::new();
-        while 0 < left {
-            block
-                .resize(usize::try_from(left).map_or(WRITE_BYTES, |left| left.min(WRITE_BYTES)), 0);
-            input.fill(&mut block)?;
-            output.write(&block).map_err(failed)?;
-            left -= block.len() as u64;
-        }
-        drop(block);
-        let Output { segment, at: end, .. } = output;
+        let end = self.copy(input, &segment, len)?;
+        // The disk completes this segment while it is being indexed.
+        self.sync.restart(&*segment.file).map_err(failed)?;
         self.scan(number, &segment, end)?;
-        segment.file.sync_data().map_err(failed)?;
         self.last_seq = header.last_seq;
         self.segments.insert(number, SegmentUsage::on_disk(Arc::new(segment), end));
         Ok(())
+    }
+
+    /// Writes the next `len` bytes of the stream to a new segment, and returns its end.
+    fn copy(
+        &mut self,
+        input: &mut Input<'_>,
+        segment: &Segment,
+        len: u64,
+    ) -> Result<u64, RestoreError> {
+        let mut end = SEGMENT_HEADER_BYTES as u64;
+        let mut block = Vec::new();
+        for (writes, start) in (1_u64..).zip((0..len).step_by(WRITE_BYTES)) {
+            block.resize(usize::try_from(len - start).unwrap_or(usize::MAX).min(WRITE_BYTES), 0);
+            input.fill(&mut block)?;
+            segment.file.write_at(end, &block).map_err(failed)?;
+            end += block.len() as u64;
+            if writes.is_multiple_of(SYNC_WRITES) {
+                self.sync.pace(&*segment.file).map_err(failed)?;
+            }
+        }
+        Ok(end)
     }
 
     /// Repeats the scan of all segments for the keys that the first pass had no memory for.
@@ -410,32 +428,29 @@ impl Builder {
 
     /// Verifies and indexes a copied segment.
     fn scan(&mut self, number: u32, segment: &Segment, end: u64) -> Result<(), RestoreError> {
-        let mut scan = segment.scan(SEGMENT_HEADER_BYTES as u64, end);
         let mut next = SEGMENT_HEADER_BYTES as u64;
+        let mut pieces = segment.pieces(ScanPosition::at(next), end);
         loop {
-            match scan.step() {
-                Ok(Step::Frame(offset, header, frame)) => {
-                    next = offset + u64::from(header.len);
-                    self.frame(number, offset, &header, frame)?;
+            match pieces.step() {
+                Ok(PieceStep::Piece(piece)) => {
+                    if piece.is_first() {
+                        self.begin_frame(&piece.header)?;
+                    }
+                    self.piece(number, &piece)?;
+                    next = piece.end();
                 }
-                Ok(Step::End) => return Ok(()),
+                Ok(PieceStep::End) => return Ok(()),
                 // The local disk is at fault, not the snapshot.
-                Ok(Step::Broken(_, UNREADABLE)) => {
+                Ok(PieceStep::Broken(_, UNREADABLE)) => {
                     return Err(failed(io::Error::other(UNREADABLE)).into());
                 }
-                Ok(Step::Broken(_, what)) => return Err(RestoreError::Damaged(what)),
-                Err(_) => return Err(unsupported_frame(segment, next)),
+                Ok(PieceStep::Broken(_, what)) => return Err(RestoreError::Damaged(what)),
+                Err(fatal) => return Err(scan_failed(segment, next, fatal)),
             }
         }
     }
 
-    fn frame(
-        &mut self,
-        number: u32,
-        offset: u64,
-        header: &FrameHeader,
-        frame: &[u8],
-    ) -> Result<(), RestoreError> {
+    fn begin_frame(&mut self, header: &FrameHeader) -> Result<(), RestoreError> {
         let before = self.position;
         let is_later = self.frame_seq < header.seq
             && header.seq <= NUMBER_MAX
@@ -445,8 +460,16 @@ impl Builder {
         if !is_later {
             return Err(RestoreError::Damaged("frame is out of order"));
         }
-        let mut at = offset + FRAME_HEADER_BYTES as u64;
-        for item in header.records(frame) {
+        self.frame_seq = header.seq;
+        self.position = header.position;
+        self.frames += 1;
+        Ok(())
+    }
+
+    fn piece(&mut self, number: u32, piece: &Piece<'_>) -> Result<(), RestoreError> {
+        let header = &piece.header;
+        let mut at = piece.records_offset();
+        for item in piece.records() {
             // The frame checksum only covers the transfer. Later reads verify the record checksum,
             // so it must be valid too.
             let (_, record) = item.map_err(RestoreError::Damaged)?;
@@ -462,11 +485,7 @@ impl Builder {
             self.indexer.add(&event, location)?;
             at += record.len() as u64;
         }
-        self.tables.replay(header.trailer(frame)).map_err(RestoreError::Damaged)?;
-        self.frame_seq = header.seq;
-        self.position = header.position;
-        self.frames += 1;
-        Ok(())
+        self.tables.replay(piece.trailer).map_err(RestoreError::Damaged)
     }
 
     /// Appends a frame with the log position of the snapshot, and makes the state durable.
@@ -475,6 +494,7 @@ impl Builder {
         (position, at): (Position, (u64, u64)),
         options: StoreOptions,
     ) -> Result<Opened, RestoreError> {
+        self.sync.wait().map_err(failed)?;
         let position = Position { applied_index: at.0, applied_term: at.1, ..position };
         let next = self.segments.iter().next_back().map_or(1, |(number, _)| number + 1);
         let last = (self.frame_seq, self.position);
@@ -560,25 +580,4 @@ pub(super) fn check_event(
         return Err(RestoreError::Damaged("invalid event"));
     }
     Ok(())
-}
-
-/// A segment that is being written.
-struct Output {
-    segment: Segment,
-    /// The current end offset.
-    at: u64,
-    unsynced: usize,
-}
-
-impl Output {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.segment.file.write_at(self.at, bytes)?;
-        self.at += bytes.len() as u64;
-        self.unsynced += bytes.len();
-        if SYNC_BYTES <= self.unsynced {
-            self.segment.file.sync_data()?;
-            self.unsynced = 0;
-        }
-        Ok(())
-    }
 }

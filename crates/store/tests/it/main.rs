@@ -28,6 +28,7 @@ mod recovery_memory;
 mod restore_memory;
 mod scaling;
 mod snapshot;
+mod snapshot_scans;
 mod support;
 mod threads;
 mod tombstones;

@@ -234,17 +234,17 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "skip the sync of a restored state",
         krate: "store",
         patches: &[
-            ("segment", "output.segment.file.sync_data().map_err(failed)?;", ""),
-            ("write", "if SYNC_BYTES <= self.unsynced {", "if usize::MAX == self.unsynced {"),
+            ("segment", "self.sync.restart(&*segment.file).map_err(failed)?;", ""),
+            ("copy", "if writes.is_multiple_of(SYNC_WRITES) {", "if writes == 0 {"),
         ],
     },
     Mutant {
         name: "remove the old state before the restored one is current",
         krate: "store",
         patches: &[(
-            "restore_with",
-            "let mut opened = build(&old, at, from)?;",
-            "let mut opened = build(&old, at, from)?; drop(old.files.remove_all());",
+            "install",
+            "opened.state.tail.set_changes(changes);",
+            "opened.state.tail.set_changes(changes); drop(old.files.remove_all());",
         )],
     },
     Mutant {
