@@ -54,10 +54,12 @@ pub(crate) async fn snapshot(
             let _slot = slot; // held even if the client cancels
             service.readiness.check()?;
             let snapshot = service.store.snapshot().map_err(kontiki_store::StoreError::from)?;
-            Backup::prepare(&snapshot, has_history, is_wanted)
-                .map_err(|error| failed(service, &error))
+            let base = service.memory.try_charge(Backup::base_bytes(&snapshot));
+            let base = base.ok_or(Refusal::TooManyRequests)?;
+            let backup = Backup::prepare(&snapshot, has_history, is_wanted);
+            Ok((backup.map_err(|error| failed(service, &error))?, base))
         });
-        let backup = prepared.await?;
+        let (backup, _base) = prepared.await?;
         permit.recheck(&service)?;
         send(&service, backup, &responses).await
     };
@@ -81,7 +83,9 @@ async fn send(
     mut backup: Backup,
     responses: &ResponseSender,
 ) -> Result<(), Failure> {
+    let mut scan = service.memory.try_charge(0).ok_or(Refusal::TooManyRequests)?;
     while 0 < backup.remaining() {
+        scan.resize(backup.scan_bytes());
         let read = service.run_on(Lane::Bulk, NO_CONNECTION, move |service, _| {
             let bytes = backup.read(CHUNK_BYTES).map_err(|error| failed(service, &error))?;
             let mut remaining = backup.remaining() + bytes.len() as u64;

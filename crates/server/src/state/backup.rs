@@ -29,6 +29,12 @@ use crate::{
 /// Length of the checksum at the end.
 pub(crate) const CHECKSUM_BYTES: u64 = 32;
 
+/// The pages of one batch as they are generated, encoded and sent.
+const BUFFER_BYTES: u64 = 6 << 20;
+
+/// The leases and the auth records are copied, decoded, sorted and encoded as pages.
+const TABLE_COPIES: u64 = 10;
+
 /// etcd's stored lease record.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct KeptLease {
@@ -42,6 +48,7 @@ pub(crate) struct KeptLease {
 
 /// A backup file that is generated while it is read.
 pub(crate) struct Backup {
+    keys: LiveKeys,
     pages: Pages,
     layout: Layout,
     checksum: Context,
@@ -51,41 +58,42 @@ pub(crate) struct Backup {
 }
 
 impl Backup {
-    /// Computes the layout. Reads the whole snapshot, unless `is_wanted` returns `false`.
+    /// The memory that a backup needs, excluding its [scan](Self::scan_bytes).
+    pub(crate) fn base_bytes(snapshot: &StoreSnapshot) -> u64 {
+        BUFFER_BYTES + TABLE_COPIES * snapshot.table_bytes()
+    }
+
+    /// The memory that the scan of the store currently takes.
+    pub(crate) fn scan_bytes(&self) -> u64 {
+        self.keys.memory_bytes() as u64
+    }
+
+    /// Computes the layout. Reads the whole snapshot once, unless `is_wanted` returns `false`.
     pub(crate) fn prepare(
         snapshot: &StoreSnapshot,
         has_history: bool,
         is_wanted: &dyn Fn() -> bool,
     ) -> io::Result<Self> {
-        let (keys, compact_revision) = if has_history {
-            (snapshot.uncompacted_events(is_wanted)?, snapshot.compact_revision())
-        } else {
-            (snapshot.live_keys(is_wanted)?.with_final_deletions(), snapshot.revision())
-        };
         let position = Position {
             revision: snapshot.revision(),
-            compact_revision,
+            compact_revision: if has_history {
+                snapshot.compact_revision()
+            } else {
+                snapshot.revision()
+            },
             applied: snapshot.applied(),
         };
-        let mut pages = Pages {
-            keys,
-            position,
-            legacy_auth: AuthTable::default(),
-            encoder: Encoder::default(),
-        };
+        let mut pages =
+            Pages { position, legacy_auth: AuthTable::default(), encoder: Encoder::default() };
         let mut discarded = Vec::new();
-        let layout = loop {
-            if let Some(layout) = pages.generate(&mut discarded)? {
-                break layout;
-            }
+        let keys = snapshot.scan_keys(has_history, is_wanted, &mut |event, place| {
+            pages.encoder.writer.drain_into(&mut discarded);
             discarded.clear();
-            if !is_wanted() {
-                return Err(io::ErrorKind::Interrupted.into());
-            }
-        };
-        pages.keys.rewind();
+            pages.put(&event, place)
+        })?;
+        let layout = pages.finish(&keys, &mut discarded)?;
         let (pending, remaining) = (layout.first_pages(), layout.file_bytes());
-        Ok(Self { pages, layout, checksum: Context::new(&SHA256), pending, remaining })
+        Ok(Self { keys, pages, layout, checksum: Context::new(&SHA256), pending, remaining })
     }
 
     /// The number of unread bytes, excluding the checksum.
@@ -96,7 +104,7 @@ impl Backup {
     /// Returns a multiple of `chunk_bytes`, or the rest of the file. Blocks.
     pub(crate) fn read(&mut self, chunk_bytes: usize) -> io::Result<Bytes> {
         let length = loop {
-            if let Some(layout) = self.pages.generate(&mut self.pending)? {
+            if let Some(layout) = self.pages.generate(&mut self.keys, &mut self.pending)? {
                 assert_eq!(layout, self.layout, "a snapshot always yields the same pages");
                 break self.pending.len();
             }
@@ -120,7 +128,6 @@ impl Backup {
 
 /// Generates the pages of a snapshot.
 struct Pages {
-    keys: LiveKeys,
     position: Position,
     /// Below feature level 4, users and roles are the value of the empty key.
     legacy_auth: AuthTable,
@@ -129,22 +136,28 @@ struct Pages {
 
 impl Pages {
     /// Appends the next pages to `out`. Returns the layout with the last of them.
-    fn generate(&mut self, out: &mut Vec<u8>) -> io::Result<Option<Layout>> {
-        let has_more = self.keys.next_batch(&mut |event, place| {
-            if event.key.is_empty() {
-                self.legacy_auth = AuthTable::decode(event.value).map_err(io::Error::other)?;
-                return Ok(());
-            }
-            self.encoder.put(&event, place)
-        })?;
-        if has_more {
+    fn generate(&mut self, keys: &mut LiveKeys, out: &mut Vec<u8>) -> io::Result<Option<Layout>> {
+        if keys.next_batch(&mut |event, place| self.put(&event, place))? {
             self.encoder.writer.drain_into(out);
             return Ok(None);
         }
-        let current = AuthTable::from_records(self.keys.metadata())?;
+        self.finish(keys, out).map(Some)
+    }
+
+    fn put(&mut self, event: &StoredEvent<'_>, place: u32) -> io::Result<()> {
+        if event.key.is_empty() {
+            self.legacy_auth = AuthTable::decode(event.value).map_err(io::Error::other)?;
+            return Ok(());
+        }
+        self.encoder.put(event, place)
+    }
+
+    /// Appends the remaining pages to `out`, and starts over.
+    fn finish(&mut self, keys: &LiveKeys, out: &mut Vec<u8>) -> io::Result<Layout> {
+        let current = AuthTable::from_records(keys.metadata())?;
         let auth = current.as_ref().map_or(&self.legacy_auth, |(table, _)| table);
-        let leases = self.keys.leases().iter().map(|lease| (lease.id, lease.ttl)).collect();
-        std::mem::take(&mut self.encoder).finish(self.position, &leases, auth, out).map(Some)
+        let leases = keys.leases().iter().map(|lease| (lease.id, lease.ttl)).collect();
+        std::mem::take(&mut self.encoder).finish(self.position, &leases, auth, out)
     }
 }
 
