@@ -9,8 +9,9 @@ use crate::{
     error::{Fatal, StoreError},
     snapshot::StoreSnapshot,
     storage::{
-        frame::{FrameHeader, FrameKind, Position},
-        history::{FrameAt, StoredEvent},
+        frame::{FrameKind, Position},
+        history::{FrameAt, History, PieceAt, StoredEvent},
+        segment::pieces::{Piece, ScanPosition},
         tables::{self, Entry},
     },
 };
@@ -84,12 +85,22 @@ impl StoreSnapshot {
         if cursor.next_event.0 <= self.compact_revision() {
             return Err(StoreError::Compacted);
         }
-        let (revision, start) = (cursor.tables.1, cursor.frame);
-        let mut reader = Reader { cursor, bytes_left: bytes_max, buf: Vec::new(), each };
+        let revision = cursor.tables.1;
+        let start = cursor
+            .frame
+            .map(|(segment, offset)| PieceAt { segment, position: ScanPosition::at(offset) });
+        let mut reader = Reader {
+            history: &self.history,
+            cursor,
+            bytes_left: bytes_max,
+            buf: Vec::new(),
+            has_sent_grants: false,
+            each,
+        };
         let mut flow = Continue(());
-        self.history.frames_from(revision, start, &mut |at, header, frame| {
-            reader.cursor.frame = Some(at);
-            flow = reader.read(header, frame)?;
+        self.history.pieces_from(revision, start.as_ref(), &mut |at, piece| {
+            reader.cursor.frame = Some((at.segment, piece.frame_offset));
+            flow = reader.read(at, piece)?;
             Ok(flow)
         })?;
         if flow.is_continue() {
@@ -100,32 +111,37 @@ impl StoreSnapshot {
 }
 
 struct Reader<'a> {
+    history: &'a History,
     cursor: &'a mut ChangeCursor,
     bytes_left: usize,
     buf: Vec<u8>,
+    /// Whether the leases in the trailer of the current frame were sent ahead of its events.
+    has_sent_grants: bool,
     each: &'a mut dyn FnMut(u64, Change<'_>),
 }
 
 impl Reader<'_> {
-    fn read(&mut self, header: &FrameHeader, frame: &[u8]) -> Result<ControlFlow<()>, Fatal> {
-        let (index, trailer) = (header.position.applied_index, header.trailer(frame));
+    fn read(&mut self, start: &PieceAt, piece: &Piece<'_>) -> Result<ControlFlow<()>, Fatal> {
+        let header = &piece.header;
+        let index = header.position.applied_index;
+        let trailer_bytes = header.frame_len() - header.trailer_start();
         if index <= self.cursor.tables.0 {
             return Ok(Continue(()));
         }
-        if self.bytes_left == 0 && !trailer.is_empty() {
-            return Ok(Break(()));
-        }
-        if header.kind == FrameKind::Rewritten {
-            (self.each)(index, Change::Stale);
-        }
-        let invalid = |what| Fatal::invalid_frame(header.seq, what);
-        // The events may refer to leases that the same batch has granted.
-        for entry in tables::parse(if header.count == 0 { &[] } else { trailer }) {
-            if let Entry::Lease(id, Some(lease)) = entry.map_err(invalid)? {
-                (self.each)(index, Change::Lease(id, Some(lease.ttl)));
+        if piece.is_first() {
+            if self.bytes_left == 0 && 0 < trailer_bytes {
+                return Ok(Break(()));
+            }
+            if header.kind == FrameKind::Rewritten {
+                (self.each)(index, Change::Stale);
+            }
+            self.has_sent_grants = trailer_bytes == 0;
+            if piece.is_last() && 0 < header.count {
+                self.send_grants(piece)?;
             }
         }
-        for item in header.records(frame) {
+        let invalid = |what| Fatal::invalid_frame(header.seq, what);
+        for item in piece.records() {
             let (event, record) = item.map_err(invalid)?;
             let at = event.version.at;
             if (at.main, at.sub) < self.cursor.next_event {
@@ -135,12 +151,23 @@ impl Reader<'_> {
                 self.cursor.next_event = (at.main, at.sub);
                 return Ok(Break(()));
             }
+            // The trailer of a large frame takes another scan, which deletions can do without.
+            if event.version.lease != 0 && !self.has_sent_grants {
+                self.history.pieces_from(
+                    header.position.revision,
+                    Some(start),
+                    &mut |_, later| {
+                        self.send_grants(later)?;
+                        Ok(if later.is_last() { Break(()) } else { Continue(()) })
+                    },
+                )?;
+            }
             let event = StoredEvent::decode(event, &mut self.buf)?;
             self.bytes_left = self.bytes_left.saturating_sub(record.len().max(event.value.len()));
             (self.each)(index, Change::Event(event, at.sub));
             self.cursor.next_event = (at.main, at.sub + 1);
         }
-        for entry in tables::parse(trailer) {
+        for entry in tables::parse(piece.trailer) {
             let change = match entry.map_err(invalid)? {
                 Entry::Reset => Change::Reset,
                 Entry::Lease(id, lease) => Change::Lease(id, lease.map(|lease| lease.ttl)),
@@ -149,12 +176,27 @@ impl Reader<'_> {
             (self.each)(index, change);
         }
         // Compaction drops trailers, so a frame without one does not prove that nothing has changed.
-        if !trailer.is_empty() {
+        if piece.is_last() && 0 < trailer_bytes {
             let after = ChangeCursor::after(header.position);
             self.cursor.tables = after.tables;
             self.cursor.next_event = self.cursor.next_event.max(after.next_event);
-            self.bytes_left = self.bytes_left.saturating_sub(trailer.len());
+            self.bytes_left = self.bytes_left.saturating_sub(trailer_bytes);
         }
         Ok(Continue(()))
+    }
+
+    /// Sends the leases of a trailer, because the events before it may refer to them.
+    fn send_grants(&mut self, piece: &Piece<'_>) -> Result<(), Fatal> {
+        for entry in tables::parse(piece.trailer) {
+            let entry = entry.map_err(|what| Fatal::invalid_frame(piece.header.seq, what))?;
+            if let Entry::Lease(id, Some(lease)) = entry {
+                (self.each)(
+                    piece.header.position.applied_index,
+                    Change::Lease(id, Some(lease.ttl)),
+                );
+            }
+        }
+        self.has_sent_grants = true;
+        Ok(())
     }
 }

@@ -38,21 +38,18 @@ pub(crate) struct Part {
     pub(crate) chunks: Vec<Arc<Chunk>>,
 }
 
-/// A callback that receives a frame's header and bytes.
-pub(crate) type EachFrame<'a> = dyn FnMut(&FrameHeader, &[u8]) -> Result<(), Fatal> + 'a;
-
 /// The segment and file offset of a frame.
 pub(crate) type FrameAt = (SegmentHeader, u64);
 
-/// Like [`EachFrame`], but also receives the location, and can stop the iteration.
+/// A callback that receives a frame's location, header and bytes, and can stop the iteration.
 type UntilFrame<'a> =
     dyn FnMut(FrameAt, &FrameHeader, &[u8]) -> Result<ControlFlow<()>, Fatal> + 'a;
 
 /// The position of a piece of a frame, at which a later scan can resume.
 #[derive(Clone, Debug)]
 pub(crate) struct PieceAt {
-    segment: SegmentHeader,
-    position: ScanPosition,
+    pub(crate) segment: SegmentHeader,
+    pub(crate) position: ScanPosition,
 }
 
 /// A callback that receives a piece of a frame, and can stop the iteration.
@@ -208,29 +205,6 @@ impl History {
         Self { position, parts }
     }
 
-    /// Calls `each` for the frames that may contain events from `revision` onward, until it returns
-    /// `Break`. Skips the frames before `start`, unless its segment has been replaced.
-    pub(crate) fn frames_from(
-        &self,
-        revision: i64,
-        start: Option<FrameAt>,
-        each: &mut UntilFrame<'_>,
-    ) -> Result<(), Fatal> {
-        let offset_in = |part: &Part| start.filter(|it| it.0 == part.header).map(|it| it.1);
-        for part in self.parts_from(revision, start.map(|it| it.0))? {
-            let flow = part.frames_after(revision, offset_in(part), &mut |at, header, frame| {
-                if revision <= header.position.revision {
-                    return each(at, header, frame);
-                }
-                Ok(ControlFlow::Continue(()))
-            })?;
-            if flow.is_break() {
-                break;
-            }
-        }
-        Ok(())
-    }
-
     /// Calls `each` for the pieces of the frames that may contain events from `revision` onward, until
     /// it returns `Break`. Skips the pieces before `start`, unless its segment has been replaced.
     pub(crate) fn pieces_from(
@@ -295,14 +269,6 @@ impl Part {
         }))
     }
 
-    /// Calls `each` for all frames, in order.
-    pub(crate) fn frames(&self, each: &mut EachFrame<'_>) -> Result<(), Fatal> {
-        let flow = self.frames_after(0, None, &mut |_, header, frame| {
-            each(header, frame).map(ControlFlow::Continue)
-        });
-        flow.map(drop)
-    }
-
     /// Like [`History::pieces_from`], for this segment.
     pub(crate) fn pieces_from(
         &self,
@@ -335,30 +301,6 @@ impl Part {
         self.unflushed_frames(offset, &mut |(_, at), header, frame| {
             visit(ScanPosition::at(at), &Piece::whole(at, *header, frame))
         })
-    }
-
-    /// Like [`frames`](Self::frames), but stops at `Break`, and may skip frames that end before
-    /// `revision`. Starts at `offset`, if given.
-    fn frames_after(
-        &self,
-        revision: i64,
-        offset: Option<u64>,
-        each: &mut UntilFrame<'_>,
-    ) -> Result<ControlFlow<()>, Fatal> {
-        if let Some((segment, end)) = &self.file {
-            let start = offset
-                .map(|it| it.min(*end))
-                .or_else(|| segment.marks.before(revision))
-                .unwrap_or(SEGMENT_HEADER_BYTES as u64);
-            let mut scan = segment.scan(start, *end);
-            while let Some((at, header, frame)) = scan.next_intact()? {
-                segment.marks.note(header.position.revision, at + frame.len() as u64);
-                if each((self.header, at), &header, frame)?.is_break() {
-                    return Ok(ControlFlow::Break(()));
-                }
-            }
-        }
-        self.unflushed_frames(offset, each)
     }
 
     /// Calls `each` for the frames of the chunks from `offset` on, until it returns `Break`.

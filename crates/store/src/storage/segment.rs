@@ -202,7 +202,7 @@ impl Segment {
     }
 
     /// Scans the frames from `offset` to `end`.
-    pub(crate) fn scan(&self, offset: u64, end: u64) -> Scan<'_> {
+    fn scan(&self, offset: u64, end: u64) -> Scan<'_> {
         Scan {
             segment: self,
             offset,
@@ -214,12 +214,9 @@ impl Segment {
     }
 }
 
-/// A frame's offset, header and complete bytes.
-pub(crate) type IntactFrame<'w> = (u64, FrameHeader, &'w [u8]);
-
-/// Iterates over the frames of a segment, verifying each.
+/// Reads and verifies the frames of a segment through a window, for [`pieces`].
 #[derive(Debug)]
-pub(crate) struct Scan<'a> {
+struct Scan<'a> {
     segment: &'a Segment,
     /// The offset of the next frame.
     offset: u64,
@@ -234,40 +231,10 @@ pub(crate) struct Scan<'a> {
 /// rewritten.
 pub(crate) const UNREADABLE: &str = "read failed";
 
-/// The result of one step of a scan.
-#[derive(Debug)]
-pub(crate) enum Step<'w> {
-    /// An intact frame, with its offset and complete bytes.
-    Frame(u64, FrameHeader, &'w [u8]),
-    /// The end of the scan.
-    End,
-    /// Bytes that are not an intact frame, with their offset and the reason.
-    Broken(u64, &'static str),
-}
-
 impl Scan<'_> {
     /// Sets the size of the read buffer.
-    pub(crate) fn with_window(self, window_bytes: usize) -> Self {
+    fn with_window(self, window_bytes: usize) -> Self {
         Self { window_bytes, ..self }
-    }
-
-    /// Reads the next frame.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the frame has an unsupported version.
-    pub(crate) fn step(&mut self) -> Result<Step<'_>, Fatal> {
-        if self.is_at_end() {
-            return Ok(Step::End);
-        }
-        let offset = self.offset;
-        match self.header()?.and_then(|header| self.verify(&header).map(|()| header)) {
-            Ok(header) => {
-                self.offset += u64::from(header.len);
-                Ok(Step::Frame(offset, header, self.read(offset, header.frame_len())?))
-            }
-            Err(what) => Ok(Step::Broken(offset, what)),
-        }
     }
 
     fn is_at_end(&self) -> bool {
@@ -301,16 +268,6 @@ impl Scan<'_> {
         let salt = self.segment.header.salt;
         let frame = self.read(self.offset, header.frame_len()).map_err(|_| UNREADABLE)?;
         if header.covers(frame, salt) { Ok(()) } else { Err("frame checksum mismatch") }
-    }
-
-    /// Reads the next frame and its offset, treating a broken frame as corruption.
-    pub(crate) fn next_intact(&mut self) -> Result<Option<IntactFrame<'_>>, Fatal> {
-        let segment = self.segment;
-        match self.step()? {
-            Step::Frame(offset, header, frame) => Ok(Some((offset, header, frame))),
-            Step::End => Ok(None),
-            Step::Broken(offset, what) => Err(segment.damaged(offset, what)),
-        }
     }
 
     fn read(&mut self, offset: u64, len: usize) -> Result<&[u8], Fatal> {

@@ -10,7 +10,10 @@ use std::{
 };
 
 use kontiki_disk::{DiskFile, MemoryDisk};
-use kontiki_store::{LiveKeys, Request, Store, StoreOptions, StoredEvent};
+use kontiki_store::{
+    Change, LeaseCommand, LiveKeys, PutRequest, Request, Store, StoreCommand, StoreOptions,
+    StoredEvent,
+};
 use kontiki_test_support::{DiskHooks, HookedDisk};
 
 use crate::support::{
@@ -120,6 +123,7 @@ fn the_keys_do_not_depend_on_what_happens_to_the_store() {
 fn a_large_deletion_is_never_held_whole() {
     let (store, reads) = open(quiet());
     create(&store, 6_000, 1_000);
+    let mut cursor = store.snapshot().unwrap().end();
     apply_delete(&store, delete("k", "l"));
     let mut snapshot = store.snapshot().unwrap();
     for is_flushed in [false, true] {
@@ -133,6 +137,11 @@ fn a_large_deletion_is_never_held_whole() {
         }
         assert_eq!(found.len(), 6_000);
     }
+    let mut events = 0;
+    let mut count =
+        |_, change: Change<'_>| events += usize::from(matches!(change, Change::Event(..)));
+    while !snapshot.read_changes(&mut cursor, 2 << 20, &mut count).unwrap() {}
+    assert_eq!(events, 6_000);
 
     let mut bytes = Vec::new();
     snapshot.write_to(&mut bytes).unwrap();
@@ -140,6 +149,27 @@ fn a_large_deletion_is_never_held_whole() {
     other.restore(snapshot.applied(), &mut &bytes[..]).unwrap();
     assert!(reads.largest.load(Relaxed) <= 1 << 20 && other_reads.largest.load(Relaxed) <= 1 << 20);
     assert_eq!(other.hash_kv(0).unwrap(), store.hash_kv(0).unwrap());
+}
+
+#[test]
+fn the_grants_of_a_large_frame_precede_its_events() {
+    let (store, _) = open(quiet());
+    let mut cursor = store.snapshot().unwrap().end();
+    let leased = PutRequest { lease: 7, ..put("k", &"v".repeat(5 << 20)) };
+    let batch = [
+        (1, 1, StoreCommand::Lease(LeaseCommand::Grant { id: 7, ttl: 9 })),
+        (2, 1, StoreCommand::Request(Request::Put(leased))),
+    ];
+    store.apply_commands(&batch, (2, 1)).unwrap();
+    store.flush().unwrap();
+    let mut is_granted = false;
+    let mut events = 0;
+    let mut check = |_, change: Change<'_>| {
+        is_granted |= change == Change::Lease(7, Some(9));
+        events += usize::from(is_granted && matches!(change, Change::Event(..)));
+    };
+    assert!(store.snapshot().unwrap().read_changes(&mut cursor, usize::MAX, &mut check).unwrap());
+    assert_eq!(events, 1);
 }
 
 #[test]
