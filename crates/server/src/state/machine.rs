@@ -11,8 +11,8 @@ use std::{
 };
 
 use kontiki::{
-    Batch, Command, DurableLog, EntryId, Index, LevelStatement, Membership, NodeId, SnapshotWriter,
-    StateHash, StateMachine, Status,
+    Batch, Command, DurableLog, EntryId, Index, LevelStatement, Membership, NodeId, SnapshotView,
+    SnapshotWriter, StateHash, StateMachine, Status,
 };
 use kontiki_store::{Bytes, Fatal, Outcome, RestoreError, Store, StoreError, StoreSnapshot};
 use prost::Message;
@@ -152,6 +152,20 @@ impl SnapshotWriter for KvSnapshot {
                 signals.store_fault.send_replace(Some(fatal));
             }
         })
+    }
+
+    fn persistent_view(&mut self) -> Option<Arc<dyn SnapshotView>> {
+        self.0.make_durable().then(|| Arc::new(StoreView(self.0.clone())) as _)
+    }
+}
+
+/// Sends a snapshot from the store's segments.
+#[derive(Debug)]
+struct StoreView(StoreSnapshot);
+
+impl SnapshotView for StoreView {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        self.0.read_at(offset, buf)
     }
 }
 
