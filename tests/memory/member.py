@@ -73,12 +73,14 @@ class Member:
         self.kill()
         self.is_done.set()
         self.watchdog.join()
-        kills = self.cgroup.kills() + self.has_thrashed
-        if kills or error:
-            print(f"the log of {self.name} ends with:\n{self.log()[-3000:]}")
+        kills = self.cgroup.kills()
+        if kills or self.has_thrashed or error:
+            lines = [line[:300] for line in self.log().splitlines() if "slow request" not in line]
+            print(f"the log of {self.name} ends with:", *lines[-15:], sep="\n")
         self.cgroup.remove()
         shutil.rmtree(self.dir)
         assert kills == 0, f"{self.name} was killed for memory, with a limit of {self.limit_mib} MiB"
+        assert not self.has_thrashed, f"{self.name} stayed at its limit of {self.limit_mib} MiB"
 
     def kill_if_thrashing(self) -> None:
         last_healthy = time.monotonic()
@@ -136,10 +138,14 @@ class Member:
             return leader.metric("kontiki_log_first_index") > needed + 8
 
         leader.until("the log is compacted", is_discarded)
-        installs = self.log().count("snapshot installed")
+        installs = self.snapshot_installs()
         self.start()
         self.catch_up(leader)
-        assert self.log().count("snapshot installed") > installs
+        assert self.snapshot_installs() > installs
+
+    def snapshot_installs(self) -> int:
+        """Counts the installs beside the old store, and those that had to delete it first."""
+        return self.log().count("snapshot installed") + self.log().count("restored from a snapshot")
 
     def until(self, what: str, condition: Callable[[], bool]) -> None:
         deadline = time.monotonic() + TIMEOUT_SECONDS

@@ -93,7 +93,7 @@ class Mix:
 
     def report(self, step: str) -> None:
         member = self.data.member
-        print(f"{step}, at {member.resident_mib()} of {member.limit_mib} MiB and {self.data.next_number} keys")
+        print(f"{step}, at {member.cgroup.anonymous_bytes() // MIB} of {member.limit_mib} MiB and {self.data.next_number} keys")
 
 
 def log_uniform(rng: random.Random, least: int, most: int) -> int:
