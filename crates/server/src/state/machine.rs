@@ -295,7 +295,10 @@ impl StateMachine for KvMachine {
         let Ok(LogCommand::Store { guards, command }) = LogCommand::decode(command) else {
             return false;
         };
-        !guards.iter().any(Guard::reads_leases) && self.store.is_brief(&command)
+        // Beyond the capacity, a command may have to wait for a compaction.
+        !guards.iter().any(Guard::reads_leases)
+            && !self.memory.is_full()
+            && self.store.is_brief(&command)
     }
 
     fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(Reply)) -> io::Result<()> {

@@ -54,7 +54,7 @@ impl Resumption {
         self.has_logged_wait = false;
         // This is also the entry that a requested snapshot needs in an idle cluster.
         let question = service.raft.propose(announcement(service, true).into());
-        let timeout = service.settings.timing.request_timeout;
+        let timeout = 2 * service.settings.timing.election_timeout;
         let Some(Ok(asked)) = service.env.timeout(timeout, question).await else { return Ok(None) };
         let first_question = *self.first_question.get_or_insert(asked.at.index);
         let answer = service.registry.latest_data_size().filter(|it| first_question <= it.applied);
