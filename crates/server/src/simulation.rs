@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kontiki::{Disk, Fault, Membership, NodeId, StateMachine};
+use kontiki::{Disk, Fault, Index, Membership, NodeId, StateMachine};
 use kontiki_store::{ScrubCursor, Store, StoreOptions};
 use prost::Message;
 use tokio::sync::{mpsc, watch};
@@ -38,7 +38,12 @@ use crate::{
         service::Service,
     },
     status::Failure,
-    storage::{data_dir, repair::NeedsStoreSpace, reserve::Reserve, sizing::Sizing},
+    storage::{
+        data_dir,
+        repair::{self, NeedsStoreSpace},
+        reserve::Reserve,
+        sizing::Sizing,
+    },
     tasks,
 };
 
@@ -178,6 +183,31 @@ impl Machine {
     /// Whether the member has decided to stop and quarantine its store.
     pub fn is_repair_due(&self) -> bool {
         self.inner.signals.repair.borrow().is_some()
+    }
+
+    pub fn is_memory_full(&self) -> bool {
+        self.inner.memory.is_full()
+    }
+
+    pub fn is_out_of_memory(&self) -> bool {
+        self.inner.readiness.is_out_of_memory()
+    }
+
+    /// If the member must restart with an empty store for lack of memory, the argument for
+    /// [`await_snapshot`](Self::await_snapshot).
+    pub fn fresh_snapshot_from(&self) -> Option<Index> {
+        repair::fresh_snapshot_from(&self.inner.signals.repair.borrow().as_ref()?.damage)
+    }
+
+    /// Skips all entries until a snapshot from `first` on is installed.
+    pub fn await_snapshot(&self, first: Index) {
+        self.inner.await_snapshot(first);
+    }
+
+    /// The hash of the keys, if the member is ready and accepts writes.
+    pub fn served_hash(&self) -> Option<u64> {
+        (self.is_ready() && !self.inner.is_storage_full())
+            .then(|| self.inner.store.quick_hash().state)
     }
 
     /// Verifies the whole store at once, as the scrub does in the course of a day.

@@ -16,6 +16,7 @@ mod drills;
 mod executor;
 mod founding;
 mod member;
+mod memory;
 mod methods;
 mod replication;
 mod resources;
@@ -42,6 +43,7 @@ use crate::{
 use cluster::Phase;
 use draw::Parameters;
 use founding::Backup;
+use memory::MemoryLimits;
 use simulation::Simulation;
 
 pub use coverage::Coverage;
@@ -99,7 +101,9 @@ pub(crate) fn play(
     scenario: &Scenario,
     recorder: Rc<RefCell<Recorder>>,
 ) -> Result<Summary, Failure> {
-    let parameters = Parameters::of(&scenario.setup);
+    let has_limits = scenario.trial == Trial::ServerMemory;
+    let memory = has_limits.then(|| MemoryLimits::draw(scenario.setup.seed));
+    let parameters = Parameters { memory, ..Parameters::of(&scenario.setup) };
     let backup = parameters.is_restored.then(|| take_backup(scenario, parameters)).transpose()?;
     let (mut world, simulation) = founding::found(scenario.setup.clone(), parameters, backup)?;
     world.set_recorder(recorder);
@@ -119,6 +123,9 @@ pub(crate) fn play(
     play.check_liveness(&mut connected)?;
     simulation.start_final_checks(&play.world, &connected);
     wait_for_clients(&mut play.world, &simulation)?;
+    if let Some(limits) = memory {
+        memory::outgrow_smallest(&mut play.world, &simulation, limits)?;
+    }
     let (seen, digest) = play.finish()?;
     Ok(Summary { seen, coverage: simulation.cluster.coverage(), digest })
 }

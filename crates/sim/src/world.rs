@@ -323,6 +323,7 @@ impl World {
             kv_durable: Index::ZERO,
             kv_is_corrupt: false,
             kv_is_lost: false,
+            abandoned: Index::ZERO,
             store_rollbacks: 0,
             has_diverged: false,
             backup: None,

@@ -70,6 +70,8 @@ pub(crate) struct Incarnation {
     pub(crate) is_stopped: bool,
     /// Its log starts after its applied index, so it must install a snapshot first.
     pub(crate) needs_snapshot: bool,
+    /// The application has asked for a snapshot, although the log may continue its state.
+    pub(crate) has_requested_snapshot: bool,
 }
 
 impl NodeHistory {

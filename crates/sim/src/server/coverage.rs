@@ -34,6 +34,8 @@ events! {
     RestrictedRead "reads rejected during an import",
     Upgrade "members upgraded",
     DiskRecovery "full disks recovered",
+    MemoryRecovery "blocked members resumed",
+    RefusedDeletion "deletions refused for lack of memory",
     ResumedWatch "watches resumed in a surge",
     HeavyRead "heavy reads",
     LightRead "light reads with a latency limit",

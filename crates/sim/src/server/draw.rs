@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use super::resources::{Scarcity, Threads};
+use super::{
+    memory::{self, MemoryLimits},
+    resources::{Scarcity, Threads},
+};
 use crate::{
     Dice, Draws, MachineKind, NetworkSettings, Setup, Stream,
     scenario::{LEADER, Scenario, Step, What},
@@ -34,6 +37,8 @@ pub(super) struct Parameters {
     pub(super) threads: Threads,
     /// The disks are small, and heavy clients run in addition to the ordinary workload.
     pub(super) scarcity: Option<Scarcity>,
+    /// Set by the trial, and not by the seed alone.
+    pub(super) memory: Option<MemoryLimits>,
 }
 
 impl Parameters {
@@ -50,6 +55,7 @@ impl Parameters {
         Self {
             threads,
             scarcity,
+            memory: None,
             is_restored,
             blocking_micros_max: rng.log_uniform(1_000..=delay_max),
             token_ttl: Duration::from_secs(*rng.pick(&[2, 300])),
@@ -112,6 +118,8 @@ pub fn draw(seed: u64, kinds: &[Kind]) -> Scenario {
     }
     if let Some(trial) = drills {
         prepare_drills(&mut scenario, trial, &mut rng);
+    } else if seed % 18 == 11 && !is_scarce && !is_maintenance {
+        limit_memory(&mut scenario);
     }
     scenario
 }
@@ -164,7 +172,40 @@ fn prepare_drills(scenario: &mut Scenario, trial: Trial, rng: &mut Draws) {
 fn make_scarce(scenario: &mut Scenario, keeps_changes: bool, rng: &mut Draws) {
     let setup = &mut scenario.setup;
     setup.watchers = rng.log_uniform(30..=300);
-    // The network and the flow control must be able to carry several MiB.
+    widen_network(setup);
+    if let Some(scarcity) = Parameters::of(setup).scarcity {
+        scarcity.configure(setup);
+    }
+    // The quorum must be stable as soon as the faults end. A pending membership change or repair
+    // could need other members, unless they all recover.
+    scenario.steps.retain(|step| (keeps_changes || !is_change(step.what)) && !is_loss(step.what));
+    scenario.clients = 1;
+}
+
+/// Turns a scenario into one that ends with all of its initial members, which then run out of memory.
+fn limit_memory(scenario: &mut Scenario) {
+    scenario.trial = Trial::ServerMemory;
+    scenario.rest = 0;
+    scenario
+        .steps
+        .retain(|step| !is_change(step.what) && !is_loss(step.what) && step.what != What::Upgrade);
+    let setup = &mut scenario.setup;
+    setup.nodes = memory::MEMBERS;
+    setup.has_versions = false; // deletions carry no limit below the current feature level
+    setup.store.value_cache_bytes = 1 << 20;
+    widen_network(setup);
+}
+
+fn is_change(what: What) -> bool {
+    matches!(what, What::AddLearner | What::Promote | What::Remove | What::Replace | What::Update)
+}
+
+fn is_loss(what: What) -> bool {
+    matches!(what, What::Rot | What::RotInChange | What::RotAtEnd | What::SetBack | What::Destroy)
+}
+
+/// Lets the network and the flow control carry several MiB.
+fn widen_network(setup: &mut Setup) {
     let defaults = Setup::new(0, 1);
     setup.network = NetworkSettings {
         delay: setup.network.delay,
@@ -174,23 +215,6 @@ fn make_scarce(scenario: &mut Scenario, keeps_changes: bool, rng: &mut Draws) {
     setup.config.inflight_messages_max = defaults.config.inflight_messages_max;
     setup.config.inflight_bytes_max = defaults.config.inflight_bytes_max;
     (setup.chunk_bytes, setup.snapshot_bytes) = (64 << 10, 0);
-    if let Some(scarcity) = Parameters::of(setup).scarcity {
-        scarcity.configure(setup);
-    }
-    // The quorum must be stable as soon as the faults end. A pending membership change or repair
-    // could need other members, unless they all recover.
-    scenario.steps.retain(|step| {
-        let is_change = matches!(
-            step.what,
-            What::AddLearner | What::Promote | What::Remove | What::Replace | What::Update
-        );
-        let is_loss = matches!(
-            step.what,
-            What::Rot | What::RotInChange | What::RotAtEnd | What::SetBack | What::Destroy
-        );
-        (keeps_changes || !is_change) && !is_loss
-    });
-    scenario.clients = 1;
 }
 
 fn adapt_setup(setup: &mut Setup, rng: &mut Draws) {

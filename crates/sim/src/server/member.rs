@@ -189,11 +189,14 @@ impl Member {
                     continue;
                 }
                 NodeRequest::AbandonState(upto) => {
+                    self.check_other_copy(world, upto)?;
+                    world.node_mut(self.id).abandoned = upto;
                     drop(process(world, self.id).node.raft().abandon_state(upto));
                     world.accept_calls(self.id)?;
                     continue;
                 }
                 NodeRequest::RequestSnapshot => {
+                    world.invariants.on_snapshot_requested(self.id);
                     drop(process(world, self.id).node.raft().request_snapshot());
                     world.accept_calls(self.id)?;
                     continue;
@@ -294,6 +297,17 @@ impl Member {
         }
         model.coverage.count(Covered::TwoCopies);
         Ok(())
+    }
+
+    /// A member may give up entries only if the store of another one has applied them.
+    fn check_other_copy(&self, world: &World, upto: Index) -> Result<(), Failure> {
+        let others = world.node_ids().filter(|&id| id != self.id);
+        let mut stores =
+            others.filter_map(|id| world.node(id).process.as_ref()?.machine().kv.as_ref());
+        if stores.any(|kv| upto <= kv.applied().index) {
+            return Ok(());
+        }
+        Err(world.failure(format!("{} abandoned the only copy of entry {upto}", self.id)))
     }
 
     /// Guarantee A: no disk can reject an entry that is in a log, so those must be bounded.

@@ -15,7 +15,10 @@ use kontiki::{
 use kontiki_server::simulation::{BoxFuture, Machine, NodeInfo, Replication, Reply};
 use tokio::sync::{oneshot, watch};
 
-use super::executor::{RpcId, Scheduler, lock};
+use super::{
+    executor::{RpcId, Scheduler, lock},
+    memory::MemoryCharge,
+};
 use crate::world::{application::ApplicationMachine, machine::SimSnapshot};
 
 /// A request that waits to be passed to the node.
@@ -123,6 +126,7 @@ impl Replication<Reply> for RaftHandle {
 pub(super) struct ServerMachine {
     pub(super) machine: Arc<Machine>,
     pub(super) scheduler: Scheduler,
+    pub(super) charge: Arc<MemoryCharge>,
     /// One slot for each pending proposal of this member, by request number.
     pub(super) replies: Arc<Mutex<BTreeMap<u64, Option<Reply>>>>,
 }
@@ -132,15 +136,15 @@ impl ApplicationMachine for ServerMachine {
         let mut requests = commands.iter().map(|(_, request, _)| request);
         let commands: Vec<_> =
             commands.iter().map(|(id, _, data)| Command { id: *id, data }).collect();
-        self.machine.state_machine().apply_batch(
-            Batch { commands: &commands, upto },
-            &mut |reply| {
-                let request = requests.next().expect("one reply per command");
-                if let Some(slot) = lock(&self.replies).get_mut(request) {
-                    *slot = Some(reply);
-                }
-            },
-        )
+        let mut respond = |reply| {
+            let request = requests.next().expect("one reply per command");
+            if let Some(slot) = lock(&self.replies).get_mut(request) {
+                *slot = Some(reply);
+            }
+        };
+        let batch = Batch { commands: &commands, upto };
+        let apply = || self.machine.state_machine().apply_batch(batch, &mut respond);
+        self.charge.apply(commands.len(), apply)
     }
 
     fn snapshot(&mut self) -> io::Result<SimSnapshot> {
@@ -149,7 +153,7 @@ impl ApplicationMachine for ServerMachine {
     }
 
     fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()> {
-        self.machine.state_machine().restore(at, from)
+        self.charge.restore(|| self.machine.state_machine().restore(at, from))
     }
 
     fn membership_changed(&mut self, at: EntryId, membership: &Membership) {
@@ -162,6 +166,10 @@ impl ApplicationMachine for ServerMachine {
 
     fn follow_log(&mut self, log: kontiki::DurableLog) -> bool {
         self.machine.state_machine().follow_log(log)
+    }
+
+    fn is_blocked(&self) -> bool {
+        self.machine.is_out_of_memory()
     }
 
     fn is_storage_full(&self) -> bool {

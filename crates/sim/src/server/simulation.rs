@@ -27,6 +27,7 @@ use super::{
     executor::{Executor, Scheduler},
     founding,
     member::Member,
+    memory::MemoryCharge,
     replication::ServerMachine,
     tolerance::ToleranceMonitor,
     workload,
@@ -61,6 +62,8 @@ pub(super) struct Simulation {
     rollbacks: RefCell<BTreeMap<NodeId, u64>>,
     /// Members that must restart with an empty store to make space for a snapshot.
     outgrown: RefCell<BTreeSet<NodeId>>,
+    /// Members that restart with an empty store for lack of memory, and the snapshot that they need.
+    resuming: RefCell<BTreeMap<NodeId, Index>>,
     /// The data directory in the members' configuration.
     scratch: TempDir,
 }
@@ -99,6 +102,7 @@ impl Simulation {
             outdated: RefCell::new(world.node_ids().filter(|_| world.setup.has_versions).collect()),
             rollbacks: RefCell::default(),
             outgrown: RefCell::default(),
+            resuming: RefCell::default(),
             scratch,
         }
     }
@@ -199,6 +203,22 @@ impl Simulation {
         }
     }
 
+    /// Checks the members' memory, and finds those that must restart for a fresh snapshot.
+    fn observe_memory(&self) -> Checked {
+        let Some(limits) = self.cluster.parameters.memory else { return Ok(()) };
+        for (&id, member) in &*self.cluster.members.borrow() {
+            let (peak, bytes_max) = (member.server.charge.peak(), limits.charge_max(id));
+            if bytes_max < peak {
+                return Err(format!("{id} exceeded its memory limit: {peak} of {bytes_max} bytes"));
+            }
+            if let Some(first) = member.server.machine.fresh_snapshot_from() {
+                self.resuming.borrow_mut().insert(id, first);
+                self.outgrown.borrow_mut().insert(id);
+            }
+        }
+        Ok(())
+    }
+
     /// Runs the clients and each member once. Returns whether any task ran.
     fn run_round(&self, world: &mut World) -> Result<bool, Failure> {
         let mut has_run = self.clients.borrow_mut().run();
@@ -261,11 +281,14 @@ impl Application for Simulation {
         let scheduler =
             Scheduler::new(Arc::clone(&self.time), rng, world.setup.clock_drift, parameters)
                 .with_disk(Arc::clone(&node.disk));
-        let config = founding::config(&world.setup, id, self.scratch.path());
+        let mut config = founding::config(&world.setup, id, self.scratch.path());
+        config.cache_bytes = Some(world.setup.store.value_cache_bytes);
         let mut options = founding::options(parameters, self.outdated.borrow().contains(&id));
         options.requires_two_copies = world.requires_two_copies;
+        options.memory_limit_bytes = parameters.memory.map(|limits| limits.of(id));
         options.archive = self.cluster.bucket.as_ref().map(|it| it.options.clone());
         let genesis = node.genesis.clone().unwrap_or_default();
+        let charge = Arc::new(MemoryCharge::new(&store));
         let storage = Storage {
             node: id,
             genesis,
@@ -276,7 +299,10 @@ impl Application for Simulation {
         };
         let machine =
             Arc::new(Machine::open(Arc::new(scheduler.clone()), &config, &options, storage)?);
-        Ok(Box::new(ServerMachine { machine, scheduler, replies: Arc::default() }))
+        if let Some(first) = self.resuming.borrow_mut().remove(&id) {
+            machine.await_snapshot(first);
+        }
+        Ok(Box::new(ServerMachine { machine, scheduler, charge, replies: Arc::default() }))
     }
 
     fn on_start(&self, world: &World, id: NodeId) {
@@ -314,6 +340,7 @@ impl Application for Simulation {
     }
 
     fn poll(&self, world: &mut World) -> Result<(), Failure> {
+        self.observe_memory().map_err(|violation| world.failure(violation))?;
         for id in self.outgrown.take() {
             restart_with_empty_store(world, id)?;
         }

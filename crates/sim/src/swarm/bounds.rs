@@ -70,6 +70,9 @@ pub enum Trial {
     ServerWitness,
     /// Like [`ServerWitness`](Self::ServerWitness), but writes require two copies.
     ServerTwoCopies,
+    /// Like [`ServerFailover`](Self::ServerFailover), with three members that have different memory
+    /// limits. At the end, the data outgrows the smallest member, and is then deleted.
+    ServerMemory,
 }
 
 impl Trial {
@@ -87,7 +90,7 @@ impl Trial {
     ];
 
     /// The trials that also change the run before them.
-    pub(crate) const MODES: [Self; 9] = [
+    pub(crate) const MODES: [Self; 10] = [
         Self::Server,
         Self::Restore,
         Self::Failover,
@@ -97,10 +100,12 @@ impl Trial {
         Self::ServerRecovery,
         Self::ServerWitness,
         Self::ServerTwoCopies,
+        Self::ServerMemory,
     ];
 
     pub(super) const fn is_server(self) -> bool {
-        self.has_drills() || matches!(self, Self::Server | Self::ServerFailover)
+        self.has_drills()
+            || matches!(self, Self::Server | Self::ServerFailover | Self::ServerMemory)
     }
 
     /// Whether a server run continues with drills after its faults.
@@ -115,7 +120,7 @@ impl Trial {
     pub(super) const fn has_failover(self) -> bool {
         self.has_witness()
             || self.has_drills()
-            || matches!(self, Self::Failover | Self::ServerFailover)
+            || matches!(self, Self::Failover | Self::ServerFailover | Self::ServerMemory)
     }
 }
 
@@ -141,6 +146,7 @@ impl Play {
             | Trial::ServerRecovery
             | Trial::ServerWitness
             | Trial::ServerTwoCopies
+            | Trial::ServerMemory
             | Trial::Restore => Ok(()),
             Trial::Failover => self.try_failover(&mut draws),
             Trial::Witness | Trial::TwoCopies => self.try_witness(&mut draws),

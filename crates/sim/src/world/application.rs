@@ -157,6 +157,11 @@ pub(crate) trait ApplicationMachine: Any + fmt::Debug + Send {
         false
     }
 
+    /// Whether it skips entries and snapshots for lack of memory.
+    fn is_blocked(&self) -> bool {
+        false
+    }
+
     fn is_storage_full(&self) -> bool {
         false
     }

@@ -44,6 +44,8 @@ pub(crate) struct Node {
     pub(crate) kv_is_corrupt: bool,
     /// Its store was lost and is not resynchronized yet.
     pub(crate) kv_is_lost: bool,
+    /// Its application has given up the entries up to this index, until it restores a snapshot.
+    pub(crate) abandoned: Index,
     /// Counts the faults that may have silently removed the tail of its store.
     pub(crate) store_rollbacks: u64,
     /// It has detected that its state diverged.

@@ -61,6 +61,21 @@ fn a_learner_does_not_count_an_outage_against_leases() {
     }
 }
 
+/// Without faults, so that only the memory limits matter. The seeds vary the limits and the drill.
+#[test]
+fn the_smallest_member_is_blocked_and_then_agrees_with_the_others() {
+    let scenario = "kontiki scenario 1
+        set nodes 3
+        set clients 1
+        set trial 18
+        set end 5000000";
+    for seed in 1..=3 {
+        let scenario: Scenario = format!("{scenario}\nset seed {seed}").parse().unwrap();
+        assert_eq!(scenario.trial, swarm::Trial::ServerMemory);
+        swarm::play(&scenario).unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+    }
+}
+
 /// Minimized scenarios that random runs have found.
 #[test]
 fn saved_server_regression_scenarios_pass() {

@@ -10,6 +10,7 @@ mod latency;
 mod library;
 mod log;
 mod members;
+mod memory;
 mod recovery;
 mod regressions;
 mod server;
@@ -82,6 +83,7 @@ pub fn all() -> impl Iterator<Item = &'static Mutant> {
         store::MUTANTS,
         regressions::MUTANTS,
         server::MUTANTS,
+        memory::MUTANTS,
         archive::MUTANTS,
         groups::MUTANTS,
         identity::MUTANTS,

@@ -66,15 +66,24 @@ impl InvariantChecker {
         let history = self.history(id);
         let (dispatched, start) = (history.incarnation.dispatched, history.durable.start());
         // A node that has lost only its state keeps its log.
-        let continues = history.incarnation.needs_snapshot && start.index <= last.index;
+        let is_awaited =
+            history.incarnation.needs_snapshot || history.incarnation.has_requested_snapshot;
+        let continues = is_awaited && start.index <= last.index;
         let is_held = start == last || (continues && history.durable.holds(last));
         if is_committed != Some(&last.term) || last.index <= dispatched || !is_held {
             return Err(format!(
                 "{id} applied invalid snapshot {last} (applied index {dispatched}, log start {start})"
             ));
         }
-        self.history_mut(id).incarnation.dispatched = last.index;
+        let incarnation = &mut self.history_mut(id).incarnation;
+        incarnation.dispatched = last.index;
+        incarnation.has_requested_snapshot = false;
         Ok(())
+    }
+
+    #[cfg(feature = "server")]
+    pub(crate) fn on_snapshot_requested(&mut self, id: NodeId) {
+        self.history_mut(id).incarnation.has_requested_snapshot = true;
     }
 
     /// Checks that an applied command is that of the committed entry `at`.
@@ -279,6 +288,7 @@ impl InvariantChecker {
             is_stopped: status.soft_state.role == Role::Stopped,
             needs_snapshot: incarnation.needs_snapshot
                 && status.applied_index < status.log_start.index,
+            has_requested_snapshot: incarnation.has_requested_snapshot,
         };
         for (by, at) in std::mem::take(&mut self.changes) {
             self.on_change(by, at)?;

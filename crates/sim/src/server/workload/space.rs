@@ -198,7 +198,7 @@ async fn delete_bulk(client: &Client, member: NodeId) -> Result<(), Status> {
 }
 
 /// Compacts to the current revision.
-async fn compact(client: &Client, member: NodeId) -> Result<(), Status> {
+pub(super) async fn compact(client: &Client, member: NodeId) -> Result<(), Status> {
     let revision = count_bulk(client, member).await?.header.unwrap_or_default().revision;
     let request = pb::CompactionRequest { revision, physical: true };
     match client.call(member, Intent::Administer, request).await {

@@ -235,8 +235,11 @@ impl World {
     /// Checks and records the restore of a snapshot.
     fn on_restored(&mut self, id: NodeId, meta: &SnapshotMeta) -> Checked {
         let last = meta.last;
-        self.node_mut(id).kv_is_lost = false;
-        if self.setup.machine == MachineKind::Store {
+        let application = self.process(id)?.machine().application.as_ref();
+        let is_skipped = application.is_some_and(|it| it.is_blocked());
+        self.node_mut(id).kv_is_lost = is_skipped;
+        if self.setup.machine == MachineKind::Store && !is_skipped {
+            self.node_mut(id).abandoned = Index::ZERO;
             self.node_mut(id).kv_durable = last.index;
             self.audit_running(id)?;
         }

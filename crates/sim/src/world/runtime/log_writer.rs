@@ -83,7 +83,8 @@ impl World {
             Done::Lost => self.invariants.on_lost(id)?,
             Done::Purged(upto, start) => {
                 self.invariants.on_purge(id, upto)?;
-                if !self.is_witness(id) && self.survives_upto(id)? < upto.index {
+                let is_needed = !self.is_witness(id) && self.node(id).abandoned < upto.index;
+                if is_needed && self.survives_upto(id)? < upto.index {
                     return Err(format!("{id} purged up to {upto}, beyond its durable state"));
                 }
                 let Some(start) = start.filter(|&start| start != EntryId::ZERO) else {

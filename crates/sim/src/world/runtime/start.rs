@@ -244,7 +244,8 @@ impl World {
     fn may_lack_state(&self, id: NodeId) -> bool {
         let node = self.node(id);
         let is_new = self.setup.machine == MachineKind::Store && node.kv_durable == Index::ZERO;
-        node.kv_is_lost || is_new || self.invariants.is_damaged(id)
+        let has_abandoned = node.abandoned != Index::ZERO;
+        node.kv_is_lost || is_new || has_abandoned || self.invariants.is_damaged(id)
     }
 
     /// Checks the recovered state and starts the background work.

@@ -1,0 +1,58 @@
+//! Mutants of the memory budget, which the server simulation must detect.
+
+use super::Mutant;
+
+pub(super) const MUTANTS: &[Mutant] = &[
+    Mutant {
+        name: "memory: keep applying beyond the limit",
+        krate: "server",
+        patches: &[("KvMachine::make_room", "self.registry.has_other_data_voter()", "false")],
+    },
+    Mutant {
+        name: "memory: accept writes at the capacity",
+        krate: "server",
+        patches: &[("recount", "capacity - margin <= used", "capacity - margin == u64::MAX")],
+    },
+    Mutant {
+        name: "memory: do not shrink the value cache",
+        krate: "server",
+        patches: &[(
+            "MemoryBudget::resize_cache",
+            "fitting / step * step",
+            "fitting.max(wanted) / step * step",
+        )],
+    },
+    Mutant {
+        name: "memory: apply a deletion within the local limit",
+        krate: "server",
+        patches: &[(
+            "flush_to",
+            "self.deletion_limit(index)",
+            "self.deletion_limit(index).map(|_| self.machine.memory.capacity_bytes() * 2 / 3)",
+        )],
+    },
+    Mutant {
+        name: "memory: propose a deletion without a limit",
+        krate: "server",
+        patches: &[("limit_deletion", "self.memory.deletion_bytes_max(&self.store)", "u64::MAX")],
+    },
+    Mutant {
+        name: "memory: install a snapshot of any size",
+        krate: "server",
+        patches: &[("KvMachine::install", "(at, from, bytes_max)", "(at, from, u64::MAX)")],
+    },
+    Mutant {
+        name: "memory: resume a blocked member without a snapshot",
+        krate: "server",
+        patches: &[("Resumption::step", "service.raft.request_snapshot()?;", "")],
+    },
+    Mutant {
+        name: "memory: abandon entries that no peer has confirmed",
+        krate: "server",
+        patches: &[(
+            "Resumption::step",
+            "abandon_state(answer.applied)",
+            "abandon_state(Index(u64::MAX))",
+        )],
+    },
+];
