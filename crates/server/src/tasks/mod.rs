@@ -6,6 +6,7 @@ pub(crate) mod certificates;
 mod leases;
 mod membership;
 mod memory;
+mod pins;
 mod repair;
 mod resume;
 mod scrub;
@@ -44,6 +45,7 @@ pub(crate) fn start(
     let mut tasks: JoinSet<()> = essential(service, Some(published)).into_iter().collect();
     tasks.spawn(count_leaders(Arc::clone(service)));
     tasks.spawn(warn(Arc::clone(service)));
+    tasks.spawn(pins::run(Arc::clone(service)));
     tasks.spawn(scrub::run(Arc::clone(service)));
     tasks.spawn(space::run(Arc::clone(service)));
     if let Some(policy) = options.auto_compaction {
