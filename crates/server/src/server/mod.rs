@@ -407,9 +407,9 @@ impl RunningServer {
             }
         }
         machine.registry.set_client_urls(client_urls);
-        let queues = queue_sizing(&settings);
-        machine.store.set_watch_bytes_max(queues.bytes);
-        settings.audit_log.iter().for_each(|log| log.limit_queue(queues.audit_bytes()));
+        if let Some(log) = &settings.audit_log {
+            log.limit_queue(queue_sizing(&settings).audit_bytes());
+        }
         let is_stopping = shutdown.subscribe();
         let service =
             Arc::new(Service::new(machine, Arc::new(raft.clone()), env, settings, shutdown));

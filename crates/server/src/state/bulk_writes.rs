@@ -113,10 +113,14 @@ impl Service {
         &self,
         command: Bytes,
     ) -> Result<Applied<Reply>, ProposeError> {
-        if command.len() < BULK_BYTES_MIN {
-            return self.propose_within_memory(command).await;
+        // The other cases are boxed, because they would enlarge the future of every request.
+        if BULK_BYTES_MIN <= command.len() {
+            return Box::pin(self.propose_bulk(command)).await;
         }
-        Box::pin(self.propose_bulk(command)).await
+        if !self.has_plenty_of_memory() {
+            return Box::pin(self.propose_within_memory(command)).await;
+        }
+        self.propose_within_window(command).await
     }
 
     async fn propose_bulk(&self, command: Bytes) -> Result<Applied<Reply>, ProposeError> {

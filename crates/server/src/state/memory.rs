@@ -61,9 +61,14 @@ impl Service {
         result
     }
 
-    fn limit_deletion(&self, command: Bytes) -> Bytes {
+    /// Whether no member is close to its limit, even during the largest deletion.
+    pub(super) fn has_plenty_of_memory(&self) -> bool {
         let spare = self.memory.smallest_capacity_bytes().saturating_sub(self.memory.used_bytes());
-        if self.store.deletable_bytes() + PLENTY_BYTES <= spare
+        self.store.deletable_bytes() + PLENTY_BYTES <= spare
+    }
+
+    fn limit_deletion(&self, command: Bytes) -> Bytes {
+        if self.has_plenty_of_memory()
             || !self.registry.has_level(features::MEMORY_LIMITS)
             || !LogCommand::decode(&command).is_ok_and(|it| it.may_delete_many())
         {

@@ -82,7 +82,7 @@ impl Sizing {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QueueSizing {
     /// The size of each large queue.
-    pub(crate) bytes: usize,
+    bytes: usize,
     /// Each entry in the log takes memory, so its size is limited too.
     log_bytes_max: u64,
 }

@@ -8,9 +8,9 @@ use kontiki_server::proto::etcdserverpb::{AlarmRequest, alarm_request::AlarmActi
 use crate::{client::ClientArgs, failure::Failure};
 
 const EXAMPLES: &str = "\
-A member raises NOSPACE while its disk is full, and CORRUPT while its store is corrupt or has
-diverged. Alarms clear automatically when the condition is resolved. A disarmed alarm is raised
-again if the condition persists.
+A member raises NOSPACE while its disk or memory is full, and CORRUPT while its store is corrupt
+or has diverged. Alarms clear automatically when the condition is resolved. A disarmed alarm is
+raised again if the condition persists.
 
 Examples:
   kontiki alarm list
