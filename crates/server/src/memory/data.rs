@@ -22,6 +22,9 @@ const CACHE_OVERSHOOT_DIVISOR: u64 = 8;
 /// This fraction of the reserve absorbs errors of the count.
 const MARGIN_DIVISOR: u64 = 8;
 
+/// A snapshot leaves the cache and the clients alone if they use less than this fraction of its room.
+const LENT_DIVISOR: u64 = 8;
+
 /// How often a large allocation waits for the allocator to return freed memory.
 const ALLOCATOR_WAITS_MAX: usize = 30;
 
@@ -49,7 +52,6 @@ struct Counts {
     /// `None` if the memory of the process says nothing about this member.
     correction: Option<Correction>,
     claimed: u64,
-    is_cache_dropped: bool,
 }
 
 /// Memory for the frame of a deletion or the index of a snapshot. It counts as data until dropped.
@@ -63,7 +65,6 @@ impl Drop for DataClaim {
     fn drop(&mut self) {
         let mut counts = self.budget.counts();
         counts.claimed = 0;
-        counts.is_cache_dropped = false;
         self.budget.recount(&counts, &self.store);
     }
 }
@@ -164,7 +165,7 @@ impl MemoryBudget {
         let spare = self.cache_bytes_max().saturating_sub(passing);
         let fitting = spare - spare.div_ceil(CACHE_OVERSHOOT_DIVISOR + 1);
         let step = (self.reserve_bytes() / CACHE_STEP_DIVISOR).max(1);
-        let wanted = if counts.is_cache_dropped { 0 } else { counts.cache_bytes_max };
+        let wanted = counts.cache_bytes_max;
         drop(counts);
         let bytes = wanted.min(fitting / step * step);
         if std::mem::replace(limit, bytes) != bytes {
@@ -227,12 +228,14 @@ impl MemoryBudget {
             return (None, u64::MAX);
         }
         let room = self.capacity.overrun_bytes().saturating_sub(store.memory_bytes());
-        // The size of the index is not known in advance, and the cache is about to be replaced.
-        let cached = store.cached_bytes() as u64;
-        let drops_cache = room / CACHE_OVERSHOOT_DIVISOR < cached;
-        self.counts().is_cache_dropped = drops_cache;
-        let claim = self.claim(env, store, store.memory_bytes().min(room));
-        (Some(claim), if drops_cache { room } else { room - cached })
+        let lent = store.cached_bytes() as u64
+            + self.client_bytes().saturating_sub(self.client_bytes_min());
+        // The size of the index is not known in advance, so it gets all the memory, unless the cache
+        // and the clients make little difference.
+        if room / LENT_DIVISOR < lent {
+            return (Some(self.claim(env, store, room)), room);
+        }
+        (Some(self.claim(env, store, store.memory_bytes().min(room))), room - lent)
     }
 
     /// Records the capacities of the members that apply entries.

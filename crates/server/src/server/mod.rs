@@ -573,7 +573,11 @@ impl RunningServer {
         fault: ServerFault,
         origin: StoreOrigin,
     ) -> Result<Self, StartError> {
-        let cause = with_causes(&fault);
+        let cause = match &fault {
+            // The text of this fault would advise checking the disk.
+            ServerFault::Store(fatal) => with_causes(fatal),
+            other => with_causes(other),
+        };
         tracing::warn!(cause, "deleting the outdated store to make space for a snapshot");
         let (config, options) = (self.config.clone(), self.options.clone());
         let disk = Arc::clone(&self.disk);
