@@ -189,16 +189,11 @@ impl Member {
                     continue;
                 }
                 NodeRequest::AbandonState(upto) => {
-                    self.check_other_copy(world, upto)?;
-                    world.node_mut(self.id).abandoned = upto;
-                    drop(process(world, self.id).node.raft().abandon_state(upto));
-                    world.accept_calls(self.id)?;
+                    self.abandon_state(world, upto)?;
                     continue;
                 }
                 NodeRequest::RequestSnapshot => {
-                    world.invariants.on_snapshot_requested(self.id);
-                    drop(process(world, self.id).node.raft().request_snapshot());
-                    world.accept_calls(self.id)?;
+                    self.request_snapshot(world)?;
                     continue;
                 }
                 NodeRequest::Propose { ref command, timeout, ref mut reply } => {
@@ -297,6 +292,19 @@ impl Member {
         }
         model.coverage.count(Covered::TwoCopies);
         Ok(())
+    }
+
+    fn abandon_state(&self, world: &mut World, upto: Index) -> Result<(), Failure> {
+        self.check_other_copy(world, upto)?;
+        world.node_mut(self.id).abandoned = upto;
+        drop(process(world, self.id).node.raft().abandon_state(upto));
+        world.accept_calls(self.id)
+    }
+
+    fn request_snapshot(&self, world: &mut World) -> Result<(), Failure> {
+        world.invariants.on_snapshot_requested(self.id);
+        drop(process(world, self.id).node.raft().request_snapshot());
+        world.accept_calls(self.id)
     }
 
     /// A member may give up entries only if the store of another one has applied them.
