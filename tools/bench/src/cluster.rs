@@ -188,13 +188,17 @@ impl Cluster {
 
     /// Kills and restarts the members, and waits for a linearizable get. Returns their start time.
     pub(crate) fn restart(&mut self) -> Result<Instant> {
+        self.restart_within(TIMEOUT)
+    }
+
+    pub(crate) fn restart_within(&mut self, timeout: Duration) -> Result<Instant> {
         self.members.iter_mut().for_each(Member::kill);
         self.forget_killed()?;
         let start = Instant::now();
         self.members.iter_mut().try_for_each(Member::start)?;
         let mut get = Vec::new();
         etcd::get(&mut get, b"key", false);
-        self.wait_for("response", TIMEOUT, |cluster| {
+        self.wait_for("response", timeout, |cluster| {
             cluster.connect().and_then(|mut it| it.request(etcd::RANGE, &get, |_| ())).is_ok()
         })?;
         Ok(start)
@@ -251,7 +255,8 @@ impl Cluster {
         results
     }
 
-    fn generate_load(&self, arguments: &str) -> Result<Value> {
+    /// Like [`Self::run`], but does not check that the members are still running.
+    pub(crate) fn generate_load(&self, arguments: &str) -> Result<Value> {
         let disk = Mount::of(&self.directory)?.block_device().unwrap_or_default();
         let endpoints = self.endpoints().map(|it| it.to_string()).collect::<Vec<_>>().join(",");
         let pids =

@@ -4,11 +4,13 @@ mod bulk_writes;
 mod catch_up;
 mod chart;
 mod delays;
+mod history;
 mod library;
 mod metrics;
 mod million_keys;
 mod network;
 mod schedule;
+mod steady_writer;
 mod stopwatch;
 mod summary;
 mod table;
@@ -70,7 +72,7 @@ pub(crate) struct Options {
     /// Directory for temporary server data; on a disk unless --sync-ms is set (default: --out)
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Workloads to run, in this order (default: all but watch-*, lease-*, library-* and network-*)
+    /// Workloads to run, in this order (default: all but empty-follower, watch-*, lease-*, library-* and network-*)
     #[arg(value_name = "WORKLOAD", value_parser = workloads::names())]
     workloads: Vec<String>,
 }

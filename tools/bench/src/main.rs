@@ -5,6 +5,7 @@
 mod cluster;
 mod compare;
 mod instructions;
+mod large;
 mod load;
 mod machine;
 mod protocol;
@@ -27,6 +28,8 @@ enum Command {
     Compare(compare::Options),
     /// Count Kontiki's instructions per request, and check them against the baseline
     Instructions(instructions::Options),
+    /// Measure restarts, compactions, a list and a backup of one member with a large store
+    Large(large::Options),
     /// Put single keys
     Put(Options),
     /// Get single keys; linearizable unless --serializable is set
@@ -55,6 +58,7 @@ impl Command {
         match self {
             Self::Compare(options) => compare::run(&options),
             Self::Instructions(options) => instructions::run(&options),
+            Self::Large(options) => large::run(&options),
             Self::Put(options) => load::run(Workload::Put, options),
             Self::Get(options) => load::run(Workload::Get, options),
             Self::Mixed(options) => load::run(Workload::Mixed, options),

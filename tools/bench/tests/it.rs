@@ -84,6 +84,15 @@ fn unusable_settings_are_rejected_before_a_server_starts() {
 }
 
 #[test]
+fn a_store_that_does_not_fit_the_disk_is_not_started() {
+    let mock = Mock::new("large", "");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki-bench"));
+    command.args(["large", "--kontiki", "./server", "--data-dir", "out", "--pods-gb", "1e9"]);
+    assert_fails(command.current_dir(&mock.directory), "GB free; choose a smaller size");
+    assert!(!mock.has_data());
+}
+
+#[test]
 fn a_failed_start_shows_the_log_and_removes_the_data() {
     let mock = Mock::new("failed", "echo unknown flag >&2; exit 2");
     assert_fails(&mut mock.compare("./server"), "(exit status: 2); its log:\nunknown flag");

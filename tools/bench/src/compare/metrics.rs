@@ -8,12 +8,13 @@ use super::{
 };
 
 /// The field of a result, its label, and whether a higher value is better.
-const METRICS: [(&str, &str, bool); 9] = [
+const METRICS: [(&str, &str, bool); 10] = [
     ("write_amplification", "bytes written per payload byte", false),
     ("light_p99_ms", "light writer's p99, ms", false),
     ("bulk_mb_per_s", "bulk writers, MB/s", true),
     ("wall_ms", "wall time, ms", false),
     ("server_cpu_ms", "server CPU, ms", false),
+    ("longest_put_ms", "longest concurrent put, ms", false),
     ("first_response_ms", "start to first response, ms", false),
     ("memory_mb", "resident memory, MB", false),
     ("file_mb", "file size, MB", false),

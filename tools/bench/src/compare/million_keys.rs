@@ -9,17 +9,18 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::stopwatch::{self, milliseconds_since};
+use super::{
+    history, steady_writer,
+    stopwatch::{self, milliseconds_since},
+};
 use crate::{
     Result,
     cluster::Cluster,
     load::proc_sample,
-    protocol::etcd,
     server::{Server, output_of},
 };
 
 const KEYS: u64 = 1_000_000;
-const PAGE_KEYS: u64 = 500;
 
 #[derive(Clone, Copy)]
 pub(super) enum Operation {
@@ -27,10 +28,12 @@ pub(super) enum Operation {
     Restore,
     Restart,
     List,
+    ListUnderWrites,
 }
 
 pub(super) fn load(cluster: &mut Cluster) -> Result {
-    cluster.run_checked(&format!("load --key-space {KEYS} --clients 8"))
+    cluster.run_checked(&format!("load --key-space {KEYS} --clients 8"))?;
+    history::add(cluster, KEYS)
 }
 
 impl Operation {
@@ -40,7 +43,7 @@ impl Operation {
             _ if server.is_kontiki => &[],
             Self::Backup => &["etcdctl"],
             Self::Restore => &["etcdctl", "etcdutl"],
-            Self::Restart | Self::List => &[],
+            Self::Restart | Self::List | Self::ListUnderWrites => &[],
         };
         tools.iter().try_for_each(|name| output_of(server.tool(name).arg("--help")).map(drop))
     }
@@ -56,6 +59,11 @@ impl Operation {
             Self::List => {
                 cluster.restart()?;
                 stopwatch::measure(cluster.pid(), || list(cluster))
+            }
+            Self::ListUnderWrites => {
+                cluster.restart()?;
+                let list = || stopwatch::measure(cluster.pid(), || list(cluster));
+                steady_writer::during(cluster.endpoint(), KEYS, list)
             }
         }
     }
@@ -93,18 +101,7 @@ fn restore(cluster: &Cluster, server: &Server) -> Result<Value> {
     Ok(json!({"wall_ms": wall_ms}))
 }
 
-/// Lists all keys at the revision of the first page, as Kubernetes does.
 fn list(cluster: &Cluster) -> Result {
-    let mut client = cluster.connect()?;
-    let (mut next, mut revision, mut keys) = (Some(vec![0]), None, 0);
-    while let Some(key) = next.filter(|_| keys <= KEYS) {
-        let request = etcd::page_request(&key, PAGE_KEYS, revision.unwrap_or(0));
-        let (page, continuation) = client.request(etcd::RANGE, &request, |it| {
-            (etcd::range_summary(it), etcd::next_page_key(it))
-        })?;
-        revision.get_or_insert(page.revision);
-        keys += page.kvs;
-        next = continuation;
-    }
+    let keys = cluster.connect()?.list(|keys| keys <= KEYS)?;
     if keys == KEYS { Ok(()) } else { Err(format!("the list returned {keys} of {KEYS} keys")) }
 }

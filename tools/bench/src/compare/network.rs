@@ -1,6 +1,6 @@
 //! Workloads that expose round trips and flow control windows, at the leader and at a follower.
 
-mod lagging_follower;
+pub(super) mod lagging_follower;
 mod requests;
 
 use serde_json::{Value, json};

@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use serde_json::{Value, json};
 
 use super::{
-    Options, bulk_writes, library, million_keys,
-    network::Sampler,
+    Options, bulk_writes, history, library, million_keys,
+    network::{Sampler, lagging_follower},
     workloads::{Kind, Workload},
 };
 use crate::{
@@ -34,7 +34,7 @@ impl Schedule<'_> {
         match workload.kind {
             Kind::LimitedDisk(_) => self.throttle().map(drop),
             Kind::MillionKeys(operation) => operation.check_tools(self.servers[1]),
-            Kind::Network(_) if self.options.servers < 3 => {
+            Kind::Network(_) | Kind::EmptyFollower if self.options.servers < 3 => {
                 Err("it needs three or more servers".into())
             }
             _ => Ok(()),
@@ -90,10 +90,17 @@ impl Schedule<'_> {
             Kind::Network(measurement) => {
                 cluster.start(server, Layout { flags: measurement.flags(server), ..replicated })?;
             }
+            Kind::EmptyFollower => {
+                let flags = lagging_follower::short_log_flags(server);
+                cluster.start(server, Layout { flags, ..replicated })?;
+            }
             _ => cluster.start(server, replicated)?,
         }
         match kind {
-            Kind::Load(_) => cluster.run_checked("load --key-space 100000 --clients 4")?,
+            Kind::Load(_) => {
+                cluster.run_checked("load --key-space 100000 --clients 4")?;
+                history::add(&cluster, 100_000)?;
+            }
             Kind::LimitedDisk(_) => cluster.throttle(&self.throttle()?)?,
             Kind::MillionKeys(_) => million_keys::load(&mut cluster)?,
             _ => {}
@@ -111,6 +118,7 @@ impl Schedule<'_> {
             Kind::LightWriter => bulk_writes::light_writer(cluster, seconds),
             Kind::SingleServer(run) => run(cluster),
             Kind::MillionKeys(operation) => operation.run(cluster, self.servers[side]),
+            Kind::EmptyFollower => lagging_follower::receive_gigabyte(cluster),
             Kind::Library => library::run(library::NAMES[side], seconds),
             Kind::Network(measurement) => {
                 let commit_time = self.options.delays.commit_time();

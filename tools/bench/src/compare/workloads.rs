@@ -21,6 +21,7 @@ pub(super) enum Kind {
     /// A measurement that needs one empty server.
     SingleServer(fn(&mut Cluster) -> Result<Value>),
     MillionKeys(Operation),
+    EmptyFollower,
     Library,
     Network(Measurement),
 }
@@ -42,7 +43,7 @@ const fn workload(name: &'static str, arguments: &'static str) -> Workload {
 }
 
 /// Reads come first, so that both systems serve them from the same data.
-static DEFAULT: [Workload; 19] = [
+static DEFAULT: [Workload; 20] = [
     workload("get-1", "get --clients 1 --conns 1 --target-leader"),
     workload("get-256", "get --clients 256 --conns 32"),
     workload("get-serializable-256", "get --serializable --clients 256 --conns 32"),
@@ -65,10 +66,12 @@ static DEFAULT: [Workload; 19] = [
     Workload { name: "restore", kind: Kind::MillionKeys(Operation::Restore) },
     Workload { name: "restart", kind: Kind::MillionKeys(Operation::Restart) },
     Workload { name: "list", kind: Kind::MillionKeys(Operation::List) },
+    Workload { name: "list-writes", kind: Kind::MillionKeys(Operation::ListUnderWrites) },
 ];
 
 /// Grants come last, because the expiry of their leases would slow down a later workload.
-static OPTIONAL: [Workload; 6] = [
+static OPTIONAL: [Workload; 7] = [
+    Workload { name: "empty-follower", kind: Kind::EmptyFollower },
     Workload { name: "library-typed", kind: Kind::Library },
     workload("watch-paced", "watch --prefix w/ --watchers 1000 --rate 200 --clients 64 --conns 4"),
     workload("watch-1", "watch --prefix w/ --watchers 1000 --watchers-per-stream 63 --clients 1"),
@@ -142,7 +145,7 @@ mod tests {
             let names: Vec<_> = names.iter().map(ToString::to_string).collect();
             select(&names).iter().map(|workload| workload.name).collect()
         };
-        assert_eq!((selected(&[]).len(), selected(&["all"]).len()), (19, 39));
+        assert_eq!((selected(&[]).len(), selected(&["all"]).len()), (20, 41));
         assert_eq!(selected(&["network"]).len(), NETWORK.len());
         assert_eq!(selected(&["watch-1", "get-1"]), ["watch-1", "get-1"]);
     }

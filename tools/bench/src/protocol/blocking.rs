@@ -12,6 +12,9 @@ use super::{
 };
 use crate::Result;
 
+/// The page size of Kubernetes.
+const PAGE_KEYS: u64 = 500;
+
 pub(crate) struct Client {
     socket: TcpStream,
     h2: Conn,
@@ -39,10 +42,39 @@ impl Client {
         body: &[u8],
         decode: impl Fn(&[u8]) -> T,
     ) -> Result<T> {
-        self.open(path, body, true, 0)?;
         let mut response = None;
-        while !self.exchange(|_, data| response = Some(decode(data)))? {}
+        self.stream(path, body, |data| response = Some(decode(data)))?;
         response.ok_or_else(|| "no response".into())
+    }
+
+    /// Sends a request, and passes each message of the response to `on_message`.
+    pub(crate) fn stream(
+        &mut self,
+        path: &'static str,
+        body: &[u8],
+        mut on_message: impl FnMut(&[u8]),
+    ) -> Result {
+        self.open(path, body, true, 0)?;
+        while !self.exchange(|_, data| on_message(data))? {}
+        Ok(())
+    }
+
+    /// Lists all keys at the revision of the first page, as Kubernetes does, and returns their
+    /// number. Ends early unless `continues` accepts the number so far.
+    pub(crate) fn list(&mut self, continues: impl Fn(u64) -> bool) -> Result<u64> {
+        let mut next = Some(vec![0]);
+        let mut revision = None;
+        let mut keys = 0;
+        while let Some(key) = next.filter(|_| continues(keys)) {
+            let request = etcd::page_request(&key, PAGE_KEYS, revision.unwrap_or(0));
+            let (page, continuation) = self.request(etcd::RANGE, &request, |it| {
+                (etcd::range_summary(it), etcd::next_page_key(it))
+            })?;
+            revision.get_or_insert(page.revision);
+            keys += page.kvs;
+            next = continuation;
+        }
+        Ok(keys)
     }
 
     /// Makes all later requests as `user`.

@@ -5,6 +5,7 @@ use super::wire::{bytes_field_len, fields, put_bytes, put_uint, put_varint};
 pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
 pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
+pub(crate) const COMPACT: &str = "/etcdserverpb.KV/Compact";
 pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 pub(crate) const LEASE_GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 pub(crate) const LEASE_KEEPALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
@@ -17,6 +18,7 @@ pub(crate) const USER_GRANT_ROLE: &str = "/etcdserverpb.Auth/UserGrantRole";
 pub(crate) const AUTH_ENABLE: &str = "/etcdserverpb.Auth/AuthEnable";
 pub(crate) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 pub(crate) const STATUS: &str = "/etcdserverpb.Maintenance/Status";
+pub(crate) const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 /// An extension of Kontiki.
 pub(crate) const REDUNDANCY: &str = "/kontikipb.Maintenance/Redundancy";
 
@@ -44,6 +46,21 @@ pub(crate) fn txn_put_op(buf: &mut Vec<u8>, tag: u32, key: &[u8], value: &[u8]) 
     put_varint(buf, (2 << 3) | 2); // request_put = 2
     put_varint(buf, put_len as u64);
     put(buf, key, value);
+}
+
+/// RequestOp { request_delete_range } for one key, in the success branch of a TxnRequest.
+pub(crate) fn txn_delete_op(buf: &mut Vec<u8>, key: &[u8]) {
+    let mut op = Vec::new();
+    put_bytes(&mut op, 3, &strings_request(&[key]));
+    put_bytes(buf, 2, &op);
+}
+
+/// Requests a compaction whose response waits until the data is removed.
+pub(crate) fn physical_compaction(revision: u64) -> Vec<u8> {
+    let mut buf = Vec::new();
+    put_uint(&mut buf, 1, revision);
+    put_uint(&mut buf, 2, 1);
+    buf
 }
 
 /// `if mod_revision(key) == rev { put(key, value) } else { get(key) }`
