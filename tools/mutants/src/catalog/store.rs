@@ -291,8 +291,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "store",
         patches: &[(
             "compact",
-            "old -= usize::from(last.is_some_and(|last| {",
-            "old -= 0 * usize::from(last.is_some_and(|last| {",
+            "versions.partition_point(|version| is_obsolete(version.at()));",
+            "versions.partition_point(|version| version.main <= compact_revision);",
         )],
     },
     Mutant {
@@ -327,8 +327,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "store",
         patches: &[(
             "covers",
-            "versions.any(|version| at < version && version.main <= compact_revision)",
-            "versions.any(|version| at < version || compact_revision == i64::MIN)",
+            "self.last_upto(compact_revision)",
+            "self.last_upto(compact_revision.max(i64::MAX))",
         )],
     },
     Mutant {
@@ -397,24 +397,20 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "serve an overwritten value from the cache",
         krate: "store",
-        patches: &[("put", "old.copy_from_slice(new)", "drop((old, new))")],
+        patches: &[("put", "old.copy_from_slice(value);", "drop(&mut old);")],
     },
     Mutant {
         name: "cache a stale value that was read from disk",
         krate: "store",
-        patches: &[(
-            "warm",
-            "let is_newest = entry.newest.at() == at;",
-            "let is_newest = entry.newest.at() >= at;",
-        )],
+        patches: &[("warm", "if entry.newest_at() == at &&", "if entry.newest_at() >= at &&")],
     },
     Mutant {
         name: "count deleted keys",
         krate: "store",
         patches: &[(
-            "count_live",
-            "(self.deleted == 0).then(|| self.count(bounds))",
-            "Some(self.count(bounds))",
+            "is_live_at",
+            "_ if self.newest.main <= revision => !self.is_tombstone(),",
+            "_ if self.newest.main <= revision => true,",
         )],
     },
     Mutant {
