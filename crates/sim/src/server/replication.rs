@@ -148,8 +148,11 @@ impl ApplicationMachine for ServerMachine {
     }
 
     fn snapshot(&mut self) -> io::Result<SimSnapshot> {
-        let snapshot = self.machine.state_machine().snapshot()?;
-        Ok(SimSnapshot::new(move |to| snapshot.write_to(to)))
+        let mut snapshot = self.machine.state_machine().snapshot()?;
+        let view = snapshot.persistent_view();
+        let mut frozen = SimSnapshot::new(move |to| snapshot.write_to(to));
+        frozen.view = view;
+        Ok(frozen)
     }
 
     fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()> {

@@ -7,10 +7,11 @@
 #[cfg(feature = "store")]
 mod leases;
 
-use std::{collections::BTreeMap, io};
+use std::{collections::BTreeMap, io, sync::Arc};
 
 use kontiki::{
-    Batch, DurableLog, SessionBatch, SessionRows, SnapshotWriter, StateHash, StateMachine,
+    Batch, DurableLog, SessionBatch, SessionRows, SnapshotView, SnapshotWriter, StateHash,
+    StateMachine,
 };
 use kontiki_raft::{Bytes, EntryId, Index, Membership};
 #[cfg(feature = "store")]
@@ -541,13 +542,16 @@ fn decode_rows(bytes: &mut &[u8]) -> Option<BTreeMap<Vec<u8>, Vec<u8>>> {
 type WriteFn = Box<dyn FnOnce(&mut dyn io::Write) -> io::Result<()> + Send>;
 
 /// A frozen state of any type.
-pub(crate) struct SimSnapshot(WriteFn);
+pub(crate) struct SimSnapshot {
+    write: WriteFn,
+    pub(crate) view: Option<Arc<dyn SnapshotView>>,
+}
 
 impl SimSnapshot {
     pub(crate) fn new(
         write: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static,
     ) -> Self {
-        Self(Box::new(write))
+        Self { write: Box::new(write), view: None }
     }
 
     pub(crate) fn of_bytes(bytes: Vec<u8>) -> Self {
@@ -557,7 +561,11 @@ impl SimSnapshot {
 
 impl SnapshotWriter for SimSnapshot {
     fn write_to(self, to: &mut dyn io::Write) -> io::Result<()> {
-        self.0(to)
+        (self.write)(to)
+    }
+
+    fn persistent_view(&mut self) -> Option<Arc<dyn SnapshotView>> {
+        self.view.take()
     }
 }
 

@@ -181,11 +181,15 @@ impl World {
     }
 
     /// Writes a frozen state in the background.
-    pub(super) fn write_snapshot(&mut self, id: NodeId, frozen: Frozen<SimSnapshot>) -> Checked {
+    pub(super) fn write_snapshot(
+        &mut self,
+        id: NodeId,
+        mut frozen: Frozen<SimSnapshot>,
+    ) -> Checked {
         let commands_at = self.invariants.commands_at(frozen.meta.last.index);
         let process = self.process(id)?;
         process.transfers.commands_at = commands_at;
-        match process.snapshots.begin(&frozen.meta) {
+        match frozen.begin(&process.snapshots) {
             Ok(writer) => process.transfers.making = Some((writer, frozen)),
             Err(error) => return self.on_snapshot_written(id, Err(error.into())),
         }
