@@ -19,6 +19,7 @@
 
 use kontiki_disk::ByteReader;
 
+#[cfg(test)]
 use crate::storage::record::Records;
 
 /// The size of the header that precedes the records.
@@ -249,6 +250,7 @@ impl FrameHeader {
     }
 
     /// Returns the records of a complete frame.
+    #[cfg(test)]
     pub(crate) fn records<'a>(&self, frame: &'a [u8]) -> Records<'a> {
         Records::new(frame.get(FRAME_HEADER_BYTES..).unwrap_or_default(), self.count)
     }
