@@ -57,6 +57,7 @@ const FILES: &[(&str, &str)] = files![
     "manual/operations/web-ui.md",
     "manual/operations/upgrades.md",
     "manual/operations/leases-and-locks.md",
+    "manual/operations/memory.md",
     "manual/operations/resource-limits.md",
     "manual/operations/sizing.md",
     "alerts.js",
