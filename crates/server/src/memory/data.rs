@@ -28,6 +28,12 @@ const LENT_DIVISOR: u64 = 8;
 /// How often a large allocation waits for the allocator to return freed memory.
 const ALLOCATOR_WAITS_MAX: usize = 30;
 
+/// Applying measures the process whenever the commands add up to this fraction of the reserve.
+const MEASUREMENT_DIVISOR: u64 = 32;
+
+/// How often applying waits for the allocator. Together, the waits exceed its retention time.
+const PACING_WAITS_MAX: usize = 15;
+
 /// The state of the accounting.
 #[derive(Debug, Default)]
 pub(super) struct Data {
@@ -35,6 +41,10 @@ pub(super) struct Data {
     /// The memory of the store, plus the lasting correction.
     used: AtomicU64,
     is_full: AtomicBool,
+    /// The size of the commands that were applied since the process was measured for them.
+    unmeasured: AtomicU64,
+    /// The size of the process below which waiting for the allocator has proved useless.
+    tolerated: AtomicU64,
     /// The limit of the value cache. The lock is held while the cache is resized.
     cache_limit: Mutex<u64>,
     /// The capacities of the members that apply entries.
@@ -133,6 +143,38 @@ impl MemoryBudget {
         self.recount(&counts, store);
         drop(counts);
         self.resize_cache(store, &mut lock(&self.store.cache_limit));
+    }
+
+    /// Whether the next call of [`pace`](Self::pace) may block.
+    pub(crate) fn is_measurement_due(&self) -> bool {
+        self.reserve_bytes() / MEASUREMENT_DIVISOR < self.store.unmeasured.load(Ordering::Relaxed)
+    }
+
+    /// Delays commands of `bytes` while the process has used up half of the reserve. Blocks.
+    ///
+    /// The allocator retains the buffers of the last second, so fast writes take far more memory than
+    /// they are counted for, and sooner than a periodic sample would notice.
+    pub(crate) fn pace(&self, env: &Env, bytes: u64) {
+        let Some(limit) = self.limit else { return };
+        let Data { unmeasured, tolerated, .. } = &self.store;
+        if !self.is_measurement_due() {
+            unmeasured.fetch_add(bytes, Ordering::Relaxed);
+            return;
+        }
+        unmeasured.store(bytes, Ordering::Relaxed);
+        let mut measured = 0;
+        for _ in 0..PACING_WAITS_MAX {
+            measured = self.measure(env).unwrap_or(0);
+            if measured <= limit - self.reserve_bytes() / 2 {
+                return tolerated.store(0, Ordering::Relaxed);
+            }
+            if measured <= tolerated.load(Ordering::Relaxed) {
+                return;
+            }
+            env.wait_for_allocator();
+        }
+        // The memory is in use. Waiting again before it has grown would only stall every write.
+        tolerated.store(measured + self.capacity.queue_bytes(), Ordering::Relaxed);
     }
 
     fn measure(&self, env: &Env) -> Option<u64> {
@@ -261,4 +303,81 @@ impl MemoryBudget {
 
 fn with_overshoot(cache_bytes: u64) -> u64 {
     cache_bytes.saturating_add(cache_bytes / CACHE_OVERSHOOT_DIVISOR)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use kontiki_store::StoreOptions;
+
+    use super::*;
+    use crate::environment::{BoxFuture, Completion, Environment};
+
+    const MIB: u64 = 1 << 20;
+
+    /// A process whose allocator returns one mebibyte per wait.
+    #[derive(Debug, Default)]
+    struct Process {
+        live: AtomicU64,
+        retained: AtomicU64,
+        waits: AtomicU64,
+    }
+
+    impl Environment for Process {
+        fn now(&self) -> Duration {
+            Duration::ZERO
+        }
+
+        fn unix_time(&self) -> Duration {
+            Duration::ZERO
+        }
+
+        fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
+            unreachable!("the accounting runs no tasks")
+        }
+
+        fn yield_now(&self) -> BoxFuture<'static, ()> {
+            unreachable!("the accounting runs no tasks")
+        }
+
+        fn spawn(&self, _: BoxFuture<'static, ()>) {}
+
+        fn spawn_blocking(&self, _: Box<dyn FnOnce() -> Completion + Send>) {}
+
+        fn parallelism(&self) -> usize {
+            1
+        }
+
+        fn fill_random(&self, _: &mut [u8]) {}
+
+        fn unreclaimable_bytes(&self) -> Option<u64> {
+            Some((self.live.load(Ordering::Relaxed) + self.retained.load(Ordering::Relaxed)) * MIB)
+        }
+
+        fn wait_for_allocator(&self) {
+            let retained = self.retained.load(Ordering::Relaxed);
+            self.retained.store(retained.saturating_sub(1), Ordering::Relaxed);
+            self.waits.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn writes_wait_for_retained_memory_but_only_once_for_memory_in_use() {
+        let process = Arc::new(Process::default());
+        let env: Env = process.clone();
+        let budget = MemoryBudget::new(Some(256 * MIB));
+        budget.open(&Store::in_memory(StoreOptions::default()).unwrap(), 0, true);
+        let waits = |live, retained| {
+            process.live.store(live, Ordering::Relaxed);
+            process.retained.store(retained, Ordering::Relaxed);
+            (0..8).for_each(|_| budget.pace(&env, MIB));
+            process.waits.swap(0, Ordering::Relaxed)
+        };
+        assert_eq!(waits(200, 24), 0);
+        assert_eq!(waits(200, 30), 6);
+        assert_eq!(waits(230, 0), 15);
+        assert_eq!(waits(232, 0), 0);
+        assert_eq!(waits(232, 5), 3);
+    }
 }

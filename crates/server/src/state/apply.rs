@@ -28,6 +28,8 @@ pub(super) fn batch(
     batch: &Batch<'_>,
     respond: &mut dyn FnMut(Reply),
 ) -> io::Result<()> {
+    let bytes = batch.commands.iter().map(|command| command.data.len() as u64).sum();
+    machine.memory.pace(&machine.env, bytes);
     let count = batch.commands.len();
     let mut applier = Applier {
         machine,

@@ -295,9 +295,10 @@ impl StateMachine for KvMachine {
         let Ok(LogCommand::Store { guards, command }) = LogCommand::decode(command) else {
             return false;
         };
-        // Beyond the capacity, a command may have to wait for a compaction.
+        // A command may have to wait for a compaction beyond the capacity, or for the allocator.
         !guards.iter().any(Guard::reads_leases)
             && !self.memory.is_full()
+            && !self.memory.is_measurement_due()
             && self.store.is_brief(&command)
     }
 
