@@ -517,9 +517,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "expire a lease that was renewed in the meantime",
         krate: "store",
         patches: &[(
-            "apply_lease",
-            "lease.is_some_and(|lease| lease.renewed_at == renewed_at)",
-            "lease.is_some_and(|lease| lease.renewed_at >= renewed_at)",
+            "expire",
+            ".is_some_and(|it| it.renewed_at == renewed_at)",
+            ".is_some_and(|it| it.renewed_at >= renewed_at)",
         )],
     },
     Mutant {
