@@ -89,6 +89,8 @@ class Data:
         except Refused as error:
             if NO_SPACE not in str(error) and TOO_MANY not in str(error):
                 raise
+        except (ConnectionResetError, BrokenPipeError):
+            pass  # a full member closes the connection that holds the most memory
         finally:
             client.close()
         return leases

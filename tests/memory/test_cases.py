@@ -53,7 +53,7 @@ def test_a_member_installs_a_snapshot_of_the_keys_that_it_serves() -> None:
     with Member(1024) as leader, Member(256, "second") as follower:
         leader.start()
         follower.join(leader)
-        assert Data(leader).create(600_000) == 800_000
+        assert Data(leader).create(600_000) == 600_000
         follower.catch_up(leader)
         follower.install_snapshot(leader)
         assert follower.count(PREFIX) == 600_000
