@@ -125,6 +125,7 @@ fn parse_and_run() -> Result<(), Failure> {
     }
     let mut settings = None;
     if args.first().is_some_and(|command| command == "serve") {
+        serve::shorten_retention();
         let gathered = serve::Settings::gather(program, &args[1..], &serve::environment());
         let gathered = settings.insert(gathered.map_err(Failure::usage)?);
         args.splice(1.., gathered.arguments());

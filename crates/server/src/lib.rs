@@ -58,6 +58,10 @@ mod telemetry;
 
 pub use api::http::page;
 pub use audit::{AuditLog, AuditOptions, AuditWriter};
+/// For `kontiki serve`, which configures its allocator before it reads its flags. It is not a stable
+/// API.
+#[doc(hidden)]
+pub use config::memory::detected_hard_limit;
 pub use config::{
     ConfigError, ServerConfig,
     faults::Faults,

@@ -2,13 +2,52 @@
 //!
 //! mimalloc retains freed memory for one second, for reuse. It purges older memory only when more
 //! is freed or a thread exits. An idle server does neither, and would retain the memory of its last
-//! requests.
+//! requests. A busy server frees more in one second than the reserve of a small memory limit holds.
 
-use std::{hint, thread, time::Duration};
+use std::{
+    env, fs, hint, os::unix::process::CommandExt as _, path::Path, process::Command, thread,
+    time::Duration,
+};
 
 use tokio::time;
 
 const INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long mimalloc retains freed memory, in milliseconds.
+const DELAY_VARIABLE: &str = "MIMALLOC_PURGE_DELAY";
+const SHORT_DELAY: &str = "10";
+
+/// The short delay applies below this memory limit. It costs page faults.
+const SMALL_LIMIT_BYTES: u64 = 2 << 30;
+
+/// Makes the allocator return freed memory promptly if the process has little of it.
+///
+/// mimalloc reads its options before `main`, and its setters are unsafe. The process therefore
+/// executes itself again, so call this before reading any input.
+pub(crate) fn shorten_retention() {
+    let mut args = env::args_os();
+    let Some(name) = args.next() else { return };
+    match env::var_os(DELAY_VARIABLE) {
+        None if kontiki_server::detected_hard_limit().is_some_and(|it| it < SMALL_LIMIT_BYTES) => {
+            if let Ok(program) = env::current_exe() {
+                // This returns only if it fails. The server then paces its writes instead.
+                drop(
+                    Command::new(program)
+                        .arg0(name)
+                        .args(args)
+                        .env(DELAY_VARIABLE, SHORT_DELAY)
+                        .exec(),
+                );
+            }
+        }
+        // Scripts find a server that was started through the link `etcd` by that name.
+        Some(delay) if delay == SHORT_DELAY => {
+            let name = Path::new(&name).file_name().unwrap_or_default();
+            drop(fs::write("/proc/self/comm", name.as_encoded_bytes()));
+        }
+        _ => {}
+    }
+}
 
 /// Triggers a purge periodically, for as long as the server runs.
 pub(super) async fn purge_periodically() {

@@ -39,6 +39,7 @@ use crate::{
 };
 
 pub(crate) use args::ServeArgs;
+pub(crate) use free_memory::shorten_retention;
 pub(crate) use preflight::{PreflightArgs, preflight};
 pub(crate) use settings::{Settings, environment};
 pub(crate) use values::{parse_bool, parse_integer};

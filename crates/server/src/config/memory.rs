@@ -27,7 +27,8 @@ pub(crate) fn detected_limit() -> Option<u64> {
 }
 
 /// The memory above which this process is killed, or `None` if that is unknown.
-pub(crate) fn detected_hard_limit() -> Option<u64> {
+#[must_use]
+pub fn detected_hard_limit() -> Option<u64> {
     hard_limit(read_file)
 }
 
