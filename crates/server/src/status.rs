@@ -390,6 +390,23 @@ pub(crate) fn joining() -> Status {
     )
 }
 
+/// The revision of a streamed response is no longer pinned.
+pub(crate) fn interrupted() -> Failure {
+    let text = "etcdserver: a compaction or a snapshot has interrupted a large response";
+    Status::unavailable(text).into()
+}
+
+/// A streamed response does not match the length that was sent before it.
+pub(crate) fn length_changed() -> Failure {
+    Status::internal("etcdserver: a large response differs from its measured length").into()
+}
+
+/// A write was applied, and there is no memory for its response.
+pub(crate) fn response_lost() -> Failure {
+    let text = "etcdserver: the write was applied, but its response does not fit into memory";
+    Status::unknown(text).into()
+}
+
 /// `--require-two-copies` has rejected a write.
 fn single_copy() -> Status {
     Status::unavailable(

@@ -29,7 +29,7 @@ use crate::{
         lanes::{Lane, NO_CONNECTION},
         service::{ReadFailure, Service},
     },
-    status::Failure,
+    status::{Failure, response_lost},
 };
 
 /// The interval between checks for a finished compaction.
@@ -200,8 +200,7 @@ fn after_write(Failure(status): Failure) -> Failure {
     if status.code() != Code::ResourceExhausted {
         return Failure(status);
     }
-    let text = "etcdserver: the write was applied, but its response does not fit into memory";
-    Status::unknown(text).into()
+    response_lost()
 }
 
 /// Converts the response to a put, a deletion or a transaction.

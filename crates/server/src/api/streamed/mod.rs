@@ -5,15 +5,12 @@
 //! truncate the message, which every client detects.
 
 mod layout;
-#[cfg(test)]
-mod tests;
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc};
 
 use bytes::Bytes;
 use kontiki_store::{KeyValue, PinnedRange, ReadBounds, StoreError};
 use prost::encoding::message;
-use tonic::Status;
 
 use crate::{
     api::{deadline::Deadline, to_wire},
@@ -23,7 +20,7 @@ use crate::{
     },
     proto::etcdserverpb::response_op::Response,
     state::service::{ReadFailure, Service, piece_bytes},
-    status::Failure,
+    status::{Failure, interrupted, length_changed},
 };
 use layout::{KVS_FIELD, Layout, Measured, Section};
 
@@ -157,11 +154,5 @@ pub(super) fn failure_of(failure: ReadFailure) -> Failure {
     }
 }
 
-pub(super) fn interrupted() -> Failure {
-    let text = "etcdserver: a compaction or a snapshot has interrupted a large response";
-    Status::unavailable(text).into()
-}
-
-pub(super) fn length_changed() -> Failure {
-    Status::internal("etcdserver: a large response differs from its measured length").into()
-}
+#[cfg(test)]
+mod tests;

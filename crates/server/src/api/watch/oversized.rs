@@ -13,13 +13,13 @@ use super::{
     outbox::{self, EncodedEvents, EventOptions, EventsSize, Outbox},
 };
 use crate::{
-    api::streamed::{failure_of, interrupted, length_changed},
+    api::streamed::failure_of,
     net::{
         budget::{Charge, Purpose, Share},
         grpc::{Delivery, ResponseSender},
     },
     state::service::{ReadFailure, Service, piece_bytes},
-    status::Failure,
+    status::{Failure, interrupted, length_changed},
 };
 
 /// Reads a revision for one watcher.
