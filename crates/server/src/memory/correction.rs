@@ -28,6 +28,12 @@ impl Correction {
             self.period_ends_at = now + PERIOD;
         }
     }
+
+    /// Counts the latest excess as lasting, because the allocator has had time to return it.
+    pub(super) fn confirm(&mut self) {
+        self.lasting = self.latest;
+        self.smallest = self.latest;
+    }
 }
 
 #[cfg(test)]
@@ -43,5 +49,15 @@ mod tests {
             correction.lasting
         });
         assert_eq!(lasting, [0, 0, 0, 0, 0, 0, 0, 0, 7, 7, 2, 2]);
+    }
+
+    #[test]
+    fn a_confirmed_excess_is_lasting_at_once() {
+        let mut correction = Correction::default();
+        correction.record(0, Duration::ZERO);
+        correction.record(9, Duration::from_secs(1));
+        correction.confirm();
+        correction.record(9, PERIOD);
+        assert_eq!(correction.lasting, 9);
     }
 }

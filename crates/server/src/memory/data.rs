@@ -22,6 +22,10 @@ const CACHE_OVERSHOOT_DIVISOR: u64 = 8;
 /// This fraction of the reserve absorbs errors of the count.
 const MARGIN_DIVISOR: u64 = 8;
 
+/// The process leaves this many margins unused. The cgroup also counts its code, its sockets and the
+/// file pages that are not written back yet.
+const KERNEL_MARGINS: u64 = 3;
+
 /// A snapshot leaves the cache and the clients alone if they use less than this fraction of its room.
 const LENT_DIVISOR: u64 = 8;
 
@@ -136,7 +140,8 @@ impl MemoryBudget {
                 + store.cached_bytes() as u64
                 + self.temporary_bytes(&counts, store)
                 + self.client_bytes();
-            let allowance = self.reserve_bytes() - self.client_bytes_min() - self.margin_bytes();
+            let unused = KERNEL_MARGINS * self.margin_bytes();
+            let allowance = self.reserve_bytes() - self.client_bytes_min() - unused;
             let uncounted = measured.saturating_sub(counted.saturating_add(allowance));
             counts.correction.iter_mut().for_each(|it| it.record(uncounted, env.now()));
         }
@@ -173,6 +178,7 @@ impl MemoryBudget {
             }
             env.wait_for_allocator();
         }
+        self.counts().correction.iter_mut().for_each(Correction::confirm);
         // The memory is in use. Waiting again before it has grown would only stall every write.
         tolerated.store(measured + self.capacity.queue_bytes(), Ordering::Relaxed);
     }
