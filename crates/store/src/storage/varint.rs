@@ -28,6 +28,7 @@ pub(crate) fn put(out: &mut Vec<u8>, mut number: u64) {
 }
 
 /// Decodes a number. Accepts only the shortest encoding, which is what [`put`] writes.
+#[inline]
 pub(crate) fn decode(reader: &mut ByteReader<'_>) -> Result<u64, DecodeError> {
     let mut number = 0_u64;
     for shift in (0..64).step_by(7) {
@@ -48,11 +49,13 @@ pub(crate) fn decode(reader: &mut ByteReader<'_>) -> Result<u64, DecodeError> {
 }
 
 /// Like [`decode`], for callers that do not report the cause of an error.
+#[inline]
 pub(crate) fn take(reader: &mut ByteReader<'_>) -> Option<u64> {
     decode(reader).ok()
 }
 
 /// Like [`take`], but converts to a narrower type.
+#[inline]
 pub(crate) fn take_as<T: TryFrom<u64>>(reader: &mut ByteReader<'_>) -> Option<T> {
     T::try_from(take(reader)?).ok()
 }
