@@ -13,7 +13,10 @@ use std::{
 };
 
 use rustix::process::{Resource::Nofile, Rlimit, getrlimit, setrlimit};
-use tokio::sync::{Notify, Semaphore};
+use tokio::{
+    sync::{Notify, Semaphore},
+    time,
+};
 
 use crate::platform::{highest_file_limit, open_files};
 
@@ -28,6 +31,9 @@ const FILES_MIN: u64 = 128;
 
 /// The maximum number of evicted connections that are still closing. They use the reserve.
 const CLOSING_MAX: usize = 8;
+
+/// An evicted connection waits at least this long for its client to confirm the shutdown.
+const CLOSING_TIME_MIN: Duration = Duration::from_millis(20);
 
 /// The minimum interval between counts of open files.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
@@ -224,6 +230,19 @@ impl Connection {
     pub(crate) async fn must_go(&self) {
         self.client.must_go.notified().await;
     }
+
+    /// Completes when this evicted connection is idle, and keeps new ones from being accepted.
+    ///
+    /// A client that has leaked its connections never confirms their shutdown. Waiting for it would
+    /// admit only [`CLOSING_MAX`] new connections per timeout.
+    pub(crate) async fn delays_accept(&self) {
+        loop {
+            time::sleep(CLOSING_TIME_MIN).await;
+            if self.client.is_idle() && self.connections.closing.available_permits() == 0 {
+                return;
+            }
+        }
+    }
 }
 
 impl Drop for Connection {
@@ -295,6 +314,24 @@ mod tests {
         assert!(next.as_mut().poll(&mut context).is_pending());
         clients.remove(0);
         assert!(next.as_mut().poll(&mut context).is_ready());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_evicted_connection_stops_waiting_once_it_delays_new_ones() {
+        let delays = async |client: &Connection| {
+            time::timeout(5 * CLOSING_TIME_MIN, client.delays_accept()).await.is_ok()
+        };
+        let connections = Arc::new(Connections::with_files(None));
+        let mut clients = Vec::new();
+        for _ in 0..CLOSING_MAX {
+            clients.push(connect(&connections).await.unwrap());
+            assert!(!delays(&clients[0]).await);
+            assert!(connections.evict_idle(Resource::Memory).await);
+        }
+        let late_request = clients[0].begin_call();
+        assert!(!delays(&clients[0]).await);
+        drop(late_request);
+        assert!(delays(&clients[0]).await);
     }
 
     #[tokio::test]

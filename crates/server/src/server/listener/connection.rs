@@ -103,7 +103,11 @@ pub(super) async fn drive(
         () = received.hung_up() => return,
         () = client.must_go() => {
             is_closing.store(true, Ordering::Relaxed);
-            time::timeout(CLOSE_TIMEOUT, quota.run(&mut turns)).await.unwrap_or(Ok(()))
+            tokio::select! {
+                biased;
+                ended = time::timeout(CLOSE_TIMEOUT, quota.run(&mut turns)) => ended.unwrap_or(Ok(())),
+                () = client.delays_accept() => return,
+            }
         }
         () = share.stalled() => {
             tracing::info!("closing stalled connection: the client is not reading responses, and memory is short");
