@@ -37,7 +37,9 @@ impl<S: StateMachine> Driver<S> {
             LogEvent::Space { is_full: true } => {
                 tracing::error!(
                     target: targets::NODE_EVENTS,
-                    %id, "disk is full; rejecting writes that need space until space is freed",
+                    %id,
+                    "disk is full, or the state machine has reached a limit; rejecting writes \
+                     that need space until space is freed",
                 );
             }
             LogEvent::Space { is_full: false } => {
