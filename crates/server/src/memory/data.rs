@@ -276,12 +276,18 @@ impl MemoryBudget {
             return (None, u64::MAX);
         }
         let room = self.capacity.overrun_bytes().saturating_sub(store.memory_bytes());
-        let lent = store.cached_bytes() as u64
-            + self.client_bytes().saturating_sub(self.client_bytes_min());
+        let clients = self.client_bytes();
+        let borrowed = clients.saturating_sub(self.client_bytes_min());
+        let lent = store.cached_bytes() as u64 + borrowed;
         // The size of the index is not known in advance, so it gets all the memory, unless the cache
         // and the clients make little difference.
-        if room / LENT_DIVISOR < lent {
+        if room / LENT_DIVISOR < clients && room / LENT_DIVISOR < lent {
             return (Some(self.claim(env, store, room)), room);
+        }
+        if room / LENT_DIVISOR < lent {
+            // Dropping the cache is enough, so the clients stay connected.
+            let bytes = self.capacity.bytes.saturating_sub(self.used_bytes() + clients);
+            return (Some(self.claim(env, store, bytes)), room - clients);
         }
         (Some(self.claim(env, store, store.memory_bytes().min(room))), room - lent)
     }

@@ -207,6 +207,22 @@ async fn the_cache_yields_to_keys_clients_and_deletions() {
 }
 
 #[tokio::test]
+async fn a_snapshot_takes_the_cache_but_not_the_memory_of_a_few_clients() {
+    let (_members, servers) = cluster(&[LARGE]).await;
+    let Service { env, store, memory, .. } = &*servers[0].service;
+    for number in 0..40 {
+        let key = format!("v/{number}").into();
+        let put = PutRequest { key, value: incompressible(32 << 10).into(), ..Default::default() };
+        commit(&servers[0].service, &Request::Put(put)).await;
+    }
+    assert!(512 << 10 < store.cached_bytes());
+    let _clients = memory.try_charge(256 << 10).unwrap();
+    let (_claim, bytes_max) = memory.claim_for_snapshot(env, store);
+    assert!(memory.client_bytes_min() + (200 << 10) < memory.client_bytes_max());
+    assert!(memory.capacity_bytes() < bytes_max);
+}
+
+#[tokio::test]
 async fn only_kubernetes_compaction_is_exempt_and_at_a_limited_rate() {
     let (_members, servers) = cluster(&[SMALL]).await;
     let service = &servers[0].service;
