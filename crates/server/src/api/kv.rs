@@ -5,7 +5,7 @@
 //! a linearizable read has already passed its read barrier during admission. A response that does
 //! not fit into memory is [streamed](super::streamed).
 
-use std::{sync::Arc, time::Duration};
+use std::{convert::identity, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kontiki_store::{
@@ -153,7 +153,7 @@ async fn serve_read(
     let pin =
         move |service: &Service, _: &dyn Fn() -> bool| Ok(service.report_corruption(pin(service))?);
     let outline = service.run_on(Lane::Bulk, share.connection_id(), pin).await?;
-    Box::pin(streamed::respond(service, recipient, outline)).await
+    Box::pin(streamed::respond(service, recipient, outline, identity)).await
 }
 
 /// Responds to a write that was applied.
@@ -192,7 +192,7 @@ async fn reply_deferred(
     }
     let outline = outline_of(service, &unread);
     drop(unread); // its pin has no deadline
-    streamed::respond(service, recipient, outline).await
+    streamed::respond(service, recipient, outline, after_write).await
 }
 
 /// A lack of memory for the response must not look like a rejection of the write.

@@ -40,10 +40,13 @@ pub(super) struct Outline {
 }
 
 /// Measures a response, and starts the task that sends it. The task ends if the result is dropped.
+///
+/// `explain` converts a failure of that task, which the caller cannot see.
 pub(super) async fn respond(
     service: &Arc<Service>,
     recipient: Recipient,
     outline: Outline,
+    explain: fn(Failure) -> Failure,
 ) -> Result<grpc::Response, Failure> {
     let Recipient { share, path, .. } = recipient;
     let mut measured = BTreeMap::new();
@@ -63,7 +66,7 @@ pub(super) async fn respond(
                 sent = deadline.run(&service.env, send) => sent,
             }
         };
-        if let Err(Failure(status)) = sent {
+        if let Err(Failure(status)) = sent.map_err(explain) {
             drop(sender.send(Err(status)).await);
         }
     }));

@@ -9,13 +9,14 @@ use prost::Message;
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
+use super::{Outline, Recipient, respond};
 use crate::{
     RunningServer, Server, ServerConfig,
-    api::{access::Caller, kv, routes},
+    api::{access::Caller, from_wire, kv, routes},
     memory::MemoryBudget,
     net::{
         budget::{Budget, Purpose, Share},
-        grpc::{self, Body, Call, Framing, HEADER_LEN},
+        grpc::{self, Body, Call, Delivery, Framing, HEADER_LEN},
         request_body::RequestBody,
     },
     proto::{
@@ -23,11 +24,12 @@ use crate::{
         etcdserverpb::{
             self as pb,
             range_request::{SortOrder, SortTarget},
-            request_op,
+            request_op, response_op,
             watch_request::RequestUnion,
         },
     },
     state::service::MEMORY_INTERVAL,
+    status::response_lost,
 };
 
 const KEYS: usize = 60;
@@ -229,6 +231,26 @@ async fn a_compaction_waits_for_a_stream_or_truncates_it() {
     service.store.release_pins(revision);
     kv::until_compacted(service, revision).await.unwrap();
     assert_eq!(member.receive(&mut late).await.unwrap_err().code(), Code::Unavailable);
+}
+
+#[tokio::test]
+async fn the_caller_explains_a_failure_after_the_first_byte() {
+    let member = Member::start().await;
+    let service = &member.server.service;
+    let recipient =
+        Recipient { share: Arc::clone(&member.poor), delivery: Delivery::Pieces, path: "" };
+    let outline = Outline {
+        response: response_op::Response::ResponseRange(pb::RangeResponse::default()),
+        parts: vec![(0, service.store.pin_range(&from_wire::range(all())).unwrap())],
+    };
+    let response = respond(service, recipient, outline, |_| response_lost()).await;
+    let mut body = response.unwrap().into_body();
+    let revision = member.delete_all().await;
+    kv::compact_to(service, revision).await.unwrap();
+    service.store.release_pins(revision);
+    kv::until_compacted(service, revision).await.unwrap();
+    let status = member.receive(&mut body).await.unwrap_err();
+    assert!(status.message().contains("the write was applied"), "{status}");
 }
 
 #[tokio::test]
