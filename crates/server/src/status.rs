@@ -362,6 +362,13 @@ pub(crate) fn no_backup(error: &std::io::Error) -> Status {
     Status::unknown(format!("etcdserver: cannot create a backup: {error}"))
 }
 
+pub(crate) fn no_memory_for_backup(bytes: u64, bytes_max: u64) -> Status {
+    Status::resource_exhausted(format!(
+        "etcdserver: a backup of the leases, users and roles needs {bytes} bytes of memory, but only \
+         {bytes_max} are available; raise the memory limit of one member, and back up that member"
+    ))
+}
+
 /// The store is being repaired and has no valid state to serve.
 pub(crate) fn refetching() -> Status {
     Status::unavailable(

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     api::access::{self, Caller},
+    memory::{ClientMemory, MemoryBudget},
     net::grpc::{self, Requests, ResponseSender},
     proto::{API_VERSION, etcdserverpb as pb},
     state::{
@@ -54,8 +55,7 @@ pub(crate) async fn snapshot(
             let _slot = slot; // held even if the client cancels
             service.readiness.check()?;
             let snapshot = service.store.snapshot().map_err(kontiki_store::StoreError::from)?;
-            let base = service.memory.try_charge(Backup::base_bytes(&snapshot));
-            let base = base.ok_or(Refusal::TooManyRequests)?;
+            let base = charge(&service.memory, Backup::base_bytes(&snapshot))?;
             let backup = Backup::prepare(&snapshot, has_history, is_wanted);
             Ok((backup.map_err(|error| failed(service, &error))?, base))
         });
@@ -67,6 +67,15 @@ pub(crate) async fn snapshot(
         // This fails only if the client has disconnected.
         drop(responses.send(Err(status)).await);
     }
+}
+
+/// Takes the memory for a backup. Waiting helps only if other clients hold it.
+fn charge(memory: &Arc<MemoryBudget>, bytes: u64) -> Result<ClientMemory, Failure> {
+    let bytes_max = memory.client_bytes_max();
+    if bytes_max < bytes {
+        return Err(status::no_memory_for_backup(bytes, bytes_max).into());
+    }
+    Ok(memory.try_charge(bytes).ok_or(Refusal::TooManyRequests)?)
 }
 
 /// Converts an error, and starts a repair if the backup has found corruption.
@@ -125,5 +134,20 @@ async fn send_frames(
         Some(Err(_)) | None => {
             Err(failed(service, &io::Error::other("the client stopped reading")))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_that_can_never_fit_names_memory_as_the_cause() {
+        let memory = MemoryBudget::new(Some(256 << 20));
+        memory.set_data_bytes(memory.capacity_bytes());
+        let message = |bytes| charge(&memory, bytes).unwrap_err().0.message().to_owned();
+        assert!(message(17 << 20).contains("raise the memory limit"));
+        let _other = charge(&memory, 10 << 20).unwrap();
+        assert_eq!(message(10 << 20), Refusal::TooManyRequests.message());
     }
 }
