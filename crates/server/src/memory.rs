@@ -11,6 +11,7 @@
 mod capacity;
 mod correction;
 mod data;
+mod deletion;
 
 use std::sync::{
     Arc,
@@ -21,6 +22,7 @@ use tokio::sync::Notify;
 
 pub(crate) use capacity::{Capacity, MemoryReport};
 pub(crate) use data::DataClaim;
+pub(crate) use deletion::{DeletionLimit, Extent};
 
 /// Clients can always use this fraction of the reserve, so that they can delete data.
 const CLIENT_DIVISOR: u64 = 4;

@@ -7,7 +7,7 @@ use std::sync::{
 
 use kontiki_store::Store;
 
-use super::{Capacity, MemoryBudget, correction::Correction};
+use super::{Capacity, DeletionLimit, Extent, MemoryBudget, correction::Correction};
 use crate::environment::Env;
 
 /// Writes resume once the data is 2% below the capacity.
@@ -306,10 +306,16 @@ impl MemoryBudget {
 
     /// The tombstones that fit on every member that applies entries. Their stores are about as large
     /// as this member's.
-    pub(crate) fn deletion_bytes_max(&self, store: &Store) -> u64 {
-        let own = self.capacity.deletion_bytes_max(self.used_bytes());
+    pub(crate) fn deletion_limit(&self, store: &Store) -> DeletionLimit {
+        // The basis comes first, so that the sizes are at least as recent.
+        let basis = Extent::of(store);
         let stored = store.memory_bytes();
-        lock(&self.store.peers).iter().map(|it| it.deletion_bytes_max(stored)).fold(own, u64::min)
+        let peers = lock(&self.store.peers);
+        let own = self.capacity.deletion_bytes_max(self.used_bytes().max(stored));
+        let bytes = peers.iter().map(|it| it.deletion_bytes_max(stored)).fold(own, u64::min);
+        let own_min = self.capacity.queue_bytes();
+        let bytes_min = peers.iter().map(|it| it.queue_bytes()).fold(own_min, u64::min);
+        DeletionLimit { bytes, bytes_min, basis }
     }
 }
 

@@ -289,6 +289,25 @@ async fn a_deletion_is_limited_by_the_smallest_member() {
 }
 
 #[tokio::test]
+async fn a_deletion_through_a_lagging_member_blocks_no_member() {
+    let (members, mut servers) = cluster(&[LARGE; 3]).await;
+    let lagging = servers.pop().unwrap();
+    lagging.service.read_barrier().await.unwrap();
+    lagging.shutdown().await.unwrap();
+    for number in 0..125 {
+        commit(&servers[0].service, &keys(number, 0)).await;
+    }
+    servers.push(members[2].start(LARGE).await);
+    until("the rejection", async || {
+        let result = servers[2].service.propose(delete("k/").encode()).await;
+        assert!(servers.iter().all(|it| !it.service.readiness.is_out_of_memory()));
+        result.unwrap_err().0.message().contains("bytes of memory")
+    })
+    .await;
+    assert_converges(&servers).await;
+}
+
+#[tokio::test]
 async fn a_smaller_member_is_blocked_purges_its_log_and_resumes_from_a_snapshot() {
     let (members, mut servers) = cluster(&[LARGE, LARGE, SMALL]).await;
     let small = servers.pop().unwrap();

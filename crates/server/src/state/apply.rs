@@ -9,7 +9,7 @@ use kontiki::{Batch, Command, EntryId, ProposeError};
 use kontiki_store::{Outcome, Request, Store, StoreCommand};
 
 use crate::{
-    memory::DataClaim,
+    memory::{DataClaim, DeletionLimit, Extent},
     proto::kontikipb::ImportRequest,
     state::{
         archive::is_intent,
@@ -50,8 +50,8 @@ pub(super) fn batch(
         })?;
         has_small_write |=
             matches!(decoded, LogCommand::Store { .. }) && command.data.len() < BULK_BYTES_MIN;
-        if let Terms::Limited { deletion_bytes } = Terms::of(command.data) {
-            applier.deletion_limits.push((command.id.index.get(), deletion_bytes));
+        if let Terms::Limited(limit) = Terms::of(command.data) {
+            applier.settle_limit(command.id, limit)?;
         }
         applier.push(command.id, decoded)?;
     }
@@ -232,6 +232,16 @@ impl Applier<'_> {
         }
         self.flush()?;
         self.machine.make_room_for_deletion(command, limit)
+    }
+
+    /// Determines the limit of the deletion `at`, which depends on all earlier commands.
+    fn settle_limit(&mut self, at: EntryId, limit: DeletionLimit) -> io::Result<()> {
+        self.flush()?;
+        let index = at.index.get();
+        let deletable_bytes = self.machine.store.deletable_bytes();
+        let bytes = limit.bytes_at(Extent { applied_index: index - 1, deletable_bytes });
+        self.deletion_limits.push((index, bytes));
+        Ok(())
     }
 
     fn deletion_limit(&self, index: u64) -> Option<u64> {

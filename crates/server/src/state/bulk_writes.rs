@@ -113,6 +113,7 @@ impl Service {
         &self,
         command: Bytes,
     ) -> Result<Applied<Reply>, ProposeError> {
+        let command = self.limit_deletion(command);
         // The other cases are boxed, because they would enlarge the future of every request.
         if BULK_BYTES_MIN <= command.len() {
             return Box::pin(self.propose_bulk(command)).await;

@@ -11,7 +11,7 @@
 //! | `0xa6` | a [`LeaseDeadline`] request or report | 4 |
 //! | `0xa7` | length-delimited [`Guards`], then an [`ImportRequest`] | 4 |
 //! | `0xa8` | a request ID of 16 bytes, then any other command | 5 |
-//! | `0xa9` | a limit on tombstones of 8 bytes, then a command without an envelope | 6 |
+//! | `0xa9` | a [`DeletionLimit`] of 32 bytes, then a command without an envelope | 6 |
 //! | `0xaa` | a command without an envelope, which is accepted despite NOSPACE | 6 |
 //! | other | a store command; the byte is the version of its encoding | |
 
@@ -24,7 +24,7 @@ use kontiki_store::{
 use prost::Message;
 
 use crate::{
-    memory::MemoryReport,
+    memory::{DeletionLimit, MemoryReport},
     proto::{
         etcdserverpb as pb,
         kontikipb::{ImportAction, ImportRequest},
@@ -280,9 +280,9 @@ pub(super) fn with_request_id(id: u128, command: &[u8]) -> Vec<u8> {
 }
 
 /// Limits the tombstones that an encoded command may write.
-pub(super) fn with_deletion_limit(bytes: u64, command: &[u8]) -> Bytes {
+pub(super) fn with_deletion_limit(limit: DeletionLimit, command: &[u8]) -> Bytes {
     let (id, command) = split_request_id(command);
-    [id, &[LIMITED], &bytes.to_le_bytes(), command].concat().into()
+    [id, &[LIMITED], &limit.encode(), command].concat().into()
 }
 
 /// Makes the leader accept an encoded command although the members are full.
@@ -295,7 +295,7 @@ pub(super) fn exempt(command: &[u8]) -> Bytes {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Terms {
     Ordinary,
-    Limited { deletion_bytes: u64 },
+    Limited(DeletionLimit),
     Exempt,
 }
 
@@ -315,11 +315,8 @@ fn split_envelopes(command: &[u8]) -> (Terms, &[u8]) {
     let (_, command) = split_request_id(command);
     match command {
         [EXEMPT, rest @ ..] => (Terms::Exempt, rest),
-        [LIMITED, rest @ ..] => {
-            rest.split_first_chunk().map_or((Terms::Ordinary, command), |(limit, rest)| {
-                (Terms::Limited { deletion_bytes: u64::from_le_bytes(*limit) }, rest)
-            })
-        }
+        [LIMITED, rest @ ..] => DeletionLimit::decode(rest)
+            .map_or((Terms::Ordinary, command), |(limit, rest)| (Terms::Limited(limit), rest)),
         _ => (Terms::Ordinary, command),
     }
 }
@@ -337,13 +334,16 @@ pub(super) fn is_unique(command: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::memory::Extent;
 
     #[test]
     fn the_terms_of_a_command_are_inside_its_request_id() {
+        let basis = Extent { applied_index: 1, deletable_bytes: 2 };
+        let limit = DeletionLimit { bytes: 300, bytes_min: 4, basis };
         let revoke = LeaseCommand::Revoke { id: 7 }.encode();
         for command in [revoke.clone(), with_request_id(1, &revoke)] {
-            let limited = with_deletion_limit(300, &command);
-            assert_eq!(Terms::of(&limited), Terms::Limited { deletion_bytes: 300 });
+            let limited = with_deletion_limit(limit, &command);
+            assert_eq!(Terms::of(&limited), Terms::Limited(limit));
             assert_eq!(Terms::of(&exempt(&command)), Terms::Exempt);
             assert_eq!(is_unique(&limited), is_unique(&command));
             assert!(LogCommand::decode(&limited).unwrap().may_delete_many());

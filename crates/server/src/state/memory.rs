@@ -21,8 +21,7 @@ use crate::{
     },
 };
 
-/// A deletion needs no limit if this much would remain after deleting all keys. A member that is
-/// behind may not know all of them.
+/// With this much to spare, no member is about to become full.
 const PLENTY_BYTES: u64 = 1 << 30;
 
 /// The interval between the compaction transactions that one member exempts. Each API server sends
@@ -45,13 +44,12 @@ impl Exemptions {
 }
 
 impl Service {
-    /// Like [`propose_within_window`](Self::propose_within_window), but limits a deletion, and lets
-    /// Kubernetes compact while the memory is full.
+    /// Like [`propose_within_window`](Self::propose_within_window), but lets Kubernetes compact while
+    /// the memory is full.
     pub(super) async fn propose_within_memory(
         &self,
         command: Bytes,
     ) -> Result<Applied<Reply>, ProposeError> {
-        let command = self.limit_deletion(command);
         let result = self.propose_within_window(command.clone()).await;
         if matches!(result, Err(ProposeError::Rejected(Rejection::NoSpace)))
             && self.may_exempt(&command)
@@ -61,20 +59,21 @@ impl Service {
         result
     }
 
-    /// Whether no member is close to its limit, even during the largest deletion.
+    /// Whether no member is close to its limit.
     pub(super) fn has_plenty_of_memory(&self) -> bool {
         let spare = self.memory.smallest_capacity_bytes().saturating_sub(self.memory.used_bytes());
-        self.store.deletable_bytes() + PLENTY_BYTES <= spare
+        PLENTY_BYTES <= spare
     }
 
-    fn limit_deletion(&self, command: Bytes) -> Bytes {
-        if self.has_plenty_of_memory()
-            || !self.registry.has_level(features::MEMORY_LIMITS)
+    /// Attaches a limit to a deletion, even if memory seems plentiful: this member may be far behind.
+    pub(super) fn limit_deletion(&self, command: Bytes) -> Bytes {
+        if self.memory.smallest_capacity_bytes() == u64::MAX
             || !LogCommand::decode(&command).is_ok_and(|it| it.may_delete_many())
+            || !self.registry.has_level(features::MEMORY_LIMITS)
         {
             return command;
         }
-        command::with_deletion_limit(self.memory.deletion_bytes_max(&self.store), &command)
+        command::with_deletion_limit(self.memory.deletion_limit(&self.store), &command)
     }
 
     /// Kubernetes compacts only after it has written `compact_rev_key`. If that write were rejected,

@@ -23,6 +23,7 @@ pub(crate) struct Stats {
     unflushed_bytes: AtomicUsize,
     footprint_bytes: AtomicU64,
     deletable_bytes: AtomicU64,
+    applied_index: AtomicU64,
     pub(crate) memory_bytes: AtomicU64,
     pub(crate) cached_bytes: AtomicUsize,
 }
@@ -41,6 +42,7 @@ impl Stats {
         self.compact_revision.store(state.position.compact_revision, Ordering::Release);
         self.keys.store(state.index.live_len(), Ordering::Relaxed);
         self.update_footprint(state);
+        self.applied_index.store(state.position.applied_index, Ordering::Release);
     }
 
     fn update_sizes(&self, state: &State) {
@@ -91,6 +93,13 @@ impl Store {
     pub fn applied(&self) -> (u64, u64) {
         let position = self.shared().state.read().position;
         (position.applied_index, position.applied_term)
+    }
+
+    /// Returns the index of the last applied log entry. Unlike [`applied`](Self::applied), it does not
+    /// block.
+    #[must_use]
+    pub fn applied_index(&self) -> u64 {
+        self.shared().stats.applied_index.load(Ordering::Acquire)
     }
 
     /// Returns the index of the last entry whose effects are durable. The log must not be purged

@@ -34,7 +34,16 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "memory: propose a deletion without a limit",
         krate: "server",
-        patches: &[("limit_deletion", "self.memory.deletion_bytes_max(&self.store)", "u64::MAX")],
+        patches: &[(
+            "limit_deletion",
+            "self.memory.deletion_limit(&self.store)",
+            "crate::memory::DeletionLimit { bytes: u64::MAX, ..self.memory.deletion_limit(&self.store) }",
+        )],
+    },
+    Mutant {
+        name: "memory: trust the limit of a lagging proposer",
+        krate: "server",
+        patches: &[("DeletionLimit::bytes_at", ".max(self.bytes_min)", ".max(self.bytes)")],
     },
     Mutant {
         name: "memory: install a snapshot of any size",
