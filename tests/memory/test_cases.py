@@ -9,7 +9,7 @@ import protobuf as pb
 from client import Client
 from crowd import Crowd
 from data import PREFIX, Data
-from member import Member
+from member import MIB, Member
 
 PREV_KV = pb.field(3, True)
 
@@ -47,6 +47,20 @@ def test_a_prefix_with_650_000_keys_is_deleted_at_once(member: Member) -> None:
     assert pb.integer(member.call("KV/DeleteRange", pb.span(PREFIX)), 2) == 650_000
     member.crash_and_restart()
     assert member.count(PREFIX) == 0
+
+
+@pytest.mark.parametrize("key_bytes", [1_000, 4_000, 10_000])
+def test_a_lease_that_fills_the_memory_expires_and_frees_it(member: Member, key_bytes: int) -> None:
+    data = Data(member)
+    lease = pb.integer(member.call("Lease/LeaseGrant", pb.field(1, 20)), 2)
+    while not data.is_full:
+        member.call("Lease/LeaseKeepAlive", pb.field(1, lease))
+        data.create(10_000_000 // key_bytes, key_bytes, lease=lambda _: lease)
+    member.until("the lease has expired", lambda: member.count(PREFIX) == 0)
+    data.compact()
+    data.wait_until_writable()
+    data.compact()
+    member.until("the memory is free", lambda: member.metric("kontiki_memory_data_bytes") < 32 * MIB)
 
 
 def test_a_member_installs_a_snapshot_of_the_keys_that_it_serves() -> None:

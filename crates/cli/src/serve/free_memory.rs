@@ -17,7 +17,13 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const DELAY_VARIABLE: &str = "MIMALLOC_PURGE_DELAY";
 const SHORT_DELAY: &str = "10";
 
-/// The short delay applies below this memory limit. It costs page faults.
+/// How many partly used pages of one size a thread takes back when it frees a block in them. Whatever
+/// other threads free there later stays resident until that thread allocates again. After a large
+/// deletion and a compaction, this can be almost all of the memory.
+const RECLAIM_VARIABLE: &str = "MIMALLOC_PAGE_MAX_RECLAIM";
+const RECLAIMED_PAGES: &str = "8";
+
+/// These settings apply below this memory limit. They cost page faults.
 const SMALL_LIMIT_BYTES: u64 = 2 << 30;
 
 /// Makes the allocator return freed memory promptly if the process has little of it.
@@ -36,6 +42,7 @@ pub(crate) fn shorten_retention() {
                         .arg0(name)
                         .args(args)
                         .env(DELAY_VARIABLE, SHORT_DELAY)
+                        .env(RECLAIM_VARIABLE, RECLAIMED_PAGES)
                         .exec(),
                 );
             }

@@ -44,6 +44,9 @@ pub(super) struct Data {
     counts: Mutex<Counts>,
     /// The memory of the store, plus the lasting correction.
     used: AtomicU64,
+    /// The memory of the store at the last sample, plus the excess that it found. Deleting and
+    /// compacting lower the count at once, but may leave only gaps, which a frame cannot use.
+    occupied: AtomicU64,
     is_full: AtomicBool,
     /// The size of the commands that were applied since the process was measured for them.
     unmeasured: AtomicU64,
@@ -136,7 +139,8 @@ impl MemoryBudget {
         let measured = self.measure(env);
         let mut counts = self.counts();
         if let Some(measured) = measured {
-            let counted = store.memory_bytes()
+            let stored = store.memory_bytes();
+            let counted = stored
                 + store.cached_bytes() as u64
                 + self.temporary_bytes(&counts, store)
                 + self.client_bytes();
@@ -144,6 +148,7 @@ impl MemoryBudget {
             let allowance = self.reserve_bytes() - self.client_bytes_min() - unused;
             let uncounted = measured.saturating_sub(counted.saturating_add(allowance));
             counts.correction.iter_mut().for_each(|it| it.record(uncounted, env.now()));
+            self.store.occupied.store(stored + uncounted, Ordering::Relaxed);
         }
         self.recount(&counts, store);
         drop(counts);
@@ -310,8 +315,9 @@ impl MemoryBudget {
         // The basis comes first, so that the sizes are at least as recent.
         let basis = Extent::of(store);
         let stored = store.memory_bytes();
+        let occupied = self.store.occupied.load(Ordering::Relaxed);
         let peers = lock(&self.store.peers);
-        let own = self.capacity.deletion_bytes_max(self.used_bytes().max(stored));
+        let own = self.capacity.deletion_bytes_max(self.used_bytes().max(stored).max(occupied));
         let bytes = peers.iter().map(|it| it.deletion_bytes_max(stored)).fold(own, u64::min);
         let own_min = self.capacity.queue_bytes();
         let bytes_min = peers.iter().map(|it| it.queue_bytes()).fold(own_min, u64::min);
