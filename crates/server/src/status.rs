@@ -164,10 +164,8 @@ impl From<StoreError> for Failure {
             StoreError::TooLarge | StoreError::WriteTooLarge => {
                 return Self(Status::resource_exhausted(format!("etcdserver: {error}")));
             }
-            StoreError::DeletionTooLarge { .. } => {
-                return Self(Status::resource_exhausted(format!(
-                    "etcdserver: {error}; delete the keys in smaller ranges, or raise the memory limit"
-                )));
+            StoreError::DeletionTooLarge { bytes, bytes_max, .. } => {
+                return Self(deletion_too_large(bytes, bytes_max));
             }
             StoreError::InvalidImport => {
                 return Self(Status::invalid_argument(format!("etcdserver: {error}")));
@@ -360,6 +358,13 @@ pub(crate) fn cannot_renew() -> Status {
 /// Writing the backup failed.
 pub(crate) fn no_backup(error: &std::io::Error) -> Status {
     Status::unknown(format!("etcdserver: cannot create a backup: {error}"))
+}
+
+pub(crate) fn deletion_too_large(bytes: u64, bytes_max: u64) -> Status {
+    Status::resource_exhausted(format!(
+        "etcdserver: the deletion needs {bytes} bytes of memory, but only {bytes_max} are \
+         available; delete the keys in smaller ranges, or raise the memory limit"
+    ))
 }
 
 pub(crate) fn no_memory_for_backup(bytes: u64, bytes_max: u64) -> Status {

@@ -289,6 +289,24 @@ async fn a_deletion_is_limited_by_the_smallest_member() {
 }
 
 #[tokio::test]
+async fn a_deletion_that_cannot_carry_a_limit_is_refused_before_it_is_proposed() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = ServerOptions {
+        memory_limit_bytes: Some(SMALL),
+        feature_level_max: Some(features::MEMORY_LIMITS - 1),
+        ..ServerOptions::default()
+    };
+    let server = Server::start_with(ServerConfig::on_free_ports(dir.path()), options);
+    let server = Box::pin(server).await.unwrap();
+    assert!(server.ready().await);
+    let count = fill(&server.service, 0).await;
+    let Failure(status) = server.service.propose(delete("k/").encode()).await.unwrap_err();
+    assert!(status.message().contains("bytes of memory"), "{status}");
+    clear(&server.service, count).await;
+    assert_eq!(server.service.store.key_count(), 0);
+}
+
+#[tokio::test]
 async fn a_deletion_through_a_lagging_member_blocks_no_member() {
     let (members, mut servers) = cluster(&[LARGE; 3]).await;
     let lagging = servers.pop().unwrap();

@@ -262,6 +262,9 @@ impl Service {
 
     /// Replicates a command. Returns `None` if it was [stale](Reply::Stale).
     pub(crate) async fn try_propose(&self, command: Vec<u8>) -> Result<Option<Outcome>, Failure> {
+        if self.may_exceed_memory_without_limit() {
+            Box::pin(self.check_deletion(&command)).await?;
+        }
         let meters = &self.telemetry.meters;
         let pending = meters.proposal();
         let proposal = self.propose_in_turn(self.make_unique(command));
