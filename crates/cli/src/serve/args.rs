@@ -215,8 +215,8 @@ pub(crate) struct ServeArgs {
     #[arg(value_parser = size::parse::<u64>, help_heading = STORAGE)]
     log_bytes_max: u64,
 
-    /// Memory that this member may use; writes are rejected before it is reached. 0 disables the
-    /// limit (default: the limit of the cgroup or the machine, plus usable swap)
+    /// Memory that this member may use, at least 32 MiB; writes are rejected before it is reached. 0
+    /// disables the limit (default: the limit of the cgroup or the machine, plus usable swap)
     #[arg(long, value_name = "BYTES")]
     #[arg(value_parser = memory_limit, help_heading = LIMITS)]
     memory_limit_bytes: Option<u64>,

@@ -106,7 +106,7 @@ pub(super) fn health(
             applied_index: member.applied.map(kontiki::Index::get),
             is_safe_to_stop: member.is_safe_to_stop,
             is_partly_known: member.is_partly_known,
-            problems: member.problems.iter().map(|&it| problem(registry, member.id, it)).collect(),
+            problems: problems(registry, member.id, &member.problems),
             slowness: member.slowness.map(|cause| HealthProblem {
                 name: cause.name().to_owned(),
                 description: cause.to_string(),
@@ -133,6 +133,13 @@ pub(super) fn tolerated_failures(health: &Health) -> Option<i64> {
         Tolerance::Unavailable => Some(-1),
         _ => None,
     }
+}
+
+fn problems(registry: &MemberRegistry, of: NodeId, all: &[Problem]) -> Vec<HealthProblem> {
+    let mut described: Vec<_> = all.iter().map(|&it| problem(registry, of, it)).collect();
+    // A blocked member has two problems with one cause.
+    described.dedup_by(|a, b| a.description == b.description);
+    described
 }
 
 pub(super) fn problem(registry: &MemberRegistry, of: NodeId, problem: Problem) -> HealthProblem {

@@ -321,6 +321,16 @@ async fn open_store(
     let value_cache_bytes = settings.cache_bytes;
     let memory_limit_bytes = settings.limits.memory_bytes;
     tracing::info!(value_cache_bytes, memory_limit_bytes, "opening the store");
+    if let Some(available_bytes) = crate::detected_hard_limit()
+        && Some(available_bytes) < memory_limit_bytes
+    {
+        tracing::warn!(
+            memory_limit_bytes,
+            available_bytes,
+            "--memory-limit-bytes exceeds the memory of the cgroup or the machine, so this member \
+             can be killed before it rejects writes; lower or remove the flag",
+        );
+    }
     let options =
         queue_sizing(settings).limit_store(Sizing::of_store(&*disk, config).store_options());
     let options = StoreOptions { value_cache_bytes, ..options };
