@@ -357,6 +357,28 @@ async fn a_smaller_member_is_blocked_purges_its_log_and_resumes_from_a_snapshot(
 }
 
 #[tokio::test]
+async fn a_stalled_response_does_not_block_a_member_with_the_same_limit() {
+    let (_members, servers) = cluster(&[SMALL; 3]).await;
+    let follower = &servers[2].service;
+    let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
+    let _stalled = follower.store.pin_range(&range).unwrap();
+    // The keys of one round fit, but those of all rounds do not.
+    for first in [0, 25, 50] {
+        for number in first..first + 25 {
+            commit(&servers[0].service, &keys(number, 0)).await;
+        }
+        clear(&servers[0].service, first + 25).await;
+    }
+    let revision = servers[0].service.store.revision();
+    until("the follower has caught up", async || {
+        assert!(!follower.readiness.is_out_of_memory());
+        revision <= follower.store.revision()
+    })
+    .await;
+    assert_converges(&servers).await;
+}
+
+#[tokio::test]
 async fn a_blocked_member_does_not_replay_the_peak_from_its_log() {
     let (mut members, mut servers) = cluster(&[LARGE, LARGE, SMALL]).await;
     servers.pop().unwrap().shutdown().await.unwrap();

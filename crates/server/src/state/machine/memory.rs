@@ -55,7 +55,9 @@ impl KvMachine {
 
     fn make_room(&self, bytes: u64, room: impl Fn() -> u64) -> io::Result<u64> {
         if room() < bytes {
-            // The peers may have finished a compaction that is still pending here.
+            // The peers may have finished a compaction that is still pending here. Ending the
+            // responses that delay it costs less than being blocked, which deletes the store.
+            self.store.release_pins(self.store.compact_revision());
             self.store.flush().map_err(io::Error::other)?;
             while room() < bytes && self.store.compact_step().map_err(io::Error::other)? {}
         }
