@@ -32,6 +32,17 @@ def test_a_member_rejects_keys_at_its_limit_and_recovers(member: Member) -> None
     data.wait_until_writable()
 
 
+def test_a_member_restarts_although_its_keys_then_share_less(member: Member) -> None:
+    """Directories with a long path. Recovery divides them among other leaves than the writes did."""
+    data = Data(member)
+    member.call("KV/Put", pb.field(1, b"/z"))
+    keys = (b"%s%06d/%0190d" % (PREFIX, number // 100, number % 100) for number in range(3_000_000))
+    accepted = data.write((pb.put(key, b"x") for key in keys), 200)
+    assert data.is_full
+    member.crash_and_restart()
+    assert member.count(PREFIX) >= accepted
+
+
 def test_recovery_takes_little_more_memory_than_serving() -> None:
     with Member(1024) as member:
         member.start()

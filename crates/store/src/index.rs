@@ -294,9 +294,15 @@ impl KeyIndex {
         (self.totals.deleted * HEADER_BYTES + self.totals.deleted_key_bytes) as u64
     }
 
-    /// The memory used by keys and versions, excluding cached values.
+    /// The memory that keys and versions can take, excluding cached values. It includes what shared
+    /// prefixes currently save, which a budget cannot rely on.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.keys.heap_bytes() + self.totals.history_bytes
+        self.allocated_bytes() + self.keys.size().saved
+    }
+
+    /// The part of [`memory_bytes`](Self::memory_bytes) that is allocated now.
+    pub(crate) fn allocated_bytes(&self) -> usize {
+        self.keys.size().heap + self.totals.history_bytes
     }
 
     /// Counts the keys between two bounds that exist at `revision`. Only those near keys that have

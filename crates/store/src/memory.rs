@@ -55,8 +55,9 @@ impl State {
 }
 
 impl Store {
-    /// Returns the memory that keys, history, leases and metadata take. Deleting keys does not
-    /// increase it, and compaction releases it. It excludes the [value cache](Self::cached_bytes) and
+    /// Returns the memory that keys, history, leases and metadata can take. Keys count in full, although
+    /// they usually share their prefixes. Deleting keys does not increase it, and compaction releases
+    /// it. It excludes the [value cache](Self::cached_bytes) and
     /// the [unflushed frames](Self::unflushed_bytes). Does not block.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
@@ -147,6 +148,34 @@ fn key_growth(key: &[u8], has_lease: bool) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::allocated;
+    use crate::{PutRequest, Request, Store, StoreOptions};
+
+    #[test]
+    fn keys_share_their_prefixes() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut random = |len: usize| (0..len).map(|_| rng.lowercase()).collect::<String>();
+        let mut pods = Vec::new();
+        for namespace in 0..100 {
+            for _ in 0..20 {
+                let set =
+                    format!("/registry/pods/team-{namespace:04}/{}-{}", random(16), random(10));
+                pods.extend((0..10).map(|_| format!("{set}-{}", random(5))));
+            }
+        }
+        rng.shuffle(&mut pods);
+        let numbered = (0..20_000).map(|n| format!("k/{n:098}")).collect();
+        for (keys, bytes_max) in [(pods, 125), (numbered, 90)] {
+            let options = StoreOptions { background: false, ..StoreOptions::default() };
+            let store = Store::in_memory(options).unwrap();
+            let put =
+                |key: &String| PutRequest { key: key.clone().into(), ..PutRequest::default() };
+            let batch: Vec<_> =
+                (1..).zip(&keys).map(|(index, key)| (index, 1, Request::Put(put(key)))).collect();
+            store.apply(&batch, (batch.len() as u64, 1)).unwrap();
+            let per_key = store.shared().state.read().index.allocated_bytes() / keys.len();
+            assert!((72..=bytes_max).contains(&per_key), "{per_key} bytes for {}", keys[0]);
+        }
+    }
 
     #[test]
     fn allocations_are_rounded_to_size_classes() {

@@ -30,6 +30,7 @@ mod leaf;
 mod live;
 mod range;
 mod run;
+mod size;
 #[cfg(test)]
 mod tests;
 
@@ -49,6 +50,7 @@ use self::{
 
 pub(crate) use keys::KeyRef;
 pub(crate) use live::{LiveCount, Versioned};
+pub(crate) use size::Size;
 
 /// The maximum number of keys per leaf, and of leaves per branch. With a million keys, halving it
 /// makes insertion slightly faster and lookups slightly slower, and doubling it makes insertion
@@ -61,7 +63,7 @@ pub(crate) struct SortedMap<V, const N: usize = FANOUT> {
     branches: Run<Branch<V, N>>,
     len: usize,
     /// The total memory of the branches.
-    bytes: usize,
+    bytes: Size,
 }
 
 /// A sequence of leaves.
@@ -72,7 +74,7 @@ struct Branch<V, const N: usize> {
     len: usize,
     summary: Summary,
     /// The memory of the leaves, including their keys and values.
-    bytes: usize,
+    bytes: Size,
 }
 
 /// A position in the map: before the key at `at`, which may be the end of the leaf.
@@ -248,11 +250,12 @@ impl<V: Versioned, const N: usize> SortedMap<V, N> {
     }
 
     /// The memory of the keys, values and nodes, excluding what the values point to.
-    pub(crate) fn heap_bytes(&self) -> usize {
-        self.bytes + self.branches.len() * (size_of::<Branch<V, N>>() + size_of::<Key>())
+    pub(crate) fn size(&self) -> Size {
+        let branches = self.branches.len() * (size_of::<Branch<V, N>>() + size_of::<Key>());
+        self.bytes + branches.into()
     }
 
-    fn bytes_of(&self, branches: Range<usize>) -> usize {
+    fn bytes_of(&self, branches: Range<usize>) -> Size {
         self.branches[branches].iter().map(|branch| branch.bytes).sum()
     }
 
@@ -329,9 +332,9 @@ impl<V: Versioned, const N: usize> SortedMap<V, N> {
         let position = self.split_if_full(position, key);
         let branch = &mut self.branches[position.branch];
         let (before, after) = branch.update_leaf(position.leaf, |leaf| {
-            let before = leaf.heap_bytes();
+            let before = leaf.size();
             leaf.insert(position.at, key, value);
-            (before, leaf.heap_bytes())
+            (before, leaf.size())
         });
         branch.len += 1;
         branch.bytes = branch.bytes + after - before;
@@ -365,7 +368,7 @@ impl<V: Versioned, const N: usize> SortedMap<V, N> {
         let branch = &mut self.branches[position.branch];
         let bytes_of = |leaves: &Run<Leaf<V, N>>, count: usize| {
             let halves = leaves[position.leaf..][..count].iter();
-            leaves.heap_bytes() + halves.map(Leaf::heap_bytes).sum::<usize>()
+            halves.map(Leaf::size).sum::<Size>() + leaves.heap_bytes().into()
         };
         let before = bytes_of(&branch.leaves, 1);
         let left = &mut branch.leaves[position.leaf];
@@ -386,12 +389,12 @@ impl<V: Versioned, const N: usize> SortedMap<V, N> {
     /// Moves the leaves of a branch from index `half` on into a new one.
     fn split_branch(&mut self, at: usize, half: usize) {
         let left = &mut self.branches[at];
-        self.bytes -= left.bytes;
+        self.bytes = self.bytes - left.bytes;
         let (separator, leaves) = left.leaves.split_off(half);
         left.leaves.shrink();
         left.recount();
         self.branches.insert_after(at, separator, Branch::new(leaves));
-        self.bytes += self.bytes_of(at..at + 2);
+        self.bytes = self.bytes + self.bytes_of(at..at + 2);
     }
 }
 
@@ -410,7 +413,8 @@ fn separator<V: Versioned, const N: usize>(left: &Leaf<V, N>, right: &Leaf<V, N>
 
 impl<V: Versioned, const N: usize> Branch<V, N> {
     fn new(leaves: Run<Leaf<V, N>>) -> Self {
-        let mut branch = Self { leaves, len: 0, summary: Summary::default(), bytes: 0 };
+        let mut branch =
+            Self { leaves, len: 0, summary: Summary::default(), bytes: Size::default() };
         branch.recount();
         branch
     }
@@ -420,7 +424,7 @@ impl<V: Versioned, const N: usize> Branch<V, N> {
         let leaves = self.leaves.iter();
         self.len = leaves.clone().map(Leaf::len).sum();
         self.summary = Summary::total(leaves.clone().map(Leaf::summary));
-        self.bytes = self.leaves.heap_bytes() + leaves.map(Leaf::heap_bytes).sum::<usize>();
+        self.bytes = leaves.map(Leaf::size).sum::<Size>() + self.leaves.heap_bytes().into();
     }
 
     /// Changes a leaf and updates the summary. The caller accounts for added and removed keys.

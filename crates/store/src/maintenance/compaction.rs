@@ -257,9 +257,9 @@ impl Shared {
     /// number of the active segment if it was sealed early.
     fn walk_step(&self, pass: &mut Walk, work: &mut CompactionWork) -> Option<u64> {
         let mut state = self.state.write();
-        let memory_before = state.index.memory_bytes();
+        let memory_before = state.index.allocated_bytes();
         pass.cursor = state.remove_obsolete(pass.cursor.as_deref(), pass.revision);
-        work.released_bytes += memory_before.saturating_sub(state.index.memory_bytes()) as u64;
+        work.released_bytes += memory_before.saturating_sub(state.index.allocated_bytes()) as u64;
         work.use_turn(STEP_KEYS_BYTES);
         self.stats.update_memory(&state);
         let sealed_seq = if pass.cursor.is_none() { state.seal_obsolete_segment() } else { None };

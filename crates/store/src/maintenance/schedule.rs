@@ -59,7 +59,7 @@ impl Shared {
             if compaction.is_complete() { compaction.work.released_bytes } else { 0 }
         };
         let state = self.state.read();
-        let memory = state.index.memory_bytes() as u64;
+        let memory = state.index.allocated_bytes() as u64;
         // Each checkpoint causes the tables to be rewritten, which must not trigger the next one.
         self.checkpoint_interval(&state).saturating_add(state.tables.repeated_bytes()) <= since
             || RELEASED_BYTES_MIN.max(memory / RELEASED_DIVISOR) <= released
@@ -74,7 +74,7 @@ impl Shared {
     /// Checkpoints write about as much as the events between them, at most. Replaying those events
     /// takes about as long as loading the checkpoint.
     fn checkpoint_interval(&self, state: &State) -> u64 {
-        let memory = (state.index.memory_bytes() as u64).saturating_sub(EMPTY_INDEX_BYTES);
+        let memory = (state.index.allocated_bytes() as u64).saturating_sub(EMPTY_INDEX_BYTES);
         self.options.checkpoint_bytes.max(memory / MEMORY_PER_CHECKPOINT_BYTE)
     }
 }

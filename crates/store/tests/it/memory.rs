@@ -67,24 +67,21 @@ fn deleting_needs_no_memory_and_compaction_releases_it() {
     assert!(store.memory_bytes() < full / 50, "{} of {full} bytes remain", store.memory_bytes());
 }
 
+/// Each directory fills one leaf, which then loses its prefix to a short key or to a merge.
 #[test]
-fn keys_share_their_prefixes() {
-    let mut rng = fastrand::Rng::with_seed(1);
-    let mut random = |len: usize| (0..len).map(|_| rng.lowercase()).collect::<String>();
-    let mut pods = Vec::new();
-    for namespace in 0..100 {
-        for _ in 0..20 {
-            let set = format!("/registry/pods/team-{namespace:04}/{}-{}", random(16), random(10));
-            pods.extend((0..10).map(|_| format!("{set}-{}", random(5))));
-        }
+fn the_count_does_not_rely_on_shared_prefixes() {
+    let name = |directory: usize, number: usize| format!("t/{directory:04}/{number:0480}");
+    let store = store();
+    apply_put(&store, "z", "");
+    create(&store, &(0..100 * 48).map(|n| name(n / 48, n % 48)).collect::<Vec<_>>());
+    let full = store.memory_bytes();
+    create(&store, &(0..100).map(|n| format!("t/{n:04}/index")).collect::<Vec<_>>());
+    assert!(store.memory_bytes() < full + full / 10, "{} after {full}", store.memory_bytes());
+    for directory in 0..100 {
+        apply_delete(&store, delete(&name(directory, 24), &name(directory, 99)));
     }
-    rng.shuffle(&mut pods);
-    for (keys, bytes_max) in [(pods, 125), (numbered(0..20_000), 90)] {
-        let store = store();
-        create(&store, &keys);
-        let per_key = store.memory_bytes() / keys.len() as u64;
-        assert!((72..=bytes_max).contains(&per_key), "{per_key} bytes for {}", keys[0]);
-    }
+    compact_all(&store);
+    assert!(store.memory_bytes() < full, "{} after {full}", store.memory_bytes());
 }
 
 #[test]

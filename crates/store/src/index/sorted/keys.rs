@@ -10,6 +10,7 @@
 
 use std::{cmp::Ordering, fmt, hint::black_box, mem};
 
+use super::Size;
 use crate::{
     index::key::{Key, Probe},
     memory::allocated,
@@ -211,14 +212,17 @@ impl Keys {
         }
     }
 
-    pub(super) fn heap_bytes(&self) -> usize {
+    pub(super) fn size(&self) -> Size {
         match self {
-            Self::Packed(Packed { bytes, slots, .. }) => {
-                allocated(bytes.capacity()) + allocated(slots.capacity() * size_of::<Slot>())
+            Self::Packed(Packed { bytes, slots, prefix_len }) => {
+                let names = allocated(bytes.capacity());
+                let unshared = allocated(bytes.len() + prefix_len * slots.len().saturating_sub(1));
+                let heap = names + allocated(slots.capacity() * size_of::<Slot>());
+                Size { heap, saved: unshared.saturating_sub(names) }
             }
             Self::Separate(keys) => {
-                allocated(keys.capacity() * size_of::<Key>())
-                    + keys.iter().map(Key::heap_bytes).sum::<usize>()
+                let names: usize = keys.iter().map(Key::heap_bytes).sum();
+                Size::from(names + allocated(keys.capacity() * size_of::<Key>()))
             }
         }
     }

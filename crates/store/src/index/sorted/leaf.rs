@@ -8,6 +8,7 @@ use crate::{
 };
 
 use super::{
+    Size,
     keys::{KeyRef, Keys},
     live::{Summary, Versioned},
     run::Node,
@@ -77,8 +78,8 @@ impl<V: Versioned, const N: usize> Leaf<V, N> {
     }
 
     /// The memory of the keys and values, excluding what the values point to.
-    pub(super) fn heap_bytes(&self) -> usize {
-        self.keys.heap_bytes() + allocated(self.values.capacity() * size_of::<V>())
+    pub(super) fn size(&self) -> Size {
+        self.keys.size() + allocated(self.values.capacity() * size_of::<V>()).into()
     }
 
     /// Iterates over the items in an index range.

@@ -7,7 +7,7 @@ use std::{
 
 use fastrand::Rng;
 
-use super::{Entry, KeyRef, Leaf, Run, SortedMap, Summary, Versioned, split_last};
+use super::{Entry, KeyRef, Leaf, Run, Size, SortedMap, Summary, Versioned, split_last};
 use crate::{api::range_end::Bounds, index::key::Key};
 
 /// The highest byte is the revision. Bit 0 says whether the value is live since then, and bit 1
@@ -99,8 +99,8 @@ impl<const N: usize> SortedMap<u64, N> {
             }
             assert_separated(&branch.leaves);
             assert_summary(branch.summary, Summary::total(branch.leaves.iter().map(Leaf::summary)));
-            let leaf_bytes: usize = branch.leaves.iter().map(Leaf::heap_bytes).sum();
-            assert_eq!(branch.bytes, branch.leaves.heap_bytes() + leaf_bytes);
+            let leaf_bytes: Size = branch.leaves.iter().map(Leaf::size).sum();
+            assert_eq!(branch.bytes, leaf_bytes + branch.leaves.heap_bytes().into());
             assert_eq!(branch.len, branch_len);
             len += branch_len;
         }
