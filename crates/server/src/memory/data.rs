@@ -29,6 +29,9 @@ const KERNEL_MARGINS: u64 = 3;
 /// A snapshot leaves the cache and the clients alone if they use less than this fraction of its room.
 const LENT_DIVISOR: u64 = 8;
 
+/// The frames of consecutive deletions that the allocator may hold at once.
+const RETAINED_FRAMES: u64 = 3;
+
 /// How often a large allocation waits for the allocator to return freed memory.
 const ALLOCATOR_WAITS_MAX: usize = 30;
 
@@ -246,10 +249,11 @@ impl MemoryBudget {
         self.growth_bytes_max(store).saturating_add(self.margin_bytes())
     }
 
-    /// Whether a frame of `bytes` fits without taking memory from the cache or from clients.
+    /// Whether a frame of `bytes` needs no [claim](Self::claim).
     pub(crate) fn has_unused(&self, bytes: u64) -> bool {
+        let gaps = self.store.occupied.load(Ordering::Relaxed).saturating_sub(self.used_bytes());
         let unused = self.cache_bytes_max().saturating_sub(self.cache.load(Ordering::Relaxed));
-        bytes <= unused.max(self.capacity.queue_bytes())
+        bytes <= (unused.saturating_sub(gaps) / RETAINED_FRAMES).max(self.capacity.queue_bytes())
     }
 
     /// Frees `bytes` for the frame of a deletion. Blocks.
