@@ -47,6 +47,9 @@ pub(crate) struct Options {
     /// Seconds of writes before each compaction
     #[arg(long, default_value_t = 20.0, value_parser = parse_positive)]
     seconds: f64,
+    /// Seconds after which the list is abandoned
+    #[arg(long, default_value_t = 900.0, value_parser = parse_positive, value_name = "SECONDS")]
+    list_seconds: f64,
     /// Directory on a disk for the temporary server data
     #[arg(long, default_value = "target/bench", value_name = "DIR")]
     data_dir: PathBuf,
@@ -107,7 +110,8 @@ fn measure(server: &Server, data: Data, options: &Options) -> Result<String> {
     let flags: &[_] = if server.is_kontiki { &[] } else { &[ETCD_QUOTA] };
     cluster.start(server, Layout { members: 1, flags, ..Layout::default() })?;
     let interval = Duration::from_secs_f64(options.seconds);
-    let mut member = Member { cluster, data, namespaces: 0, interval };
+    let list_time_max = Duration::from_secs_f64(options.list_seconds);
+    let mut member = Member { cluster, data, namespaces: 0, interval, list_time_max };
     let mut table = format!(
         "\n{}\n\n| Operation | Result | Peak memory, MiB | Data in memory, MiB | Limit, MiB |\n\
          | --- | --- | ---: | ---: | ---: |\n",

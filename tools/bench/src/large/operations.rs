@@ -19,7 +19,7 @@ use crate::{
     protocol::{blocking::Client, etcd, status::status_of},
 };
 
-/// The limit for a restart, a response and a whole list.
+/// The limit for a restart and for a response.
 const TIMEOUT: Duration = Duration::from_secs(900);
 
 const WRITE_BYTES_PER_SECOND: f64 = 20e6;
@@ -32,6 +32,7 @@ pub(super) struct Member {
     pub(super) namespaces: u64,
     /// The time before each compaction.
     pub(super) interval: Duration,
+    pub(super) list_time_max: Duration,
 }
 
 impl Member {
@@ -101,7 +102,7 @@ impl Member {
 
     pub(super) fn list(&mut self) -> Result<String> {
         let start = Instant::now();
-        let keys = self.connect()?.list(|_| start.elapsed() < TIMEOUT)?;
+        let keys = self.connect()?.list(|_| start.elapsed() < self.list_time_max)?;
         if keys != self.keys() {
             return Err(format!("{keys} of {} keys in {:.1?}", self.keys(), start.elapsed()));
         }
