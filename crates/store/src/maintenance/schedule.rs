@@ -1,12 +1,16 @@
 //! Decides when a checkpoint is due, and shares the writer thread between it and compaction.
 //!
 //! The two exclude each other, and a checkpoint takes time in proportion to the index. The interval
-//! therefore grows with the index, and compaction has a turn of equal size after each checkpoint.
+//! therefore grows with the index, and compaction has a turn of several intervals after each checkpoint.
 
 use crate::{error::Fatal, mvcc::state::State, store::Shared};
 
 /// A checkpoint is about this many times smaller than the index in memory.
 const MEMORY_PER_CHECKPOINT_BYTE: u64 = 3;
+
+/// Compaction's turn, in checkpoint intervals. It must cover the writes during the checkpoint and
+/// during the turn itself, and a rewrite reads more than it reclaims.
+const TURN_INTERVALS: u64 = 4;
 
 /// The memory of an almost empty index, which says nothing about the size of its checkpoint.
 const EMPTY_INDEX_BYTES: u64 = 64 << 10;
@@ -67,7 +71,8 @@ impl Shared {
 
     /// Starts a new interval, in which compaction has the first turn.
     pub(crate) fn begin_checkpoint_interval(&self) {
-        let turn_bytes = self.checkpoint_interval(&self.state.read());
+        let turn_bytes =
+            self.checkpoint_interval(&self.state.read()).saturating_mul(TURN_INTERVALS);
         self.compaction.lock().work = CompactionWork { turn_bytes, ..CompactionWork::default() };
     }
 

@@ -134,6 +134,30 @@ fn compaction_completes_while_checkpoints_are_always_due() {
     }
 }
 
+/// Otherwise the obsolete data would grow without bound while checkpoints are always due.
+#[test]
+fn compaction_reclaims_more_between_two_checkpoints_than_makes_one_due() {
+    let interval = 4 << 20;
+    let fixture = Fixture::new(interval);
+    let store = fixture.open();
+    fill(&store, 0..16_000, 1_000);
+    fill(&store, 0..16_000, 1_000);
+    apply_compact(&store, store.revision()).unwrap();
+    let until_checkpoint = || {
+        let previous = files(&fixture.disk, "ck");
+        store.flush().unwrap();
+        let size = store.size_bytes();
+        while files(&fixture.disk, "ck") == previous {
+            assert!(store.compact_step().unwrap());
+        }
+        size.saturating_sub(store.size_bytes())
+    };
+    until_checkpoint();
+    fill(&store, 16_000..21_000, 1_000);
+    let reclaimed = until_checkpoint();
+    assert!(interval < reclaimed, "{reclaimed} bytes");
+}
+
 /// The checkpoint still has the deleted keys, and neither their puts nor their tombstones remain.
 #[test]
 fn a_checkpoint_stays_usable_after_its_keys_are_compacted_away() {
