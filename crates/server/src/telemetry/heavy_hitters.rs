@@ -5,7 +5,7 @@
 //! count. Frequent names are therefore retained regardless of how many others occur. Reports
 //! exclude inherited counts.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, mem};
 
 /// The number of tracked names. Any name with over 1% of all requests is guaranteed an entry.
 const CAPACITY: usize = 100;
@@ -41,40 +41,52 @@ impl Load {
 /// The counters of one name.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hitter {
-    /// The count inherited from the evicted entry.
-    inherited: u64,
-    requests: u64,
     pub(crate) by_method: BTreeMap<&'static str, Load>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct HeavyHitters(BTreeMap<Vec<u8>, Hitter>);
+pub(crate) struct HeavyHitters {
+    /// The index of each name in `entries` and `counts`.
+    slots: BTreeMap<Vec<u8>, usize>,
+    entries: Vec<(Vec<u8>, Hitter)>,
+    /// The requests of each entry plus the count that it inherited. They are stored together, because
+    /// every untracked name searches them.
+    counts: Vec<u64>,
+}
 
 impl HeavyHitters {
     pub(crate) fn add(&mut self, name: &[u8], method: &'static str, load: Load) {
-        let hitter = match self.0.get_mut(name) {
-            Some(hitter) => hitter,
-            None => {
-                let inherited = if self.0.len() < CAPACITY { 0 } else { self.evict_min() };
-                let new = Hitter { inherited, ..Hitter::default() };
-                self.0.entry(name.to_vec()).or_insert(new)
+        let slot = match self.slots.get(name) {
+            Some(&slot) => slot,
+            None => self.track(name),
+        };
+        self.counts[slot] += load.requests;
+        self.entries[slot].1.by_method.entry(method).or_default().add(load);
+    }
+
+    /// Returns the slot for a new name. In a full sketch, it replaces the entry with the lowest count.
+    fn track(&mut self, name: &[u8]) -> usize {
+        let entry = (name.to_vec(), Hitter::default());
+        let least = self.counts.iter().enumerate().min_by_key(|(_, count)| **count);
+        let slot = match least {
+            Some((slot, _)) if self.entries.len() == CAPACITY => {
+                let (evicted, _) = mem::replace(&mut self.entries[slot], entry);
+                self.slots.remove(&evicted);
+                slot
+            }
+            _ => {
+                self.entries.push(entry);
+                self.counts.push(0);
+                self.entries.len() - 1
             }
         };
-        hitter.requests += load.requests;
-        hitter.by_method.entry(method).or_default().add(load);
+        self.slots.insert(name.to_vec(), slot);
+        slot
     }
 
-    /// Evicts the entry with the lowest count and returns that count.
-    fn evict_min(&mut self) -> u64 {
-        let least = self.0.iter().min_by_key(|(_, hitter)| hitter.inherited + hitter.requests);
-        let least = least.map(|(name, hitter)| (name.clone(), hitter.inherited + hitter.requests));
-        let Some((name, count)) = least else { return 0 };
-        self.0.remove(&name);
-        count
-    }
-
+    /// The tracked names, in ascending order.
     pub(crate) fn all(&self) -> impl Iterator<Item = (&[u8], &Hitter)> {
-        self.0.iter().map(|(name, hitter)| (&**name, hitter))
+        self.slots.iter().map(|(name, &slot)| (&**name, &self.entries[slot].1))
     }
 }
 

@@ -266,6 +266,7 @@ impl KeyEntry {
     }
 
     /// The version that is live at `revision`.
+    #[inline]
     pub(crate) fn at(&self, revision: i64) -> Option<Hit<'_>> {
         if self.newest.main <= revision {
             if self.is_tombstone() {

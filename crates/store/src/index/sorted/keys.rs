@@ -239,6 +239,7 @@ impl<'a> KeyRef<'a> {
     }
 
     /// Returns the bytes of the key, and assembles them in `scratch` if necessary.
+    #[inline]
     pub(crate) fn load<'b>(self, scratch: &'b mut Vec<u8>) -> &'b [u8]
     where
         'a: 'b,
