@@ -40,8 +40,8 @@ pub(crate) struct HashWindow {
     is_complete: bool,
     /// The hash of the window's entries, or 0 if there are none yet.
     entries: u64,
-    /// The value of [`StateHash::changes`] at the start of the window.
-    changes: u64,
+    /// The value of [`StateHash::changes`] at the start of the window, if there was a state hash.
+    changes: Option<u64>,
 }
 
 impl HashWindow {
@@ -53,7 +53,7 @@ impl HashWindow {
     /// Resumes hashing after `applied`. `state` is the state machine's hash at that index.
     pub(crate) fn after(applied: Index, length: u64, state: Option<StateHash>) -> Self {
         let is_complete = applied.get().is_multiple_of(length);
-        Self { length, is_complete, entries: 0, changes: state.map_or(0, |state| state.changes) }
+        Self { length, is_complete, entries: 0, changes: state.map(|state| state.changes) }
     }
 
     pub(crate) fn length(&self) -> u64 {
@@ -85,10 +85,12 @@ impl HashWindow {
 
     /// Returns the hashes at index `at`, given the state machine's hash there.
     pub(crate) fn hash(&self, at: Index, state: Option<StateHash>) -> AppliedHash {
+        // A state machine that has failed within the window has made an unknown part of its changes.
+        let is_comparable = state.is_some() == self.changes.is_some();
         let StateHash { scheme, state, changes } = state.unwrap_or_default();
-        let history = mix(self.entries ^ mix(changes.wrapping_sub(self.changes)));
+        let history = mix(self.entries ^ mix(changes.wrapping_sub(self.changes.unwrap_or(0))));
         // Report the history of the window that ends at `at`, never of the empty window after it.
-        let has_history = self.is_complete && self.entries != 0;
+        let has_history = self.is_complete && self.entries != 0 && is_comparable;
         AppliedHash { at, scheme, state, history: has_history.then_some(history) }
     }
 }
@@ -99,4 +101,23 @@ fn mix(value: u64) -> u64 {
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     value ^ (value >> 31)
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_raft::EntryId;
+
+    use super::*;
+
+    #[test]
+    fn a_window_in_which_the_state_machine_fails_has_no_history() {
+        let history = |start, end| {
+            let mut window = HashWindow::after(Index(0), 16, start);
+            window.add(&[Entry::new(EntryId::new(1, 1), Payload::Blank)]);
+            window.hash(Index(1), end).history
+        };
+        let healthy = Some(StateHash::new(1, 2).with_changes(3));
+        assert_eq!(history(healthy, None), None, "it would differ from one that failed earlier");
+        assert!(history(None, None).is_some() && history(healthy, healthy).is_some());
+    }
 }

@@ -28,6 +28,9 @@ pub(super) const MEMBERS: u64 = 3;
 /// The number of clients that fill the memory.
 const WRITERS: u64 = 8;
 
+/// Enough for heartbeats, but not for catching up.
+const LAGGING_BYTES_PER_SECOND: u64 = 10_000;
+
 /// Allows for a snapshot that turns out not to fit, and for the backoff after it.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -113,11 +116,23 @@ pub(super) fn outgrow_smallest(
     world.heal_all();
     world.start_all()?;
     // It then meets the data in the leader's log, or in a snapshot.
-    if rng.percent(40) {
+    let is_stopped = rng.percent(40);
+    if is_stopped {
         world.stop(smallest);
+    }
+    let lagging =
+        world.node_ids().find(|id| *id != smallest).filter(|_| !is_stopped && rng.percent(60));
+    if let Some(lagging) = lagging {
+        for id in (1..=MEMBERS).map(NodeId).filter(|id| *id != lagging) {
+            world.cut(id, lagging);
+            world.cut(lagging, id);
+        }
     }
     (0..WRITERS).for_each(|_| simulation.spawn(workload::fill_memory));
     wait_for_clients(world, simulation)?;
+    if let Some(lagging) = lagging {
+        delete_through(world, simulation, lagging)?;
+    }
     for has_crashed in [false, true] {
         world.start_all()?;
         let is_blocked = |_: &World| simulation.with_machine(smallest, Machine::is_out_of_memory);
@@ -136,6 +151,22 @@ pub(super) fn outgrow_smallest(
         hashes.iter().all(|hash| hash.is_some() && *hash == hashes[0])
     })?;
     simulation.cluster.model.borrow_mut().coverage.count(Covered::MemoryRecovery);
+    Ok(())
+}
+
+/// Deletes all keys through a member that has missed them, and so overestimates the free memory.
+fn delete_through(
+    world: &mut World,
+    simulation: &Simulation,
+    lagging: NodeId,
+) -> Result<(), Failure> {
+    world.heal_all();
+    for id in (1..=MEMBERS).map(NodeId).filter(|id| *id != lagging) {
+        world.slow(id, lagging, LAGGING_BYTES_PER_SECOND);
+    }
+    simulation.spawn(async move |client| workload::delete_all(client, lagging).await);
+    wait_for_clients(world, simulation)?;
+    world.heal_all();
     Ok(())
 }
 

@@ -28,7 +28,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[(
             "flush_to",
             "self.deletion_limit(index)",
-            "self.deletion_limit(index).map(|_| self.machine.memory.capacity_bytes() * 2 / 3)",
+            "self.deletion_limit(index).map(|_| self.machine.memory.capacity_bytes() / 3 * 2)",
         )],
     },
     Mutant {

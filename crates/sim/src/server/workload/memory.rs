@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kontiki::NodeId;
 use kontiki_server::proto::etcdserverpb::{self as pb, request_op::Request};
 
 use super::space;
@@ -47,6 +48,18 @@ fn puts(client: &Client) -> pb::TxnRequest {
     pb::TxnRequest { success: (0..32).map(put).collect(), ..Default::default() }
 }
 
+fn deletion(prefix: &str) -> pb::DeleteRangeRequest {
+    let range_end = format!("{prefix}~").into();
+    pb::DeleteRangeRequest { key: prefix.to_owned().into(), range_end, prev_kv: false }
+}
+
+/// Tries to delete all keys at once. That may be refused, but must not block a member.
+pub(crate) async fn delete_all(client: Client, member: NodeId) {
+    for _ in 0..3 {
+        drop(client.call(member, Intent::Write(BULK_PREFIX.into()), deletion(BULK_PREFIX)).await);
+    }
+}
+
 /// Deletes the keys, in smaller ranges if the server asks for that, and compacts.
 pub(crate) async fn free_memory(client: Client) {
     let deadline = client.now() + TIMEOUT;
@@ -60,12 +73,7 @@ pub(crate) async fn free_memory(client: Client) {
             client.pause(500).await;
             continue;
         };
-        let request = pb::DeleteRangeRequest {
-            key: prefix.clone().into(),
-            range_end: format!("{prefix}~").into(),
-            prev_kv: false,
-        };
-        match client.call(member, Intent::Write(BULK_PREFIX.into()), request).await {
+        match client.call(member, Intent::Write(BULK_PREFIX.into()), deletion(&prefix)).await {
             Ok(_) => {}
             Err(status) if status.message().contains("smaller ranges") => {
                 client.count(Covered::RefusedDeletion);
