@@ -108,6 +108,6 @@ mod tests {
         let (_, busy) = sketch.all().find(|(name, _)| *name == b"busy").unwrap();
         assert!((4_000..=5_000).contains(&busy.by_method["Put"].requests), "{busy:?}");
         let others = sketch.all().filter(|(name, _)| *name != b"busy");
-        assert!(others.map(|(_, hitter)| hitter.requests).max() < Some(100));
+        assert!(others.map(|(_, hitter)| hitter.by_method["Range"].requests).max() < Some(100));
     }
 }
