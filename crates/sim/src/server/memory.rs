@@ -120,18 +120,22 @@ pub(super) fn outgrow_smallest(
     if is_stopped {
         world.stop(smallest);
     }
-    let lagging =
-        world.node_ids().find(|id| *id != smallest).filter(|_| !is_stopped && rng.percent(60));
+    (0..WRITERS).for_each(|_| simulation.spawn(workload::fill_memory));
+    let lagging = world.node_ids().find(|id| *id != smallest).filter(|_| !is_stopped);
     if let Some(lagging) = lagging {
+        // Until it learns that the smallest member is blocked, that one limits its deletions.
+        world.run_until(RESUME_TIMEOUT, |_| {
+            simulation.with_machine(smallest, Machine::is_out_of_memory)
+        })?;
+        world.run_for(rng.millis(50..=300))?;
         for id in (1..=MEMBERS).map(NodeId).filter(|id| *id != lagging) {
             world.cut(id, lagging);
             world.cut(lagging, id);
         }
     }
-    (0..WRITERS).for_each(|_| simulation.spawn(workload::fill_memory));
     wait_for_clients(world, simulation)?;
     if let Some(lagging) = lagging {
-        delete_through(world, simulation, lagging)?;
+        delete_through(world, simulation, lagging, smallest)?;
     }
     for has_crashed in [false, true] {
         world.start_all()?;
@@ -154,20 +158,27 @@ pub(super) fn outgrow_smallest(
     Ok(())
 }
 
-/// Deletes all keys through a member that has missed them, and so overestimates the free memory.
+/// Deletes keys through a member that has missed them, and so overestimates the free memory.
 fn delete_through(
     world: &mut World,
     simulation: &Simulation,
     lagging: NodeId,
+    smallest: NodeId,
 ) -> Result<(), Failure> {
     world.heal_all();
     for id in (1..=MEMBERS).map(NodeId).filter(|id| *id != lagging) {
         world.slow(id, lagging, LAGGING_BYTES_PER_SECOND);
     }
-    simulation.spawn(async move |client| workload::delete_all(client, lagging).await);
+    world.run_for(Duration::from_secs(1))?; // it finds the leader
+    simulation.spawn(async move |client| workload::delete_most(client, lagging).await);
     wait_for_clients(world, simulation)?;
     world.heal_all();
-    Ok(())
+    world.run_for(Duration::from_secs(2))?;
+    let mut others = world.node_ids().filter(|id| ![lagging, smallest].contains(id));
+    match others.find(|id| simulation.with_machine(*id, Machine::is_out_of_memory)) {
+        Some(id) => Err(world.failure(format!("a deletion has blocked {id}, which held all keys"))),
+        None => Ok(()),
+    }
 }
 
 fn expect(

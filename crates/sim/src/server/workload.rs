@@ -24,7 +24,7 @@ pub(super) use kv::{read_and_write, scan_anonymously};
 pub(super) use leases::{await_expiry, detect_outages, hold_leases};
 pub(super) use locks::{contend, observe};
 pub(super) use maintenance::{import, interfere};
-pub(super) use memory::{delete_all, fill_memory, free_memory};
+pub(super) use memory::{delete_most, fill_memory, free_memory};
 pub(super) use operator::{add_witness, back_up, change_members};
 pub(super) use probe::probe;
 pub(super) use space::{WRITERS_MAX, exhaust_and_recover, write_bulk};

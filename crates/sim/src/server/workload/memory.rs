@@ -53,10 +53,14 @@ fn deletion(prefix: &str) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key: prefix.to_owned().into(), range_end, prev_kv: false }
 }
 
-/// Tries to delete all keys at once. That may be refused, but must not block a member.
-pub(crate) async fn delete_all(client: Client, member: NodeId) {
-    for _ in 0..3 {
-        drop(client.call(member, Intent::Write(BULK_PREFIX.into()), deletion(BULK_PREFIX)).await);
+/// Tries to delete as many keys at once as the limit allows, which must not block a member.
+pub(crate) async fn delete_most(client: Client, member: NodeId) {
+    for end in ["~", "d", "b", "9", "7", "5"] {
+        let range_end = format!("{BULK_PREFIX}{end}").into();
+        let request = pb::DeleteRangeRequest { range_end, ..deletion(BULK_PREFIX) };
+        // The member learns the result only once it has caught up, so all are sent in time.
+        let call = client.call(member, Intent::Write(BULK_PREFIX.into()), request);
+        client.timeout(Duration::from_millis(400), call).await;
     }
 }
 
