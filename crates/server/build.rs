@@ -20,7 +20,7 @@ const FILES: [&str; 8] = [
 ];
 
 /// Kontiki's own unary methods, whose messages are declared in `src/proto.rs`.
-const EXTENSIONS: [(&str, &str); 7] = [
+const EXTENSIONS: [(&str, &str); 8] = [
     ("kontikipb.Cluster", "WitnessAdd"),
     ("kontikipb.Maintenance", "Redundancy"),
     ("kontikipb.Cluster", "MemberReplace"),
@@ -28,6 +28,7 @@ const EXTENSIONS: [(&str, &str); 7] = [
     ("kontikipb.Maintenance", "Top"),
     ("kontikipb.Maintenance", "Timeline"),
     ("kontikipb.Maintenance", "Health"),
+    ("kontikipb.Maintenance", "ArchiveSnapshot"),
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

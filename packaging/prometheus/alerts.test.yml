@@ -158,3 +158,20 @@ tests:
       - expr: count(ALERTS{alertname=~"KontikiA.*",alertstate="firing"})
         eval_time: 19m
         exp_samples: [{labels: '{}', value: 3}]
+
+  - name: uploads succeed, but the archive is unhealthy in every other way
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_archive_lag_seconds{job="kontiki",instance="n1"}', values: 2x90}
+      - {series: 'kontiki_archive_verified_age_seconds{job="kontiki",instance="n1"}', values: 30x9 90+60x80}
+      - {series: 'kontiki_archive_damaged_objects_total{job="kontiki",instance="n1"}', values: 0x69 1x20}
+      - {series: 'kontiki_archive_retention_failures_total{job="kontiki",instance="n1"}', values: 0x9 1+1x80}
+      - {series: 'kontiki_archive_lacks_access{job="kontiki",instance="n2"}', values: 0x9 1x80}
+      - {series: 'kontiki_archive_clock_is_disputed{job="kontiki",instance="n1"}', values: 0x9 1x80}
+    promql_expr_test:
+      - expr: ALERTS{alertname=~"KontikiA.*"}
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(ALERTS{alertname=~"KontikiA.*",alertstate="firing"})
+        eval_time: 85m
+        exp_samples: [{labels: '{}', value: 5}]

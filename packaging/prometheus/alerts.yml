@@ -151,6 +151,45 @@ groups:
           summary: "Recent writes cannot be restored from the archive. Check the log of the leader."
           runbook: operations/continuous-backup.md
 
+      - alert: KontikiArchiveUnverified
+        expr: min by (job) (kontiki_archive_verified_age_seconds) > 300
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "No recent point of the archive has been read back intact. Check the log of the leader."
+          runbook: operations/continuous-backup.md
+
+      - alert: KontikiArchiveDamaged
+        expr: increase(kontiki_archive_damaged_objects_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The destination has lost or altered an object. `kontiki archive verify` shows what remains."
+          runbook: operations/continuous-backup.md
+
+      - alert: KontikiArchiveRetentionFailing
+        expr: increase(kontiki_archive_retention_failures_total[30m]) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "Expired objects cannot be deleted from the archive. Check the log of {{ $labels.instance }}."
+          runbook: operations/continuous-backup.md
+
+      - alert: KontikiArchiveInaccessible
+        expr: kontiki_archive_lacks_access == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the archive, so uploads would stop if it became the leader."
+          runbook: operations/continuous-backup.md
+
+      - alert: KontikiArchiveClockDisputed
+        expr: kontiki_archive_clock_is_disputed == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The members' clocks disagree, so the archive cannot be restored by time."
+          runbook: operations/continuous-backup.md
+
       - alert: KontikiArchiveGap
         expr: increase(kontiki_archive_gaps_total[1h]) > 0
         labels: {severity: warning}

@@ -22,6 +22,7 @@ mod simulator;
 mod size;
 mod supervisor;
 mod text_file;
+mod time;
 
 use std::{
     env,
@@ -82,7 +83,7 @@ enum Command {
     Sim(sim::SimArgs),
     /// Force a new cluster from one surviving member after quorum loss (may lose data)
     Rebuild(rebuild::RebuildArgs),
-    /// List, verify, restore or export a continuous backup
+    /// List, verify, restore or manage a continuous backup
     Archive(Box<client::ArchiveArgs>),
     /// Print a shell completion script
     Completion(completion::CompletionArgs),
@@ -162,7 +163,7 @@ fn run(command: Command) -> Result<(), Failure> {
         Command::Labs(args) => labs::run(args, &mut stdout),
         #[cfg(feature = "sim")]
         Command::Sim(args) => sim::run(&args, &mut stdout),
-        Command::Rebuild(args) => rebuild::run(args, &mut stdout),
+        Command::Rebuild(args) => one_thread()?.block_on(rebuild::run(args, &mut stdout)),
         Command::Archive(args) => one_thread()?.block_on(args.run(&mut stdout)),
         Command::Bench(args) => {
             let report = one_thread()?.block_on(bench::run(*args))?;

@@ -6,9 +6,15 @@ use std::{
 };
 
 use clap::Args;
-use kontiki_server::Rebuild;
+use kontiki_server::{
+    Rebuild,
+    archive::{ArchiveError, Timeline, bump_above},
+};
 
-use crate::failure::{Failure, with_causes};
+use crate::{
+    client::{Location, warn_of_unreadable},
+    failure::{Failure, with_causes},
+};
 
 const HELP: &str = "\
 Use this command only when a majority of the voters is permanently lost. It turns the member in
@@ -25,7 +31,7 @@ and kontiki_applied_index. Stop that member, and rebuild only that one. Then add
 as new members with empty data directories, using `kontiki members add`.
 
 Example:
-  kontiki rebuild --data-dir /var/lib/kontiki
+  kontiki rebuild --data-dir /var/lib/kontiki --bump-revision
   kontiki serve --name n1 --data-dir /var/lib/kontiki …    # with the same flags as before";
 
 /// The text that the user must type to confirm.
@@ -49,11 +55,77 @@ pub(crate) struct RebuildArgs {
     /// Skip the confirmation prompt
     #[arg(long)]
     i_accept_data_loss: bool,
+
+    /// Raise the revision and discard the history, so that no lost revision is reused. COUNT
+    /// defaults to 1000000000, or a multiple that exceeds every timeline of the archive
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(i64).range(0..=1 << 58))]
+    #[expect(
+        clippy::option_option,
+        reason = "this is how clap models a flag with an optional value"
+    )]
+    bump_revision: Option<Option<i64>>,
+
+    #[command(flatten)]
+    archive: Location,
 }
 
-pub(crate) fn run(args: RebuildArgs, stdout: &mut dyn io::Write) -> Result<(), Failure> {
-    let mut rebuild = Rebuild::new(args.data_dir);
-    rebuild.peer_url = args.peer_url;
+/// Lists the archive, if there is one. A rebuild must also work while that is unavailable.
+async fn timelines(location: &Location, stdout: &mut dyn io::Write) -> io::Result<Vec<Timeline>> {
+    let listed = async {
+        let Some(archive) = location.open()? else { return Ok(Vec::new()) };
+        match archive.timelines(None).await {
+            Err(ArchiveError::Empty) => Ok(Vec::new()),
+            result => result.map_err(Failure::from),
+        }
+    };
+    listed.await.or_else(|failure| {
+        writeln!(stdout, "Warning: cannot compare this member with the archive: {failure}")?;
+        Ok(Vec::new())
+    })
+}
+
+/// Returns the revision bump, and warns about the revisions that are lost or reused.
+async fn plan_bump(
+    args: &RebuildArgs,
+    rebuild: &Rebuild,
+    stdout: &mut dyn io::Write,
+) -> Result<i64, Failure> {
+    let timelines = timelines(&args.archive, stdout).await?;
+    warn_of_unreadable(&timelines);
+    let mut revision = 1;
+    if let Some(highest) = timelines.iter().filter_map(Timeline::highest_revision).max() {
+        let revisions = rebuild.revisions().map_err(|error| Failure::new(with_causes(&error)))?;
+        let last = *revisions.end();
+        revision = *revisions.start();
+        if last < highest {
+            writeln!(
+                stdout,
+                "Warning: the archive is newer than this member. It reaches revision {highest}, and this member\n\
+                 at most {last}. `kontiki archive restore` may lose less than a rebuild."
+            )?;
+        }
+    }
+    let bump =
+        args.bump_revision.map_or(0, |it| it.unwrap_or_else(|| bump_above(&timelines, revision)));
+    if bump == 0 {
+        writeln!(
+            stdout,
+            "Warning: without --bump-revision, the revisions of lost writes are reused. Watchers can then\n\
+             miss events, and fencing tokens can repeat."
+        )?;
+    } else {
+        writeln!(
+            stdout,
+            "The revision rises by {bump}, and all history is discarded. The feature level rises to 6, so\n\
+             every member needs this version, and a lower --feature-level-max must be removed."
+        )?;
+    }
+    Ok(bump)
+}
+
+pub(crate) async fn run(args: RebuildArgs, stdout: &mut dyn io::Write) -> Result<(), Failure> {
+    let mut rebuild = Rebuild::new(args.data_dir.clone());
+    rebuild.peer_url.clone_from(&args.peer_url);
     rebuild.accept_damage = args.accept_damaged_log;
     let to_failure = |error| Failure::new(with_causes(&error));
     let survivor = rebuild.survivor().map_err(to_failure)?;
@@ -68,6 +140,7 @@ pub(crate) fn run(args: RebuildArgs, stdout: &mut dyn io::Write) -> Result<(), F
          members\n\
          could form a quorum of the old cluster and serve clients alongside the new one."
     )?;
+    rebuild.bump_revision = plan_bump(&args, &rebuild, stdout).await?;
     if !args.i_accept_data_loss {
         confirm(stdout)?;
     }

@@ -11,7 +11,10 @@
 use std::{fmt, ops::RangeInclusive, path::Path, sync::Arc};
 
 use kontiki_disk::Disk;
-use kontiki_raft::{Bytes, EntryId, ForcePlan, Index, Member, MemberRole, Membership, NodeId};
+use kontiki_raft::{
+    Bytes, Entry, EntryId, ForcePlan, HardState, Index, Member, MemberRole, Membership, NodeId,
+    Payload, WriteBatch,
+};
 
 use crate::{
     Identity, IdentityRequest, Log, LogError, LogOptions, OnDamage, Opened, Snapshots, corruption,
@@ -151,9 +154,7 @@ pub fn force_single_member_with(
     request: &ForceRequest,
     context: &dyn Fn(&Bytes) -> Bytes,
 ) -> Result<ForceReport, LogError> {
-    let Some(identity) = Identity::of_dir(&**disk, dir)? else {
-        return Err(LogError::NoIdentity { path: dir.join("identity") });
-    };
+    let identity = read_identity(&**disk, dir)?;
     if identity.genesis.is_witness(identity.node) {
         return Err(LogError::Witness { path: dir.to_owned() });
     }
@@ -195,6 +196,60 @@ pub fn force_single_member_with(
     log.write(vec![plan.write(new.node, membership)])?;
     log.sync()?;
     Ok(report)
+}
+
+/// Appends a committed command after [`force_single_member`], before the node starts. The node applies
+/// it after all entries that were kept, and before any new one.
+///
+/// # Errors
+///
+/// Returns the errors of [`Log::open`] and [`Log::write`].
+///
+/// # Panics
+///
+/// Panics if the log has changed since `report`.
+pub fn append_forced(
+    disk: &Arc<dyn Disk>,
+    dir: &Path,
+    report: &ForceReport,
+    command: Bytes,
+) -> Result<(), LogError> {
+    let (mut log, opened) = open_intact(disk, dir)?;
+    assert_eq!(opened.recovered.last, report.membership, "the node must not have started");
+    let at = EntryId { index: report.membership.index.next(), ..report.membership };
+    log.write(vec![WriteBatch {
+        hard_state: Some(HardState { commit: at.index, ..opened.recovered.hard_state }),
+        entries: vec![Entry::new(at, Payload::Command(command))],
+        is_repaired: false,
+        reset_to: None,
+    }])?;
+    log.sync().map(drop)
+}
+
+/// Returns the last entry in the log of a stopped node.
+///
+/// # Errors
+///
+/// Returns the errors of [`Log::open`]. A corrupt log is one of them.
+pub fn last_entry(disk: &Arc<dyn Disk>, dir: &Path) -> Result<EntryId, LogError> {
+    Ok(open_intact(disk, dir)?.1.recovered.last)
+}
+
+fn open_intact(disk: &Arc<dyn Disk>, dir: &Path) -> Result<(Log, Opened), LogError> {
+    let identity = read_identity(&**disk, dir)?;
+    let log = LogOptions::default();
+    let request = ForceRequest {
+        cluster: identity.cluster,
+        address: None,
+        accept_loss: false,
+        applied: None,
+        log,
+    };
+    open(disk, dir, &identity, &request)
+}
+
+fn read_identity(disk: &dyn Disk, dir: &Path) -> Result<Identity, LogError> {
+    Identity::of_dir(disk, dir)?.ok_or_else(|| LogError::NoIdentity { path: dir.join("identity") })
 }
 
 /// Returns the corrupt entries that the state machine has not applied.

@@ -78,7 +78,40 @@ pub mod kontikipb {
         /// ones.
         #[prost(uint64, tag = "2")]
         pub sequence: u64,
+        /// The responding member's view of the uploads. It is absent without continuous backup.
+        #[prost(message, optional, tag = "3")]
+        pub health: Option<ArchiveHealth>,
     }
+
+    /// How current an archive is.
+    #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+    #[non_exhaustive]
+    pub struct ArchiveHealth {
+        /// Whether the responding member is the one that uploads.
+        #[prost(bool, tag = "1")]
+        pub is_uploading: bool,
+        /// The age in milliseconds of the newest uploaded point, if there is one.
+        #[prost(uint64, optional, tag = "2")]
+        pub lag_millis: Option<u64>,
+        /// The age in milliseconds of the newest point that was read back, if there is one.
+        #[prost(uint64, optional, tag = "3")]
+        pub verified_age_millis: Option<u64>,
+        /// The revision of that point.
+        #[prost(int64, tag = "4")]
+        pub verified_revision: i64,
+        /// The sequence number of that point's snapshot.
+        #[prost(uint64, tag = "5")]
+        pub verified_snapshot: u64,
+        /// Whether the responding member has failed its last test of the destination.
+        #[prost(bool, tag = "6")]
+        pub lacks_access: bool,
+    }
+
+    /// Asks the leader to upload a snapshot to its archive. The response is a `TimelineResponse`. The
+    /// snapshot is complete when [`ArchiveHealth::verified_snapshot`] exceeds its `sequence`.
+    #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+    #[non_exhaustive]
+    pub struct ArchiveSnapshotRequest {}
 
     /// One member's view of the witness and of the copies of the data. The request is a `StatusRequest`.
     #[derive(Clone, PartialEq, prost::Message)]

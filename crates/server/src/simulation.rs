@@ -110,6 +110,9 @@ impl Machine {
     ) -> io::Result<Self> {
         let Storage { node, genesis, disk, dir, store, was_quarantined } = storage;
         let registry = MemberRegistry::new(&[], &config.initial_cluster_token, &config.name, false);
+        if options.archive.is_some() {
+            registry.found_with_archive();
+        }
         registry.limit_level(options.feature_level_max.unwrap_or(u64::MAX));
         registry.recall(node, &genesis);
         registry.set_client_urls(config.advertise_client_urls.clone());
@@ -156,7 +159,7 @@ impl Machine {
         *command == crate::state::admission::barrier()
     }
 
-    /// Whether `command` announces an upload to the archive.
+    /// Whether `command` changes only the records of continuous backup.
     pub fn is_archive_intent(command: &Bytes) -> bool {
         crate::state::command::is_archive_intent(command)
     }
@@ -259,12 +262,17 @@ pub struct Handlers {
 impl Handlers {
     /// Starts continuous backup, with objects of about `object_bytes`.
     pub fn start_archive(&self, archive: Archive, options: ArchiveOptions, object_bytes: usize) {
-        self.service.env.spawn(Box::pin(tasks::archive::run(
-            Arc::clone(&self.service),
-            archive,
-            options,
-            object_bytes,
-        )));
+        let setup = tasks::archive::Setup { archive, options, object_bytes, origin: None };
+        self.service.env.spawn(Box::pin(tasks::archive::run(Arc::clone(&self.service), setup)));
+    }
+
+    /// Returns the timeline and the revision that this member reports as verified, and the point's age.
+    #[must_use]
+    pub fn verified_point(&self) -> Option<(String, i64, Duration)> {
+        let tracker = self.service.archive.as_ref()?;
+        let age = tracker.ages().1?;
+        let health = tracker.health.borrow();
+        Some((health.timeline.clone(), health.verified.revision, age))
     }
 
     /// Begins an RPC on the connection with the given number, or on a new one. Returns the client's
@@ -281,7 +289,7 @@ impl Handlers {
         let caller = Caller {
             token: token.map(Into::into),
             common_name: common_name.map(Into::into),
-            address: None,
+            ..Caller::default()
         };
         let service = Arc::clone(&self.service);
         let connect = || Arc::new(service.budget.share());

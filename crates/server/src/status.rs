@@ -308,6 +308,16 @@ pub(crate) fn importing() -> Status {
     )
 }
 
+pub(crate) fn no_archive() -> Status {
+    Status::failed_precondition("etcdserver: this member has no --archive-url")
+}
+
+pub(crate) fn not_uploading() -> Status {
+    Status::failed_precondition(
+        "etcdserver: this member does not upload to the archive; if it is the leader, check its log",
+    )
+}
+
 pub(crate) fn import_superseded() -> Status {
     Status::aborted("etcdserver: the import state has changed")
 }

@@ -67,7 +67,7 @@ auth:
 
 # Continuous backup; see docs/operations/continuous-backup.md.
 archive:
-  # Either s3://BUCKET/PREFIX, or a ReadWriteMany PersistentVolumeClaim.
+  # Either an s3://, gs:// or az:// URL, or a ReadWriteMany PersistentVolumeClaim.
   url: ""
   existingClaim: ""
   # S3 settings, such as {AWS_REGION: eu-west-1, AWS_ENDPOINT_URL: "https://s3.example.com"}.

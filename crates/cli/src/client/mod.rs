@@ -26,7 +26,10 @@ use crate::duration;
 use output::Output;
 use transport::TransportArgs;
 
-pub(crate) use commands::{ClientCommand, Etcdutl, archive::ArchiveArgs};
+pub(crate) use commands::{
+    ClientCommand, Etcdutl,
+    archive::{ArchiveArgs, Location, warn_of_unreadable},
+};
 pub(crate) use output::Format;
 pub(crate) use transport::{Connection, TlsArgs, connect, connect_over, describe, is_denial};
 

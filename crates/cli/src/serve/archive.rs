@@ -10,7 +10,8 @@ use crate::duration;
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Continuous backup")]
 pub(super) struct ArchiveArgs {
-    /// Upload snapshots and changes to `s3://BUCKET/PREFIX`, or to a directory that all members share
+    /// Upload snapshots and changes to `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`,
+    /// `az://CONTAINER/PREFIX`, or a directory that all members share
     #[arg(long, value_name = "URL")]
     archive_url: Option<String>,
 

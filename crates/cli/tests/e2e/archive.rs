@@ -3,7 +3,10 @@
 #[cfg(feature = "slow-tests")]
 mod chaos;
 mod faults;
+mod health;
+mod lineage;
 mod s3;
+mod times;
 
 use std::{fs, os::unix::fs::symlink, path::PathBuf, process::Command, time::SystemTime};
 
@@ -13,6 +16,20 @@ use crate::{
     raw::metric,
     servers::{Servers, run, shared, until},
 };
+
+/// Returns unstarted servers that share the directory `archive`.
+fn archiving_cluster(count: usize, flags: &[&str]) -> Servers {
+    let mut servers = Servers::unstarted_with(count);
+    let url = servers.dir.path().join("archive").display().to_string();
+    (0..count).for_each(|index| servers.set_env(index, "KONTIKI_ARCHIVE_URL", url.clone()));
+    ["--archive-interval=100ms"].iter().chain(flags).for_each(|flag| servers.set_flag(flag));
+    servers
+}
+
+/// The current time, for `--time`.
+fn now() -> String {
+    chrono::DateTime::<chrono::Utc>::from(SystemTime::now()).to_rfc3339()
+}
 
 /// Starts one server that uploads to the encrypted directory `archive`.
 pub(crate) async fn archiving_server(flags: &[&str]) -> Servers {
@@ -88,11 +105,20 @@ async fn restored(source: &Servers, command: &str) -> Servers {
 }
 
 fn restore_into(source: &Servers, target: &Servers, command: &str) {
-    let members =
-        target.flags(0).into_iter().find(|it| it.starts_with("--initial-cluster=")).unwrap();
-    source
-        .command(&format!("{command} --all {members} --data-dir '{}'", target.dir.path().display()))
-        .unwrap();
+    source.command(&for_all_of(target, command)).unwrap();
+}
+
+/// Completes a restore command, so that it restores every member of `target`.
+fn for_all_of(target: &Servers, command: &str) -> String {
+    format!(
+        "{command} --all {} --data-dir '{}'",
+        initial_cluster(target),
+        target.dir.path().display()
+    )
+}
+
+fn initial_cluster(servers: &Servers) -> String {
+    servers.flags(0).into_iter().find(|it| it.starts_with("--initial-cluster=")).unwrap()
 }
 
 fn objects(servers: &Servers, dir: &str) -> Vec<PathBuf> {
@@ -123,10 +149,7 @@ fn a_revision_a_time_and_the_latest_state_are_restored_with_leases_and_users() {
         );
         run_all(&servers, "put c 3");
         until_archived(&servers).await;
-        let (before, time) = (
-            state(&servers, ""),
-            chrono::DateTime::<chrono::Utc>::from(SystemTime::now()).to_rfc3339(),
-        );
+        let (before, time) = (state(&servers, ""), now());
         run_all(
             &servers,
             &format!(
@@ -418,5 +441,22 @@ fn archives_of_format_1_are_restored() {
             assert_eq!(state(&copy, "").1, serde_json::from_slice::<Value>(&expected).unwrap());
             assert_eq!(copy.command("user list").unwrap(), "ann\n");
         }
+    });
+}
+
+#[test]
+fn an_archive_of_the_last_release_is_restored_by_time() {
+    let _shared = shared();
+    run(async {
+        let mut servers = crate::released::unpack(include_bytes!("../released/archive-1.tar.zst"));
+        let list = json(&servers, "archive list --archive-url plain --json --details").unwrap();
+        assert_eq!((&list[0]["origin"], &list[0]["keys"]), (&Value::Null, &Value::Null));
+        let last = &list[0]["ranges"][0]["last"];
+        let export = format!("archive export out --archive-url plain --time {}", last["time"]);
+        assert!(
+            servers.command(&export).unwrap().contains(&format!("revision {} (", last["revision"]))
+        );
+        servers.set_env(0, "KONTIKI_ARCHIVE_URL", "plain".to_owned());
+        assert_fails(&servers, "archive verify --max-age 1h", &["older than --max-age"]);
     });
 }

@@ -332,6 +332,18 @@ impl Servers {
     /// Runs a `kontiki` command with the environment of the first server and the endpoints of all.
     /// Returns its stdout, or its stderr if it fails.
     pub(crate) fn command(&self, line: &str) -> Result<String, String> {
+        let (is_success, [stdout, stderr]) = self.run_command(line);
+        if is_success { Ok(stdout) } else { Err(stderr) }
+    }
+
+    /// Runs a command that must succeed, and returns both of its outputs.
+    pub(crate) fn transcript(&self, line: &str) -> String {
+        let (is_success, outputs) = self.run_command(line);
+        assert!(is_success, "{line}: {outputs:?}");
+        outputs.concat()
+    }
+
+    fn run_command(&self, line: &str) -> (bool, [String; 2]) {
         let mut command = Command::new(&self.nodes[0].program);
         command.args(shlex::split(line).unwrap()).current_dir(self.dir.path()).stdin(Stdio::null());
         let output = command
@@ -339,9 +351,9 @@ impl Servers {
             .env("KONTIKI_ENDPOINTS", self.endpoints().join(","))
             .output()
             .unwrap();
-        let [stdout, stderr] =
+        let outputs =
             [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it).into_owned());
-        if output.status.success() { Ok(stdout) } else { Err(stderr) }
+        (output.status.success(), outputs)
     }
 
     /// Starts a stopped server.

@@ -1,24 +1,26 @@
 //! The `Maintenance` service: status, hashes, alarms and leadership transfer.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use kontiki::{Index, Role};
 use kontiki_store::{HashKv, Store, StoreError};
 
 use crate::{
     api::{access::Admitted, kv, raft_status},
+    archive::format::millis,
     config::features,
     net::budget::Share,
     proto::{
         API_VERSION,
         etcdserverpb::{self as pb, alarm_request::AlarmAction},
         kontikipb::{
-            HealthResponse, RedundancyResponse, TimelineResponse, TopRequest, TopResponse,
+            ArchiveHealth, ArchiveSnapshotRequest, HealthResponse, RedundancyResponse,
+            TimelineResponse, TopRequest, TopResponse,
         },
     },
     state::{
         alarms,
-        archive::{Intent, Intents, Lineage},
+        archive::{ArchiveTracker, Intent, Intents, Lineage},
         command,
         lanes::{Lane, NO_CONNECTION},
         restrictions,
@@ -87,12 +89,48 @@ pub(crate) async fn timeline(
     service: &Service,
     _: Admitted<pb::StatusRequest>,
 ) -> Result<TimelineResponse, Failure> {
+    position_in_archive(service).await
+}
+
+/// `kontikipb.Maintenance.ArchiveSnapshot`.
+pub(crate) async fn archive_snapshot(
+    service: &Service,
+    _: Admitted<ArchiveSnapshotRequest>,
+) -> Result<TimelineResponse, Failure> {
+    let tracker = service.archive.as_ref().ok_or_else(status::no_archive)?;
+    let position = position_in_archive(service).await?;
+    if !tracker.is_uploading.load(Ordering::Relaxed) {
+        return Err(status::not_uploading().into());
+    }
+    tracker.wants_snapshot.store(true, Ordering::Relaxed);
+    tracker.flush.notify_one();
+    Ok(position)
+}
+
+fn archive_health(tracker: &ArchiveTracker) -> ArchiveHealth {
+    let (lag, verified_age) = tracker.ages();
+    let verified = tracker.health.borrow().verified;
+    ArchiveHealth {
+        is_uploading: tracker.is_uploading.load(Ordering::Relaxed),
+        lag_millis: lag.map(millis),
+        verified_age_millis: verified_age.map(millis),
+        verified_revision: verified.revision,
+        verified_snapshot: verified.snapshot,
+        lacks_access: tracker.lacks_access.load(Ordering::Relaxed),
+    }
+}
+
+async fn position_in_archive(service: &Service) -> Result<TimelineResponse, Failure> {
     service.read_barrier().await?;
     let lineage = Lineage::of(&service.store, service.raft.status().await?.identity.cluster);
     let intents = Intents::load(&service.store);
     let own = intents.latest().filter(|it| Some(it.lineage) == lineage);
     let Intent { timeline, sequence, .. } = own.cloned().unwrap_or_default();
-    Ok(TimelineResponse { timeline, sequence })
+    Ok(TimelineResponse {
+        timeline,
+        sequence,
+        health: service.archive.as_deref().map(archive_health),
+    })
 }
 
 /// `kontikipb.Maintenance.Redundancy`.

@@ -351,6 +351,7 @@ pub(crate) async fn unary(
         UnaryRpc::Redundancy => unary!(maintenance::redundancy),
         UnaryRpc::Health => unary!(maintenance::health),
         UnaryRpc::Timeline => unary!(maintenance::timeline),
+        UnaryRpc::ArchiveSnapshot => unary!(maintenance::archive_snapshot),
         UnaryRpc::Import => unary!(import::import),
         UnaryRpc::Top => unary!(maintenance::top),
         UnaryRpc::Alarm => unary!(maintenance::alarm),

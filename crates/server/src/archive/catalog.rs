@@ -6,7 +6,9 @@ use chrono::{DateTime, SecondsFormat, Utc};
 
 use super::{
     Archive, ArchiveError, Damage, DamageKind,
-    format::{self, Manifest, Object},
+    format::{self, Manifest, Object, Segment},
+    origin::Origin,
+    time_search::Cut,
 };
 
 /// A revision, and a time at which it was the current one.
@@ -15,11 +17,11 @@ use super::{
 pub struct Point {
     /// The revision.
     pub revision: i64,
-    /// The time on the uploader's clock.
+    /// The time according to the members' clocks.
     pub time: SystemTime,
 }
 
-fn rfc_3339(time: SystemTime) -> String {
+pub(super) fn rfc_3339(time: SystemTime) -> String {
     DateTime::<Utc>::from(time).to_rfc3339_opts(SecondsFormat::Millis, true)
 }
 
@@ -62,7 +64,7 @@ impl Target {
     }
 }
 
-/// An interval in which every revision and every time can be restored.
+/// An interval in which every revision can be restored.
 #[derive(Clone, Debug)]
 pub struct Range {
     /// The first restorable point.
@@ -72,6 +74,8 @@ pub struct Range {
     pub(super) snapshots: Vec<Manifest>,
     /// The last segment.
     pub(super) end: u64,
+    /// The position after that segment, as the manifest of a snapshot there.
+    pub(super) tail: Manifest,
 }
 
 /// The history of one cluster.
@@ -83,9 +87,14 @@ pub struct Timeline {
     pub ranges: Vec<Range>,
     /// The unusable objects that have been found.
     pub damage: Vec<Damage>,
+    /// Why the record of the timeline's origin is unusable. No restorable point depends on it.
+    pub origin_damage: Option<DamageKind>,
     objects: BTreeSet<Object>,
     /// The highest sequence number.
     pub(super) end: u64,
+    pub(super) origin: Option<Origin>,
+    /// One of the last two segments, if it is usable.
+    pub(super) head: Option<Segment>,
 }
 
 impl Archive {
@@ -111,14 +120,27 @@ impl Archive {
         let names = self.timeline_names().await?;
         let mut timelines = Vec::new();
         for name in names.iter().filter(|it| name.is_none_or(|name| name == *it)) {
+            let origin = self.origin(name).await?;
             let mut timeline = Timeline {
                 name: name.clone(),
                 ranges: Vec::new(),
                 damage: Vec::new(),
                 objects: BTreeSet::new(),
                 end: 0,
+                origin_damage: origin
+                    .as_ref()
+                    .err()
+                    .copied()
+                    .filter(|it| *it != DamageKind::Missing),
+                origin: origin.ok(),
+                head: None,
             };
             timeline.refresh(self).await?;
+            for sequence in [timeline.end, timeline.end.saturating_sub(1)] {
+                if timeline.head.is_none() && 0 < sequence {
+                    timeline.head = self.segment(name, sequence).await.ok();
+                }
+            }
             timelines.push(timeline);
         }
         if names.is_empty() {
@@ -126,13 +148,87 @@ impl Archive {
         }
         if timelines.is_empty() { Err(ArchiveError::Timeline(names)) } else { Ok(timelines) }
     }
+
+    /// Deletes a timeline. The caller must make sure that no cluster still uploads to it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a request to the archive fails. The remaining points can still be restored, and the
+    /// deletion can be repeated.
+    pub async fn delete_timeline(&self, timeline: &Timeline) -> Result<(), ArchiveError> {
+        let name = &timeline.name;
+        self.delete(name, self.objects(name).await?).await?;
+        let origin = self.destination.delete(vec![Origin::object_name(name)]).await;
+        origin.map_err(ArchiveError::Destination)?;
+        self.destination.remove_directory(name).await.map_err(ArchiveError::Destination)
+    }
 }
 
 impl Timeline {
     /// Returns whether the last upload is restorable. After a gap, that takes a new snapshot.
     #[must_use]
     pub fn has_latest(&self) -> bool {
-        self.range_of(Target::Latest).is_some()
+        self.snapshot_for(Target::Latest).is_some()
+    }
+
+    /// Returns the cluster ID that clients saw, if the timeline has a usable snapshot.
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<u64> {
+        self.ranges.last()?.snapshots.last().map(|it| it.cluster_id)
+    }
+
+    /// Returns the number of keys at the last upload, if it is recorded.
+    #[must_use]
+    pub fn keys(&self) -> Option<u64> {
+        self.head.as_ref()?.census.map(|it| it.keys)
+    }
+
+    /// Returns the timeline that this one continues, if one is recorded.
+    #[must_use]
+    pub fn parent(&self) -> Option<&str> {
+        self.origin.as_ref().map(|it| &*it.parent).filter(|it| !it.is_empty())
+    }
+
+    /// Describes how the timeline began, if that is recorded. The text is meant for people.
+    #[must_use]
+    pub fn describe_origin(&self) -> Option<String> {
+        self.origin.as_ref().map(ToString::to_string)
+    }
+
+    /// Returns the time of the last usable upload, which need not be restorable.
+    #[must_use]
+    pub fn last_upload(&self) -> Option<SystemTime> {
+        let restorable = self.ranges.last().map(|it| it.last.time);
+        self.head.as_ref().map(|it| format::system_time(it.time)).or(restorable)
+    }
+
+    /// Returns the highest revision that the cluster is known to have reached. Returns `None` if no
+    /// object is usable, as with another key.
+    #[must_use]
+    pub fn highest_revision(&self) -> Option<i64> {
+        let restorable = self.ranges.last().map(|it| it.last.revision);
+        let uploaded = self.head.as_ref().map(Segment::last_revision);
+        restorable.max(uploaded).max(self.origin.as_ref().map(Origin::start))
+    }
+
+    /// Returns whether `earlier` began before this timeline, and was still extended after this one's
+    /// first restorable point. Two clusters have then used the archive at the same time.
+    #[must_use]
+    pub fn ran_beside(&self, earlier: &Self) -> bool {
+        let first = self.ranges.first().map(|it| it.first.time);
+        earlier.name < self.name && first.zip(earlier.last_upload()).is_some_and(|(a, b)| a < b)
+    }
+
+    /// Whether `target` is between the first and the last point, or damage or a wrong clock may hide it.
+    pub(super) fn may_contain(&self, target: Target) -> bool {
+        let ends = || self.ranges.iter().flat_map(|it| it.snapshots.iter().chain([&it.tail]));
+        let has_unknown_end = matches!(target, Target::Time(_))
+            && ends().last().is_some_and(|it| it.label().is_disputed());
+        target == Target::Latest
+            || !self.damage.is_empty()
+            || has_unknown_end
+            || (ends().any(|it| target.compare(it.point()).is_ge())
+                && ends().any(|it| target.compare(it.point()).is_le()))
     }
 
     /// Lists the objects and computes the ranges, without the objects that are known to be unusable.
@@ -185,12 +281,13 @@ impl Timeline {
             match self.ranges.last_mut().filter(|range| sequence <= range.end) {
                 Some(range) => range.snapshots.push(snapshot),
                 None => {
-                    let (end, last) = self.follow(archive, snapshot).await?;
+                    let tail = self.follow(archive, snapshot).await?;
                     self.ranges.push(Range {
                         first: snapshot.point(),
-                        last,
+                        last: tail.point(),
                         snapshots: vec![snapshot],
-                        end,
+                        end: tail.sequence,
+                        tail,
                     });
                 }
             }
@@ -212,7 +309,7 @@ impl Timeline {
         &mut self,
         archive: &Archive,
         snapshot: Manifest,
-    ) -> Result<(u64, Point), ArchiveError> {
+    ) -> Result<Manifest, ArchiveError> {
         let mut end = snapshot.sequence;
         while end < self.end && self.is_usable(Object::Segment(end + 1)) {
             end += 1;
@@ -221,13 +318,13 @@ impl Timeline {
             let result = archive.segment(&self.name, end).await;
             match self.note(result)? {
                 Some(segment) if segment.start <= snapshot.sequence => {
-                    return Ok((end, segment.point()));
+                    return Ok(segment.manifest());
                 }
                 Some(segment) => end = segment.start - 1,
                 None => end -= 1,
             }
         }
-        Ok((end, snapshot.point()))
+        Ok(snapshot)
     }
 
     /// Checks that an object is listed and not damaged. Records it if it is missing.
@@ -258,11 +355,15 @@ impl Timeline {
         }
     }
 
-    pub(super) fn range_of(&self, target: Target) -> Option<&Range> {
-        self.ranges.iter().rfind(|range| match target {
+    /// The last snapshot from which a revision or the latest state can be restored.
+    pub(super) fn snapshot_for(&self, target: Target) -> Option<Cut> {
+        let range = self.ranges.iter().rposition(|range| match target {
             Target::Latest => range.end == self.end,
             _ => target.compare(range.first).is_ge() && target.compare(range.last).is_le(),
-        })
+        })?;
+        let is_early_enough = |it: &Manifest| target.compare(it.point()).is_ge();
+        let snapshot = self.ranges[range].snapshots.iter().rposition(is_early_enough)?;
+        Some(Cut { range, snapshot, ..Cut::default() })
     }
 
     /// The error for a target that is in no range.

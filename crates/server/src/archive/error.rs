@@ -1,14 +1,14 @@
 //! The errors of reading an archive.
 
-use std::{io, path::PathBuf};
+use std::{io, path::PathBuf, time::SystemTime};
 
-use super::{Point, Target, format::Object};
+use super::{Point, Target, catalog::rfc_3339, format::Object};
 
 /// An error from opening or reading an archive.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ArchiveError {
-    /// The URL or the S3 settings are invalid.
+    /// The URL or the bucket's settings are invalid.
     #[error("invalid archive location")]
     Url(#[source] io::Error),
     /// The key file is unreadable or invalid.
@@ -54,6 +54,19 @@ pub enum ArchiveError {
         /// The closest restorable points before and after the target, if there are any.
         nearest: Vec<Point>,
     },
+    /// A time does not determine one revision.
+    #[error(
+        "cannot tell which revision was current at {}, because a clock was wrong or the writes were dated late; pass --revision with one of these candidates, or one between them: {}",
+        rfc_3339(*time),
+        candidates.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    )]
+    #[non_exhaustive]
+    Uncertain {
+        /// The requested time.
+        time: SystemTime,
+        /// The first and the last revision of each period in which that time may lie.
+        candidates: Vec<Point>,
+    },
 }
 
 fn describe_cause(cause: Option<&Damage>) -> String {
@@ -79,17 +92,17 @@ pub struct Damage {
     pub name: String,
     /// The reason.
     pub kind: DamageKind,
-    pub(super) object: Object,
+    pub(crate) object: Object,
     /// The error of the request, if the object is unreadable.
     cause: Option<Box<str>>,
 }
 
 impl Damage {
-    pub(super) fn new(timeline: &str, object: Object, kind: DamageKind) -> Self {
+    pub(crate) fn new(timeline: &str, object: Object, kind: DamageKind) -> Self {
         Self { name: object.name(timeline), kind, object, cause: None }
     }
 
-    pub(super) fn unreadable(timeline: &str, object: Object, cause: &io::Error) -> Self {
+    pub(crate) fn unreadable(timeline: &str, object: Object, cause: &io::Error) -> Self {
         let cause = Some(cause.to_string().into());
         Self { cause, ..Self::new(timeline, object, DamageKind::Unreadable) }
     }

@@ -13,7 +13,10 @@ use prost::{
     encoding::{encode_varint, encoded_len_varint},
 };
 
-use super::{Archive, ArchiveError, DamageKind, Point};
+use super::{
+    Archive, ArchiveError, DamageKind, Point,
+    label::{Dating, Label},
+};
 use crate::proto::{key_value, mvccpb::KeyValue};
 
 /// The end of the year 9999, in Unix milliseconds.
@@ -69,7 +72,7 @@ pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
-pub(super) fn system_time(millis: u64) -> SystemTime {
+pub(crate) fn system_time(millis: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_millis(millis.min(TIME_MAX))
 }
 
@@ -93,15 +96,14 @@ impl Archive {
         timeline: &str,
         sequence: u64,
     ) -> Result<Manifest, ArchiveError> {
-        let is_valid =
-            |it: &Manifest| it.sequence == sequence && 0 < it.parts && is_revision(it.revision);
-        let decode =
-            |content| Manifest::decode(content).ok().filter(is_valid).ok_or(DamageKind::Invalid);
-        self.read(timeline, Object::Manifest(sequence), decode).await
+        self.read(timeline, Object::Manifest(sequence), |content| {
+            Manifest::parse(content, sequence)
+        })
+        .await
     }
 }
 
-fn is_revision(revision: i64) -> bool {
+pub(super) fn is_revision(revision: i64) -> bool {
     (1..i64::MAX / 4).contains(&revision)
 }
 
@@ -138,6 +140,38 @@ pub(crate) struct Segment {
     /// The latest complete snapshot.
     #[prost(message, optional, tag = "11")]
     pub(crate) snapshot: Option<Manifest>,
+    /// Qualifies `time`.
+    #[prost(message, optional, tag = "12")]
+    pub(crate) dating: Option<Dating>,
+    /// A time that starts as the Unix time, and then advances only by the uploaders' monotonic clocks.
+    #[prost(uint64, tag = "13")]
+    pub(crate) steady_time: u64,
+    /// The latest segment in which a time is disputed or goes back.
+    #[prost(uint64, tag = "14")]
+    pub(crate) last_irregular: u64,
+    #[prost(message, optional, tag = "15")]
+    pub(crate) census: Option<Census>,
+}
+
+/// Describes the cluster at the time of an upload.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(crate) struct Census {
+    #[prost(uint64, tag = "1")]
+    pub(crate) keys: u64,
+    /// The size that counts toward the quota.
+    #[prost(uint64, tag = "2")]
+    pub(crate) bytes: u64,
+    /// The uploader's quota, or 0 if it has none.
+    #[prost(uint64, tag = "3")]
+    pub(crate) quota_bytes: u64,
+    /// The [`node_bit`] of each member that has never started.
+    #[prost(uint64, tag = "4")]
+    pub(crate) unstarted: u64,
+}
+
+/// The lowest bit stands for node 1. Returns 0 for a node that has no bit.
+pub(crate) fn node_bit(node: u64) -> u64 {
+    if (1..=64).contains(&node) { 1 << (node - 1) } else { 0 }
 }
 
 impl Segment {
@@ -153,12 +187,33 @@ impl Segment {
         (self.revision, self.partial_events) = (cursor.next_event.0 - 1, cursor.next_event.1);
     }
 
-    pub(super) fn point(&self) -> Point {
-        Point { revision: self.revision, time: system_time(self.time) }
+    pub(crate) const fn label(&self) -> Label {
+        Label { time: self.time, dating: self.dating }
+    }
+
+    /// The revision of the last event, which may be incomplete.
+    pub(crate) fn last_revision(&self) -> i64 {
+        self.revision + i64::from(0 < self.partial_events)
+    }
+
+    /// The manifest of a snapshot at the end of this segment, without its parts and its cluster.
+    pub(crate) fn manifest(&self) -> Manifest {
+        Manifest {
+            sequence: self.sequence,
+            id: self.id,
+            time: self.time,
+            revision: self.revision,
+            change_bytes: self.change_bytes,
+            dating: self.dating,
+            steady_time: self.steady_time,
+            last_irregular: self.last_irregular,
+            census: self.census,
+            ..Manifest::default()
+        }
     }
 }
 
-/// Describes a snapshot. The first five fields are those of the segment at whose end it was taken.
+/// Describes a snapshot. It repeats fields of the [`Segment`] at whose end it was taken.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Manifest {
     #[prost(uint64, tag = "1")]
@@ -179,9 +234,27 @@ pub(crate) struct Manifest {
     /// The cluster ID that clients see.
     #[prost(fixed64, tag = "8")]
     pub(crate) cluster_id: u64,
+    #[prost(message, optional, tag = "9")]
+    pub(crate) dating: Option<Dating>,
+    #[prost(uint64, tag = "10")]
+    pub(crate) steady_time: u64,
+    #[prost(uint64, tag = "11")]
+    pub(crate) last_irregular: u64,
+    #[prost(message, optional, tag = "12")]
+    pub(crate) census: Option<Census>,
 }
 
 impl Manifest {
+    pub(super) fn parse(content: Bytes, sequence: u64) -> Result<Self, DamageKind> {
+        let is_valid =
+            |it: &Self| it.sequence == sequence && 0 < it.parts && is_revision(it.revision);
+        Self::decode(content).ok().filter(is_valid).ok_or(DamageKind::Invalid)
+    }
+
+    pub(super) const fn label(&self) -> Label {
+        Label { time: self.time, dating: self.dating }
+    }
+
     pub(crate) fn parts(self) -> impl Iterator<Item = Object> {
         (0..self.parts).map(move |part| Object::Part(self.sequence, part))
     }
@@ -231,6 +304,27 @@ pub(crate) struct AuthRecord {
 struct RecordMessage {
     #[prost(oneof = "Record", tags = "1, 2, 3, 4, 5, 6")]
     record: Option<Record>,
+    /// Qualifies a [`Record::Time`]. Earlier releases would reject a new kind of record.
+    #[prost(message, optional, tag = "7")]
+    dating: Option<Dating>,
+}
+
+/// What the objects of a timeline contain, in order.
+pub(crate) enum Item {
+    /// Any record but a time.
+    Record(Record),
+    /// The time of the following records.
+    Time(Label),
+    /// The end of a segment.
+    End(Box<Segment>),
+}
+
+impl Label {
+    /// Appends a [`Record::Time`].
+    pub(crate) fn append_to(self, out: &mut Vec<u8>) {
+        let message = RecordMessage { record: Some(Record::Time(self.time)), dating: self.dating };
+        message.encode_length_delimited(out).expect("a vector grows as needed");
+    }
 }
 
 impl Record {
@@ -282,12 +376,16 @@ impl Records {
 }
 
 impl Iterator for Records {
-    type Item = Result<Record, DamageKind>;
+    type Item = Result<Item, DamageKind>;
 
     fn next(&mut self) -> Option<Self::Item> {
         (!self.0.is_empty()).then(|| {
-            let message = RecordMessage::decode_length_delimited(&mut self.0).ok();
-            message.and_then(|it| it.record).filter(Record::is_valid).ok_or(DamageKind::Invalid)
+            let RecordMessage { record, dating } =
+                RecordMessage::decode_length_delimited(&mut self.0).unwrap_or_default();
+            Ok(match record.filter(Record::is_valid).ok_or(DamageKind::Invalid)? {
+                Record::Time(time) => Item::Time(Label { time, dating }),
+                record => Item::Record(record),
+            })
         })
     }
 }

@@ -1,21 +1,27 @@
 //! Reads the archive of a continuous backup.
 //!
 //! A server with [`ArchiveOptions`](crate::ArchiveOptions) uploads snapshots and changes to a directory
-//! or an S3 bucket. [`Archive::fetch`] reconstructs the state at a revision or a time.
+//! or a bucket. [`Archive::fetch`] reconstructs the state at a revision or a time.
 //! `docs/archive-format.md` in the repository specifies the format.
 
+mod bucket;
 mod catalog;
+pub(crate) mod chain;
 pub(crate) mod destination;
 mod envelope;
 mod error;
 pub(crate) mod format;
+pub(crate) mod label;
+pub(crate) mod lineage;
+pub(crate) mod origin;
 mod point;
 mod reader;
 mod remote;
 pub(crate) mod retention;
 mod spool;
+mod time_search;
 
-use std::{path::Path, sync::Arc};
+use std::{io, path::Path, sync::Arc};
 
 use bytes::Bytes;
 
@@ -25,6 +31,7 @@ use format::{Object, Records, Segment};
 pub use catalog::{Point, Range, Target, Timeline};
 use envelope::Key;
 pub use error::{ArchiveError, Damage, DamageKind};
+pub use lineage::{DEFAULT_BUMP, Descent, bump_above};
 pub use point::RestorePoint;
 pub(crate) use point::UNKNOWN_LEASE_TTL;
 pub use reader::Selection;
@@ -37,13 +44,13 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// Opens a directory or `s3://BUCKET/PREFIX`, without accessing it yet. The `AWS_*` environment
-    /// variables configure S3. For S3, this installs ring as the default provider of rustls, unless the
-    /// process has one.
+    /// Opens a directory, `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX`. A bucket
+    /// is not accessed yet. The `AWS_*`, `GOOGLE_*` and `AZURE_*` environment variables configure it.
+    /// For a bucket, this installs ring as the default provider of rustls, unless the process has one.
     ///
     /// # Errors
     ///
-    /// Fails if the URL, the S3 settings or the key file are invalid.
+    /// Fails if the URL, the bucket's settings or the key file are invalid.
     pub fn open(url: &str, key_file: Option<&Path>) -> Result<Self, ArchiveError> {
         let key = key_file
             .map(|path| {
@@ -53,6 +60,22 @@ impl Archive {
             .transpose()?;
         let remote = remote::Remote::open(url).map_err(ArchiveError::Url)?;
         Ok(Self { destination: Arc::new(remote), key })
+    }
+
+    /// Creates an object. If one with that name exists, returns it instead.
+    pub(crate) async fn create(
+        &self,
+        name: &str,
+        object: Bytes,
+    ) -> Result<Option<Bytes>, ArchiveError> {
+        let destination = &self.destination;
+        if destination.create(name, object).await.map_err(ArchiveError::Destination)? {
+            return Ok(None);
+        }
+        // A conflict with another request gives the same result, although nothing is stored.
+        let existing = destination.get(name).await.map_err(ArchiveError::Destination)?;
+        let text = format!("the destination reports a conflict for {name}, but does not have it");
+        existing.map(Some).ok_or_else(|| ArchiveError::Destination(io::Error::other(text)))
     }
 
     /// Compresses and encrypts the content of the object `name`. `salt` must be random.

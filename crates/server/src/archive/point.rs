@@ -12,10 +12,11 @@ use bytes::Bytes;
 use kontiki_store::LatestEvents;
 
 use super::{
-    Point, Selection, Target,
-    format::{AuthRecord, LeaseRecord, Record, system_time},
+    Point, Range, Selection, Target,
+    format::{AuthRecord, Census, Item, LeaseRecord, Record, system_time},
     reader::Changes,
     spool::Spool,
+    time_search::Cut,
 };
 use crate::proto::mvccpb::KeyValue;
 
@@ -41,6 +42,8 @@ pub struct RestorePoint {
     events: Spool,
     latest: LatestEvents,
     pub(super) changes: Changes,
+    /// From the last upload before the point.
+    census: Option<Census>,
 }
 
 impl fmt::Debug for RestorePoint {
@@ -57,7 +60,7 @@ impl RestorePoint {
     }
 
     /// Returns the revision from which changes to leases, users and roles may be missing, because the
-    /// store was compacted before they were uploaded. Keys are always exact.
+    /// store was compacted before they were uploaded, or their time is unknown. Keys are always exact.
     #[must_use]
     pub const fn stale_since(&self) -> Option<i64> {
         self.tables.stale_since
@@ -66,13 +69,25 @@ impl RestorePoint {
     /// Returns the name of the point's timeline.
     #[must_use]
     pub fn timeline(&self) -> &str {
-        &self.changes.first.timeline
+        &self.changes.timeline
     }
 
     /// Returns the sequence number of the last segment that the timeline had when it was listed.
     #[must_use]
     pub const fn last_sequence(&self) -> u64 {
         self.changes.end
+    }
+
+    /// Returns the size that counted toward the cluster's quota at about this point, if it is recorded.
+    #[must_use]
+    pub fn source_bytes(&self) -> Option<u64> {
+        self.census.map(|it| it.bytes)
+    }
+
+    /// Returns the cluster's quota at about this point, if one is recorded.
+    #[must_use]
+    pub fn source_quota_bytes(&self) -> Option<u64> {
+        self.census.map(|it| it.quota_bytes).filter(|bytes| *bytes != 0)
     }
 
     /// Returns the TTL in seconds of each lease, by ID.
@@ -119,53 +134,71 @@ impl RestorePoint {
 pub(super) struct Replay {
     prefix: Bytes,
     revision_max: i64,
-    time_max: Option<SystemTime>,
+    /// For a restore by time, where to stop.
+    cut: Option<Cut>,
+    /// The number of time records so far.
+    times: usize,
     /// The time of the next record.
     time: SystemTime,
-    /// Whether a record after `time_max` has been seen.
+    /// Whether the cut has been passed.
     is_late: bool,
     point: Point,
     tables: Tables,
     events: Spool,
     has_unknown_leases: bool,
+    census: Option<Census>,
 }
 
 impl Replay {
-    /// Starts with a snapshot at `first`. The revision after `last` may be incomplete.
+    /// Starts with the snapshot of `range` that precedes `cut`.
     pub(super) fn new(
         dir: &Path,
         selection: &Selection,
-        first: Point,
-        last: Point,
+        range: &Range,
+        cut: Cut,
     ) -> io::Result<Self> {
-        let (revision_max, time_max) = match selection.target {
-            Target::Latest => (last.revision, None),
+        let snapshot = &range.snapshots[cut.snapshot];
+        // The revision after the end of the range may be incomplete.
+        let (revision_max, cut) = match selection.target {
+            Target::Latest => (range.last.revision, None),
             Target::Revision(revision) => (revision, None),
-            Target::Time(time) => (last.revision, Some(time)),
+            Target::Time(_) => (range.last.revision, Some(cut)),
         };
         Ok(Self {
             prefix: selection.prefix.clone(),
             revision_max,
-            time_max,
-            time: first.time,
+            cut,
+            times: 0,
+            time: snapshot.point().time,
             is_late: false,
-            point: first,
+            point: snapshot.point(),
             tables: Tables::default(),
             events: Spool::new(dir)?,
             has_unknown_leases: false,
+            census: snapshot.census,
         })
     }
 
-    pub(super) fn apply(&mut self, record: Record) -> io::Result<ControlFlow<()>> {
-        let Tables { leases, auth_records, legacy_auth, stale_since } = &mut self.tables;
-        match record {
-            Record::Time(time) => {
-                self.time = system_time(time);
-                if self.time_max.is_some_and(|max| max < self.time) {
+    pub(super) fn apply(&mut self, item: Item) -> io::Result<ControlFlow<()>> {
+        match item {
+            Item::Record(record) => return self.apply_record(record),
+            Item::Time(label) => {
+                self.time = system_time(label.time);
+                self.times += 1;
+                if self.cut.is_some_and(|cut| cut.times < self.times) {
                     // The remaining events of the current revision may still follow.
                     (self.revision_max, self.is_late) = (self.point.revision, true);
                 }
             }
+            Item::End(segment) => self.census = segment.census,
+        }
+        Ok(Continue(()))
+    }
+
+    fn apply_record(&mut self, record: Record) -> io::Result<ControlFlow<()>> {
+        let Tables { leases, auth_records, legacy_auth, stale_since } = &mut self.tables;
+        match record {
+            Record::Time(_) => unreachable!("a time is an item of its own"),
             Record::Event(event) if self.revision_max < event.mod_revision => return Ok(Break(())),
             Record::Event(event) => {
                 if self.point.revision < event.mod_revision {
@@ -199,14 +232,18 @@ impl Replay {
     }
 
     pub(super) fn finish(self, changes: Changes) -> io::Result<RestorePoint> {
-        let Self { point, mut tables, events, has_unknown_leases, .. } = self;
+        let Self { point, mut tables, events, has_unknown_leases, census, .. } = self;
+        if self.cut.is_some_and(|cut| cut.may_lack_auth) {
+            tables.stale_since.get_or_insert(point.revision);
+        }
         let latest = LatestEvents::find(events.bytes, |each_key| {
             events.for_each(&mut |event| {
                 each_key(&event.key);
                 Ok(())
             })
         })?;
-        let point = RestorePoint { point, tables: Tables::default(), events, latest, changes };
+        let point =
+            RestorePoint { point, tables: Tables::default(), events, latest, changes, census };
         if has_unknown_leases {
             point.for_each_key(&mut |key| {
                 if key.lease != 0 {

@@ -10,8 +10,11 @@ use futures_util::{StreamExt as _, stream};
 
 use super::{
     Archive, ArchiveError, Damage, DamageKind, Range, RestorePoint, Target, Timeline,
-    format::{Manifest, Object, Record, Records},
+    chain::Chain,
+    format::{Item, Manifest, Object, Record},
+    lineage::choose,
     point::Replay,
+    time_search::Cut,
 };
 use crate::proto::mvccpb::KeyValue;
 
@@ -33,32 +36,59 @@ pub struct Selection {
 }
 
 /// Receives the number of objects that were read, and an upper bound of their total.
-type OnProgress<'a> = dyn FnMut(u64, u64) + 'a;
+pub(super) type OnProgress<'a> = dyn FnMut(u64, u64) + 'a;
 
 /// Consecutive objects of a timeline.
 #[derive(Clone, Debug)]
 pub(super) struct Span {
-    pub(super) timeline: String,
-    pub(super) snapshot: Manifest,
+    timeline: String,
+    snapshot: Manifest,
     /// Whether the snapshot's parts are read before the segments that follow it.
     has_parts: bool,
     /// The last segment.
     end: u64,
 }
 
-/// The part of a timeline that follows a point's snapshot.
+/// The part of a timeline that follows a snapshot.
 pub(super) struct Changes {
-    /// The segments up to the end of the point's range.
-    pub(super) first: Span,
-    /// The segments of each later range.
-    later: Vec<Span>,
+    pub(super) timeline: String,
+    /// The segments up to the end of the snapshot's range, and those of each later range.
+    spans: Vec<Span>,
     /// A failed download that may have shortened the ranges.
     unreadable: Option<Damage>,
     /// The last segment of the timeline.
     pub(super) end: u64,
 }
 
+impl Changes {
+    /// Starts at the snapshot that precedes `cut`.
+    fn new(timeline: &Timeline, cut: Cut) -> Self {
+        let spans = timeline.ranges.iter().enumerate().skip(cut.range).map(|(at, range)| {
+            let snapshot = if at == cut.range { cut.snapshot } else { 0 };
+            Span { end: range.end, ..span_of(&timeline.name, range, snapshot).without_parts() }
+        });
+        let spans: Vec<Span> = spans.collect();
+        let start = spans.first().map_or(0, |it| it.snapshot.sequence);
+        let is_relevant =
+            |it: &&Damage| it.kind == DamageKind::Unreadable && start < it.object.sequence();
+        let unreadable = timeline.damage.iter().find(is_relevant).cloned();
+        Self { timeline: timeline.name.clone(), spans, unreadable, end: timeline.end }
+    }
+
+    /// Starts early enough to include `revision`, if the timeline has it.
+    pub(super) fn from_revision(timeline: &Timeline, revision: i64) -> Self {
+        Self::new(
+            timeline,
+            timeline.snapshot_for(Target::Revision(revision - 1)).unwrap_or_default(),
+        )
+    }
+}
+
 impl Span {
+    pub(super) fn without_parts(self) -> Self {
+        Self { has_parts: false, ..self }
+    }
+
     fn len(&self) -> u64 {
         u64::from(self.has_parts) * u64::from(self.snapshot.parts) + self.end
             - self.snapshot.sequence
@@ -74,17 +104,17 @@ impl Archive {
     /// # Errors
     ///
     /// Returns [`ArchiveError::Unavailable`], with the nearest alternatives, if the target cannot be
-    /// restored. Also fails if the timeline is ambiguous, or on an I/O error.
+    /// restored, and [`ArchiveError::Uncertain`] if a time does not determine one revision. Also fails
+    /// if the timeline is ambiguous, or on an I/O error.
     pub async fn fetch(
         &self,
         selection: &Selection,
         on_progress: &mut OnProgress<'_>,
     ) -> Result<RestorePoint, ArchiveError> {
-        let target = selection.target;
-        let mut timeline = choose(self.timelines(selection.timeline.as_deref()).await?, target)?;
+        let timelines = self.timelines(selection.timeline.as_deref()).await?;
+        let mut timeline = choose(timelines, selection.target)?;
         loop {
-            let range = timeline.range_of(target).ok_or_else(|| timeline.unavailable(target))?;
-            let result = self.replay(&timeline, range, selection, on_progress).await;
+            let result = self.replay(&timeline, selection, on_progress).await;
             if let Some(point) = timeline.note(result)? {
                 return Ok(point);
             }
@@ -95,29 +125,24 @@ impl Archive {
     async fn replay(
         &self,
         timeline: &Timeline,
-        range: &Range,
         selection: &Selection,
         on_progress: &mut OnProgress<'_>,
     ) -> Result<RestorePoint, ArchiveError> {
-        let is_early_enough = |it: &Manifest| selection.target.compare(it.point()).is_ge();
-        let at = range.snapshots.iter().rposition(is_early_enough).unwrap_or_default();
-        let span = span_of(&timeline.name, range, at);
+        let cut = match selection.target {
+            Target::Time(time) => self.locate(timeline, time, on_progress).await?,
+            target => timeline.snapshot_for(target).ok_or_else(|| timeline.unavailable(target))?,
+        };
+        let range = &timeline.ranges[cut.range];
+        let span = span_of(&timeline.name, range, cut.snapshot);
         let dir = selection.temp_dir.clone().unwrap_or_else(std::env::temp_dir);
         let failed = |source| ArchiveError::Spool { dir: dir.clone(), source };
-        let mut replay =
-            Replay::new(&dir, selection, span.snapshot.point(), range.last).map_err(failed)?;
-        self.scan(&span, on_progress, &mut |record| replay.apply(record).map_err(failed)).await?;
-        let changes = |span, range: &Range| Span { has_parts: false, end: range.end, ..span };
-        let later = timeline.ranges.iter().filter(|it| range.end < it.end);
-        let later = later.map(|it| changes(span_of(&timeline.name, it, 0), it)).collect();
-        let is_later = |it: &Damage| span.snapshot.sequence < it.object.sequence();
-        let unreadable = timeline
-            .damage
-            .iter()
-            .find(|it| it.kind == DamageKind::Unreadable && is_later(it))
-            .cloned();
-        let first = changes(span, range);
-        replay.finish(Changes { first, later, unreadable, end: timeline.end }).map_err(failed)
+        let mut replay = Replay::new(&dir, selection, range, cut).map_err(failed)?;
+        let mut apply = |item| match replay.apply(item) {
+            Ok(flow) => flow.map_break(Ok),
+            Err(source) => Break(Err(failed(source))),
+        };
+        self.scan(&span, on_progress, &mut apply).await?;
+        replay.finish(Changes::new(timeline, cut)).map_err(failed)
     }
 
     /// Reads every object that a restorable point needs, and updates the ranges and the damage of
@@ -136,15 +161,13 @@ impl Archive {
             for span in (0..range.snapshots.len()).map(|at| span_of(&timeline.name, range, at)) {
                 // An earlier snapshot can use the segments even if this one is damaged.
                 spans.push(Span { end: span.snapshot.sequence, ..span.clone() });
-                spans.push(Span { has_parts: false, ..span });
+                spans.push(span.without_parts());
             }
         }
         let (mut done, total, mut is_intact) = (0, spans.iter().map(Span::len).sum(), true);
         for span in spans {
             let result = self
-                .scan(&span, &mut |read, _| on_progress(done + read, total), &mut |_| {
-                    Ok(Continue(()))
-                })
+                .scan(&span, &mut |read, _| on_progress(done + read, total), &mut |_| Continue(()))
                 .await;
             is_intact &= timeline.note(result)?.is_some();
             done += span.len();
@@ -169,9 +192,18 @@ impl Archive {
         on_progress: &mut OnProgress<'_>,
         each: &mut dyn FnMut(&KeyValue),
     ) -> Result<Vec<std::ops::Range<i64>>, ArchiveError> {
+        self.events(&point.changes, revisions, on_progress, each).await
+    }
+
+    pub(super) async fn events(
+        &self,
+        changes: &Changes,
+        revisions: std::ops::Range<i64>,
+        on_progress: &mut OnProgress<'_>,
+        each: &mut dyn FnMut(&KeyValue),
+    ) -> Result<Vec<std::ops::Range<i64>>, ArchiveError> {
         let (mut missing, mut next) = (Vec::new(), revisions.start);
-        let changes = &point.changes;
-        for span in std::iter::once(&changes.first).chain(&changes.later) {
+        for span in &changes.spans {
             let first = span.snapshot.revision + 1;
             if revisions.end <= first.max(next) {
                 break;
@@ -196,16 +228,16 @@ impl Archive {
         each: &mut dyn FnMut(&KeyValue),
     ) -> Result<i64, ArchiveError> {
         let mut last = span.snapshot.revision;
-        let mut visit = |record| {
-            let Record::Event(event) = record else { return Ok(Continue(())) };
+        let mut visit = |item| {
+            let Item::Record(Record::Event(event)) = item else { return Continue(()) };
             if revisions.end <= event.mod_revision {
-                return Ok(Break(()));
+                return Break(Ok(()));
             }
             last = event.mod_revision;
             if revisions.contains(&last) && !event.key.is_empty() {
                 each(&event);
             }
-            Ok(Continue(()))
+            Continue(())
         };
         match self.scan(span, on_progress, &mut visit).await {
             Ok(()) => Ok(last),
@@ -214,43 +246,25 @@ impl Archive {
         }
     }
 
-    /// Passes the records of a span to `each`. Checks that no segment and no revision is missing.
-    async fn scan(
+    /// Passes the items of a span to `each`, which can stop the scan with its result.
+    pub(super) async fn scan(
         &self,
         span: &Span,
         on_progress: &mut OnProgress<'_>,
-        each: &mut dyn FnMut(Record) -> Result<ControlFlow<()>, ArchiveError>,
+        each: &mut dyn FnMut(Item) -> ControlFlow<Result<(), ArchiveError>>,
     ) -> Result<(), ArchiveError> {
         let Span { timeline, snapshot, .. } = span;
         let parts = snapshot.parts().filter(|_| span.has_parts);
         let objects = parts.chain((snapshot.sequence + 1..=span.end).map(Object::Segment));
         let download = |object| async move { (object, self.read(timeline, object, Ok).await) };
         let mut contents = stream::iter(objects).map(download).buffered(DOWNLOADS);
-        let (mut id, mut revision, mut count) = (snapshot.id, 0, 0);
+        let mut chain = Chain::new(snapshot.id, snapshot.revision);
+        let mut count = 0;
         while let Some((object, content)) = contents.next().await {
-            let damage = |kind| Damage::new(timeline, object, kind);
-            let check =
-                |is_valid: bool| is_valid.then_some(()).ok_or_else(|| damage(DamageKind::Invalid));
-            let (mut records, mut header) = (Records(content?), None);
-            if let Object::Segment(sequence) = object {
-                let segment = header.insert(records.segment(sequence).map_err(damage)?);
-                check(segment.previous_id == id)?;
-                (id, revision) = (segment.id, revision.max(snapshot.revision));
+            let flow = chain.read(object, content?, each);
+            if let Break(result) = flow.map_err(|kind| Damage::new(timeline, object, kind))? {
+                return result;
             }
-            for record in records {
-                let record = record.map_err(damage)?;
-                if let Record::Event(event) = &record {
-                    let highest = header.map_or(snapshot.revision, |_| revision + 1);
-                    check((revision..=highest).contains(&event.mod_revision))?;
-                    revision = event.mod_revision;
-                }
-                if each(record)?.is_break() {
-                    return Ok(());
-                }
-            }
-            check(
-                header.is_none_or(|it| revision == it.revision + i64::from(0 < it.partial_events)),
-            )?;
             count += 1;
             on_progress(count, span.len());
         }
@@ -259,28 +273,7 @@ impl Archive {
 }
 
 /// The snapshot at position `at` of a range, and the segments up to the next one.
-fn span_of(timeline: &str, range: &Range, at: usize) -> Span {
+pub(super) fn span_of(timeline: &str, range: &Range, at: usize) -> Span {
     let end = range.snapshots.get(at + 1).map_or(range.end, |next| next.sequence);
     Span { timeline: timeline.to_owned(), snapshot: range.snapshots[at], has_parts: true, end }
-}
-
-/// The newest timeline is not a safe default: members that restart on empty disks also create one.
-fn choose(mut timelines: Vec<Timeline>, target: Target) -> Result<Timeline, ArchiveError> {
-    let may_contain = |timeline: &Timeline| {
-        let bounds = timeline.ranges.first().zip(timeline.ranges.last());
-        target == Target::Latest
-            || !timeline.damage.is_empty()
-            || bounds.is_some_and(|(first, last)| {
-                target.compare(first.first).is_ge() && target.compare(last.last).is_le()
-            })
-    };
-    if timelines.iter().any(may_contain) {
-        timelines.retain(may_contain);
-    }
-    match <[Timeline; 1]>::try_from(timelines) {
-        Ok([timeline]) => Ok(timeline),
-        Err(timelines) => {
-            Err(ArchiveError::Timeline(timelines.into_iter().map(|it| it.name).collect()))
-        }
-    }
 }

@@ -1,4 +1,4 @@
-//! A directory or an S3 bucket as a [`Destination`].
+//! A directory or a bucket as a [`Destination`].
 //!
 //! Requests run on a separate runtime, so that signing and TLS do not delay heartbeats, and a hung
 //! file system cannot exhaust the server's blocking threads.
@@ -11,16 +11,12 @@ use std::{
     path::{self, PathBuf},
     sync::Arc,
     thread,
-    time::Duration,
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 use object_store::{
-    ClientConfigKey, Error, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig,
-    aws::{AmazonS3Builder, AmazonS3ConfigKey},
-    local::LocalFileSystem,
-    path::Path,
+    Error, ObjectStore, ObjectStoreExt as _, PutMode, local::LocalFileSystem, path::Path,
 };
 use tokio::{
     runtime::{Builder, Handle},
@@ -28,18 +24,23 @@ use tokio::{
     task::JoinSet,
 };
 
-use super::{destination::Destination, format::Object};
+use super::{
+    bucket::Bucket,
+    destination::Destination,
+    format::{Object, is_timeline},
+};
 use crate::environment::BoxFuture;
 
-/// The default of ten retries in three minutes would hide an outage from the log.
-const RETRIES_MAX: usize = 5;
-const RETRY_TIMEOUT: Duration = Duration::from_secs(45);
+#[derive(Clone)]
+enum Place {
+    Directory(PathBuf),
+    Bucket(Arc<Bucket>),
+}
 
 pub(super) struct Remote {
     store: Arc<dyn ObjectStore>,
     root: Path,
-    /// The root, if it is a directory.
-    dir: Option<PathBuf>,
+    place: Place,
     runtime: Handle,
     /// Dropping this stops the runtime.
     _running: oneshot::Sender<()>,
@@ -53,27 +54,23 @@ impl fmt::Debug for Remote {
 
 impl Remote {
     pub(super) fn open(url: &str) -> io::Result<Self> {
-        let (store, root, dir): (Arc<dyn ObjectStore>, _, _) = match url
-            .split_once("://")
-            .unwrap_or(("file", url))
-        {
-            ("s3", rest) => {
-                let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-                (open_bucket(bucket)?, Path::parse(prefix), None)
+        let (scheme, rest) = url.split_once("://").unwrap_or(("file", url));
+        let is_mistyped = ["s3:", "s3//", "gs//", "az//"].iter().any(|typo| rest.starts_with(typo));
+        let (store, root, place): (Arc<dyn ObjectStore>, _, _) = match scheme {
+            "s3" | "gs" | "az" => {
+                let (name, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+                let bucket = Bucket::open(scheme, name)?;
+                (bucket.store(), Path::parse(prefix), Place::Bucket(Arc::new(bucket)))
             }
-            ("file", dir)
-                if !dir.is_empty() && !["s3:", "s3//"].iter().any(|typo| dir.starts_with(typo)) =>
-            {
-                let dir = resolve(dir.as_ref())?;
-                (
-                    Arc::new(LocalFileSystem::new().with_fsync(true)),
-                    Path::from_absolute_path(&dir),
-                    Some(dir),
-                )
+            "file" if !rest.is_empty() && !is_mistyped => {
+                let dir = resolve(rest.as_ref())?;
+                check_path(rest, &dir)?;
+                let store = LocalFileSystem::new().with_fsync(true);
+                (Arc::new(store), Path::from_absolute_path(&dir), Place::Directory(dir))
             }
             _ => {
                 return Err(io::Error::other(
-                    "expected a directory or s3://BUCKET/PREFIX; for S3 outside AWS, also set AWS_ENDPOINT_URL",
+                    "expected a directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX; for S3 outside AWS, also set AWS_ENDPOINT_URL",
                 ));
             }
         };
@@ -83,11 +80,40 @@ impl Remote {
         thread::Builder::new()
             .name("kontiki-archive".to_owned())
             .spawn(move || owned.block_on(stopped))?;
-        Ok(Self { store, root, dir, runtime, _running: running })
+        Ok(Self { store, root, place, runtime, _running: running })
     }
 
     fn path(&self, name: &str) -> Path {
-        self.root.parts().chain(name.split('/').map(Into::into)).collect()
+        self.root
+            .parts()
+            .chain(name.split('/').filter(|it| !it.is_empty()).map(Into::into))
+            .collect()
+    }
+
+    /// Lists the names in `dir`, at least those that start with one of `starts`.
+    fn list_from(
+        &self,
+        dir: &str,
+        starts: &'static [&str],
+    ) -> BoxFuture<'static, io::Result<Vec<String>>> {
+        match self.place.clone() {
+            Place::Directory(root) => {
+                let dir = root.join(dir);
+                self.run_blocking(move || entries(&dir))
+            }
+            Place::Bucket(bucket) => {
+                let dir = self.path(dir);
+                self.run(async move { bucket.list(&dir, starts).await })
+            }
+        }
+    }
+
+    fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> BoxFuture<'static, io::Result<T>> {
+        let task = self.runtime.spawn_blocking(work);
+        Box::pin(async move { task.await? })
     }
 
     /// Starts a request. Dropping the future cancels it.
@@ -105,7 +131,7 @@ impl Remote {
 }
 
 /// The message of `object_store` repeats most of its causes, but not the operating system's error.
-fn describe(error: &Error) -> io::Error {
+pub(super) fn describe(error: &Error) -> io::Error {
     let causes = std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source());
     let (text, cause) =
         (error.to_string(), causes.last().map(ToString::to_string).unwrap_or_default());
@@ -135,6 +161,18 @@ fn describe(error: &Error) -> io::Error {
     io::Error::other(if text.contains(&cause) { text } else { format!("{text}: {cause}") })
 }
 
+/// `object_store` would let all users read the directory of a timeline, and would recreate it under an
+/// empty mount point.
+fn prepare_timeline(dir: &path::Path, is_new: bool) -> Result<(), Error> {
+    let result = if is_new {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)
+    } else {
+        fs::metadata(dir).map(drop)
+    };
+    result
+        .map_err(|it| Error::Generic { store: "directory", source: in_directory(dir, &it).into() })
+}
+
 /// Returns an absolute path without `..`, which `object_store` rejects. The path need not exist.
 fn resolve(dir: &path::Path) -> io::Result<PathBuf> {
     let mut resolved = PathBuf::new();
@@ -147,93 +185,57 @@ fn resolve(dir: &path::Path) -> io::Result<PathBuf> {
     Ok(resolved)
 }
 
-fn open_bucket(bucket: &str) -> io::Result<Arc<dyn ObjectStore>> {
-    if bucket.is_empty()
-        || !bucket.bytes().all(|it| it.is_ascii_alphanumeric() || b".-_".contains(&it))
-    {
-        return Err(io::Error::other(
-            "invalid bucket name; set the endpoint and the credentials with AWS_* variables",
-        ));
-    }
-    #[expect(deprecated, reason = "ring lacks post-quantum algorithms, but builds without CMake")]
-    let provider = rustls::crypto::ring::default_provider();
-    // This fails only if the process already has a provider.
-    drop(provider.install_default());
-    let retry = RetryConfig {
-        max_retries: RETRIES_MAX,
-        retry_timeout: RETRY_TIMEOUT,
-        ..RetryConfig::default()
+/// Rejects the names of other kinds of locations, which are also valid relative paths. Earlier releases
+/// accepted them, so one that holds an archive stays valid.
+fn check_path(text: &str, dir: &path::Path) -> io::Result<()> {
+    let first = text.split('/').next().unwrap_or_default();
+    let advice = if first.starts_with("arn:") {
+        "an ARN is not a location; use s3://BUCKET/PREFIX"
+    } else if first.starts_with('~') {
+        "only a shell expands `~`; use an absolute path"
+    } else if first.contains(':') {
+        "this looks like a network share or a mistyped URL; mount a share, and use its absolute path"
+    } else {
+        return Ok(());
     };
-    let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
-    check_settings(&builder).map_err(io::Error::other)?;
-    Ok(Arc::new(builder.build().map_err(|error| describe(&error))?))
+    let holds_archive = entries(dir).is_ok_and(|names| names.iter().any(|it| is_timeline(it)));
+    if holds_archive { Ok(()) } else { Err(io::Error::other(advice)) }
 }
 
-/// Rejects the settings with which `object_store` would panic or fail at the first request.
-fn check_settings(builder: &AmazonS3Builder) -> Result<(), String> {
-    use AmazonS3ConfigKey::{
-        AccessKeyId, Client, Endpoint, Region, S3Endpoint, SecretAccessKey, Token,
-    };
-    let get = |key| builder.get_config_value(&key);
-    for key in [AccessKeyId, SecretAccessKey, Token, Region] {
-        let is_valid = |byte: u8| {
-            if key == Region {
-                byte.is_ascii_alphanumeric() || b"-_".contains(&byte)
-            } else if key == SecretAccessKey {
-                !byte.is_ascii_control()
-            } else {
-                byte.is_ascii_graphic()
-            }
-        };
-        if get(key).is_some_and(|value| !value.bytes().all(is_valid)) {
-            return Err(format!(
-                "{} contains an invalid character, such as a line break",
-                key.as_ref().to_uppercase()
-            ));
-        }
-    }
-    let Some(endpoint) = get(S3Endpoint).or_else(|| get(Endpoint)) else { return Ok(()) };
-    let url = reqwest::Url::parse(&endpoint).ok().and(endpoint.parse::<http::Uri>().ok());
-    match url.as_ref().and_then(http::Uri::scheme_str) {
-        Some("http") if get(Client(ClientConfigKey::AllowHttp)).is_none_or(|it| it == "false") => {
-            Err("AWS_ENDPOINT_URL is not encrypted; use https, or set AWS_ALLOW_HTTP=true"
-                .to_owned())
-        }
-        Some("http" | "https") => Ok(()),
-        _ => Err(
-            "AWS_ENDPOINT_URL must be a URL without spaces that starts with https:// or http://"
-                .to_owned(),
-        ),
+/// Lists a directory. `object_store` would fail at a foreign name that it cannot represent.
+fn entries(dir: &path::Path) -> io::Result<Vec<String>> {
+    let listed = fs::read_dir(dir).and_then(|entries| {
+        entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    });
+    match listed {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        listed => listed.map_err(|error| in_directory(dir, &error)),
     }
 }
 
-fn base_name(path: &Path) -> String {
-    path.filename().unwrap_or_default().to_owned()
+fn in_directory(dir: &path::Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", dir.display()))
 }
 
 impl Destination for Remote {
     fn create(&self, name: &str, content: Bytes) -> BoxFuture<'static, io::Result<bool>> {
         let (store, path) = (Arc::clone(&self.store), self.path(name));
-        let timeline = self.dir.as_ref().zip(name.split_once('/'));
-        let timeline =
-            timeline.map(|(root, (it, _))| (root.join(it), name == Object::Segment(1).name(it)));
+        let place = self.place.clone();
+        let timeline = name.split_once('/');
+        let timeline = timeline.map(|(it, _)| (it.to_owned(), name == Object::Segment(1).name(it)));
         self.run(async move {
-            if let Some((dir, is_new)) = timeline {
-                // `object_store` would let all users read the directory, and would recreate it under an
-                // empty mount point.
-                let result = if is_new {
-                    DirBuilder::new().recursive(true).mode(0o700).create(&dir)
-                } else {
-                    fs::metadata(&dir).map(drop)
-                };
-                result.map_err(|error| Error::Generic {
-                    store: "directory",
-                    source: format!("{}: {error}", dir.display()).into(),
-                })?;
-            }
-            match store.put_opts(&path, content.into(), PutMode::Create.into()).await {
+            let result = match place {
+                Place::Bucket(bucket) => bucket.create(&path, content).await,
+                Place::Directory(root) => {
+                    if let Some((name, is_new)) = timeline {
+                        prepare_timeline(&root.join(name), is_new)?;
+                    }
+                    store.put_opts(&path, content.into(), PutMode::Create.into()).await.map(drop)
+                }
+            };
+            match result {
                 Err(Error::AlreadyExists { .. }) => Ok(false),
-                result => result.map(|_| true),
+                result => result.map(|()| true),
             }
         })
     }
@@ -249,23 +251,26 @@ impl Destination for Remote {
     }
 
     fn list(&self, dir: &str) -> BoxFuture<'static, io::Result<Vec<String>>> {
-        let (store, path) = (Arc::clone(&self.store), self.path(dir));
-        self.run(async move {
-            store.list(Some(&path)).map_ok(|it| base_name(&it.location)).try_collect().await
-        })
+        // Every sequence number starts with a zero.
+        self.list_from(dir, &["0"])
     }
 
     fn directories(&self) -> BoxFuture<'static, io::Result<Vec<String>>> {
-        let (store, root) = (Arc::clone(&self.store), self.root.clone());
-        self.run(async move {
-            Ok(store
-                .list_with_delimiter(Some(&root))
-                .await?
-                .common_prefixes
-                .iter()
-                .map(base_name)
-                .collect())
+        // Every timeline starts with a year.
+        self.list_from("", &["1", "2"])
+    }
+
+    fn remove_directory(&self, dir: &str) -> BoxFuture<'static, io::Result<()>> {
+        let dir = self.local_path().map(|root| root.join(dir));
+        self.run_blocking(move || {
+            dir.map_or(Ok(()), |dir| {
+                fs::remove_dir_all(&dir).map_err(|error| in_directory(&dir, &error))
+            })
         })
+    }
+
+    fn local_path(&self) -> Option<&path::Path> {
+        if let Place::Directory(dir) = &self.place { Some(dir) } else { None }
     }
 
     fn delete(&self, names: Vec<String>) -> BoxFuture<'static, io::Result<()>> {

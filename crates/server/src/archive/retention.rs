@@ -12,8 +12,12 @@ pub(crate) struct Cleanup<'a> {
     pub(crate) timeline: &'a str,
     /// The last segment.
     pub(crate) head: Segment,
-    /// Every point from this time on stays restorable.
-    pub(crate) cutoff: u64,
+    /// The current time, as the members' clocks tell it.
+    pub(crate) time: u64,
+    /// The current [steady time](Segment::steady_time).
+    pub(crate) steady_time: u64,
+    /// Every point of this many milliseconds stays restorable.
+    pub(crate) retention: u64,
     /// No snapshot before this sequence number can still be completed.
     pub(crate) settled: u64,
     /// The listing of the timeline, taken after `head` was written.
@@ -31,7 +35,10 @@ impl Cleanup<'_> {
         needed.find(|it| !self.objects.contains(it))
     }
 
-    /// Returns the last snapshot that precedes the cutoff, if there are objects before it.
+    /// Returns the last snapshot that is older than the retention, if there are objects before it.
+    ///
+    /// The wall clock and the steady time must both show that age. A wrong wall clock cannot change
+    /// the latter, which only omits the periods without an uploader.
     pub(crate) async fn find_base(
         &self,
         archive: &Archive,
@@ -40,11 +47,20 @@ impl Cleanup<'_> {
         for manifest in
             self.objects.range(Object::Manifest(0)..Object::Manifest(self.head.sequence))
         {
-            match archive.manifest(self.timeline, manifest.sequence()).await {
-                Ok(snapshot) if self.cutoff < snapshot.time => break,
-                Ok(snapshot) => base = Some(snapshot),
-                Err(ArchiveError::Damaged(_) | ArchiveError::Unreadable(_)) => {}
-                Err(error) => return Err(error),
+            let snapshot = match archive.manifest(self.timeline, manifest.sequence()).await {
+                Err(ArchiveError::Damaged(_) | ArchiveError::Unreadable(_)) => continue,
+                result => result?,
+            };
+            // Version 0.1.2 recorded only the leader's clock.
+            let taken =
+                if snapshot.steady_time == 0 { snapshot.time } else { snapshot.steady_time };
+            // A snapshot with a future date proves nothing, and must not stall the retention.
+            let Some(age) = self.steady_time.checked_sub(taken) else { continue };
+            if age < self.retention {
+                break;
+            }
+            if self.retention <= self.time.saturating_sub(snapshot.time) {
+                base = Some(snapshot);
             }
         }
         Ok(base.filter(|base| self.objects.iter().any(|it| it.sequence() < base.sequence)))
@@ -56,12 +72,22 @@ impl Cleanup<'_> {
         let is_abandoned = |object: Object| matches!(object, Object::Part(sequence, _) if sequence < self.settled && !objects.contains(&Object::Manifest(sequence)));
         let obsolete =
             objects.iter().copied().filter(|it| it.sequence() < base || is_abandoned(*it));
+        archive.delete(self.timeline, obsolete.collect()).await
+    }
+}
+
+impl Archive {
+    pub(super) async fn delete(
+        &self,
+        timeline: &str,
+        objects: BTreeSet<Object>,
+    ) -> Result<(), ArchiveError> {
         let (manifests, data): (Vec<_>, Vec<_>) =
-            obsolete.partition(|it| matches!(it, Object::Manifest(_)));
+            objects.into_iter().partition(|it| matches!(it, Object::Manifest(_)));
         // Manifests go first, so that an interruption leaves no listed point without its data.
         for batch in [manifests, data].into_iter().filter(|batch| !batch.is_empty()) {
-            let names = batch.iter().map(|it| it.name(self.timeline)).collect();
-            archive.destination.delete(names).await.map_err(ArchiveError::Destination)?;
+            let names = batch.iter().map(|it| it.name(timeline)).collect();
+            self.destination.delete(names).await.map_err(ArchiveError::Destination)?;
         }
         Ok(())
     }

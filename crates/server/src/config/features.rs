@@ -12,7 +12,7 @@
 //! | 3 | leases, users and roles |
 //! | 4 | authorization at apply, auth records, bounded writes, lease deadline reports, lock takeover, table hashes, manual alarms, import with revisions |
 //! | 5 | several peer URLs per member, import of a key that one revision deletes and then puts, `HashKV` that does not depend on compaction, request IDs, witnesses, compressed values |
-//! | 6 | memory limits for deletions, exemption of Kubernetes' compaction while the memory is full |
+//! | 6 | memory limits for deletions, exemption of Kubernetes' compaction while the memory is full, replicated times for the archive, a revision bump after a rebuild |
 
 /// The highest level that this version supports.
 pub(crate) const LEVEL: u64 = 6;
@@ -81,6 +81,12 @@ pub(crate) const COMPRESSION: u64 = 5;
 
 /// A command can carry a limit on its tombstones, or an exemption from NOSPACE.
 pub(crate) const MEMORY_LIMITS: u64 = 6;
+
+/// Members compare their clocks and replicate the times of writes, as metadata records.
+pub(crate) const ARCHIVE_TIMES: u64 = 6;
+
+/// A command can raise the revision.
+pub(crate) const REVISION_BUMP: u64 = 6;
 
 /// The cluster's feature level is higher than this server supports.
 #[doc(alias = "UnsupportedFeatureLevel")]

@@ -129,7 +129,7 @@ pub struct ServerOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ArchiveOptions {
-    /// `--archive-url`: a directory that all members share, or `s3://BUCKET/PREFIX`.
+    /// `--archive-url`: a directory that all members share, or a bucket such as `s3://BUCKET/PREFIX`.
     pub url: String,
     /// `--archive-key-file`: the secret that encrypts and authenticates the objects.
     pub key_file: Option<PathBuf>,

@@ -30,7 +30,8 @@ pub(super) fn apply(data_dir: &Path, is_requested: bool, has_data: bool) -> Resu
             %report,
             "forced a new single-member cluster; remove --force-new-cluster, and add the other \
              servers as new members with empty data directories. If the cluster had a witness, \
-             acknowledged writes that only another data node stored are discarded"
+             acknowledged writes that only another data node stored are discarded. Their revisions \
+             are reused; `kontiki rebuild --bump-revision` prevents that"
         );
     } else {
         tracing::warn!("ignoring --force-new-cluster, because the server has no data");

@@ -8,6 +8,7 @@ pub(crate) mod inspect;
 pub(crate) mod listener;
 mod metrics_port;
 pub(crate) mod rebuild;
+mod recovery_record;
 pub(crate) mod restore;
 pub(crate) mod witness;
 
@@ -23,7 +24,7 @@ use tokio::{sync::watch, task::JoinSet, time};
 use crate::{
     ServerOptions,
     api::http,
-    archive::Archive,
+    archive::{Archive, origin::Origin},
     config::{self, BootstrapMode, Checked, ENTRY_BYTES_MAX, ServerConfig, settings::Settings},
     environment::{Env, System},
     error::{RecoverError, RepairError, ServerFault, ShutdownError, StartError},
@@ -146,15 +147,14 @@ impl Server {
         found.iter().try_for_each(|it| bootstrap::check_kind(&it.genesis, it.node, false))?;
         let checked = config.check(found.is_some())?;
         let mut registry = MemberRegistry::from_config(&config, &checked);
+        if options.archive.is_some() {
+            registry.found_with_archive();
+        }
         registry.limit_level(options.feature_level_max.unwrap_or(u64::MAX));
         run_blocking(move || data_dir::prepare(&data_dir, wal_dir.as_deref())).await?;
         let settings = (config.clone(), options.clone());
-        let (protection, tokens, archive) = run_blocking(move || {
-            let protection = Protection::new(&settings.0, &settings.1)?;
-            let archive = settings.1.archive.as_ref().map(tasks::archive::open).transpose()?;
-            Ok::<_, StartError>((protection, Tokens::new(&settings.1)?, archive))
-        })
-        .await?;
+        let (protection, tokens, archive) =
+            run_blocking(move || load_settings(&settings.0, &settings.1)).await?;
         let listeners = listen(&checked, protection.clients.as_ref()).await?;
         identify(&config, &options, found.as_ref(), &mut registry).await?;
         let (bootstrap_mode, advertised) =
@@ -200,13 +200,30 @@ impl Server {
             settings,
             listeners,
         );
-        server.start_tasks(&protection, archive);
+        let (data_dir, audit_log) =
+            (server.config.data_dir.clone(), server.options.audit_log.clone());
+        let origin =
+            run_blocking(move || recovery_record::read(&data_dir, audit_log.as_ref())).await;
+        server.start_tasks(&protection, archive, origin);
         if let Err(error) = server.serve_http(protection.clients.as_ref()).await {
             drop(server.shutdown().await); // report the listen error instead
             return Err(error);
         }
         Ok(server)
     }
+}
+
+/// Reads the certificates, keys and other files that the settings name. Blocks.
+fn load_settings(
+    config: &ServerConfig,
+    options: &ServerOptions,
+) -> Result<(Protection, Tokens, Option<Archive>), StartError> {
+    let protection = Protection::new(config, options)?;
+    let archive = options.archive.as_ref().map(tasks::archive::open).transpose()?;
+    if let Some(archive) = &archive {
+        tasks::archive::check_location(archive, &config.data_dir);
+    }
+    Ok((protection, Tokens::new(options)?, archive))
 }
 
 /// Determines this member's identity from the data directory, in which `found` is stored.
@@ -436,17 +453,19 @@ impl RunningServer {
     }
 
     /// Starts the background tasks that use files or connections of their own.
-    fn start_tasks(&mut self, protection: &Protection, archive: Option<Archive>) {
+    fn start_tasks(
+        &mut self,
+        protection: &Protection,
+        archive: Option<Archive>,
+        origin: Option<Origin>,
+    ) {
         let Service { env, telemetry, .. } = &*self.service;
         let (env, certificates) = (Arc::clone(env), telemetry.certificates.clone());
         self.companions.spawn(tasks::certificates::run(env, certificates, protection.clone()));
         if let Some((archive, options)) = archive.zip(self.options.archive.clone()) {
-            self.companions.spawn(tasks::archive::run(
-                Arc::clone(&self.service),
-                archive,
-                options,
-                tasks::archive::OBJECT_BYTES,
-            ));
+            let object_bytes = tasks::archive::OBJECT_BYTES;
+            let setup = tasks::archive::Setup { archive, options, object_bytes, origin };
+            self.companions.spawn(tasks::archive::run(Arc::clone(&self.service), setup));
         }
     }
 

@@ -7,6 +7,7 @@ use std::{
     fmt,
     hash::{BuildHasher as _, RandomState},
     io,
+    ops::RangeInclusive,
     path::PathBuf,
     sync::Arc,
 };
@@ -14,19 +15,25 @@ use std::{
 use kontiki::{
     Bytes, Disk, EntryId, ForceReport, ForceRequest, Identity, LogError, LogOptions, RealDisk,
     force_single_member_with,
+    node_logic::{append_forced, last_entry},
 };
 
 use kontiki_store::{OpenError, Store, StoreOptions};
 
+use super::recovery_record;
 use crate::{
-    config::{host_and_port, raft_address},
-    state::members,
+    archive::origin::{Kind, Origin},
+    config::{features, host_and_port, raft_address},
+    state::{command, members},
     storage::{
         data_dir::{Marker, log_dir, member_dir, store_dir},
         ownership::Owner,
         store_owner::StoreOwner,
     },
 };
+
+/// The store needs headroom above its revision.
+const BUMP_MAX: i64 = 1 << 58;
 
 /// Forces a new single-member cluster from one member's data after permanent quorum loss.
 ///
@@ -42,6 +49,9 @@ pub struct Rebuild {
     pub peer_url: Option<String>,
     /// Whether to continue if log entries were lost to corruption.
     pub accept_damage: bool,
+    /// The amount to add to the revision. This prevents the reuse of revisions that this member has
+    /// not received. Unless it is 0, all history is compacted, and the feature level rises to 6.
+    pub bump_revision: i64,
 }
 
 /// The reason that a rebuild failed. The data is unchanged unless the log error states otherwise.
@@ -90,6 +100,9 @@ pub enum RebuildError {
     /// The log was rewritten, but the file that records the rebuild cannot be written.
     #[error("cannot record the rebuild in the data directory; rerun the command")]
     Unrecorded(#[source] io::Error),
+    /// [`Rebuild::bump_revision`] is negative or too large.
+    #[error("the revision bump must be between 0 and {BUMP_MAX}")]
+    Bump,
 }
 
 /// The identity of the member that owns a data directory.
@@ -135,6 +148,22 @@ impl Rebuild {
         found.map(Survivor).ok_or_else(|| RebuildError::NoServer { dir: self.data_dir.clone() })
     }
 
+    /// Returns the revision of the store, and the one that it reaches if each unapplied log entry adds
+    /// one. Performs blocking I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be opened, usually because the server is running.
+    pub fn revisions(&self) -> Result<RangeInclusive<i64>, RebuildError> {
+        let stored = self.stored();
+        let last = last_entry(&(Arc::new(RealDisk) as Arc<dyn Disk>), &self.log_dir());
+        // Opening may create files.
+        self.preserve_ownership()?;
+        let (applied, revision) = stored?.unwrap_or((EntryId::default(), 1));
+        let unapplied = last.map_or(0, |it| it.index.get().saturating_sub(applied.index.get()));
+        Ok(revision..=revision.saturating_add_unsigned(unapplied))
+    }
+
     /// Makes this member the only member of a new cluster. Performs blocking I/O.
     ///
     /// # Errors
@@ -143,18 +172,26 @@ impl Rebuild {
     /// and [`accept_damage`](Self::accept_damage) is not set.
     pub fn run(&self) -> Result<Rebuilt, RebuildError> {
         self.survivor()?;
+        if !(0..=BUMP_MAX).contains(&self.bump_revision) {
+            return Err(RebuildError::Bump);
+        }
         let rebuilt = self.force_single_member().and_then(|rebuilt| {
             Marker::rebuilt(&self.data_dir).set().map_err(RebuildError::Unrecorded)?;
             Ok(rebuilt)
         });
-        // Even a failed rebuild may have created files. The log and the store may be behind links.
+        // Even a failed rebuild may have created files.
+        let adopted = self.preserve_ownership();
+        rebuilt.and_then(|rebuilt| adopted.map(|()| rebuilt))
+    }
+
+    fn preserve_ownership(&self) -> Result<(), RebuildError> {
+        // The log and the store may be behind links.
         let dirs = [self.log_dir(), store_dir(&self.data_dir), member_dir(&self.data_dir)];
         let adopted = dirs.map(|dir| {
             let adopted = Owner::of(&dir).map_or(Ok(()), |owner| owner.adopt(&dir));
             adopted.map_err(|source| RebuildError::Ownership { dir, source })
         });
-        let rebuilt = rebuilt?;
-        adopted.into_iter().collect::<Result<(), _>>().map(|()| rebuilt)
+        adopted.into_iter().collect()
     }
 
     fn force_single_member(&self) -> Result<Rebuilt, RebuildError> {
@@ -171,32 +208,50 @@ impl Rebuild {
         };
         // `RandomState` is randomly seeded, so this is a random ID.
         let cluster = RandomState::new().hash_one(&self.data_dir);
+        let stored = self.stored()?;
         let request = ForceRequest {
             cluster,
             address,
             accept_loss: self.accept_damage,
-            applied: self.applied()?,
+            applied: stored.map(|(applied, _)| applied),
             log: LogOptions::default(),
         };
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-        let context = |context: &Bytes| members::of_cluster(context, cluster);
+        let context = |context: &Bytes| {
+            let context = members::of_cluster(context, cluster);
+            if self.bump_revision == 0 {
+                return context;
+            }
+            members::with_level(&context, features::REVISION_BUMP)
+        };
         let report = force_single_member_with(&disk, &self.log_dir(), &request, &context);
         let report = report.map_err(|error| match error {
             LogError::Damaged { .. } if !self.accept_damage => RebuildError::Damaged(error),
             error => RebuildError::Log(error),
         })?;
+        if self.bump_revision != 0 {
+            // As a command, the bump follows the unapplied entries, and reaches members that join later.
+            let command = command::bump(self.bump_revision).into();
+            append_forced(&disk, &self.log_dir(), &report, command).map_err(RebuildError::Log)?;
+        }
         // If the log was lost, the one that has just adopted the store's position is a new one.
         let path = store_dir(&self.data_dir);
         let cleared = StoreOwner::new(disk, &path).clear();
         cleared.map_err(|error| {
             RebuildError::Store(OpenError::Io { path, source: Arc::new(error) })
         })?;
+        let origin = Origin::new(Kind::Rebuild, stored.map_or(1, |(_, revision)| revision));
+        recovery_record::write(
+            &self.data_dir,
+            &Origin { bump: self.bump_revision, cluster, ..origin },
+        )
+        .map_err(RebuildError::Unrecorded)?;
         Ok(Rebuilt(report))
     }
 
-    /// The store's last applied entry. Returns `None` for a corrupt or missing store, which is
-    /// rebuilt from the log.
-    fn applied(&self) -> Result<Option<EntryId>, RebuildError> {
+    /// The store's last applied entry and its revision. Returns `None` for a corrupt or missing store,
+    /// which is rebuilt from the log.
+    fn stored(&self) -> Result<Option<(EntryId, i64)>, RebuildError> {
         let dir = store_dir(&self.data_dir);
         if !dir.is_dir() {
             return Ok(None);
@@ -205,7 +260,7 @@ impl Rebuild {
         match Store::open(&dir, options) {
             Ok(store) => {
                 let (index, term) = store.applied();
-                Ok(Some(EntryId::new(index, term)))
+                Ok(Some((EntryId::new(index, term), store.revision())))
             }
             Err(OpenError::Damaged { .. }) => Ok(None),
             Err(error) => Err(RebuildError::Store(error)),

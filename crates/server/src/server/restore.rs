@@ -23,12 +23,18 @@ use prost::Message as _;
 
 use crate::{
     ConfigError, ServerConfig, StartError,
-    archive::RestorePoint,
+    archive::{
+        DEFAULT_BUMP, RestorePoint, Timeline, bump_above,
+        format::node_bit,
+        lineage::awaited_bump,
+        origin::{Kind, Origin},
+    },
     config::BootstrapMode,
     proto::mvccpb,
     state::{
         backup::{CHECKSUM_BYTES, checksum_of},
         machine::{is_no_space, restore_failed},
+        members::hash_of,
     },
     storage::{
         bolt::BoltReader,
@@ -38,6 +44,8 @@ use crate::{
     },
 };
 use contents::Contents;
+
+use super::recovery_record;
 
 /// An error from reading or restoring a backup.
 ///
@@ -274,6 +282,8 @@ pub struct Restored {
     pub revision: i64,
     /// The number of restored keys.
     pub keys: u64,
+    /// The size that counts toward `--quota-backend-bytes`.
+    pub bytes: u64,
 }
 
 impl Restore {
@@ -283,7 +293,7 @@ impl Restore {
         Self {
             path,
             config,
-            bump_revision: 1_000_000_000,
+            bump_revision: DEFAULT_BUMP,
             skip_hash_check: false,
             wal_dir: None,
             compresses_values: false,
@@ -345,6 +355,47 @@ impl Restore {
         self.install(&contents, &self.founders(servers)?, meter)
     }
 
+    /// Returns a [`bump_revision`](Self::bump_revision) with which a restore of `point` continues above
+    /// every revision of `timelines`, which should be all timelines of the archive.
+    ///
+    /// If the other members were restored with the same arguments and already run, it is their amount.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the configuration of one of `servers` is invalid.
+    pub fn bump_for(
+        &self,
+        point: &RestorePoint,
+        timelines: &[Timeline],
+        servers: &[ServerConfig],
+    ) -> Result<i64, BackupError> {
+        let founders = self.founders(servers)?;
+        let nodes = founders.iter().fold(0, |nodes, (_, me, _)| nodes | node_bit(*me));
+        let awaited = founders.first().and_then(|(one, _, voters)| {
+            awaited_bump(timelines, one.restore_id(point, voters), nodes)
+        });
+        Ok(awaited.unwrap_or_else(|| bump_above(timelines, point.point().revision)))
+    }
+
+    fn restore_id(&self, point: &RestorePoint, voters: &[(u64, String)]) -> u64 {
+        let token = &self.config.initial_cluster_token;
+        hash_of(
+            format!("{token:?} {} {} {voters:?}", point.timeline(), point.point().revision)
+                .as_bytes(),
+        )
+    }
+
+    fn origin(&self, contents: &Contents<'_>, voters: &[(u64, String)], cluster: u64) -> Origin {
+        let origin = Origin {
+            bump: self.bump_revision,
+            cluster,
+            ..Origin::new(Kind::File, contents.revision)
+        };
+        let Some(point) = contents.point() else { return origin };
+        let (parent, restore_id) = (point.timeline().to_owned(), self.restore_id(point, voters));
+        Origin { kind: Kind::Archive.into(), parent, restore_id, ..origin }
+    }
+
     /// Checks the configurations and that the directories hold no data, without writing anything.
     ///
     /// # Errors
@@ -382,12 +433,12 @@ impl Restore {
         founders: &[Founder],
         mut meter: Meter<'_>,
     ) -> Result<Restored, BackupError> {
-        let mut keys = 0;
+        let mut restored = Restored { revision: contents.revision, keys: 0, bytes: 0 };
         let begun = founders.iter().map(|(one, ..)| one.begin());
         let begun: Vec<Restoring> = begun.collect::<Result<_, _>>()?;
         for (at, (one, me, voters)) in founders.iter().enumerate() {
             meter.reach(meter.all - contents.length * (founders.len() - at) as u64);
-            keys = one.make(contents, (*me, voters), &mut meter)?;
+            restored = one.make(contents, (*me, voters), &mut meter)?;
         }
         for (restoring, (one, ..)) in begun.into_iter().zip(founders) {
             // A leftover flag must not split the restored cluster.
@@ -398,7 +449,7 @@ impl Restore {
             restoring.finish().map_err(|source| one.in_data_dir(source))?;
         }
         meter.reach(meter.all);
-        Ok(Restored { revision: contents.revision + self.bump_revision, keys })
+        Ok(restored)
     }
 
     /// Gives the new files to the owner of the data directory, if it existed before the restore.
@@ -426,20 +477,20 @@ impl Restore {
         begun?.ok_or_else(|| BackupError::Occupied { dir: dir.clone() })
     }
 
-    /// Creates the store and the log of one server. Returns the number of keys.
+    /// Creates the store and the log of one server.
     fn make(
         &self,
         contents: &Contents<'_>,
         (me, voters): (u64, &[(u64, String)]),
         meter: &mut Meter<'_>,
-    ) -> Result<u64, BackupError> {
+    ) -> Result<Restored, BackupError> {
         let data_dir = &self.config.data_dir;
         data_dir::prepare(data_dir, self.wal_dir.as_deref())?;
-        let (Loaded { applied, digest, .. }, keys) = self.fill_store(contents, meter)?;
+        let (Loaded { applied, digest, quota_usage_bytes: bytes, .. }, keys) =
+            self.fill_store(contents, meter)?;
         let begin = EntryId::new(applied.0, applied.1);
-        let voters: Vec<(NodeId, &str)> =
-            voters.iter().map(|(id, at)| (NodeId(*id), at.as_str())).collect();
-        let genesis = Membership::of_voters(voters);
+        let genesis =
+            Membership::of_voters(voters.iter().map(|(id, at)| (NodeId(*id), at.as_str())));
         // The cluster ID is the same for all members restored from this file, and differs from the
         // original cluster's.
         let known = (
@@ -449,8 +500,12 @@ impl Restore {
             &genesis,
         );
         let stored = if self.compresses_values { digest } else { 0 };
+        // Members that found different revisions in the archive must not form a cluster.
+        let is_raised = contents.point().is_some() && DEFAULT_BUMP < self.bump_revision;
+        let raised = if is_raised { self.bump_revision.unsigned_abs() } else { 0 };
+        let cluster = hash_of(format!("{known:?}").as_bytes()) ^ stored ^ raised;
         let identity = IdentityRequest {
-            cluster: crate::state::members::hash_of(format!("{known:?}").as_bytes()) ^ stored,
+            cluster,
             node: NodeId(me),
             genesis,
             new_store: StoreId(RandomState::new().hash_one(data_dir)),
@@ -460,7 +515,9 @@ impl Restore {
         let options = LogOptions { segment_bytes, ..LogOptions::default() };
         begin_after(&disk, &log_dir(data_dir), &identity, begin, options)
             .map_err(BackupError::Log)?;
-        Ok(keys)
+        recovery_record::write(data_dir, &self.origin(contents, voters, cluster))
+            .map_err(|source| self.in_data_dir(source))?;
+        Ok(Restored { revision: contents.revision + self.bump_revision, keys, bytes })
     }
 
     fn fill_store(
@@ -532,6 +589,7 @@ mod tests {
         let data_dir = dir.path().join("data");
         let config = ServerConfig { data_dir, log_segment_bytes: 1 << 20, ..Default::default() };
         let restore = Restore { skip_hash_check: true, ..Restore::new(path, config) };
-        assert_eq!(restore.run().unwrap(), Restored { revision: 1_000_000_001, keys: 0 });
+        let restored = restore.run().unwrap();
+        assert_eq!((restored.revision, restored.keys), (1_000_000_001, 0));
     }
 }

@@ -6,13 +6,13 @@
 use std::{io, sync::Arc, time::Instant};
 
 use kontiki::{Batch, Command, EntryId, ProposeError};
-use kontiki_store::{Outcome, Request, Store, StoreCommand};
+use kontiki_store::{ImportCommand, LeaseCommand, Outcome, Request, Store, StoreCommand};
 
 use crate::{
     memory::{DataClaim, DeletionLimit, Extent},
     proto::kontikipb::ImportRequest,
     state::{
-        archive::is_intent,
+        archive::is_bookkeeping,
         auth::{AuthState, Guard, is_legacy_change},
         bulk_writes::BULK_BYTES_MIN,
         command::{LogCommand, Terms},
@@ -42,14 +42,28 @@ pub(super) fn batch(
         growth_bytes_max: machine.memory.growth_bytes_max(&machine.store),
         respond,
     };
+    let upto = (batch.upto.index.get(), batch.upto.term.get());
+    if let Some(archive) = &machine.archive {
+        let first = batch.commands.first().map_or(batch.upto, |command| command.id);
+        archive.before_batch(&machine.store, (first.term.get(), first.index.get()));
+    }
     let mut has_small_write = false;
+    let mut has_changes = false;
     for command in batch.commands {
         let decoded = LogCommand::decode(command.data).map_err(|error| {
             let text = format!("cannot decode the command in entry {}: {error}", command.id);
             io::Error::new(io::ErrorKind::InvalidData, text)
         })?;
-        has_small_write |=
-            matches!(decoded, LogCommand::Store { .. }) && command.data.len() < BULK_BYTES_MIN;
+        match &decoded {
+            // No client waits for these, so large writes need not make way for them.
+            LogCommand::Store { command, .. } if is_bookkeeping(command) => {}
+            LogCommand::Store { command: it, .. } => {
+                has_small_write |= command.data.len() < BULK_BYTES_MIN;
+                has_changes |= !matches!(it, StoreCommand::Lease(LeaseCommand::Renew { .. }));
+            }
+            LogCommand::Auth(_) => has_changes = true,
+            _ => {}
+        }
         if let Terms::Limited(limit) = Terms::of(command.data) {
             applier.settle_limit(command.id, limit)?;
         }
@@ -58,8 +72,13 @@ pub(super) fn batch(
     if has_small_write {
         machine.bulk_writes.note_small_write(machine.env.now());
     }
-    let upto = (batch.upto.index.get(), batch.upto.term.get());
-    if applier.applied == Some(upto) { Ok(()) } else { applier.flush_to(upto) }
+    if applier.applied != Some(upto) {
+        applier.flush_to(upto)?;
+    }
+    if let Some(archive) = &machine.archive {
+        archive.after_batch(&machine.store, has_changes);
+    }
+    Ok(())
 }
 
 /// Consumes commands after the store has failed or run out of memory. Their results are unknown to this member.
@@ -78,7 +97,7 @@ pub(super) fn skip(machine: &KvMachine, commands: &[Command<'_>], respond: &mut 
 
 /// Whether a command may change the auth table.
 pub(super) fn changes_auth(command: &StoreCommand) -> bool {
-    (matches!(command, StoreCommand::Metadata(_)) && !is_intent(command))
+    (matches!(command, StoreCommand::Metadata(_)) && !is_bookkeeping(command))
         || is_legacy_change(command)
         || import::deletes_legacy_auth(command)
 }
@@ -138,6 +157,15 @@ impl Applier<'_> {
                     return self.import(at, *request);
                 }
                 Reply::Stale
+            }
+            // An unfinished import must continue at the revisions of its source.
+            LogCommand::Bump(_) if self.restrictions.is_importing() => Reply::Done,
+            LogCommand::Bump(amount) => {
+                self.flush()?;
+                let mut command = ImportCommand::default();
+                command.revision = self.machine.store.revision().saturating_add(amount);
+                command.compacts = true;
+                return self.apply_now(at, StoreCommand::Import(command));
             }
         };
         self.replies.push(Some(reply));

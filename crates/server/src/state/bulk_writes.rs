@@ -197,7 +197,10 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::{RunningServer, Server, ServerConfig, state::deadline::Deadline, status::Failure};
+    use crate::{
+        ArchiveOptions, RunningServer, Server, ServerConfig, ServerOptions,
+        state::deadline::Deadline, status::Failure,
+    };
 
     #[test]
     fn the_window_is_narrow_only_shortly_after_a_small_write() {
@@ -207,6 +210,18 @@ mod tests {
         writes.note_small_write(Duration::ZERO);
         assert_eq!(fitting(NARROW_PERIOD / 2), 1);
         assert_eq!(fitting(NARROW_PERIOD), 16);
+    }
+
+    #[tokio::test]
+    async fn continuous_backup_does_not_narrow_the_window() {
+        let dir = tempfile::tempdir().unwrap();
+        let archive = Some(ArchiveOptions::new(dir.path().join("archive").display().to_string()));
+        let options = ServerOptions { archive, ..ServerOptions::default() };
+        let config = ServerConfig::on_free_ports(&dir.path().join("data"));
+        let server = Server::start_with(config, options).await.unwrap();
+        let mut health = server.service.archive.as_ref().unwrap().health.subscribe();
+        health.wait_for(|it| 0 < it.uploaded_index).await.unwrap();
+        assert_eq!(*server.service.bulk_writes.narrow_until(), Duration::ZERO);
     }
 
     /// Starts a server whose window is narrow.

@@ -13,6 +13,7 @@
 //! | `0xa8` | a request ID of 16 bytes, then any other command | 5 |
 //! | `0xa9` | a [`DeletionLimit`] of 32 bytes, then a command without an envelope | 6 |
 //! | `0xaa` | a command without an envelope, which is accepted despite NOSPACE | 6 |
+//! | `0xab` | an amount to add to the revision, as a protobuf `Int64Value` | 6 |
 //! | other | a store command; the byte is the version of its encoding | |
 
 use std::{borrow::Cow, error::Error};
@@ -48,6 +49,7 @@ const IMPORT: u8 = 0xa7;
 const UNIQUE: u8 = 0xa8;
 const LIMITED: u8 = 0xa9;
 const EXEMPT: u8 = 0xaa;
+const BUMP: u8 = 0xab;
 
 /// Kubernetes writes the revision of its next compaction to this key.
 const COMPACTION_KEY: &[u8] = b"compact_rev_key";
@@ -76,6 +78,8 @@ pub(super) enum LogCommand {
         guards: Vec<Guard>,
         request: Box<ImportRequest>,
     },
+    /// Raises the revision by this amount, and compacts all history.
+    Bump(i64),
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -135,6 +139,7 @@ impl LogCommand {
             }
             Some(AUTH_CHANGE) => Self::Auth(AuthChange::decode(content)?),
             Some(LEASE_DEADLINE) => Self::Deadline(LeaseDeadline::decode(content)?),
+            Some(BUMP) => Self::Bump(i64::decode(content)?),
             Some(IMPORT) => {
                 let guards = Guards::decode_length_delimited(&mut content)?.all;
                 Self::Import { guards, request: Box::new(ImportRequest::decode(content)?) }
@@ -148,7 +153,7 @@ impl LogCommand {
     /// Whether the command is rejected when the disk is full or the quota is reached.
     pub(super) fn needs_space(&self) -> bool {
         match self {
-            Self::Announce { .. } | Self::Disarm(_) | Self::Deadline(_) => false,
+            Self::Announce { .. } | Self::Disarm(_) | Self::Deadline(_) | Self::Bump(_) => false,
             Self::Store { command, .. } => command.needs_space(),
             Self::Auth(change) => change.needs_space,
             Self::Import { request, .. } => request.action() != ImportAction::Finish,
@@ -161,9 +166,9 @@ impl LogCommand {
             Self::Announce { .. } | Self::Disarm(_) | Self::Deadline(_) => true,
             Self::Store { command, .. } => {
                 matches!(command, StoreCommand::Lease(LeaseCommand::Renew { .. }))
-                    || super::archive::is_intent(command)
+                    || super::archive::is_bookkeeping(command)
             }
-            Self::Auth(_) | Self::Import { .. } => false,
+            Self::Auth(_) | Self::Import { .. } | Self::Bump(_) => false,
         }
     }
 
@@ -186,13 +191,17 @@ impl LogCommand {
     /// work while the memory is full, which replace or remove records.
     pub(super) fn memory_growth_bytes(&self) -> u64 {
         match self {
-            Self::Store { command, .. } if super::archive::is_intent(command) => 0,
+            Self::Store { command, .. } if super::archive::is_bookkeeping(command) => 0,
             Self::Store { command, .. } => Store::memory_growth_bytes(command),
             Self::Auth(change) if change.needs_space => {
                 Store::memory_growth_bytes(&change.clone().into_store_command())
             }
             Self::Import { request, .. } => Store::memory_growth_bytes(&events_of(request)),
-            Self::Announce { .. } | Self::Disarm(_) | Self::Deadline(_) | Self::Auth(_) => 0,
+            Self::Announce { .. }
+            | Self::Disarm(_)
+            | Self::Deadline(_)
+            | Self::Auth(_)
+            | Self::Bump(_) => 0,
         }
     }
 
@@ -200,7 +209,11 @@ impl LogCommand {
     /// because each depends on the previous one and only one can take effect at a time.
     pub(super) fn growth_bytes(&self, store: &Store) -> u64 {
         match self {
-            Self::Announce { .. } | Self::Disarm(_) | Self::Deadline(_) | Self::Auth(_) => 0,
+            Self::Announce { .. }
+            | Self::Disarm(_)
+            | Self::Deadline(_)
+            | Self::Auth(_)
+            | Self::Bump(_) => 0,
             Self::Store { command, .. } => store.growth_bytes(command),
             Self::Import { request, .. } => store.growth_bytes(&events_of(request)),
         }
@@ -269,6 +282,10 @@ pub(crate) fn lease_deadline(deadline: &LeaseDeadline) -> Vec<u8> {
     encode(LEASE_DEADLINE, deadline)
 }
 
+pub(crate) fn bump(amount: i64) -> Vec<u8> {
+    encode(BUMP, &amount)
+}
+
 pub(crate) fn import(guard: Guard, request: &ImportRequest) -> Vec<u8> {
     let guards = Guards { all: vec![guard] }.encode_length_delimited_to_vec();
     [&[IMPORT], &guards[..], &request.encode_to_vec()].concat()
@@ -321,10 +338,10 @@ fn split_envelopes(command: &[u8]) -> (Terms, &[u8]) {
     }
 }
 
-/// Whether `command` announces an upload to the archive.
+/// Whether `command` changes only the records of continuous backup.
 pub(crate) fn is_archive_intent(command: &Bytes) -> bool {
     let Ok(LogCommand::Store { command, .. }) = LogCommand::decode(command) else { return false };
-    super::archive::is_intent(&command)
+    super::archive::is_bookkeeping(&command)
 }
 
 pub(super) fn is_unique(command: &[u8]) -> bool {

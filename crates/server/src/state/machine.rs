@@ -255,7 +255,10 @@ impl StateMachine for KvMachine {
 
     fn needs_durable_log(command: &Bytes) -> bool {
         LogCommand::decode(command).map_or(true, |command| match command {
-            LogCommand::Announce { .. } | LogCommand::Disarm(_) | LogCommand::Deadline(_) => false,
+            LogCommand::Announce { .. }
+            | LogCommand::Disarm(_)
+            | LogCommand::Deadline(_)
+            | LogCommand::Bump(_) => false,
             LogCommand::Store { command, .. } => apply::changes_auth(&command),
             // The first is flushed at once, and the second may replace the store's files.
             LogCommand::Auth(_) | LogCommand::Import { .. } => true,
@@ -366,7 +369,7 @@ impl KvMachine {
             owner: None,
             bulk_writes: Arc::default(),
             env: Arc::clone(env),
-            archive: settings.has_archive.then(Arc::default),
+            archive: settings.has_archive.then(|| Arc::new(ArchiveTracker::new(env))),
             reserve: Arc::new(reserve),
             memory,
             leases: Arc::new(LeaseClock::new(

@@ -140,6 +140,11 @@ impl Marker {
         Self(member_dir(data_dir).join("rebuilt"))
     }
 
+    /// No server has started since a restore or a rebuild, so the audit log lacks it.
+    pub(crate) fn unaudited(data_dir: &Path) -> Self {
+        Self(member_dir(data_dir).join("unaudited"))
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.0
     }

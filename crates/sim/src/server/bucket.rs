@@ -1,4 +1,5 @@
-//! An archive destination that fails, delays requests and loses responses.
+//! An archive destination that fails, delays requests, loses responses, reports conflicts and corrupts
+//! uploads.
 //!
 //! A request takes effect on the world's clock, even if its sender has crashed or given up by then.
 
@@ -27,7 +28,7 @@ use crate::Draws;
 /// The longest time that a request is in flight.
 const DELAY_MILLIS_MAX: u64 = 8_000;
 
-type Objects = BTreeMap<String, Bytes>;
+pub(super) type Objects = BTreeMap<String, Bytes>;
 
 /// The objects and the faults of one run.
 pub(super) struct Bucket {
@@ -43,6 +44,12 @@ pub(super) struct State {
     rng: Draws,
     /// The share of requests that fail or are slow. At 100, none is delivered.
     pub(super) fault_percent: u64,
+    /// How many of the next objects are corrupted as they are stored, given the chance.
+    pub(super) corruptions: u64,
+    /// The objects that may have been corrupted.
+    pub(super) corrupted: BTreeSet<String>,
+    /// The timelines of an earlier cluster.
+    pub(super) inherited: BTreeSet<String>,
     /// The requests in flight, with their times of arrival.
     requests: Vec<(Duration, Box<Request>)>,
     clock: Scheduler,
@@ -63,12 +70,11 @@ impl State {
 
 impl Bucket {
     pub(super) fn new(mut rng: Draws, clock: Scheduler, parameters: Parameters) -> Self {
-        let Parameters { wall_clock_speed, scarcity, .. } = parameters;
+        let scarcity = parameters.scarcity;
         let mut options = ArchiveOptions::new("simulated");
         options.interval = rng.millis(100..=2_000);
-        options.snapshot_interval =
-            *rng.pick(&[3, 10, 3_600]) * wall_clock_speed * Duration::from_secs(1);
-        options.retention = *rng.pick(&[0, 2, 10]) * wall_clock_speed * Duration::from_secs(1);
+        options.snapshot_interval = Duration::from_secs(*rng.pick(&[3, 10, 3_600]));
+        options.retention = Duration::from_secs(*rng.pick(&[0, 2, 10, 600, 600]));
         let object_bytes =
             if scarcity.is_some() { 256 << 10 } else { *rng.pick(&[300, 2_000, 1 << 20]) };
         let state = State {
@@ -76,10 +82,28 @@ impl Bucket {
             attempts: Objects::new(),
             rng,
             fault_percent: 0,
+            corruptions: 0,
+            inherited: BTreeSet::new(),
+            corrupted: BTreeSet::new(),
             requests: Vec::new(),
             clock,
         };
         Self { options, object_bytes, state: Arc::new(Mutex::new(state)) }
+    }
+
+    pub(super) fn intact_objects(&self) -> Objects {
+        let state = lock(&self.state);
+        let mut objects = state.objects.clone();
+        objects.retain(|name, _| !state.corrupted.contains(name));
+        objects
+    }
+
+    /// Starts with the objects of an earlier cluster.
+    pub(super) fn inherit(&self, objects: Objects) {
+        let mut state = lock(&self.state);
+        state.inherited =
+            objects.keys().filter_map(|it| Some(it.split_once('/')?.0.to_owned())).collect();
+        state.objects = objects;
     }
 
     /// The archive as a member sees it. Without a `member`, requests succeed in no time.
@@ -144,13 +168,24 @@ impl Connection {
 }
 
 impl Destination for Connection {
-    fn create(&self, name: &str, content: Bytes) -> BoxFuture<'static, io::Result<bool>> {
+    fn create(&self, name: &str, mut content: Bytes) -> BoxFuture<'static, io::Result<bool>> {
         let name = name.to_owned();
         let mut state = lock(&self.state);
         let earlier =
             state.attempts.insert(name.clone(), content.clone()).filter(|_| state.rng.percent(70));
+        let fault_percent = state.fault_percent;
+        let is_conflict = state.rng.percent(fault_percent / 2);
+        let is_corrupted = 0 < state.corruptions && !content.is_empty() && state.rng.percent(30);
+        if is_corrupted {
+            state.corruptions -= 1;
+            state.corrupted.insert(name.clone());
+            content.truncate(content.len() - 1);
+        }
         drop(state);
         self.request(move |objects| {
+            if is_conflict {
+                return false;
+            }
             if let Some(earlier) = earlier {
                 objects.entry(name.clone()).or_insert(earlier);
             }

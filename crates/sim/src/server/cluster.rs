@@ -3,6 +3,7 @@
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
+    sync::{Arc, atomic::AtomicI64},
     time::Duration,
 };
 
@@ -65,6 +66,8 @@ pub(super) struct Cluster {
     pub(super) scheduler: Scheduler,
     /// The archive's destination, in a run with continuous backup.
     pub(super) bucket: Option<Bucket>,
+    /// How many milliseconds the wall clock of each machine is ahead.
+    wall_clock_errors: RefCell<BTreeMap<NodeId, Arc<AtomicI64>>>,
     pub(super) phase: Cell<Phase>,
     pub(super) members: RefCell<BTreeMap<NodeId, Member>>,
     /// For each member, the oldest state that it may serve: what was committed when it last
@@ -93,6 +96,7 @@ impl Cluster {
             parameters,
             scheduler,
             bucket,
+            wall_clock_errors: RefCell::default(),
             phase: Cell::new(Phase::Faults),
             members: RefCell::default(),
             floors: RefCell::default(),
@@ -103,6 +107,10 @@ impl Cluster {
             notes: RefCell::default(),
             violation: RefCell::default(),
         }
+    }
+
+    pub(super) fn wall_clock_error(&self, id: NodeId) -> Arc<AtomicI64> {
+        Arc::clone(self.wall_clock_errors.borrow_mut().entry(id).or_default())
     }
 
     /// Lists the disk usage of the running members, for a failure message.

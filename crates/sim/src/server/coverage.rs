@@ -29,6 +29,8 @@ events! {
     Backup "backups downloaded",
     Restore "clusters restored",
     RestorePoint "archive points restored",
+    VerifiedPoint "verified archive points restored",
+    ClockStep "wall clocks set wrong",
     Import "imports completed",
     RestrictedWrite "writes rejected during an import",
     RestrictedRead "reads rejected during an import",

@@ -52,6 +52,7 @@ impl Parameters {
         let is_restored = rng.percent(15) && scarcity.is_none();
         // Long delays would hide the time that a request waits for other requests.
         let delay_max = if scarcity.is_some() { 2_000 } else { 400_000 };
+        let has_archive = seed.is_multiple_of(3);
         Self {
             threads,
             scarcity,
@@ -60,10 +61,11 @@ impl Parameters {
             blocking_micros_max: rng.log_uniform(1_000..=delay_max),
             token_ttl: Duration::from_secs(*rng.pick(&[2, 300])),
             auth_pause_millis: rng.log_uniform(300..=8_000),
-            wall_clock_speed: *rng.pick(&[1, 20]),
+            // An uploader would take a fast clock for one that jumps all the time.
+            wall_clock_speed: *rng.pick(if has_archive { &[1, 1] } else { &[1, 20] }),
             // Not drawn, so that any range of seeds includes such runs.
             is_maintenance: !is_restored && scarcity.is_none() && seed % 11 == 5,
-            has_archive: seed.is_multiple_of(3),
+            has_archive,
         }
     }
 }

@@ -4,7 +4,10 @@ use std::{
     collections::BTreeMap,
     fmt, mem,
     pin::Pin,
-    sync::{Arc, Mutex, atomic::AtomicU64},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicI64, AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -34,6 +37,8 @@ pub(super) struct Scheduler {
     parameters: Parameters,
     /// The reads from this disk determine the duration of a blocking job.
     disk: Option<Arc<SimDisk>>,
+    /// How many milliseconds the wall clock is ahead. It outlasts the process.
+    wall_clock_error: Arc<AtomicI64>,
     state: Arc<Mutex<State>>,
 }
 
@@ -71,11 +76,22 @@ impl Scheduler {
             threads: ThreadPool::new(parameters.threads.count),
             jobs: BTreeMap::new(),
         };
-        Self { timers, clock, parameters, disk: None, state: Arc::new(Mutex::new(state)) }
+        Self {
+            timers,
+            clock,
+            parameters,
+            disk: None,
+            wall_clock_error: Arc::default(),
+            state: Arc::new(Mutex::new(state)),
+        }
     }
 
     pub(super) fn with_disk(self, disk: Arc<SimDisk>) -> Self {
         Self { disk: Some(disk), ..self }
+    }
+
+    pub(super) fn with_wall_clock(self, wall_clock_error: Arc<AtomicI64>) -> Self {
+        Self { wall_clock_error, ..self }
     }
 
     /// The duration of the longest blocking job that ended at or after `time` on this scheduler's
@@ -142,7 +158,11 @@ impl Environment for Scheduler {
     }
 
     fn unix_time(&self) -> Duration {
-        START_TIME + Duration::from_nanos(self.world_time()) * self.parameters.wall_clock_speed
+        let time =
+            START_TIME + Duration::from_nanos(self.world_time()) * self.parameters.wall_clock_speed;
+        let error = self.wall_clock_error.load(Ordering::Relaxed);
+        let step = Duration::from_millis(error.unsigned_abs());
+        if error < 0 { time.saturating_sub(step) } else { time + step }
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {

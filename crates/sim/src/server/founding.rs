@@ -11,6 +11,7 @@ use kontiki_server::{
 use kontiki_store::{Store, StoreOptions};
 
 use super::{
+    bucket::Objects,
     check::{Model, State},
     draw::Parameters,
     executor::Scheduler,
@@ -24,6 +25,8 @@ pub(crate) struct Backup {
     pub(super) file: Bytes,
     /// The states that the cluster went through during the download. The file holds one of them.
     pub(super) states: Vec<State>,
+    /// The cluster's archive, which the restored one shares.
+    pub(super) archive: Objects,
 }
 
 pub(super) fn config(setup: &Setup, id: NodeId, dir: &Path) -> ServerConfig {
@@ -113,10 +116,13 @@ fn try_found(
         Scheduler::new(Arc::default(), Draws::new(world.dice, Stream::Task, 1), 0, parameters);
     let machine = Machine::open(Arc::new(env), &config, &options(parameters, false), storage)?;
     let mut model = Model::new(machine, reference, genesis, world.setup.clock_drift)?;
-    if let Some(backup) = backup {
+    if let Some(backup) = &backup {
         model.on_restored(&backup.states)?;
     }
     let simulation = Rc::new(Simulation::new(&world, parameters, model, scratch));
+    if let Some((bucket, backup)) = simulation.cluster.bucket.as_ref().zip(backup) {
+        bucket.inherit(backup.archive);
+    }
     world.application = Some(simulation.clone());
     Ok((world, simulation))
 }

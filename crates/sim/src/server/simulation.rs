@@ -280,7 +280,8 @@ impl Application for Simulation {
         let rng = Draws::new(self.dice, Stream::Task, id.get() << 32 | node.incarnations);
         let scheduler =
             Scheduler::new(Arc::clone(&self.time), rng, world.setup.clock_drift, parameters)
-                .with_disk(Arc::clone(&node.disk));
+                .with_disk(Arc::clone(&node.disk))
+                .with_wall_clock(self.cluster.wall_clock_error(id));
         let mut config = founding::config(&world.setup, id, self.scratch.path());
         config.cache_bytes = Some(world.setup.store.value_cache_bytes);
         let mut options = founding::options(parameters, self.outdated.borrow().contains(&id));

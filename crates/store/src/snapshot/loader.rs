@@ -108,7 +108,7 @@ impl StoreLoader {
         drop(state);
         self.store.finish()?;
         self.check_space()?;
-        Ok(Loaded { applied: BEGIN, digest })
+        Ok(Loaded { applied: BEGIN, digest, quota_usage_bytes: self.store.quota_usage_bytes() })
     }
 
     fn end_frame(&mut self) -> Result<(), Fatal> {
@@ -150,4 +150,6 @@ pub struct Loaded {
     pub applied: (u64, u64),
     /// A hash of the records as they are stored.
     pub digest: u64,
+    /// See [`Store::quota_usage_bytes`].
+    pub quota_usage_bytes: u64,
 }

@@ -70,7 +70,11 @@ static DEFAULT: [Workload; 20] = [
 ];
 
 /// Grants come last, because the expiry of their leases would slow down a later workload.
-static OPTIONAL: [Workload; 7] = [
+static OPTIONAL: [Workload; 8] = [
+    workload(
+        "put-100k-32",
+        "put --prefix big/ --val-size 100000 --key-space 1000 --clients 32 --target-leader",
+    ),
     Workload { name: "empty-follower", kind: Kind::EmptyFollower },
     Workload { name: "library-typed", kind: Kind::Library },
     workload("watch-paced", "watch --prefix w/ --watchers 1000 --rate 200 --clients 64 --conns 4"),

@@ -6,11 +6,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "archive: treat another uploader's segment as its own",
         krate: "server",
-        patches: &[(
-            "Session::commit",
-            "uploader.get(&name).await != Some(object)",
-            "uploader.get(&name).await.is_none()",
-        )],
+        patches: &[("Session::commit", "existing != object", "existing.is_empty()")],
     },
     Mutant {
         name: "archive: continue a range across a gap",
@@ -25,7 +21,10 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "archive: delete the snapshot that the oldest retained point needs",
         krate: "server",
-        patches: &[("find_base", "self.cutoff < snapshot.time", "false")],
+        patches: &[
+            ("find_base", "age < self.retention", "false"),
+            ("find_base", "self.retention <= self.time.saturating_sub(snapshot.time)", "true"),
+        ],
     },
     Mutant {
         name: "archive: delete the parts of a snapshot in progress",
@@ -36,10 +35,58 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "archive: date a change by the previous sample",
         krate: "server",
         patches: &[(
-            "Changes::read",
-            "samples.partition_point(|it| it.0 < index)",
-            "samples.partition_point(|it| it.0 < index).saturating_sub(1)",
+            "Source::upper",
+            "at.is_after(it.upto))",
+            "at.is_after(it.upto)).saturating_sub(1)",
         )],
+    },
+    Mutant {
+        name: "archive: apply the retention by the leader's wall clock (regression)",
+        krate: "server",
+        patches: &[
+            ("find_base", "age < self.retention", "false"),
+            (
+                "clean_up_once",
+                "self.uploader.now()",
+                "millis(self.uploader.service.env.unix_time())",
+            ),
+        ],
+    },
+    Mutant {
+        name: "archive: date changes by the leader's wall clock (regression)",
+        krate: "server",
+        patches: &[
+            (
+                "ClusterClock::winner",
+                "majority.or(is_backed.then_some(self.offset))",
+                "Some(self.own)",
+            ),
+            ("ClusterClock::decide", "random.max(1)", "0"),
+        ],
+    },
+    Mutant {
+        name: "archive: trust the time of changes that were dated late (regression)",
+        krate: "server",
+        patches: &[(
+            "close_if_proven",
+            "self.time <= self.floor.saturating_add(TOLERANCE_MILLIS)",
+            "true",
+        )],
+    },
+    Mutant {
+        name: "archive: count a conflict as a stored object (regression)",
+        krate: "server",
+        patches: &[("Archive::create", "existing.map(Some)", "Some(existing)")],
+    },
+    Mutant {
+        name: "archive: restore below the revisions of another timeline (regression)",
+        krate: "server",
+        patches: &[("bump_above", "highest.saturating_sub(revision).max(0)", "0")],
+    },
+    Mutant {
+        name: "archive: report a snapshot as verified without reading it",
+        krate: "server",
+        patches: &[("verify_snapshot", "self.read_back(object, chain).await?.chain", "chain")],
     },
     Mutant {
         name: "archive: upload the signing key",

@@ -226,7 +226,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "server",
         patches: &[(
             "LogCommand::allows_single_copy",
-            "|| super::archive::is_intent(command)",
+            "|| super::archive::is_bookkeeping(command)",
             "|| true",
         )],
     },

@@ -1,15 +1,19 @@
 //! The `snapshot restore` command: creates a new cluster from a backup.
 
 use std::{
+    env,
     io::{self, Write as _},
     path::PathBuf,
     time::Duration,
 };
 
 use clap::Args;
-use kontiki_server::{Restore, Restored, ServerConfig};
+use kontiki_server::{Restore, Restored, ServerConfig, archive::DEFAULT_BUMP};
 
-use super::snapshot::to_failure;
+use super::{
+    archive::{highest_archived_revision, warn},
+    snapshot::to_failure,
+};
 use crate::{client::migration::copy::Progress, failure::Failure, program::Program};
 
 #[derive(Args, Debug)]
@@ -75,10 +79,10 @@ pub(super) struct NewCluster {
     initial_cluster_token: String,
 
     /// Amount to add to the revision, so that it exceeds any revision that clients saw after the
-    /// backup
-    #[arg(long, value_name = "COUNT", default_value_t = default_bump())]
-    #[arg(value_parser = clap::value_parser!(i64).range(0..=1 << 60))]
-    bump_revision: i64,
+    /// backup (default: 1000000000, or a multiple that exceeds every timeline of the archive; 0 as
+    /// etcdutl or etcdctl)
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(i64).range(0..=1 << 60))]
+    pub(super) bump_revision: Option<i64>,
 
     /// Compress large values; restore all members with this flag and the same version of Kontiki
     #[arg(long)]
@@ -87,10 +91,48 @@ pub(super) struct NewCluster {
 
 /// etcd's tools keep the revision.
 fn default_bump() -> i64 {
-    if Program::current() == Program::Kontiki { 1_000_000_000 } else { 0 }
+    if Program::current() == Program::Kontiki { DEFAULT_BUMP } else { 0 }
 }
 
+/// What is known about the cluster that a backup comes from, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Sizes {
+    pub(super) source: Option<u64>,
+    pub(super) quota: Option<u64>,
+}
+
+/// The source's size is measured slightly before or after the restored point.
+const GROWTH_BYTES_MIN: u64 = 256 << 10;
+
 impl NewCluster {
+    /// Whether members are restored by separate commands.
+    pub(super) fn has_other_members(&self) -> bool {
+        !self.all && self.initial_cluster.contains(',')
+    }
+
+    /// Warns if the restored store exceeds the source's size or a quota.
+    pub(super) fn check_size(&self, restored: &Restored, sizes: Sizes) {
+        // The documented procedures export the server's settings.
+        let variables = ["KONTIKI_QUOTA_BACKEND_BYTES", "ETCD_QUOTA_BACKEND_BYTES"];
+        let configured = variables.iter().find_map(|name| env::var(name).ok()?.parse::<u64>().ok());
+        let bytes = restored.bytes;
+        let quota = configured.or(sizes.quota).filter(|it| (1..=bytes).contains(it));
+        let has_grown = |it: &u64| it.saturating_add(GROWTH_BYTES_MIN.max(it / 10)) < bytes;
+        let problem = match (quota, sizes.source.filter(has_grown)) {
+            (Some(quota), _) => format!("so a quota of {quota} bytes rejects all writes"),
+            (None, Some(source)) if !self.compress_values => {
+                format!("but the source took {source} bytes")
+            }
+            (None, _) => return,
+        };
+        let advice = if self.compress_values {
+            "raise --quota-backend-bytes"
+        } else {
+            "restore all members with --compress-values, or check the disks and --quota-backend-bytes"
+        };
+        warn(&format!("the restored store takes {bytes} bytes, {problem}; {advice}"));
+    }
+
     /// The configurations of the members to restore.
     fn servers(&self) -> Result<Vec<ServerConfig>, Failure> {
         if !self.all {
@@ -132,7 +174,7 @@ impl NewCluster {
     pub(super) fn prepare(&self, path: PathBuf) -> Result<(Restore, Vec<ServerConfig>), Failure> {
         let servers = self.servers()?;
         let mut restore = Restore::new(path, servers.first().cloned().unwrap_or_default());
-        restore.bump_revision = self.bump_revision;
+        restore.bump_revision = self.bump_revision.unwrap_or_else(default_bump);
         restore.wal_dir.clone_from(&self.wal_dir);
         restore.compresses_values = self.compress_values;
         Ok((restore, servers))
@@ -145,6 +187,12 @@ pub(super) fn restore(args: &RestoreArgs, stdout: &mut dyn io::Write) -> Result<
     let restored = restore
         .run_for(&servers, &mut Progress::percent("Restoring"))
         .map_err(|error| to_failure(&error))?;
+    args.cluster.check_size(&restored, Sizes::default());
+    if let Some(highest) = highest_archived_revision().filter(|it| restored.revision < *it) {
+        warn(&format!(
+            "the archive reaches revision {highest}; unless that is from the other members of this restore, the new cluster reuses revisions, and needs a larger --bump-revision"
+        ));
+    }
     print_next_steps(&args.cluster, &servers, &restored, "file", stdout)
 }
 

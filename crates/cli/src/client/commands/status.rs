@@ -6,10 +6,10 @@ use clap::Args;
 use futures_util::future::join_all;
 use kontiki_server::proto::{
     etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse},
-    kontikipb::RedundancyResponse,
+    kontikipb::{ArchiveHealth, RedundancyResponse},
 };
 
-use super::witness;
+use super::{archive::describe_health, witness};
 use crate::{
     client::{
         ClientArgs, Format,
@@ -70,7 +70,17 @@ pub(super) async fn status(
     if args.is_for_reading() && !(rows.is_empty() && members.is_empty()) {
         let observed = join_all(rows.iter().map(|row| observe(row, client))).await;
         let overview = Overview { members: &members, redundancy: &view, observed };
-        if has_table { overview.write(stdout)? } else { overview.write_tolerance(stdout)? }
+        if has_table {
+            overview.write(stdout)?;
+        } else {
+            overview.write_tolerance(stdout)?;
+        }
+        // The request needs a quorum.
+        let led = rows.iter().filter(|(_, status)| status.leader != 0);
+        let views = join_all(led.map(|row| archive_view(row, client))).await;
+        if let Some(line) = describe_health(&Vec::from_iter(views.into_iter().flatten())) {
+            writeln!(stdout, "{line}")?;
+        }
     }
     for report in members.iter().filter_map(|member| describe_witness(member, &view)) {
         match report {
@@ -93,6 +103,16 @@ async fn observe<'a>((endpoint, status): &'a Row, client: &ClientArgs) -> Observ
         client.read_with_timeout(server.health(StatusRequest {})).await
     };
     Observed { status, health: health.await.ok() }
+}
+
+/// Returns a member's endpoint and its view of the archive, unless it does not answer, as a witness.
+async fn archive_view(
+    (endpoint, _): &Row,
+    client: &ClientArgs,
+) -> Option<(String, Option<ArchiveHealth>)> {
+    let mut server = client.dial(endpoint).await.ok()?;
+    let position = client.read_with_timeout(server.timeline(StatusRequest {})).await.ok()?;
+    Some((endpoint.clone(), position.health))
 }
 
 /// Describes the health of `member`, if it is a witness.

@@ -208,6 +208,8 @@ methods! {
         "/kontikipb.Maintenance/Redundancy";
     health(pb::StatusRequest) -> kontikipb::HealthResponse, "/kontikipb.Maintenance/Health";
     timeline(pb::StatusRequest) -> kontikipb::TimelineResponse, "/kontikipb.Maintenance/Timeline";
+    archive_snapshot(kontikipb::ArchiveSnapshotRequest) -> kontikipb::TimelineResponse,
+        "/kontikipb.Maintenance/ArchiveSnapshot";
     move_leader(pb::MoveLeaderRequest) -> pb::MoveLeaderResponse,
         "/etcdserverpb.Maintenance/MoveLeader";
     downgrade(pb::DowngradeRequest) -> pb::DowngradeResponse,

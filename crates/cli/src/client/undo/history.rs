@@ -4,9 +4,10 @@ use std::{collections::BTreeSet, io, time::Duration};
 
 use bytes::Bytes;
 use kontiki_server::{
-    archive::{Archive, RestorePoint, Selection, Target},
+    archive::{Archive, Descent, RestorePoint, Selection, Target},
     proto::{
         etcdserverpb::{self as pb, watch_create_request::FilterType, watch_request::RequestUnion},
+        kontikipb::TimelineResponse,
         mvccpb::KeyValue,
     },
 };
@@ -32,11 +33,24 @@ pub(super) struct Earlier {
     pub(super) keys: Spool<Bytes>,
     /// The source, unless it is the cluster.
     archive: Option<(Archive, RestorePoint)>,
+    /// The way from that point to this cluster, if that has started a later timeline.
+    descent: Option<Descent>,
+    /// The keys that the mistake has left deleted, if the archive has all of its revisions.
+    pub(super) deleted: Option<BTreeSet<Bytes>>,
     /// The keys and revisions of the mistake's puts, according to the archive. Another cluster,
     /// even one with the same ID, can have other writes at those revisions.
     pub(super) puts: BTreeSet<(Bytes, i64)>,
     /// From this revision on, every write at one of the mistake's revisions belongs to it.
     pub(super) assumed_from: i64,
+}
+
+/// The writes of a mistake, according to the archive.
+#[derive(Default)]
+struct Mistake {
+    puts: BTreeSet<(Bytes, i64)>,
+    deleted: BTreeSet<Bytes>,
+    /// The revision up to which the archive has all of them.
+    last: i64,
 }
 
 /// The deletions that a watch has found so far.
@@ -60,10 +74,18 @@ impl Undo<'_> {
                 )));
             }
             if let Some(keys) = self.read_history(revision).await? {
-                return Ok(Earlier { keys, archive: None, puts: BTreeSet::new(), assumed_from: 0 });
+                let puts = BTreeSet::new();
+                return Ok(Earlier {
+                    keys,
+                    archive: None,
+                    descent: None,
+                    deleted: None,
+                    puts,
+                    assumed_from: 0,
+                });
             }
         }
-        let Some(archive) = source.open()? else {
+        let Some(archive) = source.location.open()? else {
             if source.timeline.is_some() {
                 return Err(Failure::usage("--timeline needs --archive-url"));
             }
@@ -78,7 +100,10 @@ impl Undo<'_> {
         selection.timeline.clone_from(&source.timeline);
         let point = archive.fetch(&selection, &mut Progress::percent("Downloading")).await?;
         let timeline = point.timeline();
-        let is_own = self.has_uploaded(&point).await?;
+        // The cluster ID does not show whose timeline it is, because a copy has the same ID, as does
+        // a cluster that is created with the same flags.
+        let own = self.own_timeline().await?;
+        let is_own = own.timeline == timeline && point.last_sequence() <= own.sequence;
         if !is_own && source.timeline.is_none() {
             return Err(Failure::new(format!(
                 "revision {revision} is in a timeline that may be of another cluster; to use it, pass --timeline {timeline}"
@@ -91,44 +116,49 @@ impl Undo<'_> {
                 .map_err(|failure| io::Error::other(failure.to_string()))
         })?;
         keys.sort()?;
-        let (puts, last) = self.read_mistake(&archive, &point).await?;
+        let Mistake { puts, deleted, last } = self.read_mistake(&archive, &point).await?;
         if last < *self.mistake.end() && !is_own {
             self.progress.print_line(&format!("Warning: the archive ends at revision {last}, so later writes do not count as the mistake"));
         }
         let assumed_from = if is_own { last + 1 } else { i64::MAX };
-        Ok(Earlier { keys, archive: Some((archive, point)), puts, assumed_from })
+        let descent = if is_own { None } else { archive.descent(&point, &own.timeline).await? };
+        let deleted = (*self.mistake.end() <= last).then_some(deleted);
+        Ok(Earlier { keys, archive: Some((archive, point)), descent, deleted, puts, assumed_from })
     }
 
-    /// Returns whether the point's whole timeline comes from this cluster. The cluster ID does not show
-    /// that, because a copy has the same ID, as does a cluster that is created with the same flags.
-    async fn has_uploaded(&self, point: &RestorePoint) -> Result<bool, Failure> {
+    /// Returns the timeline to which this cluster has last uploaded. Its name may be empty.
+    async fn own_timeline(&self) -> Result<TimelineResponse, Failure> {
         match self.cluster.ask(async |mut server| server.timeline(pb::StatusRequest {}).await).await
         {
-            Ok(own) => {
-                Ok(own.timeline == point.timeline() && point.last_sequence() <= own.sequence)
-            }
-            Err(status) if status.code() == Code::Unimplemented => Ok(false),
-            Err(status) => Err(self.cluster.failure(&status)),
+            Err(status) if status.code() == Code::Unimplemented => Ok(TimelineResponse::default()),
+            result => result.map_err(|status| self.cluster.failure(&status)),
         }
     }
 
-    /// Returns the puts of the mistake, and the revision up to which the archive has all of them.
     async fn read_mistake(
         &self,
         archive: &Archive,
         point: &RestorePoint,
-    ) -> Result<(BTreeSet<(Bytes, i64)>, i64), Failure> {
-        let mut puts = BTreeSet::new();
+    ) -> Result<Mistake, Failure> {
+        let mut mistake = Mistake::default();
         let mut collect = |event: &KeyValue| {
-            if event.version != 0 && event.key.starts_with(self.prefix) {
-                puts.insert((event.key.to_vec().into(), event.mod_revision));
+            if !event.key.starts_with(self.prefix) {
+                return;
+            }
+            let key = Bytes::copy_from_slice(&event.key);
+            if event.version == 0 {
+                mistake.deleted.insert(key);
+            } else {
+                mistake.deleted.remove(&key);
+                mistake.puts.insert((key, event.mod_revision));
             }
         };
         let revisions = *self.mistake.start()..self.mistake.end() + 1;
         let mut on_progress = Progress::percent("Reading the mistake");
         let missing =
             archive.events_after(point, revisions, &mut on_progress, &mut collect).await?;
-        Ok((puts, missing.first().map_or(*self.mistake.end(), |it| it.start - 1)))
+        mistake.last = missing.first().map_or(*self.mistake.end(), |it| it.start - 1);
+        Ok(mistake)
     }
 
     /// Returns `None` if the revision is compacted.
@@ -163,25 +193,30 @@ impl Undo<'_> {
         earlier: &Earlier,
         last: i64,
     ) -> Result<BTreeSet<Bytes>, Failure> {
-        let first = self.mistake.end() + 1;
-        if last < first || self.args.overwrite {
+        let after_mistake = self.mistake.end() + 1;
+        // A later timeline has other revisions, which may even be lower.
+        let first = earlier.descent.as_ref().map_or(after_mistake, |it| it.start() + 1);
+        if self.args.overwrite {
             return Ok(BTreeSet::new());
         }
         let Deletions { mut keys, compacted, .. } = self.watch_deletions(first, last).await?;
-        let mut missing = Vec::from_iter((first < compacted).then_some(first..compacted));
-        if let Some((archive, point)) = &earlier.archive
-            && first < compacted
-        {
-            let mut collect = |event: &KeyValue| {
-                if event.version == 0 && event.key.starts_with(self.prefix) {
-                    keys.insert(event.key.to_vec().into());
-                }
-            };
-            let mut on_progress = Progress::percent("Reading later changes");
-            missing = archive
-                .events_after(point, first..compacted, &mut on_progress, &mut collect)
-                .await?;
-        }
+        let mut collect = |event: &KeyValue| {
+            if event.version == 0 && event.key.starts_with(self.prefix) {
+                keys.insert(event.key.to_vec().into());
+            }
+        };
+        let revisions = after_mistake..compacted;
+        let on_progress = &mut Progress::percent("Reading later changes");
+        let missing = match (&earlier.archive, &earlier.descent) {
+            (Some((archive, _)), Some(descent)) => {
+                archive.events_along(descent, revisions, on_progress, &mut collect).await?
+            }
+            _ if revisions.is_empty() => Vec::new(),
+            (Some((archive, point)), None) => {
+                archive.events_after(point, revisions, on_progress, &mut collect).await?
+            }
+            (None, _) => vec![revisions],
+        };
         for revisions in missing {
             let (first, last) = (revisions.start, revisions.end - 1);
             self.progress.print_line(&format!("Warning: revisions {first} to {last} are not available; if they deleted keys, those are restored too"));

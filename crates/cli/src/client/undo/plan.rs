@@ -105,9 +105,12 @@ impl Undo<'_> {
             {
                 continue;
             }
-            let is_changed = current
-                .as_ref()
-                .map_or_else(|| deleted.contains(&key), |it| !is_mistake(it, it.mod_revision));
+            let is_changed = match &current {
+                Some(current) => !is_mistake(current, current.mod_revision),
+                // Whatever the later history lacks, only a deletion by the mistake is undone.
+                None if earlier.deleted.as_ref().is_some_and(|it| !it.contains(&key)) => true,
+                None => deleted.contains(&key),
+            };
             let mod_revision = current.as_ref().map_or(0, |it| it.mod_revision);
             let mut write = KeyValue { key, mod_revision, ..old.unwrap_or_default() };
             if is_done(&write, current.as_ref()) {

@@ -10,10 +10,11 @@ use std::{
     io::Write as _,
     process::{Command, Stdio},
     rc::Rc,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use etcd_client::{Client, CompactionOptions, DeleteOptions, PutOptions, Txn, TxnOp};
+use kontiki_server::tls::make_certificates;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
@@ -21,7 +22,7 @@ use tokio::{
     time,
 };
 
-use super::{json, restore_into, restored, state, timelines, until_archived};
+use super::{json, restore_into, restored, state, timelines, times::WallClock, until_archived};
 use crate::servers::{Running, Servers, alone, free_ports, run, until};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -47,12 +48,13 @@ impl Destination {
             (vec![("KONTIKI_ARCHIVE_URL", dir.display().to_string())], None);
         if let Some(weed) = env::var_os("E2E_WEED") {
             let ports = free_ports(9);
+            let tls = make_certificates(servers.dir.path(), vec!["127.0.0.1".into()]).unwrap();
             env = [
                 ("KONTIKI_ARCHIVE_URL", "s3://backups/a/b"),
                 ("AWS_ACCESS_KEY_ID", "test"),
                 ("AWS_SECRET_ACCESS_KEY", "test-secret"),
-                ("AWS_ALLOW_HTTP", "true"),
-                ("AWS_ENDPOINT_URL_S3", &format!("http://127.0.0.1:{}", ports[8])),
+                ("SSL_CERT_FILE", tls.ca_file.to_str().unwrap()),
+                ("AWS_ENDPOINT_URL_S3", &format!("https://127.0.0.1:{}", ports[8])),
             ]
             .map(|(name, value)| (name, value.to_owned()))
             .into();
@@ -67,6 +69,8 @@ impl Destination {
                 "-master.peers=none",
                 "-volume.max=50",
             ]);
+            command.arg(format!("-s3.cert.file={}", tls.cert_file.display()));
+            command.arg(format!("-s3.key.file={}", tls.key_file.display()));
             for (service, ports) in ["master", "volume", "filer", "s3"].iter().zip(ports.chunks(2))
             {
                 command.args([
@@ -255,6 +259,104 @@ fn fifty_random_points_match_the_cluster_after_kills_compactions_and_outages() {
             .await;
             assert!(state(&copy, "") == (revision, keys), "revision {revision} differs");
         }
+    });
+}
+
+/// Returns the periods in which a clock was wrong.
+async fn inject_faults(
+    servers: &mut Servers,
+    destination: &Destination,
+    clocks: &[WallClock],
+    rng: &mut fastrand::Rng,
+) -> Vec<std::ops::Range<Instant>> {
+    let mut steps = Vec::new();
+    for round in 0..16 {
+        // Each outage spans two rounds.
+        let outages = [Fault::Reset, Fault::Stall, Fault::LoseResponses, Fault::Reset];
+        destination.fault.send_replace(if round % 4 < 2 {
+            outages[round / 4]
+        } else {
+            Fault::None
+        });
+        let (leader, step_began) = (servers.leader().await, Instant::now());
+        let error = [(1, 365 * 86_400), (6, -30), (11, -30 * 86_400), (14, 40)]
+            .iter()
+            .find(|it| it.0 == round)
+            .map(|it| it.1);
+        clocks[leader].set(error.unwrap_or(0));
+        time::sleep(Duration::from_millis(rng.u64(3_000..6_000))).await;
+        let victims = match round {
+            4 | 12 => vec![0, 1, 2],
+            _ if round % 3 == 0 => vec![leader],
+            _ => vec![(leader + 1) % 3],
+        };
+        victims.iter().for_each(|index| servers.kill(*index));
+        victims.iter().for_each(|index| servers.start(*index));
+        for index in victims {
+            servers.until_ready(index).await;
+        }
+        clocks[leader].set(0);
+        steps.extend(error.map(|_| step_began..Instant::now()));
+    }
+    steps
+}
+
+#[test]
+fn fifty_times_select_a_recent_state_after_kills_outages_and_clock_steps() {
+    const TOLERANCE: Duration = Duration::from_secs(5);
+    let _alone = alone();
+    run(async {
+        let (mut servers, mut rng) = (Servers::unstarted(), fastrand::Rng::with_seed(2));
+        servers.set_flag("--archive-snapshot-interval=15s");
+        let clocks = Vec::from_iter((0..3).map_while(|index| WallClock::of(&mut servers, index)));
+        assert_eq!(clocks.len(), 3, "this test needs a C compiler");
+        let destination = Destination::start(&mut servers).await;
+        let (load, acknowledged) = start_load(&servers).await;
+        let (began, began_on_wall) = (Instant::now(), SystemTime::now());
+        let steps = inject_faults(&mut servers, &destination, &clocks, &mut rng).await;
+        drop(load);
+        let span = began.elapsed();
+        servers.command("put end 1").unwrap();
+        until_archived(&servers).await;
+        let (mut outside, mut refused) = (0, 0);
+        for number in 0..50 {
+            let offset = span.mul_f64((f64::from(number) + rng.f64()) / 50.0);
+            let (at, time) =
+                (began + offset, chrono::DateTime::<chrono::Utc>::from(began_on_wall + offset));
+            let is_outside = !steps.iter().any(|step| step.contains(&at));
+            outside += u32::from(is_outside);
+            let command = format!("archive restore --bump-revision 0 --time {}", time.to_rfc3339());
+            if let Err(error) =
+                servers.command(&format!("archive export out --time {}", time.to_rfc3339()))
+            {
+                assert!(!is_outside && error.contains("candidates"), "{offset:?}: {error}");
+                refused += 1;
+                continue;
+            }
+            let (revision, keys) = state(&restored(&servers, &command).await, "");
+            assert!(
+                keys == state(&servers, &format!("--rev {revision}")).1,
+                "revision {revision} differs"
+            );
+            let acknowledged = acknowledged.borrow();
+            let missed = acknowledged.range(revision + 1..).map(|(_, at)| *at).min();
+            assert!(
+                missed.is_none_or(|it| at < it + TOLERANCE),
+                "{offset:?}: revision {revision} is too old"
+            );
+            // Each client has a write in flight, and may have lost the response to another.
+            let last = acknowledged
+                .iter()
+                .filter(|(_, it)| **it <= at)
+                .map(|(revision, _)| *revision)
+                .max();
+            assert!(
+                revision <= last.unwrap_or(1) + 12,
+                "{offset:?}: revision {revision} is after {last:?}"
+            );
+        }
+        eprintln!("{outside} of 50 times are outside the clock steps, and {refused} were refused");
+        assert!(30 <= outside);
     });
 }
 

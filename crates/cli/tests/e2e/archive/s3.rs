@@ -19,6 +19,11 @@ pub(super) struct Bucket {
     pub(super) unreadable: BTreeSet<String>,
     /// These objects are deleted at the next download of a snapshot part.
     pub(super) expiring: Vec<String>,
+    /// Uploads to this directory conflict with another request, and store nothing.
+    pub(super) conflicts: Option<&'static str>,
+    /// Rejects uploads without a checksum header, as Object Lock does.
+    pub(super) needs_checksums: bool,
+    pub(super) rejects_deletions: bool,
     /// The number of listings within a timeline. Listing all of its objects takes three.
     pub(super) listings: usize,
 }
@@ -78,7 +83,8 @@ fn serve(mut stream: TcpStream, bucket: &Mutex<Bucket>) -> io::Result<()> {
         let mut body = vec![0; length.unwrap_or(0)];
         input.read_exact(&mut body)?;
         let target = target.replace("%2F", "/");
-        let (status, body) = bucket.lock().unwrap().respond(method, &target, body);
+        let has_checksum = head.iter().any(|it| it.starts_with("x-amz-checksum-"));
+        let (status, body) = bucket.lock().unwrap().respond(method, &target, has_checksum, body);
         let head =
             format!("HTTP/1.1 {status} \r\ncontent-length: {}\r\netag: 1\r\n\r\n", body.len());
         stream.write_all(&[head.into_bytes(), body].concat())?;
@@ -86,11 +92,20 @@ fn serve(mut stream: TcpStream, bucket: &Mutex<Bucket>) -> io::Result<()> {
 }
 
 impl Bucket {
-    fn respond(&mut self, method: &str, target: &str, body: Vec<u8>) -> (u16, Vec<u8>) {
+    fn respond(
+        &mut self,
+        method: &str,
+        target: &str,
+        has_checksum: bool,
+        body: Vec<u8>,
+    ) -> (u16, Vec<u8>) {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let name = path.strip_prefix("/b/").unwrap_or_default();
         match method {
             "PUT" if self.is_full => (403, Vec::new()),
+            "PUT" if self.needs_checksums && !has_checksum => (400, Vec::new()),
+            "PUT" if self.conflicts.is_some_and(|dir| name.contains(dir)) => (409, Vec::new()),
+            "POST" if self.rejects_deletions => (403, Vec::new()),
             "PUT" if self.objects.contains_key(name) => (412, Vec::new()),
             "PUT" => {
                 self.objects.insert(name.to_owned(), body);
@@ -117,18 +132,21 @@ impl Bucket {
         format!("<DeleteResult>{response}</DeleteResult>")
     }
 
-    /// Without a prefix, lists the top-level directories.
     fn list(&mut self, query: &str) -> String {
-        let prefix = query.split('&').find_map(|it| it.strip_prefix("prefix="));
-        self.listings += usize::from(prefix.is_some());
-        let item = |name: &String| match prefix {
-            Some(prefix) => name.starts_with(prefix).then(|| {
-                let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
-                format!("<Contents><Key>{name}</Key><Size>1</Size>{time}</Contents>")
-            }),
-            None => name.split_once('/').map(|(dir, _)| {
-                format!("<CommonPrefixes><Prefix>{dir}/</Prefix></CommonPrefixes>")
-            }),
+        let prefix = query.split('&').find_map(|it| it.strip_prefix("prefix=")).unwrap_or_default();
+        self.listings += usize::from(prefix.contains('/'));
+        let item = |name: &String| {
+            let dir =
+                name.strip_prefix(prefix)?.split_once('/').filter(|_| query.contains("delimiter="));
+            Some(match dir {
+                Some((dir, _)) => {
+                    format!("<CommonPrefixes><Prefix>{prefix}{dir}/</Prefix></CommonPrefixes>")
+                }
+                None => {
+                    let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
+                    format!("<Contents><Key>{name}</Key><Size>1</Size>{time}</Contents>")
+                }
+            })
         };
         let items = BTreeSet::from_iter(self.objects.keys().filter_map(item));
         format!("<ListBucketResult>{}</ListBucketResult>", String::from_iter(items))

@@ -100,6 +100,7 @@ events! {
     MoveLeader: pb::MoveLeaderRequest, |it| { target_member: hex(it.target_id) };
     Import: kontikipb::ImportRequest, |it| { action: format!("{:?}", it.action()) };
     Top: kontikipb::TopRequest;
+    ArchiveSnapshot: kontikipb::ArchiveSnapshotRequest;
     Alarm: pb::AlarmRequest, |it| {
         action: it.action().as_str_name(),
         alarm: it.alarm().as_str_name(),

@@ -68,7 +68,7 @@ guarded! {
     Change.needs([Need::admin()]) => pb::DowngradeRequest, pb::MemberAddRequest,
         pb::MemberRemoveRequest, pb::MemberUpdateRequest, pb::MemberPromoteRequest,
         kontikipb::MemberReplaceRequest, pb::MoveLeaderRequest, pb::AuthEnableRequest,
-        kontikipb::WitnessAddRequest,
+        kontikipb::WitnessAddRequest, kontikipb::ArchiveSnapshotRequest,
         pb::AuthDisableRequest, pb::AuthUserAddRequest, pb::AuthUserDeleteRequest,
         pb::AuthUserChangePasswordRequest, pb::AuthUserGrantRoleRequest,
         pb::AuthUserRevokeRoleRequest, pb::AuthRoleAddRequest, pb::AuthRoleDeleteRequest,

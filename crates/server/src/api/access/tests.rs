@@ -194,6 +194,7 @@ async fn each_method_requires_its_permission() {
     let own = [
         "/kontikipb.Cluster/MemberReplace",
         "/kontikipb.Cluster/WitnessAdd",
+        "/kontikipb.Maintenance/ArchiveSnapshot",
         "/kontikipb.Maintenance/Import",
         "/kontikipb.Maintenance/Top",
     ];

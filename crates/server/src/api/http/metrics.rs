@@ -250,24 +250,45 @@ fn write_memory(service: &Service, out: &mut String) -> fmt::Result {
 
 fn write_archive(service: &Service, out: &mut String) -> fmt::Result {
     let Some(archive) = &service.archive else { return Ok(()) };
-    let lag = archive.lag(service.env.unix_time()).unwrap_or_else(|| service.uptime());
-    let what = "Age of the latest state that this member knows to be restorable from the archive.";
-    gauge(out, "kontiki_archive_lag_seconds", what, lag.as_secs_f64())?;
+    let seconds =
+        |age: Option<std::time::Duration>| age.unwrap_or_else(|| service.uptime()).as_secs_f64();
+    let (lag, verified_age) = archive.ages();
+    let what = "Age of the latest state that this member knows to be uploaded to the archive.";
+    gauge(out, "kontiki_archive_lag_seconds", what, seconds(lag))?;
+    let what = "Age of the latest state that was read back from the archive and found restorable.";
+    gauge(out, "kontiki_archive_verified_age_seconds", what, seconds(verified_age))?;
+    let what = "Whether this follower's last test of the archive has failed.";
+    let lacks_access = archive.lacks_access.load(Ordering::Relaxed);
+    gauge(out, "kontiki_archive_lacks_access", what, u64::from(lacks_access))?;
+    let what = "Whether this leader cannot date the archive, because the members' clocks disagree.";
+    let is_disputed = archive.is_uploading.load(Ordering::Relaxed) && archive.clock().is_disputed();
+    gauge(out, "kontiki_archive_clock_is_disputed", what, u64::from(is_disputed))?;
+    let counts = &archive.counts;
     let counters = [
         (
             "kontiki_archive_failures_total",
             "Failed attempts to update the archive.",
-            &archive.failures,
+            &counts.failures,
+        ),
+        (
+            "kontiki_archive_retention_failures_total",
+            "Failed attempts to delete expired objects from the archive.",
+            &counts.retention_failures,
+        ),
+        (
+            "kontiki_archive_damaged_objects_total",
+            "Unusable objects that this member has replaced with a snapshot.",
+            &counts.damaged_objects,
         ),
         (
             "kontiki_archive_gaps_total",
             "Gaps that this member has recorded in the archive.",
-            &archive.gaps,
+            &counts.gaps,
         ),
         (
             "kontiki_archive_uploaded_bytes_total",
             "Bytes uploaded to the archive.",
-            &archive.uploaded_bytes,
+            &counts.uploaded_bytes,
         ),
     ];
     counters

@@ -49,6 +49,10 @@ impl<'a> Contents<'a> {
         })
     }
 
+    pub(super) const fn point(&self) -> Option<&'a RestorePoint> {
+        if let Events::Point(point) = self.events { Some(point) } else { None }
+    }
+
     /// Distinguishes backups, given the `digest` of the loaded events. Members that are restored from
     /// different points must not form a cluster, even if only a lease differs.
     pub(super) fn fingerprint(&self, digest: u64) -> u64 {

@@ -8,12 +8,13 @@
 //! overwrite a newer one.
 
 use bytes::Bytes;
-use kontiki_store::{MetadataCommand, Store, StoreCommand};
+use kontiki_store::{MetadataCommand, Store};
 use prost::Message;
 
-use crate::state::restrictions::Restrictions;
+use super::Verified;
+use crate::{archive::origin::Origin, state::restrictions::Restrictions};
 
-const PREFIX: &[u8] = b"archive/";
+pub(super) const PREFIX: &[u8] = b"archive/";
 
 /// Changes whenever revisions may be reused: after a rebuild or an import.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -22,7 +23,7 @@ pub(crate) struct Lineage {
     #[prost(fixed64, tag = "1")]
     pub(crate) cluster: u64,
     #[prost(uint64, tag = "2")]
-    import_version: u64,
+    pub(crate) import_version: u64,
 }
 
 impl Lineage {
@@ -48,13 +49,18 @@ pub(crate) struct Intent {
     pub(crate) sequence: u64,
     #[prost(fixed64, tag = "5")]
     pub(crate) id: u64,
-    /// The remaining fields report the progress before this segment to the followers.
+    /// The next four fields report the progress before this segment to the followers.
     #[prost(uint64, tag = "6")]
     pub(crate) archived_index: u64,
     #[prost(int64, tag = "7")]
     pub(crate) archived_revision: i64,
     #[prost(uint64, tag = "8")]
     pub(crate) restorable_until: u64,
+    #[prost(message, required, tag = "9")]
+    pub(crate) verified: Verified,
+    /// The origin of the timeline, in case its first uploader stops before it has published that.
+    #[prost(message, optional, tag = "10")]
+    pub(crate) origin: Option<Origin>,
 }
 
 impl Intent {
@@ -95,9 +101,4 @@ impl Intents {
         let added = (intent.key(), Some(intent.encode_to_vec().into()));
         MetadataCommand::new(obsolete.map(|it| (it.key(), None)).chain([added]).collect()).encode()
     }
-}
-
-/// Whether a command changes nothing but intents.
-pub(crate) fn is_intent(command: &StoreCommand) -> bool {
-    matches!(command, StoreCommand::Metadata(it) if it.changes().iter().all(|(key, _)| key.starts_with(PREFIX)))
 }

@@ -1,18 +1,32 @@
 //! What every member keeps so that it can take over the continuous backup.
 
+pub(crate) mod clock;
+mod dates;
 pub(crate) mod encode;
+mod health;
 mod intents;
+mod samples;
 
 use std::{
     collections::VecDeque,
-    sync::{Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicU64},
+    },
     time::Duration,
 };
 
-use kontiki_store::{Store, StoreSnapshot};
+use kontiki_store::{Store, StoreCommand, StoreSnapshot};
 use tokio::sync::{Notify, watch};
 
-pub(crate) use intents::{Intent, Intents, Lineage, is_intent};
+use crate::environment::Env;
+use clock::{ClusterClock, Reading};
+use dates::{Position, Span};
+use samples::{Entry, Samples};
+
+pub(crate) use dates::Marks;
+pub(crate) use health::{Health, Verified};
+pub(crate) use intents::{Intent, Intents, Lineage};
 
 /// How long compacted history is kept for an upload. Its disk space is not reclaimed meanwhile.
 const RETENTION: Duration = Duration::from_secs(60);
@@ -20,37 +34,78 @@ const RETENTION: Duration = Duration::from_secs(60);
 /// The maximum number of earlier states that are kept.
 const RETAINED_MAX: usize = 64;
 
-/// Above this number of samples, their resolution is halved.
-const SAMPLES_MAX: usize = 1 << 15;
-
-/// A log index, and a Unix time in milliseconds by which it was applied.
-pub(crate) type Sample = (u64, u64);
+/// Whether a command changes nothing but the records of continuous backup.
+pub(crate) fn is_bookkeeping(command: &StoreCommand) -> bool {
+    let prefixes = [intents::PREFIX, dates::PREFIX, clock::PREFIX];
+    let is_own = |key: &[u8]| prefixes.iter().any(|prefix| key.starts_with(prefix));
+    matches!(command, StoreCommand::Metadata(it) if it.changes().iter().all(|(key, _)| is_own(key)))
+}
 
 /// Tracks the changes that may not be archived yet.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ArchiveTracker {
+    env: Env,
     backlog: Mutex<Backlog>,
-    /// The Unix time in milliseconds up to which the archive is known to be restorable.
-    pub(crate) restorable_until: watch::Sender<u64>,
+    clock: Mutex<ClusterClock>,
+    pub(crate) health: watch::Sender<Health>,
     /// Requests an upload before the interval has elapsed.
     pub(crate) flush: Notify,
+    /// An operator has asked for a snapshot.
+    pub(crate) wants_snapshot: AtomicBool,
+    /// The server is shutting down, so marks must not wait.
+    pub(crate) is_stopping: AtomicBool,
+    /// Whether this member is extending a timeline.
+    pub(crate) is_uploading: AtomicBool,
+    /// Whether this member's last test of the destination has failed.
+    pub(crate) lacks_access: AtomicBool,
+    pub(crate) counts: Counts,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Counts {
     pub(crate) failures: AtomicU64,
+    pub(crate) retention_failures: AtomicU64,
+    pub(crate) damaged_objects: AtomicU64,
     pub(crate) gaps: AtomicU64,
     pub(crate) uploaded_bytes: AtomicU64,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Backlog {
     /// The log index and the revision up to which everything is archived.
     archived: (u64, i64),
-    samples: VecDeque<Sample>,
+    samples: Samples,
     /// Earlier states with unarchived changes that compaction may remove, and since when each is kept.
     retained: VecDeque<(StoreSnapshot, Option<Duration>)>,
 }
 
 impl ArchiveTracker {
+    pub(super) fn new(env: &Env) -> Self {
+        let now = Reading::of(env);
+        let samples = Samples::new(now.monotonic);
+        Self {
+            env: Env::clone(env),
+            backlog: Mutex::new(Backlog { archived: (0, 0), samples, retained: VecDeque::new() }),
+            clock: Mutex::new(ClusterClock::new(now)),
+            health: watch::Sender::default(),
+            flush: Notify::new(),
+            wants_snapshot: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
+            is_uploading: AtomicBool::new(false),
+            lacks_access: AtomicBool::new(false),
+            counts: Counts::default(),
+        }
+    }
+
     fn backlog(&self) -> MutexGuard<'_, Backlog> {
         self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the clock, after it has read this member's wall clock.
+    pub(crate) fn clock(&self) -> MutexGuard<'_, ClusterClock> {
+        let mut clock = self.clock.lock().unwrap_or_else(PoisonError::into_inner);
+        clock.on_reading(Reading::of(&self.env));
+        clock
     }
 
     /// Keeps the history that a compaction at `revision` is about to remove, unless it is archived.
@@ -75,42 +130,56 @@ impl ArchiveTracker {
         }
     }
 
-    /// The age of the latest restorable state, if there is one.
-    pub(crate) fn lag(&self, unix_time: Duration) -> Option<Duration> {
-        let until = *self.restorable_until.borrow();
-        (0 < until).then(|| unix_time.saturating_sub(Duration::from_millis(until)))
+    pub(super) fn before_batch(&self, store: &Store, first: Entry) {
+        self.backlog().samples.begin(first, Position::of(store), Reading::of(&self.env));
     }
 
-    /// Records the progress of the uploader.
-    pub(crate) fn advance(&self, archived: (u64, i64), restorable_until: u64) {
+    pub(super) fn after_batch(&self, store: &Store, has_changes: bool) {
+        self.backlog().samples.end(Position::of(store), has_changes);
+    }
+
+    /// See [`Samples::on_log_end`].
+    pub(crate) fn on_log_end(&self, term: u64, last_index: Option<u64>, at: Duration) {
+        self.backlog().samples.on_log_end(term, last_index, at);
+    }
+
+    /// The ages of the newest uploaded point and of the newest verified one, if there are any.
+    pub(crate) fn ages(&self) -> (Option<Duration>, Option<Duration>) {
+        let now = self.env.now();
+        let health = self.health.borrow();
+        (health.uploaded.at(now), health.verified_age.at(now))
+    }
+
+    /// Records the log index and the revision up to which everything is archived.
+    pub(crate) fn advance(&self, archived: (u64, i64)) {
         let mut backlog = self.backlog();
         backlog.archived = backlog.archived.max(archived);
-        self.restorable_until.send_modify(|time| *time = restorable_until.max(*time));
     }
 
-    /// Adds a sample, and releases the history that is archived or too expensive to keep.
-    pub(crate) fn tick(&self, now: Duration, sample: Sample, needs_space: bool) {
+    pub(crate) fn archived_index(&self) -> u64 {
+        self.backlog().archived.0
+    }
+
+    /// Releases the history that is archived or too expensive to keep.
+    pub(crate) fn release(&self, needs_space: bool) {
+        let now = self.env.now();
         let Backlog { archived, samples, retained } = &mut *self.backlog();
         retained.retain_mut(|(snapshot, since)| {
             archived.0 < snapshot.applied().0
                 && now < *since.get_or_insert(now) + RETENTION
                 && !needs_space
         });
-        if samples.back().is_none_or(|last| last.0 < sample.0) {
-            samples.push_back(sample);
-        }
-        samples.drain(..samples.partition_point(|it| it.0 <= archived.0));
-        if SAMPLES_MAX < samples.len() {
-            *samples = samples.iter().copied().step_by(2).collect();
-        }
+        samples.discard(archived.0);
     }
 
-    /// Returns the retained history and the samples, oldest first.
-    pub(crate) fn unarchived(&self) -> (Vec<StoreSnapshot>, Vec<Sample>) {
+    /// The marks for the changes after `index` that are not archived.
+    pub(crate) fn due_marks(&self, index: u64, clock: &ClusterClock) -> Vec<Span> {
         let backlog = self.backlog();
-        (
-            backlog.retained.iter().map(|it| it.0.clone()).collect(),
-            backlog.samples.iter().copied().collect(),
-        )
+        backlog.samples.summary(index.max(backlog.archived.0), clock)
+    }
+
+    /// The retained history, oldest first.
+    fn retained(&self) -> Vec<StoreSnapshot> {
+        self.backlog().retained.iter().map(|it| it.0.clone()).collect()
     }
 }

@@ -69,6 +69,12 @@ impl Inner {
 }
 
 impl MemberRegistry {
+    /// Lets a quorum of founders choose the level that continuous backup needs. Otherwise nothing
+    /// would be uploaded while a founder is missing. Call it before [`limit_level`](Self::limit_level).
+    pub(crate) fn found_with_archive(&self) {
+        self.inner_mut().founding.level_max = features::ARCHIVE;
+    }
+
     /// Whether the cluster is new and its initial level is not recorded yet.
     pub(crate) fn is_founding(&self) -> bool {
         let inner = self.inner();

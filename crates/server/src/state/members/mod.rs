@@ -22,7 +22,7 @@ pub(crate) use self::{
     announcements::MemberInfo,
     founding::FounderReports,
     ids::{address, canonical, hash_of},
-    records::of_cluster,
+    records::{of_cluster, with_level},
 };
 use self::{
     founding::Founding,

@@ -199,3 +199,13 @@ pub(crate) fn of_cluster(context: &[u8], cluster_id: u64) -> Bytes {
     let record = Record::decode(context).unwrap_or_default();
     Record { cluster_id, ..record }.encode_to_vec().into()
 }
+
+/// Raises the feature level in an encoded record, for the only member of a rebuilt cluster.
+pub(crate) fn with_level(context: &[u8], level: u64) -> Bytes {
+    let mut record = Record::decode(context).unwrap_or_default();
+    if record.feature_level < level {
+        (record.feature_level, record.feature_version) =
+            (level, env!("CARGO_PKG_VERSION").to_owned());
+    }
+    record.encode_to_vec().into()
+}

@@ -4,13 +4,19 @@
 //! one can extend a timeline. The uploader reads the store and queues nothing, so a slow destination
 //! costs neither memory nor write latency.
 
+mod access;
+mod cleanup;
+mod dating;
 mod resume;
 mod session;
 mod snapshot;
+mod verify;
 
 use std::{
     convert::Infallible,
     io,
+    os::unix::fs::MetadataExt as _,
+    path::{self, Path},
     sync::{Arc, Mutex, PoisonError, atomic::Ordering},
     time::Duration,
 };
@@ -20,9 +26,9 @@ use kontiki::{Role, with_causes};
 
 use crate::{
     ArchiveOptions, ConfigError,
-    archive::{Archive, ArchiveError, format::millis},
+    archive::{Archive, ArchiveError, format::millis, origin::Origin},
     state::{
-        archive::{ArchiveTracker, Intents},
+        archive::{ArchiveTracker, Intent, Intents, clock::Reading},
         service::Service,
     },
     status::{Failure, Refusal},
@@ -31,8 +37,8 @@ use crate::{
 /// The size of the records in one object. It bounds memory, and needs no multipart upload.
 pub(crate) const OBJECT_BYTES: usize = 4 << 20;
 
-/// The resolution of restoring to a time.
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the state of the member is checked.
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
@@ -72,7 +78,7 @@ impl From<Failure> for UploadError {
 
 /// Validates the settings and opens the archive. Blocks.
 pub(crate) fn open(options: &ArchiveOptions) -> Result<Archive, ConfigError> {
-    if !(SAMPLE_INTERVAL..=Duration::from_hours(24)).contains(&options.interval) {
+    if !(TICK_INTERVAL..=Duration::from_hours(24)).contains(&options.interval) {
         return Err(ConfigError::new("archive-interval", "must be between 100ms and 24h"));
     }
     if options.snapshot_interval < options.interval {
@@ -91,40 +97,58 @@ pub(crate) fn open(options: &ArchiveOptions) -> Result<Archive, ConfigError> {
     })
 }
 
-/// Tracks the backlog, and uploads it whenever this member is the leader.
-pub(crate) async fn run(
-    service: Arc<Service>,
-    archive: Archive,
-    options: ArchiveOptions,
-    object_bytes: usize,
-) {
-    let Some(tracker) = service.archive.clone() else { return };
-    let uploader = Uploader {
-        service,
-        tracker,
-        archive,
-        options,
-        object_bytes,
-        next_warning: Mutex::default(),
+/// Warns if the archive would be lost together with this member's data. Blocks.
+pub(crate) fn check_location(archive: &Archive, data_dir: &Path) {
+    let device = |path: &Path| {
+        let path = path::absolute(path).ok()?;
+        path.ancestors().find_map(|it| it.metadata().ok()).map(|it| it.dev())
     };
+    if let Some(dir) = archive.destination.local_path()
+        && device(dir) == device(data_dir)
+    {
+        tracing::warn!(
+            dir = %dir.display(),
+            "the archive is on the data disk, which it can fill and whose loss it does not survive; set --archive-url to a bucket or to a shared mount"
+        );
+    }
+}
+
+/// What an uploader needs besides its member.
+pub(crate) struct Setup {
+    pub(crate) archive: Archive,
+    pub(crate) options: ArchiveOptions,
+    pub(crate) object_bytes: usize,
+    /// The last restore or rebuild of the data directory.
+    pub(crate) origin: Option<Origin>,
+}
+
+/// Tracks the backlog, and uploads it whenever this member is the leader.
+pub(crate) async fn run(service: Arc<Service>, setup: Setup) {
+    let Some(tracker) = service.archive.clone() else { return };
+    let Setup { archive, options, object_bytes, origin } = setup;
+    let next_warning = Mutex::default();
+    let uploader =
+        Uploader { service, tracker, archive, options, object_bytes, origin, next_warning };
     tokio::select! {
         biased;
+        never = uploader.observe_log() => match never {},
         never = uploader.track() => match never {},
+        never = uploader.answer_polls() => match never {},
+        never = Box::pin(uploader.test_access()) => match never {},
         () = uploader.upload_while_leading() => {}
     }
 }
 
-/// Gives a leader that is shutting down a moment to upload the last changes.
+/// Gives a leader that is shutting down a moment to upload the last changes, or else to date them.
 pub(crate) async fn flush(service: &Service) {
     if let Some(tracker) = &service.archive
         && service.soft_state().role == Role::Leader
     {
-        let (now, mut progress) =
-            (millis(service.env.unix_time()), tracker.restorable_until.subscribe());
-        // Times are in milliseconds, and an earlier upload may have the same one.
-        service.env.sleep(Duration::from_millis(1)).await;
+        let index = service.store.applied_index();
+        let mut health = tracker.health.subscribe();
+        tracker.is_stopping.store(true, Ordering::Relaxed);
         tracker.flush.notify_one();
-        let uploaded = async { progress.wait_for(|until| now < *until).await.is_ok() };
+        let uploaded = async { health.wait_for(|it| index <= it.uploaded_index).await.is_ok() };
         if service.env.timeout(FLUSH_TIMEOUT, uploaded).await.is_none() {
             tracing::warn!(
                 revision = service.store.revision(),
@@ -140,27 +164,26 @@ struct Uploader {
     archive: Archive,
     options: ArchiveOptions,
     object_bytes: usize,
+    origin: Option<Origin>,
     next_warning: Mutex<Duration>,
 }
 
 impl Uploader {
+    /// Follows the progress of the leader, and releases the backlog.
     async fn track(&self) -> Infallible {
         let Service { env, store, reserve, .. } = &*self.service;
         let (mut seen, mut warned_at) = (None, env.now());
         loop {
-            let read = self
-                .run_blocking(|service| (service.store.applied().0, Intents::load(&service.store)));
-            if let Ok((index, intents)) = read.await {
-                if let Some(it) = intents.latest().filter(|it| seen.replace(it.id) != Some(it.id)) {
-                    // The clock of an earlier leader may be ahead.
-                    self.tracker.advance(
-                        (it.archived_index, it.archived_revision),
-                        it.restorable_until.min(self.now()),
-                    );
+            if let Ok(intents) = self.intents().await
+                && let Some(it) = intents.latest().filter(|it| seen.replace(it.id) != Some(it.id))
+            {
+                self.tracker.advance((it.archived_index, it.archived_revision));
+                if !self.tracker.is_uploading.load(Ordering::Relaxed) {
+                    self.follow(it);
                 }
-                self.tracker.tick(env.now(), (index, self.now()), reserve.needs_space(store));
             }
-            let lag = self.tracker.lag(env.unix_time()).unwrap_or_else(|| self.service.uptime());
+            self.tracker.release(reserve.needs_space(store));
+            let lag = self.tracker.ages().0.unwrap_or_else(|| self.service.uptime());
             if LAG_WARNING + 2 * self.options.interval < lag && warned_at + LAG_WARNING <= env.now()
             {
                 warned_at = env.now();
@@ -169,22 +192,44 @@ impl Uploader {
                     "the archive is behind; check the destination, and the version and settings of the leader"
                 );
             }
-            env.sleep(SAMPLE_INTERVAL).await;
+            env.sleep(TICK_INTERVAL).await;
         }
+    }
+
+    fn follow(&self, intent: &Intent) {
+        let now = Reading::of(&self.service.env);
+        // A follower does not know which side of a jump of its clock is right.
+        let time = self.tracker.clock().time(now).min(millis(now.wall));
+        self.tracker.health.send_modify(|health| {
+            health.timeline.clone_from(&intent.timeline);
+            health.verified = intent.verified;
+            health.verified_age.update(intent.verified.time, time, now.monotonic);
+            if 0 < intent.restorable_until {
+                health.uploaded.update(intent.restorable_until, time, now.monotonic);
+            }
+        });
     }
 
     async fn upload_while_leading(&self) {
         self.service.readiness.wait_until_ready().await;
         let mut soft_state = self.service.watch_soft_state();
         while soft_state.wait_for(|it| it.role == Role::Leader).await.is_ok() {
-            let Err(error) = tokio::select! {
+            self.tracker.clock().on_election();
+            tokio::select! {
                 biased;
-                () = async { drop(soft_state.wait_for(|it| it.role != Role::Leader).await) } => {
-                    if soft_state.has_changed().is_err() { return; }
-                    continue;
+                is_running = async { soft_state.wait_for(|it| it.role != Role::Leader).await.is_ok() } => {
+                    if !is_running { return; }
                 }
-                result = Box::pin(session::run(self)) => result,
-            };
+                never = self.poll_clocks() => match never {},
+                never = self.mark_changes() => match never {},
+                never = self.upload() => match never {},
+            }
+        }
+    }
+
+    async fn upload(&self) -> Infallible {
+        loop {
+            let Err(error) = Box::pin(session::run(self)).await;
             if !matches!(error, UploadError::Superseded) {
                 self.report(&error);
             }
@@ -192,8 +237,9 @@ impl Uploader {
         }
     }
 
+    /// The Unix time in milliseconds, as the members' clocks tell it.
     fn now(&self) -> u64 {
-        millis(self.service.env.unix_time())
+        self.tracker.clock().time(Reading::of(&self.service.env))
     }
 
     fn random(&self) -> u64 {
@@ -201,7 +247,7 @@ impl Uploader {
     }
 
     fn report(&self, error: &UploadError) {
-        self.tracker.failures.fetch_add(1, Ordering::Relaxed);
+        self.tracker.counts.failures.fetch_add(1, Ordering::Relaxed);
         let now = self.service.env.now();
         let mut next_warning = self.next_warning.lock().unwrap_or_else(PoisonError::into_inner);
         if *next_warning <= now {
@@ -243,27 +289,18 @@ impl Uploader {
         self.run_blocking(move |_| archive.seal(&name, salt, &content)).await
     }
 
-    /// Downloads an object, however long that takes.
-    async fn get(&self, name: &str) -> Option<Bytes> {
-        self.retry(|| async {
-            Ok(self.archive.destination.get(name).await.map_err(ArchiveError::Destination)?)
-        })
-        .await
+    /// Creates an object, however long that takes. If one with that name exists, returns it instead. It
+    /// may be from an attempt whose response was lost.
+    async fn create(&self, name: &str, object: &Bytes) -> Option<Bytes> {
+        let attempt = || async { Ok(self.archive.create(name, object.clone()).await?) };
+        let existing = self.retry(attempt).await;
+        self.tracker.counts.uploaded_bytes.fetch_add(object.len() as u64, Ordering::Relaxed);
+        existing
     }
 
-    /// Creates an object, however long that takes. Returns `false` if it exists, which may also be the
-    /// result of an attempt whose response was lost.
-    async fn create(&self, name: &str, object: &Bytes) -> bool {
-        let attempt = || async {
-            Ok(self
-                .archive
-                .destination
-                .create(name, object.clone())
-                .await
-                .map_err(ArchiveError::Destination)?)
-        };
-        let is_created = self.retry(attempt).await;
-        self.tracker.uploaded_bytes.fetch_add(object.len() as u64, Ordering::Relaxed);
-        is_created
+    /// Creates an object that any uploader of the timeline may have created already.
+    async fn publish(&self, name: &str, content: Vec<u8>) -> Result<(), Failure> {
+        self.create(name, &self.seal(name, content).await?).await;
+        Ok(())
     }
 }

@@ -7,6 +7,7 @@ use crate::{
     archive::{
         ArchiveError, DamageKind,
         format::{Object, Segment, timeline_name},
+        origin::{Kind, Origin},
     },
     config::features,
     state::archive::{Intent, Intents, Lineage},
@@ -27,6 +28,7 @@ impl Uploader {
         service.wait_for_level(features::ARCHIVE).await?;
         // A full destination rejects the probe, but its timeline must continue for retention to run.
         let probe = self.probe().await;
+        self.decided_clock().await;
 
         service.read_barrier().await?;
         let cluster = service.raft.status().await.map_err(Failure::from)?.identity.cluster;
@@ -69,16 +71,42 @@ impl Uploader {
         } else {
             tracing::warn!(timeline, reason, "starting a new timeline in the archive");
         }
-        Ok((Intent { timeline, generation, lineage, ..Intent::default() }, Segment::default()))
+        let origin = Some(self.origin_after(intents.latest(), lineage));
+        Ok((
+            Intent { timeline, generation, lineage, origin, ..Intent::default() },
+            Segment::default(),
+        ))
+    }
+
+    /// The origin of a new timeline, given the `latest` intent of the previous one.
+    fn origin_after(&self, latest: Option<&Intent>, lineage: Lineage) -> Origin {
+        let revision = self.service.store.revision();
+        let recorded = self.origin.clone().filter(|it| it.cluster == lineage.cluster);
+        let Some(latest) = latest else {
+            let kind = if lineage.import_version == 0 { Kind::New } else { Kind::Import };
+            return recorded.unwrap_or_else(|| Origin::new(kind, revision));
+        };
+        if latest.lineage.import_version != lineage.import_version {
+            return Origin::new(Kind::Import, revision);
+        }
+        let kept = latest.archived_revision.max(1);
+        let origin = if latest.lineage == lineage {
+            Origin::new(Kind::Restart, kept)
+        } else {
+            recorded.unwrap_or_else(|| Origin::new(Kind::Rebuild, kept))
+        };
+        Origin { parent: latest.timeline.clone(), ..origin }
     }
 
     /// Checks that the destination accepts writes, and rejects a second one with the same name.
     pub(super) async fn probe(&self) -> Result<(), UploadError> {
-        let destination = &self.archive.destination;
-        let create = || async {
-            destination.create(PROBE, Bytes::new()).await.map_err(ArchiveError::Destination)
-        };
-        if create().await? && create().await? { Err(UploadError::Unconditional) } else { Ok(()) }
+        let is_created =
+            async || self.archive.create(PROBE, Bytes::new()).await.map(|it| it.is_none());
+        if is_created().await? && is_created().await? {
+            Err(UploadError::Unconditional)
+        } else {
+            Ok(())
+        }
     }
 
     /// Fails if the archive is encrypted and this member has no key. A restored or rebuilt cluster

@@ -4,12 +4,9 @@ use std::{convert::Infallible, future::pending, io, sync::Arc};
 
 use kontiki_store::{Change, LiveKeys, StoreSnapshot};
 
-use super::{SAMPLE_INTERVAL, UploadError, Uploader};
+use super::{TICK_INTERVAL, UploadError, Uploader};
 use crate::{
-    archive::{
-        ArchiveError,
-        format::{Manifest, Object, Segment},
-    },
+    archive::format::{Manifest, Object, Segment},
     state::archive::encode::append,
     storage::repair,
 };
@@ -19,7 +16,7 @@ impl Uploader {
     pub(super) async fn upload_snapshot(
         &self,
         timeline: &str,
-        segment: Segment,
+        segment: &Segment,
         state: StoreSnapshot,
     ) -> Result<Manifest, UploadError> {
         let compact_revision = state.compact_revision();
@@ -34,24 +31,6 @@ impl Uploader {
             self.service.signals.store_fault.send_replace(Some(fatal));
         }
         result
-    }
-
-    /// Downloads a snapshot, and returns whether all of its parts are usable. A failed download is not
-    /// retried here, so that the next cleanup can choose a later snapshot.
-    pub(super) async fn is_intact(
-        &self,
-        timeline: &str,
-        snapshot: Manifest,
-    ) -> Result<bool, UploadError> {
-        for part in snapshot.parts() {
-            let (archive, name) = (self.archive.clone(), part.name(timeline));
-            let stored = archive.destination.get(&name).await.map_err(ArchiveError::Destination)?;
-            if let Err(error) = self.run_blocking(move |_| archive.unseal(&name, stored)).await? {
-                tracing::warn!(object = part.name(timeline), %error, "a snapshot in the archive is unusable; keeping the earlier ones");
-                return Ok(false);
-            }
-        }
-        Ok(true)
     }
 
     /// Drops a state that waits for its upload, once the disk needs the space.
@@ -71,7 +50,7 @@ impl Uploader {
         while !(service.reserve.needs_space(store)
             && (has_shrunk || store.compact_revision() != compact_revision))
         {
-            service.env.sleep(SAMPLE_INTERVAL).await;
+            service.env.sleep(TICK_INTERVAL).await;
             let previous = std::mem::replace(&mut size, store.size_bytes());
             has_shrunk |= size < previous;
         }
@@ -80,13 +59,11 @@ impl Uploader {
     async fn upload_parts(
         &self,
         timeline: &str,
-        segment: Segment,
+        segment: &Segment,
         state: StoreSnapshot,
     ) -> Result<Manifest, UploadError> {
-        let Segment { sequence, id, time, revision, change_bytes, .. } = segment;
         let cluster_id = self.service.registry.cluster_id();
-        let mut manifest =
-            Manifest { sequence, id, time, revision, change_bytes, parts: 0, bytes: 0, cluster_id };
+        let mut manifest = Manifest { cluster_id, ..segment.manifest() };
         let uploading = Arc::new(()); // dropped with this future
         let wanted = Arc::downgrade(&uploading);
         let scan = self.run_blocking(move |_| state.live_keys(&|| 0 < wanted.strong_count()));
@@ -98,11 +75,11 @@ impl Uploader {
                 .run_blocking(move |_| read_part(keys, is_first, bytes_max))
                 .await?
                 .map_err(UploadError::Store)?;
-            let name = Object::Part(sequence, manifest.parts).name(timeline);
+            let name = Object::Part(segment.sequence, manifest.parts).name(timeline);
             manifest.parts += 1;
             manifest.bytes += records.len() as u64;
             // Only the uploader of a segment writes its snapshot, so an existing part is this one.
-            self.create(&name, &self.seal(&name, records).await?).await;
+            self.publish(&name, records).await?;
         }
         Ok(manifest)
     }

@@ -14,6 +14,15 @@ impl State {
 }
 
 impl Model {
+    /// The revision that was committed at `time`.
+    pub(crate) fn revision_at(&self, time: Duration) -> i64 {
+        self.states
+            .iter()
+            .take_while(|it| it.committed_at <= time)
+            .last()
+            .map_or(0, |it| it.revision)
+    }
+
     /// The keys must be those of the point's revision, which was committed by the given time. Every
     /// key must have its lease, and the users and roles must be those at that revision, unless the point
     /// reports that they are older.

@@ -84,7 +84,8 @@ pub(crate) async fn back_up(client: &Client) -> Option<Backup> {
     let mut call = client.open(member, Intent::Use, &barrier).await.ok()?;
     client.timeout(Duration::from_secs(3), call.receive::<pb::MemberListResponse>()).await?.ok()?;
     let file = download(client, member).await.ok()?;
-    Some(Backup { file, states: client.model().since(committed).to_vec() })
+    let archive = client.cluster.bucket.as_ref().map(|it| it.intact_objects()).unwrap_or_default();
+    Some(Backup { file, states: client.model().since(committed).to_vec(), archive })
 }
 
 pub(super) async fn download(client: &Client, member: NodeId) -> Result<Bytes, Status> {
