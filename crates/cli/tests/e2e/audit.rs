@@ -1,13 +1,14 @@
 //! The audit log of a real server.
 
-use std::fs;
+use std::{fs, process::Command};
 
-use etcd_client::{Compare, CompareOp, Txn, TxnOp};
+use etcd_client::{Compare, CompareOp, LeaseTimeToLiveOptions, PutOptions, Txn, TxnOp};
+use kontiki_server::tls::make_certificates;
 use serde_json::{Value, json};
 
 use crate::{
     archive::run_all,
-    servers::{Servers, run, shared, until},
+    servers::{Running, Servers, binary, directory, free_ports, run, shared, until},
 };
 
 async fn audited_server() -> Servers {
@@ -116,5 +117,95 @@ fn a_crash_is_marked_and_a_moved_file_is_reopened() {
         servers.start_all().await;
         let events = Vec::from_iter(records(&servers).iter().map(|it| it["event"].clone()));
         assert_eq!(events, ["Put", "Stop", "Start", "Lost", "Start"]);
+    });
+}
+
+#[test]
+fn compared_and_listed_keys_are_named() {
+    let _shared = shared();
+    run(async {
+        let mut servers = audited_server().await;
+        let mut client = servers.client(0).await;
+        let lease = client.lease_grant(600, None).await.unwrap().id();
+        for key in ["s/a", "other"] {
+            client.put(key, "1", Some(PutOptions::new().with_lease(lease))).await.unwrap();
+        }
+        let guess = Txn::new().when([Compare::value("s/a", CompareOp::Equal, "1")]);
+        client.txn(guess.and_then([TxnOp::put("hit", "", None)])).await.unwrap();
+        for options in [LeaseTimeToLiveOptions::new(), LeaseTimeToLiveOptions::new().with_keys()] {
+            client.lease_time_to_live(lease, Some(options)).await.unwrap();
+        }
+        servers.stop(0).await;
+        let ops = |event: &str| {
+            Vec::from_iter(
+                records(&servers)
+                    .iter()
+                    .filter(|it| it["event"] == event)
+                    .map(|it| it["ops"].clone()),
+            )
+        };
+        assert_eq!(
+            ops("Txn"),
+            [json!([{"op": "compare", "key": "s/a"}, {"op": "put", "key": "hit"}])]
+        );
+        assert_eq!(ops("LeaseTimeToLive"), [json!([{"op": "read", "key": "s/a"}])]);
+    });
+}
+
+#[test]
+fn a_deletion_that_outlives_its_client_is_recorded_as_one() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::unstarted_with(2);
+        servers.set_env(0, "KONTIKI_AUDIT_LOG", format!("{}/audit", servers.dir.path().display()));
+        servers.start_all().await;
+        run_all(&servers, "put a 1; move-leader n1");
+        servers.kill(1);
+        servers.command("del a --command-timeout 200ms").unwrap_err();
+        let expected = r#""ops":[{"op":"delete","key":"a"}],"result":"unknown""#;
+        until("the record", async || text(&servers).find(expected)).await;
+    });
+}
+
+#[test]
+fn a_gateway_request_names_its_certificate() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let made = make_certificates(dir.path(), vec!["127.0.0.1".into()]).unwrap();
+        let [ca, cert, key] =
+            [&made.ca_file, &made.cert_file, &made.key_file].map(|it| it.to_str().unwrap());
+        let ports = free_ports(2);
+        let (url, peer) =
+            (format!("https://127.0.0.1:{}", ports[0]), format!("http://127.0.0.1:{}", ports[1]));
+        let mut serve = Command::new(binary());
+        serve.current_dir(&dir).args([
+            "serve",
+            "--audit-log",
+            "audit",
+            "--listen-client-urls",
+            &url,
+        ]);
+        serve.args([
+            "--listen-peer-urls",
+            &peer,
+            "--trusted-ca-file",
+            ca,
+            "--cert-file",
+            cert,
+            "--key-file",
+            key,
+        ]);
+        let _server = Running::start(&mut serve);
+        let mut put = Command::new("curl");
+        put.args(["-fs", "--noproxy", "*", "--cacert", ca, "--cert", cert, "--key", key]);
+        put.args(["-d", r#"{"key":"YQ=="}"#, &format!("{url}/v3/kv/put")]);
+        until("the put", async || put.output().unwrap().status.success().then_some(())).await;
+        let has_record = async || {
+            fs::read_to_string(dir.path().join("audit"))
+                .ok()?
+                .find(r#""Put","certificate":"kontiki""#)
+        };
+        until("the record", has_record).await;
     });
 }

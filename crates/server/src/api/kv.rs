@@ -327,7 +327,10 @@ async fn replicate(
         return Err(Box::pin(service.reject_for_quota()).await);
     }
     let outcome = match permit {
-        Some(permit) => permit.propose(service, &command).await?,
+        Some(permit) => {
+            audited.iter().for_each(|request| permit.note_proposal(request));
+            permit.propose(service, &command).await?
+        }
         None => service.propose(command).await?,
     };
     if let Some(request) = audited {

@@ -120,12 +120,14 @@ pub(crate) async fn time_to_live(
         return Ok(pb::LeaseTimeToLiveResponse { header, id, ttl, ..Default::default() });
     };
     let remaining = service.leases.remaining(id).map_or(u64::MAX, |remaining| remaining.as_secs());
+    let keys = if keys { service.store.lease_keys(id) } else { Vec::new() };
+    call.permit.note_listed(&keys);
     Ok(pb::LeaseTimeToLiveResponse {
         header,
         id,
         ttl: i64::try_from(remaining).unwrap_or(lease.ttl),
         granted_ttl: lease.ttl,
-        keys: if keys { service.store.lease_keys(id) } else { Vec::new() },
+        keys,
     })
 }
 

@@ -30,6 +30,9 @@ use crate::{
 /// this much of the requested ranges.
 const UNAUTHORIZED_BYTES_MAX: usize = 1024;
 
+/// A record names about this much of the keys that were listed through a lease.
+const LISTED_BYTES_MAX: usize = 64 << 10;
+
 /// The errors with which a request is denied.
 const DENIALS: [Refusal; 5] = [
     Refusal::PermissionDenied,
@@ -55,6 +58,10 @@ struct Notes {
     user: Option<String>,
     /// The operations that were executed, once the outcome of a write is known.
     ops: Option<Vec<Op>>,
+    /// The operations that a proposed write may execute.
+    proposed: Vec<Op>,
+    /// The audited keys that a response has listed.
+    listed: Vec<Op>,
     /// The revision after the last command that was applied.
     revision: Option<i64>,
     result: Option<&'static str>,
@@ -90,8 +97,8 @@ impl Op {
         }
     }
 
-    fn delete(delete: &DeleteRangeRequest, deleted: i64) -> Self {
-        Self { deleted: Some(deleted), ..Self::new("delete", &delete.key, &delete.range_end) }
+    fn delete(delete: &DeleteRangeRequest, deleted: Option<i64>) -> Self {
+        Self { deleted, ..Self::new("delete", &delete.key, &delete.range_end) }
     }
 
     fn requested(need: &Need) -> Option<Self> {
@@ -120,6 +127,13 @@ impl Op {
     }
 }
 
+fn write_ops(ops: &[Op], bytes_max: usize, line: &mut Line<'_>) {
+    let omitted = line.objects_within(bytes_max, "ops", ops, Op::write);
+    if 0 < omitted {
+        line.number("ops_omitted", omitted);
+    }
+}
+
 fn response_of(outcome: &Outcome) -> Option<&Response> {
     match outcome {
         Outcome::Response(response) => Some(response),
@@ -142,27 +156,48 @@ fn revision_of(outcome: &Outcome) -> Option<i64> {
     })
 }
 
-fn add_executed(request: &Request, outcome: &Outcome, ops: &mut Vec<Op>) {
+fn add_executed(log: &AuditLog, request: &Request, outcome: &Outcome, ops: &mut Vec<Op>) {
     match (request, response_of(outcome)) {
         (Request::Put(put), _) => ops.push(Op::put(put)),
         (Request::DeleteRange(delete), Some(Response::DeleteRange(it))) => {
-            ops.push(Op::delete(delete, it.deleted));
+            ops.push(Op::delete(delete, Some(it.deleted)));
         }
-        (Request::Txn(txn), Some(Response::Txn(response))) => add_branch(txn, response, ops),
+        (Request::Txn(txn), Some(Response::Txn(response))) => add_branch(log, txn, response, ops),
         _ => {}
     }
 }
 
-fn add_branch(txn: &TxnRequest, response: &TxnResponse, ops: &mut Vec<Op>) {
+/// A comparison reveals something about a key, so it is named if a read would be.
+fn add_compared(log: &AuditLog, txn: &TxnRequest, ops: &mut Vec<Op>) {
+    let selected = txn.compare.iter().filter(|it| is_selected(log, &it.key, &it.range_end));
+    ops.extend(selected.map(|it| Op::new("compare", &it.key, &it.range_end)));
+}
+
+/// Adds the operations of both branches.
+fn add_possible(log: &AuditLog, txn: &TxnRequest, ops: &mut Vec<Op>) {
+    add_compared(log, txn, ops);
+    for op in txn.success.iter().chain(&txn.failure) {
+        match op {
+            RequestOp::Range(range) => ops.push(Op::new("read", &range.key, &range.range_end)),
+            RequestOp::Put(put) => ops.push(Op::put(put)),
+            RequestOp::DeleteRange(delete) => ops.push(Op::delete(delete, None)),
+            RequestOp::Txn(txn) => add_possible(log, txn, ops),
+            RequestOp::Empty => {}
+        }
+    }
+}
+
+fn add_branch(log: &AuditLog, txn: &TxnRequest, response: &TxnResponse, ops: &mut Vec<Op>) {
+    add_compared(log, txn, ops);
     let branch = if response.succeeded { &txn.success } else { &txn.failure };
     for pair in branch.iter().zip(&response.responses) {
         match pair {
             (RequestOp::Range(range), _) => ops.push(Op::new("read", &range.key, &range.range_end)),
             (RequestOp::Put(put), _) => ops.push(Op::put(put)),
             (RequestOp::DeleteRange(delete), ResponseOp::DeleteRange(it)) => {
-                ops.push(Op::delete(delete, it.deleted));
+                ops.push(Op::delete(delete, Some(it.deleted)));
             }
-            (RequestOp::Txn(txn), ResponseOp::Txn(response)) => add_branch(txn, response, ops),
+            (RequestOp::Txn(txn), ResponseOp::Txn(response)) => add_branch(log, txn, response, ops),
             _ => {}
         }
     }
@@ -176,12 +211,13 @@ pub(crate) fn note_write(
     outcome: &Outcome,
 ) {
     match (permit, &service.settings.audit_log) {
-        (Some(permit), _) => {
-            permit.note(|notes| add_executed(request, outcome, notes.ops.get_or_insert_default()));
-        }
+        (Some(permit), Some(log)) => permit.note(|notes| {
+            notes.proposed.clear();
+            add_executed(log, request, outcome, notes.ops.get_or_insert_default());
+        }),
         (None, Some(log)) => {
             let mut ops = Vec::new();
-            add_executed(request, outcome, &mut ops);
+            add_executed(log, request, outcome, &mut ops);
             let event =
                 if matches!(request, Request::Compact(_)) { "AutoCompact" } else { "LockCleanup" };
             log.record(event, |line| {
@@ -193,7 +229,7 @@ pub(crate) fn note_write(
                 line.number("revision", revision_of(outcome).unwrap_or_default());
             });
         }
-        (None, None) => {}
+        (_, None) => {}
     }
 }
 
@@ -214,6 +250,11 @@ pub(crate) fn record_expiry(
             }
         });
     }
+}
+
+/// Whether reads of a range are recorded.
+fn is_selected(log: &AuditLog, key: &Bytes, range_end: &Bytes) -> bool {
+    log.read_prefixes().iter().any(|prefix| overlaps(key, range_end, prefix))
 }
 
 /// Whether a range contains a key with `prefix`.
@@ -251,6 +292,27 @@ impl Permit {
         self.note(|notes| notes.revision = revision_of(outcome));
     }
 
+    /// Notes a write before it is proposed, in case its client does not wait for the outcome.
+    pub(crate) fn note_proposal(&self, request: &Request) {
+        let Some(audit) = &self.audit else { return };
+        let ops = &mut audit.notes().proposed;
+        ops.clear();
+        match request {
+            Request::Put(put) => ops.push(Op::put(put)),
+            Request::DeleteRange(delete) => ops.push(Op::delete(delete, None)),
+            Request::Txn(txn) => add_possible(&audit.log, txn, ops),
+            Request::Compact(_) => {}
+        }
+    }
+
+    /// Notes the keys that a response reveals, although the request names no range.
+    pub(crate) fn note_listed(&self, keys: &[Bytes]) {
+        let Some(audit) = &self.audit else { return };
+        let single = Bytes::new();
+        let selected = keys.iter().filter(|key| is_selected(&audit.log, key, &single));
+        audit.notes().listed = selected.map(|key| Op::new("read", key, &single)).collect();
+    }
+
     pub(crate) fn note_lease(&self, id: i64) {
         self.note(|notes| notes.fields.push(("lease", hex(id).into())));
     }
@@ -264,12 +326,16 @@ impl Permit {
     }
 
     /// Whether the request is recorded even if it is not denied.
-    fn is_audited(&self, audit: &Audit) -> bool {
-        let is_selected = |need: &Need| matches!(need, Need::Read(it) if audit.log.read_prefixes().iter().any(|prefix| overlaps(&it.key, &it.end, prefix)));
+    fn is_audited(&self, audit: &Audit, notes: &Notes) -> bool {
+        let is_selected = |need: &Need| matches!(need, Need::Read(it) if is_selected(&audit.log, &it.key, &it.end));
         match audit.event {
             pb::LeaseKeepAliveRequest::EVENT => false,
             pb::AuthenticateRequest::EVENT | pb::SnapshotRequest::EVENT => true,
-            _ => self.is_write() || self.needs.all.iter().any(is_selected),
+            _ => {
+                self.is_write()
+                    || !notes.listed.is_empty()
+                    || self.needs.all.iter().any(is_selected)
+            }
         }
     }
 
@@ -289,7 +355,7 @@ impl Permit {
         let mut notes = audit.notes();
         let previous = notes.result.replace(result);
         if previous != Some(result)
-            && (result == "denied" || (previous.is_none() && self.is_audited(audit)))
+            && (result == "denied" || (previous.is_none() && self.is_audited(audit, &notes)))
         {
             audit.log.record(audit.event, |line| self.write_record(audit, &notes, error, line));
         }
@@ -297,10 +363,7 @@ impl Permit {
 
     fn write_requested(&self, bytes_max: usize, line: &mut Line<'_>) {
         let ops = Vec::from_iter(self.needs.all.iter().filter_map(Op::requested));
-        let omitted = line.objects_within(bytes_max, "ops", &ops, Op::write);
-        if 0 < omitted {
-            line.number("ops_omitted", omitted);
-        }
+        write_ops(&ops, bytes_max, line);
     }
 
     fn write_record(
@@ -318,7 +381,7 @@ impl Permit {
         if let Some(user) = notes.user.as_ref().or_else(|| Some(&self.identity.get()?.name)) {
             line.text("user", user);
         }
-        if let Some(name) = &self.caller.common_name {
+        if let Some(name) = self.caller.common_name.as_ref().or(self.caller.unused_name.as_ref()) {
             line.text("certificate", &**name);
         }
         if let Some(address) = self.caller.address {
@@ -327,6 +390,12 @@ impl Permit {
         notes.fields.iter().for_each(|(name, value)| line.text(name, value));
         match &notes.ops {
             Some(ops) => line.objects("ops", ops, Op::write),
+            None if notes.result == Some("unknown") && !notes.proposed.is_empty() => {
+                line.objects("ops", &notes.proposed, Op::write);
+            }
+            None if notes.result == Some("ok") && !notes.listed.is_empty() => {
+                write_ops(&notes.listed, LISTED_BYTES_MAX, line);
+            }
             None => self.write_requested(ops_bytes_max, line),
         }
         line.text("result", notes.result.unwrap_or_default());

@@ -44,6 +44,8 @@ pub(crate) struct Caller {
     pub(crate) token: Option<Arc<str>>,
     /// From the client certificate. Used only if there is no token.
     pub(crate) common_name: Option<Arc<str>>,
+    /// The same name where it identifies no user, for the audit log.
+    pub(crate) unused_name: Option<Arc<str>>,
     pub(crate) address: Option<SocketAddr>,
 }
 
@@ -57,9 +59,9 @@ impl Caller {
         let names = ["token", "authorization"];
         let token = names.iter().find_map(|name| headers.get(*name)?.to_str().ok());
         let token = token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token).into());
-        let common_name =
-            certificate.filter(|_| is_grpc).map(|CommonName(name)| name.as_str().into());
-        Self { token, common_name, address: trace::client() }
+        let name = certificate.map(|CommonName(name)| name.as_str().into());
+        let (common_name, unused_name) = if is_grpc { (name, None) } else { (None, name) };
+        Self { token, common_name, unused_name, address: trace::client() }
     }
 
     fn authenticate(&self, service: &Service, state: &AuthState) -> Result<Identity, Failure> {

@@ -194,7 +194,7 @@ async fn serve(
     let mut invocation = Invocation {
         service: Arc::clone(service),
         share: Arc::clone(share),
-        caller: Caller::of(call.headers(), None, false),
+        caller: Caller::of(call.headers(), call.extensions().get(), false),
         needs_leader: routes::needs_leader(call.headers()),
         deadline,
         method,

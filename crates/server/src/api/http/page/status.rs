@@ -53,7 +53,7 @@ pub(super) async fn answer(service: &Arc<Service>, request: &Request) -> Respons
                     member advertises, or allow the origin with --cors";
         return error_response(StatusCode::FORBIDDEN, text);
     }
-    let caller = Caller::of(request.headers(), None, false);
+    let caller = Caller::of(request.headers(), request.extensions().get(), false);
     let mut response = match access::admit(service, &caller, &StatusRequest {}).await {
         Ok(_) => {
             let (lines, receiver) = mpsc::channel(1);
