@@ -160,8 +160,8 @@ impl Machine {
     }
 
     /// Whether `command` changes only the records of continuous backup.
-    pub fn is_archive_intent(command: &Bytes) -> bool {
-        crate::state::command::is_archive_intent(command)
+    pub fn is_archive_record(command: &Bytes) -> bool {
+        crate::state::command::is_archive_record(command)
     }
 
     /// Whether the member must restart with an empty store, to make space for a snapshot.

@@ -339,7 +339,7 @@ fn split_envelopes(command: &[u8]) -> (Terms, &[u8]) {
 }
 
 /// Whether `command` changes only the records of continuous backup.
-pub(crate) fn is_archive_intent(command: &Bytes) -> bool {
+pub(crate) fn is_archive_record(command: &Bytes) -> bool {
     let Ok(LogCommand::Store { command, .. }) = LogCommand::decode(command) else { return false };
     super::archive::is_bookkeeping(&command)
 }

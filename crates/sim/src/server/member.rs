@@ -230,7 +230,7 @@ impl Member {
         command: &Bytes,
         timeout: Option<Duration>,
     ) -> Result<u64, Failure> {
-        if rpc.is_none() && !Machine::is_barrier(command) && !Machine::is_archive_intent(command) {
+        if rpc.is_none() && !Machine::is_barrier(command) && !Machine::is_archive_record(command) {
             self.background_proposal_at = world.now();
         }
         let request = world.requests.next_number();

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::{RETRY_BACKOFF, TICK_INTERVAL, UploadError, session::Session};
 use crate::{
     archive::{
-        ArchiveError, Damage,
+        ArchiveError, Damage, DamageKind,
         chain::Chain,
         format::{Item, Manifest, Object, Segment},
     },
@@ -65,14 +65,24 @@ impl Session<'_> {
         }
     }
 
-    /// Downloads an object, and decodes it as the next one of `chain`.
-    async fn read_back(&self, object: Object, mut chain: Chain) -> Result<Read, UploadError> {
-        let (uploader, timeline) = (self.uploader, &self.timeline.timeline);
-        let (archive, name) = (uploader.archive.clone(), object.name(timeline));
+    /// Downloads an object and decodes its content. Also returns its stored size.
+    async fn fetch<T: Send + 'static>(
+        &self,
+        object: Object,
+        decode: impl FnOnce(Bytes) -> Result<T, DamageKind> + Send + 'static,
+    ) -> Result<(T, usize), UploadError> {
+        let timeline = &self.timeline.timeline;
+        let (archive, name) = (self.uploader.archive.clone(), object.name(timeline));
         let stored = self.download(object).await?;
         let bytes = stored.as_ref().map_or(0, Bytes::len);
-        let pause = uploader.service.env.sleep(transfer_time(bytes, READ_BYTES_PER_SECOND));
-        let decode = move |_: &_| {
+        let decoded = self.uploader.run_blocking(move |_| decode(archive.unseal(&name, stored)?));
+        let damage = |kind| ArchiveError::from(Damage::new(timeline, object, kind));
+        Ok((decoded.await?.map_err(damage)?, bytes))
+    }
+
+    /// Decodes an object as the next one of `chain`, at a bounded rate.
+    async fn read_back(&self, object: Object, mut chain: Chain) -> Result<Read, UploadError> {
+        let decode = move |content| {
             let mut segment = None;
             let mut visit = |item| {
                 if let Item::End(header) = item {
@@ -80,13 +90,12 @@ impl Session<'_> {
                 }
                 Continue(())
             };
-            let content = archive.unseal(&name, stored)?;
             let Continue(()) = chain.read::<Infallible>(object, content, &mut visit)?;
             Ok(Read { chain, segment })
         };
-        let read = uploader.run_blocking(decode).await?;
-        pause.await;
-        Ok(read.map_err(|kind| ArchiveError::from(Damage::new(timeline, object, kind)))?)
+        let (read, bytes) = self.fetch(object, decode).await?;
+        self.uploader.service.env.sleep(transfer_time(bytes, READ_BYTES_PER_SECOND)).await;
+        Ok(read)
     }
 
     /// Reads a whole snapshot, and records that it is intact. A failed download is not retried here,
@@ -168,26 +177,14 @@ impl Session<'_> {
                 if self.progress().verified.snapshot != snapshot.sequence {
                     break;
                 }
-                match self.check(object).await {
-                    Ok(bytes) => {
+                match self.fetch(object, |_| Ok(())).await {
+                    Ok(((), bytes)) => {
                         env.sleep(pause.max(transfer_time(bytes, SCRUB_BYTES_PER_SECOND))).await;
                     }
                     Err(error) => self.after_step(Err(error)).await,
                 }
             }
         }
-    }
-
-    /// Downloads an object, and returns its stored size if it is intact.
-    async fn check(&self, object: Object) -> Result<usize, UploadError> {
-        let timeline = &self.timeline.timeline;
-        let (archive, name) = (self.uploader.archive.clone(), object.name(timeline));
-        let stored = self.download(object).await?;
-        let bytes = stored.as_ref().map_or(0, Bytes::len);
-        let content =
-            self.uploader.run_blocking(move |_| archive.unseal(&name, stored).map(drop)).await?;
-        content.map_err(|kind| ArchiveError::from(Damage::new(timeline, object, kind)))?;
-        Ok(bytes)
     }
 
     /// Withdraws the points that need an unusable object, and schedules a snapshot if the head is one.
