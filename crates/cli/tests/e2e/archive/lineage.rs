@@ -5,10 +5,13 @@ use std::fs;
 use etcd_client::WatchOptions;
 
 use super::{
-    archiving_cluster, archiving_server, assert_fails, for_all_of, json, run_all, state, timelines,
-    until_archived,
+    archiving_cluster, archiving_server, assert_fails, for_all_of, json, restored, run_all, state,
+    timelines, until_archived,
 };
-use crate::servers::{Servers, run, shared};
+use crate::{
+    released::unpack,
+    servers::{Servers, run, shared, until},
+};
 
 /// Replaces the data of the only server, and returns the output of the restore.
 async fn restore_in_place(servers: &mut Servers, command: &str) -> String {
@@ -80,6 +83,8 @@ fn a_rebuild_from_a_stale_member_can_continue_above_the_lost_revisions() {
         let mut servers = archiving_cluster(3, &[]);
         servers.set_env(0, "KONTIKI_AUDIT_LOG", format!("{}/audit", servers.dir.path().display()));
         servers.start_all().await;
+        // A member that stops before the first upload cannot name the timeline that it continues.
+        until_archived(&servers).await;
         servers.client(0).await.put("a", "1", None).await.unwrap();
         servers.stop(0).await;
         let mut client = servers.client(servers.leader().await).await;
@@ -114,7 +119,8 @@ fn a_rebuild_from_a_stale_member_can_continue_above_the_lost_revisions() {
         let got = servers.client(new).await.get("b", None).await.unwrap();
         assert_eq!(got.kvs()[0].mod_revision(), 1_000_000_003);
         until_archived(&servers).await;
-        assert!(servers.command("archive list --details").unwrap().contains("origin: rebuild of "));
+        let details = servers.command("archive list --details").unwrap();
+        assert!(details.contains("origin: rebuild of "), "{details}");
         servers.stop(0).await;
         let audit = fs::read_to_string(servers.dir.path().join("audit")).unwrap();
         assert_eq!(
@@ -163,5 +169,38 @@ fn a_restore_warns_if_it_outgrows_the_source() {
         );
         let output = servers.transcript("archive restore --data-dir small --compress-values");
         assert!(!output.contains("Warning"), "{output}");
+    });
+}
+
+/// The fixture has two data nodes, their witness, their encrypted archive, and in `old` and
+/// `old-time` a point at which the keys below `lost/` existed.
+#[test]
+fn a_timeline_of_bf7de4f_is_continued_and_stays_restorable() {
+    let _shared = shared();
+    run(async {
+        let mut servers = unpack(include_bytes!("../../released/bf7de4f-archive.tar.zst"));
+        let path = |name: &str| servers.dir.path().join(name);
+        let read = |name| fs::read_to_string(path(name)).unwrap();
+        let (lost, old, old_time) = (read("seen-lost"), read("old"), read("old-time"));
+        let (url, key) = (path("archive"), path("archive.key"));
+        servers.set_flag("--archive-interval=100ms");
+        servers.set_flag("--archive-retention=0");
+        for index in 0..2 {
+            servers.set_env(index, "KONTIKI_ARCHIVE_URL", url.display().to_string());
+            servers.set_env(index, "KONTIKI_ARCHIVE_KEY_FILE", key.display().to_string());
+            servers.start(index);
+        }
+        until("a write", async || servers.command("put lost/new 1 --user root:r").ok()).await;
+        until_archived(&servers).await;
+        assert_eq!(timelines(&servers).len(), 1);
+        run_all(&servers, "archive verify");
+        for (point, expected) in [
+            (format!("--revision {old}"), &*lost),
+            (format!("--time {old_time}"), &*lost),
+            (String::new(), "lost/new\n1\n"),
+        ] {
+            let copy = restored(&servers, &format!("archive restore {point}")).await;
+            assert_eq!(copy.command("get lost/ --prefix --user root:r").unwrap(), expected);
+        }
     });
 }
