@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Regenerates docs/election.png, a screenshot of the trace viewer. Requires Chromium and Python.
+# Regenerates docs/images/election.png, a screenshot of the trace viewer. Requires Chromium and
+# Python.
 #
 #   tools/election-picture.sh             uses `cargo run --release`
 #   tools/election-picture.sh PROGRAM     uses the given `kontiki` binary
@@ -17,7 +18,7 @@ event="$(awk 'NR > 1 && !/"event":"entry"/ { if (/"role":"leader"/ && ++election
 timeout 60 chromium --headless=new --no-sandbox --disable-gpu --hide-scrollbars \
     --user-data-dir="$scratch/profile" --window-size=1180,787 --virtual-time-budget=3000 \
     --screenshot="$scratch/run.png" "file://$scratch/run.html#theme=light&event=$event"
-python3 - "$scratch/run.png" docs/election.png 700 <<'END'
+python3 - "$scratch/run.png" docs/images/election.png 700 <<'END'
 import struct, sys, zlib
 
 source, target, height = sys.argv[1], sys.argv[2], int(sys.argv[3])

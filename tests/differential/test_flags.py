@@ -17,7 +17,7 @@ ADDRESSES = {
     "initial-advertise-peer-urls", "initial-cluster",
 }
 
-# The settings that start etcd and are rejected on purpose. docs/compatibility.md gives the reasons.
+# The settings that start etcd and are rejected on purpose. docs/reference/compatibility.md gives the reasons.
 REJECTED = {
     ("client-cert-auth", "true"),
     ("peer-client-cert-auth", "true"),

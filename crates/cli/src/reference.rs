@@ -204,13 +204,16 @@ fn configuration_page() -> String {
 }
 
 fn assert_current(name: &str, generated: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference").join(name);
     let page = fs::read_to_string(&path).unwrap();
     let (introduction, found) = page.split_once(MARKER).expect("the page has the marker line");
     if env::var("UPDATE_GOLDENFILES").is_ok_and(|value| value == "1") {
         fs::write(&path, [introduction, MARKER, generated].concat()).unwrap();
     } else {
-        assert!(found == generated, "docs/{name} is stale; rerun with UPDATE_GOLDENFILES=1");
+        assert!(
+            found == generated,
+            "docs/reference/{name} is stale; rerun with UPDATE_GOLDENFILES=1"
+        );
     }
 }
 

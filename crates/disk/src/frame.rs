@@ -1,8 +1,8 @@
 //! Frames: the checksummed records of a segment.
 //!
-//! `docs/log-format.md`, "Frame", specifies the layout and its rationale. This module encodes
-//! frames and classifies the bytes at one offset. [`Scan`](crate::Scan) also considers the bytes
-//! that follow, to distinguish a torn write from corruption.
+//! `docs/internals/log-format.md`, "Frame", specifies the layout and its rationale. This module
+//! encodes frames and classifies the bytes at one offset. [`Scan`](crate::Scan) also considers the
+//! bytes that follow, to distinguish a torn write from corruption.
 //!
 //! That distinction relies on three properties, which the encoder establishes:
 //!

@@ -6,7 +6,8 @@
 //! corruption. A torn write was never acknowledged and can be discarded. Corruption affects
 //! acknowledged data and is reported as an error.
 //!
-//! This crate does not interpret frame payloads. `docs/log-format.md` specifies the layouts.
+//! This crate does not interpret frame payloads. `docs/internals/log-format.md` specifies the
+//! layouts.
 //!
 //! ```
 //! use kontiki_disk::{DiskError, RealDisk, SmallFile};

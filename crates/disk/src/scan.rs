@@ -2,8 +2,8 @@
 //!
 //! The distinction relies on one invariant: the writer starts a frame only after the previous one
 //! is durable. Any frame that has a successor was therefore acknowledged, and only the last frame
-//! can be torn. `docs/log-format.md`, "Torn writes and corruption", gives the rules, their order
-//! and their rationale.
+//! can be torn. `docs/internals/log-format.md`, "Torn writes and corruption", gives the rules,
+//! their order and their rationale.
 
 use std::{mem, ops::Range, path::Path};
 

@@ -1,7 +1,8 @@
 //! The segment header, which records a segment's owner, its position in the log and its length.
 //!
-//! `docs/log-format.md`, "Segment header", specifies the layout. The header is durable before the
-//! file is renamed to a segment, so an invalid header is always corruption and never a torn write.
+//! `docs/internals/log-format.md`, "Segment header", specifies the layout. The header is durable
+//! before the file is renamed to a segment, so an invalid header is always corruption and never a
+//! torn write.
 
 use std::path::Path;
 

@@ -1,6 +1,6 @@
 //! A simulated disk with seeded lost writes, torn writes, full disks, I/O errors and bit rot.
 //!
-//! `docs/log-format.md` describes the full fault model. In summary:
+//! `docs/internals/log-format.md` describes the full fault model. In summary:
 //!
 //! - A crash keeps an arbitrary subset of the unsynced 512-byte sectors. A torn sector keeps only a
 //!   prefix, whose length is a multiple of 8 bytes.

@@ -1,8 +1,8 @@
 //! Small files that are replaced atomically.
 //!
-//! `docs/log-format.md`, "Small files", specifies the layout. A replacement writes a temporary
-//! file, syncs it, renames it and syncs the directory. A crash at any point leaves either the old
-//! or the new contents.
+//! `docs/internals/log-format.md`, "Small files", specifies the layout. A replacement writes a
+//! temporary file, syncs it, renames it and syncs the directory. A crash at any point leaves either
+//! the old or the new contents.
 
 use std::{
     io,

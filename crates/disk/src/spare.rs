@@ -1,7 +1,7 @@
 //! Spare segments: preallocated files that read as zeros.
 //!
 //! Their space is reserved without writing it. If the file system cannot do that, they are filled
-//! with zeros (`docs/log-format.md`, "Preallocation").
+//! with zeros (`docs/internals/log-format.md`, "Preallocation").
 //!
 //! On most file systems, a full disk is also detected during preallocation, before any write has
 //! been accepted. A copy-on-write file system can still run out of space on the overwrite. The

@@ -72,8 +72,8 @@
 //! # Further reading
 //!
 //! The [guides] cover retries, snapshots, membership changes, client sessions, recovery, upgrades
-//! and the [supported platforms](guides::platforms). `docs/metrics.md` in the repository lists the
-//! metrics.
+//! and the [supported platforms](guides::platforms). `docs/reference/metrics.md` in the repository
+//! lists the metrics.
 //!
 //! # Limitations
 //!

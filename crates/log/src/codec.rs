@@ -1,6 +1,6 @@
 //! The binary encoding of memberships, used in the log, the identity file and snapshots.
 //!
-//! Layout: `docs/log-format.md`, "Membership". Decoding never panics, whatever the input.
+//! Layout: `docs/internals/log-format.md`, "Membership". Decoding never panics, whatever the input.
 
 use std::sync::Arc;
 

@@ -2,7 +2,7 @@
 //!
 //! Committed entries that are lost here still exist on other nodes, so this node can restart and be
 //! repaired. It has lost acknowledged data, however, and reports that in `Recovered::damaged` until
-//! a leader has resynchronized it. See `docs/log-format.md`, "Corruption handling".
+//! a leader has resynchronized it. See `docs/internals/log-format.md`, "Corruption handling".
 //!
 //! A *marker* file is made durable before any segment is moved. It contains the quarantine plan, so
 //! that recovery after a crash repeats the same steps instead of recomputing the loss from the

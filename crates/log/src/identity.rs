@@ -1,6 +1,6 @@
 //! The identity file, which records the node and cluster that own a data directory.
 //!
-//! Layout: `docs/log-format.md`, "Small files".
+//! Layout: `docs/internals/log-format.md`, "Small files".
 
 use std::path::{Path, PathBuf};
 

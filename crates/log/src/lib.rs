@@ -10,7 +10,8 @@
 //! The [`shared`] module has the log that many Raft groups share.
 //!
 //! This crate defines the records, `kontiki-disk` provides framing and checksums, and
-//! `kontiki-raft` decides what to write. `docs/log-format.md` specifies the on-disk format.
+//! `kontiki-raft` decides what to write. `docs/internals/log-format.md` specifies the on-disk
+//! format.
 //!
 //! ```
 //! use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! The persistent record of each peer's store ID. A peer that returns with a different data
 //! directory has lost its votes and entries, and must not vote under its old ID (pitfall M7).
 //!
-//! Layout: `docs/log-format.md`, "Small files".
+//! Layout: `docs/internals/log-format.md`, "Small files".
 
 use std::{collections::BTreeMap, io, path::Path, sync::Arc};
 

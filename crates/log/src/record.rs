@@ -1,7 +1,7 @@
 //! Log records: the meaning of a frame's kind, user bytes and payload.
 //!
-//! Layouts: `docs/log-format.md`, "Records". A record is one group commit, so its hard state and
-//! entries are persisted atomically (pitfall B5).
+//! Layouts: `docs/internals/log-format.md`, "Records". A record is one group commit, so its hard
+//! state and entries are persisted atomically (pitfall B5).
 
 use std::sync::Arc;
 

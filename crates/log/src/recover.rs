@@ -3,7 +3,7 @@
 //! Nothing is modified until the whole log has been read and validated, so a rejected log is left
 //! untouched. Recovery then completes any interrupted segment rotation, wipes a torn record, and
 //! syncs the last record, which may exist only in the page cache. Each step is idempotent. See
-//! `docs/log-format.md`, "Recovery".
+//! `docs/internals/log-format.md`, "Recovery".
 
 use std::{
     mem,

@@ -2,7 +2,7 @@
 //!
 //! They run on the nodes, disks and network of a [`World`], under the faults of a [`Scenario`].
 //! Simulated clients use etcd's API, and every response is checked against the committed log.
-//! `docs/simulation.md` in the repository lists the checks.
+//! `docs/internals/simulation.md` in the repository lists the checks.
 //!
 //! Requires the `server` feature.
 

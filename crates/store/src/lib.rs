@@ -6,7 +6,7 @@
 //! etcd's error codes are the server's responsibility.
 //!
 //! A failed sync closes the store permanently (see [`Fatal`]), because the state on disk is unknown
-//! until the store is reopened. `docs/store-format.md` specifies the on-disk format.
+//! until the store is reopened. `docs/internals/store-format.md` specifies the on-disk format.
 //!
 //! ```
 //! use kontiki_store::{PutRequest, RangeRequest, Request, Response, Store, StoreOptions};

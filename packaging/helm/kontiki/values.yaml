@@ -36,7 +36,7 @@ imagePullSecrets: []
 fullnameOverride: ""
 clusterDomain: cluster.local
 
-# Server flags without the leading dashes; see docs/configuration.md.
+# Server flags without the leading dashes; see docs/reference/configuration.md.
 config:
   # Without compaction, the history grows until the volume is full.
   auto-compaction-retention: 1h

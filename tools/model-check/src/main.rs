@@ -1,4 +1,5 @@
-//! Bounded model checking of the real `RaftCore`. `docs/model-checking.md` describes the method.
+//! Bounded model checking of the real `RaftCore`. `docs/internals/model-checking.md` describes the
+//! method.
 #![expect(clippy::print_stdout, reason = "a command-line tool")]
 
 mod configurations;

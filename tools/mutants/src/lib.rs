@@ -1,7 +1,8 @@
 //! Mutation testing: injects known bugs and checks that tests or simulations detect them.
 //!
 //! All mutants of the [`catalog`] are [woven](weave) into one copy of the [`workspace`], where an
-//! environment variable activates one of them. `docs/testing.md` describes the command line.
+//! environment variable activates one of them. `docs/internals/testing.md` describes the command
+//! line.
 
 pub mod catalog;
 pub mod detect;

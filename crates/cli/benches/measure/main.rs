@@ -22,7 +22,7 @@
 //! Kontiki.
 //!
 //! Three servers and the load run on loopback, with data on disk and etcd's default timeouts. The
-//! results assume an otherwise idle machine. `docs/performance.md` explains them.
+//! results assume an otherwise idle machine. `docs/reference/performance.md` explains them.
 //!
 //! The cluster harness is imported by path from the end-to-end tests. It stays in this package,
 //! because Cargo passes the server binary's path only to the package's own tests and benchmarks.

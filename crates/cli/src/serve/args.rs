@@ -38,7 +38,7 @@ Example for the first member of a three-node cluster:
     --listen-peer-urls http://10.0.0.1:2380 --initial-advertise-peer-urls http://10.0.0.1:2380 \\
     --initial-cluster n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380";
 
-// Sections of `--help` and of docs/configuration.md.
+// Sections of `--help` and of docs/reference/configuration.md.
 const MEMBER: &str = "Member";
 const NETWORK: &str = "Network";
 const CLUSTER: &str = "Cluster";

@@ -221,7 +221,7 @@ impl FromArgMatches for EtcdArgs {
 impl Args for EtcdArgs {
     fn augment_args(command: Command) -> Command {
         FLAGS.iter().fold(command, |command, flag| {
-            // The help text appears only in docs/configuration.md.
+            // The help text appears only in docs/reference/configuration.md.
             let help = match flag.handling {
                 Ignored(reason) => format!("Ignored: {reason}"),
                 Rejected(advice, _) => format!("Rejected if enabled: {advice}"),

@@ -26,7 +26,7 @@ pub(crate) struct RunFileArgs {
     picture: Option<PathBuf>,
 
     /// Print one line per event, or write the events to FILE as JSON Lines (see
-    /// docs/trace-format.md)
+    /// docs/internals/trace-format.md)
     #[arg(long, value_name = "FILE", num_args = 0..=1)]
     trace: Option<Option<PathBuf>>,
 

@@ -1,6 +1,7 @@
 //! Measures many groups on three processes with `fdatasync`: `many_groups DIRECTORY [PART]`.
 //!
-//! `docs/performance.md` has the method and the results. The idle measurements require Linux.
+//! `docs/reference/performance.md` has the method and the results. The idle measurements require
+//! Linux.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
 
 mod member;

@@ -1,4 +1,4 @@
-//! Metric descriptions, exported as `HELP` text. See also `docs/metrics.md`.
+//! Metric descriptions, exported as `HELP` text. See also `docs/reference/metrics.md`.
 
 use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
 

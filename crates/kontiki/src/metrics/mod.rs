@@ -1,4 +1,4 @@
-//! Node metrics, reported through the `metrics` facade and listed in `docs/metrics.md`.
+//! Node metrics, reported through the `metrics` facade and listed in `docs/reference/metrics.md`.
 //!
 //! The overhead is small: gauges are updated once per second, and one in [`SAMPLE`] proposals is
 //! timed.
@@ -755,7 +755,7 @@ mod tests {
         let node = include_str!("mod.rs").split("#[cfg(test)]").next().unwrap();
         let code =
             [node, include_str!("tolerance.rs"), include_str!("../multi/metrics.rs")].concat();
-        let page = include_str!("../../../../docs/metrics.md");
+        let page = include_str!("../../../../docs/reference/metrics.md");
         let page = page.split("## Server metrics").next().unwrap();
         assert_eq!(names(&code, '"'), names(page, '`'));
     }

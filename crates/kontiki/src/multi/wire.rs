@@ -1,4 +1,4 @@
-//! The frames that hosts exchange. `docs/peer-protocol.md` specifies the encoding.
+//! The frames that hosts exchange. `docs/internals/peer-protocol.md` specifies the encoding.
 //!
 //! A frame is a header and any number of length-prefixed items. Unknown items are skipped, so that
 //! later versions can add some.

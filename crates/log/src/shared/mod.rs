@@ -5,7 +5,7 @@
 //! later disk block. Corruption therefore affects only the groups that had data in the bad sector.
 //!
 //! A registry outside the segments records which replicas exist or have existed, in two copies.
-//! `docs/shared-log-format.md` specifies the format.
+//! `docs/internals/shared-log-format.md` specifies the format.
 //!
 //! The `kontiki` crate's `Host` is the supported interface to this module.
 

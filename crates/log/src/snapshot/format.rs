@@ -1,8 +1,8 @@
 //! The snapshot file format: a header, chunks and a trailer.
 //!
-//! Layout: `docs/log-format.md`, "Snapshots". Chunks have a fixed size, so each can be read,
-//! verified and resent independently. Its checksum also covers the snapshot's ID and the chunk
-//! number.
+//! Layout: `docs/internals/log-format.md`, "Snapshots". Chunks have a fixed size, so each can be
+//! read, verified and resent independently. Its checksum also covers the snapshot's ID and the
+//! chunk number.
 
 use std::{path::Path, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! Every kind of record, byte for byte, as `docs/log-format.md` shows it.
+//! Every kind of record, byte for byte, as `docs/internals/log-format.md` shows it.
 //!
 //! A difference is a format change, which would make existing logs unreadable. To record an
 //! intended change: `UPDATE_GOLDEN=1 cargo test -p kontiki-log --test it golden`.
@@ -287,7 +287,7 @@ fn snapshot(dir: &Path) -> Vec<u8> {
 }
 
 fn doc_path() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/log-format.md")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/internals/log-format.md")
 }
 
 #[test]

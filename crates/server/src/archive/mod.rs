@@ -2,7 +2,7 @@
 //!
 //! A server with [`ArchiveOptions`](crate::ArchiveOptions) uploads snapshots and changes to a directory
 //! or a bucket. [`Archive::fetch`] reconstructs the state at a revision or a time.
-//! `docs/archive-format.md` in the repository specifies the format.
+//! `docs/internals/archive-format.md` in the repository specifies the format.
 
 mod bucket;
 mod catalog;

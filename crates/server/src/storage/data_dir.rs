@@ -55,7 +55,7 @@ pub(crate) fn identity(data_dir: &Path) -> Result<Option<Identity>, StartError> 
     }
     let whose = if ["snap", "wal"].iter().any(|part| member_dir(data_dir).join(part).exists()) {
         "an etcd data directory, which Kontiki cannot read; use a new directory and migrate the \
-         data (see docs/migrating-from-etcd.md)"
+         data (see docs/operations/migrating-from-etcd.md)"
     } else if of_dir(&data_dir.join("raft"))?.is_some() {
         "inside a Kontiki data directory; specify its parent directory"
     } else if of_dir(data_dir)?.is_some() {

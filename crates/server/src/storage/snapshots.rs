@@ -28,7 +28,7 @@ pub(crate) fn remove_superseded(disk: &dyn Disk, data_dir: &Path, applied: u64) 
     }
 }
 
-/// Parses the name of a complete or partly received snapshot. See `docs/log-format.md`.
+/// Parses the name of a complete or partly received snapshot. See `docs/internals/log-format.md`.
 fn last_index(name: &Path) -> Option<u64> {
     let (stem, extension) = name.to_str()?.rsplit_once('.')?;
     let (index, _) = stem.split_once('-').filter(|_| ["snap", "part"].contains(&extension))?;

@@ -266,7 +266,7 @@ impl InvariantChecker {
 
     /// Whether no election among `nodes` can succeed, because a candidate's superseded membership
     /// needs the vote of a witness that has a newer log and is still a learner in it. A data learner
-    /// would campaign instead. See "Membership" in `docs/protocol.md`.
+    /// would campaign instead. See "Membership" in `docs/internals/protocol.md`.
     pub(crate) fn is_blocked_by_learner(&self, nodes: &[NodeId]) -> bool {
         let last = |id: NodeId| self.history(id).view.last();
         let membership = |id: NodeId| &self.memberships[self.membership_at(last(id))].1;

@@ -1,5 +1,5 @@
 //! Renders a run as a self-contained HTML page: the viewer, followed by the trace
-//! (`docs/trace-format.md`).
+//! (`docs/internals/trace-format.md`).
 //!
 //! Events are appended as they occur, so the page is usable even if the process aborts.
 

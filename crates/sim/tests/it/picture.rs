@@ -68,7 +68,7 @@ fn the_trace_matches_the_golden_file() {
     }
     let golden = fs::read_to_string(&path).unwrap();
     let differs = golden.lines().zip(trace.lines()).find(|(was, is)| was != is);
-    assert_eq!(differs, None, "see docs/trace-format.md");
+    assert_eq!(differs, None, "see docs/internals/trace-format.md");
     assert_eq!(golden.lines().count(), trace.lines().count());
 }
 
@@ -137,13 +137,13 @@ fn a_write_error_is_returned_by_finish() {
     }
 }
 
-/// Every event type has a description in the viewer and a row in `docs/trace-format.md`.
+/// Every event type has a description in the viewer and a row in `docs/internals/trace-format.md`.
 #[test]
 fn every_event_is_described() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let read = |path: &str| fs::read_to_string(root.join(path)).unwrap();
     let (source, page) =
-        (read("crates/sim/src/report/trace/json.rs"), read("docs/trace-format.md"));
+        (read("crates/sim/src/report/trace/json.rs"), read("docs/internals/trace-format.md"));
     let words = read("crates/sim/src/report/picture/words.js");
     let (_, names) = source.split_once("const fn name(").expect("the function that names events");
     let (names, _) = names.split_once("\n}\n").expect("the end of a function");
@@ -151,7 +151,10 @@ fn every_event_is_described() {
     assert!(30 < names.len() && names.contains(&"power_loss"), "{names:?}");
     for name in names {
         assert!(words.contains(&format!("\n  {name}: ")), "{name} has no description in words.js");
-        assert!(page.contains(&format!("`{name}`")), "{name} has no row in docs/trace-format.md");
+        assert!(
+            page.contains(&format!("`{name}`")),
+            "{name} has no row in docs/internals/trace-format.md"
+        );
     }
 }
 

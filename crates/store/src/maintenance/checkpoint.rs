@@ -8,7 +8,7 @@
 //! not include the commands applied in the meantime. Recovery loads it and replays the frames after
 //! the position in its header, which is idempotent. The file gets its final name once all records
 //! that it refers to are durable. A checkpoint is only an optimization: if it is missing or
-//! corrupt, recovery replays all segments. `docs/store-format.md` specifies the layout.
+//! corrupt, recovery replays all segments. `docs/internals/store-format.md` specifies the layout.
 
 use std::{
     mem,

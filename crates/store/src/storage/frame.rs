@@ -11,8 +11,8 @@
 //! covers bytes 8 to 72. Both are seeded with the segment's salt, so that neither a frame from
 //! another file nor a client's value can be mistaken for a frame. `seq` numbers frames across all
 //! segments. `durable seq` is the last frame known to be durable when this one was created, which
-//! lets recovery distinguish a torn tail from corruption. `docs/store-format.md` specifies every
-//! byte, with golden examples.
+//! lets recovery distinguish a torn tail from corruption. `docs/internals/store-format.md`
+//! specifies every byte, with golden examples.
 //!
 //! The position and the data share one frame and one checksum, so they are atomic (pitfall D9).
 #![cfg_attr(not(test), warn(clippy::indexing_slicing, clippy::arithmetic_side_effects))]

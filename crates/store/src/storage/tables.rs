@@ -2,7 +2,8 @@
 //!
 //! A frame's trailer lists the entries that its commands changed. The first frame of a segment,
 //! and the first frame after a checkpoint starts, list both tables in full. Earlier trailers are
-//! then obsolete, so compaction drops them. `docs/store-format.md` specifies the encoding.
+//! then obsolete, so compaction drops them. `docs/internals/store-format.md` specifies the
+//! encoding.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

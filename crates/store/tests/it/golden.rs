@@ -1,5 +1,5 @@
-//! Checks every kind of store file, byte for byte, against `docs/store-format.md`. Also opens a
-//! fixture of each released format, which must remain readable forever.
+//! Checks every kind of store file, byte for byte, against `docs/internals/store-format.md`. Also
+//! opens a fixture of each released format, which must remain readable forever.
 //!
 //! A difference is a format change. To record an intended one:
 //! `UPDATE_GOLDEN=1 cargo test -p kontiki-store --test it golden`.
@@ -181,7 +181,7 @@ fn fixture() -> PathBuf {
 fn the_format_matches_the_documentation() {
     let dir = tempfile::tempdir().unwrap();
     write(dir.path());
-    let path = root().join("../../docs/store-format.md");
+    let path = root().join("../../docs/internals/store-format.md");
     check_page(&path, &examples(dir.path()));
     if kontiki_golden::is_update() {
         fs::create_dir_all(fixture()).unwrap();

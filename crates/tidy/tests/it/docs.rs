@@ -36,12 +36,12 @@ fn assert_place_exists(place: &str) {
         .flat_map(|dir| files(dir, "rs"))
         .filter(|file| file.path.ends_with(&format!("/{path}")))
         .any(|file| name.is_empty() || has_word(&file.text, name));
-    assert!(found, "docs/protocol.md names {place}, which does not exist");
+    assert!(found, "docs/internals/protocol.md names {place}, which does not exist");
 }
 
 #[test]
 fn every_name_in_the_protocol_map_exists() {
-    let page = File::read("docs/protocol.md");
+    let page = File::read("docs/internals/protocol.md");
     for heading in [
         "## Elections",
         "## Replication",
@@ -82,7 +82,7 @@ fn every_name_in_the_protocol_map_exists() {
 fn every_protocol_script_is_listed_in_the_protocol_map() {
     const MARKER: &str = "<!-- Generated: UPDATE_GOLDENFILES=1 cargo test -p kontiki-tidy -->\n";
     const SCRIPTS: &str = "crates/raft/tests/scripts/";
-    let page = File::read("docs/protocol.md");
+    let page = File::read("docs/internals/protocol.md");
     let (rules, index) = page.text.split_once(MARKER).expect("the page ends with the index");
     let scripts = files(SCRIPTS, "txt");
     let mut topics: BTreeMap<&str, Vec<String>> = BTreeMap::new();
@@ -108,7 +108,7 @@ fn every_protocol_script_is_listed_in_the_protocol_map() {
 /// Where we differ from the paper, the code says `Deviation:` and the page lists it.
 #[test]
 fn deviations_are_listed() {
-    let page = File::read("docs/protocol.md");
+    let page = File::read("docs/internals/protocol.md");
     let listed: Vec<String> = table(&page.text, "## Deviations")
         .into_iter()
         .flat_map(|row| row.first().map(|cell| quoted(cell)).unwrap_or_default())
@@ -125,7 +125,7 @@ fn deviations_are_listed() {
         .collect();
     in_page.sort();
     commented.sort();
-    assert_eq!(in_page, commented, "docs/protocol.md and `Deviation:` comments differ");
+    assert_eq!(in_page, commented, "docs/internals/protocol.md and `Deviation:` comments differ");
     listed.iter().for_each(|place| assert_place_exists(place));
 }
 
@@ -151,7 +151,7 @@ fn every_name_in_the_architecture_exists() {
 
 #[test]
 fn every_name_in_the_design_decisions_exists() {
-    assert_names_exist("docs/design-decisions.md");
+    assert_names_exist("docs/internals/design-decisions.md");
 }
 
 #[test]
@@ -239,14 +239,14 @@ fn assert_test_exists(name: &str, tree: &str) {
         has_word(tree, &format!("fn {name}"))
             || root().join(format!("crates/server/tests/scripts/{name}.txt")).is_file()
     };
-    assert!(is_there, "docs/api-tests.md names the test {name}, which does not exist");
+    assert!(is_there, "docs/internals/api-tests.md names the test {name}, which does not exist");
 }
 
 /// Each row of etcd's API says how it stands, and which test shows that.
 #[test]
 fn every_method_of_the_api_has_a_row_with_a_test() {
-    let page = File::read("docs/compatibility.md").text;
-    let coverage = File::read("docs/api-tests.md").text;
+    let page = File::read("docs/reference/compatibility.md").text;
+    let coverage = File::read("docs/internals/api-tests.md").text;
     let tree = tree();
     let mut services = vec![("Health".to_owned(), Vec::new()), ("HTTP".to_owned(), Vec::new())];
     services.push(("etcdctl".to_owned(), Vec::new()));
@@ -264,11 +264,15 @@ fn every_method_of_the_api_has_a_row_with_a_test() {
     for (service, methods) in services {
         let rows = table(&page, &format!("\n### {service}\n"));
         let covered = table(&coverage, &format!("\n## {service}\n"));
-        assert_eq!(rows.len(), covered.len(), "docs/api-tests.md, {service}: different rows");
+        assert_eq!(
+            rows.len(),
+            covered.len(),
+            "docs/internals/api-tests.md, {service}: different rows"
+        );
         for (row, covered) in rows.iter().zip(&covered) {
             let [what, state] = row.as_slice() else { panic!("two cells: {row:?}") };
             let [feature, tests] = covered.as_slice() else { panic!("two cells: {covered:?}") };
-            assert_eq!(what, feature, "docs/api-tests.md, {service}: different rows");
+            assert_eq!(what, feature, "docs/internals/api-tests.md, {service}: different rows");
             let is_known = ["works", "differs: "].iter().any(|it| state.starts_with(it));
             assert!(is_known, "{service}, {what}: {state}");
             assert!(!quoted(tests).is_empty(), "{service}, {what}: no test");
@@ -276,7 +280,10 @@ fn every_method_of_the_api_has_a_row_with_a_test() {
         }
         let listed: Vec<String> = rows.iter().flat_map(|row| quoted(&row[0])).collect();
         let missing: Vec<_> = methods.iter().filter(|method| !listed.contains(method)).collect();
-        assert!(missing.is_empty(), "docs/compatibility.md, {service}: no row for {missing:?}");
+        assert!(
+            missing.is_empty(),
+            "docs/reference/compatibility.md, {service}: no row for {missing:?}"
+        );
     }
 }
 
@@ -288,13 +295,13 @@ fn scripts() -> impl Iterator<Item = File> {
 /// `grep -rn "Pitfall B2" crates` finds the proof.
 #[test]
 fn every_pitfall_has_a_row_and_a_test() {
-    let rows = table(&File::read("docs/testing.md").text, "## Pitfalls");
+    let rows = table(&File::read("docs/internals/testing.md").text, "## Pitfalls");
     let listed: Vec<&str> = rows.iter().map(|row| row[0].as_str()).collect();
     let all: Vec<String> = [("B", 18), ("R", 12), ("M", 20), ("D", 15)]
         .iter()
         .flat_map(|&(kind, count)| (1..=count).map(move |number| format!("{kind}{number}")))
         .collect();
-    assert_eq!(listed, all, "docs/testing.md lists the pitfalls, each once and in order");
+    assert_eq!(listed, all, "docs/internals/testing.md lists the pitfalls, each once and in order");
 
     let told = lines_about_pitfalls();
     let missing: Vec<&str> =
@@ -307,7 +314,7 @@ fn every_pitfall_has_a_row_and_a_test() {
 fn every_test_that_a_pitfall_names_exists() {
     let tree = tree();
     let scripts: String = scripts().map(|script| script.path + "\n").collect();
-    for row in table(&File::read("docs/testing.md").text, "## Pitfalls") {
+    for row in table(&File::read("docs/internals/testing.md").text, "## Pitfalls") {
         let [pitfall, _, tests] = row.as_slice() else { panic!("three cells: {row:?}") };
         let names = quoted(tests);
         assert!(!names.is_empty(), "{pitfall} names no test");

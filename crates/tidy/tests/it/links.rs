@@ -124,7 +124,7 @@ fn detects_broken_links() {
         broken_links(&File { path: "docs/book/page.md".to_owned(), text: text.to_owned() }).len()
     };
     for valid in [
-        "[`a`](../protocol.md#elections \"title\")",
+        "[`a`](../internals/protocol.md#elections \"title\")",
         "[a](https://example.org/missing.md)",
         "<iframe src=\"runs/election.html#remark=3\">",
         "`[a](missing.md)`",
@@ -134,7 +134,7 @@ fn detects_broken_links() {
     }
     for broken in [
         "[a](missing.md)",
-        "[a](../protocol.md#missing)",
+        "[a](../internals/protocol.md#missing)",
         "[a](../../README.md)",
         "[a](runs/missing.html)",
         "[a]: missing.md",

@@ -1,7 +1,8 @@
 //! The `lineage` file: what a data directory knows about its origin, and whether it may serve.
 //!
 //! The file names its cluster and store IDs, and is ignored if they differ from the directory's. A
-//! rebuild therefore clears it, even if an older release performs it. Layout: `docs/log-format.md`.
+//! rebuild therefore clears it, even if an older release performs it. Layout:
+//! `docs/internals/log-format.md`.
 
 use std::path::Path;
 

@@ -4,7 +4,7 @@
 //! connections that its peers open. Urgent messages thus never queue behind large ones, and each
 //! side reconnects independently. Each snapshot uses a dedicated connection. With one-way
 //! connectivity, a node sends on its inbound connections and asks the peer to fetch snapshots.
-//! `docs/peer-protocol.md` specifies the wire format.
+//! `docs/internals/peer-protocol.md` specifies the wire format.
 //!
 //! Without `Builder::tls`, traffic is neither encrypted nor authenticated, so the peer port must be
 //! on a private network.

@@ -1,6 +1,6 @@
 //! The commands that scripts may use.
 //!
-//! `docs/testing.md` documents them for script authors.
+//! `docs/internals/testing.md` documents them for script authors.
 
 use std::{str::FromStr, time::Duration};
 

@@ -3,7 +3,7 @@
 //! There are three sources: per-server counters, server and process state sampled at scrape time,
 //! and the library's reports through the `metrics` facade (see [`Recorder`]). An etcd metric name
 //! is used only where the meaning is the same; etcd metrics without an equivalent are omitted.
-//! Metric names are part of the API and are listed in `docs/metrics.md`.
+//! Metric names are part of the API and are listed in `docs/reference/metrics.md`.
 
 mod calls;
 mod client_versions;
@@ -62,7 +62,7 @@ mod tests {
     /// Metric names are part of the API.
     #[test]
     fn every_metric_is_documented() {
-        let page = include_str!("../../../../../docs/metrics.md");
+        let page = include_str!("../../../../../docs/reference/metrics.md");
         let sources = [
             include_str!("../../api/http/metrics.rs"),
             include_str!("calls.rs"),
@@ -76,7 +76,10 @@ mod tests {
             let is_name = name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
             if is_name && prefixes.iter().any(|prefix| name.starts_with(prefix) && name != *prefix)
             {
-                assert!(page.contains(&format!("`{name}`")), "{name} is not in docs/metrics.md");
+                assert!(
+                    page.contains(&format!("`{name}`")),
+                    "{name} is not in docs/reference/metrics.md"
+                );
                 count += 1;
             }
         }

@@ -27,7 +27,7 @@ pub struct Links {
     pub without_extensions: BTreeSet<u64>,
 }
 
-/// The layout of a frame, from `docs/peer-protocol.md`.
+/// The layout of a frame, from `docs/internals/peer-protocol.md`.
 const SEQUENCE_OFFSET: usize = 16;
 const ITEM_HEADER_BYTES: usize = 5;
 const HEARTBEAT: u8 = 1;

@@ -1,4 +1,4 @@
-//! Parses a trace (`docs/trace-format.md`) into the state of every server at each remark.
+//! Parses a trace (`docs/internals/trace-format.md`) into the state of every server at each remark.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 // Events in words: short beside a lane, and whole for the panel and the search.
 
 /**
- * A line of a trace (docs/trace-format.md). Which fields there are depends on `event`.
+ * A line of a trace (docs/internals/trace-format.md). Which fields there are depends on `event`.
  * @typedef {{ at: number, event: string, [field: string]: any }} TraceEvent
  */
 

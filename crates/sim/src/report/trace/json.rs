@@ -1,4 +1,4 @@
-//! Writes a run as JSON Lines, one event per line. See `docs/trace-format.md`.
+//! Writes a run as JSON Lines, one event per line. See `docs/internals/trace-format.md`.
 
 use std::{collections::BTreeSet, fmt, io, time::Duration};
 
@@ -25,7 +25,7 @@ const VERSION: u64 = 1;
 /// Longer command values are truncated.
 const VALUE_CHARS_MAX: usize = 120;
 
-/// A [`Listener`] that writes runs in JSON Lines format. See `docs/trace-format.md`.
+/// A [`Listener`] that writes runs in JSON Lines format. See `docs/internals/trace-format.md`.
 #[derive(Debug)]
 pub struct JsonTrace<W> {
     out: W,

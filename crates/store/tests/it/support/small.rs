@@ -112,7 +112,7 @@ pub(crate) fn files(disk: &SimDisk, extension: &str) -> Vec<PathBuf> {
     disk.files().into_iter().filter(is_match).collect()
 }
 
-/// A frame of a segment, as specified in `docs/store-format.md`.
+/// A frame of a segment, as specified in `docs/internals/store-format.md`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Frame {
     pub(crate) start: usize,

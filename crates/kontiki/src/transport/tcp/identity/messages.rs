@@ -1,4 +1,5 @@
-//! The encoding of probes, claims and requests to join. `docs/peer-protocol.md` specifies it.
+//! The encoding of probes, claims and requests to join. `docs/internals/peer-protocol.md` specifies
+//! it.
 
 use std::sync::Arc;
 

@@ -60,6 +60,7 @@ const FILES: &[(&str, &str)] = files![
     "manual/operations/memory.md",
     "manual/operations/resource-limits.md",
     "manual/operations/sizing.md",
+    "manual/operations/migrating-from-etcd.md",
     "alerts.js",
     "api.js",
     "bytes.js",
