@@ -1,8 +1,8 @@
 //! The backup file format: a header, chunks, and an empty chunk that marks the end.
 //!
-//! Layout: `docs/library/backups.md`, "File format". The payload is the data of a snapshot file.
-//! Each checksum covers everything before it except the earlier checksums, so missing, repeated and
-//! reordered chunks are detected too.
+//! Layout: `docs/internals/library-formats.md#backup-file`. The payload is the data of a snapshot
+//! file. Each checksum covers everything before it except the earlier checksums, so missing,
+//! repeated and reordered chunks are detected too.
 
 use std::io::{self, BufRead, Read, Write};
 

@@ -1,6 +1,6 @@
 //! The `restored` file, which records the restore that created a data directory.
 //!
-//! Layout: `docs/library/backups.md`, "The restore marker".
+//! Layout: `docs/internals/library-formats.md#restore-marker`.
 
 use std::path::Path;
 

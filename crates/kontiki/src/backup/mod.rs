@@ -2,8 +2,8 @@
 //!
 //! [`Raft::backup`](crate::Raft::backup) streams the state of a running node to a writer.
 //! [`Builder::restore`](crate::Builder::restore) bootstraps a new cluster from that backup, and
-//! [`verify`] checks one without restoring it. `docs/library/backups.md` describes the procedure
-//! and the file format.
+//! [`verify`] checks one without restoring it. `docs/library/backups.md` describes the procedure,
+//! and `docs/internals/library-formats.md#backup-file` the file format.
 
 pub(crate) mod format;
 mod marker;
