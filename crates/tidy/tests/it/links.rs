@@ -124,6 +124,43 @@ fn released_paths_lead_to_the_moved_pages() {
     }
 }
 
+/// The web UI derives its URLs from these paths, and released alerts link to them.
+#[test]
+fn released_runbook_links_resolve() {
+    for link in [
+        "operations/audit-log.md",
+        "operations/authentication.md",
+        "operations/backup-and-restore.md",
+        "operations/compaction.md",
+        "operations/continuous-backup.md",
+        "operations/deployment.md",
+        "operations/helm.md",
+        "operations/kubernetes.md",
+        "operations/leases-and-locks.md",
+        "operations/membership.md#replace-a-failed-member",
+        "operations/monitoring.md",
+        "operations/resource-limits.md",
+        "operations/sizing.md",
+        "operations/tls.md",
+        "operations/two-sites.md#double-failures",
+        "operations/two-sites.md#single-copy-writes",
+        "operations/undo.md",
+        "operations/upgrades.md",
+        "operations/web-ui.md#tunnels-and-port-forwarding",
+        "troubleshooting/corruption.md#failing-or-stalled-disk",
+        "troubleshooting/corruption.md#recover-from-log-corruption",
+        "troubleshooting/corruption.md#recover-from-store-corruption",
+        "troubleshooting/corruption.md#state-divergence",
+        "troubleshooting/disaster-recovery.md#symptoms",
+        "troubleshooting/disk-full.md#free-disk-space",
+        "troubleshooting/errors.md",
+        "troubleshooting/network.md#a-member-is-unreachable-or-partitioned",
+    ] {
+        let (path, anchor) = resolve(SUMMARY, link).unwrap();
+        assert_eq!(check_target(&path, anchor), Ok(()), "{link}");
+    }
+}
+
 /// An unlisted guide is missing from the API documentation, and its code blocks are not tested.
 #[test]
 fn rustdoc_includes_every_library_guide() {
