@@ -361,7 +361,7 @@ test('every runbook page renders, and the links between them resolve', async () 
     targets.add(hash);
     for (const id of await page.$$eval('.prose [id]', (all) => all.map((it) => it.id))) targets.add(`${hash}/${id}`);
     for (const link of await page.$$eval('.prose a', (all) => all.map((it) => it.hash))) links.add(link);
-    for (const text of await texts(page, '.prose p')) assert.doesNotMatch(text, /```|\]\(|^\s*[|#]/, hash);
+    for (const text of await texts(page, '.prose p')) assert.doesNotMatch(text, /```|\]\(|^\s*[|#!]/, hash);
   }
   assert.ok(10 < pages.length && 10 < links.size);
   assert.deepEqual([...links].filter((link) => !targets.has(link)), []);

@@ -6,6 +6,8 @@ import { el } from './dom.js';
 /** @typedef {(href: string) => string | null} Resolver returns a link's route, or null to show plain text */
 
 const ITEM = /^(?:[-*]|(\d+)\.) +/;
+/** The runbook's only images are screenshots of this UI, which the server does not embed. */
+const IMAGE = /^!\[[^\]]*\]\([^)]+\)$/;
 const BLOCK_START = /^(#{1,6} |```|\||>|<!--|[-*] |\d+\. )/;
 
 /** @param {string} heading */
@@ -32,7 +34,7 @@ export function elements(text, link) {
     const line = lines[at] ?? '';
     const heading = /^(#{1,6}) (.*)/.exec(line);
     const item = ITEM.exec(line);
-    if (!line.trim()) {
+    if (!line.trim() || IMAGE.test(line)) {
       at += 1;
     } else if (heading) {
       const [, marks = '', title = ''] = heading;
