@@ -14,6 +14,8 @@ macro_rules! guides {
 guides! {
     backups: "backups.md",
     client_sessions: "client-sessions.md",
+    #[cfg(not(doctest))] // needs `kontiki-sqlite`, which runs its doctests
+    databases: "databases.md",
     errors_and_retries: "errors-and-retries.md",
     group_recovery: "group-recovery.md",
     host_disk_space: "host-disk-space.md",

@@ -84,6 +84,8 @@ mod api;
 pub mod backup;
 mod clock;
 pub mod codec;
+#[cfg(feature = "serde")]
+pub mod db;
 mod error;
 #[cfg(any(doc, doctest))]
 pub mod guides;

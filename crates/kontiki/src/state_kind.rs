@@ -12,13 +12,16 @@ pub enum StateKind {
     Persistent,
     /// A typed application.
     Typed,
+    /// A typed application on a database.
+    Database,
 }
 
 impl StateKind {
-    /// `has_extension` is whether an adapter has configured the builder, which only `Typed` does.
+    /// `has_extension` is whether an adapter has configured the builder, which only typed ones do.
     pub(crate) const fn of(has_extension: bool, is_persistent: bool) -> Self {
         match (has_extension, is_persistent) {
-            (true, _) => Self::Typed,
+            (true, false) => Self::Typed,
+            (true, true) => Self::Database,
             (false, true) => Self::Persistent,
             (false, false) => Self::InMemory,
         }
@@ -31,6 +34,7 @@ impl fmt::Display for StateKind {
             Self::InMemory => "an in-memory state machine",
             Self::Persistent => "a persistent state machine",
             Self::Typed => "a typed application",
+            Self::Database => "a typed application on a database",
         })
     }
 }

@@ -44,7 +44,7 @@ impl<S: StateMachine> Raft<S> {
     /// This method is cancel safe.
     pub async fn wait_for<R: Send + 'static>(
         &self,
-        mut find: impl FnMut(&S) -> Option<R> + Send + 'static,
+        find: impl FnMut(&S) -> Option<R> + Send + 'static,
     ) -> Result<R, ReadError> {
         while let Err(error) = self.read_barrier().await {
             if error.retry() != Retry::Safe {
@@ -52,6 +52,14 @@ impl<S: StateMachine> Raft<S> {
             }
             sleep(RETRY_BACKOFF).await;
         }
+        self.watch_for(find).await
+    }
+
+    /// Like [`wait_for`](Self::wait_for), but starts with the local state, which may be stale.
+    pub(crate) async fn watch_for<R: Send + 'static>(
+        &self,
+        mut find: impl FnMut(&S) -> Option<R> + Send + 'static,
+    ) -> Result<R, ReadError> {
         let (reply, response) = oneshot::channel();
         let mut reply = Some(reply);
         let watch: WatchFn<S> = Box::new(move |state| {

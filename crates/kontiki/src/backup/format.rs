@@ -27,8 +27,12 @@ const BOLT_MAGIC: [u8; 4] = 0xed0c_daed_u32.to_le_bytes();
 /// Larger indexes and terms would leave the new cluster no room to count.
 const POSITION_MAX: u64 = u64::MAX / 2;
 
-const KINDS: [(u8, StateKind); 3] =
-    [(1, StateKind::InMemory), (2, StateKind::Persistent), (3, StateKind::Typed)];
+const KINDS: [(u8, StateKind); 4] = [
+    (1, StateKind::InMemory),
+    (2, StateKind::Persistent),
+    (3, StateKind::Typed),
+    (4, StateKind::Database),
+];
 
 /// Writes a backup of `payload`, the data of the snapshot that `info` describes, and flushes `to`.
 /// Fails with [`BackupError::Snapshot`] if `payload` is unreadable.

@@ -35,6 +35,13 @@ pub(crate) struct Fresh {
     number: Option<(SessionId, u64)>,
 }
 
+impl Fresh {
+    /// A command outside of any session.
+    pub(crate) fn unnumbered(Command { id, data }: Command<'_>) -> Self {
+        Self { id, data: data.clone(), number: None }
+    }
+}
+
 impl<'a, R> SessionBatch<'a, R> {
     pub(crate) fn new(
         entries: &'a [Entry],
@@ -82,7 +89,7 @@ impl<'a, R> SessionBatch<'a, R> {
             let id = *id;
             let step = match payload {
                 Payload::Command(data) => {
-                    return Ok(Some(Fresh { id, data: data.clone(), number: None }));
+                    return Ok(Some(Fresh::unnumbered(Command { id, data })));
                 }
                 Payload::Session(content) => self.sessions.step(id, content),
                 Payload::Blank | Payload::Membership(_) => continue,
@@ -103,8 +110,15 @@ impl<'a, R> SessionBatch<'a, R> {
         self.outcome.replies.push((fresh.id, Reply::Response(response)));
     }
 
-    pub(crate) fn finish(self) -> SessionChanges {
-        self.outcome.completed += self.done;
+    pub(crate) fn finish(mut self) -> SessionChanges {
+        self.take_changes()
+    }
+
+    /// Returns the changes of the entries that were processed since the last call.
+    pub(crate) fn take_changes(&mut self) -> SessionChanges {
+        let done = std::mem::take(&mut self.done);
+        self.entries = &self.entries[done..];
+        self.outcome.completed += done;
         self.sessions.table.take_changes()
     }
 }

@@ -17,12 +17,13 @@ use tokio::{
 };
 
 use super::{
-    ClientError, Request, Response,
-    messages::{Operation, Outcome},
+    ClientError, Protocol, Request, RequestOf, Response, ResponseOf,
+    messages::{Operation, Outcome, OutcomeOf},
 };
 use crate::{
-    Application, SessionId, StateMachine as _, Typed,
+    SessionId,
     api::client_session::{DEFAULT_TIMEOUT, RETRY_BACKOFF, Sequencer, deadline_after},
+    typed::protocol,
     with_causes,
 };
 
@@ -33,7 +34,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Carries the requests of a [`Client`] to one server.
-pub trait Connection<A: Application>: Send + Sync {
+pub trait Connection<A: Protocol>: Send + Sync {
     /// A failure to send the request or to receive the response.
     type Error: Into<Box<dyn Error + Send + Sync>>;
 
@@ -48,11 +49,12 @@ pub trait Connection<A: Application>: Send + Sync {
     /// After an error, the client assumes that the request may have arrived, and retries it.
     fn call(
         &self,
-        request: &Request<A::Command>,
-    ) -> impl Future<Output = Result<Response<A::Response>, Self::Error>> + Send;
+        request: &RequestOf<A>,
+    ) -> impl Future<Output = Result<ResponseOf<A>, Self::Error>> + Send;
 }
 
-/// Executes the commands of application `A` exactly once, through connections of type `C`.
+/// Executes the commands of application `A` exactly once, and runs its queries, through connections
+/// of type `C`.
 ///
 /// Create one client per process and Raft group, and share it in an [`Arc`]. Its commands may run
 /// concurrently. They use one session, which is opened on first use and replaced if it expires.
@@ -73,7 +75,7 @@ struct Refusal {
     reason: String,
 }
 
-impl<A: Application, C: Connection<A>> Client<A, C> {
+impl<A: Protocol, C: Connection<A>> Client<A, C> {
     /// Creates a client with one connection per server. It uses the first until that fails.
     pub fn new(connections: impl IntoIterator<Item = C>) -> Self {
         Self {
@@ -130,7 +132,7 @@ impl<A: Application, C: Connection<A>> Client<A, C> {
     /// # Cancel safety
     ///
     /// This method is cancel safe.
-    pub async fn prepare(&self, command: A::Command) -> Result<Request<A::Command>, ClientError> {
+    pub async fn prepare(&self, command: A::Command) -> Result<RequestOf<A>, ClientError> {
         self.number(command, deadline_after(self.timeout)).await
     }
 
@@ -146,7 +148,7 @@ impl<A: Application, C: Connection<A>> Client<A, C> {
     /// If the future is dropped, the command is applied at most once and can be retried.
     pub async fn execute_prepared(
         &self,
-        request: &Request<A::Command>,
+        request: &RequestOf<A>,
     ) -> Result<A::Response, ClientError> {
         response_of(self.deliver(request, deadline_after(self.timeout)).await?)
     }
@@ -173,9 +175,9 @@ impl<A: Application, C: Connection<A>> Client<A, C> {
         &self,
         command: A::Command,
         deadline: Instant,
-    ) -> Result<Request<A::Command>, ClientError> {
-        let version = Typed::<A>::encode(&command)
-            .and_then(|(encoded, version)| Typed::<A>::validate(&encoded).map(|()| version))
+    ) -> Result<RequestOf<A>, ClientError> {
+        let version = protocol::encode::<A>(&command)
+            .map(|(_, version)| version)
             .map_err(|error| ClientError::Rejected(error.to_string()))?;
         let sequencer = self.session(deadline).await?;
         let (guard, lowest_unanswered) = sequencer.begin();
@@ -209,9 +211,9 @@ impl<A: Application, C: Connection<A>> Client<A, C> {
     /// Sends a request, and discards the session if it has expired.
     async fn deliver(
         &self,
-        request: &Request<A::Command>,
+        request: &RequestOf<A>,
         deadline: Instant,
-    ) -> Result<Outcome<A::Response>, ClientError> {
+    ) -> Result<OutcomeOf<A>, ClientError> {
         let outcome = self.call_until(request, deadline).await?;
         if matches!(outcome, Outcome::Expired { .. })
             && let Ok(mut slot) = timeout_at(deadline, self.session.lock()).await
@@ -221,12 +223,17 @@ impl<A: Application, C: Connection<A>> Client<A, C> {
         Ok(outcome)
     }
 
+    /// Sends a request that belongs to no session.
+    pub(super) async fn call(&self, request: &RequestOf<A>) -> Result<OutcomeOf<A>, ClientError> {
+        self.call_until(request, deadline_after(self.timeout)).await
+    }
+
     /// Calls one server after another, until one returns a final outcome.
     async fn call_until(
         &self,
-        request: &Request<A::Command>,
+        request: &RequestOf<A>,
         deadline: Instant,
-    ) -> Result<Outcome<A::Response>, ClientError> {
+    ) -> Result<OutcomeOf<A>, ClientError> {
         let started = Instant::now();
         let count = self.connections.len();
         let (mut call_timeout, mut backoff) = (CALL_TIMEOUT, RETRY_BACKOFF);
@@ -252,6 +259,7 @@ impl<A: Application, C: Connection<A>> Client<A, C> {
                     *self.refusal() = Some(Refusal { at: Instant::now(), reason: text.clone() });
                     why = text;
                 }
+                Outcome::Unknown(text) if request.operation.is_read() => why = text,
                 Outcome::Unknown(text) => (why, is_certain) = (text, false),
                 Outcome::Rejected(text) if is_certain => return Err(ClientError::Rejected(text)),
                 Outcome::Rejected(text) => return Err(ClientError::Unknown(text)),
@@ -260,6 +268,7 @@ impl<A: Application, C: Connection<A>> Client<A, C> {
                         may_have_applied: may_have_applied || !is_certain,
                     });
                 }
+                Outcome::Aborted(reason) => return Err(ClientError::Aborted(reason)),
                 outcome => return Ok(outcome),
             }
             slowest = slowest.max(called_at.elapsed());
@@ -295,9 +304,9 @@ impl<A: Application, C: Connection<A>> Client<A, C> {
     }
 }
 
-const UNEXPECTED: &str = "the server's response does not match the request";
+pub(super) const UNEXPECTED: &str = "the server's response does not match the request";
 
-fn response_of<R>(outcome: Outcome<R>) -> Result<R, ClientError> {
+fn response_of<R, A>(outcome: Outcome<R, A>) -> Result<R, ClientError> {
     match outcome {
         Outcome::Applied(response) => Ok(response),
         Outcome::Expired { .. } => Err(ClientError::Expired),

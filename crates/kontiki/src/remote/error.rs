@@ -2,7 +2,7 @@
 
 use crate::Retry;
 
-/// The error returned when a [`Client`](super::Client) gets no response to a command.
+/// The error returned when a [`Client`](super::Client) gets no response to a request.
 ///
 /// For a [prepared](super::Client::prepare) request, it describes only the latest call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,6 +24,14 @@ pub enum ClientError {
     /// The command was applied, but the response that was cached for a retry cannot be decoded.
     #[error("the command was applied, but its cached response cannot be decoded")]
     Response,
+    /// An application on a [database](crate::db) has rolled the command back, or rejected the query.
+    /// It had no effect.
+    #[error("the request was aborted: {0}")]
+    Aborted(String),
+    /// The cluster was restored or rebuilt since the start of a [`Feed`](super::Feed). It may have
+    /// lost events, and reused their cursors.
+    #[error("the cluster was restored or rebuilt; read its state again, and start a new feed")]
+    Restored,
 }
 
 impl ClientError {
@@ -32,7 +40,7 @@ impl ClientError {
     #[must_use]
     pub fn retry(&self) -> Retry {
         match self {
-            Self::Rejected(_) | Self::Response => Retry::No,
+            Self::Rejected(_) | Self::Response | Self::Aborted(_) | Self::Restored => Retry::No,
             Self::Unavailable(_) => Retry::Safe,
             Self::Unknown(_) | Self::Expired => Retry::AtRisk,
         }

@@ -4,30 +4,40 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::{Never, Overview, Protocol};
 use crate::{SessionId, api::client_session::SequenceGuard};
 
-/// A request of a [`Client`](super::Client) whose commands have the type `C`.
+/// The request of a client with the protocol `P`.
+pub type RequestOf<P> = Request<<P as Protocol>::Command, <P as Protocol>::Query>;
+
+/// The response to a [`RequestOf`] the protocol `P`.
+pub type ResponseOf<P> = Response<<P as Protocol>::Response, <P as Protocol>::Answer>;
+
+pub(super) type OutcomeOf<P> = Outcome<<P as Protocol>::Response, <P as Protocol>::Answer>;
+
+/// A request of a [`Client`](super::Client) whose commands have the type `C`, and whose queries
+/// have the type `Q`.
 ///
 /// It can be serialized in any serde format that preserves `C`. A command is applied at most once,
 /// however often its request is sent.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Request<C> {
-    pub(super) operation: Operation<C>,
+pub struct Request<C, Q = Never> {
+    pub(super) operation: Operation<C, Q>,
     /// Keeps the response cached while the request exists in its client's process.
     #[serde(skip)]
     pub(super) _guard: Option<Arc<SequenceGuard>>,
 }
 
-/// The response of a server whose commands return `R`.
+/// The response of a server whose commands return `R`, and whose queries return `A`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Response<R>(pub(super) Outcome<R>);
+pub struct Response<R, A = Never>(pub(super) Outcome<R, A>);
 
 /// Formats without field names depend on the order of the variants and fields.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Operation<C> {
+pub(super) enum Operation<C, Q> {
     Open,
     Execute {
         session: u64,
@@ -41,12 +51,28 @@ pub(super) enum Operation<C> {
         session: u64,
         first_sequence: u64,
     },
+    Query {
+        /// The cluster that has answered the earlier queries of a feed.
+        origin: Option<u64>,
+        /// The client's `version_of_query`.
+        version: u32,
+        query: Q,
+    },
+    Admin(AdminOperation),
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum AdminOperation {
+    Overview,
+    Remove { id: u64 },
+    Transfer { to: Option<u64> },
 }
 
 /// Each failure describes one call. An earlier call may have applied the same command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Outcome<R> {
+pub(super) enum Outcome<R, A> {
     Opened {
         session: u64,
         first_sequence: u64,
@@ -65,20 +91,51 @@ pub(super) enum Outcome<R> {
     },
     /// The command was applied, but its cached response cannot be decoded.
     ResponseLost,
+    /// The application has rolled back the command, or rejected the query.
+    Aborted(String),
+    Answered {
+        origin: u64,
+        answer: A,
+    },
+    /// The query has no answer yet.
+    Pending,
+    /// The query's origin is an earlier cluster.
+    Restored,
+    Overview(Overview),
+    Removed,
+    Transferred {
+        leader: u64,
+    },
 }
 
-impl<C> Request<C> {
-    pub(super) fn new(operation: Operation<C>) -> Self {
+impl<C, Q> Operation<C, Q> {
+    /// Whether a call has no effect, so that its outcome is never unknown.
+    pub(super) fn is_read(&self) -> bool {
+        matches!(self, Self::Query { .. } | Self::Admin(AdminOperation::Overview))
+    }
+}
+
+impl<C, Q> Request<C, Q> {
+    pub(super) fn new(operation: Operation<C, Q>) -> Self {
         Self { operation, _guard: None }
     }
 
-    /// Returns the command, for example to authorize it. Returns `None` if the request only opens
-    /// or closes a session.
+    /// Returns the command, for example to authorize it. Returns `None` for any other request. If
+    /// the application has queries, also authorize [`query`](Self::query).
     #[must_use]
     pub fn command(&self) -> Option<&C> {
         match &self.operation {
             Operation::Execute { command, .. } => Some(command),
-            Operation::Open | Operation::Close { .. } => None,
+            _ => None,
+        }
+    }
+
+    /// Returns the query, for example to authorize it. Returns `None` for any other request.
+    #[must_use]
+    pub fn query(&self) -> Option<&Q> {
+        match &self.operation {
+            Operation::Query { query, .. } => Some(query),
+            _ => None,
         }
     }
 
@@ -89,12 +146,12 @@ impl<C> Request<C> {
             Operation::Execute { session, .. } | Operation::Close { session, .. } => {
                 Some(SessionId(session))
             }
-            Operation::Open => None,
+            Operation::Open | Operation::Query { .. } | Operation::Admin(_) => None,
         }
     }
 }
 
-impl<R> Response<R> {
+impl<R, A> Response<R, A> {
     /// Returns the session that the request has opened, for example to record its owner.
     #[must_use]
     pub fn opened_session(&self) -> Option<SessionId> {

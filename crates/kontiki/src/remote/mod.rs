@@ -1,5 +1,5 @@
-//! Exactly-once execution for clients in other processes, over the application's own protocol.
-//! Requires the `serde` feature.
+//! Commands, queries and administration for clients in other processes, over the application's own
+//! protocol. Requires the `serde` feature.
 //!
 //! A [`Client`] numbers its commands in one long-lived session, and retries them on any server. It
 //! sends each [`Request`] through a [`Connection`] that you implement. The server passes the request
@@ -48,11 +48,17 @@
 //! # }
 //! ```
 
+mod admin;
 mod client;
 mod error;
+mod feed;
 mod messages;
 mod server;
 
+pub use admin::{Admin, MemberOverview, Overview};
 pub use client::{Client, Connection};
 pub use error::ClientError;
-pub use messages::{Request, Response};
+pub use feed::Feed;
+pub use messages::{Request, RequestOf, Response, ResponseOf};
+
+pub use crate::typed::{Never, Protocol, Queryable};

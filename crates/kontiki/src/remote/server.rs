@@ -1,29 +1,40 @@
 //! Handles the requests of remote clients on a node.
 
-use std::time::Duration;
+use std::{fmt, sync::Arc, task::Poll, time::Duration};
 
 use kontiki_raft::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{
-    Request, Response,
+    Protocol, Queryable, Request, RequestOf, Response, ResponseOf,
     messages::{Operation, Outcome},
 };
 use crate::{
-    Application, ExecuteError, NumberedCommand, Raft, Rejection, Retry, SessionCommand,
+    Application, ExecuteError, NumberedCommand, Raft, ReadError, Rejection, Retry, SessionCommand,
     SessionError, SessionId, SessionRefusal, Typed, TypedResponse,
     api::client_session::{DEFAULT_TIMEOUT, deadline_after},
+    db::{Database, Persistent, QueryError, Transactional, TypedMachine},
     node_logic::{Reply, lifecycle::lineage::SessionOrigin},
+    typed::response,
 };
 
 /// How long a request waits until it can be proposed. A client abandons its first call after two
 /// seconds, and would never receive a later refusal.
 const READY_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How long a query waits for an answer before it tells the client to ask again. This is within
+/// the client's first call, and makes a partitioned node notice that it has no quorum.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+
 const NO_QUORUM: SessionError = SessionError::Rejected(Rejection::NoQuorum);
 
 const OTHER_CLUSTER: &str = "the session belongs to another cluster; if the cluster was \
     recreated on purpose, create a new client";
+
+const OTHER_ORIGIN: &str = "the feed belongs to another cluster; if the cluster was recreated on \
+    purpose, read its state again, and start a new feed";
+
+const NOT_ADMIN: &str = "this endpoint accepts no administrative requests; see `Raft::serve_admin`";
 
 impl<A: Application> Raft<Typed<A>> {
     /// Handles the request of a [remote client](crate::remote). Works on any node. Failures are
@@ -39,19 +50,100 @@ impl<A: Application> Raft<Typed<A>> {
     ///
     /// If the future is dropped, the command is applied at most once and can be retried.
     pub async fn serve(&self, request: Request<A::Command>) -> Response<A::Response> {
-        let outcome = self.run_operation(request.operation, deadline_after(READY_TIMEOUT)).await;
-        Response(outcome.unwrap_or_else(|error| match error.retry() {
-            Retry::Safe | Retry::Elsewhere => Outcome::Unavailable(error.to_string()),
-            Retry::AtRisk => Outcome::Unknown(error.to_string()),
-            Retry::No => Outcome::Rejected(error.to_string()),
-        }))
+        let no_query = async |query, _| match query {};
+        self.serve_with(request, no_query).await
+    }
+}
+
+impl<A: Queryable> Raft<Typed<A>> {
+    /// Like [`serve`](Self::serve), and also answers queries.
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`serve`](Self::serve).
+    pub async fn serve_with_queries(&self, request: RequestOf<Typed<A>>) -> ResponseOf<Typed<A>> {
+        self.serve_with(request, |query, deadline| self.poll_query(query, deadline)).await
+    }
+}
+
+impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
+    /// Handles the command or the query of a [remote client](crate::remote). Works on any node.
+    /// Failures are part of the response, and the client retries them.
+    ///
+    /// A command waits for its outcome for up to 30 seconds, and a query waits for a change for up to
+    /// one second. Requests are not authenticated. To authorize them, check [`Request::command`],
+    /// [`Request::query`] and [`Request::session`].
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the command is applied at most once and can be retried.
+    pub async fn serve(&self, request: RequestOf<A>) -> ResponseOf<A> {
+        let poll =
+            |query, deadline| async move { self.poll_view(&Arc::new(query), deadline).await };
+        self.serve_with(request, poll).await
+    }
+}
+
+impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
+    /// `poll` runs a query on the local state, until it has an answer or reaches the deadline.
+    async fn serve_with<Q, T, F: Future<Output = Result<Poll<T>, QueryError>>>(
+        &self,
+        request: Request<A::Command, Q>,
+        poll: impl FnOnce(Q, Instant) -> F,
+    ) -> Response<A::Response, T> {
+        let ready_by = deadline_after(READY_TIMEOUT);
+        Response(match request.operation {
+            Operation::Query { origin, version, query } => {
+                let answer = poll(query, deadline_after(WAIT_TIMEOUT));
+                let outcome = Box::pin(self.run_query_after(origin, version, ready_by, answer));
+                outcome.await.unwrap_or_else(|error| match error {
+                    QueryError::Aborted(reason) => Outcome::Aborted(reason),
+                    error => failure(error.retry(), &error),
+                })
+            }
+            operation => {
+                let outcome = self.run_operation(operation, ready_by).await;
+                outcome.unwrap_or_else(|error| failure(error.retry(), &error))
+            }
+        })
     }
 
-    async fn run_operation(
+    /// Checks that this node may answer a query, and then polls `answer`.
+    async fn run_query_after<T>(
         &self,
-        operation: Operation<A::Command>,
+        origin: Option<u64>,
+        version: u32,
         ready_by: Instant,
-    ) -> Result<Outcome<A::Response>, ExecuteError> {
+        answer: impl Future<Output = Result<Poll<T>, QueryError>>,
+    ) -> Result<Outcome<A::Response, T>, QueryError> {
+        if !self.has_leader_by(ready_by).await {
+            return Err(ReadError::Rejected(Rejection::NotLeader { leader: None }).into());
+        }
+        self.prepare_query(version, ready_by).await?;
+        let own = match self.session_tag(ready_by).await {
+            Ok(own) => own,
+            Err(error) => return Ok(Outcome::Unavailable(error.to_string())),
+        };
+        let cluster = self.identity().cluster;
+        match origin.and_then(|origin| self.current_lineage().session_origin(cluster, origin)) {
+            None | Some(SessionOrigin::Here) => {}
+            Some(SessionOrigin::Past) => return Ok(Outcome::Restored),
+            // This may be a founder that has lost its data, while the other servers have the cluster.
+            Some(SessionOrigin::Elsewhere) => {
+                return Ok(Outcome::Unavailable(OTHER_ORIGIN.to_owned()));
+            }
+        }
+        Ok(match answer.await? {
+            Poll::Ready(answer) => Outcome::Answered { origin: own, answer },
+            Poll::Pending => Outcome::Pending,
+        })
+    }
+
+    async fn run_operation<Q, T>(
+        &self,
+        operation: Operation<A::Command, Q>,
+        ready_by: Instant,
+    ) -> Result<Outcome<A::Response, T>, ExecuteError> {
         match operation {
             Operation::Open => {
                 let policy = self.session_policy().ok_or(SessionError::Off)?;
@@ -91,6 +183,8 @@ impl<A: Application> Raft<Typed<A>> {
                     NumberedCommand::new(SessionId(session), sequence, lowest_unanswered, command);
                 outcome_of(self.propose_once(command.to_bytes(), ready_by).await?)
             }
+            Operation::Admin(_) => Ok(Outcome::Rejected(NOT_ADMIN.to_owned())),
+            Operation::Query { .. } => unreachable!("the caller handles queries"),
         }
     }
 
@@ -112,22 +206,36 @@ impl<A: Application> Raft<Typed<A>> {
         content: Bytes,
         ready_by: Instant,
     ) -> Result<Reply<TypedResponse<A::Response>>, ExecuteError> {
-        // The node would hold the proposal for its whole request timeout. If it has stopped, the
-        // wait ends and the proposal reports that.
-        let mut soft_state = self.watch();
-        if timeout_at(ready_by, soft_state.wait_for(|it| it.leader.is_some())).await.is_err() {
+        if !self.has_leader_by(ready_by).await {
             return Err(SessionError::Rejected(Rejection::NotLeader { leader: None }).into());
         }
         let proposed = timeout(DEFAULT_TIMEOUT, self.propose_session(content)).await;
         Ok(proposed.map_err(|_| SessionError::Unknown)??.response)
     }
+
+    /// Without a leader, the node would hold a request for its whole request timeout. If the node has
+    /// stopped, the wait ends and the request reports that.
+    async fn has_leader_by(&self, deadline: Instant) -> bool {
+        let mut soft_state = self.watch();
+        timeout_at(deadline, soft_state.wait_for(|it| it.leader.is_some())).await.is_ok()
+    }
 }
 
-fn outcome_of<R>(reply: Reply<TypedResponse<R>>) -> Result<Outcome<R>, ExecuteError> {
+pub(super) fn failure<R, T>(retry: Retry, error: &dyn fmt::Display) -> Outcome<R, T> {
+    match retry {
+        Retry::Safe | Retry::Elsewhere => Outcome::Unavailable(error.to_string()),
+        Retry::AtRisk => Outcome::Unknown(error.to_string()),
+        Retry::No => Outcome::Rejected(error.to_string()),
+    }
+}
+
+fn outcome_of<R, T>(reply: Reply<TypedResponse<R>>) -> Result<Outcome<R, T>, ExecuteError> {
     match reply {
-        Reply::Response(response) => {
-            Ok(response.into_inner().map_or(Outcome::ResponseLost, Outcome::Applied))
-        }
+        Reply::Response(TypedResponse(outcome)) => Ok(match outcome {
+            response::Outcome::Returned(response) => Outcome::Applied(response),
+            response::Outcome::Aborted(reason) => Outcome::Aborted(reason),
+            response::Outcome::Missing => Outcome::ResponseLost,
+        }),
         Reply::Refused(SessionRefusal::Expired) => Ok(Outcome::Expired { may_have_applied: false }),
         Reply::Refused(SessionRefusal::Answered) => Ok(Outcome::Expired { may_have_applied: true }),
         Reply::Refused(SessionRefusal::Malformed) | Reply::Opened(_) | Reply::Closed => {

@@ -7,6 +7,7 @@
 //!   statement   C1 │ 2 │ version (4) │ node ID (8) │ answered query (8) │ is a query (1)
 //!   raise       C1 │ 3 │ version (4)
 //!   snapshot    C1 │ 4 │ version (4) │ value │ release (4)
+//!   response    value, or C1 │ the reason for an abort, in UTF-8
 //! ```
 //!
 //! Integers are little-endian. Values are MessagePack with the names of fields and variants, so
@@ -52,7 +53,7 @@ const RESPONSE_RULES: Rules =
     Rules { tolerance: Tolerance::Additions, removed: &[], levels_max: LEVELS_MAX };
 
 /// A decoded header and its payload.
-pub(super) enum Record<'a> {
+pub(crate) enum Record<'a> {
     /// A command, and the version that it requires.
     Command(u32, &'a [u8]),
     /// A founder reports its initial state.
@@ -67,7 +68,7 @@ pub(super) enum Record<'a> {
 
 /// One of the cluster's initial voters.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Founder {
+pub(crate) struct Founder {
     pub(super) id: NodeId,
     /// The highest version at which it can start the cluster.
     pub(super) offered: u32,
@@ -76,7 +77,7 @@ pub(super) struct Founder {
 }
 
 impl<'a> Record<'a> {
-    pub(super) fn parse(bytes: &'a [u8]) -> Option<Self> {
+    pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
         let [MAGIC, kind, rest @ ..] = bytes else { return None };
         let (version, rest) = rest.split_first_chunk()?;
         let version = u32::from_le_bytes(*version);
@@ -197,6 +198,14 @@ pub(super) fn response<T: Serialize + DeserializeOwned>(response: &T) -> Bytes {
     Bytes::copy_from_slice(&serializer.bytes)
 }
 
+pub(super) fn aborted(reason: &str) -> Bytes {
+    [&[MAGIC], reason.as_bytes()].concat().into()
+}
+
+pub(super) fn decode_aborted(bytes: &[u8]) -> Option<String> {
+    Some(String::from_utf8_lossy(bytes.strip_prefix(&[MAGIC])?).into_owned())
+}
+
 pub(super) fn decode_response<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     dropped::decode(bytes, RESPONSE_RULES)
 }
@@ -217,11 +226,11 @@ pub(super) fn check_depth(bytes: &[u8]) -> io::Result<()> {
     Err(invalid(format!("the command is malformed, or nested more than {DEPTH_MAX} levels deep")))
 }
 
-pub(super) fn invalid(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
+pub(crate) fn invalid(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-pub(super) fn foreign(what: &str) -> io::Error {
+pub(crate) fn foreign(what: &str) -> io::Error {
     invalid(format!(
         "{what} was not written by a typed application, or needs a newer version of kontiki; \
          start this node with the program that wrote it"

@@ -8,19 +8,24 @@ use std::{
 
 use kontiki_raft::Bytes;
 use tokio::{
-    sync::watch,
+    sync::{Semaphore, watch},
     time::{Instant, timeout_at},
 };
 
-use super::{Application, Typed, TypedResponse, versions::Negotiation};
+use super::{
+    Protocol, TypedMachine, TypedResponse, protocol, response::Outcome, versions::Negotiation,
+};
 use crate::{
     Applied, FeatureLevelTooLow, Leadership, NumberedCommand, ProposeError, Raft, ReadError,
-    Rejection, Retry, SessionError, SessionId, StateMachine as _,
+    Rejection, Retry, SessionError, SessionId,
     api::client_session::{DEFAULT_TIMEOUT, Sequencer, deadline_after},
 };
 
 /// A timeout while opening a session. The command itself has not been proposed.
 const UNAVAILABLE: SessionError = SessionError::Rejected(Rejection::NoQuorum);
+
+/// The number of database queries that run at once on a node. Each needs a thread and a view.
+const QUERIES_MAX: usize = 8;
 
 /// The error returned when a typed command does not produce a response.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -43,6 +48,10 @@ pub enum ExecuteError {
     /// The command was applied, but the response that was cached for a retry cannot be decoded.
     #[error("the command was applied, but its cached response cannot be decoded")]
     Response,
+    /// An application on a [database](crate::db) has rolled the command back, for example because it
+    /// violates a constraint. It had no effect.
+    #[error("the command was aborted: {0}")]
+    Aborted(String),
 }
 
 impl ExecuteError {
@@ -51,7 +60,7 @@ impl ExecuteError {
     #[must_use]
     pub fn retry(&self) -> Retry {
         match self {
-            Self::Invalid(_) | Self::Response => Retry::No,
+            Self::Invalid(_) | Self::Response | Self::Aborted(_) => Retry::No,
             Self::Version(_) => Retry::Safe,
             Self::Session(
                 SessionError::Unknown
@@ -66,16 +75,22 @@ impl ExecuteError {
 }
 
 /// The client state of a typed node.
-pub(super) struct Client {
+pub(crate) struct Client {
     pub(super) negotiation: watch::Receiver<Negotiation>,
     session: Mutex<Option<Sequencer>>,
     /// Lets concurrent callers share one new session.
     opening: tokio::sync::Mutex<()>,
+    pub(crate) queries: Arc<Semaphore>,
 }
 
 impl Client {
     pub(super) fn new(negotiation: watch::Receiver<Negotiation>) -> Self {
-        Self { negotiation, session: Mutex::default(), opening: tokio::sync::Mutex::default() }
+        Self {
+            negotiation,
+            session: Mutex::default(),
+            opening: tokio::sync::Mutex::default(),
+            queries: Arc::new(Semaphore::new(QUERIES_MAX)),
+        }
     }
 
     fn session(&self) -> MutexGuard<'_, Option<Sequencer>> {
@@ -91,7 +106,7 @@ impl Client {
     }
 }
 
-impl<A: Application> Raft<Typed<A>> {
+impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
     /// Applies `command` exactly once and returns its response. Works on any node, and retries
     /// across leader changes for up to 30 seconds.
     ///
@@ -171,7 +186,7 @@ impl<A: Application> Raft<Typed<A>> {
         response(self.propose_numbered(command).await?)
     }
 
-    pub(super) fn client(&self) -> &Client {
+    pub(crate) fn client(&self) -> &Client {
         self.extension().and_then(|it| it.downcast_ref()).expect("`configure` has set the client")
     }
 
@@ -182,9 +197,18 @@ impl<A: Application> Raft<Typed<A>> {
         deadline: Instant,
     ) -> Result<Bytes, ExecuteError> {
         let invalid = |error| ExecuteError::Invalid(Arc::new(error));
-        let (encoded, version) = Typed::<A>::encode(&command).map_err(invalid)?;
+        let (encoded, version) = protocol::encode::<A>(&command).map_err(invalid)?;
         drop(command);
-        Typed::<A>::validate(&encoded).map_err(invalid)?;
+        self.wait_for_version(version, deadline).await?;
+        Ok(encoded)
+    }
+
+    /// Waits until the cluster has reached `version`.
+    pub(super) async fn wait_for_version(
+        &self,
+        version: u32,
+        deadline: Instant,
+    ) -> Result<(), ExecuteError> {
         if self.client().negotiation.borrow().admits(version).is_err() {
             let mut negotiation = self.client().negotiation.clone();
             let raised = self.while_member(async {
@@ -196,7 +220,7 @@ impl<A: Application> Raft<Typed<A>> {
             }
             negotiation.borrow().admits(version)?;
         }
-        Ok(encoded)
+        Ok(())
     }
 
     async fn number(
@@ -225,7 +249,7 @@ impl<A: Application> Raft<Typed<A>> {
     }
 }
 
-impl<A: Application> Leadership<Typed<A>> {
+impl<A: Protocol, S: TypedMachine<Protocol = A>> Leadership<S> {
     /// Applies `command` at most once, in this term or not at all. It is not retried. See
     /// [`propose`](Self::propose).
     ///
@@ -250,5 +274,9 @@ impl<A: Application> Leadership<Typed<A>> {
 }
 
 fn response<R>(applied: Applied<TypedResponse<R>>) -> Result<R, ExecuteError> {
-    applied.response.into_inner().ok_or(ExecuteError::Response)
+    match applied.response.0 {
+        Outcome::Returned(response) => Ok(response),
+        Outcome::Aborted(reason) => Err(ExecuteError::Aborted(reason)),
+        Outcome::Missing => Err(ExecuteError::Response),
+    }
 }

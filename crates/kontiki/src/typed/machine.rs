@@ -9,38 +9,28 @@ use std::{
     },
 };
 
-use kontiki_raft::{Bytes, EntryId, Membership, NodeId, Term};
-use serde::{Serialize, de::DeserializeOwned};
-use tokio::sync::watch;
+use kontiki_raft::{Bytes, EntryId, Membership, NodeId};
 
 use super::{
-    Application, Context, FIRST_VERSION, TypedSnapshot,
+    Application, Context, TypedMachine, TypedResponse, TypedSnapshot,
     encoding::{self, Founder, Record, foreign, invalid},
-    execute::Client,
     initial::{InitialState, Relation},
-    snapshot,
-    versions::{Negotiation, Process, Stage, negotiate, supported},
+    protocol, snapshot,
+    tracker::{self, VersionTracker},
+    versions::{Stage, supported},
 };
-use crate::{Batch, Builder, Command, SessionResponse, StateHash, StateMachine};
+use crate::{Batch, Builder, Command, StateHash, StateMachine};
 
 /// Adapts an [`Application`] to [`StateMachine`]. It dereferences to the application, so the
 /// closures of [`Raft::read`](crate::Raft::read) and [`Raft::wait_until`](crate::Raft::wait_until)
 /// can use its fields and methods directly.
 pub struct Typed<A> {
     state: A,
-    /// The cluster's version, which is replicated.
-    version: u32,
-    negotiation: watch::Sender<Negotiation>,
-    /// The stage of `negotiation`, without its lock. `None` until the node has started.
-    stage: Option<Stage>,
+    versions: VersionTracker,
     trusts_initial_state: bool,
     /// The size of the latest snapshot.
     snapshot_bytes: Arc<AtomicU64>,
 }
-
-/// The response of a [`Typed`] state machine. [`Raft::execute`](crate::Raft::execute) unwraps it.
-#[derive(PartialEq)]
-pub struct TypedResponse<R>(Option<R>);
 
 impl<A: Application> Typed<A> {
     /// Wraps the initial state, which must be the same on every node and in every version.
@@ -52,9 +42,7 @@ impl<A: Application> Typed<A> {
     pub fn new(state: A) -> Self {
         Self {
             state,
-            version: FIRST_VERSION,
-            negotiation: watch::Sender::new(Negotiation::new(A::VERSION)),
-            stage: None,
+            versions: VersionTracker::new(A::VERSION),
             trusts_initial_state: false,
             snapshot_bytes: Arc::default(),
         }
@@ -68,7 +56,7 @@ impl<A: Application> Typed<A> {
     #[doc(alias("max_version", "rollback", "downgrade"))]
     #[must_use]
     pub fn hold_version(self, version: u32) -> Self {
-        self.negotiation.send_replace(Negotiation::new(version.min(A::VERSION)));
+        self.versions.hold(version.min(A::VERSION));
         self
     }
 
@@ -82,20 +70,13 @@ impl<A: Application> Typed<A> {
     /// Returns the cluster's version as of the last applied entry.
     #[must_use]
     pub fn cluster_version(&self) -> u32 {
-        self.version
+        self.versions.version
     }
 
     /// Encodes a command, and returns the version that it requires.
     #[doc(hidden)] // public for the simulator
     pub fn encode(command: &A::Command) -> io::Result<(Bytes, u32)> {
-        let version = A::version_of(command);
-        if A::VERSION.max(FIRST_VERSION) < version {
-            return Err(invalid(format!(
-                "the command requires version {version}, but `Application::VERSION` is {}",
-                A::VERSION
-            )));
-        }
-        Ok((encoding::command(version, command)?.into(), version))
+        protocol::encode::<A>(command)
     }
 
     /// Decodes a command. Returns `None` for other entries.
@@ -109,44 +90,35 @@ impl<A: Application> Typed<A> {
     #[doc(hidden)] // public for the simulator
     #[must_use]
     pub fn admits(&self, version: u32) -> bool {
-        self.negotiation.borrow().admits(version).is_ok()
+        self.versions.admits(version)
     }
 
     /// Returns the next entry of the cluster's founding or version negotiation, and the value for
     /// `queried_in` once that entry is applied.
     #[doc(hidden)] // public for the simulator
     pub fn negotiate(&self, me: NodeId, queried_in: Option<u64>) -> Option<(Bytes, u64)> {
-        self.negotiation.borrow().next(me, Process::new(queried_in, false))
+        self.versions.negotiate(me, queried_in)
     }
 
-    /// Records the initial state before the first entry changes it. A node that has restored a
-    /// snapshot does not need it.
     fn begin(&mut self) {
-        if self.stage.is_none() {
-            self.stage = Some(Stage::Empty);
-            // A state that cannot be encoded is reported by its first snapshot.
-            let initial = InitialState::own(&mut self.state).ok();
-            self.negotiation.send_modify(|it| it.initial = initial);
-        }
+        // A state that cannot be encoded is reported by its first snapshot.
+        self.versions.begin(|| InitialState::own(&mut self.state).ok());
     }
 
     fn advance(&mut self, stage: Stage) {
-        if self.stage < Some(stage) {
-            self.begin();
-            self.stage = Some(stage);
-            self.negotiation.send_modify(|it| it.advance(stage));
-        }
+        self.begin();
+        self.versions.advance(stage);
     }
 
     /// Compares the initial state with the first one that the log records.
     fn check_initial_state(&mut self, founder: Founder, recorded: &InitialState) -> io::Result<()> {
-        let negotiation = self.negotiation.borrow();
+        let negotiation = self.versions.negotiation.borrow();
         let is_checked = !self.trusts_initial_state && !negotiation.has_founder();
         let Some(initial) = negotiation.initial.clone().filter(|_| is_checked) else {
             return Ok(());
         };
         let (is_unchanged, is_founder) =
-            (self.stage < Some(Stage::Running), negotiation.is_founder());
+            (self.versions.stage < Some(Stage::Running), negotiation.is_founder());
         drop(negotiation);
         match initial.compare(recorded)? {
             Relation::Reordered(state) if is_unchanged => self.state = state,
@@ -174,29 +146,24 @@ impl<A: Application> Typed<A> {
     fn try_apply(&mut self, Command { id, data }: Command<'_>) -> io::Result<Option<A::Response>> {
         match Record::parse(data) {
             // Every node skips it, whichever version it runs.
-            Some(Record::Command(version, _)) if self.version < version => {}
+            Some(Record::Command(version, _)) if self.versions.version < version => {}
             Some(Record::Command(_, value)) => {
-                let command = encoding::decode_command(value).map_err(|error| {
-                    invalid(format!(
-                        "cannot decode the command at {id}: {error}; run a version of the \
-                         application that supports it. Declare new commands in \
-                         `Application::version_of`, and keep old names with `#[serde(rename)]`"
-                    ))
-                })?;
+                let command = protocol::decode::<A>(id, value)?;
                 self.advance(Stage::Running);
-                return Ok(Some(self.state.apply(command, &Context::new(id, self.version))));
+                return Ok(Some(
+                    self.state.apply(command, &Context::new(id, self.versions.version)),
+                ));
             }
             Some(Record::Founding(founder, recorded)) => {
                 self.advance(Stage::Founding);
                 self.check_initial_state(founder, &recorded)?;
-                self.negotiation.send_modify(|it| it.on_founder(founder));
+                self.versions.on_founder(founder);
             }
             Some(Record::Statement(from, statement)) => {
-                self.negotiation.send_modify(|it| it.on_statement(id.index, from, statement));
+                self.versions.on_statement(id.index, from, statement);
             }
             Some(Record::Raise(version)) => {
-                self.version = self.version.max(supported::<A>(version)?);
-                self.negotiation.send_modify(|it| it.on_version(id.index, version));
+                self.versions.on_raise(id.index, supported::<A>(version)?);
             }
             Some(Record::Snapshot(..)) | None => {
                 return Err(foreign(&format!("the entry at {id}")));
@@ -212,7 +179,7 @@ impl<A: Application> StateMachine for Typed<A> {
 
     /// The node calls [`apply_batch`](Self::apply_batch) instead, which can fail.
     fn apply(&mut self, command: Command<'_>) -> Self::Response {
-        TypedResponse(self.try_apply(command).expect("the command is unreadable"))
+        TypedResponse::new(self.try_apply(command).expect("the command is unreadable"))
     }
 
     fn apply_batch(
@@ -221,34 +188,26 @@ impl<A: Application> StateMachine for Typed<A> {
         respond: &mut dyn FnMut(Self::Response),
     ) -> io::Result<()> {
         for &command in batch.commands {
-            respond(TypedResponse(self.try_apply(command)?));
+            respond(TypedResponse::new(self.try_apply(command)?));
         }
         self.advance(Stage::Founding);
         Ok(())
     }
 
     fn validate(command: &Bytes) -> io::Result<()> {
-        let Some(Record::Command(_, value)) = Record::parse(command) else {
-            return Err(invalid("a typed application accepts no raw bytes; use `execute`"));
-        };
-        encoding::check_depth(value)?;
-        encoding::decode_command::<A::Command>(value).map(drop)
+        protocol::validate::<A>(command)
     }
 
-    /// Only called on a full disk, so decoding the command costs nothing otherwise.
     fn needs_no_space(command: &Bytes) -> bool {
-        match Record::parse(command) {
-            Some(Record::Command(_, value)) => encoding::check_depth(value)
-                .and_then(|()| encoding::decode_command(value))
-                .is_ok_and(|command| A::needs_no_space(&command)),
-            // The command that frees space may need a newer version.
-            Some(Record::Statement(..) | Record::Raise(_)) => true,
-            Some(Record::Founding(..) | Record::Snapshot(..)) | None => false,
-        }
+        protocol::needs_no_space::<A>(command, A::needs_no_space)
     }
 
     fn snapshot(&mut self) -> io::Result<TypedSnapshot<A>> {
-        TypedSnapshot::capture(&mut self.state, self.version, Arc::clone(&self.snapshot_bytes))
+        TypedSnapshot::capture(
+            &mut self.state,
+            self.versions.version,
+            Arc::clone(&self.snapshot_bytes),
+        )
     }
 
     fn snapshot_size_hint(&self) -> u64 {
@@ -259,10 +218,10 @@ impl<A: Application> StateMachine for Typed<A> {
         // Types may borrow from their input, and the check for dropped fields reads it repeatedly.
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes)?;
-        (self.state, self.version) = snapshot::decode(&bytes)?;
+        let (state, version) = snapshot::decode(&bytes)?;
+        self.state = state;
         self.snapshot_bytes.store(bytes.len() as u64, Ordering::Relaxed);
-        self.stage = Some(Stage::Running);
-        self.negotiation.send_modify(|it| it.on_restore(at.index, self.version));
+        self.versions.on_restore(at.index, version);
         Ok(())
     }
 
@@ -272,38 +231,19 @@ impl<A: Application> StateMachine for Typed<A> {
 
     fn membership_changed(&mut self, at: EntryId, membership: &Membership) {
         self.begin();
-        self.negotiation.send_modify(|it| it.on_members(at, membership));
+        self.versions.on_members(at, membership);
     }
 
-    fn configure(mut builder: Builder<Self>) -> Builder<Self> {
-        builder.machine.negotiation.send_modify(|it| it.me = builder.config.id);
-        builder.extension = Some(Arc::new(Client::new(builder.machine.negotiation.subscribe())));
-        builder.on_identified = |machine, id| machine.negotiation.send_modify(|it| it.me = id);
-        builder.on_start = |raft| {
-            let negotiation = raft.client().negotiation.clone();
-            let is_new = raft.watch().borrow().term == Term(0);
-            tokio::spawn(negotiate(raft.downgrade(), raft.identity().id, is_new, negotiation));
-        };
-        builder.logged_evictions()
+    fn configure(builder: Builder<Self>) -> Builder<Self> {
+        tracker::configure(builder)
     }
 }
 
-impl<R> TypedResponse<R> {
-    /// Returns the application's response. There is none if a cached response could not be encoded
-    /// or decoded.
-    pub fn into_inner(self) -> Option<R> {
-        self.0
-    }
-}
+impl<A: Application> TypedMachine for Typed<A> {
+    type Protocol = A;
 
-/// A response that does not survive its encoding fails one retry instead of stopping the node.
-impl<R: Serialize + DeserializeOwned> SessionResponse for TypedResponse<R> {
-    fn to_bytes(&self) -> Bytes {
-        self.0.as_ref().map(encoding::response).unwrap_or_default()
-    }
-
-    fn from_bytes(bytes: &Bytes) -> Option<Self> {
-        Some(Self(encoding::decode_response(bytes).ok()))
+    fn versions(&self) -> &VersionTracker {
+        &self.versions
     }
 }
 
@@ -329,15 +269,6 @@ impl<A: fmt::Debug> fmt::Debug for Typed<A> {
 
 impl<A: PartialEq> PartialEq for Typed<A> {
     fn eq(&self, other: &Self) -> bool {
-        (&self.state, self.version) == (&other.state, other.version)
-    }
-}
-
-impl<R: fmt::Debug> fmt::Debug for TypedResponse<R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
-            Some(response) => response.fmt(f),
-            None => f.write_str("no response"),
-        }
+        self.state == other.state && self.versions.version == other.versions.version
     }
 }

@@ -3,17 +3,21 @@
 
 mod deserializer;
 mod dropped;
-mod encoding;
+pub(crate) mod encoding;
 mod execute;
-mod initial;
+pub(crate) mod initial;
 mod machine;
+pub(crate) mod protocol;
+mod query;
+pub(crate) mod response;
 mod round_trip;
 mod serializer;
 mod shapes;
 mod snapshot;
 mod state;
 mod structure;
-mod versions;
+pub(crate) mod tracker;
+pub(crate) mod versions;
 
 use std::io;
 
@@ -21,14 +25,17 @@ use kontiki_raft::EntryId;
 use serde::{Serialize, de::DeserializeOwned};
 
 pub use execute::ExecuteError;
-pub use machine::{Typed, TypedResponse};
+pub use machine::Typed;
+pub use protocol::{Never, Protocol, TypedMachine};
+pub use query::{QueryError, Queryable};
+pub use response::TypedResponse;
 pub use snapshot::TypedSnapshot;
 pub use state::StoredState;
 
 use crate::StateHash;
 
 /// The version of every application's first release.
-const FIRST_VERSION: u32 = 1;
+pub(crate) const FIRST_VERSION: u32 = 1;
 
 /// An in-memory state machine with typed commands. Requires the `serde` feature.
 ///

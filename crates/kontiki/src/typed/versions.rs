@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::{
-    Application, ExecuteError, FIRST_VERSION,
+    ExecuteError, FIRST_VERSION, Protocol,
     encoding::{self, Founder, invalid},
     initial::InitialState,
 };
@@ -31,7 +31,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(250);
 const FOUNDER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Fails unless this release can run at the cluster's `version`.
-pub(super) fn supported<A: Application>(version: u32) -> io::Result<u32> {
+pub(super) fn supported<A: Protocol>(version: u32) -> io::Result<u32> {
     if version <= A::VERSION.max(FIRST_VERSION) {
         return Ok(version);
     }
@@ -44,7 +44,7 @@ pub(super) fn supported<A: Application>(version: u32) -> io::Result<u32> {
 
 /// How far a node has applied the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stage {
+pub(crate) enum Stage {
     /// The node has applied nothing, so the cluster may not have a leader yet.
     Empty,
     /// The node has applied entries, but none that fixes the initial version.
@@ -111,6 +111,14 @@ impl Negotiation {
         }
     }
 
+    /// Only called before the node starts, when no statement is known.
+    pub(super) fn hold(&mut self, offered: u32) {
+        let level = self.levels.level();
+        self.offered = offered;
+        self.levels = FeatureLevels::new(offered.into());
+        self.levels.follow(Index::ZERO, self.members.iter().copied(), level);
+    }
+
     pub(super) fn is_founder(&self) -> bool {
         self.voters.contains(&self.me)
     }
@@ -156,6 +164,11 @@ impl Negotiation {
     pub(super) fn on_restore(&mut self, at: Index, version: u32) {
         self.on_version(at, version);
         (self.stage, self.initial) = (Stage::Running, None);
+        self.on_skip();
+    }
+
+    /// Records that this node has not seen some applied entries.
+    pub(super) fn on_skip(&mut self) {
         self.epoch += 1;
     }
 

@@ -30,6 +30,7 @@ const LIBRARY_LAYERS: &[&str] = &[
     "host",
     "testing",
     "remote",
+    "db",
     "typed",
     "multi",
     "standalone",

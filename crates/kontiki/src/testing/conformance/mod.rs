@@ -1,6 +1,6 @@
-//! Conformance suites for implementations of [`LogStore`] and [`Transport`].
+//! Conformance suites for implementations of [`LogStore`], [`Transport`] and `Database`.
 //!
-//! Each suite first checks the trait's contract directly. It then runs a cluster on the
+//! Each of the first two checks the trait's contract directly. It then runs a cluster on the
 //! implementation, through a restart, a snapshot transfer, a join and a restart of all nodes.
 //!
 //! ```
@@ -13,6 +13,8 @@
 //! # }
 //! ```
 
+#[cfg(feature = "serde")]
+mod database;
 mod log;
 mod scenario;
 mod transport;
@@ -21,6 +23,8 @@ use std::{error::Error, fmt, path::Path, sync::Arc};
 
 use kontiki_disk::{Disk, MemoryDisk};
 
+#[cfg(feature = "serde")]
+pub use self::database::DatabaseFixture;
 use crate::{ChannelTransport, LogStore, MemoryLog, Transport, with_causes};
 
 /// A requirement that an implementation does not meet.
@@ -121,4 +125,18 @@ pub async fn transport<T: Transport>(
         (builder.transport(transport).log_store(logs.entry(node).or_default().clone()), address)
     })
     .await
+}
+
+/// Checks an adapter for a database: its commits, rollbacks, views, exports and imports. It then
+/// applies commands, half of which are aborted, in batches of several sizes. Requires the `serde`
+/// feature, and blocks.
+///
+/// The database is closed and opened again, so this cannot detect a missing `fsync`.
+///
+/// # Errors
+///
+/// Returns the first violation.
+#[cfg(feature = "serde")]
+pub fn database<F: DatabaseFixture>() -> Result<(), Violation> {
+    database::run::<F>()
 }

@@ -1,0 +1,142 @@
+//! The interface between the library and a database.
+
+use std::{error::Error, io, ops::Deref};
+
+use crate::DiskSpace;
+
+/// The keys and values that the library keeps in a database, in any order.
+pub type Rows = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// Changes to the library's [`Rows`]. `Some` inserts or replaces the row with that key, and `None`
+/// deletes it if it exists.
+pub type RowChanges = Vec<(Vec<u8>, Option<Vec<u8>>)>;
+
+/// Makes all earlier commits durable. See [`Database::syncer`].
+pub type SyncFn = Box<dyn FnMut() -> io::Result<()> + Send>;
+
+/// An embedded database that [`Persistent`](super::Persistent) can replicate.
+///
+/// It holds the application's data, and one table of opaque rows for the library. Commits must be
+/// atomic, but need not be durable until the next [sync](Self::syncer). After a power failure, the
+/// database must open at one of its commits since that sync.
+///
+/// Report a full disk as [`io::ErrorKind::StorageFull`]. Check an implementation with
+/// `testing::conformance::database`.
+pub trait Database: Send + 'static {
+    /// Names the format of [`export`](Self::export), in at most 255 bytes. It is stored in snapshots
+    /// and backups, so it must never change.
+    const ENGINE: &'static str;
+
+    /// The error that the application's code receives from the database.
+    type Error: Error + 'static;
+
+    /// What commands and migrations write to.
+    type Transaction: ?Sized;
+
+    /// What queries read from.
+    type Reader: ?Sized + 'static;
+
+    /// An unchanging view of the database. It must not block commits or imports.
+    type View: Deref<Target = Self::Reader> + Send + 'static;
+
+    /// Runs `work` in a new transaction. If that returns changes, adds them to the transaction and
+    /// commits it. Otherwise, rolls it back.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `work` or of the database. Nothing is committed.
+    fn write(
+        &self,
+        work: impl FnOnce(&Self::Transaction) -> io::Result<Option<RowChanges>>,
+    ) -> io::Result<()>;
+
+    /// Called after each command and migration, with its error if it has returned one. An adapter can
+    /// improve that error, or reject a command whose effects would differ between nodes.
+    ///
+    /// # Errors
+    ///
+    /// An error replaces the command's result. The default returns `error`.
+    fn check(&self, tx: &Self::Transaction, error: Option<Self::Error>) -> Result<(), Self::Error> {
+        let _ = tx;
+        error.map_or(Ok(()), Err)
+    }
+
+    /// Decides whether every node gets `error` for the same command. If in doubt, return
+    /// [`ErrorClass::Node`].
+    fn classify(error: Self::Error) -> ErrorClass;
+
+    /// Returns the library's rows.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is unreadable.
+    fn rows(&self) -> io::Result<Rows>;
+
+    /// Returns whether the database contains anything but the library's rows.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is unreadable.
+    fn has_data(&self) -> io::Result<bool>;
+
+    /// Returns a function that makes all commits before its call durable. It runs on another thread,
+    /// concurrently with commits. It is dropped before an import, and requested again afterwards.
+    fn syncer(&self) -> SyncFn;
+
+    /// Returns a view of the latest commit. No commands are applied during this call.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is unreadable.
+    fn view(&self) -> io::Result<Self::View>;
+
+    /// Writes all of `view`, including the library's rows, in bounded memory. Every later release
+    /// must be able to import the result.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is unreadable, or `to` fails.
+    fn export(view: Self::View, to: &mut dyn io::Write) -> io::Result<()>;
+
+    /// Atomically replaces all contents with an export, to which it applies `changes`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `from` fails or is invalid, or the disk is full. The old contents must stay usable.
+    fn import(&mut self, from: &mut dyn io::Read, changes: RowChanges) -> io::Result<()>;
+
+    /// Describes the schema and the application's data, without the library's rows. Databases with
+    /// the same logical contents must return the same lines. Only tests call this.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is unreadable.
+    fn dump(view: &Self::View) -> io::Result<Vec<String>>;
+
+    /// Returns the size and the free space of the database's disk, if they are known. Called for each
+    /// batch and read.
+    fn space(&self) -> Option<DiskSpace> {
+        None
+    }
+
+    /// Changes the results that the database leaves unspecified, such as the order of unsorted rows.
+    /// The simulator calls this to find commands that depend on them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the setting cannot be changed.
+    fn perturb(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The cause of a database error.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum ErrorClass {
+    /// The command and the replicated data have caused it, so every node aborts the command with
+    /// this message.
+    Command(String),
+    /// It may be local to this node, like a failure of its disk. The node stops.
+    Node(io::Error),
+}

@@ -1,0 +1,114 @@
+//! Typed applications on an embedded database. Requires the `serde` feature.
+//!
+//! You write commands, queries and migrations against the database's own transaction type. The
+//! library supplies exactly-once execution, the rollback of rejected commands, snapshots, backups,
+//! versions and [remote clients](crate::remote).
+//!
+//! 1. Implement [`Protocol`] to name the types of your commands and queries.
+//! 2. Implement [`Transactional`] for a database. The crates `kontiki-sqlite` and `kontiki-redb`
+//!    provide one each, and [`Database`] lets you add another.
+//! 3. Start a node with [`Persistent`] as its state machine.
+//! 4. Call [`Raft::execute`](crate::Raft::execute) and [`Raft::query`](crate::Raft::query).
+//!
+//! The [guide](crate::guides::databases) has a complete program.
+
+mod adapter;
+mod apply;
+mod error;
+mod machine;
+mod query;
+mod rows;
+mod snapshot;
+mod syncer;
+
+use std::{error::Error, task::Poll};
+
+pub use adapter::{Database, ErrorClass, RowChanges, Rows, SyncFn};
+pub use error::DatabaseError;
+pub use machine::Persistent;
+pub use snapshot::DatabaseSnapshot;
+
+use crate::Context;
+pub use crate::typed::{Never, Protocol, QueryError, TypedMachine};
+
+/// An application that keeps its state in a database of type `D`.
+///
+/// The functions take no `self`, because all state belongs in the database.
+pub trait Transactional<D: Database>: Protocol {
+    /// Changes the schema from the previous version to `version`. Version 1 starts from an empty
+    /// database.
+    ///
+    /// It runs once per version, at the same log position on every node, and must be deterministic.
+    /// Never change the migration of a released version. No commands or queries start meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// Any error rolls the migration back, and stops the node with [`DatabaseError::Migration`].
+    fn migrate(tx: &D::Transaction, version: u32) -> Result<(), Abort<D::Error>>;
+
+    /// Applies one command to the schema of [`Context::version`].
+    ///
+    /// It must be deterministic, and must not panic. It must have no effects outside of `tx`,
+    /// because it runs again if a later command of the same batch is rolled back.
+    ///
+    /// # Errors
+    ///
+    /// An error rolls back all changes of this command. Return every error of the database: a node
+    /// that ignores a failure of its disk diverges.
+    fn apply(
+        tx: &D::Transaction,
+        command: Self::Command,
+        context: &Context,
+    ) -> Result<Self::Response, Abort<D::Error, Self::Response>>;
+
+    /// Answers a query from a consistent view with the schema of `version`. After [`Poll::Pending`],
+    /// it runs again when the state changes.
+    ///
+    /// It runs on a blocking thread, concurrently with commands, and need not be deterministic.
+    ///
+    /// # Errors
+    ///
+    /// An error fails only this query.
+    fn query(
+        db: &D::Reader,
+        query: &Self::Query,
+        version: u32,
+    ) -> Result<Poll<Self::Answer>, Abort<D::Error>>;
+
+    /// Returns whether `command` does not enlarge the database, as with a deletion. These commands
+    /// are accepted when the disk is almost full, so that the application can free space.
+    #[doc(alias = "frees_space")]
+    fn needs_no_space(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
+
+    /// Converts a command that an earlier release has logged as bytes. See [`Persistent::adopt`].
+    /// After `None`, the node stops.
+    fn convert_command(bytes: &[u8]) -> Option<Self::Command> {
+        let _ = bytes;
+        None
+    }
+}
+
+/// Rolls back a command or a migration, or ends a query.
+///
+/// `E` is the error of the database, which `?` converts. `R` is the response of a command. Each
+/// adapter has an alias that sets `E`.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Abort<E, R = Never> {
+    /// The caller receives this response.
+    Reject(R),
+    /// The caller receives an `Aborted` error with this message.
+    Invalid(String),
+    /// An error of the database. The caller receives an `Aborted` error if it is the same on every
+    /// node, such as a constraint violation. Otherwise, a command stops this node.
+    Database(E),
+}
+
+impl<E, R, F: Error + Into<E>> From<F> for Abort<E, R> {
+    fn from(error: F) -> Self {
+        Self::Database(error.into())
+    }
+}

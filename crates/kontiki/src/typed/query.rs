@@ -1,0 +1,131 @@
+//! Queries of an application in memory, and the steps that all queries share.
+
+use std::{io, sync::Arc, task::Poll};
+
+use kontiki_raft::Rejection;
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{Application, ExecuteError, FIRST_VERSION, Protocol, Typed, TypedMachine};
+use crate::{
+    FeatureLevelTooLow, Raft, ReadError, Retry, SessionError, api::client_session::RETRY_BACKOFF,
+    with_causes,
+};
+
+/// Adds remote queries to an [`Application`].
+///
+/// Its clients have the type `Client<Typed<A>, _>`, and its servers call
+/// [`Raft::serve_with_queries`].
+pub trait Queryable: Application {
+    /// A request to read the state. Queries are not logged.
+    type Query: Serialize + DeserializeOwned + Send + Sync + 'static;
+
+    /// The result of a query.
+    type Answer: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Answers a query. After [`Poll::Pending`], it runs again when the state changes. It runs on
+    /// the state machine's thread, so keep it cheap.
+    fn query(&self, query: &Self::Query) -> Poll<Self::Answer>;
+
+    /// See [`Protocol::version_of_query`].
+    fn version_of_query(query: &Self::Query) -> u32 {
+        let _ = query;
+        FIRST_VERSION
+    }
+}
+
+impl<A: Queryable> Protocol for Typed<A> {
+    type Command = <A as Application>::Command;
+    type Response = <A as Application>::Response;
+    type Query = <A as Queryable>::Query;
+    type Answer = <A as Queryable>::Answer;
+
+    const VERSION: u32 = <A as Application>::VERSION;
+
+    fn version_of(command: &Self::Command) -> u32 {
+        <A as Application>::version_of(command)
+    }
+
+    fn version_of_query(query: &Self::Query) -> u32 {
+        <A as Queryable>::version_of_query(query)
+    }
+}
+
+/// The error returned when a query has no answer. A query never changes the state.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum QueryError {
+    /// The node could not confirm that its state is up to date, has stopped, or the query panicked.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// Some members did not support the query's version before the timeout.
+    #[error(
+        "the query needs a newer application version on all members, without `hold_version`: {0}"
+    )]
+    Version(FeatureLevelTooLow),
+    /// The application or its database has rejected the query.
+    #[error("the query was aborted: {0}")]
+    Aborted(String),
+    /// This node cannot read its database.
+    #[error("cannot read the database: {}", with_causes(&**.0))]
+    Database(Arc<io::Error>),
+}
+
+impl QueryError {
+    /// Returns whether repeating the query may help.
+    #[must_use]
+    pub fn retry(&self) -> Retry {
+        match self {
+            Self::Read(error) => error.retry(),
+            Self::Version(_) => Retry::Safe,
+            Self::Aborted(_) => Retry::No,
+            Self::Database(_) => Retry::Elsewhere,
+        }
+    }
+}
+
+impl<S: TypedMachine> Raft<S> {
+    /// Waits until the local state has every acknowledged write, and at least `version`. No attempt
+    /// starts after `deadline`.
+    pub(crate) async fn prepare_query(
+        &self,
+        version: u32,
+        deadline: Instant,
+    ) -> Result<(), QueryError> {
+        while let Err(error) = self.read_barrier().await {
+            if error.retry() != Retry::Safe || deadline <= Instant::now() + RETRY_BACKOFF {
+                return Err(error.into());
+            }
+            sleep(RETRY_BACKOFF).await;
+        }
+        self.wait_for_version(version, deadline).await.map_err(|error| match error {
+            ExecuteError::Version(error) => QueryError::Version(error),
+            ExecuteError::Session(SessionError::Rejected(why)) => ReadError::Rejected(why).into(),
+            _ => ReadError::Rejected(Rejection::NoQuorum).into(),
+        })
+    }
+}
+
+impl<A: Queryable> Raft<Typed<A>> {
+    /// Runs `query` on the local state, and after each change until `deadline`.
+    pub(crate) async fn poll_query(
+        &self,
+        query: <A as Queryable>::Query,
+        deadline: Instant,
+    ) -> Result<Poll<<A as Queryable>::Answer>, QueryError> {
+        let query = Arc::new(query);
+        let first = Arc::clone(&query);
+        // The first run has no deadline, so that a busy node still answers.
+        if let ready @ Poll::Ready(_) = self.read_stale(move |it| it.query(&first)).await? {
+            return Ok(ready);
+        }
+        let answer = self.watch_for(move |state| match state.query(&query) {
+            Poll::Ready(answer) => Some(answer),
+            Poll::Pending => None,
+        });
+        match timeout_at(deadline, answer).await {
+            Ok(answer) => Ok(Poll::Ready(answer?)),
+            Err(_) => Ok(Poll::Pending),
+        }
+    }
+}
