@@ -5,6 +5,7 @@
 //! replays the same log on both releases, and checks their encodings.
 
 mod client;
+mod database;
 mod diff;
 mod failure;
 mod instance;
@@ -20,12 +21,15 @@ mod workload;
 
 use std::{
     any::type_name,
-    fmt,
+    fmt, io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use kontiki::{Bytes, SessionLimits, SessionResponse, StateMachine};
+use kontiki::{
+    Bytes, SessionLimits, SessionResponse, StateMachine,
+    db::{Database, Transactional},
+};
 
 use crate::{Draws, scenario::Scenario};
 use instance::{Codec, Program, Release};
@@ -66,6 +70,22 @@ where
     Check::new(instance::typed(initial))
 }
 
+/// Like [`check`], for an application on a database. `open` opens the database in a directory, as
+/// the program does at startup. Invariants and generators read from the database.
+///
+/// The databases are real files in temporary directories, into which no faults are injected. Their
+/// [logical contents](Database::dump) are compared, also with a [perturbed](Database::perturb) copy.
+pub fn check_db<A, D>(
+    application: fn() -> A,
+    open: impl Fn(&Path) -> io::Result<D> + Send + Sync + 'static,
+) -> Check<D::Reader, A::Command>
+where
+    A: Transactional<D, Response: PartialEq + fmt::Debug>,
+    D: Database,
+{
+    Check::new(instance::on_database(application, Arc::new(open)))
+}
+
 /// Like [`check`], for a [`StateMachine`] with byte commands.
 ///
 /// `initial` must return an empty state machine that shares nothing with earlier ones. Every start
@@ -79,10 +99,10 @@ where
     Check::new(instance::untyped(initial))
 }
 
-/// A simulation of a state machine with state `S` and commands `C`. Created by [`check`] or
-/// [`check_machine`].
+/// A simulation of a state machine with state `S` and commands `C`. Created by [`check`],
+/// [`check_db`] or [`check_machine`].
 #[must_use = "call `run` to start the simulation"]
-pub struct Check<S, C> {
+pub struct Check<S: ?Sized, C> {
     release: Release<S, C>,
     previous: Option<Arc<dyn Program>>,
     limits: Option<SessionLimits>,
@@ -111,7 +131,7 @@ pub struct CheckSummary {
     pub version: u32,
 }
 
-impl<S: 'static, C: 'static> Check<S, C> {
+impl<S: ?Sized + 'static, C: 'static> Check<S, C> {
     fn new(release: Release<S, C>) -> Self {
         let (seeds, out) = ((0..SEEDS).collect(), Path::new("target").join("kontiki-sim"));
         Self { release, previous: None, limits: None, allows_rollback: true, seeds, out }
@@ -145,7 +165,7 @@ impl<S: 'static, C: 'static> Check<S, C> {
 
     /// Starts each cluster on an earlier release, and upgrades its nodes one by one during the
     /// faults. `previous` supplies that release's state machine, commands and invariants.
-    pub fn upgrade_from<P: 'static, Q: 'static>(mut self, previous: Check<P, Q>) -> Self {
+    pub fn upgrade_from<P: ?Sized + 'static, Q: 'static>(mut self, previous: Check<P, Q>) -> Self {
         self.previous = Some(previous.release.into_program());
         self.limits = self.limits.or(previous.limits);
         self
@@ -274,7 +294,7 @@ where
     }
 }
 
-impl<S, C> fmt::Debug for Check<S, C> {
+impl<S: ?Sized, C> fmt::Debug for Check<S, C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Check").field("state", &type_name::<S>()).finish_non_exhaustive()
     }

@@ -9,10 +9,13 @@ use std::{
 
 use kontiki::{
     Application, Batch, Bytes, EntryId, Membership, NodeId, SessionResponse, SnapshotWriter as _,
-    StateMachine, Typed, TypedResponse, with_causes,
+    StateMachine, Typed, TypedResponse,
+    db::{Database, Persistent, Transactional, TypedMachine},
+    with_causes,
 };
 
 use super::{
+    database::{OnDatabase, Open, Perturbed},
     diff::{shown, truncated},
     unencoded::Unencoded,
 };
@@ -107,7 +110,7 @@ type Negotiate<M> = fn(&M, NodeId, Option<u64>) -> Option<(Bytes, u64)>;
 type Finish<S, C> = Box<dyn FnOnce(Hooks<S, C>) -> Arc<dyn Program> + Send + Sync>;
 
 /// A release whose generator and invariants are still being set.
-pub(super) struct Release<S, C> {
+pub(super) struct Release<S: ?Sized, C> {
     pub(super) generate: Option<Generator<S, C>>,
     pub(super) invariants: Vec<(String, Invariant<S>)>,
     pub(super) codec: Option<Codec>,
@@ -115,14 +118,14 @@ pub(super) struct Release<S, C> {
     finish: Finish<S, C>,
 }
 
-struct Hooks<S, C> {
+struct Hooks<S: ?Sized, C> {
     generate: Generator<S, C>,
     invariants: Vec<(String, Invariant<S>)>,
     codec: Option<Codec>,
     has_logged_evictions: bool,
 }
 
-impl<S, C> Release<S, C> {
+impl<S: ?Sized, C> Release<S, C> {
     pub(super) fn into_program(self) -> Arc<dyn Program> {
         let Self { generate, invariants, codec, has_logged_evictions, finish } = self;
         let generate = generate.expect("call `commands` to set a command generator");
@@ -131,11 +134,12 @@ impl<S, C> Release<S, C> {
 }
 
 /// Connects the hooks to state machine `M`.
-struct Adapter<M, S, C> {
+struct Adapter<M, S: ?Sized, C> {
     initial: Box<dyn Fn() -> M + Send + Sync>,
     unencoded: Box<dyn Fn() -> Option<Box<dyn Unencoded>> + Send + Sync>,
     hooks: Hooks<S, C>,
-    state: fn(&M) -> &S,
+    /// `None` while there is no state to inspect.
+    state: fn(&M) -> Option<&S>,
     /// Also returns the required version.
     encode: fn(&C) -> io::Result<(Bytes, u32)>,
     describe: fn(&C) -> String,
@@ -156,9 +160,9 @@ where
             initial: Box::new(move || Typed::new(initial())),
             unencoded: Box::new(move || Some(Box::new(unencoded()))),
             hooks,
-            state: |machine| &**machine,
+            state: |machine| Some(&**machine),
             encode: Typed::<A>::encode,
-            describe: describe_typed::<A>,
+            describe: describe_typed::<Typed<A>>,
             version: Typed::cluster_version,
             admits: Typed::admits,
             negotiate: Typed::negotiate,
@@ -170,10 +174,40 @@ where
 
 /// Commands need not implement `Debug`. JSON cannot represent all of them, such as maps with tuple
 /// keys, but their encoding contains the names of variants and fields.
-fn describe_typed<A: Application>(command: &A::Command) -> String {
+fn describe_typed<M: TypedMachine>(command: &CommandOf<M>) -> String {
     let text = serde_json::to_string(command).map(truncated).ok();
-    let text = text.or_else(|| Some(shown(&Typed::<A>::encode(command).ok()?.0)));
-    text.unwrap_or_else(|| type_name::<A::Command>().to_owned())
+    let text = text.or_else(|| Some(shown(&M::encode_command(command).ok()?.0)));
+    text.unwrap_or_else(|| type_name::<CommandOf<M>>().to_owned())
+}
+
+type CommandOf<M> = <<M as TypedMachine>::Protocol as kontiki::db::Protocol>::Command;
+
+pub(super) fn on_database<A, D>(
+    application: fn() -> A,
+    open: Open<D>,
+) -> Release<D::Reader, A::Command>
+where
+    A: Transactional<D, Response: PartialEq + fmt::Debug>,
+    D: Database,
+{
+    let finish = move |hooks| -> Arc<dyn Program> {
+        let perturbed = Arc::clone(&open);
+        Arc::new(Adapter {
+            initial: Box::new(move || OnDatabase::new(application, Arc::clone(&open))),
+            unencoded: Box::new(move || {
+                Some(Box::new(Perturbed::new(application, Arc::clone(&perturbed))))
+            }),
+            hooks,
+            state: OnDatabase::reader,
+            encode: Persistent::<A, D>::encode_command,
+            describe: describe_typed::<Persistent<A, D>>,
+            version: |it| it.machine().map_or(1, Persistent::cluster_version),
+            admits: |it, version| it.machine().is_some_and(|it| it.versions().admits(version)),
+            negotiate: |it, me, queried_in| it.machine()?.versions().negotiate(me, queried_in),
+        })
+    };
+    let (codec, finish) = (Some(Codec::of::<TypedResponse<A::Response>>()), Box::new(finish));
+    Release { generate: None, invariants: Vec::new(), codec, has_logged_evictions: true, finish }
 }
 
 pub(super) fn untyped<S>(initial: impl Fn() -> S + Send + Sync + 'static) -> Release<S, Bytes>
@@ -186,7 +220,7 @@ where
             initial: Box::new(initial),
             unencoded: Box::new(|| None),
             hooks,
-            state: |machine| machine,
+            state: |machine| Some(machine),
             encode: |command: &Bytes| Ok((command.clone(), 1)),
             describe: shown,
             version: |_| 1,
@@ -198,12 +232,12 @@ where
     Release { generate: None, invariants: Vec::new(), codec, has_logged_evictions: false, finish }
 }
 
-struct Adapted<M, S, C> {
+struct Adapted<M, S: ?Sized, C> {
     machine: M,
     adapter: Arc<Adapter<M, S, C>>,
 }
 
-impl<M, S: 'static, C: 'static> Program for Adapter<M, S, C>
+impl<M, S: ?Sized + 'static, C: 'static> Program for Adapter<M, S, C>
 where
     M: StateMachine + PartialEq + fmt::Debug,
     M::Response: PartialEq + fmt::Debug,
@@ -225,7 +259,7 @@ where
     }
 }
 
-impl<M, S, C: 'static> Instance for Adapted<M, S, C>
+impl<M, S: ?Sized, C: 'static> Instance for Adapted<M, S, C>
 where
     M: StateMachine + PartialEq + fmt::Debug,
     M::Response: PartialEq + fmt::Debug,
@@ -264,7 +298,7 @@ where
     }
 
     fn check_invariants(&self) -> Checked {
-        let state = (self.adapter.state)(&self.machine);
+        let Some(state) = (self.adapter.state)(&self.machine) else { return Ok(()) };
         for (name, holds) in &self.adapter.hooks.invariants {
             if !guarded(name, || Ok(holds(state)))? {
                 return Err(format!("invariant \"{name}\" is violated"));
@@ -275,7 +309,8 @@ where
 
     fn generate(&self, rng: &mut Draws) -> Checked<Option<Generated>> {
         let Adapter { hooks, state, encode, describe, admits, .. } = &*self.adapter;
-        let command = guarded("commands", || Ok((hooks.generate)(state(&self.machine), rng)))?;
+        let Some(state) = state(&self.machine) else { return Ok(None) };
+        let command = guarded("commands", || Ok((hooks.generate)(state, rng)))?;
         let text = guarded("serialize", || Ok(describe(&command)))?;
         let admit = || Ok(encode(&command).and_then(|it| M::validate(&it.0).map(|()| it)));
         let (encoded, version) = guarded("validate", admit)?.map_err(|error| {
