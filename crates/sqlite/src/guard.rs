@@ -48,13 +48,16 @@ const DATE_FUNCTIONS: [(&str, usize); 7] = [
     ("strftime", 1),
 ];
 
-/// Pragmas that only describe the schema. SQLite's virtual tables also need the last two.
-const HARMLESS_PRAGMAS: [&str; 7] = [
+/// Pragmas that only describe or check the contents. SQLite itself runs the last three, in
+/// `ALTER TABLE` and in virtual tables.
+const HARMLESS_PRAGMAS: [&str; 9] = [
     "table_info",
     "table_xinfo",
     "index_info",
     "index_xinfo",
     "foreign_key_list",
+    "foreign_key_check",
+    "quick_check",
     "data_version",
     "page_size",
 ];

@@ -68,7 +68,10 @@ impl<A: Transactional<D>, D: Database> OnDatabase<A, D> {
     pub(super) fn new(application: fn() -> A, open: Open<D>) -> Self {
         let running = guarded("open", || {
             let dir = temporary_dir()?;
-            Running::open(application(), open(dir.path())?, dir)
+            let mut running = Running::open(application(), open(dir.path())?, dir)?;
+            // On a node, the leader's no-op entry triggers the first migration. Replays skip it.
+            running.machine.apply_batch(Batch { commands: &[], upto: EntryId::ZERO }, &mut drop)?;
+            running.refresh().map(|()| running)
         });
         Self { running, application, open }
     }
@@ -81,10 +84,8 @@ impl<A: Transactional<D>, D: Database> OnDatabase<A, D> {
         Some(&self.running.as_ref().ok()?.machine)
     }
 
-    /// Returns `None` before the first migration, when the application's tables do not exist.
     pub(super) fn reader(&self) -> Option<&D::Reader> {
-        let running = self.running.as_ref().ok().filter(|it| !it.dump().is_empty())?;
-        Some(&running.view)
+        Some(&self.running.as_ref().ok()?.view)
     }
 
     fn contents(&self) -> Result<(u32, Arc<Vec<String>>), &String> {

@@ -138,7 +138,7 @@ struct Adapter<M, S: ?Sized, C> {
     initial: Box<dyn Fn() -> M + Send + Sync>,
     unencoded: Box<dyn Fn() -> Option<Box<dyn Unencoded>> + Send + Sync>,
     hooks: Hooks<S, C>,
-    /// `None` while there is no state to inspect.
+    /// `None` if a database did not open, which its first batch reports.
     state: fn(&M) -> Option<&S>,
     /// Also returns the required version.
     encode: fn(&C) -> io::Result<(Bytes, u32)>,

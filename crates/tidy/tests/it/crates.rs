@@ -11,6 +11,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("log", &["kontiki-raft", "kontiki-disk"]),
     ("tls", &[]),
     ("kontiki", &["kontiki-raft", "kontiki-log", "kontiki-disk", "kontiki-tls"]),
+    ("sqlite", &["kontiki"]),
+    ("redb", &["kontiki"]),
     ("store", &["kontiki-disk"]),
     ("server", &["kontiki", "kontiki-store", "kontiki-tls"]),
     (
@@ -150,6 +152,8 @@ fn only_the_disk_crate_touches_files() {
         "crates/disk/",
         "crates/log/",
         "crates/store/",
+        "crates/sqlite/src/wal.rs",   // SQLite opens its own files
+        "crates/redb/src/backend.rs", // it passes redb's syncs to a disk
         "crates/sim/",
         "crates/test-support/",
         "crates/tidy/",

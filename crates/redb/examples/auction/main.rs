@@ -1,0 +1,101 @@
+//! An auction on three replicated redb databases, with remote clients, a feed and two releases.
+//!
+//! `docs/book/embed.md` shows a session. `AUCTION_PORT` moves the nine ports after 7300.
+
+#![expect(clippy::print_stdout, reason = "an example prints its results")]
+
+mod app;
+mod net;
+
+use std::{env, error::Error, path::PathBuf};
+
+use kontiki::{
+    Raft,
+    db::Persistent,
+    remote::{Admin, Client},
+};
+use kontiki_redb::Redb;
+
+use crate::{
+    app::{Auction, Bid, Query, TABLES},
+    net::Server,
+};
+
+type Outcome = Result<(), Box<dyn Error>>;
+
+const USAGE: &str = "usage: auction serve NODE RELEASE | bid NAME CENTS | feed | counts | overview";
+
+/// The offsets of the three kinds of ports.
+const PEER: u16 = 0;
+const CLIENT: u16 = 3;
+const ADMIN: u16 = 6;
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Outcome {
+    let args: Vec<String> = env::args().skip(1).collect();
+    let client = Client::<Auction<2>, _>::new(addresses(CLIENT).map(Server));
+    match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["serve", node @ ("1" | "2" | "3"), "1"] => serve(Auction::<1>, node.parse()?).await?,
+        ["serve", node @ ("1" | "2" | "3"), "2"] => serve(Auction::<2>, node.parse()?).await?,
+        ["bid", bidder, cents] => {
+            let bid = Bid { bidder: bidder.to_owned(), cents: cents.parse()? };
+            println!("{:?}", client.execute(bid).await?);
+        }
+        ["feed"] => follow(&client).await?,
+        ["counts"] => println!("{:?}", client.query(Query::Counts).await?),
+        ["overview"] => {
+            let admin = Client::<Admin, _>::new(addresses(ADMIN).map(Server));
+            for member in admin.overview().await?.members {
+                let verdict = if member.is_safe_to_stop { "safe" } else { "not safe" };
+                println!("{} is {verdict} to stop {:?}", member.address, member.problems);
+            }
+        }
+        _ => return Err(USAGE.into()),
+    }
+    Ok(())
+}
+
+// ANCHOR: serve
+async fn serve<const RELEASE: u32>(auction: Auction<RELEASE>, node: usize) -> Outcome {
+    let dir = PathBuf::from(format!("auction-data/{node}"));
+    let own = |kind| addresses(kind)[node - 1].clone();
+    let machine = Persistent::new(auction, Redb::open(dir.join("auction.redb"), TABLES)?)?;
+    let builder = Raft::joiner(machine).data_dir(dir.join("raft"));
+    let raft = builder.listen(own(PEER)).seeds(addresses(PEER)).start().await?;
+
+    let for_clients = raft.clone();
+    let clients = net::listen(own(CLIENT), move |request| {
+        let raft = for_clients.clone();
+        async move { raft.serve(request).await }
+    });
+    let for_operators = raft.clone();
+    let operators = net::listen(own(ADMIN), move |request| {
+        let raft = for_operators.clone();
+        async move { raft.serve_admin(request).await }
+    });
+    tokio::select! {
+        result = clients => Ok(result?),
+        result = operators => Ok(result?),
+        fault = raft.stopped() => Err(kontiki::with_causes(&fault).into()),
+    }
+}
+// ANCHOR_END: serve
+
+// ANCHOR: follow
+/// Prints every bid once, whichever servers fail. It ends with an error after a restore.
+async fn follow(client: &Client<Auction<2>, Server>) -> Outcome {
+    let mut feed = client.feed(None);
+    let mut cursor = 0;
+    loop {
+        for (number, text) in feed.next(Query::BidsAfter(cursor)).await? {
+            println!("{number}: {text}");
+            cursor = number;
+        }
+    }
+}
+// ANCHOR_END: follow
+
+fn addresses(kind: u16) -> [String; 3] {
+    let base = env::var("AUCTION_PORT").ok().and_then(|it| it.parse().ok()).unwrap_or(7300);
+    [1, 2, 3].map(|node| format!("127.0.0.1:{}", base + kind + node))
+}

@@ -1,0 +1,9 @@
+//! Tests of the SQLite adapter, and of the library's support for databases.
+
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod adapter;
+mod app;
+mod cluster;
+mod remote;
+mod simulated;

@@ -1,0 +1,120 @@
+//! Remote commands, queries, feeds and administration.
+
+use std::{
+    io::{self, Cursor},
+    time::Duration,
+};
+
+use kontiki::{
+    Raft,
+    remote::{Admin, Client, ClientError, Connection, Protocol, RequestOf, ResponseOf},
+};
+
+use crate::app::{Machine, Sql, cluster, count, insert, open, single};
+
+/// Passes requests through JSON, to one of a node's two endpoints.
+enum Link {
+    Ordinary(Raft<Machine>),
+    Admin(Raft<Machine>),
+}
+
+impl<P: Protocol<Command: Sync>> Connection<P> for Link {
+    type Error = io::Error;
+
+    async fn call(&self, request: &RequestOf<P>) -> io::Result<ResponseOf<P>> {
+        let request = serde_json::to_string(request)?;
+        let response = match self {
+            Self::Ordinary(raft) => {
+                serde_json::to_string(&raft.serve(serde_json::from_str(&request)?).await)
+            }
+            Self::Admin(raft) => {
+                serde_json::to_string(&raft.serve_admin(serde_json::from_str(&request)?).await)
+            }
+        };
+        Ok(serde_json::from_str(&response?)?)
+    }
+}
+
+fn client(nodes: impl IntoIterator<Item = Raft<Machine>>) -> Client<Sql<2>, Link> {
+    Client::new(nodes.into_iter().map(Link::Ordinary))
+}
+
+fn after(cursor: i64) -> String {
+    format!("SELECT id FROM items WHERE {cursor} < id ORDER BY id")
+}
+
+#[tokio::test]
+async fn a_feed_leaves_a_partitioned_server_without_a_gap() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = cluster(dir.path(), 2).await;
+    let leader = cluster.leader().await;
+    let [first, second, third] = [0, 1, 2].map(|step| cluster.node((leader + step - 1) % 3 + 1));
+    let reader = client([first, second.clone(), third.clone()]);
+    let writer = client([second, third]);
+    writer.execute(insert("a")).await.unwrap();
+    let error = writer.execute(insert("a")).await.unwrap_err();
+    assert!(matches!(&error, ClientError::Aborted(why) if why.contains("UNIQUE")), "{error}");
+    assert!(matches!(reader.query("nonsense".to_owned()).await, Err(ClientError::Aborted(_))));
+
+    let mut feed = reader.feed(None);
+    assert_eq!(feed.next(after(0)).await.unwrap(), 1);
+    let write = async {
+        cluster.isolate(leader);
+        writer.execute(insert("b")).await.unwrap();
+    };
+    assert_eq!(tokio::join!(feed.next(after(1)), write).0.unwrap(), 2);
+    let stale = client([cluster.node(leader)]).with_timeout(Duration::from_millis(700));
+    assert!(matches!(stale.query(count()).await, Err(ClientError::Unavailable(_))));
+}
+
+#[tokio::test]
+async fn a_feed_reports_a_restore_and_refuses_another_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let builder = |id: u64| single(dir.path().join(id.to_string()), open(dir.path(), id));
+    let raft = builder(1).start().await.unwrap();
+    let (backup, _) = raft.backup(Vec::new()).await.unwrap();
+    raft.execute(insert("lost")).await.unwrap();
+    let original = client([raft]);
+    let mut feed = original.feed(None);
+    assert_eq!(feed.next(after(0)).await.unwrap(), 1);
+    assert_eq!(original.feed(feed.origin()).next(after(0)).await, Ok(1));
+
+    let restored = client([builder(2).restore(Cursor::new(backup)).start().await.unwrap()]);
+    assert_eq!(restored.feed(feed.origin()).next(after(1)).await, Err(ClientError::Restored));
+    assert_eq!(restored.feed(None).next(count()).await, Ok(0));
+    let other = client([builder(3).start().await.unwrap()]);
+    other.execute(insert("other")).await.unwrap();
+    let other = other.with_timeout(Duration::from_secs(2));
+    let error = other.feed(feed.origin()).next(after(0)).await.unwrap_err();
+    assert!(error.to_string().contains("belongs to another cluster"), "{error}");
+}
+
+#[tokio::test]
+async fn only_the_admin_endpoint_administers_the_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = cluster(dir.path(), 2).await;
+    let ordinary = Client::<Admin, _>::new([Link::Ordinary(cluster.node(1))]);
+    assert!(matches!(ordinary.overview().await, Err(ClientError::Rejected(_))));
+    assert!(matches!(ordinary.remove_member(2).await, Err(ClientError::Rejected(_))));
+    let misdirected = Client::<Sql<2>, _>::new([Link::Admin(cluster.node(1))]);
+    assert!(matches!(misdirected.execute(insert("a")).await, Err(ClientError::Rejected(_))));
+
+    let admin = Client::<Admin, _>::new([3, 2, 1].map(|id| Link::Admin(cluster.node(id))));
+    for to in [2, 1, 1] {
+        assert_eq!(admin.transfer_leadership(Some(to)).await, Ok(to));
+    }
+    assert!(matches!(admin.transfer_leadership(Some(9)).await, Err(ClientError::Rejected(_))));
+    while !admin.is_safe_to_stop(3).await.unwrap() {}
+    cluster.stop(3).await;
+    assert_eq!(admin.is_safe_to_stop(2).await, Ok(false));
+    let overview = admin.overview().await.unwrap();
+    assert_eq!(
+        (overview.tolerance, &overview.members[2].problems[0][..]),
+        (Some(0), "unreachable")
+    );
+    for _ in 0..2 {
+        admin.remove_member(3).await.unwrap();
+    }
+    assert_eq!(admin.overview().await.unwrap().members.len(), 2);
+    assert!(matches!(admin.remove_member(9).await, Err(ClientError::Rejected(_))));
+}
