@@ -87,3 +87,8 @@ pub use server::{
 };
 pub use state::import::HistoryHash;
 pub use telemetry::metrics;
+
+/// Compiles the code block of the guide.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/getting-started/embedding-the-server.md")]
+struct EmbeddingGuide;
