@@ -1,4 +1,4 @@
-//! Three servers with one database: one is killed, and one is away for too long.
+//! Runs the example as three processes. `crates/sqlite` tests snapshots and the rejected SQL.
 
 use std::{
     error::Error,
@@ -8,9 +8,6 @@ use std::{
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
     time::{Duration, Instant},
 };
-
-use kontiki::{Compaction, LogOptions, Raft};
-use replicated_sqlite::Database;
 
 type Done = Result<(), Box<dyn Error>>;
 
@@ -94,94 +91,23 @@ fn acknowledged_writes_survive_kill_9() -> Done {
     Ok(())
 }
 
-async fn start(id: u64, port: u64, dir: &Path) -> Result<Raft<Database>, Box<dyn Error>> {
-    let dir = dir.join(id.to_string());
-    std::fs::create_dir_all(&dir)?;
-    let little =
-        Compaction { keep_bytes: 10_000, slow_follower_bytes_max: 20_000, ..Compaction::default() };
-    let raft = Raft::builder(id, Database::open(&dir.join("state.sqlite"))?)
-        .data_dir(dir.join("raft"))
-        .bootstrap([1, 2, 3].map(|id| (id, format!("127.0.0.1:{}", port + id))))
-        .log_options(LogOptions { segment_bytes: 1 << 16, ..LogOptions::default() })
-        .compaction(little)
-        .sessions()
-        .start();
-    Ok(raft.await?)
-}
-
-#[tokio::test]
-async fn a_lagging_server_receives_a_snapshot() -> Done {
+/// The data was written by the release that implemented `StateMachine` itself, on the ports after
+/// 19100. Node 3 was killed before the last two towns, which it therefore receives as plain bytes.
+#[test]
+fn the_data_of_the_earlier_release_opens() -> Done {
     let dir = tempfile::tempdir()?;
-    let port = free_port()? + 5;
-    let first = start(1, port, dir.path()).await?;
-    let second = start(2, port, dir.path()).await?;
-    let third = start(3, port, dir.path()).await?;
-    first.propose("CREATE TABLE page (number INTEGER PRIMARY KEY, text TEXT)").await?.response?;
-    first.propose("INSERT INTO page VALUES (0, 'before')").await?.response?;
-    third.shutdown().await?;
-
-    let once = first.session().await?.number("INSERT INTO page VALUES (-1, 'once') RETURNING text");
-    first.propose_numbered(&once).await?.response?;
-    let text = "x".repeat(1000);
-    for number in 1..=400 {
-        let insert = format!("INSERT INTO page VALUES ({number}, '{text}')");
-        first.propose(insert).await?.response?;
-    }
-    let third = start(3, port, dir.path()).await?;
-    first.propose("INSERT INTO page VALUES (401, 'after')").await?.response?;
-
-    let all = "SELECT count(*), sum(length(text)), max(number) FROM page";
-    let wanted = first.read(move |database| database.query(all)).await??;
-    assert!(wanted.starts_with("403|"), "{wanted}");
-    // A read waits until this server has caught up.
-    let end = Instant::now() + Duration::from_secs(60);
-    let found = loop {
-        match third.read(move |database| (database.query(all), database.restores)).await {
-            Ok(found) => break found,
-            Err(error) if end < Instant::now() => return Err(error.into()),
-            Err(_) => {}
+    let archive = ruzstd::decoding::StreamingDecoder::new(&include_bytes!("earlier.tar.zst")[..])?;
+    tar::Archive::new(archive).unpack(dir.path())?;
+    for added in ["Fatu Hiva", "Raroia"] {
+        let start = |id| Server::start(id, 19_100, dir.path());
+        let mut servers = [start(1)?, start(2)?, start(3)?];
+        assert_eq!(servers[2].ask(&format!("INSERT INTO town VALUES ('{added}')"))?, "ok");
+        // The name of the old table is free, and must not trigger another conversion.
+        assert_eq!(servers[0].ask("CREATE TABLE IF NOT EXISTS raft (logs)")?, "ok");
+        for server in &mut servers {
+            let towns = server.ask("SELECT group_concat(name ORDER BY rowid) FROM town")?;
+            assert!(towns.starts_with("Callao,Lima,Oslo,") && towns.ends_with(added), "{towns}");
         }
-    };
-    assert_eq!(found, (Ok(wanted), 1), "its log alone could not bring it up to date");
-    // A second execution would violate the primary key.
-    assert_eq!(third.propose_numbered(&once).await?.response?, "once");
-    third.shutdown().await?;
-    let third = start(3, port, dir.path()).await?;
-    assert_eq!(third.propose_numbered(&once).await?.response?, "once");
-    for raft in [third, second, first] {
-        raft.shutdown().await?;
     }
-    Ok(())
-}
-
-#[tokio::test]
-async fn nondeterministic_or_invalid_statements_have_no_effect() -> Done {
-    let dir = tempfile::tempdir()?;
-    let raft = Raft::builder(1, Database::open(&dir.path().join("state.sqlite"))?)
-        .data_dir(dir.path().join("raft"))
-        .bootstrap([(1, "127.0.0.1:0")])
-        .sessions()
-        .log_options(LogOptions { segment_bytes: 1 << 16, ..LogOptions::default() })
-        .start()
-        .await?;
-    raft.propose("CREATE TABLE t (a UNIQUE, b DEFAULT CURRENT_TIMESTAMP)").await?.response?;
-    raft.propose("INSERT INTO t VALUES (1, 1)").await?.response?;
-    for refused in [
-        "INSERT INTO t VALUES (random(), 1)",
-        "INSERT INTO t (a) VALUES (2)",
-        "INSERT INTO t VALUES (datetime('now'), 1)",
-        "UPDATE raft SET applied = 0",
-        "PRAGMA synchronous = off",
-        "COMMIT",
-        "DELETE FROM raft_sessions",
-        "CREATE TEMP TABLE raft_sessions (key, value)",
-        "INSERT OR ROLLBACK INTO t VALUES (1, 2)",
-        "nonsense",
-    ] {
-        assert!(raft.propose(refused).await?.response.is_err(), "{refused}");
-    }
-    let count = raft.read(|database| database.query("SELECT count(*), max(b) FROM t")).await?;
-    assert_eq!(count, Ok("1|1".to_owned()));
-    raft.shutdown().await?;
     Ok(())
 }
