@@ -16,7 +16,15 @@ use std::{
 use clap::{Parser, ValueEnum};
 use tokio::runtime::Builder;
 
+use crate::with_openraft::Appends;
+
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
+
+/// The length of the log that every library retains.
+const ENTRIES_KEPT: u64 = 100_000;
+
+/// The interval between snapshots, for the state machines that need one to purge the log.
+const ENTRIES_PER_SNAPSHOT: u64 = 20_000;
 
 /// Compares the in-memory throughput of the Kontiki library and openraft.
 #[derive(Parser)]
@@ -45,7 +53,10 @@ enum Library {
     KontikiBrief,
     /// Kontiki with a typed `Application` and `Raft::execute`
     KontikiTyped,
+    /// openraft with sequential appends, its default
     Openraft,
+    /// openraft with pipelined appends
+    OpenraftPipelined,
 }
 
 impl Library {
@@ -55,7 +66,12 @@ impl Library {
             Self::KontikiBrief => "kontiki-brief",
             Self::KontikiTyped => "kontiki-typed",
             Self::Openraft => "openraft",
+            Self::OpenraftPipelined => "openraft-pipelined",
         }
+    }
+
+    fn is_baseline(self) -> bool {
+        matches!(self, Self::Openraft | Self::OpenraftPipelined)
     }
 }
 
@@ -76,10 +92,11 @@ fn main() -> ExitCode {
     ExitCode::from(u8::from(outcome.is_err()))
 }
 
-/// Alternates between the libraries, and prints the median run of each.
+/// Alternates between the libraries, and prints the median run of each. Its ratio is relative to
+/// the faster configuration of openraft.
 fn compare(args: &Args) -> Outcome {
     println!(
-        "threads callers library            ops/s   p50 us   p99 us cpu us/op switch/op errors  range"
+        "threads callers library                ops/s   p50 us   p99 us cpu us/op switch/op errors  ratio  range"
     );
     for threads in args.threads.iter().map(|count| count.get()) {
         for callers in args.callers.iter().map(|count| count.get()) {
@@ -90,11 +107,16 @@ fn compare(args: &Args) -> Outcome {
                     runs.push(run_in_child(*library, threads, callers, args.seconds)?);
                 }
             }
-            for (library, mut runs) in results {
-                runs.sort();
+            results.iter_mut().for_each(|(_, runs)| runs.sort());
+            let middle = args.rounds.get() / 2;
+            let baselines = results.iter().filter(|(library, _)| library.is_baseline());
+            let baseline = baselines.map(|(_, runs)| runs[middle].0).max().ok_or("no baseline")?;
+            for (library, runs) in results {
                 let (low, high) = (runs[0].0, runs[runs.len() - 1].0);
-                let (name, median) = (library.name(), &runs[runs.len() / 2].1);
-                println!("{threads:7} {callers:7} {name:14} {median}  {low}-{high}");
+                let (rate, median) = &runs[middle];
+                let ratio = *rate as f64 / baseline as f64;
+                let name = library.name();
+                println!("{threads:7} {callers:7} {name:18} {median} {ratio:6.2}  {low}-{high}");
             }
         }
     }
@@ -130,7 +152,10 @@ fn run(library: Library, threads: usize, callers: usize, seconds: f64) -> Outcom
             Library::Kontiki => with_kontiki::run(callers, seconds, false).await?,
             Library::KontikiBrief => with_kontiki::run(callers, seconds, true).await?,
             Library::KontikiTyped => with_typed::run(callers, seconds).await?,
-            Library::Openraft => with_openraft::run(callers, seconds).await?,
+            Library::Openraft => with_openraft::run(callers, seconds, Appends::Sequential).await?,
+            Library::OpenraftPipelined => {
+                with_openraft::run(callers, seconds, Appends::Pipelined).await?
+            }
         };
         println!("{result}");
         process::exit(0) // without waiting for the nodes to shut down

@@ -1,6 +1,6 @@
 //! A typed Kontiki application, with exactly-once execution and no performance hints.
 
-use kontiki::{Application, Context, Raft, Typed};
+use kontiki::{Application, Context, Payload, Raft, Typed};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -8,6 +8,9 @@ use crate::{
     load::{self, Caller, Measured},
     with_kontiki,
 };
+
+/// An empty command with its session header and its version.
+const PAYLOAD_BYTES: usize = 32;
 
 #[derive(Serialize, Deserialize)]
 struct Counter(u64);
@@ -27,7 +30,9 @@ impl Caller for Raft<Typed<Counter>> {
 }
 
 pub async fn run(callers: usize, seconds: f64) -> Outcome<Measured> {
-    let (leader, nodes) = with_kontiki::start([0; 3].map(Counter).map(Typed::new)).await?;
+    let machines = [0; 3].map(Counter).map(Typed::new);
+    let payload = Payload::Session(vec![0; PAYLOAD_BYTES].into());
+    let (leader, nodes) = with_kontiki::start(machines, payload).await?;
     let result = load::drive(vec![leader; callers], seconds).await?;
     for node in &nodes {
         if node.read(|counter| counter.0).await? < result.total {
