@@ -12,7 +12,6 @@
 //! ```
 
 use std::{
-    collections::BTreeSet,
     fmt,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -24,9 +23,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::{
     Applied, ProposeError, Raft, SessionCommand, SessionError, SessionId, SessionRefusal,
     StateMachine,
+    machine::sessions::COMMAND_HEAD,
     node_logic::{
         Reply,
         lifecycle::lineage::{COUNTER_BITS, Lineage, SessionOrigin, TAG_MARKER},
+        sequence_map::SequenceMap,
     },
 };
 
@@ -60,7 +61,7 @@ pub(crate) struct Sequencer {
 #[derive(Debug)]
 struct Numbers {
     next: u64,
-    unanswered: BTreeSet<u64>,
+    unanswered: SequenceMap<u64, ()>,
 }
 
 /// An outstanding sequence number. After it is dropped, the next command lets the cluster discard
@@ -236,11 +237,7 @@ impl<S: StateMachine> Raft<S> {
         patience: Duration,
         command: &NumberedCommand,
     ) -> Result<Applied<S::Response>, SessionError> {
-        if let Some(SessionCommand::Command { command, .. }) =
-            SessionCommand::decode(&command.content)
-        {
-            S::validate(&command).map_err(|error| SessionError::Invalid(Arc::new(error)))?;
-        }
+        S::validate(&command.command()).map_err(|error| SessionError::Invalid(Arc::new(error)))?;
         self.retry_numbered_until(deadline_after(patience), command).await.0
     }
 
@@ -386,7 +383,7 @@ impl<S: StateMachine> ClientSession<S> {
 
 impl Sequencer {
     pub(crate) fn new(id: SessionId, first: u64) -> Self {
-        let numbers = Numbers { next: first, unanswered: BTreeSet::new() };
+        let numbers = Numbers { next: first, unanswered: SequenceMap::default() };
         Self { id, first, numbers: Arc::new(Mutex::new(numbers)) }
     }
 
@@ -401,8 +398,8 @@ impl Sequencer {
         let mut numbers = lock(&self.numbers);
         let sequence = numbers.next;
         numbers.next = sequence.saturating_add(1);
-        numbers.unanswered.insert(sequence);
-        let lowest = numbers.unanswered.first().copied().unwrap_or(sequence);
+        numbers.unanswered.insert(sequence, ());
+        let lowest = numbers.unanswered.first().map_or(sequence, |(lowest, ())| lowest);
         drop(numbers);
         (SequenceGuard { numbers: Arc::clone(&self.numbers), sequence }, lowest)
     }
@@ -418,6 +415,11 @@ impl NumberedCommand {
         let content =
             SessionCommand::Command { session, sequence, lowest_unanswered, command }.encode();
         Self { session, sequence, content, _guard: None }
+    }
+
+    /// Returns the application's command, without the session header.
+    pub(crate) fn command(&self) -> Bytes {
+        self.content.slice(COMMAND_HEAD..)
     }
 
     /// Returns the ID of the command's session.
@@ -464,7 +466,7 @@ impl fmt::Debug for NumberedCommand {
 
 impl Drop for SequenceGuard {
     fn drop(&mut self) {
-        lock(&self.numbers).unanswered.remove(&self.sequence);
+        lock(&self.numbers).unanswered.remove(self.sequence);
     }
 }
 

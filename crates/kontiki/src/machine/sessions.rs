@@ -19,6 +19,7 @@
 //! I/O-free and deterministic: the apply thread and the simulator run the same table.
 
 mod eviction;
+mod responses;
 mod rows;
 
 use std::{collections::BTreeMap, fmt};
@@ -26,6 +27,7 @@ use std::{collections::BTreeMap, fmt};
 use kontiki_raft::{Bytes, Index};
 
 pub use eviction::SessionPolicy;
+use responses::Responses;
 use rows::{ChangedRows, HEADER, LIMITS};
 pub use rows::{SessionChanges, SessionRows};
 
@@ -123,7 +125,7 @@ impl SessionCommand {
 }
 
 /// Size of the session header that precedes the application's command.
-const COMMAND_HEAD: usize = 1 + 3 * 8;
+pub(crate) const COMMAND_HEAD: usize = 1 + 3 * 8;
 
 /// The capacity of the session table. The limits are replicated state and must be identical on all
 /// nodes.
@@ -209,7 +211,7 @@ struct Session {
     last_used: Index,
     lowest_unanswered: u64,
     /// Cached responses by sequence number, none below `lowest_unanswered`.
-    answers: BTreeMap<u64, Bytes>,
+    answers: Responses,
 }
 
 impl SessionTable {
@@ -279,7 +281,8 @@ impl SessionTable {
         let count_max = self.policy.limits.session_count_max.max(1);
         while count_max <= self.sessions.len() && self.expire_one() {}
         let id = SessionId(at.get());
-        let session = Session { last_used: at, lowest_unanswered: 1, answers: BTreeMap::new() };
+        let session =
+            Session { last_used: at, lowest_unanswered: 1, answers: Responses::default() };
         self.sessions.insert(id, session);
         self.by_use.insert(at, id);
         self.changed.mark(id, HEADER);
@@ -303,18 +306,15 @@ impl SessionTable {
         self.changed.mark(id, HEADER);
         if session.lowest_unanswered < lowest_unanswered {
             session.lowest_unanswered = lowest_unanswered;
-            while let Some(oldest) = session.answers.first_entry()
-                && *oldest.key() < lowest_unanswered
-            {
-                self.changed.mark(id, *oldest.key());
-                self.answer_bytes -= answer_cost(&oldest.remove());
-            }
+            session.answers.remove_below(lowest_unanswered, |sequence, answer| {
+                self.changed.mark(id, sequence);
+                self.answer_bytes -= answer_cost(answer);
+            });
         }
         if sequence < session.lowest_unanswered {
             return SessionStep::Refused(SessionRefusal::Answered);
         }
-        let is_newest = session.answers.last_key_value().is_none_or(|(last, _)| *last < sequence);
-        match if is_newest { None } else { session.answers.get(&sequence) } {
+        match session.answers.get(sequence) {
             Some(answer) => SessionStep::Repeated(answer.clone()),
             None => SessionStep::Fresh { session: id, sequence, command },
         }
@@ -331,8 +331,10 @@ impl SessionTable {
         if let Some(session) = self.sessions.remove(&id) {
             self.by_use.remove(&session.last_used);
             self.changed.mark(id, HEADER);
-            session.answers.keys().for_each(|sequence| self.changed.mark(id, *sequence));
-            self.answer_bytes -= session.answers.values().map(answer_cost).sum::<usize>();
+            for (sequence, answer) in session.answers.iter() {
+                self.changed.mark(id, sequence);
+                self.answer_bytes -= answer_cost(answer);
+            }
         }
     }
 
@@ -361,8 +363,8 @@ impl SessionTable {
             put_u64(&mut bytes, session.last_used.get());
             put_u64(&mut bytes, session.lowest_unanswered);
             put_u64(&mut bytes, count(session.answers.len()));
-            for (sequence, answer) in &session.answers {
-                put_u64(&mut bytes, *sequence);
+            for (sequence, answer) in session.answers.iter() {
+                put_u64(&mut bytes, sequence);
                 put_u64(&mut bytes, count(answer.len()));
                 bytes.extend(answer);
             }
@@ -387,7 +389,7 @@ impl SessionTable {
             let id = SessionId(take_u64(&mut rest)?);
             let last_used = Index(take_u64(&mut rest)?);
             let lowest_unanswered = take_u64(&mut rest)?;
-            let mut answers = BTreeMap::new();
+            let mut answers = Responses::default();
             for _ in 0..take_u64(&mut rest)? {
                 let sequence = take_u64(&mut rest)?;
                 let len = usize::try_from(take_u64(&mut rest)?).ok()?;

@@ -20,7 +20,7 @@ mod promotions;
 mod recovery;
 pub(crate) mod replica;
 pub(crate) mod requests;
-mod sequence_map;
+pub(crate) mod sequence_map;
 mod session_maintenance;
 mod snapshot_scheduler;
 pub(crate) mod status;

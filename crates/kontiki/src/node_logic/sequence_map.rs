@@ -1,8 +1,8 @@
 //! An ordered map for keys that are mostly consecutive, and mostly removed in order.
 //!
-//! Request IDs, deadlines and log indexes follow this pattern. Operations then take constant time
-//! and touch adjacent memory. Other keys cost a binary search, and an insertion in the middle moves
-//! up to half of the entries.
+//! Request IDs, deadlines, log indexes and the sequence numbers that a session assigns follow this
+//! pattern. Operations then take constant time and touch adjacent memory. Other keys cost a binary
+//! search, and an insertion in the middle moves up to half of the entries.
 
 use std::{collections::VecDeque, ops::RangeInclusive};
 
@@ -20,6 +20,12 @@ const IDLE_CAPACITY: usize = 8192;
 pub(crate) trait Sequenced: Copy + Ord {
     /// A number that usually increases by one from each key to the next. It affects only speed.
     fn number(self) -> u64;
+}
+
+impl Sequenced for u64 {
+    fn number(self) -> u64 {
+        self
+    }
 }
 
 impl Sequenced for RequestId {
@@ -90,7 +96,20 @@ impl<K: Sequenced, V> SequenceMap<K, V> {
         None
     }
 
+    #[inline]
     pub(crate) fn remove(&mut self, key: K) -> Option<V> {
+        // Usually no slot is vacant and the oldest key is removed, which needs no cleanup.
+        if 1 < self.len
+            && self.len == self.slots.len()
+            && let Some((_, value)) = self.slots.pop_front_if(|(first, _)| *first == key)
+        {
+            self.len -= 1;
+            return value;
+        }
+        self.remove_and_compact(key)
+    }
+
+    fn remove_and_compact(&mut self, key: K) -> Option<V> {
         let at = self.search(key).ok()?;
         let value = self.slots[at].1.take()?;
         self.len -= 1;
@@ -117,6 +136,7 @@ impl<K: Sequenced, V> SequenceMap<K, V> {
         self.slots.iter_mut().filter_map(|(key, value)| Some((*key, value.as_mut()?)))
     }
 
+    #[inline]
     fn search(&self, key: K) -> Result<usize, usize> {
         let Some((first, _)) = self.slots.front() else { return Err(0) };
         if key < *first {

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     Applied, FeatureLevelTooLow, Leadership, NumberedCommand, ProposeError, Raft, ReadError,
     Rejection, Retry, SessionError, SessionId,
-    api::client_session::{DEFAULT_TIMEOUT, Sequencer, deadline_after},
+    api::client_session::{DEFAULT_TIMEOUT, SequenceGuard, Sequencer, deadline_after},
 };
 
 /// A timeout while opening a session. The command itself has not been proposed.
@@ -97,12 +97,31 @@ impl Client {
         self.session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn number(&self, command: &Bytes) -> Option<NumberedCommand> {
-        self.session().as_ref().map(|session| session.number(command.clone()))
+    /// Returns `None` if no session is open.
+    fn reserve(&self) -> Option<Reservation> {
+        self.session().as_ref().map(Reservation::new)
     }
 
     fn on_expired(&self, id: SessionId) {
         self.session().take_if(|session| session.id == id);
+    }
+}
+
+/// A sequence number for one command. The cluster caches the response until this is dropped.
+struct Reservation {
+    session: SessionId,
+    guard: SequenceGuard,
+    lowest_unanswered: u64,
+}
+
+impl Reservation {
+    fn new(sequencer: &Sequencer) -> Self {
+        let (guard, lowest_unanswered) = sequencer.begin();
+        Self { session: sequencer.id, guard, lowest_unanswered }
+    }
+
+    fn number(&self, command: Bytes) -> NumberedCommand {
+        NumberedCommand::new(self.session, self.guard.sequence, self.lowest_unanswered, command)
     }
 }
 
@@ -137,13 +156,16 @@ impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
         command: A::Command,
     ) -> Result<A::Response, ExecuteError> {
         let deadline = deadline_after(timeout);
-        let command = self.admit(command, deadline).await?;
+        let mut command = self.admit(command, deadline).await?;
         loop {
-            let numbered = self.number(&command, deadline).await?;
+            let reservation = self.reserve(deadline).await?;
+            // This frees the encoder's buffer, so that a waiting caller holds only one copy.
+            let numbered = reservation.number(command);
             let (result, is_first) = self.retry_numbered_until(deadline, &numbered).await;
             if matches!(result, Err(SessionError::Expired)) {
                 self.client().on_expired(numbered.session());
                 if is_first {
+                    command = numbered.command();
                     continue; // no attempt was applied
                 }
             }
@@ -223,22 +245,19 @@ impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
         Ok(())
     }
 
-    async fn number(
-        &self,
-        command: &Bytes,
-        deadline: Instant,
-    ) -> Result<NumberedCommand, ExecuteError> {
+    /// Reserves a sequence number in the shared session, which is opened if necessary.
+    async fn reserve(&self, deadline: Instant) -> Result<Reservation, ExecuteError> {
         let client = self.client();
-        if let Some(numbered) = client.number(command) {
-            return Ok(numbered);
+        if let Some(reservation) = client.reserve() {
+            return Ok(reservation);
         }
         let opening = timeout_at(deadline, client.opening.lock()).await;
         let _opening = opening.map_err(|_| UNAVAILABLE)?;
-        if let Some(numbered) = client.number(command) {
-            return Ok(numbered);
+        if let Some(reservation) = client.reserve() {
+            return Ok(reservation);
         }
         let session = self.new_session(deadline).await?;
-        Ok(client.session().insert(session).number(command.clone()))
+        Ok(Reservation::new(client.session().insert(session)))
     }
 
     async fn new_session(&self, deadline: Instant) -> Result<Sequencer, SessionError> {

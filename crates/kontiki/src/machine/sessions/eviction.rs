@@ -88,7 +88,8 @@ impl SessionTable {
             if excess == 0 || evictions.len() == EVICTIONS_MAX {
                 break;
             }
-            let bytes: usize = self.sessions[&session].answers.values().map(answer_cost).sum();
+            let answers = self.sessions[&session].answers.iter();
+            let bytes: usize = answers.map(|(_, answer)| answer_cost(answer)).sum();
             // Closing a session without responses frees nothing, and may lose a prepared command.
             if 0 < bytes {
                 excess = excess.saturating_sub(bytes);

@@ -7,12 +7,13 @@
 //!        id      │ sequence                 the cached response
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use kontiki_raft::{Bytes, Index};
 
 use super::{
-    Session, SessionId, SessionLimits, SessionPolicy, SessionTable, answer_cost, put_u64, take_u64,
+    Responses, Session, SessionId, SessionLimits, SessionPolicy, SessionTable, answer_cost,
+    put_u64, take_u64,
 };
 
 /// All stored rows of a session table, as keys and values in any order.
@@ -66,7 +67,8 @@ impl SessionTable {
                 }
                 (_, HEADER) => {
                     let last_used = Index(take_u64(&mut rest)?);
-                    let (lowest_unanswered, answers) = (take_u64(&mut rest)?, BTreeMap::new());
+                    let lowest_unanswered = take_u64(&mut rest)?;
+                    let answers = Responses::default();
                     table.by_use.insert(last_used, id);
                     table.sessions.insert(id, Session { last_used, lowest_unanswered, answers });
                 }
@@ -106,7 +108,7 @@ impl SessionTable {
             put_u64(&mut value, session.last_used.get());
             put_u64(&mut value, session.lowest_unanswered);
         } else {
-            value.extend_from_slice(self.sessions.get(&id)?.answers.get(&sequence)?);
+            value.extend_from_slice(self.sessions.get(&id)?.answers.get(sequence)?);
         }
         Some(value)
     }
@@ -114,6 +116,8 @@ impl SessionTable {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
 
     use super::*;
