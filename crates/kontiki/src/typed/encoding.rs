@@ -7,7 +7,7 @@
 //!   statement   C1 │ 2 │ version (4) │ node ID (8) │ answered query (8) │ is a query (1)
 //!   raise       C1 │ 3 │ version (4)
 //!   snapshot    C1 │ 4 │ version (4) │ value │ release (4)
-//!   response    value, or C1 │ the reason for an abort, in UTF-8
+//!   response    value, or C1 │ 1 │ the reason for an abort, in UTF-8
 //! ```
 //!
 //! Integers are little-endian. Values are MessagePack with the names of fields and variants, so
@@ -36,6 +36,9 @@ const COMMAND: u8 = 1;
 const STATEMENT: u8 = 2;
 const RAISE: u8 = 3;
 const SNAPSHOT: u8 = 4;
+
+/// A value that starts with C1 is `Some(None)` or `Some(())`, and has no second byte.
+const ABORTED: [u8; 2] = [MAGIC, 1];
 
 /// Most commands fit, which avoids reallocation.
 const CAPACITY: usize = 512;
@@ -199,11 +202,11 @@ pub(super) fn response<T: Serialize + DeserializeOwned>(response: &T) -> Bytes {
 }
 
 pub(super) fn aborted(reason: &str) -> Bytes {
-    [&[MAGIC], reason.as_bytes()].concat().into()
+    [&ABORTED, reason.as_bytes()].concat().into()
 }
 
 pub(super) fn decode_aborted(bytes: &[u8]) -> Option<String> {
-    Some(String::from_utf8_lossy(bytes.strip_prefix(&[MAGIC])?).into_owned())
+    Some(String::from_utf8_lossy(bytes.strip_prefix(&ABORTED)?).into_owned())
 }
 
 pub(super) fn decode_response<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
