@@ -8,7 +8,7 @@ use std::{
 
 use kontiki_raft::Bytes;
 use tokio::{
-    sync::{Semaphore, watch},
+    sync::{RwLock, Semaphore, watch},
     time::{Instant, timeout_at},
 };
 
@@ -79,7 +79,7 @@ pub(crate) struct Client {
     pub(super) negotiation: watch::Receiver<Negotiation>,
     session: Mutex<Option<Sequencer>>,
     /// Lets concurrent callers share one new session.
-    opening: tokio::sync::Mutex<()>,
+    opening: RwLock<()>,
     pub(crate) queries: Arc<Semaphore>,
 }
 
@@ -88,7 +88,7 @@ impl Client {
         Self {
             negotiation,
             session: Mutex::default(),
-            opening: tokio::sync::Mutex::default(),
+            opening: RwLock::default(),
             queries: Arc::new(Semaphore::new(QUERIES_MAX)),
         }
     }
@@ -251,7 +251,12 @@ impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
         if let Some(reservation) = client.reserve() {
             return Ok(reservation);
         }
-        let opening = timeout_at(deadline, client.opening.lock()).await;
+        // All waiters continue together. With a mutex, each would wait for its turn on a busy runtime.
+        drop(timeout_at(deadline, client.opening.read()).await.map_err(|_| UNAVAILABLE)?);
+        if let Some(reservation) = client.reserve() {
+            return Ok(reservation);
+        }
+        let opening = timeout_at(deadline, client.opening.write()).await;
         let _opening = opening.map_err(|_| UNAVAILABLE)?;
         if let Some(reservation) = client.reserve() {
             return Ok(reservation);
