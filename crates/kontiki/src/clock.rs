@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki_raft::Timestamp;
+pub use kontiki_raft::Timestamp;
 use tokio::time::Instant;
 
 use crate::platform;

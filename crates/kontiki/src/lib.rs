@@ -1,61 +1,74 @@
 //! An embeddable Raft library for replicated, durable, fault-tolerant state machines.
 //!
-//! Implement [`StateMachine`] and run one [`Raft`] node per server. The cluster stays available
-//! while a majority of its voters are running, and acknowledged writes survive a simultaneous power
-//! failure on all nodes. [`Raft::propose`] replicates a command and [`Raft::read`] performs a
-//! linearizable read. Both work on any node.
+//! Run one [`Raft`] node per server. The cluster stays available while a majority of its voters are
+//! running, and acknowledged writes survive a simultaneous power failure on all nodes. Commands and
+//! linearizable reads work on any node.
+//!
+//! # A counter
+//!
+//! With the `serde` feature, an [`Application`] is a serde type with a deterministic `apply`
+//! function. The library supplies the log, the network, snapshots and exactly-once execution.
 //!
 //! ```
-//! use std::io;
+//! use kontiki::{Application, Context, Raft, Typed};
 //!
-//! use kontiki::{Command, EntryId, LogOptions, Raft, StateMachine};
-//!
-//! #[derive(Default)]
+//! #[derive(Default, serde::Serialize, serde::Deserialize)]
 //! struct Counter(u64);
 //!
-//! impl StateMachine for Counter {
+//! impl Application for Counter {
+//!     type Command = u64;
 //!     type Response = u64;
-//!     type Snapshot = Vec<u8>;
 //!
-//!     fn apply(&mut self, command: Command<'_>) -> u64 {
-//!         self.0 += command.data.len() as u64;
+//!     fn apply(&mut self, step: u64, _: &Context) -> u64 {
+//!         self.0 = self.0.wrapping_add(step);
 //!         self.0
-//!     }
-//!
-//!     fn snapshot(&mut self) -> io::Result<Vec<u8>> {
-//!         Ok(self.0.to_string().into_bytes())
-//!     }
-//!
-//!     fn restore(&mut self, _: EntryId, from: &mut dyn io::Read) -> io::Result<()> {
-//!         self.0 = io::read_to_string(from)?.parse().map_err(io::Error::other)?;
-//!         Ok(())
 //!     }
 //! }
 //!
 //! #[tokio::main(flavor = "current_thread")]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let dir = tempfile::tempdir()?;
-//!     let raft = Raft::builder(1, Counter::default())
+//!     let raft = Raft::builder(1, Typed::new(Counter::default()))
 //!         .data_dir(dir.path())
 //!         .bootstrap([(1, "127.0.0.1:0")]) // one entry per initial voter
-//!         .log_options(LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() })
 //!         .start()
 //!         .await?;
-//!
-//!     let applied = raft.propose("four").await?;
-//!     assert_eq!(applied.response, 4);
+//!     assert_eq!(raft.execute(4).await?, 4);
 //!     assert_eq!(raft.read(|counter| counter.0).await?, 4);
-//!
-//!     raft.shutdown().await?;
-//!     Ok(())
+//!     Ok(raft.shutdown().await?)
 //! }
 //! ```
 //!
+//! # A database
+//!
+//! To keep the state in SQLite or redb, implement [`db::Transactional`] instead. Its commands, queries
+//! and migrations use the database's own transactions. The [guide](guides::databases) has a complete
+//! program. For any other state, or for commands that are bytes, implement [`StateMachine`].
+//!
+//! # A cluster
+//!
+//! Give every node the same [seeds](Builder::seeds). The nodes then bootstrap a cluster, join it, or
+//! replace their lost data, as needed. Programs in other processes use a [`remote::Client`].
+//!
+//! ```
+//! use kontiki::{Raft, StartError, StateMachine};
+//!
+//! async fn start<S: StateMachine>(machine: S, address: &str) -> Result<Raft<S>, StartError> {
+//!     let seeds = ["10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"];
+//!     Raft::joiner(machine).data_dir("data").listen(address).seeds(seeds).start().await
+//! }
+//! ```
+//!
+//! # A test
+//!
+//! A [`testing::Cluster`] runs real nodes in one process, which a test can stop, partition and
+//! upgrade. The `kontiki-sim` crate runs your application under thousands of injected faults, and
+//! reproduces each failure from its seed. The [guide](guides::testing) shows both.
+//!
 //! # Features
 //!
-//! - `serde`: `Application` and `Typed`, which supply the encoding, snapshots and exactly-once
-//!   execution for serde types. Most applications should start there.
-//! - `testing`: an in-process cluster, and conformance suites for custom logs and transports.
+//! - `serde`: typed applications, in memory or on a database, and remote clients.
+//! - `testing`: an in-process cluster, and conformance suites for logs, transports and databases.
 //! - `tls`: mutual TLS between peers.
 //!
 //! # Architecture
@@ -80,101 +93,64 @@
 //! By default, peer traffic is neither encrypted nor authenticated. Enable the `tls` feature and call `Builder::tls` to use
 //! mutual TLS, or keep the peer port on a private network.
 
+#![cfg_attr(
+    not(all(feature = "serde", feature = "testing")),
+    expect(rustdoc::broken_intra_doc_links, reason = "the front page links to optional items")
+)]
+
 mod api;
 pub mod backup;
-mod clock;
+pub mod clock;
 pub mod codec;
 #[cfg(feature = "serde")]
 pub mod db;
 mod error;
+pub mod groups;
 #[cfg(any(doc, doctest))]
 pub mod guides;
+pub mod health;
 mod machine;
 mod metrics;
 mod multi;
 #[doc(hidden)]
 pub mod node_logic;
 mod platform;
+pub mod protocol;
 #[cfg(feature = "serde")]
 pub mod remote;
 mod runtime;
+pub mod session;
 mod standalone;
+pub mod state;
 mod state_kind;
-mod storage;
+pub mod storage;
 mod targets;
 #[cfg(feature = "testing")]
 pub mod testing;
-mod transport;
+pub mod transport;
 #[cfg(feature = "serde")]
 mod typed;
 
-pub use api::async_machine::{AsyncStateMachine, BlockOn};
-pub use api::builder::Builder;
-pub use api::client_session::{ClientSession, NumberedCommand};
-pub use api::feature_levels::{FeatureLevelTooLow, FeatureLevels, LevelStatement};
-pub use api::handle::Raft;
-pub use api::leadership::Leadership;
-pub use api::witness::Witness;
-pub use clock::{BoxFuture, Clock, MonotonicClock};
+pub use api::{builder::Builder, handle::Raft, leadership::Leadership, witness::Witness};
 pub use error::{
-    Fault, LogFailure, ProposeError, ReadError, Retry, SessionError, SnapshotError, StartError,
-    TransferError, with_causes,
-};
-pub use error::{discover::DiscoverError, fence::Fence};
-pub use kontiki_disk::{
-    Disk, DiskError, DiskFile, DiskLock, DiskSpace, MemoryDisk, RealDisk, SmallFile,
-};
-pub use kontiki_log::shared::{GroupId, HostId};
-pub use kontiki_log::{
-    ForceReport, ForceRequest, Identity, IdentityRequest, KnownPeers, LogError, LogOptions,
-    OnDamage, SnapshotView, begin_after, force_single_member, force_single_member_with,
+    Fault, ProposeError, ReadError, Retry, SnapshotError, StartError, TransferError, fence::Fence,
+    with_causes,
 };
 pub use kontiki_raft::{
-    AppendEntries, AppendEntriesReply, AppendResult, Body, Bytes, Change, ChangeError, ChangeSet,
-    Config, ConfigError, Entry, EntryId, Envelope, Extension, HardState, Health, Index, Member,
-    MemberHealth, MemberRole, Membership, Message, NodeId, Payload, Problem, ProgressState,
-    ProgressStatus, Promotion, Proposal, ProposalId, Purpose, ReadMode, Readmission, Recovered,
-    Redundancy, Rejection, Report, RequestVote, RequestVoteReply, RestoreError, Role, Round,
-    Session, Slowness, SnapshotMeta, SoftState, StoreId, Term, Timestamp, Tolerance, VoteKind,
-    WriteBatch,
+    Bytes, Change, ChangeError, ChangeSet, Config, ConfigError, EntryId, Index, Member, MemberRole,
+    Membership, NodeId, ReadMode, Rejection, Role, Term,
 };
 #[cfg(feature = "tls")]
 pub use kontiki_tls as tls;
-pub use machine::applied_hash::AppliedHash;
-pub use machine::durable_log::DurableLog;
-pub use machine::session_batch::SessionBatch;
-pub use machine::sessions::{
-    SessionChanges, SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionResponse,
-    SessionRows, SessionStep, SessionTable,
-};
-pub use machine::{Batch, Command, SnapshotWriter, StateHash, StateMachine};
-pub use metrics::entry_timing::EntryTimes;
-pub use multi::{
-    GroupError, Host, HostBuilder, HostEvent, HostEvents, HostStatus, Machines, PeerStatus,
-    Placement, RecoveryReport,
-};
-pub use node_logic::compaction::Compaction;
-pub use node_logic::event::{Action, Answer, Event, RequestId};
-pub use node_logic::replica::Replica;
-pub use node_logic::status::{NodeIdentity, Status};
-pub use node_logic::transfer::outgoing::Backlog;
+pub use machine::{Batch, Command, SnapshotWriter, StateMachine};
+pub use node_logic::{compaction::Compaction, status::Status};
 pub use runtime::request::Applied;
-pub use storage::log_store::{FileLog, LogReader, LogStore, LogWriter, OpenedLog, Upkeep};
-pub use storage::snapshot_store::{
-    CHUNK_BYTES_MAX, Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore,
-    SnapshotTransfer,
-};
-pub use storage::{memory_log::MemoryLog, recovered::RecoveredBuilder};
-pub use transport::channel::ChannelTransport;
-pub use transport::isolation::Isolation;
-pub use transport::tcp::{Discovered, TcpTransport, discover};
-pub use transport::{
-    Closed, Inbox, KnownStores, Lane, Links, Local, PeerBacklog, PeerTraffic, StoreCheck,
-    Transport, message_bytes,
-};
 #[cfg(feature = "serde")]
-pub use typed::{
-    Application, Context, ExecuteError, StoredState, Typed, TypedResponse, TypedSnapshot,
+pub use typed::{Application, Context, ExecuteError, Typed};
+// The items of these modules are documented there, and also have a path at the root.
+#[doc(no_inline)]
+pub use {
+    clock::*, groups::*, health::*, protocol::*, session::*, state::*, storage::*, transport::*,
 };
 
 /// The path of [`node_logic`] in earlier releases.

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use syn::{
-    Attribute, ImplItemFn, Item, ItemMod, ItemUse, Macro, UseTree, Visibility,
+    Attribute, Ident, ImplItemFn, Item, ItemMod, ItemUse, Macro, UseTree, Visibility,
     visit::{self, Visit},
 };
 
@@ -31,7 +31,10 @@ pub struct Import {
 pub fn imports(src: &str, files: &[File]) -> BTreeSet<Import> {
     let mut scanner = Scanner { src, files, ..Scanner::default() };
     scanner.scan_file("lib");
-    let Scanner { references, reexports, top_level, .. } = scanner;
+    let Scanner { references, mut reexports, top_level, globbed, mut exports, .. } = scanner;
+    for module in globbed {
+        reexports.extend(exports.remove(&module).unwrap_or_default());
+    }
     let resolve = |Import { from, to }| match reexports.get(&to) {
         Some(origin) => top_level.contains(origin).then(|| Import { from, to: origin.clone() }),
         None => Some(Import { from, to }),
@@ -47,6 +50,12 @@ struct Scanner<'a> {
     top_level: BTreeSet<String>,
     /// The first path segment of each name that the crate root imports.
     reexports: BTreeMap<String, String>,
+    /// The modules whose names the crate root imports with a glob.
+    globbed: Vec<String>,
+    /// The public names of each top-level module, and the module or crate that they come from.
+    exports: BTreeMap<String, BTreeMap<String, String>>,
+    /// Whether the current `use` item is public.
+    is_public: bool,
     references: Vec<Import>,
 }
 
@@ -73,16 +82,31 @@ impl Scanner<'_> {
         }
     }
 
+    /// Records a public name of a top-level module. Without an `origin`, it is the module's own.
+    fn export(&mut self, name: &Ident, origin: Option<&String>) {
+        if let [module] = &self.module[..] {
+            let exports = self.exports.entry(module.clone()).or_default();
+            exports.insert(name.to_string(), origin.unwrap_or(module).clone());
+        }
+    }
+
     fn scan_use(&mut self, tree: &UseTree, prefix: &[String]) {
         let extend = |segment: &dyn ToString| [prefix, &[segment.to_string()]].concat();
         let (path, name) = match tree {
             UseTree::Path(it) => return self.scan_use(&it.tree, &extend(&it.ident)),
             UseTree::Group(it) => return it.items.iter().for_each(|it| self.scan_use(it, prefix)),
+            UseTree::Glob(_) if self.module.is_empty() => {
+                return self.globbed.extend(prefix.last().cloned());
+            }
             UseTree::Glob(_) => return self.record(&extend(&"*")),
             UseTree::Name(it) => (extend(&it.ident), &it.ident),
             UseTree::Rename(it) => (extend(&it.ident), &it.rename),
         };
         self.record(&path);
+        if self.is_public {
+            let origin = path.iter().find(|it| *it != "crate").filter(|it| *it != "self");
+            self.export(name, origin);
+        }
         if self.module.is_empty()
             && let Some(origin) = path.into_iter().find(|it| it != "crate" && it != "self")
         {
@@ -100,6 +124,17 @@ impl Visit<'_> for Scanner<'_> {
             Item::Use(it) => &it.attrs,
             _ => &[],
         };
+        let definition = match item {
+            Item::Enum(it) => Some((&it.vis, &it.ident)),
+            Item::Fn(it) => Some((&it.vis, &it.sig.ident)),
+            Item::Struct(it) => Some((&it.vis, &it.ident)),
+            Item::Trait(it) => Some((&it.vis, &it.ident)),
+            Item::Type(it) => Some((&it.vis, &it.ident)),
+            _ => None,
+        };
+        if let Some((Visibility::Public(_), name)) = definition {
+            self.export(name, None);
+        }
         if !is_test_only(attributes) {
             visit::visit_item(self, item);
         }
@@ -122,6 +157,7 @@ impl Visit<'_> for Scanner<'_> {
     }
 
     fn visit_item_use(&mut self, item: &ItemUse) {
+        self.is_public = matches!(item.vis, Visibility::Public(_));
         self.scan_use(&item.tree, &[]);
     }
 

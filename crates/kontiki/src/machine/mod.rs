@@ -21,6 +21,46 @@ use crate::{Builder, DurableLog, SessionBatch, SessionRows};
 /// [`apply`](Self::apply), [`snapshot`](Self::snapshot) and [`restore`](Self::restore). A
 /// persistent one also overrides [`durable_applied`](Self::durable_applied) and
 /// [`apply_batch`](Self::apply_batch).
+///
+/// ```
+/// use std::io;
+///
+/// use kontiki::{Command, EntryId, Raft, StateMachine, storage::MemoryLog};
+///
+/// #[derive(Default)]
+/// struct Length(usize);
+///
+/// impl StateMachine for Length {
+///     type Response = usize;
+///     type Snapshot = Vec<u8>;
+///
+///     fn apply(&mut self, command: Command<'_>) -> usize {
+///         self.0 += command.data.len();
+///         self.0
+///     }
+///
+///     fn snapshot(&mut self) -> io::Result<Vec<u8>> {
+///         Ok(self.0.to_string().into_bytes())
+///     }
+///
+///     fn restore(&mut self, _: EntryId, from: &mut dyn io::Read) -> io::Result<()> {
+///         self.0 = io::read_to_string(from)?.parse().map_err(io::Error::other)?;
+///         Ok(())
+///     }
+/// }
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let raft = Raft::builder(1, Length::default())
+///     .log_store(MemoryLog::new()) // use `data_dir` for durability
+///     .bootstrap([(1, "127.0.0.1:0")])
+///     .start()
+///     .await?;
+/// assert_eq!(raft.propose("four").await?.response, 4);
+/// assert_eq!(raft.read(|length| length.0).await?, 4);
+/// # Ok(())
+/// # }
+/// ```
 #[doc(alias = "FSM")]
 pub trait StateMachine: Send + 'static {
     /// The value that [`Raft::propose`](crate::Raft::propose) returns to the caller. It is not

@@ -1,4 +1,7 @@
-//! The transport traits, and the inbox through which a transport delivers messages.
+//! The network between the nodes.
+//!
+//! A node uses a [`TcpTransport`] unless you pass another [`Transport`]. See the
+//! [guide](crate::guides::storage_and_transports).
 //!
 //! Messages may be lost, delayed, duplicated or reordered. They must not be altered or delivered to
 //! the wrong node.
@@ -23,11 +26,16 @@ pub(crate) mod guard;
 pub(crate) mod isolation;
 pub(crate) mod tcp;
 
-use crate::{
-    AppliedHash, Backlog, BoxFuture, DiscoverError, Discovered, Fault, Fence, Isolation,
-    ProposeError, SnapshotStore, SnapshotTransfer, error::with_causes,
-    node_logic::lifecycle::enroll::Enrollment,
+pub use self::{
+    channel::ChannelTransport,
+    isolation::Isolation,
+    tcp::{Discovered, TcpTransport, discover},
 };
+use crate::{
+    AppliedHash, BoxFuture, Fault, Fence, ProposeError, SnapshotStore, SnapshotTransfer,
+    error::with_causes, node_logic::lifecycle::enroll::Enrollment,
+};
+pub use crate::{error::discover::DiscoverError, node_logic::transfer::outgoing::Backlog};
 
 /// The span for all log events of a group.
 pub(crate) fn group_span(group: &str) -> Span {
@@ -68,7 +76,7 @@ pub trait Transport: fmt::Debug + Send + 'static {
         address: &'a str,
         patience: Duration,
     ) -> BoxFuture<'a, Result<Discovered, DiscoverError>> {
-        Box::pin(crate::discover(peers, address, patience))
+        Box::pin(discover(peers, address, patience))
     }
 }
 

@@ -25,7 +25,12 @@ const SERVER_LAYERS: &[&str] = &[
 ];
 
 const LIBRARY_LAYERS: &[&str] = &[
-    // These two only re-export items, and nothing may import them.
+    // These only re-export items, and nothing may import them.
+    "groups",
+    "health",
+    "protocol",
+    "session",
+    "state",
     "host_parts",
     "host",
     "testing",
@@ -77,13 +82,15 @@ fn library_layers_import_only_lower_layers() {
 /// Checks a small crate in which `code` is the module `state::auth`.
 fn violations_of(code: &str) -> Vec<String> {
     let root = "mod api {} mod state; mod net {} mod misc {} \
+                mod status { pub use crate::api::Lease; } mod tasks { pub struct Job; } \
+                pub use {status::*, tasks::*}; \
                 pub use api::{kv::Put, Get as Range}; pub use kontiki_tls as tls;";
     let sources = [("lib", root), ("state/mod", "mod auth;"), ("state/auth", code)];
-    violations(
-        SRC,
-        SERVER_LAYERS,
-        &sources.map(|(stem, text)| File { path: format!("{SRC}/{stem}.rs"), text: text.into() }),
-    )
+    let files =
+        sources.map(|(stem, text)| File { path: format!("{SRC}/{stem}.rs"), text: text.into() });
+    let mut found = violations(SRC, SERVER_LAYERS, &files);
+    found.retain(|it| it.starts_with("state::auth"));
+    found
 }
 
 #[test]
@@ -92,12 +99,14 @@ fn upward_imports_are_found_in_every_form() {
         "use crate::{net::Socket, api::{self, kv}};",
         "use super::{super::api::kv};",
         "use crate::Put;",
+        "use crate::Lease;",
         "fn f(_: Vec<crate::Range>) {}",
         "fn f() { assert!(crate::api::is_ready()); }",
         "#[cfg(test)] mod tests; use crate::api::*;",
     ] {
         assert_eq!(violations_of(code), ["state::auth imports api"], "{code}");
     }
+    assert_eq!(violations_of("use crate::Job;"), ["state::auth imports tasks"]);
     assert_eq!(violations_of("use crate::*;"), ["state::auth imports *"]);
     assert_eq!(violations_of("use crate::misc;"), ["state::auth imports misc"]);
 }

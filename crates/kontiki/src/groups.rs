@@ -1,0 +1,10 @@
+//! Many Raft groups in one process, which share one log, one port and a few threads.
+//!
+//! Start at [`Host`]. See the [guide](crate::guides::multiple_groups).
+
+pub use kontiki_log::shared::{GroupId, HostId};
+
+pub use crate::multi::{
+    GroupError, Host, HostBuilder, HostEvent, HostEvents, HostStatus, Machines, PeerStatus,
+    Placement, RecoveryReport,
+};
