@@ -1,12 +1,16 @@
 //! Rejects the SQL whose effects would differ between nodes, or depend on batch boundaries.
 
-use std::sync::{
-    Arc, Mutex, MutexGuard, PoisonError,
-    atomic::{AtomicBool, Ordering::Relaxed},
+use std::{
+    cell::Cell,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use rusqlite::{
     Connection, Error, OptionalExtension as _,
+    config::DbConfig,
     functions::{Context, FunctionFlags},
     hooks::{Action, AuthAction, AuthContext, Authorization},
     params_from_iter,
@@ -65,8 +69,21 @@ const HARMLESS_PRAGMAS: [&str; 9] = [
 const DEFERRED_TABLE: &str = "SELECT name FROM sqlite_schema
     WHERE type = 'table' AND sql LIKE '%deferrable%initially%deferred%' ORDER BY name";
 
+/// Each table, a table that it references, and whether a deletion there changes it.
+const FOREIGN_KEYS: &str =
+    "SELECT child.name, key.\"table\", on_delete NOT IN ('NO ACTION', 'RESTRICT')
+    FROM sqlite_schema AS child, pragma_foreign_key_list(child.name) AS key
+    WHERE child.type = 'table' ORDER BY 1, 2";
+
+const LIBRARY_TABLE: &str = "the table _kontiki belongs to the library";
+const LAST_ROWID: &str = "the largest rowid is reserved; use a smaller key";
+
 /// The hooks of the connection that applies commands.
-pub(crate) struct Guard(Arc<Shared>);
+pub(crate) struct Guard {
+    shared: Arc<Shared>,
+    /// Whether any table has AUTOINCREMENT. `None` until this transaction has looked.
+    has_sequences: Cell<Option<bool>>,
+}
 
 #[derive(Default)]
 struct Shared {
@@ -82,6 +99,7 @@ struct Findings {
     denial: Option<&'static str>,
     has_last_rowid: bool,
     has_changed_tables: bool,
+    dropped_tables: Vec<String>,
 }
 
 impl Shared {
@@ -93,8 +111,10 @@ impl Shared {
 impl Guard {
     pub(crate) fn install(connection: &mut Connection) -> rusqlite::Result<Self> {
         override_functions(connection)?;
-        let guard = Self(Arc::default());
-        let shared = Arc::clone(&guard.0);
+        // Protects the internal tables of full-text indexes.
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
+        let guard = Self { shared: Arc::default(), has_sequences: Cell::new(None) };
+        let shared = Arc::clone(&guard.shared);
         connection.authorizer(Some(move |context: AuthContext<'_>| {
             if shared.is_trusted.load(Relaxed) {
                 return Authorization::Allow;
@@ -104,14 +124,17 @@ impl Guard {
                 context.action,
                 AuthAction::CreateTable { .. } | AuthAction::AlterTable { .. }
             );
+            if let AuthAction::DropTable { table_name } = context.action {
+                findings.dropped_tables.push(table_name.to_owned());
+            }
             let Some(reason) = denial(context) else { return Authorization::Allow };
             findings.denial = Some(reason);
             Authorization::Deny
         }))?;
         // After an ignored `OR ROLLBACK`, a later statement would otherwise commit by itself.
-        let shared = Arc::clone(&guard.0);
+        let shared = Arc::clone(&guard.shared);
         connection.commit_hook(Some(move || !shared.is_trusted.load(Relaxed)))?;
-        let shared = Arc::clone(&guard.0);
+        let shared = Arc::clone(&guard.shared);
         connection.update_hook(Some(move |action, _: &str, _: &str, rowid| {
             if rowid == i64::MAX && action != Action::SQLITE_DELETE {
                 shared.findings().has_last_rowid = true;
@@ -122,22 +145,23 @@ impl Guard {
 
     /// Runs statements of the library, which are not restricted.
     pub(crate) fn trusted<T>(&self, run: impl FnOnce() -> T) -> T {
-        self.0.is_trusted.store(true, Relaxed);
+        self.shared.is_trusted.store(true, Relaxed);
         let result = run();
-        self.0.is_trusted.store(false, Relaxed);
+        self.shared.is_trusted.store(false, Relaxed);
         result
     }
 
     pub(crate) fn reset(&self) {
-        *self.0.findings() = Findings::default();
+        *self.shared.findings() = Findings::default();
+        self.has_sequences.set(None);
     }
 
     /// Returns the result of the command that has just ended with `error`.
     pub(crate) fn check(&self, tx: &Connection, error: Option<Error>) -> rusqlite::Result<()> {
-        let findings = std::mem::take(&mut *self.0.findings());
+        let findings = std::mem::take(&mut *self.shared.findings());
         // The next rowid would be random, or AUTOINCREMENT would report a full disk.
         if findings.has_last_rowid {
-            return Err(rejection("the largest rowid is reserved; use a smaller key"));
+            return Err(rejection(LAST_ROWID));
         }
         match (error, findings.denial) {
             (Some(error), Some(reason)) if is_deterministic(&error) => {
@@ -149,17 +173,53 @@ impl Guard {
         if tx.is_autocommit() {
             return Err(rejection("a failed statement has rolled back the command"));
         }
-        if findings.has_changed_tables
-            && let Some(table) =
-                tx.query_row(DEFERRED_TABLE, [], |row| row.get::<_, String>(0)).optional()?
+        if findings.has_changed_tables || !findings.dropped_tables.is_empty() {
+            self.has_sequences.set(None);
+            check_foreign_keys(tx, &findings.dropped_tables)?;
+        }
+        // An ignored insertion advances a sequence without changing a row.
+        if self.has_sequences(tx)?
+            && tx
+                .prepare_cached("SELECT 1 FROM sqlite_sequence WHERE seq = ?")?
+                .exists([i64::MAX])?
         {
-            return Err(rejection(&format!(
-                "the table {table} has a deferred foreign key, which cannot be checked for each \
-                 command; remove INITIALLY DEFERRED"
-            )));
+            return Err(rejection(LAST_ROWID));
         }
         Ok(())
     }
+
+    fn has_sequences(&self, tx: &Connection) -> rusqlite::Result<bool> {
+        let look = || tx.table_exists(Some("main"), "sqlite_sequence");
+        let exists = self.has_sequences.get().map_or_else(look, Ok)?;
+        self.has_sequences.set(Some(exists));
+        Ok(exists)
+    }
+}
+
+fn check_foreign_keys(tx: &Connection, dropped: &[String]) -> rusqlite::Result<()> {
+    if let Some(table) =
+        tx.query_row(DEFERRED_TABLE, [], |row| row.get::<_, String>(0)).optional()?
+    {
+        return Err(rejection(&format!(
+            "the table {table} has a deferred foreign key, which cannot be checked for each \
+             command; remove INITIALLY DEFERRED"
+        )));
+    }
+    let was_dropped = |table: &str| dropped.iter().any(|it| it.eq_ignore_ascii_case(table));
+    for key in tx.prepare(FOREIGN_KEYS)?.query_map([], |row| row.try_into())? {
+        let (child, parent, cascades): (String, String, bool) = key?;
+        if parent.eq_ignore_ascii_case(ROWS) {
+            return Err(rejection(LIBRARY_TABLE));
+        }
+        // SQLite's procedure for rebuilding a table turns foreign keys off, which a transaction cannot.
+        if cascades && was_dropped(&parent) && !was_dropped(&child) {
+            return Err(rejection(&format!(
+                "dropping the table {parent} would delete or change the rows of {child}; rebuild \
+                 {child} too, and drop it first"
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn rejection(reason: &str) -> Error {
@@ -180,7 +240,7 @@ fn denial(context: AuthContext<'_>) -> Option<&'static str> {
         | AuthAction::AlterTable { table_name, .. }
             if table_name.eq_ignore_ascii_case(ROWS) =>
         {
-            Some("the table _kontiki belongs to the library")
+            Some(LIBRARY_TABLE)
         }
         AuthAction::Update { table_name: "sqlite_sequence", column_name: "seq" }
         | AuthAction::Insert { table_name: "sqlite_sequence" } => {

@@ -29,6 +29,7 @@ pub use rusqlite;
 use rusqlite::{
     Connection, ErrorCode, OpenFlags,
     backup::{Backup, StepResult},
+    ffi,
 };
 use tempfile::NamedTempFile;
 
@@ -107,18 +108,15 @@ impl Sqlite {
     fn open_file(file: Arc<DatabaseFile>) -> io::Result<Self> {
         RealDisk.create_dir_all(file.dir())?;
         file.remove_copies()?;
-        let connection = file.connect(OpenFlags::SQLITE_OPEN_CREATE).map_err(to_io)?;
+        let mut connection = file.connect(OpenFlags::SQLITE_OPEN_CREATE).map_err(to_io)?;
         let mode = connection.query_one("PRAGMA journal_mode = wal", [], |row| row.get(0));
         if mode.map_err(to_io).map(|mode: String| mode != "wal")? {
             return Err(io::Error::other("its file system does not support a write-ahead log"));
         }
         connection.execute_batch(SETTINGS).map_err(to_io)?;
-        Self::guarded(connection, file).map_err(to_io)
-    }
-
-    fn guarded(mut connection: Connection, file: Arc<DatabaseFile>) -> rusqlite::Result<Self> {
-        let guard = Guard::install(&mut connection)?;
-        let wal = Arc::new(Wal::new(&file.path)?);
+        connection.busy_timeout(wal::LOCK_TIMEOUT).map_err(to_io)?;
+        let guard = Guard::install(&mut connection).map_err(to_io)?;
+        let wal = Arc::new(Wal::open(&file.path)?);
         let views = Arc::new(Pool::new(Arc::clone(&file)));
         Ok(Self { connection, guard, file, views, wal })
     }
@@ -187,7 +185,8 @@ impl Database for Sqlite {
 
     fn syncer(&self) -> SyncFn {
         let wal = Arc::clone(&self.wal);
-        Box::new(move || wal.sync())
+        let file = Arc::clone(&self.file);
+        Box::new(move || wal.sync(file.space().is_some_and(is_low)))
     }
 
     fn view(&self) -> io::Result<View> {
@@ -216,8 +215,18 @@ impl Database for Sqlite {
         dump::dump(view).map_err(to_io)
     }
 
+    /// Deletions do not shrink the file, so its free pages count too. They count for at most half,
+    /// because each write needs disk space for the write-ahead log first.
     fn space(&self) -> Option<DiskSpace> {
-        RealDisk.space(self.file.dir()).ok()
+        let mut space = self.file.space()?;
+        if is_low(space) {
+            let sql =
+                "SELECT freelist_count * page_size FROM pragma_freelist_count, pragma_page_size";
+            let read = || self.connection.query_one(sql, [], |row| row.get::<_, i64>(0));
+            let reusable = self.guard.trusted(read).map_or(0, i64::unsigned_abs);
+            space.free += reusable.min(space.free);
+        }
+        Some(space)
     }
 
     fn perturb(&mut self) -> io::Result<()> {
@@ -229,6 +238,10 @@ impl Database for Sqlite {
 impl DatabaseFile {
     fn dir(&self) -> &Path {
         self.path.parent().unwrap_or(&self.path)
+    }
+
+    fn space(&self) -> Option<DiskSpace> {
+        RealDisk.space(self.dir()).ok()
     }
 
     fn connect(&self, flags: OpenFlags) -> rusqlite::Result<Connection> {
@@ -259,6 +272,11 @@ impl DatabaseFile {
         }
         Ok(())
     }
+}
+
+/// Whether the disk has less than twice the library's reserve.
+fn is_low(space: DiskSpace) -> bool {
+    space.free < (128 << 20).min(space.capacity / 4)
 }
 
 /// Opens a temporary copy, which needs neither a journal nor durability.
@@ -292,6 +310,8 @@ fn store_rows(connection: &Connection, changes: RowChanges) -> rusqlite::Result<
 fn is_deterministic(error: &rusqlite::Error) -> bool {
     use rusqlite::Error::{SqlInputError, SqliteFailure, UnwindingPanic};
     match error {
+        // A command can cause this by deleting a row that a full-text index does not have.
+        SqliteFailure(error, _) if error.extended_code.get() == ffi::SQLITE_CORRUPT_VTAB => true,
         SqliteFailure(error, _) | SqlInputError { error, .. } => matches!(
             error.code,
             // `Unknown` is SQLITE_ERROR, as for invalid SQL, a missing table or an overflow.

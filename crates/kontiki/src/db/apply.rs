@@ -99,7 +99,14 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
             })?;
             self.state = state;
         }
-        while self.apply_transaction(source, upto)? != End::Batch {}
+        loop {
+            match self.apply_transaction(source, upto) {
+                Ok(End::Batch) => break,
+                Ok(End::Aborted | End::Raised) => {}
+                // After a failed sync, a database may reject writes without naming the cause.
+                Err(error) => return Err(self.syncer.failure().unwrap_or(error).into()),
+            }
+        }
         self.versions.advance(Stage::Founding);
         Ok(())
     }

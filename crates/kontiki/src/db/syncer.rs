@@ -76,6 +76,12 @@ impl Syncer {
         self.shared.sync()
     }
 
+    /// Waits for a running sync, and returns the failure of any sync.
+    pub(super) fn failure(&self) -> Option<io::Error> {
+        let _idle = lock(&self.shared.sync);
+        lock(&self.shared.progress).check().err()
+    }
+
     /// Waits for a running sync, and replaces the function for the later ones.
     pub(super) fn replace(&self, sync: Option<SyncFn>) {
         *lock(&self.shared.sync) = sync;

@@ -31,7 +31,7 @@ pub struct Overview {
     pub cluster: u64,
     /// The member that has responded.
     pub observer: u64,
-    /// The leader, if the observer knows one.
+    /// The leader, if the observer knows one. During an election, a healthy cluster has none.
     pub leader: Option<u64>,
     /// How many more voters may fail. `None` if there is no quorum, or that is unknown.
     pub tolerance: Option<usize>,

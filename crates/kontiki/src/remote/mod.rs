@@ -61,4 +61,6 @@ pub use error::ClientError;
 pub use feed::Feed;
 pub use messages::{Request, RequestOf, Response, ResponseOf};
 
-pub use crate::typed::{Never, Protocol, Queryable};
+pub use crate::typed::Queryable;
+// With a glob import of this module, `Protocol` would make `App::VERSION` ambiguous.
+use crate::typed::{Never, Protocol};

@@ -12,7 +12,7 @@ use std::{env, error::Error, path::PathBuf};
 use kontiki::{
     Raft,
     db::Persistent,
-    remote::{Admin, Client},
+    remote::{Admin, Client, ClientError},
 };
 use kontiki_redb::Redb;
 
@@ -87,7 +87,11 @@ async fn follow(client: &Client<Auction<2>, Server>) -> Outcome {
     let mut feed = client.feed(None);
     let mut cursor = 0;
     loop {
-        for (number, text) in feed.next(Query::BidsAfter(cursor)).await? {
+        let bids = match feed.next(Query::BidsAfter(cursor)).await {
+            Err(ClientError::Unavailable(_)) => continue, // the client has already retried for a while
+            bids => bids?,
+        };
+        for (number, text) in bids {
             println!("{number}: {text}");
             cursor = number;
         }

@@ -2,7 +2,10 @@
 
 use std::io;
 
-use kontiki::remote::{Connection, Protocol, RequestOf, ResponseOf};
+use kontiki::{
+    db::Protocol,
+    remote::{Connection, RequestOf, ResponseOf},
+};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},

@@ -238,7 +238,8 @@ fn a_full_disk_is_reported_and_loses_nothing() {
 
     // The file has unused pages, so only this makes the next writes fail.
     (1..1_000).for_each(|op| disk.fail_at(disk.ops() + op, Fault::NoSpace));
-    let applied = apply(&mut applier, &log, 40).and_then(|()| applier.machine().sync());
+    applier.machine().sync().unwrap_err();
+    let applied = apply(&mut applier, &log, 40);
     assert_eq!(applied.unwrap_err().kind(), io::ErrorKind::StorageFull);
     drop(applier);
     disk.crash(1);

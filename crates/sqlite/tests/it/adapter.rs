@@ -98,6 +98,20 @@ fn sql_that_could_diverge_aborts_only_its_command() {
         ("DELETE FROM _kontiki", "belongs to the library"),
         ("SELECT count(*) FROM _KONTIKI", "belongs to the library"),
         ("SELECT count(*) FROM dbstat", "dbstat differs"),
+        (
+            "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, a UNIQUE) | INSERT INTO t VALUES (1, 1) | INSERT OR IGNORE INTO t VALUES (9223372036854775807, 1)",
+            "largest rowid",
+        ),
+        (
+            "CREATE VIRTUAL TABLE f USING fts5(name, content=items) | DELETE FROM f WHERE rowid = 1",
+            "malformed",
+        ),
+        ("CREATE VIRTUAL TABLE f USING fts5(name) | DELETE FROM f_data", "may not be modified"),
+        ("CREATE TABLE t (a REFERENCES _kontiki (b))", "belongs to the library"),
+        (
+            "CREATE TABLE t (a REFERENCES items ON DELETE CASCADE) | DROP TABLE items",
+            "rebuild t too",
+        ),
         ("nonsense", "syntax error"),
     ];
     for (id, (sql, expected)) in (1..).zip(cases) {
@@ -124,9 +138,14 @@ fn deterministic_sql_is_accepted() {
             "CREATE VIRTUAL TABLE words USING fts5(text) | INSERT INTO words VALUES ('balsa raft')",
             "SELECT rowid FROM words WHERE words MATCH 'raft'",
             "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT) | INSERT INTO t DEFAULT VALUES | ALTER TABLE t RENAME TO u | DROP TABLE u",
+            "CREATE TABLE p (id INTEGER PRIMARY KEY) | CREATE TABLE c (p REFERENCES p ON DELETE CASCADE)",
+            "CREATE TABLE p2 (id INTEGER PRIMARY KEY, a) | CREATE TABLE c2 (p REFERENCES p2 ON DELETE CASCADE) | DROP TABLE c | DROP TABLE p | ALTER TABLE p2 RENAME TO p | ALTER TABLE c2 RENAME TO c",
         ],
     );
-    assert_eq!(responses.unwrap(), ["Some(172800)", "Some(5)", "None", "Some(1)", "None"]);
+    assert_eq!(
+        responses.unwrap(),
+        ["Some(172800)", "Some(5)", "None", "Some(1)", "None", "None", "None"]
+    );
 }
 
 #[test]
@@ -159,19 +178,23 @@ fn a_file_with_other_contents_is_refused_and_kept() {
 }
 
 #[test]
-fn the_write_ahead_log_is_reused_under_load() {
+fn the_write_ahead_log_is_reused_despite_overlapping_queries() {
     let dir = tempfile::tempdir().unwrap();
     let mut machine: Machine = open(dir.path(), 1).with_manual_sync();
-    for _ in 0..16 {
+    for _ in 0..24 {
         let replace = "INSERT OR REPLACE INTO items VALUES (1, NULL) | CREATE TABLE t AS SELECT zeroblob(4000000) | DROP TABLE t";
         apply(&mut machine, &[replace]).unwrap();
-        // A reader keeps the checkpoint from completing, as a concurrent commit does.
+        // A query is running during each checkpoint.
         let view = machine.view().unwrap();
         apply(&mut machine, &["DELETE FROM items"]).unwrap();
         machine.sync().unwrap();
-        drop(view);
+        let query = std::thread::spawn(move || {
+            std::thread::sleep(std::time::Duration::from_millis(10));
+            drop(view);
+        });
         apply(&mut machine, &[&insert("a")]).unwrap();
+        query.join().unwrap();
     }
     let bytes = std::fs::metadata(dir.path().join("1.db-wal")).unwrap().len();
-    assert!(bytes < 30 << 20, "{bytes}");
+    assert!(bytes < 64 << 20, "{bytes}");
 }

@@ -7,7 +7,8 @@ use std::{
 
 use kontiki::{
     Raft,
-    remote::{Admin, Client, ClientError, Connection, Protocol, RequestOf, ResponseOf},
+    db::Protocol,
+    remote::{Admin, Client, ClientError, Connection, RequestOf, ResponseOf},
 };
 
 use crate::app::{Machine, Sql, cluster, count, insert, open, single};
