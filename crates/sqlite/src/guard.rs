@@ -131,7 +131,7 @@ impl Guard {
             findings.denial = Some(reason);
             Authorization::Deny
         }))?;
-        // After an ignored `OR ROLLBACK`, a later statement would otherwise commit by itself.
+        // After an ignored `OR ROLLBACK`, a later statement would otherwise run in autocommit mode.
         let shared = Arc::clone(&guard.shared);
         connection.commit_hook(Some(move || !shared.is_trusted.load(Relaxed)))?;
         let shared = Arc::clone(&guard.shared);
