@@ -188,3 +188,24 @@ const _: () = {
     has_auto_traits::<kontiki::ClientSession<Counts>>();
     has_auto_traits::<kontiki::TypedSnapshot<std::cell::Cell<u8>>>();
 };
+
+/// Programs import these modules with globs, so a new trait must not make a released name ambiguous.
+mod glob_imports {
+    use kontiki::{remote::*, *};
+
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Empty;
+
+    impl Application for Empty {
+        type Command = ();
+        type Response = ();
+
+        fn apply(&mut self, (): (), _: &Context) {}
+    }
+
+    #[test]
+    fn the_version_of_an_application_is_unambiguous() {
+        let _: Option<Request<()>> = None;
+        assert_eq!(Empty::VERSION, 1);
+    }
+}

@@ -188,8 +188,12 @@ fn the_write_ahead_log_is_reused_despite_overlapping_queries() {
         let view = machine.view().unwrap();
         apply(&mut machine, &["DELETE FROM items"]).unwrap();
         machine.sync().unwrap();
+        let observer = Connection::open(dir.path().join("1.db")).unwrap();
+        // The query ends only after the commit, when the writer is about to reuse the log.
         let query = std::thread::spawn(move || {
-            std::thread::sleep(std::time::Duration::from_millis(10));
+            while first(&observer, &count()).unwrap() == Some(0) {
+                std::thread::yield_now();
+            }
             drop(view);
         });
         apply(&mut machine, &[&insert("a")]).unwrap();

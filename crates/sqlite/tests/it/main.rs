@@ -7,3 +7,4 @@ mod app;
 mod cluster;
 mod remote;
 mod simulated;
+mod topologies;
