@@ -17,7 +17,7 @@
 //! Kontiki 0.1.1 skips a founding record as a command of an unreachable version. It neither writes
 //! nor reads the release of a snapshot.
 
-use std::io;
+use std::{cell::Cell, io};
 
 use kontiki_raft::{Bytes, Index, NodeId};
 use serde::{Serialize, de::DeserializeOwned};
@@ -54,6 +54,22 @@ pub(super) const LEVELS_MAX: usize = 4 * DEPTH_MAX;
 /// returned them either.
 const RESPONSE_RULES: Rules =
     Rules { tolerance: Tolerance::Additions, removed: &[], levels_max: LEVELS_MAX };
+
+thread_local! {
+    /// The buffer for encodings that are only compared or copied.
+    static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
+
+/// Calls `encode` with an empty serializer, whose buffer the thread reuses unless it is large.
+fn with_scratch<T>(encode: impl FnOnce(&mut Serializer) -> T) -> T {
+    let mut serializer = Serializer::new(SCRATCH.take(), LEVELS_MAX);
+    let result = encode(&mut serializer);
+    if serializer.bytes.capacity() <= 8 * CAPACITY {
+        serializer.bytes.clear();
+        SCRATCH.set(serializer.bytes);
+    }
+    result
+}
 
 /// A decoded header and its payload.
 pub(crate) enum Record<'a> {
@@ -143,9 +159,11 @@ pub(super) fn command<T: Serialize + DeserializeOwned>(
     }
     let value = &serializer.bytes[start..];
     check_depth(value)?;
-    let mut copy = Serializer::new(Vec::with_capacity(value.len()), LEVELS_MAX);
-    decode_command::<T>(value)?.serialize(&mut copy)?;
-    if copy.bytes != value && structure::digest(&copy.bytes) != structure::digest(value) {
+    let is_changed = with_scratch(|copy| -> io::Result<bool> {
+        decode_command::<T>(value)?.serialize(&mut *copy)?;
+        Ok(copy.bytes != value && structure::digest(&copy.bytes) != structure::digest(value))
+    })?;
+    if is_changed {
         return Err(invalid(
             "the command changes when it is encoded and decoded; check its serde attributes",
         ));
@@ -186,8 +204,14 @@ pub(super) fn snapshot_header(version: u32) -> Vec<u8> {
 ///
 /// The size of a response decides which sessions an old log evicts, so it must not change.
 pub(super) fn response<T: Serialize + DeserializeOwned>(response: &T) -> Bytes {
-    let mut serializer = Serializer::new(Vec::with_capacity(128), LEVELS_MAX);
-    if response.serialize(&mut serializer).is_err() {
+    with_scratch(|serializer| encode_response(response, serializer))
+}
+
+fn encode_response<T: Serialize + DeserializeOwned>(
+    response: &T,
+    serializer: &mut Serializer,
+) -> Bytes {
+    if response.serialize(&mut *serializer).is_err() {
         return Bytes::new();
     }
     // Every command pays for this, so only a response that depends on defaults is decoded.
