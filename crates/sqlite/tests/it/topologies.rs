@@ -15,9 +15,8 @@ fn small_segments() -> LogOptions {
 async fn two_databases_and_a_witness_migrate_and_survive_the_loss_of_a_data_node() {
     let dir = tempfile::tempdir().unwrap();
     let ports = kontiki_test_support::free_ports(3);
-    let members = [1, 2, 3].map(|id: u8| {
-        (u64::from(id), format!("127.0.0.1:{}", ports[usize::from(id - 1)]))
-    });
+    let members = [1, 2, 3]
+        .map(|id: u8| (u64::from(id), format!("127.0.0.1:{}", ports[usize::from(id - 1)])));
     let start = |id: u64, version| {
         Raft::builder(id, open::<2>(dir.path(), id).hold_version(version))
             .data_dir(dir.path().join(id.to_string()))

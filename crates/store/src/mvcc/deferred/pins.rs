@@ -45,6 +45,11 @@ pub(crate) struct Pin {
     id: PinId,
 }
 
+// Public watch events contain a pin, and are unwind safe. A pin changes the store only when it is
+// created or dropped, so a panic cannot expose a partial change through it.
+impl std::panic::UnwindSafe for Pin {}
+impl std::panic::RefUnwindSafe for Pin {}
+
 impl Pins {
     /// Returns the revision up to which a compaction at `revision` may currently proceed.
     pub(crate) fn limit(&self, revision: i64) -> i64 {
