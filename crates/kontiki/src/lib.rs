@@ -159,6 +159,10 @@ pub mod host {
     pub use crate::node_logic::*;
 }
 
+/// For the server's client port. It is not a stable API.
+#[doc(hidden)]
+pub use transport::tcp::http_clients::HttpRejection;
+
 /// The parts of a node and of a [`Host`] that the simulator runs. They have no stability guarantee.
 #[doc(hidden)]
 pub mod host_parts {

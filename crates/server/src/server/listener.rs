@@ -11,14 +11,9 @@ mod tests;
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
+use kontiki::HttpRejection;
 use kontiki_tls::Stream;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    sync::watch,
-    task::JoinSet,
-    time,
-};
+use tokio::{io::AsyncReadExt as _, net::TcpStream, sync::watch, task::JoinSet, time};
 
 use crate::{
     ServerOptions,
@@ -190,22 +185,12 @@ async fn handshake(
 
 /// Tells a plaintext client, in its HTTP version, that TLS is required.
 async fn reject_plaintext(mut stream: TcpStream) -> io::Result<()> {
+    const TLS_REQUIRED: HttpRejection = HttpRejection {
+        body: "Client sent an HTTP request to an HTTPS server.", // as Go's servers respond
+        goaway_code: 12,                                         // INADEQUATE_SECURITY
+        goaway_reason: "TLS is required; connect using https://",
+    };
     let mut request = [0; 1024];
     let count = stream.read(&mut request).await?;
-    if request[..count].starts_with(b"PRI ") {
-        // Empty SETTINGS, then GOAWAY with INADEQUATE_SECURITY (RFC 9113, 7).
-        const WHY: &[u8; 39] = b"TLS is required; connect using https://";
-        stream.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await?;
-        stream.write_all(&[0, 0, 8 + 39, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 12]).await?;
-        stream.write_all(WHY).await?;
-    } else {
-        // As Go's servers do.
-        const RESPONSE: &[u8] = b"HTTP/1.0 400 Bad Request\r\n\r\n\
-                                Client sent an HTTP request to an HTTPS server.\n";
-        stream.write_all(RESPONSE).await?;
-    }
-    stream.shutdown().await?;
-    // Closing with unread input would reset the connection and discard the response.
-    while stream.read(&mut request).await? != 0 {}
-    Ok(())
+    TLS_REQUIRED.send(&mut stream, &request[..count]).await
 }

@@ -27,6 +27,7 @@ use tracing::Instrument;
 use super::{
     Shared, bulk,
     handshake::{self, Channel, HandshakeError, HandshakeRequest, Hello, Refusal, Reply, Welcome},
+    http_clients::{HttpRejection, is_http},
     identity::Inquiry,
     keepalive::Keepalive,
     lane::{LinkFrame, ReversePath, tune},
@@ -79,6 +80,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 const RECENTLY_ACTIVE_MS: u64 = 1000;
 /// Read buffer size, large enough to receive many messages per system call.
 const READ_BYTES: usize = 64 << 10;
+
+const PEERS_ONLY: &str = "this is a Raft peer port; connect to the client port instead";
+/// The response to an HTTP or gRPC client. HTTP/2's code 1 is `PROTOCOL_ERROR`.
+const WRONG_PORT: HttpRejection =
+    HttpRejection { body: PEERS_ONLY, goaway_code: 1, goaway_reason: PEERS_ONLY };
 
 /// Why a connection has ended.
 #[derive(Debug, thiserror::Error)]
@@ -155,9 +161,18 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
     let mut received = BytesMut::new();
     let welcome = async {
         tune(&stream)?;
+        // A plaintext client would not get past the TLS handshake.
+        let mut start = [0; 4];
+        let count = stream.peek(&mut start).await?;
+        if is_http(&start[..count]) {
+            received.extend_from_slice(&start[..count]);
+            return Ok((Stream::Left(stream), Handshake::HttpClient));
+        }
         let mut stream = shared.encryption.accept(stream).await?;
-        let accepted = welcome(&mut stream, address, &mut received, shared).await?;
-        Ok((stream, accepted))
+        match welcome(&mut stream, address, &mut received, shared).await {
+            Err(_) if is_http(&received) => Ok((stream, Handshake::HttpClient)),
+            accepted => accepted.map(|accepted| (stream, accepted)),
+        }
     };
     match timeout(HANDSHAKE_TIMEOUT, welcome).await {
         Ok(Ok((stream, Handshake::Peer(accepted, registration)))) => {
@@ -165,6 +180,10 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
         }
         Ok(Ok((stream, Handshake::Inquiry(inquiry)))) => respond(stream, inquiry, shared).await,
         Ok(Ok((_, Handshake::Served))) => {}
+        Ok(Ok((mut stream, Handshake::HttpClient))) => {
+            shared.report_refused(address.ip(), &HandshakeError::HttpClient);
+            drop(timeout(HANDSHAKE_TIMEOUT, WRONG_PORT.send(&mut stream, &received)).await);
+        }
         Ok(Err(error)) => shared.report_refused(address.ip(), &error),
         Err(_) => {
             let error = std::io::Error::new(std::io::ErrorKind::TimedOut, "handshake timed out");
@@ -255,13 +274,15 @@ async fn run_lane(
     }
 }
 
-/// The result of a successful handshake.
+/// What the remote endpoint turned out to be.
 enum Handshake {
     Peer(AcceptedPeer, Registration),
     /// The response may take longer than a handshake is allowed to.
     Inquiry(Inquiry),
     /// A discovery request was answered.
     Served,
+    /// A client of another service has connected to the wrong port.
+    HttpClient,
 }
 
 async fn respond(mut stream: Stream, inquiry: Inquiry, shared: &Shared) {

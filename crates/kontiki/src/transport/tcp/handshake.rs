@@ -178,6 +178,11 @@ pub(crate) enum HandshakeError {
     Io(#[from] io::Error),
     #[error("the remote endpoint does not use the Kontiki peer protocol")]
     Magic,
+    #[error(
+        "the remote endpoint does not use the Kontiki peer protocol; it is an HTTP or gRPC client, \
+         which must connect to the client port"
+    )]
+    HttpClient,
     #[error("peer protocol version mismatch: the peer uses {theirs}, this node uses {VERSION}")]
     Version { theirs: u8 },
     #[error("the remote endpoint does not use the Kontiki peer protocol")]

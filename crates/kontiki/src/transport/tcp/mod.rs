@@ -14,6 +14,7 @@ mod addresses;
 mod bulk;
 mod discover;
 mod handshake;
+pub(crate) mod http_clients;
 mod identity;
 pub(crate) mod keepalive;
 pub(crate) mod lane;
