@@ -77,9 +77,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// A failed write to stdout. A closed pipe, as in `kontiki get …
-///
-/// head -1`, is not reported.
+/// A failed write to stdout. A closed pipe, as in `kontiki get … | head -1`, is not reported.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe { Self::reported() } else { Self::new(error) }

@@ -67,6 +67,7 @@ pub use config::{
     faults::Faults,
     features::Outgrown,
     options::{ArchiveOptions, AutoCompaction, JwtOptions, ServerOptions},
+    reloader::CertificateReloader,
 };
 pub use error::{RecoverError, RepairError, ServerFault, ShutdownError, StartError};
 /// For `kontiki pod`, which must decide as the server does. It is not a stable API.

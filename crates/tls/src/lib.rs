@@ -173,6 +173,12 @@ impl Tls {
         self.warn_of_expiry(SystemTime::now());
     }
 
+    /// Reloads all files, even if their sizes and modification times are unchanged. An error is
+    /// logged, and the previous configuration stays in use. Performs blocking I/O.
+    pub fn reload(&self) {
+        self.reload_with(files::stamps(&self.0.options));
+    }
+
     /// Returns each loaded certificate file and the time at which it expires. A chain expires with
     /// its first certificate to expire, and a CA file with its last.
     #[must_use]
@@ -297,11 +303,15 @@ impl Tls {
     /// Reloads the files if any has changed. An error is logged once per change, and the previous
     /// configuration stays in use: a new certificate may be installed before its key.
     fn reload_if_changed(&self) {
-        let options = &self.0.options;
-        let stamps = files::stamps(options);
-        if stamps == self.state().stamps {
-            return;
+        let stamps = files::stamps(&self.0.options);
+        if stamps != self.state().stamps {
+            self.reload_with(stamps);
         }
+    }
+
+    /// `stamps` were taken before this call, so a concurrent change causes another reload.
+    fn reload_with(&self, stamps: Vec<Stamp>) {
+        let options = &self.0.options;
         let read = Loaded::read(options);
         let mut state = self.state();
         state.stamps = stamps;

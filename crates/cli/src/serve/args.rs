@@ -16,7 +16,7 @@ use super::{
     etcd_args::EtcdArgs,
     feature_gates,
     log::{self, LogFormat},
-    log_outputs::{Outputs, Rotation},
+    log_outputs::{Outputs, ReopenRequest, Rotation},
     tls::TlsArgs,
 };
 use crate::{duration, size};
@@ -535,8 +535,8 @@ impl ServeArgs {
     }
 
     /// Starts logging, until the guard is dropped.
-    pub(super) fn log(&self) -> Result<WorkerGuard, String> {
-        let outputs = Outputs::open(&self.log_outputs, self.rotation()?)?;
+    pub(super) fn log(&self, reopen: ReopenRequest) -> Result<WorkerGuard, String> {
+        let outputs = Outputs::open(&self.log_outputs, self.rotation()?)?.reopened_on(reopen);
         Ok(log::to(outputs, self.log_level(), self.log_format))
     }
 

@@ -11,7 +11,7 @@ use clap::Args;
 use kontiki_server::{AuditLog, AuditOptions, AuditWriter};
 
 use super::log_outputs::{LogFile, Rotation};
-use crate::platform;
+use crate::{failure::Failure, platform};
 
 /// More than the length of a `Stop` record.
 const TAIL_BYTES: u16 = 32 << 10;
@@ -34,7 +34,7 @@ pub(super) struct AuditArgs {
 }
 
 impl AuditArgs {
-    pub(super) fn start(&self, member: &str) -> Result<Option<(AuditLog, AuditWriter)>, String> {
+    pub(super) fn start(&self, member: &str) -> Result<Option<(AuditLog, AuditWriter)>, Failure> {
         let Some(path) = &self.audit_log else { return Ok(None) };
         let mut options = AuditOptions::default();
         member.clone_into(&mut options.member);
@@ -50,9 +50,12 @@ impl AuditArgs {
                 AuditLog::start(file, options)
             })
         };
-        started
-            .map(Some)
-            .map_err(|error| format!("--audit-log: cannot write to {}: {error}", path.display()))
+        started.map(Some).map_err(|error| {
+            let message = format!("--audit-log: cannot write to {}: {error}", path.display());
+            // An error of the file system can pass, for example when a volume is mounted.
+            let is_transient = error.raw_os_error().is_some();
+            if is_transient { Failure::new(message) } else { Failure::usage(message) }
+        })
     }
 }
 

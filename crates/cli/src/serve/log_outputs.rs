@@ -10,6 +10,10 @@ use std::{
     io::{self, Write},
     os::unix::{fs::OpenOptionsExt as _, net::UnixDatagram},
     path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     thread::{self, JoinHandle},
     time::{Duration, SystemTime},
 };
@@ -55,7 +59,25 @@ impl Rotation {
 }
 
 /// Writes each line to all outputs.
-pub(super) struct Outputs(Vec<Output>);
+pub(super) struct Outputs {
+    outputs: Vec<Output>,
+    reopen: ReopenRequest,
+}
+
+/// Makes the logging thread reopen its files before the next line, after another program has
+/// rotated them.
+#[derive(Clone, Default)]
+pub(super) struct ReopenRequest(Arc<AtomicBool>);
+
+impl ReopenRequest {
+    pub(super) fn send(&self) {
+        self.0.store(true, Ordering::Release);
+    }
+
+    fn take(&self) -> bool {
+        self.0.swap(false, Ordering::Acquire)
+    }
+}
 
 enum Output {
     Stderr,
@@ -92,14 +114,34 @@ impl Outputs {
                 .map_err(|error| format!("--log-outputs: cannot write to {path}: {error}")),
         });
         let outputs: Vec<Output> = outputs.collect::<Result<_, _>>()?;
-        Ok(Self(if outputs.is_empty() { vec![Output::Stderr] } else { outputs }))
+        let outputs = if outputs.is_empty() { vec![Output::Stderr] } else { outputs };
+        Ok(Self { outputs, reopen: ReopenRequest::default() })
+    }
+
+    pub(super) fn reopened_on(self, reopen: ReopenRequest) -> Self {
+        Self { reopen, ..self }
+    }
+
+    /// A file that cannot be reopened stays in use.
+    fn reopen_files(&mut self) {
+        for output in &mut self.outputs {
+            if let Output::File(file) = output
+                && let Err(error) = file.reopen()
+            {
+                let file = file.path.display();
+                tracing::warn!(%file, %error, "cannot reopen the log file; keeping the previous one");
+            }
+        }
     }
 }
 
 impl Write for Outputs {
     /// A failing output does not affect the others.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        for output in &mut self.0 {
+        if self.reopen.take() {
+            self.reopen_files();
+        }
+        for output in &mut self.outputs {
             drop(match output {
                 Output::Stderr => io::stderr().write_all(line),
                 Output::Stdout => io::stdout().write_all(line),
@@ -320,7 +362,7 @@ mod tests {
     fn the_error_names_an_unwritable_output() {
         let open = |names: &[&str], rotates| {
             let names: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
-            Outputs::open(&names, rotates).map(|outputs| outputs.0.len())
+            Outputs::open(&names, rotates).map(|outputs| outputs.outputs.len())
         };
         assert_eq!(open(&["default"], None), Ok(1));
         assert_eq!(open(&["stderr", "stdout"], None), Ok(2));

@@ -5,6 +5,7 @@ mod args;
 mod audit;
 mod auth_token;
 mod auto_compaction;
+mod check;
 mod config_file;
 mod etcd_args;
 mod feature_gates;
@@ -13,6 +14,7 @@ mod log;
 mod log_outputs;
 mod memory_lock;
 mod preflight;
+mod reload;
 mod runtime;
 mod settings;
 mod tls;
@@ -26,7 +28,7 @@ use std::{
 
 use kontiki_server::{
     Faults, RecoverError, RunningServer, RunningWitness, Server, ServerFault, ShutdownError,
-    StartError, metrics,
+    StartError, metrics, tls::TlsError,
 };
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -39,6 +41,7 @@ use crate::{
 };
 
 pub(crate) use args::ServeArgs;
+pub(crate) use check::check_if_requested;
 pub(crate) use free_memory::shorten_retention;
 pub(crate) use preflight::{PreflightArgs, preflight};
 pub(crate) use settings::{Settings, environment};
@@ -51,15 +54,16 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
         .validate()
         .map_err(|error| Failure::usage(format!("{error}; see `kontiki serve --help`")))?;
     let mut options = args.options().map_err(Failure::usage)?;
-    let _lines = args.log().map_err(Failure::usage)?;
+    let reloader = reload::Reloader::default();
+    options.certificate_reloader = Some(reloader.certificates.clone());
+    let _lines = args.log(reloader.log_files.clone()).map_err(Failure::new)?;
     args.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     args.ignored().iter().for_each(|ignored| tracing::info!("{ignored}"));
     if args.locks_memory() {
         memory_lock::lock();
     }
     // A witness serves no requests.
-    let audit =
-        if args.witness { None } else { args.audit.start(&config.name).map_err(Failure::usage)? };
+    let audit = if args.witness { None } else { args.audit.start(&config.name)? };
     options.audit_log = audit.as_ref().map(|(log, _)| log.clone());
     metrics::install();
     let runtime = runtime::build(args.threads()).map_err(Failure::new)?;
@@ -67,6 +71,7 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
         let parent = args.stops_with_stdin().then(Faults::default);
         options.faults.clone_from(&parent);
         let mut stop = Stop::new(parent).map_err(Failure::new)?;
+        reloader.on_sighup().map_err(Failure::new)?;
         let name = config.name.as_str();
         tracing::info!(name, data_dir = %config.data_dir.display(), "starting");
         if args.witness {
@@ -172,10 +177,19 @@ async fn shut_down(
     Ok(())
 }
 
+/// A supervisor does not restart a server whose settings are invalid. It must restart one whose
+/// files are missing or half written, because another program may be about to provide them.
 fn cannot_start(error: &StartError) -> Failure {
     match error {
+        StartError::Config(error) if error.is_about_file() => Failure::new(error),
         StartError::Config(error) => Failure::usage(error),
-        StartError::ClientTls(_) | StartError::PeerTls(_) => Failure::usage(with_causes(error)),
+        StartError::ClientTls(cause) | StartError::PeerTls(cause) => match cause {
+            TlsError::Read { .. }
+            | TlsError::Write { .. }
+            | TlsError::Content { .. }
+            | TlsError::Mismatch { .. } => Failure::new(with_causes(error)),
+            _ => Failure::usage(with_causes(error)),
+        },
         other => Failure::new(with_causes(other)),
     }
 }

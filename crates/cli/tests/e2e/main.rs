@@ -45,6 +45,7 @@ mod lock_signals;
 mod maintenance;
 mod members;
 mod operation;
+mod peer_port;
 #[cfg(target_os = "linux")]
 mod pod;
 #[cfg(all(feature = "slow-tests", target_os = "linux"))]
@@ -54,6 +55,7 @@ mod proxy;
 mod raw;
 mod rebuild;
 mod released;
+mod reload;
 mod safety;
 mod servers;
 mod shim;

@@ -249,8 +249,7 @@ impl Servers {
 
     /// Sets a `--name=value` flag for the next start of every server.
     pub(crate) fn set_flag(&mut self, flag: &str) {
-        let name = |flag: &str| flag.split('=').next().unwrap_or_default().to_owned();
-        self.flags.retain(|other| name(other) != name(flag));
+        self.flags.retain(|other| flag_name(other) != flag_name(flag));
         self.flags.push(flag.to_owned());
     }
 
@@ -325,6 +324,8 @@ impl Servers {
         if node.env.iter().all(|(name, _)| *name != "KONTIKI_LISTEN_CLIENT_URLS") {
             flags.push(format!("--listen-client-urls=http://127.0.0.1:{}", node.client_port));
         }
+        // The server would merge the values of a repeated URL flag.
+        flags.retain(|flag| self.flags.iter().all(|set| flag_name(set) != flag_name(flag)));
         flags.extend(self.flags.iter().cloned());
         flags
     }
@@ -444,6 +445,10 @@ impl Servers {
         })
         .await
     }
+}
+
+fn flag_name(flag: &str) -> &str {
+    flag.split_once('=').map_or(flag, |(name, _)| name)
 }
 
 /// Starts a server with a piped stdin, so that `--stop-with-stdin` stops it when the test exits.

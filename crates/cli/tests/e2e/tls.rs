@@ -225,10 +225,6 @@ fn a_server_reports_certificate_errors() {
         (&["--listen-peer-urls", "https://127.0.0.1:0"], "set --peer-cert-file"),
         (&["--client-cert-auth"], "--client-cert-auth requires --trusted-ca-file"),
         (&["--tls-min-version", "TLS1.0"], "must be TLS1.2 or TLS1.3"),
-        (
-            &["--listen-client-urls", "https://127.0.0.1:0", "--cert-file", "/no/cert"],
-            "client TLS: cannot read /no/cert",
-        ),
     ] {
         let dir = directory();
         let data = dir.path().join("data");

@@ -6,6 +6,7 @@ pub(crate) mod faults;
 pub(crate) mod features;
 pub(crate) mod memory;
 pub(crate) mod options;
+pub(crate) mod reloader;
 pub(crate) mod settings;
 
 use std::{collections::BTreeSet, fmt, path::PathBuf, time::Duration};
@@ -122,11 +123,24 @@ impl Default for ServerConfig {
 pub struct ConfigError {
     flag: &'static str,
     why: String,
+    is_about_file: bool,
 }
 
 impl ConfigError {
     pub(crate) fn new(flag: &'static str, why: impl fmt::Display) -> Self {
-        Self { flag, why: why.to_string() }
+        Self { flag, why: why.to_string(), is_about_file: false }
+    }
+
+    /// The setting is valid, but the file that it names is not usable.
+    pub(crate) fn file(flag: &'static str, why: impl fmt::Display) -> Self {
+        Self { is_about_file: true, ..Self::new(flag, why) }
+    }
+
+    /// Returns whether the cause is a file that a setting names. The same settings may then work
+    /// later, for example once a secret has been mounted.
+    #[must_use]
+    pub fn is_about_file(&self) -> bool {
+        self.is_about_file
     }
 
     /// `--initial-cluster` and `--initial-advertise-peer-urls` disagree on this server's address.

@@ -4,7 +4,7 @@ use std::{num::NonZeroU64, path::PathBuf, time::Duration};
 
 use kontiki_tls::TlsOptions;
 
-use crate::{AuditLog, Faults};
+use crate::{AuditLog, CertificateReloader, Faults};
 
 /// Optional server settings. Start from the default and override fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -121,6 +121,8 @@ pub struct ServerOptions {
     pub archive: Option<ArchiveOptions>,
     /// `--audit-log`: records writes, logins, denials and administrative changes.
     pub audit_log: Option<AuditLog>,
+    /// Reloads the TLS files on request, as `kontiki serve` does on SIGHUP.
+    pub certificate_reloader: Option<CertificateReloader>,
     /// Fault injection controls, for demos and tests.
     pub faults: Option<Faults>,
 }

@@ -12,6 +12,7 @@ use kontiki_tls::{SelfMade, Tls, TlsError, TlsOptions, make_certificates};
 use crate::{
     ConfigError, ServerConfig, ServerOptions, StartError,
     config::{host_and_port, is_https},
+    with_causes,
 };
 
 /// The ALPN protocols for clients.
@@ -41,22 +42,14 @@ impl Protection {
                 tracing::warn!(url, "clients of this plaintext URL need no certificate");
             }
         }
-        let mut loaded = peers.read()?;
-        if let Some(tls) = &mut loaded {
-            // Peers cannot verify generated certificates.
-            tls.skips_verification |= peers.generates_certificate();
-            if tls.trusted_ca_file.is_none() {
-                tracing::warn!(
-                    "peer connections are not authenticated, so anyone who can reach the peer \
-                     port can impersonate a member; set --peer-trusted-ca-file"
-                );
-            }
+        let peer_tls = match peers.https_url {
+            Some(_) => peers.required_peer_tls()?,
+            None => peers.optional_peer_tls(),
+        };
+        if let Some(reloader) = &options.certificate_reloader {
+            reloader.register(client_tls.iter().chain(&peer_tls).cloned());
         }
-        let loaded = loaded.map(Tls::new).transpose().map_err(StartError::PeerTls)?;
-        if !peers.generates_certificate() {
-            peers.warn_of_uncovered_hosts(loaded.as_ref());
-        }
-        Ok(Self { clients: client_tls, peers: loaded })
+        Ok(Self { clients: client_tls, peers: peer_tls })
     }
 
     /// Returns the errors of both sides, without generating certificates.
@@ -68,6 +61,8 @@ impl Protection {
         };
         let sides = Side::both(config, options).into_iter();
         sides
+            // Without an https:// URL, an invalid peer certificate does not stop the server.
+            .filter(|side| side.only_accepts || side.https_url.is_some())
             .filter(|side| !side.generates_certificate())
             .filter_map(|side| check(side).err())
             .collect()
@@ -134,9 +129,67 @@ impl<'a> Side<'a> {
         self.auto_tls && self.options.cert_file.is_none()
     }
 
+    fn has_certificate(&self) -> bool {
+        self.options.cert_file.is_some() || self.auto_tls
+    }
+
+    fn required_peer_tls(&self) -> Result<Option<Tls>, StartError> {
+        let Some(mut options) = self.read()? else { return Ok(None) };
+        // Peers cannot verify generated certificates.
+        options.skips_verification |= self.generates_certificate();
+        if options.trusted_ca_file.is_none() {
+            tracing::warn!(
+                "peer connections are not authenticated, so anyone who can reach the peer \
+                 port can impersonate a member; set --peer-trusted-ca-file"
+            );
+        }
+        let tls = Tls::new(options).map_err(self.failed)?;
+        if !self.generates_certificate() {
+            self.warn_of_uncovered_hosts(Some(&tls));
+        }
+        Ok(Some(tls))
+    }
+
+    /// Lets a member with `http://` peer URLs and a certificate talk to peers that require TLS, as
+    /// etcd's procedure for enabling it expects. Its port accepts plaintext from anyone, so verifying
+    /// peers would protect nothing, and could only separate members that could otherwise connect.
+    fn optional_peer_tls(&self) -> Option<Tls> {
+        if !self.has_certificate() {
+            return None;
+        }
+        let load = || {
+            let configured = self.with_certificate()?;
+            let mut options = TlsOptions::default();
+            options.cert_file = configured.cert_file;
+            options.key_file = configured.key_file;
+            options.client_cert_file = configured.client_cert_file;
+            options.client_key_file = configured.client_key_file;
+            options.skips_verification = true;
+            options.allows_plain_text = true;
+            Tls::new(options)
+        };
+        match load() {
+            Ok(tls) => {
+                tracing::warn!(
+                    "--listen-peer-urls has no https:// URL, so peers are not authenticated and \
+                     may use plaintext; --peer-cert-file only serves peers that support TLS"
+                );
+                Some(tls)
+            }
+            Err(error) => {
+                tracing::warn!(
+                    error = with_causes(&error),
+                    "ignoring the peer certificate, so peers that require TLS are unreachable"
+                );
+                None
+            }
+        }
+    }
+
+    /// Returns `None` if no listen URL requires TLS.
     fn read(&self) -> Result<Option<TlsOptions>, StartError> {
         let Self { listen, cert, .. } = self;
-        let has_certificate = self.options.cert_file.is_some() || self.auto_tls;
+        let has_certificate = self.has_certificate();
         let Some(url) = self.https_url else {
             if has_certificate {
                 tracing::warn!("ignoring --{cert} because --{listen} has no https:// URL");
@@ -149,10 +202,15 @@ impl<'a> Side<'a> {
             let why = format!("{url} requires TLS; set --{cert} and --{key}, or --{auto}");
             return Err(ConfigError::new(self.listen, why).into());
         }
+        self.with_certificate().map(Some).map_err(self.failed)
+    }
+
+    /// The configured options, with a generated certificate if that is enabled.
+    fn with_certificate(&self) -> Result<TlsOptions, TlsError> {
         let mut options = self.options.clone();
         options.skips_verification |= self.only_accepts;
         if self.generates_certificate() {
-            let made = self.generate(&self.generated_dir).map_err(self.failed)?;
+            let made = self.generate(&self.generated_dir)?;
             tracing::info!(ca_file = %made.ca_file.display(), "using a generated certificate");
             if let Err(error) = copy_as_fixtures(&made, &self.fixtures_dir) {
                 let dir = self.fixtures_dir.display();
@@ -161,9 +219,10 @@ impl<'a> Side<'a> {
             options.cert_file = Some(made.cert_file);
             options.key_file = Some(made.key_file);
         } else if self.auto_tls {
-            tracing::warn!("ignoring --{auto} because --{cert} is set");
+            let auto = self.cert.replace("cert-file", "auto-tls");
+            tracing::warn!("ignoring --{auto} because --{} is set", self.cert);
         }
-        Ok(Some(options))
+        Ok(options)
     }
 
     /// Warns about advertised URLs that the certificate does not cover.

@@ -193,7 +193,9 @@ fn wrong(why: String) -> ConfigError {
 }
 
 fn read(path: &Path, key: &str) -> Result<Vec<u8>, ConfigError> {
-    fs::read(path).map_err(|error| wrong(format!("{key}: cannot read {}: {error}", path.display())))
+    fs::read(path).map_err(|error| {
+        ConfigError::file("auth-token", format!("{key}: cannot read {}: {error}", path.display()))
+    })
 }
 
 /// A digest of the salted password hash. It ties a token to one password even after a restore has

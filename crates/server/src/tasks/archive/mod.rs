@@ -88,12 +88,11 @@ pub(crate) fn open(options: &ArchiveOptions) -> Result<Archive, ConfigError> {
         ));
     }
     Archive::open(&options.url, options.key_file.as_deref()).map_err(|error| {
-        let flag = if matches!(error, ArchiveError::Key { .. }) {
-            "archive-key-file"
+        if matches!(error, ArchiveError::Key { .. }) {
+            ConfigError::file("archive-key-file", with_causes(&error))
         } else {
-            "archive-url"
-        };
-        ConfigError::new(flag, with_causes(&error))
+            ConfigError::new("archive-url", with_causes(&error))
+        }
     })
 }
 
