@@ -33,11 +33,12 @@ pub(crate) fn normalized(
     }
     let client = ClientArgs::augment_args(Command::new("client"));
     let (mut commands, mut rest) = split_commands(program, root, &client, args);
+    if commands.first().is_some_and(|command| command == "help") {
+        rest.retain(|arg| arg != "help");
+        rest.push("--help".into());
+        (commands, rest) = split_commands(program, root, &client, rest);
+    }
     if program == Program::Etcdctl {
-        if commands.first().is_some_and(|command| command == "help") {
-            rest.push("--help".into());
-            (commands, rest) = split_commands(program, root, &client, rest);
-        }
         let command = commands.first().and_then(|command| root.find_subcommand(command));
         if command.is_some_and(|command| find(&[command], "--write-out").is_some()) {
             commands.extend(from_variables(&client, &rest, variable));

@@ -8,6 +8,7 @@ mod dev;
 mod duration;
 mod failure;
 mod health;
+mod help;
 mod job;
 #[cfg(feature = "sim")]
 mod opener;

@@ -15,6 +15,7 @@ use crate::{
     Cli, VERSION,
     client::{ClientArgs, Etcdutl},
     failure::Failure,
+    help,
 };
 
 /// The commands that are omitted from the help of `etcdctl`.
@@ -80,7 +81,8 @@ impl Program {
                     None => root,
                 }
             }),
-            Self::Kontiki | Self::Etcdutl => root,
+            Self::Kontiki => help::with_grouped_commands(root),
+            Self::Etcdutl => root,
         }
     }
 

@@ -281,6 +281,23 @@ fn help_and_version_are_printed() {
 }
 
 #[test]
+fn the_help_command_prints_the_same_as_the_flag_with_grouped_commands() {
+    let stdout = |args: &[&str]| {
+        let output = Command::new(binary()).args(args).output().unwrap();
+        assert!(output.status.success(), "{args:?}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    for command in [&[][..], &["serve"], &["members", "add"]] {
+        assert_eq!(
+            stdout(&[&["help"], command].concat()),
+            stdout(&[command, &["--help"]].concat())
+        );
+    }
+    assert!(stdout(&["help"]).contains("\nAccess control:\n  auth "));
+    assert!(refused(&["help", "unknown"], &[]).contains("unknown"));
+}
+
+#[test]
 fn a_file_that_is_not_a_backup_is_rejected() {
     let dir = directory();
     let file = dir.path().join("notes.txt");
