@@ -17,7 +17,7 @@ fn a_server_exits_on_fsync_failure_and_recovers_after_a_restart() {
         let mut servers = Servers::unstarted();
         let mut disks = Vec::new();
         for index in 0..3 {
-            let Some(disk) = FailingDisk::below(&mut servers, index) else { return };
+            let disk = FailingDisk::below(&mut servers, index);
             disks.push(disk);
         }
         servers.start_all().await;
@@ -55,7 +55,7 @@ fn full_disks_block_only_writes_and_only_until_space_is_freed() {
         let mut servers = Servers::unstarted();
         let mut disks = Vec::new();
         for index in 0..3 {
-            let Some(disk) = FailingDisk::below(&mut servers, index) else { return };
+            let disk = FailingDisk::below(&mut servers, index);
             disks.push(disk);
         }
         servers.start_all().await;

@@ -14,11 +14,10 @@ pub(crate) struct FailingDisk {
 }
 
 impl FailingDisk {
-    /// Installs the shim for a server that has not started yet. If there is no C compiler, prints a
-    /// notice and returns `None`.
-    pub(crate) fn below(servers: &mut Servers, index: usize) -> Option<Self> {
+    /// Installs the shim for a server that has not started yet.
+    pub(crate) fn below(servers: &mut Servers, index: usize) -> Self {
         let dir = servers.dir.path().to_owned();
-        let shim = shim::build("failing_disk", &dir)?;
+        let shim = shim::build("failing_disk", &dir);
         let control = dir.join(format!("disk-{index}"));
         fs::write(&control, "").unwrap();
         let data = servers.data_dir(index);
@@ -26,7 +25,7 @@ impl FailingDisk {
         servers.set_env(index, "LD_PRELOAD", path(&shim));
         servers.set_env(index, "KONTIKI_DISK", path(&control));
         servers.set_env(index, "KONTIKI_DATA", format!("{}/", path(&data)));
-        Some(Self { control })
+        Self { control }
     }
 
     /// Makes every fsync fail.

@@ -23,7 +23,7 @@ fn a_slow_request_logs_its_latency_breakdown() {
         let mut servers = Servers::unstarted();
         let mut disks = Vec::new();
         for index in 0..3 {
-            let Some(disk) = FailingDisk::below(&mut servers, index) else { return };
+            let disk = FailingDisk::below(&mut servers, index);
             disks.push(disk);
         }
         // The delay must not cause a leader change.

@@ -83,9 +83,9 @@ struct Network {
 }
 
 impl Network {
-    fn new() -> Option<Self> {
+    fn new() -> Self {
         let dir = directory();
-        let resolver = shim::build("hosts_file", dir.path())?;
+        let resolver = shim::build("hosts_file", dir.path());
         let ports = free_ports(2);
         let network = Self {
             dir,
@@ -95,7 +95,7 @@ impl Network {
             started: Cell::new(0),
         };
         network.resolve(&[]);
-        Some(network)
+        network
     }
 
     /// Gives the name of the first pod of each pair the address of the second.
@@ -205,7 +205,7 @@ impl Network {
 #[test]
 fn another_releases_member_list_does_not_prove_a_removal() {
     let _machine = shared();
-    let Some(network) = Network::new() else { return };
+    let network = Network::new();
     run(async {
         let _other = network.bootstrap(STAGING_1).await;
         network.bootstrap(SHOP).await.stop().await;
@@ -218,7 +218,7 @@ fn another_releases_member_list_does_not_prove_a_removal() {
 #[test]
 fn a_reconciler_does_not_mistake_another_release_for_its_own() {
     let _machine = shared();
-    let Some(network) = Network::new() else { return };
+    let network = Network::new();
     run(async {
         let _servers = [network.bootstrap(SHOP).await, network.bootstrap(STAGING).await];
         let assert_ignores_staging = async |why: &str| {
@@ -247,7 +247,7 @@ fn a_reconciler_does_not_mistake_another_release_for_its_own() {
 #[test]
 fn a_copied_volume_starts_only_after_a_rebuild() {
     let _machine = shared();
-    let Some(network) = Network::new() else { return };
+    let network = Network::new();
     run(async {
         network.bootstrap(SHOP).await.stop().await;
         network.copy_volume(SHOP, STAGING);
@@ -275,7 +275,7 @@ fn a_copied_volume_starts_only_after_a_rebuild() {
 #[test]
 fn a_volume_moves_only_from_the_given_domain() {
     let _machine = shared();
-    let Some(network) = Network::new() else { return };
+    let network = Network::new();
     run(async {
         network.bootstrap(SHOP).await.stop().await;
         network.copy_volume(SHOP, STAGING);
@@ -293,8 +293,8 @@ fn a_volume_moves_only_from_the_given_domain() {
 #[test]
 fn the_hook_waits_for_a_member_that_serves_reads_but_cannot_write() {
     let _machine = shared();
-    let Some(network) = Network::new() else { return };
-    let Some(disk) = shim::build("failing_disk", network.dir.path()) else { return };
+    let network = Network::new();
+    let disk = shim::build("failing_disk", network.dir.path());
     run(async {
         let control = network.dir.path().join("disk");
         let variables = [

@@ -5,10 +5,10 @@ mod founding;
 mod rolling;
 
 use std::{
-    env, fs,
+    fs,
     io::{Read as _, Write as _},
     net::TcpStream,
-    path::{Path, PathBuf},
+    path::Path,
     time::Instant,
 };
 
@@ -25,6 +25,14 @@ const CURRENT_LEVEL: u64 = 6;
 
 /// Longer than all servers together take to restart.
 const LEASE_SECONDS: i64 = 60;
+
+/// The binary of a release, which `RELEASE_<commit>` must name.
+#[cfg(feature = "release-tests")]
+pub(crate) fn released_binary(commit: &str) -> std::path::PathBuf {
+    let variable = format!("RELEASE_{commit}");
+    let path = std::env::var_os(&variable);
+    path.unwrap_or_else(|| panic!("set {variable}, as `.ci/run upgrade` does")).into()
+}
 
 /// Runs a client command, and returns its output without the header, which names the server.
 fn ask(endpoint: &str, args: &[&str]) -> String {
@@ -105,21 +113,16 @@ fn assert_servers_open(archive: &[u8]) {
 /// The first two servers are upgraded and rolled back, and then all three are upgraded. In between,
 /// each server becomes the leader, and one that restarts without its store resynchronizes from a
 /// server of the other version. The feature level rises only after the last upgrade.
-///
-/// `RELEASE_033d645` names the binary of that release, as in `.ci/run all`. Without it, this build
-/// stands in for the release, and the test is a rolling restart.
-#[test]
-fn a_rolling_upgrade_and_downgrade_succeed_under_load() {
+fn upgrade_and_downgrade_under_load(old: &Path) {
     let _shared = shared();
     let new = Path::new(binary());
-    let old = env::var_os("RELEASE_033d645").map_or_else(|| new.to_owned(), PathBuf::from);
     run(async {
         let mut servers = Servers::unstarted();
         // Retain so little that the start of the log is purged.
         for flag in ["--log-segment-bytes=65536", "--log-keep-bytes=0", "--log-bytes-max=262144"] {
             servers.set_flag(flag);
         }
-        (0..3).for_each(|index| servers.set_program(index, &old));
+        (0..3).for_each(|index| servers.set_program(index, old));
         servers.start_all().await;
         let mut client = servers.client(0).await;
         for number in 0..100 {
@@ -130,8 +133,8 @@ fn a_rolling_upgrade_and_downgrade_succeed_under_load() {
         for (index, program, keeps_store) in [
             (0, new, true),
             (1, new, false),
-            (1, &old, false),
-            (0, &old, true),
+            (1, old, false),
+            (0, old, true),
             (2, new, true),
             (1, new, true),
             (0, new, false),
@@ -299,4 +302,15 @@ fn values_are_compressed_once_all_members_support_it() {
         assert!(is_compressed(&servers, 0).await);
         assert!(!is_compressed(&servers, 1).await);
     });
+}
+
+#[test]
+fn rolling_restarts_succeed_under_load() {
+    upgrade_and_downgrade_under_load(Path::new(binary()));
+}
+
+#[cfg(feature = "release-tests")]
+#[test]
+fn an_upgrade_from_033d645_and_a_downgrade_succeed_under_load() {
+    upgrade_and_downgrade_under_load(&released_binary("033d645"));
 }

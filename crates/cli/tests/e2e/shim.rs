@@ -5,21 +5,16 @@ use std::{
     process::Command,
 };
 
-/// Compiles `NAME.c` into `dir`. If there is no C compiler, prints a notice and returns `None`.
-pub(crate) fn build(name: &str, dir: &Path) -> Option<PathBuf> {
+/// Compiles `NAME.c` into `dir`.
+pub(crate) fn build(name: &str, dir: &Path) -> PathBuf {
     let shim = dir.join(format!("{name}.so"));
     if shim.exists() {
-        return Some(shim);
+        return shim;
     }
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/e2e/{name}.c"));
     let mut compiler = Command::new("cc");
     compiler.args(["-O1", "-shared", "-fPIC", "-w", "-o"]).arg(&shim).arg(source).arg("-ldl");
-    match compiler.status() {
-        Ok(status) if status.success() => Some(shim),
-        Ok(status) => panic!("the shim does not compile: {status}"),
-        Err(error) => {
-            eprintln!("SKIPPED: {name}.c needs the C compiler cc: {error}");
-            None
-        }
-    }
+    let status = compiler.status().expect("the tests need the C compiler `cc`");
+    assert!(status.success(), "the shim does not compile: {status}");
+    shim
 }

@@ -175,7 +175,7 @@ fn a_witness_reports_its_disk() {
     run(Box::pin(async {
         let mut servers = Servers::unstarted();
         servers.set_flag("--election-timeout=1000");
-        let Some(disk) = FailingDisk::below(&mut servers, WITNESS) else { return };
+        let disk = FailingDisk::below(&mut servers, WITNESS);
         start_with_witness(&mut servers).await;
         let leader = servers.endpoint(0);
         until_sample(&servers.endpoint(WITNESS), "kontiki_witness_disk_free_bytes", "").await;
@@ -198,7 +198,7 @@ fn a_leader_with_a_slow_disk_is_replaced_and_named() {
     run(Box::pin(async {
         let mut servers = Servers::unstarted();
         servers.set_flag("--election-timeout=1000");
-        let Some(disk) = FailingDisk::below(&mut servers, 0) else { return };
+        let disk = FailingDisk::below(&mut servers, 0);
         (0..3).for_each(|index| servers.start(index));
         let slow = servers.endpoint(0);
         let other = servers.endpoint(1);
@@ -285,18 +285,26 @@ fn status_prints_a_table_only_on_a_terminal() {
     }));
 }
 
-/// `RELEASE_bf7de4f` names the released binary, as in `.ci/run upgrade`. Without it, this is a
-/// rolling restart.
 #[cfg(feature = "slow-tests")]
 #[test]
+fn the_answer_is_sound_at_each_step_of_a_rolling_restart() {
+    assert_sound_during_upgrade_from(binary().as_ref());
+}
+
+#[cfg(feature = "release-tests")]
+#[test]
 fn the_answer_is_sound_at_each_step_of_an_upgrade_from_the_released_version() {
+    assert_sound_during_upgrade_from(&crate::released::released_binary("bf7de4f"));
+}
+
+#[cfg(feature = "slow-tests")]
+fn assert_sound_during_upgrade_from(released: &std::path::Path) {
     let _shared = shared();
-    let released = std::env::var("RELEASE_bf7de4f").unwrap_or_else(|_| binary().to_owned());
     // Each order leaves the leader with another combination of older and newer peers.
     for order in [[WITNESS, 1, 0], [0, 1, WITNESS]] {
         run(Box::pin(async {
             let mut servers = Servers::unstarted();
-            (0..3).for_each(|index| servers.set_program(index, released.as_ref()));
+            (0..3).for_each(|index| servers.set_program(index, released));
             start_with_witness(&mut servers).await;
             for index in order {
                 let survivor = usize::from(index == 0);

@@ -308,7 +308,7 @@ fn fifty_times_select_a_recent_state_after_kills_outages_and_clock_steps() {
     run(async {
         let (mut servers, mut rng) = (Servers::unstarted(), fastrand::Rng::with_seed(2));
         servers.set_flag("--archive-snapshot-interval=15s");
-        let clocks = Vec::from_iter((0..3).map_while(|index| WallClock::of(&mut servers, index)));
+        let clocks = Vec::from_iter((0..3).map(|index| WallClock::of(&mut servers, index)));
         assert_eq!(clocks.len(), 3, "this test needs a C compiler");
         let destination = Destination::start(&mut servers).await;
         let (load, acknowledged) = start_load(&servers).await;

@@ -23,15 +23,15 @@ pub(super) struct WallClock(File);
 
 impl WallClock {
     /// Call it before the server starts.
-    pub(super) fn of(servers: &mut Servers, index: usize) -> Option<Self> {
+    pub(super) fn of(servers: &mut Servers, index: usize) -> Self {
         let dir = servers.dir.path().to_owned();
-        let shim = shim::build("wrong_clock", &dir)?;
+        let shim = shim::build("wrong_clock", &dir);
         let path = dir.join(format!("clock-{index}"));
         let clock = Self(File::create(&path).unwrap());
         clock.set(0);
         servers.set_env(index, "LD_PRELOAD", shim.display().to_string());
         servers.set_env(index, "WRONG_CLOCK", path.display().to_string());
-        Some(clock)
+        clock
     }
 
     pub(super) fn set(&self, seconds_ahead: i64) {
@@ -40,15 +40,15 @@ impl WallClock {
 }
 
 /// Starts a cluster whose leader has a clock that can be set.
-async fn cluster_with_clock(count: usize) -> Option<(Servers, WallClock)> {
+async fn cluster_with_clock(count: usize) -> (Servers, WallClock) {
     let mut servers =
         archiving_cluster(count, &["--archive-snapshot-interval=500ms", "--keep-slow-leader"]);
-    let clock = WallClock::of(&mut servers, count - 1)?;
+    let clock = WallClock::of(&mut servers, count - 1);
     servers.start_all().await;
     let command = format!("move-leader {}", servers.name(count - 1));
     until("the transfer", async || servers.command(&command).ok()).await;
     until_archived(&servers).await;
-    Some((servers, clock))
+    (servers, clock)
 }
 
 async fn until_two_more_snapshots(servers: &Servers) {
@@ -77,7 +77,7 @@ fn a_clock_that_is_far_ahead_deletes_nothing() {
     let _shared = shared();
     for count in [1, 3] {
         run(async {
-            let Some((servers, clock)) = cluster_with_clock(count).await else { return };
+            let (servers, clock) = cluster_with_clock(count).await;
             run_all(&servers, "put a 1; put a 2");
             until_two_more_snapshots(&servers).await;
             clock.set(365 * DAY);
@@ -94,7 +94,7 @@ fn a_clock_that_was_behind_does_not_change_what_a_time_selects() {
     let _shared = shared();
     for count in [1, 3] {
         run(async {
-            let Some((servers, clock)) = cluster_with_clock(count).await else { return };
+            let (servers, clock) = cluster_with_clock(count).await;
             run_all(&servers, "put a 1");
             let before = between_writes().await;
             run_all(&servers, "del a");
@@ -145,7 +145,7 @@ fn writes_of_unknown_time_need_a_choice() {
     let _shared = shared();
     run(async {
         let mut servers = archiving_cluster(1, &[]);
-        let Some(clock) = WallClock::of(&mut servers, 0) else { return };
+        let clock = WallClock::of(&mut servers, 0);
         let url = servers.dir.path().join("archive").display().to_string();
         clock.set(-DAY);
         servers.start_all().await;

@@ -1,8 +1,8 @@
-//! New and restored clusters in which one founder starts late or runs the previous release.
+//! New and restored clusters in which one founder starts late or supports only feature level 3.
 //!
-//! `RELEASE_206c5d1` names the binary of that release. Without it, this build stands in for it.
+//! With the `release-tests` feature, that founder runs the binary of 206c5d1.
 
-use std::{env, path::Path};
+use std::path::Path;
 
 use super::{CURRENT_LEVEL, ask, feature_level, until_level};
 use crate::servers::{Servers, binary, kontiki, run, shared, until};
@@ -15,11 +15,14 @@ fn limit_level(servers: &mut Servers, index: usize, level: u64) {
     servers.set_env(index, "KONTIKI_FEATURE_LEVEL_MAX", level.to_string());
 }
 
-fn use_release(servers: &mut Servers, index: usize) {
-    match env::var_os("RELEASE_206c5d1") {
-        Some(release) => servers.set_program(index, Path::new(&release)),
-        None => limit_level(servers, index, RELEASED_LEVEL),
-    }
+#[cfg(feature = "release-tests")]
+fn use_level_3(servers: &mut Servers, index: usize) {
+    servers.set_program(index, &super::released_binary("206c5d1"));
+}
+
+#[cfg(not(feature = "release-tests"))]
+fn use_level_3(servers: &mut Servers, index: usize) {
+    limit_level(servers, index, RELEASED_LEVEL);
 }
 
 async fn start(servers: &mut Servers, indexes: &[usize]) {
@@ -51,7 +54,7 @@ async fn grant(servers: &Servers) -> String {
 }
 
 #[test]
-fn two_founders_serve_leases_and_accept_a_late_founder_of_the_previous_release() {
+fn two_founders_serve_leases_and_accept_a_late_founder_at_level_3() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
@@ -59,7 +62,7 @@ fn two_founders_serve_leases_and_accept_a_late_founder_of_the_previous_release()
         let lease = grant(&servers).await;
         assert_eq!(feature_level(&servers, 0), Some(RELEASED_LEVEL));
 
-        use_release(&mut servers, 2);
+        use_level_3(&mut servers, 2);
         start(&mut servers, &[2]).await;
         for index in 0..3 {
             let renewed =
@@ -79,11 +82,11 @@ fn two_founders_serve_leases_and_accept_a_late_founder_of_the_previous_release()
 }
 
 #[test]
-fn a_quorum_that_includes_the_previous_release_serves_leases() {
+fn a_quorum_that_includes_a_founder_at_level_3_serves_leases() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
-        use_release(&mut servers, 1);
+        use_level_3(&mut servers, 1);
         start(&mut servers, &[0, 1]).await;
         grant(&servers).await;
         start(&mut servers, &[2]).await;

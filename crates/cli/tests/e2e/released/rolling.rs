@@ -1,12 +1,9 @@
-//! A rolling upgrade from a release while authenticated clients write, renew leases and take locks.
-//!
-//! `RELEASE_<commit>` names the released binary, as in `.ci/run upgrade`. Without it, this build
-//! stands in for the release, limited to the release's feature level.
+//! A rolling upgrade while authenticated clients write, renew leases and take locks.
 
 use std::{
     cell::{Cell, RefCell},
-    env, fs,
-    path::PathBuf,
+    fs,
+    path::Path,
     rc::Rc,
     time::Duration,
 };
@@ -20,10 +17,10 @@ use tokio::{
 use super::{CURRENT_LEVEL, ask, feature_level, until_level};
 use crate::servers::{Servers, binary, run, shared, until};
 
-/// A released version and its highest feature level.
+/// The binary before the upgrade, and its highest feature level.
 #[derive(Clone, Copy)]
-struct Release {
-    commit: &'static str,
+struct Release<'a> {
+    program: &'a Path,
     level: u64,
 }
 
@@ -36,22 +33,40 @@ const RENEWED_TTL: i64 = 10;
 const CONTENDER_TTL: i64 = 3600;
 
 #[test]
-fn an_upgrade_from_206c5d1_keeps_writes_permissions_leases_and_locks() {
-    upgrade_from(Release { commit: "206c5d1", level: 3 });
+fn raising_the_feature_level_from_3_keeps_writes_permissions_leases_and_locks() {
+    upgrade_from(Release { program: binary().as_ref(), level: 3 });
 }
 
 #[test]
-fn an_upgrade_from_462a811_keeps_writes_permissions_leases_and_locks() {
-    upgrade_from(Release { commit: "462a811", level: 4 });
+fn raising_the_feature_level_from_4_keeps_writes_permissions_leases_and_locks() {
+    upgrade_from(Release { program: binary().as_ref(), level: 4 });
 }
 
 #[cfg(feature = "slow-tests")]
 #[test]
-fn an_upgrade_from_bf7de4f_keeps_writes_permissions_leases_and_locks() {
-    upgrade_from(Release { commit: "bf7de4f", level: 5 });
+fn raising_the_feature_level_from_5_keeps_writes_permissions_leases_and_locks() {
+    upgrade_from(Release { program: binary().as_ref(), level: 5 });
 }
 
-fn upgrade_from(release: Release) {
+#[cfg(feature = "release-tests")]
+#[test]
+fn an_upgrade_from_206c5d1_keeps_writes_permissions_leases_and_locks() {
+    upgrade_from(Release { program: &super::released_binary("206c5d1"), level: 3 });
+}
+
+#[cfg(feature = "release-tests")]
+#[test]
+fn an_upgrade_from_462a811_keeps_writes_permissions_leases_and_locks() {
+    upgrade_from(Release { program: &super::released_binary("462a811"), level: 4 });
+}
+
+#[cfg(feature = "release-tests")]
+#[test]
+fn an_upgrade_from_bf7de4f_keeps_writes_permissions_leases_and_locks() {
+    upgrade_from(Release { program: &super::released_binary("bf7de4f"), level: 5 });
+}
+
+fn upgrade_from(release: Release<'_>) {
     let _shared = shared();
     run(Box::pin(async {
         let mut servers = start_released_cluster(release).await;
@@ -119,14 +134,13 @@ fn upgrade_from(release: Release) {
 }
 
 /// Selects a release, or this build, for a member's next start.
-fn set_version(servers: &mut Servers, index: usize, release: Option<Release>) {
-    let released = release.and_then(|it| env::var_os(format!("RELEASE_{}", it.commit)));
-    servers.set_program(index, &released.map_or_else(|| binary().into(), PathBuf::from));
+fn set_version(servers: &mut Servers, index: usize, release: Option<Release<'_>>) {
+    servers.set_program(index, release.map_or(binary().as_ref(), |release| release.program));
     let level = release.map_or(CURRENT_LEVEL, |release| release.level);
     servers.set_env(index, "KONTIKI_FEATURE_LEVEL_MAX", level.to_string());
 }
 
-async fn start_released_cluster(release: Release) -> Servers {
+async fn start_released_cluster(release: Release<'_>) -> Servers {
     let mut servers = Servers::unstarted();
     servers.set_flag("--bcrypt-cost=4");
     (0..3).for_each(|index| set_version(&mut servers, index, Some(release)));

@@ -140,9 +140,7 @@ fn a_write_behind_a_revocation_in_the_log_is_rejected() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
-        let disks: Option<Vec<_>> =
-            (0..3).map(|index| FailingDisk::below(&mut servers, index)).collect();
-        let Some(disks) = disks else { return };
+        let disks: Vec<_> = (0..3).map(|index| FailingDisk::below(&mut servers, index)).collect();
         start(&mut servers, &[STABLE_LEADER]).await;
         let leader = servers.leader().await;
         let followers = [1, 2].map(|offset| &disks[(leader + offset) % 3]);

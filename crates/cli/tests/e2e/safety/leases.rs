@@ -14,9 +14,7 @@ fn a_lease_survives_stalled_follower_disks() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
-        let disks: Option<Vec<_>> =
-            (0..3).map(|index| FailingDisk::below(&mut servers, index)).collect();
-        let Some(disks) = disks else { return };
+        let disks: Vec<_> = (0..3).map(|index| FailingDisk::below(&mut servers, index)).collect();
         start(&mut servers, &[]).await;
         let leader = servers.leader().await;
         let followers = [1, 2].map(|offset| &disks[(leader + offset) % 3]);
@@ -95,9 +93,7 @@ fn an_abandoned_lease_expires_while_every_commit_is_slow() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
-        let disks: Option<Vec<_>> =
-            (0..3).map(|index| FailingDisk::below(&mut servers, index)).collect();
-        let Some(disks) = disks else { return };
+        let disks: Vec<_> = (0..3).map(|index| FailingDisk::below(&mut servers, index)).collect();
         start(&mut servers, &[]).await;
         let leader = servers.leader().await;
         let followers = [1, 2].map(|offset| &disks[(leader + offset) % 3]);
