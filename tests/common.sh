@@ -1,6 +1,9 @@
 # shellcheck shell=bash
 # Helpers for scripts that test a local cluster. The caller sets `kontiki` to the binary.
 
+# shellcheck source=tests/skip.sh
+source "$(dirname "${BASH_SOURCE[0]}")/skip.sh"
+
 readonly port="${KONTIKI_CI_PORT:-23790}"
 scratch="$(mktemp -d)"
 children=()
@@ -48,4 +51,19 @@ start_cluster() {
 leader() {
     "$kontiki" status --endpoints "$1" -w simple 2>/dev/null |
         awk -F', ' '$5 == "true" { print $1 }' | head -n 1
+}
+
+# Checks that a release binary is small, and that a panic still names its file, line and functions.
+check_binary() {
+    local bytes
+    bytes="$(stat --format %s "$1")"
+    say "the binary has $bytes bytes"
+    ((bytes < 50000000)) || fail "the binary exceeds 50 MB"
+    # No thread can have a stack of this size, so starting the logging thread panics.
+    (
+        ulimit -c 0
+        RUST_MIN_STACK=$((1 << 60)) RUST_BACKTRACE=1 timeout 20 "$1" serve --data-dir "$scratch/panic" || true
+    ) >"$scratch/panic.txt" 2>&1
+    grep -q 'panicked at .*\.rs:[0-9]' "$scratch/panic.txt" || fail "a panic names no file and line"
+    grep -q ' kontiki::' "$scratch/panic.txt" || fail "a backtrace names no function"
 }

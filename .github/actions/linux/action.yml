@@ -1,0 +1,10 @@
+name: Prepare Linux
+description: Installs the programs that the suites, campaigns and releases need.
+runs:
+  using: composite
+  steps:
+    - uses: mamba-org/setup-micromamba@v2
+    - shell: bash
+      run: |
+        sudo apt-get update
+        sudo apt-get install --yes dpkg-dev jq python3-venv runc umoci valgrind

@@ -1,0 +1,49 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  linux:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+      - run: rustup toolchain install 1.95 --component clippy,rustfmt && rustup default 1.95
+      - run: .ci/run default dependencies workflows
+        env:
+          KONTIKI_CI_STRICT: "1"
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: failures
+          path: target/failures
+
+  library:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-15, windows-2025]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 60
+    defaults:
+      run:
+        shell: bash
+    steps:
+      # Golden files have LF line endings, and the licenses are symbolic links.
+      - run: git config --global core.autocrlf false && git config --global core.symlinks true
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install 1.95 && rustup default 1.95
+      - run: >-
+          cargo test --locked -p kontiki -p kontiki-raft -p kontiki-disk -p kontiki-log -p kontiki-tls
+          --features kontiki/serde,kontiki/testing,kontiki/tls

@@ -1,0 +1,55 @@
+# Builds and tests the artifacts of a tag, and attaches them to a draft release.
+# docs/internals/releasing.md has the remaining steps.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  build:
+    strategy:
+      matrix:
+        include:
+          - {arch: x86_64, os: ubuntu-24.04}
+          - {arch: aarch64, os: ubuntu-24.04-arm}
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/linux
+      - run: rustup toolchain install 1.95 && rustup default 1.95
+      - name: Build
+        run: |
+          grep -qx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml || { echo "the tag is not the version"; exit 1; }
+          export KONTIKI_SOURCE_URL="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
+          export KONTIKI_IMAGE_REPOSITORY="ghcr.io/${GITHUB_REPOSITORY,,}"
+          packaging/release "$RUNNER_TEMP/release"
+      - name: Test
+        run: sudo env "PATH=$PATH" packaging/tests/artifacts "$RUNNER_TEMP/release"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.arch }}
+          path: ${{ runner.temp }}/release
+
+  draft:
+    needs: build
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+      - name: Create a draft release
+        # The chart and the crates do not depend on the architecture.
+        run: |
+          mv aarch64/*-linux-* aarch64/*.deb x86_64
+          cd x86_64
+          rm SHA256SUMS
+          sha256sum -- * >../SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." ./* ../SHA256SUMS
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
