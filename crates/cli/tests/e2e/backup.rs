@@ -129,6 +129,29 @@ fn one_command_restores_a_whole_cluster() {
 }
 
 #[test]
+fn a_backup_is_written_to_standard_output() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let (ports, peers, at) = plan();
+        let _servers = serve(dir.path(), &ports, &peers);
+        until_all_serve(&at).await;
+        assert_eq!(says(&at[0], "put a 1"), "OK\n");
+        let save = |file: &str| {
+            let mut command = Command::new(binary());
+            command.args(["snapshot", "save", file, "--endpoints", &at[0]]);
+            let output = command.current_dir(dir.path()).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            output.stdout
+        };
+        let streamed = save("-");
+        assert!(!dir.path().join("-").exists());
+        save("./-");
+        assert!(streamed == fs::read(dir.path().join("-")).unwrap(), "the backups differ");
+    });
+}
+
+#[test]
 fn a_new_cluster_is_restored_from_a_backup() {
     let _shared = shared();
     run(async {

@@ -16,12 +16,37 @@ const BUFFER_BYTES: usize = 256 << 10;
 /// A sync starts after this many bytes. One large sync would stall a server on the same disk.
 const SYNC_BYTES: usize = 4 << 20;
 
-/// A backup file, which ends with the SHA-256 of the preceding bytes.
-pub(super) struct BackupFile {
-    out: BufWriter<File>,
-    checksum: Context,
+/// Verifies a backup, which ends with the SHA-256 of the preceding bytes.
+pub(super) struct Checksum {
+    context: Context,
     /// The last bytes, which are not hashed because they may be the checksum.
     last: Vec<u8>,
+}
+
+impl Checksum {
+    pub(super) fn new() -> Self {
+        Self { context: Context::new(&SHA256), last: Vec::new() }
+    }
+
+    pub(super) fn update(&mut self, bytes: &[u8]) {
+        self.last.extend_from_slice(bytes);
+        let hashed = self.last.len().saturating_sub(SHA256_OUTPUT_LEN);
+        self.context.update(self.last.drain(..hashed).as_slice());
+    }
+
+    pub(super) fn verify(self) -> io::Result<()> {
+        if self.context.finish().as_ref() != self.last {
+            let text =
+                "the received backup is corrupt or truncated: checksum mismatch; save it again";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
+        Ok(())
+    }
+}
+
+pub(super) struct BackupFile {
+    out: BufWriter<File>,
+    checksum: Checksum,
     unsynced: usize,
     syncs: SyncSender<()>,
     syncer: JoinHandle<io::Result<()>>,
@@ -34,8 +59,7 @@ impl BackupFile {
             move || requests.iter().chain([()]).try_for_each(|()| platform::sync_file(&synced));
         Ok(Self {
             out: BufWriter::with_capacity(BUFFER_BYTES, file.try_clone()?),
-            checksum: Context::new(&SHA256),
-            last: Vec::new(),
+            checksum: Checksum::new(),
             unsynced: 0,
             syncs,
             syncer: thread::Builder::new().spawn(sync)?,
@@ -44,9 +68,7 @@ impl BackupFile {
 
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.out.write_all(bytes)?;
-        self.last.extend_from_slice(bytes);
-        let hashed = self.last.len().saturating_sub(SHA256_OUTPUT_LEN);
-        self.checksum.update(self.last.drain(..hashed).as_slice());
+        self.checksum.update(bytes);
         self.unsynced += bytes.len();
         if SYNC_BYTES <= self.unsynced && self.syncs.try_send(()).is_ok() {
             self.unsynced = 0;
@@ -59,12 +81,7 @@ impl BackupFile {
         self.out.flush()?;
         drop(self.syncs);
         self.syncer.join().expect("syncing does not panic")?;
-        if self.checksum.finish().as_ref() != self.last {
-            let text =
-                "the received backup is corrupt or truncated: checksum mismatch; save it again";
-            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
-        }
-        Ok(())
+        self.checksum.verify()
     }
 }
 

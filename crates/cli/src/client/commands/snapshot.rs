@@ -2,23 +2,23 @@
 
 use std::{
     fs::{self, File, TryLockError},
-    io::{self, Write as _},
+    io::{self, IsTerminal as _, Write as _},
     os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use clap::{Args, Subcommand};
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use kontiki_server::{
     BackupError, BackupHash, BackupSummary,
-    proto::etcdserverpb::{RangeRequest, SnapshotRequest},
+    proto::etcdserverpb::{RangeRequest, SnapshotRequest, SnapshotResponse},
 };
 use tokio::time;
-use tonic::{Code, Status};
+use tonic::{Code, Status, Streaming};
 
 use super::{
-    backup_file::BackupFile,
+    backup_file::{BackupFile, Checksum},
     restore::{RestoreArgs, restore},
 };
 use crate::{
@@ -55,7 +55,7 @@ pub(crate) struct SnapshotArgs {
 enum Action {
     /// Write a backup of a running cluster to a file
     Save {
-        /// Path of the backup file to write
+        /// Path of the backup file to write, or - for standard output
         file: PathBuf,
 
         /// Include all revisions since the last compaction, as etcd does
@@ -100,6 +100,9 @@ pub(super) async fn snapshot(
     stdout: &mut dyn io::Write,
 ) -> Result<(), Failure> {
     match args.action {
+        Action::Save { file, history } if file.as_os_str() == "-" => {
+            save_to_stdout(history, client, stdout).await
+        }
         Action::Save { file, history } => save(&file, history, client, stdout).await,
         Action::Offline(command) => command.run(client.output(stdout)),
     }
@@ -214,6 +217,88 @@ async fn is_up_to_date(server: &mut Connection) -> bool {
     matches!(time::timeout(QUORUM_TIMEOUT, server.range(read)).await, Ok(Ok(_)))
 }
 
+/// A backup that the server has started to send.
+struct Download {
+    responses: Streaming<SnapshotResponse>,
+    is_current: bool,
+}
+
+impl Download {
+    async fn start(client: &ClientArgs, has_history: bool) -> Result<Self, Failure> {
+        let mut server = client.connect().await?;
+        let is_current = is_up_to_date(&mut server).await;
+        let started = client.with_timeout(async {
+            if !has_history {
+                return server.snapshot(SnapshotRequest {}).await;
+            }
+            server.snapshot_with_history(SnapshotRequest {}).await.map_err(|status| {
+                match status.code() {
+                    Code::Unimplemented => Status::failed_precondition(NO_HISTORY),
+                    _ => status,
+                }
+            })
+        });
+        Ok(Self { responses: started.await?, is_current })
+    }
+
+    /// Passes each chunk to `write`. Returns the server's version, which is empty before etcd 3.6.
+    async fn receive(
+        &mut self,
+        mut write: impl FnMut(&[u8]) -> Result<(), Failure>,
+    ) -> Result<String, Failure> {
+        let bar = ProgressBar::no_length().with_finish(ProgressFinish::AndClear);
+        let template = "{bar:40} {bytes} of {total_bytes}, {eta} left";
+        if let Ok(style) = ProgressStyle::with_template(template) {
+            bar.set_style(style);
+        }
+        let mut version = String::new();
+        while let Some(response) =
+            self.responses.message().await.map_err(|status| Failure::new(describe(&status)))?
+        {
+            write(&response.blob)?;
+            bar.inc(response.blob.len() as u64);
+            bar.set_length(bar.position() + response.remaining_bytes);
+            version = response.version;
+        }
+        Ok(version)
+    }
+
+    fn warn_if_stale(&self) -> io::Result<()> {
+        if self.is_current {
+            return Ok(());
+        }
+        writeln!(
+            io::stderr(),
+            "Warning: the member did not reach a quorum, so the backup may lack recent writes; if \
+             other members are available, save another backup from one of them"
+        )
+    }
+}
+
+/// Writes only the backup. Its checksum comes last, so only the exit code can report a mismatch.
+async fn save_to_stdout(
+    has_history: bool,
+    client: &ClientArgs,
+    stdout: &mut dyn io::Write,
+) -> Result<(), Failure> {
+    // A terminal also translates line endings, which would corrupt the backup.
+    if io::stdout().is_terminal() {
+        return Err(Failure::usage(
+            "cannot save the backup: standard output is a terminal; redirect it, and do not pass \
+             -t to kubectl or docker",
+        ));
+    }
+    let mut download = Download::start(client, has_history).await?;
+    let mut checksum = Checksum::new();
+    let received = download.receive(|bytes| {
+        checksum.update(bytes);
+        Ok(stdout.write_all(bytes)?)
+    });
+    received.await?;
+    checksum.verify()?;
+    Ok(download.warn_if_stale()?)
+}
+
 /// Writes a temporary file, and renames it once it is complete and verified.
 async fn save(
     path: &Path,
@@ -223,56 +308,19 @@ async fn save(
 ) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::new(format!("{}: {error}", path.display()));
     let (file, part) = output_paths(path)?;
-    let mut server = client.connect().await?;
-    let is_current = is_up_to_date(&mut server).await;
-    let started = client.with_timeout(async {
-        if !has_history {
-            return server.snapshot(SnapshotRequest {}).await;
-        }
-        server.snapshot_with_history(SnapshotRequest {}).await.map_err(|status| {
-            match status.code() {
-                Code::Unimplemented => Status::failed_precondition(NO_HISTORY),
-                _ => status,
-            }
-        })
-    });
-    let mut answers = started.await?;
+    let mut download = Download::start(client, has_history).await?;
     let locked = create_exclusive(&part).map_err(failed)?;
-    let bar = ProgressBar::no_length();
-    if let Ok(style) = ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left")
-    {
-        bar.set_style(style);
-    }
-    let mut version = String::new();
     let received = async {
         let mut out = BackupFile::new(&locked).map_err(failed)?;
-        while let Some(answer) =
-            answers.message().await.map_err(|status| Failure::new(describe(&status)))?
-        {
-            out.write(&answer.blob).map_err(failed)?;
-            bar.inc(answer.blob.len() as u64);
-            bar.set_length(bar.position() + answer.remaining_bytes);
-            version = answer.version;
-        }
+        let version = download.receive(|bytes| out.write(bytes).map_err(failed)).await?;
         out.finish().map_err(failed)?;
-        fs::rename(&part, &file).map_err(failed)
+        fs::rename(&part, &file).map_err(failed)?;
+        Ok::<_, Failure>(version)
     };
-    let done = received.await;
-    bar.finish_and_clear();
-    if done.is_err() {
-        // A partial file must not be mistaken for a backup.
-        drop(fs::remove_file(&part));
-    }
-    done?;
-    if !is_current {
-        writeln!(
-            io::stderr(),
-            "Warning: the member did not reach a quorum, so the backup may lack recent writes; if \
-             other members are available, save another backup from one of them"
-        )?;
-    }
+    // A partial file must not be mistaken for a backup.
+    let version = received.await.inspect_err(|_| drop(fs::remove_file(&part)))?;
+    download.warn_if_stale()?;
     writeln!(stdout, "Snapshot saved at {}", path.display())?;
-    // Servers before etcd 3.6 omit it.
     if !version.is_empty() {
         writeln!(stdout, "Server version {version}")?;
     }
