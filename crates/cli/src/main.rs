@@ -176,7 +176,10 @@ fn run(command: Command) -> Result<(), Failure> {
         Command::Completion(args) => completion::run(&args, &mut stdout),
         Command::Pod(args) => one_thread()?.block_on(pod::run(*args)),
         Command::LabelPods(args) => one_thread()?.block_on(pod::label::run(args)),
-        Command::Version => Ok(writeln!(stdout, "kontiki {VERSION}")?),
+        Command::Version => {
+            writeln!(stdout, "kontiki {VERSION}")?;
+            serve::check_if_requested()
+        }
         Command::Client(command) => {
             one_thread()?.block_on(command.run(&mut stdout))?;
             Ok(stdout.flush()?)

@@ -1,5 +1,5 @@
-//! The requests to the Kubernetes API server: the StatefulSet's size, the bootstrap record, the
-//! stop lock and the pods' labels.
+//! The requests to the Kubernetes API server: the StatefulSet's size and rollout, the bootstrap
+//! record, the stop lock, the pods and their claims.
 
 use std::{collections::BTreeMap, env, error::Error, fs, path::Path, time::Duration};
 
@@ -13,7 +13,10 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use tokio::{net::TcpStream, time};
 
-use super::plan::Record;
+use super::{
+    plan::{Record, Size},
+    rollout::Server,
+};
 use crate::failure::{Failure, with_causes};
 
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -25,12 +28,18 @@ const FOUNDERS: &str = "founders";
 const VOLUME_PREFIX: &str = "volume-";
 const STOPPING: &str = "stopping";
 
+/// The annotation of a StatefulSet whose single replica is a cluster, and not a partial shutdown.
+const SINGLE_MEMBER: &str = "kontiki/single-member";
+const REVISION: &str = "controller-revision-hash";
+const SERVER_CONTAINER: &str = "kontiki";
+
 /// The objects of one StatefulSet.
 #[derive(Debug)]
 pub(super) struct Api {
     stateful_set: String,
     record: String,
     pods: String,
+    claims: String,
 }
 
 /// A request failed.
@@ -67,9 +76,73 @@ pub(super) enum StopLock {
     HeldBy(String),
 }
 
+/// A rolling update that has not reached all pods.
+#[derive(Debug)]
+pub(super) struct Rollout {
+    pub(super) revision: String,
+    pub(super) replicas: u32,
+    pub(super) partition: u32,
+}
+
 #[derive(Deserialize)]
-struct Pod {
+pub(super) struct PodState {
     metadata: Metadata,
+    #[serde(default)]
+    status: PodStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PodStatus {
+    phase: String,
+    conditions: Vec<Condition>,
+    container_statuses: Vec<ContainerStatus>,
+}
+
+#[derive(Deserialize)]
+struct Condition {
+    r#type: String,
+    status: String,
+}
+
+#[derive(Deserialize)]
+struct ContainerStatus {
+    name: String,
+    started: Option<bool>,
+    #[serde(default)]
+    state: Value,
+}
+
+impl PodState {
+    pub(super) fn uid(&self) -> &str {
+        &self.metadata.uid
+    }
+
+    pub(super) fn revision(&self) -> Option<&str> {
+        self.metadata.labels.get(REVISION).map(String::as_str)
+    }
+
+    pub(super) const fn is_terminating(&self) -> bool {
+        self.metadata.deletion_timestamp.is_some()
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        self.status.conditions.iter().any(|it| it.r#type == "Ready" && it.status == "True")
+    }
+
+    pub(super) fn server(&self) -> Server {
+        let mut containers = self.status.container_statuses.iter();
+        let Some(server) = containers.find(|it| it.name == SERVER_CONTAINER) else {
+            return if self.status.phase == "Pending" { Server::Stuck } else { Server::Starting };
+        };
+        match server.state["waiting"]["reason"].as_str() {
+            // After a reboot, the kubelet creates the containers of a pod that has run before.
+            Some("ContainerCreating") if self.status.phase != "Pending" => Server::Starting,
+            Some(_) => Server::Stuck,
+            None if server.started == Some(true) => Server::Started,
+            None => Server::Starting,
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -78,17 +151,48 @@ struct Metadata {
     uid: String,
     resource_version: String,
     deletion_timestamp: Option<String>,
+    generation: Option<u64>,
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+    #[serde(default)]
+    annotations: BTreeMap<String, String>,
 }
 
 #[derive(Deserialize)]
 struct StatefulSet {
     metadata: Metadata,
     spec: Spec,
+    #[serde(default)]
+    status: SetStatus,
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 struct Spec {
     replicas: u32,
+    update_strategy: Strategy,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Strategy {
+    r#type: String,
+    #[serde(default)]
+    rolling_update: RollingUpdate,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RollingUpdate {
+    partition: u32,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct SetStatus {
+    observed_generation: Option<u64>,
+    update_revision: String,
+    updated_replicas: u32,
 }
 
 #[derive(Deserialize)]
@@ -104,17 +208,52 @@ impl Api {
             stateful_set: format!("/apis/apps/v1/namespaces/{namespace}/statefulsets/{set}"),
             record: format!("/api/v1/namespaces/{namespace}/configmaps/{set}-bootstrap"),
             pods: format!("/api/v1/namespaces/{namespace}/pods"),
+            claims: format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims"),
         }
     }
 
-    /// The desired number of pods, which is 0 while the StatefulSet is being deleted.
-    pub(super) async fn replicas(&self) -> Result<u32, ApiError> {
-        let set: StatefulSet = request(&self.stateful_set, None).await?;
-        Ok(if set.metadata.deletion_timestamp.is_some() { 0 } else { set.spec.replicas })
+    /// The desired pods. There are none while the StatefulSet is being deleted.
+    pub(super) async fn size(&self, has_witness: bool) -> Result<Size, ApiError> {
+        let StatefulSet { metadata, spec, .. } = get(&self.stateful_set).await?;
+        let replicas = if metadata.deletion_timestamp.is_some() { 0 } else { spec.replicas };
+        let is_single = replicas == 1 && metadata.annotations.contains_key(SINGLE_MEMBER);
+        Ok(Size { replicas, has_witness, is_single })
+    }
+
+    /// Returns `None` until the controller has computed the revision of the latest template.
+    pub(super) async fn rollout(&self) -> Result<Option<Rollout>, ApiError> {
+        let StatefulSet { metadata, spec, status } = get(&self.stateful_set).await?;
+        let is_in_progress = spec.update_strategy.r#type == "RollingUpdate"
+            && metadata.deletion_timestamp.is_none()
+            && status.observed_generation == metadata.generation
+            && status.updated_replicas < spec.replicas;
+        Ok(is_in_progress.then_some(Rollout {
+            revision: status.update_revision,
+            replicas: spec.replicas,
+            partition: spec.update_strategy.rolling_update.partition,
+        }))
+    }
+
+    pub(super) async fn pod(&self, name: &str) -> Result<Option<PodState>, ApiError> {
+        find(&format!("{}/{name}", self.pods)).await
+    }
+
+    /// Deletes a pod gracefully. Fails if it has changed since it was read.
+    pub(super) async fn delete_pod(&self, name: &str, read: &PodState) -> Result<(), ApiError> {
+        let Metadata { uid, resource_version, .. } = &read.metadata;
+        let options = json!({"preconditions": {"uid": uid, "resourceVersion": resource_version}});
+        let path = format!("{}/{name}", self.pods);
+        request::<Value>(Method::DELETE, &path, Some(options)).await.map(drop)
+    }
+
+    /// Whether the claim exists and has a volume.
+    pub(super) async fn is_bound(&self, claim: &str) -> Result<bool, ApiError> {
+        let claim: Option<Value> = find(&format!("{}/{claim}", self.claims)).await?;
+        Ok(claim.is_some_and(|it| it["spec"]["volumeName"].is_string()))
     }
 
     pub(super) async fn record(&self) -> Result<(Record, Version), ApiError> {
-        let map: ConfigMap = request(&self.record, None).await?;
+        let map: ConfigMap = get(&self.record).await?;
         Ok((parse_record(&map.data), Version(map.metadata.resource_version)))
     }
 
@@ -133,7 +272,7 @@ impl Api {
 
     /// Reads the lock on behalf of the pod `me`, which may acquire it repeatedly.
     pub(super) async fn stop_lock(&self, me: &str) -> Result<StopLock, ApiError> {
-        let map: ConfigMap = request(&self.record, None).await?;
+        let map: ConfigMap = get(&self.record).await?;
         if let Some((pod, uid)) = map.data.get(STOPPING).and_then(|it| it.split_once('/'))
             && pod != me
             && self.terminating_uid(pod).await?.as_deref() == Some(uid)
@@ -150,8 +289,10 @@ impl Api {
     }
 
     async fn terminating_uid(&self, pod: &str) -> Result<Option<String>, ApiError> {
-        match request(&format!("{}/{pod}", self.pods), None).await {
-            Ok(Pod { metadata }) => Ok(metadata.deletion_timestamp.and(Some(metadata.uid))),
+        match get(&format!("{}/{pod}", self.pods)).await {
+            Ok(PodState { metadata, .. }) => {
+                Ok(metadata.deletion_timestamp.and(Some(metadata.uid)))
+            }
             Err(error) if error.is_gone() => Ok(None),
             Err(error) => Err(error),
         }
@@ -160,7 +301,7 @@ impl Api {
     /// Fails if the record has changed since it was read.
     async fn set(&self, read: &Version, key: &str, value: &str) -> Result<(), ApiError> {
         let patch = json!({"metadata": {"resourceVersion": read.0}, "data": {key: value}});
-        request::<ConfigMap>(&self.record, Some(patch)).await.map(drop)
+        request::<ConfigMap>(Method::PATCH, &self.record, Some(patch)).await.map(drop)
     }
 }
 
@@ -172,7 +313,8 @@ pub(super) async fn label_pod(
     value: &str,
 ) -> Result<(), ApiError> {
     let patch = json!({"metadata": {"labels": {key: value}}});
-    match request::<Pod>(&format!("/api/v1/namespaces/{namespace}/pods/{pod}"), Some(patch)).await {
+    let path = format!("/api/v1/namespaces/{namespace}/pods/{pod}");
+    match request::<Value>(Method::PATCH, &path, Some(patch)).await {
         Err(error) if error.status != Some(StatusCode::NOT_FOUND) => Err(error),
         _ => Ok(()),
     }
@@ -187,14 +329,30 @@ fn parse_record(data: &BTreeMap<String, String>) -> Record {
     Record { volumes: volumes.collect(), founders }
 }
 
-/// Gets an object, or applies a JSON merge patch to it.
-async fn request<T: DeserializeOwned>(path: &str, patch: Option<Value>) -> Result<T, ApiError> {
-    let verb = if patch.is_some() { "patch" } else { "get" };
+async fn get<T: DeserializeOwned>(path: &str) -> Result<T, ApiError> {
+    request(Method::GET, path, None).await
+}
+
+/// Returns `None` if the object does not exist.
+async fn find<T: DeserializeOwned>(path: &str) -> Result<Option<T>, ApiError> {
+    match get(path).await {
+        Err(error) if error.status == Some(StatusCode::NOT_FOUND) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// The body of a `PATCH` is a JSON merge patch.
+async fn request<T: DeserializeOwned>(
+    method: Method,
+    path: &str,
+    body: Option<Value>,
+) -> Result<T, ApiError> {
+    let verb = method.as_str().to_lowercase();
     let failed = |status, why: &str| ApiError {
         status,
         message: format!("cannot {verb} {path} at the Kubernetes API server: {why}"),
     };
-    let response = time::timeout(TIMEOUT, exchange(path, patch)).await;
+    let response = time::timeout(TIMEOUT, exchange(method, path, body)).await;
     let response = response.map_err(|_| failed(None, "request timed out"))?;
     let (status, body) = response.map_err(|error| failed(None, &with_causes(&*error)))?;
     if !status.is_success() {
@@ -205,8 +363,9 @@ async fn request<T: DeserializeOwned>(path: &str, patch: Option<Value>) -> Resul
 
 /// The credentials are read for each request, because the kubelet rotates them.
 async fn exchange(
+    method: Method,
     path: &str,
-    patch: Option<Value>,
+    body: Option<Value>,
 ) -> Result<(StatusCode, Bytes), Box<dyn Error + Send + Sync>> {
     let variable = |name| env::var(name).map_err(|_| format!("{name} is not set"));
     let host = variable("KUBERNETES_SERVICE_HOST")?;
@@ -222,14 +381,16 @@ async fn exchange(
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     // The task ends when `sender` and the response are dropped.
     tokio::spawn(connection);
+    let content_type =
+        if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
     let request = Request::builder()
-        .method(if patch.is_some() { Method::PATCH } else { Method::GET })
+        .method(method)
         .uri(path)
         .header(header::HOST, "kubernetes.default.svc")
         .header(header::USER_AGENT, "kontiki")
         .header(header::AUTHORIZATION, format!("Bearer {}", token.trim()))
-        .header(header::CONTENT_TYPE, "application/merge-patch+json")
-        .body(Full::new(Bytes::from(patch.map(|it| it.to_string()).unwrap_or_default())))?;
+        .header(header::CONTENT_TYPE, content_type)
+        .body(Full::new(Bytes::from(body.map(|it| it.to_string()).unwrap_or_default())))?;
     let (head, body) = sender.send_request(request).await?.into_parts();
     Ok((head.status, Limited::new(body, RESPONSE_BYTES_MAX).collect().await?.to_bytes()))
 }
@@ -237,6 +398,28 @@ async fn exchange(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_server_is_stuck_only_while_the_kubelet_cannot_run_it() {
+        let server = |phase: &str, containers: Value| {
+            let status = json!({"phase": phase, "containerStatuses": containers});
+            let pod = json!({"metadata": {"uid": "u", "resourceVersion": "1"}, "status": status});
+            serde_json::from_value::<PodState>(pod).unwrap().server()
+        };
+        let state = |state: Value, started: bool| json!([{"name": "reconciler"}, {"name": "kontiki", "state": state, "started": started}]);
+        let waiting = |reason: &str| state(json!({"waiting": {"reason": reason}}), false);
+        for (phase, containers, expected) in [
+            ("Pending", json!([]), Server::Stuck),
+            ("Pending", waiting("ContainerCreating"), Server::Stuck),
+            ("Running", waiting("CrashLoopBackOff"), Server::Stuck),
+            ("Running", waiting("ContainerCreating"), Server::Starting),
+            ("Running", state(json!({"terminated": {}}), false), Server::Starting),
+            ("Running", state(json!({"running": {}}), false), Server::Starting),
+            ("Running", state(json!({"running": {}}), true), Server::Started),
+        ] {
+            assert_eq!(server(phase, containers), expected);
+        }
+    }
 
     #[test]
     fn a_malformed_record_stays_sealed() {

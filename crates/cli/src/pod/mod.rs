@@ -10,6 +10,7 @@ mod names;
 mod plan;
 mod pre_stop;
 mod responder;
+mod rollout;
 mod volume;
 
 use std::{
@@ -38,6 +39,7 @@ use cluster::{Cluster, ORDINALS, Session};
 use kubernetes::{Api, ApiError};
 use names::Names;
 use plan::{Change, Size, Slot, Start};
+use rollout::Progress;
 use volume::Volume;
 
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
@@ -98,7 +100,8 @@ pub(crate) struct PodArgs {
 enum Action {
     /// Bootstrap or join the cluster if necessary, and run the server
     Start,
-    /// Enable authentication, and keep removing the members of pods that were scaled away
+    /// Enable authentication, remove the members of pods that were scaled away, and replace pods
+    /// that block a rollout
     Reconcile {
         /// Port that accepts connections once clients may be routed to this pod
         #[arg(long, value_name = "PORT")]
@@ -256,6 +259,9 @@ impl Pod {
                 Ok(None)
             }
             Start::Seal(founders) => {
+                if size.is_single {
+                    self.check_no_other_volume().await?;
+                }
                 self.api.seal(&version, founders).await?;
                 Ok(None)
             }
@@ -273,6 +279,21 @@ impl Pod {
                 Err(Failure::new(format!("{why}{cause}")))
             }
         }
+    }
+
+    /// One empty volume does not prove that there is no cluster. The retained volumes of the other
+    /// pods could form a second quorum after a scale-up.
+    async fn check_no_other_volume(&self) -> Result<(), Failure> {
+        for ordinal in 1..ORDINALS {
+            let claim = format!("data-{}", self.cluster.names.pod(Slot::Data(ordinal)));
+            if self.api.is_bound(&claim).await? {
+                return Err(Failure::new(format!(
+                    "the claim {claim} may hold an earlier cluster; restore the previous number \
+                     of replicas, or delete the claim to start an empty cluster"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether the cluster now awaits this pod.
@@ -308,8 +329,10 @@ impl Pod {
 
     async fn reconcile(&mut self, ready_port: u16) -> Result<(), Failure> {
         let (mut session, mut is_ready) = (None, false);
+        let mut progress = Progress::default();
         loop {
             let sealed = self.seal_record().await;
+            let unblocked = self.unblock_rollout(&mut progress).await;
             let result = if is_ready {
                 self.reconcile_members(&mut session).await
             } else {
@@ -320,7 +343,7 @@ impl Pod {
                 }
                 required
             };
-            match result.and(sealed) {
+            match result.and(sealed).and(unblocked) {
                 Ok(()) => self.log("up to date".to_owned()),
                 Err(failure) => self.log(format!("{failure}; retrying")),
             }
@@ -368,7 +391,7 @@ impl Pod {
     }
 
     async fn size(&self) -> Result<Size, ApiError> {
-        Ok(Size { replicas: self.api.replicas().await?, has_witness: self.cluster.has_witness })
+        self.api.size(self.cluster.has_witness).await
     }
 
     /// Logs a line, unless it repeats the previous one.

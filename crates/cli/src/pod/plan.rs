@@ -27,11 +27,13 @@ pub(super) struct Size {
     /// The number of data pods.
     pub(super) replicas: u32,
     pub(super) has_witness: bool,
+    /// The chart's values ask for one member, and there is one replica.
+    pub(super) is_single: bool,
 }
 
 impl Size {
     /// The pods that should be members, in order.
-    fn slots(self) -> impl Iterator<Item = Slot> {
+    pub(super) fn slots(self) -> impl Iterator<Item = Slot> {
         (0..self.replicas).map(Slot::Data).chain(self.has_witness.then_some(Slot::Witness))
     }
 
@@ -41,7 +43,7 @@ impl Size {
 
     /// Whether the StatefulSet is being stopped instead of resized, which keeps the membership.
     pub(super) fn is_shutdown(self) -> bool {
-        self.replicas < VOTERS_MIN - u32::from(self.has_witness)
+        !self.is_single && self.replicas < VOTERS_MIN - u32::from(self.has_witness)
     }
 }
 
@@ -217,6 +219,8 @@ pub(super) fn surplus(size: Size, members: &[Member]) -> Vec<u64> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
     Now,
+    /// It is the only member, and no other is expected, so waiting cannot prevent the outage.
+    Alone,
     /// The member must be removed first.
     AfterRemoval,
     /// Another voter must recover first.
@@ -241,6 +245,9 @@ pub(super) fn stop(
         return Stop::AfterRemoval;
     }
     let Some(members) = members else { return Stop::NoQuorum };
+    if size.is_none_or(|size| size.is_single) && members.len() == 1 {
+        return Stop::Alone;
+    }
     let has_quorum_without = |leaving: &[u64]| {
         let voters = || members.iter().filter(|it| !it.is_learner && !leaving.contains(&it.id));
         let remaining = voters().filter(|it| it.slot != Some(me) && healthy.contains(&it.id));
@@ -269,10 +276,11 @@ mod tests {
         *,
     };
 
-    const TWO_SITES: Size = Size { replicas: 2, has_witness: true };
+    const TWO_SITES: Size = Size { replicas: 2, has_witness: true, is_single: false };
+    const SINGLE: Size = Size { replicas: 1, has_witness: false, is_single: true };
 
     const fn size(replicas: u32) -> Size {
-        Size { replicas, has_witness: false }
+        Size { replicas, has_witness: false, is_single: false }
     }
 
     fn two_sites() -> Vec<Member> {
@@ -314,6 +322,19 @@ mod tests {
         assert_eq!(start(Some("v0"), record(3, Some(3))), Start::Bootstrap(3));
         let alone = start_empty(Data(0), size(1), Some("v0"), &record(1, None), &[]);
         assert_eq!(alone, Start::Wait(NOT_ALL_EMPTY));
+    }
+
+    #[test]
+    fn a_single_member_bootstraps_once_and_restarts_without_waiting() {
+        let start = |volume, record| start_empty(Data(0), SINGLE, Some(volume), &record, &[]);
+        assert_eq!(start("v0", record(1, None)), Start::Seal(1));
+        assert_eq!(start("v0", record(1, Some(1))), Start::Bootstrap(1));
+        assert_eq!(start("new", record(1, Some(1))), Start::Wait(NO_QUORUM));
+        let stop = |size, count| stop(Data(0), Some(size), Some(&voters(count)), &[0, 1, 2].into());
+        assert_eq!(stop(SINGLE, 1), Stop::Alone);
+        assert_eq!(stop(size(3), 1), Stop::AfterRecovery);
+        assert_eq!(stop(SINGLE, 3), Stop::AfterRecovery);
+        assert_eq!(surplus(SINGLE, &voters(3)), [1, 2]);
     }
 
     #[test]

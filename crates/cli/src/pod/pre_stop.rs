@@ -8,9 +8,9 @@ use tokio::time::{self, Instant};
 use super::{
     DENIED, Pod, RETRY_BACKOFF,
     cluster::Session,
-    kubernetes::StopLock,
-    plan::{self, Size, Slot, Stop},
-    responder::TIMEOUT,
+    kubernetes::{PodState, StopLock},
+    plan::{self, Member, Size, Slot, Stop},
+    responder::{self, TIMEOUT},
 };
 use crate::{
     client::{
@@ -82,6 +82,7 @@ impl Pod {
         let mut healthy: BTreeSet<u64> = sessions.iter().map(|it| it.served_by.member).collect();
         if let Some(session) = sessions.first() {
             healthy.extend(self.cluster.healthy_witness(session).await);
+            healthy.extend(self.ready_behind_other_tls(&session.members, &healthy).await);
         }
         // A degraded leader commits without the other data pod, even if that pod serves reads.
         let mut is_only_copy = false;
@@ -95,8 +96,11 @@ impl Pod {
             Stop::Now | Stop::AfterRecovery if is_only_copy => {
                 "only one data pod has the latest writes"
             }
+            Stop::Now if self.is_last_endpoint(size).await => "no other data pod is ready yet",
             Stop::Now => return check_health(self.me, &sessions).await,
+            Stop::Alone => return Ok(()),
             Stop::NoQuorum if QUORUM_TIMEOUT < quorum_seen.elapsed() => return Ok(()),
+            Stop::NoQuorum if self.is_cluster_down(size).await => return Ok(()),
             Stop::NoQuorum => "no quorum is reachable",
             Stop::AfterRecovery => "the quorum depends on this member",
             Stop::AfterRemoval => {
@@ -107,6 +111,51 @@ impl Pod {
             }
         };
         Err(Failure::new(reason))
+    }
+
+    /// The members that are not in `healthy` only because an upgrade has given them another CA or
+    /// other rules for client certificates. [`check_health`] still has to confirm their health.
+    async fn ready_behind_other_tls(
+        &self,
+        members: &[Member],
+        healthy: &BTreeSet<u64>,
+    ) -> Vec<u64> {
+        let names = &self.cluster.names;
+        let mut found = Vec::new();
+        for member in members.iter().filter(|it| !healthy.contains(&it.id)) {
+            if let Some(slot) = member.slot
+                && let Ok(Some(pod)) = self.api.pod(&names.pod(slot)).await
+                && pod.is_ready()
+                && !pod.is_terminating()
+                && responder::fails_handshake(names, slot, &self.cluster.tls).await
+            {
+                found.push(member.id);
+            }
+        }
+        found
+    }
+
+    /// Whether the Service would have no pod left. A member votes some seconds before the kubelet
+    /// reports it as ready.
+    async fn is_last_endpoint(&self, size: Option<Size>) -> bool {
+        let Some(pods) = self.data_pods(size).await else { return false };
+        pods.iter().any(|(slot, pod)| *slot == self.me && pod.is_ready())
+            && pods.iter().all(|(slot, pod)| *slot == self.me || !pod.is_ready())
+    }
+
+    /// Whether the readiness probes have failed on all pods, which takes longer than an election.
+    async fn is_cluster_down(&self, size: Option<Size>) -> bool {
+        self.data_pods(size).await.is_some_and(|pods| pods.iter().all(|(_, pod)| !pod.is_ready()))
+    }
+
+    /// Returns `None` unless the API server reports on all desired data pods.
+    async fn data_pods(&self, size: Option<Size>) -> Option<Vec<(Slot, PodState)>> {
+        let mut pods = Vec::new();
+        for slot in size?.slots().filter(|slot| *slot != Slot::Witness) {
+            let pod = self.api.pod(&self.cluster.names.pod(slot)).await.ok()?;
+            pods.extend(pod.map(|pod| (slot, pod)));
+        }
+        Some(pods)
     }
 }
 

@@ -68,6 +68,16 @@ pub(super) async fn witness_with_leader(names: &Names, tls: &TlsArgs) -> Option<
     Ids::of(status.header.as_ref()).ok().filter(|_| status.leader != 0)
 }
 
+/// Whether the pod accepts connections, but it and this pod reject each other's certificates.
+pub(super) async fn fails_handshake(names: &Names, slot: Slot, tls: &TlsArgs) -> bool {
+    if !names.uses_tls() {
+        return false;
+    }
+    let socket = time::timeout(TIMEOUT, TcpStream::connect(names.client_address(slot))).await;
+    let Ok(Ok(socket)) = socket else { return false };
+    Box::pin(connect_over(socket, &names.client_url(slot), TIMEOUT, &tls.clone())).await.is_err()
+}
+
 /// The connection never reconnects, because the name may lead to another server by then.
 async fn dial(
     names: &Names,

@@ -209,7 +209,9 @@ fn parse(settings: &[Setting]) -> Result<ServeArgs, String> {
     })
 }
 
-fn validate(settings: &[Setting]) -> Result<(ServeArgs, ServerConfig, ServerOptions), String> {
+pub(super) fn validate(
+    settings: &[Setting],
+) -> Result<(ServeArgs, ServerConfig, ServerOptions), String> {
     let args = parse(settings)?;
     let config = args.config();
     config.validate().map_err(|error| error.to_string())?;
