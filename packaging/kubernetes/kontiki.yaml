@@ -98,7 +98,8 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: kontiki
-          image: kontiki:0.1.3
+          # Replace the registry with yours. This reserved name never resolves.
+          image: registry.invalid/kontiki:0.1.3
           args: [serve]
           env:
             - name: POD_NAME

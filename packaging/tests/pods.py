@@ -39,6 +39,7 @@ budget = the("PodDisruptionBudget", "kontiki")["spec"]
 assert selects(budget["selector"]["matchLabels"], labels) and budget["maxUnavailable"] == 1
 mounted = [volume["name"] for volume in container["volumeMounts"]]
 assert mounted == [claim["metadata"]["name"] for claim in pods["volumeClaimTemplates"]]
+assert container["image"].startswith("registry.invalid/"), "someone else could publish the default image"
 
 
 def here(text):

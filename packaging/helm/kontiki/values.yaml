@@ -1,6 +1,6 @@
 # docs/operations/helm.md describes installation and operation.
 
-# The number of data pods: 3 or 5. Change it at any time. With a witness, it must be 2.
+# The number of data pods: 1, 3 or 5. Change it at any time. With a witness, it must be 2.
 replicas: 3
 
 # A third voter for two data pods, which stores no keys. Read docs/operations/two-sites.md first.
@@ -20,10 +20,14 @@ witness:
   nodeSelector: {}
   tolerations: []
   topologySpreadConstraints: []
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
 
-# Build the image from packaging/Containerfile, and push it to your registry.
 image:
-  repository: kontiki
+  # Build the image from packaging/Containerfile, and push it to your registry. An installation
+  # needs a repository. If it is empty, an upgrade keeps the one that the release runs.
+  repository: ""
   # Defaults to the chart's appVersion.
   tag: ""
   # Takes precedence over the tag.
@@ -40,6 +44,21 @@ clusterDomain: cluster.local
 config:
   # Without compaction, the history grows until the volume is full.
   auto-compaction-retention: 1h
+
+# Before each installation and upgrade, a Job runs the image to validate `config`.
+checkHook:
+  enabled: true
+
+# Variables, volumes and mounts for the server's container, in the format of a pod's specification.
+# For example, HTTPS_PROXY, or SSL_CERT_FILE and a ConfigMap with a private CA.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
+
+# Mounts an emptyDir volume at /tmp, as the working directory of `kubectl exec`. With it,
+# `kubectl drain` needs --delete-emptydir-data.
+tmpVolume:
+  enabled: true
 
 tls:
   # Encrypts client and peer traffic. Fixed at installation. cert-manager issues each certificate
@@ -117,6 +136,7 @@ probes:
 
 antiAffinity:
   # `required` leaves a pod pending if every node or zone has a member. `preferred` lets them share.
+  # A single member always uses `preferred`.
   mode: required
   topologyKey: kubernetes.io/hostname
 nodeAffinity: {}

@@ -33,11 +33,12 @@ class Client:
     def copy(self) -> "Client":
         return type(self)(self.plane, self.service, self.tls, self.password)
 
-    def endpoints(self) -> list[Json]:
-        return [each for service, each in self.plane.endpoints() if service == self.service]
+    def endpoints(self, condition: str = "ready") -> list[Json]:
+        return [each for service, each in self.plane.endpoints(condition) if service == self.service]
 
     def connect(self) -> None:
-        addresses = [each["addresses"][0] for each in self.endpoints()]
+        # Like kube-proxy, this falls back to terminating pods that pass their readiness probes.
+        addresses = [each["addresses"][0] for each in self.endpoints() or self.endpoints("serving")]
         if not addresses:
             raise Unavailable("no ready endpoint")
         self.connection = http.client.HTTPConnection(self.service)
@@ -89,7 +90,8 @@ class Load:
         # The revision of each acknowledged write, by its key, which is also its value.
         self.acknowledged: dict[str, str] = {}
         self.clusters: set[str] = set()
-        self.last_write = time.monotonic()
+        # A gap lies between two writes, so the time until a new cluster serves is none.
+        self.last_write: float | None = None
         self.longest_gap = 0.0
         self.stopped = threading.Event()
         self.threads: list[threading.Thread] = []
@@ -97,7 +99,7 @@ class Load:
 
     def start(self) -> None:
         self.stopped.clear()
-        self.last_write = time.monotonic()
+        self.last_write = None
         self.threads = [in_background(self.write) for _ in range(3)]
 
     def stop(self) -> None:
@@ -114,14 +116,17 @@ class Load:
                 self.acknowledged[key] = header["revision"]
                 self.clusters.add(header["cluster_id"])
                 now = time.monotonic()
-                self.longest_gap, self.last_write = max(self.longest_gap, now - self.last_write), now
+                self.longest_gap, self.last_write = max(self.longest_gap, now - (self.last_write or now)), now
 
     def wait_for_writes(self) -> None:
         count = len(self.acknowledged) + 20
         until("writes", lambda: count <= len(self.acknowledged))
 
-    def verify(self) -> str:
-        """Checks that the cluster has every acknowledged write, at its revision."""
+    def verify(self) -> float:
+        """Checks that the cluster has every acknowledged write, at its revision.
+
+        Returns the longest gap between writes since the previous call.
+        """
         self.wait_for_writes()
         expected = self.acknowledged.copy()
         response = self.client.read("kv/range", {"key": encode("load/"), "range_end": encode("load0")})
@@ -130,4 +135,4 @@ class Load:
         assert not lost, f"{len(lost)} acknowledged writes were lost"
         assert len(self.clusters) == 1, f"several clusters acknowledged writes: {self.clusters}"
         gap, self.longest_gap = self.longest_gap, 0
-        return f"{len(expected)} acknowledged writes intact, longest gap {gap:.1f} s"
+        return gap

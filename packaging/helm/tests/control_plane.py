@@ -227,8 +227,8 @@ class ControlPlane:
     def all(self, resource: str, group: str = "") -> list[Json]:
         return list(self.call("GET", self.path_of(resource, group))["items"])
 
-    def endpoints(self) -> list[tuple[str, Json]]:
-        """The ready endpoints of all Services, each with the name of its Service.
+    def endpoints(self, condition: str = "ready") -> list[tuple[str, Json]]:
+        """The endpoints of all Services that meet a condition, each with the name of its Service.
 
         A pod that has none of a Service's named ports is in a slice without ports, and gets no traffic.
         """
@@ -236,5 +236,5 @@ class ControlPlane:
             (each["metadata"]["labels"]["kubernetes.io/service-name"], endpoint)
             for each in self.all("endpointslices", "discovery.k8s.io")
             for endpoint in each["endpoints"] or []
-            if each["ports"] and endpoint["conditions"]["ready"]
+            if each["ports"] and endpoint["conditions"][condition]
         ]

@@ -40,3 +40,9 @@ networkPolicy:
   metricsFrom: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
 serviceMonitor: {enabled: true, labels: {release: prometheus}}
 prometheusRule: {enabled: true, labels: {release: prometheus}}
+extraEnv:
+  - {name: SSL_CERT_FILE, value: /etc/company-ca/ca.crt}
+  - {name: HTTPS_PROXY, valueFrom: {secretKeyRef: {name: proxy, key: url}}}
+extraVolumes: [{name: company-ca, configMap: {name: company-ca}}]
+extraVolumeMounts: [{name: company-ca, mountPath: /etc/company-ca, readOnly: true}]
+tmpVolume: {enabled: false}

@@ -9,28 +9,28 @@ from pathlib import Path
 
 from addons import RESOLVER
 from client import Client, Load
-from control_plane import ROOT, WORK, Json, in_background, run, until
+from control_plane import WORK, Json, in_background, run, until
 from kubelet import Kubelet
 from release import (
     AUTH,
     CHART,
+    IMAGE,
     PASSWORD,
     Release,
     WitnessRelease,
     create_claim,
     holds,
     recover,
+    released_chart,
     say,
 )
 
-# The commit of release 0.1.2.
-RELEASED_COMMIT = "bf7de4f"
 ORDINALS = range(3)
 
 
 def install(kubelet: Kubelet, name: str, values: str = "replicas=3", password: str | None = None) -> Release:
     release = Release(kubelet, name)
-    release.plane.helm("install", name, CHART, "--set", values)
+    release.install(values)
     release.start_load(None, password)
     return release
 
@@ -106,7 +106,7 @@ def restore_drill(production: Release) -> None:
     kubelet.failing = {production.pod_name(ordinal) for ordinal in ORDINALS}
     staging = install(kubelet, production.name)
     staging.load.stop()
-    until("the copies", lambda: kubelet.pods.keys() == kubelet.failing)
+    until("the copies", lambda: kubelet.pods.keys() >= kubelet.failing)
     production.kubelet.down.add(production.pod_name(2))
 
     def is_rejected(ordinal: int) -> bool:
@@ -133,14 +133,14 @@ def move(production: Release) -> None:
     ids = production.ids()
     production.uninstall()
     moved = Release(copy_volumes(production, "moved"), production.name)
-    moved.plane.helm("install", moved.name, CHART, "--set", "config.previous-scope=kontiki-peers.production.svc")
+    moved.install("config.previous-scope=kontiki-peers.production.svc")
     moved.client = Client(moved.plane, moved.name, None, None)
     moved.load = production.load
     moved.load.client = moved.client.copy()
     moved.load.start()
     moved.settle(3)
     until("the new peer URLs", lambda: peer_namespaces(moved) == {"moved"})
-    moved.plane.helm("upgrade", moved.name, CHART, "--reset-values")
+    moved.plane.helm("upgrade", moved.name, CHART, "--reset-values", IMAGE)
     moved.settle(3)
     assert moved.ids() == ids
     moved.uninstall()
@@ -156,8 +156,8 @@ def copied(kubelet: Kubelet) -> None:
 class OwnPodsClient(Client):
     """Skips the pods of another alias, to which the Service of the released chart also routes."""
 
-    def endpoints(self) -> list[Json]:
-        return [each for each in super().endpoints() if each["targetRef"]["name"].startswith(self.service)]
+    def endpoints(self, condition: str = "ready") -> list[Json]:
+        return [each for each in super().endpoints(condition) if each["targetRef"]["name"].startswith(self.service)]
 
 
 def parent_chart(name: str, chart: Path) -> Path:
@@ -176,12 +176,6 @@ def parent_chart(name: str, chart: Path) -> Path:
     }
     (parent / "values.yaml").write_text(json.dumps(values))
     return parent
-
-
-def released_chart() -> Path:
-    run("git", "-C", ROOT, "archive", f"--output={WORK}/released.tar", RELEASED_COMMIT, "packaging")
-    shutil.unpack_archive(WORK / "released.tar", WORK / "released")
-    return WORK / "released/packaging/helm/kontiki"
 
 
 def routed_pods(release: Release, suffix: str) -> set[str]:

@@ -1,12 +1,13 @@
 """A stand-in for the kubelet: runs the scheduled pods' commands, probes and hooks as processes.
 
 Each pod has a network namespace and its own address. Each container is the first process of a PID
-namespace, and runs as the pod's user in a root directory with the files of packaging/Containerfile.
+namespace, and runs as the pod's user with the file system and the environment of the OCI image.
 """
 
 import contextlib
 import http.client
 import itertools
+import json
 import os
 import re
 import shutil
@@ -22,9 +23,7 @@ from addons import HOSTS, read_secret
 from control_plane import (
     API_PORT,
     GATEWAY,
-    KONTIKI,
     NETWORK,
-    ROOT,
     WORK,
     ApiError,
     ControlPlane,
@@ -34,12 +33,17 @@ from control_plane import (
     until,
 )
 
+# The runtime bundles that `run` has unpacked.
 IMAGE = WORK / "image"
-# The image with this tag has the binary of that release, if the test was given one.
-RELEASED_TAG = "0.1.2"
 RELEASED_IMAGE = WORK / "released-image"
+RELEASED_TAG = "0.1.2"
+# An image with this tag cannot be pulled.
+MISSING_TAG = "missing"
+# The stand-in has no cgroups. It treats a container with this memory limit as killed at each start.
+FATAL_MEMORY_LIMIT = "4Mi"
 NSENTER, UNSHARE = (shutil.which(name) or name for name in ("nsenter", "unshare"))
 RESTART_BACKOFF = 2
+CRASH_BACKOFF = 8
 POD_NUMBERS = itertools.count()
 
 
@@ -47,23 +51,17 @@ def prepare_host() -> None:
     os.umask(0o022)
     Path("/run/netns").mkdir(exist_ok=True)
     run("mount", "-t", "tmpfs", "tmpfs", "/run/netns")
-    build_image(IMAGE, KONTIKI)
-    build_image(RELEASED_IMAGE, Path(os.environ.get("RELEASED", KONTIKI)))
 
 
-def build_image(image: Path, binary: Path) -> None:
-    for directory in ("usr/bin", "etc", "proc", "dev"):
-        (image / directory).mkdir(parents=True)
-    shutil.copy(binary, image / "usr/bin/kontiki")
-    for file in [*re.findall(r"/\S+", run("ldd", binary)), "/etc/ssl/certs/ca-certificates.crt"]:
-        run("cp", "--parents", "--dereference", file, image)
-    os.link(HOSTS, image / "etc/hosts")
-    run("chmod", "-R", "a+rX", image)
+def image_config(bundle: Path) -> Json:
+    """The configuration of the image from which a bundle was unpacked."""
+    layout = bundle.resolve().with_suffix(".layout")
 
+    def blob(descriptor: Json) -> Json:
+        return json.loads((layout / "blobs" / descriptor["digest"].replace(":", "/")).read_text())
 
-def image_environment() -> dict[str, str]:
-    text = (ROOT / "packaging/Containerfile").read_text().replace("\\\n", " ")
-    return dict(re.findall(r"(\w+)=(\S+)", " ".join(re.findall(r"^ENV (.*)", text, re.MULTILINE))))
+    (manifest,) = json.loads((layout / "index.json").read_text())["manifests"]
+    return blob(blob(manifest)["config"])["config"]
 
 
 class Container:
@@ -75,19 +73,45 @@ class Container:
         self.is_started = self.is_ready = False
         self.restarts = 0
         self.is_killed = False
-        self.env = image_environment() | {"KUBERNETES_SERVICE_HOST": GATEWAY, "KUBERNETES_SERVICE_PORT": str(API_PORT)}
-        for entry in spec.get("env", []):
+        self.is_out_of_memory = spec.get("resources", {}).get("limits", {}).get("memory") == FATAL_MEMORY_LIMIT
+        self.state: Json = {"waiting": {"reason": "ContainerCreating"}}
+        bundle = RELEASED_IMAGE if spec["image"].endswith(f":{RELEASED_TAG}") else IMAGE
+        image = image_config(bundle)
+        default_arguments = [] if "command" in spec else image["Cmd"]
+        self.command = spec.get("command", image["Entrypoint"]) + spec.get("args", default_arguments)
+        assert self.command[:1] == image["Entrypoint"], f"{self.command} bypasses the image's entry point"
+        self.env = self.environment(image)
+        self.create_root(bundle / "rootfs")
+
+    def environment(self, image: Json) -> dict[str, str]:
+        env = dict(entry.split("=", 1) for entry in image["Env"])
+        env |= {"KUBERNETES_SERVICE_HOST": GATEWAY, "KUBERNETES_SERVICE_PORT": str(API_PORT)}
+        for source in self.spec.get("envFrom", []):
+            env |= read_secret(self.pod.plane, source["secretRef"]["name"]) or {}
+        for entry in self.spec.get("env", []):
             if "valueFrom" in entry:
-                self.env[entry["name"]] = pod.metadata[entry["valueFrom"]["fieldRef"]["fieldPath"].split(".")[1]]
+                env[entry["name"]] = self.pod.metadata[entry["valueFrom"]["fieldRef"]["fieldPath"].split(".")[1]]
             else:
-                self.env[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda found: self.env[found[1]], entry["value"])
-        image = RELEASED_IMAGE if spec["image"].endswith(f":{RELEASED_TAG}") else IMAGE
-        run("cp", "--archive", "--link", image, self.root)
-        run("mkdir", "--mode=1777", self.root / "dev/shm")
-        for mount in spec["volumeMounts"]:
-            target = self.root / mount["mountPath"].lstrip("/")
-            target.mkdir(parents=True)
-            run("mount", "--bind", "-o", "ro" if mount.get("readOnly") else "rw", pod.volumes[mount["name"]], target)
+                env[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], entry["value"])
+        return env
+
+    def create_root(self, rootfs: Path) -> None:
+        """Adds only what a container runtime adds to the image: mount points and the hosts file."""
+        self.pod.dir.mkdir(parents=True, exist_ok=True)
+        run("cp", "--archive", "--link", rootfs, self.root)
+        mounts = {self.root / mount["mountPath"].lstrip("/"): mount for mount in self.spec.get("volumeMounts", [])}
+        for directory in (self.root / "proc", self.root / "dev/shm", *mounts):
+            directory.mkdir(parents=True, exist_ok=True)
+        os.link(HOSTS, self.root / "etc/hosts")
+        if self.spec["securityContext"].get("readOnlyRootFilesystem"):
+            run("mount", "--bind", "-o", "ro", self.root, self.root)
+        run("mount", "-t", "tmpfs", "tmpfs", self.root / "dev/shm")
+        for target, mount in mounts.items():
+            run("mount", "--bind", "-o", "ro" if mount.get("readOnly") else "rw", self.pod.volumes[mount["name"]], target)
+
+    def status(self) -> Json:
+        status = {"name": self.spec["name"], "image": self.spec["image"], "imageID": "", "state": self.state}
+        return status | {"started": self.is_started, "ready": self.is_ready, "restartCount": self.restarts}
 
     def user(self) -> list[str]:
         context = self.pod.spec["securityContext"]
@@ -119,26 +143,41 @@ class Container:
         return self.process is not None and self.process.poll() is None
 
     def supervise(self) -> None:
-        """Runs and restarts the container until the pod is deleted. A crash fails the test."""
+        """Runs and restarts the container until the pod is deleted."""
         while not self.pod.deleted.is_set():
-            if not self.pod.is_down():
-                namespaces = [NSENTER, f"--net=/run/netns/{self.pod.netns}", UNSHARE, "--pid", "--fork", "--mount-proc"]
-                self.process = self.spawn([*namespaces, f"--root={self.root}", *self.user(), *self.spec["command"]])
-                self.monitor()
-                is_expected = self.is_killed or self.pod.name in self.pod.kubelet.failing
-                assert self.process.wait() == 0 or is_expected, f"{self.log.name} ends with: {self.tail()}"
-                self.is_started = self.is_ready = self.is_killed = False
+            backoff = RESTART_BACKOFF
+            if self.spec["image"].endswith(f":{MISSING_TAG}"):
+                self.state = {"waiting": {"reason": "ImagePullBackOff"}}
+            elif not self.pod.is_down():
+                code = 137 if self.is_out_of_memory else self.run_once()
+                self.state = {"terminated": {"exitCode": code}}
                 if self.pod.spec["restartPolicy"] == "Never":
                     return
                 self.restarts += 1
-            self.pod.deleted.wait(RESTART_BACKOFF)
+                if code != 0 and not self.pod.is_down():
+                    self.state = {"waiting": {"reason": "CrashLoopBackOff"}}
+                    backoff = CRASH_BACKOFF
+            self.pod.deleted.wait(backoff)
+
+    def run_once(self) -> int:
+        """Returns the exit code. An unexpected crash fails the test."""
+        namespaces = [NSENTER, f"--net=/run/netns/{self.pod.netns}", UNSHARE, "--pid", "--fork", "--mount-proc"]
+        directories = [f"--root={self.root}", f"--wd={self.spec.get('workingDir', '/')}"]
+        self.process = self.spawn([*namespaces, *directories, *self.user(), *self.command])
+        self.state = {"running": {}}
+        self.monitor()
+        code = self.process.wait()
+        is_expected = self.is_killed or self.pod.is_job or self.pod.name in self.pod.kubelet.failing
+        assert code == 0 or is_expected, f"{self.log.name} ends with: {self.tail()}"
+        self.is_started = self.is_ready = self.is_killed = False
+        return code if code >= 0 else 128 - code
 
     def monitor(self) -> None:
         due = dict.fromkeys(("startup", "liveness", "readiness"), 0.0)
         failures = dict.fromkeys(due, 0)
         self.is_started = "startupProbe" not in self.spec
         while self.is_running():
-            if self.pod.is_down():
+            if self.pod.is_down() or self.is_out_of_memory:
                 self.is_killed = True
                 self.send(signal.SIGKILL)
             elif self.pod.deleted.is_set():
@@ -190,13 +229,17 @@ class Pod:
         self.name: str = self.metadata["name"]
         self.dir = WORK / "pods" / str(number)
         self.netns = f"pod{number}"
-        self.ip = kubelet.reusable.pop() if kubelet.reusable else f"10.77.{1 + number // 250}.{1 + number % 250}"
+        self.is_job = any(owner["kind"] == "Job" for owner in self.metadata.get("ownerReferences", []))
+        is_reused = kubelet.reusable and not self.is_job
+        self.ip = kubelet.reusable.pop() if is_reused else f"10.77.{1 + number // 250}.{1 + number % 250}"
+        # On a dead node, no process runs, and no kubelet reports the status or confirms a deletion.
+        self.is_node_dead = False
         self.deleted = threading.Event()
         self.volumes: dict[str, Path] = {}
         self.containers: list[Container] = []
 
     def is_down(self) -> bool:
-        return self.name in self.kubelet.down
+        return self.is_node_dead or self.name in self.kubelet.down
 
     def is_serving(self) -> bool:
         """Whether the server is listening. The results of the probes lag by several seconds."""
@@ -207,38 +250,44 @@ class Pod:
         return "".join(each.log.read_text() for each in self.containers if each.log.exists())
 
     def live(self) -> None:
-        self.volumes = {volume["name"]: self.prepare_volume(volume) for volume in self.spec["volumes"]}
+        self.volumes = {volume["name"]: self.prepare_volume(volume) for volume in self.spec.get("volumes", [])}
         self.create_network()
         self.containers = [Container(self, spec) for spec in self.spec["containers"]]
         threads = [in_background(container.supervise) for container in self.containers]
         reported = None
         while any(thread.is_alive() for thread in threads):
-            is_ready = all(container.is_ready for container in self.containers)
-            if is_ready != reported:
-                self.report("Running", is_ready)
-                reported = is_ready
+            statuses = [container.status() for container in self.containers]
+            if statuses != reported:
+                has_run = any(each.process or each.restarts for each in self.containers)
+                self.report("Running" if has_run else "Pending", statuses)
+                reported = statuses
             if self.is_connected == (self.name in self.kubelet.partitioned):
                 self.toggle_route()
             time.sleep(0.2)
         run("ip", "link", "delete", self.netns)
         run("ip", "netns", "delete", self.netns)
         if not self.deleted.is_set():
-            self.report("Succeeded", False)
+            has_failed = any(each.state["terminated"]["exitCode"] for each in self.containers)
+            self.report("Failed" if has_failed else "Succeeded", [each.status() for each in self.containers])
             self.deleted.wait()
         options = {"gracePeriodSeconds": 0, "preconditions": {"uid": self.metadata["uid"]}}
         self.call_unless_gone("DELETE", "", options)
 
     def call_unless_gone(self, method: str, subresource: str, body: Json) -> None:
+        if self.is_node_dead:
+            return
         try:
             self.plane.call(method, self.plane.path_of(f"pods/{self.name}{subresource}"), body)
         except ApiError as error:
             if error.status not in (404, 409):
                 raise
 
-    def report(self, phase: str, is_ready: bool) -> None:
+    def report(self, phase: str, containers: list[Json]) -> None:
+        is_ready = all(each["ready"] for each in containers)
         now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
         conditions = [{"type": "Ready", "status": str(is_ready), "lastTransitionTime": now}]
-        status = {"phase": phase, "podIP": self.ip, "podIPs": [{"ip": self.ip}], "conditions": conditions}
+        status: Json = {"phase": phase, "podIP": self.ip, "podIPs": [{"ip": self.ip}], "conditions": conditions}
+        status["containerStatuses"] = containers
         self.call_unless_gone("PATCH", "/status", {"metadata": {"uid": self.metadata["uid"]}, "status": status})
 
     def create_network(self) -> None:
@@ -271,6 +320,10 @@ class Pod:
             files = read_secret(self.plane, secret["secretName"]) or {}
             if "items" in secret:
                 files = {item["path"]: files[item["key"]] for item in secret["items"]}
+        elif "configMap" in volume:
+            files = self.plane.find(f"configmaps/{volume['configMap']['name']}")["data"]
+        elif "emptyDir" in volume:
+            files = {}
         else:
             assert "serviceAccountToken" in volume["projected"]["sources"][0]
             account = self.plane.path_of(f"serviceaccounts/{self.spec['serviceAccountName']}/token")
@@ -278,6 +331,8 @@ class Pod:
             files = {"token": token, "ca.crt": (WORK / "ca.crt").read_text()}
         directory = self.dir / "volumes" / str(volume["name"])
         directory.mkdir(parents=True)
+        if "emptyDir" in volume:
+            directory.chmod(0o777)
         for name, text in files.items():
             (directory / name).write_text(text)
         return directory

@@ -2,7 +2,9 @@
 
 import contextlib
 import json
+import os
 import re
+import shutil
 import ssl
 import subprocess
 import threading
@@ -10,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+from addons import read_secret
 from client import Client, Load
 from control_plane import (
     ROOT,
@@ -17,16 +20,25 @@ from control_plane import (
     ControlPlane,
     Json,
     in_background,
+    run,
     until,
 )
 from kubelet import Kubelet, Pod
 
-CHART = ROOT / "packaging/helm/kontiki"
+CHART = Path(os.environ["CHART"])
+MANUAL = (ROOT / "docs/operations/helm.md").read_text()
+# The commit of release 0.1.2.
+RELEASED_COMMIT = "bf7de4f"
+REPOSITORY = "registry.test:5000/kontiki"
+IMAGE = f"--set=image.repository={REPOSITORY}"
 PASSWORD = "correct horse"
 AUTH = "auth.enabled=true,auth.existingSecret=root"
 MONITORING = "serviceMonitor.enabled=true,prometheusRule.enabled=true"
 WITNESS = "replicas=2,witness.enabled=true"
 NO_QUORUM = "the existing cluster has no reachable quorum"
+
+# A rollout that takes longer has waited for a grace period, which is ten minutes.
+ROLLOUT_TIMEOUT = 240
 
 # How long a test observes that nothing happens. The pods retry every second.
 OBSERVATION = 10
@@ -48,6 +60,18 @@ def holds(what: str, condition: Callable[[], object]) -> None:
         time.sleep(0.2)
 
 
+def client_tls(plane: ControlPlane, secret: str) -> ssl.SSLContext:
+    until(f"the Secret {secret}", lambda: read_secret(plane, secret))
+    return ssl.create_default_context(cadata=(read_secret(plane, secret) or {})["ca.crt"])
+
+
+def released_chart() -> Path:
+    run("git", "-C", ROOT, "archive", f"--output={WORK}/released.tar", RELEASED_COMMIT, "packaging")
+    shutil.rmtree(WORK / "released", ignore_errors=True)
+    shutil.unpack_archive(WORK / "released.tar", WORK / "released")
+    return WORK / "released/packaging/helm/kontiki"
+
+
 class Release:
     def __init__(self, kubelet: Kubelet, name: str) -> None:
         self.kubelet, self.plane, self.name = kubelet, kubelet.plane, name
@@ -57,8 +81,20 @@ class Release:
         self.load = Load(self.client.copy())
         self.load.start()
 
-    def upgrade(self, values: str) -> None:
-        self.plane.helm("upgrade", self.name, CHART, "--reuse-values", "--set", values)
+    def log_in_from_now_on(self) -> None:
+        self.load.stop()
+        for client in (self.client, self.load.client):
+            client.password, client.connection = PASSWORD, None
+        self.load.start()
+
+    def install(self, values: str, *flags: str) -> None:
+        self.plane.helm("install", self.name, CHART, IMAGE, "--set", values, *flags)
+
+    def upgrade(self, values: str, *flags: str) -> None:
+        self.plane.helm("upgrade", self.name, CHART, "--reuse-values", "--set", values, *flags)
+
+    def expect_rejection(self, message: str, values: str) -> None:
+        expect_failure(message, "helm", "upgrade", self.name, str(CHART), "--reuse-values", "--set", values)
 
     def pod_name(self, ordinal: int) -> str:
         return f"{self.name}-{ordinal}"
@@ -95,10 +131,15 @@ class Release:
         is_current = status.get("observedGeneration") == found["metadata"]["generation"]
         return is_current and counts == [count] * 3
 
-    def settle(self, count: int) -> None:
-        """Waits until `count` pods are ready and are the only members, and verifies the writes."""
-        until(f"{count} ready voters", lambda: self.is_rolled_out(count) and self.has_voters(count), 600)
-        say(f"  {count} voters, {self.load.verify()}")
+    def settle(self, count: int, seconds: float = 600) -> float:
+        """Waits until `count` pods are ready and are the only members, and verifies the writes.
+
+        Returns the longest gap between writes since the previous call.
+        """
+        until(f"{count} ready voters", lambda: self.is_rolled_out(count) and self.has_voters(count), seconds)
+        gap = self.load.verify()
+        say(f"  {count} voters, {len(self.load.acknowledged)} acknowledged writes intact, longest gap {gap:.1f} s")
+        return gap
 
     def lose_volumes(self, *ordinals: int) -> None:
         """Kills the pods at once, deletes them and their claims, and waits for the new pods."""
@@ -154,10 +195,9 @@ def recover(release: Release, edit: Callable[[Json, str], None] = lambda *_: Non
     """Follows the manual. `edit` adapts the specification of its pod. `survivors` are the other pods with data."""
     release.plane.kubectl("scale", f"statefulset/{release.name}", "--replicas=0")
     release.wait_until_stopped()
-    manual = (ROOT / "docs/operations/helm.md").read_text()
-    (manifest,) = re.findall(r"```yaml\n(# rebuild.yaml\n.*?)```", manual, re.DOTALL)
+    (manifest,) = re.findall(r"```yaml\n(# rebuild.yaml\n.*?)```", MANUAL, re.DOTALL)
     pod = json.loads(release.plane.kubectl("create", "--dry-run=client", "--output=json", "--filename=-", stdin=manifest))
-    edit(pod["spec"], manual)
+    edit(pod["spec"], MANUAL)
     release.plane.call("POST", release.plane.path_of("pods"), pod)
     release.plane.kubectl("wait", "--for=jsonpath={.status.phase}=Succeeded", "--timeout=300s", "pod/rebuild")
     release.plane.kubectl("delete", "pod/rebuild")

@@ -3,8 +3,8 @@
 import contextlib
 import http.client
 import json
+import os
 import re
-import ssl
 import subprocess
 import sys
 
@@ -23,25 +23,28 @@ from control_plane import (
 )
 from identity import aliases, copied, neighbors
 from kubelet import Kubelet, prepare_host
+from options import extras, security, single
 from release import (
     AUTH,
     CHART,
+    IMAGE,
     MONITORING,
     PASSWORD,
+    REPOSITORY,
     WITNESS,
     Release,
     WitnessRelease,
+    client_tls,
     create_claim,
     expect_failure,
     holds,
     recover,
     say,
 )
+from repair import bad_installs, bad_upgrades, dead_node
 
-
-def client_tls(plane: ControlPlane, secret: str) -> ssl.SSLContext:
-    until(f"the Secret {secret}", lambda: addons.read_secret(plane, secret))
-    return ssl.create_default_context(cadata=(addons.read_secret(plane, secret) or {})["ca.crt"])
+# Two of the server's default election timeouts, in seconds.
+GAP_MAX = 2.0
 
 
 def rendering(kubelet: Kubelet) -> None:
@@ -49,6 +52,9 @@ def rendering(kubelet: Kubelet) -> None:
     run("helm", "lint", "--strict", CHART)
     version = re.findall(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[0]
     assert f"appVersion: {version}\n" in (CHART / "Chart.yaml").read_text(), "appVersion is outdated"
+    source = (ROOT / "packaging/helm/kontiki/values.yaml").read_text()
+    assert '\n  repository: ""\n' in source, "the chart has a default image, or the release script cannot set one"
+    expect_failure("set image.repository", "helm", "install", "new", str(CHART), "--set=image.repository=")
     for values, message in {
         "replicas=4": "replicas",
         "replicas=2": "replicas",
@@ -63,12 +69,12 @@ def rendering(kubelet: Kubelet) -> None:
         "tls.peer.existingSecret=peers": "tls.enabled=true",
         "prometheusRule.enabled=true": "serviceMonitor.enabled=true",
     }.items():
-        expect_failure(message, "helm", "template", str(CHART), "--set", values)
+        expect_failure(message, "helm", "template", str(CHART), IMAGE, "--set", values)
 
     run("helm", "package", CHART, "--destination", WORK / "package")
     (package,) = (WORK / "package").iterdir()
     every_option = ROOT / "packaging/helm/tests/every-option.yaml"
-    manifests = run("helm", "template", "a-long-name-" * 4 + "1", package, "--values", every_option)
+    manifests = run("helm", "template", "a-long-name-" * 4 + "1", package, IMAGE, "--values", every_option)
     apply = ["kubectl", "apply", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "--output=json"]
     objects = {each["kind"]: each for each in json.loads(run(*apply, "--filename=-", stdin=manifests))["items"]}
     env = objects["StatefulSet"]["spec"]["template"]["spec"]["containers"][0]["env"]
@@ -81,17 +87,18 @@ def rendering(kubelet: Kubelet) -> None:
     for rule in rules:
         assert set(re.findall(r'job="(.*?)"', rule["expr"])) == {job}, rule
 
-    run("helm", "template", CHART, "--set", "witness=null")
+    run("helm", "template", CHART, IMAGE, "--set", "witness=null")
     values = f"{WITNESS},witness.nodeSelector.site=third,fullnameOverride={'a' * 44}"
-    manifests = run("helm", "template", package, "--values", every_option, "--set", values)
+    manifests = run("helm", "template", package, IMAGE, "--values", every_option, "--set", values)
     items = json.loads(run(*apply, "--filename=-", stdin=manifests))["items"]
     pods = [each["spec"]["template"]["spec"] for each in items if each["kind"] == "StatefulSet"]
     assert [pod["nodeSelector"] for pod in pods] == [{"pool": "storage"}, {"site": "third"}]
+    assert ["company-ca" in json.dumps(pod) for pod in pods] == [True, False]
 
 
 def install(release: Release) -> None:
     say("installation with cert-manager, authentication and monitoring")
-    run("helm", "install", release.name, CHART, "--set", f"tls.enabled=true,{AUTH},{MONITORING}")
+    release.install(f"tls.enabled=true,{AUTH},{MONITORING}")
     tls = client_tls(release.plane, f"{release.name}-client-tls")
     anonymous = Client(release.plane, release.name, tls, None)
 
@@ -198,14 +205,14 @@ def upgrade(release: Release) -> None:
         release.kubelet.down.clear()
         release.settle(3)
     assert release.ids() == ids
-    expect_failure("Forbidden", "helm", "upgrade", release.name, str(CHART), "--reuse-values", "--set=tls.enabled=false")
+    release.expect_rejection("Forbidden", "tls.enabled=false")
 
 
 def reinstall(release: Release) -> None:
     say("reinstallation over retained volumes, one of which is lost")
     release.uninstall()
     run("kubectl", "delete", f"pvc/data-{release.name}-0")
-    run("helm", "install", release.name, CHART, "--set", f"tls.enabled=true,{AUTH}")
+    release.install(f"tls.enabled=true,{AUTH}")
     release.load.start()
     release.settle(3)
 
@@ -221,7 +228,7 @@ def lose_quorum(release: Release) -> None:
 
 
 def restore_command(manual: str) -> str:
-    (command,) = re.findall(r"```text\n(kontiki snapshot restore .*?)```", manual, re.DOTALL)
+    (command,) = re.findall(r"```text\n(snapshot restore .*?)```", manual, re.DOTALL)
     return str(command).replace("NAMESPACE", NAMESPACE)
 
 
@@ -234,7 +241,7 @@ def lose_everything(release: Release) -> None:
     release.expect_waiting(0, 1, 2)
 
     def restore(spec: Json, manual: str) -> None:
-        spec["containers"][0]["command"] = restore_command(manual).split()
+        spec["containers"][0]["args"] = restore_command(manual).split()
         spec["containers"][0]["volumeMounts"].append({"name": "backup", "mountPath": "/backup"})
         spec["volumes"].append({"name": "backup", "persistentVolumeClaim": {"claimName": "backup"}})
 
@@ -272,7 +279,7 @@ def restore_from_archive(release: Release) -> None:
 
         container = spec["containers"][0]
         command = restore_command(manual).replace("snapshot restore /backup/kontiki.db", "archive restore")
-        container["command"] = command.split()
+        container["args"] = command.split()
         container["env"] = of_archive(member["containers"][0]["env"])
         container["volumeMounts"] += of_archive(member["containers"][0]["volumeMounts"])
         spec["volumes"] += of_archive(member["volumes"])
@@ -298,7 +305,7 @@ def templated(kubelet: Kubelet) -> None:
     addons.create_secret(plane, "clients", addons.leaf(spec, client_ca))
     addons.create_secret(plane, "peers", addons.leaf(spec, issue_ca("peers")))
     values = f"replicas=5,tls.enabled=true,tls.peer.existingSecret=peers,tls.client.existingSecret=clients,{AUTH}"
-    manifests = run("helm", "template", "argo", CHART, "--set", f"{values},tls.client.requireCertificate=true")
+    manifests = run("helm", "template", "argo", CHART, IMAGE, "--set", f"{values},tls.client.requireCertificate=true")
     assert "cert-manager" not in manifests
     run("kubectl", "apply", "--filename=-", stdin=manifests)
 
@@ -327,25 +334,24 @@ def templated(kubelet: Kubelet) -> None:
 def defaults(kubelet: Kubelet) -> None:
     say("installation with the default values")
     release = Release(kubelet, "plain-kontiki")
-    run("helm", "install", "plain", CHART, "--wait", "--timeout=10m")
+    run("helm", "install", "plain", CHART, IMAGE, "--wait", "--timeout=10m")
     release.start_load(None, None)
     release.settle(3)
 
-    say("enabling authentication")
+    say("enabling authentication, in an upgrade that names no image")
     with release.keeping(2):
-        run("helm", "upgrade", "plain", CHART, "--set", AUTH)
+        run("helm", "upgrade", "plain", CHART, "--set", f"{AUTH},image.repository=")
         until("the rollout", lambda: release.is_rolled_out(3), 600)
-    release.load.stop()
-    for client in (release.client, release.load.client):
-        client.password, client.connection = PASSWORD, None
-    release.load.start()
+    assert {each["image"].rpartition(":")[0] for each in release.pod(0).spec["containers"]} == {REPOSITORY}
+    release.log_in_from_now_on()
     release.settle(3)
+    expect_failure("Forbidden", "helm", "upgrade", "plain", str(CHART), "--reuse-values", "--set=tls.enabled=true")
     release.load.stop()
     run("helm", "uninstall", "plain")
     release.wait_until_stopped()
 
 
-def keep_the_only_copy(release: Release) -> None:
+def keep_the_only_copy(release: Release) -> float:
     say("a terminating data pod waits while it holds the only copy")
     release.kubelet.down.add(release.pod_name(1))
     until("the member to stop", lambda: release.serving() == 2)
@@ -355,13 +361,15 @@ def keep_the_only_copy(release: Release) -> None:
     until("the hook to wait", lambda: "only one data pod has the latest writes" in survivor.output())
     holds("the terminating pod keeps serving", survivor.is_serving)
     release.kubelet.down.clear()
+    until("the terminating pod to stop", lambda: not survivor.is_serving())
+    assert release.client.endpoints(), "the pod has stopped before the Service had another one"
     until("a new pod", lambda: release.pod(0) is not survivor)
-    release.settle(3)
+    return release.settle(3)
 
 
 def require_two_copies(release: Release) -> None:
-    say("an upgrade of both StatefulSets, which sets requireTwoCopies")
-    release.upgrade("image.tag=next,witness.requireTwoCopies=true")
+    say("requireTwoCopies, which rejects writes while a data pod is down")
+    release.upgrade("witness.requireTwoCopies=true")
     release.settle(3)
     release.kubelet.down.add(release.pod_name(0))
     until("the member to stop", lambda: release.serving() == 2)
@@ -373,34 +381,45 @@ def require_two_copies(release: Release) -> None:
     release.settle(3)
 
 
+def replace_volume(release: Release, ordinal: int) -> float:
+    name, before = release.pod_name(ordinal), release.ids()
+    say(f"the loss of the volume of {name}")
+    release.lose_volumes(ordinal)
+    gap = release.settle(3)
+    assert [member for member, _ in release.ids().items() - before.items()] == [name]
+    return gap
+
+
 def witness(kubelet: Kubelet) -> None:
     say("two data pods and a witness")
     release = WitnessRelease(kubelet, "sites-kontiki")
-    run("helm", "install", release.name, CHART, "--set", f"{WITNESS},tls.enabled=true,{AUTH}")
+    release.install(f"{WITNESS},tls.enabled=true,{AUTH}")
     release.start_load(client_tls(release.plane, f"{release.name}-client-tls"), PASSWORD)
-    release.settle(3)
+    gaps = [release.settle(3)]
     release.exec("status", "--cluster")
     routed = {each["targetRef"]["name"] for service, each in release.plane.endpoints() if service == release.name}
     assert routed == {release.pod_name(0), release.pod_name(1)}, routed
 
     with release.keeping(2):
-        keep_the_only_copy(release)
+        gaps.append(keep_the_only_copy(release))
+        say("an upgrade of both StatefulSets")
+        release.upgrade("image.tag=next")
+        gaps.append(release.settle(3))
+        gaps += [replace_volume(release, ordinal) for ordinal in (0, 2)]
+        say(f"the longest write gap was {max(gaps):.1f} s; the limit is {GAP_MAX:.1f} s")
+        assert max(gaps) <= GAP_MAX or os.environ.get("ENFORCE_TIME_LIMITS") != "1", f"write gaps: {gaps}"
         require_two_copies(release)
-        for ordinal in (0, 2):
-            name, before = release.pod_name(ordinal), release.ids()
-            say(f"the loss of the volume of {name}")
-            release.lose_volumes(ordinal)
-            release.settle(3)
-            assert [member for member, _ in release.ids().items() - before.items()] == [name]
-    disable = "--set=replicas=3,witness.enabled=false,witness.requireTwoCopies=false"
-    expect_failure("is invalid", "helm", "upgrade", release.name, str(CHART), "--reuse-values", disable)
+        replace_volume(release, 0)
+    release.expect_rejection("is invalid", "replicas=3,witness.enabled=false,witness.requireTwoCopies=false")
     run("helm", "rollback", release.name)
     release.settle(3)
     release.uninstall()
 
 
 def main() -> None:
-    tests = {test.__name__: test for test in (rendering, lifecycle, templated, defaults, witness, neighbors, copied, aliases)}
+    every = [rendering, lifecycle, templated, defaults, witness, neighbors, copied, aliases]
+    every += [bad_installs, bad_upgrades, dead_node, security, single, extras]
+    tests = {test.__name__: test for test in every}
     chosen = [tests[name] for name in sys.argv[1:] or tests]
     try:
         plane = ControlPlane()

@@ -53,10 +53,28 @@ labels:
   {{- include "kontiki.labels" $root | nindent 2 }}
 {{- end -}}
 
+{{/* The pod template of the running StatefulSet as JSON. It is empty in `helm template`. */}}
+{{- define "kontiki.runningTemplate" -}}
+{{ lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kontiki.name" .) | dig "spec" "template" dict | toJson }}
+{{- end -}}
+
+{{/* The chart has no default, because anyone could publish an image under a name that we do not own. */}}
+{{- define "kontiki.repository" -}}
+{{- $repository := .Values.image.repository -}}
+{{- if not $repository -}}
+{{- range include "kontiki.runningTemplate" . | fromJson | dig "spec" "containers" list -}}
+{{- if eq .name "kontiki" -}}
+{{- $repository = regexReplaceAll "(:[^:/@]+)?(@.*)?$" .image "" -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{ required "cannot choose an image: image.repository is empty and no running release was found; push the image to your registry, and set image.repository (see docs/operations/helm.md)" $repository }}
+{{- end -}}
+
 {{/* The settings that all containers share. */}}
 {{- define "kontiki.container" -}}
 {{- with .Values.image -}}
-image: "{{ .repository }}{{ if .digest }}@{{ .digest }}{{ else }}:{{ .tag | default $.Chart.AppVersion }}{{ end }}"
+image: "{{ include "kontiki.repository" $ }}{{ if .digest }}@{{ .digest }}{{ else }}:{{ .tag | default $.Chart.AppVersion }}{{ end }}"
 imagePullPolicy: {{ .pullPolicy }}
 {{- end }}
 securityContext:
@@ -78,16 +96,79 @@ securityContext:
 - {name: KONTIKI_ENDPOINTS, value: "{{ $url }}:2379"}
 {{- if .Values.tls.enabled }}
 - {name: KONTIKI_CACERT, value: /etc/kontiki/client/ca.crt}
-{{- if .Values.tls.client.requireCertificate }}
+{{- /* Also if none is required: during an upgrade, the new pods may already require one. */}}
 - {name: KONTIKI_CERT, value: /etc/kontiki/client/tls.crt}
 - {name: KONTIKI_KEY, value: /etc/kontiki/client/tls.key}
-{{- end }}
 {{- end }}
 {{- if (.Values.witness).enabled }}
 - {name: HAS_WITNESS, value: "true"}
 {{- end }}
 {{- if .Values.auth.enabled }}
 - {name: ROOT_PASSWORD_FILE, value: /etc/kontiki/auth/password}
+{{- end }}
+{{- end -}}
+
+{{/* The server's settings. Takes the root context, and whether the server is the witness. */}}
+{{- define "kontiki.serverEnv" -}}
+{{- $isWitness := index . 1 -}}
+{{- with index . 0 -}}
+{{- $scheme := include "kontiki.scheme" . -}}
+{{- $archive := ternary dict (.Values.archive | default dict) $isWitness -}}
+{{- include "kontiki.env" . }}
+- {name: KONTIKI_LISTEN_CLIENT_URLS, value: "{{ $scheme }}://0.0.0.0:2379"}
+- {name: KONTIKI_LISTEN_PEER_URLS, value: "{{ $scheme }}://0.0.0.0:2380"}
+- {name: KONTIKI_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
+{{- if $isWitness }}
+- {name: KONTIKI_WITNESS, value: "true"}
+{{- else if (.Values.witness).requireTwoCopies }}
+- {name: KONTIKI_REQUIRE_TWO_COPIES, value: "true"}
+{{- end }}
+{{- if .Values.tls.enabled }}
+- {name: KONTIKI_CERT_FILE, value: /etc/kontiki/client/tls.crt}
+- {name: KONTIKI_KEY_FILE, value: /etc/kontiki/client/tls.key}
+{{- if .Values.tls.client.requireCertificate }}
+- {name: KONTIKI_TRUSTED_CA_FILE, value: /etc/kontiki/client/ca.crt}
+{{- end }}
+- {name: KONTIKI_PEER_CERT_FILE, value: /etc/kontiki/peer/tls.crt}
+- {name: KONTIKI_PEER_KEY_FILE, value: /etc/kontiki/peer/tls.key}
+- {name: KONTIKI_PEER_TRUSTED_CA_FILE, value: /etc/kontiki/peer/ca.crt}
+{{- end }}
+{{- if or $archive.url $archive.existingClaim }}
+- {name: KONTIKI_ARCHIVE_URL, value: {{ $archive.url | default "/mnt/kontiki-archive" | quote }}}
+{{- range $key, $value := pick $archive "interval" "snapshotInterval" "retention" }}
+- {name: KONTIKI_ARCHIVE_{{ snakecase $key | upper }}, value: {{ quote $value }}}
+{{- end }}
+{{- end }}
+{{- if $archive.keySecret }}
+- {name: KONTIKI_ARCHIVE_KEY_FILE, value: /etc/kontiki/archive/key}
+{{- end }}
+{{- range $variable, $value := $archive.env }}
+- {name: {{ $variable }}, value: {{ quote $value }}}
+{{- end }}
+{{- if (.Values.audit).enabled }}
+- {name: KONTIKI_AUDIT_LOG, value: {{ eq (toString .Values.audit.output) "file" | ternary "/var/lib/kontiki/audit.jsonl" "stdout" }}}
+{{- with .Values.audit.readPrefixes }}
+- {name: KONTIKI_AUDIT_READ_PREFIXES, value: {{ join "," . | quote }}}
+{{- end }}
+{{- end }}
+{{- range $flag, $value := .Values.config }}
+{{- /* Helm reads numbers as floats, and would print large ones with an exponent. */}}
+- name: KONTIKI_{{ $flag | upper | replace "-" "_" }}
+  value: {{ if kindIs "float64" $value }}{{ int64 $value | quote }}{{ else }}{{ quote $value }}{{ end }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* The settings of a hook's pod. It has none of the chart's labels, so no Service or budget selects it. */}}
+{{- define "kontiki.hookPod" -}}
+restartPolicy: Never
+enableServiceLinks: false
+securityContext:
+  {{- toYaml .Values.podSecurityContext | nindent 2 }}
+{{- range $key, $value := pick .Values "imagePullSecrets" "nodeSelector" "tolerations" }}
+{{- with $value }}
+{{ $key }}: {{ toJson . }}
+{{- end }}
 {{- end }}
 {{- end -}}
 

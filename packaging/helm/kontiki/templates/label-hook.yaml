@@ -40,18 +40,9 @@ metadata:
 spec:
   backoffLimit: 2
   template:
-    # The pod has none of the chart's labels, so that no Service or disruption budget selects it.
     spec:
-      restartPolicy: Never
+      {{- include "kontiki.hookPod" . | nindent 6 }}
       serviceAccountName: {{ $name }}-label
-      enableServiceLinks: false
-      securityContext:
-        {{- toYaml .Values.podSecurityContext | nindent 8 }}
-      {{- range $key, $value := pick .Values "imagePullSecrets" "nodeSelector" "tolerations" }}
-      {{- with $value }}
-      {{ $key }}: {{ toJson . }}
-      {{- end }}
-      {{- end }}
       containers:
         - name: label
           {{- include "kontiki.container" . | nindent 10 }}

@@ -20,11 +20,29 @@ rules:
     resources: [configmaps]
     resourceNames: [{{ $name }}-bootstrap]
     verbs: [get, patch]
+  # A reconciler replaces the pods that block a rollout, and a terminating pod checks the others.
+  - apiGroups: [""]
+    resources: [pods]
+    resourceNames:
+      {{- range $ordinal := until 5 }}
+      - {{ $name }}-{{ $ordinal }}
+      {{- end }}
+    verbs: [get, delete]
   {{- if (.Values.witness).enabled }}
   # The two StatefulSets roll out concurrently, so their pods take turns to stop.
   - apiGroups: [""]
     resources: [pods]
-    resourceNames: [{{ $name }}-0, {{ $name }}-1, {{ $name }}-witness-0]
+    resourceNames: [{{ $name }}-witness-0]
+    verbs: [get]
+  {{- end }}
+  {{- if eq (int .Values.replicas) 1 }}
+  # A single pod bootstraps only if no other pod has left a volume.
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    resourceNames:
+      {{- range $ordinal := untilStep 1 5 1 }}
+      - data-{{ $name }}-{{ $ordinal }}
+      {{- end }}
     verbs: [get]
   {{- end }}
 ---

@@ -10,6 +10,22 @@
 {{- fail "the settings in archive have no effect; set archive.url or archive.existingClaim" }}
 {{- end }}
 {{- end }}
+{{- /* The hooks of pods from chart 0.1.2 cannot handle these changes. */}}
+{{- range include "kontiki.runningTemplate" . | fromJson | dig "spec" "containers" list }}
+{{- if eq .name "reconciler" }}
+{{- $variables := list }}
+{{- range .env }}
+{{- $variables = append $variables .name }}
+{{- end }}
+{{- if and $.Values.tls.client.requireCertificate (has "KONTIKI_CACERT" $variables) (not (has "KONTIKI_CERT" $variables)) }}
+{{- fail "cannot require client certificates: the running pods present none, and would stall the rollout; upgrade to this chart without tls.client.requireCertificate first" }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kontiki.name" .) }}
+{{- if and (eq (int .Values.replicas) 1) (eq (dig "metadata" "labels" "app.kubernetes.io/version" "" $running) "0.1.2") }}
+{{- fail "cannot scale down to one member: the running pods would stop without leaving the cluster; upgrade to this chart and its image without changing replicas first" }}
+{{- end }}
 {{- /* `--reuse-values` from an earlier chart has no `witness`, hence the parentheses. */}}
 {{- if (.Values.witness).enabled }}
 {{- if lt 44 (len (include "kontiki.name" .)) }}
@@ -34,6 +50,8 @@
 {{- $own := ternary .Values.witness .Values $isWitness }}
 {{- /* A witness must not be able to read the archive. */}}
 {{- $archive := ternary dict (.Values.archive | default dict) $isWitness }}
+{{- $isSingle := eq (int .Values.replicas) 1 }}
+{{- $hasTmp := dig "enabled" true (.Values.tmpVolume | default dict) }}
 {{- $labels := include "kontiki.selector" . | fromYaml }}
 {{- $selector := include "kontiki.releaseSelector" . | fromYaml }}
 {{- /* The selector is immutable, so the API server rejects a change of witness.enabled. */}}
@@ -45,10 +63,14 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- include "kontiki.metadata" (list . (ternary "-witness" "" $isWitness)) | nindent 2 }}
+  {{- if $isSingle }}
+  annotations:
+    # Without it, the pods take one replica for a partial shutdown, and keep the membership.
+    kontiki/single-member: "true"
+  {{- end }}
 spec:
   serviceName: {{ $name }}-peers
-  # The pods read this field from the API server. The template does not depend on it, so scaling
-  # restarts no pod.
+  # The pods read this field from the API server, so scaling between 3 and 5 restarts no pod.
   replicas: {{ ternary 1 .Values.replicas $isWitness }}
   # The first pod cannot become ready without a quorum.
   podManagementPolicy: Parallel
@@ -60,7 +82,11 @@ spec:
       labels:
         {{- merge (dict) $selector $labels .Values.podLabels | toYaml | nindent 8 }}
       annotations:
-        {{- merge (dict "kubectl.kubernetes.io/default-container" "kontiki") .Values.podAnnotations | toYaml | nindent 8 }}
+        {{- $annotations := merge (dict "kubectl.kubernetes.io/default-container" "kontiki") .Values.podAnnotations }}
+        {{- if $hasTmp }}
+        {{- $_ := merge $annotations (dict "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" "tmp") }}
+        {{- end }}
+        {{- toYaml $annotations | nindent 8 }}
     spec:
       serviceAccountName: {{ $name }}
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds | int }}
@@ -80,7 +106,9 @@ spec:
         {{- end }}
         {{- $term := dict "topologyKey" .Values.antiAffinity.topologyKey "labelSelector" (dict "matchLabels" $labels) }}
         podAntiAffinity:
-          {{- if eq .Values.antiAffinity.mode "required" }}
+          {{- /* A required term of the only pod would keep the others off its node, even if the
+          upgrade that adds them changes the mode. */}}
+          {{- if and (eq .Values.antiAffinity.mode "required") (not $isSingle) }}
           requiredDuringSchedulingIgnoredDuringExecution:
             - {{ toJson $term }}
           {{- else }}
@@ -91,52 +119,17 @@ spec:
         - name: kontiki
           {{- include "kontiki.container" . | nindent 10 }}
           command: [kontiki, pod, start]
+          {{- if $hasTmp }}
+          workingDir: /tmp
+          {{- end }}
           {{- with $archive.credentialsSecret }}
           envFrom:
             - secretRef: {name: {{ quote . }}}
           {{- end }}
           env:
-            {{- include "kontiki.env" . | nindent 12 }}
-            - {name: KONTIKI_LISTEN_CLIENT_URLS, value: "{{ $scheme }}://0.0.0.0:2379"}
-            - {name: KONTIKI_LISTEN_PEER_URLS, value: "{{ $scheme }}://0.0.0.0:2380"}
-            - {name: KONTIKI_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
-            {{- if $isWitness }}
-            - {name: KONTIKI_WITNESS, value: "true"}
-            {{- else if (.Values.witness).requireTwoCopies }}
-            - {name: KONTIKI_REQUIRE_TWO_COPIES, value: "true"}
-            {{- end }}
-            {{- if .Values.tls.enabled }}
-            - {name: KONTIKI_CERT_FILE, value: /etc/kontiki/client/tls.crt}
-            - {name: KONTIKI_KEY_FILE, value: /etc/kontiki/client/tls.key}
-            {{- if .Values.tls.client.requireCertificate }}
-            - {name: KONTIKI_TRUSTED_CA_FILE, value: /etc/kontiki/client/ca.crt}
-            {{- end }}
-            - {name: KONTIKI_PEER_CERT_FILE, value: /etc/kontiki/peer/tls.crt}
-            - {name: KONTIKI_PEER_KEY_FILE, value: /etc/kontiki/peer/tls.key}
-            - {name: KONTIKI_PEER_TRUSTED_CA_FILE, value: /etc/kontiki/peer/ca.crt}
-            {{- end }}
-            {{- if or $archive.url $archive.existingClaim }}
-            - {name: KONTIKI_ARCHIVE_URL, value: {{ $archive.url | default "/mnt/kontiki-archive" | quote }}}
-            {{- range $key, $value := pick $archive "interval" "snapshotInterval" "retention" }}
-            - {name: KONTIKI_ARCHIVE_{{ snakecase $key | upper }}, value: {{ quote $value }}}
-            {{- end }}
-            {{- end }}
-            {{- if $archive.keySecret }}
-            - {name: KONTIKI_ARCHIVE_KEY_FILE, value: /etc/kontiki/archive/key}
-            {{- end }}
-            {{- range $variable, $value := $archive.env }}
-            - {name: {{ $variable }}, value: {{ quote $value }}}
-            {{- end }}
-            {{- if (.Values.audit).enabled }}
-            - {name: KONTIKI_AUDIT_LOG, value: {{ eq (toString .Values.audit.output) "file" | ternary "/var/lib/kontiki/audit.jsonl" "stdout" }}}
-            {{- with .Values.audit.readPrefixes }}
-            - {name: KONTIKI_AUDIT_READ_PREFIXES, value: {{ join "," . | quote }}}
-            {{- end }}
-            {{- end }}
-            {{- range $flag, $value := .Values.config }}
-            {{- /* Helm reads numbers as floats, and would print large ones with an exponent. */}}
-            - name: KONTIKI_{{ $flag | upper | replace "-" "_" }}
-              value: {{ if kindIs "float64" $value }}{{ int64 $value | quote }}{{ else }}{{ quote $value }}{{ end }}
+            {{- include "kontiki.serverEnv" (list . $isWitness) | nindent 12 }}
+            {{- range $own.extraEnv }}
+            - {{ toJson . }}
             {{- end }}
           ports:
             {{- /* The client Service routes only to ports named `client`. A selector would do the
@@ -168,6 +161,12 @@ spec:
             {{- if .Values.tls.enabled }}
             - {name: peer-tls, mountPath: /etc/kontiki/peer, readOnly: true}
             {{- end }}
+            {{- if $hasTmp }}
+            - {name: tmp, mountPath: /tmp}
+            {{- end }}
+            {{- range $own.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
         {{- if not $isWitness }}
         - name: reconciler
           {{- include "kontiki.container" . | nindent 10 }}
@@ -186,8 +185,14 @@ spec:
             - {name: data, mountPath: /var/lib/kontiki, readOnly: true}
             {{- include "kontiki.credentialMounts" . | indent 12 }}
         {{- end }}
-      {{- if or .Values.tls.enabled .Values.auth.enabled $archive.existingClaim $archive.keySecret }}
+      {{- if or .Values.tls.enabled .Values.auth.enabled $archive.existingClaim $archive.keySecret $hasTmp $own.extraVolumes }}
       volumes:
+        {{- if $hasTmp }}
+        - {name: tmp, emptyDir: {}}
+        {{- end }}
+        {{- range $own.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
         {{- with $archive.existingClaim }}
         - name: archive
           persistentVolumeClaim: {claimName: {{ quote . }}}
