@@ -46,8 +46,8 @@ class Client:
         stream = socket.create_connection((random.choice(addresses), 2379), 10)
         name = f"{self.service}.{self.plane.namespace}.svc"
         self.connection.sock = self.tls.wrap_socket(stream, server_hostname=name) if self.tls else stream
-        self.token = ""
-        if self.password:
+        # Like etcd's client, this keeps its token when it reconnects.
+        if self.password and not self.token:
             self.token = self.call("auth/authenticate", {"name": "root", "password": self.password})["token"]
 
     def call(self, method: str, body: Json) -> Json:
@@ -60,6 +60,8 @@ class Client:
             response = self.connection.getresponse()
             text = response.read().decode()
             if response.status != 200:
+                if "auth" in text:
+                    self.token = ""
                 raise Unavailable(text)
         except (OSError, http.client.HTTPException, Unavailable) as error:
             if self.connection:
