@@ -99,6 +99,11 @@ impl Pod {
             Stop::Now if self.is_last_endpoint(size).await => "no other data pod is ready yet",
             Stop::Now => return check_health(self.me, &sessions).await,
             Stop::Alone => return Ok(()),
+            // Requests also time out in a busy cluster that has a quorum.
+            Stop::NoQuorum if self.has_ready_peer(size).await => {
+                *quorum_seen = Instant::now();
+                "no member responds, although another pod is ready"
+            }
             Stop::NoQuorum if QUORUM_TIMEOUT < quorum_seen.elapsed() => return Ok(()),
             Stop::NoQuorum if self.is_cluster_down(size).await => return Ok(()),
             Stop::NoQuorum => "no quorum is reachable",
@@ -141,6 +146,21 @@ impl Pod {
         let Some(pods) = self.data_pods(size).await else { return false };
         pods.iter().any(|(slot, pod)| *slot == self.me && pod.is_ready())
             && pods.iter().all(|(slot, pod)| *slot == self.me || !pod.is_ready())
+    }
+
+    /// Whether another data pod is ready, which requires a quorum. One that rejects this pod's TLS
+    /// settings does not count, because it would never respond.
+    async fn has_ready_peer(&self, size: Option<Size>) -> bool {
+        for (slot, pod) in self.data_pods(size).await.unwrap_or_default() {
+            if slot != self.me
+                && pod.is_ready()
+                && !pod.is_terminating()
+                && !responder::fails_handshake(&self.cluster.names, slot, &self.cluster.tls).await
+            {
+                return true;
+            }
+        }
+        false
     }
 
     /// Whether the readiness probes have failed on all pods, which takes longer than an election.
