@@ -1,0 +1,127 @@
+//! The files of the log and the store, and their snapshots.
+
+use std::{
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use kontiki_disk::{Disk, MemoryDisk};
+use kontiki_log::{IdentityRequest, Log, LogError, LogOptions, Snapshots};
+use kontiki_raft::{
+    Entry, EntryId, Membership, NodeId, Payload, SnapshotMeta, StoreId, WriteBatch,
+};
+use kontiki_store::{
+    DeleteRangeRequest, OpenError, PutRequest, RangeRequest, Request, Store, StoreOptions,
+};
+
+use crate::{Target, numbered, select};
+
+const DIR: &str = "/data";
+
+/// Replaces one file below `dirs` with the input, and calls `read` on a copy of the disk.
+fn with_one_file_replaced(
+    disk: MemoryDisk,
+    dirs: &[&str],
+    read: impl Fn(Arc<dyn Disk>) -> bool + 'static,
+) -> Target {
+    let mut paths: Vec<PathBuf> =
+        dirs.iter().flat_map(|dir| disk.list(dir.as_ref()).unwrap()).collect();
+    paths.retain(|path| disk.content(path).is_some_and(|content| !content.is_empty()));
+    paths.sort();
+    assert!(!paths.is_empty(), "nothing was written");
+    let seeds = numbered(paths.iter().map(|path| disk.content(path).unwrap()));
+    Target::new(seeds, move |input| {
+        let Some((path, content)) = select(&paths, input) else { return false };
+        let copy = disk.crash_keeping_names(|_, _| true);
+        copy.damage(path, |file| content.clone_into(file));
+        read(Arc::new(copy))
+    })
+}
+
+fn membership() -> Membership {
+    Membership::of_voters([(NodeId(1), "a:1"), (NodeId(2), "b:2")])
+}
+
+fn open_log(disk: Arc<dyn Disk>) -> Result<Log, LogError> {
+    let identity = IdentityRequest {
+        cluster: 1,
+        node: NodeId(1),
+        genesis: membership(),
+        new_store: StoreId(1),
+    };
+    let options =
+        LogOptions { segment_bytes: 5 << 10, spares: 0, seed: 1, ..LogOptions::default() };
+    Log::open(disk, DIR.as_ref(), &identity, options).map(|(log, _)| log)
+}
+
+pub fn log() -> Target {
+    let disk = MemoryDisk::default();
+    let mut log = open_log(Arc::new(disk.clone())).unwrap();
+    // The second term overwrites entries of the first, and both span segments.
+    for (index, term) in (1..=20).map(|it| (it, 1)).chain((18..=40).map(|it| (it, 2))) {
+        let payload = match index % 4 {
+            0 => Payload::Membership(Arc::new(membership())),
+            1 => Payload::Blank,
+            _ => Payload::Command(vec![7; 90].into()),
+        };
+        let entries = vec![Entry::new(EntryId::new(index, term), payload)];
+        log.write(vec![WriteBatch { entries, ..WriteBatch::default() }]).unwrap();
+        log.sync().unwrap();
+    }
+    drop(log);
+    with_one_file_replaced(disk, &[DIR, "/data/wal"], |disk| {
+        let Ok(log) = open_log(disk) else { return false };
+        _ = snapshots.verify(last);
+        snapshots.reader(last).is_ok_and(|mut it| io::copy(&mut it, &mut io::sink()).is_ok())
+    })
+}
+
+fn open_store(disk: Arc<dyn Disk>) -> Result<Store, OpenError> {
+    let options = StoreOptions { secret: 1, background: false, ..StoreOptions::default() };
+    Store::open_on(disk, Path::new(DIR), options)
+}
+
+/// Applies puts and deletions of a few keys, in the entries with these indexes.
+fn write(store: &Store, indexes: std::ops::RangeInclusive<u64>) {
+    for index in indexes {
+        let key = format!("key/{}", index % 5).into();
+        let request = match index % 4 {
+            0 => Request::DeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }),
+            _ => Request::Put(PutRequest { key, value: "value".into(), ..PutRequest::default() }),
+        };
+        store.apply(&[(index, 1, request)], (index, 1)).unwrap();
+    }
+    store.flush().unwrap();
+}
+
+fn read_all(store: &Store) -> bool {
+    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
+    store.range(&all).is_ok() && store.hash_kv(0).is_ok()
+}
+
+pub fn store() -> Target {
+    let disk = MemoryDisk::default();
+    let store = open_store(Arc::new(disk.clone())).unwrap();
+    write(&store, 1..=10);
+    store.close().unwrap();
+    // Recovery then reads a checkpoint, and replays the frames after it.
+    let store = open_store(Arc::new(disk.clone())).unwrap();
+    write(&store, 11..=15);
+    write(&store, 16..=20);
+    let crashed = disk.crash_keeping_names(|_, _| true);
+    with_one_file_replaced(crashed, &[DIR], |disk| open_store(disk).is_ok_and(|it| read_all(&it)))
+}
+
+pub fn store_snapshot() -> Target {
+    let empty = || open_store(Arc::new(MemoryDisk::default())).unwrap();
+    let source = empty();
+    write(&source, 1..=10);
+    write(&source, 11..=20);
+    let mut seed = Vec::new();
+    source.snapshot().unwrap().write_to(&mut seed).unwrap();
+    Target::new(vec![seed], move |mut input| {
+        let store = empty();
+        store.restore((20, 1), &mut input).is_ok() && read_all(&store)
+    })
+}
