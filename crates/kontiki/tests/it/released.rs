@@ -205,7 +205,7 @@ mod glob_imports {
 
     #[test]
     fn the_version_of_an_application_is_unambiguous() {
-        let _: Option<Request<()>> = None;
+        let _uses_remote: Option<Request<()>> = None;
         assert_eq!(Empty::VERSION, 1);
     }
 }

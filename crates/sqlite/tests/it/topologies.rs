@@ -33,7 +33,6 @@ async fn two_databases_and_a_witness_migrate_and_survive_the_loss_of_a_data_node
 
     // The witness reports no version, and must not hold the migration back.
     second.shutdown().await.unwrap();
-    drop(second);
     let second = start(2, 2).await.unwrap();
     assert_eq!(second.query("SELECT count(size) FROM items".to_owned()).await.unwrap(), 1);
 
@@ -69,7 +68,6 @@ async fn each_group_of_a_host_keeps_its_own_database_across_a_restart() {
         }
     }
     first.shutdown().await.unwrap();
-    drop(first);
 
     let second = host(dir.path(), &listener).await;
     for (group, rows) in [(1, 1), (2, 2)] {

@@ -8,7 +8,7 @@ use h2::{
     client::{Builder, ResponseFuture, SendRequest},
 };
 use tempfile::TempDir;
-use tokio::task::JoinHandle;
+use tokio::{io::AsyncWriteExt as _, task::JoinHandle};
 use tonic::{Code, Status};
 
 use super::*;
