@@ -25,8 +25,10 @@ fn with_one_file_replaced(
     dirs: &[&str],
     read: impl Fn(Arc<dyn Disk>) -> bool + 'static,
 ) -> Target {
-    let mut paths: Vec<PathBuf> =
-        dirs.iter().flat_map(|dir| disk.list(dir.as_ref()).unwrap()).collect();
+    let mut paths: Vec<PathBuf> = Vec::new();
+    for dir in dirs.iter().map(Path::new) {
+        paths.extend(disk.list(dir).unwrap().iter().map(|name| dir.join(name)));
+    }
     paths.retain(|path| disk.content(path).is_some_and(|content| !content.is_empty()));
     paths.sort();
     assert!(!paths.is_empty(), "nothing was written");
@@ -72,6 +74,23 @@ pub fn log() -> Target {
     drop(log);
     with_one_file_replaced(disk, &[DIR, "/data/wal"], |disk| {
         let Ok(log) = open_log(disk) else { return false };
+        let (start, last) = log.reader().bounds();
+        start.index < last.index
+            && log.reader().read(start.index.next()..=last.index, 1 << 20).is_ok()
+    })
+}
+
+pub fn log_snapshot() -> Target {
+    let disk = MemoryDisk::default();
+    let last = EntryId::new(9, 2);
+    let snapshots = Snapshots::open_with_chunks(Arc::new(disk.clone()), DIR.as_ref(), 100).unwrap();
+    let mut writer =
+        snapshots.begin(&SnapshotMeta { last, membership: membership().into() }).unwrap();
+    writer.write_all(&[7; 250]).unwrap();
+    writer.finish().unwrap();
+    drop(snapshots);
+    with_one_file_replaced(disk, &["/data/snapshot"], move |disk| {
+        let Ok(snapshots) = Snapshots::open(disk, DIR.as_ref()) else { return false };
         _ = snapshots.verify(last);
         snapshots.reader(last).is_ok_and(|mut it| io::copy(&mut it, &mut io::sink()).is_ok())
     })
