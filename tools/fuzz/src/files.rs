@@ -64,7 +64,8 @@ pub fn log() -> Target {
     for (index, term) in (1..=20).map(|it| (it, 1)).chain((18..=40).map(|it| (it, 2))) {
         let payload = match index % 4 {
             0 => Payload::Membership(Arc::new(membership())),
-            1 => Payload::Blank,
+            // Not a no-op entry, whose checksum relies on the real CRC of no bytes.
+            1 => Payload::Session(vec![1; 30].into()),
             _ => Payload::Command(vec![7; 90].into()),
         };
         let entries = vec![Entry::new(EntryId::new(index, term), payload)];
