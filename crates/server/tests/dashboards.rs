@@ -8,13 +8,13 @@ mod harness;
 
 use std::{
     collections::BTreeSet,
-    io::{Read, Write},
-    net::{SocketAddr, TcpStream},
+    net::SocketAddr,
     time::{Duration, Instant},
 };
 
 use harness::{Cluster, TIMEOUT, runtime};
 use kontiki_server::{metrics, proto::etcdserverpb as pb};
+use kontiki_test_support::raw;
 
 /// etcd's alerts and dashboard.
 const MIXIN: &[(&str, &[&str])] = &[
@@ -90,16 +90,7 @@ const OTHERS: &[(&str, &[&str])] = &[
 ];
 
 async fn page(at: SocketAddr) -> String {
-    let asked = tokio::task::spawn_blocking(move || {
-        let mut stream = TcpStream::connect(at).expect("the server listens");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
-        let request = "GET /metrics HTTP/1.1\r\nHost: kontiki\r\nConnection: close\r\n\r\n";
-        stream.write_all(request.as_bytes()).expect("a request");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("a response");
-        answer
-    });
-    asked.await.expect("a response")
+    tokio::task::spawn_blocking(move || raw::get(at, "/metrics")).await.expect("a response")
 }
 
 /// Waits until `missing` finds nothing missing from a server's metrics.

@@ -2,13 +2,11 @@
 
 mod harness;
 
-use std::{
-    io::{Read, Write},
-    net::{SocketAddr, TcpStream},
-};
+use std::net::SocketAddr;
 
 use harness::{Cluster, TIMEOUT};
 use kontiki_server::{Server, ServerConfig, ServerOptions, proto::etcdserverpb as pb};
+use kontiki_test_support::raw;
 
 fn run(story: impl Future<Output = ()>) {
     harness::runtime().block_on(story);
@@ -16,20 +14,12 @@ fn run(story: impl Future<Output = ()>) {
 
 /// Sends one request on a new connection. Returns the status, the lowercased headers and the body.
 async fn ask(to: SocketAddr, method: &str, path: &str) -> (u16, String, String) {
-    send(to, format!("{method} {path} HTTP/1.1\r\nHost: kontiki\r\nConnection: close\r\n\r\n"))
-        .await
+    send(to, format!("{method} {path} HTTP/1.1\r\nHost: kontiki")).await
 }
 
-async fn send(to: SocketAddr, request: String) -> (u16, String, String) {
-    let asked = tokio::task::spawn_blocking(move || {
-        let mut stream = TcpStream::connect(to).expect("the server listens");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
-        stream.write_all(request.as_bytes()).expect("a request");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("a response");
-        answer
-    });
-    let answer = asked.await.expect("a response");
+async fn send(to: SocketAddr, head: String) -> (u16, String, String) {
+    let asked = tokio::task::spawn_blocking(move || raw::exchange(to, &head, &[]));
+    let answer = asked.await.expect("the task ends").expect("a response");
     let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
     (status.expect("a status"), head.to_lowercase(), body.to_owned())
@@ -121,9 +111,8 @@ fn only_allowlisted_hosts_are_served() {
             ("", 421),
         ] {
             for (line, path) in [("GET", "/version"), ("POST", "/v3/kv/range")] {
-                let head = format!("{line} {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close");
-                let (status, _, body) =
-                    send(to, format!("{head}\r\nContent-Length: 0\r\n\r\n")).await;
+                let head = format!("{line} {path} HTTP/1.1\r\nHost: {host}");
+                let (status, _, body) = send(to, head).await;
                 let is_refused = status == 421;
                 assert_eq!(is_refused, expected == 421, "{host} {path}: {status} {body}");
                 assert!(!is_refused || body.contains("--host-whitelist"), "{body}");

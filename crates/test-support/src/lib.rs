@@ -1,9 +1,19 @@
 //! Utilities shared by the tests and benchmarks of several crates.
 
+#![expect(clippy::unwrap_used, clippy::missing_panics_doc, reason = "a panic fails the test")]
+#![expect(clippy::missing_errors_doc, reason = "callers only report the errors")]
+
 mod disk;
 mod ports;
+mod process;
+pub mod procfs;
+pub mod raw;
+#[cfg(feature = "servers")]
+#[expect(clippy::print_stderr, reason = "failures include the server logs")]
+pub mod servers;
 mod values;
 
 pub use disk::{DiskHooks, HookedDisk};
-pub use ports::free_ports;
+pub use ports::{base_port, free_ports};
+pub use process::{Process, Worker, example};
 pub use values::incompressible;

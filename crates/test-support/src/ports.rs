@@ -56,6 +56,11 @@ pub fn free_ports(count: usize) -> Vec<u16> {
     ALLOCATOR.lock().unwrap_or_else(PoisonError::into_inner).allocate(count)
 }
 
+/// Returns a port that is followed by `count` reserved ones.
+pub fn base_port(count: usize) -> u16 {
+    free_ports(count)[0] - 1
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;

@@ -6,9 +6,13 @@ mod cluster;
 mod compare;
 mod instructions;
 mod large;
+#[cfg(feature = "scenarios")]
+mod library;
 mod load;
 mod machine;
 mod protocol;
+#[cfg(feature = "scenarios")]
+mod scenario;
 mod server;
 
 use std::process::ExitCode;
@@ -30,6 +34,13 @@ enum Command {
     Instructions(instructions::Options),
     /// Measure restarts, compactions, a list and a backup of one member with a large store
     Large(large::Options),
+    /// Measure three servers under faults and careless clients
+    #[cfg(feature = "scenarios")]
+    Scenario(scenario::Options),
+    /// Measure the library with durable nodes
+    #[cfg(feature = "scenarios")]
+    #[command(subcommand)]
+    Library(library::Benchmark),
     /// Put single keys
     Put(Options),
     /// Get single keys; linearizable unless --serializable is set
@@ -59,6 +70,10 @@ impl Command {
             Self::Compare(options) => compare::run(&options),
             Self::Instructions(options) => instructions::run(&options),
             Self::Large(options) => large::run(&options),
+            #[cfg(feature = "scenarios")]
+            Self::Scenario(options) => scenario::run(options).map(|()| String::new()),
+            #[cfg(feature = "scenarios")]
+            Self::Library(benchmark) => library::run(benchmark).map(|()| String::new()),
             Self::Put(options) => load::run(Workload::Put, options),
             Self::Get(options) => load::run(Workload::Get, options),
             Self::Mixed(options) => load::run(Workload::Mixed, options),
@@ -75,6 +90,7 @@ impl Command {
 
 fn main() -> ExitCode {
     match Command::parse().run() {
+        Ok(output) if output.is_empty() => ExitCode::SUCCESS,
         Ok(output) => {
             println!("{}", output.trim_end());
             ExitCode::SUCCESS

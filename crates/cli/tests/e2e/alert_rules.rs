@@ -1,20 +1,11 @@
 //! Checks the Prometheus alert rules against the metrics of a real cluster.
 
-use std::{
-    io::{Read as _, Write as _},
-    net::TcpStream,
-};
-
 use crate::servers::{Servers, run, shared, until};
 
 const RULES: &str = include_str!("../../../../packaging/prometheus/alerts.yml");
 
 fn scrape(endpoint: &str) -> String {
-    let mut stream = TcpStream::connect(endpoint).unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    response
+    crate::raw::get(endpoint, "/metrics")
 }
 
 /// The values of all series of a metric.

@@ -85,7 +85,7 @@ fn timelines(servers: &Servers) -> Vec<(String, Vec<[i64; 2]>)> {
 /// Waits until a timeline ends at the current revision, and returns its name.
 pub(crate) async fn until_archived(servers: &Servers) -> String {
     let revision_of =
-        |index| metric(&servers.endpoint(index), "etcd_debugging_mvcc_current_revision");
+        |index| metric(servers.endpoint(index), "etcd_debugging_mvcc_current_revision");
     let revision = servers.running().into_iter().map(revision_of).max().unwrap().cast_signed();
     let find = async || {
         timelines(servers)
@@ -265,7 +265,7 @@ fn compaction_during_an_outage_causes_a_gap_only_if_the_history_is_lost() {
             until_archived(&servers).await;
         }
         assert_eq!(timelines(&servers)[0].1, [[1, 5], [9, 9]]);
-        assert_eq!(metric(&servers.endpoint(0), "kontiki_archive_gaps_total"), 1);
+        assert_eq!(metric(servers.endpoint(0), "kontiki_archive_gaps_total"), 1);
         assert_fails(
             &servers,
             "archive export out --revision 7",

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::{
     archive::run_all,
-    servers::{Running, Servers, binary, directory, free_ports, run, shared, until},
+    servers::{Process, Servers, binary, directory, free_ports, run, shared, until},
 };
 
 async fn audited_server() -> Servers {
@@ -196,7 +196,7 @@ fn a_gateway_request_names_its_certificate() {
             "--key-file",
             key,
         ]);
-        let _server = Running::start(&mut serve);
+        let _server = Process::silent(&mut serve);
         let mut put = Command::new("curl");
         put.args(["-fs", "--noproxy", "*", "--cacert", ca, "--cert", cert, "--key", key]);
         put.args(["-d", r#"{"key":"YQ=="}"#, &format!("{url}/v3/kv/put")]);

@@ -9,7 +9,7 @@ use std::{
     process::Command,
 };
 
-use crate::servers::{Running, binary, directory, free_ports, kontiki, run, shared, until};
+use crate::servers::{Process, binary, directory, free_ports, kontiki, run, shared, until};
 
 fn says(endpoints: &str, line: &str) -> String {
     let mut args: Vec<&str> = line.split(' ').collect();
@@ -19,7 +19,7 @@ fn says(endpoints: &str, line: &str) -> String {
 }
 
 /// Starts three servers with their data directories under `dir`.
-fn serve(dir: &Path, ports: &[u16], peers: &str) -> Vec<Running> {
+fn serve(dir: &Path, ports: &[u16], peers: &str) -> Vec<Process> {
     let start = |number: usize| {
         let mut command = Command::new(binary());
         command.args(["serve", "--heartbeat-interval=50", "--election-timeout=500"]);
@@ -28,7 +28,7 @@ fn serve(dir: &Path, ports: &[u16], peers: &str) -> Vec<Running> {
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         command.args(["--listen-client-urls", &url(ports[2 * number - 2])]);
         command.args(["--listen-peer-urls", &url(ports[2 * number - 1])]);
-        Running::start(&mut command)
+        Process::silent(&mut command)
     };
     (1..=3).map(start).collect()
 }

@@ -6,7 +6,7 @@ use etcd_client::UserAddOptions;
 use kontiki_server::tls::make_certificates;
 
 use crate::servers::{
-    Running, Servers, binary, directory, free_ports, kontiki, run, shared, until,
+    Process, Servers, binary, directory, free_ports, kontiki, run, shared, until,
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +30,7 @@ async fn certificate_is_root(source: Source) -> bool {
     command.current_dir(&dir).args(["serve", "--data-dir", "data"]);
     command.args(["--listen-client-urls", &url, "--listen-peer-urls", &peer]);
     command.args(["--trusted-ca-file", ca, "--cert-file", cert, "--key-file", key]);
-    let _server = Running::start(match source {
+    let _server = Process::silent(match source {
         Source::Unset => &mut command,
         Source::Flag(flag) => command.arg(flag),
         Source::Variable => command.env("ETCD_CLIENT_CERT_AUTH", "false"),

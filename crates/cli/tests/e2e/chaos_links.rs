@@ -4,8 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::{
     load::{CLIENTS, Load, pause},
-    proxy::Links,
-    servers::{Servers, run, shared},
+    servers::{Links, Servers, run, shared},
 };
 
 /// The time within which writes must resume if two servers can reach each other. A leader that

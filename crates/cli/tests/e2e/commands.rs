@@ -5,13 +5,15 @@ use std::{
     io::{Read as _, Write as _},
     net::TcpListener,
     os::unix::net::UnixDatagram,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::Duration,
 };
 
 use rustix::process::Signal;
 
-use crate::servers::{Servers, alone, binary, end_of, kontiki, run, shared, signal, until};
+use crate::servers::{
+    Process, Servers, alone, binary, end_of, kontiki, run, shared, signal, until,
+};
 
 /// Runs a client command and returns what it prints.
 fn ask(endpoint: &str, args: &[&str]) -> String {
@@ -178,10 +180,7 @@ fn watch_commands_print_writes_and_leader_changes() {
     run(async {
         let servers = Servers::three().await;
         let at = &servers.endpoint(0)[..];
-        let lines = |args: &[&str]| {
-            let command = Command::new(binary()).args(args).stdout(Stdio::piped()).spawn();
-            Running(command.unwrap())
-        };
+        let lines = |args: &[&str]| Running(Process::piped(Command::new(binary()).args(args)));
         ask(at, &["put", "user/1", "a"]);
         let mut watch = lines(&["watch", "user/", "--prefix", "--rev", "2", "--endpoints", at]);
         assert_eq!(watch.lines(3), ["PUT", "user/1", "a"]);
@@ -217,7 +216,7 @@ fn a_lock_survives_the_loss_of_its_server_and_stays_exclusive() {
         let lock = |more: &[&str]| {
             let args = [&["lock", "job", "--ttl", "3", "--endpoints"], more].concat();
             let mut command = Command::new(binary());
-            Running(command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap())
+            Running(Process::piped(command.args(args).stdin(Stdio::null())))
         };
         let script = "trap 'echo end; exit 3' TERM; echo begin; while :; do sleep 0.1; done";
         let mut first = lock(&[&all, "--", "sh", "-c", script]);
@@ -259,7 +258,7 @@ fn an_interactive_watch_covers_several_keys() {
         let at = servers.endpoint(0);
         let mut command = Command::new(binary());
         command.args(["watch", "-i", "--endpoints", &at]).stdin(Stdio::piped());
-        let mut watch = Running(command.stdout(Stdio::piped()).spawn().unwrap());
+        let mut watch = Running(Process::piped(&mut command));
         for key in ["a", "b", "b"] {
             ask(&at, &["put", key, "0"]);
         }
@@ -297,8 +296,8 @@ fn an_unresponsive_server_is_skipped() {
     });
 }
 
-/// A command that prints lines continuously. It is killed when the test ends.
-struct Running(Child);
+/// A command that prints lines continuously.
+struct Running(Process);
 
 impl Running {
     fn lines(&mut self, count: usize) -> Vec<String> {
@@ -314,13 +313,6 @@ impl Running {
         }
         lines.truncate(count);
         lines
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
     }
 }
 

@@ -5,7 +5,7 @@ use std::process::Command;
 use sha1::{Digest as _, Sha1};
 
 use crate::servers::{
-    Running, Servers, binary, client_of, directory, free_ports, kontiki, run, shared, until,
+    Process, Servers, binary, client_of, directory, free_ports, kontiki, run, shared, until,
 };
 
 const CONNECTED: &str = "established TCP streaming connection with remote peer";
@@ -35,7 +35,7 @@ fn generated_certificates_are_also_at_etcds_paths() {
     let mut command = Command::new(binary());
     command.current_dir(&dir).args(["serve", "--data-dir=data", "--auto-tls", "--peer-auto-tls"]);
     let _server =
-        Running::start(command.args(["--listen-client-urls", &url, "--listen-peer-urls", &peer]));
+        Process::silent(command.args(["--listen-client-urls", &url, "--listen-peer-urls", &peer]));
     let file = |name: &str| format!("{}/data/fixtures/{name}", dir.path().display());
     let (cert, key) = (file("client/cert.pem"), file("client/key.pem"));
     let get = ["get", "k", "--endpoints", &url, "--cacert", &cert, "--cert", &cert, "--key", &key];
@@ -57,7 +57,7 @@ fn peers_fail_over_between_peer_urls() {
     let start = |member: usize, side: usize| {
         let count = (member + 1).max(2);
         let listed = (0..count).flat_map(|n| [0, 1].map(|side| format!("n{n}={}", url(n, side))));
-        Running::start(Command::new(binary()).current_dir(&dir).args([
+        Process::silent(Command::new(binary()).current_dir(&dir).args([
             "serve".to_owned(),
             format!("--name=n{member}"),
             format!("--listen-client-urls={}", url(member, 2)),
@@ -99,7 +99,7 @@ fn founders_agree_on_ids_with_https_peer_urls() {
     let endpoint = |member: usize| format!("127.0.0.1:{}", ports[2 + member]);
     let start = |member: usize, count: usize, like_etcd: bool| {
         let listed: Vec<_> = (0..count).map(|n| format!("n{n}={}", peer(n))).collect();
-        Running::start(Command::new(binary()).current_dir(&dir).args([
+        Process::silent(Command::new(binary()).current_dir(&dir).args([
             "serve".to_owned(),
             "--peer-auto-tls".to_owned(),
             format!("--name=n{member}"),

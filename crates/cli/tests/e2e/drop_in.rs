@@ -3,7 +3,6 @@
 
 use std::{
     fs::{self, File},
-    io::{Read as _, Write as _},
     net::TcpStream,
     os::unix::process::CommandExt as _,
     path::Path,
@@ -12,7 +11,7 @@ use std::{
 
 use kontiki_server::tls::make_certificates;
 
-use crate::servers::{Running, Servers, binary, directory, free_ports, run, shared, until};
+use crate::servers::{Process, Servers, binary, directory, free_ports, run, shared, until};
 
 /// A command that runs under `name`, in `dir`.
 fn tool(name: &str, dir: &Path, line: &str) -> Command {
@@ -45,7 +44,7 @@ fn the_binary_acts_as_etcd_and_its_tools() {
         let socket = ("KONTIKI_HEALTH_SOCKET", "health.sock");
         let health = || tool("kontiki", dir, "health").envs([socket]).output().unwrap().status;
         assert!(!health().success());
-        let _etcd = Running::start(tool("etcd", dir, "-config-file etcd.yml").envs([socket]));
+        let _etcd = Process::silent(tool("etcd", dir, "-config-file etcd.yml").envs([socket]));
         until("the server is alive", async || health().success().then_some(())).await;
         assert!(dir.join("n1.etcd/member").is_dir());
         TcpStream::connect(("127.0.0.1", other)).unwrap();
@@ -77,10 +76,8 @@ fn the_binary_acts_as_etcd_and_its_tools() {
         assert!(health().success());
 
         for (method, has_body) in [("GET", true), ("HEAD", false)] {
-            let (mut stream, mut text) =
-                (TcpStream::connect(("127.0.0.1", client)).unwrap(), String::new());
-            write!(stream, "{method} /metrics HTTP/1.0\r\n\r\n").unwrap();
-            stream.read_to_string(&mut text).unwrap();
+            let head = format!("{method} /metrics HTTP/1.0");
+            let text = crate::raw::exchange(("127.0.0.1", client), &head, &[]).unwrap();
             let sample =
                 r#"certificate_expiry_timestamp_seconds{side="client",file="server.crt"} "#;
             assert!(

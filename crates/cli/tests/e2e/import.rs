@@ -7,7 +7,7 @@ use std::{
     error::Error,
     fs::{self, File},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
 };
 
 use etcd_client::{Client, DeleteOptions, PutOptions, Txn, TxnOp, WatchOptions};
@@ -22,7 +22,8 @@ use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::servers::{
-    alone, binary, client_of, directory, end_of, free_ports, kontiki, run, shared, signal, until,
+    Process, alone, binary, client_of, directory, end_of, free_ports, kontiki, run, shared, signal,
+    until,
 };
 
 /// A single-member cluster.
@@ -30,24 +31,17 @@ struct Server {
     dir: PathBuf,
     ports: [u16; 2],
     flags: &'static [&'static str],
-    child: Child,
+    child: Process,
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        drop(self.child.kill());
-        drop(self.child.wait());
-    }
-}
-
-fn serve(dir: &Path, [client, peer]: [u16; 2], flags: &[&str]) -> Child {
+fn serve(dir: &Path, [client, peer]: [u16; 2], flags: &[&str]) -> Process {
     let scheme = if flags.contains(&"--auto-tls") { "https" } else { "http" };
     let mut command = Command::new(binary());
     command.args(["serve", "--heartbeat-interval=50", "--election-timeout=500"]);
     command.args(["--log-segment-bytes=1048576", "--bcrypt-cost=4", "--data-dir"]).arg(dir);
     command.arg(format!("--listen-client-urls={scheme}://127.0.0.1:{client}"));
     command.arg(format!("--listen-peer-urls=http://127.0.0.1:{peer}")).args(flags);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+    Process::silent(&mut command)
 }
 
 impl Server {
@@ -117,15 +111,8 @@ impl Server {
 
 /// A running copy command and its output.
 struct Running {
-    child: Child,
+    child: Process,
     dir: TempDir,
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        drop(self.child.kill());
-        drop(self.child.wait());
-    }
 }
 
 impl Running {
@@ -134,8 +121,7 @@ impl Running {
         let open = |name: &str| File::create(dir.path().join(name)).unwrap();
         let mut command = Command::new(binary());
         command.args(args).stdin(Stdio::null()).stdout(open("out")).stderr(open("err"));
-        let child = command.spawn().unwrap();
-        Self { child, dir }
+        Self { child: Process::start(&mut command), dir }
     }
 
     fn import(from: &Server, to: &Server, flags: &[&str]) -> Self {

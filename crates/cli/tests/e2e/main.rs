@@ -43,16 +43,12 @@ mod import;
 mod load;
 mod lock_signals;
 mod maintenance;
-mod members;
 mod operation;
 mod peer_port;
 #[cfg(target_os = "linux")]
 mod pod;
 #[cfg(all(feature = "slow-tests", target_os = "linux"))]
 mod procedures;
-#[expect(dead_code, reason = "measurements slow links down")]
-mod proxy;
-mod raw;
 mod rebuild;
 mod released;
 mod reload;
@@ -68,3 +64,5 @@ mod wire;
 mod witness;
 mod worlds;
 mod writers;
+
+use kontiki_test_support::raw;

@@ -4,13 +4,7 @@ mod auth_leases;
 mod founding;
 mod rolling;
 
-use std::{
-    fs,
-    io::{Read as _, Write as _},
-    net::TcpStream,
-    path::Path,
-    time::Instant,
-};
+use std::{fs, path::Path, time::Instant};
 
 use etcd_client::PutOptions;
 use kontiki_test_support::incompressible;
@@ -242,13 +236,7 @@ async fn until_level(servers: &Servers, level: u64) {
 
 /// The cluster's feature level, according to a server's metrics.
 fn feature_level(servers: &Servers, index: usize) -> Option<u64> {
-    let mut stream = TcpStream::connect(servers.endpoint(index)).ok()?;
-    stream
-        .write_all(b"GET /metrics HTTP/1.1\r\nhost: kontiki\r\nconnection: close\r\n\r\n")
-        .ok()?;
-    let mut page = String::new();
-    stream.read_to_string(&mut page).ok()?;
-    page.lines().find_map(|line| line.strip_prefix("kontiki_feature_level ")?.parse().ok())
+    crate::raw::try_metric(servers.endpoint(index), "kontiki_feature_level")
 }
 
 /// Transfers leadership to a server.

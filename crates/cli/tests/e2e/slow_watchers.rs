@@ -100,7 +100,7 @@ fn history_is_read_no_faster_than_the_client_consumes_it() {
                 assert_eq!(next_revisions(&mut fast).await, [revision]);
                 taken += 1;
             }
-            let read = metric(&servers.endpoint(0), "etcd_debugging_mvcc_events_total");
+            let read = metric(servers.endpoint(0), "etcd_debugging_mvcc_events_total");
             assert!(read <= taken + IN_FLIGHT_MAX, "{read} events were read, {taken} consumed");
         }
     });

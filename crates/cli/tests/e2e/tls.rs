@@ -4,15 +4,15 @@ use std::{fs, path::Path, process::Command};
 
 use kontiki_server::tls::{SelfMade, make_certificates};
 
-use crate::servers::{Running, binary, directory, free_ports, kontiki, run, shared, until};
+use crate::servers::{Process, binary, directory, free_ports, kontiki, run, shared, until};
 
 /// Starts a single-member cluster. `flags` may add TLS settings.
-fn serve(dir: &Path, port: u16, scheme: &str, flags: &[&str]) -> Running {
+fn serve(dir: &Path, port: u16, scheme: &str, flags: &[&str]) -> Process {
     let peer = format!("http://127.0.0.1:{}", free_ports(1)[0]);
     let mut command = Command::new(binary());
     command.args(["serve", "--listen-peer-urls", &peer, "--data-dir"]).arg(dir.join("data"));
     command.args(["--listen-client-urls", &format!("{scheme}://127.0.0.1:{port}")]).args(flags);
-    Running::start(&mut command)
+    Process::silent(&mut command)
 }
 
 fn told(args: &[&str]) -> String {
@@ -294,7 +294,7 @@ fn the_printed_start_command_joins_a_tls_cluster() {
              --peer-cert-file n1-peer.crt --peer-key-file n1-peer.key \
              --peer-trusted-ca-file peer-ca.crt"
         );
-        let _n1 = Running::start(&mut shell(dir, &first));
+        let _n1 = Process::silent(&mut shell(dir, &first));
         until("n1 serves writes", async || with_cert(client1, "put k v")).await;
 
         let add = |name: &str, peer_url: &str, client_url: &str| {
@@ -303,7 +303,7 @@ fn the_printed_start_command_joins_a_tls_cluster() {
             let added = added.unwrap();
             let (before, after) = added.split_once("https://127.0.0.1:2379 ").unwrap();
             let arguments = start_arguments(&format!("{before}{client_url} {after}"));
-            Running::start(&mut shell(dir, &arguments))
+            Process::silent(&mut shell(dir, &arguments))
         };
         let n2 = add("n2", peer2, client2);
         assert_joined(2).await;
@@ -313,7 +313,7 @@ fn the_printed_start_command_joins_a_tls_cluster() {
         drop(n2);
         fs::remove_dir_all(dir.join("n2.kontiki")).unwrap();
         let replaced = until("n2 is replaced", async || with_cert(client1, "members replace n2"));
-        let _n2 = Running::start(&mut shell(dir, &start_arguments(&replaced.await)));
+        let _n2 = Process::silent(&mut shell(dir, &start_arguments(&replaced.await)));
         assert_joined(3).await;
     });
 }

@@ -14,9 +14,8 @@ use tokio::{
 
 use crate::{
     failing_disk::FailingDisk,
-    proxy::Links,
     raw,
-    servers::{Servers, assert_within, binary, run, shared, until},
+    servers::{Links, Servers, assert_within, binary, run, shared, until},
 };
 
 const WITNESS: usize = 2;

@@ -22,14 +22,14 @@ use tempfile::TempDir;
 use tonic::{Code, Status};
 
 use crate::servers::{
-    Running, WAIT_LIMIT, binary, client_of, directory, free_ports, run, shared, until,
+    Process, WAIT_LIMIT, binary, client_of, directory, free_ports, run, shared, until,
 };
 
 const CLIENT_URL: &str = "--listen-client-urls=http://CLIENT";
 
 /// A single-member cluster.
 struct Member {
-    _process: Running,
+    _process: Process,
     dir: TempDir,
     client: String,
     other: String,
@@ -48,17 +48,15 @@ impl Member {
         command.args(["--cert-file=server.crt", "--key-file=server.key"]);
         command.arg("--log-segment-bytes=1048576").arg(format!("--listen-peer-urls=http://{peer}"));
         command.args(flags.iter().map(|it| it.replace("CLIENT", &client).replace("OTHER", &other)));
-        let member = Self { _process: Running::start(&mut command), dir, client, other };
+        let member = Self { _process: Process::silent(&mut command), dir, client, other };
         let is_ready = || Some(member.try_http("GET /readyz", "").ok()? == "ok\n");
         until("the member is ready", async || is_ready()?.then_some(())).await;
         member
     }
 
     fn try_http(&self, request: &str, body: &str) -> io::Result<String> {
-        let mut stream = TcpStream::connect(&self.client)?;
-        stream.set_read_timeout(Some(WAIT_LIMIT))?;
-        write!(stream, "{request} HTTP/1.0\r\ncontent-length: {}\r\n\r\n{body}", body.len())?;
-        let response = io::read_to_string(stream)?;
+        let response =
+            crate::raw::exchange(&self.client, &format!("{request} HTTP/1.0"), body.as_bytes())?;
         Ok(response.split_once("\r\n\r\n").unwrap_or_default().1.to_owned())
     }
 

@@ -64,7 +64,7 @@ async fn until_redundant(servers: &Servers) {
     }
     until("the cluster is redundant", async || {
         let status = command(&servers.endpoint(0), "status --cluster").ok()?;
-        let is_ready = raw::get(&servers.endpoint(WITNESS), "/readyz").ends_with("ok\n");
+        let is_ready = raw::get(servers.endpoint(WITNESS), "/readyz").ends_with("ok\n");
         (is_ready && status.contains("witness n3") && !status.contains("degraded")).then_some(())
     })
     .await;
@@ -173,7 +173,7 @@ async fn start_with_corrupt_only_copy() -> Servers {
     client.put("fragile", FRAGILE, None).await.unwrap();
     until("the log is purged", async || {
         client.put("intact", incompressible(8_000), None).await.unwrap();
-        (100 < raw::metric(&servers.endpoint(0), "kontiki_log_first_index")).then_some(())
+        (100 < raw::metric(servers.endpoint(0), "kontiki_log_first_index")).then_some(())
     })
     .await;
     servers.stop(1).await;
@@ -316,8 +316,8 @@ fn the_only_copy_is_protected_and_awaited() {
         servers.start(1);
         until_output(&stale, "status", "waiting for n1").await;
         until_output(&servers.endpoint(WITNESS), "status", "no leader").await;
-        assert!(raw::get(&servers.endpoint(WITNESS), "/readyz").contains(" 503 "));
-        assert!(raw::get(&servers.endpoint(WITNESS), "/livez").contains(" 200 "));
+        assert!(raw::get(servers.endpoint(WITNESS), "/readyz").contains(" 503 "));
+        assert!(raw::get(servers.endpoint(WITNESS), "/livez").contains(" 200 "));
         servers.start(0);
         until_output(&stale, "get k", "single").await;
     }));

@@ -14,14 +14,15 @@ use std::{
     env,
     error::Error,
     fs::File,
-    io::{self, BufRead, BufReader, Write},
+    io::{self, Write},
     net::TcpListener,
     path::Path,
-    process::{Child, ChildStdout, Command, Stdio},
+    process::Command,
     thread::sleep,
     time::{Duration, Instant},
 };
 
+use kontiki_test_support::Worker;
 use tempfile::TempDir;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
@@ -36,30 +37,21 @@ const DELETE_INTERVAL: Duration = Duration::from_secs(10);
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// A host process, which is killed when this is dropped.
-struct Process(Child, BufReader<ChildStdout>);
+/// A host process.
+struct Process(Worker);
 
 impl Process {
     fn start(dir: &Path, id: usize, addresses: &[String]) -> Result<Self> {
-        let mut command = Command::new(env::current_exe()?);
-        command.arg("member").arg(dir).arg(id.to_string()).args(addresses);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let stdout = BufReader::new(child.stdout.take().ok_or("no stdout")?);
-        let mut process = Self(child, stdout);
-        process.receive()?;
-        Ok(process)
+        let id = id.to_string();
+        Ok(Self(Worker::start(|it| it.arg("member").arg(dir).arg(id).args(addresses))?))
     }
 
     fn send(&mut self, command: &str) -> Result<()> {
-        Ok(writeln!(self.0.stdin.as_mut().ok_or("no stdin")?, "{command}")?)
+        Ok(self.0.send(command)?)
     }
 
     fn receive(&mut self) -> Result<Vec<u64>> {
-        let mut line = String::new();
-        if self.1.read_line(&mut line)? == 0 {
-            return Err("a host process has exited".into());
-        }
-        line.split_whitespace().map(|word| word.parse().map_err(|_| line.trim().into())).collect()
+        Ok(self.0.receive()?)
     }
 
     /// Repeats a command until it succeeds.
@@ -78,12 +70,6 @@ impl Process {
     fn delete(&mut self, group: u64) -> bool {
         let result = self.send(&format!("delete {group}")).and_then(|()| self.receive());
         result.err().is_none_or(|error| error.to_string().contains("deleted"))
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        drop(self.0.kill().and_then(|()| self.0.wait()));
     }
 }
 

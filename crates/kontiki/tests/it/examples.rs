@@ -1,43 +1,10 @@
 //! Runs the examples as separate processes.
 
-use std::{
-    collections::BTreeSet,
-    io::{BufRead, BufReader},
-    path::PathBuf,
-    process::{Child, Command, Stdio},
-    sync::mpsc,
-    time::Instant,
-};
+use std::{collections::BTreeSet, sync::mpsc, time::Instant};
 
-use crate::common::{WAIT_LIMIT, free_port};
+use kontiki_test_support::{Process, base_port, example};
 
-/// A process that is killed when this is dropped.
-pub(crate) struct Killed(pub(crate) Child);
-
-impl Drop for Killed {
-    /// Sends `SIGKILL`, and waits until the process has released its locks and ports.
-    fn drop(&mut self) {
-        // The process may have exited already.
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
-}
-
-/// Returns the path of an example. Cargo builds the examples together with the tests.
-pub(crate) fn example(name: &str) -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    test.ancestors().nth(2).unwrap().join("examples").join(name)
-}
-
-/// Returns a port that is followed by `count` unused ones.
-pub(crate) fn base_port(count: u16) -> u16 {
-    loop {
-        let first = free_port();
-        if (1..count).all(|offset| free_port() == first + offset) {
-            return first - 1;
-        }
-    }
-}
+use crate::common::WAIT_LIMIT;
 
 /// Every other victim is the leader.
 #[test]
@@ -45,15 +12,12 @@ fn the_job_queue_applies_each_acknowledged_command_once_across_100_kills() {
     let (dir, port, (sender, printed)) =
         (tempfile::tempdir().unwrap(), base_port(3), mpsc::channel());
     let start = |id: usize, mode: &str| {
-        let mut command = Command::new(example("job_queue"));
+        let mut command = example("job_queue");
         command.args([&id.to_string(), &port.to_string(), mode]).current_dir(dir.path());
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-        let (pid, sender) = (child.id(), sender.clone());
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
-        std::thread::spawn(move || {
-            lines.map(|line| sender.send((id, pid, line))).all(|it| it.is_ok())
-        });
-        Some(Killed(child))
+        let mut node = Process::piped(&mut command);
+        let pid = node.id();
+        node.forward(&sender, move |line| Some((id, pid, line)));
+        Some(node)
     };
     let mut nodes = [1, 2, 3].map(|id| start(id, "work"));
     let (mut lines, mut leader) = (Vec::new(), 1);
@@ -61,7 +25,7 @@ fn the_job_queue_applies_each_acknowledged_command_once_across_100_kills() {
         let victim = if round % 2 == 0 { leader } else { round % 3 + 1 };
         nodes[victim - 1] = None;
         nodes[victim - 1] = start(victim, "work");
-        let restarted = nodes[victim - 1].as_ref().unwrap().0.id();
+        let restarted = nodes[victim - 1].as_ref().unwrap().id();
         let (mut is_serving, deadline) = (false, Instant::now() + WAIT_LIMIT);
         while !is_serving {
             // The other nodes keep printing.
@@ -77,8 +41,7 @@ fn the_job_queue_applies_each_acknowledged_command_once_across_100_kills() {
     let mut stored = Vec::new();
     while stored.last().is_none_or(|line| line != "end of audit") {
         let (_, pid, line) = printed.recv_timeout(WAIT_LIMIT).unwrap();
-        if pid == auditors[0].as_ref().unwrap().0.id() { &mut stored } else { &mut lines }
-            .push(line);
+        if pid == auditors[0].as_ref().unwrap().id() { &mut stored } else { &mut lines }.push(line);
     }
     let jobs = |lines: &[String], prefixes: &[&str]| {
         let found = lines.iter().filter_map(|line| line.split_once(' '));
@@ -99,20 +62,12 @@ fn the_counter_survives_kill_9_of_any_node() {
     let port = base_port(3);
     let (counts, printed) = mpsc::channel();
     let start = |id: u64| {
-        let mut command = Command::new(example("counter"));
+        let mut command = example("counter");
         command.args([id.to_string(), port.to_string()]).current_dir(dir.path());
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let counts = counts.clone();
-        std::thread::spawn(move || {
-            let numbers = lines.map_while(Result::ok).filter_map(|line| {
-                line.split(' ').next()?.parse::<u64>().ok() // other lines are error messages
-            });
-            for count in numbers {
-                counts.send((id, count)).ok(); // the test may be over
-            }
-        });
-        Some(Killed(child))
+        let mut node = Process::piped(&mut command);
+        // Other lines are error messages.
+        node.forward(&counts, move |line| Some((id, line.split(' ').next()?.parse::<u64>().ok()?)));
+        Some(node)
     };
     let mut nodes = [start(1), start(2), start(3)];
     let mut last = 0;
@@ -137,7 +92,7 @@ fn the_counter_survives_kill_9_of_any_node() {
 #[test]
 fn the_other_examples_exit_successfully() {
     for name in ["three_nodes", "custom_log", "tour"] {
-        let output = Command::new(example(name)).output().unwrap();
+        let output = example(name).output().unwrap();
         assert!(output.status.success(), "{name}: {output:?}");
         assert!(!output.stdout.is_empty(), "{name} printed nothing");
     }
@@ -147,7 +102,7 @@ fn the_other_examples_exit_successfully() {
 #[test]
 fn the_sharded_store_loses_no_write_while_shards_move_and_processes_are_killed() {
     let dir = tempfile::tempdir().unwrap();
-    let mut command = Command::new(example("sharded_kv"));
+    let mut command = example("sharded_kv");
     let output = command.arg(dir.path().join("data")).args(["--kills", "2"]).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && text.contains("none was lost"), "{text}");
@@ -156,7 +111,7 @@ fn the_sharded_store_loses_no_write_while_shards_move_and_processes_are_killed()
 /// The example verifies its own writes.
 #[test]
 fn a_restored_cluster_has_every_write_that_was_acknowledged_before_the_backup() {
-    let output = Command::new(example("backup_restore")).output().unwrap();
+    let output = example("backup_restore").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && text.contains("none was lost"), "{text}");
 }

@@ -3,7 +3,6 @@
 use std::{
     collections::VecDeque,
     io,
-    process::{Command, Stdio},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -17,10 +16,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use crate::{
-    examples::{Killed, base_port, example},
-    session_upgrades::Sum,
-};
+use kontiki_test_support::{Process, base_port, example};
+
+use crate::session_upgrades::Sum;
 
 #[derive(Clone, Copy)]
 enum Fault {
@@ -198,13 +196,11 @@ impl Connection<Gated> for Direct {
 fn the_http_example_counts_exactly_once_while_a_server_is_killed() {
     let (dir, port) = (tempfile::tempdir().unwrap(), base_port(6).to_string());
     let start = |arguments: [&str; 3]| {
-        let mut command = Command::new(example("http_counter"));
-        Killed(command.args(arguments).current_dir(&dir).stdout(Stdio::piped()).spawn().unwrap())
+        Process::piped(example("http_counter").args(arguments).current_dir(&dir))
     };
     let mut servers = Vec::from(["1", "2", "3"].map(|id| start(["server", id, &port])));
     let mut client = start(["client", "200", &port]);
-    let lines = io::BufRead::lines(io::BufReader::new(client.0.stdout.take().unwrap()));
-    let mut sums = lines.map(|line| line.unwrap().parse::<u64>().unwrap());
+    let mut sums = client.lines().map(|line| line.parse::<u64>().unwrap());
     assert_eq!(sums.next(), Some(1));
     servers.remove(0);
     assert!(sums.eq(2..=200));

@@ -1,27 +1,15 @@
 //! Runs the auction example as separate processes.
 
 use std::{
-    io::{BufRead as _, BufReader},
     path::Path,
-    process::{Child, Command, Stdio},
+    process::Command,
     time::{Duration, Instant},
 };
 
-use kontiki_test_support::free_ports;
+use kontiki_test_support::{Process, base_port, example};
 
-struct Killed(Child);
-
-impl Drop for Killed {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
-}
-
-/// Cargo builds the examples together with the tests.
 fn auction(dir: &Path, port: u16, args: &str) -> Command {
-    let test = std::env::current_exe().unwrap();
-    let mut command = Command::new(test.ancestors().nth(2).unwrap().join("examples/auction"));
+    let mut command = example("auction");
     command.args(args.split(' ')).current_dir(dir).env("AUCTION_PORT", port.to_string());
     command
 }
@@ -29,12 +17,11 @@ fn auction(dir: &Path, port: u16, args: &str) -> Command {
 #[test]
 fn the_feed_continues_through_kills_a_lost_disk_and_an_upgrade() {
     let dir = tempfile::tempdir().unwrap();
-    let mut ports = std::iter::repeat_with(|| free_ports(9));
-    let port = ports.find(|it| it.windows(2).all(|it| it[0] + 1 == it[1])).unwrap()[0] - 1;
+    let port = base_port(9);
     let command = |args: &str| auction(dir.path(), port, args);
     let output = |args: &str| String::from_utf8(command(args).output().unwrap().stdout).unwrap();
     let serve =
-        |node, release| Some(Killed(command(&format!("serve {node} {release}")).spawn().unwrap()));
+        |node, release| Some(Process::start(&mut command(&format!("serve {node} {release}"))));
     let until_healthy = || {
         let deadline = Instant::now() + Duration::from_mins(1);
         while output("overview").matches("is safe to stop []").count() != 3 {
@@ -43,12 +30,12 @@ fn the_feed_continues_through_kills_a_lost_disk_and_an_upgrade() {
         }
     };
     let mut nodes = [1, 2, 3].map(|node| serve(node, 1));
-    let mut feed = Killed(command("feed").stdout(Stdio::piped()).spawn().unwrap());
-    let mut lines = BufReader::new(feed.0.stdout.take().unwrap()).lines();
+    let mut feed = Process::piped(&mut command("feed"));
+    let mut lines = feed.lines();
     let mut bid = |number: usize, bidder: &str| {
         let receipt = output(&format!("bid {bidder} {number}00"));
         assert_eq!(receipt, format!("Accepted {{ number: {number} }}\n"));
-        assert_eq!(lines.next().unwrap().unwrap(), format!("{number}: {bidder} bids {number}00"));
+        assert_eq!(lines.next().unwrap(), format!("{number}: {bidder} bids {number}00"));
     };
     bid(1, "ada");
     assert_eq!(output("bid bo 50"), "TooLow { highest: 100 }\n");

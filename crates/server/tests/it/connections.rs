@@ -16,13 +16,10 @@ use kontiki_server::{
     RunningServer, Server, ServerOptions,
     proto::etcdserverpb::{self as pb, watch_request::RequestUnion},
 };
+use kontiki_test_support::raw;
 use prost::Message as _;
 use tempfile::TempDir;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    time,
-};
+use tokio::{net::TcpStream, time};
 use tonic::{Code, Status};
 
 use crate::harness::{TIMEOUT, alone, client::Client, runtime};
@@ -83,12 +80,9 @@ async fn status(response: ResponseFuture) -> Status {
 }
 
 async fn http1(to: SocketAddr, head: &str, body: &[u8]) -> String {
-    let mut socket = TcpStream::connect(to).await.unwrap();
-    let head = format!("{head}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", body.len());
-    socket.write_all(&[head.as_bytes(), body].concat()).await.unwrap();
-    let mut response = Vec::new();
-    socket.read_to_end(&mut response).await.unwrap();
-    String::from_utf8_lossy(&response).into_owned()
+    let head = head.to_owned();
+    let body = body.to_vec();
+    tokio::task::spawn_blocking(move || raw::exchange(to, &head, &body)).await.unwrap().unwrap()
 }
 
 fn framed(is_compressed: bool, message: &[u8]) -> Vec<u8> {

@@ -11,12 +11,8 @@ use kontiki_server::{
     Rebuild, RecoverError, RepairError, Server, ServerConfig, ServerFault, StartError,
 };
 use kontiki_store::{Fatal, PutRequest, Request, Store, StoreOptions};
-use kontiki_test_support::incompressible;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    time::timeout,
-};
+use kontiki_test_support::{incompressible, raw};
+use tokio::time::timeout;
 
 use crate::harness::{Cluster, TIMEOUT};
 
@@ -96,12 +92,8 @@ fn store(cluster: &Cluster, at: usize) -> PathBuf {
 /// Returns a server's response to `GET path`.
 async fn page(cluster: &Cluster, at: usize, path: &str) -> String {
     let address = cluster.server(at).client_addresses()[0];
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let path = path.to_owned();
+    tokio::task::spawn_blocking(move || raw::get(address, &path)).await.unwrap()
 }
 
 /// Returns the value of one of a server's metrics.

@@ -6,6 +6,7 @@ use std::{
 };
 
 use kontiki_server::{Server, ServerOptions, proto::etcdserverpb as pb};
+use kontiki_test_support::raw;
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::{WebSocket, protocol::Role};
 
@@ -13,15 +14,8 @@ use crate::harness::{Cluster, TIMEOUT, runtime};
 
 /// Sends a request, with `more` header lines.
 fn send(to: SocketAddr, path: &str, more: &str, body: &str) -> TcpStream {
-    let mut stream = TcpStream::connect(to).unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let length = body.len();
-    let request = format!(
-        "POST {path} HTTP/1.1\r\nHost: {to}\r\nContent-Length: {length}\r\nConnection: close\r\n\
-         {more}\r\n{body}"
-    );
-    stream.write_all(request.as_bytes()).unwrap();
-    stream
+    let head = format!("POST {path} HTTP/1.1\r\nHost: {to}\r\n{more}");
+    raw::send(to, head.trim_end(), body.as_bytes()).unwrap()
 }
 
 /// Returns the response head, and a reader for the body.
@@ -141,13 +135,8 @@ fn a_cross_origin_request_is_rejected() {
 
 /// Returns the response headers in lowercase.
 fn head_of(to: SocketAddr, method: &str, origin: &str) -> String {
-    let mut stream = TcpStream::connect(to).unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let request = format!(
-        "{method} /v3/kv/range HTTP/1.1\r\nHost: {to}\r\nOrigin: {origin}\r\nConnection: close\r\n\
-         Content-Length: 15\r\n\r\n{{\"key\": \"YQ==\"}}"
-    );
-    stream.write_all(request.as_bytes()).unwrap();
+    let head = format!("{method} /v3/kv/range HTTP/1.1\r\nHost: {to}\r\nOrigin: {origin}");
+    let mut stream = raw::send(to, &head, br#"{"key": "YQ=="}"#).unwrap();
     // Half-close the connection, and keep reading.
     stream.shutdown(std::net::Shutdown::Write).unwrap();
     let mut answer = String::new();
@@ -302,11 +291,7 @@ fn a_websocket_carries_a_watch_unless_its_origin_is_foreign() {
 }
 
 fn client_memory_bytes(to: SocketAddr) -> f64 {
-    let mut metrics = TcpStream::connect(to).unwrap();
-    metrics.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
-    let metrics = std::io::read_to_string(metrics).unwrap();
-    let held = metrics.lines().find_map(|line| line.strip_prefix("kontiki_client_memory_bytes "));
-    held.unwrap().parse().unwrap()
+    raw::try_metric(to, "kontiki_client_memory_bytes").unwrap()
 }
 
 #[test]

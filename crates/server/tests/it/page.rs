@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    io::{BufRead, BufReader, Read, Write},
+    io::{BufRead, BufReader, Read},
     net::{SocketAddr, TcpStream},
     path::Path,
     time::Instant,
@@ -13,6 +13,7 @@ use kontiki_server::{
     page::{WebPage, page_file},
     tls::make_certificates,
 };
+use kontiki_test_support::raw;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -28,15 +29,8 @@ impl Head {
 }
 
 fn begin(to: SocketAddr, line: &str, more: &str, body: &str) -> (Head, BufReader<TcpStream>) {
-    let mut stream = TcpStream::connect(to).unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let length = body.len();
-    let request = format!(
-        "{line} HTTP/1.1\r\nHost: {to}\r\nContent-Length: {length}\r\nConnection: close\r\n{more}\
-         \r\n{body}"
-    );
-    stream.write_all(request.as_bytes()).unwrap();
-    let mut answer = BufReader::new(stream);
+    let head = format!("{line} HTTP/1.1\r\nHost: {to}\r\n{more}");
+    let mut answer = BufReader::new(raw::send(to, head.trim_end(), body.as_bytes()).unwrap());
     let mut lines = Vec::new();
     loop {
         let mut line = String::new();

@@ -109,8 +109,5 @@ impl Table {
 
 /// Resident memory of this process.
 pub(crate) fn resident_bytes() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-    kib.unwrap_or(0) * 1024
+    kontiki_test_support::procfs::resident_bytes(std::process::id()).unwrap_or(0)
 }

@@ -6,6 +6,7 @@
 use std::{env, ops::Range, path::Path, process::Command, thread};
 
 use kontiki_store::{Request, Store, StoreOptions};
+use kontiki_test_support::procfs;
 
 use crate::support::{apply_batch, apply_compact, apply_delete, apply_put, delete, put, quiet};
 
@@ -15,16 +16,10 @@ const EXCESS_MAX: u64 = 32 << 20;
 /// Set in the child, to the directory that it opens.
 const CHILD_DIR: &str = "KONTIKI_TEST_RECOVER";
 
-fn status_bytes(field: &str) -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
-    line.trim_end_matches("kB").trim().parse::<u64>().unwrap() << 10
-}
-
 fn recover(dir: &Path) {
-    let before = status_bytes("VmRSS:");
+    let before = procfs::resident_bytes(std::process::id()).unwrap();
     let store = Store::open(dir, StoreOptions::default()).unwrap();
-    let peak = status_bytes("VmHWM:") - before;
+    let peak = procfs::peak_bytes(std::process::id()).unwrap() - before;
     println!("\nrecovered {peak} {}", store.quick_hash().state);
 }
 

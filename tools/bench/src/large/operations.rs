@@ -1,9 +1,6 @@
 //! The operations that are measured on a large store. Each returns the text of its result.
 
 use std::{
-    fs,
-    io::{Read, Write},
-    net::TcpStream,
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::{Duration, Instant},
@@ -12,6 +9,8 @@ use std::{
 use serde_json::Value;
 
 use super::data::{Data, TXN_PUTS};
+use kontiki_test_support::{procfs, raw};
+
 use crate::{
     Result,
     cluster::{Cluster, failures},
@@ -126,19 +125,13 @@ impl Member {
     /// Runs an operation, and returns its result and the peak resident memory in MiB.
     pub(super) fn with_peak(&mut self, run: super::Operation) -> (Result<String>, u64) {
         // Resets the peak. If the kernel does not allow that, the result is an upper bound.
-        fs::write(format!("/proc/{}/clear_refs", self.cluster.pid()), "5").ok();
+        procfs::reset_peak(self.cluster.pid()).ok();
         let result = run(self);
         (result, proc_sample(self.cluster.pid()).peak_rss_kb >> 10)
     }
 
     /// Returns a gauge of bytes in MiB, if the server has it.
     pub(super) fn gauge(&self, name: &str) -> Option<f64> {
-        let mut socket = TcpStream::connect(self.cluster.endpoint()).ok()?;
-        socket.set_read_timeout(Some(Duration::from_secs(10))).ok()?;
-        socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").ok()?;
-        let mut text = String::new();
-        socket.read_to_string(&mut text).ok()?;
-        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
-        Some(value.parse::<f64>().ok()? / f64::from(1 << 20))
+        Some(raw::try_metric::<f64>(self.cluster.endpoint(), name)? / f64::from(1 << 20))
     }
 }

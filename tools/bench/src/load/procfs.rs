@@ -3,6 +3,8 @@
 use std::fs::read_to_string;
 use std::time::Instant;
 
+use kontiki_test_support::procfs;
+
 #[derive(Default, Clone, Debug)]
 pub(crate) struct Proc {
     pub(crate) pid: u32,
@@ -45,10 +47,8 @@ pub(crate) fn proc_sample(pid: u32) -> Proc {
         p.user_s = get(11) / tick;
         p.cpu_s = (get(11) + get(12)) / tick;
     }
-    if let Ok(s) = read_to_string(format!("/proc/{pid}/status")) {
-        p.rss_kb = field(&s, "VmRSS:");
-        p.peak_rss_kb = field(&s, "VmHWM:");
-    }
+    p.rss_kb = procfs::status(pid, "VmRSS").unwrap_or(0);
+    p.peak_rss_kb = procfs::status(pid, "VmHWM").unwrap_or(0);
     if let Ok(s) = read_to_string(format!("/proc/{pid}/io")) {
         p.write_bytes = field(&s, "write_bytes:");
     }

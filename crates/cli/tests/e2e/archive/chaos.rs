@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use super::{json, restore_into, restored, state, timelines, times::WallClock, until_archived};
-use crate::servers::{Running, Servers, alone, free_ports, run, until};
+use crate::servers::{Process, Servers, alone, free_ports, run, until};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
@@ -36,7 +36,7 @@ enum Fault {
 struct Destination {
     env: Vec<(&'static str, String)>,
     fault: tokio::sync::watch::Sender<Fault>,
-    _server: Option<Running>,
+    _server: Option<Process>,
 }
 
 impl Destination {
@@ -78,7 +78,7 @@ impl Destination {
                     format!("-{service}.port.grpc={}", ports[1]),
                 ]);
             }
-            server = Some(Running::start(command.current_dir(dir).envs(env.clone())));
+            server = Some(Process::silent(command.current_dir(dir).envs(env.clone())));
             until("SeaweedFS listens", async || {
                 TcpStream::connect(("127.0.0.1", ports[6])).await.ok()
             })

@@ -12,7 +12,7 @@ use crate::{
 };
 
 async fn until_counted(servers: &Servers, index: usize, name: &str) {
-    until(name, async || (0 < metric(&servers.endpoint(index), name)).then_some(())).await;
+    until(name, async || (0 < metric(servers.endpoint(index), name)).then_some(())).await;
 }
 
 fn with_bucket(flags: &[&str]) -> (Servers, S3) {

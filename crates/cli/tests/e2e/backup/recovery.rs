@@ -12,7 +12,7 @@ use kontiki_test_support::incompressible;
 
 use super::says;
 use crate::servers::{
-    Running, Servers, binary, client_of, directory, free_ports, kontiki, run, shared, until,
+    Process, Servers, binary, client_of, directory, free_ports, kontiki, run, shared, until,
 };
 
 /// The IDs of `nobody`.
@@ -234,7 +234,7 @@ fn a_backup_ends_with_an_event_at_its_revision() {
             let mut serve = Command::new(binary());
             serve.args(["serve", "--listen-peer-urls", &peer, "--data-dir"]).arg(&data);
             let _server =
-                Running::start(serve.arg(format!("--listen-client-urls=http://{endpoint}")));
+                Process::silent(serve.arg(format!("--listen-client-urls=http://{endpoint}")));
             let mut client = client_of(&endpoint).await;
             until("a read", async || client.get("key", None).await.ok()).await;
             let options = WatchOptions::new().with_start_revision(deleted);

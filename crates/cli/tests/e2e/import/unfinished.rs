@@ -1,10 +1,5 @@
 //! The destination of an exact import, before the import has verified it.
 
-use std::{
-    io::{Read as _, Write as _},
-    net::TcpStream,
-};
-
 use kontiki_server::proto::{
     kontikipb::{ImportAction, ImportRequest, ImportResponse},
     mvccpb::KeyValue,
@@ -13,14 +8,11 @@ use tonic::{Request, client::Grpc, transport::Endpoint};
 use tonic_prost::ProstCodec;
 
 use super::{Running, Server, history};
+use crate::raw;
 use crate::servers::{directory, run, shared, until};
 
 fn probe(server: &Server, path: &str) -> String {
-    let (mut stream, mut response) =
-        (TcpStream::connect(server.endpoint()).unwrap(), String::new());
-    write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
-    stream.read_to_string(&mut response).unwrap();
-    response
+    raw::get(server.endpoint(), path)
 }
 
 #[test]

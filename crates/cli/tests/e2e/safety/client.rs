@@ -2,11 +2,7 @@
 
 use kontiki_server::proto::{etcdserverpb as pb, v3lockpb};
 use prost::Message;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    time::timeout,
-};
+use tokio::time::timeout;
 use tonic::{
     Request, Status, Streaming,
     client::Grpc,
@@ -173,9 +169,8 @@ pub(super) async fn next<R>(stream: &mut Streaming<R>) -> Reply<R> {
 
 /// The whole HTTP response, or `None` if the member is not listening.
 pub(super) async fn http_get(servers: &Servers, index: usize, path: &str) -> Option<String> {
-    let mut stream = TcpStream::connect(servers.endpoint(index)).await.ok()?;
-    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.ok()?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await.ok()?;
-    Some(response)
+    let endpoint = servers.endpoint(index);
+    let path = path.to_owned();
+    // The proxies between the servers run on this thread.
+    tokio::task::spawn_blocking(move || crate::raw::try_get(endpoint, &path)).await.unwrap().ok()
 }

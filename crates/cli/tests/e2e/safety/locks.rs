@@ -12,10 +12,7 @@ use tokio::{
 };
 
 use super::{STABLE_LEADER, client::Api, cluster, isolate, metric, proxied_cluster};
-use crate::{
-    proxy::Links,
-    servers::{Servers, run, shared, until},
-};
+use crate::servers::{Links, Servers, run, shared, until};
 
 async fn wait_for_queue(api: &Api, length: i64) {
     until("the queue length", async || {

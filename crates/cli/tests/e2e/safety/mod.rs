@@ -7,10 +7,7 @@ mod locks;
 mod readiness;
 mod tokens;
 
-use crate::{
-    proxy::Links,
-    servers::{Servers, until},
-};
+use crate::servers::{Links, Servers, until};
 use client::{Api, http_get};
 
 /// For scenarios that an election on a busy machine would disrupt.

@@ -3,9 +3,8 @@
 use std::{
     collections::BTreeSet,
     fs,
-    io::{BufRead as _, BufReader},
     pin::pin,
-    process::{Command, Stdio},
+    process::Stdio,
     sync::mpsc,
     time::{Duration, Instant},
 };
@@ -19,9 +18,10 @@ use super::{
     Node, configured, founder,
     guards::{Database, write_once},
 };
+use kontiki_test_support::{Process, example};
+
 use crate::{
     common::{Cluster, WAIT_LIMIT, eventually, free_address, quick},
-    examples::{Killed, example},
     session_upgrades::Sum,
 };
 
@@ -58,30 +58,27 @@ fn processes_bootstrap_grow_and_replace_themselves_under_load() {
     let (sender, printed) = mpsc::channel();
     let start = |position: usize| {
         let (number, address) = &cluster.members[position];
-        let mut command = Command::new(example("seeds"));
+        let mut command = example("seeds");
         command.arg(cluster.data_dir(*number)).arg(address).args(seeds(&cluster, 3));
-        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-        let pid = child.id();
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
-        let sender = sender.clone();
-        std::thread::spawn(move || lines.map(|line| sender.send((pid, line))).all(|it| it.is_ok()));
-        Killed(child)
+        let mut node = Process::piped(command.stderr(Stdio::null()));
+        let pid = node.id();
+        node.forward(&sender, move |line| Some((pid, line)));
+        node
     };
     let mut counts = BTreeSet::new();
-    let mut until_voter = |process: &Killed, members: usize, limit: Duration| {
+    let mut until_voter = |process: &Process, members: usize, limit: Duration| {
         let deadline = Instant::now() + limit;
         loop {
             let (pid, line) = printed.recv_timeout(limit).unwrap();
             assert!(Instant::now() < deadline, "the node is no voter after {limit:?}: {line}");
             let count: u64 = line.split(' ').next().unwrap().parse().unwrap();
             assert!(counts.insert(count), "the count {count} was acknowledged twice");
-            if pid == process.0.id() && line.ends_with(&format!("a voter among {members} members"))
-            {
+            if pid == process.id() && line.ends_with(&format!("a voter among {members} members")) {
                 return;
             }
         }
     };
-    let mut processes: Vec<Killed> = (0..3).map(start).collect();
+    let mut processes: Vec<Process> = (0..3).map(start).collect();
     processes.iter().for_each(|process| until_voter(process, 3, WAIT_LIMIT));
     processes.extend((3..5).map(start));
     processes.iter().for_each(|process| until_voter(process, 5, WAIT_LIMIT));

@@ -6,12 +6,12 @@
 
 use std::{
     cell::RefCell,
-    process::{Command, ExitCode, Stdio},
+    process::{Command, Stdio},
     rc::Rc,
     time::{Duration, Instant},
 };
 
-use kontiki_test_support::free_ports;
+use kontiki_test_support::{Process, free_ports, servers::Servers};
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},
@@ -19,7 +19,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::{program, servers::Servers, unstarted, writers::Writers};
+use super::{Setup, writers::Writers};
 
 struct Proxy {
     address: String,
@@ -66,8 +66,8 @@ async fn term(servers: &Servers) -> u64 {
     servers.client(servers.leader().await).await.status().await.unwrap().raft_term()
 }
 
-pub(crate) async fn measure(seconds: usize) -> ExitCode {
-    let (servers, mut proxies, mut children) = (unstarted(&[]), Vec::new(), Vec::new());
+pub(crate) async fn measure(setup: &Setup, seconds: usize) -> crate::Result {
+    let (servers, mut proxies, mut children) = (setup.unstarted(3, &[]), Vec::new(), Vec::new());
     for (index, behind) in free_ports(3).into_iter().enumerate() {
         let address = servers.peer_url(index).replace("http://", "");
         let mut proxy = Proxy { address, behind, listener: None, connections: Rc::default() };
@@ -77,9 +77,9 @@ pub(crate) async fn measure(seconds: usize) -> ExitCode {
         flags.retain(|flag| !flag.starts_with("--listen-peer-urls"));
         flags.push(format!("--listen-peer-urls=http://127.0.0.1:{behind}"));
         // A server stops when its input closes.
-        let mut command = Command::new(program());
+        let mut command = Command::new(&setup.server.path);
         command.args(flags).stdin(Stdio::piped()).stderr(Stdio::null());
-        children.push(command.spawn().unwrap());
+        children.push(Process::start(&mut command));
     }
     let (leader, first_term) = (servers.leader().await, term(&servers).await);
     let writers = Writers::start(&servers, 4).await;
@@ -101,5 +101,5 @@ pub(crate) async fn measure(seconds: usize) -> ExitCode {
          {} writes",
         writers.count()
     );
-    if elections == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if elections == 0 { Ok(()) } else { Err("the resets caused an election".into()) }
 }

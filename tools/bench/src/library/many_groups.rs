@@ -1,42 +1,40 @@
-//! Measures many groups on three processes with `fdatasync`: `many_groups DIRECTORY [PART]`.
-//!
-//! `docs/reference/performance.md` has the method and the results. The idle measurements require
-//! Linux.
-#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
+//! Measures many groups on three processes with `fdatasync`.
 
-mod member;
+pub(super) mod member;
 
 use std::{
-    env,
-    error::Error,
     fs,
-    io::{BufRead, BufReader, Write},
     net::TcpListener,
     path::Path,
-    process::{Child, ChildStdout, Command, Stdio},
     thread::sleep,
     time::{Duration, Instant},
 };
 
+use kontiki_test_support::{Worker, procfs};
 use tempfile::TempDir;
 
-type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
+use super::Result;
 
-const USAGE: &str = "usage: many_groups DIRECTORY [idle|busy|restart|failover]";
 const ROUNDS: usize = 3;
 
-/// A member process, which is killed when this is dropped.
-struct Process(Child, BufReader<ChildStdout>);
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Part {
+    Idle,
+    Restart,
+    Failover,
+    Busy,
+}
+
+/// A member process.
+struct Process(Worker);
 
 impl Process {
     fn send(&mut self, command: &str, number: u64) -> Result<()> {
-        Ok(writeln!(self.0.stdin.as_mut().ok_or("no stdin")?, "{command} {number}")?)
+        Ok(self.0.send(&format!("{command} {number}"))?)
     }
 
     fn receive(&mut self) -> Result<u64> {
-        let mut line = String::new();
-        self.1.read_line(&mut line)?;
-        line.trim().parse().map_err(|_| "a member process has failed".into())
+        Ok(self.0.receive()?.pop().ok_or("empty response")?)
     }
 
     /// Runs a command and returns its duration in seconds.
@@ -47,24 +45,12 @@ impl Process {
     }
 
     fn status(&self, field: &str) -> Result<f64> {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.0.id()))?;
-        let line = status.lines().find_map(|line| line.strip_prefix(field));
-        Ok(line.and_then(|line| line.split_whitespace().next()).ok_or("no such field")?.parse()?)
+        Ok(procfs::status(self.0.id(), field).ok_or("a member process has exited")? as f64)
     }
 
     fn cpu_seconds(&self) -> Result<f64> {
-        let mut nanos = 0.0;
-        for task in fs::read_dir(format!("/proc/{}/task", self.0.id()))? {
-            let times = fs::read_to_string(task?.path().join("schedstat"))?;
-            nanos += times.split(' ').next().unwrap_or_default().parse::<f64>()?;
-        }
-        Ok(nanos / 1e9)
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        drop(self.0.kill().and_then(|()| self.0.wait()));
+        let nanos = procfs::cpu_by_thread(self.0.id()).into_values().reduce(|sum, it| sum + it);
+        Ok(nanos.ok_or("a member process has exited")? as f64 / 1e9)
     }
 }
 
@@ -91,12 +77,13 @@ impl Cluster {
     }
 
     fn insert_process(&mut self, at: usize) -> Result<f64> {
-        let (began, mut command) = (Instant::now(), Command::new(env::current_exe()?));
+        let began = Instant::now();
         let id = (at + 1).to_string();
-        command.arg(self.dir.path()).args([self.mode, &id]).args(&self.addresses);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let stdout = BufReader::new(child.stdout.take().ok_or("no stdout")?);
-        self.processes.insert_mut(at, Process(child, stdout)).receive()?;
+        let worker = Worker::start(|command| {
+            let command = command.args(["library", "member"]).arg(self.dir.path());
+            command.args([self.mode, &id]).args(&self.addresses)
+        })?;
+        self.processes.insert(at, Process(worker));
         Ok(began.elapsed().as_secs_f64())
     }
 
@@ -120,7 +107,7 @@ fn growth(before: &[f64], after: &[f64]) -> f64 {
 fn idle(dir: &Path, groups: u64) -> Result<()> {
     const SECONDS: u64 = 10;
     let mut cluster = Cluster::start(dir, "host")?;
-    let empty = cluster.each(|process| process.status("RssAnon:"))?;
+    let empty = cluster.each(|process| process.status("RssAnon"))?;
     let creation =
         cluster.processes[0].time("create", groups)? + cluster.processes[0].time("write", 0)?;
     cluster.all("quiesce", groups)?;
@@ -129,8 +116,8 @@ fn idle(dir: &Path, groups: u64) -> Result<()> {
     sleep(Duration::from_secs(SECONDS));
     let cpu = 100.0 * growth(&before, &cluster.each(Process::cpu_seconds)?) / SECONDS as f64;
     let memory =
-        growth(&empty, &cluster.each(|process| process.status("RssAnon:"))?) / groups as f64;
-    let threads = growth(&[0.0; 3], &cluster.each(|process| process.status("Threads:"))?);
+        growth(&empty, &cluster.each(|process| process.status("RssAnon"))?) / groups as f64;
+    let threads = growth(&[0.0; 3], &cluster.each(|process| process.status("Threads"))?);
     let led = cluster.all("lead", 0)?[2];
     cluster.processes.pop();
     let failover = cluster.processes[0].time("write", 0)?;
@@ -228,39 +215,21 @@ fn busy(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn main() -> Result<()> {
-    let arguments: Vec<String> = env::args().skip(1).collect();
-    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let (dir, parts) = match arguments[..] {
-        [dir] if !dir.starts_with('-') => {
-            (Path::new(dir), vec!["idle", "restart", "failover", "busy"])
-        }
-        [dir, part @ ("idle" | "busy" | "restart" | "failover")] => (Path::new(dir), vec![part]),
-        [dir, mode, id, ref addresses @ ..] => {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            return runtime.block_on(member::run(
-                Path::new(dir),
-                id.parse()?,
-                addresses,
-                mode != "host",
-            ));
-        }
-        _ => return Err(USAGE.into()),
-    };
+pub(super) fn run(dir: &Path, parts: &[Part]) -> Result {
     fs::create_dir_all(dir)?;
-    if parts.contains(&"idle") {
+    if parts.contains(&Part::Idle) {
         println!(
             "| Groups | Threads | Memory per group | CPU | Creation | Failover | Reopening | Catching up |"
         );
         [1_000, 10_000].into_iter().try_for_each(|groups| idle(dir, groups))?;
     }
-    if parts.contains(&"restart") {
+    if parts.contains(&Part::Restart) {
         restart(dir, 1_000)?;
     }
-    if parts.contains(&"failover") {
+    if parts.contains(&Part::Failover) {
         println!("| Groups | Third host | Leaders killed | Median until all are writable | Max |");
         failover(dir, 1_000, ("data", "create"))?;
         failover(dir, 1_000, ("witness", "create-with-witness"))?;
     }
-    if parts.contains(&"busy") { busy(dir) } else { Ok(()) }
+    if parts.contains(&Part::Busy) { busy(dir) } else { Ok(()) }
 }

@@ -2,7 +2,7 @@
 
 use std::{fmt, fs, os::unix::fs::MetadataExt as _, path::Path};
 
-use crate::servers::Servers;
+use kontiki_test_support::{procfs, servers::Servers};
 
 /// The memory use of a process.
 #[derive(Clone, Copy, Debug)]
@@ -14,13 +14,7 @@ pub(crate) struct Memory {
 
 impl Memory {
     pub(crate) fn of(process: u32) -> Self {
-        let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap();
-        let field = |name: &str| {
-            let line = status.lines().find(|line| line.starts_with(name)).unwrap();
-            let kilobytes: u64 = line.split_whitespace().nth(1).unwrap().parse().unwrap();
-            kilobytes / 1024
-        };
-        Self { now: field("VmRSS:"), peak: field("VmHWM:") }
+        Self { now: resident(process).unwrap(), peak: procfs::peak_bytes(process).unwrap() >> 20 }
     }
 }
 
@@ -32,7 +26,7 @@ impl fmt::Display for Memory {
 
 /// Resets the recorded peak.
 pub(crate) fn reset_peak(process: u32) {
-    if let Err(error) = fs::write(format!("/proc/{process}/clear_refs"), "5") {
+    if let Err(error) = procfs::reset_peak(process) {
         eprintln!("cannot reset the peak memory counter, so it includes startup: {error}");
     }
 }
@@ -65,9 +59,7 @@ pub(crate) fn files(servers: &Servers) -> String {
 
 /// The resident megabytes of a process, or `None` if it has ended.
 pub(crate) fn resident(process: u32) -> Option<u64> {
-    let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    Some(line.split_whitespace().next()?.parse::<u64>().ok()? / 1024)
+    Some(procfs::resident_bytes(process)? >> 20)
 }
 
 /// The disk space of a directory tree. Files that are deleted meanwhile are skipped.

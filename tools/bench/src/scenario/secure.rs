@@ -4,14 +4,18 @@
 use std::{net::SocketAddr, sync::Arc, thread};
 
 use etcd_client::UserAddOptions;
-use kontiki_server::tls::{Tls, TlsOptions, make_certificates};
+use kontiki_test_support::{
+    free_ports,
+    servers::{Servers, run},
+};
+use kontiki_tls::{Tls, TlsOptions, make_certificates};
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},
     sync::Semaphore,
 };
 
-use crate::servers::{Servers, free_ports, run};
+use super::Setup;
 
 /// The common name in generated certificates, which is therefore the user name.
 const USER: &str = "kontiki";
@@ -22,8 +26,8 @@ const HANDSHAKES_MAX: usize = 64;
 
 /// Starts the cluster. Also returns separate endpoints for the misbehaving clients, so that they
 /// cannot delay the others in a proxy.
-pub(crate) async fn cluster() -> (Servers, Vec<String>) {
-    let mut servers = crate::unstarted(&[]);
+pub(crate) async fn cluster(setup: &Setup) -> (Servers, Vec<String>) {
+    let mut servers = setup.unstarted(3, &[]);
     let dir = servers.dir.path().join("tls");
     let made = make_certificates(&dir, vec!["127.0.0.1".to_owned()]).unwrap();
     for (flag, file) in [

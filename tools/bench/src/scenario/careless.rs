@@ -14,13 +14,13 @@ use std::{
 };
 
 use etcd_client::{Client, GetOptions, Txn, TxnOp, WatchOptions};
-use kontiki_test_support::incompressible;
-
-use crate::{
-    process,
+use kontiki_test_support::{
+    incompressible,
     raw::{metric, request_all_keys, request_all_keys_as_json},
     servers::{Servers, client_of, run},
 };
+
+use super::process;
 
 /// The duration of each kind of load.
 const TIME: Duration = Duration::from_secs(4);
@@ -80,7 +80,7 @@ pub(crate) async fn measure(servers: Servers, endpoints: &[String]) {
             ratio(loaded.0, baseline.0),
             ratio(loaded.1, baseline.1),
         );
-        if !crate::is_etcd() {
+        if !servers.is_etcd {
             check(endpoint, &mut client, (term, more)).await;
         }
     }

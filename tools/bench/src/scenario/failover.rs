@@ -1,14 +1,12 @@
 //! Kills the leader under an open-loop load, and measures the write gap and the failed requests.
 
-use std::{
-    env,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use etcd_client::{Client, GetOptions};
+use kontiki_test_support::servers::Servers;
 use tokio::{task::JoinSet, time};
 
-use crate::{SERVE_ETCD, cluster, servers::Servers, unstarted};
+use super::Setup;
 
 /// 1,000 puts per second.
 const INTERVAL: Duration = Duration::from_millis(1);
@@ -19,20 +17,9 @@ const MARGIN_PUTS: usize = 300;
 /// A put that takes longer counts as failed.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A kill of etcd takes seconds, so it gets fewer.
-const ETCD_KILLS_MAX: usize = 10;
-
-pub(crate) async fn measure(kills: usize) {
-    run("Kontiki", cluster(&[]).await, kills).await;
-    if env::var_os("ETCD").is_some() {
-        let mut servers = unstarted(&[]);
-        (0..3).for_each(|index| servers.set_program(index, SERVE_ETCD.as_ref()));
-        servers.start_all().await;
-        run("etcd", servers, kills.min(ETCD_KILLS_MAX)).await;
-    }
-}
-
-async fn run(name: &str, mut servers: Servers, kills: usize) {
+pub(crate) async fn measure(setup: &Setup, kills: usize) {
+    let name = setup.server.describe();
+    let mut servers = setup.cluster(&[]).await;
     let (mut gaps, mut failed, mut sent) = (Vec::new(), 0, 0);
     for round in 0..kills {
         let leader = servers.leader().await;

@@ -13,7 +13,7 @@ use std::{
 use kontiki::{Bytes, Command, EntryId, Host, Raft, Role, StateMachine};
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
-use crate::Result;
+use super::Result;
 
 const COMMAND: [u8; 100] = [7; 100];
 
@@ -42,10 +42,10 @@ enum Member {
 pub(crate) async fn run(
     dir: &Path,
     id: u64,
-    addresses: &[&str],
+    addresses: &[String],
     is_standalone: bool,
 ) -> Result<()> {
-    let (dir, peers) = (dir.join(id.to_string()), (1..).zip(addresses.iter().copied()));
+    let (dir, peers) = (dir.join(id.to_string()), (1..).zip(addresses.iter().map(String::as_str)));
     let member = if is_standalone {
         Member::Standalone(Raft::builder(id, Nothing).data_dir(dir).bootstrap(peers).start().await?)
     } else {

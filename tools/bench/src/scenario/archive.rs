@@ -6,12 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
-    pause,
+use kontiki_test_support::servers::Servers;
+
+use super::{
+    Setup, pause,
     process::{self, Memory},
-    program,
-    servers::Servers,
-    unstarted, unstarted_with,
 };
 
 const VALUE_BYTES: usize = 16 << 10;
@@ -26,12 +25,12 @@ fn archive_flags(servers: &Servers) -> [String; 2] {
     ]
 }
 
-pub(crate) async fn measure_throughput(rounds: usize) {
+pub(crate) async fn measure_throughput(setup: &Setup, rounds: usize) {
     const VARIANTS: [&str; 3] = ["neither", "continuous backup", "audit log"];
     let mut rates = vec![[0.0; 3]; rounds];
     for (round, rates) in rates.iter_mut().enumerate() {
         for variant in (round..round + 3).map(|it| it % 3) {
-            let mut servers = unstarted(&[]);
+            let mut servers = setup.unstarted(3, &[]);
             if variant == 1 {
                 archive_flags(&servers).iter().for_each(|flag| servers.set_flag(flag));
             }
@@ -83,8 +82,8 @@ fn median_interval(sorted: &[f64]) -> Option<(f64, f64)> {
 }
 
 /// Uploads and restores a snapshot of one server, whose memory is then mostly the key index.
-pub(crate) async fn measure_memory(megabytes: usize) {
-    let mut servers = unstarted_with(1, &["--cache-bytes=0"]);
+pub(crate) async fn measure_memory(setup: &Setup, megabytes: usize) {
+    let mut servers = setup.unstarted(1, &["--cache-bytes=0"]);
     servers.start_all().await;
     let writers = (0..16).map(|first| (first..(megabytes << 20) / VALUE_BYTES).step_by(16));
     let (client, mut tasks) = (servers.client(0).await, tokio::task::JoinSet::new());
@@ -125,7 +124,7 @@ pub(crate) async fn measure_memory(megabytes: usize) {
     servers.kill(0);
     fs::remove_dir_all(servers.data_dir(0)).unwrap();
 
-    let (mut command, began, mut peak) = (Command::new(program()), Instant::now(), None);
+    let (mut command, began, mut peak) = (Command::new(&setup.server.path), Instant::now(), None);
     command.args(["archive", "restore", "--data-dir"]).arg(servers.data_dir(0)).args(flags);
     let mut restore = command.stdin(Stdio::null()).spawn().unwrap();
     while restore.try_wait().unwrap().is_none() {

@@ -3,17 +3,15 @@
 //!
 //! One durable node holds the state in a persistent map. One caller overwrites random entries
 //! while the node takes snapshots, and the longest wait for a response is reported.
-//!
-//! ```text
-//! cargo run --release -p kontiki --example large_state [background|blocking [MEGABYTES]]
-//! ```
-#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
 
-use std::{env, error::Error, fs, time::Duration};
+use std::{process, time::Duration};
 
 use kontiki::{Application, Context, Raft, Typed};
+use kontiki_test_support::procfs;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
+
+use super::Result;
 
 const VALUE_BYTES: usize = 200;
 
@@ -44,13 +42,10 @@ impl Application for Table {
     }
 }
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
-
-/// Returns the resident memory in MB, on Linux.
-fn resident_megabytes() -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? * 1_024 / 1_000_000)
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Mode {
+    Background,
+    Blocking,
 }
 
 /// Writes while `work` runs, and prints the longest write and the highest memory use.
@@ -58,8 +53,8 @@ async fn measure(
     name: &str,
     raft: &Raft<Typed<Table>>,
     keys: u64,
-    work: impl Future<Output = Outcome<()>>,
-) -> Outcome<()> {
+    work: impl Future<Output = Result>,
+) -> Result {
     let (start, done) = (Instant::now(), std::cell::Cell::new(false));
     let write = async {
         let (mut longest, mut memory, mut count) = (Duration::ZERO, None, 0);
@@ -67,7 +62,7 @@ async fn measure(
             let began = Instant::now();
             raft.execute((fastrand::u64(..keys), 1)).await?;
             longest = longest.max(began.elapsed());
-            memory = memory.max(resident_megabytes());
+            memory = memory.max(procfs::resident_bytes(process::id()).map(|it| it / 1_000_000));
             count += 1;
         }
         Ok((longest, memory, count))
@@ -79,15 +74,9 @@ async fn measure(
     Ok(())
 }
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> Outcome<()> {
-    let mode = env::args().nth(1).unwrap_or_else(|| "background".to_owned());
-    let is_background = match mode.as_str() {
-        "background" => true,
-        "blocking" => false,
-        _ => return Err("the mode must be `background` or `blocking`".into()),
-    };
-    let megabytes: u64 = env::args().nth(2).map_or(Ok(200), |it| it.parse())?;
+pub(super) async fn run(mode: Mode, megabytes: u64) -> Result {
+    let is_background = mode == Mode::Background;
+    let name = if is_background { "background" } else { "blocking" };
     let keys = megabytes.max(1) * 1_000_000 / VALUE_BYTES as u64;
     let dir = tempfile::tempdir()?;
     let table = Typed::new(Table { rows: imbl::OrdMap::new(), is_background });
@@ -102,7 +91,7 @@ async fn main() -> Outcome<()> {
     };
     measure("no snapshot", &raft, keys, idle).await?;
     for _ in 0..SNAPSHOTS {
-        measure(&mode, &raft, keys, async { Ok(raft.snapshot_now().await.map(drop)?) }).await?;
+        measure(name, &raft, keys, async { Ok(raft.snapshot_now().await.map(drop)?) }).await?;
     }
     Ok(raft.shutdown().await?)
 }

@@ -5,9 +5,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use kontiki_test_support::servers::Servers;
 use tokio::time;
 
-use crate::{process, servers::Servers};
+use crate::scenario::process;
 
 const ROWS: u32 = 30;
 const SAMPLES_PER_ROW: u32 = 12;

@@ -7,10 +7,11 @@ use std::{
 };
 
 use etcd_client::Client;
-use kontiki_test_support::incompressible;
+use kontiki_test_support::{
+    incompressible,
+    servers::{Servers, client_of},
+};
 use tokio::task::JoinHandle;
-
-use crate::servers::{Servers, client_of};
 
 /// Longer than any measured outage.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3600);

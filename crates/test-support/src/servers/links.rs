@@ -23,10 +23,10 @@ use tokio::{
 };
 
 /// The links of a cluster.
-#[derive(Clone, Default)]
-pub(crate) struct Links(Rc<State>);
+#[derive(Clone, Debug, Default)]
+pub struct Links(Rc<State>);
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct State {
     /// The partitioned links, as sender and receiver.
     cut: RefCell<BTreeSet<(usize, usize)>>,
@@ -42,7 +42,7 @@ struct State {
 
 impl Links {
     /// Starts a proxy on `port` for the server `to`, which listens on `behind`.
-    pub(crate) async fn add(&self, to: usize, port: u16, behind: u16) {
+    pub(super) async fn add(&self, to: usize, port: u16, behind: u16) {
         let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
         let links = self.clone();
         let proxy = tokio::task::spawn_local(async move {
@@ -57,7 +57,7 @@ impl Links {
     }
 
     /// Records the process ID of a server.
-    pub(crate) fn set_process(&self, index: usize, process: Option<u32>) {
+    pub(super) fn set_process(&self, index: usize, process: Option<u32>) {
         let mut processes = self.0.processes.borrow_mut();
         if processes.len() <= index {
             processes.resize(index + 1, None);
@@ -66,24 +66,24 @@ impl Links {
     }
 
     /// Partitions the link from `from` to `to`.
-    pub(crate) fn cut(&self, from: usize, to: usize) {
+    pub fn cut(&self, from: usize, to: usize) {
         self.0.cut.borrow_mut().insert((from, to));
         self.0.changed.notify_waiters();
     }
 
     /// Heals all links.
-    pub(crate) fn heal(&self) {
+    pub fn heal(&self) {
         self.0.cut.borrow_mut().clear();
         self.0.changed.notify_waiters();
     }
 
     /// Limits every link to the given number of bytes per second.
-    pub(crate) fn slow_down(&self, rate: u64) {
+    pub fn slow_down(&self, rate: u64) {
         self.0.rate.set(rate);
     }
 
     /// The number of bytes sent from `from` to `to`.
-    pub(crate) fn carried(&self, from: usize, to: usize) -> u64 {
+    pub fn carried(&self, from: usize, to: usize) -> u64 {
         self.0.carried.borrow().get(&(from, to)).map_or(0, |(bytes, _)| *bytes)
     }
 

@@ -2,17 +2,14 @@
 //!
 //! Three durable nodes run in this process and communicate over loopback. The two variants
 //! alternate, and the medians are reported.
-//!
-//! ```text
-//! cargo run --release -p kontiki --example typed_overhead [ROUNDS [CALLERS...]]
-//! ```
-#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
 
-use std::{env, error::Error, io, net::TcpListener, time::Duration};
+use std::{io, net::TcpListener, time::Duration};
 
 use kontiki::{Application, Command, Context, EntryId, Raft, StateMachine, Typed};
 use serde::{Deserialize, Serialize};
 use tokio::{task::JoinSet, time::Instant};
+
+use super::Result;
 
 const ROUND: Duration = Duration::from_secs(2);
 
@@ -56,7 +53,7 @@ impl StateMachine for Total {
 async fn measure<S: StateMachine + Default, F: Future<Output = bool> + Send + 'static>(
     callers: usize,
     submit: fn(Raft<S>, String) -> F,
-) -> Result<f64, Box<dyn Error>> {
+) -> Result<f64> {
     let (dir, mut members, mut sockets) = (tempfile::tempdir()?, Vec::new(), Vec::new());
     for id in 1..=3 {
         let socket = TcpListener::bind("127.0.0.1:0")?;
@@ -97,12 +94,8 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Box<dyn Error>> {
-    let arguments: Vec<usize> =
-        env::args().skip(1).map(|it| it.parse()).collect::<Result<_, _>>()?;
-    let rounds = arguments.first().map_or(5, |rounds| 1.max(*rounds));
-    for &callers in arguments.get(1..).filter(|it| !it.is_empty()).unwrap_or(&[1, 256, 4096]) {
+pub(super) async fn run(rounds: usize, callers: &[usize]) -> Result {
+    for &callers in callers {
         let (mut bytes, mut typed) = (Vec::new(), Vec::new());
         for _ in 0..rounds {
             let propose = |raft: Raft<Total>, it| async move { raft.propose(it).await.is_ok() };

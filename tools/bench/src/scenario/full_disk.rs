@@ -6,18 +6,19 @@
 use std::{
     cell::{Cell, RefCell},
     fs,
+    num::NonZeroUsize,
     path::{Path, PathBuf},
-    process::{Command, ExitCode},
+    process::Command,
     rc::Rc,
     time::{Duration, Instant},
 };
 
 use etcd_client::{Client, CompactionOptions, DeleteOptions, PutOptions, Txn, TxnOp};
 use fastrand::Rng;
-use kontiki_test_support::incompressible;
+use kontiki_test_support::{incompressible, servers::Servers};
 use tokio::{task, time};
 
-use crate::{process::allocated_bytes, servers::Servers, unstarted};
+use super::{Setup, process::allocated_bytes};
 
 const PREFIX: &str = "k/";
 
@@ -111,16 +112,28 @@ impl Drop for Mount {
     }
 }
 
-/// Runs the rounds that `arguments` select. Fails if any of them does not recover.
-pub(crate) async fn run(arguments: &[String]) -> ExitCode {
-    let mut numbers = [30, 128, 1024, 1];
-    for (number, argument) in numbers.iter_mut().zip(arguments) {
-        *number = argument.parse().unwrap_or(0);
-    }
-    let [rounds, min_mib, max_mib, first_seed] = numbers;
-    if numbers.contains(&0) || max_mib < min_mib || numbers.len() < arguments.len() {
-        eprintln!("expected positive ROUNDS, MIN_MIB, MAX_MIB and SEED, with MIN_MIB <= MAX_MIB");
-        return ExitCode::FAILURE;
+#[derive(clap::Args)]
+pub(super) struct Options {
+    #[arg(default_value = "30")]
+    rounds: NonZeroUsize,
+    /// The smallest disk
+    #[arg(default_value = "128")]
+    min_mib: NonZeroUsize,
+    /// The largest disk
+    #[arg(default_value_t = 1024)]
+    max_mib: usize,
+    /// The seed of the first round
+    #[arg(default_value_t = 1)]
+    seed: usize,
+}
+
+/// Fails if any round does not recover.
+pub(super) async fn run(setup: &Setup, options: &Options) -> Result<(), String> {
+    let &Options { max_mib, seed: first_seed, .. } = options;
+    let rounds = options.rounds.get();
+    let min_mib = options.min_mib.get();
+    if max_mib < min_mib {
+        return Err("MIN_MIB exceeds MAX_MIB".into());
     }
     let mut recovered = 0;
     for seed in first_seed..first_seed + rounds {
@@ -128,7 +141,7 @@ pub(crate) async fn run(arguments: &[String]) -> ExitCode {
         let round = Round::generate(&mut rng, min_mib, max_mib);
         println!("seed {seed}: {round:?}");
         let began = Instant::now();
-        match Box::pin(run_round(Rc::new(round), rng)).await {
+        match Box::pin(run_round(setup, Rc::new(round), rng)).await {
             Ok(()) => {
                 recovered += 1;
                 println!("  recovered; the round took {:.0?}", began.elapsed());
@@ -137,11 +150,11 @@ pub(crate) async fn run(arguments: &[String]) -> ExitCode {
         }
     }
     println!("recovered in {recovered} of {rounds} rounds");
-    if recovered == rounds { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if recovered == rounds { Ok(()) } else { Err("a round did not recover".into()) }
 }
 
-async fn run_round(round: Rc<Round>, rng: Rng) -> Result<(), String> {
-    let mut servers = unstarted(&[]);
+async fn run_round(setup: &Setup, round: Rc<Round>, rng: Rng) -> Result<(), String> {
+    let mut servers = setup.unstarted(3, &[]);
     let members = 0..round.disks_mib.len();
     (members.end..3).for_each(|index| servers.mark_removed(index));
     let mount = |index| Mount::new(servers.data_dir(index), round.disks_mib[index]);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use etcd_client::{Client, Member};
 
-use crate::servers::{Servers, until};
+use super::{Servers, until};
 
 /// Longer than a leader change or a membership change takes.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -12,7 +12,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 impl Servers {
     /// Replaces a server with a new one of the same binary, and stops the old one. Returns the new
     /// server.
-    pub(crate) async fn replace(&mut self, old: usize) -> usize {
+    pub async fn replace(&mut self, old: usize) -> usize {
         let new = self.make_joiner();
         self.set_program(new, &self.program(old));
         self.add_member(new).await;
@@ -22,7 +22,7 @@ impl Servers {
     }
 
     /// Adds a new server, starts it, and waits until it is a voter.
-    pub(crate) async fn add_member(&mut self, new: usize) {
+    pub async fn add_member(&mut self, new: usize) {
         let url = self.peer_url(new);
         self.change("the member is added", async |client: &mut Client| {
             // An earlier attempt whose response was lost may have succeeded.
@@ -44,7 +44,7 @@ impl Servers {
     }
 
     /// Removes a server, whether or not it is running.
-    pub(crate) async fn remove_member(&mut self, old: usize) {
+    pub async fn remove_member(&mut self, old: usize) {
         let url = self.peer_url(old);
         self.change("the member is removed", async |client: &mut Client| {
             let members = members(client).await?;

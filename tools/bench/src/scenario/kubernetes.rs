@@ -7,17 +7,18 @@ mod usage;
 
 use std::{
     cell::RefCell,
-    ffi::OsString,
     fs,
     io::{BufRead as _, BufReader},
-    process::{Command, ExitCode, Stdio},
+    path::Path,
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
+use kontiki_test_support::servers::{Servers, client_of};
 use tokio::{task, time};
 
-use crate::{
-    servers::{Servers, binary},
+use super::{
+    Setup,
     writers::{self, Writers},
 };
 use usage::Usage;
@@ -31,25 +32,33 @@ const KILL_AT: f64 = 0.3;
 /// How long the killed leader stays down.
 const DOWNTIME: Duration = Duration::from_secs(10);
 
-/// `arguments`: the minutes, the gigabytes, and then flags of `kontiki bench` as `--name=value`.
-pub(crate) async fn measure(arguments: &[String]) -> ExitCode {
-    let (flags, numbers): (Vec<_>, Vec<_>) = arguments.iter().partition(|it| it.starts_with("--"));
-    let number = |place: usize, default: f64| {
-        let Some(text) = numbers.get(place) else { return Some(default) };
-        text.parse().ok().filter(|number: &f64| number.is_normal() && 0.0 < *number)
-    };
-    let (Some(minutes), Some(gigabytes), true) =
-        (number(0, 30.0), number(1, 5.0), flags.iter().all(|flag| flag.contains('=')))
-    else {
-        eprintln!("usage: measure kubernetes [MINUTES] [GB] [--FLAG=VALUE]...");
-        return ExitCode::FAILURE;
-    };
+#[derive(clap::Args)]
+pub(super) struct Options {
+    #[arg(default_value_t = 30.0)]
+    minutes: f64,
+    /// The total size of the pods
+    #[arg(default_value_t = 5.0)]
+    gigabytes: f64,
+    /// Flags of `kontiki bench kubernetes`, each as --NAME=VALUE
+    #[arg(last = true)]
+    flags: Vec<String>,
+}
+
+/// `kontiki` generates the load and takes the backup.
+pub(super) async fn measure(setup: &Setup, kontiki: &Path, options: &Options) -> crate::Result {
+    let Options { minutes, gigabytes, flags } = options;
+    if ![minutes, gigabytes].iter().all(|it| it.is_normal() && it.is_sign_positive()) {
+        return Err("MINUTES and GIGABYTES must be positive".into());
+    }
+    if let Some(flag) = flags.iter().find(|flag| !flag.contains('=')) {
+        return Err(format!("write {flag} as --NAME=VALUE"));
+    }
     let duration = Duration::from_secs_f64(minutes * 60.0);
-    let flags = bench_flags(duration, gigabytes, &flags);
+    let flags = bench_flags(duration, *gigabytes, flags);
     println!("`kontiki bench kubernetes {}`\n", flags.join(" "));
 
-    let servers = crate::cluster(&[]).await;
-    let mut bench = Command::new(client_program())
+    let servers = setup.cluster(&[]).await;
+    let mut bench = Command::new(kontiki)
         .args(["bench", "kubernetes", "--json", "--endpoints", &servers.endpoints().join(",")])
         .args(&flags)
         .stdout(Stdio::piped())
@@ -70,7 +79,7 @@ pub(crate) async fn measure(arguments: &[String]) -> ExitCode {
         tokio::select! {
             () = usage.record(&servers) => {}
             () = async {
-                has_recovered = disturb(&servers, duration, &notes).await;
+                has_recovered = disturb(kontiki, &servers, duration, &notes).await;
                 std::future::pending::<()>().await;
             } => {}
         }
@@ -84,21 +93,15 @@ pub(crate) async fn measure(arguments: &[String]) -> ExitCode {
     }
     let is_level = is_loaded && usage.print_trend();
     if output.status.success() && has_recovered && is_level {
-        ExitCode::SUCCESS
+        Ok(())
     } else {
-        ExitCode::FAILURE
+        Err("the run missed a goal".into())
     }
-}
-
-/// The benchmark and the backup run `BENCH_KONTIKI`, or else the program of the servers.
-fn client_program() -> OsString {
-    let named = ["BENCH_KONTIKI", "KONTIKI"].into_iter().find_map(std::env::var_os);
-    named.unwrap_or_else(|| binary().into())
 }
 
 /// The intervals scale with the duration, so that history and events reach their steady state in
 /// the first third. A run of 30 minutes compacts every 2, and relists and expires events after 4.
-fn bench_flags(duration: Duration, gigabytes: f64, overrides: &[&String]) -> Vec<String> {
+fn bench_flags(duration: Duration, gigabytes: f64, overrides: &[String]) -> Vec<String> {
     let interval = (duration / 15).min(Duration::from_secs(120)).as_millis();
     let defaults = [
         "--nodes=100000".to_owned(),
@@ -118,11 +121,12 @@ fn bench_flags(duration: Duration, gigabytes: f64, overrides: &[&String]) -> Vec
         overrides.iter().any(|other| other.split('=').next() == flag.split('=').next())
     };
     let kept = defaults.into_iter().filter(|flag| !is_overridden(flag));
-    kept.chain(overrides.iter().map(|flag| (*flag).clone())).collect()
+    kept.chain(overrides.iter().cloned()).collect()
 }
 
 /// Takes the backup, and kills and restarts the leader. Returns whether the backup succeeded.
 async fn disturb(
+    kontiki: &Path,
     servers: &RefCell<Servers>,
     duration: Duration,
     notes: &RefCell<Vec<String>>,
@@ -135,7 +139,7 @@ async fn disturb(
     time::sleep_until((start + duration.mul_f64(BACKUP_AT)).into()).await;
     let follower = (leader(&endpoints).await + 1) % endpoints.len();
     let began = Instant::now();
-    let backup = back_up(servers, follower).await;
+    let backup = back_up(kontiki, servers, follower).await;
     note(began, backup.clone().unwrap_or_else(|error| format!("the backup failed: {error}")));
 
     time::sleep_until((start + duration.mul_f64(KILL_AT)).into()).await;
@@ -161,7 +165,7 @@ async fn disturb(
 async fn leader(endpoints: &[String]) -> usize {
     loop {
         for (index, endpoint) in endpoints.iter().enumerate() {
-            let mut client = crate::servers::client_of(endpoint).await;
+            let mut client = client_of(endpoint).await;
             if let Ok(Ok(status)) = time::timeout(Duration::from_secs(5), client.status()).await
                 && status.header().is_some_and(|header| header.member_id() == status.leader())
             {
@@ -173,12 +177,16 @@ async fn leader(endpoints: &[String]) -> usize {
 }
 
 /// Saves a backup from one server, deletes it, and describes the result.
-async fn back_up(servers: &RefCell<Servers>, index: usize) -> Result<String, String> {
+async fn back_up(
+    kontiki: &Path,
+    servers: &RefCell<Servers>,
+    index: usize,
+) -> Result<String, String> {
     let file = servers.borrow().dir.path().join("backup");
     let (endpoint, name) =
         (servers.borrow().endpoint(index), servers.borrow().name(index).to_owned());
     let began = Instant::now();
-    let mut command = tokio::process::Command::new(client_program());
+    let mut command = tokio::process::Command::new(kontiki);
     command.args(["snapshot", "save", "--endpoints", &endpoint]).arg(&file).kill_on_drop(true);
     let output = command.output().await.unwrap();
     let seconds = began.elapsed().as_secs_f64();
