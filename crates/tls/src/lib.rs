@@ -13,6 +13,7 @@ mod ecdsa;
 mod error;
 mod files;
 mod leaf;
+mod migration;
 mod names;
 mod platform;
 mod policies;
@@ -40,6 +41,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tokio_util::either::Either;
 
 pub use error::TlsError;
+pub use migration::MigrationRole;
 pub use protected::Protected;
 pub use self_made::{SelfMade, make_certificates};
 
@@ -107,9 +109,16 @@ pub struct TlsOptions {
     /// Whether to accept plaintext connections, and to fall back to plaintext if a server does not
     /// support TLS. Use this while enabling TLS in a cluster one member at a time.
     pub allows_plain_text: bool,
+    /// Selects plaintext between endpoints that both allow it, but may not trust each other's
+    /// certificates. Ignored unless [`allows_plain_text`](Self::allows_plain_text) is set.
+    pub migration_role: Option<MigrationRole>,
 }
 
 impl TlsOptions {
+    fn migration_role(&self) -> Option<MigrationRole> {
+        self.migration_role.filter(|_| self.allows_plain_text)
+    }
+
     fn has_allowlist(&self) -> bool {
         !self.allowed_common_names.is_empty() || !self.allowed_hosts.is_empty()
     }
@@ -222,7 +231,11 @@ impl Tls {
         let config = Arc::clone(loaded.acceptor.as_ref().ok_or_else(missing)?);
         let address = self.0.options.verifies_client_address.then(|| stream.peer_addr());
         let address = address.transpose()?;
-        match TlsAcceptor::from(config).accept(stream).into_fallible().await {
+        let handshake = match self.0.options.migration_role() {
+            Some(role) => role.begin_handshake(stream, config).await?,
+            None => TlsAcceptor::from(config).accept(stream),
+        };
+        match handshake.into_fallible().await {
             Ok(stream) => {
                 let stream = Protected::new(stream);
                 if self.0.options.has_allowlist() && stream.peer_certificates().is_none() {
@@ -276,6 +289,9 @@ impl Tls {
         }
         let first = names.remove(0);
         let mut config = ClientConfig::clone(&loaded.connector);
+        config
+            .alpn_protocols
+            .extend(self.0.options.migration_role().map(|it| it.protocol().to_vec()));
         let verifier = ServerVerifier { policy: loaded.server_policy.clone(), other_names: names };
         config.dangerous().set_certificate_verifier(Arc::new(verifier));
         let connector = TlsConnector::from(Arc::new(config));

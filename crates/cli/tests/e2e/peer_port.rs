@@ -79,6 +79,24 @@ fn unusable_peer_certificates_do_not_separate_members_with_plaintext_urls() {
 }
 
 #[test]
+fn a_plaintext_member_with_a_foreign_certificate_stays_connected_during_a_migration() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::unstarted();
+        let foreign = certificates(&servers, "foreign");
+        set_certificates(&mut servers, &foreign);
+        servers.start_all().await;
+        let made = certificates(&servers, "peers");
+        set_certificates(&mut servers, &made);
+        servers.set_flag("--peer-allow-plain-text");
+        for index in 0..2 {
+            servers.set_flag(&format!("--listen-peer-urls={}", https_url(&servers, index)));
+            restart(&mut servers, index).await;
+        }
+    });
+}
+
+#[test]
 fn a_client_on_the_peer_port_is_directed_to_the_client_port() {
     const ADVICE: &str = "connect to the client port";
     let _shared = shared();

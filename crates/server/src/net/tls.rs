@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kontiki_tls::{SelfMade, Tls, TlsError, TlsOptions, make_certificates};
+use kontiki_tls::{MigrationRole, SelfMade, Tls, TlsError, TlsOptions, make_certificates};
 
 use crate::{
     ConfigError, ServerConfig, ServerOptions, StartError,
@@ -137,6 +137,7 @@ impl<'a> Side<'a> {
         let Some(mut options) = self.read()? else { return Ok(None) };
         // Peers cannot verify generated certificates.
         options.skips_verification |= self.generates_certificate();
+        options.migration_role = Some(MigrationRole::PrefersTls);
         if options.trusted_ca_file.is_none() {
             tracing::warn!(
                 "peer connections are not authenticated, so anyone who can reach the peer \
@@ -164,8 +165,12 @@ impl<'a> Side<'a> {
             options.key_file = configured.key_file;
             options.client_cert_file = configured.client_cert_file;
             options.client_key_file = configured.client_key_file;
+            options.min_version = configured.min_version;
+            options.max_version = configured.max_version;
+            options.cipher_suites = configured.cipher_suites;
             options.skips_verification = true;
             options.allows_plain_text = true;
+            options.migration_role = Some(MigrationRole::PrefersPlainText);
             Tls::new(options)
         };
         match load() {
