@@ -25,11 +25,14 @@ jobs:
       - name: Build
         run: |
           grep -qx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml || { echo "the tag is not the version"; exit 1; }
+          if grep -i '^## .*unreleased' CHANGELOG.md; then exit 1; fi
           export KONTIKI_SOURCE_URL="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
           export KONTIKI_IMAGE_REPOSITORY="ghcr.io/${GITHUB_REPOSITORY,,}"
           packaging/release "$RUNNER_TEMP/release"
       - name: Test
-        run: sudo env "PATH=$PATH" packaging/tests/artifacts "$RUNNER_TEMP/release"
+        run: |
+          sudo env "PATH=$PATH" "KONTIKI_CI_SKIPS=$RUNNER_TEMP/skips" packaging/tests/artifacts "$RUNNER_TEMP/release"
+          [[ ! -s "$RUNNER_TEMP/skips" ]] || { echo "an artifact was not tested"; exit 1; }
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.arch }}
