@@ -15,7 +15,7 @@ use crate::{failure::Failure, program::Program};
 
 const VARIABLE: &str = "CHECK_KONTIKI_SETTINGS";
 
-/// Ignores errors about files and the archive, because the hook has no volumes or credentials.
+/// Ignores errors about files and the archive's destination, because the hook has no volumes or credentials.
 pub(crate) fn check_if_requested() -> Result<(), Failure> {
     if env::var_os(VARIABLE).is_none() {
         return Ok(());
@@ -27,7 +27,9 @@ pub(crate) fn check_if_requested() -> Result<(), Failure> {
         writeln!(io::stderr(), "Warning: {warning}")?;
     }
     let (_, config, mut options) = preflight::validate(&settings.known).map_err(Failure::usage)?;
-    options.archive = None;
+    if let Some(archive) = options.archive.take() {
+        archive.validate().map_err(Failure::usage)?;
+    }
     let errors = Server::check_options(&config, &options);
     errors.iter().map(cannot_start).find(Failure::is_usage).map_or(Ok(()), Err)
 }

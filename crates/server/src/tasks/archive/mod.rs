@@ -76,17 +76,29 @@ impl From<Failure> for UploadError {
     }
 }
 
+impl ArchiveOptions {
+    /// Validates the intervals, without opening the archive or its key.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first invalid setting.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        if !(TICK_INTERVAL..=Duration::from_hours(24)).contains(&self.interval) {
+            return Err(ConfigError::new("archive-interval", "must be between 100ms and 24h"));
+        }
+        if self.snapshot_interval < self.interval {
+            return Err(ConfigError::new(
+                "archive-snapshot-interval",
+                "must be at least --archive-interval",
+            ));
+        }
+        Ok(())
+    }
+}
+
 /// Validates the settings and opens the archive. Blocks.
 pub(crate) fn open(options: &ArchiveOptions) -> Result<Archive, ConfigError> {
-    if !(TICK_INTERVAL..=Duration::from_hours(24)).contains(&options.interval) {
-        return Err(ConfigError::new("archive-interval", "must be between 100ms and 24h"));
-    }
-    if options.snapshot_interval < options.interval {
-        return Err(ConfigError::new(
-            "archive-snapshot-interval",
-            "must be at least --archive-interval",
-        ));
-    }
+    options.validate()?;
     Archive::open(&options.url, options.key_file.as_deref()).map_err(|error| {
         if matches!(error, ArchiveError::Key { .. }) {
             ConfigError::file("archive-key-file", with_causes(&error))
