@@ -81,6 +81,7 @@ def reject_upgrades(release: Release) -> None:
     before = release.plane.find(f"statefulsets/{release.name}", "apps")["spec"]
     for values, message in {
         "config.heartbeat-interval=900": "election-timeout",
+        "archive.url=s3://bucket,archive.interval=12h": "archive-snapshot-interval",
         "config.auto-compaction-retention=daily": "auto-compaction-retention",
     }.items():
         release.expect_rejection("pre-upgrade", values)
@@ -109,6 +110,20 @@ def contain_bad_limit(release: Release) -> None:
     release.settle(3, ROLLOUT_TIMEOUT)
 
 
+def contain_isolated_revision(release: Release) -> None:
+    say("a revision that starts but cannot join stops at one pod, even if another one crashes later")
+    good = [release.pod(0), release.pod(1)]
+    release.kubelet.partitioned.add(release.pod_name(2))
+    release.upgrade("image.tag=isolated")
+    until("the suspicion", lambda: "has not joined the running cluster" in good[0].output(), ROLLOUT_TIMEOUT)
+    good[1].containers[0].is_out_of_memory = True
+    until("the last pod to be unready", lambda: not release.client.endpoints())
+    holds("the pods keep their revision", lambda: not any(pod.deleted.is_set() for pod in good))
+    good[1].containers[0].is_out_of_memory = False
+    release.kubelet.partitioned.clear()
+    release.settle(3, ROLLOUT_TIMEOUT)
+
+
 def raise_limit(release: Release) -> None:
     say("a higher memory limit reaches the only pod that is down first")
     release.pod(0).containers[0].is_out_of_memory = True
@@ -124,7 +139,7 @@ def bad_upgrades(kubelet: Kubelet) -> None:
     release.start_load(None, None)
     release.settle(3)
     ids = release.ids()
-    for step in (reject_upgrades, contain_bad_limit, raise_limit):
+    for step in (reject_upgrades, contain_bad_limit, contain_isolated_revision, raise_limit):
         step(release)
     assert release.ids() == ids
     release.uninstall()

@@ -27,6 +27,7 @@ const RESPONSE_BYTES_MAX: usize = 4 << 20;
 const FOUNDERS: &str = "founders";
 const VOLUME_PREFIX: &str = "volume-";
 const STOPPING: &str = "stopping";
+const SUSPECT_REVISION: &str = "suspect-revision";
 
 /// The annotation of a StatefulSet whose single replica is a cluster, and not a partial shutdown.
 const SINGLE_MEMBER: &str = "kontiki/single-member";
@@ -106,8 +107,11 @@ struct Condition {
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 struct ContainerStatus {
     name: String,
+    #[serde(default)]
+    restart_count: u32,
     started: Option<bool>,
     #[serde(default)]
     state: Value,
@@ -130,9 +134,16 @@ impl PodState {
         self.status.conditions.iter().any(|it| it.r#type == "Ready" && it.status == "True")
     }
 
+    fn server_status(&self) -> Option<&ContainerStatus> {
+        self.status.container_statuses.iter().find(|it| it.name == SERVER_CONTAINER)
+    }
+
+    pub(super) fn has_restarted(&self) -> bool {
+        self.server_status().is_some_and(|it| it.restart_count != 0)
+    }
+
     pub(super) fn server(&self) -> Server {
-        let mut containers = self.status.container_statuses.iter();
-        let Some(server) = containers.find(|it| it.name == SERVER_CONTAINER) else {
+        let Some(server) = self.server_status() else {
             return if self.status.phase == "Pending" { Server::Stuck } else { Server::Starting };
         };
         match server.state["waiting"]["reason"].as_str() {
@@ -268,6 +279,20 @@ impl Api {
 
     pub(super) async fn seal(&self, read: &Version, founders: u32) -> Result<(), ApiError> {
         self.set(read, FOUNDERS, &founders.to_string()).await
+    }
+
+    /// The revision whose pod has started, but has not joined the running cluster.
+    pub(super) async fn suspect_revision(&self) -> Result<Option<String>, ApiError> {
+        Ok(get::<ConfigMap>(&self.record).await?.data.remove(SUSPECT_REVISION))
+    }
+
+    /// Needs no precondition, because each reconciler corrects a stale value in its next round.
+    pub(super) async fn set_suspect_revision(
+        &self,
+        revision: Option<&str>,
+    ) -> Result<(), ApiError> {
+        let patch = json!({"data": {SUSPECT_REVISION: revision}});
+        request::<ConfigMap>(Method::PATCH, &self.record, Some(patch)).await.map(drop)
     }
 
     /// Reads the lock on behalf of the pod `me`, which may acquire it repeatedly.
