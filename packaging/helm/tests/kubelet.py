@@ -176,13 +176,16 @@ class Container:
         due = dict.fromkeys(("startup", "liveness", "readiness"), 0.0)
         failures = dict.fromkeys(due, 0)
         self.is_started = "startupProbe" not in self.spec
+        stopping: threading.Thread | None = None
         while self.is_running():
             if self.pod.is_down() or self.is_out_of_memory:
                 self.is_killed = True
                 self.send(signal.SIGKILL)
-            elif self.pod.deleted.is_set():
-                self.terminate()
-            for kind in ("liveness", "readiness") if self.is_started else ("startup",):
+            elif self.pod.deleted.is_set() and not stopping:
+                stopping = in_background(self.terminate)
+            kinds = ["liveness", "readiness"] if self.is_started else ["startup"]
+            # As in the kubelet, only the readiness probe continues during termination.
+            for kind in [each for each in kinds if each == "readiness" or not stopping]:
                 probe = self.spec.get(f"{kind}Probe")
                 if not probe or time.monotonic() < due[kind]:
                     continue
@@ -194,6 +197,8 @@ class Container:
                 elif kind == "readiness":
                     self.is_ready = failures[kind] == 0 or (self.is_ready and failures[kind] < probe["failureThreshold"])
             time.sleep(0.2)
+        if stopping:
+            stopping.join()
 
     def port(self, name: str) -> int:
         return int(next(port["containerPort"] for port in self.spec["ports"] if port["name"] == name))

@@ -360,6 +360,7 @@ def keep_the_only_copy(release: Release) -> float:
     run("kubectl", "delete", "--wait=false", f"pod/{survivor.name}")
     until("the hook to wait", lambda: "only one data pod has the latest writes" in survivor.output())
     holds("the terminating pod keeps serving", survivor.is_serving)
+    assert release.client.endpoints("serving"), "the Service has dropped the only pod that can serve"
     release.kubelet.down.clear()
     until("the terminating pod to stop", lambda: not survivor.is_serving())
     assert release.client.endpoints(), "the pod has stopped before the Service had another one"

@@ -25,7 +25,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use tokio::{
-    net::TcpListener,
+    net::{TcpListener, TcpStream},
     signal::unix::{SignalKind, signal},
     time,
 };
@@ -106,6 +106,10 @@ enum Action {
         /// Port that accepts connections once clients may be routed to this pod
         #[arg(long, value_name = "PORT")]
         ready_port: u16,
+
+        /// Port of the pod's server; after SIGTERM, keep running until it closes
+        #[arg(long, value_name = "PORT", env = "SERVER_PORT")]
+        server_port: Option<u16>,
     },
     /// Wait until the server can stop without harming the quorum
     PreStop {
@@ -132,10 +136,14 @@ pub(crate) async fn run(args: PodArgs) -> Result<(), Failure> {
     };
     // The first process of a container ignores signals that it does not handle.
     let mut terminate = signal(SignalKind::terminate())?;
+    let server_port = match args.action {
+        Action::Reconcile { server_port, .. } => server_port,
+        Action::Start | Action::PreStop { .. } => None,
+    };
     let action = async {
         match args.action {
             Action::Start => pod.start().await,
-            Action::Reconcile { ready_port } => pod.reconcile(ready_port).await,
+            Action::Reconcile { ready_port, .. } => pod.reconcile(ready_port).await,
             Action::PreStop { timeout } => time::timeout(timeout, pod.pre_stop())
                 .await
                 .map_err(|_| Failure::new(format!("stopping after {timeout:?}: {}", pod.logged))),
@@ -143,9 +151,17 @@ pub(crate) async fn run(args: PodArgs) -> Result<(), Failure> {
     };
     tokio::select! {
         biased;
-        _ = terminate.recv() => Ok(()),
-        result = Box::pin(action) => result,
+        _ = terminate.recv() => {}
+        result = Box::pin(action) => return result,
     }
+    // The pod is ready only while all its containers run. If the reconciler exited now, the Service
+    // would drop a server that `pre-stop` keeps running because no other pod can serve.
+    while let Some(port) = server_port
+        && TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.is_ok()
+    {
+        time::sleep(RETRY_BACKOFF).await;
+    }
+    Ok(())
 }
 
 const DENIED: &str = "cannot log in to the cluster; set auth.enabled, and put root's password in auth.existingSecret";

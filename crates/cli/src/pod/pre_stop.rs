@@ -23,11 +23,32 @@ use crate::{
 /// How long a terminating pod waits for a quorum. It exceeds the duration of an election.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// How long a Service takes to route to a pod that has become ready. The endpoint controller and
+/// kube-proxy each delay a change by up to a second.
+const ENDPOINT_DELAY: Duration = Duration::from_secs(3);
+
+/// What the hook's earlier attempts have seen.
+#[derive(Debug)]
+struct Seen {
+    /// When the cluster last had a quorum.
+    quorum: Instant,
+    /// Since when another data pod has been ready.
+    ready_peer: Option<Instant>,
+}
+
+impl Seen {
+    /// Records whether another data pod is ready, and returns whether the Service routes to it.
+    fn is_peer_routed(&mut self, is_ready: bool, now: Instant) -> bool {
+        self.ready_peer = is_ready.then(|| self.ready_peer.unwrap_or(now));
+        self.ready_peer.is_some_and(|since| since + ENDPOINT_DELAY <= now)
+    }
+}
+
 impl Pod {
     pub(super) async fn pre_stop(&mut self) {
-        let mut quorum_seen = Instant::now();
+        let mut seen = Seen { quorum: Instant::now(), ready_peer: None };
         while self.volume.has_data()
-            && let Err(reason) = self.try_stop(&mut quorum_seen).await
+            && let Err(reason) = self.try_stop(&mut seen).await
         {
             self.log(reason.to_string());
             time::sleep(RETRY_BACKOFF).await;
@@ -35,36 +56,32 @@ impl Pod {
     }
 
     /// Fails with the reason to wait.
-    async fn try_stop(&mut self, quorum_seen: &mut Instant) -> Result<(), Failure> {
+    async fn try_stop(&mut self, seen: &mut Seen) -> Result<(), Failure> {
         let size = match self.size().await {
             Ok(size) if size.is_shutdown() => return Ok(()),
             Err(error) if error.is_gone() => return Ok(()),
             size => size.ok(),
         };
         if !size.is_some_and(|size| size.has_witness) {
-            return self.check_cluster(size, quorum_seen).await;
+            return self.check_cluster(size, seen).await;
         }
         // An upgrade terminates a pod of each StatefulSet at once, and each would find the other
         // healthy. The acquisition fails if another pod has acquired the lock during the check.
         let me = self.cluster.names.pod(self.me);
         match self.api.stop_lock(&me).await? {
             StopLock::HeldBy(pod) => {
-                *quorum_seen = Instant::now();
+                seen.quorum = Instant::now();
                 Err(Failure::new(format!("{pod} is stopping first")))
             }
             StopLock::Free(version) => {
-                self.check_cluster(size, quorum_seen).await?;
+                self.check_cluster(size, seen).await?;
                 Ok(self.api.acquire_stop_lock(&version, &me).await?)
             }
         }
     }
 
     /// Fails while the cluster needs this member.
-    async fn check_cluster(
-        &mut self,
-        size: Option<Size>,
-        quorum_seen: &mut Instant,
-    ) -> Result<(), Failure> {
+    async fn check_cluster(&mut self, size: Option<Size>, seen: &mut Seen) -> Result<(), Failure> {
         let mut sessions = if size.is_none_or(|size| size.includes(self.me)) {
             self.cluster.survey().await
         } else {
@@ -72,7 +89,7 @@ impl Pod {
             self.cluster.session().await.into_iter().collect()
         };
         if !sessions.is_empty() {
-            *quorum_seen = Instant::now();
+            seen.quorum = Instant::now();
         } else if self.cluster.session().await.is_err_and(|failure| is_denial(&failure)) {
             // An upgrade that enables authentication gives the password only to the new pods.
             let healthy = self.cluster.survey_anonymously().await;
@@ -96,15 +113,17 @@ impl Pod {
             Stop::Now | Stop::AfterRecovery if is_only_copy => {
                 "only one data pod has the latest writes"
             }
-            Stop::Now if self.is_last_endpoint(size).await => "no other data pod is ready yet",
+            Stop::Now if self.is_last_endpoint(size, seen).await => {
+                "the Service may not route to another data pod yet"
+            }
             Stop::Now => return check_health(self.me, &sessions).await,
             Stop::Alone => return Ok(()),
             // Requests also time out in a busy cluster that has a quorum.
             Stop::NoQuorum if self.has_ready_peer(size).await => {
-                *quorum_seen = Instant::now();
+                seen.quorum = Instant::now();
                 "no member responds, although another pod is ready"
             }
-            Stop::NoQuorum if QUORUM_TIMEOUT < quorum_seen.elapsed() => return Ok(()),
+            Stop::NoQuorum if QUORUM_TIMEOUT < seen.quorum.elapsed() => return Ok(()),
             Stop::NoQuorum if self.is_cluster_down(size).await => return Ok(()),
             Stop::NoQuorum => "no quorum is reachable",
             Stop::AfterRecovery => "the quorum depends on this member",
@@ -142,10 +161,11 @@ impl Pod {
 
     /// Whether the Service would have no pod left. A member votes some seconds before the kubelet
     /// reports it as ready.
-    async fn is_last_endpoint(&self, size: Option<Size>) -> bool {
+    async fn is_last_endpoint(&self, size: Option<Size>, seen: &mut Seen) -> bool {
         let Some(pods) = self.data_pods(size).await else { return false };
-        pods.iter().any(|(slot, pod)| *slot == self.me && pod.is_ready())
-            && pods.iter().all(|(slot, pod)| *slot == self.me || !pod.is_ready())
+        let ready = || pods.iter().filter(|(_, pod)| pod.is_ready()).map(|(slot, _)| *slot);
+        let is_routed = seen.is_peer_routed(ready().any(|slot| slot != self.me), Instant::now());
+        !is_routed && ready().any(|slot| slot == self.me)
     }
 
     /// Whether another data pod is ready, which requires a quorum. One that rejects this pod's TLS
@@ -197,5 +217,20 @@ async fn check_health(me: Slot, sessions: &[Session]) -> Result<(), Failure> {
         Verdict::Unknown(why) => {
             Err(Failure::new(format!("the quorum may depend on this member: {why}")))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_peer_is_routed_only_after_it_has_stayed_ready() {
+        let start = Instant::now();
+        let mut seen = Seen { quorum: start, ready_peer: None };
+        let probes = [(0, true), (2, true), (3, true), (4, false), (5, true), (8, true)];
+        let routed = probes
+            .map(|(at, is_ready)| seen.is_peer_routed(is_ready, start + Duration::from_secs(at)));
+        assert_eq!(routed, [false, false, true, false, false, true]);
     }
 }

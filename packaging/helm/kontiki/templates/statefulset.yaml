@@ -23,7 +23,11 @@
 {{- end }}
 {{- end }}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kontiki.name" .) }}
-{{- if and (eq (int .Values.replicas) 1) (eq (dig "metadata" "labels" "app.kubernetes.io/version" "" $running) "0.1.2") }}
+{{- $isOld := eq (dig "metadata" "labels" "app.kubernetes.io/version" "" $running) "0.1.2" }}
+{{- range dig "spec" "template" "spec" "containers" list $running }}
+{{- $isOld = or $isOld (hasSuffix ":0.1.2" .image) }}
+{{- end }}
+{{- if and (eq (int .Values.replicas) 1) $isOld }}
 {{- fail "cannot scale down to one member: the running pods would stop without leaving the cluster; upgrade to this chart and its image without changing replicas first" }}
 {{- end }}
 {{- /* `--reuse-values` from an earlier chart has no `witness`, hence the parentheses. */}}
@@ -173,6 +177,7 @@ spec:
           command: [kontiki, pod, reconcile, --ready-port=2382]
           env:
             {{- include "kontiki.env" . | nindent 12 }}
+            - {name: SERVER_PORT, value: "2381"}
           ports:
             - {name: ready, containerPort: 2382}
           # Keeps the pod out of the client Service until authentication is enabled.
