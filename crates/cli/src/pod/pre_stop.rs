@@ -118,8 +118,8 @@ impl Pod {
             }
             Stop::Now => return check_health(self.me, &sessions).await,
             Stop::Alone => return Ok(()),
-            // Requests also time out in a busy cluster that has a quorum.
-            Stop::NoQuorum if self.has_ready_peer(size).await => {
+            // Requests also time out in a busy cluster that has a quorum. An isolated pod is unready.
+            Stop::NoQuorum if self.may_be_ready().await && self.has_ready_peer(size).await => {
                 seen.quorum = Instant::now();
                 "no member responds, although another pod is ready"
             }
@@ -166,6 +166,11 @@ impl Pod {
         let ready = || pods.iter().filter(|(_, pod)| pod.is_ready()).map(|(slot, _)| *slot);
         let is_routed = seen.is_peer_routed(ready().any(|slot| slot != self.me), Instant::now());
         !is_routed && ready().any(|slot| slot == self.me)
+    }
+
+    async fn may_be_ready(&self) -> bool {
+        let found = self.api.pod(&self.cluster.names.pod(self.me)).await;
+        !matches!(found, Ok(Some(pod)) if !pod.is_ready())
     }
 
     /// Whether another data pod is ready, which requires a quorum. One that rejects this pod's TLS
