@@ -64,6 +64,8 @@ def rendering(kubelet: Kubelet) -> None:
         "config.scope=other": "scope",
         f"{WITNESS},fullnameOverride={'a' * 45}": "fullnameOverride",
         "replica=3": "replica",
+        f"image.repository={REPOSITORY}:1.0": "image.tag",
+        "extraEnv[0].name=KONTIKI_DATA_DIR,extraEnv[0].value=/other": "KONTIKI_DATA_DIR",
         "auth.enabled=true": "existingSecret",
         "config.initial-cluster-state=new": "initial-cluster-state",
         "tls.peer.existingSecret=peers": "tls.enabled=true",

@@ -61,6 +61,9 @@ labels:
 {{/* The chart has no default, because anyone could publish an image under a name that we do not own. */}}
 {{- define "kontiki.repository" -}}
 {{- $repository := .Values.image.repository -}}
+{{- if regexMatch "(:[^/]*|@.*)$" $repository -}}
+{{- fail "image.repository has a tag or a digest; move it to image.tag or image.digest" -}}
+{{- end -}}
 {{- if not $repository -}}
 {{- range include "kontiki.runningTemplate" . | fromJson | dig "spec" "containers" list -}}
 {{- if eq .name "kontiki" -}}

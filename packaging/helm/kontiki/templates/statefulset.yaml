@@ -131,8 +131,14 @@ spec:
             - secretRef: {name: {{ quote . }}}
           {{- end }}
           env:
-            {{- include "kontiki.serverEnv" (list . $isWitness) | nindent 12 }}
-            {{- range $own.extraEnv }}
+            {{- $env := include "kontiki.serverEnv" (list . $isWitness) }}
+            {{- $env | nindent 12 }}
+            {{- range $extra := $own.extraEnv }}
+            {{- range fromYamlArray $env }}
+            {{- if eq .name $extra.name }}
+            {{- fail (printf "the chart already sets %s; remove it from extraEnv" .name) }}
+            {{- end }}
+            {{- end }}
             - {{ toJson . }}
             {{- end }}
           ports:
