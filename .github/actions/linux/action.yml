@@ -7,6 +7,6 @@ runs:
     - shell: bash
       run: |
         sudo apt-get update
-        sudo apt-get install --yes dpkg-dev jq python3-venv umoci valgrind
+        sudo apt-get install --yes jq python3-venv umoci valgrind
         # Docker's containerd.io provides runc, and conflicts with that package.
         command -v runc || sudo apt-get install --yes runc
