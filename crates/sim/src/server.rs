@@ -223,6 +223,8 @@ fn needs_snapshot(world: &World, nodes: &[NodeId]) -> bool {
 /// Runs the workload on a single fault-free member, and downloads a backup from it.
 fn take_backup(scenario: &Scenario, parameters: Parameters) -> Result<Backup, Failure> {
     let setup = crate::Setup::new(!scenario.setup.seed, 1);
+    // The limits are for the restored cluster. They can be smaller than the buffers of a backup.
+    let parameters = Parameters { memory: None, ..parameters };
     let (mut world, simulation) = founding::found(setup, parameters, None)?;
     simulation.start_clients(1, Trial::Server);
     world.start_all()?;
