@@ -232,8 +232,13 @@ impl Progress {
 
     /// Returns whether the follower's latest report shows that it is able to lead.
     pub(crate) fn could_lead(&self) -> bool {
-        let Report { is_full, damaged, needs_snapshot, .. } = self.report;
-        !is_full && damaged.is_none() && needs_snapshot.is_none() && !self.is_witness()
+        !self.report.is_full && self.has_usable_data()
+    }
+
+    /// Returns whether the follower's latest report shows an intact log and state machine.
+    pub(crate) fn has_usable_data(&self) -> bool {
+        let Report { damaged, needs_snapshot, .. } = self.report;
+        damaged.is_none() && needs_snapshot.is_none() && !self.is_witness()
     }
 
     /// Returns whether all sent entries have been acknowledged.

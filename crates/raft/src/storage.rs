@@ -108,10 +108,16 @@ impl Leading {
         if is_early {
             return;
         }
-        let successor = self.successor(node, |_, progress| progress.caught_up_since.is_some());
-        if successor.is_some() {
+        let mut successor = self.successor(node, |_, progress| progress.caught_up_since.is_some());
+        // Without a state, this leader rejects even the commands that would free a full follower.
+        if successor.is_none() && node.applying.is_awaiting_snapshot() {
+            successor = self.best_voter(node, |_, progress| {
+                progress.caught_up_since.is_some() && progress.has_usable_data()
+            });
+        }
+        if let Some(to) = successor {
             node.storage.last_transfer = Some(node.now);
-            self.on_transfer_leadership(node, successor);
+            self.start_transfer(node, to);
         }
     }
 }

@@ -43,14 +43,22 @@ impl Leading {
         node: &Node,
         is_fit: impl Fn(NodeId, &Progress) -> bool,
     ) -> Option<NodeId> {
+        self.best_voter(node, |id, progress| progress.could_lead() && is_fit(id, progress))
+    }
+
+    /// Like [`successor`](Self::successor), but leaves the ability to lead to `is_fit`.
+    pub(crate) fn best_voter(
+        &self,
+        node: &Node,
+        is_fit: impl Fn(NodeId, &Progress) -> bool,
+    ) -> Option<NodeId> {
         if self.transfer.is_some() {
             return None;
         }
         let membership = node.memberships.current();
         let is_voter = |id| membership.member(id).is_some_and(|it| it.role == MemberRole::Voter);
-        let fit = self.progress.iter().filter(|&(&id, progress)| {
-            is_voter(id) && progress.could_lead() && is_fit(id, progress)
-        });
+        let fit =
+            self.progress.iter().filter(|&(&id, progress)| is_voter(id) && is_fit(id, progress));
         let best = fit.max_by_key(|(_, progress)| {
             let is_caught_up = progress.caught_up_since.is_some();
             (is_caught_up, progress.report.priority, progress.match_index(), progress.acked_round)
@@ -62,6 +70,10 @@ impl Leading {
     /// target. The caller observes the result in the status.
     pub(crate) fn on_transfer_leadership(&mut self, node: &mut Node, to: Option<NodeId>) {
         let Some(to) = self.successor(node, |id, _| to.is_none_or(|to| to == id)) else { return };
+        self.start_transfer(node, to);
+    }
+
+    pub(crate) fn start_transfer(&mut self, node: &mut Node, to: NodeId) {
         let deadline = node.now + node.config.election_timeout;
         self.transfer = Some(Transfer { to, deadline, timeout_now_round: None });
         self.maybe_send_timeout_now(node);
