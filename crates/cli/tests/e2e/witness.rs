@@ -172,7 +172,10 @@ async fn start_with_corrupt_only_copy() -> Servers {
     let mut client = servers.client(0).await;
     client.put("fragile", FRAGILE, None).await.unwrap();
     until("the log is purged", async || {
-        client.put("intact", incompressible(8_000), None).await.unwrap();
+        // Rendering the metrics takes longer than a put.
+        for _ in 0..32 {
+            client.put("intact", incompressible(8_000), None).await.unwrap();
+        }
         (100 < raw::metric(servers.endpoint(0), "kontiki_log_first_index")).then_some(())
     })
     .await;
