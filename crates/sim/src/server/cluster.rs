@@ -68,6 +68,8 @@ pub(super) struct Cluster {
     pub(super) bucket: Option<Bucket>,
     /// How many milliseconds the wall clock of each machine is ahead.
     wall_clock_errors: RefCell<BTreeMap<NodeId, Arc<AtomicI64>>>,
+    /// When the only data node first started with a wall clock that was behind. It cannot notice that.
+    pub(super) misdated_since: Cell<Option<Duration>>,
     pub(super) phase: Cell<Phase>,
     pub(super) members: RefCell<BTreeMap<NodeId, Member>>,
     /// For each member, the oldest state that it may serve: what was committed when it last
@@ -97,6 +99,7 @@ impl Cluster {
             scheduler,
             bucket,
             wall_clock_errors: RefCell::default(),
+            misdated_since: Cell::new(None),
             phase: Cell::new(Phase::Faults),
             members: RefCell::default(),
             floors: RefCell::default(),

@@ -310,6 +310,12 @@ impl Application for Simulation {
         if world.is_witness(id) {
             return; // it serves no clients
         }
+        let Cluster { misdated_since, scheduler, .. } = &*self.cluster;
+        let is_behind = self.cluster.wall_clock_error(id).load(Ordering::Relaxed) < 0;
+        let is_alone = || world.committed_membership().1.data_voters().eq([id]);
+        if is_behind && is_alone() && misdated_since.get().is_none() {
+            misdated_since.set(Some(scheduler.now()));
+        }
         let member = Member::start(world, id, self.cluster.parameters.scarcity);
         if let Some(bucket) = &self.cluster.bucket {
             let archive = bucket.archive(Some(member.server.scheduler.clone()));

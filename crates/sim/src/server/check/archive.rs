@@ -51,7 +51,12 @@ impl Model {
             .filter(|it| it.revision == revision && *it.keys == keys && !it.is_importing)
             .collect();
         if matching.is_empty() {
-            return Err(format!("no committed state at revision {revision} has the keys {keys:?}"));
+            let at =
+                self.states.iter().find(|it| revision <= it.revision).map(|it| it.committed_at);
+            return Err(format!(
+                "no state that was committed by {committed_by:?} has revision {revision} \
+                 (committed at {at:?}) and the keys {keys:?}"
+            ));
         }
         if let Some(since) = point.stale_since() {
             matching.extend(

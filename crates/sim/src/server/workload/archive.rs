@@ -256,8 +256,13 @@ impl Operator<'_> {
         let slack = carried / DRIFT_DIVISOR;
         self.client.count(Covered::RestorePoint);
         let model = self.client.model();
+        // The times of later changes can be too early without appearing to go back.
+        let misdated_since = self.client.cluster.misdated_since.get();
+        let is_misdated =
+            misdated_since.is_some_and(|it| model.revision_at(it) < point.point().revision);
+        let committed_by = if is_misdated { self.client.now() } else { time + slack };
         model
-            .check_restore_point(&point, time + slack)
+            .check_restore_point(&point, committed_by)
             .map_err(|what| format!("{target}: {what}"))?;
         let oldest =
             model.revision_at(time.saturating_sub(TOLERANCE + TOLERANCE / DRIFT_DIVISOR + slack));
