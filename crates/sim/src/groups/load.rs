@@ -66,6 +66,8 @@ struct Shared {
     impaired: RefCell<Impaired>,
     /// The requests in progress by serial number, each with its latest error.
     pending: RefCell<BTreeMap<u64, (Request, GroupId, String)>>,
+    /// The groups with a move whose task has not run yet, and is therefore not pending.
+    starting_moves: RefCell<BTreeSet<GroupId>>,
     /// The groups that have rejected the latest attempt of a pending write for lack of space.
     without_space: RefCell<BTreeSet<GroupId>>,
     /// Whether all hosts report free space.
@@ -287,13 +289,16 @@ impl Load {
             !has_member(host) && !is_impaired
         });
         let pick = |count: usize| usize::try_from(choice).ok()?.checked_rem(count);
-        let is_moving = self.pending().values().any(|it| (it.0, it.1) == (Request::Move, group));
+        let is_moving = self.pending().values().any(|it| (it.0, it.1) == (Request::Move, group))
+            || self.shared.starting_moves.borrow().contains(&group);
         let (Some(from), Some(to), false) = (pick(members.len()), pick(targets.len()), is_moving)
         else {
             return "moves without a target";
         };
         let (mut load, from, to) = (self.fork(), members[from].host, targets[to]);
+        self.shared.starting_moves.borrow_mut().insert(group);
         hosts.spawn(async move {
+            load.shared.starting_moves.borrow_mut().remove(&group);
             let attempt = async |_: &mut Self, host: Host, _: Raft<Ledger>| {
                 host.move_replica(group, from, to).await.map_err(|error| error.to_string())
             };

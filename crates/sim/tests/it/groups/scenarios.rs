@@ -23,6 +23,31 @@ steady 200000 kill 2
 steady 21000000 heal
 ";
 
+/// Two moves of one group have the same target, so only one of them can succeed.
+const SIMULTANEOUS_MOVES: &str = "kontiki groups scenario 1
+set seed 3562
+set focus 2
+set hosts 4
+set groups 3
+set fault-micros 1000000
+set steady-micros 2000000
+set command-bytes 161
+set quiet-bytes 2000
+set snapshot-after-bytes 84358
+set keep-bytes 97
+set slow-follower-bytes 362722
+set purge-entries 2
+set log-bytes-max 16777216
+set memory-budget 6569451
+set cache-bytes 130188
+set queue-bytes 15211
+set apply-threads 4
+set lease-reads 1
+set exit-evidence 1
+steady 845000 move 2 3
+steady 845000 move 2 4
+";
+
 /// A replica moves on slow disks, and the log is purged while the first snapshot is written.
 const STALE_SNAPSHOT: &str = "kontiki groups scenario 1
 set seed 1481
@@ -151,6 +176,11 @@ fn a_witness_receives_a_purged_first_entry() {
 #[test]
 fn a_purge_does_not_remove_the_snapshot_that_a_new_replica_waits_for() {
     groups::play(&STALE_SNAPSHOT.parse().unwrap()).unwrap();
+}
+
+#[test]
+fn the_load_starts_only_one_of_two_simultaneous_moves() {
+    groups::play(&SIMULTANEOUS_MOVES.parse().unwrap()).unwrap();
 }
 
 #[test]
