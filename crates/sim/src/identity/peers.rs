@@ -94,6 +94,17 @@ impl World {
         self.member(host).map(|_| true)
     }
 
+    /// Whether the process that last connected as `from` still has its connection to `pid`.
+    fn has_inbound(&self, pid: Pid, from: NodeId) -> bool {
+        let member = self.member(pid.host).expect("the member is serving");
+        let Some(&(incarnation, _)) = member.senders.get(&from) else { return false };
+        let is_sender = |&host: &usize| self.pid(host) == Some(Pid { host, incarnation });
+        let sender = (0..self.hosts.len()).find(is_sender).and_then(|host| self.member(host));
+        // The sender is still dialing while the reply to its handshake is in flight.
+        let link = sender.and_then(|sender| sender.links.get(&member.local.id));
+        link.is_some_and(|link| [Link::Dialing, Link::Connected(pid)].contains(link))
+    }
+
     pub(super) fn dial_peers(&mut self, pid: Pid) {
         let member = self.member_mut(pid.host).expect("the member is serving");
         let listed =
@@ -102,10 +113,11 @@ impl World {
         candidates.retain(|(id, _)| *id != member.local.id && !member.links.contains_key(id));
         for (to, address) in candidates {
             let own = Arc::clone(&self.hosts[pid.host].address);
+            let has_inbound = self.has_inbound(pid, to);
             let member = self.member_mut(pid.host).expect("the member is serving");
             member.links.insert(to, Link::Dialing);
-            // The transport keeps the announced address of a member, and forgets a non-member.
-            if member.local.membership.member(to).is_none() {
+            // The transport forgets the address of a non-member with its last connection.
+            if member.local.membership.member(to).is_none() && !has_inbound {
                 member.announced.remove(&to);
             }
             let local = &member.local;

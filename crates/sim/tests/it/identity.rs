@@ -33,3 +33,9 @@ fn runs_pass_and_reach_the_guards() {
 fn a_seed_determines_its_run() {
     assert_eq!(identity::run(7).unwrap(), identity::run(7).unwrap());
 }
+
+/// A learner's log is too short to list the leader, and its first attempt to dial the leader fails.
+#[test]
+fn a_learner_keeps_dialing_a_leader_that_is_missing_from_its_membership() {
+    identity::run(42_526).unwrap_or_else(|failure| panic!("{failure}"));
+}
