@@ -33,10 +33,10 @@ pub(crate) fn normalized(
     }
     let client = ClientArgs::augment_args(Command::new("client"));
     let (mut commands, mut rest) = split_commands(program, root, &client, args);
-    if commands.first().is_some_and(|command| command == "help") {
-        rest.retain(|arg| arg != "help");
-        rest.push("--help".into());
-        (commands, rest) = split_commands(program, root, &client, rest);
+    if commands.pop_if(|command| command == "help").is_some() {
+        commands.extend(rest.into_iter().filter(|arg| arg != "help"));
+        commands.push("--help".into());
+        (commands, rest) = split_commands(program, root, &client, commands);
     }
     if program == Program::Etcdctl {
         let command = commands.first().and_then(|command| root.find_subcommand(command));

@@ -293,6 +293,8 @@ fn the_help_command_prints_the_same_as_the_flag_with_grouped_commands() {
             stdout(&[command, &["--help"]].concat())
         );
     }
+    assert_eq!(stdout(&["snapshot", "help"]), stdout(&["snapshot", "--help"]));
+    assert_eq!(stdout(&["snapshot", "help", "save"]), stdout(&["snapshot", "save", "--help"]));
     assert!(stdout(&["help"]).contains("\nAccess control:\n  auth "));
     assert!(refused(&["help", "unknown"], &[]).contains("unknown"));
 }
