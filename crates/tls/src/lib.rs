@@ -331,11 +331,11 @@ impl Tls {
         let read = Loaded::read(options);
         let mut state = self.state();
         state.stamps = stamps;
+        let cert_file = options.cert_file.as_ref().map(|it| tracing::field::display(it.display()));
         match read {
             Ok(loaded) if loaded.has_expired() && !state.loaded.has_expired() => {
-                let cert_file = &options.cert_file;
                 tracing::warn!(
-                    ?cert_file,
+                    cert_file,
                     "the new certificate has expired; keeping the previous one"
                 );
             }
@@ -343,7 +343,7 @@ impl Tls {
                 let now = SystemTime::now();
                 state.warned_at = loaded.warn_of_expiry(now).then_some(now);
                 state.loaded = Arc::new(loaded);
-                tracing::info!(cert_file = ?options.cert_file, "reloaded TLS certificates");
+                tracing::info!(cert_file, "reloaded TLS certificates");
             }
             Err(error) => {
                 let error = error.with_causes();
