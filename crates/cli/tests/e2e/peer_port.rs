@@ -130,3 +130,15 @@ fn a_client_on_the_peer_port_is_directed_to_the_client_port() {
         });
     }
 }
+
+#[test]
+fn a_tls_client_learns_that_a_peer_port_uses_plaintext() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::unstarted_with(1);
+        servers.start_all().await;
+        let endpoints = format!("--endpoints={}", https_url(&servers, 0));
+        let stderr = String::from_utf8(kontiki(&["get", "key", &endpoints]).stderr).unwrap();
+        assert!(stderr.contains("the remote host is not using TLS"), "{stderr}");
+    });
+}

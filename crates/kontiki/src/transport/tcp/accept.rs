@@ -81,6 +81,9 @@ const RECENTLY_ACTIVE_MS: u64 = 1000;
 /// Read buffer size, large enough to receive many messages per system call.
 const READ_BYTES: usize = 64 << 10;
 
+/// The start of a TLS handshake record.
+const TLS_RECORD: [u8; 2] = [0x16, 3];
+
 const PEERS_ONLY: &str = "this is a Raft peer port; connect to the client port instead";
 /// The response to an HTTP or gRPC client. HTTP/2's code 1 is `PROTOCOL_ERROR`.
 const WRONG_PORT: HttpRejection =
@@ -166,11 +169,17 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
         let count = stream.peek(&mut start).await?;
         if is_http(&start[..count]) {
             received.extend_from_slice(&start[..count]);
-            return Ok((Stream::Left(stream), Handshake::HttpClient));
+            return Ok((Stream::Left(stream), Handshake::Stray(HandshakeError::HttpClient)));
         }
         let mut stream = shared.encryption.accept(stream).await?;
         match welcome(&mut stream, address, &mut received, shared).await {
-            Err(_) if is_http(&received) => Ok((stream, Handshake::HttpClient)),
+            Err(_) if is_http(&received) => {
+                Ok((stream, Handshake::Stray(HandshakeError::HttpClient)))
+            }
+            // From a plaintext response, a TLS client concludes that this port does not use TLS.
+            Err(error) if received.starts_with(&TLS_RECORD) => {
+                Ok((stream, Handshake::Stray(error)))
+            }
             accepted => accepted.map(|accepted| (stream, accepted)),
         }
     };
@@ -180,8 +189,8 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
         }
         Ok(Ok((stream, Handshake::Inquiry(inquiry)))) => respond(stream, inquiry, shared).await,
         Ok(Ok((_, Handshake::Served))) => {}
-        Ok(Ok((mut stream, Handshake::HttpClient))) => {
-            shared.report_refused(address.ip(), &HandshakeError::HttpClient);
+        Ok(Ok((mut stream, Handshake::Stray(error)))) => {
+            shared.report_refused(address.ip(), &error);
             drop(timeout(HANDSHAKE_TIMEOUT, WRONG_PORT.send(&mut stream, &received)).await);
         }
         Ok(Err(error)) => shared.report_refused(address.ip(), &error),
@@ -281,8 +290,8 @@ enum Handshake {
     Inquiry(Inquiry),
     /// A discovery request was answered.
     Served,
-    /// A client of another service has connected to the wrong port.
-    HttpClient,
+    /// The client uses another protocol, and has probably connected to the wrong port.
+    Stray(HandshakeError),
 }
 
 async fn respond(mut stream: Stream, inquiry: Inquiry, shared: &Shared) {
