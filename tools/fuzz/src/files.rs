@@ -7,7 +7,13 @@ use std::{
 };
 
 use kontiki_disk::{Disk, MemoryDisk};
-use kontiki_log::{IdentityRequest, Log, LogError, LogOptions, Snapshots};
+use kontiki_log::{
+    IdentityRequest, Log, LogError, LogOptions, Snapshots,
+    shared::{
+        GroupId, GroupWrite, HostId, HostIdentity, PeerRecord, RegistryRecord, ReplicaSpec,
+        SharedLog, SharedOpened,
+    },
+};
 use kontiki_raft::{
     Entry, EntryId, Membership, NodeId, Payload, SnapshotMeta, StoreId, WriteBatch,
 };
@@ -52,16 +58,16 @@ fn open_log(disk: Arc<dyn Disk>) -> Result<Log, LogError> {
         genesis: membership(),
         new_store: StoreId(1),
     };
-    let options =
-        LogOptions { segment_bytes: 5 << 10, spares: 0, seed: 1, ..LogOptions::default() };
-    Log::open(disk, DIR.as_ref(), &identity, options).map(|(log, _)| log)
+    Log::open(disk, DIR.as_ref(), &identity, log_options()).map(|(log, _)| log)
 }
 
-pub fn log() -> Target {
-    let disk = MemoryDisk::default();
-    let mut log = open_log(Arc::new(disk.clone())).unwrap();
-    // The second term overwrites entries of the first, and both span segments.
-    for (index, term) in (1..=20).map(|it| (it, 1)).chain((18..=40).map(|it| (it, 2))) {
+fn log_options() -> LogOptions {
+    LogOptions { segment_bytes: 5 << 10, spares: 0, seed: 1, ..LogOptions::default() }
+}
+
+/// The second term overwrites entries of the first, and both span segments.
+fn batches() -> impl Iterator<Item = WriteBatch> {
+    (1..=20).map(|it| (it, 1)).chain((18..=40).map(|it| (it, 2))).map(|(index, term)| {
         let payload = match index % 4 {
             0 => Payload::Membership(Arc::new(membership())),
             // Not a no-op entry, whose checksum relies on the real CRC of no bytes.
@@ -69,7 +75,15 @@ pub fn log() -> Target {
             _ => Payload::Command(vec![7; 90].into()),
         };
         let entries = vec![Entry::new(EntryId::new(index, term), payload)];
-        log.write(vec![WriteBatch { entries, ..WriteBatch::default() }]).unwrap();
+        WriteBatch { entries, ..WriteBatch::default() }
+    })
+}
+
+pub fn log() -> Target {
+    let disk = MemoryDisk::default();
+    let mut log = open_log(Arc::new(disk.clone())).unwrap();
+    for batch in batches() {
+        log.write(vec![batch]).unwrap();
         log.sync().unwrap();
     }
     drop(log);
@@ -78,6 +92,44 @@ pub fn log() -> Target {
         let (start, last) = log.reader().bounds();
         start.index < last.index
             && log.reader().read(start.index.next()..=last.index, 1 << 20).is_ok()
+    })
+}
+
+fn open_shared_log(disk: Arc<dyn Disk>) -> Result<(SharedLog, SharedOpened), LogError> {
+    let identity = HostIdentity { cluster: 1, host: HostId(1), store: StoreId(1) };
+    let options = LogOptions { segment_bytes: 16 << 10, ..log_options() };
+    SharedLog::open(disk, DIR.as_ref(), identity, &options, 1 << 20)
+}
+
+pub fn shared_log() -> Target {
+    let disk = MemoryDisk::default();
+    let (mut log, _) = open_shared_log(Arc::new(disk.clone())).unwrap();
+    let groups = [GroupId(1), GroupId(2)];
+    let specs = groups.map(|group| ReplicaSpec {
+        group,
+        node: NodeId(1),
+        kind: "kv".into(),
+        genesis: membership().into(),
+    });
+    log.prepare(&specs).unwrap();
+    log.register(&specs.map(RegistryRecord::Replica)).unwrap();
+    let peer = PeerRecord { store: StoreId(2), address: "b:2".into() };
+    log.register(&[RegistryRecord::Peer(HostId(2), peer)]).unwrap();
+    for batches in batches().collect::<Vec<_>>().chunks(5) {
+        let writes = groups.map(|group| GroupWrite { group, batches, lost: None, purge: None });
+        log.write(&writes).unwrap();
+    }
+    let purge = Some(EntryId::new(5, 1));
+    log.write(&[GroupWrite { group: groups[0], batches: &[], lost: None, purge }]).unwrap();
+    drop(log);
+    with_one_file_replaced(disk, &[DIR, "/data/shared-wal"], |disk| {
+        let Ok((mut log, opened)) = open_shared_log(disk) else { return false };
+        let loaded = opened.groups.keys().filter_map(|group| log.load(*group));
+        let readable = loaded.filter(|(state, reader)| {
+            state.log_start.index < state.last.index
+                && reader.read(state.log_start.index.next()..=state.last.index, 1 << 20).is_ok()
+        });
+        readable.count() == 2
     })
 }
 

@@ -50,7 +50,9 @@ fn prepare() -> Target {
     let corpus = PathBuf::from(variable("FUZZ_CORPUS"));
     let target = match variable("FUZZ_TARGET").as_str() {
         "messages" => messages::target(),
+        "connections" => messages::connections(),
         "log" => files::log(),
+        "shared_log" => files::shared_log(),
         "log_snapshot" => files::log_snapshot(),
         "store" => files::store(),
         "store_snapshot" => files::store_snapshot(),

@@ -52,3 +52,11 @@ pub use job_queue::JobQueue;
 pub use machines::Machines;
 pub use recovery::RecoveryReport;
 pub use topology::Placement;
+
+/// Whether `frame` and all its items can be decoded.
+#[cfg(feature = "testing")]
+pub fn is_host_frame(frame: crate::Bytes) -> bool {
+    wire::FrameReader::new(frame).is_ok_and(|(_, mut reader)| {
+        std::iter::from_fn(|| reader.next_item().transpose()).all(|item| item.is_ok())
+    })
+}

@@ -14,6 +14,15 @@ use kontiki_raft::Config;
 pub use cluster::Cluster;
 pub use release::Release;
 
+/// The fuzzer's access to private decoders. It has no stability guarantee.
+#[doc(hidden)]
+pub mod decoders {
+    pub use crate::{
+        multi::is_host_frame, node_logic::transfer::is_transfer_message,
+        transport::tcp::handshake::is_handshake,
+    };
+}
+
 /// Far longer than any step takes, even on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
 

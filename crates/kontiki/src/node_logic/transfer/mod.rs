@@ -141,3 +141,9 @@ pub fn last_frame(end: Result<(), &TransferError>) -> Option<Vec<u8>> {
     };
     Some(message.frame())
 }
+
+/// Whether `payload` can be decoded as a message of either side.
+#[cfg(feature = "testing")]
+pub fn is_transfer_message(payload: Bytes) -> bool {
+    SenderMessage::decode(payload.clone()).is_ok() | ReceiverMessage::decode(payload).is_ok()
+}

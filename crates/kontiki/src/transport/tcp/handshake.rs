@@ -500,6 +500,19 @@ impl Reply {
     }
 }
 
+/// Whether `payload` can be decoded as any request or response of a handshake, or as a link frame
+/// after the same preamble. Every decoder runs.
+#[cfg(feature = "testing")]
+pub fn is_handshake(payload: Bytes) -> bool {
+    let Ok(Reader(body)) = check_preamble(payload) else { return false };
+    let reader = || Reader(body.clone());
+    HandshakeRequest::decode(reader()).is_ok()
+        | Reply::decode(reader()).is_ok()
+        | Introduction::decode(reader()).is_ok()
+        | super::identity::is_response(&body)
+        | super::lane::LinkFrame::decode(&body).is_some()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

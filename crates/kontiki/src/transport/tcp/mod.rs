@@ -13,7 +13,7 @@ mod accept;
 mod addresses;
 mod bulk;
 mod discover;
-mod handshake;
+pub(crate) mod handshake;
 pub(crate) mod http_clients;
 mod identity;
 pub(crate) mod keepalive;

@@ -196,3 +196,10 @@ impl Shared {
         }
     }
 }
+
+/// Whether `payload` can be decoded as the response to an inquiry.
+#[cfg(feature = "testing")]
+pub(super) fn is_response(payload: &crate::Bytes) -> bool {
+    let reader = || crate::codec::Reader(payload.clone());
+    decode_report(reader()).is_ok() | messages::decode_grant(reader()).is_ok()
+}
