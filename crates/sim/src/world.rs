@@ -332,6 +332,7 @@ impl World {
             has_had_peers: false,
             stalled_until: 0,
             sync_stalled_until: 0,
+            syncs: 0,
             extra_sync_time: 0,
             is_dead: false,
             incarnations: 0,

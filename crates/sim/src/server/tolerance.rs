@@ -39,8 +39,8 @@ pub(super) struct ToleranceMonitor {
     doubting_since: BTreeMap<NodeId, Duration>,
     /// When each current outage began.
     outages: BTreeMap<Outage, Duration>,
-    /// Each voter's number of starts and the end of its latest pause, at the last sample.
-    activity: BTreeMap<NodeId, (u64, Duration)>,
+    /// Each voter's numbers of starts and syncs, and the end of its latest pause, at the last sample.
+    activity: BTreeMap<NodeId, (u64, u64, Duration)>,
     /// Whether the cluster was healthy at the last sample, and all voters reported that.
     pub(super) is_confirmed: bool,
 }
@@ -67,8 +67,10 @@ impl ToleranceMonitor {
             return Ok(());
         }
         // A member that has run between two samples may have sent a report, so its outage is new.
+        // So is the stall of a disk that has completed a sync.
         for id in membership.voters() {
-            let activity = (world.node(id).incarnations, world.node(id).resumed);
+            let node = world.node(id);
+            let activity = (node.incarnations, node.syncs, node.resumed);
             if self.activity.insert(id, activity) != Some(activity) {
                 self.outages.remove(&Outage::Node(id));
             }

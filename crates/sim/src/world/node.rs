@@ -61,6 +61,8 @@ pub(crate) struct Node {
     pub(crate) stalled_until: u64,
     /// The end of the stall that the latest sync has met. Ending a stall early does not advance it.
     pub(crate) sync_stalled_until: u64,
+    /// The number of completed syncs of the log.
+    pub(crate) syncs: u64,
     /// What is added to every sync of the log.
     pub(crate) extra_sync_time: u64,
     /// Its disk was destroyed.

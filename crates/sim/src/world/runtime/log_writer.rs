@@ -77,6 +77,7 @@ impl World {
             Done::HardState(count, state) => self.invariants.on_hard_state(id, count, state)?,
             Done::HardStateTried(count) => self.invariants.on_hard_state_tried(id, count),
             Done::Synced => {
+                self.node_mut(id).syncs += 1;
                 let last = self.invariants.on_durable(id)?;
                 self.note(Note::Durable { node: id, last });
             }
