@@ -68,8 +68,9 @@ pub(super) struct Cluster {
     pub(super) bucket: Option<Bucket>,
     /// How many milliseconds the wall clock of each machine is ahead.
     wall_clock_errors: RefCell<BTreeMap<NodeId, Arc<AtomicI64>>>,
-    /// When the only data node first started with a wall clock that was behind. It cannot notice that.
-    pub(super) misdated_since: Cell<Option<Duration>>,
+    /// When the only data node started with a wrong wall clock, which it cannot notice, and how many
+    /// milliseconds that clock was ahead.
+    pub(super) misdated_starts: RefCell<Vec<(Duration, i64)>>,
     pub(super) phase: Cell<Phase>,
     pub(super) members: RefCell<BTreeMap<NodeId, Member>>,
     /// For each member, the oldest state that it may serve: what was committed when it last
@@ -99,7 +100,7 @@ impl Cluster {
             scheduler,
             bucket,
             wall_clock_errors: RefCell::default(),
-            misdated_since: Cell::new(None),
+            misdated_starts: RefCell::default(),
             phase: Cell::new(Phase::Faults),
             members: RefCell::default(),
             floors: RefCell::default(),

@@ -310,11 +310,9 @@ impl Application for Simulation {
         if world.is_witness(id) {
             return; // it serves no clients
         }
-        let Cluster { misdated_since, scheduler, .. } = &*self.cluster;
-        let is_behind = self.cluster.wall_clock_error(id).load(Ordering::Relaxed) < 0;
-        let is_alone = || world.committed_membership().1.data_voters().eq([id]);
-        if is_behind && is_alone() && misdated_since.get().is_none() {
-            misdated_since.set(Some(scheduler.now()));
+        let error = self.cluster.wall_clock_error(id).load(Ordering::Relaxed);
+        if error != 0 && world.committed_membership().1.data_voters().eq([id]) {
+            self.cluster.misdated_starts.borrow_mut().push((self.cluster.scheduler.now(), error));
         }
         let member = Member::start(world, id, self.cluster.parameters.scarcity);
         if let Some(bucket) = &self.cluster.bucket {

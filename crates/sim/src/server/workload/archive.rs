@@ -256,16 +256,22 @@ impl Operator<'_> {
         let slack = carried / DRIFT_DIVISOR;
         self.client.count(Covered::RestorePoint);
         let model = self.client.model();
-        // The times of later changes can be too early without appearing to go back.
-        let misdated_since = self.client.cluster.misdated_since.get();
-        let is_misdated =
-            misdated_since.is_some_and(|it| model.revision_at(it) < point.point().revision);
-        let committed_by = if is_misdated { self.client.now() } else { time + slack };
+        // A single member that starts with a wrong clock misdates later changes by its error.
+        let mut earliest = time;
+        let mut latest = time;
+        for &(start, ahead_ms) in self.client.cluster.misdated_starts.borrow().iter() {
+            let error = Duration::from_millis(ahead_ms.unsigned_abs());
+            if 0 < ahead_ms {
+                earliest = earliest.min(time.saturating_sub(error).max(start));
+            } else if model.revision_at(start) < point.point().revision {
+                latest = latest.max(time + error);
+            }
+        }
         model
-            .check_restore_point(&point, committed_by)
+            .check_restore_point(&point, latest + slack)
             .map_err(|what| format!("{target}: {what}"))?;
-        let oldest =
-            model.revision_at(time.saturating_sub(TOLERANCE + TOLERANCE / DRIFT_DIVISOR + slack));
+        let oldest = model
+            .revision_at(earliest.saturating_sub(TOLERANCE + TOLERANCE / DRIFT_DIVISOR + slack));
         if point.point().revision < oldest && !self.client.cluster.parameters.is_maintenance {
             return Err(format!(
                 "{target} yields {}, but revision {oldest} is much older",
