@@ -141,7 +141,8 @@ class Member:
         installs = self.snapshot_installs()
         self.start()
         self.catch_up(leader)
-        assert self.snapshot_installs() > installs
+        # Another thread writes the log, so the metrics can be ahead of it.
+        self.until("it has logged the install", lambda: self.snapshot_installs() > installs)
 
     def snapshot_installs(self) -> int:
         """Counts the installs beside the old store, and those that had to delete it first."""
