@@ -187,7 +187,8 @@ fn outages(world: &World, membership: &Membership) -> Vec<Outage> {
         let is_down = |&to: &NodeId| {
             world.network.is_cut(id, to) || world.network.connections.is_blocked(world.now, id, to)
         };
-        found.extend(membership.voters().filter(is_down).map(|to| Outage::Link(id, to)));
+        let peers = membership.voters().filter(|&to| to != id);
+        found.extend(peers.filter(is_down).map(|to| Outage::Link(id, to)));
     }
     found
 }
