@@ -329,11 +329,24 @@ pub(crate) fn wipe(segment: &Segment, tail: &Tail) -> Result<(), LogError> {
     let header_end = tail.remains_end.min(tail.offset + FRAME_ALIGN as u64);
     for (from, to) in [(tail.offset, header_end), (header_end, tail.remains_end)] {
         if from < to {
-            let len = usize::try_from(to - from).expect("a segment fits in memory");
-            write_durably(segment, from, &vec![0; len])?;
+            zero_durably(segment, from, to)?;
         }
     }
     Ok(())
+}
+
+/// On a copy-on-write disk, the zeros need as much space as the record that did not fit. They are
+/// then written in parts, each of which frees the blocks that it replaces.
+fn zero_durably(segment: &Segment, from: u64, to: u64) -> Result<(), LogError> {
+    const BLOCK_BYTES: u64 = 4096;
+    let len = usize::try_from(to - from).expect("a segment fits in memory");
+    let middle = from.midpoint(to) / BLOCK_BYTES * BLOCK_BYTES;
+    let result = write_durably(segment, from, &vec![0; len]);
+    if matches!(result, Err(LogError::NoSpace { .. })) && from < middle {
+        zero_durably(segment, from, middle)?;
+        return zero_durably(segment, middle, to);
+    }
+    result
 }
 
 pub(crate) fn write_durably(segment: &Segment, offset: u64, bytes: &[u8]) -> Result<(), LogError> {

@@ -293,3 +293,23 @@ fn a_full_disk_at_any_operation_loses_no_data() {
         }
     }
 }
+
+/// A copy-on-write disk rejects any overwrite that exceeds its free space, including one with zeros.
+#[test]
+fn a_record_that_does_not_fit_does_not_block_smaller_ones() {
+    let disk = MemoryDisk::default();
+    let (mut log, _) = open_with(&disk, 0);
+    // Preallocation grows the file, and succeeds.
+    disk.fail_when(|_, call| {
+        matches!(call, Call::Write { len: 20_000.., grows: false, .. }).then(no_space)
+    });
+    let result = log.write([batch(vote(1, 2, 0), [entry(1, 1, 50_000)])]);
+    assert!(matches!(result, Err(LogError::NoSpace { .. })), "{result:?}");
+
+    log.write_hard_state(vote(2, 2, 0)).unwrap();
+    log.write([batch(vote(2, 2, 0), [entry(1, 2, 10)])]).unwrap();
+    log.sync().unwrap();
+    drop(log);
+    let (log, _) = open_with(&disk.crash_keeping_names(|_, _| false), 0);
+    assert_eq!(log.last(), EntryId::new(1, 2));
+}
