@@ -340,7 +340,7 @@ pub(crate) fn wipe(segment: &Segment, tail: &Tail) -> Result<(), LogError> {
 fn zero_durably(segment: &Segment, from: u64, to: u64) -> Result<(), LogError> {
     const BLOCK_BYTES: u64 = 4096;
     let len = usize::try_from(to - from).expect("a segment fits in memory");
-    let middle = from.midpoint(to) / BLOCK_BYTES * BLOCK_BYTES;
+    let middle = (from / BLOCK_BYTES).midpoint(to.div_ceil(BLOCK_BYTES)) * BLOCK_BYTES;
     let result = write_durably(segment, from, &vec![0; len]);
     if matches!(result, Err(LogError::NoSpace { .. })) && from < middle {
         zero_durably(segment, from, middle)?;

@@ -299,9 +299,10 @@ fn a_full_disk_at_any_operation_loses_no_data() {
 fn a_record_that_does_not_fit_does_not_block_smaller_ones() {
     let disk = MemoryDisk::default();
     let (mut log, _) = open_with(&disk, 0);
-    // Preallocation grows the file, and succeeds.
-    disk.fail_when(|_, call| {
-        matches!(call, Call::Write { len: 20_000.., grows: false, .. }).then(no_space)
+    // One block is free. The spare for the record's segment is exempt.
+    disk.fail_when(|path, call| {
+        let is_segment = path.extension().is_some_and(|it| it == "wal");
+        (is_segment && matches!(call, Call::Write { len: 4097.., .. })).then(no_space)
     });
     let result = log.write([batch(vote(1, 2, 0), [entry(1, 1, 50_000)])]);
     assert!(matches!(result, Err(LogError::NoSpace { .. })), "{result:?}");
