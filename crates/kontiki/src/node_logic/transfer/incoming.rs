@@ -24,12 +24,20 @@ pub struct IncomingTransfer {
     upto: u64,
     /// A chunk write or the final sync is in flight.
     is_writing: bool,
-    /// While a retransmission is pending, how many more frames may have been sent before it.
-    stale_frames: Option<u64>,
-    /// The chunk that was last requested again.
-    corrupt_chunk: u64,
-    /// The number of times that chunk has arrived corrupted.
+    /// A retransmission was requested. Other chunks are discarded until it arrives.
+    skipping: Option<Skipping>,
+    /// The number of times the expected chunk has arrived corrupted.
     corrupt_count: u32,
+    /// The number of times the sink has rejected the next chunk.
+    rejected_count: u32,
+}
+
+/// Follows the discarded frames, to notice whether the retransmission was among them.
+#[derive(Clone, Copy, Debug)]
+struct Skipping {
+    /// The lowest chunk that the next frame can hold, unless the sender has gone back.
+    next_min: u64,
+    is_after_corrupt_frame: bool,
 }
 
 /// A blocking operation on the snapshot file.
@@ -64,9 +72,9 @@ impl IncomingTransfer {
             expected: next,
             upto: chunk_count.min(next.saturating_add(window)),
             is_writing: false,
-            stale_frames: None,
-            corrupt_chunk: 0,
+            skipping: None,
             corrupt_count: 0,
+            rejected_count: 0,
         }
     }
 
@@ -115,6 +123,7 @@ impl IncomingTransfer {
         match result {
             Ok(()) => {
                 self.next += 1;
+                self.rejected_count = 0;
                 let upto = self.chunk_count.min(self.next.saturating_add(self.window));
                 self.upto = self.upto.max(upto); // the window may have shrunk
                 Ok(self.want())
@@ -122,6 +131,8 @@ impl IncomingTransfer {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 self.queue.clear();
                 self.expected = self.next;
+                self.corrupt_count = 0;
+                self.rejected_count += 1;
                 self.request_retransmission()
             }
             Err(error) => Err(TransferError::Sink(error)),
@@ -140,7 +151,7 @@ impl IncomingTransfer {
         let message = match message {
             Ok(message) => message,
             // If the length was corrupted too, the next frame will be invalid as well.
-            Err(FrameError::Checksum) => return self.on_discarded(),
+            Err(FrameError::Checksum) => return self.on_discarded(None),
             Err(error) => return Err(error.into()),
         };
         let SenderMessage::Chunk { number, bytes } = SenderMessage::decode(message)? else {
@@ -150,41 +161,46 @@ impl IncomingTransfer {
             return Err(TransferError::Protocol("unrequested chunk"));
         }
         if number != self.expected {
-            let was_sent_before = self.stale_frames.is_some() && self.expected < number;
+            let was_sent_before = self.skipping.is_some() && self.expected < number;
             let error = Err(TransferError::Protocol("out-of-order chunk"));
-            return if was_sent_before { self.on_discarded() } else { error };
+            return if was_sent_before { self.on_discarded(Some(number)) } else { error };
         }
-        self.stale_frames = None;
+        self.skipping = None;
+        self.corrupt_count = 0;
         self.expected += 1;
         self.queue.push_back(bytes);
         Ok(None)
     }
 
-    /// Handles a frame that is corrupt, or that is not the pending retransmission.
+    /// Handles a chunk other than the pending retransmission, or a corrupt frame (`None`).
     ///
     /// A corrupt frame does not show which chunk it held, and a needless request breaks the
-    /// transfer. The request is therefore repeated only after more frames than could precede the
-    /// retransmission. If a host's own window holds those back, the transfer times out instead.
-    fn on_discarded(&mut self) -> Result<Option<Vec<u8>>, TransferError> {
-        if let Some(count @ 1..) = self.stale_frames {
-            self.stale_frames = Some(count - 1);
-            return Ok(None);
+    /// transfer. The request is therefore repeated only once the sender has evidently gone back.
+    fn on_discarded(&mut self, number: Option<u64>) -> Result<Option<Vec<u8>>, TransferError> {
+        if let Some(Skipping { next_min, is_after_corrupt_frame }) = self.skipping {
+            let is_retransmission_lost = match number {
+                Some(number) => number < next_min && is_after_corrupt_frame,
+                None => self.upto <= next_min,
+            };
+            if !is_retransmission_lost {
+                let next_min = number.unwrap_or(next_min) + 1;
+                self.skipping =
+                    Some(Skipping { next_min, is_after_corrupt_frame: number.is_none() });
+                return Ok(None);
+            }
         }
+        self.corrupt_count += 1;
         self.request_retransmission().map(Some)
     }
 
     /// Asks the sender to resume from the first chunk that was not received intact.
     fn request_retransmission(&mut self) -> Result<Vec<u8>, TransferError> {
-        let number = self.expected;
-        if self.corrupt_chunk != number {
-            self.corrupt_chunk = number;
-            self.corrupt_count = 0;
-        }
-        self.corrupt_count += 1;
-        if RETRANSMISSIONS_MAX < self.corrupt_count {
+        if RETRANSMISSIONS_MAX < self.corrupt_count.max(self.rejected_count) {
             return Err(TransferError::Refused(Refusal::Damaged));
         }
-        self.stale_frames = Some((self.upto - number).saturating_sub(1));
+        let number = self.expected;
+        let next_min = number.saturating_add(1);
+        self.skipping = Some(Skipping { next_min, is_after_corrupt_frame: false });
         tracing::warn!(
             target: targets::TRANSFER_INCOMING,
             number,
@@ -254,6 +270,35 @@ mod tests {
     fn the_limit_on_retransmissions_applies_to_each_chunk() {
         for burst in 1..=16 {
             transfer(burst, |number, requests| number == requests / 3).unwrap();
+        }
+    }
+
+    fn chunk(number: u64) -> Bytes {
+        payload(&OutgoingTransfer::chunk_frame(number, b"data"))
+    }
+
+    /// A host can send fewer chunks than the receiver allows.
+    #[test]
+    fn a_lost_retransmission_is_noticed_at_the_next_intact_chunk() {
+        let mut receiver = IncomingTransfer::new(0, WINDOW);
+        let request = receiver.on_message(Err(FrameError::Checksum)).unwrap();
+        assert!(request.is_some());
+        assert_eq!(receiver.on_message(Ok(chunk(1))).unwrap(), None);
+        assert_eq!(receiver.on_message(Err(FrameError::Checksum)).unwrap(), None);
+        assert_eq!(receiver.on_message(Ok(chunk(1))).unwrap(), request);
+    }
+
+    #[test]
+    fn a_chunk_that_is_rejected_during_another_retransmission_is_requested_three_times() {
+        let mut receiver = IncomingTransfer::new(0, WINDOW);
+        for round in 0..4 {
+            receiver.on_message(Ok(chunk(0))).unwrap();
+            assert!(receiver.next_job().is_some());
+            assert!(receiver.on_message(Err(FrameError::Checksum)).unwrap().is_some());
+            assert_eq!(receiver.on_put(Err(io::ErrorKind::InvalidData.into())).is_ok(), round < 3);
+            for number in (2..WINDOW).chain(1..WINDOW) {
+                assert_eq!(receiver.on_message(Ok(chunk(number))).unwrap(), None);
+            }
         }
     }
 }
