@@ -7,7 +7,6 @@ use std::{
     error::Error,
     fmt, io,
     path::PathBuf,
-    pin::pin,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -309,14 +308,14 @@ impl Handlers {
         }
         let deadline = Deadline::after(&service.env, timeout);
         let task = async move {
-            let handler = pin!(async {
+            let handler = async {
                 let (rpc, call) = (routes::unary_rpc(path)?, Call::Messages(vec![request]));
-                routes::unary(&service, &caller, &share, rpc, call).await
-            });
+                routes::unary_until(deadline, &service, &caller, &share, rpc, call).await
+            };
             let response = tokio::select! {
                 biased;
                 () = sender.closed() => return,
-                response = deadline.run(&service.env, handler) => response,
+                response = handler => response,
             };
             drop(sender.send(response.map_err(|Failure(status)| status).and_then(frame_of)).await);
         };

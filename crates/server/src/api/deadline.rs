@@ -1,10 +1,22 @@
-//! The `grpc-timeout` header, in which a client sends its deadline.
+//! The `grpc-timeout` header, in which a client sends its deadline, and the errors at that deadline.
+//!
+//! etcd's Go client retries any request that fails with `DEADLINE_EXCEEDED` or `CANCELLED` before
+//! its own deadline. The server cannot know that time: clocks run at different rates, and proxies
+//! shorten timeouts. A write that may take effect must therefore never end with these codes.
 
 use std::time::Duration;
 
 use http::HeaderMap;
 
 pub(crate) use crate::state::deadline::{Deadline, exceeded};
+use crate::{
+    environment::Env,
+    proto::UnaryRpc,
+    status::{Failure, Refusal},
+};
+
+/// How long an expired write waits for its client to cancel it.
+const CANCELLATION_GRACE: Duration = Duration::from_millis(100);
 
 /// Parses the `grpc-timeout` header: up to eight digits and a unit.
 pub(crate) fn timeout(headers: &HeaderMap) -> Option<Duration> {
@@ -21,6 +33,41 @@ pub(crate) fn timeout(headers: &HeaderMap) -> Option<Duration> {
         _ => return None,
     };
     unit.checked_mul(count)
+}
+
+/// Whether running an RPC twice has the same effect and result as running it once.
+pub(crate) fn is_repeatable(rpc: UnaryRpc) -> bool {
+    matches!(
+        rpc,
+        UnaryRpc::Range
+            | UnaryRpc::LeaseTimeToLive
+            | UnaryRpc::LeaseLeases
+            | UnaryRpc::Lock
+            | UnaryRpc::Campaign
+            | UnaryRpc::Leader
+            | UnaryRpc::AuthStatus
+            | UnaryRpc::Authenticate
+            | UnaryRpc::UserGet
+            | UnaryRpc::UserList
+            | UnaryRpc::RoleGet
+            | UnaryRpc::RoleList
+            | UnaryRpc::MemberList
+            | UnaryRpc::Redundancy
+            | UnaryRpc::Health
+            | UnaryRpc::Timeline
+            | UnaryRpc::Top
+            | UnaryRpc::Defragment
+            | UnaryRpc::Hash
+            | UnaryRpc::HashKV
+            | UnaryRpc::Status
+    )
+}
+
+/// Returns the error for an expired write. The delay lets a client with an accurate clock report
+/// its own deadline, which is the error that applications test for.
+pub(crate) async fn unknown_outcome(env: &Env) -> Failure {
+    env.sleep(CANCELLATION_GRACE).await;
+    Refusal::TimedOut.into()
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ use crate::{
         lanes::{Lane, NO_CONNECTION},
         service::{ReadFailure, Service},
     },
-    status::{Failure, response_lost},
+    status::{Failure, Refusal, response_lost},
 };
 
 /// The interval between checks for a finished compaction.
@@ -195,12 +195,13 @@ async fn reply_deferred(
     streamed::respond(service, recipient, outline, after_write).await
 }
 
-/// A lack of memory for the response must not look like a rejection of the write.
+/// A lack of memory or time for the response must not make the client send the write again.
 fn after_write(Failure(status): Failure) -> Failure {
-    if status.code() != Code::ResourceExhausted {
-        return Failure(status);
+    match status.code() {
+        Code::ResourceExhausted => response_lost(),
+        Code::DeadlineExceeded => Refusal::TimedOut.into(),
+        _ => Failure(status),
     }
-    response_lost()
 }
 
 /// Converts the response to a put, a deletion or a transaction.

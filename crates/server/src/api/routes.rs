@@ -8,7 +8,7 @@ use std::{
 use ::http::{HeaderMap, StatusCode, Version, header::CONTENT_TYPE};
 use futures_util::FutureExt as _;
 use prost::Message;
-use tonic::Status;
+use tonic::{Code, Status};
 use tonic_health::pb::HealthCheckRequest;
 
 use crate::{
@@ -61,8 +61,7 @@ pub(crate) async fn answer(
     let answer = match rpc {
         Some(rpc) => {
             let caller = Caller::of(call.headers(), call.extensions().get(), true);
-            let handler = pin!(unary(service, &caller, share, rpc, Call::Http(call)));
-            deadline.run(&service.env, handler).await
+            unary_until(deadline, service, &caller, share, rpc, Call::Http(call)).await
         }
         None => boxed(|| serve_other(service, share, call, deadline)).await,
     };
@@ -278,6 +277,26 @@ pub(crate) fn unary_rpc(path: &str) -> Result<UnaryRpc, Status> {
     UnaryRpc::from_path(path).ok_or_else(|| unknown_method(path))
 }
 
+/// Like [`unary`], but ends the RPC at `deadline`.
+pub(crate) async fn unary_until(
+    deadline: Deadline,
+    service: &Arc<Service>,
+    caller: &Caller,
+    share: &Arc<Share>,
+    rpc: UnaryRpc,
+    call: Call,
+) -> Result<Response, Failure> {
+    let is_retry_safe = deadline::is_repeatable(rpc) || deadline.has_passed(&service.env);
+    {
+        let handler = pin!(unary(service, caller, share, rpc, call));
+        match deadline.run(&service.env, handler).await {
+            Err(Failure(status)) if status.code() == Code::DeadlineExceeded && !is_retry_safe => {}
+            result => return result,
+        }
+    }
+    Err(deadline::unknown_outcome(&service.env).await)
+}
+
 /// Serves a unary RPC.
 #[expect(clippy::too_many_lines, reason = "one line per RPC")]
 pub(crate) async fn unary(
@@ -398,8 +417,6 @@ fn unknown_method(path: &str) -> Status {
 
 #[cfg(test)]
 mod tests {
-    use tonic::Code;
-
     use super::*;
 
     #[test]

@@ -45,6 +45,10 @@ impl Deadline {
         self.0.map(|at| at.saturating_sub(env.now()))
     }
 
+    pub(crate) fn has_passed(self, env: &Env) -> bool {
+        self.remaining(env).is_some_and(|left| left.is_zero())
+    }
+
     /// Runs `handler` until the deadline, and never polls it afterwards. A handler that completes
     /// without waiting needs no timer.
     pub(crate) fn run<T>(

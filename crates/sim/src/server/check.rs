@@ -72,6 +72,8 @@ pub(super) struct RpcRecord {
     pub(super) deadline: Option<(Duration, Duration)>,
     /// Whether one of its commands has taken effect.
     pub(super) took_effect: bool,
+    /// Whether it has failed with an error after which clients send a write again.
+    pub(super) invites_retry: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -366,7 +368,7 @@ impl Model {
             self.check_authorized(id, rpc.committed)?;
         }
         self.rpcs[id].took_effect = true;
-        Ok(())
+        self.check_retry(id)
     }
 
     /// Checks that a member's state does not depend on its batching, restarts or snapshots.

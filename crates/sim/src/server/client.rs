@@ -13,6 +13,7 @@ use kontiki::NodeId;
 use kontiki_server::{
     proto::etcdserverpb as pb,
     simulation::{Code, Environment as _, Rpc, Status},
+    status::Refusal,
 };
 use prost::Message;
 
@@ -275,6 +276,7 @@ impl Client {
             floor: self.cluster.floors.borrow()[&id].max(member.applied),
             deadline: timeout.map(|timeout| (self.now(), timeout)),
             took_effect: false,
+            invites_retry: false,
         };
         let call = Call {
             id: self.model().rpcs.len(),
@@ -324,6 +326,12 @@ impl Call<'_> {
                 if is_denial(status) {
                     self.client.count(Covered::Denial);
                 }
+                if invites_retry(status) {
+                    self.client.check(|model| {
+                        model.rpcs[self.id].invites_retry = true;
+                        model.check_retry(self.id)
+                    });
+                }
             }
         }
         response
@@ -332,7 +340,12 @@ impl Call<'_> {
     /// Waits for the only response, and cancels the RPC after a timeout.
     pub(super) async fn finish<R: Message + Default>(mut self) -> Result<R, Status> {
         let client = self.client;
-        let timeout = self.timeout.unwrap_or_else(|| client.draw_timeout());
+        let timeout = match self.timeout {
+            // The client's clock is slower than the member's, or a proxy has shortened the timeout.
+            Some(sent) if self.id.is_multiple_of(4) => 2 * sent,
+            Some(sent) => sent,
+            None => client.draw_timeout(),
+        };
         let response = client.timeout(timeout, self.receive()).await;
         response.unwrap_or_else(|| {
             self.cancel();
@@ -356,6 +369,21 @@ impl Call<'_> {
             }));
         }
     }
+}
+
+/// Whether etcd's Go client sends a write again after this error, or applications commonly do.
+fn invites_retry(status: &Status) -> bool {
+    let refusals = [
+        Refusal::InvalidAuthToken,
+        Refusal::AuthRevisionIsOld,
+        Refusal::UserEmpty,
+        Refusal::NotForLearners,
+        Refusal::NoLeader,
+        Refusal::LeaderChanged,
+        Refusal::TooManyRequests,
+    ];
+    matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
+        || refusals.iter().any(|refusal| refusal.message() == status.message())
 }
 
 /// Whether the server rejected the credentials. etcd reports missing ones as an invalid argument.

@@ -1,8 +1,12 @@
 //! A gRPC client with an explicit token, which never retries or logs in again.
 
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use kontiki_server::proto::{etcdserverpb as pb, v3lockpb};
 use prost::Message;
-use tokio::time::timeout;
+use tokio::{net::TcpStream, time::timeout};
 use tonic::{
     Request, Status, Streaming,
     client::Grpc,
@@ -173,4 +177,27 @@ pub(super) async fn http_get(servers: &Servers, index: usize, path: &str) -> Opt
     let path = path.to_owned();
     // The proxies between the servers run on this thread.
     tokio::task::spawn_blocking(move || crate::raw::try_get(endpoint, &path)).await.unwrap().ok()
+}
+
+/// Sends a small request with a timeout, and returns its error. Unlike a gRPC library, this does not
+/// cancel the request at the deadline.
+pub(super) async fn outlast_deadline(
+    servers: &Servers,
+    index: usize,
+    path: &str,
+    timeout_millis: u32,
+    message: &impl Message,
+) -> Status {
+    let message = message.encode_to_vec();
+    let frame = [&[0, 0, 0, 0, u8::try_from(message.len()).unwrap()][..], &message].concat();
+    let socket = TcpStream::connect(servers.endpoint(index)).await.unwrap();
+    let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(socket));
+    let (mut sender, connection) = handshake.await.unwrap();
+    tokio::spawn(connection);
+    let request = http::Request::post(format!("http://localhost/{path}"))
+        .header("content-type", "application/grpc")
+        .header("grpc-timeout", format!("{timeout_millis}m"))
+        .body(Full::new(Bytes::from(frame)));
+    let response = sender.send_request(request.unwrap()).await.unwrap();
+    Status::from_header_map(response.headers()).expect("an error")
 }

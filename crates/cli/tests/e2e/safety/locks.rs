@@ -1,17 +1,16 @@
 //! Commands of an abandoned attempt do not release a lock.
 
-use bytes::Bytes;
-use http_body_util::Full;
-use hyper::client::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use kontiki_server::proto::{etcdserverpb as pb, v3electionpb as election, v3lockpb};
-use prost::Message as _;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
 
-use super::{STABLE_LEADER, client::Api, cluster, isolate, metric, proxied_cluster};
+use super::{
+    STABLE_LEADER,
+    client::{Api, outlast_deadline},
+    cluster, isolate, metric, proxied_cluster,
+};
 use crate::servers::{Links, Servers, run, shared, until};
 
 async fn wait_for_queue(api: &Api, length: i64) {
@@ -137,20 +136,10 @@ fn an_unlock_ends_at_its_deadline_without_a_cancellation() {
         api.grant(1, 600).await;
         api.clone().lock(1).await.unwrap();
         links.cut(follower, leader);
-        let message = v3lockpb::UnlockRequest { key: "job/1".into() }.encode_to_vec();
-        let frame = [&[0, 0, 0, 0, u8::try_from(message.len()).unwrap()][..], &message].concat();
-        let connect = async || TcpStream::connect(servers.endpoint(follower)).await.unwrap();
-
-        let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(connect().await));
-        let (mut sender, connection) = handshake.await.unwrap();
-        tokio::spawn(connection);
-        let request = http::Request::post("http://localhost/v3lockpb.Lock/Unlock")
-            .header("content-type", "application/grpc")
-            .header("grpc-timeout", "50m")
-            .body(Full::new(Bytes::from(frame)));
-        let response = sender.send_request(request.unwrap()).await.unwrap();
-        let status = tonic::Status::from_header_map(response.headers()).unwrap();
-        assert!(status.message().contains("deadline exceeded"), "{status}");
+        let unlock = v3lockpb::UnlockRequest { key: "job/1".into() };
+        let status =
+            outlast_deadline(&servers, follower, "v3lockpb.Lock/Unlock", 50, &unlock).await;
+        assert_eq!(status.message(), "etcdserver: request timed out");
 
         let body = r#"{"key": "am9iLzE="}"#;
         let request = format!(
@@ -158,7 +147,7 @@ fn an_unlock_ends_at_its_deadline_without_a_cancellation() {
              grpc-timeout: 50m\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
-        let mut stream = connect().await;
+        let mut stream = TcpStream::connect(servers.endpoint(follower)).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).await.unwrap();

@@ -2,6 +2,7 @@
 
 mod auth;
 mod client;
+mod deadlines;
 mod leases;
 mod locks;
 mod readiness;

@@ -1,6 +1,6 @@
 //! Compares streamed responses with buffered ones, for a client that has only the minimum of memory.
 
-use std::{future::poll_fn, pin::Pin, sync::Arc};
+use std::{future::poll_fn, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http_body::Body as _;
@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use super::{Outline, Recipient, respond};
 use crate::{
     RunningServer, Server, ServerConfig,
-    api::{access::Caller, from_wire, kv, routes},
+    api::{access::Caller, deadline::Deadline, from_wire, kv, routes},
     memory::MemoryBudget,
     net::{
         budget::{Budget, Purpose, Share},
@@ -251,6 +251,23 @@ async fn the_caller_explains_a_failure_after_the_first_byte() {
     kv::until_compacted(service, revision).await.unwrap();
     let status = member.receive(&mut body).await.unwrap_err();
     assert!(status.message().contains("the write was applied"), "{status}");
+}
+
+#[tokio::test]
+async fn a_write_whose_response_expires_does_not_invite_a_retry() {
+    let member = Member::start().await;
+    let service = &member.server.service;
+    let deadline = Deadline::after(&service.env, Some(Duration::from_secs(1)));
+    let body = RequestBody::Complete(grpc::encode_response(&deletion("k")).unwrap());
+    let (rpc, call) = (UnaryRpc::DeleteRange, Call::Http(Box::new(http::Request::new(body))));
+    let response =
+        routes::unary_until(deadline, service, &Caller::default(), &member.poor, rpc, call).await;
+    deadline.expired(&service.env).await;
+    let status = match response {
+        Ok(response) => member.receive(&mut response.into_body()).await.unwrap_err(),
+        Err(failure) => failure.0, // it expired before the first byte
+    };
+    assert_eq!(status.code(), Code::Unavailable, "{status}");
 }
 
 #[tokio::test]

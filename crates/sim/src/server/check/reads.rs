@@ -40,6 +40,16 @@ impl Model {
         self.require(id, is_done, "an acknowledged write was not applied")
     }
 
+    /// Checks that a client cannot apply a write twice by retrying it. The error and the effect can
+    /// occur in either order.
+    pub(crate) fn check_retry(&self, id: RpcId) -> Checked {
+        let rpc = &self.rpcs[id];
+        let must_run_once = matches!(rpc.intent, Intent::Edit(_))
+            || ["Put", "DeleteRange", "Txn", "Unlock", "Proclaim", "Resign"].contains(&rpc.method);
+        let may_run_twice = must_run_once && rpc.took_effect && rpc.invites_retry;
+        self.require(id, !may_run_twice, "a write took effect although its error invites a retry")
+    }
+
     /// Checks that one state has both the returned keys and the permission to read them.
     pub(crate) fn check_range(
         &self,
