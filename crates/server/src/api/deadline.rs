@@ -35,7 +35,7 @@ pub(crate) fn timeout(headers: &HeaderMap) -> Option<Duration> {
     unit.checked_mul(count)
 }
 
-/// Whether running an RPC twice has the same effect and result as running it once.
+/// Whether an RPC is safe to repeat. A repeated `Lock` or `Campaign` replaces the abandoned attempt.
 pub(crate) fn is_repeatable(rpc: UnaryRpc) -> bool {
     matches!(
         rpc,
