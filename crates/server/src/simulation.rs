@@ -7,6 +7,7 @@ use std::{
     error::Error,
     fmt, io,
     path::PathBuf,
+    pin::pin,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -19,7 +20,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::{
     ArchiveOptions, Restore, ServerConfig, ServerOptions,
-    api::{access::Caller, routes},
+    api::{access::Caller, deadline::Retry, routes},
     archive::{Archive, RestorePoint},
     config::{features, settings::Settings},
     net::{
@@ -310,7 +311,12 @@ impl Handlers {
         let task = async move {
             let handler = async {
                 let (rpc, call) = (routes::unary_rpc(path)?, Call::Messages(vec![request]));
-                routes::unary_until(deadline, &service, &caller, &share, rpc, call).await
+                let retry = Retry::of(rpc, deadline, &service.env);
+                let result = {
+                    let handler = pin!(routes::unary(&service, &caller, &share, rpc, call));
+                    deadline.run(&service.env, handler).await
+                };
+                retry.report(&service.env, result).await
             };
             let response = tokio::select! {
                 biased;

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use http::HeaderMap;
+use tonic::Code;
 
 pub(crate) use crate::state::deadline::{Deadline, exceeded};
 use crate::{
@@ -35,8 +36,37 @@ pub(crate) fn timeout(headers: &HeaderMap) -> Option<Duration> {
     unit.checked_mul(count)
 }
 
+/// Whether a client may send a unary request again after it has expired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Retry {
+    Safe,
+    Unsafe,
+}
+
+impl Retry {
+    /// Classifies a request before its handler starts. One that has already expired never runs.
+    pub(crate) fn of(rpc: UnaryRpc, deadline: Deadline, env: &Env) -> Self {
+        if is_repeatable(rpc) || deadline.has_passed(env) { Self::Safe } else { Self::Unsafe }
+    }
+
+    /// Replaces the error of an expired write. The delay lets a client with an accurate clock report
+    /// its own deadline, which is the error that applications test for. Drop the handler first.
+    pub(crate) async fn report<T>(
+        self,
+        env: &Env,
+        result: Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let is_expired = result.as_ref().is_err_and(|it| it.0.code() == Code::DeadlineExceeded);
+        if self == Self::Safe || !is_expired {
+            return result;
+        }
+        env.sleep(CANCELLATION_GRACE).await;
+        Err(Refusal::TimedOut.into())
+    }
+}
+
 /// Whether an RPC is safe to repeat. A repeated `Lock` or `Campaign` replaces the abandoned attempt.
-pub(crate) fn is_repeatable(rpc: UnaryRpc) -> bool {
+fn is_repeatable(rpc: UnaryRpc) -> bool {
     matches!(
         rpc,
         UnaryRpc::Range
@@ -61,13 +91,6 @@ pub(crate) fn is_repeatable(rpc: UnaryRpc) -> bool {
             | UnaryRpc::HashKV
             | UnaryRpc::Status
     )
-}
-
-/// Returns the error for an expired write. The delay lets a client with an accurate clock report
-/// its own deadline, which is the error that applications test for.
-pub(crate) async fn unknown_outcome(env: &Env) -> Failure {
-    env.sleep(CANCELLATION_GRACE).await;
-    Refusal::TimedOut.into()
 }
 
 #[cfg(test)]

@@ -8,14 +8,14 @@ use std::{
 use ::http::{HeaderMap, StatusCode, Version, header::CONTENT_TYPE};
 use futures_util::FutureExt as _;
 use prost::Message;
-use tonic::{Code, Status};
+use tonic::Status;
 use tonic_health::pb::HealthCheckRequest;
 
 use crate::{
     api::{
         access::{self, Admitted, Caller, Guarded},
         auth, backup, cluster,
-        deadline::{self, Deadline},
+        deadline::{self, Deadline, Retry},
         downgrade, gzip,
         health::Health,
         http::{self, debug_vars, gateway, page},
@@ -60,8 +60,13 @@ pub(crate) async fn answer(
     let compresses = rpc.is_some() && gzip::is_requested(call.headers());
     let answer = match rpc {
         Some(rpc) => {
-            let caller = Caller::of(call.headers(), call.extensions().get(), true);
-            unary_until(deadline, service, &caller, share, rpc, Call::Http(call)).await
+            let retry = Retry::of(rpc, deadline, &service.env);
+            let result = {
+                let caller = Caller::of(call.headers(), call.extensions().get(), true);
+                let handler = pin!(unary(service, &caller, share, rpc, Call::Http(call)));
+                deadline.run(&service.env, handler).await
+            };
+            retry.report(&service.env, result).await
         }
         None => boxed(|| serve_other(service, share, call, deadline)).await,
     };
@@ -277,26 +282,6 @@ pub(crate) fn unary_rpc(path: &str) -> Result<UnaryRpc, Status> {
     UnaryRpc::from_path(path).ok_or_else(|| unknown_method(path))
 }
 
-/// Like [`unary`], but ends the RPC at `deadline`.
-pub(crate) async fn unary_until(
-    deadline: Deadline,
-    service: &Arc<Service>,
-    caller: &Caller,
-    share: &Arc<Share>,
-    rpc: UnaryRpc,
-    call: Call,
-) -> Result<Response, Failure> {
-    let is_retry_safe = deadline::is_repeatable(rpc) || deadline.has_passed(&service.env);
-    {
-        let handler = pin!(unary(service, caller, share, rpc, call));
-        match deadline.run(&service.env, handler).await {
-            Err(Failure(status)) if status.code() == Code::DeadlineExceeded && !is_retry_safe => {}
-            result => return result,
-        }
-    }
-    Err(deadline::unknown_outcome(&service.env).await)
-}
-
 /// Serves a unary RPC.
 #[expect(clippy::too_many_lines, reason = "one line per RPC")]
 pub(crate) async fn unary(
@@ -417,6 +402,8 @@ fn unknown_method(path: &str) -> Status {
 
 #[cfg(test)]
 mod tests {
+    use tonic::Code;
+
     use super::*;
 
     #[test]

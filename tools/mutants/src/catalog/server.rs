@@ -210,7 +210,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "invite a retry of an expired write (regression)",
         krate: "server",
-        patches: &[("unary_until", "deadline::is_repeatable(rpc)", "true")],
+        patches: &[("Retry::of", "is_repeatable(rpc)", "true")],
     },
     Mutant {
         name: "propose a write after its client's deadline (regression)",

@@ -257,15 +257,16 @@ async fn the_caller_explains_a_failure_after_the_first_byte() {
 async fn a_write_whose_response_expires_does_not_invite_a_retry() {
     let member = Member::start().await;
     let service = &member.server.service;
-    let deadline = Deadline::after(&service.env, Some(Duration::from_secs(1)));
-    let body = RequestBody::Complete(grpc::encode_response(&deletion("k")).unwrap());
-    let (rpc, call) = (UnaryRpc::DeleteRange, Call::Http(Box::new(http::Request::new(body))));
-    let response =
-        routes::unary_until(deadline, service, &Caller::default(), &member.poor, rpc, call).await;
-    deadline.expired(&service.env).await;
-    let status = match response {
-        Ok(response) => member.receive(&mut response.into_body()).await.unwrap_err(),
-        Err(failure) => failure.0, // it expired before the first byte
+    let call = http::Request::post("/etcdserverpb.KV/DeleteRange")
+        .version(http::Version::HTTP_2)
+        .header("content-type", "application/grpc")
+        .header("grpc-timeout", "1S")
+        .body(RequestBody::Complete(grpc::encode_response(&deletion("k")).unwrap()));
+    let response = routes::answer(service, &member.poor, Box::new(call.unwrap())).await;
+    Deadline::after(&service.env, Some(Duration::from_secs(1))).expired(&service.env).await;
+    let status = match Status::from_header_map(response.headers()) {
+        Some(status) => status, // it expired before the first byte
+        None => member.receive(&mut response.into_body()).await.unwrap_err(),
     };
     assert_eq!(status.code(), Code::Unavailable, "{status}");
 }
