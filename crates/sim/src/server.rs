@@ -193,8 +193,11 @@ fn overrun_minority(world: &World, nodes: &[NodeId]) -> Vec<NodeId> {
         let free = disk.capacity().saturating_sub(disk.used()) + largest_file(disk, "part");
         let applied = world.node(id).process.as_ref().map(Process::applied);
         let sends_too_much = |&peer: &NodeId| {
-            let purged = world.node(peer).process.as_ref().map(|it| it.purge_asked);
-            applied < purged && free < largest_file(world.disk(peer), "snap")
+            let Some(sender) = &world.node(peer).process else { return false };
+            // A snapshot that is sent from the store has no file.
+            let offered = sender.snapshots.newest().map_or(0, |info| info.bytes);
+            let bytes = offered.max(largest_file(world.disk(peer), "snap"));
+            applied < Some(sender.purge_asked) && free < bytes
         };
         is_overrun(world, id) || (applied.is_some() && nodes.iter().any(sends_too_much))
     };
