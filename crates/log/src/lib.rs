@@ -75,7 +75,7 @@ pub use force::{
 };
 pub use identity::{Identity, IdentityRequest};
 pub use log::{Log, LogOptions, OnDamage, Opened, SpareMaker};
-pub use peers::{KnownPeers, PeerError, StoreChanged};
+pub use peers::{KnownPeers, PeerError, StoreChanged, move_removed_peers};
 pub use reader::LogReader;
 pub use recover::{DamageReport, RecoveryReport, TornTail};
 pub use snapshot::{

@@ -10,7 +10,11 @@ use kontiki_raft::{Membership, NodeId, StoreId};
 
 use crate::{LogError, codec::put_u64};
 
-const MAGIC: [u8; 8] = *b"KTKPEERS";
+/// The number of removed peers that are remembered. Those with the lowest IDs are kept, because only
+/// an initial member can derive its ID from its settings.
+const REMOVED_MAX: usize = 256;
+
+type Stores = BTreeMap<NodeId, StoreId>;
 
 /// A durable record of the store ID that each peer first connected with.
 ///
@@ -20,7 +24,10 @@ const MAGIC: [u8; 8] = *b"KTKPEERS";
 pub struct KnownPeers {
     disk: Arc<dyn Disk>,
     file: SmallFile,
-    stores: BTreeMap<NodeId, StoreId>,
+    stores: Stores,
+    /// A separate file, because any entry in `file` means that the node is not the only member.
+    removed_file: SmallFile,
+    removed: Stores,
 }
 
 /// The error returned when a peer connects with a different data directory than before.
@@ -53,21 +60,17 @@ pub enum PeerError {
 }
 
 impl KnownPeers {
-    /// Loads the `peers` file in `dir`, or starts empty if the file does not exist.
+    /// Loads the `peers` and `removed-peers` files in `dir`. A missing file counts as empty.
     ///
     /// # Errors
     ///
-    /// Returns [`LogError::Damaged`] if the file is corrupt.
+    /// Returns [`LogError::Damaged`] if a file is corrupt.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, LogError> {
-        let file = SmallFile::new(dir.join("peers"), MAGIC);
-        let stores = match file.read(&*disk)? {
-            None => BTreeMap::new(),
-            Some(content) => decode(&content)
-                .ok_or_else(|| LogError::damaged(file.path(), 0, "invalid peers file"))?,
-        };
+        let [file, removed_file] = files(dir);
+        let (stores, removed) = (read(&*disk, &file)?, read(&*disk, &removed_file)?);
         // The previous process may have crashed before it synced the directory.
         disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;
-        Ok(Self { disk, file, stores })
+        Ok(Self { disk, file, stores, removed_file, removed })
     }
 
     /// Checks a peer's store ID against the recorded one. For a new peer, records the ID durably
@@ -93,17 +96,21 @@ impl KnownPeers {
 
     /// Updates the record from a committed `membership`. `own` is the ID of the local node.
     ///
-    /// Removed peers are dropped, because node IDs are never reused. Remaining peers are recorded
+    /// Removed peers move to [`removed_store`](Self::removed_store). Remaining peers are recorded
     /// with the store IDs in `membership`. The record never becomes empty while the node still has
     /// peers.
     ///
     /// # Errors
     ///
-    /// Fails if the file cannot be written. No peer is dropped in that case.
+    /// Fails if a file cannot be written. No peer is dropped in that case.
     #[doc(alias = "apply_membership")]
     pub fn follow(&mut self, own: NodeId, membership: &Membership) -> Result<(), LogError> {
-        let mut stores = self.stores.clone();
-        stores.retain(|&id, _| !membership.has_removed(id));
+        let (mut stores, mut removed) = (self.stores.clone(), self.removed.clone());
+        move_removed_peers(membership, &mut stores, &mut removed);
+        if removed != self.removed {
+            self.removed_file.replace(&*self.disk, &encode(&removed)).map_err(LogError::from)?;
+            self.removed = removed;
+        }
         for member in membership.members.iter().filter(|member| member.id != own) {
             if let Some(store) = member.store {
                 stores.entry(member.id).or_insert(store);
@@ -129,19 +136,52 @@ impl KnownPeers {
     pub fn store(&self, node: NodeId) -> Option<StoreId> {
         self.stores.get(&node).copied()
     }
+
+    /// Returns the store ID that a removed peer had. Only the 256 lowest node IDs are remembered.
+    ///
+    /// Initial members that lose their data after their removal bootstrap again under their old IDs.
+    /// They can then elect a leader, which the remaining members must not follow.
+    #[must_use]
+    pub fn removed_store(&self, node: NodeId) -> Option<StoreId> {
+        self.removed.get(&node).copied()
+    }
+}
+
+/// Moves the peers that `membership` has removed from `stores` to `removed`, which stays bounded.
+#[doc(hidden)] // shared with the in-memory record of `kontiki`
+pub fn move_removed_peers(membership: &Membership, stores: &mut Stores, removed: &mut Stores) {
+    removed.extend(stores.iter().filter(|&(&id, _)| membership.has_removed(id)));
+    stores.retain(|&id, _| !membership.has_removed(id));
+    while REMOVED_MAX < removed.len() {
+        removed.pop_last();
+    }
 }
 
 /// Durably removes the record of all peers.
 pub(crate) fn forget(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
-    let path = dir.join("peers");
-    match disk.remove(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        result => result.map_err(LogError::io("remove", &path))?,
+    for file in files(dir) {
+        match disk.remove(file.path()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => result.map_err(LogError::io("remove", file.path()))?,
+        }
     }
     disk.sync_dir(dir).map_err(LogError::io("sync", dir))
 }
 
-fn encode(stores: &BTreeMap<NodeId, StoreId>) -> Vec<u8> {
+/// The files of the current peers and of the removed ones.
+fn files(dir: &Path) -> [SmallFile; 2] {
+    [
+        SmallFile::new(dir.join("peers"), *b"KTKPEERS"),
+        SmallFile::new(dir.join("removed-peers"), *b"KTKRMVED"),
+    ]
+}
+
+fn read(disk: &dyn Disk, file: &SmallFile) -> Result<Stores, LogError> {
+    let content = file.read(disk)?.unwrap_or_default();
+    decode(&content).ok_or_else(|| LogError::damaged(file.path(), 0, "invalid peers file"))
+}
+
+fn encode(stores: &Stores) -> Vec<u8> {
     let mut buf = Vec::with_capacity(16 * stores.len());
     for (node, store) in stores {
         put_u64(&mut buf, node.get());
@@ -150,7 +190,7 @@ fn encode(stores: &BTreeMap<NodeId, StoreId>) -> Vec<u8> {
     buf
 }
 
-fn decode(content: &[u8]) -> Option<BTreeMap<NodeId, StoreId>> {
+fn decode(content: &[u8]) -> Option<Stores> {
     let mut reader = ByteReader::new(content);
     let mut stores = BTreeMap::new();
     while !reader.rest().is_empty() {

@@ -121,7 +121,7 @@ impl<S: StateMachine> Standalone<S> {
         });
         if let Some(status) = driver.measure(now, control.len(), append.len()) {
             self.measure_peers(&status);
-            self.forget_removed(&status);
+            self.update_known_peers(&status);
         }
         self.derive_lineage();
         match self.driver.next(waker) {
@@ -166,8 +166,8 @@ impl<S: StateMachine> Standalone<S> {
         }
     }
 
-    /// Drops the store IDs of members whose removal is committed.
-    fn forget_removed(&mut self, status: &Status) {
+    /// Updates the known peers from the membership, once it is committed.
+    fn update_known_peers(&mut self, status: &Status) {
         let at = status.membership_at;
         let is_settled = at.index <= status.commit_index && status.damaged.is_none();
         let is_busy = self.stores_write.as_ref().is_some_and(|task| !task.is_finished());

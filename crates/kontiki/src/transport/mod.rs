@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki_log::{KnownPeers, PeerError};
+use kontiki_log::{KnownPeers, PeerError, move_removed_peers};
 use kontiki_raft::{
     Body, Change, Entry, EntryId, Envelope, Extension, Membership, Message, NodeId, Proposal,
     Purpose, Session, SnapshotMeta, StoreId,
@@ -201,6 +201,7 @@ impl Local {
             None if membership.replicas().contains(&id) => {
                 return self.known_stores.check(id, store);
             }
+            None if membership.has_removed(id) => self.known_stores.of_removed(id),
             None => self.known_stores.known(id),
             bound => bound,
         };
@@ -237,7 +238,7 @@ pub struct KnownStores(Mutex<Registry>);
 #[derive(Debug)]
 enum Registry {
     File(KnownPeers),
-    Memory(BTreeMap<NodeId, StoreId>),
+    Memory { stores: BTreeMap<NodeId, StoreId>, removed: BTreeMap<NodeId, StoreId> },
 }
 
 /// The result of [`KnownStores::check`].
@@ -265,7 +266,7 @@ impl KnownStores {
     /// Creates an in-memory registry, for nodes without a data directory.
     #[must_use]
     pub fn in_memory() -> Self {
-        Self(Mutex::new(Registry::Memory(BTreeMap::new())))
+        Self(Mutex::new(Registry::Memory { stores: BTreeMap::new(), removed: BTreeMap::new() }))
     }
 
     /// Returns the store ID recorded for `id`, if any.
@@ -273,13 +274,21 @@ impl KnownStores {
     pub fn known(&self, id: NodeId) -> Option<StoreId> {
         match &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
             Registry::File(peers) => peers.store(id),
-            Registry::Memory(stores) => stores.get(&id).copied(),
+            Registry::Memory { stores, .. } => stores.get(&id).copied(),
         }
     }
 
-    /// Drops the peers removed by the committed `membership`. `own` is this node. May block on disk
-    /// I/O.
-    pub(crate) fn follow(&self, own: NodeId, membership: &Membership) {
+    /// Returns the store ID of a removed member, whether or not its removal has been recorded.
+    fn of_removed(&self, id: NodeId) -> Option<StoreId> {
+        match &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+            Registry::File(peers) => peers.store(id).or(peers.removed_store(id)),
+            Registry::Memory { stores, removed } => stores.get(&id).or(removed.get(&id)).copied(),
+        }
+    }
+
+    /// Records the removals of the committed `membership`. `own` is this node. May block on disk I/O.
+    #[doc(hidden)] // public for the simulator
+    pub fn follow(&self, own: NodeId, membership: &Membership) {
         match &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner) {
             Registry::File(peers) => {
                 if let Err(error) = peers.follow(own, membership) {
@@ -290,7 +299,7 @@ impl KnownStores {
                     );
                 }
             }
-            Registry::Memory(stores) => stores.retain(|&id, _| !membership.has_removed(id)),
+            Registry::Memory { stores, removed } => move_removed_peers(membership, stores, removed),
         }
     }
 
@@ -299,7 +308,7 @@ impl KnownStores {
     pub fn is_empty(&self) -> bool {
         match &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
             Registry::File(peers) => peers.is_empty(),
-            Registry::Memory(stores) => stores.is_empty(),
+            Registry::Memory { stores, .. } => stores.is_empty(),
         }
     }
 
@@ -322,7 +331,7 @@ impl KnownStores {
                     StoreCheck::Unrecorded
                 }
             },
-            Registry::Memory(stores) => match *stores.entry(id).or_insert(found) {
+            Registry::Memory { stores, .. } => match *stores.entry(id).or_insert(found) {
                 known if known == found => StoreCheck::Same,
                 known => StoreCheck::Changed { known },
             },

@@ -6,15 +6,15 @@ mod seeds;
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use kontiki::{
-    Builder, Bytes, Change, ChangeSet, Disk, ForceRequest, Raft, RealDisk, Typed,
-    force_single_member,
+    Builder, Bytes, Change, ChangeSet, Disk, Fault, ForceRequest, KnownPeers, Raft, RealDisk,
+    Typed, force_single_member,
     remote::{Client, Connection, Request, Response},
     with_causes,
 };
 use tokio::{sync::watch, time::timeout};
 
 use crate::{
-    common::{Cluster, WAIT_LIMIT, free_address, quick, small_log},
+    common::{Cluster, WAIT_LIMIT, eventually, free_address, leader, quick, small_log},
     session_upgrades::Sum,
 };
 
@@ -151,6 +151,40 @@ async fn a_wiped_founder_is_fenced_after_its_address_was_removed_and_added_again
     let wiped = founder(&cluster, 1).start().await.unwrap();
     let fault = timeout(WAIT_LIMIT, wiped.stopped()).await.expect("the founder keeps serving");
     assert!(fault.to_string().starts_with("this node is fenced"), "{fault}");
+}
+
+/// Together, they are a quorum of the initial membership. They could elect a leader that the
+/// remaining member follows.
+#[tokio::test]
+async fn removed_founders_that_return_without_data_are_rejected() {
+    let cluster = Cluster::new(3);
+    let mut nodes = start_all(&cluster).await;
+    let remaining = nodes.remove(leader(&nodes).await);
+    let own = remaining.identity().id.get();
+    let ids: Vec<_> = nodes.iter().map(|node| node.identity().id).collect();
+    for node in &nodes {
+        node.execute(1).await.unwrap();
+    }
+    for &id in &ids {
+        remaining.change_membership(ChangeSet::one(Change::Remove(id))).await.unwrap();
+    }
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+    eventually("the removals are recorded", || async {
+        KnownPeers::open(Arc::new(RealDisk), &cluster.data_dir(own)).ok()?.is_empty().then_some(())
+    })
+    .await;
+    remaining.shutdown().await.unwrap();
+    let remaining = founder(&cluster, own).start().await.unwrap();
+
+    for id in ids {
+        fs::remove_dir_all(cluster.data_dir(id.get())).unwrap();
+        let wiped = founder(&cluster, id.get()).start().await.unwrap();
+        let fault = timeout(WAIT_LIMIT, wiped.stopped()).await.expect("the founder is admitted");
+        assert!(matches!(fault, Fault::StoreChanged { .. }), "{fault:?}");
+    }
+    assert_eq!(remaining.execute(1).await.unwrap().0, 3);
 }
 
 #[tokio::test]

@@ -212,6 +212,21 @@ fn a_removed_peer_is_dropped() {
     membership.members.truncate(1);
     peers.follow(own, &membership).unwrap();
     assert!(open().is_empty());
+    assert_eq!(open().removed_store(NodeId(2)), Some(StoreId(22)));
+}
+
+#[test]
+fn only_the_removed_peers_with_the_lowest_ids_are_remembered() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || KnownPeers::open(Arc::new(RealDisk), dir.path()).unwrap();
+    let mut membership = Membership::of_voters((1..=300).map(|id| (NodeId(id), "a")));
+    membership.members.iter_mut().for_each(|it| it.store = Some(StoreId(it.id.get())));
+    for count in [300, 2, 1] {
+        membership.members.truncate(count);
+        open().follow(NodeId(1), &membership).unwrap();
+    }
+    let stores = [2, 257, 258].map(|id| open().removed_store(NodeId(id)));
+    assert_eq!(stores, [Some(StoreId(2)), Some(StoreId(257)), None]);
 }
 
 #[test]

@@ -88,7 +88,7 @@ impl World {
         self.after_in(pid, Duration::ZERO, move |world| world.tick(pid));
     }
 
-    /// Reconnects, saves the record, and lets a client write and use its session.
+    /// Reconnects, saves the record and the peers, and lets a client write and use its session.
     fn tick(&mut self, pid: Pid) {
         let delay = self.draws.millis(200..=800);
         self.after_in(pid, delay, move |world| world.tick(pid));
@@ -103,7 +103,11 @@ impl World {
             member.saved = member.record.clone();
         }
         let record = member.record.clone();
-        let has_leader = member.replica.status().soft_state.leader.is_some();
+        let status = member.replica.status();
+        if status.membership_at.index <= status.commit_index {
+            member.local.known_stores.follow(member.local.id, status.membership);
+        }
+        let has_leader = status.soft_state.leader.is_some();
         self.checker.use_sessions(&self.hosts[pid.host], &record, has_leader);
         self.record_address(pid.host);
         if has_leader && self.draws.percent(40) {

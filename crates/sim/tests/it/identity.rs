@@ -34,6 +34,14 @@ fn a_seed_determines_its_run() {
     assert_eq!(identity::run(7).unwrap(), identity::run(7).unwrap());
 }
 
+/// A founder is replaced, loses its disk again, and reaches no peer before it bootstraps.
+#[test]
+fn a_removed_founder_cannot_return_with_another_disk() {
+    for seed in [94, 137, 193, 477] {
+        identity::run(seed).unwrap_or_else(|failure| panic!("seed {seed}:\n{failure}"));
+    }
+}
+
 /// A learner's log is too short to list the leader, and its first attempt to dial the leader fails.
 #[test]
 fn a_learner_keeps_dialing_a_leader_that_is_missing_from_its_membership() {
