@@ -104,6 +104,8 @@ pub struct LogWorker<L> {
     reserve: Option<LogReserve>,
     /// The number of batches to write next, if the whole queue did not fit.
     part_count: Option<usize>,
+    /// The last purge whose failure was logged.
+    failed_purge: Option<EntryId>,
     has_failed: bool,
     /// The bytes written since log maintenance was last requested.
     bytes_since_maintenance: usize,
@@ -130,6 +132,7 @@ impl<L: LogWriter> LogWorker<L> {
             is_reported_full: false,
             reserve: None,
             part_count: None,
+            failed_purge: None,
             has_failed: false,
             bytes_since_maintenance: 0,
         }
@@ -340,14 +343,17 @@ impl<L: LogWriter> LogWorker<L> {
                 events.push(LogEvent::Purged { upto });
                 self.measure(false, events);
             }
-            // A later purge will cover these entries.
+            // No later purge is requested if the state machine needs this one's space to flush.
             Err(error) if is_no_space(&*error) => {
-                let error = crate::with_causes(&*error);
-                tracing::warn!(
-                    target: targets::LOG_WORKER,
-                    error,
-                    "cannot purge the log; will retry"
-                );
+                self.waiting.purge = Some(upto);
+                if self.failed_purge.replace(upto) != Some(upto) {
+                    let error = crate::with_causes(&*error);
+                    tracing::warn!(
+                        target: targets::LOG_WORKER,
+                        error,
+                        "cannot purge the log; will retry"
+                    );
+                }
             }
             Err(error) => return Err(Failed(None, error)),
         }

@@ -48,6 +48,9 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 /// A required purge uses a snapshot if a persistent state machine flushes nothing for this long.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// On a full disk, a state machine that flushes nothing for this long gets the space of the log.
+const FULL_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// A survey ends after this time even with a longer election timeout, because its callers time out.
 const SURVEY_TIME_MAX: Duration = Duration::from_secs(2);
 
@@ -460,6 +463,19 @@ impl<S: StateMachine, W> Node<S, W> {
         awaits_flush
     }
 
+    /// Purges the entries that no replica needs if the state machine has no space to flush. It cannot
+    /// free any space itself until it has flushed its deletions.
+    fn maybe_release_log(&mut self, now: Timestamp) {
+        if self.is_disk_full
+            && self.is_persistent()
+            && self.machine_durable < self.applied_index
+            && *self.unflushed_since.get_or_insert(now) + FULL_FLUSH_TIMEOUT <= now
+        {
+            let core = self.replica.core_mut();
+            core.request_purge(core.unneeded_index());
+        }
+    }
+
     /// Gives the driver access to quiescence and throttling, which need no request tracking.
     pub(crate) fn core_mut(&mut self) -> &mut RaftCore {
         self.is_poll_due = true;
@@ -774,6 +790,7 @@ impl<S: StateMachine, W> Node<S, W> {
             return actions.extend(self.fault.take().map(NodeAction::Stop));
         }
         self.maintain_sessions(now);
+        self.maybe_release_log(now);
         let mut pending = std::mem::take(&mut self.replica_actions);
         let is_canceled = |id| match self.waiters.get(id) {
             Some(Waiter::Driver(waiter)) => (self.is_canceled)(waiter),

@@ -461,6 +461,41 @@ fn a_repaired_loss_writes_no_corruption_marker() {
     }
 }
 
+/// A log whose first purge finds the disk full.
+#[derive(Debug, Default)]
+struct FullOnce {
+    has_space: bool,
+}
+
+impl LogWriter for FullOnce {
+    fn write(&mut self, _: &[WriteBatch]) -> Result<(), LogFailure> {
+        Ok(())
+    }
+
+    fn sync(&mut self) -> Result<(), LogFailure> {
+        Ok(())
+    }
+
+    fn purge(&mut self, upto: EntryId) -> Result<EntryId, LogFailure> {
+        if std::mem::replace(&mut self.has_space, true) {
+            return Ok(upto);
+        }
+        let (path, source) = ("wal".into(), std::io::Error::other("no space"));
+        Err(LogError::NoSpace { path, source }.into())
+    }
+}
+
+/// The core requests no further purge while the state machine waits for this one's space.
+#[test]
+fn a_purge_that_found_the_disk_full_is_repeated() {
+    let (mut worker, mut events) = (LogWorker::new(FullOnce::default()), Vec::new());
+    for job in [LogJob::Purge(EntryId::ZERO), LogJob::Write(writes(1).1.remove(0))] {
+        worker.add(job);
+        while worker.step(&mut events) != LogNext::Wait {}
+    }
+    assert!(events.iter().any(|event| matches!(event, LogEvent::Purged { .. })), "{events:?}");
+}
+
 /// Declares a log to be nonblocking.
 #[derive(Debug)]
 struct Nonblocking(Counts);
