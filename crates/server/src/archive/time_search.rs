@@ -99,11 +99,13 @@ impl Search {
 
     /// `assumed` is the lower bound for a label that has none.
     fn on_label(&mut self, mut label: Label, assumed: u64) {
+        // A crossing needs an undisputed time on both sides.
+        let is_guess = label.is_disputed() || self.previous.is_none();
+        if is_guess && 0 < self.here.time && (self.here.time..label.time).contains(&self.time) {
+            self.guesses.push(self.here);
+        }
         if label.is_disputed() {
             self.disputed_from.get_or_insert(self.here);
-            if 0 < self.here.time && (self.here.time..label.time).contains(&self.time) {
-                self.guesses.push(self.here);
-            }
             self.here.time = label.time;
             return;
         }
@@ -318,6 +320,18 @@ mod tests {
         assert_eq!(search(times, 120), Err(vec![2, 4]));
         assert_eq!(search(times, 135), Ok(5));
         assert_eq!(search("10? 20? 30?", 25), Err(vec![2]));
+    }
+
+    #[test]
+    fn every_time_of_a_range_has_a_candidate_whichever_times_are_disputed() {
+        assert_eq!(search("10? 20? 30", 25), Err(vec![2]));
+        for disputed in 0..16 {
+            let word = |at: usize| format!("{}0{}", at + 1, ["", "?"][disputed >> at & 1]);
+            let times = [0, 1, 2, 3].map(word).join(" ");
+            for second in 10..=40 {
+                assert_ne!(search(&times, second), Err(vec![]), "{second} in {times}");
+            }
+        }
     }
 
     #[test]
