@@ -367,7 +367,9 @@ impl Model {
             // Older feature levels only promise permission at some point during the request.
             self.check_authorized(id, rpc.committed)?;
         }
-        self.rpcs[id].took_effect = true;
+        // The lock and election services compare first, and try again if the key has changed.
+        let is_void = lost_race && changes.is_empty() && rpc.method != "Txn";
+        self.rpcs[id].took_effect |= !is_void;
         self.check_retry(id)
     }
 
