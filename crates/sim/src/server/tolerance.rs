@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{EntryId, Health, Index, Membership, NodeId, Tolerance};
+use kontiki::{EntryId, Health, Index, Membership, NodeId, Role, Tolerance};
 
 use super::{Coverage, coverage::Covered, member};
 use crate::{World, world::Checked};
@@ -116,6 +116,9 @@ impl ToleranceMonitor {
 
     fn is_healthy(&self, world: &World, membership: &Membership) -> bool {
         let required = self.commits.front().copied().unwrap_or_default();
+        // Until the followers reach a new leader's first entry, the commit index shows no lag.
+        let statuses = membership.voters().filter_map(|id| world.status(id));
+        let leader_term = statuses.filter(|it| it.role == Role::Leader).map(|it| it.term).max();
         let is_healthy = |id: NodeId| {
             let status = member::status(world, id);
             let reached = if world.is_witness(id) {
@@ -124,6 +127,7 @@ impl ToleranceMonitor {
                 status.applied_index
             };
             required <= reached
+                && leader_term <= Some(world.durable_last(id).term)
                 && status.membership == *membership
                 && !status.is_storage_full
                 && !world.is_damaged(id)
