@@ -1,6 +1,6 @@
 //! The simulated network. Each direction of a link has its own faults.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use kontiki::Lane;
 use kontiki_raft::{Message, NodeId, Purpose, Timestamp};
@@ -70,6 +70,8 @@ pub(crate) struct Network {
     pub(crate) queue_bytes_max: u64,
     /// By sender, then by receiver.
     links: Vec<Vec<Link>>,
+    /// The latest arrival time on each snapshot connection, by sender and connection number.
+    last_bulk: BTreeMap<(NodeId, u64), u64>,
     pub(crate) connections: Connections,
 }
 
@@ -88,7 +90,6 @@ struct Link {
     /// The total bytes sent.
     bytes: u64,
     bulk_sent: u64,
-    last_bulk: u64,
 }
 
 /// The largest packet that passes a link with a misconfigured MTU, slightly less than an Ethernet
@@ -115,6 +116,7 @@ impl Network {
             dice,
             queue_bytes_max,
             links: Vec::new(),
+            last_bulk: BTreeMap::new(),
             connections: Connections::default(),
         }
     }
@@ -230,6 +232,7 @@ impl Network {
         now: u64,
         from: NodeId,
         to: NodeId,
+        connection: u64,
         bytes: usize,
     ) -> Option<u64> {
         let (dice, key) = (self.dice, key(from, to) << 32);
@@ -243,8 +246,9 @@ impl Network {
             return None;
         }
         let at = left + dice.within(&delay, Stream::Delay, key, link.bulk_sent);
-        link.last_bulk = at.max(link.last_bulk + 1);
-        Some(link.last_bulk)
+        let last = self.last_bulk.entry((from, connection)).or_default();
+        *last = at.max(*last + 1);
+        Some(*last)
     }
 
     fn arrival(
@@ -354,6 +358,6 @@ mod tests {
         assert_eq!(network.send(0, A, B, &message(true), 1_500), Arrivals::None);
         assert_ne!(network.send(0, A, B, &message(true), 1_400), Arrivals::None);
         assert_ne!(network.send(0, B, A, &message(true), 1_500), Arrivals::None);
-        assert_eq!(network.send_bulk(0, A, B, 1_500), None);
+        assert_eq!(network.send_bulk(0, A, B, 1, 1_500), None);
     }
 }

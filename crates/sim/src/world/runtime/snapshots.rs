@@ -365,7 +365,7 @@ impl World {
             return false;
         }
         let bulk = Bulk { connection, what };
-        let Some(at) = self.network.send_bulk(self.now, id, to, bulk.byte_len()) else {
+        let Some(at) = self.network.send_bulk(self.now, id, to, connection, bulk.byte_len()) else {
             return false;
         };
         self.schedule(at, to, NodeEvent::Bulk { from: id, bulk: Box::new(bulk) });
