@@ -128,6 +128,12 @@ pub(super) fn outgrow_smallest(
             simulation.with_machine(smallest, Machine::is_out_of_memory)
         })?;
         world.run_for(rng.millis(50..=300))?;
+        // A blocked member is no copy of the data, so the third one must not depend on it.
+        expect(world, "a member with enough memory does not catch up", |world| {
+            let applied = world.status(lagging).map(|status| status.applied);
+            let mut others = world.node_ids().filter(|id| ![lagging, smallest].contains(id));
+            others.all(|id| applied <= world.status(id).map(|status| status.last.index))
+        })?;
         for id in (1..=MEMBERS).map(NodeId).filter(|id| *id != lagging) {
             world.cut(id, lagging);
             world.cut(lagging, id);
