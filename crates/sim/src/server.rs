@@ -115,6 +115,7 @@ pub(crate) fn play(
     let mut connected = play.inject_faults()?;
     if parameters.scarcity.is_some() {
         finish_load(&mut play.world, &simulation, &connected)?;
+        stop_full_removed(&mut play.world, &connected);
     } else if scenario.trial.has_drills() {
         drills::run(&mut play.world, &simulation)?;
         connected = play.world.choose_core(scenario.first, true);
@@ -185,24 +186,35 @@ fn finish_load(
     Ok(())
 }
 
-/// Returns the `nodes` that have no space to flush or to receive a snapshot that they need, if the
-/// others are a quorum.
+/// Stops the removed members that have no space for the entries or the snapshot with their removal.
+fn stop_full_removed(world: &mut World, nodes: &[NodeId]) {
+    for &id in nodes {
+        if world.is_unaware_of_removal(id) && lacks_space(world, id, nodes) {
+            world.stop(id);
+        }
+    }
+}
+
+/// Returns the `nodes` that lack space, if the others are a quorum.
 fn overrun_minority(world: &World, nodes: &[NodeId]) -> Vec<NodeId> {
-    let lacks_space = |&id: &NodeId| {
-        let disk = world.disk(id);
-        let free = disk.capacity().saturating_sub(disk.used()) + largest_file(disk, "part");
-        let applied = world.node(id).process.as_ref().map(Process::applied);
-        let sends_too_much = |&peer: &NodeId| {
-            let Some(sender) = &world.node(peer).process else { return false };
-            // A snapshot that is sent from the store has no file.
-            let offered = sender.snapshots.newest().map_or(0, |info| info.bytes);
-            let bytes = offered.max(largest_file(world.disk(peer), "snap"));
-            applied < Some(sender.purge_asked) && free < bytes
-        };
-        is_overrun(world, id) || (applied.is_some() && nodes.iter().any(sends_too_much))
-    };
-    let (overrun, others): (Vec<_>, Vec<_>) = nodes.iter().copied().partition(lacks_space);
+    let (overrun, others): (Vec<_>, Vec<_>) =
+        nodes.iter().partition(|&&id| lacks_space(world, id, nodes));
     if world.is_quorum(&others) { overrun } else { Vec::new() }
+}
+
+/// Whether a member has no space to flush, or to receive a snapshot that it needs from its `peers`.
+fn lacks_space(world: &World, id: NodeId, peers: &[NodeId]) -> bool {
+    let disk = world.disk(id);
+    let free = disk.capacity().saturating_sub(disk.used()) + largest_file(disk, "part");
+    let applied = world.node(id).process.as_ref().map(Process::applied);
+    let sends_too_much = |&peer: &NodeId| {
+        let Some(sender) = &world.node(peer).process else { return false };
+        // A snapshot that is sent from the store has no file.
+        let offered = sender.snapshots.newest().map_or(0, |info| info.bytes);
+        let bytes = offered.max(largest_file(world.disk(peer), "snap"));
+        applied < Some(sender.purge_asked) && free < bytes
+    };
+    is_overrun(world, id) || (applied.is_some() && peers.iter().any(sends_too_much))
 }
 
 /// Whether a member's store cannot flush for lack of space.
