@@ -247,7 +247,8 @@ impl<L: LogWriter> LogWorker<L> {
         if self.waiting.batches.is_empty() {
             self.set_full(false, events);
             self.is_probing = std::mem::take(&mut self.waiting.is_probe_due);
-            return Ok(if self.is_probing { LogNext::Sync } else { LogNext::Wait });
+            let idle = if self.waiting.purge.is_some() { LogNext::Retry } else { LogNext::Wait };
+            return Ok(if self.is_probing { LogNext::Sync } else { idle });
         }
         // The write examines the disk too, and the node measures how long it takes.
         if std::mem::take(&mut self.waiting.is_probe_due) {

@@ -489,10 +489,9 @@ impl LogWriter for FullOnce {
 #[test]
 fn a_purge_that_found_the_disk_full_is_repeated() {
     let (mut worker, mut events) = (LogWorker::new(FullOnce::default()), Vec::new());
-    for job in [LogJob::Purge(EntryId::ZERO), LogJob::Write(writes(1).1.remove(0))] {
-        worker.add(job);
-        while worker.step(&mut events) != LogNext::Wait {}
-    }
+    worker.add(LogJob::Purge(EntryId::ZERO));
+    assert_eq!(worker.step(&mut events), LogNext::Retry);
+    assert_eq!(worker.step(&mut events), LogNext::Wait);
     assert!(events.iter().any(|event| matches!(event, LogEvent::Purged { .. })), "{events:?}");
 }
 
