@@ -179,6 +179,9 @@ impl World {
             }
             Reply::Stranger => self.claim(pid, peer, address),
             Reply::StoreChanged => {
+                if self.consult(pid.host, |_, it| Some(it.trusts_rejection(peer))) == Some(false) {
+                    return;
+                }
                 if !self.maybe_fence(pid.host, self.consult(pid.host, Record::on_store_rejected)) {
                     self.note(pid.host, "wiped member stopped", "");
                     self.checker.on_fenced(&self.hosts[pid.host]);

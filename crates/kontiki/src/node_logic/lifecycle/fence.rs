@@ -44,6 +44,13 @@ impl<'a> Place<'a> {
         self.membership.member(self.id).map(|member| &*member.address)
     }
 
+    /// Returns whether the member must stop if `peer` rejects its store ID. The address of a removed
+    /// member may lead to any node.
+    #[must_use]
+    pub fn trusts_rejection(&self, peer: NodeId) -> bool {
+        !self.membership.has_removed(peer)
+    }
+
     /// Returns the recorded address, if the member is about to announce another one. It must probe
     /// that address first. A copy of a sole member cannot take anything over.
     #[must_use]

@@ -244,7 +244,10 @@ impl LaneTask {
     pub(super) async fn run(mut self) {
         loop {
             let started = Instant::now();
-            let end = match self.connect().await {
+            let connected = self.connect().await;
+            // Such a peer accepts every attempt and dials back, so the two would wake each other.
+            let is_foreign = matches!(connected, Err(HandshakeError::Lineage(_)));
+            let end = match connected {
                 Ok((reader, mut writer, received)) => {
                     let ended = listen(Arc::clone(&self.shared), self.peer, reader, received);
                     let end = self.run_connection(&mut writer, ended).await;
@@ -264,7 +267,7 @@ impl LaneTask {
                 self.outage.take_delay(Instant::now()).unwrap_or_else(|| self.backoff.next());
             tokio::select! {
                 () = sleep(pause) => {}
-                () = self.gauge.peer_is_up.notified() => {}
+                () = self.gauge.peer_is_up.notified(), if !is_foreign => {}
             }
         }
     }

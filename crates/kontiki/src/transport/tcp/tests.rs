@@ -14,6 +14,7 @@ use super::{handshake::HandshakeRequest, *};
 use crate::{
     Backlog, Bytes, Fault, KnownStores,
     codec::{self, frame},
+    node_logic::lifecycle::lineage::Lineage,
     transport::{InboxReceiver, Notice},
 };
 
@@ -322,6 +323,41 @@ async fn a_node_stops_if_a_peer_rejects_its_store_id() {
         _ => None,
     });
     assert_eq!(fault.await, (NodeId(2), known, found));
+}
+
+/// A node of an earlier cluster may respond at the address of a removed member.
+#[tokio::test]
+async fn only_a_peer_that_is_not_removed_can_stop_a_node() {
+    let mut subject = subject("127.0.0.1:1").await;
+    let remaining = Membership::of_voters([(NodeId(1), "127.0.0.1:1"), (NodeId(3), "127.0.0.1:1")]);
+    subject.links.set_members(&Arc::new(remaining));
+    let changed = Refusal::StoreChanged { id: NodeId(1), known: StoreId(5), found: StoreId(1001) };
+    for peer in [NodeId(2), NodeId(3)] {
+        subject.links.shared.on_rejected(peer, &changed);
+    }
+    let first = subject.notice(|notice| match notice {
+        Notice::Fault(Fault::StoreChanged { peer, .. }) => Some(peer),
+        _ => None,
+    });
+    assert_eq!(first.await, NodeId(3));
+}
+
+/// The two nodes would otherwise wake each other in a loop.
+#[tokio::test]
+async fn a_peer_of_another_lineage_does_not_end_the_backoff() {
+    let (peer, address) = Peer::new().await;
+    let subject = subject(&address).await;
+    subject.links.shared.learn(Lineage::of_welcome(Some(1))).unwrap();
+    let foreign =
+        handshake::Welcome { store: StoreId(1002), level: handshake::LEVEL, lineage: Some(2) };
+    let began = tokio::time::Instant::now();
+    for _ in 0..5 {
+        let (mut stream, _) = peer.accept(Lane::Control, &handshake::Reply::Welcome(foreign)).await;
+        assert!(is_closed(&mut stream).await);
+        subject.links.shared.table().wake_lanes(NodeId(2));
+    }
+    // A slow machine only increases this time.
+    assert!(Duration::from_millis(25 + 50 + 100 + 200) <= began.elapsed());
 }
 
 /// Nothing is sent to a wiped peer either, because it would receive a log that it has already lost

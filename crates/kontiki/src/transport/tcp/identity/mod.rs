@@ -173,8 +173,9 @@ impl Shared {
 
     /// Acts on a rejection that concerns this node's own identity.
     pub(super) fn on_rejected(self: &Arc<Self>, peer: NodeId, refusal: &Refusal) {
+        let is_trusted = self.consult(|_, place| place.trusts_rejection(peer));
         match *refusal {
-            Refusal::StoreChanged { id, known, found } if id == self.local.id => {
+            Refusal::StoreChanged { id, known, found } if id == self.local.id && is_trusted => {
                 match self.consult(Record::on_store_rejected) {
                     Some(cause) => self.fence(cause),
                     None => self.inbox.refused(Fault::StoreChanged { peer, known, ours: found }),
