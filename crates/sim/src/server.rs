@@ -115,7 +115,7 @@ pub(crate) fn play(
     let mut connected = play.inject_faults()?;
     if parameters.scarcity.is_some() {
         finish_load(&mut play.world, &simulation, &connected)?;
-        stop_full_removed(&mut play.world, &connected);
+        stop_full_removed(&mut play.world, &connected)?;
     } else if scenario.trial.has_drills() {
         drills::run(&mut play.world, &simulation)?;
         connected = play.world.choose_core(scenario.first, true);
@@ -187,12 +187,15 @@ fn finish_load(
 }
 
 /// Stops the removed members that have no space for the entries or the snapshot with their removal.
-fn stop_full_removed(world: &mut World, nodes: &[NodeId]) {
+fn stop_full_removed(world: &mut World, nodes: &[NodeId]) -> Result<(), Failure> {
     for &id in nodes {
-        if world.is_unaware_of_removal(id) && lacks_space(world, id, nodes) {
+        let is_stuck =
+            |world: &World| world.is_unaware_of_removal(id) && lacks_space(world, id, nodes);
+        if is_stuck(world) && !world.run_until(STUCK_TIMEOUT, |world| !is_stuck(world))? {
             world.stop(id);
         }
     }
+    Ok(())
 }
 
 /// Returns the `nodes` that lack space, if the others are a quorum.
