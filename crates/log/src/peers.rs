@@ -64,10 +64,10 @@ impl KnownPeers {
     ///
     /// # Errors
     ///
-    /// Returns [`LogError::Damaged`] if a file is corrupt.
+    /// Returns [`LogError::Damaged`] if `peers` is corrupt, and [`LogError::Io`] if `removed-peers` is.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, LogError> {
         let [file, removed_file] = files(dir);
-        let (stores, removed) = (read(&*disk, &file)?, read(&*disk, &removed_file)?);
+        let (stores, removed) = (read(&*disk, &file)?, read_removed(&*disk, &removed_file)?);
         // The previous process may have crashed before it synced the directory.
         disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;
         Ok(Self { disk, file, stores, removed_file, removed })
@@ -179,6 +179,21 @@ fn files(dir: &Path) -> [SmallFile; 2] {
 fn read(disk: &dyn Disk, file: &SmallFile) -> Result<Stores, LogError> {
     let content = file.read(disk)?.unwrap_or_default();
     decode(&content).ok_or_else(|| LogError::damaged(file.path(), 0, "invalid peers file"))
+}
+
+/// Unlike other corruption, that of this file is no reason to replace the member.
+fn read_removed(disk: &dyn Disk, file: &SmallFile) -> Result<Stores, LogError> {
+    match read(disk, file) {
+        Err(LogError::Damaged { .. }) => {
+            let advice = "it is corrupt; check the disk and delete this file, which only serves to \
+                          recognize removed members";
+            Err(LogError::io("read", file.path())(io::Error::new(
+                io::ErrorKind::InvalidData,
+                advice,
+            )))
+        }
+        result => result,
+    }
 }
 
 fn encode(stores: &Stores) -> Vec<u8> {

@@ -216,6 +216,14 @@ fn a_removed_peer_is_dropped() {
 }
 
 #[test]
+fn a_corrupt_record_of_removed_peers_does_not_require_a_new_member() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("removed-peers"), "corrupt").unwrap();
+    let error = KnownPeers::open(Arc::new(RealDisk), dir.path()).unwrap_err().to_string();
+    assert!(error.contains("removed-peers") && error.contains("delete this file"), "{error}");
+}
+
+#[test]
 fn only_the_removed_peers_with_the_lowest_ids_are_remembered() {
     let dir = tempfile::tempdir().unwrap();
     let open = || KnownPeers::open(Arc::new(RealDisk), dir.path()).unwrap();
