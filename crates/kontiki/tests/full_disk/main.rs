@@ -14,7 +14,7 @@ use std::{
     env,
     error::Error,
     fs::File,
-    io::{self, Write},
+    io,
     net::TcpListener,
     path::Path,
     process::Command,
@@ -238,7 +238,7 @@ fn main() -> Result<()> {
         println!("seed {seed}: {plan:?}");
         match run(&plan) {
             Ok(deleted) => {
-                println!("  recovered by deleting {deleted} groups; {:.0?}", began.elapsed())
+                println!("  recovered by deleting {deleted} groups; {:.0?}", began.elapsed());
             }
             Err(error) => {
                 failures += 1;
