@@ -30,7 +30,9 @@ fn a_slow_request_logs_its_latency_breakdown() {
         servers.set_flag("--election-timeout=5000");
         servers.start_all().await;
         let leader = servers.leader().await;
-        disks.iter().for_each(FailingDisk::slow_down);
+        // Two followers could commit the write without waiting for the leader's disk.
+        servers.stop((leader + 1) % 3).await;
+        disks[leader].slow_down();
         let mut client = servers.client(leader).await;
         client.put("config/a", "a secret", None).await.unwrap();
         disks.iter().for_each(FailingDisk::heal);
