@@ -178,6 +178,12 @@ impl RaftCore {
         self.node.reports.note_change();
     }
 
+    /// Returns the value of [`set_state_corrupt`](Self::set_state_corrupt).
+    #[must_use]
+    pub fn is_state_corrupt(&self) -> bool {
+        self.node.reports.is_state_corrupt
+    }
+
     /// Returns `true` once whenever the log's disk has been idle for a while. The driver should then
     /// make a harmless durable write, and pass [`Input::DiskProbed`](crate::Input::DiskProbed) when
     /// it completes. Otherwise, a disk that hangs goes unnoticed until it is needed.

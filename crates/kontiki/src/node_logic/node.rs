@@ -165,7 +165,7 @@ pub struct Node<S: StateMachine, W> {
     machine_durable: Index,
     /// The state machine will never need the entries up to this index again.
     abandoned: Index,
-    /// Since when a required purge has waited for that index to advance.
+    /// Since when a required purge or a full disk has waited for `machine_durable` to advance.
     unflushed_since: Option<Timestamp>,
     /// Whether the driver has reported a full disk.
     is_disk_full: bool,
@@ -468,6 +468,8 @@ impl<S: StateMachine, W> Node<S, W> {
     fn maybe_release_log(&mut self, now: Timestamp) {
         if self.is_disk_full
             && self.is_persistent()
+            // An unusable state never flushes, and may be rebuilt from the log.
+            && !self.replica.core().is_state_corrupt()
             && self.machine_durable < self.applied_index
             && *self.unflushed_since.get_or_insert(now) + FULL_FLUSH_TIMEOUT <= now
         {
