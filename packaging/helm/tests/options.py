@@ -1,6 +1,7 @@
 """Tests of optional settings: security as an upgrade, a single member, and extra variables and volumes."""
 
 import contextlib
+import json
 import socket
 import ssl
 import subprocess
@@ -177,5 +178,7 @@ def extras(kubelet: Kubelet) -> None:
     with (WORK / "streamed.db").open("wb") as file:
         subprocess.run(server.exec_command(["kontiki", "snapshot", "save", "-"]), env=server.env, stdout=file, check=True)
     files = (WORK / "streamed.db", release.pod(0).volumes["tmp"] / "backup.db")
-    assert len({run(KONTIKI, "snapshot", "status", file) for file in files}) == 1
+    # The hashes can differ, because the archive replicates the time of a write shortly after it.
+    statuses = [json.loads(run(KONTIKI, "snapshot", "status", "--write-out=json", file)) for file in files]
+    assert len({(status["revision"], status["totalKey"]) for status in statuses}) == 1, statuses
     release.uninstall()
