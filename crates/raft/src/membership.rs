@@ -198,18 +198,30 @@ impl Membership {
     /// acknowledged rounds, it is the latest time at which a quorum confirmed the leader. A joint
     /// membership yields the minimum over both voter sets.
     pub fn quorum_value<T: Ord + Default>(&self, mut value: impl FnMut(NodeId) -> T) -> T {
-        self.halves()
-            .map(|voters| {
-                let mut values: Vec<T> = voters.iter().map(|&voter| value(voter)).collect();
-                // Sort on every call. Reusing the order from an earlier step caused a safety bug in
-                // another library (pitfall B3).
-                values.sort_unstable();
-                // Of n values in ascending order, the one at (n - 1) / 2 and all after it
-                // are a majority.
-                let at = values.len().saturating_sub(1) / 2;
-                values.into_iter().nth(at).unwrap_or_default()
-            })
-            .min()
-            .unwrap_or_default()
+        let incoming = majority_value(self.voters().map(&mut value));
+        if !self.is_joint() {
+            return incoming;
+        }
+        incoming.min(majority_value(self.outgoing.iter().copied().map(value)))
     }
+}
+
+/// Returns the largest value that a majority of `all` has reached. A leader calls this several times
+/// per write, so it does not allocate for clusters of the usual sizes.
+fn majority_value<T: Ord + Default>(mut all: impl Iterator<Item = T>) -> T {
+    let (mut inline, mut len) = (<[T; 5]>::default(), 0);
+    for (slot, value) in inline.iter_mut().zip(&mut all) {
+        *slot = value;
+        len += 1;
+    }
+    let values = match all.next() {
+        None => &mut inline[..len],
+        Some(next) => &mut inline.into_iter().chain([next]).chain(all).collect::<Vec<T>>()[..],
+    };
+    // Sort on every call. Reusing the order from an earlier step caused a safety bug in another
+    // library (pitfall B3).
+    values.sort_unstable();
+    // Of n values in ascending order, the one at (n - 1) / 2 and all after it are a majority.
+    let at = values.len().saturating_sub(1) / 2;
+    values.get_mut(at).map(std::mem::take).unwrap_or_default()
 }

@@ -349,7 +349,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "commit on half of an even number of voters (pitfall B3)",
         krate: "raft",
         patches: &[(
-            "quorum_value",
+            "majority_value",
             "let at = values.len().saturating_sub(1) / 2;",
             "let at = values.len() / 2;",
         )],
@@ -357,7 +357,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "do not sort before taking the median (openraft #1802, pitfall B3)",
         krate: "raft",
-        patches: &[("quorum_value", "values.sort_unstable();", "values.rotate_left(0);")],
+        patches: &[("majority_value", "values.sort_unstable();", "values.rotate_left(0);")],
     },
     Mutant {
         name: "serve a read without a heartbeat round (pitfall R12)",

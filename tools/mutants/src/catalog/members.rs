@@ -6,11 +6,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "commit with one half of a joint membership (§6)",
         krate: "raft",
-        patches: &[(
-            "quorum_value",
-            "values.into_iter().nth(at).unwrap_or_default() }) .min()",
-            "values.into_iter().nth(at).unwrap_or_default() }) .max()",
-        )],
+        patches: &[("quorum_value", "incoming.min(", "incoming.max(")],
     },
     Mutant {
         name: "elect with one half of a joint membership (§6)",
