@@ -5,7 +5,7 @@
 use std::{
     collections::BTreeMap,
     mem,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
@@ -133,7 +133,7 @@ impl Window {
             }
         }
         if let Some(client) = notes.client {
-            self.clients.add(host(client).as_bytes(), method, load);
+            self.clients.add(&host(client), method, load);
         }
         if let Some(user) = &notes.user {
             self.users.add(user.as_bytes(), method, load);
@@ -150,8 +150,19 @@ impl Window {
 }
 
 /// Identifies a client by IP address, because each connection has a different port.
-fn host(client: SocketAddr) -> String {
-    client.ip().to_canonical().to_string()
+fn host(client: SocketAddr) -> [u8; 16] {
+    match client.ip() {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
+        IpAddr::V6(ip) => ip.octets(),
+    }
+}
+
+/// Converts a tracked name for a report. Formatting an address is too slow for each request.
+fn reported_name(kind: TopKind, name: &[u8]) -> Vec<u8> {
+    match (kind, <[u8; 16]>::try_from(name)) {
+        (TopKind::Client, Ok(host)) => IpAddr::from(host).to_canonical().to_string().into_bytes(),
+        _ => name.to_vec(),
+    }
 }
 
 /// The end offset of a key's prefix at each depth. The separator is `/`, falling back to `:` and
@@ -186,7 +197,7 @@ impl Top {
             for kind in [TopKind::Prefix, TopKind::Client, TopKind::User] {
                 for (name, hitter) in window.sketch(kind, depth).all() {
                     for (method, load) in &hitter.by_method {
-                        let name = (kind as i32, name.to_vec(), *method);
+                        let name = (kind as i32, reported_name(kind, name), *method);
                         entries.entry(name).or_default().add(*load);
                     }
                 }
@@ -233,6 +244,18 @@ mod tests {
         assert_eq!(parts("0017"), ["0017"; 3]);
         assert_eq!(parts("/"), ["/"; 3]);
         assert_eq!(parts(""), [""; 3]);
+    }
+
+    #[test]
+    fn clients_are_reported_by_ip_address() {
+        let (top, now) = (Top::new(), Instant::now());
+        for client in ["192.0.2.1:1", "[::ffff:192.0.2.1]:2", "[::1]:3"] {
+            let notes = Notes { client: client.parse().ok(), ..Notes::default() };
+            top.note("Put", &notes, (now, now));
+        }
+        let entries = top.report(0).entries.into_iter();
+        let clients: Vec<_> = entries.map(|entry| (entry.name, entry.requests)).collect();
+        assert_eq!(clients, [(Bytes::from("192.0.2.1"), 2), (Bytes::from("::1"), 1)]);
     }
 
     #[test]
