@@ -380,6 +380,7 @@ impl<'a> Input<'a> {
         Ok([byte & 1 != 0, byte & 2 != 0, byte & 4 != 0])
     }
 
+    #[inline]
     fn varint(&mut self) -> Result<u64, DecodeError> {
         varint::decode(&mut self.reader)
     }
@@ -395,13 +396,13 @@ impl<'a> Input<'a> {
         Ok(self.shared.map_or_else(|| Bytes::copy_from_slice(bytes), |all| all.slice_ref(bytes)))
     }
 
-    /// Decodes a list. The count is untrusted, so it is not used to preallocate.
+    /// Decodes a list. The count is untrusted, so at most four items are preallocated.
     fn list<T>(
         &mut self,
         mut item: impl FnMut(&mut Self) -> Result<T, DecodeError>,
     ) -> Result<Vec<T>, DecodeError> {
         let count = self.varint()?;
-        let mut items = Vec::new();
+        let mut items = Vec::with_capacity(usize::try_from(count.min(4)).unwrap_or_default());
         for _ in 0..count {
             items.push(item(self)?);
         }

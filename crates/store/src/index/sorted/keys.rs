@@ -252,7 +252,11 @@ impl<'a> KeyRef<'a> {
                 // A copy of a fixed size is faster.
                 scratch.extend_from_slice(&slot.0.to_be_bytes());
                 scratch.truncate(packed.prefix_len + slot.head_len());
-                scratch.extend_from_slice(packed.rest(self.at));
+                // Most keys end within their head, and even an empty copy costs a call.
+                let rest = packed.rest(self.at);
+                if !rest.is_empty() {
+                    scratch.extend_from_slice(rest);
+                }
                 scratch
             }
             Keys::Separate(keys) => &keys[self.at],
