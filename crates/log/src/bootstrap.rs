@@ -46,7 +46,8 @@ pub fn is_unused_dir(disk: &dyn Disk, dir: &Path) -> Result<bool, LogError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         names => names.map_err(LogError::io("list", dir)),
     };
-    let own = [identity::file(dir).path().to_owned(), dir.join("peers")];
+    let [peers, removed_peers] = crate::peers::files(dir);
+    let own = [identity::file(dir), peers, removed_peers].map(|file| file.path().to_owned());
     let has_own = list(dir)?.iter().any(|name| own.contains(&dir.join(name)));
     Ok(!has_own && list(&dir.join("wal"))?.is_empty() && list(&dir.join("snapshot"))?.is_empty())
 }

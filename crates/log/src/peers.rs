@@ -169,7 +169,7 @@ pub(crate) fn forget(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
 }
 
 /// The files of the current peers and of the removed ones.
-fn files(dir: &Path) -> [SmallFile; 2] {
+pub(crate) fn files(dir: &Path) -> [SmallFile; 2] {
     [
         SmallFile::new(dir.join("peers"), *b"KTKPEERS"),
         SmallFile::new(dir.join("removed-peers"), *b"KTKRMVED"),

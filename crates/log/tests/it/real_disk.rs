@@ -216,6 +216,16 @@ fn a_removed_peer_is_dropped() {
 }
 
 #[test]
+fn a_directory_with_any_file_of_a_node_is_in_use() {
+    for name in ["identity", "peers", "removed-peers", "application"] {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(name), "").unwrap();
+        let is_unused = kontiki_log::is_unused_dir(&RealDisk, dir.path()).unwrap();
+        assert_eq!(is_unused, name == "application", "{name}");
+    }
+}
+
+#[test]
 fn a_corrupt_record_of_removed_peers_does_not_require_a_new_member() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("removed-peers"), "corrupt").unwrap();
