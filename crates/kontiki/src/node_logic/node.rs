@@ -743,17 +743,25 @@ impl<S: StateMachine, W> Node<S, W> {
 
     /// The start of the log moves with a purge, and also with the installation of a snapshot.
     fn maybe_remove_stale_snapshots(&mut self) {
-        let Some(removed) = self.stale_removed_upto else { return };
+        let is_blocked = self.is_disk_full
+            && self.scheduler.is_in_memory()
+            && self.scheduler.lacks_space_for(self.applied_index);
+        let Some(removed) = self.stale_removed_upto.or(is_blocked.then_some(Index::ZERO)) else {
+            return;
+        };
         self.scheduler.take_received();
         let last = self.scheduler.durable_index();
         // Usually only the newest snapshot is left, and no status is needed.
         if last <= removed.next() || 1 < Arc::strong_count(&self.snapshot_holds) {
             return;
         }
-        let log_start = self.status().log_start.index;
+        let Status { log_start: EntryId { index: log_start, .. }, durable_index, .. } =
+            self.status();
+        // Recovery must be able to continue from the newest snapshot.
+        let needs_space = is_blocked && last <= durable_index && !self.scheduler.has_unsettled();
         // Until a received snapshot is restored, a crash may bring back the previous log.
         if log_start <= self.applied_index
-            && let Some(upto) = (retention::Newest { last, log_start }).stale()
+            && let Some(upto) = (retention::Newest { last, log_start }).stale(needs_space)
             && removed < upto
         {
             self.stale_removed_upto = Some(upto);

@@ -1,7 +1,7 @@
 //! Tests a complete node step by step, without threads or clocks. Its disk completes writes
 //! immediately.
 
-use std::{sync::Arc, sync::mpsc, time::Duration};
+use std::{io::ErrorKind, sync::Arc, sync::mpsc, time::Duration};
 
 use kontiki::{
     Answer, Config, EntryId, Event, Index, Membership, NodeId, ReadError, ReadMode, Recovered,
@@ -151,4 +151,31 @@ fn a_received_snapshot_is_reused_once_the_log_reaches_it() {
             if *made == meta)
     };
     assert!(single.poll().iter().any(is_it), "no new snapshot is created");
+}
+
+/// The log still continues from the older snapshot, but the next one needs its space.
+#[test]
+fn a_full_disk_gives_up_the_fallback_snapshot_if_the_next_does_not_fit() {
+    let mut single = SingleNode::new();
+    let mut snapshot = |is_full: bool, fits: bool| {
+        single.node.on_log(single.now, LogEvent::Space { is_full: false });
+        single.propose();
+        single.poll();
+        let status = single.node.status();
+        let (last, membership) = (status.last, Arc::new(status.membership.clone()));
+        single.apply(last.index, Vec::new());
+        single.node.save("operator");
+        single.node.on_log(single.now, LogEvent::Space { is_full });
+        let written = fits.then_some(SnapshotMeta { last, membership });
+        single.node.on_snapshot(single.now, written.ok_or(ErrorKind::StorageFull.into()));
+        let removed = single.poll().into_iter().find_map(|action| match action {
+            NodeAction::RemoveSnapshots(upto) => Some(upto),
+            _ => None,
+        });
+        (last.index, removed)
+    };
+    let (fallback, _) = snapshot(false, true);
+    assert_eq!(snapshot(true, true), (fallback.next(), None));
+    assert_eq!(snapshot(false, false).1, None);
+    assert_eq!(snapshot(true, false).1, Some(fallback));
 }

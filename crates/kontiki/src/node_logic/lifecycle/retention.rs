@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | a persistent state machine has made its contents durable | `Newest::superseded`, and [`is_superseded_at_startup`] |
 //! | the log no longer continues from it, and it is not the newest | `Newest::stale` |
+//! | it is not the newest, the disk is full, and the next one does not fit | `Newest::stale` |
 //! | the node has diverged | [`remove_snapshots`] |
 //!
 //! Two rules are part of the files' own consistency. [`Snapshots`] never keeps more than one
@@ -34,8 +35,11 @@ impl Newest {
 
     /// Returns the index up to which snapshots are useless as a fallback, because the log does not
     /// continue from them. The newest one is excluded: a follower may be waiting for it.
-    pub(crate) fn stale(self) -> Option<Index> {
-        let kept = self.last.min(self.log_start);
+    ///
+    /// With `needs_space`, a usable fallback is included. A purge removes only whole segments, so it
+    /// may never pass that snapshot.
+    pub(crate) fn stale(self, needs_space: bool) -> Option<Index> {
+        let kept = if needs_space { self.last } else { self.last.min(self.log_start) };
         (Index(1) < kept).then(|| kept.prev())
     }
 }
