@@ -46,7 +46,7 @@ pub enum Pool {
     Apply,
     /// The same for a state machine that has been slow. It gets at most half of the apply threads.
     Slow,
-    /// The capture or the write of a snapshot.
+    /// The capture, write or verification of a snapshot.
     Snapshot,
     /// The restore of a received snapshot.
     Restore,

@@ -33,7 +33,7 @@ use crate::{
     },
     node_logic::{
         Allowance, Applier, ApplyEvent, ApplyJob, LogEvent, LogJob, PurgeUrgency, StoredRead,
-        remove_snapshots, remove_snapshots_upto,
+        remove_fallback, remove_snapshots, remove_snapshots_upto,
     },
     runtime::{
         driver::{Driver, Resources, Waiter, WorkerEvent},
@@ -533,6 +533,11 @@ impl<S: StateMachine> Resources<S> for Shared<'_, S> {
     fn remove_snapshots(&mut self, upto: Index) {
         let remove = self.files.job(move |files| remove_snapshots_upto(files.snapshots(), upto));
         self.outputs.jobs.push((Pool::Io, remove));
+    }
+
+    fn remove_fallback(&mut self, newest: Index) {
+        let remove = self.files.job(move |files| remove_fallback(files.snapshots(), newest));
+        self.outputs.jobs.push((Pool::Snapshot, remove));
     }
 
     fn send_hashes(&mut self, hashes: Vec<AppliedHash>) {

@@ -33,7 +33,7 @@ pub(crate) use allowance::Allowance;
 pub use apply::{Applier, ApplierParts, ApplyEvent, ApplyJob, Position, ReadFn, WatchFn};
 pub use comparison::{Comparison, Finding};
 pub use lifecycle::{
-    retention::{remove_snapshots, remove_snapshots_upto},
+    retention::{remove_fallback, remove_snapshots, remove_snapshots_upto},
     space::{SpaceSource, SpaceSources},
 };
 pub use log_reserve::SpacePressure;

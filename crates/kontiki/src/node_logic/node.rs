@@ -74,6 +74,7 @@ pub enum NodeAction<S: StateMachine, W> {
     },
     SettleSnapshots(Index),
     RemoveSnapshots(Index),
+    RemoveFallback(Index),
     TellHashes(Vec<AppliedHash>),
     /// Report a peer that lacks support with [`Node::on_extension_unsupported`].
     SendExtension(NodeId, Extension),
@@ -687,6 +688,7 @@ impl<S: StateMachine, W> Node<S, W> {
     /// Handles the result of writing a snapshot.
     pub fn on_snapshot(&mut self, now: Timestamp, result: io::Result<SnapshotMeta>) {
         self.scheduler.on_written(now, result);
+        self.maybe_remove_fallback();
         self.report_space(now);
         self.report_applied(now);
     }
@@ -743,29 +745,37 @@ impl<S: StateMachine, W> Node<S, W> {
 
     /// The start of the log moves with a purge, and also with the installation of a snapshot.
     fn maybe_remove_stale_snapshots(&mut self) {
-        let is_blocked = self.is_disk_full
-            && self.scheduler.is_in_memory()
-            && self.scheduler.lacks_space_for(self.applied_index);
-        let Some(removed) = self.stale_removed_upto.or(is_blocked.then_some(Index::ZERO)) else {
-            return;
-        };
+        let Some(removed) = self.stale_removed_upto else { return };
         self.scheduler.take_received();
         let last = self.scheduler.durable_index();
         // Usually only the newest snapshot is left, and no status is needed.
         if last <= removed.next() || 1 < Arc::strong_count(&self.snapshot_holds) {
             return;
         }
-        let Status { log_start: EntryId { index: log_start, .. }, durable_index, .. } =
-            self.status();
-        // Recovery must be able to continue from the newest snapshot.
-        let needs_space = is_blocked && last <= durable_index && !self.scheduler.has_unsettled();
+        let log_start = self.status().log_start.index;
         // Until a received snapshot is restored, a crash may bring back the previous log.
         if log_start <= self.applied_index
-            && let Some(upto) = (retention::Newest { last, log_start }).stale(needs_space)
+            && let Some(upto) = (retention::Newest { last, log_start }).stale()
             && removed < upto
         {
             self.stale_removed_upto = Some(upto);
             self.actions.push(NodeAction::RemoveSnapshots(upto));
+        }
+    }
+
+    /// Frees the fallback snapshot if the next one did not fit on a full disk. A purge removes only
+    /// whole segments, so it may never make that snapshot stale.
+    fn maybe_remove_fallback(&mut self) {
+        let newest = self.scheduler.durable_index();
+        if self.is_disk_full
+            && self.scheduler.is_in_memory()
+            && self.scheduler.lacks_space_for(self.applied_index)
+            && Arc::strong_count(&self.snapshot_holds) == 1
+            // Recovery must be able to continue from the newest snapshot.
+            && newest <= self.status().durable_index
+            && !self.scheduler.has_unsettled()
+        {
+            self.actions.push(NodeAction::RemoveFallback(newest));
         }
     }
 

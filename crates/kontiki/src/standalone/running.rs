@@ -16,7 +16,9 @@ use super::{
 };
 use crate::{
     AppliedHash, Clock, Fault, Inbox, KnownStores, Links, SnapshotTransfer, StateMachine, Status,
-    node_logic::{ApplyJob, LogJob, StoredRead, remove_snapshots, remove_snapshots_upto},
+    node_logic::{
+        ApplyJob, LogJob, StoredRead, remove_fallback, remove_snapshots, remove_snapshots_upto,
+    },
     runtime::{
         driver::{Driver, Resources, TURN_MAX, WorkerEvent},
         event_loop::{self, Next, Runnable},
@@ -219,6 +221,15 @@ fn drain<S: StateMachine, T>(
     std::iter::from_fn(next).take(count.min(TURN_MAX)).for_each(|item| handle(driver, now, item));
 }
 
+impl<S: StateMachine> Dedicated<S> {
+    fn spawn_removal(&mut self, remove: impl FnOnce(&Snapshots) + Send + 'static) {
+        if let Some(files) = self.snapshots.clone() {
+            while self.removals.try_join_next().is_some() {}
+            self.removals.spawn_blocking(move || remove(&files));
+        }
+    }
+}
+
 /// Ignores send errors: a thread that exited reports its own fault.
 impl<S: StateMachine> Resources<S> for Dedicated<S> {
     fn send(&mut self, envelope: Envelope) {
@@ -261,10 +272,11 @@ impl<S: StateMachine> Resources<S> for Dedicated<S> {
     }
 
     fn remove_snapshots(&mut self, upto: Index) {
-        if let Some(files) = self.snapshots.clone() {
-            while self.removals.try_join_next().is_some() {}
-            self.removals.spawn_blocking(move || remove_snapshots_upto(&files, upto));
-        }
+        self.spawn_removal(move |files| remove_snapshots_upto(files, upto));
+    }
+
+    fn remove_fallback(&mut self, newest: Index) {
+        self.spawn_removal(move |files| remove_fallback(files, newest));
     }
 
     fn send_hashes(&mut self, hashes: Vec<AppliedHash>) {

@@ -169,7 +169,7 @@ fn a_full_disk_gives_up_the_fallback_snapshot_if_the_next_does_not_fit() {
         let written = fits.then_some(SnapshotMeta { last, membership });
         single.node.on_snapshot(single.now, written.ok_or(ErrorKind::StorageFull.into()));
         let removed = single.poll().into_iter().find_map(|action| match action {
-            NodeAction::RemoveSnapshots(upto) => Some(upto),
+            NodeAction::RemoveFallback(newest) => Some(newest),
             _ => None,
         });
         (last.index, removed)
@@ -177,5 +177,5 @@ fn a_full_disk_gives_up_the_fallback_snapshot_if_the_next_does_not_fit() {
     let (fallback, _) = snapshot(false, true);
     assert_eq!(snapshot(true, true), (fallback.next(), None));
     assert_eq!(snapshot(false, false).1, None);
-    assert_eq!(snapshot(true, false).1, Some(fallback));
+    assert_eq!(snapshot(true, false).1, Some(fallback.next()));
 }

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use kontiki::{
     Event, Fault,
-    node_logic::{ApplyJob, LogJob, remove_snapshots_upto},
+    node_logic::{ApplyJob, LogJob, remove_fallback, remove_snapshots_upto},
 };
 use kontiki_raft::{Body, Envelope, LogWrite, Message, NodeId, Role};
 
@@ -319,6 +319,10 @@ impl World {
             }
             Output::RemoveSnapshots(upto) => {
                 remove_snapshots_upto(&self.process(id)?.snapshots, upto);
+                Ok(())
+            }
+            Output::RemoveFallback(newest) => {
+                remove_fallback(&self.process(id)?.snapshots, newest);
                 Ok(())
             }
             Output::Membership(at, membership) => self.on_membership(id, at, membership),

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | a persistent state machine has made its contents durable | `Newest::superseded`, and [`is_superseded_at_startup`] |
 //! | the log no longer continues from it, and it is not the newest | `Newest::stale` |
-//! | it is not the newest, the disk is full, and the next one does not fit | `Newest::stale` |
+//! | the disk is too full for the next one, and a newer one is intact | [`remove_fallback`] |
 //! | the node has diverged | [`remove_snapshots`] |
 //!
 //! Two rules are part of the files' own consistency. [`Snapshots`] never keeps more than one
@@ -35,11 +35,8 @@ impl Newest {
 
     /// Returns the index up to which snapshots are useless as a fallback, because the log does not
     /// continue from them. The newest one is excluded: a follower may be waiting for it.
-    ///
-    /// With `needs_space`, a usable fallback is included. A purge removes only whole segments, so it
-    /// may never pass that snapshot.
-    pub(crate) fn stale(self, needs_space: bool) -> Option<Index> {
-        let kept = if needs_space { self.last } else { self.last.min(self.log_start) };
+    pub(crate) fn stale(self) -> Option<Index> {
+        let kept = self.last.min(self.log_start);
         (Index(1) < kept).then(|| kept.prev())
     }
 }
@@ -57,6 +54,23 @@ pub fn remove_snapshots(snapshots: &Snapshots) {
     remove_snapshots_upto(snapshots, Index(u64::MAX));
 }
 
+/// Deletes the snapshots before the one that ends at `newest`, if that one is still intact.
+pub fn remove_fallback(snapshots: &Snapshots, newest: Index) {
+    if snapshots.list().iter().all(|info| newest <= info.meta.last.index) {
+        return;
+    }
+    if let Ok(Some(_)) = snapshots.newest_intact(|meta| meta.last.index == newest) {
+        tracing::info!(target: targets::NODE_EVENTS, "removing the fallback snapshot to free space");
+        remove_snapshots_upto(snapshots, newest.prev());
+    } else {
+        tracing::warn!(
+            target: targets::NODE_EVENTS,
+            %newest,
+            "keeping the fallback snapshot on a full disk: cannot verify the newest one"
+        );
+    }
+}
+
 /// Deletes the snapshots that end at or before `upto`, and logs any failure.
 pub fn remove_snapshots_upto(snapshots: &Snapshots, upto: Index) {
     let all = snapshots.list().into_iter();
@@ -68,6 +82,42 @@ pub fn remove_snapshots_upto(snapshots: &Snapshots, upto: Index) {
                 %error,
                 "cannot remove snapshot"
             );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, io::Write as _, sync::Arc};
+
+    use kontiki_disk::RealDisk;
+    use kontiki_raft::{EntryId, Membership, NodeId, SnapshotMeta};
+
+    use super::*;
+
+    #[test]
+    fn the_fallback_is_removed_only_if_the_newest_snapshot_is_intact() {
+        for (is_corrupt, kept) in [(false, Index(2)), (true, Index(1))] {
+            let dir = tempfile::tempdir().unwrap();
+            let snapshots = Snapshots::open(Arc::new(RealDisk), dir.path()).unwrap();
+            for index in [1, 2] {
+                let membership = Membership::of_voters([(NodeId(1), "n1")]).into();
+                let meta = SnapshotMeta { last: EntryId::new(index, 1), membership };
+                let mut writer = snapshots.begin(&meta).unwrap();
+                writer.write_all(&[7; 10_000]).unwrap();
+                writer.finish().unwrap();
+            }
+            let files = fs::read_dir(dir.path().join("snapshot")).unwrap();
+            let newest = files.map(|file| file.unwrap().path()).max().unwrap();
+            let mut bytes = fs::read(&newest).unwrap();
+            bytes[5_000] ^= u8::from(is_corrupt);
+            fs::write(newest, bytes).unwrap();
+            // The second call finds a corrupt snapshot already quarantined.
+            for _ in 0..2 {
+                remove_fallback(&snapshots, Index(2));
+                let left: Vec<_> = snapshots.list().iter().map(|it| it.meta.last.index).collect();
+                assert_eq!(left, [kept]);
+            }
         }
     }
 }

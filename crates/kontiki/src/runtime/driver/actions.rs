@@ -100,6 +100,7 @@ impl<S: StateMachine> Driver<S> {
             }
             NodeAction::SettleSnapshots(durable) => resources.settle_snapshots(durable),
             NodeAction::RemoveSnapshots(upto) => resources.remove_snapshots(upto),
+            NodeAction::RemoveFallback(newest) => resources.remove_fallback(newest),
             NodeAction::Membership(at, membership) => {
                 let members = membership.members.len();
                 tracing::info!(

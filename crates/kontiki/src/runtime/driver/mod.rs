@@ -119,6 +119,9 @@ pub trait Resources<S: StateMachine> {
     /// waiting for their space.
     fn remove_snapshots(&mut self, upto: Index);
 
+    /// Verifies the snapshot that ends at `newest`, and then deletes the older ones.
+    fn remove_fallback(&mut self, newest: Index);
+
     /// Sends state hashes to the peers.
     fn send_hashes(&mut self, hashes: Vec<AppliedHash>);
 

@@ -23,6 +23,7 @@ pub(super) enum Output {
     CancelSnapshot(NodeId, Session),
     SettleSnapshots(Index),
     RemoveSnapshots(Index),
+    RemoveFallback(Index),
     SendHashes(Vec<AppliedHash>),
     SendExtension(NodeId, Extension),
     Membership(EntryId, Arc<Membership>),
@@ -87,6 +88,10 @@ impl Resources<SimMachine> for Outputs {
 
     fn remove_snapshots(&mut self, upto: Index) {
         self.list.push(Output::RemoveSnapshots(upto));
+    }
+
+    fn remove_fallback(&mut self, newest: Index) {
+        self.list.push(Output::RemoveFallback(newest));
     }
 
     fn send_hashes(&mut self, hashes: Vec<AppliedHash>) {
