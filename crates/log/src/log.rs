@@ -44,6 +44,9 @@ const RESERVE_DIVISOR: u64 = 64;
 /// Space for 16,000 votes. The limit keeps the reserve well below the size of the first segment.
 const RESERVE_BYTES_MAX: u64 = 1 << 20;
 
+/// The records of a new term and of a vote.
+const ELECTION_BYTES: u64 = 2 * FRAME_ALIGN as u64;
+
 /// The write buffer is freed after a record larger than this.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
 
@@ -406,6 +409,7 @@ impl Log {
         if let Some(kept) = self.reset_in.take() {
             // A failure is harmless, because the next purge or restart retries the removal.
             drop(self.remove_segments_before(kept));
+            self.ensure_election_space()?;
         }
         Ok(())
     }
@@ -482,7 +486,20 @@ impl Log {
         self.purged_to = Some(start);
         self.sync()?;
         self.remove_segments_before(kept)?;
+        self.ensure_election_space()?;
         Ok(at)
+    }
+
+    /// Rotates if a purge or a reset has used up the reserve, before another file can take the space
+    /// that it has freed.
+    fn ensure_election_space(&mut self) -> Result<(), LogError> {
+        if 0 < self.spares.count() {
+            return Ok(());
+        }
+        match self.ensure_capacity(ELECTION_BYTES, true) {
+            Err(LogError::NoSpace { .. }) => Ok(()), // the next vote tries again
+            result => result,
+        }
     }
 
     /// Rotates so that a purge can delete the current segment, if it is too large for the disk or has

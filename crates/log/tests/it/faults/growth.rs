@@ -8,7 +8,7 @@ use kontiki_raft::{HardState, NodeId, Term};
 
 use super::{
     model::{DIR, Expected, Model, options, request},
-    writes::{batch, command},
+    writes::{batch, command, committed, reset},
 };
 
 const SEGMENT_BYTES: usize = 64 << 10;
@@ -95,4 +95,29 @@ fn votes_and_purges_succeed_wherever_a_full_disk_stops_growth() {
         assert_grows_to_the_configured_size(&disk, log, found);
     }
     assert!(0 < purges, "no purge freed space");
+}
+
+/// A snapshot or another program takes the space that the log has freed.
+#[test]
+fn purges_and_resets_leave_space_for_an_election() {
+    for (bytes, is_reset) in (0..800).step_by(32).flat_map(|it| [(it, false), (it, true)]) {
+        let disk = SimDisk::new();
+        let options = LogOptions { segment_bytes: 5 << 10, spares: 0, ..options() };
+        let (mut log, _) =
+            Log::open(Arc::new(disk.clone()), Path::new(DIR), &request(), options).unwrap();
+        for entry in [command(1, 1, 700), command(2, 1, bytes)] {
+            log.write([committed(1, 0, [entry])]).unwrap();
+        }
+        if is_reset {
+            log.write([reset(9, 1, [])]).unwrap();
+        } else {
+            log.purge(log.last()).unwrap();
+        }
+        log.sync().unwrap();
+        disk.set_capacity(disk.used());
+        for voted_for in [None, Some(NodeId(2))] {
+            let vote = HardState { term: Term(2), voted_for, ..HardState::default() };
+            log.write_hard_state(vote).unwrap_or_else(|it| panic!("{bytes}, {is_reset}: {it}"));
+        }
+    }
 }
