@@ -276,13 +276,15 @@ impl Snapshots {
     }
 
     /// Reads and verifies an entire snapshot. A corrupt snapshot is quarantined and no longer
-    /// listed.
+    /// listed. The file is first [evicted from the page cache](DiskFile::uncache), which could hide
+    /// corruption on the disk.
     ///
     /// # Errors
     ///
     /// Returns [`LogError::Damaged`], [`LogError::NoSnapshot`] or an I/O error.
     pub fn verify(&self, last: EntryId) -> Result<(), LogError> {
-        let result = self.source(last).and_then(SnapshotSource::verify);
+        let result =
+            self.source_with(last, SnapshotSource::open_uncached).and_then(SnapshotSource::verify);
         // A view cannot be repaired, whatever the cause, and another one is cheap to create.
         if result.is_err() && self.remove_view(last) {
             return result;
@@ -336,6 +338,14 @@ impl Snapshots {
     ///
     /// Same as [`reader`](Self::reader).
     pub fn source(&self, last: EntryId) -> Result<SnapshotSource, LogError> {
+        self.source_with(last, SnapshotSource::open)
+    }
+
+    fn source_with(
+        &self,
+        last: EntryId,
+        open: fn(&dyn Disk, PathBuf) -> Result<SnapshotSource, LogError>,
+    ) -> Result<SnapshotSource, LogError> {
         let mut state = self.state();
         if !state.files.contains_key(&key(last)) {
             return Err(LogError::NoSnapshot { last });
@@ -346,7 +356,7 @@ impl Snapshots {
         state.readers.retain(|_, readers| 1 < Arc::strong_count(readers));
         let reader = Arc::clone(state.readers.entry(key(last)).or_default());
         drop(state);
-        Ok(SnapshotSource::open(self.disk(), self.path(last))?.counted_by(reader))
+        Ok(open(self.disk(), self.path(last))?.counted_by(reader))
     }
 
     /// Starts receiving the offered snapshot, or resumes an earlier transfer of the same snapshot,

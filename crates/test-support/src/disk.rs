@@ -48,6 +48,9 @@ pub trait DiskHooks: fmt::Debug + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Runs when a range of a file is to be evicted from the page cache.
+    fn on_uncache(&self, _offset: u64, _len: u64) {}
+
     /// Replaces a read from `file`, so that a test can return corrupt data.
     fn read_at(&self, file: &dyn DiskFile, offset: u64, buf: &mut [u8]) -> io::Result<()> {
         file.read_at(offset, buf)
@@ -61,7 +64,7 @@ pub trait DiskHooks: fmt::Debug + Send + Sync + 'static {
 
 /// Forwards operations to another disk, through [`DiskHooks`].
 ///
-/// The optional methods `space`, `remove_dir` and `uncache` keep their default implementations. In
+/// The optional methods `space` and `remove_dir` keep their default implementations. In
 /// particular, the wrapped disk's free space is not reported, because it would contradict an
 /// injected `ENOSPC`.
 #[derive(Debug)]
@@ -147,5 +150,9 @@ impl DiskFile for HookedFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.file.set_len(len)
+    }
+
+    fn uncache(&self, offset: u64, len: u64) {
+        self.hooks.on_uncache(offset, len);
     }
 }

@@ -40,6 +40,12 @@ impl SnapshotSource {
         Self::of_file(file, path)
     }
 
+    pub(super) fn open_uncached(disk: &dyn Disk, path: PathBuf) -> Result<Self, LogError> {
+        let file = disk.open(&path).map_err(LogError::io("open", &path))?;
+        file.uncache(0, file.len().map_err(LogError::io("read", &path))?);
+        Self::of_file(file, path)
+    }
+
     pub(super) fn of_file(file: Arc<dyn DiskFile>, path: PathBuf) -> Result<Self, LogError> {
         let header = Header::read(&*file, &path)?;
         let info = header.read_trailer(&*file, &path)?;

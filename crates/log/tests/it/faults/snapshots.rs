@@ -6,9 +6,13 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use kontiki_disk::sim::{Fault, SimDisk};
+use kontiki_disk::{
+    DiskFile,
+    sim::{Fault, SimDisk},
+};
 use kontiki_log::{LogError, Receiving, SnapshotInfo, SnapshotReceiver, SnapshotView, Snapshots};
 use kontiki_raft::{EntryId, Index, Membership, NodeId, SnapshotMeta};
+use kontiki_test_support::{DiskHooks, HookedDisk};
 
 use super::model::DIR;
 
@@ -377,6 +381,41 @@ fn every_bit_flip_in_a_snapshot_is_detected() {
         assert_eq!(snapshots.damaged().len(), 1, "{what}");
         assert_eq!(snapshots.list().len(), 1, "{what}");
         assert_eq!(observe(&open(&disk).unwrap(), &what), [20]);
+    }
+}
+
+/// A page cache that holds one byte, with its offset.
+#[derive(Debug)]
+struct CachedByte(Mutex<Option<(u64, u8)>>);
+
+impl DiskHooks for CachedByte {
+    fn on_uncache(&self, offset: u64, len: u64) {
+        let mut cached = self.0.lock().expect("no thread has panicked");
+        cached.take_if(|(at, _)| (offset..offset + len).contains(at));
+    }
+
+    fn read_at(&self, file: &dyn DiskFile, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        file.read_at(offset, buf)?;
+        if let Some((cached_at, cached)) = *self.0.lock().expect("no thread has panicked")
+            && let Some((_, byte)) = (offset..).zip(buf).find(|(at, _)| *at == cached_at)
+        {
+            *byte = cached;
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn verification_finds_corruption_that_the_page_cache_hides() {
+    let (disk, _) = sender(20);
+    for (at, byte) in (0..).zip(disk.content(&path(20))) {
+        let disk = disk.fork();
+        disk.flip_bit(&path(20), at * 8);
+        let cache = Arc::new(CachedByte(Mutex::new(Some((at, byte)))));
+        let snapshots = Snapshots::open(HookedDisk::new(disk, cache), Path::new(DIR)).unwrap();
+        assert_eq!(observe(&snapshots, "cached"), [20]);
+        assert!(snapshots.verify(meta(20).last).is_err(), "byte {at}");
+        assert_eq!(snapshots.damaged().len(), 1, "byte {at}");
     }
 }
 
