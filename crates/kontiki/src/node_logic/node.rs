@@ -48,6 +48,9 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 /// A required purge uses a snapshot if a persistent state machine flushes nothing for this long.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The interval between attempts to remove the same fallback. Each reads a whole snapshot.
+const FALLBACK_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
 /// On a full disk, a state machine that flushes nothing for this long gets the space of the log.
 const FULL_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -177,6 +180,8 @@ pub struct Node<S: StateMachine, W> {
     snapshot_holds: Arc<()>,
     /// The index up to which stale snapshots were removed. `None` while the node keeps them.
     stale_removed_upto: Option<Index>,
+    /// The snapshot whose fallback was last to be removed, and when that may be tried again.
+    fallback_retry: Option<(Index, Timestamp)>,
     /// The number of [`StoredRead`]s in flight.
     stored_reads: usize,
     read_failures: ReadFailures,
@@ -243,6 +248,7 @@ impl<S: StateMachine, W> Node<S, W> {
             queued_reads: Arc::new(()),
             snapshot_holds: Arc::new(()),
             stale_removed_upto: None,
+            fallback_retry: None,
             stored_reads: 0,
             read_failures: ReadFailures::default(),
             stop_at: None,
@@ -688,7 +694,7 @@ impl<S: StateMachine, W> Node<S, W> {
     /// Handles the result of writing a snapshot.
     pub fn on_snapshot(&mut self, now: Timestamp, result: io::Result<SnapshotMeta>) {
         self.scheduler.on_written(now, result);
-        self.maybe_remove_fallback();
+        self.maybe_remove_fallback(now);
         self.report_space(now);
         self.report_applied(now);
     }
@@ -765,7 +771,7 @@ impl<S: StateMachine, W> Node<S, W> {
 
     /// Frees the fallback snapshot if the next one did not fit on a full disk. A purge removes only
     /// whole segments, so it may never make that snapshot stale.
-    fn maybe_remove_fallback(&mut self) {
+    fn maybe_remove_fallback(&mut self, now: Timestamp) {
         let newest = self.scheduler.durable_index();
         if self.is_disk_full
             && self.scheduler.is_in_memory()
@@ -774,7 +780,9 @@ impl<S: StateMachine, W> Node<S, W> {
             // Recovery must be able to continue from the newest snapshot.
             && newest <= self.status().durable_index
             && !self.scheduler.has_unsettled()
+            && self.fallback_retry.is_none_or(|(index, at)| index != newest || at <= now)
         {
+            self.fallback_retry = Some((newest, now + FALLBACK_RETRY_INTERVAL));
             self.actions.push(NodeAction::RemoveFallback(newest));
         }
     }

@@ -158,6 +158,7 @@ fn a_received_snapshot_is_reused_once_the_log_reaches_it() {
 fn a_full_disk_gives_up_the_fallback_snapshot_if_the_next_does_not_fit() {
     let mut single = SingleNode::new();
     let mut snapshot = |is_full: bool, fits: bool| {
+        single.now = single.now + Duration::from_secs(30);
         single.node.on_log(single.now, LogEvent::Space { is_full: false });
         single.propose();
         single.poll();
@@ -178,4 +179,8 @@ fn a_full_disk_gives_up_the_fallback_snapshot_if_the_next_does_not_fit() {
     assert_eq!(snapshot(true, true), (fallback.next(), None));
     assert_eq!(snapshot(false, false).1, None);
     assert_eq!(snapshot(true, false).1, Some(fallback.next()));
+    assert_eq!(snapshot(true, false).1, None, "the verification may still be running");
+    assert_eq!(snapshot(true, false).1, Some(fallback.next()), "it may have failed");
+    let (newest, _) = snapshot(true, true);
+    assert_eq!(snapshot(true, false).1, Some(newest));
 }

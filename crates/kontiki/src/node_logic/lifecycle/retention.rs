@@ -56,19 +56,20 @@ pub fn remove_snapshots(snapshots: &Snapshots) {
 
 /// Deletes the snapshots before the one that ends at `newest`, if that one is still intact.
 pub fn remove_fallback(snapshots: &Snapshots, newest: Index) {
-    if snapshots.list().iter().all(|info| newest <= info.meta.last.index) {
-        return;
-    }
-    if let Ok(Some(_)) = snapshots.newest_intact(|meta| meta.last.index == newest) {
-        tracing::info!(target: targets::NODE_EVENTS, "removing the fallback snapshot to free space");
-        remove_snapshots_upto(snapshots, newest.prev());
-    } else {
+    // The oldest snapshot has no fallback.
+    let mut with_fallback = snapshots.list().into_iter().skip(1).map(|info| info.meta.last);
+    let Some(last) = with_fallback.rfind(|last| last.index == newest) else { return };
+    if let Err(error) = snapshots.verify(last) {
         tracing::warn!(
             target: targets::NODE_EVENTS,
             %newest,
+            %error,
             "keeping the fallback snapshot on a full disk: cannot verify the newest one"
         );
+        return;
     }
+    tracing::info!(target: targets::NODE_EVENTS, "removing the fallback snapshot to free space");
+    remove_snapshots_upto(snapshots, newest.prev());
 }
 
 /// Deletes the snapshots that end at or before `upto`, and logs any failure.
