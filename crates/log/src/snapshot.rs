@@ -64,6 +64,9 @@ pub struct SnapshotInfo {
     pub checksum: u32,
 }
 
+/// Opens a snapshot file.
+type OpenFn = fn(&dyn Disk, PathBuf) -> Result<SnapshotSource, LogError>;
+
 /// The origin of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
@@ -276,15 +279,27 @@ impl Snapshots {
     }
 
     /// Reads and verifies an entire snapshot. A corrupt snapshot is quarantined and no longer
-    /// listed. The file is first [evicted from the page cache](DiskFile::uncache), which could hide
-    /// corruption on the disk.
+    /// listed.
     ///
     /// # Errors
     ///
     /// Returns [`LogError::Damaged`], [`LogError::NoSnapshot`] or an I/O error.
     pub fn verify(&self, last: EntryId) -> Result<(), LogError> {
-        let result =
-            self.source_with(last, SnapshotSource::open_uncached).and_then(SnapshotSource::verify);
+        self.verify_with(last, SnapshotSource::open)
+    }
+
+    /// Like [`verify`](Self::verify), but first [evicts the file](DiskFile::uncache) from the page
+    /// cache, which could hide corruption on the disk.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`verify`](Self::verify).
+    pub fn verify_uncached(&self, last: EntryId) -> Result<(), LogError> {
+        self.verify_with(last, SnapshotSource::open_uncached)
+    }
+
+    fn verify_with(&self, last: EntryId, open: OpenFn) -> Result<(), LogError> {
+        let result = self.source_with(last, open).and_then(SnapshotSource::verify);
         // A view cannot be repaired, whatever the cause, and another one is cheap to create.
         if result.is_err() && self.remove_view(last) {
             return result;
@@ -341,11 +356,7 @@ impl Snapshots {
         self.source_with(last, SnapshotSource::open)
     }
 
-    fn source_with(
-        &self,
-        last: EntryId,
-        open: fn(&dyn Disk, PathBuf) -> Result<SnapshotSource, LogError>,
-    ) -> Result<SnapshotSource, LogError> {
+    fn source_with(&self, last: EntryId, open: OpenFn) -> Result<SnapshotSource, LogError> {
         let mut state = self.state();
         if !state.files.contains_key(&key(last)) {
             return Err(LogError::NoSnapshot { last });

@@ -59,7 +59,7 @@ pub fn remove_fallback(snapshots: &Snapshots, newest: Index) {
     // The oldest snapshot has no fallback.
     let mut with_fallback = snapshots.list().into_iter().skip(1).map(|info| info.meta.last);
     let Some(last) = with_fallback.rfind(|last| last.index == newest) else { return };
-    if let Err(error) = snapshots.verify(last) {
+    if let Err(error) = snapshots.verify_uncached(last) {
         tracing::warn!(
             target: targets::NODE_EVENTS,
             %newest,
@@ -89,18 +89,37 @@ pub fn remove_snapshots_upto(snapshots: &Snapshots, upto: Index) {
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, io::Write as _, sync::Arc};
+    use std::{fs, io::Write as _, path::PathBuf, sync::Arc};
 
     use kontiki_disk::RealDisk;
     use kontiki_raft::{EntryId, Membership, NodeId, SnapshotMeta};
+    use kontiki_test_support::{DiskHooks, HookedDisk};
 
     use super::*;
+
+    /// Reveals corruption of the newest snapshot only once it is evicted from the page cache.
+    #[derive(Debug)]
+    struct Cache {
+        dir: PathBuf,
+        is_corrupt: bool,
+    }
+
+    impl DiskHooks for Cache {
+        fn on_uncache(&self, _offset: u64, _len: u64) {
+            let files = fs::read_dir(&self.dir).unwrap();
+            let newest = files.map(|file| file.unwrap().path()).max().unwrap();
+            let mut bytes = fs::read(&newest).unwrap();
+            bytes[5_000] ^= u8::from(self.is_corrupt);
+            fs::write(newest, bytes).unwrap();
+        }
+    }
 
     #[test]
     fn the_fallback_is_removed_only_if_the_newest_snapshot_is_intact() {
         for (is_corrupt, kept) in [(false, Index(2)), (true, Index(1))] {
             let dir = tempfile::tempdir().unwrap();
-            let snapshots = Snapshots::open(Arc::new(RealDisk), dir.path()).unwrap();
+            let cache = Arc::new(Cache { dir: dir.path().join("snapshot"), is_corrupt });
+            let snapshots = Snapshots::open(HookedDisk::new(RealDisk, cache), dir.path()).unwrap();
             for index in [1, 2] {
                 let membership = Membership::of_voters([(NodeId(1), "n1")]).into();
                 let meta = SnapshotMeta { last: EntryId::new(index, 1), membership };
@@ -108,11 +127,6 @@ mod tests {
                 writer.write_all(&[7; 10_000]).unwrap();
                 writer.finish().unwrap();
             }
-            let files = fs::read_dir(dir.path().join("snapshot")).unwrap();
-            let newest = files.map(|file| file.unwrap().path()).max().unwrap();
-            let mut bytes = fs::read(&newest).unwrap();
-            bytes[5_000] ^= u8::from(is_corrupt);
-            fs::write(newest, bytes).unwrap();
             // The second call finds a corrupt snapshot already quarantined.
             for _ in 0..2 {
                 remove_fallback(&snapshots, Index(2));

@@ -414,7 +414,9 @@ fn verification_finds_corruption_that_the_page_cache_hides() {
         let cache = Arc::new(CachedByte(Mutex::new(Some((at, byte)))));
         let snapshots = Snapshots::open(HookedDisk::new(disk, cache), Path::new(DIR)).unwrap();
         assert_eq!(observe(&snapshots, "cached"), [20]);
-        assert!(snapshots.verify(meta(20).last).is_err(), "byte {at}");
+        // If every offer read the disk, a large snapshot could exceed the sender's timeout forever.
+        assert!(matches!(snapshots.receive(&snapshots.newest().unwrap()), Ok(Receiving::Here)));
+        assert!(snapshots.verify_uncached(meta(20).last).is_err(), "byte {at}");
         assert_eq!(snapshots.damaged().len(), 1, "byte {at}");
     }
 }
