@@ -313,7 +313,7 @@ async fn a_snapshot_that_the_receiver_has_is_not_sent() {
     pair.received.add(&offer, &content());
     pair.send(offer.meta.last, 1);
     pair.assert_arrives(&offer, 1).await;
-    assert_eq!(pair.sent.chunks_read(), []);
+    assert_eq!(pair.sent.chunks_read(), Vec::<u64>::new());
 }
 
 #[tokio::test]
