@@ -11,7 +11,7 @@ use std::{
 };
 
 use kontiki::{
-    Compaction, DiskFile, Fault, ProposeError, Raft, ReadMode, RealDisk, Rejection, Role,
+    Compaction, DiskFile, Fault, ProposeError, Raft, ReadError, ReadMode, RealDisk, Rejection, Role,
 };
 use kontiki_test_support::{DiskHooks, HookedDisk};
 
@@ -221,7 +221,14 @@ async fn a_corrupt_log_is_repaired_from_peers() {
     // No corruption remains after a restart.
     let victim = cluster.start(id).await;
     assert_eq!(victim.status().await.unwrap().damaged, None);
-    let list = victim.read(|list| list.0.clone()).await.unwrap();
+    // Only one node was running during the restart.
+    let list = eventually("the quorum is restored", || async {
+        match victim.read(|list| list.0.clone()).await {
+            Err(ReadError::Rejected(Rejection::NoQuorum)) => None,
+            result => Some(result.unwrap()),
+        }
+    })
+    .await;
     assert_eq!(list[50], b"number 0050 of them");
 }
 
