@@ -267,7 +267,8 @@ test('the key tree follows changes by other clients', async () => {
     document.querySelector('.tree')?.scrollTo(0, 28 * 401);
     return [...document.querySelectorAll('.row')].some((it) => it.textContent === 'k000420');
   }, { polling: 100 });
-  const position = () => page.$$eval('.row', (all) => all.find((it) => it.textContent === 'k000402')?.getBoundingClientRect().top);
+  const position = () => page.evaluate(() => [...document.querySelectorAll('.row')]
+    .find((it) => it.textContent === 'k000402')?.getBoundingClientRect().top);
   const before = await position();
   await world.delete('live/k000395');
   await world.put('live/k000410x', '');
@@ -311,7 +312,8 @@ test('an alert moves no button', async () => {
     const found = [];
     for (const width of [360, 768, 1000, 1440]) {
       await page.setViewport({ width, height: 900 });
-      found.push(await page.$$eval('.orders button', (all) => all.map((it) => {
+      // `$$eval` takes several round trips, during which the page can replace a button.
+      found.push(await page.evaluate(() => [...document.querySelectorAll('.orders button')].map((it) => {
         const { x, y } = it.getBoundingClientRect();
         return `${it.ariaLabel} ${x} ${y + window.scrollY}`;
       })));
