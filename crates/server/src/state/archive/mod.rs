@@ -143,6 +143,11 @@ impl ArchiveTracker {
         self.backlog().samples.on_log_end(term, last_index, at);
     }
 
+    /// See [`Samples::on_election`].
+    pub(crate) fn on_election(&self, term: u64) {
+        self.backlog().samples.on_election(term);
+    }
+
     /// The ages of the newest uploaded point and of the newest verified one, if there are any.
     pub(crate) fn ages(&self) -> (Option<Duration>, Option<Duration>) {
         let now = self.env.now();

@@ -83,7 +83,11 @@ impl Samples {
         if SAMPLES_MAX < self.log_ends.len() {
             self.log_ends.remove(1); // nothing is being applied
         }
-        self.led_terms.extend(last_index.map(|_| term));
+    }
+
+    /// Notes that this process has created all entries of `term`.
+    pub(super) fn on_election(&mut self, term: u64) {
+        self.led_terms.insert(term);
     }
 
     fn lacked_at(&self, entry: Entry) -> Duration {
@@ -187,6 +191,7 @@ mod tests {
         let mut samples = Samples::new(Duration::ZERO);
         samples.on_log_end(1, None, at(900).monotonic);
         apply(&mut samples, (1, 1), 1_000);
+        samples.on_election(2);
         samples.on_log_end(2, Some(1), at(2_000).monotonic);
         samples.on_log_end(2, Some(2), at(8_000).monotonic);
         apply(&mut samples, (2, 2), 9_000); // after a stall

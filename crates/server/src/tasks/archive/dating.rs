@@ -30,6 +30,19 @@ const WAIT_INTERVAL: Duration = Duration::from_millis(20);
 const MARK_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Uploader {
+    /// Notes each term that this member leads, until the node stops. Changes that were uploaded or
+    /// marked before that would have no lower bound, so this cannot wait for a tick.
+    pub(super) async fn observe_elections(&self) {
+        let mut soft_state = self.service.watch_soft_state();
+        soft_state.mark_changed();
+        while soft_state.changed().await.is_ok() {
+            let state = *soft_state.borrow_and_update();
+            if state.role == Role::Leader {
+                self.tracker.on_election(state.term.get());
+            }
+        }
+    }
+
     /// Notes how far the log reaches, which gives later entries a lower bound for their time.
     pub(super) async fn observe_log(&self) -> Infallible {
         let service = &self.service;

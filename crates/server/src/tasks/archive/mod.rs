@@ -142,6 +142,7 @@ pub(crate) async fn run(service: Arc<Service>, setup: Setup) {
         Uploader { service, tracker, archive, options, object_bytes, origin, next_warning };
     tokio::select! {
         biased;
+        () = uploader.observe_elections() => {}
         never = uploader.observe_log() => match never {},
         never = uploader.track() => match never {},
         never = uploader.answer_polls() => match never {},

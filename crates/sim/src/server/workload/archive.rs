@@ -294,3 +294,6 @@ fn check_bump(timelines: &[Timeline]) -> Checked {
         None => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests;
