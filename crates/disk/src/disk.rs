@@ -181,10 +181,22 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
 
     /// Asks the operating system to evict a byte range from the page cache, so that the next read
     /// comes from the disk. This is only a hint, and dirty pages are not evicted.
-    /// [`RealDisk`](crate::RealDisk) ignores it except on Linux.
+    /// The default implementation calls [`try_uncache`](Self::try_uncache) and ignores any error.
     #[doc(alias = "fadvise", alias = "evict")]
     fn uncache(&self, offset: u64, len: u64) {
+        self.try_uncache(offset, len).unwrap_or_default();
+    }
+
+    /// Like [`uncache`](Self::uncache), but reports a failure. A node on a full disk removes its
+    /// fallback snapshot only if this succeeds. A disk without a read cache should return `Ok`.
+    ///
+    /// # Errors
+    ///
+    /// Returns any error from the operating system. The default implementation returns
+    /// `Unsupported`, as does [`RealDisk`](crate::RealDisk) except on Linux.
+    fn try_uncache(&self, offset: u64, len: u64) -> io::Result<()> {
         let _ = (offset, len);
+        Err(io::ErrorKind::Unsupported.into())
     }
 }
 

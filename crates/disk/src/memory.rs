@@ -350,6 +350,11 @@ impl DiskFile for MemoryFile {
         content.dirty.retain(|&sector| sector * SECTOR_BYTES < len);
         Ok(())
     }
+
+    /// Reads always see injected corruption, so there is nothing to evict.
+    fn try_uncache(&self, _offset: u64, _len: u64) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl Content {

@@ -185,8 +185,9 @@ impl DiskFile for RealFile {
         wait_out("allocate a file", || platform::allocate(&self.file, len))
     }
 
-    fn uncache(&self, offset: u64, len: u64) {
-        platform::uncache(&self.file, offset, len);
+    #[cfg(target_os = "linux")]
+    fn try_uncache(&self, offset: u64, len: u64) -> io::Result<()> {
+        platform::uncache(&self.file, offset, len)
     }
 }
 
@@ -308,7 +309,7 @@ mod tests {
         let bytes: Vec<u8> = (0..1 << 20).map(|at: u32| at.to_le_bytes()[1]).collect();
         file.write_at(0, &bytes).unwrap();
         for is_synced in [false, true] {
-            file.uncache(0, 1 << 20);
+            assert_eq!(file.try_uncache(0, 1 << 20).is_ok(), cfg!(target_os = "linux"));
             let mut read = vec![0; 1 << 20];
             file.read_at(0, &mut read).unwrap();
             assert!(read == bytes, "synced: {is_synced}");

@@ -404,6 +404,11 @@ impl DiskFile for SimFile {
     fn allocate(&self, len: u64) -> io::Result<()> {
         self.state()?.allocate(self.inode, len)
     }
+
+    /// Reads always see injected corruption, so there is nothing to evict.
+    fn try_uncache(&self, _offset: u64, _len: u64) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 #[derive(Debug)]

@@ -285,27 +285,34 @@ impl Snapshots {
     ///
     /// Returns [`LogError::Damaged`], [`LogError::NoSnapshot`] or an I/O error.
     pub fn verify(&self, last: EntryId) -> Result<(), LogError> {
-        self.verify_with(last, SnapshotSource::open)
+        self.verify_with(last, SnapshotSource::open, LogError::is_damage)
     }
 
-    /// Like [`verify`](Self::verify), but first [evicts the file](DiskFile::uncache) from the page
-    /// cache, which could hide corruption on the disk.
+    /// Like [`verify`](Self::verify), but first [evicts the file](DiskFile::try_uncache) from the
+    /// page cache, which could hide corruption on the disk. A failed read may be transient, and does
+    /// not quarantine the snapshot.
     ///
     /// # Errors
     ///
-    /// Same as [`verify`](Self::verify).
+    /// Same as [`verify`](Self::verify). Also returns an I/O error if the file cannot be evicted.
     pub fn verify_uncached(&self, last: EntryId) -> Result<(), LogError> {
-        self.verify_with(last, SnapshotSource::open_uncached)
+        let is_corrupt = |error: &LogError| matches!(error, LogError::Damaged { .. });
+        self.verify_with(last, SnapshotSource::open_uncached, is_corrupt)
     }
 
-    fn verify_with(&self, last: EntryId, open: OpenFn) -> Result<(), LogError> {
+    fn verify_with(
+        &self,
+        last: EntryId,
+        open: OpenFn,
+        needs_quarantine: fn(&LogError) -> bool,
+    ) -> Result<(), LogError> {
         let result = self.source_with(last, open).and_then(SnapshotSource::verify);
         // A view cannot be repaired, whatever the cause, and another one is cheap to create.
         if result.is_err() && self.remove_view(last) {
             return result;
         }
         if let Err(error) = &result
-            && error.is_damage()
+            && needs_quarantine(error)
         {
             self.quarantine(&self.path(last), error.to_string())?;
         }

@@ -48,8 +48,10 @@ pub trait DiskHooks: fmt::Debug + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Runs when a range of a file is to be evicted from the page cache.
-    fn on_uncache(&self, _offset: u64, _len: u64) {}
+    /// Replaces the eviction of a range of a file from the page cache.
+    fn on_uncache(&self, _offset: u64, _len: u64) -> io::Result<()> {
+        Ok(())
+    }
 
     /// Replaces a read from `file`, so that a test can return corrupt data.
     fn read_at(&self, file: &dyn DiskFile, offset: u64, buf: &mut [u8]) -> io::Result<()> {
@@ -152,7 +154,7 @@ impl DiskFile for HookedFile {
         self.file.set_len(len)
     }
 
-    fn uncache(&self, offset: u64, len: u64) {
-        self.hooks.on_uncache(offset, len);
+    fn try_uncache(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.hooks.on_uncache(offset, len)
     }
 }

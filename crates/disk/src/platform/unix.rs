@@ -83,15 +83,12 @@ pub(crate) fn allocate(file: &File, len: u64) -> io::Result<()> {
     }
 }
 
+/// macOS has no `posix_fadvise`, and Windows cannot evict a range of a file.
 #[cfg(target_os = "linux")]
-pub(crate) fn uncache(file: &File, offset: u64, len: u64) {
+pub(crate) fn uncache(file: &File, offset: u64, len: u64) -> io::Result<()> {
     use rustix::fs::{Advice, fadvise};
     if let Some(len) = std::num::NonZeroU64::new(len) {
-        // If the advice is not supported, reads keep using the cache.
-        fadvise(file, offset, Some(len), Advice::DontNeed).unwrap_or_default();
+        fadvise(file, offset, Some(len), Advice::DontNeed)?;
     }
+    Ok(())
 }
-
-/// macOS has no `posix_fadvise`.
-#[cfg(not(target_os = "linux"))]
-pub(crate) fn uncache(_: &File, _offset: u64, _len: u64) {}

@@ -106,9 +106,6 @@ pub(crate) fn space(dir: &Path) -> io::Result<DiskSpace> {
     Ok(DiskSpace { capacity: found.total_space(), free: found.available_space() })
 }
 
-/// Windows cannot evict a range of a file.
-pub(crate) fn uncache(_: &File, _offset: u64, _len: u64) {}
-
 #[cfg(test)]
 mod tests {
     use std::fs;

@@ -42,7 +42,8 @@ impl SnapshotSource {
 
     pub(super) fn open_uncached(disk: &dyn Disk, path: PathBuf) -> Result<Self, LogError> {
         let file = disk.open(&path).map_err(LogError::io("open", &path))?;
-        file.uncache(0, file.len().map_err(LogError::io("read", &path))?);
+        let len = file.len().map_err(LogError::io("read", &path))?;
+        file.try_uncache(0, len).map_err(LogError::io("bypass the page cache for", &path))?;
         Self::of_file(file, path)
     }
 

@@ -89,7 +89,12 @@ pub fn remove_snapshots_upto(snapshots: &Snapshots, upto: Index) {
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, io::Write as _, path::PathBuf, sync::Arc};
+    use std::{
+        fs,
+        io::{self, Write as _},
+        path::PathBuf,
+        sync::Arc,
+    };
 
     use kontiki_disk::RealDisk;
     use kontiki_raft::{EntryId, Membership, NodeId, SnapshotMeta};
@@ -105,12 +110,12 @@ mod tests {
     }
 
     impl DiskHooks for Cache {
-        fn on_uncache(&self, _offset: u64, _len: u64) {
+        fn on_uncache(&self, _offset: u64, _len: u64) -> io::Result<()> {
             let files = fs::read_dir(&self.dir).unwrap();
             let newest = files.map(|file| file.unwrap().path()).max().unwrap();
             let mut bytes = fs::read(&newest).unwrap();
             bytes[5_000] ^= u8::from(self.is_corrupt);
-            fs::write(newest, bytes).unwrap();
+            fs::write(newest, bytes)
         }
     }
 

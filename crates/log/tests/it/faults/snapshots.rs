@@ -3,7 +3,10 @@
 use std::{
     io::{self, Read as _, Write as _},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU32, Ordering},
+    },
 };
 
 use kontiki_disk::{
@@ -389,9 +392,10 @@ fn every_bit_flip_in_a_snapshot_is_detected() {
 struct CachedByte(Mutex<Option<(u64, u8)>>);
 
 impl DiskHooks for CachedByte {
-    fn on_uncache(&self, offset: u64, len: u64) {
+    fn on_uncache(&self, offset: u64, len: u64) -> io::Result<()> {
         let mut cached = self.0.lock().expect("no thread has panicked");
         cached.take_if(|(at, _)| (offset..offset + len).contains(at));
+        Ok(())
     }
 
     fn read_at(&self, file: &dyn DiskFile, offset: u64, buf: &mut [u8]) -> io::Result<()> {
@@ -419,6 +423,44 @@ fn verification_finds_corruption_that_the_page_cache_hides() {
         assert!(snapshots.verify_uncached(meta(20).last).is_err(), "byte {at}");
         assert_eq!(snapshots.damaged().len(), 1, "byte {at}");
     }
+}
+
+/// Fails the first eviction, or the first read after it.
+#[derive(Debug, Default)]
+struct FlakyCache {
+    can_evict: bool,
+    evictions: AtomicU32,
+}
+
+impl DiskHooks for FlakyCache {
+    fn on_uncache(&self, _offset: u64, _len: u64) -> io::Result<()> {
+        let is_first = self.evictions.fetch_add(1, Ordering::Relaxed) == 0;
+        if is_first && !self.can_evict { Err(io::ErrorKind::Unsupported.into()) } else { Ok(()) }
+    }
+
+    fn read_at(&self, file: &dyn DiskFile, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        if self.can_evict && self.evictions.load(Ordering::Relaxed) == 1 {
+            return Err(io::Error::other("a transient failure"));
+        }
+        file.read_at(offset, buf)
+    }
+}
+
+fn assert_unverified_but_kept(cache: FlakyCache) {
+    let disk = HookedDisk::new(sender(20).0, Arc::new(cache));
+    let snapshots = Snapshots::open(disk, Path::new(DIR)).expect("the snapshot is intact");
+    assert!(matches!(snapshots.verify_uncached(meta(20).last), Err(LogError::Io { .. })));
+    snapshots.verify_uncached(meta(20).last).expect("the snapshot is still in use");
+}
+
+#[test]
+fn a_snapshot_that_stays_in_the_page_cache_is_not_verified() {
+    assert_unverified_but_kept(FlakyCache::default());
+}
+
+#[test]
+fn a_failed_uncached_read_does_not_quarantine_a_snapshot() {
+    assert_unverified_but_kept(FlakyCache { can_evict: true, ..FlakyCache::default() });
 }
 
 /// Pitfall D6. Arbitrary file contents never cause a panic.
