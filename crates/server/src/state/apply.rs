@@ -28,6 +28,20 @@ pub(super) fn batch(
     batch: &Batch<'_>,
     respond: &mut dyn FnMut(Reply),
 ) -> io::Result<()> {
+    if machine.archive.is_none() {
+        return part(machine, batch, respond);
+    }
+    // Each term is dated separately, because only its leader has lower bounds for its times.
+    let mut terms = batch.commands.chunk_by(|first, second| first.id.term == second.id.term);
+    let last = terms.next_back().unwrap_or_default();
+    for commands in terms {
+        let upto = commands.last().expect("a chunk is not empty").id;
+        part(machine, &Batch { commands, upto }, respond)?;
+    }
+    part(machine, &Batch { commands: last, upto: batch.upto }, respond)
+}
+
+fn part(machine: &KvMachine, batch: &Batch<'_>, respond: &mut dyn FnMut(Reply)) -> io::Result<()> {
     let bytes = batch.commands.iter().map(|command| command.data.len() as u64).sum();
     machine.memory.pace(&machine.env, bytes);
     let count = batch.commands.len();

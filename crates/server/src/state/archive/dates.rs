@@ -38,7 +38,7 @@ pub(crate) struct Span {
     #[prost(message, required, tag = "2")]
     pub(crate) upto: Position,
     #[prost(message, required, tag = "3")]
-    pub(super) label: Label,
+    pub(crate) label: Label,
 }
 
 impl Span {

@@ -135,3 +135,24 @@ fn a_restore_error_preserves_its_kind_and_corruption_details() {
     assert!(repair::damage_in(&other).is_none());
     assert_eq!(other.kind(), ErrorKind::Other);
 }
+
+#[tokio::test]
+async fn the_first_write_of_a_term_is_dated_apart_from_replayed_ones() {
+    let dir = TempDir::new().unwrap();
+    let mut machine = machine_in(&dir);
+    let tracker = Arc::new(ArchiveTracker::new(&machine.env));
+    machine.archive = Some(Arc::clone(&tracker));
+    tracker.on_election(2);
+    let put = Request::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
+    let data = &put.encode().into();
+    let commands = [(1, 1), (2, 1), (4, 2)]
+        .map(|(index, term)| Command { id: EntryId::new(index, term), data });
+    let mut replies = 0;
+    let batch = Batch { commands: &commands, upto: EntryId::new(5, 2) };
+    machine.apply_batch(batch, &mut |_| replies += 1).unwrap();
+    assert_eq!(replies, 3);
+    let marks = tracker.due_marks(0, &tracker.clock());
+    let bounds: Vec<_> =
+        marks.iter().map(|it| (it.upto.index, 0 < it.label.not_before())).collect();
+    assert_eq!(bounds, [(2, false), (5, true)]);
+}
