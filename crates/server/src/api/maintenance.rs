@@ -1,6 +1,9 @@
 //! The `Maintenance` service: status, hashes, alarms and leadership transfer.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use kontiki::{Index, Role};
 use kontiki_store::{HashKv, Store, StoreError};
@@ -28,6 +31,13 @@ use crate::{
     },
     status::{self, Failure, Refusal},
 };
+
+/// How long a snapshot request waits for a new leader to start uploading. This covers a comparison
+/// of the clocks, and is below the default timeout of clients.
+const UPLOADER_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How often that request checks the uploader.
+const UPLOADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// etcd's hash of an empty store. JSON omits a hash of 0.
 const EMPTY_HASH: u32 = 1_084_519_789;
@@ -98,10 +108,17 @@ pub(crate) async fn archive_snapshot(
     _: Admitted<ArchiveSnapshotRequest>,
 ) -> Result<TimelineResponse, Failure> {
     let tracker = service.archive.as_ref().ok_or_else(status::no_archive)?;
-    let position = position_in_archive(service).await?;
-    if !tracker.is_uploading.load(Ordering::Relaxed) {
-        return Err(status::not_uploading().into());
-    }
+    let deadline = service.env.now() + UPLOADER_TIMEOUT;
+    let position = loop {
+        let position = position_in_archive(service).await?;
+        if tracker.is_uploading.load(Ordering::Relaxed) && !position.timeline.is_empty() {
+            break position;
+        }
+        if service.soft_state().role != Role::Leader || deadline <= service.env.now() {
+            return Err(status::not_uploading().into());
+        }
+        service.env.sleep(UPLOADER_POLL_INTERVAL).await;
+    };
     tracker.wants_snapshot.store(true, Ordering::Relaxed);
     tracker.flush.notify_one();
     Ok(position)

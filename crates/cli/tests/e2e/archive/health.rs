@@ -59,6 +59,19 @@ fn a_snapshot_can_be_requested_and_the_age_checked() {
 }
 
 #[test]
+fn a_snapshot_request_waits_for_the_first_upload() {
+    let _shared = shared();
+    run(async {
+        let (mut servers, s3) = with_bucket(&[]);
+        s3.bucket().is_full = true;
+        servers.start_all().await;
+        until_counted(&servers, 0, "kontiki_archive_failures_total").await;
+        s3.bucket().is_full = false;
+        run_all(&servers, "archive snapshot; archive verify");
+    });
+}
+
+#[test]
 fn an_object_that_cannot_be_downloaded_is_replaced_by_a_snapshot() {
     let _shared = shared();
     run(async {

@@ -209,7 +209,9 @@ impl Session<'_> {
         let mut cursor = (0 < head.sequence).then(|| head.cursor());
         loop {
             let interval = service.env.sleep(options.interval);
-            if tracker.wants_snapshot.swap(false, Ordering::Relaxed) {
+            // The requester waits for a snapshot after the latest intent. The first segment of a
+            // session may reuse the sequence number of that intent.
+            if self.progress().is_owner && tracker.wants_snapshot.swap(false, Ordering::Relaxed) {
                 let mut progress = self.progress();
                 progress.wanted_from = progress.head.sequence + 1;
             }
