@@ -129,7 +129,7 @@ fn the_times_of_an_outage_survive_a_crash_and_a_rewrite() {
         run_all(&servers, "put a 1");
         sleep(Duration::from_secs(1)).await; // the resolution of the replicated times
         run_all(&servers, "put a 2; put a 3");
-        sleep(Duration::from_secs(1)).await;
+        sleep(Duration::from_secs(3)).await; // their times must be committed before the crash
         let time = now();
         run_all(&servers, "del a; defrag");
         servers.kill(0);
