@@ -187,8 +187,12 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
         self.try_uncache(offset, len).unwrap_or_default();
     }
 
-    /// Like [`uncache`](Self::uncache), but reports a failure. A node on a full disk removes its
-    /// fallback snapshot only if this succeeds. A disk without a read cache should return `Ok`.
+    /// Evicts a byte range from the page cache. Return `Ok` only if the next read of synced data in
+    /// the whole pages of that range comes from the disk. A full node relies on this to verify its
+    /// newest snapshot before it removes the fallback.
+    ///
+    /// Implement this method instead of [`uncache`](Self::uncache). A wrapper should forward it.
+    /// If reads are never cached, even by the operating system, return `Ok`.
     ///
     /// # Errors
     ///
