@@ -111,7 +111,10 @@ pub(crate) async fn archive_snapshot(
     let deadline = service.env.now() + UPLOADER_TIMEOUT;
     let position = loop {
         let position = position_in_archive(service).await?;
-        if tracker.is_uploading.load(Ordering::Relaxed) && !position.timeline.is_empty() {
+        // A new timeline has no position until its first intent is committed.
+        if tracker.is_uploading.load(Ordering::Relaxed)
+            && position.timeline == tracker.health.borrow().timeline
+        {
             break position;
         }
         if service.soft_state().role != Role::Leader || deadline <= service.env.now() {

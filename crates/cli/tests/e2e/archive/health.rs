@@ -72,6 +72,21 @@ fn a_snapshot_request_waits_for_the_first_upload() {
 }
 
 #[test]
+fn a_request_during_another_snapshot_does_not_wait_for_the_interval() {
+    let _shared = shared();
+    run(async {
+        let (mut servers, s3) = with_bucket(&["--archive-interval=1h"]);
+        servers.start_all().await;
+        until_archived(&servers).await;
+        s3.bucket().is_full = true;
+        assert_fails(&servers, "archive snapshot --timeout 1ms", &["not complete"]);
+        until_counted(&servers, 0, "kontiki_archive_failures_total").await;
+        s3.bucket().is_full = false;
+        run_all(&servers, "archive snapshot --timeout 30s");
+    });
+}
+
+#[test]
 fn an_object_that_cannot_be_downloaded_is_replaced_by_a_snapshot() {
     let _shared = shared();
     run(async {

@@ -55,8 +55,8 @@ pub(super) async fn run(uploader: &Uploader) -> Result<Infallible, UploadError> 
         progress: Mutex::new(Progress { head, ..Progress::default() }),
         cleanup: Notify::new(),
     };
-    uploader.tracker.is_uploading.store(true, Ordering::Relaxed);
     session.update_verified(|it| *it = verified);
+    uploader.tracker.is_uploading.store(true, Ordering::Relaxed);
     // If the destination is full, no upload succeeds before a cleanup.
     session.cleanup.notify_one();
     let (sender, receiver) = mpsc::channel(1);
@@ -321,9 +321,13 @@ impl Session<'_> {
     fn on_commit(&self, before: &Progress, segment: &Segment) {
         let mut progress = self.progress();
         (progress.head, progress.is_owner, progress.announced) = (*segment, true, before.verified);
-        if let Some(Manifest { revision, bytes, .. }) = before.finished {
+        if let Some(Manifest { sequence, revision, bytes, .. }) = before.finished {
             tracing::info!(revision, bytes, "uploaded a snapshot to the archive");
             (progress.pending, progress.finished) = (None, None);
+            // A request that arrived during this snapshot must not wait for the interval.
+            if sequence < progress.wanted_from {
+                self.uploader.tracker.flush.notify_one();
+            }
         }
         if before.finished.is_some() || !before.is_owner {
             self.cleanup.notify_one();
