@@ -64,7 +64,7 @@ async fn until_redundant(servers: &Servers) {
     }
     until("the cluster is redundant", async || {
         let status = command(&servers.endpoint(0), "status --cluster").ok()?;
-        let is_ready = raw::get(servers.endpoint(WITNESS), "/readyz").ends_with("ok\n");
+        let is_ready = raw::try_get(servers.endpoint(WITNESS), "/readyz").ok()?.ends_with("ok\n");
         (is_ready && status.contains("witness n3") && !status.contains("degraded")).then_some(())
     })
     .await;
