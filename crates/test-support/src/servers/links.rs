@@ -151,12 +151,12 @@ impl Drop for State {
 fn inode(address: SocketAddr) -> Option<String> {
     let SocketAddr::V4(address) = address else { return None };
     let octets = u32::from_le_bytes(address.ip().octets());
-    let wanted = format!("{octets:08X}:{:04X}", address.port());
+    let wanted = format!(": {octets:08X}:{:04X} ", address.port());
     let table = fs::read_to_string("/proc/net/tcp").unwrap();
-    table.lines().find_map(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        (fields.get(1) == Some(&wanted.as_str())).then(|| fields[9].to_owned())
-    })
+    // This blocks all links, and a busy machine has too many sockets to parse every line.
+    let mut inodes = table.split(&wanted).skip(1).filter_map(|it| it.split_whitespace().nth(7));
+    // A closed socket with the same address has no inode.
+    inodes.find(|inode| *inode != "0").map(str::to_owned)
 }
 
 fn holds(process: u32, socket: &str) -> bool {
