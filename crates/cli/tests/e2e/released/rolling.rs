@@ -66,6 +66,12 @@ fn an_upgrade_from_bf7de4f_keeps_writes_permissions_leases_and_locks() {
     upgrade_from(Release { program: &super::released_binary("bf7de4f"), level: 5 });
 }
 
+#[cfg(feature = "release-tests")]
+#[test]
+fn an_upgrade_from_1cd2fe9_keeps_writes_permissions_leases_and_locks() {
+    upgrade_from(Release { program: &super::released_binary("1cd2fe9"), level: 6 });
+}
+
 fn upgrade_from(release: Release<'_>) {
     let _shared = shared();
     run(Box::pin(async {
