@@ -18,7 +18,7 @@ fn between<'a>(line: &'a str, open: &'a str, close: char) -> impl Iterator<Item 
 }
 
 /// Returns the line number and target of each link: inline links, images, reference definitions,
-/// and HTML `href` and `src` attributes. Ignores code spans and code blocks.
+/// and HTML `href`, `src` and `data-src` attributes. Ignores code spans and code blocks.
 #[must_use]
 pub fn links(page: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
@@ -32,6 +32,7 @@ pub fn links(page: &str) -> Vec<(usize, String)> {
         let targets = between(&line, "](", ')')
             .chain(between(&line, " href=\"", '"'))
             .chain(between(&line, " src=\"", '"'))
+            .chain(between(&line, " data-src=\"", '"'))
             .chain(definition);
         // A target may be followed by a title.
         let targets = targets.filter_map(|target| target.split_whitespace().next());

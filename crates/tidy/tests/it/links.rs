@@ -195,7 +195,7 @@ fn detects_broken_links() {
     for valid in [
         "[`a`](../internals/protocol.md#elections \"title\")",
         "[a](https://example.org/missing.md)",
-        "<iframe src=\"runs/election.html#remark=3\">",
+        "<div data-src=\"runs/election.html#remark=3\">",
         "`[a](missing.md)`",
         "```\n[a](missing.md)\n```",
     ] {
@@ -206,7 +206,7 @@ fn detects_broken_links() {
         "[a](../internals/protocol.md#missing)",
         "[a](../../README.md)",
         "[a](../configuration.md)",
-        "[a](runs/missing.html)",
+        "<div data-src=\"runs/missing.html\">",
         "[a]: missing.md",
         "<img src=\"missing.png\">",
     ] {

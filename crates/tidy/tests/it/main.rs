@@ -1,5 +1,6 @@
 //! Repository checks: crate dependencies, source rules and documentation.
 
+mod book;
 mod crates;
 mod docs;
 mod errors;

@@ -1,0 +1,78 @@
+//! The manual is complete in a repository browser, which runs neither mdBook nor scripts.
+
+use std::{env, fs};
+
+use kontiki_tidy::{File, files, root};
+
+/// Starts the comment above a copied code block. `PATH` or `PATH:ANCHOR` follows.
+const MARKER: &str = "<!-- Copied from ";
+
+/// Returns the lines between `// ANCHOR: name` and `// ANCHOR_END: name`, without the anchor's
+/// indentation.
+fn anchored(code: &str, name: &str) -> Option<String> {
+    let (before, rest) = code.split_once(&format!("// ANCHOR: {name}\n"))?;
+    let indent = before.rsplit('\n').next()?;
+    let (body, _) = rest.split_once(&format!("{indent}// ANCHOR_END: {name}\n"))?;
+    Some(body.split_inclusive('\n').map(|line| line.strip_prefix(indent).unwrap_or(line)).collect())
+}
+
+fn read_source(source: &str) -> String {
+    let Some((path, name)) = source.split_once(':') else { return File::read(source).text };
+    anchored(&File::read(path).text, name).unwrap_or_else(|| panic!("{path} has no anchor {name}"))
+}
+
+/// Returns the page with the current code in each copied block.
+fn with_current_code(page: &File) -> String {
+    let mut parts = page.text.split(MARKER);
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (source, block) = part.split_once(" -->\n```rust").expect("a Rust block follows");
+        let (_, rest) = block.split_once("\n```\n").expect("the block ends");
+        text += &format!("{MARKER}{source} -->\n```rust\n{}```\n{rest}", read_source(source));
+    }
+    text
+}
+
+#[test]
+fn the_code_in_the_book_matches_its_sources() {
+    for page in files("docs/book", "md") {
+        let path = &page.path;
+        let blocks = page.text.matches("```rust").count();
+        assert_eq!(page.text.matches(MARKER).count(), blocks, "{path}: a block names no source");
+        let current = with_current_code(&page);
+        if current != page.text {
+            assert!(
+                env::var_os("UPDATE_GOLDENFILES").is_some(),
+                "the code in {path} differs from its sources; rerun with UPDATE_GOLDENFILES=1"
+            );
+            fs::write(root().join(path), current).unwrap();
+        }
+    }
+}
+
+#[test]
+fn an_anchor_selects_its_lines_and_removes_their_indentation() {
+    let code = "a\n  // ANCHOR: x\n  b\n\n    c\n  // ANCHOR_END: x\n// ANCHOR: open\nd\n";
+    assert_eq!(anchored(code, "x").unwrap(), "b\n\n  c\n");
+    assert_eq!(anchored(code, "open"), None);
+    assert_eq!(anchored(code, "missing"), None);
+}
+
+#[test]
+fn no_page_uses_markup_that_works_only_in_the_built_book() {
+    for page in files("docs", "md") {
+        for markup in ["{{#", "<iframe", "](runs/"] {
+            assert!(!page.text.contains(markup), "{} contains {markup}", page.path);
+        }
+    }
+}
+
+#[test]
+fn every_chapter_with_a_trace_has_a_picture() {
+    let mut chapters = files("docs/book", "md");
+    chapters.retain(|page| page.text.contains("data-src=\"runs/"));
+    assert!(!chapters.is_empty(), "the chapters were not found");
+    for chapter in chapters {
+        assert!(chapter.text.contains("](pictures/"), "{} has no picture", chapter.path);
+    }
+}
