@@ -9,17 +9,14 @@
 //! compiler. Use the re-exported [`rusqlite`].
 
 mod dump;
+mod errors;
+mod file;
+mod functions;
 mod guard;
 mod views;
 mod wal;
 
-use std::{
-    fmt,
-    fs::{self, File},
-    io,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{fmt, fs::File, io, path::Path, sync::Arc};
 
 use kontiki::{
     Disk as _, DiskSpace, RealDisk,
@@ -27,14 +24,18 @@ use kontiki::{
 };
 pub use rusqlite;
 use rusqlite::{
-    Connection, ErrorCode, OpenFlags,
+    Connection, OpenFlags,
     backup::{Backup, StepResult},
-    ffi,
 };
-use tempfile::NamedTempFile;
 
 pub use crate::views::View;
-use crate::{guard::Guard, views::Pool, wal::Wal};
+use crate::{
+    errors::{is_deterministic, to_io},
+    file::DatabaseFile,
+    guard::Guard,
+    views::Pool,
+    wal::Wal,
+};
 
 /// Rolls back a command or a migration, or ends a query. `R` is the command's response.
 pub type Abort<R = Never> = db::Abort<rusqlite::Error, R>;
@@ -56,11 +57,6 @@ const SETTINGS: &str = "
     PRAGMA foreign_keys = on;
     CREATE TABLE IF NOT EXISTS _kontiki (key BLOB PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;";
 
-/// rusqlite's default of 16 is too small for the library's statements and an application's.
-const CACHED_STATEMENTS: usize = 128;
-
-type Setup = dyn Fn(&Connection) -> rusqlite::Result<()> + Send + Sync;
-
 /// One node's copy of a SQLite database.
 pub struct Sqlite {
     connection: Connection,
@@ -68,12 +64,6 @@ pub struct Sqlite {
     file: Arc<DatabaseFile>,
     views: Arc<Pool>,
     wal: Arc<Wal>,
-}
-
-/// The location of a database, and how to connect to it.
-struct DatabaseFile {
-    path: PathBuf,
-    setup: Box<Setup>,
 }
 
 impl Sqlite {
@@ -235,45 +225,6 @@ impl Database for Sqlite {
     }
 }
 
-impl DatabaseFile {
-    fn dir(&self) -> &Path {
-        self.path.parent().unwrap_or(&self.path)
-    }
-
-    fn space(&self) -> Option<DiskSpace> {
-        RealDisk.space(self.dir()).ok()
-    }
-
-    fn connect(&self, flags: OpenFlags) -> rusqlite::Result<Connection> {
-        let flags = flags | OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let connection = Connection::open_with_flags(&self.path, flags)?;
-        connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
-        (self.setup)(&connection)?;
-        Ok(connection)
-    }
-
-    /// The start of the names of this database's temporary copies.
-    fn copy_prefix(&self) -> String {
-        format!("{}-kontiki-copy-", self.path.file_name().unwrap_or_default().to_string_lossy())
-    }
-
-    /// The copy is on the database's disk, because the system's temporary directory may be in memory.
-    fn new_copy(&self) -> io::Result<NamedTempFile> {
-        tempfile::Builder::new().prefix(&self.copy_prefix()).tempfile_in(self.dir())
-    }
-
-    /// Deletes the copies that a killed process has left.
-    fn remove_copies(&self) -> io::Result<()> {
-        for entry in fs::read_dir(self.dir())? {
-            let entry = entry?;
-            if entry.file_name().to_string_lossy().starts_with(&self.copy_prefix()) {
-                fs::remove_file(entry.path())?;
-            }
-        }
-        Ok(())
-    }
-}
-
 /// Whether the disk has less than twice the library's reserve.
 fn is_low(space: DiskSpace) -> bool {
     space.free < (128 << 20).min(space.capacity / 4)
@@ -304,37 +255,6 @@ fn store_rows(connection: &Connection, changes: RowChanges) -> rusqlite::Result<
         };
     }
     Ok(())
-}
-
-/// Whether the statement and the data have caused `error`, and not this machine.
-fn is_deterministic(error: &rusqlite::Error) -> bool {
-    use rusqlite::Error::{SqlInputError, SqliteFailure, UnwindingPanic};
-    match error {
-        // A command can cause this by deleting a row that a full-text index does not have.
-        SqliteFailure(error, _) if error.extended_code.get() == ffi::SQLITE_CORRUPT_VTAB => true,
-        SqliteFailure(error, _) | SqlInputError { error, .. } => matches!(
-            error.code,
-            // `Unknown` is SQLITE_ERROR, as for invalid SQL, a missing table or an overflow.
-            ErrorCode::Unknown
-                | ErrorCode::ConstraintViolation
-                | ErrorCode::TooBig
-                | ErrorCode::TypeMismatch
-                | ErrorCode::ParameterOutOfRange
-                | ErrorCode::AuthorizationForStatementDenied
-        ),
-        UnwindingPanic => false,
-        // rusqlite's own checks of parameters, rows and types.
-        _ => true,
-    }
-}
-
-fn to_io(error: rusqlite::Error) -> io::Error {
-    let kind = match error.sqlite_error_code() {
-        Some(ErrorCode::DiskFull) => io::ErrorKind::StorageFull,
-        Some(ErrorCode::NotADatabase | ErrorCode::DatabaseCorrupt) => io::ErrorKind::InvalidData,
-        _ => io::ErrorKind::Other,
-    };
-    io::Error::new(kind, error)
 }
 
 impl fmt::Debug for Sqlite {
