@@ -10,8 +10,9 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-/// Below the ephemeral range of outgoing connections and the default ports of `.ci/run`.
-const PORTS: Range<u16> = 12_000..23_000;
+/// Below the ephemeral range of outgoing connections and the default ports of `.ci/run`. Above
+/// the peer ports that are recorded in the data of releases, which its members dial when they start.
+const PORTS: Range<u16> = 13_000..23_000;
 const BLOCK: u16 = 50;
 
 struct Allocator {
