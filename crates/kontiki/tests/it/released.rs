@@ -75,6 +75,11 @@ async fn data_of_bf7de4f_opens_intact() {
     check_fixture(include_bytes!("../released/bf7de4f-library.tar.zst")).await;
 }
 
+#[tokio::test]
+async fn data_of_1cd2fe9_opens_intact() {
+    check_fixture(include_bytes!("../released/1cd2fe9-library.tar.zst")).await;
+}
+
 /// Each fixture holds a snapshot, later log entries, client sessions, and an applied command
 /// whose response was never delivered.
 async fn check_fixture(archive: &[u8]) {
@@ -129,12 +134,21 @@ async fn assert_ledger(raft: &Raft<Typed<Ledger>>, amount: u64) {
     assert_eq!(found.unwrap(), (7, 40 * amount));
 }
 
-/// The fixture holds a typed standalone node, and three hosts with groups 1 to 12. Even groups have
-/// a snapshot, and group 5 was deleted.
 #[tokio::test]
 async fn typed_applications_and_hosts_of_462a811_open_intact() {
+    check_groups_fixture(include_bytes!("../released/462a811-groups.tar.zst")).await;
+}
+
+#[tokio::test]
+async fn typed_applications_and_hosts_of_1cd2fe9_open_intact() {
+    check_groups_fixture(include_bytes!("../released/1cd2fe9-groups.tar.zst")).await;
+}
+
+/// The fixture holds a typed standalone node, and three hosts with groups 1 to 12. Even groups have
+/// a snapshot, and group 5 was deleted.
+async fn check_groups_fixture(archive: &[u8]) {
     let dir = tempfile::tempdir().unwrap();
-    unpack(include_bytes!("../released/462a811-groups.tar.zst"), dir.path());
+    unpack(archive, dir.path());
     let single = Raft::builder(1, Typed::new(Ledger::default()))
         .data_dir(dir.path().join("single"))
         .listen("127.0.0.1:0")

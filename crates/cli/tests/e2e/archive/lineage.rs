@@ -172,13 +172,22 @@ fn a_restore_warns_if_it_outgrows_the_source() {
     });
 }
 
-/// The fixture has two data nodes, their witness, their encrypted archive, and in `old` and
-/// `old-time` a point at which the keys below `lost/` existed.
 #[test]
 fn a_timeline_of_bf7de4f_is_continued_and_stays_restorable() {
+    assert_timeline_is_continued(include_bytes!("../../released/bf7de4f-archive.tar.zst"));
+}
+
+#[test]
+fn a_timeline_of_1cd2fe9_is_continued_and_stays_restorable() {
+    assert_timeline_is_continued(include_bytes!("../../released/1cd2fe9-archive.tar.zst"));
+}
+
+/// The fixture has two data nodes, their witness, their encrypted archive, and in `old` and
+/// `old-time` a point at which the keys below `lost/` existed.
+fn assert_timeline_is_continued(fixture: &[u8]) {
     let _shared = shared();
     run(async {
-        let mut servers = unpack(include_bytes!("../../released/bf7de4f-archive.tar.zst"));
+        let mut servers = unpack(fixture);
         let path = |name: &str| servers.dir.path().join(name);
         let read = |name| fs::read_to_string(path(name)).unwrap();
         let (lost, old, old_time) = (read("seen-lost"), read("old"), read("old-time"));

@@ -10,6 +10,7 @@ use crate::servers::{Servers, kontiki, run, shared, until};
 const OF_206C5D1: &[u8] = include_bytes!("../../released/206c5d1-auth-leases.tar.zst");
 const OF_462A811: &[u8] = include_bytes!("../../released/462a811-auth-leases.tar.zst");
 const OF_BF7DE4F: &[u8] = include_bytes!("../../released/bf7de4f-auth-leases.tar.zst");
+const OF_1CD2FE9: &[u8] = include_bytes!("../../released/1cd2fe9-auth-leases.tar.zst");
 
 #[test]
 fn the_data_directory_of_206c5d1_opens() {
@@ -24,6 +25,11 @@ fn the_data_directory_of_462a811_opens() {
 #[test]
 fn the_data_directory_of_bf7de4f_opens() {
     assert_directory_opens(OF_BF7DE4F);
+}
+
+#[test]
+fn the_data_directory_of_1cd2fe9_opens() {
+    assert_directory_opens(OF_1CD2FE9);
 }
 
 fn assert_directory_opens(fixture: &[u8]) {
@@ -46,6 +52,11 @@ fn the_backup_of_462a811_restores() {
 #[test]
 fn the_backup_of_bf7de4f_restores() {
     assert_backup_restores(OF_BF7DE4F);
+}
+
+#[test]
+fn the_backup_of_1cd2fe9_restores() {
+    assert_backup_restores(OF_1CD2FE9);
 }
 
 fn assert_backup_restores(fixture: &[u8]) {
