@@ -333,6 +333,29 @@ fn a_restored_cluster_without_the_key_uploads_nothing() {
 }
 
 #[test]
+fn the_key_is_required_even_if_a_plaintext_timeline_has_the_latest_name() {
+    let _shared = shared();
+    run(async {
+        let mut servers = archiving_server(&[]).await;
+        servers.kill(0);
+        fs::remove_dir_all(servers.data_dir(0)).unwrap();
+
+        let mut plain = archiving_cluster(1, &[]);
+        times::WallClock::of(&mut plain, 0).set(3600);
+        plain.start_all().await;
+        let name = until_archived(&plain).await;
+        plain.kill(0);
+        let path_at = |owner: &Servers| owner.dir.path().join("archive").join(&name);
+        fs::rename(path_at(&plain), path_at(&servers)).unwrap();
+
+        servers.set_env(0, "KONTIKI_ARCHIVE_KEY_FILE", String::new());
+        servers.start_all().await;
+        until("the warning", async || servers.log(0).find("needs --archive-key-file")).await;
+        assert_eq!(timelines(&servers).len(), 2);
+    });
+}
+
+#[test]
 fn a_copied_or_restored_cluster_starts_its_own_timeline() {
     let _shared = shared();
     run(async {

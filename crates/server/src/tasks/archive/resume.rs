@@ -109,7 +109,7 @@ impl Uploader {
         }
     }
 
-    /// Fails if the archive is encrypted and this member has no key. A restored or rebuilt cluster
+    /// Fails if any timeline is encrypted and this member has no key. A restored or rebuilt cluster
     /// would otherwise upload the same data as plaintext.
     async fn check_key(&self) -> Result<(), ArchiveError> {
         let archive = &self.archive;
@@ -117,6 +117,7 @@ impl Uploader {
             return Ok(());
         }
         let mut undecided = Ok(());
+        let mut has_plaintext = false;
         for timeline in archive.timeline_names().await?.iter().rev() {
             let objects = archive.objects(timeline).await?;
             let segments = objects.into_iter().filter(|it| matches!(it, Object::Segment(_)));
@@ -124,11 +125,17 @@ impl Uploader {
                 match archive.read(timeline, segment, |_| Ok(())).await {
                     Err(ArchiveError::Damaged(damage)) if damage.kind != DamageKind::NeedsKey => {}
                     result @ Err(ArchiveError::Unreadable(_)) => undecided = result,
-                    result => return result,
+                    Err(error) => return Err(error),
+                    // The latest name need not be the latest timeline, so the others count too.
+                    Ok(()) => {
+                        has_plaintext = true;
+                        break;
+                    }
                 }
             }
         }
-        undecided
+        // An old timeline in cold storage must not block the uploads to a plaintext archive.
+        if has_plaintext { Ok(()) } else { undecided }
     }
 
     /// Returns the segment to continue, or the reason why there is none. The segment of the `latest`
