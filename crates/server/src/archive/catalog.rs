@@ -1,6 +1,11 @@
 //! Determines the restorable ranges of a timeline from its listing and a few of its objects.
 
-use std::{cmp::Ordering, collections::BTreeSet, fmt, time::SystemTime};
+use std::{
+    cmp::Ordering,
+    collections::BTreeSet,
+    fmt,
+    time::{Duration, SystemTime},
+};
 
 use chrono::{DateTime, SecondsFormat, Utc};
 
@@ -98,7 +103,8 @@ pub struct Timeline {
 }
 
 impl Archive {
-    /// Returns the names of all timelines, oldest first.
+    /// Returns the names of all timelines, oldest first. Those of the same second are in no
+    /// particular order.
     ///
     /// # Errors
     ///
@@ -143,6 +149,7 @@ impl Archive {
             }
             timelines.push(timeline);
         }
+        timelines.sort_by_key(Timeline::start_order);
         if names.is_empty() {
             return Err(ArchiveError::Empty);
         }
@@ -211,12 +218,41 @@ impl Timeline {
         restorable.max(uploaded).max(self.origin.as_ref().map(Origin::start))
     }
 
-    /// Returns whether `earlier` began before this timeline, and was still extended after this one's
-    /// first restorable point. Two clusters have then used the archive at the same time.
+    /// Returns whether `earlier` began before this timeline, and was still extended after this one
+    /// began. Two clusters have then used the archive at the same time.
     #[must_use]
     pub fn ran_beside(&self, earlier: &Self) -> bool {
-        let first = self.ranges.first().map(|it| it.first.time);
-        earlier.name < self.name && first.zip(earlier.last_upload()).is_some_and(|(a, b)| a < b)
+        let Some(mut began) = self.first_time() else { return false };
+        // Retention advances the first point, but the name still bounds the start. A name that
+        // precedes the earlier timeline's comes from a wrong clock, and proves nothing.
+        if let Some(created) = self.created()
+            && earlier.created() <= Some(created)
+        {
+            began = began.min(created + Duration::from_secs(1));
+        }
+        self.began_after(earlier) && earlier.last_upload().is_some_and(|last| began < last)
+    }
+
+    /// A recorded parent takes precedence, because it depends on no clock.
+    fn began_after(&self, other: &Self) -> bool {
+        let is_child = self.parent() == Some(&other.name);
+        let is_parent = other.parent() == Some(&self.name);
+        is_child || (!is_parent && other.start_order() < self.start_order())
+    }
+
+    /// Orders timelines by their start. Their names cannot, because they are random within a second.
+    fn start_order(&self) -> impl Ord + use<> {
+        let first_upload = self.first_time().or_else(|| self.last_upload());
+        (self.created(), first_upload, self.name.clone())
+    }
+
+    fn created(&self) -> Option<SystemTime> {
+        format::creation_time(&self.name)
+    }
+
+    /// The time of the first restorable point.
+    fn first_time(&self) -> Option<SystemTime> {
+        self.ranges.first().map(|range| range.first.time)
     }
 
     /// Whether `target` is between the first and the last point, or damage or a wrong clock may hide it.

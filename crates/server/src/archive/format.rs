@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, NaiveDateTime, Utc};
 use kontiki_store::{ChangeCursor, StoredEvent};
 use prost::{
     Message,
@@ -18,6 +18,9 @@ use super::{
     label::{Dating, Label},
 };
 use crate::proto::{key_value, mvccpb::KeyValue};
+
+/// The format of the time at the start of a timeline's name.
+const NAME_TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
 /// The end of the year 9999, in Unix milliseconds.
 const TIME_MAX: u64 = 253_402_300_799_999;
@@ -59,7 +62,13 @@ impl Object {
 }
 
 pub(crate) fn timeline_name(time: u64, random: u64) -> String {
-    format!("{}-{random:016x}", DateTime::<Utc>::from(system_time(time)).format("%Y%m%dT%H%M%SZ"))
+    format!("{}-{random:016x}", DateTime::<Utc>::from(system_time(time)).format(NAME_TIME_FORMAT))
+}
+
+/// The time at which the timeline `name` was created, rounded down to a second.
+pub(super) fn creation_time(name: &str) -> Option<SystemTime> {
+    let (time, _) = NaiveDateTime::parse_and_remainder(name, NAME_TIME_FORMAT).ok()?;
+    time.and_utc().timestamp_millis().try_into().ok().map(system_time)
 }
 
 pub(super) fn is_timeline(name: &str) -> bool {

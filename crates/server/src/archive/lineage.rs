@@ -1,5 +1,8 @@
 //! Decisions that involve several timelines.
 
+#[cfg(test)]
+mod tests;
+
 use std::ops::Range;
 
 use super::{
