@@ -14,6 +14,7 @@ macro_rules! guides {
 guides! {
     backups: "backups.md",
     client_sessions: "client-sessions.md",
+    database_operations: "database-operations.md",
     #[cfg(not(doctest))] // needs `kontiki-sqlite`, which runs its doctests
     databases: "databases.md",
     errors_and_retries: "errors-and-retries.md",

@@ -166,6 +166,8 @@ pub use transport::tcp::http_clients::HttpRejection;
 /// The parts of a node and of a [`Host`] that the simulator runs. They have no stability guarantee.
 #[doc(hidden)]
 pub mod host_parts {
+    #[cfg(feature = "serde")]
+    pub use crate::db::control::poll_upgrade;
     pub use crate::{
         multi::{Assembled, Executor, FrameSink, HostLane, Job, JobQueue, Network, Pool},
         runtime::{

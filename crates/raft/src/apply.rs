@@ -107,6 +107,11 @@ impl Applying {
         self.is_awaiting_snapshot |= self.install.is_none();
     }
 
+    /// Records that the state machine skips the dispatched entries, so it no longer reads the log.
+    pub(crate) fn on_skipped(&mut self) {
+        self.stored_upto = Index::ZERO;
+    }
+
     /// Returns whether the state machine needs entries that were purged, or has requested a snapshot.
     pub(crate) fn is_awaiting_snapshot(&self) -> bool {
         self.is_awaiting_snapshot

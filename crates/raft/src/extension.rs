@@ -74,6 +74,8 @@ pub struct HealthReport {
     pub is_log_corrupt: bool,
     /// Whether the application has [reported](RaftCore::set_state_corrupt) a corrupt state.
     pub is_state_corrupt: bool,
+    /// Whether the driver has [reported](RaftCore::set_state_stalled) a stalled state machine.
+    pub is_state_stalled: bool,
     /// Whether the state machine is waiting for a snapshot.
     pub needs_snapshot: bool,
     /// Whether the disk is full.

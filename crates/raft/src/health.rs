@@ -91,6 +91,8 @@ pub enum Problem {
     StateBehind,
     /// It cannot exchange messages with this other voter.
     NoLink(NodeId),
+    /// Its state machine has not finished an entry or a snapshot for several seconds.
+    StateStalled,
 }
 
 impl Problem {
@@ -107,6 +109,7 @@ impl Problem {
             Self::NeedsSnapshot => "needs_snapshot",
             Self::LogBehind => "log_behind",
             Self::StateBehind => "state_behind",
+            Self::StateStalled => "state_stalled",
             Self::NoLink(_) => "no_link",
         }
     }
@@ -122,6 +125,7 @@ impl Problem {
             | Self::StateCorrupt
             | Self::NeedsSnapshot
             | Self::StateBehind
+            | Self::StateStalled
             | Self::NoLink(_) => false,
         }
     }
@@ -144,6 +148,7 @@ impl fmt::Display for Problem {
             Self::NeedsSnapshot => "needs a snapshot",
             Self::LogBehind => "lacks recent entries",
             Self::StateBehind => "has not applied recent entries",
+            Self::StateStalled => "has a stalled state machine",
             Self::NoLink(peer) => return write!(f, "cannot reach {peer}"),
         })
     }
@@ -191,6 +196,7 @@ impl HealthReport {
             (self.needs_snapshot, Problem::NeedsSnapshot),
             (is_log_behind, Problem::LogBehind),
             (is_state_behind, Problem::StateBehind),
+            (self.is_state_stalled, Problem::StateStalled),
         ];
         conditions.into_iter().filter_map(|(holds, problem)| holds.then_some(problem))
     }

@@ -58,6 +58,7 @@ pub(crate) struct Reports {
     /// Recent samples of the highest index that any data member has applied, oldest first.
     applied_samples: VecDeque<(Timestamp, Index)>,
     is_state_corrupt: bool,
+    is_state_stalled: bool,
     /// When the disk last completed a write or a probe.
     synced_at: Timestamp,
     /// How long the last two of them took.
@@ -176,6 +177,12 @@ impl RaftCore {
     pub fn set_state_corrupt(&mut self, is_corrupt: bool) {
         self.node.reports.is_state_corrupt = is_corrupt;
         self.node.reports.note_change();
+    }
+
+    /// Announces whether the state machine has stopped making progress. Comparing applied indexes
+    /// cannot show that if all members are stuck in the same entry.
+    pub fn set_state_stalled(&mut self, is_stalled: bool) {
+        self.node.reports.is_state_stalled = is_stalled;
     }
 
     /// Returns the value of [`set_state_corrupt`](Self::set_state_corrupt).
@@ -437,6 +444,7 @@ impl Node {
             last: self.log.id_at(self.writes.durable_index()).unwrap_or_default(),
             is_log_corrupt: self.corruption.is_some(),
             is_state_corrupt: reports.is_state_corrupt,
+            is_state_stalled: reports.is_state_stalled && !self.applying.is_awaiting_snapshot(),
             needs_snapshot: self.applying.is_awaiting_snapshot(),
             is_full: self.storage.is_full,
             is_stalled,

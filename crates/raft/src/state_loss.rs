@@ -48,6 +48,15 @@ impl RaftCore {
             node.applying.await_snapshot();
         }
     }
+
+    /// Like [`request_snapshot`](Self::request_snapshot), for a state machine that has failed and will
+    /// not report the entries that it has already received as applied.
+    pub fn replace_failed_state(&mut self) {
+        self.request_snapshot();
+        self.node.applying.on_skipped();
+        // This releases a snapshot that was waiting for those entries.
+        self.on_applied(self.node.applying.applied(), Index::ZERO);
+    }
 }
 
 impl Leading {

@@ -60,7 +60,7 @@ pub(crate) fn read(
     Ok(())
 }
 
-fn write_pair(to: &mut dyn Write, first: &[u8], second: &[u8]) -> io::Result<()> {
+pub(crate) fn write_pair(to: &mut dyn Write, first: &[u8], second: &[u8]) -> io::Result<()> {
     [first, second].into_iter().try_for_each(|field| {
         to.write_all(&u32::try_from(field.len()).map_err(io::Error::other)?.to_le_bytes())?;
         to.write_all(field)

@@ -63,28 +63,43 @@
 //! feeds and backups.
 
 mod backend;
+mod errors;
 mod export;
+mod store;
 mod table;
+mod verify;
 
 use std::{
+    error::Error,
     fmt, io,
     ops::Deref,
+    panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use kontiki::{
     Disk, DiskSpace, RealDisk,
-    db::{self, Database, ErrorClass, Never, RowChanges, Rows, SyncFn},
+    db::{
+        self, Database, Digest, ErrorClass, Interrupt, Never, RowChanges, Rows, Rules, SpaceProbe,
+        Step, SyncFn, VerifyFn,
+    },
 };
 pub use redb;
 use redb::{
-    Durability, MultimapTableHandle as _, ReadTransaction, ReadableDatabase as _,
-    ReadableTable as _, TableDefinition, TableHandle as _, WriteTransaction,
+    Durability, ReadOnlyDatabase, ReadTransaction, ReadableDatabase as _, ReadableTable as _,
+    TableDefinition, TableHandle as _, WriteTransaction,
 };
 
 pub use crate::table::Table;
-use crate::{backend::DiskBackend, table::Catalog};
+use crate::{
+    errors::{abort_reason, corrupt, rejection, to_io},
+    store::Store,
+    table::Catalog,
+};
 
 /// Rolls back a command or a migration, or ends a query. `R` is the command's response.
 pub type Abort<R = Never> = db::Abort<redb::Error, R>;
@@ -111,7 +126,12 @@ impl Default for Options {
 
 /// One node's copy of a redb database.
 pub struct Redb {
-    database: Arc<redb::Database>,
+    /// Empty while the file belongs to another program, and must stay unchanged.
+    store: Arc<OnceLock<Arc<Store>>>,
+    /// The evidence if the file is too corrupt to open. Only an import then succeeds.
+    corruption: Option<String>,
+    rules: Rules,
+    is_migrating: AtomicBool,
     catalog: Arc<Catalog>,
     path: PathBuf,
     options: Options,
@@ -122,7 +142,12 @@ pub struct View {
     transaction: ReadTransaction,
     catalog: Arc<Catalog>,
     /// An import replaces the database, and closing it would end the transaction.
-    _database: Arc<redb::Database>,
+    source: Source,
+}
+
+enum Source {
+    Store(Arc<Store>),
+    Foreign { _database: ReadOnlyDatabase },
 }
 
 impl Redb {
@@ -133,7 +158,8 @@ impl Redb {
     ///
     /// # Errors
     ///
-    /// Fails if the file is not a redb database, is in use, or has a table that is not listed.
+    /// Fails if the file is not a redb database, is in use, or has a table that is not listed with its
+    /// types. A corrupt file opens, so that its node can fetch a copy.
     pub fn open(path: impl AsRef<Path>, tables: &[&'static dyn Table]) -> io::Result<Self> {
         Self::open_with(path, tables, Options::default())
     }
@@ -156,65 +182,74 @@ impl Redb {
     }
 
     fn open_file(path: &Path, tables: &[&'static dyn Table], options: Options) -> io::Result<Self> {
-        let catalog = Arc::new(Catalog::new(tables)?);
-        let disk = options.disk();
+        let mut redb = Self {
+            store: Arc::default(),
+            corruption: None,
+            rules: Rules::FIRST,
+            is_migrating: AtomicBool::new(false),
+            catalog: Arc::new(Catalog::new(tables)?),
+            path: path.to_owned(),
+            options,
+        };
+        let disk = redb.options.disk();
         disk.create_dir_all(dir_of(path))?;
-        let database =
-            if disk.list(dir_of(path))?.iter().any(|it| it.file_name() == path.file_name()) {
-                let database = options.open(path)?;
-                // The lock on the database shows that no other process is importing.
-                remove_if_present(disk, &staging_path(path))?;
-                database
-            } else {
-                // redb cannot open a file whose creation was interrupted.
-                options.create(path, |tx| store_rows(tx, Vec::new()).map_err(to_io))?
-            };
+        if !disk.list(dir_of(path))?.iter().any(|file| file.file_name() == path.file_name()) {
+            // redb cannot open a file whose creation was interrupted.
+            let store = Store::create(path, &redb.options, None, |tx| {
+                store_rows(tx, Vec::new()).map_err(to_io)
+            })?;
+            redb.store = Arc::new(Arc::new(store).into());
+        }
         disk.sync_dir(dir_of(path))?;
-        let redb = Self { database: Arc::new(database), catalog, path: path.to_owned(), options };
-        redb.catalog.present(&*redb.view()?)?;
+        let inspected = catch_unwind(AssertUnwindSafe(|| redb.inspect()));
+        if let Err(error) = inspected.unwrap_or_else(|_| Err(io::Error::other("redb has panicked")))
+        {
+            let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+            // The commits of another process would look like corruption.
+            if matches!(
+                cause,
+                Some(redb::Error::DatabaseAlreadyOpen | redb::Error::LockProtocolMismatch)
+            ) {
+                return Err(error);
+            }
+            redb.store = Arc::default();
+            redb.corruption = Some(store::find_corruption(path, &redb.options).ok_or(error)?);
+        }
         Ok(redb)
     }
 
-    fn begin(&self) -> Result<WriteTransaction, redb::Error> {
-        let mut tx = self.database.begin_write()?;
-        tx.set_durability(Durability::None)?;
-        Ok(tx)
+    /// Checks the tables, and opens the file for writing unless it belongs to another program.
+    fn inspect(&self) -> io::Result<()> {
+        // A file that needs recovery cannot be read without changing it.
+        let view = self.view().or_else(|_| self.claim().and_then(|_| self.view()))?;
+        let tables = self.catalog.checked(&view)?;
+        drop(view);
+        if tables.is_empty() || tables.iter().any(|table| table.codec().name == ROWS.name()) {
+            self.claim()?;
+        }
+        Ok(())
+    }
+
+    /// Opens the file for writing, unless that was done before.
+    fn claim(&self) -> io::Result<&Store> {
+        if let Some(store) = self.store.get() {
+            return Ok(store);
+        }
+        self.check_readable()?;
+        let store = Store::open(&self.path, &self.options)?;
+        // The lock on the database shows that no other process is importing.
+        store::remove_if_present(self.options.disk(), &store::staging_path(&self.path))?;
+        Ok(self.store.get_or_init(|| Arc::new(store)))
+    }
+
+    fn check_readable(&self) -> io::Result<()> {
+        self.corruption.clone().map_or(Ok(()), |evidence| Err(corrupt(evidence)))
     }
 }
 
 impl Options {
     fn disk(&self) -> &dyn Disk {
         self.disk.as_deref().unwrap_or(&RealDisk)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<redb::Database> {
-        let mut builder = redb::Builder::new();
-        builder.set_cache_size(self.cache_bytes);
-        match &self.disk {
-            Some(disk) => builder.create_with_backend(DiskBackend(disk.open(path)?)),
-            None => builder.create(path),
-        }
-        .map_err(to_io)
-    }
-
-    /// Fills a new file, and then gives it the name `path`. The caller must sync the directory.
-    fn create(
-        &self,
-        path: &Path,
-        fill: impl FnOnce(&WriteTransaction) -> io::Result<()>,
-    ) -> io::Result<redb::Database> {
-        let staging = staging_path(path);
-        remove_if_present(self.disk(), &staging)?;
-        let create = || {
-            self.disk().create(&staging)?;
-            let database = self.open(&staging)?;
-            let tx = database.begin_write().map_err(to_io)?;
-            fill(&tx)?;
-            commit_durably(tx)?;
-            self.disk().rename(&staging, path)?;
-            Ok(database)
-        };
-        create().inspect_err(|_| drop(self.disk().remove(&staging)))
     }
 }
 
@@ -230,37 +265,62 @@ impl Database for Redb {
         &self,
         work: impl FnOnce(&WriteTransaction) -> io::Result<Option<RowChanges>>,
     ) -> io::Result<()> {
-        let tx = self.begin().map_err(to_io)?;
-        let Some(changes) = work(&tx)? else { return tx.abort().map_err(to_io) };
-        // Otherwise, the first snapshot would find a table that it cannot copy.
-        for table in tx.list_tables().map_err(to_io)? {
-            self.catalog.find(table.name())?;
+        let mut tx = self.claim()?.database().begin_write().map_err(to_io)?;
+        tx.set_durability(Durability::None).map_err(to_io)?;
+        // redb does not let a command open, rename or delete a table that is open already.
+        let rows = (Rules::SECOND <= self.rules)
+            .then(|| tx.open_table(ROWS))
+            .transpose()
+            .map_err(to_io)?;
+        self.is_migrating.store(false, Relaxed);
+        let changes = work(&tx)?;
+        drop(rows);
+        // Otherwise, the first snapshot would find a table that it cannot copy. A migration that is only
+        // tried must fail in the same way.
+        if self.is_migrating.load(Relaxed) {
+            self.catalog.check_types(&tx)?;
         }
-        for table in tx.list_multimap_tables().map_err(to_io)? {
-            self.catalog.find(table.name())?;
-        }
+        let Some(changes) = changes else { return tx.abort().map_err(to_io) };
+        self.catalog.written(&tx)?;
         store_rows(&tx, changes).map_err(to_io)?;
         tx.commit().map_err(to_io)
     }
 
-    fn classify(error: redb::Error) -> ErrorClass {
-        use redb::Error;
+    fn set_rules(&mut self, rules: Rules) {
+        self.rules = rules;
+    }
+
+    fn begin_step(&self, _: &WriteTransaction, step: Step, _: &Interrupt) -> io::Result<()> {
+        self.is_migrating.store(step == Step::Migration, Relaxed);
+        Ok(())
+    }
+
+    fn check(&self, _: &WriteTransaction, error: Option<redb::Error>) -> Result<(), redb::Error> {
         match error {
-            Error::ValueTooLarge(_)
-            | Error::UnorderedKey
-            | Error::TableTypeMismatch(_)
-            | Error::TableIsMultimap(_)
-            | Error::TableIsNotMultimap(_)
-            | Error::TableDoesNotExist(_)
-            | Error::TableExists(_)
-            | Error::TableAlreadyOpen(..) => ErrorClass::Command(error.to_string()),
-            error => ErrorClass::Node(to_io(error)),
+            None => Ok(()),
+            Some(error) if self.rules < Rules::SECOND => Err(error),
+            Some(redb::Error::TableAlreadyOpen(name, _)) if name == ROWS.name() => {
+                Err(rejection("the table _kontiki belongs to the library; skip it".to_owned()))
+            }
+            Some(error @ redb::Error::ImmediateDurabilityRequired) => {
+                Err(rejection(error.to_string()))
+            }
+            Some(error) => Err(error),
         }
     }
 
+    fn classify(error: redb::Error) -> ErrorClass {
+        abort_reason(&error).map_or_else(|| ErrorClass::Node(to_io(error)), ErrorClass::Command)
+    }
+
+    fn is_storage_error(error: &(dyn Error + 'static)) -> bool {
+        errors::is_storage_error(error)
+    }
+
     fn rows(&self) -> io::Result<Rows> {
+        let view = self.view()?;
         let read = || -> Result<Rows, redb::Error> {
-            let table = self.database.begin_read()?.open_table(ROWS)?;
+            let table = view.open_table(ROWS)?;
             let rows = table
                 .iter()?
                 .map(|row| row.map(|(key, value)| (key.value().to_vec(), value.value().to_vec())));
@@ -278,34 +338,74 @@ impl Database for Redb {
     }
 
     fn syncer(&self) -> SyncFn {
-        let database = Arc::clone(&self.database);
+        let store = Arc::clone(&self.store);
         let disk = self.options.disk.clone().unwrap_or_else(|| Arc::new(RealDisk));
         // The first sync after an import makes its rename durable.
         let mut dir = Some(dir_of(&self.path).to_owned());
         Box::new(move || {
-            commit_durably(database.begin_write().map_err(to_io)?)?;
+            store.get().map_or(Ok(()), |store| store.sync())?;
             dir.take().map_or(Ok(()), |dir| disk.sync_dir(&dir))
         })
     }
 
     fn view(&self) -> io::Result<View> {
+        self.check_readable()?;
+        let (transaction, source) = if let Some(store) = self.store.get() {
+            (store.database().begin_read(), Source::Store(Arc::clone(store)))
+        } else {
+            let database = store::open_read_only(&self.path, &self.options)?;
+            (database.begin_read(), Source::Foreign { _database: database })
+        };
         Ok(View {
-            transaction: self.database.begin_read().map_err(to_io)?,
+            transaction: transaction.map_err(to_io)?,
             catalog: Arc::clone(&self.catalog),
-            _database: Arc::clone(&self.database),
+            source,
         })
     }
 
+    fn verifier(&self) -> VerifyFn {
+        let store = self.store.get().cloned();
+        let readable = self.check_readable();
+        Box::new(move |interrupt| store.map_or(readable, |store| store.verify(interrupt)))
+    }
+
+    fn digest(view: &View, digest: &mut Digest) -> io::Result<()> {
+        let mut row = Vec::new();
+        let tables = view.catalog.checked(view)?;
+        for codec in
+            tables.iter().map(|table| table.codec()).filter(|codec| codec.name != ROWS.name())
+        {
+            digest.add_schema(codec.name, codec.types.as_bytes());
+            if digest.needs_rows() {
+                (codec.scan)(codec.name, view, &mut |key, value| {
+                    row.clear();
+                    export::write_pair(&mut row, key, value)?;
+                    digest.add_row(codec.name, &row)
+                })
+                .map_err(to_io)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads do not verify checksums, and an import would give corrupt rows valid ones.
     fn export(view: View, to: &mut dyn io::Write) -> io::Result<()> {
+        if let Source::Store(store) = &view.source {
+            store.verify(&Interrupt::default())?;
+        }
         export::write(&view, &view.catalog, to)
     }
 
     /// redb cannot continue after a failed write, so the import fills another file.
     fn import(&mut self, from: &mut dyn io::Read, changes: RowChanges) -> io::Result<()> {
-        self.database = Arc::new(self.options.create(&self.path, |tx| {
+        // Nothing shows that an unreadable file was this node's own.
+        let old_name = self.corruption.as_ref().map(|_| self.path.with_added_extension("corrupt"));
+        let store = Store::create(&self.path, &self.options, old_name, |tx| {
             export::read(from, &self.catalog, tx)?;
             store_rows(tx, changes).map_err(to_io)
-        })?);
+        })?;
+        self.store = Arc::new(Arc::new(store).into());
+        self.corruption = None;
         Ok(())
     }
 
@@ -328,12 +428,12 @@ impl Database for Redb {
     fn space(&self) -> Option<DiskSpace> {
         self.options.disk().space(dir_of(&self.path)).ok()
     }
-}
 
-/// Quick repair saves the allocator's state, so that a restart does not read the whole file.
-fn commit_durably(mut tx: WriteTransaction) -> io::Result<()> {
-    tx.set_quick_repair(true);
-    tx.commit().map_err(to_io)
+    fn space_probe(&self) -> SpaceProbe {
+        let options = self.options.clone();
+        let dir = dir_of(&self.path).to_owned();
+        Arc::new(move || options.disk().space(&dir).ok())
+    }
 }
 
 fn store_rows(tx: &WriteTransaction, changes: RowChanges) -> Result<(), redb::Error> {
@@ -349,24 +449,6 @@ fn store_rows(tx: &WriteTransaction, changes: RowChanges) -> Result<(), redb::Er
 
 fn dir_of(path: &Path) -> &Path {
     path.parent().unwrap_or(path)
-}
-
-fn staging_path(path: &Path) -> PathBuf {
-    path.with_added_extension("kontiki-import")
-}
-
-fn remove_if_present(disk: &dyn Disk, path: &Path) -> io::Result<()> {
-    match disk.remove(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
-}
-
-fn to_io(error: impl Into<redb::Error>) -> io::Error {
-    match error.into() {
-        redb::Error::Io(error) => error,
-        error => io::Error::other(error),
-    }
 }
 
 impl Deref for View {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, io};
 
 use redb::{
     Key, MultimapTableDefinition, MultimapTableHandle, ReadTransaction, ReadableMultimapTable as _,
-    ReadableTable as _, TableDefinition, TableHandle, Value, WriteTransaction,
+    ReadableTable as _, TableDefinition, TableError, TableHandle, Value, WriteTransaction,
 };
 
 use crate::{ROWS, to_io};
@@ -23,7 +23,7 @@ type Sink<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> io::Result<()>;
 /// Returns the key and the value of the next row.
 type Source<'a> = &'a mut dyn FnMut() -> io::Result<Option<(Vec<u8>, Vec<u8>)>>;
 
-/// A table without its types. `scan` and `fill` take its name.
+/// A table without its types. The functions with a transaction take its name.
 #[derive(Debug)]
 #[expect(unnameable_types, reason = "it seals `Table`")]
 pub struct Codec<'a> {
@@ -32,6 +32,8 @@ pub struct Codec<'a> {
     pub(crate) types: String,
     pub(crate) scan: fn(&str, &ReadTransaction, Sink<'_>) -> Result<(), redb::Error>,
     pub(crate) fill: fn(&str, &WriteTransaction, Source<'_>) -> Result<(), redb::Error>,
+    open_to_read: fn(&str, &ReadTransaction) -> Result<(), TableError>,
+    open_to_write: fn(&str, &WriteTransaction) -> Result<(), TableError>,
     pub(crate) describe: fn(&[u8], &[u8]) -> String,
 }
 
@@ -40,6 +42,8 @@ impl<K: Key + Sync + 'static, V: Value + Sync + 'static> Table for TableDefiniti
         Codec {
             name: self.name(),
             types: types::<K, V>("map"),
+            open_to_read: |name, db| db.open_table(TableDefinition::<K, V>::new(name)).map(drop),
+            open_to_write: |name, tx| tx.open_table(TableDefinition::<K, V>::new(name)).map(drop),
             scan: |name, db, sink| {
                 for row in db.open_table(TableDefinition::<K, V>::new(name))?.iter()? {
                     let (key, value) = row?;
@@ -64,6 +68,12 @@ impl<K: Key + Sync + 'static, V: Key + Sync + 'static> Table for MultimapTableDe
         Codec {
             name: self.name(),
             types: types::<K, V>("multimap"),
+            open_to_read: |name, db| {
+                db.open_multimap_table(MultimapTableDefinition::<K, V>::new(name)).map(drop)
+            },
+            open_to_write: |name, tx| {
+                tx.open_multimap_table(MultimapTableDefinition::<K, V>::new(name)).map(drop)
+            },
             scan: |name, db, sink| {
                 let table = db.open_multimap_table(MultimapTableDefinition::<K, V>::new(name))?;
                 for row in table.iter()? {
@@ -134,5 +144,43 @@ impl Catalog {
         let maps = db.list_tables().map_err(to_io)?.map(|it| self.find(it.name()));
         let multimaps = db.list_multimap_tables().map_err(to_io)?.map(|it| self.find(it.name()));
         maps.chain(multimaps).collect()
+    }
+
+    /// Like [`present`](Self::present), and also fails if a table is registered with other types.
+    pub(crate) fn checked(&self, db: &ReadTransaction) -> io::Result<Vec<&'static dyn Table>> {
+        let tables = self.present(db)?;
+        for codec in tables.iter().map(|table| table.codec()) {
+            (codec.open_to_read)(codec.name, db).map_err(|error| codec.mismatch(error))?;
+        }
+        Ok(tables)
+    }
+
+    /// Like [`present`](Self::present), for a write transaction.
+    pub(crate) fn written(&self, tx: &WriteTransaction) -> io::Result<Vec<&'static dyn Table>> {
+        let maps = tx.list_tables().map_err(to_io)?.map(|table| self.find(table.name()));
+        let multimaps =
+            tx.list_multimap_tables().map_err(to_io)?.map(|table| self.find(table.name()));
+        maps.chain(multimaps).collect()
+    }
+
+    /// Like [`checked`](Self::checked), for a write transaction.
+    pub(crate) fn check_types(&self, tx: &WriteTransaction) -> io::Result<()> {
+        for codec in self.written(tx)?.into_iter().map(Table::codec) {
+            (codec.open_to_write)(codec.name, tx).map_err(|error| codec.mismatch(error))?;
+        }
+        Ok(())
+    }
+}
+
+impl Codec<'_> {
+    fn mismatch(&self, error: TableError) -> io::Error {
+        match error {
+            TableError::Storage(cause) => to_io(cause),
+            error => invalid(format!(
+                "the table {:?} is registered as {}, but has other types ({error}); pass its real \
+                 definition to `Redb::open`",
+                self.name, self.types
+            )),
+        }
     }
 }

@@ -2,15 +2,16 @@
 
 use rusqlite::{Connection, Row, types::ValueRef};
 
-use crate::ROWS;
+use crate::{ROWS, quoted};
 
 const SCHEMA: &str =
     "SELECT sql FROM sqlite_schema WHERE tbl_name != ?1 AND sql IS NOT NULL ORDER BY name";
 
-/// The shadow tables of a virtual table depend on transaction boundaries, so they are left out.
+/// The shadow tables of a virtual table depend on transaction boundaries, and statistics cover them and
+/// the library's table. Both are left out.
 const TABLES: &str = "SELECT name, type = 'table' AND NOT wr FROM pragma_table_list
     WHERE schema = 'main' AND type IN ('table', 'virtual') AND name NOT IN (?1, 'sqlite_schema')
-    ORDER BY name";
+    AND name NOT GLOB 'sqlite_stat*' ORDER BY name";
 
 pub(crate) fn dump(db: &Connection) -> rusqlite::Result<Vec<String>> {
     let mut lines: Vec<String> =
@@ -18,7 +19,7 @@ pub(crate) fn dump(db: &Connection) -> rusqlite::Result<Vec<String>> {
     for table in db.prepare(TABLES)?.query_map([ROWS], |row| row.try_into())? {
         let (table, has_rowid): (String, bool) = table?;
         let columns = if has_rowid { "_rowid_, *" } else { "*" };
-        let sql = format!("SELECT {columns} FROM \"{}\"", table.replace('"', "\"\""));
+        let sql = format!("SELECT {columns} FROM {}", quoted(&table));
         let mut select = db.prepare(&sql)?;
         let rows = select.query_map([], |row| Ok(format!("{table}: {}", describe(row)?)))?;
         let start = lines.len();

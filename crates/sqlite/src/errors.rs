@@ -2,6 +2,7 @@
 
 use std::io;
 
+use kontiki::db::DatabaseError;
 use rusqlite::{Error, ErrorCode, ffi};
 
 pub(crate) fn rejection(reason: &str) -> Error {
@@ -15,14 +16,14 @@ pub(crate) fn is_deterministic(error: &Error) -> bool {
         // A command can cause this by deleting a row that a full-text index does not have.
         SqliteFailure(error, _) if error.extended_code.get() == ffi::SQLITE_CORRUPT_VTAB => true,
         SqliteFailure(error, _) | SqlInputError { error, .. } => matches!(
-            error.code,
-            // `Unknown` is SQLITE_ERROR, as for invalid SQL, a missing table or an overflow.
-            ErrorCode::Unknown
-                | ErrorCode::ConstraintViolation
-                | ErrorCode::TooBig
-                | ErrorCode::TypeMismatch
-                | ErrorCode::ParameterOutOfRange
-                | ErrorCode::AuthorizationForStatementDenied
+            error.extended_code.get() & 0xff,
+            // SQLITE_ERROR stands for invalid SQL, a missing table or an overflow.
+            ffi::SQLITE_ERROR
+                | ffi::SQLITE_CONSTRAINT
+                | ffi::SQLITE_TOOBIG
+                | ffi::SQLITE_MISMATCH
+                | ffi::SQLITE_RANGE
+                | ffi::SQLITE_AUTH
         ),
         UnwindingPanic => false,
         // rusqlite's own checks of parameters, rows and types.
@@ -30,10 +31,40 @@ pub(crate) fn is_deterministic(error: &Error) -> bool {
     }
 }
 
+/// Whether the application has used its connection wrongly, as by dropping a table while it is reading.
+/// SQLite reports a conflict with another connection as `SQLITE_BUSY` or `SQLITE_LOCKED_SHAREDCACHE`.
+pub(crate) fn is_misuse(error: &Error) -> bool {
+    matches!(
+        extended_code(error),
+        Some(ffi::SQLITE_LOCKED | ffi::SQLITE_LOCKED_VTAB | ffi::SQLITE_MISUSE)
+    )
+}
+
+pub(crate) fn extended_code(error: &Error) -> Option<i32> {
+    let (Error::SqliteFailure(error, _) | Error::SqlInputError { error, .. }) = error else {
+        return None;
+    };
+    Some(error.extended_code.get())
+}
+
+pub(crate) fn corrupt(evidence: String) -> io::Error {
+    DatabaseError::CorruptFile(evidence).into()
+}
+
+/// Returns the evidence if `error` comes from [`corrupt`].
+pub(crate) fn corruption(error: &io::Error) -> Option<&String> {
+    match DatabaseError::within(error)? {
+        DatabaseError::CorruptFile(evidence) => Some(evidence),
+        _ => None,
+    }
+}
+
 pub(crate) fn to_io(error: Error) -> io::Error {
     let kind = match error.sqlite_error_code() {
         Some(ErrorCode::DiskFull) => io::ErrorKind::StorageFull,
-        Some(ErrorCode::NotADatabase | ErrorCode::DatabaseCorrupt) => io::ErrorKind::InvalidData,
+        Some(ErrorCode::NotADatabase | ErrorCode::DatabaseCorrupt) if !is_deterministic(&error) => {
+            return corrupt(error.to_string());
+        }
         _ => io::ErrorKind::Other,
     };
     io::Error::new(kind, error)

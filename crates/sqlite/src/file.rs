@@ -1,7 +1,8 @@
 //! The files of a database.
 
 use std::{
-    fs, io,
+    fs::{self, File},
+    io::{self, Read as _},
     path::{Path, PathBuf},
 };
 
@@ -12,15 +13,33 @@ use tempfile::NamedTempFile;
 /// rusqlite's default of 16 is too small for the library's statements and an application's.
 const CACHED_STATEMENTS: usize = 128;
 
+/// The suffix of a complete copy that is about to become the database.
+const REPLACEMENT: &str = "-kontiki-next";
+
 type Setup = dyn Fn(&Connection) -> rusqlite::Result<()> + Send + Sync;
 
 /// The location of a database, and how to connect to it.
 pub(crate) struct DatabaseFile {
     pub(crate) path: PathBuf,
-    pub(crate) setup: Box<Setup>,
+    setup: Box<Setup>,
+    has_temporary_dir: bool,
 }
 
 impl DatabaseFile {
+    pub(crate) fn new(path: &Path, setup: Box<Setup>) -> io::Result<Self> {
+        // A replacement must reach the target of a link, next to which SQLite keeps its other files.
+        let target = path.is_symlink().then(|| fs::canonicalize(path).ok()).flatten();
+        let path = std::path::absolute(target.as_deref().unwrap_or(path))?;
+        Ok(Self { path, setup, has_temporary_dir: has_temporary_dir() })
+    }
+
+    /// Returns the path of the database with `suffix` appended.
+    pub(crate) fn sibling(&self, suffix: &str) -> PathBuf {
+        let mut path = self.path.clone().into_os_string();
+        path.push(suffix);
+        path.into()
+    }
+
     pub(crate) fn dir(&self) -> &Path {
         self.path.parent().unwrap_or(&self.path)
     }
@@ -30,9 +49,17 @@ impl DatabaseFile {
     }
 
     pub(crate) fn connect(&self, flags: OpenFlags) -> rusqlite::Result<Connection> {
+        self.connect_to(&self.path, flags)
+    }
+
+    /// Connects to the database or a copy of it, with the application's functions and collations.
+    pub(crate) fn connect_to(&self, path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
         let flags = flags | OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let connection = Connection::open_with_flags(&self.path, flags)?;
+        let connection = Connection::open_with_flags(path, flags)?;
         connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
+        if !self.has_temporary_dir {
+            connection.execute_batch("PRAGMA temp_store = memory")?;
+        }
         (self.setup)(&connection)?;
         Ok(connection)
     }
@@ -47,6 +74,42 @@ impl DatabaseFile {
         tempfile::Builder::new().prefix(&self.copy_prefix()).tempfile_in(self.dir())
     }
 
+    /// Whether an unreadable file has been a database, and is not some other file. No connection may be
+    /// open, because closing the file would release its locks.
+    pub(crate) fn was_database(&self) -> bool {
+        let mut header = [0; 512];
+        File::open(&self.path).and_then(|mut file| file.read_exact(&mut header)).is_ok()
+            && (header.starts_with(b"SQLite format 3\0") || header == [0; 512])
+    }
+
+    /// Durably decides that `copy` replaces the database. The database and its write-ahead log cannot
+    /// be replaced in one step, so [`finish_replacement`](Self::finish_replacement) also runs at startup.
+    pub(crate) fn begin_replacement(&self, copy: NamedTempFile) -> io::Result<()> {
+        copy.as_file().set_permissions(fs::metadata(&self.path)?.permissions())?;
+        copy.as_file().sync_all()?;
+        copy.persist(self.sibling(REPLACEMENT))?;
+        RealDisk.sync_dir(self.dir()).map_err(io::Error::other)
+    }
+
+    /// Keeps the old files under another name.
+    pub(crate) fn quarantine(&self) -> io::Result<()> {
+        if_present(fs::rename(self.sibling("-wal"), self.sibling(".corrupt-wal")))?;
+        fs::rename(&self.path, self.sibling(".corrupt"))
+    }
+
+    pub(crate) fn finish_replacement(&self) -> io::Result<()> {
+        let replacement = self.sibling(REPLACEMENT);
+        if !replacement.try_exists()? {
+            return Ok(());
+        }
+        for suffix in ["-wal", "-shm", "-journal"] {
+            if_present(fs::remove_file(self.sibling(suffix)))?;
+        }
+        RealDisk.sync_dir(self.dir())?;
+        fs::rename(replacement, &self.path)?;
+        RealDisk.sync_dir(self.dir())
+    }
+
     /// Deletes the copies that a killed process has left.
     pub(crate) fn remove_copies(&self) -> io::Result<()> {
         for entry in fs::read_dir(self.dir())? {
@@ -57,4 +120,16 @@ impl DatabaseFile {
         }
         Ok(())
     }
+}
+
+fn if_present(result: io::Result<()>) -> io::Result<()> {
+    result
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Whether SQLite can create the temporary files of large statements, which it cannot on a read-only
+/// root file system. Its choice of a directory is not visible, so this makes it use one.
+fn has_temporary_dir() -> bool {
+    const SPILL: &str = "PRAGMA cache_size = 1; CREATE TABLE probe AS SELECT zeroblob(200000)";
+    Connection::open("").and_then(|temporary| temporary.execute_batch(SPILL)).is_ok()
 }

@@ -8,17 +8,26 @@ use std::{
     },
 };
 
+use kontiki::db::{Interrupt, Rules, Step};
 use rusqlite::{
-    Connection, Error, OptionalExtension as _,
+    Connection, Error,
     config::DbConfig,
     hooks::{Action, AuthAction, AuthContext, Authorization},
 };
 
 use crate::{
-    ROWS,
-    errors::{is_deterministic, rejection},
+    INTERRUPT_STEPS, ROWS,
+    drops::Drops,
+    errors::{is_deterministic, is_misuse, rejection},
+    foreign_keys::{self, Cascade},
     functions::override_functions,
+    quoted,
 };
+
+/// A temporary table. rusqlite cannot set the last rowid or the count of changes, but statements can.
+const RESET_TABLE: &str = "_kontiki_reset";
+const RESET_ROWID: &str = "INSERT OR REPLACE INTO temp._kontiki_reset VALUES (0) /* kontiki */";
+const RESET_CHANGES: &str = "DELETE FROM temp._kontiki_reset WHERE id = 1 /* kontiki */";
 
 /// Pragmas that only describe or check the contents. SQLite itself runs the last three, in
 /// `ALTER TABLE` and in virtual tables.
@@ -34,16 +43,8 @@ const HARMLESS_PRAGMAS: [&str; 9] = [
     "page_size",
 ];
 
-const DEFERRED_TABLE: &str = "SELECT name FROM sqlite_schema
-    WHERE type = 'table' AND sql LIKE '%deferrable%initially%deferred%' ORDER BY name";
-
-/// Each table, a table that it references, and whether a deletion there changes it.
-const FOREIGN_KEYS: &str =
-    "SELECT child.name, key.\"table\", on_delete NOT IN ('NO ACTION', 'RESTRICT')
-    FROM sqlite_schema AS child, pragma_foreign_key_list(child.name) AS key
-    WHERE child.type = 'table' ORDER BY 1, 2";
-
-const LIBRARY_TABLE: &str = "the table _kontiki belongs to the library";
+const TEMPORARY: &str = "temporary objects are lost at a restart; use a WITH clause or a table";
+pub(crate) const LIBRARY_TABLE: &str = "the table _kontiki belongs to the library";
 const LAST_ROWID: &str = "the largest rowid is reserved; use a smaller key";
 
 /// The hooks of the connection that applies commands.
@@ -51,12 +52,17 @@ pub(crate) struct Guard {
     shared: Arc<Shared>,
     /// Whether any table has AUTOINCREMENT. `None` until this transaction has looked.
     has_sequences: Cell<Option<bool>>,
+    step: Cell<Step>,
 }
 
 #[derive(Default)]
 struct Shared {
     /// Whether the library, and not the application, is using the connection.
     is_trusted: AtomicBool,
+    /// Whether [`Rules::SECOND`] apply.
+    has_second_rules: AtomicBool,
+    /// Whether the first rules have let a command create a temporary trigger.
+    has_temporary_triggers: AtomicBool,
     findings: Mutex<Findings>,
 }
 
@@ -67,10 +73,29 @@ struct Findings {
     denial: Option<&'static str>,
     has_last_rowid: bool,
     has_changed_tables: bool,
-    dropped_tables: Vec<String>,
+    drops: Drops,
+    interrupt: Option<Interrupt>,
 }
 
 impl Shared {
+    /// Returns why the second rules deny an action.
+    fn second_denial(&self, context: AuthContext<'_>) -> Option<&'static str> {
+        let reason = match context.action {
+            // SQLite announces `CREATE TRIGGER temp.name` as an ordinary trigger.
+            AuthAction::Insert { .. } if context.database_name == Some("temp") => {
+                self.has_temporary_triggers.fetch_or(!self.has_second_rules.load(Relaxed), Relaxed);
+                TEMPORARY
+            }
+            AuthAction::Pragma { pragma_name, .. }
+                if pragma_name.eq_ignore_ascii_case("foreign_keys") =>
+            {
+                "this PRAGMA has no effect in a transaction; use `kontiki_sqlite::without_foreign_keys`"
+            }
+            _ => return None,
+        };
+        self.has_second_rules.load(Relaxed).then_some(reason)
+    }
+
     fn findings(&self) -> MutexGuard<'_, Findings> {
         self.findings.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -81,7 +106,13 @@ impl Guard {
         override_functions(connection)?;
         // Protects the internal tables of full-text indexes.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
-        let guard = Self { shared: Arc::default(), has_sequences: Cell::new(None) };
+        connection
+            .execute_batch(&format!("CREATE TEMP TABLE {RESET_TABLE} (id INTEGER PRIMARY KEY)"))?;
+        let guard = Self {
+            shared: Arc::default(),
+            has_sequences: Cell::new(None),
+            step: Cell::new(Step::Command),
+        };
         let shared = Arc::clone(&guard.shared);
         connection.authorizer(Some(move |context: AuthContext<'_>| {
             if shared.is_trusted.load(Relaxed) {
@@ -92,10 +123,10 @@ impl Guard {
                 context.action,
                 AuthAction::CreateTable { .. } | AuthAction::AlterTable { .. }
             );
-            if let AuthAction::DropTable { table_name } = context.action {
-                findings.dropped_tables.push(table_name.to_owned());
-            }
-            let Some(reason) = denial(context) else { return Authorization::Allow };
+            findings.drops.on_action(&context);
+            let Some(reason) = shared.second_denial(context).or_else(|| denial(context)) else {
+                return Authorization::Allow;
+            };
             findings.denial = Some(reason);
             Authorization::Deny
         }))?;
@@ -103,11 +134,17 @@ impl Guard {
         let shared = Arc::clone(&guard.shared);
         connection.commit_hook(Some(move || !shared.is_trusted.load(Relaxed)))?;
         let shared = Arc::clone(&guard.shared);
-        connection.update_hook(Some(move |action, _: &str, _: &str, rowid| {
-            if rowid == i64::MAX && action != Action::SQLITE_DELETE {
-                shared.findings().has_last_rowid = true;
-            }
+        connection.update_hook(Some(move |action, _: &str, table: &str, rowid| {
+            let mut findings = shared.findings();
+            findings.has_last_rowid |= rowid == i64::MAX && action != Action::SQLITE_DELETE;
+            findings.drops.on_row_change(table);
         }))?;
+        let shared = Arc::clone(&guard.shared);
+        let is_interrupted = move || {
+            !shared.is_trusted.load(Relaxed)
+                && shared.findings().interrupt.as_ref().is_some_and(Interrupt::is_set)
+        };
+        connection.progress_handler(INTERRUPT_STEPS, Some(is_interrupted))?;
         Ok(guard)
     }
 
@@ -124,6 +161,44 @@ impl Guard {
         self.has_sequences.set(None);
     }
 
+    pub(crate) fn set_rules(&self, connection: &Connection, rules: Rules) {
+        self.shared.has_second_rules.store(Rules::SECOND <= rules, Relaxed);
+        // A cached statement is not authorized again.
+        connection.flush_prepared_statement_cache();
+    }
+
+    fn has_second_rules(&self) -> bool {
+        self.shared.has_second_rules.load(Relaxed)
+    }
+
+    /// Removes what earlier commands have left in the connection, because a restarted node lacks it.
+    pub(crate) fn begin(
+        &self,
+        tx: &Connection,
+        step: Step,
+        interrupt: &Interrupt,
+    ) -> rusqlite::Result<()> {
+        self.step.set(step);
+        self.shared.findings().interrupt = Some(interrupt.clone());
+        if !self.has_second_rules() {
+            return Ok(());
+        }
+        tx.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
+        self.trusted(|| {
+            // A rollback brings them back, so the flag stays set.
+            if self.shared.has_temporary_triggers.load(Relaxed) {
+                drop_temporary_triggers(tx)?;
+            }
+            if tx.last_insert_rowid() != 0 {
+                tx.prepare_cached(RESET_ROWID)?.execute([])?;
+            }
+            if tx.changes() != 0 {
+                tx.prepare_cached(RESET_CHANGES)?.execute([])?;
+            }
+            Ok(())
+        })
+    }
+
     /// Returns the result of the command that has just ended with `error`.
     pub(crate) fn check(&self, tx: &Connection, error: Option<Error>) -> rusqlite::Result<()> {
         let findings = std::mem::take(&mut *self.shared.findings());
@@ -135,15 +210,20 @@ impl Guard {
             (Some(error), Some(reason)) if is_deterministic(&error) => {
                 return Err(rejection(reason));
             }
+            (Some(error), _) if self.has_second_rules() && is_misuse(&error) => {
+                return Err(rejection(&format!(
+                    "{error}; finish each statement before you change its tables"
+                )));
+            }
             (Some(error), _) => return Err(error),
             (None, _) => {}
         }
         if tx.is_autocommit() {
             return Err(rejection("a failed statement has rolled back the command"));
         }
-        if findings.has_changed_tables || !findings.dropped_tables.is_empty() {
+        if findings.has_changed_tables || !findings.drops.is_empty() {
             self.has_sequences.set(None);
-            check_foreign_keys(tx, &findings.dropped_tables)?;
+            self.check_foreign_keys(tx, &findings.drops)?;
         }
         // An ignored insertion advances a sequence without changing a row.
         if self.has_sequences(tx)?
@@ -156,6 +236,27 @@ impl Guard {
         Ok(())
     }
 
+    fn check_foreign_keys(&self, tx: &Connection, drops: &Drops) -> rusqlite::Result<()> {
+        // A migration that the first rules have rejected has no result yet, so it may now succeed.
+        let is_exact = self.has_second_rules() || self.step.get() == Step::Migration;
+        let keys = foreign_keys::check_definitions(tx, is_exact)?;
+        let loss = if self.has_second_rules() { drops.find_loss(tx, &keys)? } else { None };
+        let is_left = |key: &&Cascade| {
+            drops.leaves_child(key) && (!is_exact || drops.has_cascaded_from(&key.parent))
+        };
+        let Some(Cascade { child, parent }) = keys.iter().find(is_left).or(loss.as_ref()) else {
+            return Ok(());
+        };
+        let remedy = if is_exact {
+            "rebuild tables within `kontiki_sqlite::without_foreign_keys`".to_owned()
+        } else {
+            format!("rebuild {child} too, and drop it first")
+        };
+        Err(rejection(&format!(
+            "dropping the table {parent} would delete or change the rows of {child}; {remedy}"
+        )))
+    }
+
     fn has_sequences(&self, tx: &Connection) -> rusqlite::Result<bool> {
         let look = || tx.table_exists(Some("main"), "sqlite_sequence");
         let exists = self.has_sequences.get().map_or_else(look, Ok)?;
@@ -164,35 +265,17 @@ impl Guard {
     }
 }
 
-fn check_foreign_keys(tx: &Connection, dropped: &[String]) -> rusqlite::Result<()> {
-    if let Some(table) =
-        tx.query_row(DEFERRED_TABLE, [], |row| row.get::<_, String>(0)).optional()?
-    {
-        return Err(rejection(&format!(
-            "the table {table} has a deferred foreign key, which cannot be checked for each \
-             command; remove INITIALLY DEFERRED"
-        )));
-    }
-    let was_dropped = |table: &str| dropped.iter().any(|it| it.eq_ignore_ascii_case(table));
-    for key in tx.prepare(FOREIGN_KEYS)?.query_map([], |row| row.try_into())? {
-        let (child, parent, cascades): (String, String, bool) = key?;
-        if parent.eq_ignore_ascii_case(ROWS) {
-            return Err(rejection(LIBRARY_TABLE));
-        }
-        // SQLite's procedure for rebuilding a table turns foreign keys off, which a transaction cannot.
-        if cascades && was_dropped(&parent) && !was_dropped(&child) {
-            return Err(rejection(&format!(
-                "dropping the table {parent} would delete or change the rows of {child}; rebuild \
-                 {child} too, and drop it first"
-            )));
-        }
-    }
-    Ok(())
+fn drop_temporary_triggers(tx: &Connection) -> rusqlite::Result<()> {
+    let mut select =
+        tx.prepare_cached("SELECT name FROM sqlite_temp_schema WHERE type = 'trigger'")?;
+    let names: Vec<String> = select.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
+    names
+        .iter()
+        .try_for_each(|name| tx.execute_batch(&format!("DROP TRIGGER temp.{}", quoted(name))))
 }
 
 /// Returns why a command must not perform an action.
 fn denial(context: AuthContext<'_>) -> Option<&'static str> {
-    const TEMPORARY: &str = "temporary objects are lost at a restart; use a WITH clause or a table";
     match context.action {
         AuthAction::Read { table_name, .. }
         | AuthAction::Update { table_name, .. }
@@ -202,7 +285,8 @@ fn denial(context: AuthContext<'_>) -> Option<&'static str> {
         | AuthAction::CreateIndex { table_name, .. }
         | AuthAction::CreateTrigger { table_name, .. }
         | AuthAction::AlterTable { table_name, .. }
-            if table_name.eq_ignore_ascii_case(ROWS) =>
+            if table_name.eq_ignore_ascii_case(ROWS)
+                || table_name.eq_ignore_ascii_case(RESET_TABLE) =>
         {
             Some(LIBRARY_TABLE)
         }

@@ -8,34 +8,41 @@
 //! and lists the SQL that commands cannot use. SQLite is bundled, so building this crate requires a C
 //! compiler. Use the re-exported [`rusqlite`].
 
+mod copy;
+mod digest;
+mod drops;
 mod dump;
+mod erase;
 mod errors;
 mod file;
+mod foreign_keys;
 mod functions;
 mod guard;
+mod tokens;
+mod verify;
 mod views;
 mod wal;
+mod writer;
 
-use std::{fmt, fs::File, io, path::Path, sync::Arc};
+use std::{error::Error, fmt, io, path::Path, sync::Arc};
 
 use kontiki::{
     Disk as _, DiskSpace, RealDisk,
-    db::{self, Database, ErrorClass, Never, RowChanges, Rows, SyncFn},
+    db::{
+        self, Database, Digest, ErrorClass, Interrupt, Never, RowChanges, Rows, Rules, SpaceProbe,
+        Step, SyncFn, VerifyFn,
+    },
 };
 pub use rusqlite;
-use rusqlite::{
-    Connection, OpenFlags,
-    backup::{Backup, StepResult},
-};
+use rusqlite::{Connection, OpenFlags, ffi};
 
-pub use crate::views::View;
 use crate::{
-    errors::{is_deterministic, to_io},
+    copy::TemporaryCopy,
+    errors::{corrupt, corruption, extended_code, is_deterministic, is_misuse, to_io},
     file::DatabaseFile,
-    guard::Guard,
-    views::Pool,
-    wal::Wal,
+    writer::Writer,
 };
+pub use crate::{foreign_keys::without_foreign_keys, views::View};
 
 /// Rolls back a command or a migration, or ends a query. `R` is the command's response.
 pub type Abort<R = Never> = db::Abort<rusqlite::Error, R>;
@@ -43,31 +50,21 @@ pub type Abort<R = Never> = db::Abort<rusqlite::Error, R>;
 /// The table of the library's rows.
 const ROWS: &str = "_kontiki";
 
-// A cached statement is not authorized again. The comments keep applications from reusing these.
-const BEGIN: &str = "BEGIN IMMEDIATE /* kontiki */";
-const COMMIT: &str = "COMMIT /* kontiki */";
-const PUT_ROW: &str = "INSERT OR REPLACE INTO _kontiki VALUES (?1, ?2) /* kontiki */";
-const DELETE_ROW: &str = "DELETE FROM _kontiki WHERE key = ?1 /* kontiki */";
-
-/// Commits are not synced, except for the write-ahead log's header. The `wal` module does the rest.
-const SETTINGS: &str = "
-    PRAGMA synchronous = normal;
-    PRAGMA wal_autocheckpoint = 0;
-    PRAGMA journal_size_limit = 33554432;
-    PRAGMA foreign_keys = on;
-    CREATE TABLE IF NOT EXISTS _kontiki (key BLOB PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;";
+/// SQLite checks for an interrupt after this many steps of a statement.
+const INTERRUPT_STEPS: i32 = 1_000;
 
 /// One node's copy of a SQLite database.
 pub struct Sqlite {
-    connection: Connection,
-    guard: Guard,
+    /// The evidence if the file is too corrupt to open. Only an import then succeeds.
+    writer: Result<Writer, String>,
     file: Arc<DatabaseFile>,
-    views: Arc<Pool>,
-    wal: Arc<Wal>,
 }
 
 impl Sqlite {
     /// Opens the database at `path`, or creates it and its directory. Performs blocking I/O.
+    ///
+    /// A database of another program stays unchanged until it is adopted. A corrupt one opens, so that
+    /// its node can fetch a copy.
     ///
     /// # Errors
     ///
@@ -87,8 +84,7 @@ impl Sqlite {
         path: impl AsRef<Path>,
         setup: impl Fn(&Connection) -> rusqlite::Result<()> + Send + Sync + 'static,
     ) -> io::Result<Self> {
-        let file = DatabaseFile { path: std::path::absolute(path)?, setup: Box::new(setup) };
-        let file = Arc::new(file);
+        let file = Arc::new(DatabaseFile::new(path.as_ref(), Box::new(setup))?);
         Self::open_file(Arc::clone(&file)).map_err(|error| {
             let path = file.path.display();
             io::Error::new(error.kind(), format!("cannot open the database {path}: {error}"))
@@ -98,29 +94,33 @@ impl Sqlite {
     fn open_file(file: Arc<DatabaseFile>) -> io::Result<Self> {
         RealDisk.create_dir_all(file.dir())?;
         file.remove_copies()?;
-        let mut connection = file.connect(OpenFlags::SQLITE_OPEN_CREATE).map_err(to_io)?;
-        let mode = connection.query_one("PRAGMA journal_mode = wal", [], |row| row.get(0));
-        if mode.map_err(to_io).map(|mode: String| mode != "wal")? {
-            return Err(io::Error::other("its file system does not support a write-ahead log"));
-        }
-        connection.execute_batch(SETTINGS).map_err(to_io)?;
-        connection.busy_timeout(wal::LOCK_TIMEOUT).map_err(to_io)?;
-        let guard = Guard::install(&mut connection).map_err(to_io)?;
-        let wal = Arc::new(Wal::open(&file.path)?);
-        let views = Arc::new(Pool::new(Arc::clone(&file)));
-        Ok(Self { connection, guard, file, views, wal })
+        file.finish_replacement()?;
+        let writer = match Writer::open(&file) {
+            Ok(writer) => Ok(writer),
+            Err(error) => match corruption(&error).cloned() {
+                Some(evidence) if file.was_database() => Err(evidence),
+                Some(evidence) => return Err(io::Error::new(error.kind(), evidence)),
+                None => return Err(error),
+            },
+        };
+        Ok(Self { writer, file })
     }
 
-    /// Runs one of the library's statements.
-    fn execute(&self, sql: &str) -> io::Result<()> {
-        let execute = || self.connection.prepare_cached(sql)?.execute([]);
-        self.guard.trusted(execute).map(drop).map_err(to_io)
+    fn writer(&self) -> io::Result<&Writer> {
+        self.writer.as_ref().map_err(|evidence| corrupt(evidence.clone()))
     }
 
-    fn commit(&self, changes: RowChanges) -> io::Result<()> {
-        self.guard.trusted(|| store_rows(&self.connection, changes)).map_err(to_io)?;
-        self.execute(COMMIT)?;
-        self.guard.trusted(|| self.wal.after_commit(&self.connection));
+    /// Replaces a file whose pages cannot be overwritten.
+    fn replace_file(&mut self, copy: TemporaryCopy) -> io::Result<()> {
+        self.file.begin_replacement(copy.close()?)?;
+        let old = std::mem::replace(&mut self.writer, Err("its replacement has failed".to_owned()));
+        // Nothing shows that an unreadable file was this node's own.
+        let kept = old.map(drop).or_else(|_| self.file.quarantine());
+        let opened = kept
+            .and_then(|()| self.file.finish_replacement())
+            .and_then(|()| Writer::open(&self.file));
+        // The old contents are gone, so the node must not retry as it does for a full disk.
+        self.writer = Ok(opened.map_err(io::Error::other)?);
         Ok(())
     }
 }
@@ -137,19 +137,21 @@ impl Database for Sqlite {
         &self,
         work: impl FnOnce(&Connection) -> io::Result<Option<RowChanges>>,
     ) -> io::Result<()> {
-        self.guard.reset();
-        self.execute(BEGIN)?;
-        let result = work(&self.connection).and_then(|it| it.map_or(Ok(()), |it| self.commit(it)));
-        // SQLite itself rolls back after some errors.
-        if self.connection.is_autocommit() {
-            return result;
+        self.writer()?.write(work)
+    }
+
+    fn set_rules(&mut self, rules: Rules) {
+        if let Ok(writer) = &self.writer {
+            writer.set_rules(rules);
         }
-        let rolled_back = self.execute("ROLLBACK /* kontiki */");
-        result.and(rolled_back)
+    }
+
+    fn begin_step(&self, tx: &Connection, step: Step, interrupt: &Interrupt) -> io::Result<()> {
+        self.writer()?.guard().begin(tx, step, interrupt).map_err(to_io)
     }
 
     fn check(&self, tx: &Connection, error: Option<rusqlite::Error>) -> rusqlite::Result<()> {
-        self.guard.check(tx, error)
+        self.writer()?.guard().check(tx, error)
     }
 
     fn classify(error: rusqlite::Error) -> ErrorClass {
@@ -160,45 +162,72 @@ impl Database for Sqlite {
         }
     }
 
+    fn classify_query(error: rusqlite::Error) -> ErrorClass {
+        if extended_code(&error) == Some(ffi::SQLITE_READONLY) {
+            ErrorClass::Command("a query cannot write; use a command".to_owned())
+        } else if is_misuse(&error) {
+            ErrorClass::Command(error.to_string())
+        } else {
+            Self::classify(error)
+        }
+    }
+
+    fn is_storage_error(error: &(dyn Error + 'static)) -> bool {
+        let is_local = |error: &rusqlite::Error| !is_deterministic(error) && !is_misuse(error);
+        // A transparent wrapper shows only the source of rusqlite's error.
+        let bare = error.downcast_ref().map(|code| rusqlite::Error::SqliteFailure(*code, None));
+        error.downcast_ref().or(bare.as_ref()).is_some_and(is_local)
+    }
+
     fn rows(&self) -> io::Result<Rows> {
-        let read = || {
-            let mut select = self.connection.prepare("SELECT key, value FROM _kontiki")?;
-            select.query_map([], |row| row.try_into())?.collect::<Result<_, _>>()
-        };
-        self.guard.trusted(read).map_err(to_io)
+        self.writer()?.rows()
     }
 
     fn has_data(&self) -> io::Result<bool> {
-        let sql = "SELECT EXISTS (SELECT * FROM sqlite_schema WHERE tbl_name != ?1)";
-        self.connection.query_one(sql, [ROWS], |row| row.get(0)).map_err(to_io)
+        self.writer()?.has_data()
     }
 
     fn syncer(&self) -> SyncFn {
-        let wal = Arc::clone(&self.wal);
-        let file = Arc::clone(&self.file);
-        Box::new(move || wal.sync(file.space().is_some_and(is_low)))
+        match &self.writer {
+            Ok(writer) => writer.syncer(),
+            Err(_) => Box::new(|| Ok(())), // it has no commits
+        }
     }
 
     fn view(&self) -> io::Result<View> {
-        self.views.view().map_err(to_io)
+        self.writer()?.view()
     }
 
-    /// The export is a database file. `VACUUM INTO` would be smaller, but may renumber rowids.
+    fn set_interrupt(view: &mut View, interrupt: &Interrupt) {
+        view.set_interrupt(interrupt);
+    }
+
+    /// It uses a new connection, whose cache hides nothing.
+    fn verifier(&self) -> VerifyFn {
+        let file = Arc::clone(&self.file);
+        Box::new(move |interrupt| {
+            let mut connection = file.connect(OpenFlags::empty()).map_err(to_io)?;
+            views::set_interrupt(&mut connection, Some(interrupt));
+            let verified = verify::verify(&connection);
+            interrupt.check().and(verified).map(drop)
+        })
+    }
+
+    fn digest(view: &View, digest: &mut Digest) -> io::Result<()> {
+        digest::digest(view, digest)
+    }
+
     fn export(view: View, to: &mut dyn io::Write) -> io::Result<()> {
-        let file = view.file().new_copy()?;
-        let mut copy = open_copy(file.path()).map_err(to_io)?;
-        copy_pages(&view, &mut copy)?;
-        drop(view); // the write-ahead log can shrink again
-        copy.close().map_err(|(_, error)| to_io(error))?;
-        io::copy(&mut File::open(file.path())?, to).map(drop)
+        copy::export(view, to)
     }
 
     fn import(&mut self, from: &mut dyn io::Read, changes: RowChanges) -> io::Result<()> {
-        let mut file = self.file.new_copy()?;
-        io::copy(from, &mut file)?;
-        let copy = open_copy(file.path()).map_err(to_io)?;
-        store_rows(&copy, changes).map_err(to_io)?;
-        copy_pages(&copy, &mut self.connection)
+        let copy = TemporaryCopy::receive(&self.file, from, changes)?;
+        match self.writer.as_mut().map_or(Ok(false), |writer| writer.overwrite(copy.connection())) {
+            Ok(true) => Ok(()),
+            Err(error) if corruption(&error).is_none() => Err(error),
+            Ok(false) | Err(_) => self.replace_file(copy),
+        }
     }
 
     fn dump(view: &View) -> io::Result<Vec<String>> {
@@ -212,16 +241,21 @@ impl Database for Sqlite {
         if is_low(space) {
             let sql =
                 "SELECT freelist_count * page_size FROM pragma_freelist_count, pragma_page_size";
-            let read = || self.connection.query_one(sql, [], |row| row.get::<_, i64>(0));
-            let reusable = self.guard.trusted(read).map_or(0, i64::unsigned_abs);
+            let read =
+                |writer: &Writer| writer.trusted(|db| db.query_one(sql, [], |row| row.get(0)));
+            let reusable = self.writer().and_then(read).map_or(0, i64::unsigned_abs);
             space.free += reusable.min(space.free);
         }
         Some(space)
     }
 
+    fn space_probe(&self) -> SpaceProbe {
+        let file = Arc::clone(&self.file);
+        Arc::new(move || file.space())
+    }
+
     fn perturb(&mut self) -> io::Result<()> {
-        let reverse = || self.connection.execute_batch("PRAGMA reverse_unordered_selects = on");
-        self.guard.trusted(reverse).map_err(to_io)
+        self.writer()?.trusted(|db| db.execute_batch("PRAGMA reverse_unordered_selects = on"))
     }
 }
 
@@ -230,31 +264,9 @@ fn is_low(space: DiskSpace) -> bool {
     space.free < (128 << 20).min(space.capacity / 4)
 }
 
-/// Opens a temporary copy, which needs neither a journal nor durability.
-fn open_copy(path: &Path) -> rusqlite::Result<Connection> {
-    let copy = Connection::open(path)?;
-    copy.execute_batch("PRAGMA synchronous = off; PRAGMA journal_mode = off")?;
-    Ok(copy)
-}
-
-/// Replaces the contents of `to` in one transaction.
-fn copy_pages(from: &Connection, to: &mut Connection) -> io::Result<()> {
-    match Backup::new(from, to).and_then(|backup| backup.step(-1)).map_err(to_io)? {
-        StepResult::Done => Ok(()),
-        _ => Err(io::Error::other("the database is locked; check that no other process uses it")),
-    }
-}
-
-fn store_rows(connection: &Connection, changes: RowChanges) -> rusqlite::Result<()> {
-    let mut put = connection.prepare_cached(PUT_ROW)?;
-    let mut delete = connection.prepare_cached(DELETE_ROW)?;
-    for (key, value) in changes {
-        match value {
-            Some(value) => put.execute((key, value))?,
-            None => delete.execute([key])?,
-        };
-    }
-    Ok(())
+/// Quotes an identifier.
+fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 impl fmt::Debug for Sqlite {

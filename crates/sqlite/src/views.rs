@@ -9,15 +9,32 @@ use std::{
     },
 };
 
+use kontiki::db::Interrupt;
 use rusqlite::{
     Connection, OpenFlags,
     hooks::{AuthAction, AuthContext, Authorization},
 };
 
-use crate::{DatabaseFile, guard::connection_denial};
+use crate::{INTERRUPT_STEPS, file::DatabaseFile, guard::connection_denial};
 
 /// Enough for the queries that a node runs at once.
 const IDLE_MAX: usize = 8;
+
+/// Pragmas whose results can differ between nodes, so that only queries may use them.
+const INSPECTING_PRAGMAS: [&str; 8] = [
+    "collation_list",
+    "compile_options",
+    "freelist_count",
+    "function_list",
+    "index_list",
+    "integrity_check",
+    "page_count",
+    "table_list",
+];
+
+/// Settings that a query may read, but not change.
+const READABLE_PRAGMAS: [&str; 5] =
+    ["application_id", "encoding", "foreign_keys", "schema_version", "user_version"];
 
 pub(crate) struct Pool {
     file: Arc<DatabaseFile>,
@@ -47,7 +64,7 @@ impl Pool {
         let reader = idle.map_or_else(|| Reader::open(&self.file), Ok)?;
         reader.execute("BEGIN /* kontiki */")?;
         // A transaction fixes its view at the first read.
-        reader.connection.prepare_cached("SELECT 1 FROM _kontiki")?.exists([])?;
+        reader.connection.prepare_cached("SELECT 1 FROM sqlite_schema")?.exists([])?;
         Ok(View { reader: Some(reader), pool: Arc::clone(self) })
     }
 
@@ -81,13 +98,35 @@ impl Reader {
 }
 
 fn is_allowed(action: AuthAction<'_>) -> bool {
+    let is_listed =
+        |list: &[&str], name: &str| list.iter().any(|listed| listed.eq_ignore_ascii_case(name));
     match action {
-        AuthAction::Pragma { pragma_name: "table_list", .. } => true,
+        AuthAction::Pragma { pragma_name, .. } if is_listed(&INSPECTING_PRAGMAS, pragma_name) => {
+            true
+        }
+        AuthAction::Pragma { pragma_name, pragma_value: None }
+            if is_listed(&READABLE_PRAGMAS, pragma_name) =>
+        {
+            true
+        }
         action => connection_denial(action).is_none(),
     }
 }
 
+/// Unlike `sqlite3_interrupt`, this also ends statements that start later.
+pub(crate) fn set_interrupt(connection: &mut Connection, interrupt: Option<&Interrupt>) {
+    let handler = interrupt.cloned().map(|interrupt| move || interrupt.is_set());
+    // It only fails for a borrowed connection.
+    drop(connection.progress_handler(INTERRUPT_STEPS, handler));
+}
+
 impl View {
+    pub(crate) fn set_interrupt(&mut self, interrupt: &Interrupt) {
+        if let Some(reader) = &mut self.reader {
+            set_interrupt(&mut reader.connection, Some(interrupt));
+        }
+    }
+
     pub(crate) fn file(&self) -> &DatabaseFile {
         &self.pool.file
     }
@@ -103,6 +142,9 @@ impl Deref for View {
 
 impl Drop for View {
     fn drop(&mut self) {
+        if let Some(reader) = &mut self.reader {
+            set_interrupt(&mut reader.connection, None);
+        }
         let reader = self.reader.take().filter(|it| it.execute("ROLLBACK /* kontiki */").is_ok());
         let mut idle = self.pool.idle();
         if idle.len() < IDLE_MAX {

@@ -2,7 +2,8 @@
 //!
 //! SQLite only reuses the WAL if a transaction starts while all of it is checkpointed, which never
 //! happens to a background checkpoint under load. The writer therefore completes a checkpoint once
-//! the WAL is large, and little of it is left to copy.
+//! the WAL is large, and little of it is left to copy. While the disk has room, it does not wait for
+//! long queries, and lets the WAL grow instead.
 
 use std::{
     ffi::OsString,
@@ -11,14 +12,15 @@ use std::{
     path::Path,
     sync::{
         Mutex, PoisonError,
-        atomic::{AtomicU32, Ordering::Relaxed},
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
+use kontiki::DiskSpace;
 use rusqlite::{Connection, ErrorCode};
 
-use crate::to_io;
+use crate::{errors::to_io, is_low};
 
 /// The WAL is reused after this many pages, which are 16 MiB by default.
 const RESTART_PAGES: i64 = 4_096;
@@ -27,9 +29,11 @@ const RESTART_PAGES: i64 = 4_096;
 const REMAINDER_PAGES: i64 = 256;
 const ROUNDS_MAX: usize = 8;
 
-/// How long a restart waits for views to end, for each `RESTART_PAGES` of the WAL.
-const VIEW_TIMEOUT: Duration = Duration::from_millis(50);
-const VIEW_TIMEOUT_MAX: Duration = Duration::from_secs(2);
+/// How long a restart waits for views to end, in milliseconds.
+const VIEW_TIMEOUT: u64 = 100;
+
+/// The same if the WAL is about to fill the disk.
+const URGENT_VIEW_TIMEOUT: u64 = 4_000;
 
 /// How long the writer waits for the background connection otherwise.
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_mins(1);
@@ -38,8 +42,8 @@ pub(crate) struct Wal {
     /// SQLite has no locks on this file, so closing it releases none.
     file: File,
     background: Mutex<Background>,
-    /// The WAL's length in multiples of `RESTART_PAGES` if the writer should restart it, or 0.
-    overdue: AtomicU32,
+    /// The timeout with which the writer should restart the WAL, or 0.
+    restart_timeout: AtomicU64,
 }
 
 struct Background {
@@ -59,22 +63,26 @@ impl Wal {
     pub(crate) fn open(database: &Path) -> io::Result<Self> {
         let connection = Connection::open(database).map_err(to_io)?;
         connection.execute_batch("PRAGMA synchronous = normal").map_err(to_io)?;
-        connection.busy_timeout(VIEW_TIMEOUT).map_err(to_io)?;
+        connection.busy_timeout(Duration::from_millis(VIEW_TIMEOUT)).map_err(to_io)?;
         // SQLite resolves symbolic links before it derives the WAL's name.
         let mut path = connection.path().map_or_else(|| database.into(), OsString::from);
         path.push("-wal");
         let file = OpenOptions::new().write(true).open(path)?;
         let background = Mutex::new(Background { connection, copied: 0 });
-        Ok(Self { file, background, overdue: AtomicU32::new(0) })
+        Ok(Self { file, background, restart_timeout: AtomicU64::new(0) })
     }
 
     /// Makes all earlier commits durable. Each is in the WAL, or in a synced checkpoint.
-    pub(crate) fn sync(&self, is_space_low: bool) -> io::Result<()> {
+    pub(crate) fn sync(&self, space: Option<DiskSpace>) -> io::Result<()> {
         // A checkpoint does not sync while a view holds it back.
         self.file.sync_data()?;
         let mut background = self.background.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut result = background.catch_up().map(|overdue| self.overdue.store(overdue, Relaxed));
-        if is_space_low {
+        let bytes = self.file.metadata()?.len();
+        let is_urgent = space.is_some_and(|space| is_low(space) || space.free < bytes);
+        let mut result = background
+            .catch_up(is_urgent)
+            .map(|timeout| self.restart_timeout.store(timeout, Relaxed));
+        if space.is_some_and(is_low) {
             result = result.and_then(|()| checkpoint(&background.connection, "TRUNCATE").map(drop));
         }
         match result {
@@ -86,9 +94,8 @@ impl Wal {
 
     /// Views are created on the writer's thread, so the existing ones end while it waits here.
     pub(crate) fn after_commit(&self, writer: &Connection) {
-        let overdue = self.overdue.swap(0, Relaxed);
-        if 0 < overdue && writer.busy_timeout(VIEW_TIMEOUT_MAX.min(VIEW_TIMEOUT * overdue)).is_ok()
-        {
+        let timeout = self.restart_timeout.swap(0, Relaxed);
+        if 0 < timeout && writer.busy_timeout(Duration::from_millis(timeout)).is_ok() {
             drop(checkpoint(writer, "RESTART")); // the background reports a lasting failure
             drop(writer.busy_timeout(LOCK_TIMEOUT));
         }
@@ -96,27 +103,32 @@ impl Wal {
 }
 
 impl Background {
-    /// Copies most of the WAL to the database. Returns the value for [`Wal::overdue`].
-    fn catch_up(&mut self) -> rusqlite::Result<u32> {
-        let mut overdue = 0;
-        for _ in 0..ROUNDS_MAX {
+    /// Copies most of the WAL to the database. Returns the value for [`Wal::restart_timeout`].
+    fn catch_up(&mut self, is_urgent: bool) -> rusqlite::Result<u64> {
+        let mut timeout = 0;
+        for round in 0..ROUNDS_MAX {
             let Checkpoint { length, copied } = checkpoint(&self.connection, "PASSIVE")?;
             let progress = copied - std::mem::replace(&mut self.copied, copied);
             // A long view, like that of a snapshot, holds the rest back. The writer must not wait.
-            if progress == 0 && copied < length && overdue == 0 {
-                break;
+            if length < RESTART_PAGES || (round == 0 && progress == 0 && copied < length) {
+                return Ok(0);
             }
-            overdue = u32::try_from(length / RESTART_PAGES).unwrap_or(0);
-            if overdue == 0 || progress < REMAINDER_PAGES {
+            timeout = match length - copied {
+                _ if is_urgent => URGENT_VIEW_TIMEOUT,
+                // If the views ended in time, the writer would have to copy all that they held back.
+                RESTART_PAGES.. => 0,
+                _ => VIEW_TIMEOUT,
+            };
+            if progress < REMAINDER_PAGES {
                 break;
             }
         }
-        Ok(overdue)
+        Ok(timeout)
     }
 }
 
 fn checkpoint(connection: &Connection, mode: &str) -> rusqlite::Result<Checkpoint> {
-    connection.query_one(&format!("PRAGMA wal_checkpoint({mode})"), [], |row| {
+    connection.query_one(&format!("PRAGMA main.wal_checkpoint({mode})"), [], |row| {
         Ok(Checkpoint { length: row.get(1)?, copied: row.get(2)? })
     })
 }

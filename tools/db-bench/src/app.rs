@@ -20,6 +20,9 @@ use crate::{Outcome, load};
 const EVENTS: TableDefinition<'_, i64, (i64, &str)> = TableDefinition::new("events");
 const PAGE_EVENTS: usize = 1_000;
 
+/// On SQLite, this tag overwrites the last event, so that the database keeps its size.
+pub(crate) const UPDATE: i64 = -4;
+
 /// Appends an event with a tag and a body, and returns its number. It then rejects an odd tag.
 pub(crate) struct Events;
 
@@ -74,6 +77,10 @@ impl Engine for Sqlite {
     }
 
     fn append(tx: &Connection, tag: i64, body: &str) -> rusqlite::Result<i64> {
+        if tag == UPDATE {
+            let sql = "REPLACE INTO events SELECT max(id), ?, ? FROM events";
+            return tx.prepare_cached(sql)?.insert((tag, body));
+        }
         tx.prepare_cached(load::INSERT)?.insert((tag, body))
     }
 

@@ -1,6 +1,8 @@
 //! Measures and tests the database adapters. `tools/bench/README.md` describes the method.
 
 mod app;
+mod cluster;
+mod interference;
 mod kills;
 mod load;
 #[path = "../../../crates/redb/examples/auction/net.rs"]
@@ -16,7 +18,7 @@ use kontiki_sqlite::Sqlite;
 type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
 const USAGE: &str = "usage: kontiki-db-bench writes DIR [HIQLITE_BENCH] | snapshot sqlite|redb DIR \
-    | kills sqlite|redb DIR COUNT";
+    | kills sqlite|redb DIR COUNT | subscribers|long-queries|comparison DIR";
 
 #[tokio::main]
 async fn main() -> Outcome {
@@ -30,6 +32,9 @@ async fn main() -> Outcome {
             kills::run::<Sqlite>(Path::new(dir), count.parse()?).await
         }
         ["kills", "redb", dir, count] => kills::run::<Redb>(Path::new(dir), count.parse()?).await,
+        ["subscribers", dir] => interference::subscribers(Path::new(dir)).await,
+        ["long-queries", dir] => interference::long_queries(Path::new(dir)).await,
+        ["comparison", dir] => interference::comparison(Path::new(dir)).await,
         // The processes that `kills` starts.
         ["serve", "sqlite", dir, id] => kills::serve::<Sqlite>(Path::new(dir), id.parse()?).await,
         ["serve", "redb", dir, id] => kills::serve::<Redb>(Path::new(dir), id.parse()?).await,

@@ -1,15 +1,10 @@
 //! Writes per second of replicated SQLite, unreplicated SQLite and hiqlite.
 
-use std::{net::TcpListener, path::Path, process::Command, time::Instant};
+use std::{path::Path, process::Command, time::Instant};
 
-use kontiki::{Raft, Role};
 use kontiki_sqlite::{Sqlite, rusqlite::Connection};
 
-use crate::{
-    Outcome,
-    app::{Engine, open},
-    load,
-};
+use crate::{Outcome, app::Engine, cluster, load};
 
 const ROUNDS: usize = 3;
 
@@ -35,33 +30,17 @@ pub(crate) async fn run(dir: &Path, hiqlite: Option<&str>) -> Outcome {
     Ok(())
 }
 
-/// Three nodes in this process, with TCP and a synced log each. The callers use the leader.
+/// The callers use the leader.
 async fn replicated(dir: &Path, callers: usize) -> Outcome<f64> {
     let dir = tempfile::tempdir_in(dir)?;
-    let mut sockets = Vec::new();
-    let mut members = Vec::new();
-    for id in 1..=3 {
-        let socket = TcpListener::bind("127.0.0.1:0")?;
-        members.push((id, socket.local_addr()?.to_string()));
-        sockets.push((id, socket));
-    }
-    let mut nodes = Vec::new();
-    for (id, socket) in sockets {
-        let dir = dir.path().join(id.to_string());
-        let builder = Raft::builder(id, open::<Sqlite>(&dir)?).data_dir(dir.join("raft"));
-        nodes.push(builder.bootstrap(members.clone()).listener(socket).start().await?);
-    }
-    nodes[0].execute((0, String::new())).await?;
-    let leader = nodes.iter().find(|it| it.watch().borrow().role == Role::Leader);
-    let leader = leader.ok_or("no leader")?.clone();
+    let nodes = cluster::start(dir.path(), |machine| machine).await?;
+    let leader = nodes[0].clone();
     let write = move || {
         let leader = leader.clone();
         async move { leader.execute((0, "x".repeat(load::BODY_BYTES))).await.is_ok() }
     };
     let rate = load::writes_per_second(callers, write).await;
-    for node in nodes {
-        node.shutdown().await?;
-    }
+    cluster::stop(nodes).await?;
     Ok(rate)
 }
 

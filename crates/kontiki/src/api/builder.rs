@@ -1,6 +1,6 @@
 //! Node configuration, including pluggable storage, transport and clock.
 
-use std::{any::Any, fmt, io, net::TcpListener, path::PathBuf, sync::Arc, time::Duration};
+use std::{fmt, io, net::TcpListener, path::PathBuf, sync::Arc, time::Duration};
 
 use kontiki_disk::{Disk, RealDisk};
 use kontiki_log::LogOptions;
@@ -9,7 +9,8 @@ use kontiki_raft::{Config, NodeId};
 use crate::{
     Clock, Compaction, Isolation, LogStore, Raft, SessionLimits, SessionResponse, StateMachine,
     Transport, backup::ReadSeek, clock::lease_drift, machine::snapshots::SessionCodec,
-    node_logic::lifecycle::record::Scope, transport::tcp::Encryption,
+    node_logic::lifecycle::record::Scope, runtime::handle_parts::Adapter,
+    transport::tcp::Encryption,
 };
 
 /// Configures and starts a node. Created by [`Raft::builder`] or [`Raft::joiner`].
@@ -50,7 +51,7 @@ pub struct Builder<S: StateMachine> {
     pub(crate) application: Arc<str>,
     pub(crate) backup: Option<Box<dyn ReadSeek>>,
     /// State that an adapter shares between the node's handles.
-    pub(crate) extension: Option<Arc<dyn Any + Send + Sync>>,
+    pub(crate) extension: Option<Arc<dyn Adapter>>,
     /// Tells an adapter the ID that a node has obtained from its seeds.
     pub(crate) on_identified: fn(&mut S, NodeId),
     /// Starts an adapter's background work.

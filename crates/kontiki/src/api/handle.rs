@@ -10,7 +10,7 @@ mod status;
 #[cfg(feature = "serde")]
 mod weak;
 
-use std::{any::Any, fmt, panic::AssertUnwindSafe, sync::Arc};
+use std::{fmt, panic::AssertUnwindSafe, sync::Arc};
 
 use kontiki_raft::{Rejection, SoftState};
 use tokio::sync::{mpsc, watch};
@@ -21,7 +21,7 @@ use crate::{
     Fault, NodeIdentity, ProposeError, ReadError, SnapshotError, StateMachine,
     node_logic::{SessionPolicy, lifecycle::record::Record},
     runtime::{
-        handle_parts::{APPLIES_FOR, HandleParts, Phase},
+        handle_parts::{APPLIES_FOR, Adapter, HandleParts, Phase},
         queue_budget::QueueBudget,
         request::Request,
     },
@@ -39,7 +39,7 @@ pub struct Raft<S: StateMachine> {
     identity: NodeIdentity,
     record: Option<watch::Receiver<Record>>,
     session_policy: Option<SessionPolicy>,
-    extension: Option<AssertUnwindSafe<Arc<dyn Any + Send + Sync>>>,
+    extension: Option<AssertUnwindSafe<Arc<dyn Adapter>>>,
     application: Arc<str>,
 }
 
@@ -80,8 +80,8 @@ impl<S: StateMachine> Raft<S> {
 
     /// The state of the adapter that [configured](StateMachine::configure) this node.
     #[cfg(feature = "serde")]
-    pub(crate) fn extension(&self) -> Option<&(dyn Any + Send + Sync)> {
-        self.extension.as_ref().map(|extension| &*extension.0)
+    pub(crate) fn extension(&self) -> Option<&dyn std::any::Any> {
+        self.extension.as_ref().map(|extension| &*extension.0 as _)
     }
 
     /// Waits for queue capacity. If the node has stopped, the request is dropped.

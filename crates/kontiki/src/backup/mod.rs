@@ -9,6 +9,7 @@ pub(crate) mod format;
 mod marker;
 mod restore;
 mod source;
+pub(crate) mod space;
 
 use std::io::Read;
 

@@ -29,6 +29,7 @@ mod flag {
     pub(super) const FULL: u64 = 8;
     pub(super) const STALLED: u64 = 16;
     pub(super) const REQUIRES_TWO_COPIES: u64 = 32;
+    pub(super) const STATE_STALLED: u64 = 64;
 }
 
 /// Appends the encoding of `extension` to `buf`, for use by custom transports.
@@ -74,6 +75,7 @@ fn put_health(buf: &mut Vec<u8>, report: &HealthReport) {
         (report.needs_snapshot, flag::NEEDS_SNAPSHOT),
         (report.is_full, flag::FULL),
         (report.is_stalled, flag::STALLED),
+        (report.is_state_stalled, flag::STATE_STALLED),
         (report.requires_two_copies, flag::REQUIRES_TWO_COPIES),
     ];
     put(buf, flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).sum());
@@ -161,6 +163,7 @@ fn read_health(reader: &mut Reader) -> Result<HealthReport, DecodeError> {
     report.needs_snapshot = flags & flag::NEEDS_SNAPSHOT != 0;
     report.is_full = flags & flag::FULL != 0;
     report.is_stalled = flags & flag::STALLED != 0;
+    report.is_state_stalled = flags & flag::STATE_STALLED != 0;
     report.requires_two_copies = flags & flag::REQUIRES_TWO_COPIES != 0;
     report.incarnation = u64::from_le_bytes(reader.array()?);
     report.round = Round(reader.number()?);
@@ -205,6 +208,7 @@ mod tests {
         health.last = EntryId::new(5, 2);
         health.is_state_corrupt = true;
         health.is_stalled = true;
+        health.is_state_stalled = true;
         health.reachable = vec![NodeId(1), NodeId(3)];
         health.echo_delay = Duration::from_millis(400);
         health.sync_time = Duration::from_micros(1_500);

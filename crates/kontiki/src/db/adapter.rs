@@ -1,7 +1,8 @@
 //! The interface between the library and a database.
 
-use std::{error::Error, io, ops::Deref};
+use std::{error::Error, io, ops::Deref, sync::Arc};
 
+use super::{Digest, Interrupt, Rules, SpaceProbe};
 use crate::DiskSpace;
 
 /// The keys and values that the library keeps in a database, in any order.
@@ -14,13 +15,17 @@ pub type RowChanges = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 /// Makes all earlier commits durable. See [`Database::syncer`].
 pub type SyncFn = Box<dyn FnMut() -> io::Result<()> + Send>;
 
+/// Checks the database's files. See [`Database::verifier`].
+pub type VerifyFn = Box<dyn FnOnce(&Interrupt) -> io::Result<()> + Send>;
+
 /// An embedded database that [`Persistent`](super::Persistent) can replicate.
 ///
 /// It holds the application's data, and one table of opaque rows for the library. Commits must be
 /// atomic, but need not be durable until the next [sync](Self::syncer). After a power failure, the
 /// database must open at one of its commits since that sync.
 ///
-/// Report a full disk as [`io::ErrorKind::StorageFull`]. Check an implementation with
+/// Report a full disk as [`io::ErrorKind::StorageFull`], and proof of corruption as an error from
+/// [`DatabaseError::CorruptFile`](super::DatabaseError::CorruptFile). Check an implementation with
 /// `testing::conformance::database`.
 pub trait Database: Send + 'static {
     /// Names the format of [`export`](Self::export), in at most 255 bytes. It is stored in snapshots
@@ -50,6 +55,28 @@ pub trait Database: Send + 'static {
         work: impl FnOnce(&Self::Transaction) -> io::Result<Option<RowChanges>>,
     ) -> io::Result<()>;
 
+    /// Sets the rules for the next transactions. Anything that changes the result of a command must
+    /// depend on them, so that old entries replay unchanged. Do not change the database here.
+    fn set_rules(&mut self, rules: Rules) {
+        let _ = rules;
+    }
+
+    /// Called before each command and migration. An adapter can reset the state of its connection,
+    /// and make statements fail once `interrupt` is set.
+    ///
+    /// # Errors
+    ///
+    /// An error stops the node.
+    fn begin_step(
+        &self,
+        tx: &Self::Transaction,
+        step: Step,
+        interrupt: &Interrupt,
+    ) -> io::Result<()> {
+        let _ = (tx, step, interrupt);
+        Ok(())
+    }
+
     /// Called after each command and migration, with its error if it has returned one. An adapter can
     /// improve that error, or reject a command whose effects would differ between nodes.
     ///
@@ -64,6 +91,17 @@ pub trait Database: Send + 'static {
     /// Decides whether every node gets `error` for the same command. If in doubt, return
     /// [`ErrorClass::Node`].
     fn classify(error: Self::Error) -> ErrorClass;
+
+    /// Like [`classify`](Self::classify), for the error of a query.
+    fn classify_query(error: Self::Error) -> ErrorClass {
+        Self::classify(error)
+    }
+
+    /// Returns whether `error` comes from this database and may be local to the node. Called for each
+    /// cause of an error that the application has wrapped.
+    fn is_storage_error(error: &(dyn Error + 'static)) -> bool {
+        error.is::<Self::Error>()
+    }
 
     /// Returns the library's rows.
     ///
@@ -90,15 +128,38 @@ pub trait Database: Send + 'static {
     /// Fails if the database is unreadable.
     fn view(&self) -> io::Result<Self::View>;
 
+    /// Makes the reads of `view` fail once `interrupt` is set, if the engine allows that.
+    fn set_interrupt(view: &mut Self::View, interrupt: &Interrupt) {
+        let _ = (view, interrupt);
+    }
+
+    /// Returns a function that checks the database's files for corruption. It runs on any thread,
+    /// concurrently with commits. It must not report anything that a command can cause.
+    fn verifier(&self) -> VerifyFn {
+        Box::new(|_| Ok(()))
+    }
+
+    /// Passes the schema and the application's rows to `digest`, in bounded memory. Leave out the
+    /// library's rows, and anything that may differ between nodes that have applied the same log.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is unreadable. The default always fails, so the copies are not compared.
+    fn digest(view: &Self::View, digest: &mut Digest) -> io::Result<()> {
+        let _ = (view, digest);
+        Err(io::Error::new(io::ErrorKind::Unsupported, "the adapter does not support comparisons"))
+    }
+
     /// Writes all of `view`, including the library's rows, in bounded memory. Every later release
     /// must be able to import the result.
     ///
     /// # Errors
     ///
-    /// Fails if the database is unreadable, or `to` fails.
+    /// Fails if the database is unreadable or corrupt, or `to` fails.
     fn export(view: Self::View, to: &mut dyn io::Write) -> io::Result<()>;
 
-    /// Atomically replaces all contents with an export, to which it applies `changes`.
+    /// Atomically replaces all contents with an export, to which it applies `changes`. This must also
+    /// work if the old contents are corrupt.
     ///
     /// # Errors
     ///
@@ -119,6 +180,12 @@ pub trait Database: Send + 'static {
         None
     }
 
+    /// Returns a function that measures the database's disk from any thread. Snapshots, backups and
+    /// comparisons use it to fail before they fill that disk. It must not keep the database open.
+    fn space_probe(&self) -> SpaceProbe {
+        Arc::new(|| None)
+    }
+
     /// Changes the results that the database leaves unspecified, such as the order of unsorted rows.
     /// The simulator calls this to find commands that depend on them.
     ///
@@ -128,6 +195,16 @@ pub trait Database: Send + 'static {
     fn perturb(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+/// What the application is about to run in a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Step {
+    /// A command.
+    Command,
+    /// The migration to one version.
+    Migration,
 }
 
 /// The cause of a database error.

@@ -6,10 +6,11 @@
 
 use std::io;
 
-use kontiki_raft::EntryId;
+use kontiki_raft::{EntryId, Index};
 
 use super::{
-    Abort, Database, DatabaseError, ErrorClass, Persistent, RowChanges, Transactional, rows::State,
+    Database, DatabaseError, Persistent, RowChanges, Step, Transactional, control::record::Control,
+    error::catch_engine_panic, inspector::diagnose, rows::State, runner::Runner,
 };
 use crate::{
     Command, Context, SessionBatch, TypedResponse,
@@ -19,8 +20,6 @@ use crate::{
         encoding::{Record, foreign},
         protocol,
         response::Outcome,
-        tracker::VersionTracker,
-        versions::Stage,
     },
 };
 
@@ -68,21 +67,20 @@ impl<R> Source<R> for PlainBatch<'_, R> {
     }
 }
 
-/// The effect of an entry on its transaction.
+/// The effect of a command on its transaction.
 enum Effect<R> {
-    None,
+    Skipped,
     Accepted(R),
     Aborted(Outcome<R>),
-    Raised(u32),
 }
 
 /// Why a transaction has ended.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(PartialEq, Eq)]
 enum End {
     Batch,
     Aborted,
-    /// The migrations are committed at once, so that they never run twice.
-    Raised,
+    /// The next entry needs the committed data as of its position.
+    Control(EntryId, Control),
 }
 
 impl<A: Transactional<D>, D: Database> Persistent<A, D> {
@@ -91,45 +89,68 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         source: &mut dyn Source<TypedResponse<A::Response>>,
         upto: EntryId,
     ) -> Result<(), DatabaseError> {
-        if self.state.version == 0 {
-            let state = State { version: FIRST_VERSION, ..self.state };
-            self.database.write(|tx| {
-                Self::migrate(&self.database, tx, FIRST_VERSION)?;
-                Ok(Some(vec![state.row()]))
-            })?;
-            self.state = state;
-        }
-        loop {
-            match self.apply_transaction(source, upto) {
-                Ok(End::Batch) => break,
-                Ok(End::Aborted | End::Raised) => {}
-                // After a failed sync, a database may reject writes without naming the cause.
-                Err(error) => return Err(self.syncer.failure().unwrap_or(error).into()),
+        let Err(error) = catch_engine_panic(|| self.apply_entries(source, upto)) else {
+            return Ok(());
+        };
+        // After a failed sync, a database may reject writes without naming the cause.
+        let mut error = self.syncer.failure().unwrap_or(error);
+        match DatabaseError::within(&error) {
+            None | Some(DatabaseError::Panicked { .. }) => {
+                error = diagnose(error, self.database.verifier(), &self.interrupt);
             }
+            Some(DatabaseError::NeedsCopy) => {
+                self.shared.update(|coordinator| coordinator.repair.request());
+            }
+            Some(_) => {}
         }
-        self.versions.advance(Stage::Founding);
-        Ok(())
+        self.shared.on_error(&error);
+        Err(error.into())
     }
 
-    /// Commits the next entries, up to the first abort or raise.
+    fn apply_entries(
+        &mut self,
+        source: &mut dyn Source<TypedResponse<A::Response>>,
+        upto: EntryId,
+    ) -> io::Result<()> {
+        self.check_readable()?;
+        if self.state.version == 0 {
+            self.migrate_to(upto, State { version: FIRST_VERSION, ..self.state })?;
+        }
+        loop {
+            match self.apply_transaction(source, upto)? {
+                End::Batch => return Ok(()),
+                End::Aborted => {}
+                End::Control(at, control) => self.apply_control(at, control)?,
+            }
+        }
+    }
+
+    /// Commits the next commands, up to the first abort or control entry.
     fn apply_transaction(
         &mut self,
         source: &mut dyn Source<TypedResponse<A::Response>>,
         upto: EntryId,
     ) -> io::Result<End> {
-        let Self { database, versions, outcomes, .. } = self;
-        let version = self.state.version;
+        let Self { database, interrupt, outcomes, .. } = self;
+        let State { version, rules, .. } = self.state;
         let mut state = State { applied: upto.index, ..self.state };
         let mut accepted = Vec::new();
         let mut end = End::Batch;
         database.write(|tx| {
+            let runner = Runner { database, tx, rules, interrupt };
             while end == End::Batch
                 && let Some(entry) = source.next()?
             {
-                let effect = Self::apply_entry(database, tx, versions, &entry)?;
-                state.is_decided |= !matches!(effect, Effect::None);
+                if let Some(control) = Control::parse(&entry.data) {
+                    source.respond(&entry, TypedResponse(Outcome::Missing));
+                    state.applied = Index(entry.id.index.get().saturating_sub(1));
+                    end = End::Control(entry.id, control);
+                    break;
+                }
+                let effect = Self::run_command(&runner, version, &entry)?;
+                state.is_decided |= !matches!(effect, Effect::Skipped);
                 match effect {
-                    Effect::None => source.respond(&entry, TypedResponse(Outcome::Missing)),
+                    Effect::Skipped => source.respond(&entry, TypedResponse(Outcome::Missing)),
                     Effect::Accepted(response) => {
                         source.respond(&entry, TypedResponse(Outcome::Returned(response)));
                         accepted.push(entry);
@@ -140,88 +161,51 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
                         state.applied = entry.id.index;
                         end = End::Aborted;
                     }
-                    Effect::Raised(to) => {
-                        source.respond(&entry, TypedResponse(Outcome::Missing));
-                        state = State { applied: entry.id.index, version: to, ..state };
-                        end = End::Raised;
-                    }
                 }
             }
             Ok((end != End::Aborted).then(|| rows(source, state)))
         })?;
         if end == End::Aborted {
             database.write(|tx| {
-                accepted.iter().try_for_each(|it| Self::repeat(database, tx, version, it))?;
+                let runner = Runner { database, tx, rules, interrupt };
+                accepted.iter().try_for_each(|entry| Self::repeat(&runner, version, entry))?;
                 Ok(Some(rows(source, state)))
             })?;
         }
-        self.state = state;
-        if end == End::Raised {
-            self.versions.on_raise(state.applied, state.version);
-        }
-        if end == End::Raised || !accepted.is_empty() {
-            self.changed.send_replace(());
-        }
-        self.syncer.on_commit(state.applied)?;
+        self.on_commit(state, !accepted.is_empty())?;
         Ok(end)
     }
 
-    fn apply_entry(
-        database: &D,
-        tx: &D::Transaction,
-        versions: &mut VersionTracker,
-        entry: &Fresh,
-    ) -> io::Result<Effect<A::Response>> {
-        let version = versions.version;
-        match Record::parse(&entry.data) {
-            // Every node skips it, whichever version it runs.
-            Some(Record::Command(required, _)) if version < required => {}
-            Some(Record::Founding(founder, _)) => versions.on_founder(founder),
-            Some(Record::Statement(from, statement)) => {
-                versions.on_statement(entry.id.index, from, statement);
-            }
-            Some(Record::Raise(to)) => {
-                Self::check_version(to)?;
-                (version + 1..=to).try_for_each(|next| Self::migrate(database, tx, next))?;
-                return Ok(Effect::Raised(to.max(version)));
-            }
-            Some(Record::Command(..) | Record::Snapshot(..)) | None => {
-                versions.advance(Stage::Running);
-                return Self::run_command(database, tx, version, entry);
-            }
+    pub(super) fn on_commit(&mut self, state: State, has_changed: bool) -> io::Result<()> {
+        self.state = state;
+        self.shared.on_commit(state, has_changed);
+        if has_changed {
+            self.changes.announce();
         }
-        Ok(Effect::None)
+        self.syncer.on_commit(state.applied)
     }
 
     fn run_command(
-        database: &D,
-        tx: &D::Transaction,
+        runner: &Runner<'_, D>,
         version: u32,
         &Fresh { id, ref data, .. }: &Fresh,
     ) -> io::Result<Effect<A::Response>> {
         let command = match Record::parse(data) {
+            // Every node skips it, whichever version it runs.
+            Some(Record::Command(required, _)) if version < required => return Ok(Effect::Skipped),
             Some(Record::Command(_, value)) => protocol::decode::<A>(id, value)?,
             _ => A::convert_command(data).ok_or_else(|| foreign(&format!("the entry at {id}")))?,
         };
-        let result = A::apply(tx, command, &Context::new(id, version));
-        Ok(checked(database, tx, result)?.map_or_else(Effect::Aborted, Effect::Accepted))
+        let result = runner
+            .run(Step::Command, id, |tx| A::apply(tx, command, &Context::new(id, version)))?;
+        Ok(result.map_or_else(Effect::Aborted, Effect::Accepted))
     }
 
     /// Runs an accepted command again. Its first response has already been recorded.
-    fn repeat(database: &D, tx: &D::Transaction, version: u32, entry: &Fresh) -> io::Result<()> {
-        match Self::run_command(database, tx, version, entry)? {
+    fn repeat(runner: &Runner<'_, D>, version: u32, entry: &Fresh) -> io::Result<()> {
+        match Self::run_command(runner, version, entry)? {
             Effect::Accepted(_) => Ok(()),
             _ => Err(DatabaseError::Nondeterministic { at: entry.id }.into()),
-        }
-    }
-
-    fn migrate(database: &D, tx: &D::Transaction, version: u32) -> io::Result<()> {
-        match checked(database, tx, A::migrate(tx, version))? {
-            Err(Outcome::Aborted(reason)) => {
-                Err(DatabaseError::Migration { version, reason }.into())
-            }
-            // A migration has no response to reject with.
-            Ok(()) | Err(_) => Ok(()),
         }
     }
 }
@@ -230,29 +214,4 @@ fn rows<R>(source: &mut dyn Source<R>, state: State) -> RowChanges {
     let mut rows = source.take_rows();
     rows.push(state.row());
     rows
-}
-
-/// Passes the result of the application to the adapter. The outer error stops the node, and the
-/// inner one rolls the transaction back.
-fn checked<D: Database, T, R>(
-    database: &D,
-    tx: &D::Transaction,
-    result: Result<T, Abort<D::Error, R>>,
-) -> io::Result<Result<T, Outcome<R>>> {
-    let (result, error) = match result {
-        Ok(value) => (Ok(value), None),
-        Err(Abort::Reject(response)) => (Err(Outcome::Returned(response)), None),
-        Err(Abort::Invalid(reason)) => (Err(Outcome::Aborted(reason)), None),
-        Err(Abort::Database(error)) => (Err(Outcome::Missing), Some(error)),
-    };
-    match (database.check(tx, error).map_err(D::classify), result) {
-        (Err(ErrorClass::Node(error)), _) => Err(error),
-        (Err(ErrorClass::Command(reason)), Ok(_) | Err(Outcome::Missing)) => {
-            Ok(Err(Outcome::Aborted(reason)))
-        }
-        (Ok(()), Err(Outcome::Missing)) => {
-            Err(io::Error::other("`Database::check` has discarded an error"))
-        }
-        (_, result) => Ok(result),
-    }
 }

@@ -1,10 +1,14 @@
 //! The errors that keep a replicated database from opening, or stop its node.
 
-use std::io;
+use std::{
+    io,
+    panic::{AssertUnwindSafe, catch_unwind},
+};
 
 use kontiki_raft::EntryId;
 
-use crate::Fault;
+use super::Rules;
+use crate::{Fault, machine::state_lost::StateLost};
 
 /// The reason that a database cannot be used. Its committed data is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +42,7 @@ pub enum DatabaseError {
         /// The engine of this node.
         expected: &'static str,
     },
-    /// A migration failed, and was rolled back.
+    /// The first migration has failed, or one that the cluster has already committed. It was rolled back.
     #[error(
         "the migration to version {version} failed and was rolled back: {reason}; correct the \
          migration without changing `VERSION`, and restart every node"
@@ -69,6 +73,30 @@ pub enum DatabaseError {
     /// The database has failed.
     #[error("cannot access the database")]
     Io(#[source] io::Error),
+    /// The cluster has switched to the rules of a newer release of the library.
+    #[error(
+        "the cluster uses the rules {0}, which need a newer version of kontiki; upgrade this node"
+    )]
+    Rules(Rules),
+    /// The application has panicked. The cause may be local to this node, so the entry has no result.
+    #[error(
+        "the application panicked at entry {at}: {message}; restart this node. If it panics again, \
+         deploy a release that returns an `Abort` for this entry instead. No data is lost"
+    )]
+    Panicked {
+        /// The entry of the command or the migration.
+        at: EntryId,
+        /// The message of the panic.
+        message: String,
+    },
+    /// The database or a snapshot of it is corrupt. This stops a node only if no peer can replace its copy.
+    #[error(
+        "the database is corrupt: {0}; if no other member has an intact copy, restore a backup"
+    )]
+    CorruptFile(String),
+    /// Another member has [adopted](super::Persistent::adopt) data that is not in the log.
+    #[error("the cluster was founded on an existing database; this node needs a copy from a peer")]
+    NeedsCopy,
 }
 
 impl DatabaseError {
@@ -78,13 +106,20 @@ impl DatabaseError {
         let (Fault::Machine { source, .. } | Fault::Restore { source, .. }) = fault else {
             return None;
         };
-        source.get_ref()?.downcast_ref()
+        Self::within(source)
+    }
+
+    /// Returns the database error that `error` was converted from, if any.
+    #[must_use]
+    pub fn within(error: &io::Error) -> Option<&Self> {
+        StateLost::of(error).map_or(error, |lost| &lost.0).get_ref()?.downcast_ref()
     }
 }
 
 /// Unwraps an error that has passed through an adapter.
 impl From<io::Error> for DatabaseError {
     fn from(error: io::Error) -> Self {
+        let error = error.downcast().map_or_else(|error| error, |StateLost(cause)| cause);
         error.downcast().unwrap_or_else(|error| {
             let is_full = crate::machine::snapshots::is_no_space(&error);
             if is_full { Self::Full(error) } else { Self::Io(error) }
@@ -98,6 +133,31 @@ impl From<DatabaseError> for io::Error {
             DatabaseError::Full(source) | DatabaseError::Io(source) => source.kind(),
             _ => io::ErrorKind::InvalidData,
         };
+        if matches!(error, DatabaseError::CorruptFile(_) | DatabaseError::NeedsCopy) {
+            return Self::new(kind, StateLost(Self::new(kind, error)));
+        }
         Self::new(kind, error)
     }
+}
+
+/// Returns the evidence if `error` proves corruption.
+pub(crate) fn corruption(error: &io::Error) -> Option<&str> {
+    match DatabaseError::within(error)? {
+        DatabaseError::CorruptFile(evidence) => Some(evidence),
+        _ => None,
+    }
+}
+
+/// Returns the message if `run` panics.
+pub(super) fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        text.or_else(|| panic.downcast_ref().copied()).unwrap_or("no message").to_owned()
+    })
+}
+
+/// Runs code of the engine, which may panic at a corrupt page.
+pub(super) fn catch_engine_panic<T>(run: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    catch_panic(run)
+        .map_err(|message| io::Error::other(format!("the database panicked: {message}")))?
 }

@@ -1,49 +1,54 @@
 //! The state machine that runs a [`Transactional`] application.
 
-use std::{fmt, io, marker::PhantomData};
+use std::{fmt, io, marker::PhantomData, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use kontiki_raft::{Bytes, EntryId, Index, Membership, StoreId};
-use tokio::sync::watch;
 
 use super::{
-    Database, DatabaseError, DatabaseSnapshot, Transactional, TypedMachine,
+    Database, DatabaseError, DatabaseSnapshot, DatabaseStatus, Interrupt, Rules, Transactional,
+    TypedMachine,
     apply::PlainBatch,
+    control::{Shared, record::Control, task},
+    digest::Scope,
+    error::{catch_engine_panic, corruption},
+    inspector::{Inspector, diagnose},
+    query_slots::Changes,
     rows::{State, Stored, owner_row},
     snapshot,
     syncer::Syncer,
 };
 use crate::{
     Batch, Builder, Command, SessionBatch, SessionRows, StateHash, StateMachine, TypedResponse,
-    typed::{
-        FIRST_VERSION,
-        initial::InitialState,
-        protocol,
-        tracker::{self, VersionTracker},
-    },
+    backup::space::reserve_bytes,
+    typed::{FIRST_VERSION, encoding::invalid, execute::Client, protocol, tracker::VersionTracker},
 };
 
 /// Identifies the hash of the commands' outcomes.
 const HASH_SCHEME: u32 = u32::from_le_bytes(*b"KDB1");
-
-/// The disk counts as full with less free space than this, or than an eighth of its size.
-const RESERVE_BYTES: u64 = 64 << 20;
 
 /// Adapts a [`Transactional`] application on the database `D` to [`StateMachine`].
 ///
 /// The data, the client sessions and the applied index are committed together. Commits become
 /// durable within about a second, and a restart replays only the entries that the database lacks.
 pub struct Persistent<A, D> {
-    /// Dropped first, because it uses the database.
+    /// The first two fields are dropped first, because they use the database.
+    pub(super) inspector: Inspector,
     pub(super) syncer: Syncer,
     pub(super) database: D,
     /// The last committed state.
     pub(super) state: State,
     owner: Option<StoreId>,
+    /// The corruption that has hidden the state since the start. Only a snapshot ends that.
+    unreadable: Option<String>,
     pub(super) versions: VersionTracker,
+    pub(super) shared: Arc<Shared>,
     /// The running sum for [`StateHash::changes`].
     pub(super) outcomes: u64,
     /// Wakes waiting queries.
-    pub(super) changed: watch::Sender<()>,
+    pub(super) changes: Changes,
+    pub(super) membership: Membership,
+    /// Set when the node stops.
+    pub(super) interrupt: Interrupt,
     application: PhantomData<fn() -> A>,
 }
 
@@ -52,35 +57,65 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     /// selects the application. Performs blocking I/O.
     ///
     /// Keep the database together with the node's data directory. A node does not start with the
-    /// database of another node or cluster.
+    /// database of another node or cluster. It does start with a corrupt one, and then fetches a copy
+    /// from its peers.
     ///
     /// # Errors
     ///
     /// Fails if the database is unreadable, has contents that were not replicated, or was migrated
     /// by a newer release.
-    pub fn new(application: A, database: D) -> Result<Self, DatabaseError> {
+    pub fn new(application: A, mut database: D) -> Result<Self, DatabaseError> {
         drop(application);
-        let Stored { state, owner, .. } = Stored::decode(database.rows()?)?;
-        if state.is_none() && database.has_data()? {
-            return Err(DatabaseError::Unreplicated);
-        }
-        let state = state.unwrap_or_default();
-        Self::check_version(state.version)?;
         let syncer = Syncer::new(database.syncer());
-        // A killed process leaves commits that are visible, but not durable.
-        syncer.sync(state.applied)?;
-        let mut machine = Self {
+        let loaded = catch_engine_panic(|| Ok(Self::load(&database, &syncer)?));
+        let loaded = loaded.map_err(|error| match DatabaseError::within(&error) {
+            None | Some(DatabaseError::Io(_) | DatabaseError::Corrupt) => {
+                diagnose(error, database.verifier(), &Interrupt::default())
+            }
+            Some(_) => error,
+        });
+        let unreadable = loaded.as_ref().err().and_then(corruption).map(str::to_owned);
+        let stored = if unreadable.is_some() { Stored::default() } else { loaded? };
+        let state = stored.state.unwrap_or_default();
+        database.set_rules(state.rules);
+        let mut versions = VersionTracker::new(A::VERSION);
+        versions.on_restore(state.applied, state.version.max(FIRST_VERSION));
+        let negotiation = versions.negotiation.clone();
+        let shared = Arc::new(Shared::new(A::VERSION, state, negotiation, database.space_probe()));
+        if let Some(evidence) = &unreadable {
+            tracing::error!(
+                evidence,
+                "the database is corrupt; this node needs a peer or a backup"
+            );
+            shared.update(|coordinator| coordinator.repair.on_corruption(evidence));
+        }
+        Ok(Self {
+            inspector: Inspector::new(Arc::clone(&shared)),
             syncer,
             database,
             state,
-            owner,
-            versions: VersionTracker::new(A::VERSION),
+            owner: stored.owner,
+            unreadable,
+            versions,
+            shared,
             outcomes: 0,
-            changed: watch::Sender::new(()),
+            changes: Changes::new(),
+            membership: Membership::default(),
+            interrupt: Interrupt::default(),
             application: PhantomData,
-        };
-        machine.resume_negotiation();
-        Ok(machine)
+        })
+    }
+
+    fn load(database: &D, syncer: &Syncer) -> Result<Stored, DatabaseError> {
+        let stored = Stored::decode(database.rows()?)?;
+        if stored.state.is_none() && database.has_data()? {
+            return Err(DatabaseError::Unreplicated);
+        }
+        let state = stored.state.unwrap_or_default();
+        Self::check_supported(state)?;
+        // A killed process leaves commits that are visible, but not durable.
+        syncer.sync(state.applied)?;
+        Ok(stored)
     }
 
     /// Takes over a database that a custom [`StateMachine`] has maintained, as version 1 of the
@@ -91,6 +126,9 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     /// node's `snapshot` directory, whose files have the earlier format. Implement
     /// [`Transactional::convert_command`] for the commands that remain in the log.
     ///
+    /// To found a cluster on an existing database, pass the same file and `Index::ZERO` on every founder.
+    /// Nodes that join with [`new`](Self::new) receive a copy.
+    ///
     /// # Errors
     ///
     /// See [`new`](Self::new).
@@ -100,12 +138,22 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         applied: Index,
         sessions: SessionRows,
     ) -> Result<Self, DatabaseError> {
-        if Stored::decode(database.rows()?)?.state.is_none() {
-            let state = State { applied, version: FIRST_VERSION, is_decided: true };
+        let is_new = match catch_engine_panic(|| database.rows()) {
+            Ok(rows) => Stored::decode(rows)?.state.is_none(),
+            Err(_) => false, // `new` reports the failure, or starts a repair
+        };
+        if is_new {
+            let state =
+                State { applied, version: FIRST_VERSION, is_decided: true, rules: Rules::FIRST };
             let sessions = sessions.into_iter().map(|(key, value)| (key, Some(value)));
             database.write(|_| Ok(Some(sessions.chain([state.row()]).collect())))?;
         }
-        Self::new(application, database)
+        let machine = Self::new(application, database)?;
+        if is_new {
+            // The other members may have adopted different files.
+            machine.shared.update(|coordinator| coordinator.comparisons.request(Scope::Contents));
+        }
+        Ok(machine)
     }
 
     /// Keeps the cluster from moving beyond `version` while this node is a member. The later
@@ -114,8 +162,30 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     #[doc(alias("max_version", "rollback", "downgrade"))]
     #[must_use]
     pub fn hold_version(self, version: u32) -> Self {
-        self.versions.hold(version.min(A::VERSION));
+        self.shared.update(|coordinator| coordinator.upgrade.hold_version(version));
         self
+    }
+
+    /// Keeps the cluster from moving beyond `rules` while this node is a member, so that a rollback to
+    /// an earlier release of the library remains possible. [`Rules::FIRST`] also holds migrations back.
+    #[must_use]
+    pub fn hold_rules(self, rules: Rules) -> Self {
+        self.shared.update(|coordinator| coordinator.upgrade.hold_rules(rules));
+        self
+    }
+
+    /// Sets how often this node starts a comparison of all members' rows, or disables that. The default
+    /// is one hour. The interval is extended to 100 times the duration of a scan, and by up to a quarter.
+    #[must_use]
+    pub fn compare_every(self, interval: Option<Duration>) -> Self {
+        self.shared.update(|coordinator| coordinator.comparisons.set_interval(interval));
+        self
+    }
+
+    /// See [`Raft::database_status`](crate::Raft::database_status).
+    #[must_use]
+    pub fn status(&self) -> DatabaseStatus {
+        self.shared.status.borrow().clone()
     }
 
     /// Returns the cluster's version as of the last applied entry.
@@ -131,14 +201,16 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     ///
     /// Fails if the database is unreadable.
     pub fn view(&self) -> io::Result<D::View> {
-        self.database.view()
+        self.check_readable()?;
+        catch_engine_panic(|| self.database.view()).inspect_err(|error| self.shared.on_error(error))
     }
 
-    /// Disables the background thread. Only [`sync`](Self::sync) then makes commits durable.
+    /// Disables the background threads. Only [`sync`](Self::sync) then makes commits durable.
     #[doc(hidden)] // public for the simulator
     #[must_use]
     pub fn with_manual_sync(mut self) -> Self {
         self.syncer.is_manual = true;
+        self.inspector.is_inline = true;
         self
     }
 
@@ -148,34 +220,42 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         self.syncer.sync(self.state.applied)
     }
 
-    pub(super) fn check_version(found: u32) -> Result<(), DatabaseError> {
+    pub(super) fn check_supported(state: State) -> Result<(), DatabaseError> {
         let supported = A::VERSION.max(FIRST_VERSION);
-        if found <= supported { Ok(()) } else { Err(DatabaseError::Version { found, supported }) }
+        if supported < state.version {
+            return Err(DatabaseError::Version { found: state.version, supported });
+        }
+        if Rules::LATEST < state.rules { Err(DatabaseError::Rules(state.rules)) } else { Ok(()) }
     }
 
-    fn resume_negotiation(&mut self) {
-        let State { applied, version, is_decided } = self.state;
-        if is_decided {
-            return self.versions.on_restore(applied, version);
-        }
-        self.versions.begin(|| Some(InitialState::empty(A::VERSION)));
-        if applied != Index::ZERO {
-            self.versions.on_skipped_founding();
-        }
+    pub(super) fn check_readable(&self) -> Result<(), DatabaseError> {
+        self.unreadable.clone().map_or(Ok(()), |evidence| Err(DatabaseError::CorruptFile(evidence)))
     }
 
     fn import(&mut self, at: EntryId, from: &mut dyn io::Read) -> Result<(), DatabaseError> {
         let state = State { applied: at.index, ..snapshot::read_header::<D>(from)? };
-        Self::check_version(state.version)?;
+        Self::check_supported(state)?;
+        self.inspector.cancel();
         self.syncer.replace(None);
         let imported = self.database.import(from, vec![state.row(), owner_row(self.owner)]);
         self.syncer.replace(Some(self.database.syncer()));
+        if imported.as_ref().is_err_and(|error| corruption(error).is_some()) {
+            // The snapshot is corrupt, so the node needs another one.
+            self.shared.update(|coordinator| coordinator.repair.request());
+        }
         imported?;
         self.state = state;
+        self.unreadable = None;
+        self.database.set_rules(state.rules);
+        if self.status().corruption.is_some() {
+            self.syncer.clear_failure();
+        }
         // The old state is gone, so the node must not retry as it does for a full disk.
         self.sync().map_err(|error| DatabaseError::Io(io::Error::other(error)))?;
-        self.resume_negotiation();
-        self.changed.send_replace(());
+        self.versions.on_restore(at.index, state.version.max(FIRST_VERSION));
+        self.shared.update(|coordinator| coordinator.on_restore(state));
+        self.shared.status.send_modify(|_| {});
+        self.changes.announce();
         Ok(())
     }
 }
@@ -205,10 +285,14 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
         mut batch: SessionBatch<'_, Self::Response>,
     ) -> io::Result<()> {
         let upto = batch.upto();
+        self.interrupt = Interrupt(batch.cancellation.clone());
         Ok(self.apply_all(&mut batch, upto)?)
     }
 
     fn load_sessions(&mut self) -> io::Result<Option<SessionRows>> {
+        if self.unreadable.is_some() {
+            return Ok(Some(SessionRows::new()));
+        }
         Ok(Some(Stored::decode(self.database.rows()?)?.sessions))
     }
 
@@ -221,25 +305,35 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
     }
 
     fn store_owner(&mut self, owner: StoreId) -> io::Result<()> {
+        if self.unreadable.is_some() {
+            self.owner = Some(owner); // the import stores it
+            return Ok(());
+        }
         self.database.write(|_| Ok(Some(vec![owner_row(Some(owner))])))?;
         self.owner = Some(owner);
         self.sync()
     }
 
     fn validate(command: &Bytes) -> io::Result<()> {
+        if Control::parse(command).is_some() {
+            return Err(invalid("only the library proposes this entry; use `execute`"));
+        }
         protocol::validate::<A>(command)
     }
 
     fn needs_no_space(command: &Bytes) -> bool {
-        protocol::needs_no_space::<A>(command, A::needs_no_space)
+        // The command that frees space may need a newer version.
+        Control::parse(command).is_some()
+            || protocol::needs_no_space::<A>(command, A::needs_no_space)
     }
 
     fn is_storage_full(&self) -> bool {
-        self.database.space().is_some_and(|it| it.free < RESERVE_BYTES.min(it.capacity / 8))
+        self.database.space().is_some_and(|space| space.free < reserve_bytes(space))
     }
 
     fn snapshot(&mut self) -> io::Result<DatabaseSnapshot<D>> {
-        Ok(DatabaseSnapshot { state: self.state, view: self.database.view()? })
+        let shared = AssertUnwindSafe(Arc::clone(&self.shared));
+        Ok(DatabaseSnapshot { state: self.state, view: self.view()?, shared })
     }
 
     fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()> {
@@ -253,10 +347,19 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
 
     fn membership_changed(&mut self, at: EntryId, membership: &Membership) {
         self.versions.on_members(at, membership);
+        self.shared.update(|coordinator| coordinator.on_members(at.index, membership));
+        self.membership = membership.clone();
+        self.changes.announce(); // the queries of a removed node must end
     }
 
-    fn configure(builder: Builder<Self>) -> Builder<Self> {
-        tracker::configure(builder)
+    fn configure(mut builder: Builder<Self>) -> Builder<Self> {
+        let Self { versions, shared, .. } = &builder.machine;
+        let client = Client::new(versions.negotiation.subscribe(), Some(Arc::clone(shared) as _));
+        builder.extension = Some(Arc::new(client));
+        builder.on_start = |raft| {
+            tokio::spawn(task::run(raft.downgrade(), raft.shared(), raft.identity()));
+        };
+        builder.logged_evictions()
     }
 }
 

@@ -12,24 +12,44 @@
 //!
 //! The [guide](crate::guides::databases) has a complete program.
 
+mod abort;
 mod adapter;
+mod admin;
 mod apply;
+pub(crate) mod control;
+pub(crate) mod digest;
 mod error;
+mod inspector;
+mod interrupt;
 mod machine;
+mod migrate;
 mod query;
+mod query_slots;
 mod rows;
+mod rules;
+mod runner;
 mod snapshot;
+mod status;
 mod syncer;
 
-use std::{error::Error, task::Poll};
+use std::task::Poll;
 
-pub use adapter::{Database, ErrorClass, RowChanges, Rows, SyncFn};
+pub use abort::{Abort, OtherError};
+pub use adapter::{Database, ErrorClass, RowChanges, Rows, Step, SyncFn, VerifyFn};
+pub use admin::MaintenanceError;
+pub use digest::Digest;
 pub use error::DatabaseError;
+pub use interrupt::Interrupt;
 pub use machine::Persistent;
+pub use rules::Rules;
 pub use snapshot::DatabaseSnapshot;
+pub use status::{Comparison, DatabaseStatus, Difference, MigrationFailure};
 
 use crate::Context;
-pub use crate::typed::{Never, Protocol, QueryError, TypedMachine};
+pub use crate::{
+    backup::space::{SpaceProbe, space_to_keep},
+    typed::{Constraint, Never, Protocol, QueryError, TypedMachine},
+};
 
 /// An application that keeps its state in a database of type `D`.
 ///
@@ -38,12 +58,14 @@ pub trait Transactional<D: Database>: Protocol {
     /// Changes the schema from the previous version to `version`. Version 1 starts from an empty
     /// database.
     ///
-    /// It runs once per version, at the same log position on every node, and must be deterministic.
-    /// Never change the migration of a released version. No commands or queries start meanwhile.
+    /// Every member first tries it and rolls it back. It is then committed at the same log position on
+    /// every node. It must be deterministic, and must have no effects outside of `tx`. Never change a
+    /// migration that a cluster has committed. No commands or queries start meanwhile.
     ///
     /// # Errors
     ///
-    /// Any error rolls the migration back, and stops the node with [`DatabaseError::Migration`].
+    /// After an error, the cluster stays at its version, reports a [`MigrationFailure`], and tries again
+    /// later. An error in version 1 stops the node with [`DatabaseError::Migration`].
     fn migrate(tx: &D::Transaction, version: u32) -> Result<(), Abort<D::Error>>;
 
     /// Applies one command to the schema of [`Context::version`].
@@ -88,27 +110,5 @@ pub trait Transactional<D: Database>: Protocol {
     fn convert_command(bytes: &[u8]) -> Option<Self::Command> {
         let _ = bytes;
         None
-    }
-}
-
-/// Rolls back a command or a migration, or ends a query.
-///
-/// `E` is the error of the database, which `?` converts. `R` is the response of a command. Each
-/// adapter has an alias that sets `E`.
-#[derive(Debug)]
-#[non_exhaustive]
-pub enum Abort<E, R = Never> {
-    /// The caller receives this response.
-    Reject(R),
-    /// The caller receives an `Aborted` error with this message.
-    Invalid(String),
-    /// An error of the database. The caller receives an `Aborted` error if it is the same on every
-    /// node, such as a constraint violation. Otherwise, a command stops this node.
-    Database(E),
-}
-
-impl<E, R, F: Error + Into<E>> From<F> for Abort<E, R> {
-    fn from(error: F) -> Self {
-        Self::Database(error.into())
     }
 }

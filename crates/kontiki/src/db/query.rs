@@ -1,18 +1,37 @@
 //! Runs queries on views of the database, outside of the state machine's thread.
 
-use std::{sync::Arc, task::Poll, time::Duration};
+use std::{pin::pin, sync::Arc, task::Poll, time::Duration};
 
 use tokio::{
-    sync::watch,
     task::spawn_blocking,
-    time::{Instant, timeout_at},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
-use super::{Abort, Database, ErrorClass, Persistent, QueryError, Transactional};
-use crate::{
-    Raft, ReadError,
-    api::client_session::{DEFAULT_TIMEOUT, deadline_after},
+use super::{
+    Abort, Database, ErrorClass, Persistent, QueryError, Transactional,
+    error::catch_panic,
+    interrupt::InterruptOnDrop,
+    query_slots::{NextChange, Slot, TURN_TIME},
 };
+use crate::{
+    Raft, ReadError, Rejection, Retry,
+    api::client_session::{DEFAULT_TIMEOUT, RETRY_BACKOFF, deadline_after},
+    runtime::request::Request,
+};
+
+/// How long a remote query may run on a node that has free slots.
+const REMOTE_TIME_MAX: Duration = Duration::from_mins(10);
+
+/// How long a remote query waits for a slot before its client tries another server.
+const SLOT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a query needs from the state machine.
+struct Opened<V> {
+    view: V,
+    version: u32,
+    change: NextChange,
+    is_inline: bool,
+}
 
 impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
     /// Runs a linearizable query, which observes every write acknowledged before this call. Works on
@@ -27,69 +46,148 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
     ///
     /// # Cancel safety
     ///
-    /// This method is cancel safe. The query may still run after the future is dropped.
+    /// This method is cancel safe. Dropping the future interrupts the query, if the database allows that.
     pub async fn query(&self, query: A::Query) -> Result<A::Answer, QueryError> {
         self.prepare_query(A::version_of_query(&query), deadline_after(DEFAULT_TIMEOUT)).await?;
         let query = Arc::new(query);
-        loop {
-            let deadline = deadline_after(Duration::MAX);
-            if let Poll::Ready(answer) = self.poll_view(&query, deadline).await? {
-                return Ok(answer);
+        let slots = &self.shared().slots;
+        self.until_stopped(async {
+            let mut slot = slots.first_run().await;
+            loop {
+                slot = match self.run_query(&query, slot).await {
+                    Ok((Poll::Ready(answer), _)) => return Ok(answer),
+                    Ok((Poll::Pending, change)) => slots.rerun(&change).await,
+                    // The node is overloaded, or its copy is being replaced.
+                    Err(error) if error.retry() == Retry::Safe => {
+                        sleep(RETRY_BACKOFF).await;
+                        slots.first_run().await
+                    }
+                    Err(error) => return Err(error),
+                };
             }
-        }
+        })
+        .await
     }
 
-    /// Runs `query` on the local state, and after each change until `deadline`.
+    /// Runs the query of a remote client on the local state, and after each change until `deadline`.
     pub(crate) async fn poll_view(
         &self,
-        query: &Arc<A::Query>,
+        query: A::Query,
         deadline: Instant,
     ) -> Result<Poll<A::Answer>, QueryError> {
-        loop {
-            let (answer, mut changed) = self.run_query(Arc::clone(query)).await?;
-            if answer.is_ready() || deadline <= Instant::now() {
-                return Ok(answer);
+        let query = Arc::new(query);
+        let slots = &self.shared().slots;
+        let answer = self.until_stopped(async {
+            let slot = timeout(SLOT_TIMEOUT, slots.first_run()).await;
+            let mut slot = slot.map_err(|_| ReadError::Rejected(Rejection::Busy))?;
+            loop {
+                let (answer, change) = self.run_query(&query, slot).await?;
+                if answer.is_ready() || deadline <= Instant::now() {
+                    return Ok(answer);
+                }
+                let Ok(next) = timeout_at(deadline, slots.rerun(&change)).await else {
+                    return Ok(Poll::Pending);
+                };
+                slot = next;
             }
-            let change = async { changed.changed().await.map_err(|_| self.stopped_read()) };
-            match timeout_at(deadline, self.while_member(change)).await {
-                Ok(changed) => changed?,
-                Err(_) => return Ok(Poll::Pending),
+        });
+        // A server may not notice that its client has left.
+        let overdue = async {
+            sleep(DEFAULT_TIMEOUT).await;
+            while !slots.is_exhausted() {
+                sleep(SLOT_TIMEOUT).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = answer => answer,
+            _ = timeout(REMOTE_TIME_MAX, overdue) => {
+                Err(QueryError::Aborted("it has run for too long; split it, or add an index".to_owned()))
             }
         }
     }
 
-    /// Also returns a receiver of the changes after the view.
+    async fn until_stopped<T>(
+        &self,
+        work: impl Future<Output = Result<T, QueryError>>,
+    ) -> Result<T, QueryError> {
+        tokio::select! {
+            biased;
+            result = work => result,
+            fault = self.stopped() => Err(ReadError::Stopped(fault).into()),
+        }
+    }
+
+    /// Runs `query` once. Also returns the change that follows its view.
     async fn run_query(
         &self,
-        query: Arc<A::Query>,
-    ) -> Result<(Poll<A::Answer>, watch::Receiver<()>), QueryError> {
-        let permit = Arc::clone(&self.client().queries).acquire_owned().await;
-        let (view, version, changed) =
-            self.read_stale(|it| (it.view(), it.cluster_version(), it.changed.subscribe())).await?;
-        let view = view.map_err(|error| QueryError::Database(Arc::new(error)))?;
-        let answer = spawn_blocking(move || {
-            let answer = A::query(&view, &query, version).map_err(query_error::<D>);
-            drop((view, permit));
-            answer
-        });
-        match answer.await {
-            Ok(answer) => Ok((answer?, changed)),
-            Err(error) if error.is_panic() => Err(ReadError::Panicked.into()),
-            Err(_) => Err(self.stopped_read().into()),
+        query: &Arc<A::Query>,
+        mut slot: Slot,
+    ) -> Result<(Poll<A::Answer>, NextChange), QueryError> {
+        let Opened { mut view, version, change, is_inline } = self.open_view().await?;
+        let abandoned = InterruptOnDrop::default();
+        D::set_interrupt(&mut view, &abandoned.interrupt());
+        let turn = slot.turn.take();
+        let query = Arc::clone(query);
+        let run = move || {
+            let answer = catch_panic(|| A::query(&view, &query, version).map_err(query_error::<D>));
+            drop((view, slot));
+            answer.unwrap_or(Err(ReadError::Panicked.into()))
+        };
+        let answer = if is_inline {
+            run()
+        } else {
+            let mut running = pin!(spawn_blocking(run));
+            let early = match turn {
+                Some(_turn) => timeout(TURN_TIME, &mut running).await.ok(),
+                None => None,
+            };
+            let joined = if let Some(joined) = early { joined } else { running.await };
+            joined.map_err(|_| ReadError::Stopped(self.fault()))?
+        };
+        if let Err(QueryError::Database(_) | QueryError::Read(ReadError::Panicked)) = answer {
+            self.suspect_corruption().await;
         }
+        Ok((answer?, change))
     }
 
-    fn stopped_read(&self) -> ReadError {
-        ReadError::Stopped(self.fault())
+    async fn open_view(&self) -> Result<Opened<D::View>, QueryError> {
+        let id = self.identity().id;
+        self.read_stale(move |machine| {
+            if machine.membership.has_removed(id) {
+                return Err(ReadError::Rejected(Rejection::Stopped).into());
+            }
+            Ok(Opened {
+                view: machine.view().map_err(|error| QueryError::Database(Arc::new(error)))?,
+                version: machine.cluster_version(),
+                change: machine.changes.subscribe(),
+                is_inline: machine.inspector.is_inline,
+            })
+        })
+        .await?
+    }
+
+    /// The error of a query is no proof, because its view may precede a repair.
+    async fn suspect_corruption(&self) {
+        let verify = |machine: Result<&Persistent<A, D>, ReadError>| {
+            if let Ok(machine) = machine
+                && machine.status().corruption.is_none()
+            {
+                machine.inspector.suspect(machine.database.verifier());
+            }
+        };
+        self.send(Request::ReadStale(Box::new(verify))).await;
     }
 }
 
 fn query_error<D: Database>(abort: Abort<D::Error>) -> QueryError {
-    match abort {
-        Abort::Invalid(reason) => QueryError::Aborted(reason),
-        Abort::Database(error) => match D::classify(error) {
-            ErrorClass::Command(reason) => QueryError::Aborted(reason),
-            ErrorClass::Node(error) => QueryError::Database(Arc::new(error)),
-        },
+    let class = match abort {
+        Abort::Invalid(reason) | Abort::Input { reason, .. } => ErrorClass::Command(reason),
+        Abort::Other(error) => error.classify::<D>(),
+        Abort::Database(error) => D::classify_query(error),
+    };
+    match class {
+        ErrorClass::Command(reason) => QueryError::Aborted(reason),
+        ErrorClass::Node(error) => QueryError::Database(Arc::new(error)),
     }
 }

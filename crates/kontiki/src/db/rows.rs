@@ -2,21 +2,26 @@
 //!
 //! ```text
 //!   "state"     1 │ applied index (8) │ version (4) │ is the initial version decided (1)
+//!               With later rules than the first, the version is FFFFFFFF, so that Kontiki 0.1.3 asks
+//!               for an upgrade. The row then continues with: version (4) │ rules (4)
 //!   "owner"     store ID (8)
 //!   16 bytes    a row of the session table
 //! ```
 //!
 //! Integers are little-endian.
 
+use std::io;
+
 use kontiki_disk::ByteReader;
 use kontiki_raft::{Index, StoreId};
 
-use super::{DatabaseError, Rows};
+use super::{DatabaseError, Rows, Rules};
 use crate::SessionRows;
 
 const STATE: &[u8] = b"state";
 const OWNER: &[u8] = b"owner";
 const FORMAT: u8 = 1;
+const EXTENDED: u32 = u32::MAX;
 const SESSION_KEY_BYTES: usize = 16;
 
 type RowChange = (Vec<u8>, Option<Vec<u8>>);
@@ -29,24 +34,42 @@ pub(super) struct State {
     pub(super) version: u32,
     /// Whether a raise or a command was applied. Until then, a restart resumes the founding.
     pub(super) is_decided: bool,
+    pub(super) rules: Rules,
 }
 
 impl State {
-    pub(super) const BYTES: usize = 14;
-
     pub(super) fn encode(self) -> Vec<u8> {
-        let applied = self.applied.get().to_le_bytes();
-        [&[FORMAT], &applied[..], &self.version.to_le_bytes(), &[self.is_decided.into()]].concat()
+        let is_extended = Rules::FIRST < self.rules;
+        let mut bytes = vec![FORMAT];
+        bytes.extend(self.applied.get().to_le_bytes());
+        bytes.extend(if is_extended { EXTENDED } else { self.version }.to_le_bytes());
+        bytes.push(self.is_decided.into());
+        if is_extended {
+            bytes.extend(self.version.to_le_bytes());
+            bytes.extend(self.rules.0.to_le_bytes());
+        }
+        bytes
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut reader = ByteReader::new(bytes);
-        reader.u8().filter(|format| *format == FORMAT)?;
-        Some(Self {
-            applied: Index(reader.u64()?),
-            version: reader.u32()?,
-            is_decided: reader.u8()? != 0,
-        })
+    pub(super) fn read(from: &mut dyn io::Read) -> Result<Self, DatabaseError> {
+        fn take<const N: usize>(from: &mut dyn io::Read) -> io::Result<[u8; N]> {
+            let mut bytes = [0; N];
+            from.read_exact(&mut bytes).map(|()| bytes)
+        }
+        if take(from)? != [FORMAT] {
+            return Err(DatabaseError::Corrupt);
+        }
+        let mut state = Self {
+            applied: Index(u64::from_le_bytes(take(from)?)),
+            version: u32::from_le_bytes(take(from)?),
+            is_decided: take(from)? != [0],
+            rules: Rules::FIRST,
+        };
+        if state.version == EXTENDED {
+            state.version = u32::from_le_bytes(take(from)?);
+            state.rules = Rules(u32::from_le_bytes(take(from)?));
+        }
+        Ok(state)
     }
 
     pub(super) fn row(self) -> RowChange {
@@ -71,7 +94,10 @@ impl Stored {
         let mut stored = Self::default();
         for (key, value) in rows {
             match &key[..] {
-                STATE => stored.state = Some(State::decode(&value).ok_or(DatabaseError::Corrupt)?),
+                STATE => {
+                    stored.state =
+                        Some(State::read(&mut &value[..]).map_err(|_| DatabaseError::Corrupt)?);
+                }
                 OWNER => {
                     let owner = ByteReader::new(&value).u64().ok_or(DatabaseError::Corrupt)?;
                     stored.owner = Some(StoreId(owner));

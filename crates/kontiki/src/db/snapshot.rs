@@ -4,10 +4,10 @@
 //!   "KTDB" │ length of the engine's name (1) │ that name │ the state row │ the engine's export
 //! ```
 
-use std::{fmt, io};
+use std::{fmt, io, panic::AssertUnwindSafe, sync::Arc};
 
-use super::{Database, DatabaseError, rows::State};
-use crate::SnapshotWriter;
+use super::{Database, DatabaseError, control::Shared, error::catch_engine_panic, rows::State};
+use crate::{SnapshotWriter, backup::space::SpaceGuard};
 
 const MAGIC: [u8; 4] = *b"KTDB";
 
@@ -15,6 +15,7 @@ const MAGIC: [u8; 4] = *b"KTDB";
 pub struct DatabaseSnapshot<D: Database> {
     pub(super) state: State,
     pub(super) view: D::View,
+    pub(super) shared: AssertUnwindSafe<Arc<Shared>>,
 }
 
 impl<D: Database> SnapshotWriter for DatabaseSnapshot<D> {
@@ -23,7 +24,9 @@ impl<D: Database> SnapshotWriter for DatabaseSnapshot<D> {
         to.write_all(
             &[&MAGIC[..], &[length], D::ENGINE.as_bytes(), &self.state.encode()].concat(),
         )?;
-        D::export(self.view, to)
+        let mut to = SpaceGuard::new(to, Some(Arc::clone(&self.shared.space)));
+        catch_engine_panic(|| D::export(self.view, &mut to))
+            .inspect_err(|error| self.shared.on_error(error))
     }
 }
 
@@ -41,9 +44,7 @@ pub(super) fn read_header<D: Database>(from: &mut dyn io::Read) -> Result<State,
         let found = String::from_utf8_lossy(&engine).into_owned();
         return Err(DatabaseError::Engine { found, expected: D::ENGINE });
     }
-    let mut state = [0; State::BYTES];
-    from.read_exact(&mut state)?;
-    State::decode(&state).ok_or(DatabaseError::Corrupt)
+    State::read(from)
 }
 
 impl<D: Database> fmt::Debug for DatabaseSnapshot<D> {

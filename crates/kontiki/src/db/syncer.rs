@@ -11,7 +11,7 @@ use std::{
 
 use kontiki_raft::Index;
 
-use super::SyncFn;
+use super::{SyncFn, error::catch_engine_panic};
 
 /// Bounds the entries that a restart replays, and that the log must keep for it.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -40,7 +40,7 @@ struct Progress {
     is_closed: bool,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -82,6 +82,11 @@ impl Syncer {
         lock(&self.shared.progress).check().err()
     }
 
+    /// Forgets a failed sync, because an import has rewritten all data.
+    pub(super) fn clear_failure(&self) {
+        lock(&self.shared.progress).failure = None;
+    }
+
     /// Waits for a running sync, and replaces the function for the later ones.
     pub(super) fn replace(&self, sync: Option<SyncFn>) {
         *lock(&self.shared.sync) = sync;
@@ -113,7 +118,7 @@ impl Shared {
             progress.check()?;
             progress.committed
         };
-        let result = sync();
+        let result = catch_engine_panic(sync);
         let mut progress = lock(&self.progress);
         match result {
             Ok(()) => progress.durable = committed,

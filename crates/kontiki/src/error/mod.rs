@@ -168,6 +168,13 @@ pub enum Fault {
         /// The last committed index. It bounds the number of writes that the node has acknowledged.
         commit_index: Index,
     },
+    /// The node was shut down while a command on a database did not return. Its thread keeps running
+    /// and keeps the node's files open, but commits nothing.
+    #[error(
+        "the node was shut down, but a command has not returned; exit the process, and deploy a \
+         release in which that command ends"
+    )]
+    Stuck,
 }
 
 /// The error returned by proposals and membership changes.

@@ -6,6 +6,7 @@ pub(crate) mod durable_log;
 pub(crate) mod session_batch;
 pub(crate) mod sessions;
 pub(crate) mod snapshots;
+pub(crate) mod state_lost;
 
 use std::io;
 

@@ -6,7 +6,10 @@ use kontiki_raft::{Bytes, Entry, EntryId, Payload};
 
 use crate::{
     Command, SessionChanges, SessionId, SessionStep,
-    machine::snapshots::{Reply, Sessions},
+    machine::{
+        cancellation::Cancellation,
+        snapshots::{Reply, Sessions},
+    },
 };
 
 /// Committed entries that may belong to client sessions. See
@@ -19,6 +22,8 @@ pub struct SessionBatch<'a, R> {
     upto: EntryId,
     sessions: &'a mut Sessions<R>,
     outcome: &'a mut BatchOutcome<R>,
+    /// Set when the node stops.
+    pub(crate) cancellation: &'a Cancellation,
 }
 
 /// What a [`SessionBatch`] has produced.
@@ -48,8 +53,9 @@ impl<'a, R> SessionBatch<'a, R> {
         upto: EntryId,
         sessions: &'a mut Sessions<R>,
         outcome: &'a mut BatchOutcome<R>,
+        cancellation: &'a Cancellation,
     ) -> Self {
-        Self { entries, done: 0, upto, sessions, outcome }
+        Self { entries, done: 0, upto, sessions, outcome, cancellation }
     }
 
     /// Returns the last entry that this batch covers. Store its index in the same transaction.
@@ -62,7 +68,13 @@ impl<'a, R> SessionBatch<'a, R> {
     /// command. Run each batch before taking the next.
     pub fn next_entry(&mut self) -> Option<SessionBatch<'_, R>> {
         let entry = self.entries.split_off_first()?;
-        Some(SessionBatch::new(std::slice::from_ref(entry), entry.id, self.sessions, self.outcome))
+        Some(SessionBatch::new(
+            std::slice::from_ref(entry),
+            entry.id,
+            self.sessions,
+            self.outcome,
+            self.cancellation,
+        ))
     }
 
     /// Calls `apply` for each command that is not a duplicate, in log order. Returns the changes to

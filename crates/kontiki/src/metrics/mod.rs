@@ -753,8 +753,13 @@ mod tests {
             parts.filter(|name| name.starts_with("kontiki_")).collect()
         };
         let node = include_str!("mod.rs").split("#[cfg(test)]").next().unwrap();
-        let code =
-            [node, include_str!("tolerance.rs"), include_str!("../multi/metrics.rs")].concat();
+        let code = [
+            node,
+            include_str!("tolerance.rs"),
+            include_str!("../multi/metrics.rs"),
+            include_str!("../db/control/report.rs"),
+        ]
+        .concat();
         let page = include_str!("../../../../docs/reference/metrics.md");
         let page = page.split("## Server metrics").next().unwrap();
         assert_eq!(names(&code, '"'), names(page, '`'));

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     GroupError, StartError,
     multi::net::{HostNetwork, NetworkSettings},
-    runtime::{event_loop, handle_parts::Phase},
+    runtime::{event_loop, handle_parts::Phase, worker::join_all},
     standalone::start::{message_bytes_max, random, setting},
 };
 
@@ -70,9 +70,9 @@ impl HostBuilder {
             event_loop::run(&mut *engine, &*clock).await;
             drop(engine); // stops the log and the pools
             connections.close().await;
-            // A thread that panicked has reported it.
-            drop(spawn_blocking(|| joins.into_iter().for_each(|join| drop(join.join()))).await);
-            phase.send_modify(|phase| *phase = Phase::Stopped(phase.fault()));
+            let fault = phase.borrow().fault();
+            let joined = spawn_blocking(|| join_all(joins, fault)).await;
+            phase.send_modify(|phase| *phase = Phase::Stopped(joined.unwrap_or(phase.fault())));
         };
         tokio::spawn(run.instrument(span));
         for group in host.groups() {

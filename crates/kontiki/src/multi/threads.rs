@@ -5,7 +5,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
     task::{Wake, Waker},
-    thread::{self, JoinHandle, Thread},
+    thread::{self, Thread},
 };
 
 use kontiki_log::shared::HostId;
@@ -14,7 +14,10 @@ use tracing::Span;
 use super::{Executor, Job, JobQueue, Pool, job_queue::ThreadSet};
 use crate::{
     Clock,
-    runtime::event_loop::{Next, Runnable},
+    runtime::{
+        event_loop::{Next, Runnable},
+        worker::Worker,
+    },
 };
 
 /// Spawns a thread that can use the current tokio runtime.
@@ -23,9 +26,9 @@ pub(super) fn spawn(
     part: &str,
     span: &Span,
     run: impl FnOnce() + Send + 'static,
-) -> io::Result<JoinHandle<()>> {
+) -> io::Result<Worker> {
     let (span, runtime) = (span.clone(), tokio::runtime::Handle::current());
-    thread::Builder::new().name(format!("kontiki-{}-{part}", host.0)).spawn(move || {
+    Worker::spawn(format!("kontiki-{}-{part}", host.0), move || {
         let _runtime = runtime.enter();
         span.in_scope(run);
     })
@@ -73,7 +76,7 @@ impl ThreadPools {
         host: HostId,
         apply_threads: usize,
         span: &Span,
-        joins: &mut Vec<JoinHandle<()>>,
+        joins: &mut Vec<Worker>,
     ) -> io::Result<Self> {
         let pools = Self { queues: JobQueue::new(apply_threads).sets.map(Queue::new) };
         for queue in &pools.queues {

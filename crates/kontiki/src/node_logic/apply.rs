@@ -18,6 +18,7 @@ use crate::{
         cancellation::Cancellation,
         session_batch::BatchOutcome,
         snapshots::{Frozen, Reply, Sessions, is_no_space},
+        state_lost::StateLost,
     },
     targets,
 };
@@ -96,6 +97,10 @@ pub enum ApplyEvent<R> {
     SnapshotSize(u64),
     /// The state could not be captured for a snapshot.
     NotFrozen(io::Error),
+    /// The state is unusable. Entries are skipped until a snapshot has replaced it.
+    StateLost(Fault),
+    /// The entries of these requests were skipped, so they get no response.
+    Skipped(Vec<RequestId>),
     /// The state machine failed and accepts no more jobs.
     Failed(Fault),
 }
@@ -300,8 +305,28 @@ impl<S: StateMachine> Applier<S> {
         }
     }
 
+    /// Gives up the state if a snapshot can repair `fault`, and otherwise returns it.
+    fn lose_state(&mut self, fault: Fault, events: &mut Events<S>) -> Result<(), Fault> {
+        if !StateLost::is_cause_of(&fault) {
+            return Err(fault);
+        }
+        self.parts.position.has_state = false;
+        let waiting = self.waiters.drain(..).map(|(_, id)| id);
+        events.push(ApplyEvent::Skipped(
+            waiting.chain(self.responses.drain(..).map(|(id, ..)| id)).collect(),
+        ));
+        events.push(ApplyEvent::StateLost(fault));
+        Ok(())
+    }
+
     fn carry_out(&mut self, job: ApplyJob<S>, events: &mut Events<S>) -> Result<(), Fault> {
         match job {
+            ApplyJob::Apply { what: Apply::Entries(_) | Apply::Stored(_), waiters }
+                if !self.parts.position.has_state =>
+            {
+                events.push(ApplyEvent::Skipped(waiters.into_iter().map(|(_, id)| id).collect()));
+                Ok(())
+            }
             ApplyJob::Apply { what, waiters } => {
                 self.waiters.extend(waiters);
                 match what {
@@ -363,7 +388,7 @@ impl<S: StateMachine> Applier<S> {
         events: &mut Events<S>,
     ) -> Result<(), Fault> {
         let (mut next, last) = range.into_inner();
-        while next <= last {
+        while next <= last && self.parts.position.has_state {
             let entries = self.parts.log.read(next..=last, BATCH_BYTES);
             let entries = entries.map_err(|error| Fault::Log(error.into()))?;
             let Some(read) = entries.last().map(|entry| entry.id.index) else {
@@ -398,7 +423,9 @@ impl<S: StateMachine> Applier<S> {
         while let Some(first) = rest.first() {
             let remaining = self.window.remaining(first.id.index);
             let (window, after) = rest.split_at(remaining.min(rest.len()));
-            self.apply_window(window)?;
+            if let Err(fault) = self.apply_window(window) {
+                return self.lose_state(fault, events);
+            }
             if window.len() == remaining {
                 events.push(ApplyEvent::Hashed(self.hash()));
                 self.begin_window();
@@ -509,8 +536,8 @@ impl<S: StateMachine> Applier<S> {
             return Err(Fault::SessionsOff { at: upto });
         };
         let mut outcome = BatchOutcome { replies: Vec::new(), completed: 0 };
-        let mut applied =
-            machine.apply_with_sessions(SessionBatch::new(entries, upto, sessions, &mut outcome));
+        let batch = SessionBatch::new(entries, upto, sessions, &mut outcome, &self.cancellation);
+        let mut applied = machine.apply_with_sessions(batch);
         if applied.is_ok() && outcome.completed != entries.len() {
             applied = Err(io::Error::other("`apply_with_sessions` did not run the whole batch"));
         }
@@ -608,7 +635,12 @@ impl<S: StateMachine> Applier<S> {
                 self.stalled = Some(Stalled { meta, source, backoff });
                 return Ok(());
             }
-            Err(error) => return Err(Fault::Restore { at, source: Arc::new(error) }),
+            Err(error) => {
+                self.lose_state(Fault::Restore { at, source: Arc::new(error) }, events)?;
+                // Each rejected snapshot would otherwise take its space until one is accepted.
+                drop(self.parts.snapshots.as_ref().map(|files| files.remove(at)));
+                return Ok(());
+            }
         }
         let membership = Some(Arc::clone(&meta.membership));
         parts.position = Position { applied: at, membership, has_state: true };
@@ -626,6 +658,9 @@ impl<S: StateMachine> Applier<S> {
         let Position { applied, membership, .. } = &parts.position;
         if parts.snapshots.is_none() {
             return Err(io::ErrorKind::Unsupported.into());
+        }
+        if !parts.position.has_state {
+            return Err(io::Error::other("the state is unusable until a snapshot replaces it"));
         }
         if applied.term == Term(0) {
             return Err(io::Error::other("the term of the last applied entry is unknown"));

@@ -6,6 +6,7 @@
 
 mod allowance;
 mod apply;
+mod apply_stall;
 pub(crate) mod compaction;
 mod comparison;
 mod early_apply;

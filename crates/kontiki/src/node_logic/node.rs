@@ -20,6 +20,7 @@ use kontiki_raft::{
 use super::{
     Allowance, AppliedHash, ApplyEvent, ApplyJob, Comparison, Finding, LogEvent, LogJob, ReadFn,
     Reply, SpacePressure, Start, StoredEvent, StoredRead, WatchFn,
+    apply_stall::ApplyStall,
     early_apply::EarlyApply,
     lifecycle::{
         retention,
@@ -163,6 +164,7 @@ pub struct Node<S: StateMachine, W> {
     compare_at: Timestamp,
     /// The last index that the state machine has applied.
     applied_index: Index,
+    apply_stall: ApplyStall,
     /// Until this index is applied, the state may be older than it was before the restart.
     replay_until: Option<Index>,
     /// The last applied index that the state machine has made durable.
@@ -238,6 +240,7 @@ impl<S: StateMachine, W> Node<S, W> {
             comparison: Comparison::new(replica.id()),
             compare_at: Timestamp(0),
             applied_index,
+            apply_stall: ApplyStall::default(),
             replay_until: Some(replica.status().last.index)
                 .filter(|last| applied_index < *last && !replica.is_witness()),
             machine_durable: if is_in_memory { Index::ZERO } else { applied_index },
@@ -673,8 +676,30 @@ impl<S: StateMachine, W> Node<S, W> {
             ApplyEvent::SessionMaintenance(due) => self.session_maintenance.set(due),
             ApplyEvent::SnapshotSize(bytes) => self.scheduler.on_size(bytes),
             ApplyEvent::NotFrozen(error) => self.on_snapshot(now, Err(error)),
+            ApplyEvent::StateLost(fault) => self.on_state_lost(fault),
+            ApplyEvent::Skipped(requests) => {
+                self.is_poll_due = true;
+                for id in requests.into_iter().filter(|id| *id != RequestId::UNCLAIMED) {
+                    self.answer(id, Answer::Unknown { at: None });
+                }
+            }
             ApplyEvent::Failed(fault) => self.fail(fault),
         }
+    }
+
+    /// Waits for a peer's copy of the state. Only a leader sends one, so the peer must be a voter.
+    fn on_state_lost(&mut self, fault: Fault) {
+        let id = self.replica.id();
+        let has_source = self.status().membership.data_voters().any(|voter| voter != id);
+        if !has_source || !self.settings.can_save {
+            return self.fail(fault);
+        }
+        tracing::error!(
+            target: targets::APPLY,
+            %id, error = crate::with_causes(&fault),
+            "the state is unusable; waiting for a snapshot from the leader",
+        );
+        self.core_mut().replace_failed_state();
     }
 
     /// Handles state hashes from a member.
@@ -829,6 +854,7 @@ impl<S: StateMachine, W> Node<S, W> {
             self.take(now, action);
         }
         self.replica_actions = pending;
+        self.report_stall(now);
         self.follow_log();
         for (id, at, reply) in std::mem::take(&mut self.withheld) {
             self.respond(id, at, reply);
@@ -854,6 +880,15 @@ impl<S: StateMachine, W> Node<S, W> {
             report_poll(observer, &self.replica.status(), &self.actions);
         }
         actions.append(&mut self.actions);
+    }
+
+    fn report_stall(&mut self, now: Timestamp) {
+        // A full disk has its own report, and a restart may be the way to free space.
+        let has_work = self.applied_index < self.replica.dispatched_index()
+            && !self.is_disk_full
+            && !self.replica.is_witness();
+        let is_stalled = self.apply_stall.observe(now, self.applied_index, has_work);
+        self.replica.core_mut().set_state_stalled(is_stalled);
     }
 
     /// Lets the state machine store what the log now covers.

@@ -16,7 +16,10 @@ use kontiki_raft::{EntryId, Index, Membership, NodeId, Recovered, SnapshotMeta, 
 use super::Position;
 use crate::{
     StartError, StateMachine,
-    machine::snapshots::{Sessions, is_no_space, restore},
+    machine::{
+        snapshots::{Sessions, is_no_space, restore},
+        state_lost::StateLost,
+    },
     targets,
 };
 
@@ -86,6 +89,9 @@ pub fn recover<S: StateMachine>(
                         %error,
                         "cannot restore snapshot: disk full"
                     );
+                }
+                Err(error) if StateLost::of(&error).is_some() && !is_alone(id, recovered) => {
+                    tracing::error!(target: targets::RECOVERY, %at, %error, "cannot restore snapshot");
                 }
                 Err(source) => return Err(StartError::Snapshot { at, source }),
             }

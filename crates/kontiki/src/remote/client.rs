@@ -13,7 +13,7 @@ use std::{
 
 use tokio::{
     sync::Mutex,
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
 use super::{
@@ -245,16 +245,16 @@ impl<A: Protocol, C: Connection<A>> Client<A, C> {
         while 0 < count && Instant::now() + time_needed < deadline {
             let called_at = Instant::now();
             let current = self.current.load(Ordering::Relaxed);
-            let call = self.connections[current % count].call(request);
-            let outcome = match timeout_at(deadline.min(called_at + call_timeout), call).await {
-                Ok(Ok(Response(outcome))) => outcome,
-                Ok(Err(error)) => Outcome::Unknown(with_causes(&*error.into())),
-                Err(_) => {
+            let call = call_server(&self.connections[current % count], request, call_timeout);
+            let outcome = match timeout_at(deadline, call).await {
+                Ok(Some(outcome)) => outcome,
+                Ok(None) | Err(_) => {
                     call_timeout = call_timeout.saturating_mul(2);
                     Outcome::Unknown("the server did not respond in time".to_owned())
                 }
             };
             match outcome {
+                _ if request.is_probe() && outcome.confirms_probe() => return Ok(outcome),
                 Outcome::Unavailable(text) => {
                     *self.refusal() = Some(Refusal { at: Instant::now(), reason: text.clone() });
                     why = text;
@@ -301,6 +301,40 @@ impl<A: Protocol, C: Connection<A>> Client<A, C> {
             }
             _ => failure,
         }
+    }
+}
+
+/// Returns `None` if the server does not respond within `limit`. A query gets more time for as long as
+/// its server confirms probes, because another server would need just as long.
+async fn call_server<A: Protocol, C: Connection<A>>(
+    connection: &C,
+    request: &RequestOf<A>,
+    limit: Duration,
+) -> Option<OutcomeOf<A>> {
+    let is_alive = async {
+        sleep(limit * 3 / 4).await;
+        let Some(probe) = request.probe() else { return sleep(limit / 4).await };
+        loop {
+            let confirm = async {
+                connection.call(&probe).await.is_ok_and(|response| response.0.confirms_probe())
+            };
+            let Ok(is_confirmed) = timeout(limit, confirm).await else { return };
+            sleep(limit / 4).await;
+            if !is_confirmed {
+                return;
+            }
+        }
+    };
+    let call = async {
+        match connection.call(request).await {
+            Ok(Response(outcome)) => outcome,
+            Err(error) => Outcome::Unknown(with_causes(&*error.into())),
+        }
+    };
+    tokio::select! {
+        biased;
+        outcome = call => Some(outcome),
+        () = is_alive => None,
     }
 }
 

@@ -1,6 +1,6 @@
 //! The error of a remote client.
 
-use crate::Retry;
+use crate::{Retry, typed::Constraint};
 
 /// The error returned when a [`Client`](super::Client) gets no response to a request.
 ///
@@ -35,6 +35,13 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    /// Returns the kind of constraint whose violation has aborted the command, if that was the cause.
+    #[must_use]
+    pub fn constraint(&self) -> Option<Constraint> {
+        let Self::Aborted(reason) = self else { return None };
+        Constraint::of(reason)
+    }
+
     /// Returns whether it is safe to execute the command again as a *new* command. Sending the same
     /// prepared request again is always safe.
     #[must_use]

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{
-    Client, ClientError, Connection, Protocol, Request,
+    Client, ClientError, Connection, Protocol, Request, RequestOf,
     client::UNEXPECTED,
     messages::{Operation, Outcome},
 };
@@ -31,7 +31,7 @@ impl<A: Protocol, C: Connection<A>> Client<A, C> {
     ///
     /// This method is cancel safe.
     pub async fn query(&self, query: A::Query) -> Result<A::Answer, ClientError> {
-        Ok(self.wait_for_answer(None, query).await?.1)
+        Ok(self.wait_for_answer(&query_request::<A>(None, query)).await?.1)
     }
 
     /// Starts a feed. To resume one, pass the [`origin`](Feed::origin) that you stored with its
@@ -43,13 +43,10 @@ impl<A: Protocol, C: Connection<A>> Client<A, C> {
     /// Also returns the origin of the answer.
     async fn wait_for_answer(
         &self,
-        origin: Option<u64>,
-        query: A::Query,
+        request: &RequestOf<A>,
     ) -> Result<(u64, A::Answer), ClientError> {
-        let version = A::version_of_query(&query);
-        let request = Request::new(Operation::Query { origin, version, query });
         loop {
-            match self.call(&request).await? {
+            match self.call(request).await? {
                 Outcome::Answered { origin, answer } => return Ok((origin, answer)),
                 Outcome::Pending => {}
                 Outcome::Restored => return Err(ClientError::Restored),
@@ -59,8 +56,12 @@ impl<A: Protocol, C: Connection<A>> Client<A, C> {
     }
 }
 
+fn query_request<A: Protocol>(origin: Option<u64>, query: A::Query) -> RequestOf<A> {
+    Request::new(Operation::Query { origin, version: A::version_of_query(&query), query })
+}
+
 impl<A: Protocol, C: Connection<A>> Feed<'_, A, C> {
-    /// Like [`Client::query`], in the cluster of the feed's first answer.
+    /// Like [`Client::query`], in the cluster that the feed has reached first.
     ///
     /// # Errors
     ///
@@ -71,12 +72,22 @@ impl<A: Protocol, C: Connection<A>> Feed<'_, A, C> {
     ///
     /// This method is cancel safe.
     pub async fn next(&mut self, query: A::Query) -> Result<A::Answer, ClientError> {
-        let (origin, answer) = self.client.wait_for_answer(self.origin, query).await?;
+        let mut request = query_request::<A>(self.origin, query);
+        // The first event may follow a restore, so its answer would name the wrong cluster.
+        if self.origin.is_none()
+            && let Some(probe) = request.probe()
+            && let Outcome::Origin(found) = self.client.call(&probe).await?
+            && let Operation::Query { origin, .. } = &mut request.operation
+        {
+            self.origin = Some(found);
+            *origin = Some(found);
+        }
+        let (origin, answer) = self.client.wait_for_answer(&request).await?;
         self.origin = Some(origin);
         Ok(answer)
     }
 
-    /// Identifies the cluster of the answers. Returns `None` before the first answer of a new feed.
+    /// Identifies the cluster of the answers. Returns `None` until a new feed has reached a server.
     #[must_use]
     pub fn origin(&self) -> Option<u64> {
         self.origin

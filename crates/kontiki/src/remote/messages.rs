@@ -2,10 +2,18 @@
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{Never, Overview, Protocol};
-use crate::{SessionId, api::client_session::SequenceGuard};
+use crate::{SessionId, api::client_session::SequenceGuard, typed::encoding};
+
+/// No cluster has this origin. A query with it does not run, and returns the server's origin instead.
+/// Kontiki 0.1.3 responds as to any foreign origin, which still shows that it has a quorum.
+pub(super) const PROBE_ORIGIN: u64 = 1;
+
+/// Clients recognize this text, so it must not change.
+pub(super) const OTHER_ORIGIN: &str = "the feed belongs to another cluster; if the cluster was recreated on \
+    purpose, read its state again, and start a new feed";
 
 /// The request of a client with the protocol `P`.
 pub type RequestOf<P> = Request<<P as Protocol>::Command, <P as Protocol>::Query>;
@@ -106,12 +114,39 @@ pub(super) enum Outcome<R, A> {
     Transferred {
         leader: u64,
     },
+    /// The response to a query with [`PROBE_ORIGIN`].
+    Origin(u64),
 }
 
 impl<C, Q> Operation<C, Q> {
     /// Whether a call has no effect, so that its outcome is never unknown.
     pub(super) fn is_read(&self) -> bool {
         matches!(self, Self::Query { .. } | Self::Admin(AdminOperation::Overview))
+    }
+}
+
+impl<R, A> Outcome<R, A> {
+    /// Whether this response to a probe comes from a server that can answer queries.
+    pub(super) fn confirms_probe(&self) -> bool {
+        match self {
+            Self::Origin(_) | Self::Restored => true,
+            Self::Unavailable(reason) => reason == OTHER_ORIGIN,
+            _ => false,
+        }
+    }
+}
+
+impl<C, Q: Serialize + DeserializeOwned> Request<C, Q> {
+    /// Returns the probe for a query. It contains the same query, so it is routed and authorized alike.
+    pub(super) fn probe(&self) -> Option<Self> {
+        let Operation::Query { version, query, .. } = &self.operation else { return None };
+        let query = encoding::decode_response(&encoding::response(query)).ok()?;
+        let probe = Operation::Query { origin: Some(PROBE_ORIGIN), version: *version, query };
+        (!self.is_probe()).then(|| Self::new(probe))
+    }
+
+    pub(super) fn is_probe(&self) -> bool {
+        matches!(self.operation, Operation::Query { origin: Some(PROBE_ORIGIN), .. })
     }
 }
 

@@ -1,13 +1,13 @@
 //! Handles the requests of remote clients on a node.
 
-use std::{fmt, sync::Arc, task::Poll, time::Duration};
+use std::{fmt, task::Poll, time::Duration};
 
 use kontiki_raft::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{
     Protocol, Queryable, Request, RequestOf, Response, ResponseOf,
-    messages::{Operation, Outcome},
+    messages::{OTHER_ORIGIN, Operation, Outcome, PROBE_ORIGIN},
 };
 use crate::{
     Application, ExecuteError, NumberedCommand, Raft, ReadError, Rejection, Retry, SessionCommand,
@@ -15,7 +15,7 @@ use crate::{
     api::client_session::{DEFAULT_TIMEOUT, deadline_after},
     db::{Database, Persistent, QueryError, Transactional, TypedMachine},
     node_logic::{Reply, lifecycle::lineage::SessionOrigin},
-    typed::response,
+    typed::{response, versions::Negotiation},
 };
 
 /// How long a request waits until it can be proposed. A client abandons its first call after two
@@ -30,9 +30,6 @@ const NO_QUORUM: SessionError = SessionError::Rejected(Rejection::NoQuorum);
 
 const OTHER_CLUSTER: &str = "the session belongs to another cluster; if the cluster was \
     recreated on purpose, create a new client";
-
-const OTHER_ORIGIN: &str = "the feed belongs to another cluster; if the cluster was recreated on \
-    purpose, read its state again, and start a new feed";
 
 const NOT_ADMIN: &str = "this endpoint accepts no administrative requests; see `Raft::serve_admin`";
 
@@ -76,11 +73,11 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the command is applied at most once and can be retried.
+    /// If the future is dropped, the command is applied at most once and can be retried. A query is
+    /// interrupted, so drop the future when the client disconnects. Otherwise, a query runs for at most
+    /// ten minutes, or for 30 seconds if all slots are in use.
     pub async fn serve(&self, request: RequestOf<A>) -> ResponseOf<A> {
-        let poll =
-            |query, deadline| async move { self.poll_view(&Arc::new(query), deadline).await };
-        self.serve_with(request, poll).await
+        self.serve_with(request, |query, deadline| self.poll_view(query, deadline)).await
     }
 }
 
@@ -124,6 +121,9 @@ impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
             Ok(own) => own,
             Err(error) => return Ok(Outcome::Unavailable(error.to_string())),
         };
+        if origin == Some(PROBE_ORIGIN) {
+            return Ok(Outcome::Origin(own));
+        }
         let cluster = self.identity().cluster;
         match origin.and_then(|origin| self.current_lineage().session_origin(cluster, origin)) {
             None | Some(SessionOrigin::Here) => {}
@@ -209,6 +209,8 @@ impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
         if !self.has_leader_by(ready_by).await {
             return Err(SessionError::Rejected(Rejection::NotLeader { leader: None }).into());
         }
+        // Any entry could take the index that a migration needs.
+        self.wait_until_admitted(ready_by, Negotiation::check_hold).await?;
         let proposed = timeout(DEFAULT_TIMEOUT, self.propose_session(content)).await;
         Ok(proposed.map_err(|_| SessionError::Unknown)??.response)
     }

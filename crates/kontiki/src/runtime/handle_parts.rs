@@ -8,6 +8,7 @@ use tokio::sync::{mpsc, watch};
 use super::{queue_budget::QueueBudget, request::Request};
 use crate::{
     Fault, NodeIdentity, StateMachine,
+    backup::space::SpaceProbe,
     node_logic::{SessionPolicy, lifecycle::record::Record},
 };
 
@@ -31,6 +32,12 @@ impl Phase {
     }
 }
 
+/// The state that a typed state machine shares with the handles of its node.
+pub(crate) trait Adapter: Any + Send + Sync {
+    /// Measures the disk of a state machine that stops if it is full.
+    fn space_probe(&self) -> Option<SpaceProbe>;
+}
+
 /// Constructor arguments of a handle.
 pub(crate) struct HandleParts<S: StateMachine> {
     pub(crate) requests: mpsc::Sender<Request<S>>,
@@ -41,7 +48,7 @@ pub(crate) struct HandleParts<S: StateMachine> {
     /// `None` if the node has no lineage.
     pub(crate) record: Option<watch::Receiver<Record>>,
     pub(crate) session_policy: Option<SessionPolicy>,
-    pub(crate) extension: Option<Arc<dyn Any + Send + Sync>>,
+    pub(crate) extension: Option<Arc<dyn Adapter>>,
     /// See [`Builder::application_name`](crate::Builder::application_name).
     pub(crate) application: Arc<str>,
 }

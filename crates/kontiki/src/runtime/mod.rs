@@ -10,3 +10,4 @@ pub(crate) mod mailbox;
 pub(crate) mod queue_budget;
 pub(crate) mod request;
 pub(crate) mod scheduler;
+pub(crate) mod worker;

@@ -3,7 +3,6 @@
 use std::{
     sync::{Arc, mpsc::Sender},
     task::{Context, Poll, Waker},
-    thread::JoinHandle,
 };
 
 use kontiki_log::{Snapshots, shared::GroupId};
@@ -24,6 +23,7 @@ use crate::{
         event_loop::{self, Next, Runnable},
         handle_parts::Phase,
         scheduler::Scheduler,
+        worker::{Worker, join_all},
     },
     transport::{InboxReceiver, guard::Guard},
 };
@@ -33,7 +33,7 @@ pub(crate) struct Threads<S: StateMachine> {
     pub(crate) log: LogJobs<WorkerEvent<S::Response>>,
     pub(crate) apply: ApplyJobs<S>,
     pub(crate) stored: Sender<StoredRead>,
-    pub(crate) joins: Vec<JoinHandle<()>>,
+    pub(crate) joins: Vec<Worker>,
 }
 
 /// The input queues.
@@ -198,15 +198,13 @@ impl<S: StateMachine> Standalone<S> {
         let Threads { log, apply, stored, joins } = threads;
         drop((log, apply, stored)); // the threads drain their queues and exit
         let diverged = snapshots.filter(|_| matches!(fault, Fault::Diverged { .. }));
+        let cause = fault.clone();
         let joined = tokio::task::spawn_blocking(move || {
-            for join in joins {
-                // A panic has been reported by the thread itself.
-                drop(join.join());
-            }
+            let fault = join_all(joins, cause);
             diverged.as_ref().map(remove_snapshots);
+            fault
         });
-        drop(joined.await);
-        phase.send_replace(Phase::Stopped(fault));
+        phase.send_replace(Phase::Stopped(joined.await.unwrap_or(fault)));
     }
 }
 

@@ -1,13 +1,11 @@
 //! Node startup: recovers the log and the state machine, then starts the threads.
 
 use std::{
-    any::Any,
     collections::BTreeSet,
     fmt::Write,
     io,
     path::PathBuf,
     sync::{Arc, mpsc as std_mpsc},
-    thread::JoinHandle,
     time::Duration,
 };
 
@@ -38,8 +36,9 @@ use crate::{
     },
     runtime::{
         driver::{Driver, DriverParts, WorkerEvent},
-        handle_parts::HandleParts,
+        handle_parts::{Adapter, HandleParts},
         queue_budget::QueueBudget,
+        worker::Worker,
     },
     standalone::{
         apply_thread::{self, ApplyWorker, apply_thread},
@@ -403,7 +402,7 @@ struct Ready<S: StateMachine> {
     /// The policy proposed when opening a session. `None` if sessions are disabled.
     session_policy: Option<SessionPolicy>,
     group: Option<Arc<str>>,
-    extension: Option<Arc<dyn Any + Send + Sync>>,
+    extension: Option<Arc<dyn Adapter>>,
     application: Arc<str>,
     /// The group span for all of the node's log events.
     span: Span,
@@ -625,7 +624,7 @@ struct Spawner<'a, R> {
     group: Option<&'a str>,
     span: &'a Span,
     events: &'a mpsc::UnboundedSender<WorkerEvent<R>>,
-    joins: Vec<JoinHandle<()>>,
+    joins: Vec<Worker>,
 }
 
 impl<R: Send + 'static> Spawner<'_, R> {
@@ -690,7 +689,7 @@ impl<R: Send + 'static> Spawner<'_, R> {
         let alarm = PanicGuard { part, events: self.events.clone() };
         let name = format!("kontiki-{}-{part}", self.identity.id);
         let (span, runtime) = (self.span.clone(), tokio::runtime::Handle::current());
-        self.joins.push(std::thread::Builder::new().name(name).spawn(move || {
+        self.joins.push(Worker::spawn(name, move || {
             let _alarm = alarm;
             let _runtime = runtime.enter(); // for state machines and logs with async clients
             span.in_scope(run);

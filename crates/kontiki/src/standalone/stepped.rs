@@ -26,6 +26,7 @@ use crate::{
     },
     runtime::{
         driver::{Driver, DriverParts, Resources, WorkerEvent},
+        handle_parts::HandleParts,
         queue_budget::QueueBudget,
         request::Deadline,
     },
@@ -58,6 +59,17 @@ impl<S: StateMachine> SteppedNode<S> {
         identity: NodeIdentity,
         now: Timestamp,
     ) -> Result<(Self, ApplierParts<S>), RestoreError> {
+        Self::open_with(stored, start, options, identity, now, |handle| handle)
+    }
+
+    fn open_with(
+        stored: StoredNode<S>,
+        start: Start,
+        options: OpenOptions,
+        identity: NodeIdentity,
+        now: Timestamp,
+        complete: impl FnOnce(HandleParts<S>) -> HandleParts<S>,
+    ) -> Result<(Self, ApplierParts<S>), RestoreError> {
         let queue_budget = Arc::new(QueueBudget::new(options.config.uncommitted_bytes_max));
         let OpenedNode { node, applier } = stored.open(start, options, now)?;
         let clock = Arc::new(ManualClock(AtomicU64::new(now.get())));
@@ -68,7 +80,31 @@ impl<S: StateMachine> SteppedNode<S> {
             queue_budget,
             meters: None,
         });
-        Ok((Self { driver, raft: Raft::new(handle), clock }, applier))
+        Ok((Self { driver, raft: Raft::new(complete(handle)), clock }, applier))
+    }
+
+    /// Like [`open`](Self::open), with the complete handle and the tasks of a typed state machine.
+    /// Call it on a tokio runtime.
+    ///
+    /// # Errors
+    ///
+    /// See [`open`](Self::open).
+    pub fn open_typed(
+        stored: StoredNode<S>,
+        start: Start,
+        options: OpenOptions,
+        identity: NodeIdentity,
+        now: Timestamp,
+    ) -> Result<(Self, ApplierParts<S>), RestoreError> {
+        let builder = Raft::builder(identity.id.get(), stored.machine);
+        let session_policy =
+            stored.sessions.as_ref().map(|sessions| sessions.policy(builder.session_limits));
+        let stored = StoredNode { machine: builder.machine, ..stored };
+        let extension = builder.extension;
+        let complete = |handle| HandleParts { session_policy, extension, ..handle };
+        let (node, applier) = Self::open_with(stored, start, options, identity, now, complete)?;
+        (builder.on_start)(&node.raft);
+        Ok((node, applier))
     }
 
     /// Makes the node act like a release without fast failover.

@@ -32,7 +32,7 @@ use super::{
 use crate::LevelStatement;
 
 const MAGIC: u8 = 0xc1;
-const COMMAND: u8 = 1;
+pub(crate) const COMMAND: u8 = 1;
 const STATEMENT: u8 = 2;
 const RAISE: u8 = 3;
 const SNAPSHOT: u8 = 4;
@@ -135,7 +135,7 @@ impl<'a> Record<'a> {
     }
 }
 
-fn header(kind: u8, version: u32) -> Vec<u8> {
+pub(crate) fn header(kind: u8, version: u32) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(CAPACITY);
     bytes.extend_from_slice(&[MAGIC, kind]);
     bytes.extend_from_slice(&version.to_le_bytes());
@@ -203,7 +203,7 @@ pub(super) fn snapshot_header(version: u32) -> Vec<u8> {
 /// Encodes a response. If it cannot be encoded faithfully, the result cannot be decoded.
 ///
 /// The size of a response decides which sessions an old log evicts, so it must not change.
-pub(super) fn response<T: Serialize + DeserializeOwned>(response: &T) -> Bytes {
+pub(crate) fn response<T: Serialize + DeserializeOwned>(response: &T) -> Bytes {
     with_scratch(|serializer| encode_response(response, serializer))
 }
 
@@ -233,7 +233,7 @@ pub(super) fn decode_aborted(bytes: &[u8]) -> Option<String> {
     Some(String::from_utf8_lossy(bytes.strip_prefix(&ABORTED)?).into_owned())
 }
 
-pub(super) fn decode_response<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
+pub(crate) fn decode_response<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     dropped::decode(bytes, RESPONSE_RULES)
 }
 

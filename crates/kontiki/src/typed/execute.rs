@@ -8,24 +8,24 @@ use std::{
 
 use kontiki_raft::Bytes;
 use tokio::{
-    sync::{RwLock, Semaphore, watch},
+    sync::{RwLock, watch},
     time::{Instant, timeout_at},
 };
 
 use super::{
-    Protocol, TypedMachine, TypedResponse, protocol, response::Outcome, versions::Negotiation,
+    Constraint, Protocol, TypedMachine, TypedResponse, protocol, response::Outcome,
+    versions::Negotiation,
 };
 use crate::{
     Applied, FeatureLevelTooLow, Leadership, NumberedCommand, ProposeError, Raft, ReadError,
     Rejection, Retry, SessionError, SessionId,
     api::client_session::{DEFAULT_TIMEOUT, SequenceGuard, Sequencer, deadline_after},
+    backup::space::SpaceProbe,
+    runtime::handle_parts::Adapter,
 };
 
 /// A timeout while opening a session. The command itself has not been proposed.
 const UNAVAILABLE: SessionError = SessionError::Rejected(Rejection::NoQuorum);
-
-/// The number of database queries that run at once on a node. Each needs a thread and a view.
-const QUERIES_MAX: usize = 8;
 
 /// The error returned when a typed command does not produce a response.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -36,7 +36,8 @@ pub enum ExecuteError {
     Invalid(Arc<io::Error>),
     /// Some members did not support the command's version before the timeout. It was not proposed.
     #[error(
-        "the command needs a newer application version on all members, without `hold_version`: {0}"
+        "the command needs a newer application version on all members, without `hold_version` or a \
+         failed migration: {0}"
     )]
     Version(FeatureLevelTooLow),
     /// The command was rejected, or its outcome is unknown. It is applied at most once.
@@ -55,6 +56,13 @@ pub enum ExecuteError {
 }
 
 impl ExecuteError {
+    /// Returns the kind of constraint whose violation has aborted the command, if that was the cause.
+    #[must_use]
+    pub fn constraint(&self) -> Option<Constraint> {
+        let Self::Aborted(reason) = self else { return None };
+        Constraint::of(reason)
+    }
+
     /// Returns whether it is safe to execute the command again as a *new* command. For a prepared
     /// command, use [`SessionError::retry`] instead.
     #[must_use]
@@ -80,17 +88,22 @@ pub(crate) struct Client {
     session: Mutex<Option<Sequencer>>,
     /// Lets concurrent callers share one new session.
     opening: RwLock<()>,
-    pub(crate) queries: Arc<Semaphore>,
+    /// The state that only an application on a database has.
+    pub(crate) database: Option<Arc<dyn Adapter>>,
+}
+
+impl Adapter for Client {
+    fn space_probe(&self) -> Option<SpaceProbe> {
+        self.database.as_ref()?.space_probe()
+    }
 }
 
 impl Client {
-    pub(super) fn new(negotiation: watch::Receiver<Negotiation>) -> Self {
-        Self {
-            negotiation,
-            session: Mutex::default(),
-            opening: RwLock::default(),
-            queries: Arc::new(Semaphore::new(QUERIES_MAX)),
-        }
+    pub(crate) fn new(
+        negotiation: watch::Receiver<Negotiation>,
+        database: Option<Arc<dyn Adapter>>,
+    ) -> Self {
+        Self { negotiation, session: Mutex::default(), opening: RwLock::default(), database }
     }
 
     fn session(&self) -> MutexGuard<'_, Option<Sequencer>> {
@@ -205,6 +218,7 @@ impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
         &self,
         command: &NumberedCommand,
     ) -> Result<A::Response, ExecuteError> {
+        self.wait_until_admitted(deadline_after(DEFAULT_TIMEOUT), Negotiation::check_hold).await?;
         response(self.propose_numbered(command).await?)
     }
 
@@ -221,26 +235,26 @@ impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
         let invalid = |error| ExecuteError::Invalid(Arc::new(error));
         let (encoded, version) = protocol::encode::<A>(&command).map_err(invalid)?;
         drop(command);
-        self.wait_for_version(version, deadline).await?;
+        self.wait_until_admitted(deadline, |negotiation| negotiation.admits(version)).await?;
         Ok(encoded)
     }
 
-    /// Waits until the cluster has reached `version`.
-    pub(super) async fn wait_for_version(
+    /// Waits until the negotiation passes `check`.
+    pub(crate) async fn wait_until_admitted(
         &self,
-        version: u32,
         deadline: Instant,
+        check: impl Fn(&Negotiation) -> Result<(), ExecuteError>,
     ) -> Result<(), ExecuteError> {
-        if self.client().negotiation.borrow().admits(version).is_err() {
+        if check(&self.client().negotiation.borrow()).is_err() {
             let mut negotiation = self.client().negotiation.clone();
             let raised = self.while_member(async {
-                let raised = negotiation.wait_for(|it| it.admits(version).is_ok()).await;
+                let raised = negotiation.wait_for(|current| check(current).is_ok()).await;
                 raised.map(drop).map_err(|_| ReadError::Rejected(Rejection::Stopped))
             });
             if timeout_at(deadline, Box::pin(raised)).await.is_ok_and(|raised| raised.is_err()) {
                 return Err(SessionError::Rejected(Rejection::Stopped).into());
             }
-            negotiation.borrow().admits(version)?;
+            check(&negotiation.borrow())?;
         }
         Ok(())
     }

@@ -43,11 +43,6 @@ pub(super) enum Relation<A> {
 }
 
 impl InitialState {
-    /// The initial state of a database, which is always empty.
-    pub(crate) const fn empty(release: u32) -> Self {
-        Self { release, digest: 0, length: 0, value: None }
-    }
-
     /// Describes this node's own state. If decoding would change it, it is only identified, so that
     /// no other node adopts the changed state.
     pub(super) fn own<A: Application>(state: &mut A) -> io::Result<Self> {

@@ -1,11 +1,12 @@
 //! Typed applications: serde types for the state, commands and responses, as an adapter over
 //! [`StateMachine`](crate::StateMachine).
 
+mod constraint;
 mod deserializer;
 mod dropped;
 pub(crate) mod encoding;
-mod execute;
-pub(crate) mod initial;
+pub(crate) mod execute;
+mod initial;
 mod machine;
 pub(crate) mod protocol;
 mod query;
@@ -24,6 +25,7 @@ use std::io;
 use kontiki_raft::EntryId;
 use serde::{Serialize, de::DeserializeOwned};
 
+pub use constraint::Constraint;
 pub use execute::ExecuteError;
 pub use machine::Typed;
 pub use protocol::{Never, Protocol, TypedMachine};

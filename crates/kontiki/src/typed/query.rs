@@ -60,7 +60,8 @@ pub enum QueryError {
     Read(#[from] ReadError),
     /// Some members did not support the query's version before the timeout.
     #[error(
-        "the query needs a newer application version on all members, without `hold_version`: {0}"
+        "the query needs a newer application version on all members, without `hold_version` or a \
+         failed migration: {0}"
     )]
     Version(FeatureLevelTooLow),
     /// The application or its database has rejected the query.
@@ -98,7 +99,8 @@ impl<S: TypedMachine> Raft<S> {
             }
             sleep(RETRY_BACKOFF).await;
         }
-        self.wait_for_version(version, deadline).await.map_err(|error| match error {
+        let admitted = self.wait_until_admitted(deadline, |current| current.check_version(version));
+        admitted.await.map_err(|error| match error {
             ExecuteError::Version(error) => QueryError::Version(error),
             ExecuteError::Session(SessionError::Rejected(why)) => ReadError::Rejected(why).into(),
             _ => ReadError::Rejected(Rejection::NoQuorum).into(),

@@ -20,7 +20,7 @@ use crate::{Builder, LevelStatement};
 pub struct VersionTracker {
     /// The cluster's version, which is replicated.
     pub(crate) version: u32,
-    pub(super) negotiation: watch::Sender<Negotiation>,
+    pub(crate) negotiation: watch::Sender<Negotiation>,
     /// The stage of `negotiation`, without its lock. `None` until the node has started.
     pub(crate) stage: Option<Stage>,
 }
@@ -92,12 +92,6 @@ impl VersionTracker {
         self.negotiation.send_modify(|it| it.on_restore(at, version));
     }
 
-    /// Continues from a stored state whose initial version was not decided yet.
-    pub(crate) fn on_skipped_founding(&mut self) {
-        self.advance(Stage::Founding);
-        self.negotiation.send_modify(Negotiation::on_skip);
-    }
-
     pub(crate) fn on_members(&self, at: EntryId, membership: &Membership) {
         self.negotiation.send_modify(|it| it.on_members(at, membership));
     }
@@ -107,7 +101,7 @@ impl VersionTracker {
 pub(crate) fn configure<S: TypedMachine>(mut builder: Builder<S>) -> Builder<S> {
     let negotiation = &builder.machine.versions().negotiation;
     negotiation.send_modify(|it| it.me = builder.config.id);
-    builder.extension = Some(Arc::new(Client::new(negotiation.subscribe())));
+    builder.extension = Some(Arc::new(Client::new(negotiation.subscribe(), None)));
     builder.on_identified =
         |machine, id| machine.versions().negotiation.send_modify(|it| it.me = id);
     builder.on_start = |raft| {

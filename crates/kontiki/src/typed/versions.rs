@@ -25,10 +25,10 @@ use crate::{
     FeatureLevels, LevelStatement, ProposeError, SessionError, StateMachine, api::handle::WeakRaft,
 };
 
-const RETRY_BACKOFF: Duration = Duration::from_millis(250);
+pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(250);
 
 /// How long a new cluster waits for its remaining founders after it has elected a leader.
-const FOUNDER_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const FOUNDER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Fails unless this release can run at the cluster's `version`.
 pub(super) fn supported<A: Protocol>(version: u32) -> io::Result<u32> {
@@ -55,6 +55,18 @@ pub(crate) enum Stage {
     Running,
 }
 
+/// Whether a node on a database accepts requests. It runs its own negotiation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Gate {
+    Open,
+    /// The node has not reached the cluster yet, so commands wait.
+    Connecting,
+    /// The cluster's initial version is undecided, so commands and queries wait.
+    Founding,
+    /// The members are trying a migration, so commands wait.
+    Migrating,
+}
+
 /// What the negotiation task knows beyond the log.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Process {
@@ -76,7 +88,7 @@ impl Process {
 
 /// This node's view of the negotiation.
 #[derive(Debug)]
-pub(super) struct Negotiation {
+pub(crate) struct Negotiation {
     /// The ID that the node's builder was given. It can be 0 for a joining node.
     pub(super) me: NodeId,
     levels: FeatureLevels,
@@ -93,6 +105,7 @@ pub(super) struct Negotiation {
     founders: BTreeMap<NodeId, Founder>,
     /// This node's initial state, while it may have to be compared or reported.
     pub(super) initial: Option<InitialState>,
+    pub(crate) gate: Gate,
 }
 
 impl Negotiation {
@@ -108,6 +121,7 @@ impl Negotiation {
             has_initial_witness: false,
             founders: BTreeMap::new(),
             initial: None,
+            gate: Gate::Open,
         }
     }
 
@@ -164,11 +178,6 @@ impl Negotiation {
     pub(super) fn on_restore(&mut self, at: Index, version: u32) {
         self.on_version(at, version);
         (self.stage, self.initial) = (Stage::Running, None);
-        self.on_skip();
-    }
-
-    /// Records that this node has not seen some applied entries.
-    pub(super) fn on_skip(&mut self) {
         self.epoch += 1;
     }
 
@@ -181,10 +190,26 @@ impl Negotiation {
 
     /// Checks that a command that requires `version` may be proposed.
     pub(super) fn admits(&self, version: u32) -> Result<(), ExecuteError> {
+        self.check_version(version)?;
+        self.check_hold()
+    }
+
+    pub(crate) fn check_hold(&self) -> Result<(), ExecuteError> {
+        match self.gate {
+            Gate::Open => Ok(()),
+            Gate::Connecting | Gate::Founding => {
+                Err(SessionError::Rejected(Rejection::NoQuorum).into())
+            }
+            Gate::Migrating => Err(SessionError::Rejected(Rejection::Busy).into()),
+        }
+    }
+
+    /// Checks that the cluster has reached `version`.
+    pub(super) fn check_version(&self, version: u32) -> Result<(), ExecuteError> {
         let no_quorum = SessionError::Rejected(Rejection::NoQuorum);
         // A joining node can only adopt an initial state that precedes all commands.
         let is_unrecorded = self.is_founder() && self.initial.is_some() && !self.has_founder();
-        if is_unrecorded && self.stage < Stage::Running {
+        if (is_unrecorded && self.stage < Stage::Running) || self.gate == Gate::Founding {
             return Err(no_quorum.into());
         }
         let required = if self.is_undecided() { version.max(FIRST_VERSION + 1) } else { version };
@@ -274,7 +299,7 @@ pub(super) async fn negotiate<S: StateMachine>(
                 has_replayed = true;
             }
             (Some((entry, epoch)), _) => match raft.propose(entry).await {
-                Ok(()) => process.queried_in = Some(epoch),
+                Ok(_) => process.queried_in = Some(epoch),
                 Err(error) => {
                     process.omits_state |=
                         matches!(error, ProposeError::Rejected(Rejection::TooLarge { .. }));

@@ -43,7 +43,11 @@ where
         let handle = handle.clone();
         tokio::spawn(async move {
             let request = receive(&mut stream).await?;
-            let response = line(&handle(request).await)?;
+            let response = tokio::select! {
+                response = handle(request) => line(&response)?,
+                // Dropping the future interrupts the query of a client that has left.
+                _ = stream.read_u8() => return Ok(()),
+            };
             stream.write_all(&response).await
         });
     }

@@ -23,6 +23,15 @@ struct Numbers;
 impl DatabaseFixture for Numbers {
     type Database = Redb;
 
+    const DETECTS_CORRUPTION: bool = true;
+
+    fn create_foreign(dir: &Path) -> Result<(), Error> {
+        let database = redb::Database::create(dir.join("db"))?;
+        let tx = database.begin_write()?;
+        Self::create(&tx)?;
+        Ok(tx.commit()?)
+    }
+
     fn open(dir: &Path) -> io::Result<Redb> {
         Redb::open(dir.join("db"), &[&NUMBERS, &STEPS])
     }

@@ -4,4 +4,5 @@
 
 mod adapter;
 mod example;
+mod mistakes;
 mod power_loss;

@@ -9,7 +9,7 @@ use std::{
 
 use kontiki::{
     Batch, Bytes, Command, EntryId, Membership, StateHash, StateMachine, TypedResponse,
-    db::{Database, DatabaseSnapshot, Persistent, Transactional},
+    db::{Database, DatabaseSnapshot, MigrationFailure, Persistent, Transactional},
 };
 use tempfile::TempDir;
 
@@ -128,6 +128,14 @@ impl<A: Transactional<D>, D: Database> StateMachine for OnDatabase<A, D> {
     ) -> io::Result<()> {
         let running = self.running()?;
         running.machine.apply_batch(batch, respond)?;
+        // The cluster survives this, but the author of the migration wants to know.
+        if let Some(MigrationFailure { version, node: Some(_), reason, .. }) =
+            running.machine.status().migration_failure
+        {
+            return Err(io::Error::other(format!(
+                "the migration to version {version} failed: {reason}"
+            )));
+        }
         running.refresh()
     }
 

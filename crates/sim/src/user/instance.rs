@@ -9,8 +9,9 @@ use std::{
 
 use kontiki::{
     Application, Batch, Bytes, EntryId, Membership, NodeId, SessionResponse, SnapshotWriter as _,
-    StateMachine, Typed, TypedResponse,
+    StateMachine, Timestamp, Typed, TypedResponse,
     db::{Database, Persistent, Transactional, TypedMachine},
+    host_parts::poll_upgrade,
     with_causes,
 };
 
@@ -101,12 +102,17 @@ pub(super) trait Instance: Send {
     fn version(&self) -> u32;
 
     /// See `Typed::negotiate`.
-    fn negotiate(&self, me: NodeId, queried_in: Option<u64>) -> Option<(Bytes, u64)>;
+    fn negotiate(
+        &self,
+        me: NodeId,
+        now: Timestamp,
+        queried_in: Option<u64>,
+    ) -> Option<(Bytes, u64)>;
 }
 
 type Generator<S, C> = Box<dyn Fn(&S, &mut Draws) -> C + Send + Sync>;
 type Invariant<S> = Box<dyn Fn(&S) -> bool + Send + Sync>;
-type Negotiate<M> = fn(&M, NodeId, Option<u64>) -> Option<(Bytes, u64)>;
+type Negotiate<M> = fn(&M, NodeId, Timestamp, Option<u64>) -> Option<(Bytes, u64)>;
 type Finish<S, C> = Box<dyn FnOnce(Hooks<S, C>) -> Arc<dyn Program> + Send + Sync>;
 
 /// A release whose generator and invariants are still being set.
@@ -165,7 +171,7 @@ where
             describe: describe_typed::<Typed<A>>,
             version: Typed::cluster_version,
             admits: Typed::admits,
-            negotiate: Typed::negotiate,
+            negotiate: |machine, me, _, queried_in| machine.negotiate(me, queried_in),
         })
     };
     let (codec, finish) = (Some(Codec::of::<TypedResponse<A::Response>>()), Box::new(finish));
@@ -203,7 +209,9 @@ where
             describe: describe_typed::<Persistent<A, D>>,
             version: |it| it.machine().map_or(1, Persistent::cluster_version),
             admits: |it, version| it.machine().is_some_and(|it| it.versions().admits(version)),
-            negotiate: |it, me, queried_in| it.machine()?.versions().negotiate(me, queried_in),
+            negotiate: |node, me, now, queried_in| {
+                poll_upgrade(node.machine()?, me, now, queried_in)
+            },
         })
     };
     let (codec, finish) = (Some(Codec::of::<TypedResponse<A::Response>>()), Box::new(finish));
@@ -225,7 +233,7 @@ where
             describe: shown,
             version: |_| 1,
             admits: |_, _| true,
-            negotiate: |_, _, _| None,
+            negotiate: |_, _, _, _| None,
         })
     };
     let (codec, finish) = (None, Box::new(finish));
@@ -324,8 +332,13 @@ where
         (self.adapter.version)(&self.machine)
     }
 
-    fn negotiate(&self, me: NodeId, queried_in: Option<u64>) -> Option<(Bytes, u64)> {
-        (self.adapter.negotiate)(&self.machine, me, queried_in)
+    fn negotiate(
+        &self,
+        me: NodeId,
+        now: Timestamp,
+        queried_in: Option<u64>,
+    ) -> Option<(Bytes, u64)> {
+        (self.adapter.negotiate)(&self.machine, me, now, queried_in)
     }
 }
 

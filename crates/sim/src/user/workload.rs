@@ -2,7 +2,7 @@
 
 use std::{any::Any, cell::Cell, collections::BTreeMap, rc::Rc};
 
-use kontiki::{NodeId, Role, SessionLimits, Term, node_logic::SessionPolicy};
+use kontiki::{NodeId, Role, SessionLimits, Term, Timestamp, node_logic::SessionPolicy};
 
 use super::{
     client::{Client, Connection},
@@ -153,7 +153,8 @@ impl Process {
             }
         }
         self.negotiating = None;
-        let next = machine(world, id).and_then(|it| it.instance.negotiate(id, self.queried_in));
+        let next = machine(world, id)
+            .and_then(|it| it.instance.negotiate(id, Timestamp(world.now), self.queried_in));
         if let Some((entry, epoch)) = next {
             let entry = Proposal::internal(entry, false, "(version negotiation)");
             self.negotiating = Some((proposals.send(world, id, &entry)?, epoch));

@@ -19,6 +19,12 @@ struct Numbers;
 impl DatabaseFixture for Numbers {
     type Database = Sqlite;
 
+    const DETECTS_CORRUPTION: bool = true;
+
+    fn create_foreign(dir: &Path) -> Result<()> {
+        Self::create(&Connection::open(dir.join("db"))?)
+    }
+
     fn open(dir: &Path) -> io::Result<Sqlite> {
         Sqlite::open(dir.join("db"))
     }
@@ -50,7 +56,7 @@ fn the_adapter_conforms() {
 }
 
 /// Applies the commands as one batch, and returns their responses as text.
-fn apply(machine: &mut Machine, commands: &[&str]) -> io::Result<Vec<String>> {
+pub(crate) fn apply(machine: &mut Machine, commands: &[&str]) -> io::Result<Vec<String>> {
     let encode = |sql: &&str| Machine::<2>::encode_command(&(*sql).to_owned()).unwrap().0;
     let encoded: Vec<_> = commands.iter().map(encode).collect();
     let ids = (1..).map(|index| EntryId::new(index, 1));

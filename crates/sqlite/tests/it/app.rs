@@ -1,19 +1,22 @@
 //! An application that runs any SQL, and clusters of it.
 
 use std::{
+    io::Read as _,
     path::{Path, PathBuf},
     task::Poll,
+    time::Duration,
 };
 
 use kontiki::{
     Builder, Compaction, Context, LogOptions, Raft,
-    db::{Persistent, Protocol, Transactional},
+    db::{Database as _, Persistent, Protocol, Transactional},
     testing::{Cluster, Release},
 };
 use kontiki_sqlite::{
     Abort, Sqlite,
     rusqlite::{Connection, Error, OptionalExtension as _},
 };
+use tokio::time::{sleep, timeout};
 
 /// Version 2 adds a column, and fails if a name is "poison".
 pub(crate) struct Sql<const VERSION: u32>;
@@ -22,6 +25,7 @@ pub(crate) type Machine<const VERSION: u32 = 2> = Persistent<Sql<VERSION>, Sqlit
 
 impl<const VERSION: u32> Protocol for Sql<VERSION> {
     /// Statements, separated by " | ". The errors of those that start with "try" are ignored.
+    /// Those that start with "rust" select a branch of `run_code`.
     type Command = String;
     /// The first value that the last statement returns.
     type Response = Option<i64>;
@@ -50,9 +54,10 @@ impl<const VERSION: u32> Transactional<Sqlite> for Sql<VERSION> {
     fn apply(tx: &Connection, sql: String, _: &Context) -> Result<Option<i64>, Abort<Option<i64>>> {
         let mut value = None;
         for statement in sql.split(" | ") {
-            match statement.strip_prefix("try ") {
-                Some(statement) => drop(tx.execute_batch(statement)),
-                None => value = first(tx, statement)?,
+            match statement.split_once(' ') {
+                Some(("try", statement)) => drop(tx.execute_batch(statement)),
+                Some(("rust", name)) => value = Some(run_code(tx, name)?),
+                _ => value = first(tx, statement)?,
             }
         }
         Ok(value)
@@ -61,6 +66,53 @@ impl<const VERSION: u32> Transactional<Sqlite> for Sql<VERSION> {
     fn query(db: &Connection, sql: &String, _: u32) -> Result<Poll<i64>, Abort> {
         Ok(first(db, sql)?.map_or(Poll::Pending, Poll::Ready))
     }
+}
+
+fn run_code(tx: &Connection, name: &str) -> Result<i64, Abort<Option<i64>>> {
+    match name {
+        "short input" => name.as_bytes().read_exact(&mut [0; 100])?,
+        "drop in loop" => {
+            tx.query_row("SELECT * FROM items", [], |_| tx.execute_batch("DROP TABLE items"))?;
+        }
+        "last rowid" => return Ok(tx.last_insert_rowid()),
+        "changes" => return Ok(tx.changes().cast_signed()),
+        "wrapped disk error" => {
+            Err(Error::ToSqlConversionFailure(std::io::Error::from_raw_os_error(5).into()))?;
+        }
+        "hang" => loop {
+            std::thread::park();
+        },
+        _ => panic!("planted"),
+    }
+    Ok(0)
+}
+
+pub(crate) async fn dump(raft: &Raft<Machine>) -> Vec<String> {
+    raft.query(count()).await.unwrap();
+    Sqlite::dump(&raft.read(Persistent::view).await.unwrap().unwrap()).unwrap()
+}
+
+/// Fails the test instead of hanging.
+pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
+    timeout(Duration::from_mins(2), future).await.expect("timed out")
+}
+
+pub(crate) async fn until(mut condition: impl AsyncFnMut() -> bool) {
+    soon(async {
+        while !condition().await {
+            sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+}
+
+/// Overwrites the root page of a table in a database that is closed.
+pub(crate) fn zero_root(path: &Path, table: &str) {
+    let sql = format!("SELECT rootpage FROM sqlite_schema WHERE name = '{table}'");
+    let page = first(&Connection::open(path).unwrap(), &sql).unwrap().unwrap_or(1);
+    let mut bytes = std::fs::read(path).unwrap();
+    bytes.chunks_mut(4_096).nth(usize::try_from(page - 1).unwrap()).unwrap().fill(0);
+    std::fs::write(path, bytes).unwrap();
 }
 
 pub(crate) fn first(db: &Connection, sql: &str) -> Result<Option<i64>, Error> {

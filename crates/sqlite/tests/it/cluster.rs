@@ -1,21 +1,15 @@
 //! Replication, migrations, restarts and backups of a database.
 
-use std::{io::Cursor, time::Duration};
+use std::io::Cursor;
 
 use kontiki::{
-    ExecuteError, Raft, StartError, StateMachine as _,
+    ExecuteError, StartError, StateMachine as _,
     backup::{BackupError, StateKind},
-    db::{Database as _, DatabaseError, Persistent, QueryError},
+    db::{DatabaseError, Persistent, QueryError},
 };
 use kontiki_sqlite::Sqlite;
-use tokio::time::timeout;
 
-use crate::app::{Machine, Sql, cluster, count, insert, open, release, single};
-
-async fn dump(raft: &Raft<Machine>) -> Vec<String> {
-    raft.query(count()).await.unwrap();
-    Sqlite::dump(&raft.read(Persistent::view).await.unwrap().unwrap()).unwrap()
-}
+use crate::app::{Sql, cluster, dump, insert, open, release, single};
 
 #[tokio::test]
 async fn responses_and_aborts_survive_a_snapshot_and_a_restart() {
@@ -83,24 +77,6 @@ async fn a_migration_waits_for_the_last_upgrade_and_prevents_a_rollback() {
     cluster.stop(1).await;
     let error = Persistent::new(Sql::<1>, Sqlite::open(dir.path().join("1.db")).unwrap());
     assert!(matches!(error, Err(DatabaseError::Version { found: 2, supported: 1 })));
-}
-
-#[tokio::test]
-async fn a_failed_migration_stops_the_node_and_keeps_its_data() {
-    let dir = tempfile::tempdir().unwrap();
-    let start =
-        |version| single(dir.path().join("log"), open(dir.path(), 1).hold_version(version)).start();
-    let raft = start(1).await.unwrap();
-    raft.execute(insert("poison")).await.unwrap();
-    let before = dump(&raft).await;
-    raft.shutdown().await.unwrap();
-    for _ in 0..2 {
-        let raft = start(2).await.unwrap();
-        let fault = timeout(Duration::from_mins(1), raft.stopped()).await.unwrap();
-        let error = DatabaseError::of(&fault);
-        assert!(matches!(error, Some(DatabaseError::Migration { version: 2, .. })), "{fault:?}");
-        assert_eq!(Sqlite::dump(&open::<1>(dir.path(), 1).view().unwrap()).unwrap(), before);
-    }
 }
 
 #[tokio::test]

@@ -5,6 +5,12 @@
 mod adapter;
 mod app;
 mod cluster;
+mod limits;
+mod maintenance;
+mod mistakes;
+mod released;
 mod remote;
+mod rules;
 mod simulated;
+mod simulation;
 mod topologies;

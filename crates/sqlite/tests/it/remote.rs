@@ -14,7 +14,7 @@ use kontiki::{
 use crate::app::{Machine, Sql, cluster, count, insert, open, single};
 
 /// Passes requests through JSON, to one of a node's two endpoints.
-enum Link {
+pub(crate) enum Link {
     Ordinary(Raft<Machine>),
     Admin(Raft<Machine>),
 }
@@ -36,7 +36,7 @@ impl<P: Protocol<Command: Sync>> Connection<P> for Link {
     }
 }
 
-fn client(nodes: impl IntoIterator<Item = Raft<Machine>>) -> Client<Sql<2>, Link> {
+pub(crate) fn client(nodes: impl IntoIterator<Item = Raft<Machine>>) -> Client<Sql<2>, Link> {
     Client::new(nodes.into_iter().map(Link::Ordinary))
 }
 

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::Raft;
 use crate::{
     SnapshotError, StateMachine,
-    backup::{BackupError, BackupInfo, PreparedBackup, StateKind},
+    backup::{BackupError, BackupInfo, PreparedBackup, StateKind, space::SpaceGuard},
     runtime::request::Request,
 };
 
@@ -52,9 +52,10 @@ impl<S: StateMachine> Raft<S> {
     ) -> Result<(W, BackupInfo), BackupError> {
         let prepared = self.prepare_backup().await?;
         let (reply, response) = oneshot::channel();
+        let probe = self.extension.as_ref().and_then(|adapter| adapter.space_probe());
         let copy = move || {
             let mut to = Cancelable { to, reply };
-            let written = prepared.write_to(&mut to);
+            let written = prepared.write_to(&mut SpaceGuard::new(&mut to, probe));
             drop(to.reply.send(written.map(|info| (to.to, info))));
         };
         // A blocked writer must not occupy the blocking pool, which the node uses too.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kontiki_raft::{Bytes, Rejection};
+use kontiki_raft::{Bytes, EntryId, Rejection};
 use tokio::sync::{mpsc, oneshot};
 use tracing::Span;
 
@@ -31,8 +31,22 @@ impl<S: StateMachine> Raft<S> {
 }
 
 impl<S: StateMachine> WeakRaft<S> {
+    /// Waits for queue capacity. If the node has stopped, the request is dropped.
+    pub(crate) async fn send(&self, request: Request<S>) {
+        if let Some(requests) = self.requests.upgrade() {
+            drop(requests.send(request).await);
+        }
+    }
+
+    /// Sends a request, and returns its response unless the node has stopped.
+    pub(crate) async fn call<T>(&self, request: fn(oneshot::Sender<T>) -> Request<S>) -> Option<T> {
+        let (reply, response) = oneshot::channel();
+        self.send(request(reply)).await;
+        response.await.ok()
+    }
+
     /// Proposes `command` without validation. Returns once it is applied.
-    pub(crate) async fn propose(&self, command: Bytes) -> Result<(), ProposeError> {
+    pub(crate) async fn propose(&self, command: Bytes) -> Result<EntryId, ProposeError> {
         let (reply, response) = oneshot::channel();
         let Some(Ok(slot)) = self.requests.upgrade().map(mpsc::Sender::try_reserve_owned) else {
             return Err(ProposeError::Rejected(Rejection::Busy));
@@ -45,6 +59,6 @@ impl<S: StateMachine> WeakRaft<S> {
             reply,
             span: Span::none(),
         })));
-        response.await.unwrap_or(Err(ProposeError::Unknown { at: None })).map(drop)
+        response.await.unwrap_or(Err(ProposeError::Unknown { at: None })).map(|applied| applied.at)
     }
 }

@@ -74,6 +74,8 @@ impl<S: StateMachine> Driver<S> {
             | ApplyEvent::SnapshotSize(_)
             | ApplyEvent::SessionMaintenance(_)
             | ApplyEvent::Hashed(_)
+            | ApplyEvent::StateLost(_)
+            | ApplyEvent::Skipped(_)
             | ApplyEvent::Failed(_) => {}
         }
         self.node.on_apply(now, event);

@@ -1,5 +1,7 @@
 //! Checks the contract of [`Database`], and runs a replicated application on it.
 
+mod faults;
+
 use std::{
     io::{self, Read as _},
     marker::PhantomData,
@@ -21,6 +23,21 @@ use crate::{
 pub trait DatabaseFixture: 'static {
     /// The database under test.
     type Database: Database;
+
+    /// Whether to check that a zeroed block of a file never reaches an export, and that an import
+    /// repairs it.
+    const DETECTS_CORRUPTION: bool = false;
+
+    /// Creates the database in `dir` with its table, as a program without replication would. The suite
+    /// checks that it is refused unchanged. The default creates nothing, which skips that check.
+    ///
+    /// # Errors
+    ///
+    /// Returns the database's errors.
+    fn create_foreign(dir: &Path) -> Result<(), Error<Self>> {
+        let _ = dir;
+        Ok(())
+    }
 
     /// Opens the database in `dir`, which exists and is empty on first use.
     ///
@@ -63,13 +80,18 @@ type Error<F> = <<F as DatabaseFixture>::Database as Database>::Error;
 type Check = fn(&Path) -> Checked;
 
 pub(super) fn run<F: DatabaseFixture>() -> Result<(), Violation> {
-    let checks: [(&str, Check); 6] = [
+    let checks: [(&str, Check); 11] = [
         ("commits survive a restart", commits::<F>),
         ("rollbacks leave nothing", rollbacks::<F>),
         ("views do not change", views::<F>),
         ("an import replaces everything", imports::<F>),
         ("a failed import changes nothing", failed_imports::<F>),
         ("batch boundaries do not matter", batches::<F>),
+        ("only local failures stop a node", faults::errors::<F>),
+        ("a failed migration changes nothing", faults::migrations::<F>),
+        ("digests follow the contents", faults::digests::<F>),
+        ("a refused database is unchanged", faults::foreign_files::<F>),
+        ("corruption does not spread", faults::corruption::<F>),
     ];
     checks.into_iter().try_for_each(|(name, check)| {
         let dir = named("setup", tempfile::tempdir().map_err(Into::into))?;

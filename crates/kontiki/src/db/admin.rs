@@ -1,0 +1,123 @@
+//! The methods that inspect and repair a replicated database.
+
+use std::{any::Any, sync::Arc};
+
+use tokio::time::{Instant, sleep};
+
+use super::{
+    Comparison, Database, DatabaseStatus, Persistent, Transactional,
+    control::{Shared, has_source, record::Note},
+    digest::Scope,
+};
+use crate::{
+    ProposeError, Raft, ReadError, Retry,
+    api::client_session::{DEFAULT_TIMEOUT, RETRY_BACKOFF, deadline_after},
+};
+
+/// The error returned when a comparison or a replacement of a database cannot complete.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum MaintenanceError {
+    /// The node has stopped, was removed or is overloaded.
+    #[error(transparent)]
+    Node(#[from] ReadError),
+    /// The cluster did not accept the request.
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    /// No other voter is known to have a usable copy. This node's copy is unchanged.
+    #[error("cannot replace the database: no other voter is serving; check `Raft::health`")]
+    NoSource,
+}
+
+impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
+    /// Returns the database's version, and any failed migration, differences between the members'
+    /// copies, or corruption. It needs no quorum, and does not wait for a running command.
+    #[must_use]
+    pub fn database_status(&self) -> DatabaseStatus {
+        self.shared().status.borrow().clone()
+    }
+
+    /// Compares the schema and all rows of the members' databases at one log position, and checks their
+    /// files for corruption. Each member reads its whole database, while commands continue.
+    ///
+    /// A member that takes ten seconds and four times as long as this one is reported as missing.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no quorum is reachable for 30 seconds, or the node stops or is removed.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the comparison may still run.
+    #[doc(alias("hashkv", "verify", "checksum"))]
+    pub async fn compare_databases(&self) -> Result<Comparison, MaintenanceError> {
+        let shared = self.shared();
+        let request = Note::Compare { scope: Scope::Contents, verifies: true }.encode();
+        let deadline = deadline_after(DEFAULT_TIMEOUT);
+        loop {
+            let restores = restores(&shared);
+            let at = match self.downgrade().propose(request.clone()).await {
+                Ok(at) => at.index,
+                Err(error) if error.retry() == Retry::No || deadline <= Instant::now() => {
+                    return Err(error.into());
+                }
+                Err(_) => {
+                    self.status().await?; // the node may have stopped
+                    sleep(RETRY_BACKOFF).await;
+                    continue;
+                }
+            };
+            let result = || self.database_status().comparison.filter(|latest| at <= latest.at);
+            // A snapshot skips the other members' digests.
+            self.wait_for_status(|| result().is_some() || restores != self::restores(&shared))
+                .await?;
+            if let Some(result) = result() {
+                return Ok(result);
+            }
+        }
+    }
+
+    /// Replaces this node's database with a copy of the leader's, and returns once that is durable. A
+    /// leader transfers its leadership first. The node votes meanwhile, but serves no requests.
+    ///
+    /// **Rows that only this node has are lost.** Take a [`backup`](Self::backup) here to keep them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no other voter is serving, or the node stops or is removed.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the replacement may still complete.
+    #[doc(alias("resync", "repair"))]
+    pub async fn replace_database(&self) -> Result<(), MaintenanceError> {
+        if !has_source(&self.health().await?, self.identity().id) {
+            return Err(MaintenanceError::NoSource);
+        }
+        let shared = self.shared();
+        let before = shared.update(|coordinator| {
+            coordinator.repair.request();
+            coordinator.repair.restores()
+        });
+        Ok(self.wait_for_status(|| before != restores(&shared)).await?)
+    }
+
+    async fn wait_for_status(&self, is_done: impl Fn() -> bool) -> Result<(), ReadError> {
+        let mut status = self.shared().status.subscribe();
+        self.while_member(async {
+            while !is_done() && status.changed().await.is_ok() {}
+            Ok(())
+        })
+        .await
+    }
+
+    pub(super) fn shared(&self) -> Arc<Shared> {
+        let shared =
+            self.client().database.clone().map(|shared| shared as Arc<dyn Any + Send + Sync>);
+        shared.and_then(|shared| shared.downcast().ok()).expect("`configure` has set the state")
+    }
+}
+
+fn restores(shared: &Shared) -> u64 {
+    shared.with(|coordinator| coordinator.repair.restores())
+}

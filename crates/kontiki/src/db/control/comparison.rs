@@ -1,0 +1,215 @@
+//! Schedules comparisons of the members' databases, and evaluates their digests, without I/O.
+//!
+//! Every member scans its database as of a `Compare` entry, and logs one hash per table. The result is
+//! only reported: a majority does not prove which rows are right.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use kontiki_raft::{Index, NodeId, Timestamp};
+
+use super::record::Note;
+use crate::db::{
+    Comparison, Difference,
+    digest::{Scope, Tables},
+};
+
+const DEFAULT_INTERVAL: Duration = Duration::from_hours(1);
+
+/// The interval is at least this multiple of a scan's duration, which bounds its share of the time.
+const INTERVAL_PER_SCAN: u32 = 100;
+
+/// How long a result waits for the other members, in addition to three times this node's own scan.
+const DIGEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+type Scanned = Result<Tables, String>;
+
+#[derive(Debug)]
+pub(in crate::db) struct Comparisons {
+    interval: Option<Duration>,
+    due: Option<Timestamp>,
+    scan_time: Duration,
+    /// The comparison that this node must request.
+    wanted: Option<Scope>,
+    members: BTreeSet<u64>,
+    /// The latest round of each scope.
+    rounds: BTreeMap<Scope, Round>,
+    differences: BTreeSet<Difference>,
+    latest: Option<Comparison>,
+}
+
+#[derive(Debug, Default)]
+struct Round {
+    id: u64,
+    digests: BTreeMap<u64, Scanned>,
+    own: Option<Scanned>,
+    /// Set once this node has finished its scan.
+    deadline: Option<Timestamp>,
+    is_evaluated: bool,
+}
+
+impl Comparisons {
+    pub(super) fn new() -> Self {
+        Self {
+            interval: Some(DEFAULT_INTERVAL),
+            due: None,
+            scan_time: Duration::ZERO,
+            wanted: None,
+            members: BTreeSet::new(),
+            rounds: BTreeMap::new(),
+            differences: BTreeSet::new(),
+            latest: None,
+        }
+    }
+
+    pub(in crate::db) fn set_interval(&mut self, interval: Option<Duration>) {
+        const YEAR: Duration = Duration::from_hours(365 * 24);
+        self.interval = interval.map(|interval| interval.clamp(Duration::from_secs(1), YEAR));
+    }
+
+    pub(super) fn differences(&self) -> Vec<Difference> {
+        self.differences.iter().cloned().collect()
+    }
+
+    pub(super) fn latest(&self) -> Option<&Comparison> {
+        self.latest.as_ref()
+    }
+
+    pub(super) fn deadlines(&self) -> impl Iterator<Item = Timestamp> {
+        let open = self.rounds.values().filter(|round| !round.is_evaluated);
+        open.filter_map(|round| round.deadline).chain(self.due)
+    }
+
+    pub(in crate::db) fn request(&mut self, scope: Scope) {
+        self.wanted = self.wanted.max(Some(scope));
+    }
+
+    pub(super) fn on_members(&mut self, members: BTreeSet<u64>) {
+        self.differences.retain(|difference| members.contains(&difference.node.get()));
+        self.members = members;
+    }
+
+    /// A snapshot may have skipped digests, or a comparison that a caller is waiting for.
+    pub(super) fn on_restore(&mut self) {
+        self.rounds.clear();
+    }
+
+    pub(in crate::db) fn on_compare(&mut self, at: Index, scope: Scope) {
+        self.rounds.insert(scope, Round { id: at.get(), ..Round::default() });
+        if scope == Scope::Contents {
+            self.due = None;
+        }
+    }
+
+    pub(in crate::db) fn on_scanned(&mut self, at: Index, tables: Scanned, took: Option<Duration>) {
+        if let Some(round) = self.round(at.get()) {
+            round.own = Some(tables);
+            self.scan_time = took.unwrap_or(self.scan_time);
+        }
+    }
+
+    pub(in crate::db) fn on_digest(&mut self, round: u64, from: u64, tables: Scanned) {
+        if let Some(round) = self.round(round) {
+            round.digests.insert(from, tables);
+            round.is_evaluated = false;
+        }
+    }
+
+    fn round(&mut self, id: u64) -> Option<&mut Round> {
+        self.rounds.values_mut().find(|round| round.id == id)
+    }
+
+    /// Evaluates the rounds that have ended. `seed` spreads the periodic scans of a host's groups.
+    pub(super) fn advance(&mut self, now: Timestamp, seed: u64) {
+        for (&scope, round) in &mut self.rounds {
+            if round.own.is_some() {
+                round.deadline.get_or_insert(now + DIGEST_TIMEOUT + self.scan_time * 3);
+            }
+            let has_ended = self.members.iter().all(|id| round.digests.contains_key(id))
+                || round.deadline.is_some_and(|deadline| deadline <= now);
+            if !has_ended || std::mem::replace(&mut round.is_evaluated, true) {
+                continue;
+            }
+            let result = round.evaluate(&self.members);
+            // Only a member that agrees with a majority has disproved its earlier differences.
+            let has_majority = result.missing.len() * 2 < self.members.len();
+            self.differences.retain(|earlier| {
+                let is_covered = scope == Scope::Contents || earlier.is_in_schema;
+                !has_majority || !is_covered || result.missing.contains_key(&earlier.node)
+            });
+            self.differences.extend(result.differences.iter().cloned());
+            if scope == Scope::Contents {
+                self.latest = Some(result);
+            }
+        }
+        if self.due.is_none() && !self.is_running() {
+            let interval =
+                self.interval.map(|interval| interval.max(self.scan_time * INTERVAL_PER_SCAN));
+            let jitter = u32::from(seed.to_le_bytes()[0]);
+            self.due = interval.map(|interval| now + interval + interval * jitter / 1_024);
+        }
+        if self.due.is_some_and(|due| due <= now) {
+            self.due = None;
+            self.request(Scope::Contents);
+        }
+    }
+
+    fn is_running(&self) -> bool {
+        self.rounds.get(&Scope::Contents).is_some_and(|round| !round.is_evaluated)
+    }
+
+    /// Takes the note that node `me` must propose. Call [`on_rejected`](Self::on_rejected) if that fails.
+    pub(super) fn take_note(&mut self, me: NodeId) -> Option<Note> {
+        let from = me.get();
+        if !self.members.contains(&from) {
+            return None;
+        }
+        let mut owed = self.rounds.values().filter(|round| !round.digests.contains_key(&from));
+        owed.find_map(|round| {
+            Some(Note::Digest { round: round.id, from, tables: round.own.clone()? })
+        })
+        .or_else(|| Some(Note::Compare { scope: self.wanted.take()?, verifies: false }))
+    }
+
+    pub(super) fn on_rejected(&mut self, note: &Note, is_too_large: bool) {
+        match *note {
+            Note::Compare { scope, .. } => self.request(scope),
+            Note::Digest { round, .. } if is_too_large => {
+                self.on_scanned(Index(round), Err("it has too many tables".to_owned()), None);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Round {
+    fn evaluate(&self, members: &BTreeSet<u64>) -> Comparison {
+        let mut copies = Vec::new();
+        let mut missing = BTreeMap::new();
+        for &id in members {
+            match self.digests.get(&id) {
+                Some(Ok(tables)) => copies.push((NodeId(id), tables)),
+                Some(Err(reason)) => drop(missing.insert(NodeId(id), reason.clone())),
+                None => drop(missing.insert(NodeId(id), "it did not respond in time".to_owned())),
+            }
+        }
+        let names: BTreeSet<&String> =
+            copies.iter().flat_map(|(_, tables)| tables.keys()).collect();
+        let mut differences = Vec::new();
+        for &(node, own) in &copies {
+            for &name in &names {
+                let is_minority = |agrees: &dyn Fn(&Tables) -> bool| {
+                    copies.iter().filter(|(_, tables)| agrees(tables)).count() * 2 <= copies.len()
+                };
+                let schema = |tables: &Tables| tables.get(name).map(|hash| hash.schema);
+                if is_minority(&|tables| tables.get(name) == own.get(name)) {
+                    let is_in_schema = is_minority(&|tables| schema(tables) == schema(own));
+                    differences.push(Difference { node, table: name.clone(), is_in_schema });
+                }
+            }
+        }
+        Comparison { at: Index(self.id), differences, missing }
+    }
+}

@@ -1,0 +1,160 @@
+//! Coordinates the members of a replicated database through the log.
+//!
+//! The state machine passes applied entries to the [`Coordinator`]. One task per node asks it what to
+//! propose, and repairs the node's copy.
+
+mod comparison;
+pub(crate) mod record;
+mod repair;
+mod report;
+pub(super) mod task;
+mod upgrade;
+
+use std::{collections::BTreeSet, io, sync::Mutex};
+
+use kontiki_raft::{Bytes, Index, Membership, NodeId, Timestamp};
+use tokio::sync::{Notify, watch};
+
+use self::{comparison::Comparisons, repair::Repair, upgrade::Upgrade};
+use super::{
+    DatabaseStatus, Persistent, SpaceProbe, digest::Scope, error::corruption,
+    query_slots::QuerySlots, rows::State, syncer::lock,
+};
+use crate::{runtime::handle_parts::Adapter, typed::versions::Negotiation};
+
+pub(super) use repair::has_source;
+
+pub(super) struct Coordinator {
+    pub(super) upgrade: Upgrade,
+    pub(super) comparisons: Comparisons,
+    pub(super) repair: Repair,
+}
+
+impl Coordinator {
+    pub(super) fn on_members(&mut self, at: Index, membership: &Membership) {
+        // A witness has no database.
+        let members = membership.members.iter().filter(|member| !member.is_witness());
+        let members: BTreeSet<u64> = members.map(|member| member.id.get()).collect();
+        self.upgrade.on_members(at, members.clone());
+        self.comparisons.on_members(members);
+    }
+
+    pub(super) fn on_restore(&mut self, state: State) {
+        self.upgrade.on_restore(state);
+        self.comparisons.on_restore();
+        // The other members report this node's differences until a comparison disproves them.
+        if self.repair.on_restore() {
+            self.comparisons.request(Scope::Contents);
+        }
+    }
+
+    fn status(&self) -> DatabaseStatus {
+        DatabaseStatus {
+            version: self.upgrade.version(),
+            rules: self.upgrade.rules(),
+            migration_failure: self.upgrade.failure().cloned(),
+            differences: self.comparisons.differences(),
+            comparison: self.comparisons.latest().cloned(),
+            corruption: self.repair.corruption().map(str::to_owned),
+        }
+    }
+}
+
+/// What a database's state machine shares with its task and its node's handles. It does not keep the
+/// database open.
+pub(super) struct Shared {
+    coordinator: Mutex<Coordinator>,
+    negotiation: watch::Sender<Negotiation>,
+    /// Also changes with each restored snapshot.
+    pub(super) status: watch::Sender<DatabaseStatus>,
+    pub(super) space: SpaceProbe,
+    pub(super) slots: QuerySlots,
+    proposer: Notify,
+    repairer: Notify,
+    closed: Notify,
+}
+
+impl Shared {
+    pub(super) fn new(
+        release: u32,
+        state: State,
+        negotiation: watch::Sender<Negotiation>,
+        space: SpaceProbe,
+    ) -> Self {
+        let shared = Self {
+            coordinator: Mutex::new(Coordinator {
+                upgrade: Upgrade::new(release, state),
+                comparisons: Comparisons::new(),
+                repair: Repair::default(),
+            }),
+            negotiation,
+            status: watch::Sender::default(),
+            space,
+            slots: QuerySlots::new(),
+            proposer: Notify::new(),
+            repairer: Notify::new(),
+            closed: Notify::new(),
+        };
+        shared.with(|_| {});
+        shared
+    }
+
+    /// Changes the coordinator, and wakes the task.
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut Coordinator) -> T) -> T {
+        let result = self.with(change);
+        self.proposer.notify_one();
+        self.repairer.notify_one();
+        result
+    }
+
+    /// Runs `access`, and publishes its effects on requests and the status.
+    pub(super) fn with<T>(&self, access: impl FnOnce(&mut Coordinator) -> T) -> T {
+        let mut coordinator = lock(&self.coordinator);
+        let result = access(&mut coordinator);
+        let status = coordinator.status();
+        self.status.send_if_modified(|current| std::mem::replace(current, status) != *current);
+        let gate = coordinator.upgrade.gate();
+        self.negotiation
+            .send_if_modified(|current| std::mem::replace(&mut current.gate, gate) != gate);
+        result
+    }
+
+    /// Called for every transaction, so it usually wakes nothing.
+    pub(super) fn on_commit(&self, state: State, has_changed: bool) {
+        let is_relevant = lock(&self.coordinator).upgrade.on_commit(state, has_changed);
+        if is_relevant {
+            self.update(|_| {});
+        }
+    }
+
+    /// Starts a repair if `error` proves that this node's copy is corrupt.
+    pub(super) fn on_error(&self, error: &io::Error) {
+        if let Some(evidence) = corruption(error) {
+            self.update(|coordinator| coordinator.repair.on_corruption(evidence));
+        }
+    }
+
+    /// Ends the task.
+    pub(super) fn close(&self) {
+        self.closed.notify_one();
+    }
+}
+
+impl Adapter for Shared {
+    fn space_probe(&self) -> Option<SpaceProbe> {
+        Some(self.space.clone())
+    }
+}
+
+/// Returns the entry that node `me` must propose to found or upgrade its cluster, and the value for
+/// `proposed_in` once that entry is applied.
+pub fn poll_upgrade<A, D>(
+    machine: &Persistent<A, D>,
+    me: NodeId,
+    now: Timestamp,
+    proposed_in: Option<u64>,
+) -> Option<(Bytes, u64)> {
+    machine.shared.with(|Coordinator { upgrade, .. }| {
+        Some((upgrade.poll(me, now, proposed_in)?, upgrade.epoch()))
+    })
+}

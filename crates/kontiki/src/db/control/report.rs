@@ -1,0 +1,93 @@
+//! Logs the changes of a database's status, and exports it as metrics.
+
+use metrics::{Label, describe_gauge, gauge};
+
+use crate::{NodeIdentity, db::DatabaseStatus};
+
+pub(super) struct Reporter {
+    identity: NodeIdentity,
+    reported: DatabaseStatus,
+}
+
+impl Reporter {
+    pub(super) fn new(identity: NodeIdentity) -> Self {
+        describe_gauge!("kontiki_database_version", "The cluster's application version.");
+        describe_gauge!(
+            "kontiki_database_migration_failed",
+            "Whether the latest attempt to migrate has failed."
+        );
+        describe_gauge!("kontiki_database_is_corrupt", "Whether this node's copy is corrupt.");
+        describe_gauge!(
+            "kontiki_database_table_differs",
+            "Whether this table of this member differs from the other copies."
+        );
+        Self { identity, reported: DatabaseStatus::default() }
+    }
+
+    pub(super) fn report(&mut self, status: DatabaseStatus) {
+        if status != self.reported {
+            self.log(&status);
+            self.export(&status);
+            self.reported = status;
+        }
+    }
+
+    fn log(&self, status: &DatabaseStatus) {
+        let before = &self.reported;
+        let id = self.identity.id;
+        if before.version != status.version || before.rules != status.rules {
+            tracing::info!(%id, version = status.version, rules = %status.rules, "database version");
+        }
+        if before.migration_failure != status.migration_failure
+            && let Some(failure) = &status.migration_failure
+        {
+            tracing::error!(
+                %id, version = failure.version, member = failure.node.map(tracing::field::display),
+                reason = failure.reason,
+                "cannot migrate; the cluster keeps serving at its version, and will try again",
+            );
+        }
+        for difference in
+            status.differences.iter().filter(|found| !before.differences.contains(found))
+        {
+            tracing::error!(
+                %id,
+                "{difference}; remove the cause, then call `replace_database` on the node whose copy is wrong",
+            );
+        }
+        if before.comparison != status.comparison {
+            for (member, reason) in status.comparison.iter().flat_map(|latest| &latest.missing) {
+                tracing::warn!(%id, %member, reason, "a member's database was not compared");
+            }
+        }
+        match (&before.corruption, &status.corruption) {
+            (None, Some(evidence)) => tracing::error!(
+                %id, evidence,
+                "the database is corrupt; it will be replaced once another voter has an intact copy",
+            ),
+            (Some(_), None) => tracing::info!(%id, "the corrupt database was replaced"),
+            _ => {}
+        }
+    }
+
+    fn export(&self, status: &DatabaseStatus) {
+        let labels = [
+            Label::new("node", self.identity.id.get().to_string()),
+            Label::new("cluster", format!("{:016x}", self.identity.cluster)),
+        ];
+        gauge!("kontiki_database_version", labels.iter()).set(status.version);
+        gauge!("kontiki_database_migration_failed", labels.iter())
+            .set(u8::from(status.migration_failure.is_some()));
+        gauge!("kontiki_database_is_corrupt", labels.iter())
+            .set(u8::from(status.corruption.is_some()));
+        let ended =
+            self.reported.differences.iter().filter(|old| !status.differences.contains(old));
+        let current = status.differences.iter().map(|difference| (difference, 1));
+        for (difference, value) in ended.map(|difference| (difference, 0)).chain(current) {
+            let mut labels = labels.to_vec();
+            labels.push(Label::new("member", difference.node.get().to_string()));
+            labels.push(Label::new("table", difference.table.clone()));
+            gauge!("kontiki_database_table_differs", labels).set(value);
+        }
+    }
+}

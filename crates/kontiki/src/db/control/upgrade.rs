@@ -1,0 +1,378 @@
+//! Decides when a cluster moves to a new application version or new rules, without I/O.
+//!
+//! ```text
+//!   Start ─► Offer from all ─► Ready from all ─► Tried from all ─► Switch
+//!                           └ hold commands   └ try the migration, and roll it back
+//! ```
+//!
+//! Only the switch changes the data, so a replay skips failed attempts, whichever release runs it.
+//! Safety rests on [`Switch::only_at`]. Holding commands merely lets an attempt succeed, so a node may
+//! release them at any time. A restart or a membership change starts a new round.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use kontiki_raft::{Bytes, Index, NodeId, Timestamp};
+
+use super::record::{Note, Offer, Switch, Verdict};
+use crate::{
+    db::{MigrationFailure, Rules, rows::State},
+    typed::{
+        FIRST_VERSION,
+        versions::{FOUNDER_TIMEOUT, Gate},
+    },
+};
+
+/// How long commands wait for the other members, in addition to twice this node's own trial. It doubles
+/// with each attempt that exceeds it.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The delay after a failed attempt. It doubles with each further one.
+const BACKOFF: Duration = Duration::from_secs(1);
+const DOUBLINGS_MAX: u32 = 6;
+
+/// The delay is also at least this multiple of the time for which the attempt has held commands.
+const BACKOFF_PER_HOLD: u32 = 10;
+
+#[derive(Debug)]
+pub(in crate::db) struct Upgrade {
+    offer: Offer,
+    state: State,
+    /// An upper bound of the last entry that has changed the data.
+    changed_at: Index,
+    members: BTreeSet<u64>,
+    round: Round,
+    /// Counts restored snapshots. Each may have skipped the start of a round.
+    epoch: u64,
+    /// Whether this process has started a round in this epoch. Until then, it may be replaying old ones.
+    is_current: bool,
+    /// Whether requests no longer wait for the first round.
+    has_released: bool,
+    /// Whether a member has run Kontiki 0.1.3, so that a silent one may still do so.
+    has_legacy_member: bool,
+    failure: Option<MigrationFailure>,
+    failures: u32,
+    timeouts: u32,
+}
+
+#[derive(Debug, Default)]
+struct Round {
+    id: u64,
+    offers: BTreeMap<u64, Offer>,
+    is_closed: bool,
+    ready: BTreeSet<u64>,
+    verdicts: BTreeMap<u64, Verdict>,
+    own_verdict: Option<Verdict>,
+    phase: Phase,
+}
+
+/// This node's progress in a round.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Idle,
+    AwaitingFounders {
+        until: Timestamp,
+    },
+    Holding {
+        since: Timestamp,
+        until: Timestamp,
+    },
+    Trying {
+        since: Timestamp,
+    },
+    Failed {
+        retry_at: Timestamp,
+    },
+}
+
+impl Upgrade {
+    pub(super) fn new(release: u32, state: State) -> Self {
+        let release = release.max(FIRST_VERSION);
+        let is_new = state.applied == Index::ZERO;
+        Self {
+            offer: Offer { version: release, rules: Rules::LATEST, release, is_new },
+            state,
+            changed_at: state.applied,
+            members: BTreeSet::new(),
+            round: Round::default(),
+            epoch: 0,
+            is_current: false,
+            has_released: false,
+            has_legacy_member: false,
+            failure: None,
+            failures: 0,
+            timeouts: 0,
+        }
+    }
+
+    pub(in crate::db) fn hold_version(&mut self, version: u32) {
+        self.offer.version = version.clamp(FIRST_VERSION, self.offer.release);
+    }
+
+    pub(in crate::db) fn hold_rules(&mut self, rules: Rules) {
+        self.offer.rules = rules.min(Rules::LATEST);
+    }
+
+    pub(super) fn version(&self) -> u32 {
+        self.state.version.max(FIRST_VERSION)
+    }
+
+    pub(super) fn rules(&self) -> Rules {
+        self.state.rules
+    }
+
+    pub(super) fn failure(&self) -> Option<&MigrationFailure> {
+        self.failure.as_ref().filter(|failure| self.version() < failure.version)
+    }
+
+    pub(in crate::db) fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    pub(super) fn gate(&self) -> Gate {
+        match self.round.phase {
+            _ if !self.state.is_decided && !self.has_released => Gate::Founding,
+            Phase::Holding { .. } | Phase::Trying { .. } => Gate::Migrating,
+            // The first entry of a node with adopted data must precede all commands.
+            _ if self.rules() == Rules::FIRST && !self.is_current && !self.has_released => {
+                Gate::Connecting
+            }
+            _ => Gate::Open,
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Option<Timestamp> {
+        match self.round.phase {
+            Phase::Idle | Phase::Trying { .. } => None,
+            Phase::AwaitingFounders { until } | Phase::Holding { until, .. } => Some(until),
+            Phase::Failed { retry_at } => Some(retry_at),
+        }
+    }
+
+    /// Records a transaction. Returns whether that can affect the next [`poll`](Self::poll).
+    pub(super) fn on_commit(&mut self, state: State, has_changed: bool) -> bool {
+        let before = std::mem::replace(&mut self.state, state);
+        if has_changed {
+            self.changed_at = state.applied;
+        }
+        let has_switched = State { applied: state.applied, ..before } != state;
+        if has_switched && state.is_decided {
+            self.failures = 0;
+            self.timeouts = 0;
+            self.restart();
+        }
+        has_switched || matches!(self.round.phase, Phase::Holding { .. })
+    }
+
+    pub(super) fn on_restore(&mut self, state: State) {
+        self.state = state;
+        self.changed_at = state.applied;
+        self.offer.is_new = false;
+        self.restart();
+    }
+
+    /// Makes this node start a round of its own, if an upgrade remains.
+    fn restart(&mut self) {
+        self.has_released |= self.is_current && self.state.is_decided;
+        self.is_current = false;
+        self.epoch += 1;
+        self.round = Round::default();
+    }
+
+    pub(super) fn on_members(&mut self, at: Index, members: BTreeSet<u64>) {
+        if self.members != members {
+            self.members = members;
+            self.round = Round { id: at.get(), ..Round::default() };
+        }
+    }
+
+    pub(in crate::db) fn on_legacy_entry(&mut self) {
+        self.offer.is_new = false;
+        self.has_legacy_member = true;
+    }
+
+    /// Lets requests pass, because the leader rejects this node's entries until they have freed space.
+    pub(super) fn on_no_space(&mut self) {
+        self.has_released = true;
+    }
+
+    /// Returns the migration that this node must try now, if any.
+    pub(in crate::db) fn on_note(&mut self, at: Index, note: Note) -> Option<Switch> {
+        let current = &mut self.round;
+        match note {
+            Note::Start { .. } => *current = Round { id: at.get(), ..Round::default() },
+            Note::Offer { round, from, offer }
+                if round == current.id && !current.is_closed && self.members.contains(&from) =>
+            {
+                current.offers.insert(from, offer);
+            }
+            Note::Close { round } if round == current.id => {
+                current.is_closed = !self.state.is_decided;
+            }
+            Note::Ready { round, from } if round == current.id => {
+                let is_last =
+                    current.ready.insert(from) && current.ready.len() == current.offers.len();
+                if is_last && let Phase::Holding { since, .. } = current.phase {
+                    current.phase = Phase::Trying { since };
+                    return self.target();
+                }
+            }
+            Note::Tried { round, from, verdict } if round == current.id => {
+                current.verdicts.insert(from, verdict);
+            }
+            _ => {}
+        }
+        None
+    }
+
+    pub(in crate::db) fn on_tried(&mut self, verdict: Verdict) {
+        self.round.own_verdict = Some(verdict);
+    }
+
+    /// Returns the entry that node `me` must propose. `proposed_in` is the [epoch](Self::epoch) of its
+    /// last entry that was applied.
+    pub(in crate::db) fn poll(
+        &mut self,
+        me: NodeId,
+        now: Timestamp,
+        proposed_in: Option<u64>,
+    ) -> Option<Bytes> {
+        let from = me.get();
+        let has_upgrade = self.version() < self.offer.version || self.rules() < self.offer.rules;
+        if !has_upgrade && Rules::FIRST < self.rules() {
+            return None;
+        }
+        self.is_current = proposed_in == Some(self.epoch);
+        if !self.is_current {
+            return Some(self.start(from));
+        }
+        let round = self.round.id;
+        if !self.round.offers.contains_key(&from) {
+            let is_asked = self.members.contains(&from) && !self.round.is_closed;
+            self.has_released |= self.target().is_some_and(|target| target.rules == Rules::FIRST);
+            return is_asked.then(|| Note::Offer { round, from, offer: self.offer }.encode());
+        }
+        match self.target() {
+            None => self.await_founders(now),
+            Some(target) if Rules::FIRST < target.rules && self.version() < target.version => {
+                self.migrate(from, now, target)
+            }
+            Some(target) => self.switch_rules(target.rules),
+        }
+    }
+
+    fn start(&self, from: u64) -> Bytes {
+        Note::Start { from, version: self.offer.version, is_decided: self.state.is_decided }
+            .encode()
+    }
+
+    /// Returns what all members support, once they have made their offers.
+    fn target(&self) -> Option<Switch> {
+        let offers = self.round.offers.values();
+        if offers.len() < self.members.len() && !self.round.is_closed {
+            return None;
+        }
+        Some(Switch {
+            version: offers.clone().map(|offer| offer.version).min()?,
+            rules: offers.map(|offer| offer.rules).min()?.max(self.rules()),
+            only_at: None,
+        })
+    }
+
+    /// Whether the cluster has run no command, and no release that a member could be rolled back to.
+    fn is_new_cluster(&self) -> bool {
+        let has_proof = self.round.offers.values().any(|offer| offer.is_new);
+        has_proof && !self.state.is_decided && !self.has_legacy_member
+    }
+
+    fn await_founders(&mut self, now: Timestamp) -> Option<Bytes> {
+        match self.round.phase {
+            _ if self.state.is_decided => {}
+            Phase::AwaitingFounders { until } if now < until => {}
+            Phase::AwaitingFounders { .. } if self.is_new_cluster() => {
+                return Some(Note::Close { round: self.round.id }.encode());
+            }
+            Phase::AwaitingFounders { .. } => self.has_released = true,
+            _ => self.round.phase = Phase::AwaitingFounders { until: now + FOUNDER_TIMEOUT },
+        }
+        None
+    }
+
+    /// A switch prevents a rollback of the library. While a migration is pending, the application must
+    /// be able to roll back, so the rules change together with that migration.
+    fn switch_rules(&mut self, rules: Rules) -> Option<Bytes> {
+        let version = self.version();
+        let is_pending = self.round.offers.values().any(|offer| version < offer.release);
+        let is_due = self.rules() < rules && (!is_pending || self.is_new_cluster());
+        self.has_released |= !is_due;
+        is_due.then(|| Switch { version, rules, only_at: None }.encode())
+    }
+
+    fn migrate(&mut self, from: u64, now: Timestamp, target: Switch) -> Option<Bytes> {
+        self.advance_phase(from, now, target.version);
+        let Round { id: round, ref offers, ref ready, ref verdicts, .. } = self.round;
+        match self.round.phase {
+            Phase::Failed { retry_at } if retry_at <= now => Some(self.start(from)),
+            // A new cluster starts at the first version instead.
+            Phase::Failed { .. } if self.rejection().is_some() => self.switch_rules(target.rules),
+            Phase::Failed { .. } => None,
+            _ if !ready.contains(&from) => Some(Note::Ready { round, from }.encode()),
+            _ if !verdicts.contains_key(&from) => {
+                Some(Note::Tried { round, from, verdict: self.round.own_verdict.clone()? }.encode())
+            }
+            // The switches of several proposers would displace each other.
+            _ if verdicts.len() == offers.len() && self.rank(from) == 0 => {
+                Some(Switch { only_at: Some(self.state.applied.next()), ..target }.encode())
+            }
+            _ => None,
+        }
+    }
+
+    fn advance_phase(&mut self, me: u64, now: Timestamp, version: u32) {
+        let timeout = doubled(HOLD_TIMEOUT, self.timeouts);
+        self.round.phase = match self.round.phase {
+            Phase::Idle | Phase::AwaitingFounders { .. } => {
+                Phase::Holding { since: now, until: now + timeout }
+            }
+            Phase::Trying { since } if self.round.own_verdict.is_some() => {
+                Phase::Holding { since, until: now + timeout + (now - since) * 2 }
+            }
+            phase => phase,
+        };
+        let Phase::Holding { since, until } = self.round.phase else { return };
+        let is_outdated = |verdict: &Verdict| verdict.at < self.changed_at.get();
+        let (node, reason) = if let Some((node, reason)) = self.rejection() {
+            (Some(node), reason.to_owned())
+        } else if self.round.verdicts.values().any(is_outdated) {
+            (None, "a command changed the data during the attempt".to_owned())
+        } else if until <= now {
+            self.timeouts += 1;
+            (None, "a member did not finish the attempt in time".to_owned())
+        } else {
+            return;
+        };
+        // A cluster that is still being founded has no commands to make room for.
+        let held = if self.state.is_decided { now - since } else { Duration::ZERO };
+        let backoff = doubled(BACKOFF, self.failures).max(held * BACKOFF_PER_HOLD);
+        self.round.phase = Phase::Failed { retry_at: now + backoff + BACKOFF * self.rank(me) };
+        self.failures += 1;
+        self.failure = Some(MigrationFailure { version, node, reason });
+    }
+
+    /// Returns a member on which the migration has failed in this round, and the cause.
+    fn rejection(&self) -> Option<(NodeId, &str)> {
+        let mut verdicts = self.round.verdicts.iter();
+        verdicts.find_map(|(id, verdict)| Some((NodeId(*id), verdict.failure.as_deref()?)))
+    }
+
+    fn rank(&self, id: u64) -> u32 {
+        self.round.offers.range(..id).count().try_into().unwrap_or(u32::MAX)
+    }
+}
+
+fn doubled(base: Duration, times: u32) -> Duration {
+    base * (1 << times.min(DOUBLINGS_MAX))
+}

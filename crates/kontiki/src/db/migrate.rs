@@ -1,0 +1,132 @@
+//! Applies the [control entries](super::control::record), each between two transactions.
+
+use std::io;
+
+use kontiki_raft::{EntryId, Index, NodeId};
+
+use super::{
+    Database, DatabaseError, Persistent, Rules, Step, Transactional,
+    control::record::{Control, Note, Switch, Verdict, reason},
+    digest::Scope,
+    error::catch_engine_panic,
+    rows::State,
+    runner::Runner,
+};
+use crate::{LevelStatement, typed::response::Outcome, with_causes};
+
+/// What happens to a migration that has succeeded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Finish {
+    Commit,
+    RollBack,
+}
+
+impl<A: Transactional<D>, D: Database> Persistent<A, D> {
+    pub(super) fn apply_control(&mut self, at: EntryId, control: Control) -> io::Result<()> {
+        match control {
+            Control::Note(note) => return self.apply_note(at, note),
+            Control::Switch(switch) if switch.only_at.is_none_or(|index| index == at.index) => {
+                return self.migrate_to(at, self.state_after(at, switch));
+            }
+            Control::Raise(version) if self.state.rules == Rules::FIRST => {
+                let switch = Switch { version, rules: Rules::FIRST, only_at: None };
+                return self.migrate_to(at, self.state_after(at, switch));
+            }
+            Control::Switch(_) | Control::Raise(_) => {}
+            Control::Legacy => {
+                self.shared.update(|coordinator| coordinator.upgrade.on_legacy_entry());
+            }
+        }
+        Ok(())
+    }
+
+    fn apply_note(&mut self, at: EntryId, note: Note) -> io::Result<()> {
+        let version = match &note {
+            // The log up to here has decided nothing, so the sender's data comes from elsewhere.
+            Note::Start { is_decided: true, .. } if !self.state.is_decided => {
+                return Err(DatabaseError::NeedsCopy.into());
+            }
+            Note::Start { from, version, .. } => Some((*from, *version)),
+            Note::Offer { from, offer, .. } => Some((*from, offer.version)),
+            _ => None,
+        };
+        // This lets the error of a command name the members that lack its version.
+        if let Some((from, version)) = version {
+            let statement = LevelStatement::new(version.into(), Index::ZERO, false);
+            self.versions.on_statement(at.index, NodeId(from), statement);
+        }
+        match note {
+            Note::Compare { scope, verifies } => {
+                self.shared
+                    .update(|coordinator| coordinator.comparisons.on_compare(at.index, scope));
+                self.inspector.scan(&self.database, at.index, scope, verifies);
+            }
+            Note::Digest { round, from, tables } => {
+                self.shared
+                    .update(|coordinator| coordinator.comparisons.on_digest(round, from, tables));
+            }
+            note => {
+                // A switch that is proposed from now on must follow this entry.
+                self.shared.on_commit(State { applied: at.index, ..self.state }, false);
+                let trial =
+                    self.shared.update(|coordinator| coordinator.upgrade.on_note(at.index, note));
+                if let Some(target) = trial {
+                    let verdict = self.try_migration(at, target);
+                    self.shared.update(|coordinator| coordinator.upgrade.on_tried(verdict));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn state_after(&self, at: EntryId, switch: Switch) -> State {
+        State {
+            applied: at.index,
+            version: switch.version.max(self.state.version),
+            rules: switch.rules.max(self.state.rules),
+            is_decided: true,
+        }
+    }
+
+    /// Nothing is committed, so even a local failure or a panic only fails the attempt.
+    fn try_migration(&mut self, at: EntryId, target: Switch) -> Verdict {
+        let tried = self.run_migrations(at, self.state_after(at, target), Finish::RollBack);
+        self.database.set_rules(self.state.rules);
+        let failure = tried.inspect_err(|error| self.shared.on_error(error)).err();
+        let failure = failure.map(|error| match error.into() {
+            DatabaseError::Migration { reason, .. } => reason,
+            DatabaseError::Panicked { message, .. } => format!("the migration panicked: {message}"),
+            DatabaseError::Full(_) => "the migration does not fit on the disk".to_owned(),
+            error => with_causes(&error),
+        });
+        Verdict { at: at.index.get(), failure: failure.map(reason) }
+    }
+
+    /// Commits the migrations that lead to `state`.
+    pub(super) fn migrate_to(&mut self, at: EntryId, state: State) -> io::Result<()> {
+        Self::check_supported(state)?;
+        self.run_migrations(at, state, Finish::Commit)?;
+        let has_migrated = self.state.version < state.version;
+        if has_migrated {
+            self.shared.update(|coordinator| coordinator.comparisons.request(Scope::Schema));
+        }
+        self.versions.on_raise(at.index, state.version);
+        self.on_commit(state, has_migrated)
+    }
+
+    fn run_migrations(&mut self, at: EntryId, to: State, finish: Finish) -> io::Result<()> {
+        self.database.set_rules(to.rules);
+        let Self { database, interrupt, state, .. } = &*self;
+        let migrate = |tx: &D::Transaction| {
+            let runner = Runner { database, tx, rules: to.rules, interrupt };
+            for version in state.version + 1..=to.version {
+                let result = runner.run(Step::Migration, at, |tx| A::migrate(tx, version))?;
+                if let Err(Outcome::Aborted(reason)) = result {
+                    return Err(DatabaseError::Migration { version, reason }.into());
+                }
+            }
+            Ok((finish == Finish::Commit).then(|| vec![to.row()]))
+        };
+        catch_engine_panic(|| database.write(migrate))
+    }
+}

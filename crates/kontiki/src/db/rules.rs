@@ -1,0 +1,37 @@
+//! The versions of the library's own rules for applying entries.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The rules by which the library and an adapter apply entries, such as which commands they abort.
+///
+/// A cluster switches to newer rules at a log position, once all members support them. Earlier entries
+/// keep their results. This is independent of the application's version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+#[doc(alias = "feature_level")]
+pub struct Rules(pub(super) u32);
+
+impl Rules {
+    /// The rules of Kontiki 0.1.3, with which every log starts.
+    pub const FIRST: Self = Self(1);
+
+    /// The rules of Kontiki 0.1.4. Invalid input aborts its command, and migrations are tried first.
+    pub const SECOND: Self = Self(2);
+
+    /// The newest rules that this release supports.
+    pub const LATEST: Self = Self::SECOND;
+}
+
+impl Default for Rules {
+    fn default() -> Self {
+        Self::FIRST
+    }
+}
+
+impl fmt::Display for Rules {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}

@@ -1,0 +1,78 @@
+//! What a node reports about its database and the other members' copies.
+
+use std::{collections::BTreeMap, fmt};
+
+use kontiki_raft::{Index, NodeId};
+
+use super::Rules;
+
+/// The state of a replicated database, as one node sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DatabaseStatus {
+    /// The cluster's application version.
+    pub version: u32,
+    /// The cluster's rules.
+    pub rules: Rules,
+    /// Why the latest attempt to migrate has failed. `None` once the cluster has migrated.
+    pub migration_failure: Option<MigrationFailure>,
+    /// The differences that comparisons have found since this node started, and that no later one has
+    /// disproved.
+    pub differences: Vec<Difference>,
+    /// The latest comparison of all rows.
+    pub comparison: Option<Comparison>,
+    /// The evidence that this node's copy is corrupt. `None` once it was replaced.
+    pub corruption: Option<String>,
+}
+
+/// A migration that was rolled back. The cluster keeps serving at its version, and tries again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MigrationFailure {
+    /// The version that the cluster has tried to reach.
+    pub version: u32,
+    /// A member on which the migration has failed. `None` if the attempt was not completed.
+    pub node: Option<NodeId>,
+    /// The cause.
+    pub reason: String,
+}
+
+/// The result of comparing the members' copies at one log position.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Comparison {
+    /// The log position.
+    pub at: Index,
+    /// The tables in which a member differs from the majority. Without a majority, all members that
+    /// took part are listed.
+    pub differences: Vec<Difference>,
+    /// The data members that were not compared, with the reason.
+    pub missing: BTreeMap<NodeId, String>,
+}
+
+impl Comparison {
+    /// Returns whether all data members took part, and have the same contents.
+    #[must_use]
+    pub fn is_equal(&self) -> bool {
+        self.differences.is_empty() && self.missing.is_empty()
+    }
+}
+
+/// A table that differs on one member.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct Difference {
+    /// The member.
+    pub node: NodeId,
+    /// The name of the table.
+    pub table: String,
+    /// Whether its definition or its existence differs, and not only its rows.
+    pub is_in_schema: bool,
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let part = if self.is_in_schema { "schema" } else { "rows" };
+        write!(f, "{} differs in the {part} of the table {}", self.node, self.table)
+    }
+}

@@ -1,0 +1,166 @@
+//! A mistake of the application costs one command, and a corrupt file or a large backup costs none.
+
+use std::{
+    fs,
+    io::{self, Read as _},
+    path::Path,
+    sync::Arc,
+    task::Poll,
+};
+
+use kontiki::{
+    Context, Disk as _, DiskFile, ExecuteError, Raft,
+    db::{Persistent, Protocol, Transactional},
+    testing::Cluster,
+    with_causes,
+};
+use kontiki_disk::sim::SimDisk;
+use kontiki_redb::{
+    Abort, Options, Redb,
+    redb::{
+        ReadTransaction, ReadableTable as _, ReadableTableMetadata as _, TableDefinition,
+        WriteTransaction,
+    },
+};
+
+const TEXTS: TableDefinition<'_, u64, &str> = TableDefinition::new("texts");
+const RETYPED: TableDefinition<'_, u64, u64> = TableDefinition::new("texts");
+
+/// Appends texts. A query returns the first one.
+struct Texts;
+
+type Machine = Persistent<Texts, Redb>;
+
+impl Protocol for Texts {
+    type Command = String;
+    type Response = u64;
+    type Query = ();
+    type Answer = String;
+}
+
+impl Transactional<Redb> for Texts {
+    fn migrate(tx: &WriteTransaction, _: u32) -> Result<(), Abort> {
+        Ok(tx.open_table(TEXTS).map(drop)?)
+    }
+
+    fn apply(tx: &WriteTransaction, text: String, _: &Context) -> Result<u64, Abort<u64>> {
+        text.as_bytes().read_exact(&mut [0; 2])?;
+        if text == "clear" {
+            for table in tx.list_tables()?.collect::<Vec<_>>() {
+                tx.delete_table(table)?;
+            }
+        }
+        let mut texts = tx.open_table(TEXTS)?;
+        texts.insert(texts.len()?, &*text)?;
+        Ok(texts.len()?)
+    }
+
+    fn query(db: &ReadTransaction, (): &(), _: u32) -> Result<Poll<String>, Abort> {
+        Ok(db
+            .open_table(TEXTS)?
+            .first()?
+            .map_or(Poll::Pending, |(_, text)| Poll::Ready(text.value().into())))
+    }
+}
+
+async fn cluster(size: u64, dir: &Path, options: Options) -> Cluster<Machine> {
+    let dir = dir.to_owned();
+    let open = move |id: u64| Redb::open_with(dir.join(id.to_string()), &[&TEXTS], options.clone());
+    Cluster::configured(
+        size,
+        move |id| Persistent::new(Texts, open(id).unwrap()).unwrap(),
+        |builder| builder,
+    )
+    .await
+}
+
+async fn assert_aborts(command: &str, expected: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = cluster(1, dir.path(), Options::default()).await;
+    let result = cluster.node(1).execute(command.into()).await;
+    assert!(
+        matches!(&result, Err(ExecuteError::Aborted(why)) if why.contains(expected)),
+        "{result:?}"
+    );
+    assert_eq!(cluster.node(1).execute("next".into()).await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn short_input_aborts_its_command() {
+    assert_aborts("x", "fill whole buffer").await;
+}
+
+#[tokio::test]
+async fn a_command_cannot_delete_the_sessions() {
+    assert_aborts("clear", "belongs to the library").await;
+}
+
+#[tokio::test]
+async fn wrong_types_are_reported_at_the_start_and_at_a_migration() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = cluster(1, dir.path(), Options::default()).await;
+    cluster.node(1).execute("text".into()).await.unwrap();
+    cluster.stop(1).await;
+    let error = Redb::open(dir.path().join("1"), &[&RETYPED]).unwrap_err().to_string();
+    assert!(error.contains("registered as map<u64, u64>"), "{error}");
+
+    let path = dir.path().join("new");
+    let open = move || Persistent::new(Texts, Redb::open(&path, &[&RETYPED]).unwrap()).unwrap();
+    let raft: Raft<Machine> = Cluster::new(1, open).await.node(1);
+    assert!(with_causes(&raft.stopped().await).contains("registered as map<u64, u64>"));
+}
+
+#[tokio::test]
+async fn a_changed_byte_reaches_no_backup_and_is_repaired() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = cluster(3, dir.path(), Options::default()).await;
+    cluster.node(3).execute("balsa".into()).await.unwrap();
+    cluster.stop(3).await;
+    let mut bytes = fs::read(dir.path().join("3")).unwrap();
+    while let Some(at) = bytes.windows(5).position(|found| found == b"balsa") {
+        bytes[at] = b's';
+    }
+    fs::write(dir.path().join("3"), bytes).unwrap();
+    cluster.restart(3).await;
+    let raft = cluster.node(3);
+    raft.query(()).await.unwrap();
+    // A build with redb's debug assertions may already have found it, and repaired the file.
+    match raft.backup(Vec::new()).await {
+        Ok((backup, _)) => assert!(!backup.windows(5).any(|found| found == b"salsa")),
+        Err(error) => assert!(with_causes(&error).contains("corrupt"), "{error:?}"),
+    }
+    while raft.query(()).await.unwrap() != "balsa" {}
+}
+
+struct Appender(Arc<dyn DiskFile>);
+
+impl io::Write for Appender {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // Like a real file, it takes the last free block before it fails.
+        let bytes = &bytes[..bytes.len().min(4_096)];
+        self.0.write_at(self.0.len()?, bytes).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_backup_fails_before_it_fills_the_disk() {
+    let disk = Arc::new(SimDisk::new());
+    let mut options = Options::default();
+    options.disk = Some(Arc::clone(&disk) as _);
+    let cluster = cluster(1, Path::new("/data"), options).await;
+    let raft = cluster.node(1);
+    for _ in 0..12 {
+        raft.execute("x".repeat(500_000)).await.unwrap();
+    }
+    let space = disk.space(Path::new("/data")).unwrap();
+    disk.set_capacity(space.capacity - space.free + (5 << 20));
+    let file = Appender(disk.create(Path::new("/data/backup")).unwrap());
+    let error = raft.backup(file).await.map(drop).unwrap_err();
+    assert_eq!(raft.execute("next".into()).await.unwrap(), 13);
+    assert!(with_causes(&error).contains("would fill the database's disk"), "{error:?}");
+    raft.backup(Vec::new()).await.unwrap();
+}

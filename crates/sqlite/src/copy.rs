@@ -1,0 +1,98 @@
+//! Exports and imports pass through a temporary copy of the database, which is verified.
+
+use std::{fs::File, io};
+
+use kontiki::db::{RowChanges, space_to_keep};
+use rusqlite::{
+    Connection, OpenFlags,
+    backup::{Backup, StepResult},
+};
+use tempfile::NamedTempFile;
+
+use crate::{
+    View, erase::Pages, errors::to_io, file::DatabaseFile, verify::verify, writer::store_rows,
+};
+
+/// An export checks the free space after this many pages.
+const STEP_PAGES: i32 = 64;
+
+pub(crate) struct TemporaryCopy {
+    connection: Connection,
+    file: NamedTempFile,
+}
+
+impl TemporaryCopy {
+    /// It needs neither a journal nor durability.
+    fn open(database: &DatabaseFile, file: NamedTempFile) -> io::Result<Self> {
+        let connection = database.connect_to(file.path(), OpenFlags::empty()).map_err(to_io)?;
+        connection
+            .execute_batch("PRAGMA synchronous = off; PRAGMA journal_mode = off")
+            .map_err(to_io)?;
+        Ok(Self { connection, file })
+    }
+
+    /// Stores and verifies an export, and applies `changes` to it.
+    pub(crate) fn receive(
+        database: &DatabaseFile,
+        from: &mut dyn io::Read,
+        changes: RowChanges,
+    ) -> io::Result<Self> {
+        let mut file = database.new_copy()?;
+        io::copy(from, &mut file)?;
+        let copy = Self::open(database, file)?;
+        verify(&copy.connection)?;
+        store_rows(&copy.connection, changes).map_err(to_io)?;
+        Ok(copy)
+    }
+
+    pub(crate) fn connection(&self) -> &Connection {
+        &self.connection
+    }
+
+    pub(crate) fn close(self) -> io::Result<NamedTempFile> {
+        self.connection.close().map_err(|(_, error)| to_io(error))?;
+        Ok(self.file)
+    }
+}
+
+/// The export is a database file. `VACUUM INTO` would be smaller, but may renumber rowids.
+pub(crate) fn export(view: View, to: &mut dyn io::Write) -> io::Result<()> {
+    let database = view.file();
+    let free_min = database.space().map_or(0, space_to_keep);
+    let mut copy = TemporaryCopy::open(database, database.new_copy()?)?;
+    copy_pages(&view, &mut copy.connection, || {
+        if database.space().is_some_and(|space| space.free < free_min) {
+            let message = "a copy of the database would fill its disk; free space";
+            return Err(io::Error::new(io::ErrorKind::StorageFull, message));
+        }
+        Ok(())
+    })?;
+    drop(view); // the write-ahead log can shrink again
+    let pages = verify(&copy.connection)?.then(|| Pages::list(&copy.connection)).transpose()?;
+    let closed = copy.close()?;
+    let mut file = File::open(closed.path())?;
+    match pages {
+        Some(pages) => pages.copy_erased(file, to),
+        None => io::copy(&mut file, to).map(drop),
+    }
+}
+
+/// Replaces the contents of `to` in one transaction, unless `check` fails on the way.
+pub(crate) fn copy_pages(
+    from: &Connection,
+    to: &mut Connection,
+    check: impl Fn() -> io::Result<()>,
+) -> io::Result<()> {
+    let backup = Backup::new(from, to).map_err(to_io)?;
+    loop {
+        match backup.step(STEP_PAGES).map_err(to_io)? {
+            StepResult::Done => return Ok(()),
+            StepResult::More => check()?,
+            _ => {
+                return Err(io::Error::other(
+                    "the database is locked; check that no other process uses it",
+                ));
+            }
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Checks the foreign keys after a change of the schema, and suspends them to rebuild a table.
+
+use rusqlite::{Connection, OptionalExtension as _, config::DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY};
+
+use crate::{Abort, ROWS, errors::rejection, guard::LIBRARY_TABLE, tokens::tokens};
+
+/// The tables whose definition contains the words of a deferred key, possibly in strings.
+const MAYBE_DEFERRED: &str = "SELECT name, sql FROM sqlite_schema
+    WHERE type = 'table' AND sql LIKE '%deferrable%initially%deferred%' ORDER BY name";
+
+/// Each table, a table that it references, and whether a deletion there changes it.
+const FOREIGN_KEYS: &str =
+    "SELECT child.name, key.\"table\", on_delete NOT IN ('NO ACTION', 'RESTRICT')
+    FROM sqlite_schema AS child, pragma_foreign_key_list(child.name) AS key
+    WHERE child.type = 'table' ORDER BY 1, 2";
+
+const VIOLATION: &str =
+    "SELECT \"table\", parent FROM pragma_foreign_key_check ORDER BY 1, 2 LIMIT 1";
+
+/// Runs `work` with foreign keys turned off, and then checks all of them. This is SQLite's
+/// [procedure](https://www.sqlite.org/lang_altertable.html#otheralter) for rebuilding a table: dropping
+/// the old table does not cascade. No other statement of `work` cascades either.
+///
+/// ```
+/// use kontiki_sqlite::{Abort, rusqlite::Connection, without_foreign_keys};
+///
+/// fn require_names(tx: &Connection) -> Result<(), Abort> {
+///     without_foreign_keys(tx, |tx| {
+///         Ok(tx.execute_batch(
+///             "CREATE TABLE new_users (id INTEGER PRIMARY KEY, name TEXT NOT NULL);
+///              INSERT INTO new_users SELECT id, name FROM users;
+///              DROP TABLE users;
+///              ALTER TABLE new_users RENAME TO users",
+///         )?)
+///     })
+/// }
+/// ```
+///
+/// # Errors
+///
+/// Returns the error of `work`, or fails if a row refers to one that does not exist. Return that error
+/// from the migration, so that it is rolled back.
+#[doc(alias("rebuild", "foreign_keys_off"))]
+pub fn without_foreign_keys<T, R>(
+    tx: &Connection,
+    work: impl FnOnce(&Connection) -> Result<T, Abort<R>>,
+) -> Result<T, Abort<R>> {
+    // Unlike the pragma, this setting can change within a transaction.
+    let _restore = Restore { tx, was_enabled: tx.db_config(SQLITE_DBCONFIG_ENABLE_FKEY)? };
+    tx.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
+    let result = work(tx)?;
+    match tx.query_row(VIOLATION, [], |row| <(String, String)>::try_from(row)).optional()? {
+        Some((child, parent)) => Err(Abort::Invalid(format!(
+            "FOREIGN KEY constraint failed: a row of {child} refers to a missing row of {parent}"
+        ))),
+        None => Ok(result),
+    }
+}
+
+/// Also restores the setting after a panic, which a node survives while it tries a migration.
+struct Restore<'a> {
+    tx: &'a Connection,
+    was_enabled: bool,
+}
+
+impl Drop for Restore<'_> {
+    fn drop(&mut self) {
+        // It only fails for an unknown option.
+        drop(self.tx.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, self.was_enabled));
+    }
+}
+
+/// A foreign key through which a deletion in `parent` changes `child`.
+pub(crate) struct Cascade {
+    pub(crate) child: String,
+    pub(crate) parent: String,
+}
+
+/// Rejects the foreign keys that cannot be replicated, and returns those that cascade. The first rules
+/// take any text with the right words for a deferred key.
+pub(crate) fn check_definitions(tx: &Connection, is_exact: bool) -> rusqlite::Result<Vec<Cascade>> {
+    for table in tx.prepare(MAYBE_DEFERRED)?.query_map([], |row| row.try_into())? {
+        let (table, sql): (String, String) = table?;
+        if !is_exact || has_deferred_key(&sql) {
+            return Err(rejection(&format!(
+                "the table {table} has a deferred foreign key, which cannot be checked for each \
+                 command; remove INITIALLY DEFERRED"
+            )));
+        }
+    }
+    let mut cascades = Vec::new();
+    for key in tx.prepare(FOREIGN_KEYS)?.query_map([], |row| row.try_into())? {
+        let (child, parent, is_cascading): (String, String, bool) = key?;
+        if parent.eq_ignore_ascii_case(ROWS) {
+            return Err(rejection(LIBRARY_TABLE));
+        }
+        cascades.extend(is_cascading.then_some(Cascade { child, parent }));
+    }
+    Ok(cascades)
+}
+
+fn has_deferred_key(sql: &str) -> bool {
+    let sql = sql.to_ascii_lowercase();
+    tokens(&sql)
+        .windows(4)
+        .any(|words| words[0] != "not" && words[1..] == ["deferrable", "initially", "deferred"])
+}

@@ -1,0 +1,169 @@
+//! The connection that applies commands, and those that depend on it.
+
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+};
+
+use kontiki::db::{RowChanges, Rows, SyncFn};
+use rusqlite::{Connection, OpenFlags, config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE};
+
+use crate::{
+    ROWS, View,
+    copy::copy_pages,
+    errors::to_io,
+    file::DatabaseFile,
+    guard::Guard,
+    views::Pool,
+    wal::{self, Wal},
+};
+
+// A cached statement is not authorized again. The comments keep applications from reusing these.
+const BEGIN: &str = "BEGIN IMMEDIATE /* kontiki */";
+const COMMIT: &str = "COMMIT /* kontiki */";
+const PUT_ROW: &str = "INSERT OR REPLACE INTO _kontiki VALUES (?1, ?2) /* kontiki */";
+const DELETE_ROW: &str = "DELETE FROM _kontiki WHERE key = ?1 /* kontiki */";
+
+/// Commits are not synced, except for the write-ahead log's header. The `wal` module does the rest.
+const SETTINGS: &str = "
+    PRAGMA synchronous = normal;
+    PRAGMA wal_autocheckpoint = 0;
+    PRAGMA journal_size_limit = 33554432;
+    PRAGMA foreign_keys = on;
+    CREATE TABLE IF NOT EXISTS _kontiki (key BLOB PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;";
+
+pub(crate) struct Writer {
+    connection: Connection,
+    guard: Guard,
+    file: Arc<DatabaseFile>,
+    views: Arc<Pool>,
+    /// Empty while the file belongs to another program, and must stay unchanged.
+    wal: Arc<OnceLock<Wal>>,
+}
+
+impl Writer {
+    pub(crate) fn open(file: &Arc<DatabaseFile>) -> io::Result<Self> {
+        let had_wal = file.sibling("-wal").exists();
+        let mut connection = file.connect(OpenFlags::SQLITE_OPEN_CREATE).map_err(to_io)?;
+        connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, had_wal).map_err(to_io)?;
+        let guard = Guard::install(&mut connection).map_err(to_io)?;
+        let views = Arc::new(Pool::new(Arc::clone(file)));
+        let writer = Self { connection, guard, file: Arc::clone(file), views, wal: Arc::default() };
+        if !writer.has_data()? || writer.trusted(|db| db.table_exists(Some("main"), ROWS))? {
+            writer.claim()?;
+        }
+        Ok(writer)
+    }
+
+    /// Prepares the file for replication, unless that was done before.
+    fn claim(&self) -> io::Result<&Wal> {
+        if let Some(wal) = self.wal.get() {
+            return Ok(wal);
+        }
+        let mode: String = self
+            .trusted(|db| db.query_one("PRAGMA main.journal_mode = wal", [], |row| row.get(0)))?;
+        if mode != "wal" {
+            return Err(io::Error::other("its file system does not support a write-ahead log"));
+        }
+        self.trusted(|db| {
+            db.execute_batch(SETTINGS)?;
+            db.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false)?;
+            db.busy_timeout(wal::LOCK_TIMEOUT)
+        })?;
+        let wal = Wal::open(&self.file.path)?;
+        Ok(self.wal.get_or_init(|| wal))
+    }
+
+    pub(crate) fn guard(&self) -> &Guard {
+        &self.guard
+    }
+
+    pub(crate) fn set_rules(&self, rules: kontiki::db::Rules) {
+        self.guard.set_rules(&self.connection, rules);
+    }
+
+    /// Runs statements of the library.
+    pub(crate) fn trusted<T>(
+        &self,
+        run: impl FnOnce(&Connection) -> rusqlite::Result<T>,
+    ) -> io::Result<T> {
+        self.guard.trusted(|| run(&self.connection)).map_err(to_io)
+    }
+
+    fn execute(&self, sql: &str) -> io::Result<()> {
+        self.trusted(|db| db.prepare_cached(sql)?.execute([])).map(drop)
+    }
+
+    pub(crate) fn write(
+        &self,
+        work: impl FnOnce(&Connection) -> io::Result<Option<RowChanges>>,
+    ) -> io::Result<()> {
+        let wal = self.claim()?;
+        self.guard.reset();
+        self.execute(BEGIN)?;
+        let result = work(&self.connection).and_then(|changes| {
+            let Some(changes) = changes else { return Ok(()) };
+            self.trusted(|db| store_rows(db, changes))?;
+            self.execute(COMMIT)?;
+            self.guard.trusted(|| wal.after_commit(&self.connection));
+            Ok(())
+        });
+        // SQLite itself rolls back after some errors.
+        if self.connection.is_autocommit() {
+            return result;
+        }
+        let rolled_back = self.execute("ROLLBACK /* kontiki */");
+        result.and(rolled_back)
+    }
+
+    pub(crate) fn rows(&self) -> io::Result<Rows> {
+        if self.wal.get().is_none() {
+            return Ok(Rows::new());
+        }
+        self.trusted(|db| {
+            db.prepare("SELECT key, value FROM _kontiki")?
+                .query_map([], |row| row.try_into())?
+                .collect()
+        })
+    }
+
+    pub(crate) fn has_data(&self) -> io::Result<bool> {
+        self.trusted(|db| {
+            db.prepare("SELECT 1 FROM sqlite_schema WHERE tbl_name != ?")?.exists([ROWS])
+        })
+    }
+
+    pub(crate) fn syncer(&self) -> SyncFn {
+        let wal = Arc::clone(&self.wal);
+        let file = Arc::clone(&self.file);
+        Box::new(move || wal.get().map_or(Ok(()), |wal| wal.sync(file.space())))
+    }
+
+    pub(crate) fn view(&self) -> io::Result<View> {
+        self.views.view().map_err(to_io)
+    }
+
+    /// Replaces the contents in one transaction. Returns `false` if the page sizes differ, which a
+    /// write-ahead log does not allow.
+    pub(crate) fn overwrite(&mut self, from: &Connection) -> io::Result<bool> {
+        let page_size =
+            |db: &Connection| db.query_one("PRAGMA page_size", [], |row| row.get::<_, u32>(0));
+        self.claim()?;
+        if self.trusted(page_size)? != page_size(from).map_err(to_io)? {
+            return Ok(false);
+        }
+        copy_pages(from, &mut self.connection, || Ok(())).map(|()| true)
+    }
+}
+
+pub(crate) fn store_rows(connection: &Connection, changes: RowChanges) -> rusqlite::Result<()> {
+    let mut put = connection.prepare_cached(PUT_ROW)?;
+    let mut delete = connection.prepare_cached(DELETE_ROW)?;
+    for (key, value) in changes {
+        match value {
+            Some(value) => put.execute((key, value))?,
+            None => delete.execute([key])?,
+        };
+    }
+    Ok(())
+}

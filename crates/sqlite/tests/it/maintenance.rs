@@ -1,0 +1,128 @@
+//! Reports of failed migrations and of copies that differ, and their repair.
+
+use std::{path::Path, time::Duration};
+
+use kontiki::{
+    db::{Constraint, MaintenanceError, Rules},
+    testing::{Cluster, Release},
+};
+use kontiki_sqlite::rusqlite::Connection;
+
+use crate::{
+    app::{Machine, cluster, count, dump, insert, open, release, soon, until},
+    remote::client,
+};
+
+fn shell(dir: &Path, id: u64, sql: &str) {
+    Connection::open(dir.join(format!("{id}.db"))).unwrap().execute_batch(sql).unwrap();
+}
+
+async fn until_reported(cluster: &Cluster<Machine>, expected: &[&str]) {
+    for id in cluster.running() {
+        let reported = || cluster.node(id).database_status().differences.into_iter();
+        until(async || reported().map(|found| found.to_string()).eq(expected.iter().copied()))
+            .await;
+    }
+}
+
+#[tokio::test]
+async fn a_leader_that_was_edited_is_named_and_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = cluster(dir.path(), 2).await;
+    let id = cluster.leader().await;
+    let raft = cluster.node(id);
+    raft.execute(insert("a")).await.unwrap();
+    let before = dump(&raft).await;
+    assert!(raft.compare_databases().await.unwrap().is_equal());
+
+    shell(dir.path(), id, "UPDATE items SET name = 'b'; ANALYZE");
+    assert!(!raft.compare_databases().await.unwrap().is_equal());
+    until_reported(&cluster, &[&format!("n{id} differs in the rows of the table items")]).await;
+    assert_eq!(raft.query(count()).await.unwrap(), 1, "a difference is only reported");
+
+    soon(raft.replace_database()).await.unwrap();
+    assert_eq!(dump(&raft).await, before);
+    until_reported(&cluster, &[]).await;
+
+    for other in (1..=3).filter(|other| *other != id) {
+        cluster.stop(other).await;
+    }
+    assert!(matches!(raft.replace_database().await, Err(MaintenanceError::NoSource)));
+}
+
+#[tokio::test]
+async fn copies_are_compared_after_a_migration_and_periodically() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = cluster(dir.path(), 1).await;
+    cluster.node(2).execute(insert("a")).await.unwrap();
+    shell(dir.path(), 2, "CREATE TABLE extra (a); DELETE FROM items");
+    for id in 1..=3 {
+        cluster.restart_as(id, &release(dir.path(), 2)).await.unwrap();
+    }
+    let schema = "n2 differs in the schema of the table extra";
+    until_reported(&cluster, &[schema]).await;
+
+    let files = dir.path().to_owned();
+    let eager = move |id| open::<2>(&files, id).compare_every(Some(Duration::from_secs(1)));
+    cluster.restart_as(1, &Release::configured(eager, |builder| builder)).await.unwrap();
+    until_reported(&cluster, &[schema, "n2 differs in the rows of the table items"]).await;
+}
+
+#[tokio::test]
+async fn a_failed_migration_is_reported_and_keeps_the_library_able_to_roll_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = dir.path().to_owned();
+    let held = move |id| open::<2>(&files, id).hold_rules(Rules::FIRST);
+    let mut cluster = Cluster::configured(3, held, |builder| builder).await;
+    cluster.node(1).execute(insert("poison")).await.unwrap();
+    for id in 1..=3 {
+        cluster.restart_as(id, &release(dir.path(), 2)).await.unwrap();
+    }
+    let status = || cluster.node(1).database_status();
+    until(async || {
+        status().migration_failure.is_some_and(|failure| failure.reason.contains("CHECK"))
+    })
+    .await;
+    cluster.node(1).execute(insert("a")).await.unwrap();
+    assert_eq!((status().version, status().rules), (1, Rules::FIRST));
+
+    cluster.node(1).execute("DELETE FROM items".into()).await.unwrap();
+    until(async || status().version == 2).await;
+    assert_eq!((status().migration_failure, status().rules), (None, Rules::LATEST));
+}
+
+#[tokio::test]
+async fn an_inconsistent_full_text_index_is_not_corruption() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = cluster(dir.path(), 2).await;
+    let raft = cluster.node(1);
+    let sql = "CREATE VIRTUAL TABLE f USING fts5(name, content=items)
+         | INSERT INTO f (rowid, name) VALUES (1, 'a b'), (2, 'b c')
+         | INSERT INTO f (f, rowid, name) VALUES ('delete', 1, 'c')";
+    raft.execute(sql.into()).await.unwrap();
+    raft.execute("INSERT INTO f (f, rank) VALUES ('integrity-check', 1)".into()).await.unwrap_err();
+    assert!(raft.compare_databases().await.unwrap().is_equal());
+    raft.backup(Vec::new()).await.unwrap();
+    assert_eq!(raft.database_status().corruption, None);
+}
+
+#[tokio::test]
+async fn callers_learn_the_kind_of_a_violated_constraint() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = cluster(dir.path(), 2).await;
+    let raft = cluster.node(1);
+    raft.execute("CREATE TABLE t (a PRIMARY KEY NOT NULL CHECK (a), b REFERENCES items)".into())
+        .await
+        .unwrap();
+    for (rows, kind) in [
+        ("(1, NULL), (1, NULL)", Some(Constraint::Unique)),
+        ("(NULL, NULL)", Some(Constraint::NotNull)),
+        ("(0, NULL)", Some(Constraint::Check)),
+        ("(1, 1)", Some(Constraint::ForeignKey)),
+        ("(1)", None),
+    ] {
+        let sql = format!("INSERT INTO t VALUES {rows}");
+        assert_eq!(raft.execute(sql.clone()).await.unwrap_err().constraint(), kind);
+        assert_eq!(client([raft.clone()]).execute(sql).await.unwrap_err().constraint(), kind);
+    }
+}

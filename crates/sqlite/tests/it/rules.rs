@@ -1,0 +1,65 @@
+//! The entries of Kontiki 0.1.3 replay with their original results, up to the switch of the rules.
+
+use std::io;
+
+use kontiki::{Batch, Bytes, Command, EntryId, StateMachine as _, db::DatabaseError};
+
+use crate::{
+    adapter::apply,
+    app::{Machine, count, insert, open},
+};
+
+const RAISE_TO_2: &[u8] = b"\xc1\x03\x02\0\0\0";
+const SWITCH: &[u8] = b"\xc1\x01\0\0\0\0\xdb\xff\xff\xff\xff\x01\0\0\0\x02\0\0\0\0\0\0\0\0\0\0\0";
+
+fn apply_raw(machine: &mut Machine, entry: &'static [u8]) -> io::Result<()> {
+    let id = EntryId::new(100, 1);
+    let commands = [Command { id, data: &Bytes::from_static(entry) }];
+    machine.apply_batch(Batch { commands: &commands, upto: id }, &mut drop)
+}
+
+#[test]
+fn commands_keep_their_results_until_the_switch_and_the_new_ones_after_a_restart() {
+    let rebuild = "CREATE TABLE t (id INTEGER PRIMARY KEY, up REFERENCES t ON DELETE CASCADE)
+         | INSERT INTO t VALUES (1, NULL), (2, 1) | CREATE TABLE u (id INTEGER PRIMARY KEY, up REFERENCES t ON DELETE CASCADE)
+         | INSERT INTO u SELECT * FROM t | DROP TABLE t | ALTER TABLE u RENAME TO t | SELECT count(*) FROM t";
+    let default =
+        "CREATE TABLE a (i REFERENCES items DEFERRABLE INITIALLY IMMEDIATE DEFAULT 'deferred')";
+    let cases = [
+        ("rust last rowid", "Some(1)", "Some(0)"),
+        (rebuild, "Some(1)", "aborted"),
+        (default, "aborted", "None"),
+    ];
+    for (sql, before, after) in cases {
+        let dir = tempfile::tempdir().unwrap();
+        apply_raw(&mut open(dir.path(), 2), SWITCH).unwrap();
+        for (id, expected) in [(1, before), (2, after)] {
+            let responses = apply(&mut open(dir.path(), id), &[&insert("a"), sql]).unwrap();
+            assert!(responses[1].starts_with(expected), "{sql}: {responses:?}");
+        }
+    }
+}
+
+#[test]
+fn the_switch_removes_temporary_triggers() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut machine = open(dir.path(), 1);
+    let trigger = "CREATE TRIGGER temp.x AFTER INSERT ON items BEGIN DELETE FROM items; END";
+    assert_eq!(apply(&mut machine, &[trigger, &insert("a"), &count()]).unwrap()[2], "Some(0)");
+    apply_raw(&mut machine, SWITCH).unwrap();
+    assert_eq!(apply(&mut machine, &["nonsense", &insert("a"), &count()]).unwrap()[2], "Some(1)");
+}
+
+#[test]
+fn a_migration_that_was_logged_without_a_trial_has_no_result_until_it_succeeds() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut machine = open(dir.path(), 1);
+    apply(&mut machine, &[&insert("poison")]).unwrap();
+    let error = DatabaseError::from(apply_raw(&mut machine, RAISE_TO_2).unwrap_err());
+    assert!(matches!(error, DatabaseError::Migration { version: 2, .. }), "{error}");
+    drop(machine);
+    let mut machine = open(dir.path(), 1);
+    assert_eq!(apply(&mut machine, &["DELETE FROM items RETURNING id"]).unwrap(), ["Some(1)"]);
+    apply_raw(&mut machine, RAISE_TO_2).unwrap();
+    assert_eq!(machine.cluster_version(), 2);
+}

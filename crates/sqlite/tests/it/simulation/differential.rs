@@ -1,0 +1,241 @@
+//! Runs generated schemas, statements and migrations on a cluster and on plain SQLite.
+
+use std::path::Path;
+
+use kontiki::{
+    db::{Database as _, Rules},
+    remote::ClientError,
+};
+use kontiki_sim::{Dice, Draws, Stream};
+use kontiki_sqlite::{
+    Sqlite,
+    rusqlite::{Connection, Error, Result},
+};
+
+use super::{
+    node::{Release, WITHOUT_KEYS},
+    seeds, simulate,
+    world::World,
+};
+use crate::app::first;
+
+const TABLES: u64 = 3;
+
+/// Plain SQLite accepts these, but nodes would differ.
+const FORBIDDEN: [(&str, &str); 4] = [
+    ("UPDATE t0 SET a = random() | SELECT random()", "not deterministic"),
+    ("CREATE TRIGGER temp.x AFTER INSERT ON t0 BEGIN DELETE FROM t1; END", "temporary"),
+    ("DELETE FROM words | rust short input", "fill whole buffer"),
+    ("PRAGMA foreign_keys = off", "without_foreign_keys"),
+];
+
+#[derive(Debug, Default)]
+struct Counts {
+    accepted: u64,
+    aborted: u64,
+    migrated: u64,
+    refused: u64,
+    snapshots: u64,
+}
+
+#[test]
+fn a_cluster_has_the_rows_of_plain_sqlite_or_aborts() {
+    let mut counts = Counts::default();
+    for seed in seeds(8) {
+        simulate(seed, async |seed| run(seed, &mut counts).await);
+    }
+    let Counts { accepted, aborted, migrated, refused, snapshots } = counts;
+    println!("{counts:?}");
+    assert!(![accepted, aborted, migrated, refused, snapshots].contains(&0), "{counts:?}");
+}
+
+async fn run(seed: u64, counts: &mut Counts) {
+    let mut rng = Draws::new(Dice::new(seed), Stream::Client, 0);
+    let mut schema: Vec<_> = (0..TABLES).map(|table| create(&mut rng, table, "t")).collect();
+    schema.push("CREATE VIRTUAL TABLE words USING fts5(text)".to_owned());
+    let mut release = Release { migrations: vec![schema.join(";")], rules: Rules::LATEST };
+    let mut world = World::new(seed, 3, &release);
+    let path = world.path(1).parent().unwrap().with_file_name("plain");
+    let plain = Connection::open(&path).unwrap();
+    plain.execute_batch(&release.migrations[0]).unwrap();
+    world.heal();
+    let client = world.client();
+    for _ in 0..3 {
+        let absent = world.any_node();
+        for step in 0..30 {
+            match step {
+                5 => world.stop(absent),
+                25 => world.heal(),
+                _ => {}
+            }
+            if rng.percent(5) {
+                let (sql, reason) = *rng.pick(&FORBIDDEN);
+                let result = world.run(sql, client.execute(sql.into())).await;
+                assert!(
+                    matches!(&result, Err(ClientError::Aborted(why)) if why.contains(reason)),
+                    "{sql}: {result:?}"
+                );
+            }
+            let statements: Vec<_> = (0..=rng.below(2)).map(|_| statement(&mut rng)).collect();
+            let sql = statements.join(" | ");
+            let found = world.run(&sql, client.execute(sql.clone())).await;
+            let expected = transaction(&plain, || {
+                statements.iter().try_fold(None, |_, sql| first(&plain, sql))
+            });
+            *(if found.is_ok() { &mut counts.accepted } else { &mut counts.aborted }) += 1;
+            assert_eq!(
+                found,
+                expected.map_err(|error| ClientError::Aborted(error.to_string())),
+                "{sql}"
+            );
+        }
+        if rng.percent(50) {
+            world.converge().await;
+            world.run("a replacement", world.raft(absent).replace_database()).await.unwrap();
+        }
+        release.migrations.push(migration(&mut rng));
+        if migrate(&mut world, &plain, &release).await {
+            counts.migrated += 1;
+        } else {
+            counts.refused += 1;
+            release.migrations.pop();
+            deploy(&mut world, &release);
+        }
+        assert_eq!(world.converge().await, dump(&path));
+    }
+    counts.snapshots += world.snapshots;
+}
+
+fn dump(path: &Path) -> Vec<String> {
+    Sqlite::dump(&Sqlite::open(path).unwrap().view().unwrap()).unwrap()
+}
+
+fn transaction<T>(plain: &Connection, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    let tx = plain.unchecked_transaction()?;
+    let result = work()?;
+    tx.commit().map(|()| result)
+}
+
+fn deploy(world: &mut World, release: &Release) {
+    for id in 1..=world.size {
+        world.releases.insert(id, release.clone());
+        world.restart(id);
+    }
+}
+
+/// Runs the last migration of `release` on both sides. Returns whether it has succeeded.
+async fn migrate(world: &mut World, plain: &Connection, release: &Release) -> bool {
+    let sql = release.migrations.last().unwrap();
+    deploy(world, release);
+    let raft = world.raft(1);
+    let failure =
+        || raft.database_status().migration_failure.filter(|failure| failure.node.is_some());
+    let has_migrated = || raft.database_status().version as usize == release.migrations.len();
+    world.run_until(sql, |_| has_migrated() || failure().is_some()).await;
+    let has_keys = !sql.starts_with(WITHOUT_KEYS);
+    if has_keys
+        && sql.contains("DROP TABLE")
+        && failure().is_some_and(|failure| failure.reason.contains("would delete"))
+    {
+        return false;
+    }
+    let sizes = || {
+        (0..TABLES)
+            .map(|table| first(plain, &format!("SELECT count(*) + count(up) FROM t{table}")))
+            .collect::<Vec<_>>()
+    };
+    let before = sizes();
+    plain.pragma_update(None, "foreign_keys", has_keys).unwrap();
+    let expected = transaction(plain, || {
+        plain.execute_batch(sql)?;
+        let is_broken = !has_keys && plain.prepare("PRAGMA foreign_key_check")?.exists([])?;
+        if is_broken { Err(Error::InvalidQuery) } else { Ok(()) }
+    });
+    plain.pragma_update(None, "foreign_keys", true).unwrap();
+    assert_eq!(has_migrated(), expected.is_ok(), "{sql}: {:?} and {expected:?}", failure());
+    assert!(sql.contains("DELETE FROM") || sizes() == before, "rows were lost: {sql}");
+    has_migrated()
+}
+
+fn create(rng: &mut Draws, table: u64, prefix: &str) -> String {
+    let (key, suffix) = *rng.pick(&[
+        ("INTEGER PRIMARY KEY", ""),
+        ("INTEGER PRIMARY KEY AUTOINCREMENT", ""),
+        ("INT PRIMARY KEY", ""),
+        ("INTEGER PRIMARY KEY", "WITHOUT ROWID"),
+    ]);
+    let action = rng.pick(&[
+        "CASCADE",
+        "CASCADE",
+        "SET NULL",
+        "NO ACTION",
+        "RESTRICT DEFERRABLE INITIALLY IMMEDIATE",
+    ]);
+    let constraint =
+        rng.pick(&["", "", "UNIQUE", "NOT NULL", "CHECK (a != 3)", "TEXT COLLATE NOCASE"]);
+    let parent = rng.within(0..=table);
+    format!(
+        "CREATE TABLE {prefix}{table} (id {key}, up REFERENCES t{parent} ON DELETE {action}, a {constraint}, b DEFAULT 'deferred') {suffix}"
+    )
+}
+
+fn statement(rng: &mut Draws) -> String {
+    let table = format!("t{}", rng.below(TABLES));
+    let id = rng.below(8);
+    let up = format!("nullif({}, 0)", rng.below(3));
+    let value = rng.pick(&[
+        "NULL",
+        "1",
+        "2",
+        "3",
+        "2.5",
+        "'raft'",
+        "'RAFT log'",
+        "x'00ff'",
+        "printf('%.5000c', 'z')",
+    ]);
+    let conflict = rng.pick(&["ABORT", "IGNORE", "REPLACE", "FAIL", "ROLLBACK"]);
+    match rng.below(18) {
+        0..8 => {
+            format!("INSERT OR {conflict} INTO {table} (id, up, a) VALUES ({id}, {up}, {value})")
+        }
+        8 => format!(
+            "INSERT INTO {table} (id, a) VALUES ({id}, {value}) ON CONFLICT DO UPDATE SET b = b || 'x'"
+        ),
+        9 => format!("UPDATE OR {conflict} {table} SET a = {value}, up = {up} WHERE id = {id}"),
+        10 => format!("DELETE FROM {table} WHERE id = {id}"),
+        11 | 12 => format!("INSERT INTO words VALUES ({value})"),
+        13 => format!("DELETE FROM words WHERE rowid = {id}"),
+        14 => "SELECT count(*) FROM words WHERE words MATCH 'raft'".to_owned(),
+        15 => format!("SELECT sum(id) FROM {table}"),
+        16 => "ANALYZE".to_owned(),
+        _ => format!("CREATE INDEX {table}_b ON {table} (b, length(a))"),
+    }
+}
+
+fn migration(rng: &mut Draws) -> String {
+    let table = rng.below(TABLES);
+    let keys = rng.pick(&["", WITHOUT_KEYS]);
+    match rng.below(8) {
+        0 => format!("CREATE UNIQUE INDEX unique_{table} ON t{table} (up)"),
+        1 => format!("ALTER TABLE t{table} ADD COLUMN c AS (length(a))"),
+        2 => format!(
+            "CREATE TRIGGER log_{table} AFTER DELETE ON t{table} BEGIN INSERT INTO words VALUES ('deleted'); END"
+        ),
+        3 => format!("{keys} DELETE FROM t{table} WHERE id = 1"),
+        _ => {
+            let mut steps = Vec::new();
+            for table in table..=rng.within(table..=TABLES - 1) {
+                let copy =
+                    format!("INSERT INTO new{table} SELECT id, up, a, b FROM t{table} ORDER BY id");
+                steps.insert(0, format!("{}; {copy}", create(rng, table, "new")));
+                let position = if rng.percent(50) { steps.len() } else { steps.len() / 2 + 1 };
+                steps.insert(
+                    position,
+                    format!("DROP TABLE t{table}; ALTER TABLE new{table} RENAME TO t{table}"),
+                );
+            }
+            format!("{keys} {}", steps.join("; "))
+        }
+    }
+}

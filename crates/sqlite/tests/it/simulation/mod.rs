@@ -1,0 +1,27 @@
+//! Deterministic simulations of whole nodes on real SQLite files.
+//!
+//! Unlike `check_db`, they run the production handle, remote client and background task, on tokio's
+//! paused clock. `KONTIKI_SLOW_TESTS` selects 1,000 seeds, and `KONTIKI_SEED` a single one.
+
+mod differential;
+mod faults;
+mod node;
+mod world;
+
+use std::{env, ops::Range};
+
+fn seeds(quick: u64) -> Range<u64> {
+    match env::var("KONTIKI_SEED").map(|seed| seed.parse().unwrap()) {
+        Ok(seed) => seed..seed + 1,
+        Err(_) if env::var_os("KONTIKI_SLOW_TESTS").is_some() => 0..1_000,
+        Err(_) => 0..quick,
+    }
+}
+
+fn simulate<T>(seed: u64, run: impl AsyncFnOnce(u64) -> T) -> T {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+    let run =
+        std::panic::AssertUnwindSafe(|| runtime.block_on(tokio::task::unconstrained(run(seed))));
+    std::panic::catch_unwind(run).unwrap_or_else(|_| panic!("KONTIKI_SEED={seed} fails"))
+}
