@@ -107,6 +107,11 @@ impl Applying {
         self.is_awaiting_snapshot |= self.install.is_none();
     }
 
+    /// Dispatches entries again, unless the next one was purged.
+    pub(crate) fn resume(&mut self, log_start: Index) {
+        self.is_awaiting_snapshot &= self.emitted < log_start;
+    }
+
     /// Records that the state machine skips the dispatched entries, so it no longer reads the log.
     pub(crate) fn on_skipped(&mut self) {
         self.stored_upto = Index::ZERO;

@@ -49,6 +49,12 @@ impl RaftCore {
         }
     }
 
+    /// Withdraws [`request_snapshot`](Self::request_snapshot), if the log has the entries that the state
+    /// machine needs. The state must be usable, with all entries that it has received.
+    pub fn cancel_snapshot_request(&mut self) {
+        self.node.applying.resume(self.node.log.start().index);
+    }
+
     /// Like [`request_snapshot`](Self::request_snapshot), for a state machine that has failed and will
     /// not report the entries that it has already received as applied.
     pub fn replace_failed_state(&mut self) {

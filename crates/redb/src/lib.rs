@@ -65,6 +65,7 @@
 mod backend;
 mod errors;
 mod export;
+mod overlay;
 mod store;
 mod table;
 mod verify;
@@ -242,6 +243,31 @@ impl Redb {
         Ok(self.store.get_or_init(|| Arc::new(store)))
     }
 
+    /// Commits `tx` if `work` returns changes.
+    fn run(
+        &self,
+        tx: WriteTransaction,
+        work: impl FnOnce(&WriteTransaction) -> io::Result<Option<RowChanges>>,
+    ) -> io::Result<()> {
+        // redb does not let a command open, rename or delete a table that is open already.
+        let rows = (Rules::SECOND <= self.rules)
+            .then(|| tx.open_table(ROWS))
+            .transpose()
+            .map_err(to_io)?;
+        self.is_migrating.store(false, Relaxed);
+        let changes = work(&tx)?;
+        drop(rows);
+        let Some(changes) = changes else { return tx.abort().map_err(to_io) };
+        // Otherwise, the first snapshot would find a table that it cannot copy.
+        if self.is_migrating.load(Relaxed) {
+            self.catalog.check_types(&tx)?;
+        } else {
+            self.catalog.written(&tx)?;
+        }
+        store_rows(&tx, changes).map_err(to_io)?;
+        tx.commit().map_err(to_io)
+    }
+
     fn check_readable(&self) -> io::Result<()> {
         self.corruption.clone().map_or(Ok(()), |evidence| Err(corrupt(evidence)))
     }
@@ -267,23 +293,14 @@ impl Database for Redb {
     ) -> io::Result<()> {
         let mut tx = self.claim()?.database().begin_write().map_err(to_io)?;
         tx.set_durability(Durability::None).map_err(to_io)?;
-        // redb does not let a command open, rename or delete a table that is open already.
-        let rows = (Rules::SECOND <= self.rules)
-            .then(|| tx.open_table(ROWS))
-            .transpose()
-            .map_err(to_io)?;
-        self.is_migrating.store(false, Relaxed);
-        let changes = work(&tx)?;
-        drop(rows);
-        // Otherwise, the first snapshot would find a table that it cannot copy. A migration that is only
-        // tried must fail in the same way.
-        if self.is_migrating.load(Relaxed) {
-            self.catalog.check_types(&tx)?;
-        }
-        let Some(changes) = changes else { return tx.abort().map_err(to_io) };
-        self.catalog.written(&tx)?;
-        store_rows(&tx, changes).map_err(to_io)?;
-        tx.commit().map_err(to_io)
+        self.run(tx, work)
+    }
+
+    /// The commit is durable, so that it writes all of its pages.
+    fn rehearse(&self, work: impl FnOnce(&WriteTransaction) -> io::Result<()>) -> io::Result<()> {
+        self.claim()?.rehearse(&self.path, &self.options, self.space_probe(), |copy| {
+            self.run(copy.begin_write().map_err(to_io)?, |tx| work(tx).map(|()| Some(Vec::new())))
+        })
     }
 
     fn set_rules(&mut self, rules: Rules) {
@@ -407,6 +424,11 @@ impl Database for Redb {
         self.store = Arc::new(Arc::new(store).into());
         self.corruption = None;
         Ok(())
+    }
+
+    /// The snapshot and the new file.
+    fn import_bytes(&self) -> u64 {
+        self.store.get().map_or(0, |store| 2 * store.file_bytes())
     }
 
     fn dump(view: &View) -> io::Result<Vec<String>> {

@@ -10,11 +10,11 @@ use std::{
 
 use kontiki::{
     Disk,
-    db::{DatabaseError, Interrupt},
+    db::{DatabaseError, Interrupt, SpaceProbe, space_to_keep},
 };
 use redb::{Database, ReadOnlyDatabase, StorageBackend, WriteTransaction, backends::FileBackend};
 
-use crate::{Options, backend::DiskBackend, errors::to_io, verify};
+use crate::{Options, backend::DiskBackend, errors::to_io, overlay::Overlay, verify};
 
 /// A file that is open for writing.
 pub(crate) struct Store {
@@ -81,6 +81,39 @@ impl Store {
     pub(crate) fn sync(&self) -> io::Result<()> {
         let _exclusive = self.durable_commit.write().unwrap_or_else(PoisonError::into_inner);
         commit_durably(self.database().begin_write().map_err(to_io)?)
+    }
+
+    /// Runs `work` on a copy of the latest commit. redb cannot continue after a failed write, so a trial
+    /// on the database itself would stop the node if it did not fit.
+    pub(crate) fn rehearse(
+        &self,
+        path: &Path,
+        options: &Options,
+        space: SpaceProbe,
+        work: impl FnOnce(&Database) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let _exclusive = self.durable_commit.write().unwrap_or_else(PoisonError::into_inner);
+        commit_durably(self.database().begin_write().map_err(to_io)?)?;
+        let free_min = space().map_or(0, space_to_keep);
+        let check = move || match space() {
+            Some(space) if space.free < free_min => Err(io::ErrorKind::StorageFull.into()),
+            _ => Ok(()),
+        };
+        let staging = staging_path(path);
+        remove_if_present(options.disk(), &staging)?;
+        let scratch = DiskBackend(options.disk().create(&staging)?);
+        let result =
+            Overlay::new(&self.file, scratch, Box::new(check)).map_err(to_io).and_then(|overlay| {
+                let copy = redb::Builder::new()
+                    .set_cache_size(options.cache_bytes)
+                    .create_with_backend(overlay);
+                work(&copy.map_err(to_io)?)
+            });
+        result.and(options.disk().remove(&staging))
+    }
+
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.file.len().unwrap_or(0)
     }
 
     /// Verifies the last durable commit. Other commits continue meanwhile.

@@ -94,12 +94,18 @@ impl Drops {
             }
             (_, Phase::Compiling) => {}
             // A trigger of the cascade can make a virtual table compile statements for its own tables.
-            _ if self.triggered.iter().any(|table| is_shadow_of(table, table_name)) => {}
+            _ if self.may_be_shadow(table_name) => {}
             _ => {
                 self.phase = Phase::Ended;
                 self.set_fate(table_name, Fate::Used);
             }
         }
+    }
+
+    fn may_be_shadow(&self, name: &str) -> bool {
+        let owner = name.rsplit_once('_').map(|(owner, _)| owner);
+        self.triggered.iter().any(|table| Some(table.as_str()) == owner)
+            && !self.targets.iter().any(|target| target.table.eq_ignore_ascii_case(name))
     }
 
     fn set_fate(&mut self, table: &str, fate: Fate) {
@@ -130,41 +136,38 @@ impl Drops {
         self.targets.iter().any(|target| self.dropped[target.cause].eq_ignore_ascii_case(table))
     }
 
-    /// Returns a cascade that has changed surviving rows. `keys` describes the final schema.
+    /// Returns a cascade that has changed surviving rows. `keys` describes the final schema, and
+    /// `were_rowless` is the result of [`rowless_tables`] before the command.
     pub(crate) fn find_loss(
         &self,
         tx: &Connection,
         keys: &[Cascade],
+        were_rowless: &[String],
     ) -> rusqlite::Result<Option<Cascade>> {
-        let mut survivors = self.targets.iter().filter(|target| target.fate != Fate::Dropped);
-        let victim = match survivors.clone().find(|target| target.has_changed) {
-            Some(victim) => Some(victim),
-            None if may_hide_changes(tx, keys, self)? => survivors.next(),
-            None => None,
-        };
-        Ok(victim.map(|target| Cascade {
-            child: target.table.clone(),
-            parent: self.dropped[target.cause].clone(),
-        }))
-    }
-}
-
-/// SQLite reports no changes of a table without rowids. It may have lost rows unless its rebuilt parent
-/// is empty.
-fn may_hide_changes(tx: &Connection, keys: &[Cascade], drops: &Drops) -> rusqlite::Result<bool> {
-    // Only such a table has the columns of an index.
-    const LACKS_ROWIDS: &str = "SELECT 1 FROM pragma_index_info(?)";
-    for key in keys.iter().filter(|key| drops.has_cascaded_from(&key.parent)) {
-        if tx.prepare(LACKS_ROWIDS)?.exists([&key.child])?
-            && (!tx.table_exists(Some("main"), key.parent.as_str())?
-                || tx.prepare(&format!("SELECT 1 FROM {}", quoted(&key.parent)))?.exists([])?)
-        {
-            return Ok(true);
+        for target in self.targets.iter().filter(|target| target.fate != Fate::Dropped) {
+            let parent = &self.dropped[target.cause];
+            // SQLite reports no changes of a table without rowids. A new one may have been renamed.
+            let rowless = rowless_tables(tx)?;
+            let is_hidden = were_rowless.contains(&target.table)
+                || keys
+                    .iter()
+                    .any(|key| self.has_cascaded_from(&key.parent) && rowless.contains(&key.child));
+            if target.has_changed || (is_hidden && !is_rebuilt_empty(tx, parent)?) {
+                return Ok(Some(Cascade { child: target.table.clone(), parent: parent.clone() }));
+            }
         }
+        Ok(None)
     }
-    Ok(false)
 }
 
-fn is_shadow_of(table: &str, name: &str) -> bool {
-    name.strip_prefix(table).is_some_and(|suffix| suffix.starts_with('_'))
+/// Lists the `WITHOUT ROWID` tables. Only they have the columns of an index.
+pub(crate) fn rowless_tables(tx: &Connection) -> rusqlite::Result<Vec<String>> {
+    const SQL: &str = "SELECT name FROM sqlite_schema AS tables
+        WHERE type = 'table' AND EXISTS (SELECT * FROM pragma_index_info(tables.name))";
+    tx.prepare(SQL)?.query_map([], |row| row.get(0))?.collect()
+}
+
+fn is_rebuilt_empty(tx: &Connection, table: &str) -> rusqlite::Result<bool> {
+    Ok(tx.table_exists(Some("main"), table)?
+        && !tx.prepare(&format!("SELECT 1 FROM {}", quoted(table)))?.exists([])?)
 }

@@ -60,6 +60,10 @@ pub(crate) fn corruption(error: &io::Error) -> Option<&String> {
 }
 
 pub(crate) fn to_io(error: Error) -> io::Error {
+    // The application can cause this on every node, so only a verification is proof.
+    if extended_code(&error) == Some(ffi::SQLITE_CORRUPT_INDEX) {
+        return io::Error::new(io::ErrorKind::InvalidData, error);
+    }
     let kind = match error.sqlite_error_code() {
         Some(ErrorCode::DiskFull) => io::ErrorKind::StorageFull,
         Some(ErrorCode::NotADatabase | ErrorCode::DatabaseCorrupt) if !is_deterministic(&error) => {

@@ -86,7 +86,7 @@ impl DatabaseFile {
     /// be replaced in one step, so [`finish_replacement`](Self::finish_replacement) also runs at startup.
     pub(crate) fn begin_replacement(&self, copy: NamedTempFile) -> io::Result<()> {
         copy.as_file().set_permissions(fs::metadata(&self.path)?.permissions())?;
-        copy.as_file().sync_all()?;
+        RealDisk.open(copy.path())?.sync_data()?;
         copy.persist(self.sibling(REPLACEMENT))?;
         RealDisk.sync_dir(self.dir()).map_err(io::Error::other)
     }

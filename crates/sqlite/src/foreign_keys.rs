@@ -48,13 +48,29 @@ pub fn without_foreign_keys<T, R>(
     // Unlike the pragma, this setting can change within a transaction.
     let _restore = Restore { tx, was_enabled: tx.db_config(SQLITE_DBCONFIG_ENABLE_FKEY)? };
     tx.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
+    let missing_before = missing_parents(tx)?;
     let result = work(tx)?;
+    if let Some(parent) =
+        missing_parents(tx)?.iter().find(|parent| !missing_before.contains(parent))
+    {
+        return Err(Abort::Invalid(format!(
+            "a foreign key refers to the missing table {parent}; rename the copy, and not the old table"
+        )));
+    }
     match tx.query_row(VIOLATION, [], |row| <(String, String)>::try_from(row)).optional()? {
         Some((child, parent)) => Err(Abort::Invalid(format!(
             "FOREIGN KEY constraint failed: a row of {child} refers to a missing row of {parent}"
         ))),
         None => Ok(result),
     }
+}
+
+/// SQLite's own check passes such a key while its table is empty.
+fn missing_parents(tx: &Connection) -> rusqlite::Result<Vec<String>> {
+    let sql = format!(
+        "SELECT \"table\" FROM ({FOREIGN_KEYS}) WHERE lower(\"table\") NOT IN (SELECT lower(name) FROM sqlite_schema) ORDER BY 1"
+    );
+    tx.prepare(&sql)?.query_map([], |row| row.get(0))?.collect()
 }
 
 /// Also restores the setting after a panic, which a node survives while it tries a migration.

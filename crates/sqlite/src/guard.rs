@@ -1,7 +1,7 @@
 //! Rejects the SQL whose effects would differ between nodes, or depend on batch boundaries.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -17,7 +17,7 @@ use rusqlite::{
 
 use crate::{
     INTERRUPT_STEPS, ROWS,
-    drops::Drops,
+    drops::{Drops, rowless_tables},
     errors::{is_deterministic, is_misuse, rejection},
     foreign_keys::{self, Cascade},
     functions::override_functions,
@@ -53,6 +53,10 @@ pub(crate) struct Guard {
     /// Whether any table has AUTOINCREMENT. `None` until this transaction has looked.
     has_sequences: Cell<Option<bool>>,
     step: Cell<Step>,
+    /// The tables without rowids at the start of the command. `None` after a change of the schema.
+    rowless: RefCell<Option<Vec<String>>>,
+    /// Whether this transaction has changed the schema, which a rollback would undo.
+    has_changed_schema: Cell<bool>,
 }
 
 #[derive(Default)]
@@ -87,9 +91,9 @@ impl Shared {
                 TEMPORARY
             }
             AuthAction::Pragma { pragma_name, .. }
-                if pragma_name.eq_ignore_ascii_case("foreign_keys") =>
+                if pragma_name.to_ascii_lowercase().ends_with("foreign_keys") =>
             {
-                "this PRAGMA has no effect in a transaction; use `kontiki_sqlite::without_foreign_keys`"
+                "this PRAGMA is not replicated; use `kontiki_sqlite::without_foreign_keys`"
             }
             _ => return None,
         };
@@ -106,12 +110,13 @@ impl Guard {
         override_functions(connection)?;
         // Protects the internal tables of full-text indexes.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
-        connection
-            .execute_batch(&format!("CREATE TEMP TABLE {RESET_TABLE} (id INTEGER PRIMARY KEY)"))?;
+
         let guard = Self {
             shared: Arc::default(),
             has_sequences: Cell::new(None),
             step: Cell::new(Step::Command),
+            rowless: RefCell::default(),
+            has_changed_schema: Cell::new(false),
         };
         let shared = Arc::clone(&guard.shared);
         connection.authorizer(Some(move |context: AuthContext<'_>| {
@@ -159,12 +164,23 @@ impl Guard {
     pub(crate) fn reset(&self) {
         *self.shared.findings() = Findings::default();
         self.has_sequences.set(None);
+        if self.has_changed_schema.take() {
+            self.rowless.take();
+        }
     }
 
     pub(crate) fn set_rules(&self, connection: &Connection, rules: Rules) {
         self.shared.has_second_rules.store(Rules::SECOND <= rules, Relaxed);
         // A cached statement is not authorized again.
         connection.flush_prepared_statement_cache();
+        self.rowless.take(); // an import may have replaced the schema
+        // Commands can see the table in the temporary schema, so the first rules must not have it.
+        let sql = if self.has_second_rules() {
+            format!("CREATE TEMP TABLE IF NOT EXISTS {RESET_TABLE} (id INTEGER PRIMARY KEY)")
+        } else {
+            format!("DROP TABLE IF EXISTS temp.{RESET_TABLE}")
+        };
+        drop(self.trusted(|| connection.execute_batch(&sql))); // `begin` then fails
     }
 
     fn has_second_rules(&self) -> bool {
@@ -188,6 +204,9 @@ impl Guard {
             // A rollback brings them back, so the flag stays set.
             if self.shared.has_temporary_triggers.load(Relaxed) {
                 drop_temporary_triggers(tx)?;
+            }
+            if self.rowless.borrow().is_none() {
+                self.rowless.replace(Some(rowless_tables(tx)?));
             }
             if tx.last_insert_rowid() != 0 {
                 tx.prepare_cached(RESET_ROWID)?.execute([])?;
@@ -221,7 +240,10 @@ impl Guard {
         if tx.is_autocommit() {
             return Err(rejection("a failed statement has rolled back the command"));
         }
-        if findings.has_changed_tables || !findings.drops.is_empty() {
+        if findings.has_changed_tables
+            || !findings.drops.is_empty()
+            || self.step.get() == Step::Adoption
+        {
             self.has_sequences.set(None);
             self.check_foreign_keys(tx, &findings.drops)?;
         }
@@ -237,10 +259,13 @@ impl Guard {
     }
 
     fn check_foreign_keys(&self, tx: &Connection, drops: &Drops) -> rusqlite::Result<()> {
+        self.has_changed_schema.set(true);
+        let rowless = self.rowless.take().unwrap_or_default();
         // A migration that the first rules have rejected has no result yet, so it may now succeed.
-        let is_exact = self.has_second_rules() || self.step.get() == Step::Migration;
+        let is_exact = self.has_second_rules() || self.step.get() != Step::Command;
         let keys = foreign_keys::check_definitions(tx, is_exact)?;
-        let loss = if self.has_second_rules() { drops.find_loss(tx, &keys)? } else { None };
+        let loss =
+            if self.has_second_rules() { drops.find_loss(tx, &keys, &rowless)? } else { None };
         let is_left = |key: &&Cascade| {
             drops.leaves_child(key) && (!is_exact || drops.has_cascaded_from(&key.parent))
         };

@@ -140,6 +140,10 @@ impl Database for Sqlite {
         self.writer()?.write(work)
     }
 
+    fn rehearse(&self, work: impl FnOnce(&Connection) -> io::Result<()>) -> io::Result<()> {
+        self.writer()?.rehearse(work)
+    }
+
     fn set_rules(&mut self, rules: Rules) {
         if let Ok(writer) = &self.writer {
             writer.set_rules(rules);
@@ -228,6 +232,11 @@ impl Database for Sqlite {
             Err(error) if corruption(&error).is_none() => Err(error),
             Ok(false) | Err(_) => self.replace_file(copy),
         }
+    }
+
+    /// The snapshot, the temporary copy and the write-ahead log.
+    fn import_bytes(&self) -> u64 {
+        self.file.path.metadata().map_or(0, |file| 3 * file.len())
     }
 
     fn dump(view: &View) -> io::Result<Vec<String>> {

@@ -17,6 +17,15 @@ const EVIDENCE: [&str; 6] = [
     "not in PRIMARY KEY order",
 ];
 
+/// The indexes whose entries depend on an expression or a custom collation. The application can
+/// invalidate them on every node, as by changing a function.
+const COMPUTED_INDEXES: &str = "SELECT indexes.name
+    FROM sqlite_schema AS tables, pragma_index_list(tables.name) AS indexes
+    WHERE tables.type = 'table' AND 0 < tables.rootpage AND (partial OR EXISTS (
+        SELECT * FROM pragma_index_xinfo(indexes.name) AS part
+        WHERE key AND (part.cid < 0 OR upper(coll) NOT IN ('BINARY', 'NOCASE', 'RTRIM')
+            OR part.cid IN (SELECT cid FROM pragma_table_xinfo(tables.name) WHERE hidden))))";
+
 /// Fails if the file is corrupt. Returns `false` if the schema prevents the check, as when it needs a
 /// collation that is not registered.
 pub(crate) fn verify(db: &Connection) -> io::Result<bool> {
@@ -25,9 +34,19 @@ pub(crate) fn verify(db: &Connection) -> io::Result<bool> {
         Err(error) if is_deterministic(&error) => return Ok(false),
         check => check.map_err(to_io)?,
     };
+    let computed =
+        || db.prepare(COMPUTED_INDEXES)?.query_map([], |row| row.get(0))?.collect::<Result<_, _>>();
     for finding in check.query_map([], |row| row.get::<_, String>(0)).map_err(to_io)? {
         match finding {
             Ok(finding) if EVIDENCE.iter().any(|part| finding.contains(part)) => {
+                let is_explained = |name: &String| finding.ends_with(&format!(" index {name}"));
+                if !finding.starts_with("***")
+                    && computed()
+                        .map(|names: Vec<_>| names.iter().any(is_explained))
+                        .map_err(to_io)?
+                {
+                    continue;
+                }
                 let first = finding.lines().find(|line| !line.starts_with("***"));
                 return Err(corrupt(first.unwrap_or(&finding).to_owned()));
             }

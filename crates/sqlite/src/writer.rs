@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use kontiki::db::{RowChanges, Rows, SyncFn};
+use kontiki::db::{RowChanges, Rows, SyncFn, space_to_keep};
 use rusqlite::{Connection, OpenFlags, config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE};
 
 use crate::{
@@ -114,6 +114,28 @@ impl Writer {
         }
         let rolled_back = self.execute("ROLLBACK /* kontiki */");
         result.and(rolled_back)
+    }
+
+    /// The write-ahead log only needs room for the changed pages. A checkpoint needs room for the new
+    /// ones again.
+    pub(crate) fn rehearse(
+        &self,
+        work: impl FnOnce(&Connection) -> io::Result<()>,
+    ) -> io::Result<()> {
+        const BYTES: &str =
+            "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size";
+        let bytes =
+            || self.trusted(|db| db.query_one(BYTES, [], |row| row.get(0))).map(i64::unsigned_abs);
+        self.write(|tx| {
+            let before = bytes()?;
+            work(tx)?;
+            self.trusted(Connection::cache_flush)?;
+            let growth = bytes()?.saturating_sub(before);
+            if self.file.space().is_some_and(|space| space.free < growth + space_to_keep(space)) {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            Ok(None)
+        })
     }
 
     pub(crate) fn rows(&self) -> io::Result<Rows> {

@@ -53,7 +53,7 @@ impl<W: Write> Write for SpaceGuard<W> {
             if probe().is_some_and(|space| space.free < self.free_min) {
                 return Err(io::Error::new(
                     io::ErrorKind::StorageFull,
-                    "the copy would fill the database's disk; free space, or write to another disk",
+                    "the copy would fill the database's disk; free space",
                 ));
             }
             self.allowance = STEP_BYTES;

@@ -56,12 +56,11 @@ impl<E, R, F: Error + Into<E>> From<F> for Abort<E, R> {
 /// Whether `error` is an [`io::Error`] about data in memory. Its conversion would lose that.
 ///
 /// `F` may borrow, so it cannot be downcast, and only its `Debug` output shows the kind and the payload.
-/// Any output that is not listed here counts as a disk failure.
+/// Any output that is not listed here counts as a disk failure. That includes a custom message, which may
+/// be the text of a storage error.
 fn is_invalid_input<F: Error>(error: &F) -> bool {
     const KINDS: [&str; 4] = ["UnexpectedEof", "InvalidData", "InvalidInput", "WriteZero"];
-    const PAYLOADS: [&str; 8] = [
-        "\"",
-        "Error(\"",
+    const PAYLOADS: [&str; 6] = [
         "FromUtf8Error",
         "ParseFloatError",
         "ParseIntError",
@@ -122,15 +121,17 @@ mod tests {
             (&[0_u8][..]).read_exact(&mut [0; 2]).unwrap_err(),
             io::read_to_string(&[0xff_u8][..]).unwrap_err(),
             ErrorKind::InvalidInput.into(),
-            io::Error::new(ErrorKind::InvalidData, "wrong magic number"),
             io::Error::new(ErrorKind::InvalidData, "x".parse::<u8>().unwrap_err()),
-            serde_json::from_str::<u8>("x").unwrap_err().into(),
         ];
         for error in invalid {
             assert!(is_invalid_input(&error), "{error:?}");
         }
         let wrapped = io::Error::new(ErrorKind::InvalidData, io::Error::from_raw_os_error(5));
-        let unknown = [wrapped, io::Error::other("unknown"), ErrorKind::StorageFull.into()];
+        let unknown = [
+            wrapped,
+            io::Error::new(ErrorKind::InvalidData, "disk I/O error"),
+            ErrorKind::StorageFull.into(),
+        ];
         for error in (1..140).map(io::Error::from_raw_os_error).chain(unknown) {
             assert!(!is_invalid_input(&error), "{error:?}");
         }

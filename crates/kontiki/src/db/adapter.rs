@@ -55,6 +55,16 @@ pub trait Database: Send + 'static {
         work: impl FnOnce(&Self::Transaction) -> io::Result<Option<RowChanges>>,
     ) -> io::Result<()>;
 
+    /// Runs `work` in a new transaction, and discards it. This is how a migration is tried, so it should
+    /// fail if committing `work` would, as for lack of space.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `work` or of the database, which must stay usable.
+    fn rehearse(&self, work: impl FnOnce(&Self::Transaction) -> io::Result<()>) -> io::Result<()> {
+        self.write(|tx| work(tx).map(|()| None))
+    }
+
     /// Sets the rules for the next transactions. Anything that changes the result of a command must
     /// depend on them, so that old entries replay unchanged. Do not change the database here.
     fn set_rules(&mut self, rules: Rules) {
@@ -166,6 +176,11 @@ pub trait Database: Send + 'static {
     /// Fails if `from` fails or is invalid, or the disk is full. The old contents must stay usable.
     fn import(&mut self, from: &mut dyn io::Read, changes: RowChanges) -> io::Result<()>;
 
+    /// Estimates the free space needed to receive and import a snapshot of this database's size.
+    fn import_bytes(&self) -> u64 {
+        0
+    }
+
     /// Describes the schema and the application's data, without the library's rows. Databases with
     /// the same logical contents must return the same lines. Only tests call this.
     ///
@@ -205,6 +220,8 @@ pub enum Step {
     Command,
     /// The migration to one version.
     Migration,
+    /// Nothing runs, but [`Database::check`] can reject the contents of a database that is being adopted.
+    Adoption,
 }
 
 /// The cause of a database error.

@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     Comparison, Database, DatabaseStatus, Persistent, Transactional,
-    control::{Shared, has_source, record::Note},
+    control::{Shared, record::Note},
     digest::Scope,
 };
 use crate::{
@@ -27,6 +27,9 @@ pub enum MaintenanceError {
     /// No other voter is known to have a usable copy. This node's copy is unchanged.
     #[error("cannot replace the database: no other voter is serving; check `Raft::health`")]
     NoSource,
+    /// The disk has no room for a second copy. This node's copy is unchanged.
+    #[error("cannot replace the database: a second copy does not fit on the disk; free space")]
+    NoSpace,
 }
 
 impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
@@ -53,6 +56,11 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
     pub async fn compare_databases(&self) -> Result<Comparison, MaintenanceError> {
         let shared = self.shared();
         let request = Note::Compare { scope: Scope::Contents, verifies: true }.encode();
+        // Frequent calls would otherwise keep restarting the scans.
+        let earlier = self.database_status().comparison;
+        let is_running = || shared.with(|coordinator| coordinator.comparisons.is_running());
+        self.wait_for_status(|| !is_running() || self.database_status().comparison != earlier)
+            .await?;
         let deadline = deadline_after(DEFAULT_TIMEOUT);
         loop {
             let restores = restores(&shared);
@@ -84,22 +92,21 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
     ///
     /// # Errors
     ///
-    /// Fails if no other voter is serving, or the node stops or is removed.
+    /// Fails if no other voter is serving, the copy does not fit, or the node stops or is removed.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the replacement may still complete.
     #[doc(alias("resync", "repair"))]
     pub async fn replace_database(&self) -> Result<(), MaintenanceError> {
-        if !has_source(&self.health().await?, self.identity().id) {
-            return Err(MaintenanceError::NoSource);
-        }
         let shared = self.shared();
         let before = shared.update(|coordinator| {
             coordinator.repair.request();
             coordinator.repair.restores()
         });
-        Ok(self.wait_for_status(|| before != restores(&shared)).await?)
+        let failure = || shared.with(|coordinator| coordinator.repair.failure());
+        self.wait_for_status(|| before != restores(&shared) || failure().is_some()).await?;
+        failure().map_or(Ok(()), Err)
     }
 
     async fn wait_for_status(&self, is_done: impl Fn() -> bool) -> Result<(), ReadError> {

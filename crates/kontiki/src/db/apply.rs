@@ -131,6 +131,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         source: &mut dyn Source<TypedResponse<A::Response>>,
         upto: EntryId,
     ) -> io::Result<End> {
+        let lacks_adopted_data = self.lacks_adopted_data();
         let Self { database, interrupt, outcomes, .. } = self;
         let State { version, rules, .. } = self.state;
         let mut state = State { applied: upto.index, ..self.state };
@@ -146,6 +147,10 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
                     state.applied = Index(entry.id.index.get().saturating_sub(1));
                     end = End::Control(entry.id, control);
                     break;
+                }
+                // The untyped commands of an earlier program rebuild its data instead.
+                if lacks_adopted_data && !state.is_decided && Record::parse(&entry.data).is_some() {
+                    return Err(DatabaseError::NeedsCopy.into());
                 }
                 let effect = Self::run_command(&runner, version, &entry)?;
                 state.is_decided |= !matches!(effect, Effect::Skipped);

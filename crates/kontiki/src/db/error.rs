@@ -17,7 +17,8 @@ pub enum DatabaseError {
     /// The database has contents that did not come from the log.
     #[error(
         "the database has contents that were not replicated; start with a new file, create the \
-         schema in `Transactional::migrate`, and load existing data with commands"
+         schema in `Transactional::migrate`, and load existing data with commands, or see \
+         `Persistent::adopt`"
     )]
     Unreplicated,
     /// A newer release has migrated the database or the snapshot, or is about to.
@@ -71,7 +72,9 @@ pub enum DatabaseError {
     #[error("the database's disk is full; free space and restart this node")]
     Full(#[source] io::Error),
     /// The database has failed.
-    #[error("cannot access the database")]
+    #[error(
+        "cannot access the database, or a command has returned an I/O error without `Abort::other`"
+    )]
     Io(#[source] io::Error),
     /// The cluster has switched to the rules of a newer release of the library.
     #[error(
@@ -97,6 +100,9 @@ pub enum DatabaseError {
     /// Another member has [adopted](super::Persistent::adopt) data that is not in the log.
     #[error("the cluster was founded on an existing database; this node needs a copy from a peer")]
     NeedsCopy,
+    /// The database has contents that cannot be replicated.
+    #[error("cannot adopt the database: {0}")]
+    Adoption(String),
 }
 
 impl DatabaseError {

@@ -54,6 +54,7 @@ impl Inspector {
         let is_inline = self.is_inline || scope == Scope::Schema;
         let job = Job::start(is_inline, move |interrupt| {
             let started = Instant::now();
+            let was_corrupt = shared.status.borrow().corruption.is_some();
             let mut digest = Digest::new(scope, interrupt.clone(), Arc::clone(&shared.space));
             let scanned = match catch_engine_panic(|| D::digest(&view?, &mut digest)) {
                 Ok(()) if verifies => catch_engine_panic(|| verify(interrupt)),
@@ -61,6 +62,9 @@ impl Inspector {
             };
             if interrupt.is_set() {
                 return;
+            }
+            if was_corrupt && verifies && scanned.is_ok() {
+                shared.update(|coordinator| coordinator.repair.on_verified());
             }
             let tables = scanned.map(|()| digest.finish()).map_err(|error| {
                 shared.on_error(&error);

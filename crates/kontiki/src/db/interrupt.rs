@@ -1,18 +1,32 @@
 //! The signal that ends work whose result is no longer needed.
 
-use std::io;
+use std::{
+    io,
+    time::{Duration, Instant},
+};
 
 use crate::machine::cancellation::Cancellation;
 
-/// Set once the caller of a query has left, or the node has stopped. Clones share the flag.
+/// Set once the caller of a query has left, a trial has timed out, or the node has stopped.
 #[derive(Clone, Debug, Default)]
-pub struct Interrupt(pub(crate) Cancellation);
+pub struct Interrupt {
+    flag: Cancellation,
+    deadline: Option<Instant>,
+}
 
 impl Interrupt {
+    pub(super) fn new(flag: Cancellation) -> Self {
+        Self { flag, deadline: None }
+    }
+
+    pub(super) fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { flag: self.flag.clone(), deadline: Instant::now().checked_add(timeout) }
+    }
+
     /// Returns whether the work should end. The flag is never cleared.
     #[must_use]
     pub fn is_set(&self) -> bool {
-        self.0.is_canceled()
+        self.flag.is_canceled() || self.deadline.is_some_and(|deadline| deadline <= Instant::now())
     }
 
     /// Checks that the work may continue.
@@ -38,6 +52,6 @@ impl InterruptOnDrop {
 
 impl Drop for InterruptOnDrop {
     fn drop(&mut self) {
-        self.0.0.cancel();
+        self.0.flag.cancel();
     }
 }

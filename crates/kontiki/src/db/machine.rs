@@ -5,8 +5,8 @@ use std::{fmt, io, marker::PhantomData, panic::AssertUnwindSafe, sync::Arc, time
 use kontiki_raft::{Bytes, EntryId, Index, Membership, StoreId};
 
 use super::{
-    Database, DatabaseError, DatabaseSnapshot, DatabaseStatus, Interrupt, Rules, Transactional,
-    TypedMachine,
+    Database, DatabaseError, DatabaseSnapshot, DatabaseStatus, ErrorClass, Interrupt, Rules, Step,
+    Transactional, TypedMachine,
     apply::PlainBatch,
     control::{Shared, record::Control, task},
     digest::Scope,
@@ -25,6 +25,8 @@ use crate::{
 
 /// Identifies the hash of the commands' outcomes.
 const HASH_SCHEME: u32 = u32::from_le_bytes(*b"KDB1");
+
+const MIGRATION_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Adapts a [`Transactional`] application on the database `D` to [`StateMachine`].
 ///
@@ -49,6 +51,9 @@ pub struct Persistent<A, D> {
     pub(super) membership: Membership,
     /// Set when the node stops.
     pub(super) interrupt: Interrupt,
+    pub(super) migration_timeout: Duration,
+    /// Whether this process has applied the log from its start, and found no founder's entry yet.
+    pub(super) awaits_founder: bool,
     application: PhantomData<fn() -> A>,
 }
 
@@ -102,6 +107,8 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
             changes: Changes::new(),
             membership: Membership::default(),
             interrupt: Interrupt::default(),
+            migration_timeout: MIGRATION_TIMEOUT,
+            awaits_founder: state.applied == Index::ZERO,
             application: PhantomData,
         })
     }
@@ -127,11 +134,11 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     /// [`Transactional::convert_command`] for the commands that remain in the log.
     ///
     /// To found a cluster on an existing database, pass the same file and `Index::ZERO` on every founder.
-    /// Nodes that join with [`new`](Self::new) receive a copy.
+    /// A node with a new file receives a copy.
     ///
     /// # Errors
     ///
-    /// See [`new`](Self::new).
+    /// See [`new`](Self::new). Also fails if the schema cannot be replicated.
     pub fn adopt(
         application: A,
         database: D,
@@ -139,14 +146,25 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         sessions: SessionRows,
     ) -> Result<Self, DatabaseError> {
         let is_new = match catch_engine_panic(|| database.rows()) {
-            Ok(rows) => Stored::decode(rows)?.state.is_none(),
+            // A node that joins or has lost its file has nothing to adopt.
+            Ok(rows) => {
+                Stored::decode(rows)?.state.is_none()
+                    && (applied != Index::ZERO || database.has_data()?)
+            }
             Err(_) => false, // `new` reports the failure, or starts a repair
         };
         if is_new {
             let state =
                 State { applied, version: FIRST_VERSION, is_decided: true, rules: Rules::FIRST };
             let sessions = sessions.into_iter().map(|(key, value)| (key, Some(value)));
-            database.write(|_| Ok(Some(sessions.chain([state.row()]).collect())))?;
+            database.write(|tx| {
+                database.begin_step(tx, Step::Adoption, &Interrupt::default())?;
+                match database.check(tx, None).map_err(D::classify) {
+                    Ok(()) => Ok(Some(sessions.chain([state.row()]).collect())),
+                    Err(ErrorClass::Command(reason)) => Err(DatabaseError::Adoption(reason).into()),
+                    Err(ErrorClass::Node(error)) => Err(error),
+                }
+            })?;
         }
         let machine = Self::new(application, database)?;
         if is_new {
@@ -159,6 +177,8 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     /// Keeps the cluster from moving beyond `version` while this node is a member. The later
     /// migrations do not run, so a rollback to a release of that version remains possible. See
     /// [`Typed::hold_version`](crate::Typed::hold_version).
+    ///
+    /// That release may use an earlier library, so an existing cluster also keeps its [`Rules`] meanwhile.
     #[doc(alias("max_version", "rollback", "downgrade"))]
     #[must_use]
     pub fn hold_version(self, version: u32) -> Self {
@@ -174,8 +194,17 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         self
     }
 
+    /// Sets how long this node tries a migration before it reports a failure. The default is ten minutes.
+    /// Only statements of the database are interrupted, if the engine allows that.
+    #[must_use]
+    pub fn migration_timeout(mut self, timeout: Duration) -> Self {
+        self.migration_timeout = timeout;
+        self
+    }
+
     /// Sets how often this node starts a comparison of all members' rows, or disables that. The default
-    /// is one hour. The interval is extended to 100 times the duration of a scan, and by up to a quarter.
+    /// is one hour, and the first starts after ten minutes. The
+    /// interval is extended to 100 times the duration of a scan, and by up to a quarter.
     #[must_use]
     pub fn compare_every(self, interval: Option<Duration>) -> Self {
         self.shared.update(|coordinator| coordinator.comparisons.set_interval(interval));
@@ -228,6 +257,11 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         if Rules::LATEST < state.rules { Err(DatabaseError::Rules(state.rules)) } else { Ok(()) }
     }
 
+    /// Whether a peer's copy fits on the disk beside this one.
+    pub(super) fn has_room_for_copy(&self) -> bool {
+        (self.shared.space)().is_none_or(|space| self.database.import_bytes() <= space.free)
+    }
+
     pub(super) fn check_readable(&self) -> Result<(), DatabaseError> {
         self.unreadable.clone().map_or(Ok(()), |evidence| Err(DatabaseError::CorruptFile(evidence)))
     }
@@ -246,6 +280,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         imported?;
         self.state = state;
         self.unreadable = None;
+        self.awaits_founder = false;
         self.database.set_rules(state.rules);
         if self.status().corruption.is_some() {
             self.syncer.clear_failure();
@@ -285,7 +320,7 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
         mut batch: SessionBatch<'_, Self::Response>,
     ) -> io::Result<()> {
         let upto = batch.upto();
-        self.interrupt = Interrupt(batch.cancellation.clone());
+        self.interrupt = Interrupt::new(batch.cancellation.clone());
         Ok(self.apply_all(&mut batch, upto)?)
     }
 

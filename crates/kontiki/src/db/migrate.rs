@@ -5,7 +5,7 @@ use std::io;
 use kontiki_raft::{EntryId, Index, NodeId};
 
 use super::{
-    Database, DatabaseError, Persistent, Rules, Step, Transactional,
+    Database, DatabaseError, Interrupt, Persistent, Rules, Step, Transactional,
     control::record::{Control, Note, Switch, Verdict, reason},
     digest::Scope,
     error::catch_engine_panic,
@@ -14,16 +14,13 @@ use super::{
 };
 use crate::{LevelStatement, typed::response::Outcome, with_causes};
 
-/// What happens to a migration that has succeeded.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Finish {
-    Commit,
-    RollBack,
-}
-
 impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     pub(super) fn apply_control(&mut self, at: EntryId, control: Control) -> io::Result<()> {
+        self.awaits_founder &= !matches!(control, Control::Note(_) | Control::Founding);
         match control {
+            Control::Raise(_) if self.lacks_adopted_data() => {
+                return Err(DatabaseError::NeedsCopy.into());
+            }
             Control::Note(note) => return self.apply_note(at, note),
             Control::Switch(switch) if switch.only_at.is_none_or(|index| index == at.index) => {
                 return self.migrate_to(at, self.state_after(at, switch));
@@ -33,7 +30,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
                 return self.migrate_to(at, self.state_after(at, switch));
             }
             Control::Switch(_) | Control::Raise(_) => {}
-            Control::Legacy => {
+            Control::Founding | Control::Statement => {
                 self.shared.update(|coordinator| coordinator.upgrade.on_legacy_entry());
             }
         }
@@ -57,8 +54,9 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         }
         match note {
             Note::Compare { scope, verifies } => {
-                self.shared
-                    .update(|coordinator| coordinator.comparisons.on_compare(at.index, scope));
+                let verifies = self.shared.update(|coordinator| {
+                    coordinator.comparisons.on_compare(at.index, scope, verifies)
+                });
                 self.inspector.scan(&self.database, at.index, scope, verifies);
             }
             Note::Digest { round, from, tables } => {
@@ -90,10 +88,18 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
 
     /// Nothing is committed, so even a local failure or a panic only fails the attempt.
     fn try_migration(&mut self, at: EntryId, target: Switch) -> Verdict {
-        let tried = self.run_migrations(at, self.state_after(at, target), Finish::RollBack);
+        let state = self.state_after(at, target);
+        let interrupt = self.interrupt.with_timeout(self.migration_timeout);
+        self.database.set_rules(state.rules);
+        let tried = catch_engine_panic(|| {
+            self.database.rehearse(|tx| self.run_migrations(tx, at, state, &interrupt))
+        });
         self.database.set_rules(self.state.rules);
         let failure = tried.inspect_err(|error| self.shared.on_error(error)).err();
         let failure = failure.map(|error| match error.into() {
+            _ if interrupt.is_set() => {
+                "the migration has exceeded `Persistent::migration_timeout`".to_owned()
+            }
             DatabaseError::Migration { reason, .. } => reason,
             DatabaseError::Panicked { message, .. } => format!("the migration panicked: {message}"),
             DatabaseError::Full(_) => "the migration does not fit on the disk".to_owned(),
@@ -105,7 +111,11 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     /// Commits the migrations that lead to `state`.
     pub(super) fn migrate_to(&mut self, at: EntryId, state: State) -> io::Result<()> {
         Self::check_supported(state)?;
-        self.run_migrations(at, state, Finish::Commit)?;
+        self.database.set_rules(state.rules);
+        self.database.write(|tx| {
+            self.run_migrations(tx, at, state, &self.interrupt)?;
+            Ok(Some(vec![state.row()]))
+        })?;
         let has_migrated = self.state.version < state.version;
         if has_migrated {
             self.shared.update(|coordinator| coordinator.comparisons.request(Scope::Schema));
@@ -114,19 +124,26 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         self.on_commit(state, has_migrated)
     }
 
-    fn run_migrations(&mut self, at: EntryId, to: State, finish: Finish) -> io::Result<()> {
-        self.database.set_rules(to.rules);
-        let Self { database, interrupt, state, .. } = &*self;
-        let migrate = |tx: &D::Transaction| {
-            let runner = Runner { database, tx, rules: to.rules, interrupt };
-            for version in state.version + 1..=to.version {
-                let result = runner.run(Step::Migration, at, |tx| A::migrate(tx, version))?;
-                if let Err(Outcome::Aborted(reason)) = result {
-                    return Err(DatabaseError::Migration { version, reason }.into());
-                }
+    fn run_migrations(
+        &self,
+        tx: &D::Transaction,
+        at: EntryId,
+        to: State,
+        interrupt: &Interrupt,
+    ) -> io::Result<()> {
+        let runner = Runner { database: &self.database, tx, rules: to.rules, interrupt };
+        for version in self.state.version + 1..=to.version {
+            let result = runner.run(Step::Migration, at, |tx| A::migrate(tx, version))?;
+            if let Err(Outcome::Aborted(reason)) = result {
+                return Err(DatabaseError::Migration { version, reason }.into());
             }
-            Ok((finish == Finish::Commit).then(|| vec![to.row()]))
-        };
-        catch_engine_panic(|| database.write(migrate))
+        }
+        Ok(())
+    }
+
+    /// Whether the next command or raise shows that Kontiki 0.1.3 has founded the cluster on adopted
+    /// files. In any other log, the entry of a founder comes first.
+    pub(super) fn lacks_adopted_data(&self) -> bool {
+        self.awaits_founder && !self.state.is_decided && 1 < self.membership.members.len()
     }
 }

@@ -11,7 +11,10 @@ use std::{
 
 use kontiki_raft::Index;
 
-use super::{SyncFn, error::catch_engine_panic};
+use super::{
+    DatabaseError, SyncFn,
+    error::{catch_engine_panic, corruption},
+};
 
 /// Bounds the entries that a restart replays, and that the log must keep for it.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -130,7 +133,11 @@ impl Shared {
 
 impl Progress {
     fn check(&self) -> io::Result<()> {
-        self.failure.as_ref().map_or(Ok(()), |it| Err(io::Error::new(it.kind(), Arc::clone(it))))
+        let Some(error) = &self.failure else { return Ok(()) };
+        Err(match corruption(error) {
+            Some(evidence) => DatabaseError::CorruptFile(evidence.to_owned()).into(),
+            None => io::Error::new(error.kind(), Arc::clone(error)),
+        })
     }
 }
 

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use kontiki_raft::{Index, Timestamp};
 
+use crate::targets;
+
 /// Requests start to time out after about this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -11,13 +13,19 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct ApplyStall {
     /// The applied index, and since when further entries have been waiting.
     waiting: Option<(Index, Timestamp)>,
+    is_stalled: bool,
 }
 
 impl ApplyStall {
     /// Returns whether the state machine is stalled.
     pub(super) fn observe(&mut self, now: Timestamp, applied: Index, has_work: bool) -> bool {
         self.waiting.take_if(|(index, _)| *index != applied || !has_work);
-        has_work && self.waiting.get_or_insert((applied, now)).1 + STALL_TIMEOUT <= now
+        let is_stalled =
+            has_work && self.waiting.get_or_insert((applied, now)).1 + STALL_TIMEOUT <= now;
+        if !std::mem::replace(&mut self.is_stalled, is_stalled) && is_stalled {
+            tracing::warn!(target: targets::APPLY, %applied, "the state machine has not finished the next entries for several seconds");
+        }
+        is_stalled
     }
 }
 

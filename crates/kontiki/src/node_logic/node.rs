@@ -165,6 +165,8 @@ pub struct Node<S: StateMachine, W> {
     /// The last index that the state machine has applied.
     applied_index: Index,
     apply_stall: ApplyStall,
+    /// Whether the state machine has skipped entries, so that only a snapshot lets it continue.
+    is_state_lost: bool,
     /// Until this index is applied, the state may be older than it was before the restart.
     replay_until: Option<Index>,
     /// The last applied index that the state machine has made durable.
@@ -241,6 +243,7 @@ impl<S: StateMachine, W> Node<S, W> {
             compare_at: Timestamp(0),
             applied_index,
             apply_stall: ApplyStall::default(),
+            is_state_lost: false,
             replay_until: Some(replica.status().last.index)
                 .filter(|last| applied_index < *last && !replica.is_witness()),
             machine_durable: if is_in_memory { Index::ZERO } else { applied_index },
@@ -667,6 +670,7 @@ impl<S: StateMachine, W> Node<S, W> {
                 }
             }
             ApplyEvent::Restored { meta, durable } => {
+                self.is_state_lost = false;
                 self.scheduler.on_restored(&meta);
                 self.report_space(now);
                 self.note_applied(now, meta.last.index, durable);
@@ -699,7 +703,15 @@ impl<S: StateMachine, W> Node<S, W> {
             %id, error = crate::with_causes(&fault),
             "the state is unusable; waiting for a snapshot from the leader",
         );
+        self.is_state_lost = true;
         self.core_mut().replace_failed_state();
+    }
+
+    /// Continues with the current state instead of a requested snapshot, if that is possible.
+    pub(crate) fn cancel_snapshot_request(&mut self) {
+        if !self.is_state_lost {
+            self.core_mut().cancel_snapshot_request();
+        }
     }
 
     /// Handles state hashes from a member.
@@ -762,7 +774,8 @@ impl<S: StateMachine, W> Node<S, W> {
         }
         let Status { log_start, is_storage_full, progress, .. } = self.status();
         let position = retention::Newest { last: newest, log_start: log_start.index };
-        let Some(last) = position.superseded(self.machine_durable, is_storage_full) else { return };
+        let needs_space = is_storage_full || self.scheduler.is_newest_in_the_way();
+        let Some(last) = position.superseded(self.machine_durable, needs_space) else { return };
         // A transfer can resume only from the same file, and a full leader cannot write another.
         let is_needed = progress.iter().any(|it| {
             let is_behind = it.match_index < log_start.index || it.report.needs_snapshot.is_some();
@@ -886,6 +899,7 @@ impl<S: StateMachine, W> Node<S, W> {
         // A full disk has its own report, and a restart may be the way to free space.
         let has_work = self.applied_index < self.replica.dispatched_index()
             && !self.is_disk_full
+            && !self.is_state_lost
             && !self.replica.is_witness();
         let is_stalled = self.apply_stall.observe(now, self.applied_index, has_work);
         self.replica.core_mut().set_state_stalled(is_stalled);

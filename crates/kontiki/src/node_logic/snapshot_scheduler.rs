@@ -60,6 +60,8 @@ pub(super) struct SnapshotScheduler<R> {
     not_before: Timestamp,
     /// Whether the latest attempt failed because the snapshot did not fit on the disk.
     lacks_space: bool,
+    /// The snapshot beside which that attempt did not fit.
+    in_the_way: Option<Index>,
     wanted: Vec<Wanted>,
     /// Pending manual requests, each with the index that its snapshot must cover.
     requests: Vec<(Index, R)>,
@@ -102,6 +104,7 @@ impl<R> SnapshotScheduler<R> {
             applied_index,
             not_before: Timestamp(0),
             lacks_space: false,
+            in_the_way: None,
             wanted: Vec::new(),
             requests: Vec::new(),
             orders: Vec::new(),
@@ -273,6 +276,11 @@ impl<R> SnapshotScheduler<R> {
         self.lacks_space && self.durable_index() < upto.min(self.applied_index)
     }
 
+    /// Whether the next snapshot needs the space of the newest one.
+    pub(super) fn is_newest_in_the_way(&self) -> bool {
+        self.in_the_way == Some(self.durable_index())
+    }
+
     /// Records that a persistent state machine has flushed, so that purges need no snapshot.
     pub(super) const fn on_flushed(&mut self) {
         self.lacks_space &= self.is_in_memory();
@@ -287,6 +295,7 @@ impl<R> SnapshotScheduler<R> {
     pub(super) fn on_written(&mut self, now: Timestamp, result: Result<SnapshotMeta, io::Error>) {
         self.is_writing = false;
         self.lacks_space = result.as_ref().is_err_and(crate::machine::snapshots::is_no_space);
+        self.in_the_way = self.lacks_space.then(|| self.durable_index());
         match result {
             Ok(meta) => {
                 self.on_newer(&meta);

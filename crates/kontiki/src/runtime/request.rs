@@ -58,6 +58,8 @@ pub(crate) enum Request<S: StateMachine> {
     SetStateCorrupt(bool),
     AbandonState(Index),
     AwaitSnapshot,
+    #[cfg_attr(not(feature = "serde"), expect(dead_code, reason = "only databases send it"))]
+    CancelAwaitSnapshot,
     EntryTimes {
         index: Index,
         reply: oneshot::Sender<EntryTimes>,
@@ -141,6 +143,7 @@ impl<S: StateMachine> Request<S> {
             | Self::Status(_)
             | Self::Health(_)
             | Self::SetStateCorrupt(_)
+            | Self::CancelAwaitSnapshot
             | Self::AbandonState(_)
             | Self::AwaitSnapshot
             | Self::EntryTimes { .. }

@@ -36,8 +36,8 @@ pub enum ExecuteError {
     Invalid(Arc<io::Error>),
     /// Some members did not support the command's version before the timeout. It was not proposed.
     #[error(
-        "the command needs a newer application version on all members, without `hold_version` or a \
-         failed migration: {0}"
+        "the command needs a newer application version on all members, without `hold_version`: \
+         {0}. If all are upgraded, check their logs for a failed migration"
     )]
     Version(FeatureLevelTooLow),
     /// The command was rejected, or its outcome is unknown. It is applied at most once.

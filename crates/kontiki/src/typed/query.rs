@@ -60,8 +60,8 @@ pub enum QueryError {
     Read(#[from] ReadError),
     /// Some members did not support the query's version before the timeout.
     #[error(
-        "the query needs a newer application version on all members, without `hold_version` or a \
-         failed migration: {0}"
+        "the query needs a newer application version on all members, without `hold_version`: \
+         {0}. If all are upgraded, check their logs for a failed migration"
     )]
     Version(FeatureLevelTooLow),
     /// The application or its database has rejected the query.

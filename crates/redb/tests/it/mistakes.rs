@@ -9,8 +9,8 @@ use std::{
 };
 
 use kontiki::{
-    Context, Disk as _, DiskFile, ExecuteError, Raft,
-    db::{Persistent, Protocol, Transactional},
+    Context, Disk as _, DiskFile, ExecuteError, MemoryLog, Raft,
+    db::{Database as _, Persistent, Protocol, Transactional},
     testing::Cluster,
     with_causes,
 };
@@ -156,11 +156,58 @@ async fn a_backup_fails_before_it_fills_the_disk() {
     for _ in 0..12 {
         raft.execute("x".repeat(500_000)).await.unwrap();
     }
-    let space = disk.space(Path::new("/data")).unwrap();
-    disk.set_capacity(space.capacity - space.free + (5 << 20));
+    leave_free(&disk, 5 << 20);
     let file = Appender(disk.create(Path::new("/data/backup")).unwrap());
     let error = raft.backup(file).await.map(drop).unwrap_err();
     assert_eq!(raft.execute("next".into()).await.unwrap(), 13);
     assert!(with_causes(&error).contains("would fill the database's disk"), "{error:?}");
     raft.backup(Vec::new()).await.unwrap();
+}
+
+fn on_disk(disk: &Arc<SimDisk>) -> Redb {
+    let mut options = Options::default();
+    options.disk = Some(Arc::clone(disk) as _);
+    Redb::open_with("/data/db", &[&TEXTS], options).unwrap()
+}
+
+fn leave_free(disk: &SimDisk, bytes: u64) {
+    let space = disk.space(Path::new("/data")).unwrap();
+    disk.set_capacity(space.capacity - space.free + bytes);
+}
+
+#[tokio::test]
+async fn backups_repeat_with_space_for_one_snapshot() {
+    let disk = Arc::new(SimDisk::new());
+    let raft = Raft::builder(1, Persistent::new(Texts, on_disk(&disk)).unwrap())
+        .disk(Arc::clone(&disk) as _)
+        .data_dir("/data/raft")
+        .log_store(MemoryLog::new())
+        .bootstrap([(1, "127.0.0.1:0")]);
+    let raft = raft.start().await.unwrap();
+    for _ in 0..12 {
+        raft.execute("x".repeat(500_000)).await.unwrap();
+    }
+    leave_free(&disk, 12 << 20);
+    for _ in 0..2 {
+        raft.backup(io::sink()).await.unwrap();
+        raft.execute("next".into()).await.unwrap();
+    }
+}
+
+#[test]
+fn a_trial_that_does_not_fit_leaves_the_database_and_its_disk_unchanged() {
+    let disk = Arc::new(SimDisk::new());
+    let db = on_disk(&disk);
+    leave_free(&disk, 4 << 20);
+    let append = |tx: &WriteTransaction, count| {
+        let mut texts = tx.open_table(TEXTS).unwrap();
+        (0..count)
+            .try_for_each(|key| texts.insert(key, &*"x".repeat(100_000)).map(drop))
+            .map_err(io::Error::other)
+    };
+    assert_eq!(db.rehearse(|tx| append(tx, 50)).unwrap_err().kind(), io::ErrorKind::StorageFull);
+    db.rehearse(|tx| append(tx, 5)).unwrap();
+    assert!(!db.has_data().unwrap() && 3 << 20 < db.space().unwrap().free);
+    db.write(|tx| append(tx, 5).map(|()| Some(Vec::new()))).unwrap();
+    db.syncer()().unwrap();
 }

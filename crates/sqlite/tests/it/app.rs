@@ -15,6 +15,7 @@ use kontiki::{
 use kontiki_sqlite::{
     Abort, Sqlite,
     rusqlite::{Connection, Error, OptionalExtension as _},
+    without_foreign_keys,
 };
 use tokio::time::{sleep, timeout};
 
@@ -25,7 +26,7 @@ pub(crate) type Machine<const VERSION: u32 = 2> = Persistent<Sql<VERSION>, Sqlit
 
 impl<const VERSION: u32> Protocol for Sql<VERSION> {
     /// Statements, separated by " | ". The errors of those that start with "try" are ignored.
-    /// Those that start with "rust" select a branch of `run_code`.
+    /// Those that start with "rust" select a branch of `run_code`, and "unchecked" turns foreign keys off.
     type Command = String;
     /// The first value that the last statement returns.
     type Response = Option<i64>;
@@ -56,6 +57,9 @@ impl<const VERSION: u32> Transactional<Sqlite> for Sql<VERSION> {
         for statement in sql.split(" | ") {
             match statement.split_once(' ') {
                 Some(("try", statement)) => drop(tx.execute_batch(statement)),
+                Some(("unchecked", sql)) => {
+                    without_foreign_keys(tx, |tx| Ok(tx.execute_batch(sql)?))?;
+                }
                 Some(("rust", name)) => value = Some(run_code(tx, name)?),
                 _ => value = first(tx, statement)?,
             }

@@ -9,7 +9,7 @@ use kontiki::{
 use kontiki_sqlite::rusqlite::Connection;
 
 use crate::{
-    app::{Machine, cluster, count, dump, insert, open, release, soon, until},
+    app::{Machine, cluster, count, dump, insert, open, release, single, soon, until, zero_root},
     remote::client,
 };
 
@@ -92,13 +92,15 @@ async fn a_failed_migration_is_reported_and_keeps_the_library_able_to_roll_back(
 }
 
 #[tokio::test]
-async fn an_inconsistent_full_text_index_is_not_corruption() {
+async fn indexes_that_commands_have_made_inconsistent_are_not_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = cluster(dir.path(), 2).await;
     let raft = cluster.node(1);
     let sql = "CREATE VIRTUAL TABLE f USING fts5(name, content=items)
          | INSERT INTO f (rowid, name) VALUES (1, 'a b'), (2, 'b c')
-         | INSERT INTO f (f, rowid, name) VALUES ('delete', 1, 'c')";
+         | INSERT INTO f (f, rowid, name) VALUES ('delete', 1, 'c')
+         | CREATE INDEX quoted ON items (id) WHERE name = \"active\"
+         | INSERT INTO items (name) VALUES ('active') | ALTER TABLE items ADD COLUMN active";
     raft.execute(sql.into()).await.unwrap();
     raft.execute("INSERT INTO f (f, rank) VALUES ('integrity-check', 1)".into()).await.unwrap_err();
     assert!(raft.compare_databases().await.unwrap().is_equal());
@@ -125,4 +127,58 @@ async fn callers_learn_the_kind_of_a_violated_constraint() {
         assert_eq!(raft.execute(sql.clone()).await.unwrap_err().constraint(), kind);
         assert_eq!(client([raft.clone()]).execute(sql).await.unwrap_err().constraint(), kind);
     }
+}
+
+#[tokio::test]
+async fn a_replacement_without_a_source_leaves_the_node_serving() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = dir.path().to_owned();
+    let mut cluster =
+        Cluster::configured(2, move |id| open::<2>(&files, id), |builder| builder).await;
+    cluster.node(2).execute("CREATE TABLE other AS SELECT 7".into()).await.unwrap();
+    cluster.stop(2).await;
+    zero_root(&dir.path().join("2.db"), "other");
+    cluster.restart(2).await;
+    let result = soon(cluster.node(1).replace_database()).await;
+    assert!(matches!(result, Err(MaintenanceError::NoSource)), "{result:?}");
+    for id in [1, 2] {
+        until(async || cluster.node(id).query("SELECT * FROM other".into()).await.is_ok()).await;
+    }
+}
+
+#[tokio::test]
+async fn a_report_of_corruption_ends_with_its_cause() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = || single(dir.path().join("log"), open(dir.path(), 1)).start();
+    let raft = start().await.unwrap();
+    raft.execute(insert("balsa")).await.unwrap();
+    raft.shutdown().await.unwrap();
+    let mut bytes = std::fs::read(dir.path().join("1.db")).unwrap();
+    let in_index = bytes.windows(5).rposition(|found| found == b"balsa").unwrap();
+    bytes[in_index] = b's';
+    std::fs::write(dir.path().join("1.db"), bytes).unwrap();
+
+    let raft = start().await.unwrap();
+    assert!(!raft.compare_databases().await.unwrap().is_equal());
+    assert!(raft.database_status().corruption.is_some());
+    raft.execute("REINDEX items".into()).await.unwrap();
+    assert!(raft.compare_databases().await.unwrap().is_equal());
+    assert_eq!(raft.database_status().corruption, None);
+}
+
+#[tokio::test]
+async fn an_endless_migration_times_out() {
+    let dir = tempfile::tempdir().unwrap();
+    let raft =
+        single(dir.path().join("log"), open(dir.path(), 1).hold_version(1)).start().await.unwrap();
+    let endless = "CREATE TRIGGER endless AFTER UPDATE ON items BEGIN
+        SELECT (WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n); END";
+    raft.execute(format!("{} | {endless}", insert("a"))).await.unwrap();
+    raft.shutdown().await.unwrap();
+    let machine = open(dir.path(), 1).migration_timeout(Duration::from_millis(100));
+    let raft = single(dir.path().join("log"), machine).start().await.unwrap();
+    let failure = || raft.database_status().migration_failure;
+    until(async || failure().is_some_and(|failure| failure.reason.contains("migration_timeout")))
+        .await;
+    assert_eq!(raft.execute(insert("b")).await.unwrap(), Some(2));
 }

@@ -156,7 +156,9 @@ async fn a_node_that_joins_an_adopted_database_gets_its_rows() {
         let path = files.join(format!("{id}.db"));
         let sql = "CREATE TABLE items (id INTEGER PRIMARY KEY, name TEXT UNIQUE);
             INSERT INTO items VALUES (1, 'original')";
-        Connection::open(&path).unwrap().execute_batch(sql).unwrap();
+        if id <= 3 {
+            Connection::open(&path).unwrap().execute_batch(sql).unwrap();
+        }
         Machine::<2>::adopt(Sql, Sqlite::open(path).unwrap(), Index::ZERO, Vec::new()).unwrap()
     };
     let mut cluster = Cluster::configured(3, adopt, |builder| builder).await;
@@ -166,6 +168,60 @@ async fn a_node_that_joins_an_adopted_database_gets_its_rows() {
         .add_node_as(&Release::configured(move |id| open::<2>(&files, id), |builder| builder))
         .await;
     assert_eq!(cluster.node(id).query(count()).await.unwrap(), 2);
+    let id = cluster.add_node().await;
+    assert_eq!(cluster.node(id).query(count()).await.unwrap(), 2, "it has adopted a missing file");
+}
+
+#[test]
+fn a_deferred_key_is_not_adopted() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("db");
+    let sql = "CREATE TABLE t (id PRIMARY KEY, up REFERENCES t DEFERRABLE INITIALLY DEFERRED)";
+    Connection::open(&path).unwrap().execute_batch(sql).unwrap();
+    let error =
+        Machine::<2>::adopt(Sql, Sqlite::open(path).unwrap(), Index::ZERO, Vec::new()).unwrap_err();
+    assert!(error.to_string().contains("remove INITIALLY DEFERRED"), "{error}");
+}
+
+#[tokio::test]
+async fn a_cascade_is_found_behind_a_trigger_and_after_its_key_is_gone() {
+    for suffix in ["", "WITHOUT ROWID"] {
+        let dir = tempfile::tempdir().unwrap();
+        let raft = node(dir.path()).await;
+        let schema = format!(
+            "CREATE TABLE post (id INTEGER PRIMARY KEY, n) | INSERT INTO post VALUES (1, 1)
+             | CREATE TABLE post_data (id PRIMARY KEY REFERENCES post ON DELETE CASCADE) {suffix}
+             | CREATE TRIGGER counter AFTER DELETE ON post_data BEGIN UPDATE post SET n = n - 1; END
+             | INSERT INTO post_data VALUES (1)"
+        );
+        run(&raft, &schema).await;
+        let rebuild = "CREATE TABLE a AS SELECT * FROM post | DROP TABLE post
+             | CREATE TABLE b AS SELECT * FROM post_data | DROP TABLE post_data
+             | ALTER TABLE a RENAME TO post | ALTER TABLE b RENAME TO post_data";
+        assert_aborts(&raft, rebuild, "the rows of post_data").await;
+    }
+}
+
+#[tokio::test]
+async fn foreign_keys_are_checked_and_enforced_after_a_rebuild_without_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let raft = node(dir.path()).await;
+    run(&raft, "CREATE TABLE c (item REFERENCES items ON DELETE CASCADE)").await;
+    assert_aborts(
+        &raft,
+        "unchecked ALTER TABLE items RENAME TO old; DROP TABLE old",
+        "missing table old",
+    )
+    .await;
+    run(&raft, &format!("{} | INSERT INTO c VALUES (1)", insert("a"))).await;
+    assert_aborts(&raft, "unchecked DELETE FROM items", "missing row of items").await;
+    let rebuild = "unchecked CREATE TABLE copy (id INTEGER PRIMARY KEY); INSERT INTO copy SELECT id FROM items;
+        DROP TABLE items; ALTER TABLE copy RENAME TO items";
+    assert_eq!(run(&raft, &format!("{rebuild} | SELECT count(*) FROM c")).await, Some(1));
+    assert_eq!(
+        run(&raft, &format!("{rebuild} | DELETE FROM items | SELECT count(*) FROM c")).await,
+        Some(0)
+    );
 }
 
 #[tokio::test]

@@ -2,7 +2,9 @@
 
 use std::io;
 
-use kontiki::{Batch, Bytes, Command, EntryId, StateMachine as _, db::DatabaseError};
+use kontiki::{
+    Batch, Bytes, Command, EntryId, Membership, NodeId, StateMachine as _, db::DatabaseError,
+};
 
 use crate::{
     adapter::apply,
@@ -27,6 +29,7 @@ fn commands_keep_their_results_until_the_switch_and_the_new_ones_after_a_restart
         "CREATE TABLE a (i REFERENCES items DEFERRABLE INITIALLY IMMEDIATE DEFAULT 'deferred')";
     let cases = [
         ("rust last rowid", "Some(1)", "Some(0)"),
+        ("SELECT count(*) FROM sqlite_temp_schema", "Some(0)", "Some(1)"),
         (rebuild, "Some(1)", "aborted"),
         (default, "aborted", "None"),
     ];
@@ -62,4 +65,17 @@ fn a_migration_that_was_logged_without_a_trial_has_no_result_until_it_succeeds()
     assert_eq!(apply(&mut machine, &["DELETE FROM items RETURNING id"]).unwrap(), ["Some(1)"]);
     apply_raw(&mut machine, RAISE_TO_2).unwrap();
     assert_eq!(machine.cluster_version(), 2);
+}
+
+/// Kontiki 0.1.3 logged no founder's entry after `adopt`.
+#[test]
+fn a_log_that_starts_with_a_command_is_not_replayed_on_a_new_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut machine = open(dir.path(), 2);
+    machine.membership_changed(
+        EntryId::ZERO,
+        &Membership::of_voters([(NodeId(1), "a:1"), (NodeId(2), "b:1")]),
+    );
+    let error = DatabaseError::from(apply(&mut machine, &[&insert("a")]).unwrap_err());
+    assert!(matches!(error, DatabaseError::NeedsCopy), "{error}");
 }

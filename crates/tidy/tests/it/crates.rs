@@ -152,7 +152,8 @@ fn only_the_disk_crate_touches_files() {
         "crates/disk/",
         "crates/log/",
         "crates/store/",
-        "crates/sqlite/src/wal.rs",   // SQLite opens its own files
+        "crates/sqlite/src/file.rs", // it syncs a replacement through a disk
+        "crates/sqlite/src/wal.rs",  // SQLite opens its own files
         "crates/redb/src/backend.rs", // it passes redb's syncs to a disk
         "crates/sim/",
         "crates/test-support/",

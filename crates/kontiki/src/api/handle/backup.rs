@@ -3,6 +3,7 @@
 use std::{
     io::{self, Write},
     sync::Arc,
+    time::Duration,
 };
 
 use tokio::sync::oneshot;
@@ -11,8 +12,12 @@ use super::Raft;
 use crate::{
     SnapshotError, StateMachine,
     backup::{BackupError, BackupInfo, PreparedBackup, StateKind, space::SpaceGuard},
+    machine::snapshots::is_no_space,
     runtime::request::Request,
 };
+
+/// Enough for a database to sync, and for the node to remove the snapshot that this supersedes.
+const REMOVAL_TIME: Duration = Duration::from_secs(3);
 
 impl<S: StateMachine> Raft<S> {
     /// Streams a checksummed backup to `to`. It contains every write acknowledged before this call,
@@ -50,9 +55,18 @@ impl<S: StateMachine> Raft<S> {
         &self,
         to: W,
     ) -> Result<(W, BackupInfo), BackupError> {
-        let prepared = self.prepare_backup().await?;
-        let (reply, response) = oneshot::channel();
         let probe = self.extension.as_ref().and_then(|adapter| adapter.space_probe());
+        let prepared = match self.prepare_backup().await {
+            // A database does not need its previous snapshot, so the node now removes that.
+            Err(BackupError::Snapshot(SnapshotError::Failed(error)))
+                if probe.is_some() && is_no_space(&error) =>
+            {
+                tokio::time::sleep(REMOVAL_TIME).await;
+                self.prepare_backup().await?
+            }
+            prepared => prepared?,
+        };
+        let (reply, response) = oneshot::channel();
         let copy = move || {
             let mut to = Cancelable { to, reply };
             let written = prepared.write_to(&mut SpaceGuard::new(&mut to, probe));

@@ -18,6 +18,9 @@ use crate::db::{
 
 const DEFAULT_INTERVAL: Duration = Duration::from_hours(1);
 
+/// A cluster that is restarted often must still be compared.
+const FIRST_INTERVAL: Duration = Duration::from_mins(10);
+
 /// The interval is at least this multiple of a scan's duration, which bounds its share of the time.
 const INTERVAL_PER_SCAN: u32 = 100;
 
@@ -43,10 +46,13 @@ pub(in crate::db) struct Comparisons {
 #[derive(Debug, Default)]
 struct Round {
     id: u64,
+    verifies: bool,
     digests: BTreeMap<u64, Scanned>,
     own: Option<Scanned>,
     /// Set once this node has finished its scan.
     deadline: Option<Timestamp>,
+    has_ended: bool,
+    /// A late digest clears this again.
     is_evaluated: bool,
 }
 
@@ -96,11 +102,15 @@ impl Comparisons {
         self.rounds.clear();
     }
 
-    pub(in crate::db) fn on_compare(&mut self, at: Index, scope: Scope) {
-        self.rounds.insert(scope, Round { id: at.get(), ..Round::default() });
+    /// Returns whether the scan must verify the file, also for the caller of a round that it replaces.
+    pub(in crate::db) fn on_compare(&mut self, at: Index, scope: Scope, verifies: bool) -> bool {
+        let verifies = verifies
+            || self.rounds.get(&scope).is_some_and(|round| round.verifies && !round.has_ended);
+        self.rounds.insert(scope, Round { id: at.get(), verifies, ..Round::default() });
         if scope == Scope::Contents {
             self.due = None;
         }
+        verifies
     }
 
     pub(in crate::db) fn on_scanned(&mut self, at: Index, tables: Scanned, took: Option<Duration>) {
@@ -127,9 +137,9 @@ impl Comparisons {
             if round.own.is_some() {
                 round.deadline.get_or_insert(now + DIGEST_TIMEOUT + self.scan_time * 3);
             }
-            let has_ended = self.members.iter().all(|id| round.digests.contains_key(id))
+            round.has_ended |= self.members.iter().all(|id| round.digests.contains_key(id))
                 || round.deadline.is_some_and(|deadline| deadline <= now);
-            if !has_ended || std::mem::replace(&mut round.is_evaluated, true) {
+            if !round.has_ended || std::mem::replace(&mut round.is_evaluated, true) {
                 continue;
             }
             let result = round.evaluate(&self.members);
@@ -145,8 +155,10 @@ impl Comparisons {
             }
         }
         if self.due.is_none() && !self.is_running() {
-            let interval =
-                self.interval.map(|interval| interval.max(self.scan_time * INTERVAL_PER_SCAN));
+            let limit = if self.latest.is_none() { FIRST_INTERVAL } else { Duration::MAX };
+            let interval = self
+                .interval
+                .map(|interval| interval.min(limit).max(self.scan_time * INTERVAL_PER_SCAN));
             let jitter = u32::from(seed.to_le_bytes()[0]);
             self.due = interval.map(|interval| now + interval + interval * jitter / 1_024);
         }
@@ -156,8 +168,9 @@ impl Comparisons {
         }
     }
 
-    fn is_running(&self) -> bool {
-        self.rounds.get(&Scope::Contents).is_some_and(|round| !round.is_evaluated)
+    /// Another request would restart the scans.
+    pub(in crate::db) fn is_running(&self) -> bool {
+        self.rounds.get(&Scope::Contents).is_some_and(|round| !round.has_ended)
     }
 
     /// Takes the note that node `me` must propose. Call [`on_rejected`](Self::on_rejected) if that fails.
@@ -170,7 +183,10 @@ impl Comparisons {
         owed.find_map(|round| {
             Some(Note::Digest { round: round.id, from, tables: round.own.clone()? })
         })
-        .or_else(|| Some(Note::Compare { scope: self.wanted.take()?, verifies: false }))
+        .or_else(|| {
+            let is_idle = !self.is_running();
+            Some(Note::Compare { scope: self.wanted.take_if(|_| is_idle)?, verifies: false })
+        })
     }
 
     pub(super) fn on_rejected(&mut self, note: &Note, is_too_large: bool) {

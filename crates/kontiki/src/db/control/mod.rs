@@ -22,8 +22,6 @@ use super::{
 };
 use crate::{runtime::handle_parts::Adapter, typed::versions::Negotiation};
 
-pub(super) use repair::has_source;
-
 pub(super) struct Coordinator {
     pub(super) upgrade: Upgrade,
     pub(super) comparisons: Comparisons,
@@ -65,7 +63,7 @@ impl Coordinator {
 pub(super) struct Shared {
     coordinator: Mutex<Coordinator>,
     negotiation: watch::Sender<Negotiation>,
-    /// Also changes with each restored snapshot.
+    /// Also changes with each restored snapshot and each failed repair.
     pub(super) status: watch::Sender<DatabaseStatus>,
     pub(super) space: SpaceProbe,
     pub(super) slots: QuerySlots,

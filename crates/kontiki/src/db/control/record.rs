@@ -104,8 +104,10 @@ pub(crate) enum Control {
     Switch(Switch),
     /// A migration that Kontiki 0.1.3 has logged without trying it.
     Raise(u32),
-    /// Any other entry of that release's negotiation.
-    Legacy,
+    /// A founder's entry of that release.
+    Founding,
+    /// A version report of that release.
+    Statement,
 }
 
 impl Control {
@@ -123,7 +125,8 @@ impl Control {
                 }))
             }
             Record::Raise(version) => Some(Self::Raise(version)),
-            Record::Founding(..) | Record::Statement(..) => Some(Self::Legacy),
+            Record::Founding(..) => Some(Self::Founding),
+            Record::Statement(..) => Some(Self::Statement),
             Record::Command(..) | Record::Snapshot(..) => None,
         }
     }

@@ -65,7 +65,7 @@ impl Reporter {
                 %id, evidence,
                 "the database is corrupt; it will be replaced once another voter has an intact copy",
             ),
-            (Some(_), None) => tracing::info!(%id, "the corrupt database was replaced"),
+            (Some(_), None) => tracing::info!(%id, "the database is intact again"),
             _ => {}
         }
     }

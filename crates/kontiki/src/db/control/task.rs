@@ -9,6 +9,7 @@ use super::{Coordinator, Shared, record::Note, repair, report::Reporter};
 use crate::{
     NodeIdentity, ProposeError, StateMachine,
     api::handle::WeakRaft,
+    db::{Database, Persistent, Transactional},
     machine::applied_hash::mix,
     typed::versions::{Gate, RETRY_BACKOFF},
 };
@@ -19,8 +20,8 @@ enum Proposal {
 }
 
 /// Runs until the node stops.
-pub(in crate::db) async fn run<S: StateMachine>(
-    raft: WeakRaft<S>,
+pub(in crate::db) async fn run<A: Transactional<D>, D: Database>(
+    raft: WeakRaft<Persistent<A, D>>,
     shared: Arc<Shared>,
     identity: NodeIdentity,
 ) {

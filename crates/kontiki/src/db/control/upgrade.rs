@@ -50,7 +50,7 @@ pub(in crate::db) struct Upgrade {
     is_current: bool,
     /// Whether requests no longer wait for the first round.
     has_released: bool,
-    /// Whether a member has run Kontiki 0.1.3, so that a silent one may still do so.
+    /// Whether a member has run Kontiki 0.1.3 or held its rules, so that a silent one may still do so.
     has_legacy_member: bool,
     failure: Option<MigrationFailure>,
     failures: u32,
@@ -196,7 +196,7 @@ impl Upgrade {
 
     /// Lets requests pass, because the leader rejects this node's entries until they have freed space.
     pub(super) fn on_no_space(&mut self) {
-        self.has_released = true;
+        self.has_released |= self.state.is_decided;
     }
 
     /// Returns the migration that this node must try now, if any.
@@ -208,6 +208,7 @@ impl Upgrade {
                 if round == current.id && !current.is_closed && self.members.contains(&from) =>
             {
                 current.offers.insert(from, offer);
+                self.has_legacy_member |= offer.rules == Rules::FIRST;
             }
             Note::Close { round } if round == current.id => {
                 current.is_closed = !self.state.is_decided;

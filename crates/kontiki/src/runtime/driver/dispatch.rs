@@ -76,6 +76,7 @@ impl<S: StateMachine> Driver<S> {
             Request::SetStateCorrupt(is_corrupt) => node.core_mut().set_state_corrupt(is_corrupt),
             Request::AbandonState(upto) => node.abandon_state(now, upto),
             Request::AwaitSnapshot => node.core_mut().request_snapshot(),
+            Request::CancelAwaitSnapshot => node.cancel_snapshot_request(),
             Request::Campaign => node.handle(now, Event::Campaign),
             Request::Transfer { to } => node.handle(now, Event::TransferLeadership { to }),
             Request::Shutdown => node.shut_down(now),

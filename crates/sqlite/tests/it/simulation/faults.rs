@@ -82,6 +82,7 @@ async fn run(seed: u64) -> Summary {
     world.clients.push(Box::pin(read(reader, Rc::clone(&history))));
     world.clients.push(Box::pin(follow(follower, Rc::clone(&history))));
     deploy(&mut world, &first).await;
+    world.run_until("the founding", |_| !history.borrow().acknowledged.is_empty()).await;
 
     let careless = release(&[SCHEMA, CARELESS], Rules::LATEST);
     deploy(&mut world, &careless).await;
