@@ -124,6 +124,8 @@ fn initial_cluster(servers: &Servers) -> String {
 fn objects(servers: &Servers, dir: &str) -> Vec<PathBuf> {
     let dir = servers.dir.path().join("archive").join(&timelines(servers)[0].0).join(dir);
     let mut paths: Vec<_> = fs::read_dir(dir).unwrap().map(|it| it.unwrap().path()).collect();
+    // An upload in flight has a temporary file, whose name ends in `#` and a number.
+    paths.retain(|path| !path.file_name().unwrap().to_str().unwrap().contains('#'));
     paths.sort();
     paths
 }
@@ -190,15 +192,17 @@ fn an_unusable_object_names_the_nearest_point_and_restores_nothing() {
     let _shared = shared();
     run(async {
         let mut servers = archiving_server(&[]).await;
-
-        for _ in 2..=5 {
+        run_all(&servers, "put a 1");
+        until_archived(&servers).await;
+        // Some segments have no writes, so a position from the end determines no revision.
+        let after_revision_2 = objects(&servers, "changes").len();
+        for _ in 3..=5 {
             run_all(&servers, "put a 1");
-
             until_archived(&servers).await;
         }
         servers.kill(0);
         let changes = objects(&servers, "changes");
-        let (path, other) = (&changes[changes.len() - 3], fs::read(&changes[1]).unwrap());
+        let (path, other) = (&changes[after_revision_2], fs::read(&changes[1]).unwrap());
         let intact = fs::read(path).unwrap();
         let mut altered = intact.clone();
         altered[50] ^= 1;
