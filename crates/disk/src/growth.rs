@@ -22,7 +22,8 @@ pub fn first_segment_bytes(segment_bytes: u64) -> u64 {
     Sizes::up_to(segment_bytes).first()
 }
 
-/// The regular segment sizes. Only a record that exceeds the largest gets a different size.
+/// The regular segment sizes. Only a record that exceeds the largest, or the limit for a small
+/// disk, gets a different size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sizes {
     max: u64,

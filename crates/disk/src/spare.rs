@@ -268,16 +268,30 @@ impl SparePool {
     ///
     /// Returns [`DiskError::NoSpace`] if no spare is available and the disk is full.
     pub fn take(&self, bytes: u64, may_take_reserve: bool) -> Result<Spare, DiskError> {
-        let is_full = self.shared.is_full.load(Ordering::Relaxed);
-        let found = {
-            let mut ready = self.ready();
-            let is_reserved = is_full && !may_take_reserve && ready.len() <= 1;
-            let smallest = ready.iter().position(|spare| bytes <= spare.bytes);
-            smallest.filter(|_| !is_reserved).map(|at| ready.remove(at))
-        };
+        let found = self.take_ready(bytes, may_take_reserve);
         // Even if the disk was full, space may have been freed since.
         let spare = found.map_or_else(|| self.make_next(bytes), Ok)?;
         Ok(Spare { spare, pool: self.clone() })
+    }
+
+    /// Like [`take`](Self::take), but a spare that must be created has exactly `bytes` bytes. The
+    /// next regular size can be twice as large.
+    ///
+    /// # Errors
+    ///
+    /// See [`take`](Self::take).
+    pub fn take_unrounded(&self, bytes: u64, may_take_reserve: bool) -> Result<Spare, DiskError> {
+        let found = self.take_ready(bytes, may_take_reserve);
+        let spare = found.map_or_else(|| self.make(bytes), Ok)?;
+        Ok(Spare { spare, pool: self.clone() })
+    }
+
+    fn take_ready(&self, bytes: u64, may_take_reserve: bool) -> Option<SpareFile> {
+        let is_full = self.shared.is_full.load(Ordering::Relaxed);
+        let mut ready = self.ready();
+        let is_reserved = is_full && !may_take_reserve && ready.len() <= 1;
+        let smallest = ready.iter().position(|spare| bytes <= spare.bytes);
+        smallest.filter(|_| !is_reserved).map(|at| ready.remove(at))
     }
 
     fn add(&self, spare: SpareFile) {

@@ -106,7 +106,14 @@ impl SegmentMaker {
         may_take_reserve: bool,
         index: &SharedIndex,
     ) -> Result<Position, LogError> {
-        let spare = self.spares.take(SEGMENT_HEADER_BYTES + bytes, may_take_reserve)?;
+        let file_bytes = SEGMENT_HEADER_BYTES + bytes;
+        // A large frame is admitted by its own size. Rounding that up could take the whole reserve.
+        // The limit is measured again, because other files may have grown since the last segment.
+        let spare = if self.size_limit_for(self.unused_bytes(), index) < file_bytes {
+            self.spares.take_unrounded(file_bytes, may_take_reserve)?
+        } else {
+            self.spares.take(file_bytes, may_take_reserve)?
+        };
         let (header, path) =
             (self.header((number, seq), spare.bytes()), segment::path(&self.dir, number));
         let file = spare.become_segment(&*self.disk, &path, &header)?;
@@ -130,14 +137,23 @@ impl SegmentMaker {
         }
     }
 
+    /// The free space of the disk, plus the spares.
+    fn unused_bytes(&self) -> u64 {
+        let free = self.disk.space(&self.dir).map_or(u64::MAX, |space| space.free);
+        free.saturating_add(self.spares.bytes())
+    }
+
+    fn size_limit_for(&self, unused_bytes: u64, index: &SharedIndex) -> u64 {
+        let usable = unused_bytes.saturating_add(index.lock().file_bytes());
+        let smallest = first_segment_bytes(self.segment_bytes).max(SEGMENT_BYTES_MIN);
+        segment_limit(usable, smallest).min(self.segment_bytes)
+    }
+
     /// Sets the size of new spares, given the current segment. They must stay small enough that an
     /// empty log never fills the disk.
     fn resize_spares(&mut self, number: u32, bytes: u64, index: &SharedIndex) {
-        let free = self.disk.space(&self.dir).map_or(u64::MAX, |it| it.free);
-        let unused = free.saturating_add(self.spares.bytes());
-        let usable = unused.saturating_add(index.lock().file_bytes());
-        let smallest = first_segment_bytes(self.segment_bytes).max(SEGMENT_BYTES_MIN);
-        self.size_limit = segment_limit(usable, smallest).min(self.segment_bytes);
+        let unused = self.unused_bytes();
+        self.size_limit = self.size_limit_for(unused, index);
         // A segment is freed only after the next one has begun, so two of the new size must fit.
         let lacks_space = unused < 2 * (2 * bytes);
         match lacks_space || self.size_limit < self.segment_bytes.min(2 * bytes) {

@@ -2,7 +2,7 @@
 
 use std::{cell::Cell, rc::Rc};
 
-use kontiki::{Compaction, Disk, ProposeError, Rejection};
+use kontiki::{Compaction, Disk, LogOptions, ProposeError, Rejection};
 use kontiki_sim::groups::{IN_MEMORY, Ledger, PERSISTENT};
 
 use super::{Cluster, after, command};
@@ -90,6 +90,28 @@ fn a_follower_writes_a_backlog_that_is_larger_than_its_disk() {
         cluster.hosts.set_disk_bandwidth(follower, u64::MAX);
         cluster.run(30_000);
         assert_eq!(cluster.count(follower, 1), 100, "{kind}");
+    }
+}
+
+#[test]
+fn a_backlog_that_is_written_at_once_leaves_space_for_a_snapshot() {
+    // The backlog is just over 512 KiB. A segment of the next regular size does not fit on the first
+    // disk, and fills the second.
+    for capacity in [1248 << 10, 1408 << 10] {
+        let options = || LogOptions { segment_bytes: MIB, ..LogOptions::default() };
+        let mut cluster = Cluster::with(1, 3, move |builder| builder.log_options(options()));
+        cluster.create_all(1);
+        let leader = cluster.leader(1);
+        let follower = after(leader);
+        cluster.hosts.disk(follower).set_capacity(capacity);
+        cluster.hosts.set_costs(follower, 1, |costs| costs.snapshot_bytes = 150_000);
+        cluster.hosts.set_disk_bandwidth(follower, 0);
+        (0..35).for_each(|_| write_eventually(&mut cluster, leader, 1));
+        cluster.hosts.set_disk_bandwidth(follower, u64::MAX);
+        cluster.run(15_000);
+        write_eventually(&mut cluster, leader, 1);
+        cluster.run(1_000);
+        assert_eq!(cluster.count(follower, 1), 36, "on {capacity} bytes");
     }
 }
 
