@@ -13,7 +13,7 @@ use std::{
 
 use tokio::{
     sync::Mutex,
-    time::{Instant, sleep, timeout, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
 use super::{
@@ -254,7 +254,7 @@ impl<A: Protocol, C: Connection<A>> Client<A, C> {
                 }
             };
             match outcome {
-                _ if request.is_probe() && outcome.confirms_probe() => return Ok(outcome),
+                _ if request.is_probe() && outcome.answers_probe() => return Ok(outcome),
                 Outcome::Unavailable(text) => {
                     *self.refusal() = Some(Refusal { at: Instant::now(), reason: text.clone() });
                     why = text;
@@ -305,7 +305,7 @@ impl<A: Protocol, C: Connection<A>> Client<A, C> {
 }
 
 /// Returns `None` if the server does not respond within `limit`. A query gets more time for as long as
-/// its server confirms probes, because another server would need just as long.
+/// its server is running it, because another server would need just as long.
 async fn call_server<A: Protocol, C: Connection<A>>(
     connection: &C,
     request: &RequestOf<A>,
@@ -313,17 +313,21 @@ async fn call_server<A: Protocol, C: Connection<A>>(
 ) -> Option<OutcomeOf<A>> {
     let is_alive = async {
         sleep(limit * 3 / 4).await;
-        let Some(probe) = request.probe() else { return sleep(limit / 4).await };
-        loop {
+        let mut expires_at = Instant::now() + limit / 4;
+        while let Some(probe) = request.probe() {
             let confirm = async {
-                connection.call(&probe).await.is_ok_and(|response| response.0.confirms_probe())
+                matches!(
+                    connection.call(&probe).await,
+                    Ok(Response(Outcome::Probed { is_running: true, .. }))
+                )
             };
-            let Ok(is_confirmed) = timeout(limit, confirm).await else { return };
-            sleep(limit / 4).await;
-            if !is_confirmed {
-                return;
+            if timeout(limit, confirm).await != Ok(true) {
+                break;
             }
+            sleep(limit / 2).await;
+            expires_at = Instant::now() + limit; // time to receive the answer
         }
+        sleep_until(expires_at).await;
     };
     let call = async {
         match connection.call(request).await {

@@ -76,7 +76,7 @@ impl<A: Protocol, C: Connection<A>> Feed<'_, A, C> {
         // The first event may follow a restore, so its answer would name the wrong cluster.
         if self.origin.is_none()
             && let Some(probe) = request.probe()
-            && let Outcome::Origin(found) = self.client.call(&probe).await?
+            && let Outcome::Probed { origin: found, .. } = self.client.call(&probe).await?
             && let Operation::Query { origin, .. } = &mut request.operation
         {
             self.origin = Some(found);

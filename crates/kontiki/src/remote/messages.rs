@@ -8,7 +8,7 @@ use super::{Never, Overview, Protocol};
 use crate::{SessionId, api::client_session::SequenceGuard, typed::encoding};
 
 /// No cluster has this origin. A query with it does not run, and returns the server's origin instead.
-/// Kontiki 0.1.3 responds as to any foreign origin, which still shows that it has a quorum.
+/// Kontiki 0.1.3 responds as to any foreign origin.
 pub(super) const PROBE_ORIGIN: u64 = 1;
 
 /// Clients recognize this text, so it must not change.
@@ -115,7 +115,11 @@ pub(super) enum Outcome<R, A> {
         leader: u64,
     },
     /// The response to a query with [`PROBE_ORIGIN`].
-    Origin(u64),
+    Probed {
+        origin: u64,
+        /// Whether the server has been running the same query for over a second.
+        is_running: bool,
+    },
 }
 
 impl<C, Q> Operation<C, Q> {
@@ -126,10 +130,10 @@ impl<C, Q> Operation<C, Q> {
 }
 
 impl<R, A> Outcome<R, A> {
-    /// Whether this response to a probe comes from a server that can answer queries.
-    pub(super) fn confirms_probe(&self) -> bool {
+    /// Whether this is the final response to a probe, in any release.
+    pub(super) fn answers_probe(&self) -> bool {
         match self {
-            Self::Origin(_) | Self::Restored => true,
+            Self::Probed { .. } | Self::Restored => true,
             Self::Unavailable(reason) => reason == OTHER_ORIGIN,
             _ => false,
         }

@@ -3,6 +3,7 @@
 use std::{fmt, task::Poll, time::Duration};
 
 use kontiki_raft::Bytes;
+use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{
@@ -15,7 +16,7 @@ use crate::{
     api::client_session::{DEFAULT_TIMEOUT, deadline_after},
     db::{Database, Persistent, QueryError, Transactional, TypedMachine},
     node_logic::{Reply, lifecycle::lineage::SessionOrigin},
-    typed::{response, versions::Negotiation},
+    typed::{response, slow_queries::QueryKey, versions::Negotiation},
 };
 
 /// How long a request waits until it can be proposed. A client abandons its first call after two
@@ -83,7 +84,11 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
 
 impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
     /// `poll` runs a query on the local state, until it has an answer or reaches the deadline.
-    async fn serve_with<Q, T, F: Future<Output = Result<Poll<T>, QueryError>>>(
+    async fn serve_with<
+        Q: Serialize + DeserializeOwned,
+        T,
+        F: Future<Output = Result<Poll<T>, QueryError>>,
+    >(
         &self,
         request: Request<A::Command, Q>,
         poll: impl FnOnce(Q, Instant) -> F,
@@ -91,9 +96,16 @@ impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
         let ready_by = deadline_after(READY_TIMEOUT);
         Response(match request.operation {
             Operation::Query { origin, version, query } => {
+                let key = QueryKey::of(&query);
                 let answer = poll(query, deadline_after(WAIT_TIMEOUT));
-                let outcome = Box::pin(self.run_query_after(origin, version, ready_by, answer));
-                outcome.await.unwrap_or_else(|error| match error {
+                let outcome =
+                    Box::pin(self.run_query_after(key, origin, version, ready_by, answer));
+                // A slow probe must not find itself.
+                let outcome = match origin {
+                    Some(PROBE_ORIGIN) => outcome.await,
+                    _ => self.client().slow_queries.track(key, outcome).await,
+                };
+                outcome.unwrap_or_else(|error| match error {
                     QueryError::Aborted(reason) => Outcome::Aborted(reason),
                     error => failure(error.retry(), &error),
                 })
@@ -108,6 +120,7 @@ impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
     /// Checks that this node may answer a query, and then polls `answer`.
     async fn run_query_after<T>(
         &self,
+        key: QueryKey,
         origin: Option<u64>,
         version: u32,
         ready_by: Instant,
@@ -122,7 +135,10 @@ impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
             Err(error) => return Ok(Outcome::Unavailable(error.to_string())),
         };
         if origin == Some(PROBE_ORIGIN) {
-            return Ok(Outcome::Origin(own));
+            return Ok(Outcome::Probed {
+                origin: own,
+                is_running: self.client().slow_queries.contains(key),
+            });
         }
         let cluster = self.identity().cluster;
         match origin.and_then(|origin| self.current_lineage().session_origin(cluster, origin)) {

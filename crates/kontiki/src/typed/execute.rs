@@ -14,7 +14,7 @@ use tokio::{
 
 use super::{
     Constraint, Protocol, TypedMachine, TypedResponse, protocol, response::Outcome,
-    versions::Negotiation,
+    slow_queries::SlowQueries, versions::Negotiation,
 };
 use crate::{
     Applied, FeatureLevelTooLow, Leadership, NumberedCommand, ProposeError, Raft, ReadError,
@@ -88,6 +88,7 @@ pub(crate) struct Client {
     session: Mutex<Option<Sequencer>>,
     /// Lets concurrent callers share one new session.
     opening: RwLock<()>,
+    pub(crate) slow_queries: SlowQueries,
     /// The state that only an application on a database has.
     pub(crate) database: Option<Arc<dyn Adapter>>,
 }
@@ -103,7 +104,13 @@ impl Client {
         negotiation: watch::Receiver<Negotiation>,
         database: Option<Arc<dyn Adapter>>,
     ) -> Self {
-        Self { negotiation, session: Mutex::default(), opening: RwLock::default(), database }
+        Self {
+            negotiation,
+            session: Mutex::default(),
+            opening: RwLock::default(),
+            slow_queries: SlowQueries::default(),
+            database,
+        }
     }
 
     fn session(&self) -> MutexGuard<'_, Option<Sequencer>> {

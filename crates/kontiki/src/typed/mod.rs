@@ -14,6 +14,7 @@ pub(crate) mod response;
 mod round_trip;
 mod serializer;
 mod shapes;
+pub(crate) mod slow_queries;
 mod snapshot;
 mod state;
 mod structure;

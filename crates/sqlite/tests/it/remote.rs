@@ -2,6 +2,7 @@
 
 use std::{
     io::{self, Cursor},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -118,4 +119,24 @@ async fn only_the_admin_endpoint_administers_the_cluster() {
     }
     assert_eq!(admin.overview().await.unwrap().members.len(), 2);
     assert!(matches!(admin.remove_member(9).await, Err(ClientError::Rejected(_))));
+}
+
+/// Never returns its first response.
+struct Lossy(Link, AtomicBool);
+
+impl Connection<Sql<2>> for Lossy {
+    type Error = io::Error;
+
+    async fn call(&self, request: &RequestOf<Sql<2>>) -> io::Result<ResponseOf<Sql<2>>> {
+        let response = Connection::<Sql<2>>::call(&self.0, request).await;
+        if self.1.swap(true, Relaxed) { response } else { std::future::pending().await }
+    }
+}
+
+#[tokio::test]
+async fn a_lost_answer_is_not_taken_for_a_slow_query() {
+    let dir = tempfile::tempdir().unwrap();
+    let raft = single(dir.path().join("log"), open(dir.path(), 1)).start().await.unwrap();
+    let client = Client::new([Lossy(Link::Ordinary(raft), AtomicBool::new(false))]);
+    assert_eq!(client.query(count()).await, Ok(0));
 }
