@@ -125,9 +125,13 @@ async fn take_turns(endpoints: Vec<String>, goes_on: Rc<Cell<bool>>) -> usize {
                 turns += usize::from(written.is_ok_and(|it| it.is_ok_and(|it| it.succeeded())));
             }
         }
-        // Release the lock regardless of the outcome. An error means that the lease has already
-        // expired.
-        drop(time::timeout(TIMEOUT, client.lease_revoke(lease)).await);
+        // Release the lock regardless of the outcome. This server may be down, and an abandoned
+        // lease would block every client for seconds, because each election extends it.
+        ask(&endpoints, async |mut client| match client.lease_revoke(lease).await {
+            Err(error) if !error.to_string().contains("lease not found") => Err(error),
+            _ => Ok(()),
+        })
+        .await;
     }
     turns
 }
