@@ -307,7 +307,9 @@ impl Upgrade {
     fn switch_rules(&mut self, rules: Rules) -> Option<Bytes> {
         let version = self.version();
         let is_pending = self.round.offers.values().any(|offer| version < offer.release);
-        let is_due = self.rules() < rules && (!is_pending || self.is_new_cluster());
+        // The founders may have restarted since they started with an empty log.
+        let is_founding = !self.state.is_decided && !self.has_legacy_member;
+        let is_due = self.rules() < rules && (!is_pending || is_founding);
         self.has_released |= !is_due;
         is_due.then(|| Switch { version, rules, only_at: None }.encode())
     }
