@@ -25,6 +25,9 @@ use crate::{errors::to_io, is_low};
 /// The WAL is reused after this many pages, which are 16 MiB by default.
 const RESTART_PAGES: i64 = 4_096;
 
+/// Each reuse shortens the WAL's file by this much, until it has this size.
+const SHRINK_BYTES: u64 = 32 << 20;
+
 /// The writer only takes over once a checkpoint has copied fewer pages, or after `ROUNDS_MAX`.
 const REMAINDER_PAGES: i64 = 256;
 const ROUNDS_MAX: usize = 8;
@@ -96,6 +99,10 @@ impl Wal {
     pub(crate) fn after_commit(&self, writer: &Connection) {
         let timeout = self.restart_timeout.swap(0, Relaxed);
         if 0 < timeout && writer.busy_timeout(Duration::from_millis(timeout)).is_ok() {
+            // The next commit truncates the file, which takes long if it frees much at once.
+            let bytes = self.file.metadata().map_or(0, |file| file.len());
+            let limit = bytes.saturating_sub(SHRINK_BYTES).max(SHRINK_BYTES);
+            drop(writer.pragma_update(Some("main"), "journal_size_limit", limit.cast_signed()));
             drop(checkpoint(writer, "RESTART")); // the background reports a lasting failure
             drop(writer.busy_timeout(LOCK_TIMEOUT));
         }

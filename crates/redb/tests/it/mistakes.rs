@@ -187,7 +187,7 @@ async fn backups_repeat_with_space_for_one_snapshot() {
     for _ in 0..12 {
         raft.execute("x".repeat(500_000)).await.unwrap();
     }
-    leave_free(&disk, 12 << 20);
+    leave_free(&disk, 10 << 20);
     for _ in 0..2 {
         raft.backup(io::sink()).await.unwrap();
         raft.execute("next".into()).await.unwrap();
