@@ -3,7 +3,8 @@
 use std::io;
 
 use kontiki::{
-    Batch, Bytes, Command, EntryId, Membership, NodeId, StateMachine as _, db::DatabaseError,
+    Batch, Bytes, Command, EntryId, Membership, NodeId, StateMachine as _,
+    db::{DatabaseError, Rules},
 };
 
 use crate::{
@@ -14,9 +15,9 @@ use crate::{
 const RAISE_TO_2: &[u8] = b"\xc1\x03\x02\0\0\0";
 const SWITCH: &[u8] = b"\xc1\x01\0\0\0\0\xdb\xff\xff\xff\xff\x01\0\0\0\x02\0\0\0\0\0\0\0\0\0\0\0";
 
-fn apply_raw(machine: &mut Machine, entry: &'static [u8]) -> io::Result<()> {
+fn apply_raw(machine: &mut Machine, entry: &[u8]) -> io::Result<()> {
     let id = EntryId::new(100, 1);
-    let commands = [Command { id, data: &Bytes::from_static(entry) }];
+    let commands = [Command { id, data: &Bytes::copy_from_slice(entry) }];
     machine.apply_batch(Batch { commands: &commands, upto: id }, &mut drop)
 }
 
@@ -78,4 +79,15 @@ fn a_log_that_starts_with_a_command_is_not_replayed_on_a_new_file() {
     );
     let error = DatabaseError::from(apply(&mut machine, &[&insert("a")]).unwrap_err());
     assert!(matches!(error, DatabaseError::NeedsCopy), "{error}");
+}
+
+#[test]
+fn a_switch_that_another_entry_has_displaced_has_no_effect() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut machine = open(dir.path(), 1);
+    for (required_index, rules) in [(99_u64, Rules::FIRST), (100, Rules::SECOND)] {
+        let entry = [&SWITCH[..SWITCH.len() - 8], &required_index.to_le_bytes()].concat();
+        apply_raw(&mut machine, &entry).unwrap();
+        assert_eq!(machine.status().rules, rules);
+    }
 }
