@@ -55,86 +55,43 @@
 //! ```
 #![warn(clippy::wildcard_enum_match_arm)]
 
-mod append;
-mod apply;
-mod catch_up;
-mod change;
-mod change_membership;
-mod config;
-mod copies;
-mod core;
-mod corruption;
-mod early;
-mod effect;
-mod election;
-mod entry;
-mod extension;
-mod failover;
-mod force;
-mod forwarded_reads;
+mod api;
+mod consensus;
+mod flow;
 mod health;
-mod heartbeats;
-mod id;
-mod input;
-mod invariant;
-mod link;
+mod leadership;
 mod log;
 mod membership;
-mod memberships;
-mod memory;
-mod message;
 mod model_check;
-mod node;
-mod overlap;
-mod pacing;
-mod priority;
-mod progress;
-mod promotion;
-mod propose;
-mod quiescence;
-mod read;
-mod reconfigure;
-mod recovered;
-mod redundancy;
-mod replicate;
-mod reports;
+mod repair;
+mod requests;
 mod rng;
-mod size;
-mod slowness;
-mod snapshot;
-mod state_loss;
-mod status;
-mod storage;
-mod stored;
-mod stuck;
-mod transfer;
 mod witness;
-mod write;
 
-pub use append::Contradiction;
-pub use bytes::Bytes;
-pub use change::{Change, ChangeError, ChangeSet};
-pub use config::{Config, ConfigError};
-pub use core::RaftCore;
-pub use effect::{
+pub use api::change::{Change, ChangeError, ChangeSet};
+pub use api::config::{Config, ConfigError};
+pub use api::effect::{
     Apply, Effects, LogWrite, Outbound, ProposalOutcome, ReadOutcome, Rejection, SnapshotEffect,
     SoftState, WriteBatch, WriteTicket,
 };
-pub use entry::{Entry, Payload};
-pub use extension::{CopyReport, Extension, ExtensionItem, HealthReport, ReadRequest};
-pub use force::ForcePlan;
-pub use health::{Health, MemberHealth, Problem, Tolerance};
-pub use id::{
+pub use api::entry::{Entry, Payload};
+pub use api::extension::{CopyReport, Extension, ExtensionItem, HealthReport, ReadRequest};
+pub use api::id::{
     EntryId, Index, NodeId, ProposalId, ReadId, Round, Session, StoreId, Term, Timestamp,
 };
-pub use input::{Input, ReadMode, Unavailable};
-pub use membership::{Member, MemberRole, Membership, Promotion};
-pub use message::{
+pub use api::input::{Input, ReadMode, Unavailable};
+pub use api::membership::{Member, MemberRole, Membership, Promotion};
+pub use api::message::{
     AppendEntries, AppendEntriesReply, AppendResult, Body, Envelope, Message, Proposal, Purpose,
     Readmission, Report, RequestVote, RequestVoteReply, VoteKind,
 };
-pub use recovered::{HardState, Recovered, RestoreError, SnapshotMeta};
-pub use redundancy::Redundancy;
-pub use reports::Reporting;
-pub use slowness::Slowness;
-pub use status::{ProgressState, ProgressStatus, Role, Status};
+pub use api::recovered::{HardState, Recovered, RestoreError, SnapshotMeta};
+pub use api::status::{ProgressState, ProgressStatus, Role, Status};
+pub use bytes::Bytes;
+pub use consensus::append::Contradiction;
+pub use consensus::core::RaftCore;
+pub use health::assessment::{Health, MemberHealth, Problem, Tolerance};
+pub use health::reports::Reporting;
+pub use leadership::slowness::Slowness;
+pub use repair::force::ForcePlan;
+pub use witness::withholding::Redundancy;

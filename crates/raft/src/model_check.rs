@@ -1,6 +1,6 @@
 //! Hooks for `tools/model-check`. They are not part of the supported API.
 
-use crate::{RaftCore, Timestamp, WriteTicket, priority::Tenures, rng::Rng};
+use crate::{RaftCore, Timestamp, WriteTicket, leadership::priority::Tenures, rng::Rng};
 
 impl RaftCore {
     /// Like [`normalize_for_model_checking`](Self::normalize_for_model_checking), but leader

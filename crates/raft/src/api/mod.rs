@@ -1,0 +1,13 @@
+//! The types that a driver exchanges with the core.
+
+pub(crate) mod change;
+pub(crate) mod config;
+pub(crate) mod effect;
+pub(crate) mod entry;
+pub(crate) mod extension;
+pub(crate) mod id;
+pub(crate) mod input;
+pub(crate) mod membership;
+pub(crate) mod message;
+pub(crate) mod recovered;
+pub(crate) mod status;

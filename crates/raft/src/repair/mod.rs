@@ -1,0 +1,5 @@
+//! Recovery from lost data.
+
+pub(crate) mod corruption;
+pub(crate) mod force;
+pub(crate) mod state_loss;

@@ -1,0 +1,165 @@
+//! A follower's side of linearizable reads. `read` has the leader's.
+//!
+//! A follower batches its reads, requests a read index from the leader under a batch ID that is
+//! never reused (pitfalls R2, R5), and serves the reads from its own state machine.
+//!
+//! The first request for a batch is a [`ReadRequest`] if possible, which can save the leader's round.
+//! A retry is an ordinary message.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    Body, Extension, ExtensionItem, Index, NodeId, ReadId, ReadMode, ReadOutcome, ReadRequest,
+    Rejection, Timestamp, consensus::node::Node, requests::overlap::Overlap,
+};
+
+/// Local reads for which a follower needs a read index from the leader.
+#[derive(Clone, Debug)]
+pub(crate) struct ForwardedReads {
+    /// Starts at a random value in each incarnation, so that batch IDs are not reused.
+    next_batch: u64,
+    collecting: Vec<ReadId>,
+    /// The strictest mode of the reads in `collecting`.
+    mode: ReadMode,
+    open: BTreeMap<u64, Batch>,
+    overlap: Overlap,
+}
+
+#[derive(Clone, Debug)]
+struct Batch {
+    ids: Vec<ReadId>,
+    /// The time of the first request.
+    since: Timestamp,
+    retry_at: Timestamp,
+}
+
+/// The number of batches in flight up to which another starts at once. Beyond it, new reads
+/// accumulate for a moment, which makes batches grow under load.
+const IMMEDIATE_BATCHES_MAX: usize = 2;
+
+impl ForwardedReads {
+    pub(crate) fn new(first_batch: u64) -> Self {
+        Self {
+            next_batch: first_batch / 2,
+            collecting: Vec::new(),
+            mode: ReadMode::default(),
+            open: BTreeMap::new(),
+            overlap: Overlap::default(),
+        }
+    }
+
+    /// Returns when the collected reads may be sent, if they have to wait for a certain time.
+    pub(crate) fn next_batch_at(&self) -> Option<Timestamp> {
+        let is_waiting = !self.collecting.is_empty() && IMMEDIATE_BATCHES_MAX <= self.open.len();
+        self.overlap.next_at(self.open.len()).filter(|_| is_waiting)
+    }
+
+    fn is_batch_due(&self, now: Timestamp) -> bool {
+        !self.collecting.is_empty()
+            && (self.open.len() < IMMEDIATE_BATCHES_MAX
+                || self.next_batch_at().is_some_and(|at| at <= now))
+    }
+
+    /// Turns the collected reads into a batch, and returns its ID.
+    fn open_batch(&mut self, now: Timestamp, retry_at: Timestamp) -> u64 {
+        let batch = self.next_batch;
+        self.next_batch += 1;
+        let ids = std::mem::take(&mut self.collecting);
+        self.open.insert(batch, Batch { ids, since: now, retry_at });
+        self.overlap.on_started(now);
+        batch
+    }
+
+    /// Schedules an immediate retry of all batches.
+    pub(crate) fn retry(&mut self, now: Timestamp) {
+        self.open.values_mut().for_each(|batch| batch.retry_at = now);
+    }
+}
+
+impl Node {
+    /// Adds a read to the next batch, unless too many are pending.
+    pub(crate) fn try_collect_read(&mut self, id: ReadId, mode: ReadMode) -> Result<(), Rejection> {
+        if self.config.pending_reads_max <= self.forwarded_reads.collecting.len() {
+            return Err(Rejection::Busy);
+        }
+        let reads = &mut self.forwarded_reads;
+        if reads.collecting.is_empty() || mode == ReadMode::ReadIndex {
+            reads.mode = mode;
+        }
+        reads.collecting.push(id);
+        Ok(())
+    }
+
+    pub(crate) fn on_read_index_reply(&mut self, batch: u64, result: &Result<Index, Rejection>) {
+        let Some(batch) = self.forwarded_reads.open.remove(&batch) else { return };
+        self.forwarded_reads.overlap.on_completed(self.now - batch.since);
+        self.read_outcomes.extend(batch.ids.into_iter().map(|id| match result {
+            &Ok(index) => ReadOutcome::Ready { id, index },
+            Err(why) => ReadOutcome::Rejected { id, why: why.clone() },
+        }));
+    }
+
+    /// Requests a read index for the collected reads, if that is due. This node's log matches the
+    /// leader's up to `received`.
+    pub(crate) fn flush_forwarded_reads(&mut self, leader: NodeId, received: Index) {
+        let reads = &mut self.forwarded_reads;
+        if !reads.is_batch_due(self.now) {
+            return;
+        }
+        let batch = reads.open_batch(self.now, self.now + self.config.heartbeat_interval * 2);
+        // A corrupt node may have lost its vote for a later leader, so its term proves nothing.
+        if self.corruption.is_none() && self.reports.is_supported_by(leader) {
+            let request = ReadRequest { batch, received, mode: reads.mode };
+            let extension = Extension::new(self.term, vec![ExtensionItem::Read(request)]);
+            self.reports.outbox.push((leader, extension));
+        } else {
+            self.send(leader, Body::ReadIndex { batch });
+        }
+    }
+
+    pub(crate) fn abandon_forwarded_reads(&mut self) {
+        let reads = &mut self.forwarded_reads;
+        let open = std::mem::take(&mut reads.open).into_values().flat_map(|batch| batch.ids);
+        let ids: Vec<ReadId> =
+            std::mem::take(&mut reads.collecting).into_iter().chain(open).collect();
+        self.read_outcomes.extend(
+            ids.into_iter()
+                .map(|id| ReadOutcome::Rejected { id, why: Rejection::NotLeader { leader: None } }),
+        );
+    }
+
+    /// Resends unanswered read index requests, and rejects expired batches. Resending is safe,
+    /// because reads have no side effects and every read in a batch arrived before the first
+    /// request, so any reply is valid for all of them. This requires that no read joins a batch
+    /// after it is sent (pitfall R2).
+    pub(crate) fn expire_forwarded_reads(&mut self, leader: Option<NodeId>) {
+        let (now, retry) = (self.now, self.config.heartbeat_interval * 2);
+        let mut retries = Vec::new();
+        let mut expired = Vec::new();
+        for (&number, batch) in &mut self.forwarded_reads.open {
+            if batch.since + self.config.election_timeout <= now {
+                expired.push(number);
+            } else if batch.retry_at <= now {
+                batch.retry_at = now + retry;
+                retries.push(number);
+            }
+        }
+        for number in expired {
+            let batch = self.forwarded_reads.open.remove(&number);
+            let ids = batch.into_iter().flat_map(|batch| batch.ids);
+            let why = Rejection::NoQuorum;
+            self.read_outcomes.extend(ids.map(|id| ReadOutcome::Rejected { id, why: why.clone() }));
+        }
+        if let Some(leader) = leader {
+            for batch in retries {
+                self.send(leader, Body::ReadIndex { batch });
+            }
+        }
+    }
+
+    pub(crate) fn forwarded_reads_deadline(&self) -> Option<Timestamp> {
+        let expiry = self.config.election_timeout;
+        let due = |batch: &Batch| batch.retry_at.min(batch.since + expiry);
+        self.forwarded_reads.open.values().map(due).min()
+    }
+}

@@ -1,0 +1,6 @@
+//! Witnesses.
+
+pub(crate) mod copies;
+pub(crate) mod format;
+pub(crate) mod pacing;
+pub(crate) mod withholding;
