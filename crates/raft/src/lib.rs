@@ -11,6 +11,8 @@
 //! [`RaftCore::poll`]. The core withholds each message until the state it depends on is durable, so
 //! every effect is safe to execute immediately.
 //!
+//! To read the source, start in the `consensus` directory, which maps Figure 2 of the paper to functions.
+//!
 //! Most applications should use the `kontiki` crate, which adds storage, networking and an async
 //! API.
 //!
@@ -68,30 +70,27 @@ mod requests;
 mod rng;
 mod witness;
 
-pub use api::change::{Change, ChangeError, ChangeSet};
-pub use api::config::{Config, ConfigError};
-pub use api::effect::{
-    Apply, Effects, LogWrite, Outbound, ProposalOutcome, ReadOutcome, Rejection, SnapshotEffect,
-    SoftState, WriteBatch, WriteTicket,
+pub use api::{
+    change::{Change, ChangeError, ChangeSet},
+    config::{Config, ConfigError},
+    effect::{
+        Apply, Effects, LogWrite, Outbound, ProposalOutcome, ReadOutcome, Rejection,
+        SnapshotEffect, SoftState, WriteBatch, WriteTicket,
+    },
+    entry::{Entry, Payload},
+    extension::{CopyReport, Extension, ExtensionItem, HealthReport, ReadRequest},
+    health::{Health, MemberHealth, Problem, Slowness, Tolerance},
+    id::{EntryId, Index, NodeId, ProposalId, ReadId, Round, Session, StoreId, Term, Timestamp},
+    input::{Input, ReadMode, Unavailable},
+    membership::{Member, MemberRole, Membership, Promotion},
+    message::{
+        AppendEntries, AppendEntriesReply, AppendResult, Body, Envelope, Message, Proposal,
+        Purpose, Readmission, Report, RequestVote, RequestVoteReply, VoteKind,
+    },
+    options::{Options, Reporting},
+    recovered::{HardState, Recovered, RestoreError, SnapshotMeta},
+    status::{ProgressState, ProgressStatus, Redundancy, Role, Status},
 };
-pub use api::entry::{Entry, Payload};
-pub use api::extension::{CopyReport, Extension, ExtensionItem, HealthReport, ReadRequest};
-pub use api::id::{
-    EntryId, Index, NodeId, ProposalId, ReadId, Round, Session, StoreId, Term, Timestamp,
-};
-pub use api::input::{Input, ReadMode, Unavailable};
-pub use api::membership::{Member, MemberRole, Membership, Promotion};
-pub use api::message::{
-    AppendEntries, AppendEntriesReply, AppendResult, Body, Envelope, Message, Proposal, Purpose,
-    Readmission, Report, RequestVote, RequestVoteReply, VoteKind,
-};
-pub use api::recovered::{HardState, Recovered, RestoreError, SnapshotMeta};
-pub use api::status::{ProgressState, ProgressStatus, Role, Status};
 pub use bytes::Bytes;
-pub use consensus::append::Contradiction;
-pub use consensus::core::RaftCore;
-pub use health::assessment::{Health, MemberHealth, Problem, Tolerance};
-pub use health::reports::Reporting;
-pub use leadership::slowness::Slowness;
+pub use consensus::{append::Contradiction, core::RaftCore};
 pub use repair::force::ForcePlan;
-pub use witness::withholding::Redundancy;

@@ -1,17 +1,19 @@
 //! Hooks for `tools/model-check`. They are not part of the supported API.
 
-use crate::{RaftCore, Timestamp, WriteTicket, leadership::priority::Tenures, rng::Rng};
+use std::time::Duration;
+
+use crate::{RaftCore, Timestamp, WriteTicket, rng::Rng};
 
 impl RaftCore {
     /// Like [`normalize_for_model_checking`](Self::normalize_for_model_checking), but leader
     /// stickiness continues, so that leases are valid while the clock stands still.
     #[doc(hidden)]
     pub fn normalize_with_stickiness(&mut self, now: Timestamp) {
-        let is_sticky = self.node.now < self.node.sticky_until;
-        self.normalize_for_model_checking(now);
-        if is_sticky {
-            self.node.sticky_until = now + self.node.config.election_timeout;
-        }
+        let is_sticky = self.node.now < self.node.timer.sticky_until();
+        self.normalize(
+            now,
+            if is_sticky { self.node.config.election_timeout } else { Duration::ZERO },
+        );
     }
 
     /// Resets the clock to `now`, together with the RNG and the timers that all roles share. Leader
@@ -22,15 +24,16 @@ impl RaftCore {
     /// breaks lease reads and election priorities. Only the model checker may call it.
     #[doc(hidden)]
     pub fn normalize_for_model_checking(&mut self, now: Timestamp) {
+        self.normalize(now, Duration::ZERO);
+    }
+
+    fn normalize(&mut self, now: Timestamp, sticky_for: Duration) {
         let node = &mut self.node;
         node.now = now;
-        node.sticky_until = now;
-        node.election_deadline = now + node.config.election_timeout;
+        node.timer.normalize(now, now + sticky_for, now + node.config.election_timeout);
         node.rng = Rng::new(node.config.seed);
-        node.tenures = Tenures::default();
-        node.waiting.sort_by_cached_key(|message| format!("{message:?}"));
-        node.waiting.dedup();
-        node.quiescent = node.quiescent.map(|_| now);
+        node.outbox.normalize();
+        self.placement.forget_tenures();
     }
 }
 

@@ -4,12 +4,12 @@
 //! may be lost, delayed, duplicated or reordered. They never change a term or count towards a
 //! commit, and the protocol works without them.
 //!
-//! A core sends none until [`RaftCore::enable_reports`] is called. A peer that cannot receive them
+//! A core sends none until [`enable_reports`](crate::RaftCore::enable_reports) is called. A peer that cannot receive them
 //! is judged by its replies to appends alone.
 
 use std::time::Duration;
 
-use crate::{EntryId, Index, NodeId, RaftCore, ReadMode, Round, Term};
+use crate::{EntryId, Index, NodeId, ReadMode, Round, Term};
 
 /// An optional message between two members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -72,9 +72,9 @@ pub struct HealthReport {
     pub last: EntryId,
     /// Whether the log is corrupt and not yet resynchronized.
     pub is_log_corrupt: bool,
-    /// Whether the application has [reported](RaftCore::set_state_corrupt) a corrupt state.
+    /// Whether the application has [reported](crate::RaftCore::set_state_corrupt) a corrupt state.
     pub is_state_corrupt: bool,
-    /// Whether the driver has [reported](RaftCore::set_state_stalled) a stalled state machine.
+    /// Whether the driver has [reported](crate::RaftCore::set_state_stalled) a stalled state machine.
     pub is_state_stalled: bool,
     /// Whether the state machine is waiting for a snapshot.
     pub needs_snapshot: bool,
@@ -82,7 +82,7 @@ pub struct HealthReport {
     pub is_full: bool,
     /// Whether a write to the log's disk is overdue.
     pub is_stalled: bool,
-    /// Whether the sender [requires two copies](RaftCore::require_two_copies).
+    /// Whether the sender [requires two copies](crate::RaftCore::require_two_copies).
     pub requires_two_copies: bool,
     /// The members with which the sender exchanges reports in both directions.
     pub reachable: Vec<NodeId>,
@@ -103,42 +103,5 @@ impl Extension {
     #[must_use]
     pub fn new(term: Term, items: Vec<ExtensionItem>) -> Self {
         Self { term, items }
-    }
-}
-
-impl RaftCore {
-    /// Returns the extensions to send and their recipients. Call this after each
-    /// [`poll`](Self::poll). Report a recipient that cannot receive extensions with
-    /// [`Input::ExtensionUnsupported`](crate::Input::ExtensionUnsupported).
-    pub fn take_extensions(&mut self) -> Vec<(NodeId, Extension)> {
-        std::mem::take(&mut self.node.reports.outbox)
-    }
-
-    pub(crate) fn on_extension(&mut self, from: NodeId, extension: Extension) {
-        // A new member reports to a leader that its log does not list yet.
-        let is_known = self.node.memberships.current().member(from).is_some() || self.follows(from);
-        if !is_known || from == self.node.config.id || !self.node.reports.is_enabled() {
-            return;
-        }
-        let mut health = None;
-        let mut copies = None;
-        for item in extension.items {
-            match item {
-                ExtensionItem::Health(report) => health = Some(report),
-                ExtensionItem::Copies(report) => copies = Some(report),
-                ExtensionItem::RequestReports => self.node.on_reports_requested(from),
-                ExtensionItem::Read(request) if extension.term == self.node.term => {
-                    self.lead(|leading, node| leading.on_read_request(node, from, request));
-                }
-                ExtensionItem::Read(_) => {} // the sender learns of the other term from appends
-            }
-        }
-        if let Some(copies) = &copies {
-            self.node.confirm_copies(copies.confirmed);
-        }
-        if let Some(health) = health {
-            let behind = copies.map(|copies| (extension.term, copies.behind));
-            self.node.on_health_report(from, health, behind);
-        }
     }
 }

@@ -71,6 +71,10 @@ id!(
     /// Nanoseconds on a monotonic clock chosen by the driver. Do not use wall-clock time.
     Timestamp, "");
 
+/// An upper bound on terms and indexes that no real cluster reaches. External values at or above it
+/// are rejected, so that incrementing a term or index never overflows.
+pub(crate) const NUMBER_MAX: u64 = u64::MAX / 2;
+
 impl Index {
     /// The index before the first entry.
     pub const ZERO: Self = Self(0);

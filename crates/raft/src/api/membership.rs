@@ -2,13 +2,13 @@
 //!
 //! A membership is stored in the log and takes effect when it is appended. In a *joint* membership,
 //! a quorum requires a majority of the old voters and a majority of the new voters. Transitions
-//! between memberships are implemented in `change_membership`.
+//! between memberships are implemented in the `membership` directory.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 
-use crate::{NodeId, StoreId, consensus::core::NUMBER_MAX};
+use crate::{NodeId, StoreId, api::id::NUMBER_MAX};
 
 /// The members of a cluster and their roles.
 #[doc(alias("configuration", "ConfState"))]
@@ -209,7 +209,8 @@ impl Membership {
 /// Returns the largest value that a majority of `all` has reached. A leader calls this several times
 /// per write, so it does not allocate for clusters of the usual sizes.
 fn majority_value<T: Ord + Default>(mut all: impl Iterator<Item = T>) -> T {
-    let (mut inline, mut len) = (<[T; 5]>::default(), 0);
+    let mut inline = <[T; 5]>::default();
+    let mut len = 0;
     for (slot, value) in inline.iter_mut().zip(&mut all) {
         *slot = value;
         len += 1;

@@ -2,6 +2,7 @@
 
 use std::{fmt, ops::RangeInclusive, sync::Arc};
 
+use super::{id::NUMBER_MAX, membership::VOTERS_MAX};
 use crate::{ConfigError, EntryId, Index, Membership, NodeId, Term};
 
 /// The persistent state other than the log (Figure 2). The term and vote must be written
@@ -69,6 +70,61 @@ impl Recovered {
         let runs = self.term_runs.partition_point(|run| run.index <= index);
         let run = self.term_runs.get(runs.checked_sub(1)?)?;
         (self.log_start.index < index && index <= self.last.index).then_some(run.term)
+    }
+
+    /// Checks that the recovered state is consistent. Never panics on disk contents (pitfall D8).
+    pub(crate) fn validate(&self) -> Result<(), RestoreError> {
+        self.validate_memberships()?;
+        let Self { hard_state, log_start, term_runs, last, applied, .. } = self;
+        let terms = [hard_state.term, log_start.term, last.term].map(Term::get);
+        let indexes = [hard_state.commit, log_start.index, last.index].map(Index::get);
+        if terms.iter().chain(&indexes).any(|&number| NUMBER_MAX <= number) {
+            return Err(RestoreError::TermsOutOfOrder { at: *last });
+        }
+        let mut before = EntryId::ZERO;
+        for &run in term_runs {
+            if run.term <= before.term || run.index <= before.index || last.index < run.index {
+                return Err(RestoreError::TermsOutOfOrder { at: run });
+            }
+            before = run;
+        }
+        let is_last_in_last_run =
+            term_runs.last().map_or(*last == *log_start, |run| run.term == last.term);
+        let has_first_run = log_start.index == last.index
+            || term_runs.first().is_some_and(|run| run.index <= log_start.index.next());
+        let is_in_order = log_start.index <= last.index && last.term <= hard_state.term;
+        if !is_last_in_last_run || !has_first_run || !is_in_order {
+            return Err(RestoreError::TermsOutOfOrder { at: *last });
+        }
+        if last.index < hard_state.commit && self.damaged.is_none() {
+            return Err(RestoreError::CommitBeyondLog { commit: hard_state.commit, last: *last });
+        }
+        if last.index < *applied && self.damaged.is_none() {
+            return Err(RestoreError::AppliedBeyondLog { applied: *applied, last: *last });
+        }
+        Ok(())
+    }
+
+    /// Checks the invariants that log truncation relies on: every membership is well-formed, their
+    /// indexes ascend, and the first is committed, so that it cannot be truncated.
+    fn validate_memberships(&self) -> Result<(), RestoreError> {
+        let Self { hard_state, log_start, last, memberships, .. } = self;
+        let settled = hard_state.commit.max(self.applied).max(log_start.index);
+        let mut before = None;
+        for (at, membership) in memberships {
+            match membership.voters().count() {
+                0 => return Err(RestoreError::NoVoters),
+                count if VOTERS_MAX < count => return Err(RestoreError::TooManyVoters { count }),
+                _ => {}
+            }
+            let is_first_settled = before.is_some() || at.index <= settled;
+            let is_in_order = before < Some(at.index) && at.index <= last.index;
+            if !membership.is_sound() || !is_first_settled || !is_in_order {
+                return Err(RestoreError::MembershipImpossible { at: *at });
+            }
+            before = Some(at.index);
+        }
+        Ok(())
     }
 }
 

@@ -110,6 +110,22 @@ pub enum ProgressState {
     Snapshot,
 }
 
+/// How well a cluster with a witness is protected against a further failure.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Redundancy {
+    /// Whether this node is a leader that needs the witness to commit, because too few data voters
+    /// keep up.
+    pub is_degraded: bool,
+    /// Whether the leader is degraded, and no second data node is required for a commit.
+    pub is_single_copy: bool,
+    /// On the leader, the number of committed entries that are not known to be on two data nodes.
+    pub single_copy_entries: u64,
+    /// Without a leader, the other data voters if the witness has rejected this node's candidacy.
+    /// One of them still leads or has entries that this node lacks, and must become reachable.
+    pub awaited: Vec<NodeId>,
+}
+
 impl Status<'_> {
     /// Returns the current term.
     #[must_use]

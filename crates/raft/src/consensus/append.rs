@@ -7,20 +7,22 @@
 //! truncated (pitfall B7, CCF #5674). A request that fails the consistency check is rejected with
 //! its own reply.
 
+use super::{
+    core::{RaftCore, State},
+    node::Node,
+};
 use crate::{
-    AppendEntries, AppendEntriesReply, AppendResult, Body, EntryId, Index, NodeId, Payload,
-    RaftCore, Round, Session, Term,
-    consensus::core::{NUMBER_MAX, State},
-    consensus::node::Node,
+    AppendEntries, AppendEntriesReply, AppendResult, Body, EntryId, Index, NodeId, Payload, Round,
+    Session, Term, api::id::NUMBER_MAX, log::early, repair::rollback, witness,
 };
 
 /// The follower's state for its current leader.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Following {
-    pub(crate) leader: Option<NodeId>,
+    leader: Option<NodeId>,
     /// Set when the connection to the leader breaks, until its next append arrives. A request
     /// forwarded during that time would be lost, with an unknown outcome.
-    pub(crate) is_leader_unreachable: bool,
+    is_leader_unreachable: bool,
     session: Session,
     /// The newest round seen in this session.
     round: Round,
@@ -63,41 +65,17 @@ pub struct Contradiction {
     pub theirs: EntryId,
 }
 
-impl Following {
-    pub(crate) fn of(leader: Option<NodeId>) -> Self {
-        Self { leader, ..Self::default() }
-    }
-
-    /// Records that the log matches the leader's up to `upto`.
-    pub(crate) fn note_received(&mut self, upto: Index) {
-        self.received = self.received.max(upto);
-    }
-
-    pub(crate) fn received(&self) -> Index {
-        self.received
-    }
-
-    /// Returns whether the leader has announced that it never holds a lease.
-    pub(crate) fn is_leader_lease_free(&self) -> bool {
-        self.session.is_lease_free()
-    }
-
-    /// Schedules a reply to the leader for the next poll.
-    pub(crate) fn schedule_reply(&mut self) {
-        self.is_reply_due = true;
-    }
-}
-
 impl RaftCore {
     /// Handles an append request of the current term. A term has at most one leader (§5.2), so a
     /// request from a second sender is invalid and is ignored (pitfall D15).
-    pub(crate) fn on_append_entries(&mut self, from: NodeId, mut append: AppendEntries) {
+    pub(super) fn on_append_entries(&mut self, from: NodeId, mut append: AppendEntries) {
         if !is_well_formed(&append, self.node.term) {
             return;
         }
-        if !self.node.can_store(&append) {
+        if !witness::entries::can_store(&self.node, &append) {
             return;
         }
+        // A throttled node keeps one write in flight. The leader resends the dropped entries.
         if self.node.is_throttled
             && self.node.writes.oldest().is_some()
             && !append.entries.is_empty()
@@ -113,13 +91,17 @@ impl RaftCore {
             self.become_follower(self.node.term, Some(from));
         }
         if let Some(meta) = append.witness_reset().filter(|_| self.follows(from)) {
-            (append.prev, append.entries) = (meta.last, Vec::new());
+            append.prev = meta.last;
+            append.entries = Vec::new();
             self.on_snapshot_received(from, meta);
         }
         if let State::Follower(following) = &mut self.state
             && following.leader == Some(from)
         {
-            following.on_append_entries(&mut self.node, from, append);
+            self.node.renew_stickiness(self.node.now);
+            self.witness.end_leaderless_period();
+            let contradiction = following.on_append_entries(&mut self.node, from, append);
+            self.contradiction = contradiction.or(self.contradiction);
         }
     }
 
@@ -128,16 +110,20 @@ impl RaftCore {
     /// node's state has diverged from the cluster.
     #[must_use]
     pub fn contradiction(&self) -> Option<Contradiction> {
-        self.node.contradiction
+        self.contradiction
     }
 }
 
 impl Following {
-    fn on_append_entries(&mut self, node: &mut Node, from: NodeId, append: AppendEntries) {
-        node.renew_stickiness(node.now);
+    fn on_append_entries(
+        &mut self,
+        node: &mut Node,
+        from: NodeId,
+        append: AppendEntries,
+    ) -> Option<Contradiction> {
         self.is_leader_unreachable = false;
         if append.session < self.session {
-            return; // from an earlier replication session
+            return None; // from an earlier replication session
         }
         if self.session < append.session {
             self.session = append.session;
@@ -145,26 +131,29 @@ impl Following {
         }
         self.round = self.round.max(append.round);
 
-        node.note_readmission(append.readmission);
-        node.note_lost(append.readmission, append.prev);
+        if let Some(readmission) = append.readmission {
+            rollback::on_notice(node, readmission, append.prev);
+        }
         let prev = append.prev;
-        let (is_empty, is_answered) =
-            (append.entries.is_empty(), append.round != Round::UNANSWERED);
-        let (commit, held_by_all) = (append.commit, append.held_by_all);
+        let is_empty = append.entries.is_empty();
+        let is_answered = append.round != Round::UNANSWERED;
+        let AppendEntries { commit, held_by_all, .. } = append;
         match self.merge(node, append) {
             Merged::Agreed(upto) => {
                 // Entries that are not durable yet are acknowledged when their write completes.
                 let is_durable = upto <= node.writes.durable_index();
                 self.is_reply_due |= is_answered && (is_empty || is_durable);
-                self.unanswered += usize::from(!is_empty && node.early.is_some());
-                self.is_reply_due |= node.is_receipt_due(self.unanswered);
+                self.unanswered +=
+                    usize::from(!is_empty && node.options.needs_durable_log.is_some());
+                self.is_reply_due |= early::is_receipt_due(node, self.unanswered);
                 self.on_agreed(node, upto, commit, held_by_all);
             }
             Merged::Conflict(hint) => self.reply(node, from, AppendResult::Conflict { prev, hint }),
             Merged::Impossible { committed, theirs } => {
-                node.contradiction = Some(Contradiction { leader: from, committed, theirs });
+                return Some(Contradiction { leader: from, committed, theirs });
             }
         }
+        None
     }
 
     /// Appends the new entries. Truncates the log only at the first conflicting entry, because a
@@ -203,7 +192,7 @@ impl Following {
 
     /// Lowers the match state after the log was truncated at `from`. A correct leader never
     /// contradicts what it sent in the same term, but a faulty one might (pitfall D15).
-    pub(crate) fn forget_received(&mut self, from: Index) {
+    pub(super) fn forget_received(&mut self, from: Index) {
         self.received = self.received.min(from.prev());
         self.reported = self.reported.min(from.prev());
     }
@@ -215,7 +204,7 @@ impl Following {
     }
 
     /// Records that the leader has committed its log up to `commit`.
-    pub(crate) fn on_committed(&mut self, node: &mut Node, commit: Index) {
+    pub(super) fn on_committed(&mut self, node: &mut Node, commit: Index) {
         let commit = self.pending_commit.map_or(commit, |pending| pending.max(commit));
         self.pending_commit = (self.received < commit).then_some(commit);
         // Entries after `received` may come from another leader. Figure 2 therefore uses the
@@ -228,7 +217,7 @@ impl Following {
     ///
     /// Deviation: in Figure 2, each request gets its own `success` reply. Here, one reply with an
     /// index covers all earlier requests.
-    pub(crate) fn maybe_reply_to_leader(&mut self, node: &mut Node) {
+    pub(super) fn maybe_reply_to_leader(&mut self, node: &mut Node) {
         let Some(leader) = self.leader else { return };
         let matched = self.received.min(node.writes.durable_index());
         if !self.is_reply_due && matched <= self.reported {
@@ -249,10 +238,48 @@ impl Following {
     }
 }
 
+impl Following {
+    pub(super) fn of(leader: Option<NodeId>) -> Self {
+        Self { leader, ..Self::default() }
+    }
+
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        self.leader
+    }
+
+    /// Returns the leader, unless the connection to it is broken. In that case, a rejection is more
+    /// useful to the client than forwarding with an unknown outcome.
+    pub(crate) fn reachable_leader(&self) -> Option<NodeId> {
+        self.leader.filter(|_| !self.is_leader_unreachable)
+    }
+
+    pub(super) fn note_leader_unreachable(&mut self) {
+        self.is_leader_unreachable = true;
+    }
+
+    pub(crate) fn received(&self) -> Index {
+        self.received
+    }
+
+    /// Returns whether the leader has announced that it never holds a lease.
+    pub(crate) fn is_leader_lease_free(&self) -> bool {
+        self.session.is_lease_free()
+    }
+
+    /// Schedules a reply after a snapshot. A snapshot from the current leader matches its log, so
+    /// it advances the match index. For any other sender, the leader finds the match by probing.
+    pub(super) fn note_snapshot(&mut self, node: &Node, from: NodeId, upto: Index) {
+        if self.leader == Some(from) && upto <= node.commit_index {
+            self.received = self.received.max(upto);
+        }
+        self.is_reply_due = true;
+    }
+}
+
 impl Node {
     /// Rejects an append from an earlier term, so that its sender learns the current term. The
     /// reply acknowledges no entries.
-    pub(crate) fn reject_append(&mut self, from: NodeId, append: &AppendEntries) {
+    pub(super) fn reject_append(&mut self, from: NodeId, append: &AppendEntries) {
         let reply = AppendEntriesReply {
             session: append.session.echoed_by(self.is_witness),
             round: append.round,

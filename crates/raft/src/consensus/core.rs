@@ -1,37 +1,39 @@
 //! The protocol state machine of one node, and its top-level control flow (Figure 2).
 //!
 //! [`RaftCore::step`] processes one input, and [`RaftCore::poll`] returns the accumulated effects.
-//! This module only dispatches each input to the current role, which operates on the state that all
-//! roles share, the `Node`. The roles are implemented in `election` (§5.2, §5.4.1), `append` and
-//! `replicate` (§5.3, §5.4.2), `read` (thesis §6.4), `propose` and `transfer` (thesis §3.10).
+//! This module only dispatches each input to the current role or to an extension.
 //!
 //! The core reads no clock, performs no I/O and derives all randomness from its seed. Once it is
 //! constructed, its operations are infallible.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
+use super::{
+    append::{Contradiction, Following},
+    election::Election,
+    leader::Leading,
+    node::Node,
+};
 use crate::{
-    Body, Config, Effects, EntryId, Index, Input, Message, NodeId, Recovered, RestoreError, Role,
-    SoftState, Status, Term, Timestamp, VoteKind, WriteTicket,
-    api::membership::VOTERS_MAX,
-    consensus::append::Following,
-    consensus::election::{Election, can_skip_stickiness},
-    consensus::node::Node,
-    consensus::replicate::Leading,
-    health::disk::Storage,
+    Apply, Body, Config, Effects, EntryId, Input, Message, NodeId, Options, ProposalOutcome,
+    ReadOutcome, Recovered, Rejection, RestoreError, Role, SoftState, Status, Term, Timestamp,
+    VoteKind, WriteTicket,
+    api::id::NUMBER_MAX,
     health::reports::Reports,
-    leadership::priority::Tenures,
-    leadership::slowness::Observations,
-    log::apply::Applying,
-    log::sizes::Sizes,
-    log::view::LogView,
-    log::writes::Writes,
-    membership::history::Memberships,
-    repair::corruption::{Corruption, check_corruption},
-    repair::state_loss::check_state,
-    requests::forwarded::Forwarded,
-    requests::forwarded_reads::ForwardedReads,
+    leadership::{placement::Placement, slowness::Observations},
+    log::{
+        apply::QueueLimit,
+        early,
+        retention::{self, Retention},
+    },
+    repair::{
+        corruption::{Corruption, check_corruption},
+        readmission,
+        state_loss::check_state,
+    },
+    requests::{forwarded::Forwarded, forwarded_reads::ForwardedReads},
     rng::Rng,
+    witness::state::WitnessState,
 };
 
 /// The Raft protocol state of one node.
@@ -45,14 +47,30 @@ use crate::{
 ///    [`apply_early`](Self::apply_early).
 /// 4. Pass [`Input::Timeout`] at [`next_deadline`](Self::next_deadline). A late timeout affects
 ///    liveness but not safety.
+/// 5. Before each [`poll`](Self::poll), call [`take_lost`](Self::take_lost), and persist the range ahead
+///    of later writes. Otherwise, a restart lets a node vote that has lost acknowledged entries.
+/// 6. Check [`contradiction`](Self::contradiction) after each poll, and stop the node if there is one.
+/// 7. With [reports](Self::enable_reports), also do this after each poll: send the results of
+///    [`take_extensions`](Self::take_extensions), and probe the disk if
+///    [`take_disk_probe`](Self::take_disk_probe) returns `true`.
 #[doc(alias = "RawNode")]
 #[derive(Clone, Debug)]
 pub struct RaftCore {
     pub(crate) node: Node,
     pub(crate) state: State,
+    pub(super) contradiction: Option<Contradiction>,
     reported: Option<SoftState>,
     /// The entry of the membership last reported to the driver.
     reported_membership: Option<EntryId>,
+
+    // The extensions whose state outlives a role.
+    pub(crate) forwarded: Forwarded,
+    pub(crate) forwarded_reads: ForwardedReads,
+    pub(crate) retention: Retention,
+    pub(crate) reports: Reports,
+    pub(crate) observations: Observations,
+    pub(crate) placement: Placement,
+    pub(crate) witness: WitnessState,
 }
 
 /// The current role and its role-specific state. A role change drops all of that state, so no flag
@@ -114,75 +132,44 @@ impl RaftCore {
         now: Timestamp,
     ) -> Result<Self, RestoreError> {
         config.validate().map_err(RestoreError::Config)?;
-        check(&recovered)?;
+        recovered.validate()?;
         check_corruption(config.id, &recovered, has_had_peers)?;
         check_state(config.id, &recovered, has_had_peers)?;
-        let can_skip_stickiness = can_skip_stickiness(config.id, &recovered);
-        let Recovered { hard_state, log_start, term_runs, last, applied, .. } = recovered;
-        let memberships = Memberships::new(recovered.memberships).ok_or(RestoreError::NoVoters)?;
-        let ends = (log_start.index, last.index);
-        let sizes = Sizes::new(config.log_bytes_max, &recovered.log_sizes, ends);
         let mut rng = Rng::new(config.seed);
-        // Applied and purged entries were committed, even if the persisted commit index is lower
-        // (pitfall D8). In a corrupt log, this holds only before the corrupt range. Later entries
-        // were appended since then, and may come from a deposed leader.
-        let corrupt_from = recovered.damaged.as_ref().map(|damaged| damaged.start().prev());
-        let certain = corrupt_from.unwrap_or(last.index).min(last.index);
-        let commit_index = hard_state.commit.max(applied).min(certain).max(log_start.index);
-        // Leader stickiness may have been in effect just before the restart (pitfall R9).
-        let sticky_until = if can_skip_stickiness { now } else { now + config.election_timeout };
-        let mut node = Node {
-            now,
-            term: hard_state.term,
-            voted_for: hard_state.voted_for,
-            commit_index,
-            log: LogView::new(log_start, &term_runs, last, sizes),
-            memberships,
-            peer_stores: BTreeMap::new(),
-            corrupt_peers: BTreeMap::new(),
-            writes: Writes::new(last.index),
-            applying: Applying::new(applied, log_start.index),
-            early: None,
-            forwarded: Forwarded::new(rng.next_u64()),
-            forwarded_reads: ForwardedReads::new(rng.next_u64()),
-            sticky_until,
-            election_deadline: now,
-            allows_fast_failover: false,
-            failover: None,
-            is_witness: false,
-            is_rejected_by_witness: false,
-            single_copy_filter: None,
-            copies_confirmed: Index::ZERO,
-            unblocking: None,
-            has_rejected_log: false,
+        let forwarded = Forwarded::new(rng.next_u64());
+        let forwarded_reads = ForwardedReads::new(rng.next_u64());
+        let mut node = Node::restore(config, recovered, rng, now)?;
+        node.arm_first_election();
+        let core = Self {
+            node,
+            state: State::Follower(Following::default()),
+            contradiction: None,
+            reported: None,
+            reported_membership: None,
+            forwarded,
+            forwarded_reads,
+            retention: Retention::default(),
             reports: Reports::default(),
             observations: Observations::default(),
-            is_throttled: false,
-            skips_heartbeats: false,
-            evicts_eagerly: false,
-            quiescent: None,
-            held_by_all: log_start.index,
-            catch_up_bytes_max: 0,
-            ready: Vec::new(),
-            waiting: Vec::new(),
-            proposal_outcomes: Vec::new(),
-            read_outcomes: Vec::new(),
-            snapshot_effects: Vec::new(),
-            corruption: recovered
-                .damaged
-                .map(|range| Corruption::new(range, rng.next_u64() ^ now.0, applied)),
-            storage: Storage::default(),
-            tenures: Tenures::default(),
-            stuck_in: None,
-            contradiction: None,
-            rng,
-            config,
+            placement: Placement::default(),
+            witness: WitnessState::default(),
         };
-        node.arm_first_election();
-        let state = State::Follower(Following::default());
-        let core = Self { node, state, reported: None, reported_membership: None };
         core.assert_invariants();
         Ok(core)
+    }
+
+    /// Returns the optional behavior that is enabled.
+    #[must_use]
+    pub fn options(&self) -> Options {
+        self.node.options
+    }
+
+    /// Replaces all options. A change of [`reporting`](Options::reporting) discards the received reports.
+    pub fn set_options(&mut self, options: Options) {
+        let former = std::mem::replace(&mut self.node.options, options);
+        if former.reporting != options.reporting {
+            self.restart_reports();
+        }
     }
 
     /// Processes one input. This is cheap, infallible and returns no effects: call it for every
@@ -196,10 +183,10 @@ impl RaftCore {
         let node = &mut self.node;
         node.now = node.now.max(now);
         if matches!(self.state, State::Stopped) {
-            node.step_stopped(input);
+            self.step_stopped(input);
             return;
         }
-        let before = (node.term, node.commit_index);
+        let Node { term, commit_index, .. } = *node;
         match input {
             Input::Message { from, message } => self.on_message(from, message),
             Input::Propose(proposals) => self.on_propose(proposals),
@@ -208,34 +195,35 @@ impl RaftCore {
             Input::WriteFailed(ticket) => self.on_write_failed(&ticket),
             Input::Applied { upto, durable } => self.on_applied(upto, durable),
             Input::EntriesUnavailable { to, session, why } => {
-                self.lead(|leading, node| leading.on_entries_unavailable(node, to, session, why));
+                self.on_entries_unavailable(to, session, why);
             }
             Input::Purged { upto } => node.on_purged(upto),
             Input::PeerUnreachable { id } => self.on_unreachable(id),
             Input::PeerExited { id } => self.on_peer_exited(id),
-            Input::NotSent(envelope) => node.on_not_sent(&envelope.message.body),
+            Input::NotSent(envelope) => self.forwarded.on_not_sent(node, &envelope.message.body),
             Input::ChangeMembership { id, change } => self.on_change_membership(id, change),
             Input::PeerStore { id, store } => self.on_peer_store(id, store),
             Input::SnapshotReceived { .. } if node.is_witness => {}
             Input::SnapshotReceived { from, meta } => self.on_snapshot_received(from, meta),
             Input::SnapshotSent { to, session, sent } => {
-                self.lead(|leading, node| leading.on_snapshot_sent(node, to, session, sent));
+                self.lead(|leading, node| {
+                    leading.replication.on_snapshot_sent(node, to, session, sent);
+                });
             }
             Input::StorageSpace { is_full } => self.on_storage_space(is_full),
             Input::Campaign => self.on_campaign(),
-            Input::TransferLeadership { to } => {
-                self.lead(|leading, node| leading.on_transfer_leadership(node, to));
-            }
+            Input::TransferLeadership { to } => self.on_transfer_leadership(to),
             Input::Timeout => self.on_timeout(),
             Input::Extension { from, extension } => self.on_extension(from, extension),
-            Input::ExtensionUnsupported { id } => node.on_extension_unsupported(id),
-            Input::DiskProbed => node.on_disk_probed(),
+            Input::ExtensionUnsupported { id } => self.on_extension_unsupported(id),
+            Input::DiskProbed => self.on_disk_probed(),
         }
         self.settle();
-        if before.1 < self.node.commit_index {
-            self.node.forget_peer_stores();
+        let node = &mut self.node;
+        if commit_index < node.commit_index {
+            node.peer_stores.forget_settled(&node.memberships, node.commit_index);
         }
-        self.assert_progressed(before);
+        self.assert_progressed(term, commit_index);
         self.assert_invariants();
     }
 
@@ -250,17 +238,14 @@ impl RaftCore {
         let mut catch_up_floor = None;
         match state {
             State::Leader(leading) => {
-                leading.update_withholding(node);
-                leading.replicate(node);
-                leading.note_caught_up(node);
-                leading.update_held_by_all(node);
-                leading.update_confirmed_copies(node);
-                catch_up_floor = leading.catch_up_floor(node);
+                leading.flush(node, &mut self.reports, &mut self.witness);
+                catch_up_floor = leading.replication.catch_up_floor(node);
             }
             State::Follower(following) => {
                 if let Some(leader) = following.reachable_leader() {
-                    node.flush_forwarded(leader);
-                    node.flush_forwarded_reads(leader, following.received());
+                    self.forwarded.flush(node, leader);
+                    let has_extensions = self.reports.is_supported_by(node, leader);
+                    self.forwarded_reads.flush(node, leader, following.received(), has_extensions);
                 }
                 following.maybe_reply_to_leader(node);
             }
@@ -270,12 +255,12 @@ impl RaftCore {
             effects.write = node.emit_write();
         }
         node.release_waiting();
-        effects.messages.append(&mut node.ready);
-        node.emit_apply(&mut effects.apply);
-        effects.proposals.append(&mut node.proposal_outcomes);
-        effects.reads.append(&mut node.read_outcomes);
-        effects.purge = node.maybe_purge(catch_up_floor);
-        effects.snapshots.append(&mut node.snapshot_effects);
+        effects.messages.append(&mut node.outbox.ready);
+        emit_apply(node, &mut effects.apply);
+        effects.proposals.append(&mut node.outbox.proposals);
+        effects.reads.append(&mut node.outbox.reads);
+        effects.purge = self.retention.maybe_purge(node, catch_up_floor);
+        effects.snapshots.append(&mut node.outbox.snapshots);
         if !matches!(state, State::Stopped) {
             self.emit_reports();
         }
@@ -284,7 +269,7 @@ impl RaftCore {
         if self.reported != Some(soft_state) {
             self.reported = Some(soft_state);
             if let Some(leader) = soft_state.leader {
-                node.note_leader(leader);
+                self.placement.note_leader(node, leader);
             }
             effects.soft_state = Some(soft_state);
         }
@@ -293,7 +278,7 @@ impl RaftCore {
             self.reported_membership = Some(membership_at);
             effects.membership = Some((membership_at, Arc::clone(node.memberships.current())));
         }
-        node.evict_cache();
+        retention::evict_cache(node);
         self.assert_invariants();
     }
 
@@ -305,22 +290,23 @@ impl RaftCore {
         let role = match &self.state {
             _ if self.is_quiescent() => None,
             State::Follower(following) => {
-                let batch = following.reachable_leader().and(node.forwarded_reads.next_batch_at());
-                batch.into_iter().chain([node.election_deadline]).min()
+                let batch = following.reachable_leader().and(self.forwarded_reads.next_batch_at());
+                batch.into_iter().chain([node.timer.deadline]).min()
             }
             State::PreCandidate(election) | State::Candidate(election) => {
-                Some(node.election_deadline.min(election.resend_at()))
+                Some(node.timer.deadline.min(election.resend_at()))
             }
             State::Leader(leading) => Some(leading.leader_deadline(node)),
             State::Stopped => None,
         };
-        let report = node.reports.deadline().filter(|_| !matches!(self.state, State::Stopped));
-        role.into_iter().chain(node.forwarded_deadline()).chain(report).min()
+        let report = self.reports.deadline().filter(|_| !matches!(self.state, State::Stopped));
+        role.into_iter().chain(self.forwarded_deadline()).chain(report).min()
     }
 
     /// Returns the current status of this node.
     pub fn status(&self) -> Status<'_> {
-        let (node, leading) = (&self.node, self.state.leading());
+        let node = &self.node;
+        let leading = self.state.leading();
         let lease_until = leading.and_then(|leading| leading.lease_until(node));
         Status {
             id: node.config.id,
@@ -338,15 +324,28 @@ impl RaftCore {
             damaged: node.corruption.as_ref().map(Corruption::range),
             needs_snapshot: node.needs_snapshot(),
             log_bytes: node.log.sizes().total(),
-            is_storage_full: node.storage.is_full,
+            is_storage_full: node.disk.is_full(),
             oldest_write: node.writes.oldest(),
-            progress: leading.map(Leading::progress_status).unwrap_or_default(),
+            progress: leading
+                .map(|leading| leading.replication.progress_status())
+                .unwrap_or_default(),
         }
+    }
+
+    pub(crate) fn soft_state(&self) -> SoftState {
+        let (role, leader) = match &self.state {
+            State::Follower(following) => (Role::Follower, following.leader()),
+            State::PreCandidate(_) => (Role::PreCandidate, None),
+            State::Candidate(_) => (Role::Candidate, None),
+            State::Leader(_) => (Role::Leader, Some(self.node.config.id)),
+            State::Stopped => (Role::Stopped, None),
+        };
+        SoftState { role, term: self.node.term, leader }
     }
 
     /// Returns whether this node is a follower of `leader`.
     pub(crate) fn follows(&self, leader: NodeId) -> bool {
-        matches!(&self.state, State::Follower(following) if following.leader == Some(leader))
+        matches!(&self.state, State::Follower(following) if following.leader() == Some(leader))
     }
 
     /// Runs `act` if this node is the leader.
@@ -367,7 +366,7 @@ impl RaftCore {
             return; // an impossible term, which could overflow (pitfall D15)
         }
         if let Body::RequestVote(request) = &body {
-            self.lead(|leading, node| leading.remind_removed(node, from, true));
+            self.lead(|leading, node| leading.replication.remind_removed(node, from, true));
             if request.kind != VoteKind::Transfer && self.is_sticky() {
                 // Leader stickiness: a node that cannot reach a live leader must not depose it,
                 // either by winning votes or by spreading a higher term (thesis §4.2.3). Deviation:
@@ -380,7 +379,7 @@ impl RaftCore {
             self.become_follower(term, None);
         }
         if term < self.node.term {
-            self.node.reject_stale(from, &body);
+            self.reject_stale(from, &body);
             return;
         }
         match body {
@@ -395,21 +394,34 @@ impl RaftCore {
                 self.lead(|leading, node| leading.on_forwarded_proposals(node, from, proposals));
             }
             Body::ChangeMembership { id, change } => {
-                self.lead(|leading, node| leading.on_forwarded_change(node, from, id, change));
+                self.on_forwarded_change(from, id, change);
             }
             Body::ReadIndex { batch } => {
-                self.lead(|leading, node| leading.on_read_index(node, from, batch));
+                self.lead(|leading, node| {
+                    leading.reads.on_read_index(node, &leading.replication, from, batch);
+                });
             }
             Body::ProposeReply(results) if self.follows(from) => {
-                self.node.on_propose_reply(results);
+                self.forwarded.on_propose_reply(&mut self.node, results);
             }
             Body::ReadIndexReply { batch, result } if self.follows(from) => {
                 if let (State::Follower(following), Ok(index)) = (&mut self.state, &result) {
                     following.on_committed(&mut self.node, *index);
                 }
-                self.node.on_read_index_reply(batch, &result);
+                self.forwarded_reads.on_read_index_reply(&mut self.node, batch, &result);
             }
             Body::ProposeReply(_) | Body::ReadIndexReply { .. } => {} // from a former leader
+        }
+    }
+
+    /// Rejects a vote or append request from an earlier term. The reply carries the current term,
+    /// so that a deposed leader or stale candidate steps down instead of retrying forever (pitfall
+    /// B9). Other stale messages are ignored.
+    fn reject_stale(&mut self, from: NodeId, body: &Body) {
+        if let Body::RequestVote(request) = body {
+            self.node.reject_vote(from, *request);
+        } else if let Body::AppendEntries(append) = body {
+            self.node.reject_append(from, append);
         }
     }
 
@@ -419,7 +431,7 @@ impl RaftCore {
     fn is_sticky(&self) -> bool {
         let leading = self.state.leading();
         let until = leading.map(|leading| leading.quorum_expires(&self.node));
-        self.node.now < until.unwrap_or(self.node.sticky_until)
+        self.node.now < until.unwrap_or(self.node.timer.sticky_until)
     }
 
     /// Becomes a follower of `leader`, if known, in `term`. Drops the state of the previous role
@@ -431,12 +443,12 @@ impl RaftCore {
             node.term = term;
             node.voted_for = None;
             node.writes.note_hard_state();
-            node.waiting.clear(); // these messages belong to the old term
-            if node.failover.take().is_some() {
+            node.outbox.waiting.clear(); // these messages belong to the old term
+            if node.timer.failover.take().is_some() {
                 node.arm_election(); // give the candidate of that term time to win
             }
         }
-        if node.quiescent.take().is_some() {
+        if node.timer.wake().is_some() {
             node.resume_election(None);
         }
         let former = std::mem::replace(&mut self.state, State::Follower(Following::of(leader)));
@@ -444,11 +456,12 @@ impl RaftCore {
             leading.resign(node, leader);
             node.arm_election();
         }
-        node.abandon_forwarded();
+        self.forwarded.abandon(node);
+        self.forwarded_reads.abandon(node);
     }
 
     /// Performs a role transition.
-    pub(crate) fn enter(&mut self, next: Next) {
+    pub(super) fn enter(&mut self, next: Next) {
         match next {
             Next::Same => {}
             Next::Follower => self.become_follower(self.node.term, None),
@@ -460,9 +473,13 @@ impl RaftCore {
     /// Performs any work that the last input has made possible. Runs after every input.
     fn settle(&mut self) {
         let next = match &mut self.state {
-            State::Leader(leading) => leading.settle(&mut self.node),
+            State::Leader(leading) => {
+                leading.settle(&mut self.node, &mut self.reports, &mut self.witness)
+            }
             State::Follower(following) => {
-                following.maybe_recover(&mut self.node);
+                if let Some(leader) = following.leader() {
+                    readmission::maybe_recover(&mut self.node, leader, following.received());
+                }
                 Next::Same
             }
             State::PreCandidate(_) | State::Candidate(_) | State::Stopped => Next::Same,
@@ -472,15 +489,18 @@ impl RaftCore {
 
     fn on_timeout(&mut self) {
         let node = &mut self.node;
-        let is_quiescent = node.quiescent.is_some();
-        let is_election_due = node.election_deadline <= node.now && !is_quiescent;
+        let is_quiescent = node.timer.is_quiescent();
+        let is_election_due = node.timer.deadline <= node.now && !is_quiescent;
         match &mut self.state {
             State::Leader(_) | State::PreCandidate(_) | State::Candidate(_) if is_quiescent => {}
-            State::Leader(leading) => {
-                let next = leading.on_leader_timeout(node);
+            State::Leader(_) => {
+                let next = self.on_leader_timeout();
                 return self.enter(next);
             }
-            State::Follower(following) => node.expire_forwarded(following.reachable_leader()),
+            State::Follower(following) => {
+                self.forwarded.expire(node);
+                self.forwarded_reads.expire(node, following.reachable_leader());
+            }
             State::PreCandidate(election) | State::Candidate(election) => {
                 if !is_election_due {
                     election.maybe_resend_requests(node);
@@ -496,14 +516,13 @@ impl RaftCore {
     fn on_persisted(&mut self, ticket: &WriteTicket) {
         let Node { config, writes, .. } = &mut self.node;
         assert!(ticket.node == config.id, "write ticket belongs to another node: {}", ticket.node);
+        let mut emitted_at = None;
         if ticket.is_hard_state_only {
             writes.hard_state_persisted(ticket.sequence);
         } else {
-            if let Some(since) = writes.persisted(ticket.sequence) {
-                self.node.note_sync_time(since);
-            }
+            emitted_at = writes.persisted(ticket.sequence);
         }
-        self.node.reports.note_synced(self.node.now);
+        self.on_synced(emitted_at);
         self.maybe_win();
     }
 
@@ -513,77 +532,79 @@ impl RaftCore {
         self.become_follower(self.node.term, None);
         self.state = State::Stopped;
         self.pause_early_apply(true);
-        self.node.waiting.clear();
-        self.node.ready.clear();
+        self.node.outbox.waiting.clear();
+        self.node.outbox.ready.clear();
     }
 
-    pub(crate) fn soft_state(&self) -> SoftState {
-        let (role, leader) = match &self.state {
-            State::Follower(following) => (Role::Follower, following.leader),
-            State::PreCandidate(_) => (Role::PreCandidate, None),
-            State::Candidate(_) => (Role::Candidate, None),
-            State::Leader(_) => (Role::Leader, Some(self.node.config.id)),
-            State::Stopped => (Role::Stopped, None),
-        };
-        SoftState { role, term: self.node.term, leader }
+    /// Handles a broken connection. A leader assumes that messages in flight may be lost. A
+    /// follower that has lost its leader shortens its election timer.
+    pub(crate) fn on_unreachable(&mut self, id: NodeId) {
+        match &mut self.state {
+            State::Leader(leading) => {
+                let replication = &mut leading.replication;
+                if let Some(progress) = replication.progress.get_mut(&id) {
+                    progress.on_unreachable(replication.round, self.node.log.start().index);
+                }
+            }
+            State::Follower(following) if following.leader() == Some(id) => {
+                following.note_leader_unreachable();
+                self.node.hurry_election();
+            }
+            State::Follower(_) | State::PreCandidate(_) | State::Candidate(_) | State::Stopped => {}
+        }
+    }
+
+    /// Handles an input on a stopped node. Requests are rejected, and most other inputs are
+    /// ignored.
+    fn step_stopped(&mut self, input: Input) {
+        let node = &mut self.node;
+        match input {
+            Input::Propose(proposals) => {
+                node.outbox.proposals.extend(proposals.into_iter().map(|proposal| {
+                    ProposalOutcome::Rejected { id: proposal.id, why: Rejection::Stopped }
+                }));
+            }
+            Input::Read { id, .. } => {
+                node.outbox.reads.push(ReadOutcome::Rejected { id, why: Rejection::Stopped });
+            }
+            Input::Applied { upto, durable } => node.applying.on_applied(upto, durable),
+            Input::ChangeMembership { id, .. } => {
+                let why = Rejection::Stopped;
+                node.outbox.proposals.push(ProposalOutcome::Rejected { id, why });
+            }
+            Input::SnapshotReceived { .. }
+            | Input::SnapshotSent { .. }
+            | Input::StorageSpace { .. }
+            | Input::PeerStore { .. }
+            | Input::Message { .. }
+            | Input::Persisted(_)
+            | Input::WriteFailed(_)
+            | Input::EntriesUnavailable { .. }
+            | Input::Purged { .. }
+            | Input::PeerUnreachable { .. }
+            | Input::PeerExited { .. }
+            | Input::NotSent(_)
+            | Input::Campaign
+            | Input::TransferLeadership { .. }
+            | Input::Extension { .. }
+            | Input::ExtensionUnsupported { .. }
+            | Input::DiskProbed
+            | Input::Timeout => {}
+        }
     }
 }
 
-/// An upper bound on terms and indexes that no real cluster reaches. External values at or above it
-/// are rejected, so that incrementing a term or index never overflows.
-pub(crate) const NUMBER_MAX: u64 = u64::MAX / 2;
-
-/// Checks that the recovered state is consistent. Never panics on disk contents (pitfall D8).
-fn check(recovered: &Recovered) -> Result<(), RestoreError> {
-    check_memberships(recovered)?;
-    let Recovered { hard_state, log_start, term_runs, last, applied, .. } = recovered;
-    let terms = [hard_state.term, log_start.term, last.term].map(Term::get);
-    let indexes = [hard_state.commit, log_start.index, last.index].map(Index::get);
-    if terms.iter().chain(&indexes).any(|&number| NUMBER_MAX <= number) {
-        return Err(RestoreError::TermsOutOfOrder { at: *last });
+/// Passes the committed entries to the state machine (§5.3).
+fn emit_apply(node: &mut Node, out: &mut Vec<Apply>) {
+    let target = node.settled_index();
+    if node.is_witness {
+        return node.applying.skip_to(target);
     }
-    let mut before = EntryId::ZERO;
-    for &run in term_runs {
-        if run.term <= before.term || run.index <= before.index || last.index < run.index {
-            return Err(RestoreError::TermsOutOfOrder { at: run });
-        }
-        before = run;
+    let limit =
+        QueueLimit { bytes_max: node.config.unapplied_bytes_max, is_throttled: node.is_throttled };
+    let has_room = node.applying.emit_upto(target, &node.log, limit, out);
+    if has_room && node.options.needs_durable_log.is_some() {
+        let entries = early::early_entries(node, node.applying.emitted().next());
+        node.applying.emit_early(entries, out);
     }
-    let is_last_in_last_run =
-        term_runs.last().map_or(*last == *log_start, |run| run.term == last.term);
-    let has_first_run = log_start.index == last.index
-        || term_runs.first().is_some_and(|run| run.index <= log_start.index.next());
-    let is_in_order = log_start.index <= last.index && last.term <= hard_state.term;
-    if !is_last_in_last_run || !has_first_run || !is_in_order {
-        return Err(RestoreError::TermsOutOfOrder { at: *last });
-    }
-    if last.index < hard_state.commit && recovered.damaged.is_none() {
-        return Err(RestoreError::CommitBeyondLog { commit: hard_state.commit, last: *last });
-    }
-    if last.index < *applied && recovered.damaged.is_none() {
-        return Err(RestoreError::AppliedBeyondLog { applied: *applied, last: *last });
-    }
-    Ok(())
-}
-
-/// Checks the invariants that log truncation relies on: every membership is well-formed, their
-/// indexes ascend, and the first is committed, so that it cannot be truncated.
-fn check_memberships(recovered: &Recovered) -> Result<(), RestoreError> {
-    let Recovered { hard_state, log_start, last, memberships, .. } = recovered;
-    let settled = hard_state.commit.max(recovered.applied).max(log_start.index);
-    let mut before = None;
-    for (at, membership) in memberships {
-        match membership.voters().count() {
-            0 => return Err(RestoreError::NoVoters),
-            count if VOTERS_MAX < count => return Err(RestoreError::TooManyVoters { count }),
-            _ => {}
-        }
-        let is_first_settled = before.is_some() || at.index <= settled;
-        let is_in_order = before < Some(at.index) && at.index <= last.index;
-        if !membership.is_sound() || !is_first_settled || !is_in_order {
-            return Err(RestoreError::MembershipImpossible { at: *at });
-        }
-        before = Some(at.index);
-    }
-    Ok(())
 }

@@ -4,12 +4,12 @@
 //! messages. No input from a peer, a client or the disk can cause a violation (pitfall D15),
 //! because external data is validated on entry.
 
-use crate::{Index, RaftCore, Term, consensus::core::State};
+use super::core::{RaftCore, State};
+use crate::{Index, Term, repair::corruption::Corruption};
 
 impl RaftCore {
-    /// Asserts that the term and the commit index never decrease (§5.1, §5.3).
-    pub(crate) fn assert_progressed(&self, before: (Term, Index)) {
-        let (term, commit_index) = before;
+    /// Asserts that the term and the commit index have not decreased from these values (§5.1, §5.3).
+    pub(super) fn assert_progressed(&self, term: Term, commit_index: Index) {
         assert!(term <= self.node.term, "term decreased from {term} to {}", self.node.term);
         assert!(
             commit_index <= self.node.commit_index,
@@ -18,13 +18,13 @@ impl RaftCore {
         );
     }
 
-    pub(crate) fn assert_invariants(&self) {
-        let (start, last) = (self.node.log.start().index, self.node.log.last().index);
+    pub(super) fn assert_invariants(&self) {
+        let start = self.node.log.start().index;
+        let last = self.node.log.last().index;
         let durable = self.node.writes.durable_index();
         let emitted = self.node.applying.emitted();
         // A corrupt log may end before the applied index.
-        let known =
-            self.node.corruption.as_ref().map_or(Index::ZERO, |corruption| corruption.applied);
+        let known = self.node.corruption.as_ref().map_or(Index::ZERO, Corruption::applied);
         // Purged entries were dispatched, or are covered by a pending or awaited snapshot.
         let is_covered = start <= emitted
             || self.node.applying.installs().is_some_and(|last| start <= last.index)
@@ -63,11 +63,15 @@ impl RaftCore {
                 assert!(self.node.voted_for == Some(id), "a leader must have voted for itself");
                 let mut replicas = self.node.memberships.current().replica_ids();
                 assert!(
-                    replicas.all(|peer| peer == id || leading.progress.contains_key(&peer)),
+                    replicas
+                        .all(|peer| peer == id || leading.replication.progress.contains_key(&peer)),
                     "the leader must track the progress of every replica",
                 );
-                assert!(leading.noop_index <= last, "a leader must not truncate its log");
-                for (&peer, progress) in &leading.progress {
+                assert!(
+                    leading.replication.noop_index <= last,
+                    "a leader must not truncate its log"
+                );
+                for (&peer, progress) in &leading.replication.progress {
                     progress.assert_invariants(peer, last);
                 }
             }
@@ -75,7 +79,7 @@ impl RaftCore {
                 assert!(self.node.voted_for == Some(id), "a candidate must vote for itself");
             }
             State::Follower(following) => {
-                assert!(following.leader != Some(id), "a node must not follow itself");
+                assert!(following.leader() != Some(id), "a node must not follow itself");
             }
             State::PreCandidate(_) | State::Stopped => {}
         }

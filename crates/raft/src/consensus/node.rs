@@ -1,130 +1,160 @@
-//! The state that all roles share: the term and vote, the log, pending writes and outgoing
-//! messages.
+//! The state that all roles share (Figure 2), and the rule that it is durable before it is sent.
 
-use std::collections::BTreeMap;
+use std::{sync::Arc, time::Duration};
 
+use super::timer::ElectionTimer;
 use crate::{
-    Body, Bytes, Config, EntryId, Envelope, HardState, Index, Input, LogWrite, Message, NodeId,
-    Outbound, ProposalOutcome, Purpose, ReadOutcome, Rejection, Report, SnapshotEffect, StoreId,
-    Term, Timestamp, WriteBatch, WriteTicket, consensus::append::Contradiction,
-    health::disk::Storage, health::reports::Reports, leadership::failover::Failover,
-    leadership::priority::Tenures, leadership::slowness::Observations, log::apply::Applying,
-    log::early::Early, log::view::LogView, log::writes::Writes, membership::history::Memberships,
-    repair::corruption::Corruption, requests::forwarded::Forwarded,
-    requests::forwarded_reads::ForwardedReads, rng::Rng, witness::copies::Unblocking,
+    Body, Config, Entry, EntryId, Envelope, Extension, HardState, Index, LogWrite, Message, NodeId,
+    Options, Outbound, Payload, ProposalOutcome, Purpose, ReadOutcome, Recovered, Rejection,
+    Report, RestoreError, SnapshotEffect, Term, Timestamp, WriteBatch, WriteTicket,
+    health::disk::Disk,
+    log::{apply::Applying, sizes::Sizes, view::LogView, writes::Writes},
+    membership::{history::History, peer_stores::PeerStores},
+    repair::corruption::{CorruptPeers, Corruption},
+    rng::Rng,
 };
 
-/// The role-independent state of a node. Role-specific state is in types such as
-/// [`Leading`](crate::consensus::replicate::Leading).
+/// The role-independent state of a node. A policy receives a shared reference as its view.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
-    pub(crate) config: Config,
-    pub(crate) rng: Rng,
-    pub(crate) now: Timestamp,
-    pub(crate) term: Term,
-    pub(crate) voted_for: Option<NodeId>,
+    pub(super) term: Term,
+    pub(super) voted_for: Option<NodeId>,
     /// The commit index. It never decreases, and a restart with an intact log restores it to at
     /// least the applied index.
-    pub(crate) commit_index: Index,
+    pub(super) commit_index: Index,
+    /// The highest committed index known to be durable on every member.
+    pub(super) held_by_all: Index,
     pub(crate) log: LogView,
-    pub(crate) memberships: Memberships,
-    /// The first store ID seen for each peer, until a leader records it in the membership.
-    pub(crate) peer_stores: BTreeMap<NodeId, StoreId>,
-    /// Followers that reported corruption to this node as the leader: the incarnation ID, and the
-    /// term of the first report.
-    pub(crate) corrupt_peers: BTreeMap<NodeId, (u64, Term)>,
+    pub(crate) memberships: History,
     pub(crate) writes: Writes,
     pub(crate) applying: Applying,
-    /// See [`RaftCore::apply_early`](crate::RaftCore::apply_early).
-    pub(crate) early: Option<Early>,
-    pub(crate) forwarded: Forwarded,
-    pub(crate) forwarded_reads: ForwardedReads,
-    /// The end of leader stickiness. Until then, this node neither votes nor campaigns, except in a
-    /// transfer election (thesis §4.2.3, §6.4.1).
-    pub(crate) sticky_until: Timestamp,
-    /// When to campaign, unless a leader makes contact first.
-    pub(crate) election_deadline: Timestamp,
-    /// See [`RaftCore::allow_fast_failover`](crate::RaftCore::allow_fast_failover).
-    pub(crate) allows_fast_failover: bool,
-    pub(crate) failover: Option<Failover>,
-    /// Whether this node stores no commands. Its log may not contain the membership that says so.
-    pub(crate) is_witness: bool,
-    /// Whether a witness has rejected this node's latest vote request since it last had a leader.
-    pub(crate) is_rejected_by_witness: bool,
-    /// If set, only the commands that pass this filter may be committed with a single copy.
-    pub(crate) single_copy_filter: Option<fn(&Bytes) -> bool>,
-    /// The committed entries up to this index are known to have the copies that a leader requires.
-    pub(crate) copies_confirmed: Index,
-    /// Set while this node campaigns because a failed data voter blocked its log.
-    pub(crate) unblocking: Option<Unblocking>,
-    /// Whether this node has rejected a candidate's log since it last had a leader.
-    pub(crate) has_rejected_log: bool,
-    pub(crate) reports: Reports,
-    pub(crate) observations: Observations,
-    /// See [`RaftCore::throttle`](crate::RaftCore::throttle).
-    pub(crate) is_throttled: bool,
-    /// See [`RaftCore::skip_redundant_heartbeats`](crate::RaftCore::skip_redundant_heartbeats).
-    pub(crate) skips_heartbeats: bool,
-    /// See [`RaftCore::evict_eagerly`](crate::RaftCore::evict_eagerly).
-    pub(crate) evicts_eagerly: bool,
-    /// Set while the timers are suspended: the time of the last leader contact.
-    pub(crate) quiescent: Option<Timestamp>,
-    /// The highest committed index known to be durable on every member.
-    pub(crate) held_by_all: Index,
-    /// How far the log may exceed `log_bytes_max` while a follower catches up through a snapshot.
-    pub(crate) catch_up_bytes_max: u64,
-    /// Messages that are ready to send.
-    pub(crate) ready: Vec<Outbound>,
-    /// Messages withheld until their term or vote is durable, each with the sequence number of the
-    /// write that it depends on (thesis §3.8).
-    pub(crate) waiting: Vec<(u64, Envelope)>,
-    pub(crate) proposal_outcomes: Vec<ProposalOutcome>,
-    pub(crate) read_outcomes: Vec<ReadOutcome>,
-    pub(crate) snapshot_effects: Vec<SnapshotEffect>,
+    pub(crate) timer: ElectionTimer,
+    pub(crate) outbox: Outbox,
+
+    pub(crate) config: Config,
+    pub(crate) options: Options,
+    pub(crate) now: Timestamp,
+    pub(crate) rng: Rng,
+
+    pub(crate) disk: Disk,
     /// Set while the log is corrupt and not yet resynchronized.
     pub(crate) corruption: Option<Corruption>,
-    pub(crate) storage: Storage,
-    pub(crate) tenures: Tenures,
-    /// See [`RaftCore::stuck_in`](crate::RaftCore::stuck_in).
-    pub(crate) stuck_in: Option<Term>,
-    /// See [`RaftCore::contradiction`](crate::RaftCore::contradiction).
-    pub(crate) contradiction: Option<Contradiction>,
+    pub(crate) corrupt_peers: CorruptPeers,
+    pub(crate) peer_stores: PeerStores,
+    /// Whether this node stores no commands. Its log may not contain the membership that says so.
+    pub(crate) is_witness: bool,
+    /// See [`RaftCore::throttle`](crate::RaftCore::throttle).
+    pub(crate) is_throttled: bool,
+}
+
+/// The effects that have accumulated since the last poll.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Outbox {
+    /// Messages that are ready to send.
+    pub(super) ready: Vec<Outbound>,
+    /// Messages withheld until their term or vote is durable, each with the sequence number of the
+    /// write that it depends on (thesis §3.8).
+    pub(super) waiting: Vec<(u64, Envelope)>,
+    pub(crate) extensions: Vec<(NodeId, Extension)>,
+    pub(crate) proposals: Vec<ProposalOutcome>,
+    pub(crate) reads: Vec<ReadOutcome>,
+    pub(crate) snapshots: Vec<SnapshotEffect>,
+}
+
+impl Outbox {
+    pub(crate) fn shrink_to_fit(&mut self) {
+        self.ready.shrink_to_fit();
+        self.proposals.shrink_to_fit();
+        self.reads.shrink_to_fit();
+    }
+
+    /// Sorts and deduplicates the withheld messages, for the model checker.
+    pub(crate) fn normalize(&mut self) {
+        self.waiting.sort_by_cached_key(|message| format!("{message:?}"));
+        self.waiting.dedup();
+    }
 }
 
 impl Node {
-    /// Returns whether to accept this message from `from`. Forwarded requests are accepted only
-    /// from members. Other messages are accepted from any node: a new member must follow a leader
-    /// and vote for a candidate that its log does not list yet, and a removed node may still be the
-    /// leader (thesis §4.1, pitfall B18).
-    pub(crate) fn accepts_from(&self, from: NodeId, body: &Body) -> bool {
-        match body.purpose() {
-            Purpose::Lead | Purpose::Answer => true,
-            Purpose::Propose | Purpose::Ask => self.memberships.current().member(from).is_some(),
+    /// Creates a node from a recovered state that has been validated.
+    pub(super) fn restore(
+        config: Config,
+        recovered: Recovered,
+        mut rng: Rng,
+        now: Timestamp,
+    ) -> Result<Self, RestoreError> {
+        let timer = ElectionTimer::at_startup(&config, &recovered, now);
+        let Recovered { hard_state, log_start, term_runs, last, applied, .. } = recovered;
+        let memberships = History::new(recovered.memberships).ok_or(RestoreError::NoVoters)?;
+        let ends = (log_start.index, last.index);
+        let sizes = Sizes::new(config.log_bytes_max, &recovered.log_sizes, ends);
+        // Applied and purged entries were committed, even if the persisted commit index is lower
+        // (pitfall D8). In a corrupt log, this holds only before the corrupt range. Later entries
+        // were appended since then, and may come from a deposed leader.
+        let corrupt_from = recovered.damaged.as_ref().map(|damaged| damaged.start().prev());
+        let certain = corrupt_from.unwrap_or(last.index).min(last.index);
+        let commit_index = hard_state.commit.max(applied).min(certain).max(log_start.index);
+        let corruption =
+            recovered.damaged.map(|range| Corruption::new(range, rng.next_u64() ^ now.0, applied));
+        Ok(Self {
+            term: hard_state.term,
+            voted_for: hard_state.voted_for,
+            commit_index,
+            held_by_all: log_start.index,
+            log: LogView::new(log_start, &term_runs, last, sizes),
+            memberships,
+            writes: Writes::new(last.index),
+            applying: Applying::new(applied, log_start.index),
+            timer,
+            outbox: Outbox::default(),
+            config,
+            options: Options::default(),
+            now,
+            rng,
+            disk: Disk::default(),
+            corruption,
+            corrupt_peers: CorruptPeers::default(),
+            peer_stores: PeerStores::default(),
+            is_witness: false,
+            is_throttled: false,
+        })
+    }
+
+    /// Ends the repair of a corrupt log whose entries up to `applied` had been applied, and were
+    /// therefore committed. The node records a vote for `leader`, so that it cannot vote for another
+    /// candidate in this term. Requests from earlier terms are rejected anyway.
+    ///
+    /// Deviation: thesis §3.8 requires a server that has lost its state to rejoin under a new ID.
+    pub(crate) fn complete_repair(&mut self, leader: NodeId, applied: Index) {
+        self.commit_index = self.commit_index.max(applied);
+        self.corruption = None;
+        self.voted_for = self.voted_for.or(Some(leader));
+        self.writes.note_hard_state();
+        self.writes.note_repair();
+    }
+
+    /// Appends an entry to the log. A membership takes effect immediately, whether or not it is
+    /// committed (thesis §4.1).
+    pub(super) fn append_entry(&mut self, entry: Entry) {
+        let id = entry.id;
+        let membership = match &entry.payload {
+            Payload::Membership(membership) => Some(Arc::clone(membership)),
+            Payload::Blank | Payload::Command(_) | Payload::Session(_) => None,
+        };
+        self.writes.note_entries(id.index);
+        self.log.append(entry);
+        if let Some(membership) = membership {
+            self.memberships.push(id, membership);
         }
     }
 
-    /// Returns the status that this node includes in replies to the leader.
-    pub(crate) fn report(&self) -> Report {
-        Report {
-            priority: self.config.priority,
-            is_full: self.storage.is_full,
-            damaged: self.corruption.as_ref().map(|corruption| corruption.incarnation),
-            needs_snapshot: self.needs_snapshot(),
-        }
+    /// Truncates the log at `from`, inclusive, and reverts any membership in the removed entries.
+    pub(super) fn truncate_log(&mut self, from: Index) {
+        self.log.truncate(from);
+        self.memberships.truncate(from);
     }
 
-    /// Rejects a vote or append request from an earlier term. The reply carries the current term,
-    /// so that a deposed leader or stale candidate steps down instead of retrying forever (pitfall
-    /// B9). Other stale messages are ignored.
-    pub(crate) fn reject_stale(&mut self, from: NodeId, body: &Body) {
-        if let Body::RequestVote(request) = body {
-            self.reject_vote(from, *request);
-        } else if let Body::AppendEntries(append) = body {
-            self.reject_append(from, append);
-        }
-    }
-
-    pub(crate) fn on_purged(&mut self, upto: EntryId) {
+    pub(super) fn on_purged(&mut self, upto: EntryId) {
         if upto.index <= self.log.start().index {
             return;
         }
@@ -136,68 +166,21 @@ impl Node {
         self.memberships.purge(upto.index);
     }
 
-    /// Handles an input on a stopped node. Requests are rejected, and most other inputs are
-    /// ignored.
-    pub(crate) fn step_stopped(&mut self, input: Input) {
-        match input {
-            Input::Propose(proposals) => {
-                self.proposal_outcomes.extend(proposals.into_iter().map(|proposal| {
-                    ProposalOutcome::Rejected { id: proposal.id, why: Rejection::Stopped }
-                }));
-            }
-            Input::Read { id, .. } => {
-                self.read_outcomes.push(ReadOutcome::Rejected { id, why: Rejection::Stopped });
-            }
-            Input::Applied { upto, durable } => self.applying.on_applied(upto, durable),
-            Input::ChangeMembership { id, .. } => {
-                let why = Rejection::Stopped;
-                self.proposal_outcomes.push(ProposalOutcome::Rejected { id, why });
-            }
-            Input::SnapshotReceived { .. }
-            | Input::SnapshotSent { .. }
-            | Input::StorageSpace { .. }
-            | Input::PeerStore { .. }
-            | Input::Message { .. }
-            | Input::Persisted(_)
-            | Input::WriteFailed(_)
-            | Input::EntriesUnavailable { .. }
-            | Input::Purged { .. }
-            | Input::PeerUnreachable { .. }
-            | Input::PeerExited { .. }
-            | Input::NotSent(_)
-            | Input::Campaign
-            | Input::TransferLeadership { .. }
-            | Input::Extension { .. }
-            | Input::ExtensionUnsupported { .. }
-            | Input::DiskProbed
-            | Input::Timeout => {}
-        }
-    }
-
     /// Queues a message. It carries the current term, so it is withheld until the term and vote are
     /// durable (thesis §3.8).
     pub(crate) fn send(&mut self, to: NodeId, body: Body) {
         let envelope = Envelope { to, message: Message { term: self.term, body } };
         if self.writes.is_hard_state_durable() {
-            self.ready.push(Outbound::Send(envelope));
+            self.outbox.ready.push(Outbound::Send(envelope));
         } else {
-            self.waiting.push((self.writes.hard_state_sequence(), envelope));
+            self.outbox.waiting.push((self.writes.hard_state_sequence(), envelope));
         }
     }
 
-    /// Returns all voters except this node.
-    pub(crate) fn other_voters(&self) -> Vec<NodeId> {
-        let id = self.config.id;
-        let membership = self.memberships.current();
-        let mut others: Vec<NodeId> = membership.replicas().into_iter().collect();
-        others.retain(|&other| other != id && membership.is_voter(other));
-        others
-    }
-
-    pub(crate) fn release_waiting(&mut self) {
-        let Self { waiting, ready, writes, .. } = self;
+    pub(super) fn release_waiting(&mut self) {
+        let Outbox { waiting, ready, .. } = &mut self.outbox;
         waiting.retain(|(sequence, envelope)| {
-            let is_durable = writes.has_durable_hard_state(*sequence);
+            let is_durable = self.writes.has_durable_hard_state(*sequence);
             if is_durable {
                 ready.push(Outbound::Send(envelope.clone()));
             }
@@ -207,7 +190,7 @@ impl Node {
 
     /// Emits one write with all changes since the previous one: the new entries, together with the
     /// term and vote under which they were accepted (pitfall B5).
-    pub(crate) fn emit_write(&mut self) -> Option<LogWrite> {
+    pub(super) fn emit_write(&mut self) -> Option<LogWrite> {
         let last = self.log.last().index;
         let first = self.writes.unwritten_from();
         let is_idle = !self.writes.is_hard_state_pending() && !self.writes.is_reset_pending();
@@ -226,5 +209,98 @@ impl Node {
         let (sequence, reset_to, is_repaired) = self.writes.emit(last, self.now);
         let batch = WriteBatch { hard_state: Some(hard_state), entries, reset_to, is_repaired };
         Some(LogWrite { batch, ticket: WriteTicket::new(self.config.id, sequence) })
+    }
+}
+
+/// Queries.
+impl Node {
+    pub(crate) fn term(&self) -> Term {
+        self.term
+    }
+
+    pub(crate) fn commit_index(&self) -> Index {
+        self.commit_index
+    }
+
+    pub(crate) fn held_by_all(&self) -> Index {
+        self.held_by_all
+    }
+
+    /// Returns the last index that is both committed and durable.
+    pub(crate) fn settled_index(&self) -> Index {
+        self.commit_index.min(self.writes.durable_index())
+    }
+
+    /// Returns whether to accept this message from `from`. Forwarded requests are accepted only
+    /// from members. Other messages are accepted from any node: a new member must follow a leader
+    /// and vote for a candidate that its log does not list yet, and a removed node may still be the
+    /// leader (thesis §4.1, pitfall B18).
+    pub(super) fn accepts_from(&self, from: NodeId, body: &Body) -> bool {
+        match body.purpose() {
+            Purpose::Lead | Purpose::Answer => true,
+            Purpose::Propose | Purpose::Ask => self.memberships.current().member(from).is_some(),
+        }
+    }
+
+    /// Returns all voters except this node.
+    pub(crate) fn other_voters(&self) -> Vec<NodeId> {
+        let id = self.config.id;
+        let membership = self.memberships.current();
+        let mut others: Vec<NodeId> = membership.replicas().into_iter().collect();
+        others.retain(|&other| other != id && membership.is_voter(other));
+        others
+    }
+
+    /// Returns whether this node may campaign: it is a voter, or the change that removes it is not
+    /// known to be committed. If only this node's log contains that change, no other node can win
+    /// an election (thesis §4.2.2).
+    pub(crate) fn is_electable(&self) -> bool {
+        let id = self.config.id;
+        let at = self.memberships.current_at();
+        let was_voter = self.memberships.previous().is_some_and(|former| former.is_voter(id));
+        self.memberships.current().is_voter(id) || (self.commit_index < at.index && was_voter)
+    }
+
+    pub(crate) fn check_size(&self, bytes: usize) -> Result<(), Rejection> {
+        let bytes_max = self.config.entry_bytes_max;
+        if bytes_max < bytes { Err(Rejection::TooLarge { bytes_max }) } else { Ok(()) }
+    }
+
+    /// Returns the status that this node includes in replies to the leader.
+    pub(super) fn report(&self) -> Report {
+        Report {
+            priority: self.config.priority,
+            is_full: self.disk.is_full(),
+            damaged: self.corruption.as_ref().map(Corruption::incarnation),
+            needs_snapshot: self.needs_snapshot(),
+        }
+    }
+
+    /// Returns the minimum snapshot index, if the state machine cannot continue without a snapshot.
+    pub(crate) fn needs_snapshot(&self) -> Option<Index> {
+        // A snapshot cannot be installed in place of entries that were already dispatched.
+        let first = || self.log.start().index.max(self.applying.emitted().next());
+        self.applying.is_awaiting_snapshot().then(first)
+    }
+
+    /// Returns whether this node could accept proposals as the leader.
+    pub(crate) fn could_serve(&self) -> bool {
+        !self.disk.is_full() && !self.applying.is_awaiting_snapshot()
+    }
+
+    /// Returns whether a write has been pending for longer than `storage_stall_timeout`.
+    pub(crate) fn is_storage_stalled(&self) -> bool {
+        self.stall_deadline().is_some_and(|deadline| deadline <= self.now)
+    }
+
+    /// Returns when the oldest write in flight counts as stalled.
+    pub(super) fn stall_deadline(&self) -> Option<Timestamp> {
+        let waiting_since = self.disk.waiting_since(self.writes.oldest()?)?;
+        Some(waiting_since + self.config.storage_stall_timeout)
+    }
+
+    /// See [`HealthReport::sync_time`](crate::HealthReport::sync_time).
+    pub(crate) fn own_sync_time(&self) -> Duration {
+        self.disk.sync_time(self.writes.oldest(), self.now)
     }
 }

@@ -10,61 +10,17 @@
 //! before that write is durable leaves the old log and state, and a crash afterwards leaves the new
 //! ones, never a mixture (pitfall M10).
 
+use super::{
+    core::{RaftCore, State},
+    node::Node,
+    replicate::Replication,
+};
 use crate::{
-    EntryId, Index, NodeId, ProgressState, RaftCore, Session, SnapshotEffect, SnapshotMeta,
-    Timestamp,
-    consensus::append::Following,
-    consensus::core::{NUMBER_MAX, State},
-    consensus::node::Node,
-    consensus::replicate::Leading,
+    EntryId, Index, NodeId, ProgressState, Session, SnapshotEffect, SnapshotMeta,
+    api::id::NUMBER_MAX,
 };
 
-/// The state of snapshot transfers to one follower.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Sending {
-    /// The transfer in progress. Each attempt has its own ID, so that a late result from an earlier
-    /// attempt is ignored.
-    in_flight: Option<Session>,
-    /// The earliest start time of the next transfer.
-    again_at: Timestamp,
-    /// The number of attempts since the follower last replicated from the log.
-    attempts: u32,
-}
-
-/// The backoff between attempts starts at two heartbeat intervals and doubles up to this many
-/// times. The limit is an estimate: long enough to outlast a transient fault, and short enough for
-/// an operator to wait for.
-const BACKOFF_DOUBLINGS_MAX: u32 = 5;
-
-impl Sending {
-    /// Returns whether a transfer is in progress.
-    pub(crate) fn is_in_flight(self) -> bool {
-        self.in_flight.is_some()
-    }
-
-    /// Returns the effect that cancels the transfer in progress, if any.
-    pub(crate) fn cancel(self, to: NodeId) -> Option<SnapshotEffect> {
-        self.in_flight.map(|session| SnapshotEffect::Cancel { to, session })
-    }
-}
-
 impl RaftCore {
-    /// Returns the index up to which no replica is known to need this node's entries.
-    ///
-    /// A leader that is sending a snapshot needs its whole log, because the receiver continues from
-    /// the end of that snapshot.
-    #[must_use]
-    pub fn unneeded_index(&self) -> Index {
-        if self.node.is_witness {
-            return self.node.commit_index;
-        }
-        let followers = self.state.leading().into_iter().flat_map(|it| it.progress.values());
-        followers
-            .filter(|it| !it.is_witness())
-            .map(|it| if it.sending.is_in_flight() { Index::ZERO } else { it.match_index() })
-            .fold(self.node.held_by_all, Index::min)
-    }
-
     /// Handles a snapshot that is complete and durable on this node. It covers only committed
     /// entries, regardless of its sender. Its metadata is untrusted and is validated here (pitfall
     /// D15).
@@ -111,104 +67,6 @@ impl RaftCore {
     }
 }
 
-impl Leading {
-    /// Starts sending a snapshot to a follower that needs purged entries. Transfers run one at a
-    /// time, with backoff: a delivered snapshot may not be installed yet, and a failed transfer
-    /// would probably fail again (pitfall M16).
-    pub(crate) fn require_snapshot(&mut self, node: &mut Node, to: NodeId) {
-        let at_least = node.log.start().index;
-        let Some(progress) = self.progress.get_mut(&to) else { return };
-        progress.require_snapshot();
-        self.begin_snapshot(node, to, at_least);
-    }
-
-    /// Asks the driver to send a snapshot, unless a transfer is in progress or backing off.
-    pub(crate) fn begin_snapshot(&mut self, node: &mut Node, to: NodeId, at_least: Index) {
-        let Self { progress, next_session, .. } = self;
-        let Some(progress) = progress.get_mut(&to).filter(|it| !it.is_witness()) else { return };
-        let sending = progress.sending;
-        // A removed member gets a snapshot only if it is known to have missed its removal.
-        let is_enough = progress.leaves_at.is_some() && !progress.is_unaware;
-        if is_enough || sending.in_flight.is_some() || node.now < sending.again_at {
-            return;
-        }
-        let session = next_session.take_next();
-        progress.sending.in_flight = Some(session);
-        progress.catch_up_after = Some(at_least);
-        node.snapshot_effects.push(SnapshotEffect::Send { to, session, at_least });
-    }
-
-    /// Handles the end of a transfer. Success does not prove installation, so the leader probes the
-    /// follower.
-    pub(crate) fn on_snapshot_sent(
-        &mut self,
-        node: &Node,
-        to: NodeId,
-        session: Session,
-        sent: Option<EntryId>,
-    ) {
-        let (now, last) = (node.now, node.log.last().index);
-        let heartbeat = node.config.heartbeat_interval;
-        let Some(progress) = self.progress.get_mut(&to) else { return };
-        let sending = &mut progress.sending;
-        if sending.in_flight != Some(session) {
-            return;
-        }
-        sending.in_flight = None;
-        sending.again_at = now + heartbeat * (2 << sending.attempts.min(BACKOFF_DOUBLINGS_MAX));
-        sending.attempts += 1;
-        if let Some(leaves_at) = &mut progress.leaves_at {
-            *leaves_at = now + node.config.election_timeout; // the removal entry may follow
-        }
-        if let Some(sent) = sent {
-            progress.catch_up_after = Some(sent.index.min(last));
-            progress.probe_after(sent.index.min(last));
-        }
-    }
-
-    /// Probes followers whose snapshot backoff has expired. A follower may no longer need a
-    /// snapshot, and an unresponsive one should not be sent another.
-    pub(crate) fn retry_snapshots(&mut self, node: &Node) {
-        let (now, start) = (node.now, node.log.start().index);
-        for progress in self.progress.values_mut() {
-            let sending = progress.sending;
-            let needs_purged = progress.state() == ProgressState::Snapshot;
-            if needs_purged && sending.in_flight.is_none() && sending.again_at <= now {
-                progress.probe_after(start);
-            }
-        }
-    }
-
-    /// Cancels the transfer to a follower that can replicate from the log again and has not
-    /// requested a snapshot.
-    pub(crate) fn maybe_cancel_snapshot(&mut self, node: &mut Node, to: NodeId) {
-        let Some(progress) = self.progress.get_mut(&to) else { return };
-        if progress.state() != ProgressState::Replicate || progress.report.needs_snapshot.is_some()
-        {
-            return;
-        }
-        let sending = std::mem::take(&mut progress.sending);
-        node.snapshot_effects.extend(sending.cancel(to));
-    }
-
-    /// Cancels all transfers when the leader steps down. The next leader starts its own.
-    pub(crate) fn cancel_snapshots(&self, node: &mut Node) {
-        let progress = self.progress.iter();
-        node.snapshot_effects.extend(progress.filter_map(|(&to, p)| p.sending.cancel(to)));
-    }
-}
-
-impl Following {
-    /// Schedules a reply after a snapshot. A snapshot from the current leader matches its log, so
-    /// it advances the match index. For any other sender, the leader finds the match by probing.
-    fn note_snapshot(&mut self, node: &Node, from: NodeId, upto: Index) {
-        if self.leader == Some(from) && upto <= node.commit_index {
-            self.note_received(upto);
-        }
-        self.schedule_reply();
-    }
-}
-
 impl Node {
     /// Discards the log and restarts it after the snapshot. The log either ends before the
     /// snapshot's last entry, or conflicts with that committed entry.
@@ -220,5 +78,98 @@ impl Node {
         self.memberships.reset_to(&meta);
         self.applying.install(&meta);
         self.writes.note_reset(committed, meta);
+    }
+}
+
+impl Replication {
+    /// Starts sending a snapshot to a follower that needs purged entries. Transfers run one at a
+    /// time, with backoff: a delivered snapshot may not be installed yet, and a failed transfer
+    /// would probably fail again (pitfall M16).
+    pub(super) fn require_snapshot(&mut self, node: &mut Node, to: NodeId) {
+        let at_least = node.log.start().index;
+        let Some(progress) = self.progress.get_mut(&to) else { return };
+        progress.require_snapshot();
+        self.begin_snapshot(node, to, at_least);
+    }
+
+    /// Sends a snapshot to a follower that has reported needing one. Log replication to that
+    /// follower continues concurrently.
+    pub(super) fn send_requested_snapshot(&mut self, node: &mut Node, to: NodeId) {
+        let needed = self.progress.get(&to).and_then(|progress| progress.report.needs_snapshot);
+        if let Some(needed) = needed {
+            self.begin_snapshot(node, to, needed.max(node.log.start().index));
+        }
+    }
+
+    /// Asks the driver to send a snapshot, unless a transfer is in progress or backing off.
+    fn begin_snapshot(&mut self, node: &mut Node, to: NodeId, at_least: Index) {
+        let Self { progress, next_session, .. } = self;
+        let Some(progress) = progress.get_mut(&to).filter(|progress| !progress.is_witness()) else {
+            return;
+        };
+
+        // A removed member gets a snapshot only if it is known to have missed its removal.
+        let is_enough = progress.leaves_at.is_some() && !progress.is_unaware;
+        if is_enough || !progress.sending.can_begin(node.now) {
+            return;
+        }
+        let session = next_session.take_next();
+        progress.sending.begin(session);
+        progress.catch_up_after = Some(at_least);
+        node.outbox.snapshots.push(SnapshotEffect::Send { to, session, at_least });
+    }
+
+    /// Handles the end of a transfer. Success does not prove installation, so the leader probes the
+    /// follower.
+    pub(super) fn on_snapshot_sent(
+        &mut self,
+        node: &Node,
+        to: NodeId,
+        session: Session,
+        sent: Option<EntryId>,
+    ) {
+        let last = node.log.last().index;
+        let Some(progress) = self.progress.get_mut(&to) else { return };
+        if !progress.sending.finish(session, node.now, node.config.heartbeat_interval) {
+            return;
+        }
+        if let Some(leaves_at) = &mut progress.leaves_at {
+            *leaves_at = node.now + node.config.election_timeout; // the removal entry may follow
+        }
+        if let Some(sent) = sent {
+            progress.catch_up_after = Some(sent.index.min(last));
+            progress.probe_after(sent.index.min(last));
+        }
+    }
+
+    /// Probes followers whose snapshot backoff has expired. A follower may no longer need a
+    /// snapshot, and an unresponsive one should not be sent another.
+    pub(super) fn retry_snapshots(&mut self, node: &Node) {
+        for progress in self.progress.values_mut() {
+            let needs_purged = progress.state() == ProgressState::Snapshot;
+            if needs_purged && progress.sending.can_begin(node.now) {
+                progress.probe_after(node.log.start().index);
+            }
+        }
+    }
+
+    /// Cancels the transfer to a follower that can replicate from the log again and has not
+    /// requested a snapshot.
+    pub(super) fn maybe_cancel_snapshot(&mut self, node: &mut Node, to: NodeId) {
+        let Some(progress) = self.progress.get_mut(&to) else { return };
+        if progress.state() != ProgressState::Replicate || progress.report.needs_snapshot.is_some()
+        {
+            return;
+        }
+        let sending = std::mem::take(&mut progress.sending);
+        node.outbox.snapshots.extend(sending.cancel(to));
+    }
+
+    /// Cancels all transfers when the leader steps down. The next leader starts its own.
+    pub(super) fn cancel_snapshots(&self, node: &mut Node) {
+        let progress = self.progress.iter();
+        node.outbox
+            .snapshots
+            .extend(progress.filter_map(|(&to, progress)| progress.sending.cancel(to)));
     }
 }

@@ -2,9 +2,9 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use super::{link::Link, sending::Sending, stored::StoredWindow};
 use crate::{
     Index, NodeId, ProgressState, ProgressStatus, Readmission, Report, Round, Session, Timestamp,
-    consensus::snapshot::Sending, flow::link::Link, flow::stored::StoredWindow,
     repair::corruption::CorruptFollower,
 };
 
@@ -151,17 +151,18 @@ impl Progress {
         self.match_index
     }
 
-    /// Returns the match index and round that count towards quorums. Both are zero for a follower
-    /// that has lost data, until the leader has skipped terms.
-    pub(crate) fn counted(&self) -> (Index, Round) {
-        if self.is_counted() {
-            (self.match_index, self.acked_round)
-        } else {
-            (Index::ZERO, Round::default())
-        }
+    /// Returns the match index that counts towards quorums.
+    pub(crate) fn counted_index(&self) -> Index {
+        if self.is_counted() { self.match_index } else { Index::ZERO }
     }
 
-    /// Returns whether the follower counts towards quorums.
+    /// Returns the acknowledged round that counts towards quorums.
+    pub(crate) fn counted_round(&self) -> Round {
+        if self.is_counted() { self.acked_round } else { Round::default() }
+    }
+
+    /// Returns whether the follower counts towards quorums. One that has lost data does not, until the
+    /// leader has skipped terms.
     pub(crate) fn is_counted(&self) -> bool {
         !self.has_lost && self.corrupt.is_none_or(CorruptFollower::is_proven)
     }
@@ -175,7 +176,8 @@ impl Progress {
         let is_witness = self.is_witness.unwrap_or(echoed.is_from_witness());
         let is_current = echoed == self.session.echoed_by(is_witness);
         if is_current {
-            (self.is_witness, self.is_presumed_down) = (Some(is_witness), false);
+            self.is_witness = Some(is_witness);
+            self.is_presumed_down = false;
         }
         is_current
     }
@@ -229,11 +231,6 @@ impl Progress {
 
     pub(crate) fn state(&self) -> ProgressState {
         self.state
-    }
-
-    /// Returns whether the follower's latest report shows that it is able to lead.
-    pub(crate) fn could_lead(&self) -> bool {
-        !self.report.is_full && self.has_usable_data()
     }
 
     /// Returns whether the follower's latest report shows an intact log and state machine.
@@ -317,7 +314,7 @@ impl Progress {
         self.stored_window.limit(bytes_max);
         let arrived = self.arrived();
         let stored =
-            self.window.iter().filter(|it| it.source != Source::Cache && arrived < it.last);
+            self.window.iter().filter(|sent| sent.source != Source::Cache && arrived < sent.last);
         self.must_probe || self.stored_window.admits(stored.map(|sent| sent.bytes).sum())
     }
 
@@ -394,7 +391,8 @@ impl Progress {
     ) {
         let received = received.max(matched);
         if self.match_index < matched {
-            (self.match_index, self.matched_at) = (matched, newest);
+            self.match_index = matched;
+            self.matched_at = newest;
         }
         while self.window.front().is_some_and(|sent| sent.last <= self.match_index) {
             if let Some(sent) = self.window.pop_front() {

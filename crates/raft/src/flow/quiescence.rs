@@ -4,10 +4,10 @@
 //! that is useful, and wakes the node if it suspects a failure. Requests wake it automatically.
 //! Leases and reads depend only on heartbeat rounds, which do not advance during quiescence.
 
+use super::progress::Progress;
 use crate::{
     EntryId, ExtensionItem, Input, MemberRole, NodeId, Promotion, Purpose, RaftCore, Timestamp,
-    consensus::core::State, consensus::node::Node, consensus::replicate::Leading,
-    flow::progress::Progress,
+    consensus::{core::State, leader::Leading, node::Node},
 };
 
 impl RaftCore {
@@ -17,12 +17,13 @@ impl RaftCore {
     /// A follower must also know its leader. On a leader, the followers for which `is_reachable`
     /// returns `true` must be up to date and complete a quorum.
     pub fn idle_at(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<EntryId> {
-        let (node, last) = (&self.node, self.node.log.last());
-        let is_settled = node.commit_index == last.index
+        let node = &self.node;
+        let last = node.log.last();
+        let is_settled = node.commit_index() == last.index
             && node.applying.applied() == last.index
             && node.writes.oldest().is_none()
             && node.corruption.is_none()
-            && node.forwarded_deadline().is_none()
+            && self.forwarded_deadline().is_none()
             && !node.memberships.current().is_joint();
         let is_idle = is_settled
             && match &self.state {
@@ -42,24 +43,24 @@ impl RaftCore {
     /// its election timeout from that time when it wakes. Call this again to update it.
     #[doc(alias("sleep", "hibernate"))]
     pub fn quiesce(&mut self, leader_seen: Timestamp) {
-        self.node.quiescent = Some(leader_seen);
+        self.node.timer.quiesce(leader_seen);
     }
 
     /// Returns whether the timers are suspended.
     #[must_use]
     pub fn is_quiescent(&self) -> bool {
-        self.node.quiescent.is_some()
+        self.node.timer.is_quiescent()
     }
 
     /// Restarts the timers of a quiescent node.
     pub fn wake(&mut self, now: Timestamp) {
         let node = &mut self.node;
-        let Some(leader_seen) = node.quiescent.take() else { return };
+        let Some(leader_seen) = node.timer.wake() else { return };
         node.now = node.now.max(now);
         match &mut self.state {
             State::Leader(leading) => leading.restart_timers(node),
             State::Follower(following) => {
-                node.resume_election(following.leader.map(|_| leader_seen.min(node.now)));
+                node.resume_election(following.leader().map(|_| leader_seen.min(node.now)));
             }
             State::PreCandidate(_) | State::Candidate(_) => node.resume_election(None),
             State::Stopped => {}
@@ -71,7 +72,7 @@ impl RaftCore {
     pub fn step_down(&mut self, now: Timestamp) {
         if self.state.leading().is_some() {
             self.node.now = self.node.now.max(now);
-            self.become_follower(self.node.term, None);
+            self.become_follower(self.node.term(), None);
         }
     }
 }
@@ -110,7 +111,8 @@ impl Input {
 
 impl Leading {
     fn is_idle(&self, node: &Node, is_reachable: impl Fn(NodeId) -> bool) -> bool {
-        let (id, membership) = (node.config.id, node.memberships.current());
+        let id = node.config.id;
+        let membership = node.memberships.current();
         let is_idle = |(&peer, progress): (&NodeId, &Progress)| {
             progress.leaves_at.is_none()
                 && !progress.sending.is_in_flight()
@@ -121,7 +123,7 @@ impl Leading {
             && self.reads.is_empty()
             && membership.is_voter(id)
             && membership.has_quorum(|voter| voter == id || is_reachable(voter))
-            && self.progress.iter().all(is_idle)
+            && self.replication.progress.iter().all(is_idle)
     }
 }
 

@@ -5,11 +5,6 @@
 
 use std::time::Duration;
 
-use crate::{
-    Body, Entry, Envelope, NodeId, RaftCore, Session, Unavailable, consensus::node::Node,
-    consensus::replicate::Leading,
-};
-
 /// Limits the stored entries in flight to about what the link holds.
 ///
 /// The log can be read much faster than most links deliver, and a long queue would only use memory and
@@ -33,7 +28,7 @@ impl StoredWindow {
 
     /// Adjusts the window to a message that has arrived. `was_alone` means that no other was ahead of it.
     pub(crate) fn on_arrived(&mut self, bytes: usize, took: Duration, was_alone: bool) {
-        let idle_time = self.idle_time.filter(|_| !was_alone).map_or(took, |it| it.min(took));
+        let idle_time = self.idle_time.filter(|_| !was_alone).map_or(took, |known| known.min(took));
         self.idle_time = Some(idle_time);
         if took <= idle_time * 3 / 2 {
             self.bytes = self.bytes.saturating_add(bytes);
@@ -52,47 +47,5 @@ impl StoredWindow {
     /// Keeps a window that something else limits from growing without bound.
     pub(crate) fn limit(&mut self, bytes_max: usize) {
         self.bytes = self.bytes.min(bytes_max);
-    }
-}
-
-impl RaftCore {
-    /// Reports the completed message of an [`Outbound::SendStored`](crate::Outbound::SendStored) that
-    /// is being sent. Then call [`poll`](Self::poll).
-    ///
-    /// This is optional. Without it, a follower receives only one such message per round trip.
-    pub fn note_stored_sent(&mut self, envelope: &Envelope) {
-        let Body::AppendEntries(append) = &envelope.message.body else { return };
-        let Some(last) = append.entries.last().map(|entry| entry.id) else { return };
-        self.lead(|leading, node| {
-            if let Some(progress) = leading.progress.get_mut(&envelope.to)
-                && envelope.message.term == node.term
-                && last.index <= node.log.last().index
-            {
-                let bytes = append.entries.iter().map(Entry::byte_len).sum();
-                progress.on_stored_read(last.index, bytes, append.round);
-            }
-        });
-    }
-}
-
-impl Leading {
-    /// Handles a failed read of entries for a follower. The read is retried after the follower
-    /// acknowledges a later heartbeat, to avoid a busy loop.
-    pub(crate) fn on_entries_unavailable(
-        &mut self,
-        node: &mut Node,
-        to: NodeId,
-        session: Session,
-        why: Unavailable,
-    ) {
-        if let Some(progress) = self.progress.get_mut(&to)
-            && progress.session == session
-        {
-            progress.on_not_sent(self.round);
-        }
-        match why {
-            Unavailable::Retry => {}
-            Unavailable::Damaged => self.try_transfer_leadership(node),
-        }
     }
 }

@@ -1,132 +1,123 @@
-//! The leader's handling of a full disk or unreadable log entries (§5.3).
+//! The disk that holds the log: its free space, and how long its syncs take.
 //!
-//! Neither stops the node. With a full disk, it still serves reads and votes, and one unreadable
-//! old entry does not affect the rest of the log. Another node would be a better leader, however,
-//! so the leader attempts a leadership transfer. These attempts are rate-limited.
+//! A full disk does not stop the node, which still serves reads and votes. Its writes wait for space,
+//! and that time does not count as a stall.
 
-use crate::{
-    Bytes, Proposal, RaftCore, Timestamp, consensus::node::Node, consensus::replicate::Leading,
-};
+use std::time::Duration;
+
+use crate::Timestamp;
 
 /// The state of the disk that holds the log.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Storage {
-    pub(crate) is_full: bool,
-    /// Identifies commands that are accepted even when disks are full.
-    needs_no_space: Option<fn(&Bytes) -> bool>,
-    /// The same for session entries, whose encoding the state machine does not know.
-    session_needs_no_space: Option<fn(&Bytes) -> bool>,
+pub(crate) struct Disk {
+    is_full: bool,
     /// The limit on uncommitted commands that the remaining space imposes.
-    pub(crate) window_bytes: Option<usize>,
-    /// When space last became available. The time before that does not count as a write stall.
-    pub(crate) space_since: Timestamp,
-    /// When this node last started a leadership transfer because of its disk.
-    last_transfer: Option<Timestamp>,
+    window_bytes: Option<usize>,
+    /// When space last became available.
+    space_since: Timestamp,
+    /// When the disk last completed a write or a probe.
+    synced_at: Timestamp,
+    /// How long the last two of them took.
+    sync_times: [Duration; 2],
+    probe: Probe,
 }
 
-impl Storage {
+/// The state of the probe of an idle disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Probe {
+    #[default]
+    Idle,
+    Due,
+    InFlight {
+        since: Timestamp,
+    },
+}
+
+/// Space.
+impl Disk {
+    pub(crate) fn is_full(&self) -> bool {
+        self.is_full
+    }
+
+    pub(crate) fn set_full(&mut self, is_full: bool, now: Timestamp) {
+        if self.is_full && !is_full {
+            self.space_since = now;
+        }
+        self.is_full = is_full;
+    }
+
+    pub(crate) fn window_bytes(&self) -> Option<usize> {
+        self.window_bytes
+    }
+
+    pub(crate) fn set_window(&mut self, bytes: Option<usize>) {
+        self.window_bytes = bytes;
+    }
+
     /// Returns whether a command of `bytes` must wait for the `uncommitted` ones. A full disk admits
     /// only commands that free space, and the uncommitted ones may be waiting for those.
     pub(crate) fn exceeds_window(&self, uncommitted: usize, bytes: usize) -> bool {
-        self.window_bytes.is_some_and(|it| it < uncommitted + bytes && 0 < uncommitted)
+        self.window_bytes.is_some_and(|window| window < uncommitted + bytes && 0 < uncommitted)
             && !self.is_full
     }
 }
 
-/// The minimum interval between these transfers, in election timeouts. If no node is fit to lead,
-/// constant leader changes would make the cluster unavailable.
-const TRANSFER_INTERVAL_TIMEOUTS: u32 = 10;
-
-impl RaftCore {
-    /// Sets a predicate for commands that are accepted even when disks are full.
-    ///
-    /// Use it for commands that free space, such as deletions. This works because a disk is
-    /// reported as full while the log still has some space in reserve.
-    #[doc(alias("accept_when_full", "nospace"))]
-    pub fn take_without_space(&mut self, needs_no_space: fn(&Bytes) -> bool) {
-        self.node.storage.needs_no_space = Some(needs_no_space);
+/// Syncs.
+impl Disk {
+    /// Returns since when a write that started at `since` has been waiting for the disk, unless it is
+    /// waiting for space.
+    pub(crate) fn waiting_since(&self, since: Timestamp) -> Option<Timestamp> {
+        (!self.is_full).then(|| since.max(self.space_since))
     }
 
-    /// Like [`take_without_space`](Self::take_without_space), for the contents of session entries.
-    pub fn take_sessions_without_space(&mut self, needs_no_space: fn(&Bytes) -> bool) {
-        self.node.storage.session_needs_no_space = Some(needs_no_space);
-    }
-
-    /// Rejects proposals as [`Busy`](crate::Rejection::Busy) while the uncommitted commands would
-    /// exceed `bytes`, so that a burst cannot overrun a small disk. One command is always allowed.
-    /// It also limits the entries that are [applied early](Self::apply_early).
-    pub fn set_write_window(&mut self, bytes: Option<usize>) {
-        self.node.storage.window_bytes = bytes;
-    }
-
-    pub(crate) fn on_storage_space(&mut self, is_full: bool) {
-        let Node { storage, now, .. } = &mut self.node;
-        if storage.is_full && !is_full {
-            storage.space_since = *now;
+    /// Records that a write or a probe has completed, and when it started if that is known.
+    pub(crate) fn on_synced(&mut self, since: Option<Timestamp>, now: Timestamp) {
+        if let Some(since) = since {
+            self.sync_times = [self.sync_times[1], now - since.max(self.space_since)];
         }
-        storage.is_full = is_full;
-        self.lead(Leading::transfer_if_unfit);
-    }
-}
-
-impl Leading {
-    /// Returns whether there is disk space for a proposal on the leader and on a quorum. Without a
-    /// quorum, the entry could not commit and would use up the remaining space.
-    pub(crate) fn has_space_for(
-        &self,
-        node: &Node,
-        proposal: &Proposal,
-        needs_two_copies: bool,
-    ) -> bool {
-        let id = node.config.id;
-        // Otherwise, the other data node would run out of the space that it needs for deletions.
-        let needs_data_voters = needs_two_copies && node.can_commit_single_copy();
-        let has_space = |voter| match self.progress.get(&voter) {
-            Some(progress) if progress.is_witness() && needs_data_voters => false,
-            Some(progress) => !progress.report.is_full,
-            None => voter == id,
-        };
-        let needs_no_space = match proposal.is_session {
-            true => node.storage.session_needs_no_space,
-            false => node.storage.needs_no_space,
-        };
-        (!node.storage.is_full && node.memberships.current().has_quorum(has_space))
-            || needs_no_space.is_some_and(|needs_no_space| needs_no_space(&proposal.command))
+        self.synced_at = now;
     }
 
-    /// Attempts a leadership transfer if this leader cannot accept proposals, because its disk is
-    /// full or its state machine needs a snapshot.
-    pub(crate) fn transfer_if_unfit(&mut self, node: &mut Node) {
-        if !node.could_serve() {
-            self.try_transfer_leadership(node);
+    /// Requests a probe if the disk has done nothing for `idle_time`.
+    pub(crate) fn probe_if_idle(&mut self, idle_time: Duration, now: Timestamp) {
+        if self.probe == Probe::Idle && self.synced_at + idle_time <= now {
+            self.probe = Probe::Due;
         }
     }
 
-    /// Transfers leadership to a caught-up follower that is able to lead, subject to the rate
-    /// limit.
-    pub(crate) fn try_transfer_leadership(&mut self, node: &mut Node) {
-        let interval = node.config.election_timeout * TRANSFER_INTERVAL_TIMEOUTS;
-        let is_early = node.storage.last_transfer.is_some_and(|last| node.now < last + interval);
-        if is_early {
-            return;
+    /// Starts the requested probe, and returns whether there was one.
+    pub(crate) fn take_probe(&mut self, now: Timestamp) -> bool {
+        let is_due = self.probe == Probe::Due;
+        if is_due {
+            self.probe = Probe::InFlight { since: now };
         }
-        let mut successor = self.successor(node, |_, progress| progress.caught_up_since.is_some());
-        // Without a state, this leader rejects even the commands that would free a full follower.
-        if successor.is_none() && node.applying.is_awaiting_snapshot() {
-            successor = self.best_voter(node, |_, progress| {
-                progress.caught_up_since.is_some() && progress.has_usable_data()
-            });
-        }
-        if let Some(to) = successor {
-            node.storage.last_transfer = Some(node.now);
-            self.start_transfer(node, to);
+        is_due
+    }
+
+    /// Ends the probe, and returns when it started.
+    pub(crate) fn end_probe(&mut self) -> Option<Timestamp> {
+        let since = self.probe_since();
+        self.probe = Probe::Idle;
+        since
+    }
+
+    fn probe_since(&self) -> Option<Timestamp> {
+        match self.probe {
+            Probe::InFlight { since } => Some(since),
+            Probe::Idle | Probe::Due => None,
         }
     }
-}
 
-impl Node {
-    /// Returns whether this node could accept proposals as the leader.
-    pub(crate) fn could_serve(&self) -> bool {
-        !self.storage.is_full && !self.applying.is_awaiting_snapshot()
+    /// Returns how long the oldest write or probe in flight has taken so far.
+    pub(crate) fn pending_time(&self, oldest_write: Option<Timestamp>, now: Timestamp) -> Duration {
+        let oldest = oldest_write.into_iter().chain(self.probe_since()).min();
+        let waiting_since = oldest.and_then(|since| self.waiting_since(since));
+        waiting_since.map(|since| now - since).unwrap_or_default()
+    }
+
+    /// Returns how long a sync currently takes. One slow sync counts only while it lasts.
+    pub(crate) fn sync_time(&self, oldest_write: Option<Timestamp>, now: Timestamp) -> Duration {
+        let [earlier, later] = self.sync_times;
+        earlier.min(later).max(self.pending_time(oldest_write, now))
     }
 }

@@ -1,5 +1,191 @@
-//! Which members work.
+//! Which members work, and the driver's controls for that.
+//!
+//! The members exchange `reports`. `assessment` judges each member by them, and `tolerance` the
+//! cluster. `disk` measures this node's disk, and `liveness` has the limits on a follower's silence.
 
 pub(crate) mod assessment;
 pub(crate) mod disk;
+pub(crate) mod liveness;
 pub(crate) mod reports;
+mod tolerance;
+
+use self::{assessment::Assessment, reports::Reports};
+use crate::{Extension, ExtensionItem, Health, NodeId, RaftCore, Reporting, Round, Timestamp};
+
+impl RaftCore {
+    /// Makes this node exchange health reports with the other members. The driver must then send
+    /// the [extensions](Self::take_extensions) and deliver those that it receives.
+    ///
+    /// Membership changes use the reports to keep a usable copy of the data among the voters. See
+    /// also [`health`](Self::health).
+    pub fn enable_reports(&mut self, reporting: Reporting) {
+        let mut options = self.options();
+        options.reporting = Some(reporting);
+        self.set_options(options);
+    }
+
+    /// Returns the health of the cluster, based on the current reports of its members.
+    ///
+    /// Returns `None` unless this node has been [reporting](Self::enable_reports) for one election
+    /// timeout.
+    #[must_use]
+    pub fn health(&self) -> Option<Health> {
+        self.reports.is_complete(&self.node).then(|| self.health_after(Round::default()))
+    }
+
+    /// Like [`health`](Self::health), but a member is unreachable until it has responded to the
+    /// [request](Self::request_reports) that returned `request`.
+    #[must_use]
+    pub fn health_after(&self, request: Round) -> Health {
+        let behind_witness = self.state.leading().map(|leading| leading.behind_witness(&self.node));
+        self.assess().after(request).health(&self.observations, behind_witness)
+    }
+
+    /// Requests new reports from all members, for one election timeout. Pass the result to
+    /// [`health_after`](Self::health_after).
+    pub fn request_reports(&mut self, now: Timestamp) -> Round {
+        self.node.now = self.node.now.max(now);
+        // A peer without reports must acknowledge an append that is sent after this time.
+        self.reports.advance_round(self.node.now);
+        self.reports.request(&self.node)
+    }
+
+    /// Returns the extensions to send and their recipients. Call this after each
+    /// [`poll`](Self::poll). Report a recipient that cannot receive extensions with
+    /// [`Input::ExtensionUnsupported`](crate::Input::ExtensionUnsupported).
+    pub fn take_extensions(&mut self) -> Vec<(NodeId, Extension)> {
+        std::mem::take(&mut self.node.outbox.extensions)
+    }
+
+    /// Withdraws an [`Input::ExtensionUnsupported`](crate::Input::ExtensionUnsupported), because the
+    /// peer has been upgraded. Periodic reports reveal that without this call.
+    pub fn note_extension_supported(&mut self, id: NodeId) {
+        self.reports.note_supported(id);
+    }
+
+    /// Announces whether the state machine has found corruption in its data. While it has, the other
+    /// members do not count this node as a copy, and it keeps the entries that they lack regardless of
+    /// [`log_bytes_max`](crate::Config::log_bytes_max), unless its disk is full.
+    pub fn set_state_corrupt(&mut self, is_corrupt: bool) {
+        self.node.applying.set_corrupt(is_corrupt);
+        self.reports.note_change(&self.node);
+    }
+
+    /// Announces whether the state machine has stopped making progress. Comparing applied indexes
+    /// cannot show that if all members are stuck in the same entry.
+    pub fn set_state_stalled(&mut self, is_stalled: bool) {
+        self.node.applying.set_stalled(is_stalled);
+    }
+
+    /// Returns the value of [`set_state_corrupt`](Self::set_state_corrupt).
+    #[must_use]
+    pub fn is_state_corrupt(&self) -> bool {
+        self.node.applying.is_corrupt()
+    }
+
+    /// Returns `true` once whenever the log's disk has been idle for a while. The driver should then
+    /// make a harmless durable write, and pass [`Input::DiskProbed`](crate::Input::DiskProbed) when
+    /// it completes. Otherwise, a disk that hangs goes unnoticed until it is needed.
+    pub fn take_disk_probe(&mut self) -> bool {
+        self.node.disk.take_probe(self.node.now)
+    }
+
+    /// Rejects proposals as [`Busy`](crate::Rejection::Busy) while the uncommitted commands would
+    /// exceed `bytes`, so that a burst cannot overrun a small disk. One command is always allowed.
+    /// It also limits the entries that are [applied early](Self::apply_early).
+    pub fn set_write_window(&mut self, bytes: Option<usize>) {
+        self.node.disk.set_window(bytes);
+    }
+}
+
+impl RaftCore {
+    /// Returns what this node knows about the members.
+    pub(crate) fn assess(&self) -> Assessment<'_> {
+        let replication = self.state.leading().map(|leading| &leading.replication);
+        Assessment::new(&self.node, &self.reports, replication)
+    }
+
+    pub(crate) fn restart_reports(&mut self) {
+        self.reports = Reports::new(&self.node);
+        self.on_synced(None);
+    }
+
+    pub(crate) fn on_storage_space(&mut self, is_full: bool) {
+        self.node.disk.set_full(is_full, self.node.now);
+        self.transfer_if_unfit();
+    }
+
+    pub(crate) fn on_disk_probed(&mut self) {
+        let since = self.node.disk.end_probe();
+        self.on_synced(since);
+    }
+
+    /// Times a write or a probe. Only reports need that.
+    pub(crate) fn on_synced(&mut self, since: Option<Timestamp>) {
+        if self.node.options.reporting.is_some() {
+            self.node.disk.on_synced(since, self.node.now);
+        }
+    }
+
+    pub(crate) fn on_extension(&mut self, from: NodeId, extension: Extension) {
+        // A new member reports to a leader that its log does not list yet.
+        let is_known = self.node.memberships.current().member(from).is_some() || self.follows(from);
+        if !is_known || from == self.node.config.id || self.node.options.reporting.is_none() {
+            return;
+        }
+        let mut health = None;
+        let mut copies = None;
+        for item in extension.items {
+            match item {
+                ExtensionItem::Health(report) => health = Some(report),
+                ExtensionItem::Copies(report) => copies = Some(report),
+                ExtensionItem::RequestReports => self.reports.on_requested(&self.node, from),
+                ExtensionItem::Read(request) if extension.term == self.node.term() => {
+                    self.lead(|leading, node| leading.on_read_request(node, from, request));
+                }
+                ExtensionItem::Read(_) => {} // the sender learns of the other term from appends
+            }
+        }
+        if let Some(copies) = &copies {
+            self.witness.confirm_copies(copies.confirmed);
+        }
+        if let Some(health) = health {
+            let behind = copies.map(|copies| (extension.term, copies.behind));
+            self.reports.on_health_report(&self.node, from, health, behind);
+        }
+    }
+
+    pub(crate) fn on_extension_unsupported(&mut self, id: NodeId) {
+        if self.reports.note_unsupported(id) {
+            self.forwarded_reads.retry(self.node.now); // their first request may have been an extension
+        }
+    }
+
+    /// Queues the reports that are due.
+    pub(crate) fn emit_reports(&mut self) {
+        let Some(due) = self.reports.take_due(&self.node) else { return };
+        if due.is_periodic {
+            self.on_report_interval();
+        }
+        let copies =
+            self.state.leading().map(|leading| leading.copy_report(&self.node, &self.witness));
+        let extensions = self.reports.build(&self.node, due, copies.as_ref());
+        self.node.outbox.extensions.extend(extensions);
+    }
+
+    fn on_report_interval(&mut self) {
+        let leader = self.soft_state().leader;
+        let node = &mut self.node;
+        self.reports.on_interval(node, leader);
+        // A lone member has no peer that could act on the result.
+        let has_peers = 1 < node.memberships.current().members.len();
+        if node.options.reporting == Some(Reporting::Periodic)
+            && has_peers
+            && node.writes.oldest().is_none()
+        {
+            node.disk.probe_if_idle(reports::disk_interval(&node.config) * 3, node.now);
+        }
+        let replication = self.state.leading().map(|leading| &leading.replication);
+        self.observations.observe(Assessment::new(node, &self.reports, replication), leader);
+    }
+}

@@ -12,11 +12,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::{NodeId, Timestamp, consensus::node::Node, consensus::replicate::Leading};
-
-/// The random part of the election delay is divided by the priority plus one, up to this limit.
-/// With less jitter, nodes with the same high priority would campaign simultaneously.
-const JITTER_DIVISOR_MAX: u32 = 8;
+use crate::{NodeId, Timestamp, consensus::node::Node};
 
 /// The probation period after the first loss of leadership, in election timeouts.
 const PROBATION_TIMEOUTS: u32 = 10;
@@ -35,13 +31,6 @@ pub(crate) struct Tenures {
     probations: BTreeMap<NodeId, Probation>,
 }
 
-impl Tenures {
-    /// Returns the latest leader that this node has known since it started.
-    pub(crate) fn last_leader(&self) -> Option<NodeId> {
-        self.leader.map(|(id, _)| id)
-    }
-}
-
 #[derive(Clone, Copy, Debug)]
 struct Probation {
     since: Timestamp,
@@ -49,56 +38,36 @@ struct Probation {
     time: Duration,
 }
 
-impl Leading {
-    /// Transfers leadership to the voter with the highest priority above this node's, if one has
-    /// been caught up for long enough and is able to lead.
-    pub(crate) fn maybe_yield(&mut self, node: &mut Node) {
-        let preferred = self.successor(node, |id, progress| {
-            let since = progress.caught_up_since;
-            node.config.priority < progress.report.priority
-                && since.is_some_and(|since| node.is_trusted(id, since))
-                && !node.would_yield(id)
-        });
-        if preferred.is_some() {
-            self.on_transfer_leadership(node, preferred);
-        }
-    }
-}
-
-impl Node {
-    /// Returns the maximum random delay added to the stickiness period. At the default priority, it
-    /// is the full `timeout`. It is never zero, so an election always starts after the voters'
-    /// stickiness has ended (pitfall B12).
-    pub(crate) fn jitter_max(&self, timeout: Duration) -> Duration {
-        // A witness leaves fewer candidates, so a shorter delay still avoids split votes.
-        let timeout = if self.memberships.current().has_witness() { timeout / 2 } else { timeout };
-        timeout / (1 + u32::from(self.config.priority)).min(JITTER_DIVISOR_MAX)
+impl Tenures {
+    /// Returns the latest leader that this node has known since it started.
+    pub(crate) fn last_leader(&self) -> Option<NodeId> {
+        self.leader.map(|(id, _)| id)
     }
 
     /// Returns whether a node that has been caught up since `since` may be given leadership.
-    pub(crate) fn is_trusted(&self, id: NodeId, since: Timestamp) -> bool {
-        match self.tenures.probations.get(&id) {
-            None => since + self.config.election_timeout <= self.now,
-            Some(probation) => since.max(probation.since) + probation.time <= self.now,
+    pub(crate) fn is_trusted(&self, node: &Node, id: NodeId, since: Timestamp) -> bool {
+        match self.probations.get(&id) {
+            None => since + node.config.election_timeout <= node.now,
+            Some(probation) => since.max(probation.since) + probation.time <= node.now,
         }
     }
 
     /// Records the current leader, and puts the previous leader on probation.
-    pub(crate) fn note_leader(&mut self, leader: NodeId) {
-        match self.tenures.leader {
+    pub(crate) fn note_leader(&mut self, node: &Node, leader: NodeId) {
+        match self.leader {
             Some((former, _)) if former == leader => return,
-            Some((former, since)) => self.note_lost_leadership(former, self.now - since),
+            Some((former, since)) => self.note_lost_leadership(node, former, node.now - since),
             None => {}
         }
-        self.tenures.leader = Some((leader, self.now));
+        self.leader = Some((leader, node.now));
     }
 
     /// Starts a probation period for a node that lost leadership after `led_for`, or that failed to
     /// complete a leadership transfer.
-    pub(crate) fn note_lost_leadership(&mut self, id: NodeId, led_for: Duration) {
-        let first = self.config.election_timeout * PROBATION_TIMEOUTS;
-        let replicas = self.memberships.current().replicas();
-        let probations = &mut self.tenures.probations;
+    pub(crate) fn note_lost_leadership(&mut self, node: &Node, id: NodeId, led_for: Duration) {
+        let first = node.config.election_timeout * PROBATION_TIMEOUTS;
+        let replicas = node.memberships.current().replicas();
+        let probations = &mut self.probations;
         probations.retain(|peer, _| replicas.contains(peer));
         let time = match probations.get(&id) {
             Some(Probation { time, .. }) if led_for < *time * PROBATIONS_SERVED => {
@@ -106,6 +75,6 @@ impl Node {
             }
             Some(_) | None => first,
         };
-        probations.insert(id, Probation { since: self.now, time });
+        probations.insert(id, Probation { since: node.now, time });
     }
 }

@@ -16,8 +16,10 @@
 use std::time::Duration;
 
 use crate::{
-    Index, ProgressState, RaftCore, Term, Timestamp, consensus::node::Node,
-    consensus::replicate::Leading, flow::progress::Progress,
+    Index, ProgressState,
+    consensus::{node::Node, replicate::Replication},
+    flow::progress::Progress,
+    health::liveness,
 };
 
 /// The number of election timeouts without progress after which a leader is stuck. If every node
@@ -28,84 +30,47 @@ const STUCK_TIMEOUTS: u32 = 10;
 /// faster.
 const STUCK_TIME_MIN: Duration = Duration::from_secs(5);
 
-/// The number of election timeouts that a stuck leader gives its peers to elect a replacement. Its
-/// undelivered entries make its log the most up-to-date, so it would win any election that it
-/// entered.
-const PENALTY_TIMEOUTS: u32 = 3;
-
-impl RaftCore {
-    /// Returns the last term in which this node stepped down because a quorum acknowledged its
-    /// heartbeats but did not receive its entries. This indicates that large outgoing packets are
-    /// being dropped.
-    #[doc(alias = "mtu")]
-    #[must_use]
-    pub fn stuck_in(&self) -> Option<Term> {
-        self.node.stuck_in
+/// See [`RaftCore::is_stuck`](crate::RaftCore::is_stuck). A witness is sent only the entries up to `released`.
+pub(crate) fn is_stuck(node: &Node, replication: &Replication, released: Index) -> bool {
+    let timeout = node.config.election_timeout;
+    let limit = (timeout * STUCK_TIMEOUTS).max(STUCK_TIME_MIN);
+    if !replication.has_uncommitted() || node.now < replication.progressed_at + limit {
+        return false;
     }
-
-    /// Returns whether this node is a leader that cannot commit, because a quorum acknowledges its
-    /// heartbeats but does not receive its entries.
-    ///
-    /// The leader steps down if its peers can elect a replacement. Otherwise this remains true.
-    #[must_use]
-    pub fn is_stuck(&self) -> bool {
-        self.state.leading().is_some_and(|leading| leading.is_stuck(&self.node))
-    }
-}
-
-impl Leading {
-    /// Returns the index that must reach a quorum before the commit index can advance (§5.4.2).
-    pub(crate) fn next_to_commit(&self, node: &Node) -> Index {
-        node.commit_index.next().max(self.noop_index)
-    }
-
-    /// See [`RaftCore::is_stuck`].
-    pub(crate) fn is_stuck(&self, node: &Node) -> bool {
-        let timeout = node.config.election_timeout;
-        let limit = (timeout * STUCK_TIMEOUTS).max(STUCK_TIME_MIN);
-        if !self.has_uncommitted() || node.now < self.progressed_at + limit {
-            return false;
-        }
-        let (id, next) = (node.config.id, self.next_to_commit(node));
-        let is_withheld = self.withholding.released < next;
-        let has_it = |it: &Progress| next <= it.arrived() || (it.is_witness() && is_withheld);
-        // A full disk or a snapshot transfer also explains a lack of progress.
-        let could_have_it = |progress: &Progress| {
-            node.is_responsive(progress)
-                && !progress.report.is_full
-                && progress.state() != ProgressState::Snapshot
-        };
-        let has_quorum = |holds: &dyn Fn(&Progress) -> bool| {
-            node.memberships.current().has_quorum(|voter| match self.progress.get(&voter) {
-                Some(progress) => holds(progress),
-                None => voter == id,
-            })
-        };
-        !has_quorum(&has_it) && has_quorum(&|progress| has_it(progress) || could_have_it(progress))
-    }
-
-    /// Returns whether the responsive peers form a quorum without this node. It would not vote for
-    /// any of them, because its log is more up-to-date.
-    pub(crate) fn is_replaceable(&self, node: &Node) -> bool {
-        let membership = node.memberships.current();
-        let responsive = |voter| self.progress.get(&voter).filter(|it| node.is_responsive(it));
-        // A witness votes only for a candidate that has its entries.
-        let best = membership.data_voters().filter_map(responsive).map(Progress::arrived).max();
-        membership.has_quorum(|voter| {
-            responsive(voter).is_some_and(|it| !it.is_witness() || Some(it.arrived()) <= best)
+    let next = replication.next_to_commit(node);
+    let is_withheld = released < next;
+    let has_entry =
+        |progress: &Progress| next <= progress.arrived() || (progress.is_witness() && is_withheld);
+    // A full disk or a snapshot transfer also explains a lack of progress.
+    let could_have_entry = |progress: &Progress| {
+        liveness::supports_quorum(node, progress)
+            && !progress.report.is_full
+            && progress.state() != ProgressState::Snapshot
+    };
+    let has_quorum = |holds: &dyn Fn(&Progress) -> bool| {
+        node.memberships.current().has_quorum(|voter| match replication.progress.get(&voter) {
+            Some(progress) => holds(progress),
+            None => voter == node.config.id,
         })
-    }
+    };
+    !has_quorum(&has_entry)
+        && has_quorum(&|progress| has_entry(progress) || could_have_entry(progress))
 }
 
-impl Node {
-    /// Returns the extra election delay after stepping down as stuck. It applies until the term
-    /// changes.
-    pub(crate) fn stuck_penalty(&self) -> Duration {
-        let is_stuck = self.stuck_in == Some(self.term);
-        if is_stuck { self.config.election_timeout * PENALTY_TIMEOUTS } else { Duration::ZERO }
-    }
-
-    fn is_responsive(&self, progress: &Progress) -> bool {
-        self.now < Timestamp(progress.counted().1.get()) + self.config.election_timeout
-    }
+/// Returns whether the responsive peers form a quorum without this node. It would not vote for
+/// any of them, because its log is more up-to-date.
+pub(crate) fn is_replaceable(node: &Node, replication: &Replication) -> bool {
+    let membership = node.memberships.current();
+    let responsive = |voter| {
+        replication
+            .progress
+            .get(&voter)
+            .filter(|progress| liveness::supports_quorum(node, progress))
+    };
+    // A witness votes only for a candidate that has its entries.
+    let best = membership.data_voters().filter_map(responsive).map(Progress::arrived).max();
+    membership.has_quorum(|voter| {
+        responsive(voter)
+            .is_some_and(|progress| !progress.is_witness() || Some(progress.arrived()) <= best)
+    })
 }

@@ -1,13 +1,12 @@
-//! Dispatch of committed entries to the state machine, and log compaction (§5.3, §7).
+//! Dispatch of committed entries to the state machine (§5.3, §7).
 //!
 //! An entry is passed to the state machine once it is committed *and* durable on this node, so that
 //! stored state is never ahead of the log (pitfall D1). `early` has the only exception.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::collections::VecDeque;
 
-use crate::{
-    Apply, Entry, EntryId, Index, Membership, NodeId, RaftCore, SnapshotMeta, consensus::node::Node,
-};
+use super::view::LogView;
+use crate::{Apply, Entry, EntryId, Index, NodeId, SnapshotMeta};
 
 /// Tracks the progress of the state machine.
 #[derive(Clone, Debug)]
@@ -31,17 +30,25 @@ pub(crate) struct Applying {
     /// The last index and size of each batch that is dispatched but not yet applied.
     outstanding: VecDeque<(Index, usize)>,
     outstanding_bytes: usize,
-    purge_emitted: Index,
-    /// The index up to which the driver has requested a purge to free space.
-    purge_wanted: Index,
+    /// See [`RaftCore::pause_early_apply`](crate::RaftCore::pause_early_apply).
+    is_early_paused: bool,
+    /// See [`RaftCore::set_state_corrupt`](crate::RaftCore::set_state_corrupt).
+    is_corrupt: bool,
+    /// See [`RaftCore::set_state_stalled`](crate::RaftCore::set_state_stalled).
+    is_stalled: bool,
+}
+
+/// Limits the entries that wait for the state machine.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct QueueLimit {
+    pub(crate) bytes_max: usize,
+    /// Whether at most one batch may wait.
+    pub(crate) is_throttled: bool,
 }
 
 /// The maximum number of entries in one [`Apply::Stored`]. Their size is unknown here, but this
 /// many typical commands fit in one message.
 const STORED_ENTRIES_MAX: u64 = 1024;
-
-/// Entries that every member has may use only this fraction of the log cache.
-const UNNEEDED_CACHE_DIVISOR: usize = 128;
 
 impl Applying {
     pub(crate) fn new(applied: Index, log_start: Index) -> Self {
@@ -56,25 +63,69 @@ impl Applying {
             held: None,
             outstanding: VecDeque::new(),
             outstanding_bytes: 0,
-            purge_emitted: Index::ZERO,
-            purge_wanted: Index::ZERO,
+            is_early_paused: false,
+            is_corrupt: false,
+            is_stalled: false,
         }
     }
 
-    pub(crate) fn applied(&self) -> Index {
-        self.applied
+    /// Dispatches a pending snapshot and the entries up to `target`. Returns whether all of them were
+    /// dispatched, and the queue has room for more.
+    pub(crate) fn emit_upto(
+        &mut self,
+        target: Index,
+        log: &LogView,
+        limit: QueueLimit,
+        out: &mut Vec<Apply>,
+    ) -> bool {
+        if let Some(meta) = self.install.take_if(|meta| meta.last.index <= target) {
+            self.on_emitted(meta.last.index, 0);
+            out.push(Apply::Snapshot(meta));
+        }
+        if self.install.is_some() || self.is_awaiting_snapshot {
+            return false; // no entry can be applied until the snapshot is installed (pitfall M10)
+        }
+        while self.emitted < target && self.has_room(limit) {
+            let first = self.emitted.next();
+            let entries = log.cached(first..=target, limit.bytes_max);
+            if let Some(last) = entries.last() {
+                let bytes = entries.iter().map(Entry::byte_len).sum();
+                self.on_emitted(last.id.index, bytes);
+                out.push(Apply::Entries(entries));
+            } else if self.outstanding.is_empty() {
+                let upto = Index(first.get() + STORED_ENTRIES_MAX - 1)
+                    .min(target)
+                    .min(log.cache_start().prev());
+                self.on_emitted(upto, 0);
+                self.stored_upto = upto;
+                out.push(Apply::Stored(first..=upto));
+            } else {
+                return false; // one range of old entries at a time
+            }
+        }
+        self.has_room(limit)
     }
 
-    pub(crate) fn emitted(&self) -> Index {
-        self.emitted
+    /// Dispatches committed entries that are not durable yet.
+    pub(crate) fn emit_early(&mut self, entries: Vec<Entry>, out: &mut Vec<Apply>) {
+        if let Some(last) = entries.last().map(|entry| entry.id.index) {
+            self.on_emitted(last, entries.iter().map(Entry::byte_len).sum());
+            self.emitted_early = last;
+            out.push(Apply::Entries(entries));
+        }
     }
 
-    pub(crate) fn emitted_early(&self) -> Index {
-        self.emitted_early
+    /// Returns whether the state machine's queue has room for another batch.
+    fn has_room(&self, limit: QueueLimit) -> bool {
+        self.outstanding_bytes < limit.bytes_max
+            && (!limit.is_throttled || self.outstanding.is_empty())
     }
 
-    pub(crate) fn outstanding_bytes(&self) -> usize {
-        self.outstanding_bytes
+    fn on_emitted(&mut self, last: Index, bytes: usize) {
+        assert!(self.emitted < last, "entry {last} was dispatched twice");
+        self.emitted = last;
+        self.outstanding.push_back((last, bytes));
+        self.outstanding_bytes += bytes;
     }
 
     pub(crate) fn on_applied(&mut self, upto: Index, durable: Index) {
@@ -93,6 +144,16 @@ impl Applying {
             if let Some((_, bytes)) = self.outstanding.pop_front() {
                 self.outstanding_bytes -= bytes;
             }
+        }
+    }
+
+    /// Treats the log up to `target` as durably applied, because a witness has no state.
+    pub(crate) fn skip_to(&mut self, target: Index) {
+        self.install.take_if(|meta| meta.last.index <= target);
+        if self.install.is_none() && self.emitted < target {
+            self.emitted = target;
+            self.applied = target;
+            self.durable = target;
         }
     }
 
@@ -119,11 +180,6 @@ impl Applying {
         self.stored_upto = Index::ZERO;
     }
 
-    /// Returns whether the state machine needs entries that were purged, or has requested a snapshot.
-    pub(crate) fn is_awaiting_snapshot(&self) -> bool {
-        self.is_awaiting_snapshot
-    }
-
     /// Defers a snapshot while the state machine is reading from the log, because a reset would
     /// remove the entries being read. Keeps only the newest snapshot. Returns whether the caller
     /// must wait.
@@ -137,8 +193,44 @@ impl Applying {
     }
 
     /// Returns the deferred snapshot once the state machine has finished reading from the log.
-    fn take_held(&mut self) -> Option<(NodeId, SnapshotMeta)> {
+    pub(crate) fn take_held(&mut self) -> Option<(NodeId, SnapshotMeta)> {
         if self.applied < self.stored_upto { None } else { self.held.take() }
+    }
+
+    pub(crate) fn pause_early(&mut self, is_paused: bool) {
+        self.is_early_paused = is_paused;
+    }
+
+    pub(crate) fn set_corrupt(&mut self, is_corrupt: bool) {
+        self.is_corrupt = is_corrupt;
+    }
+
+    pub(crate) fn set_stalled(&mut self, is_stalled: bool) {
+        self.is_stalled = is_stalled;
+    }
+}
+
+/// Queries.
+impl Applying {
+    pub(crate) fn applied(&self) -> Index {
+        self.applied
+    }
+
+    pub(crate) fn emitted(&self) -> Index {
+        self.emitted
+    }
+
+    pub(crate) fn emitted_early(&self) -> Index {
+        self.emitted_early
+    }
+
+    pub(crate) fn outstanding_bytes(&self) -> usize {
+        self.outstanding_bytes
+    }
+
+    /// Returns whether the state machine needs entries that were purged, or has requested a snapshot.
+    pub(crate) fn is_awaiting_snapshot(&self) -> bool {
+        self.is_awaiting_snapshot
     }
 
     /// Returns the last entry of the snapshot that is waiting to be installed.
@@ -146,158 +238,20 @@ impl Applying {
         self.install.as_ref().map(|meta| meta.last)
     }
 
-    /// Treats the log up to `target` as durably applied, because a witness has no state.
-    fn skip_to(&mut self, target: Index) {
-        self.install.take_if(|meta| meta.last.index <= target);
-        if self.install.is_none() && self.emitted < target {
-            (self.emitted, self.applied, self.durable) = (target, target, target);
-        }
+    pub(crate) fn durable(&self) -> Index {
+        self.durable
     }
 
-    fn on_emitted(&mut self, last: Index, bytes: usize) {
-        assert!(self.emitted < last, "entry {last} was dispatched twice");
-        self.emitted = last;
-        self.outstanding.push_back((last, bytes));
-        self.outstanding_bytes += bytes;
-    }
-}
-
-impl RaftCore {
-    /// Handles the report that the state machine has applied all entries up to `upto`.
-    pub(crate) fn on_applied(&mut self, upto: Index, durable: Index) {
-        self.node.applying.on_applied(upto, durable);
-        if let Some((from, meta)) = self.node.applying.take_held() {
-            self.on_snapshot_received(from, meta);
-        }
+    pub(crate) fn is_early_paused(&self) -> bool {
+        self.is_early_paused
     }
 
-    /// Purges the log up to `upto` as soon as the state machine has made those entries durable,
-    /// regardless of the retention settings. A follower that still needs them receives a snapshot.
-    pub fn request_purge(&mut self, upto: Index) {
-        let applying = &mut self.node.applying;
-        applying.purge_wanted = applying.purge_wanted.max(upto);
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.is_corrupt
     }
 
-    /// Returns the membership as of the committed `index`, and the entry that introduced it.
-    ///
-    /// Returns `None` if `index` is uncommitted or compacted, or if unrepaired corruption at or
-    /// before `index` may hide a later membership.
-    #[must_use]
-    pub fn committed_membership(&self, index: Index) -> Option<(EntryId, Arc<Membership>)> {
-        let is_certain = self
-            .node
-            .corruption
-            .as_ref()
-            .is_none_or(|corruption| index < *corruption.range().start());
-        let is_held = self.node.log.start().index <= index && index <= self.node.commit_index;
-        if is_certain && is_held { self.node.memberships.at(index) } else { None }
-    }
-}
-
-impl Node {
-    pub(crate) fn emit_apply(&mut self, out: &mut Vec<Apply>) {
-        let target = self.settled_index();
-        if self.is_witness {
-            return self.applying.skip_to(target);
-        }
-        if let Some(meta) = self.applying.install.take_if(|meta| meta.last.index <= target) {
-            self.applying.on_emitted(meta.last.index, 0);
-            out.push(Apply::Snapshot(meta));
-        }
-        if self.applying.install.is_some() || self.applying.is_awaiting_snapshot {
-            return; // no entry can be applied until the snapshot is installed (pitfall M10)
-        }
-        while self.applying.emitted < target && self.can_emit_more() {
-            let first = self.applying.emitted.next();
-            let entries = self.log.cached(first..=target, self.config.unapplied_bytes_max);
-            if let Some(last) = entries.last() {
-                let bytes = entries.iter().map(Entry::byte_len).sum();
-                self.applying.on_emitted(last.id.index, bytes);
-                out.push(Apply::Entries(entries));
-            } else if self.applying.outstanding.is_empty() {
-                let upto = Index(first.get() + STORED_ENTRIES_MAX - 1)
-                    .min(target)
-                    .min(self.log.cache_start().prev());
-                self.applying.on_emitted(upto, 0);
-                self.applying.stored_upto = upto;
-                out.push(Apply::Stored(first..=upto));
-            } else {
-                return; // one range of old entries at a time
-            }
-        }
-        if self.early.is_some() && self.can_emit_more() {
-            let entries = self.early_entries(self.applying.emitted.next());
-            if let Some(last) = entries.last().map(|entry| entry.id.index) {
-                self.applying.on_emitted(last, entries.iter().map(Entry::byte_len).sum());
-                self.applying.emitted_early = last;
-                out.push(Apply::Entries(entries));
-            }
-        }
-    }
-
-    /// Returns whether the state machine's queue has room for another batch.
-    fn can_emit_more(&self) -> bool {
-        self.applying.outstanding_bytes < self.config.unapplied_bytes_max
-            && (!self.is_throttled || self.applying.outstanding.is_empty())
-    }
-
-    /// Returns the entry up to which the log should be purged, if any. Entries qualify once they
-    /// are durably applied and stored by every member. The newest `log_keep_bytes` are retained, so
-    /// that a briefly unavailable node can catch up from the log.
-    ///
-    /// A log that exceeds `log_bytes_max` is purged even if a follower still needs the entries.
-    /// Otherwise, one unavailable node could fill the disks of all its peers. That follower
-    /// receives a snapshot instead, and the entries after `catch_up_floor` are retained for it.
-    pub(crate) fn maybe_purge(&mut self, catch_up_floor: Option<Index>) -> Option<EntryId> {
-        let (sizes, config, last) = (self.log.sizes(), &self.config, self.log.last().index);
-        let durable = self.applying.durable;
-        let from = self.applying.purge_emitted.max(self.log.start().index);
-        let enough = Index(from.get().saturating_add(config.purge_entries_min));
-        let mut upto = self.held_by_all.min(durable);
-        if self.is_witness {
-            upto = durable; // it never sends entries
-        }
-        if enough <= upto {
-            upto = upto.min(sizes.before_newest(config.log_keep_bytes, last));
-        }
-        if upto < enough {
-            upto = Index::ZERO;
-        }
-        // A corrupt state cannot supply a snapshot, so a follower can catch up only from the log.
-        let is_only_source = self.reports.is_state_corrupt() && !self.storage.is_full;
-        if config.log_bytes_max < sizes.total() && !is_only_source {
-            let excess = self.size_limit_index().min(durable);
-            upto = upto.max(match catch_up_floor.filter(|&floor| floor < excess) {
-                Some(floor) if !self.can_retain_after(floor) => excess,
-                Some(floor) if floor < enough => Index::ZERO,
-                Some(floor) => floor,
-                None => excess,
-            });
-        }
-        upto = upto.max(self.applying.purge_wanted.min(durable).min(self.settled_index()));
-        if upto <= from {
-            return None;
-        }
-        self.applying.purge_emitted = upto;
-        self.log.id_at(upto)
-    }
-
-    /// Returns the index up to which an oversized log is purged. That leaves less than the limit, so
-    /// that the next entry does not trigger another purge.
-    pub(crate) fn size_limit_index(&self) -> Index {
-        let bytes = self.config.log_keep_bytes.max(self.config.log_bytes_max / 8 * 7);
-        self.log.sizes().before_newest(bytes, self.log.last().index)
-    }
-
-    /// Evicts old entries from the cache. Entries that are uncommitted or not yet durable always
-    /// stay cached. Entries that wait for a slow state machine can be read back from the log.
-    pub(crate) fn evict_cache(&mut self) {
-        let keep_after = self.settled_index();
-        let bytes_max = self.config.log_cache_bytes_max;
-        self.log.evict(bytes_max, keep_after);
-        // Freeing unneeded entries early lets new ones reuse memory that is in the CPU cache.
-        let unneeded = keep_after.min(self.held_by_all).min(self.applying.emitted);
-        let unneeded_max = if self.evicts_eagerly { 0 } else { bytes_max / UNNEEDED_CACHE_DIVISOR };
-        self.log.evict(unneeded_max, unneeded);
+    /// Returns whether the state machine is stuck in its own work. Waiting for a snapshot does not count.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.is_stalled && !self.is_awaiting_snapshot
     }
 }

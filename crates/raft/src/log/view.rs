@@ -10,9 +10,10 @@
 //! lookups never access storage. Entries that are not yet durable always stay in memory, and so do
 //! uncommitted ones unless a follower's driver releases them.
 
-use std::{collections::VecDeque, ops::RangeInclusive, sync::Arc};
+use std::{collections::VecDeque, ops::RangeInclusive};
 
-use crate::{Entry, EntryId, Index, Membership, RaftCore, Term, log::sizes::Sizes};
+use super::sizes::Sizes;
+use crate::{Entry, EntryId, Index, Term};
 
 /// The core's in-memory view of the log.
 #[derive(Clone, Debug)]
@@ -139,7 +140,8 @@ impl LogView {
     /// Returns the cached prefix of `range` that fits in `bytes_max`, and at least one entry. The
     /// result is empty if the start of the range is not cached.
     pub(crate) fn cached(&self, range: RangeInclusive<Index>, bytes_max: usize) -> Vec<Entry> {
-        let (first, last) = (*range.start(), *range.end());
+        let first = *range.start();
+        let last = *range.end();
         let Some(skip) = first.get().checked_sub(self.cache_start().get()) else {
             return Vec::new();
         };
@@ -194,28 +196,5 @@ impl LogView {
                 self.cache_bytes -= entry.byte_len();
             }
         }
-    }
-}
-
-/// Log queries.
-impl RaftCore {
-    /// Returns the term of the entry at `index`, if it is in the log or is the last compacted
-    /// entry.
-    #[must_use]
-    pub fn term_at(&self, index: Index) -> Option<Term> {
-        self.node.log.term_at(index)
-    }
-
-    /// Returns whether a committed membership change has removed this node.
-    #[must_use]
-    pub fn is_removed(&self) -> bool {
-        self.node.memberships.current_at().index <= self.node.commit_index
-            && self.node.memberships.current().has_removed(self.node.config.id)
-    }
-
-    /// Returns the memberships in the log with their entry IDs, in ascending order. The first is
-    /// the membership at the start of the log. The last may be uncommitted.
-    pub fn memberships(&self) -> impl Iterator<Item = (EntryId, &Arc<Membership>)> {
-        self.node.memberships.iter()
     }
 }

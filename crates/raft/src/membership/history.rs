@@ -14,9 +14,9 @@ use crate::{EntryId, Index, Membership, SnapshotMeta};
 
 /// Never empty, and sorted by index. The first element is the membership at the start of the log.
 #[derive(Clone, Debug)]
-pub(crate) struct Memberships(VecDeque<(EntryId, Arc<Membership>)>);
+pub(crate) struct History(VecDeque<(EntryId, Arc<Membership>)>);
 
-impl Memberships {
+impl History {
     /// Creates the history from recovered memberships in ascending order. Returns `None` if empty.
     pub(crate) fn new(recovered: Vec<(EntryId, Arc<Membership>)>) -> Option<Self> {
         (!recovered.is_empty()).then(|| Self(recovered.into()))

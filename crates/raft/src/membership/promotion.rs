@@ -10,15 +10,22 @@
 //!
 //! The learner can still fail afterwards. That stops a cluster that grows from one voter to two.
 
+use super::reconfigure;
 use crate::{
     Change, ChangeSet, Member, MemberRole, Membership, NodeId, Promotion, Round, Timestamp,
-    consensus::node::Node, consensus::replicate::Leading, health::assessment::Assessment,
-    membership::reconfigure,
+    consensus::{node::Node, replicate::Replication},
+    health::assessment::Assessment,
 };
+
+/// Decides when a leader promotes a learner.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Promoter {
+    pending: Option<PendingPromotion>,
+}
 
 /// A promotion that waits for the acknowledgements of a new round.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PendingPromotion {
+struct PendingPromotion {
     learner: NodeId,
     /// The latest round when the learner became eligible.
     after: Round,
@@ -26,82 +33,100 @@ pub(crate) struct PendingPromotion {
     deadline: Timestamp,
 }
 
-/// Returns whether the promotion of `learner` depends on the state machine of any member.
-fn needs_reports(learner: &Member) -> bool {
-    !learner.is_witness()
-        || matches!(learner.role, MemberRole::Learner { promotion: Promotion::Replacing(_) })
+#[derive(Debug)]
+pub(super) enum PromotionStep {
+    Wait,
+    /// A learner has become eligible, which a new round must confirm.
+    StartRound,
+    Promote(Membership),
 }
 
-impl Leading {
-    /// Returns the membership that promotes the first eligible learner, once that is confirmed.
-    pub(crate) fn due_promotion(&mut self, node: &mut Node) -> Option<Membership> {
-        let pending = self.promotion.take();
-        let members = &node.memberships.current().members;
-        if members.iter().any(|it| self.is_waiting_for_promotion(it) && needs_reports(it)) {
-            node.keep_requesting_reports();
-        }
-        let (learner, next) = self.eligible_learner(node)?;
-        let pending = pending.filter(|it| it.learner == learner && node.now < it.deadline);
+impl Promoter {
+    /// Promotes the first eligible learner, once that is confirmed.
+    pub(super) fn due_promotion(
+        &mut self,
+        assessment: Assessment<'_>,
+        replication: &Replication,
+    ) -> PromotionStep {
+        let node = assessment.node;
+        let pending = self.pending.take();
+        let Some((learner, next)) = eligible_learner(assessment, replication) else {
+            return PromotionStep::Wait;
+        };
+        let pending =
+            pending.filter(|pending| pending.learner == learner && node.now < pending.deadline);
         let Some(pending) = pending else {
             let deadline = node.now + node.config.election_timeout;
-            self.promotion = Some(PendingPromotion { learner, after: self.round, deadline });
-            self.broadcast_heartbeat(node);
-            return None;
+            self.pending = Some(PendingPromotion { learner, after: replication.round, deadline });
+            return PromotionStep::StartRound;
         };
-        let has_acked = |id| match self.progress.get(&id) {
-            Some(progress) => pending.after < progress.counted().1,
+        let has_acked = |id| match replication.progress.get(&id) {
+            Some(progress) => pending.after < progress.counted_round(),
             None => id == node.config.id,
         };
         if has_acked(learner) && next.has_quorum(has_acked) {
-            return Some(next);
+            return PromotionStep::Promote(next);
         }
-        self.promotion = Some(pending);
-        None
+        self.pending = Some(pending);
+        PromotionStep::Wait
     }
+}
 
-    /// Returns the first learner that is eligible, and the membership that promotes it.
-    fn eligible_learner(&self, node: &Node) -> Option<(NodeId, Membership)> {
-        let current = node.memberships.current();
-        let mut eligible = current.members.iter().filter(|member| self.is_eligible(node, member));
-        eligible.find_map(|member| {
-            let promote = ChangeSet::one(Change::Promote(member.id));
-            // The learner is not promoted if that would exceed the voter limit.
-            let next = reconfigure::change(current, &promote, |_| true).ok()?;
-            let assessment = Assessment { node, leading: Some(self), after: Round::default() };
-            // A data learner that is eligible is itself the copy.
-            let keeps_copy =
-                !member.is_witness() || assessment.keeps_copy(&next, node.commit_index);
-            keeps_copy.then_some((member.id, next))
-        })
-    }
+/// Returns whether a promotion is waiting that depends on the state machine of any member.
+pub(super) fn needs_reports(node: &Node, replication: &Replication) -> bool {
+    node.memberships.current().members.iter().any(|member| {
+        let is_replacing =
+            matches!(member.role, MemberRole::Learner { promotion: Promotion::Replacing(_) });
+        is_waiting_for_promotion(replication, member) && (!member.is_witness() || is_replacing)
+    })
+}
 
-    fn is_waiting_for_promotion(&self, member: &Member) -> bool {
-        let is_automatic = match member.role {
-            MemberRole::Learner { promotion } => promotion != Promotion::ByHand,
-            MemberRole::Voter | MemberRole::Leaving => false,
-        };
-        is_automatic && self.is_caught_up(member.id)
-    }
+/// Returns the first learner that is eligible, and the membership that promotes it.
+fn eligible_learner(
+    assessment: Assessment<'_>,
+    replication: &Replication,
+) -> Option<(NodeId, Membership)> {
+    let node = assessment.node;
+    let current = node.memberships.current();
+    let mut eligible =
+        current.members.iter().filter(|member| is_eligible(assessment, replication, member));
+    eligible.find_map(|member| {
+        let promote = ChangeSet::one(Change::Promote(member.id));
+        // The learner is not promoted if that would exceed the voter limit.
+        let next = reconfigure::change(current, &promote, |_| true).ok()?;
 
-    fn is_eligible(&self, node: &Node, member: &Member) -> bool {
-        let id = member.id;
-        let has_lasted = |since: Option<Timestamp>| {
-            since.is_some_and(|since| since + node.config.election_timeout <= node.now)
-        };
-        let Some(progress) = self.progress.get(&id) else { return false };
-        if !self.is_waiting_for_promotion(member) || !has_lasted(progress.caught_up_since) {
-            return false;
-        }
-        // A full voter can stop the writes, unless a full leader has stopped them already.
-        if progress.report.is_full && !node.storage.is_full {
-            return false;
-        }
-        if member.is_witness() {
-            return true;
-        }
-        let has_served = !node.reports.is_supported_by(id)
-            || has_lasted(node.current_report(id).and_then(|report| report.serving_since));
-        let assessment = Assessment { node, leading: Some(self), after: Round::default() };
-        has_served && assessment.serves(id, node.memberships.current_at().index)
+        // A data learner that is eligible is itself the copy.
+        let keeps_copy = !member.is_witness() || assessment.keeps_copy(&next, node.commit_index());
+        keeps_copy.then_some((member.id, next))
+    })
+}
+
+fn is_eligible(assessment: Assessment<'_>, replication: &Replication, member: &Member) -> bool {
+    let node = assessment.node;
+    let id = member.id;
+    let has_lasted = |since: Option<Timestamp>| {
+        since.is_some_and(|since| since + node.config.election_timeout <= node.now)
+    };
+    let Some(progress) = replication.progress.get(&id) else { return false };
+    if !is_waiting_for_promotion(replication, member) || !has_lasted(progress.caught_up_since) {
+        return false;
     }
+    // A full voter can stop the writes, unless a full leader has stopped them already.
+    if progress.report.is_full && !node.disk.is_full() {
+        return false;
+    }
+    if member.is_witness() {
+        return true;
+    }
+    let has_served = !assessment.has_reports(id) || has_lasted(assessment.serving_since(id));
+
+    has_served && assessment.serves(id, node.memberships.current_at().index)
+}
+
+fn is_waiting_for_promotion(replication: &Replication, member: &Member) -> bool {
+    let is_automatic = match member.role {
+        MemberRole::Learner { promotion } => promotion != Promotion::ByHand,
+        MemberRole::Voter | MemberRole::Leaving => false,
+    };
+    is_automatic && replication.is_caught_up(member.id)
 }

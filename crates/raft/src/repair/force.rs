@@ -61,7 +61,9 @@ impl ForcePlan {
         // The entries that the log has lost may have changed the membership.
         let old_membership = match snapshot.filter(|meta| !continues_from(log, meta.last)) {
             Some(meta) => Arc::clone(&meta.membership),
-            None => log.memberships.last().map(|(_, it)| Arc::clone(it)).unwrap_or_default(),
+            None => {
+                log.memberships.last().map(|(_, newest)| Arc::clone(newest)).unwrap_or_default()
+            }
         };
         let committed = log.hard_state.commit.max(log.log_start.index).max(state.index);
         Self {

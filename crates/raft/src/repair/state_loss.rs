@@ -15,10 +15,7 @@
 //! may be the only running node that has all committed entries. While it is the leader, it rejects
 //! proposals.
 
-use crate::{
-    Index, NodeId, RaftCore, Recovered, RestoreError, consensus::node::Node,
-    consensus::replicate::Leading,
-};
+use crate::{NodeId, Recovered, RestoreError};
 
 /// Fails if the state machine needs a snapshot and no peer exists to supply one. A corrupt log may
 /// have lost the entries that added the peers, so `has_had_peers` takes precedence in that case.
@@ -38,52 +35,4 @@ pub(crate) fn check_state(
         return Err(RestoreError::LogStartsAfterApplied { applied, log_start });
     }
     Ok(())
-}
-
-impl RaftCore {
-    /// Treats the state machine as lost, although the log may have the entries that it needs. Has no
-    /// effect on a witness, or without another data node.
-    pub fn request_snapshot(&mut self) {
-        let node = &mut self.node;
-        let membership = node.memberships.current();
-        let is_data_peer = |id| id != node.config.id && !membership.is_witness(id);
-        if !node.is_witness && membership.replica_ids().any(is_data_peer) {
-            node.applying.await_snapshot();
-        }
-    }
-
-    /// Withdraws [`request_snapshot`](Self::request_snapshot), if the log has the entries that the state
-    /// machine needs. The state must be usable, with all entries that it has received.
-    pub fn cancel_snapshot_request(&mut self) {
-        self.node.applying.resume(self.node.log.start().index);
-    }
-
-    /// Like [`request_snapshot`](Self::request_snapshot), for a state machine that has failed and will
-    /// not report the entries that it has already received as applied.
-    pub fn replace_failed_state(&mut self) {
-        self.request_snapshot();
-        self.node.applying.on_skipped();
-        // This releases a snapshot that was waiting for those entries.
-        self.on_applied(self.node.applying.applied(), Index::ZERO);
-    }
-}
-
-impl Leading {
-    /// Sends a snapshot to a follower that has reported needing one. Log replication to that
-    /// follower continues concurrently.
-    pub(crate) fn send_requested_snapshot(&mut self, node: &mut Node, to: NodeId) {
-        let needed = self.progress.get(&to).and_then(|progress| progress.report.needs_snapshot);
-        if let Some(needed) = needed {
-            self.begin_snapshot(node, to, needed.max(node.log.start().index));
-        }
-    }
-}
-
-impl Node {
-    /// Returns the minimum snapshot index, if the state machine cannot continue without a snapshot.
-    pub(crate) fn needs_snapshot(&self) -> Option<Index> {
-        // A snapshot cannot be installed in place of entries that were already dispatched.
-        let first = || self.log.start().index.max(self.applying.emitted().next());
-        self.applying.is_awaiting_snapshot().then(first)
-    }
 }

@@ -8,9 +8,10 @@
 
 use std::collections::BTreeMap;
 
+use super::overlap::Overlap;
 use crate::{
-    Body, Extension, ExtensionItem, Index, NodeId, ReadId, ReadMode, ReadOutcome, ReadRequest,
-    Rejection, Timestamp, consensus::node::Node, requests::overlap::Overlap,
+    Body, Config, Extension, ExtensionItem, Index, NodeId, ReadId, ReadMode, ReadOutcome,
+    ReadRequest, Rejection, Timestamp, consensus::node::Node,
 };
 
 /// Local reads for which a follower needs a read index from the leader.
@@ -74,55 +75,67 @@ impl ForwardedReads {
     pub(crate) fn retry(&mut self, now: Timestamp) {
         self.open.values_mut().for_each(|batch| batch.retry_at = now);
     }
-}
 
-impl Node {
     /// Adds a read to the next batch, unless too many are pending.
-    pub(crate) fn try_collect_read(&mut self, id: ReadId, mode: ReadMode) -> Result<(), Rejection> {
-        if self.config.pending_reads_max <= self.forwarded_reads.collecting.len() {
+    pub(crate) fn try_collect_read(
+        &mut self,
+        node: &Node,
+        id: ReadId,
+        mode: ReadMode,
+    ) -> Result<(), Rejection> {
+        if node.config.pending_reads_max <= self.collecting.len() {
             return Err(Rejection::Busy);
         }
-        let reads = &mut self.forwarded_reads;
-        if reads.collecting.is_empty() || mode == ReadMode::ReadIndex {
-            reads.mode = mode;
+
+        if self.collecting.is_empty() || mode == ReadMode::ReadIndex {
+            self.mode = mode;
         }
-        reads.collecting.push(id);
+        self.collecting.push(id);
         Ok(())
     }
 
-    pub(crate) fn on_read_index_reply(&mut self, batch: u64, result: &Result<Index, Rejection>) {
-        let Some(batch) = self.forwarded_reads.open.remove(&batch) else { return };
-        self.forwarded_reads.overlap.on_completed(self.now - batch.since);
-        self.read_outcomes.extend(batch.ids.into_iter().map(|id| match result {
+    /// Requests a read index for the collected reads, if that is due. This node's log matches the
+    /// leader's up to `received`.
+    pub(crate) fn flush(
+        &mut self,
+        node: &mut Node,
+        leader: NodeId,
+        received: Index,
+        has_extensions: bool,
+    ) {
+        if !self.is_batch_due(node.now) {
+            return;
+        }
+        let batch = self.open_batch(node.now, node.now + node.config.heartbeat_interval * 2);
+        // A corrupt node may have lost its vote for a later leader, so its term proves nothing.
+        if node.corruption.is_none() && has_extensions {
+            let request = ReadRequest { batch, received, mode: self.mode };
+            let extension = Extension::new(node.term(), vec![ExtensionItem::Read(request)]);
+            node.outbox.extensions.push((leader, extension));
+        } else {
+            node.send(leader, Body::ReadIndex { batch });
+        }
+    }
+
+    pub(crate) fn on_read_index_reply(
+        &mut self,
+        node: &mut Node,
+        batch: u64,
+        result: &Result<Index, Rejection>,
+    ) {
+        let Some(batch) = self.open.remove(&batch) else { return };
+        self.overlap.on_completed(node.now - batch.since);
+        node.outbox.reads.extend(batch.ids.into_iter().map(|id| match result {
             &Ok(index) => ReadOutcome::Ready { id, index },
             Err(why) => ReadOutcome::Rejected { id, why: why.clone() },
         }));
     }
 
-    /// Requests a read index for the collected reads, if that is due. This node's log matches the
-    /// leader's up to `received`.
-    pub(crate) fn flush_forwarded_reads(&mut self, leader: NodeId, received: Index) {
-        let reads = &mut self.forwarded_reads;
-        if !reads.is_batch_due(self.now) {
-            return;
-        }
-        let batch = reads.open_batch(self.now, self.now + self.config.heartbeat_interval * 2);
-        // A corrupt node may have lost its vote for a later leader, so its term proves nothing.
-        if self.corruption.is_none() && self.reports.is_supported_by(leader) {
-            let request = ReadRequest { batch, received, mode: reads.mode };
-            let extension = Extension::new(self.term, vec![ExtensionItem::Read(request)]);
-            self.reports.outbox.push((leader, extension));
-        } else {
-            self.send(leader, Body::ReadIndex { batch });
-        }
-    }
-
-    pub(crate) fn abandon_forwarded_reads(&mut self) {
-        let reads = &mut self.forwarded_reads;
-        let open = std::mem::take(&mut reads.open).into_values().flat_map(|batch| batch.ids);
+    pub(crate) fn abandon(&mut self, node: &mut Node) {
+        let open = std::mem::take(&mut self.open).into_values().flat_map(|batch| batch.ids);
         let ids: Vec<ReadId> =
-            std::mem::take(&mut reads.collecting).into_iter().chain(open).collect();
-        self.read_outcomes.extend(
+            std::mem::take(&mut self.collecting).into_iter().chain(open).collect();
+        node.outbox.reads.extend(
             ids.into_iter()
                 .map(|id| ReadOutcome::Rejected { id, why: Rejection::NotLeader { leader: None } }),
         );
@@ -132,12 +145,13 @@ impl Node {
     /// because reads have no side effects and every read in a batch arrived before the first
     /// request, so any reply is valid for all of them. This requires that no read joins a batch
     /// after it is sent (pitfall R2).
-    pub(crate) fn expire_forwarded_reads(&mut self, leader: Option<NodeId>) {
-        let (now, retry) = (self.now, self.config.heartbeat_interval * 2);
+    pub(crate) fn expire(&mut self, node: &mut Node, leader: Option<NodeId>) {
+        let now = node.now;
+        let retry = node.config.heartbeat_interval * 2;
         let mut retries = Vec::new();
         let mut expired = Vec::new();
-        for (&number, batch) in &mut self.forwarded_reads.open {
-            if batch.since + self.config.election_timeout <= now {
+        for (&number, batch) in &mut self.open {
+            if batch.since + node.config.election_timeout <= now {
                 expired.push(number);
             } else if batch.retry_at <= now {
                 batch.retry_at = now + retry;
@@ -145,21 +159,20 @@ impl Node {
             }
         }
         for number in expired {
-            let batch = self.forwarded_reads.open.remove(&number);
+            let batch = self.open.remove(&number);
             let ids = batch.into_iter().flat_map(|batch| batch.ids);
             let why = Rejection::NoQuorum;
-            self.read_outcomes.extend(ids.map(|id| ReadOutcome::Rejected { id, why: why.clone() }));
+            node.outbox.reads.extend(ids.map(|id| ReadOutcome::Rejected { id, why: why.clone() }));
         }
         if let Some(leader) = leader {
             for batch in retries {
-                self.send(leader, Body::ReadIndex { batch });
+                node.send(leader, Body::ReadIndex { batch });
             }
         }
     }
 
-    pub(crate) fn forwarded_reads_deadline(&self) -> Option<Timestamp> {
-        let expiry = self.config.election_timeout;
-        let due = |batch: &Batch| batch.retry_at.min(batch.since + expiry);
-        self.forwarded_reads.open.values().map(due).min()
+    pub(crate) fn deadline(&self, config: &Config) -> Option<Timestamp> {
+        let due = |batch: &Batch| batch.retry_at.min(batch.since + config.election_timeout);
+        self.open.values().map(due).min()
     }
 }

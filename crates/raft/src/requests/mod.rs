@@ -1,6 +1,213 @@
-//! Proposals and reads.
+//! Proposals and reads: each role's response to them (§8, thesis §6.2).
+//!
+//! Each proposal has exactly one outcome, and *rejected* is never confused with *unknown*: a client
+//! can safely retry only the former. For this reason, a node that is not the leader does not reply
+//! to forwarded proposals. It may have been the leader a moment ago, and have appended an earlier
+//! copy of the same message.
 
 pub(crate) mod forwarded;
 pub(crate) mod forwarded_reads;
-pub(crate) mod overlap;
+pub(crate) mod lease;
+mod overlap;
 pub(crate) mod read;
+pub(crate) mod seen;
+
+use crate::{
+    Body, Bytes, EntryId, NodeId, Payload, Proposal, ProposalOutcome, RaftCore, ReadId, ReadMode,
+    ReadOutcome, ReadRequest, Rejection, Timestamp,
+    consensus::{core::State, leader::Leading, node::Node},
+    witness::{copies, withholding},
+};
+
+impl RaftCore {
+    /// Sets a predicate for commands that are accepted even when disks are full.
+    ///
+    /// Use it for commands that free space, such as deletions. This works because a disk is
+    /// reported as full while the log still has some space in reserve.
+    #[doc(alias("accept_when_full", "nospace"))]
+    pub fn take_without_space(&mut self, needs_no_space: fn(&Bytes) -> bool) {
+        self.node.options.needs_no_space = Some(needs_no_space);
+    }
+
+    /// Like [`take_without_space`](Self::take_without_space), for the contents of session entries.
+    pub fn take_sessions_without_space(&mut self, needs_no_space: fn(&Bytes) -> bool) {
+        self.node.options.session_needs_no_space = Some(needs_no_space);
+    }
+
+    /// Returns whether a proposal would be forwarded only after a pending write of the term or vote.
+    /// On a stalled disk, that can be long after the proposal's deadline.
+    #[must_use]
+    pub fn would_delay_proposals(&self) -> bool {
+        !self.node.writes.is_hard_state_durable()
+    }
+
+    /// Deviation: §8 redirects clients to the leader. Here, a follower forwards the command and
+    /// reports the entry ID that the leader assigned.
+    pub(crate) fn on_propose(&mut self, proposals: Vec<Proposal>) {
+        let node = &mut self.node;
+        for proposal in proposals {
+            let id = proposal.id;
+            let outcome = match &mut self.state {
+                State::Follower(following) if node.is_witness => ProposalOutcome::Rejected {
+                    id,
+                    why: Rejection::NotLeader { leader: following.leader() },
+                },
+                State::Leader(leading) => match leading.try_append(node, proposal) {
+                    Ok(at) => ProposalOutcome::Appended { id, at },
+                    Err(why) => ProposalOutcome::Rejected { id, why },
+                },
+                State::Follower(following) if following.reachable_leader().is_some() => {
+                    match self.forwarded.try_forward(node, proposal) {
+                        Ok(()) => continue, // the leader reports the outcome
+                        Err(why) => ProposalOutcome::Rejected { id, why },
+                    }
+                }
+                State::Follower(_)
+                | State::PreCandidate(_)
+                | State::Candidate(_)
+                | State::Stopped => {
+                    ProposalOutcome::Rejected { id, why: Rejection::NotLeader { leader: None } }
+                }
+            };
+            node.outbox.proposals.push(outcome);
+        }
+    }
+
+    pub(crate) fn on_read(&mut self, id: ReadId, mode: ReadMode) {
+        let node = &mut self.node;
+        let result = match &mut self.state {
+            State::Leader(leading) => leading.on_read(node, id, mode),
+            State::Follower(following) if node.is_witness => {
+                Err(Rejection::NotLeader { leader: following.leader() })
+            }
+            State::Follower(following) if following.reachable_leader().is_some() => {
+                self.forwarded_reads.try_collect_read(node, id, mode)
+            }
+            State::Follower(_) | State::PreCandidate(_) | State::Candidate(_) | State::Stopped => {
+                Err(Rejection::NotLeader { leader: None })
+            }
+        };
+        if let Err(why) = result {
+            node.outbox.reads.push(ReadOutcome::Rejected { id, why });
+        }
+    }
+
+    /// Returns when a forwarded request must be retried or expired.
+    pub(crate) fn forwarded_deadline(&self) -> Option<Timestamp> {
+        let proposals = self.forwarded.deadline(&self.node.config);
+        proposals.into_iter().chain(self.forwarded_reads.deadline(&self.node.config)).min()
+    }
+}
+
+/// Proposals.
+impl Leading {
+    fn try_append(&mut self, node: &mut Node, proposal: Proposal) -> Result<EntryId, Rejection> {
+        if let Some(to) = self.transfer_to() {
+            return Err(Rejection::Transferring { to });
+        }
+        let needs_two_copies = copies::needs_two_copies(node, &proposal);
+        if needs_two_copies {
+            self.copies.check_second_copy(node, &self.replication, &self.withholding)?;
+        }
+        if !self.has_space_for(node, &proposal, needs_two_copies) {
+            return Err(Rejection::NoSpace);
+        }
+        if node.applying.is_awaiting_snapshot() {
+            return Err(Rejection::NoState);
+        }
+        if proposal.is_session && !node.config.keeps_sessions {
+            return Err(Rejection::NoSessions);
+        }
+        let bytes = proposal.command.len();
+        node.check_size(bytes)?;
+        let uncommitted_bytes = self.replication.uncommitted_bytes;
+        if node.config.uncommitted_bytes_max < uncommitted_bytes + bytes || node.is_throttled {
+            return Err(Rejection::Busy);
+        }
+        if node.disk.exceeds_window(uncommitted_bytes, bytes) {
+            return Err(Rejection::Busy);
+        }
+        let payload = if proposal.is_session { Payload::Session } else { Payload::Command };
+        let payload = payload(proposal.command);
+        if payload.is_stripped() {
+            return Err(Rejection::NoSessions); // no data node would accept this entry
+        }
+        let at = self.append(node, payload);
+        if needs_two_copies {
+            self.copies.require_copies(at.index);
+        }
+        Ok(at)
+    }
+
+    /// Returns whether there is disk space for a proposal on the leader and on a quorum. Without a
+    /// quorum, the entry could not commit and would use up the remaining space.
+    fn has_space_for(&self, node: &Node, proposal: &Proposal, needs_two_copies: bool) -> bool {
+        let id = node.config.id;
+        // Otherwise, the other data node would run out of the space that it needs for deletions.
+        let needs_data_voters = needs_two_copies && withholding::can_commit_single_copy(node);
+        let has_space = |voter| match self.replication.progress.get(&voter) {
+            Some(progress) if progress.is_witness() && needs_data_voters => false,
+            Some(progress) => !progress.report.is_full,
+            None => voter == id,
+        };
+        let needs_no_space = match proposal.is_session {
+            true => node.options.session_needs_no_space,
+            false => node.options.needs_no_space,
+        };
+        (!node.disk.is_full() && node.memberships.current().has_quorum(has_space))
+            || needs_no_space.is_some_and(|needs_no_space| needs_no_space(&proposal.command))
+    }
+
+    /// Handles proposals forwarded by a follower, ignoring duplicates.
+    pub(crate) fn on_forwarded_proposals(
+        &mut self,
+        node: &mut Node,
+        from: NodeId,
+        proposals: Vec<Proposal>,
+    ) {
+        let mut results = Vec::with_capacity(proposals.len());
+        for proposal in proposals {
+            let number = proposal.id;
+            if self.seen.entry(from).or_default().insert(number) {
+                results.push((number, self.try_append(node, proposal)));
+            }
+        }
+        if !results.is_empty() {
+            node.send(from, Body::ProposeReply(results));
+        }
+    }
+}
+
+/// Reads.
+impl Leading {
+    fn on_read(&mut self, node: &mut Node, id: ReadId, mode: ReadMode) -> Result<(), Rejection> {
+        if mode == ReadMode::Lease && self.has_lease(node) {
+            // The commit index covers every acknowledged write: this leader committed those of its
+            // own term, and its no-op entry committed the earlier ones (pitfall R1).
+            node.outbox.reads.push(ReadOutcome::Ready { id, index: node.commit_index() });
+            return Ok(());
+        }
+        self.reads.on_local_read(node, &self.replication, id)
+    }
+
+    /// Handles an intact follower's request for a read index, without a round if possible.
+    ///
+    /// The request may be old, so it confirms only its own batch.
+    pub(crate) fn on_read_request(&mut self, node: &mut Node, from: NodeId, request: ReadRequest) {
+        let batch = request.batch;
+        let is_leased = request.mode == ReadMode::Lease && self.has_lease(node);
+        if is_leased || read::is_confirmed_by(node, &self.replication, from, request.received) {
+            node.send(from, Body::ReadIndexReply { batch, result: Ok(node.commit_index()) });
+        } else {
+            self.reads.on_read_index(node, &self.replication, from, batch);
+        }
+    }
+
+    fn has_lease(&self, node: &Node) -> bool {
+        self.lease_until(node).is_some_and(|until| node.now < until)
+    }
+
+    pub(crate) fn lease_until(&self, node: &Node) -> Option<Timestamp> {
+        self.lease.lease_until(node, &self.replication, self.transfer.is_some())
+    }
+}

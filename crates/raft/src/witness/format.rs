@@ -1,21 +1,11 @@
-//! Witnesses: voters that store entry IDs and memberships, but no commands (thesis §11.7.2).
-//!
-//! A witness follows the ordinary rules for votes, acknowledgements, leader stickiness and corruption
-//! repair. It never campaigns and applies nothing. A membership has at most one witness among its
-//! voters, so every quorum includes a node with the commands. `redundancy` decides which entries a
-//! witness may receive.
-//!
-//! Both sides check the other's kind. A data node ignores stripped entries, a witness ignores
-//! commands and snapshots, and a leader ignores a reply that contradicts the membership.
+//! How witnesses and their entries are encoded in the existing members, payloads and messages.
 
-use std::{ops::RangeInclusive, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::{
-    AppendEntries, Body, Change, Config, Entry, EntryId, Index, Member, Membership, NodeId,
-    Payload, RaftCore, Recovered, RequestVote, RestoreError, SnapshotMeta, Term, Timestamp,
-    VoteKind, consensus::node::Node,
+    AppendEntries, Change, Entry, Index, Member, Membership, NodeId, Payload, SnapshotMeta, Term,
 };
 
 /// The prefix of a witness's [`Member::context`]. Every log and codec already preserves that field.
@@ -119,89 +109,5 @@ impl AppendEntries {
             }
             _ => None,
         }
-    }
-}
-
-impl RaftCore {
-    /// Like [`restore`](Self::restore), for a member that was added as a witness. It emits no
-    /// [`Apply`](crate::Apply), needs no snapshots, and rejects proposals and reads.
-    ///
-    /// # Errors
-    ///
-    /// See [`new`](Self::new).
-    pub fn restore_witness(
-        mut config: Config,
-        recovered: Recovered,
-        now: Timestamp,
-    ) -> Result<Self, RestoreError> {
-        let recovered = Recovered { applied: recovered.log_start.index, ..recovered };
-        (config.log_keep_bytes, config.log_cache_bytes_max) = (0, 0);
-        let mut core = Self::restore(config, recovered, true, now)?;
-        core.node.is_witness = true;
-        Ok(core)
-    }
-
-    /// Returns whether this node was started as a witness.
-    #[must_use]
-    pub fn is_witness(&self) -> bool {
-        self.node.is_witness
-    }
-}
-
-impl Node {
-    /// Sends a pre-vote for term 0, which no node grants. Like a data node's campaign, it makes the
-    /// leader report a removal that this witness has missed.
-    pub(crate) fn probe_membership(&mut self) {
-        let request =
-            RequestVote { kind: VoteKind::PreVote, for_term: Term::ZERO, last: self.log.last() };
-        if self.is_electable() {
-            for voter in self.other_voters() {
-                self.send(voter, Body::RequestVote(request));
-            }
-        }
-    }
-
-    /// Returns whether the entries of `append` are meant for this kind of node.
-    pub(crate) fn can_store(&self, append: &AppendEntries) -> bool {
-        let fits = |entry: &Entry| match entry.payload {
-            Payload::Blank | Payload::Membership(_) => true,
-            Payload::Command(_) | Payload::Session(_) => {
-                entry.payload.is_stripped() == self.is_witness
-            }
-        };
-        append.entries.iter().all(fits) && (self.is_witness || append.witness_reset().is_none())
-    }
-
-    /// Returns one message's worth of `range` for a witness. This never reads the log, because all
-    /// terms and memberships are in memory.
-    pub(crate) fn stripped_entries(&self, range: RangeInclusive<Index>) -> Vec<Entry> {
-        let stripped = Entry::new(EntryId::ZERO, Payload::stripped());
-        let mut memberships =
-            self.memberships.iter().skip_while(|(at, _)| at.index < *range.start()).peekable();
-        let (mut entries, mut bytes) = (Vec::new(), 0);
-        let indexes = (range.start().get()..=range.end().get()).map(Index);
-        for id in indexes.map_while(|index| self.log.id_at(index)) {
-            let entry = match memberships.next_if(|(at, _)| at.index == id.index) {
-                Some((_, it)) => Entry::new(id, Payload::Membership(Arc::clone(it))),
-                None => Entry { id, ..stripped.clone() },
-            };
-            bytes += entry.byte_len();
-            if self.config.append_bytes_max < bytes && !entries.is_empty() {
-                break;
-            }
-            entries.push(entry);
-        }
-        entries
-    }
-
-    /// Returns `prev` and the entry of a [reset](AppendEntries::witness_reset) to the commit index.
-    pub(crate) fn reset_for_witness(&self) -> Option<(EntryId, Entry)> {
-        let id = self.log.id_at(self.commit_index)?;
-        if id.index.prev() == Index::ZERO {
-            return Some((EntryId::ZERO, Entry::new(id, Payload::stripped()))); // an ordinary append
-        }
-        let (_, membership) = self.memberships.at(id.index)?;
-        let prev = EntryId { index: id.index.prev(), term: Term::ZERO };
-        Some((prev, Entry::new(id, Payload::Membership(membership))))
     }
 }

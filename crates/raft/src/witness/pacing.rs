@@ -14,7 +14,9 @@
 use std::time::Duration;
 
 use crate::{
-    Index, NodeId, ProgressState, Timestamp, consensus::node::Node, consensus::replicate::Leading,
+    Index, NodeId, ProgressState, Round, Timestamp,
+    consensus::{node::Node, replicate::Replication},
+    health::liveness,
 };
 
 /// The bytes that the follower must receive for each byte that is released.
@@ -23,9 +25,6 @@ const RECEIVED_PER_RELEASED: u64 = 2;
 /// Pacing ends if no entries arrive for this long. One message of 1 MiB takes 4 s at 2 Mbit/s.
 const ARRIVAL_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// A follower on a slow or lossy link may be silent for this many election timeouts.
-const SILENT_TIMEOUTS_MAX: u32 = 2;
-
 /// A link is slow if it has recently taken this long to deliver one message.
 const SLOW_DELIVERY_TIME: Duration = Duration::from_millis(20);
 
@@ -33,9 +32,24 @@ const SLOW_DELIVERY_TIME: Duration = Duration::from_millis(20);
 /// in less than 10 s.
 const PAUSE_BACKLOG_BYTES: u64 = 2 << 20;
 
+/// Decides how fast entries are released to the witness.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Pacer {
+    pacing: Option<Pacing>,
+}
+
+/// The state of degraded mode.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Degraded {
+    /// The latest round when an entry first needed the witness.
+    pub(super) since: Round,
+    /// The last index that has been released.
+    pub(super) released: Index,
+}
+
 /// The leader's record of the follower that is catching up.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pacing {
+struct Pacing {
     follower: NodeId,
     /// The last entry that it has received.
     arrived: Index,
@@ -69,16 +83,26 @@ impl Pacing {
     }
 }
 
-impl Leading {
+impl Pacer {
     /// Returns the index, at most `limit`, up to which entries may be released to the witness now.
-    pub(crate) fn pace(&mut self, node: &Node, limit: Index) -> Index {
-        let Some(mut pacing) = self.measure_arrivals(node) else { return limit };
+    pub(super) fn pace(
+        &mut self,
+        node: &Node,
+        replication: &Replication,
+        degraded: Degraded,
+        limit: Index,
+    ) -> Index {
+        let Some(mut pacing) = self.measure_arrivals(node, replication, degraded.released) else {
+            return limit;
+        };
         let mut released = limit;
-        if self.is_limited_by_link(node, pacing) {
+        if is_limited_by_link(node, replication, degraded, pacing) {
             // The no-op entry is never delayed, because reads wait for it.
-            released = self.withholding.released.max(node.commit_index).max(self.noop_index);
-            let first = self.uncommitted.partition_point(|entry| entry.index <= released);
-            for entry in self.uncommitted.range(first..).take_while(|it| it.index <= limit) {
+            released = degraded.released.max(node.commit_index()).max(replication.noop_index);
+            let first = replication.uncommitted.partition_point(|entry| entry.index <= released);
+            for entry in
+                replication.uncommitted.range(first..).take_while(|entry| entry.index <= limit)
+            {
                 if node.now < entry.appended_at + node.config.election_timeout {
                     if pacing.credit <= 0 {
                         break;
@@ -88,17 +112,23 @@ impl Leading {
                 released = entry.index;
             }
         }
-        self.withholding.pacing = Some(pacing);
+        self.pacing = Some(pacing);
         released.min(limit)
     }
 
     /// Credits what the most advanced data voter has received since the last call.
-    fn measure_arrivals(&self, node: &Node) -> Option<Pacing> {
-        let behind =
-            self.data_voters(node).filter(|(_, it)| it.match_index() < node.log.last().index);
-        let (follower, progress) = behind.max_by_key(|(_, it)| it.arrived())?;
+    fn measure_arrivals(
+        &self,
+        node: &Node,
+        replication: &Replication,
+        released: Index,
+    ) -> Option<Pacing> {
+        let behind = replication
+            .data_voters(node)
+            .filter(|(_, progress)| progress.match_index() < node.log.last().index);
+        let (follower, progress) = behind.max_by_key(|(_, progress)| progress.arrived())?;
         let arrived = progress.arrived();
-        let known = self.withholding.pacing.filter(|it| it.follower == follower);
+        let known = self.pacing.filter(|pacing| pacing.follower == follower);
         let mut pacing = known.unwrap_or(Pacing::new(follower, arrived));
         if pacing.arrived < arrived {
             let bytes = node.log.sizes().between(pacing.arrived, arrived, node.log.last().index);
@@ -109,47 +139,48 @@ impl Leading {
         }
         pacing.arrived = arrived;
         pacing.measure_disk(node, progress.match_index());
-        if self.withholding.released <= arrived {
+        if released <= arrived {
             pacing.credit = 0; // the follower has caught up, and should stay ahead of the witness
         }
         Some(pacing)
     }
 
     /// Notes the follower's position in normal mode, where arrivals are no evidence of a slow link.
-    pub(crate) fn skip_arrivals(&mut self) {
-        if let Some(pacing) = &mut self.withholding.pacing
-            && let Some(progress) = self.progress.get(&pacing.follower)
+    pub(super) fn skip_arrivals(&mut self, replication: &Replication) {
+        if let Some(pacing) = &mut self.pacing
+            && let Some(progress) = replication.progress.get(&pacing.follower)
         {
             let arrived_at = pacing.arrived_at;
             *pacing = Pacing { arrived_at, ..Pacing::new(pacing.follower, progress.arrived()) };
         }
     }
+}
 
-    /// Returns whether the follower is receiving entries, and only the link keeps it behind.
-    fn is_limited_by_link(&self, node: &Node, pacing: Pacing) -> bool {
-        let Some(progress) = self.progress.get(&pacing.follower) else { return false };
-        let config = &node.config;
-        let is_recent = |at: Timestamp| node.now < at + ARRIVAL_TIME_MAX;
-        let backlog = node.log.sizes().between(
-            pacing.arrived,
-            self.withholding.released,
-            node.log.last().index,
-        );
-        let has_paused =
-            self.withholding.degraded_after.is_some_and(|it| is_recent(Timestamp(it.get())))
-                && SLOW_DELIVERY_TIME <= progress.delivery_time()
-                && PAUSE_BACKLOG_BYTES <= backlog;
-        let is_receiving = (pacing.arrived_at.is_some_and(is_recent) || has_paused)
-            && node.now < progress.heard_at + config.election_timeout * SILENT_TIMEOUTS_MAX
-            && progress.state() == ProgressState::Replicate
-            && progress.is_counted()
-            && !progress.is_presumed_down
-            && !progress.report.is_full;
-        // If all that may be sent has arrived, the follower is waiting for its disk.
-        let has_more = pacing.arrived < node.log.last().index;
-        let is_window_full =
-            progress.is_window_full(config.inflight_messages_max, config.inflight_bytes_max);
-        let is_link_idle = is_window_full && progress.next_index() <= pacing.arrived.next();
-        is_receiving && has_more && !is_link_idle && !pacing.is_disk_slow
-    }
+/// Returns whether the follower is receiving entries, and only the link keeps it behind.
+fn is_limited_by_link(
+    node: &Node,
+    replication: &Replication,
+    degraded: Degraded,
+    pacing: Pacing,
+) -> bool {
+    let Some(progress) = replication.progress.get(&pacing.follower) else { return false };
+    let config = &node.config;
+    let is_recent = |at: Timestamp| node.now < at + ARRIVAL_TIME_MAX;
+    let backlog =
+        node.log.sizes().between(pacing.arrived, degraded.released, node.log.last().index);
+    let has_paused = is_recent(Timestamp(degraded.since.get()))
+        && SLOW_DELIVERY_TIME <= progress.delivery_time()
+        && PAUSE_BACKLOG_BYTES <= backlog;
+    let is_receiving = (pacing.arrived_at.is_some_and(is_recent) || has_paused)
+        && liveness::is_heard(node, progress)
+        && progress.state() == ProgressState::Replicate
+        && progress.is_counted()
+        && !progress.is_presumed_down
+        && !progress.report.is_full;
+    // If all that may be sent has arrived, the follower is waiting for its disk.
+    let has_more = pacing.arrived < node.log.last().index;
+    let is_window_full =
+        progress.is_window_full(config.inflight_messages_max, config.inflight_bytes_max);
+    let is_link_idle = is_window_full && progress.next_index() <= pacing.arrived.next();
+    is_receiving && has_more && !is_link_idle && !pacing.is_disk_slow
 }

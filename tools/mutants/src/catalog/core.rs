@@ -77,7 +77,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "count a rejected vote as granted (pitfall B4)",
         krate: "raft",
         patches: &[(
-            "on_request_vote_reply",
+            "count_vote",
             "*self.votes.entry(from).or_insert(reply.granted) |= reply.granted;",
             "*self.votes.entry(from).or_insert(true) |= true;",
         )],
@@ -124,7 +124,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "skip leader stickiness after a restart (pitfall R9)",
         krate: "raft",
         patches: &[(
-            "restore",
+            "at_startup",
             "let sticky_until = if can_skip_stickiness { now } else { now + config.election_timeout };",
             "let sticky_until = if can_skip_stickiness { now } else { now.max(Timestamp(0)) };",
         )],
@@ -172,8 +172,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "on_leader_timeout",
-            "let is_deposed = self.quorum_expires(node) <= node.now;",
-            "let is_deposed = self.quorum_expires(node) < Timestamp(0);",
+            "let is_deposed = leading.quorum_expires(node) <= node.now;",
+            "let is_deposed = leading.quorum_expires(node) < Timestamp(0);",
         )],
     },
     Mutant {
@@ -220,8 +220,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "emit_apply",
-            "let target = self.settled_index();",
-            "let target = self.commit_index;",
+            "let target = node.settled_index();",
+            "let target = node.commit_index;",
         )],
     },
     Mutant {
@@ -318,8 +318,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "on_match",
-            "if self.match_index < matched { (self.match_index, self.matched_at)",
-            "if self.match_index != matched { (self.match_index, self.matched_at)",
+            "if self.match_index < matched { self.match_index = matched;",
+            "if self.match_index != matched { self.match_index = matched;",
         )],
     },
     Mutant {
@@ -364,8 +364,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "confirm_reads",
-            "while reads.waiting.front().is_some_and(|read| read.after < confirmed) {",
-            "while reads.waiting.front().is_some_and(|read| read.after < confirmed || true) {",
+            "while self.waiting.front().is_some_and(|read| read.after < confirmed) {",
+            "while self.waiting.front().is_some_and(|read| read.after < confirmed || true) {",
         )],
     },
     Mutant {
@@ -373,8 +373,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "confirm_reads",
-            "while reads.waiting.front().is_some_and(|read| read.after < confirmed) {",
-            "while reads.waiting.front().is_some_and(|read| read.after <= confirmed) {",
+            "while self.waiting.front().is_some_and(|read| read.after < confirmed) {",
+            "while self.waiting.front().is_some_and(|read| read.after <= confirmed) {",
         )],
     },
     Mutant {
@@ -383,13 +383,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[
             (
                 "confirm_reads",
-                "if node.commit_index < self.noop_index { return;",
-                "if node.commit_index < Index::ZERO { return;",
+                "if node.commit_index() < replication.noop_index { return;",
+                "if node.commit_index() < Index::ZERO { return;",
             ),
             (
                 "enqueue_read",
-                "let index = node.commit_index.max(self.noop_index);",
-                "let index = node.commit_index;",
+                "let index = node.commit_index().max(replication.noop_index);",
+                "let index = node.commit_index();",
             ),
         ],
     },
@@ -448,8 +448,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "expire_transfer",
-            "if self.transfer.as_ref().is_none_or(|transfer| now < transfer.deadline) {",
-            "if self.transfer.as_ref().is_none_or(|transfer| now.0 < transfer.deadline.0.saturating_mul(1000)) {",
+            "transfer.deadline() <= node.now",
+            "transfer.deadline().0.saturating_mul(1000) <= node.now.0",
         )],
     },
     Mutant {
@@ -477,8 +477,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "poll",
-            "effects.messages.append(&mut node.ready);",
-            "node.ready.reverse(); effects.messages.append(&mut node.ready);",
+            "effects.messages.append(&mut node.outbox.ready);",
+            "node.outbox.ready.reverse(); effects.messages.append(&mut node.outbox.ready);",
         )],
     },
     Mutant {
@@ -486,8 +486,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "reject_reads",
-            "for read in self.reads.waiting {",
-            "for read in self.reads.waiting.into_iter().take(0) {",
+            "for read in self.waiting {",
+            "for read in self.waiting.into_iter().take(0) {",
         )],
     },
     Mutant {
@@ -495,11 +495,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "quorum_round",
-            "Some(progress) => progress.counted().1,
+            "Some(progress) => progress.counted_round(),
              None if voter == id => Round(u64::MAX),
              None => Round::default(),
              })",
-            "Some(progress) => progress.counted().1,
+            "Some(progress) => progress.counted_round(),
              None if voter == id => Round(u64::MAX),
              None => Round::default(),
              })
@@ -513,8 +513,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "on_read_index_reply",
-            "self.forwarded_reads.open.remove(&batch) else { return };",
-            "self.forwarded_reads.open.pop_last().map(|(_, last)| last) else { return };",
+            "self.open.remove(&batch) else { return };",
+            "self.open.pop_last().map(|(_, last)| last) else { return };",
         )],
     },
     Mutant {

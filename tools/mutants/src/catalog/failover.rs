@@ -17,7 +17,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     core(
         "failover: announce no lease although lease reads are enabled",
-        &[("Node::is_lease_free", "&& self.config.clock_drift_ppm_max == 0", "")],
+        &[("Options::is_lease_free", "&& config.clock_drift_ppm_max == 0", "")],
     ),
     core(
         "failover: end stickiness when another follower exits",
@@ -39,15 +39,15 @@ pub(super) const MUTANTS: &[Mutant] = &[
     core(
         "witness: receive uncommitted entries in normal mode",
         &[(
-            "Leading::update_withholding",
-            "degraded_after.is_some_and(|it| it < self.quorum_round(node))",
-            "is_degraded || true",
+            "Withholding::update",
+            "self.degraded_after.filter(|&since| since < replication.quorum_round(node))",
+            "self.degraded_after.or(Some(Round::default()))",
         )],
     ),
     core(
         "witness: receive entries that the leader has not synced",
         &[(
-            "Leading::update_withholding",
+            "Withholding::update",
             "unblocked.min(node.writes.durable_index())",
             "unblocked.max(node.log.last().index)",
         )],
@@ -55,8 +55,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
     core(
         "witness: receive commands",
         &[
-            ("Leading::send_entries", "else if progress.is_witness()", "else if false"),
-            ("Node::can_store", "== self.is_witness", "|| true"),
+            ("Replication::send_entries", "else if progress.is_witness()", "else if false"),
+            ("can_store", "== node.is_witness", "|| true"),
         ],
     ),
     core(

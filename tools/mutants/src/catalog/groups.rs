@@ -78,8 +78,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "groups: renew the lease on waking",
         &[(
             "Leading::lease_until",
-            "Timestamp(self.quorum_round(node).0) + promised",
-            "Timestamp(self.quorum_expires(node).0 - 1_000_000_000) + promised",
+            "self.transfer.is_some())",
+            "self.transfer.is_some()).map(|until| Timestamp(until.0 \
+             + self.quorum_expires(node).0 - 1_000_000_000 - self.replication.quorum_round(node).0))",
         )],
     ),
     host(

@@ -5,23 +5,23 @@ use super::{Mutant, copies::core};
 pub(super) const MUTANTS: &[Mutant] = &[
     core(
         "reads: trust a follower before the no-op entry is committed",
-        &[("Leading::is_confirmed_by", "&& self.noop_index <= node.commit_index", "")],
+        &[("is_confirmed_by", "&& replication.noop_index <= node.commit_index()", "")],
     ),
     core(
         "reads: trust a follower that completes no quorum",
-        &[("Leading::is_confirmed_by", "&& is_quorum", "")],
+        &[("is_confirmed_by", "&& is_quorum", "")],
     ),
     core(
         "reads: trust a follower that lacks acknowledged entries",
-        &[("Leading::is_confirmed_by", "&& progress.match_index() <= received", "")],
+        &[("is_confirmed_by", "&& progress.match_index() <= received", "")],
     ),
     core(
         "reads: trust a follower that is known to have lost entries",
-        &[("Leading::is_confirmed_by", "progress.is_counted() &&", "")],
+        &[("is_confirmed_by", "progress.is_counted() &&", "")],
     ),
     core(
         "reads: vouch for the leader with a corrupt log",
-        &[("Node::flush_forwarded_reads", "self.corruption.is_none() &&", "")],
+        &[("ForwardedReads::flush", "node.corruption.is_none() &&", "")],
     ),
     core(
         "reads: serve a follower's lease read without a lease",
@@ -33,7 +33,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     core(
         "reads: let a lease read decide the mode of its batch",
-        &[("Node::try_collect_read", "|| mode == ReadMode::ReadIndex", "")],
+        &[("ForwardedReads::try_collect_read", "|| mode == ReadMode::ReadIndex", "")],
     ),
     core(
         "reads: never overlap requests",
@@ -41,7 +41,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     core(
         "distance: withhold the commit index while entries are in flight",
-        &[("Leading::maybe_send_commit", "|| progress.is_commit_overdue(node.now)", "")],
+        &[("Replication::maybe_send_commit", "|| progress.is_commit_overdue(node.now)", "")],
     ),
     core(
         "distance: send stored entries one message at a time",
@@ -62,63 +62,56 @@ pub(super) const MUTANTS: &[Mutant] = &[
     core(
         "slowness: yield at once",
         &[(
-            "Leading::maybe_yield_to_faster",
-            "&& since + node.leader_observation() <= node.now",
+            "Observations::is_own_replacement_due",
+            "&& since + self.leader_observation(&node.config) <= node.now",
             "",
         )],
     ),
     core(
         "slowness: yield without having opted in",
-        &[("Leading::maybe_yield_to_faster", "!yields ||", "")],
+        &[("Placement::faster", "!node.options.yields_when_slow ||", "")],
     ),
     core(
         "slowness: let slow links override a priority",
-        &[("Leading::maybe_yield_to_faster", "(has_slow_disk ||", "(true ||")],
+        &[("Placement::faster", "(has_slow_disk ||", "(true ||")],
     ),
     core(
         "slowness: return the leadership to a slow disk",
-        &[("Leading::maybe_yield", "&& !node.would_yield(id)", "")],
+        &[("Placement::preferred", "&& !slowness::would_yield(assessment, id)", "")],
     ),
     core(
         "slowness: never extend the observation",
-        &[("Node::observe_leader", "observations.doublings + 1", "0")],
+        &[("Observations::observe_leader", "self.doublings + 1", "0")],
     ),
     core(
         "slowness: count a witness that would not be used",
-        &[("Node::commit_time", "quorum_time(false).filter(is_awaited)", "quorum_time(true)")],
+        &[("commit_time", "quorum_time(false).filter(is_awaited)", "quorum_time(true)")],
     ),
     core(
         "slowness: count a witness although two copies are required",
-        &[("Node::commit_time", "self.single_copy_filter.is_none()", "true")],
+        &[("commit_time", "assessment.node.options.single_copy_filter.is_none()", "true")],
     ),
     core(
         "early: apply a membership before it is durable",
-        &[(
-            "Node::early_entries",
-            "Payload::Membership(_) => false",
-            "Payload::Membership(_) => true",
-        )],
+        &[("early_entries", "Payload::Membership(_) => false", "Payload::Membership(_) => true")],
     ),
     core(
         "early: apply a designated command within a batch",
-        &[(
-            "Node::early_entries",
-            "entries.truncate(1 + count);",
-            "let _ = (&mut entries, count);",
-        )],
+        &[("early_entries", "entries.truncate(1 + count);", "let _ = (&mut entries, count);")],
     ),
-    core("early: apply on a full disk", &[("Node::early_entries", "|| self.storage.is_full", "")]),
-    core(
-        "early: apply without a limit",
-        &[("Node::early_entries", "|| self.has_unsynced_backlog()", "")],
-    ),
+    core("early: apply on a full disk", &[("early_entries", "|| node.disk.is_full()", "")]),
+    core("early: apply without a limit", &[("early_entries", "|| has_unsynced_backlog(node)", "")]),
     core(
         "early: report unsynced entries as a copy",
-        &[("Node::settled_applied", "applied.min(self.settled_index())", "applied")],
+        &[("settled_applied", "applied.min(node.settled_index())", "applied")],
     ),
     core(
         "early: withhold the commit index from a slow disk",
-        &[("Leading::maybe_send_commit", "|| node.does_peer_apply_early(to)", "")],
+        &[(
+            "Replication::maybe_send_commit",
+            "|| early::does_peer_apply_early(node, reports, to)",
+            "",
+        )],
     ),
     core(
         "early: keep the slots of messages that have arrived",
@@ -126,7 +119,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     core(
         "early: report arrivals only with heartbeats",
-        &[("Node::is_receipt_due", "self.early.is_some()", "false")],
+        &[("is_receipt_due", "node.options.needs_durable_log.is_some()", "false")],
     ),
     Mutant {
         name: "early: flush the store beyond the durable log",

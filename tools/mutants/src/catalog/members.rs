@@ -27,8 +27,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "plan_change",
-            "if node.commit_index < self.noop_index { return Err(Rejection::NotReady);",
-            "if node.commit_index < Index::ZERO { return Err(Rejection::NotReady);",
+            "if node.commit_index() < replication.noop_index { return Err(Rejection::NotReady);",
+            "if node.commit_index() < Index::ZERO { return Err(Rejection::NotReady);",
         )],
     },
     Mutant {
@@ -36,8 +36,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "plan_change",
-            "if node.commit_index < at.index || current.is_joint() {",
-            "if node.commit_index < Index::ZERO {",
+            "if node.commit_index() < at.index || current.is_joint() {",
+            "if node.commit_index() < Index::ZERO {",
         )],
     },
     Mutant {
@@ -55,8 +55,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "is_membership_settled",
-            "self.noop_index.max(node.memberships.current_at().index) <= node.commit_index",
-            "self.noop_index <= node.commit_index",
+            "replication.noop_index.max(node.memberships.current_at().index) <= node.commit_index()",
+            "replication.noop_index <= node.commit_index()",
         )],
     },
     Mutant {
@@ -66,7 +66,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
             "next_membership",
             "if current.is_joint() { return Some(reconfigure::leave(current));",
             "if current.is_joint() {
-             if node.memberships.current_at().index < self.noop_index {
+             if node.memberships.current_at().index < self.replication.noop_index {
              return None;
              }
              return Some(reconfigure::leave(current));",
@@ -77,17 +77,17 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "maybe_retire",
-            "if is_voter || !self.is_membership_settled(node) || self.transfer.is_some() {",
-            "if is_voter || self.noop_index <= node.commit_index || self.transfer.is_some() {",
+            "if is_voter || !is_membership_settled(node, &self.replication) || self.transfer.is_some() {",
+            "if is_voter || self.replication.noop_index <= node.commit_index() || self.transfer.is_some() {",
         )],
     },
     Mutant {
         name: "step down before the peers know that the leader's removal is committed (pitfall B18)",
         krate: "raft",
         patches: &[(
-            "maybe_retire",
-            "Some(since) if since < heard => {",
-            "Some(_) if heard.get() < u64::MAX => {",
+            "Retirement::step",
+            "since < replication.quorum_round(node)",
+            "replication.quorum_round(node).get() < u64::MAX",
         )],
     },
     Mutant {
@@ -107,7 +107,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "do not recheck pending reads when the membership changes (pitfall R4)",
         krate: "raft",
-        patches: &[("sync_progress", "self.confirm_reads(node);", "")],
+        patches: &[("Leading::append", "self.reads.confirm_reads(node, &self.replication);", "")],
     },
     Mutant {
         name: "count a voter whose log is under repair when a voter is removed (thesis §4.2)",

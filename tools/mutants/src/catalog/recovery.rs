@@ -22,8 +22,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "note_report",
-            "since.get() + TERMS_SKIPPED_MIN <= node.term.get()",
-            "since.get() <= node.term.get()",
+            "since.get() + TERMS_SKIPPED_MIN <= node.term().get()",
+            "since.get() <= node.term().get()",
         )],
     },
     Mutant {
@@ -37,8 +37,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
             ),
             (
                 "note_report",
-                "since.get() + TERMS_SKIPPED_MIN <= node.term.get()",
-                "since.get() < node.term.get()",
+                "since.get() + TERMS_SKIPPED_MIN <= node.term().get()",
+                "since.get() < node.term().get()",
             ),
         ],
     },
@@ -54,29 +54,24 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "count the acknowledgments of a corrupt node",
         krate: "raft",
-        patches: &[(
-            "counted",
-            "if self.is_counted() {",
-            "if self.corrupt.is_none_or(|corrupt| corrupt.is_proven() || true) {",
-        )],
+        patches: &[
+            ("counted_index", "self.is_counted()", "true"),
+            ("counted_round", "self.is_counted()", "true"),
+        ],
     },
     Mutant {
         name: "accept a readmission for an earlier incarnation",
         krate: "raft",
         patches: &[(
             "note_readmission",
-            "&& corruption.incarnation == life",
-            "&& (corruption.incarnation == life || life != 0)",
+            "self.incarnation == readmission.life",
+            "self.incarnation == readmission.life || readmission.life != 0",
         )],
     },
     Mutant {
         name: "end a repair before the lost entries are restored",
         krate: "raft",
-        patches: &[(
-            "maybe_recover",
-            "if term != node.term || matched < upto.max(corruption.applied) {",
-            "if term != node.term || upto == Index::ZERO {",
-        )],
+        patches: &[("is_repaired", "upto.max(self.applied) <= matched", "upto != Index::ZERO")],
     },
     Mutant {
         name: "install a snapshot that is older than the commit index",
@@ -113,9 +108,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "apply entries before the snapshot that they follow (pitfall M10)",
         krate: "raft",
         patches: &[(
-            "emit_apply",
-            "if self.applying.install.is_some() || self.applying.is_awaiting_snapshot { return;",
-            "if self.applying.install.is_some() && target == Index::ZERO { return;",
+            "emit_upto",
+            "self.install.is_some() || self.is_awaiting_snapshot",
+            "self.install.is_some() && target == Index::ZERO",
         )],
     },
     Mutant {
@@ -132,7 +127,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "begin_snapshot",
-            "if is_enough || sending.in_flight.is_some() || node.now < sending.again_at {",
+            "if is_enough || !progress.sending.can_begin(node.now) {",
             "if is_enough {",
         )],
     },
@@ -141,8 +136,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "maybe_purge",
-            "let durable = self.applying.durable;",
-            "let durable = self.applying.applied;",
+            "let durable = node.applying.durable();",
+            "let durable = node.applying.applied();",
         )],
     },
     Mutant {
@@ -150,7 +145,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "maybe_purge",
-            "let mut upto = self.held_by_all.min(durable);",
+            "let mut upto = node.held_by_all().min(durable);",
             "let mut upto = durable;",
         )],
     },
@@ -168,8 +163,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "lease_until",
-            "if drift == 0 || node.commit_index < needed || self.transfer.is_some() {",
-            "if drift == 0 || node.commit_index < needed {",
+            "if drift == 0 || node.commit_index() < needed || is_transferring {",
+            "if drift == 0 || node.commit_index() < needed {",
         )],
     },
     Mutant {
@@ -177,8 +172,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "lease_until",
-            "let needed = self.noop_index.max(self.lease_blocked_until.unwrap_or_default());",
-            "let needed = self.lease_blocked_until.unwrap_or_default();",
+            "let needed = replication.noop_index.max(self.blocked_until.unwrap_or_default());",
+            "let needed = self.blocked_until.unwrap_or_default();",
         )],
     },
     Mutant {
@@ -186,8 +181,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "lease_until",
-            "let needed = self.noop_index.max(self.lease_blocked_until.unwrap_or_default());",
-            "let needed = self.noop_index;",
+            "let needed = replication.noop_index.max(self.blocked_until.unwrap_or_default());",
+            "let needed = replication.noop_index;",
         )],
     },
     Mutant {
@@ -195,18 +190,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "lease_until",
-            "Some(Timestamp(self.quorum_round(node).0) + promised)",
-            "Some(node.now.max(Timestamp(self.quorum_round(node).0)) + promised)",
+            "Some(Timestamp(replication.quorum_round(node).0) + promised)",
+            "Some(node.now.max(Timestamp(replication.quorum_round(node).0)) + promised)",
         )],
     },
     Mutant {
         name: "remain the leader with a full disk",
         krate: "raft",
-        patches: &[(
-            "transfer_if_unfit",
-            "if !node.could_serve() { self.try_transfer_leadership(node);",
-            "if !node.could_serve() && node.now < Timestamp(0) { self.try_transfer_leadership(node);",
-        )],
+        patches: &[("transfer_if_unfit", "!self.node.could_serve()", "false")],
     },
     Mutant {
         name: "publish a snapshot without verifying it",

@@ -58,8 +58,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "is_trusted",
-            "match self.tenures.probations.get(&id) {",
-            "match self.tenures.probations.get(&id).filter(|_| false) {",
+            "match self.probations.get(&id) {",
+            "match self.probations.get(&id).filter(|_| false) {",
         )],
     },
     Mutant {
@@ -76,8 +76,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "maybe_send_timeout_now",
-            "transfer.timeout_now_round.is_some_and(|round| progress.acked_round <= round);",
-            "transfer.timeout_now_round.is_some();",
+            "self.timeout_now_round.is_some_and(|round| progress.acked_round <= round);",
+            "self.timeout_now_round.is_some();",
         )],
     },
     Mutant {
@@ -85,8 +85,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "would_decide",
-            "after < progress.counted().1 && may_vote",
-            "node.now < Timestamp(progress.counted().1.get()) + node.config.election_timeout && may_vote",
+            "after < progress.counted_round() && may_vote",
+            "node.now < Timestamp(progress.counted_round().get()) + node.config.election_timeout && may_vote",
         )],
     },
     Mutant {
@@ -94,8 +94,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "on_leader_timeout",
-            "if !is_deposed && self.is_stuck(node) && self.is_replaceable(node) {",
-            "if !is_deposed && self.is_stuck(node) && node.now < Timestamp(0) {",
+            "if !is_deposed && leading.is_stuck(node) && stuck::is_replaceable(node, &leading.replication) {",
+            "if !is_deposed && leading.is_stuck(node) && node.now < Timestamp(0) {",
         )],
     },
     Mutant {

@@ -1,0 +1,72 @@
+//! When a leader considers a follower alive. Each decision has its own limit, and all are here.
+//!
+//! | Decision | Limit in election timeouts | Measured from |
+//! | --- | --- | --- |
+//! | [`can_miss_heartbeat`] | 1/3 | the acknowledged round |
+//! | [`is_silent`] | 1/2 | the acknowledged round |
+//! | [`is_responsive`], [`supports_quorum`] | 1 | the acknowledged round |
+//! | [`is_heard`], [`may_supply_copy`] | 2 | the arrival of a reply |
+//! | [`deserves_retention`] | 5 | the acknowledged round |
+//!
+//! A round is the send time of a request, so it includes the delay in both directions. The arrival of a
+//! reply does not, which suits decisions that must tolerate a congested link.
+//!
+//! A wrong answer here costs only availability. Leases and check-quorum affect safety, and use the
+//! quorum's round instead.
+
+use crate::{ProgressState, Round, Timestamp, consensus::node::Node, flow::progress::Progress};
+
+/// A follower on a slow or lossy link may send no reply for this many election timeouts.
+const UNHEARD_TIMEOUTS: u32 = 2;
+
+/// Installing a snapshot can keep a follower from responding for several election timeouts.
+const RETENTION_TIMEOUTS: u32 = 5;
+
+fn sent_at(round: Round) -> Timestamp {
+    Timestamp(round.get())
+}
+
+/// Returns whether a follower would still be far from its election timeout at the heartbeat after the
+/// next one.
+pub(crate) fn can_miss_heartbeat(node: &Node, progress: &Progress) -> bool {
+    let silence_max = node.config.election_timeout / 3;
+    node.now + node.config.heartbeat_interval <= sent_at(progress.acked_round) + silence_max
+}
+
+/// Returns whether a cluster with a witness should stop waiting for a follower. That must happen before
+/// clients time out, but not after one lost heartbeat. The time before `resumed_at` does not count.
+pub(crate) fn is_silent(node: &Node, progress: &Progress, resumed_at: Timestamp) -> bool {
+    let timeout = (node.config.election_timeout / 2).max(2 * node.config.heartbeat_interval);
+    let acked_at = sent_at(progress.acked_round).max(resumed_at);
+    !node.timer.is_quiescent() && acked_at + timeout <= node.now
+}
+
+/// Returns whether a follower responds as quickly as a leader needs to stay in office.
+pub(crate) fn is_responsive(node: &Node, progress: &Progress) -> bool {
+    node.now < sent_at(progress.acked_round) + node.config.election_timeout
+}
+
+/// Like [`is_responsive`], but a follower that has lost data does not count.
+pub(crate) fn supports_quorum(node: &Node, progress: &Progress) -> bool {
+    node.now < sent_at(progress.counted_round()) + node.config.election_timeout
+}
+
+/// Returns whether a follower's replies still arrive, however late.
+pub(crate) fn is_heard(node: &Node, progress: &Progress) -> bool {
+    node.now < progress.heard_at + node.config.election_timeout * UNHEARD_TIMEOUTS
+}
+
+/// Returns whether a follower can be expected to persist new entries soon. The time before
+/// `resumed_at` does not count.
+pub(crate) fn may_supply_copy(node: &Node, progress: &Progress, resumed_at: Timestamp) -> bool {
+    let heard_at = progress.heard_at.max(resumed_at);
+    node.now < heard_at + node.config.election_timeout * UNHEARD_TIMEOUTS
+        && !progress.is_presumed_down
+        && progress.is_counted()
+        && progress.state() != ProgressState::Snapshot
+}
+
+/// Returns whether the log should exceed its size limit for a follower that is catching up.
+pub(crate) fn deserves_retention(node: &Node, progress: &Progress) -> bool {
+    node.now < sent_at(progress.acked_round) + node.config.election_timeout * RETENTION_TIMEOUTS
+}
