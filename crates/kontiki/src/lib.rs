@@ -143,7 +143,7 @@ pub use kontiki_raft::{
 #[cfg(feature = "tls")]
 pub use kontiki_tls as tls;
 pub use machine::{Batch, Command, SnapshotWriter, StateMachine};
-pub use node_logic::{compaction::Compaction, status::Status};
+pub use node_logic::{log::compaction::Compaction, status::Status};
 pub use runtime::request::Applied;
 #[cfg(feature = "serde")]
 pub use typed::{Application, Context, ExecuteError, Typed};

@@ -4,6 +4,9 @@
 
 pub(crate) const APPLY: &str = "kontiki::host::apply";
 pub(crate) const HANDLE: &str = "kontiki::handle";
+pub(crate) const HOST_BUILDER: &str = "kontiki::multi::builder";
+pub(crate) const HOST_PEERS: &str = "kontiki::multi::peers";
+pub(crate) const HOST_TRANSFERS: &str = "kontiki::multi::transfers";
 pub(crate) const LOG_STORE: &str = "kontiki::log_store";
 pub(crate) const LOG_THREAD: &str = "kontiki::log_thread";
 pub(crate) const LOG_WORKER: &str = "kontiki::host::log_worker";

@@ -27,7 +27,7 @@ use crate::{
     node_logic::{
         Reply,
         lifecycle::lineage::{COUNTER_BITS, Lineage, SessionOrigin, TAG_MARKER},
-        sequence_map::SequenceMap,
+        requests::sequence_map::SequenceMap,
     },
 };
 

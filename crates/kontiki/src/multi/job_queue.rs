@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use super::{Job, Pool, snapshot_slots::SNAPSHOTS_MAX};
+use super::{Job, Pool, replica::snapshot_slots::SNAPSHOTS_MAX};
 
 /// The threads that each of [`Pool::Restore`], [`Pool::Cleanup`] and [`Pool::Transfer`] may use.
 const LIMITED_THREADS: usize = 2;

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     GroupError, StartError,
-    multi::net::{HostNetwork, NetworkSettings},
+    multi::net::tcp::{HostNetwork, NetworkSettings},
     runtime::{event_loop, handle_parts::Phase, worker::join_all},
     standalone::start::{message_bytes_max, random, setting},
 };

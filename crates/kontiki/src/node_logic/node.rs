@@ -20,23 +20,24 @@ use kontiki_raft::{
 use super::{
     Allowance, AppliedHash, ApplyEvent, ApplyJob, Comparison, Finding, LogEvent, LogJob, ReadFn,
     Reply, SpacePressure, Start, StoredEvent, StoredRead, WatchFn,
-    apply_stall::ApplyStall,
-    early_apply::EarlyApply,
+    apply::{early::EarlyApply, stall::ApplyStall},
     lifecycle::{
         retention,
         space::{self, PurgeNeed},
     },
+    log::stored_read::ReadFailures,
     observation::{Observation, Observer, report_poll},
-    promotions::{Promoted, Promotions},
-    sequence_map::SequenceMap,
-    session_maintenance::SessionMaintenance,
-    snapshot_scheduler::{SnapshotOrder, SnapshotScheduler},
-    stored_read::ReadFailures,
-    surveys::Surveys,
+    requests::{
+        promotions::{Promoted, Promotions},
+        sequence_map::SequenceMap,
+        session_maintenance::SessionMaintenance,
+        surveys::Surveys,
+    },
+    snapshots::scheduler::{SnapshotOrder, SnapshotScheduler},
 };
 use crate::{
     Action, Answer, DurableLog, Event, Fault, ReadError, Replica, RequestId, SnapshotError,
-    SnapshotTransfer, StateMachine, node_logic::unclaimed::Unclaimed, targets,
+    SnapshotTransfer, StateMachine, node_logic::requests::unclaimed::Unclaimed, targets,
 };
 
 /// The maximum number of concurrent reads of uncached entries. Each follower needs only a few.

@@ -13,8 +13,8 @@ use super::Engine;
 use crate::{
     Event,
     multi::{
-        group::{Group, Usage},
-        wire::Load,
+        net::wire::Load,
+        replica::group::{Group, Usage},
     },
 };
 

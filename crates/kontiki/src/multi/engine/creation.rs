@@ -10,9 +10,8 @@ use crate::{
     GroupError,
     multi::{
         HostLane,
-        group::Group,
-        placement, replica_kind,
-        wire::{GroupMessage, Invitation, Item, Presence, Route},
+        net::wire::{GroupMessage, Invitation, Item, Presence, Route},
+        replica::{group::Group, kind, placement},
     },
 };
 
@@ -71,8 +70,7 @@ impl Engine {
         reply: Reply,
     ) {
         let entry = &self.entries[&group];
-        let (kind, existing) =
-            (replica_kind::of_group(&entry.spec.kind).into(), Some(entry.cluster));
+        let (kind, existing) = (kind::of_group(&entry.spec.kind).into(), Some(entry.cluster));
         self.ask(now, (group, kind), (&[host], is_witness.then_some(host)), existing, reply);
     }
 
@@ -111,7 +109,7 @@ impl Engine {
     fn send_query(&mut self, id: u64) {
         let Query { group, kind, hosts, witness, .. } = &self.queries.open[&id];
         for (host, _) in hosts.iter().filter(|(_, presence)| presence.is_none()) {
-            let kind = replica_kind::of_member(kind, *witness == Some(*host));
+            let kind = kind::of_member(kind, *witness == Some(*host));
             let item = Item::Query { id, group: *group, kind };
             self.context.peers.send(*host, HostLane::Control, &item);
         }
@@ -253,7 +251,7 @@ impl Engine {
             let Some((host, store)) = placement::host_of(member).zip(member.store) else {
                 continue;
             };
-            let kind = replica_kind::of_member(&kind, member.is_witness());
+            let kind = kind::of_member(&kind, member.is_witness());
             let invitation = Invitation { kind, genesis: Arc::clone(&genesis), store };
             let route = Route { group, cluster, from: node, to: member.id };
             self.context.peers.send_control(host, route, GroupMessage::Create(invitation));

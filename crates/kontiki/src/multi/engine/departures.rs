@@ -13,7 +13,7 @@ use crate::{
     GroupError,
     multi::{
         HostLane,
-        wire::{GroupMessage, Item, Presence, Route},
+        net::wire::{GroupMessage, Item, Presence, Route},
     },
 };
 

@@ -10,9 +10,9 @@ use super::Engine;
 use crate::{
     Fault, GroupError, HostEvent,
     multi::{
-        lineage,
         log_writer::LogRequest,
-        wire::{GroupMessage, Route},
+        net::wire::{GroupMessage, Route},
+        replica::lineage,
     },
     node_logic::LogJob,
 };

@@ -4,7 +4,7 @@ use kontiki_log::shared::HostId;
 use kontiki_raft::{Role, Timestamp};
 
 use super::Engine;
-use crate::{Event, HostEvent, multi::group::Group};
+use crate::{Event, HostEvent, multi::replica::group::Group};
 
 impl Engine {
     /// Reports exits to the groups that are awake. A quiescent follower learns of one in

@@ -10,7 +10,7 @@ use crate::{
     GroupError,
     multi::{
         log_writer::{Hold, LogRequest},
-        wire::{GroupMessage, Route},
+        net::wire::{GroupMessage, Route},
     },
     node_logic::PurgeUrgency,
 };

@@ -42,20 +42,26 @@ use self::{
 };
 use super::{
     Executor, GroupError, HostStatus, Network, RecoveryReport,
-    events::{Subscribers, Subscription},
-    group::{Context, Group, Usage},
-    handle::Directory,
-    instance::Outputs,
+    api::{
+        events::{Subscribers, Subscription},
+        handle::Directory,
+        machines::{Kind, Opened},
+    },
     log_writer::{Admission, LogReport, LogRequest},
-    machines::{Kind, Opened},
     memory::MemoryBudget,
-    peers::Peers,
-    quiescence::{WakeQueue, mix},
-    replica_kind,
-    snapshot_slots::SnapshotSlots,
-    survey::{Findings, Question},
-    transfers::{TransferEvent, Transfers},
-    wire::Heartbeat,
+    net::{
+        peers::Peers,
+        survey::{Findings, Question},
+        transfers::{TransferEvent, Transfers},
+        wire::Heartbeat,
+    },
+    replica::{
+        group::{Context, Group, Usage},
+        instance::Outputs,
+        kind,
+        quiescence::{WakeQueue, mix},
+        snapshot_slots::SnapshotSlots,
+    },
 };
 use crate::{
     Clock, Fault, StartError,
@@ -577,7 +583,7 @@ impl Drop for Engine {
 
 impl Setup {
     fn machines(&self, kind: &str) -> Option<Arc<dyn Kind>> {
-        self.kinds.get(replica_kind::machines(kind)).cloned()
+        self.kinds.get(kind::machines(kind)).cloned()
     }
 
     fn random(&mut self) -> u64 {

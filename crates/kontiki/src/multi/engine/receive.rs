@@ -13,11 +13,13 @@ use crate::{
     Fault,
     codec::DecodeError,
     multi::{
-        HostLane, lineage,
+        HostLane,
         log_writer::LogRequest,
-        peers::Admission,
-        placement, replica_kind,
-        wire::{FrameReader, GroupMessage, Invitation, Item, Route},
+        net::{
+            peers::Admission,
+            wire::{FrameReader, GroupMessage, Invitation, Item, Route},
+        },
+        replica::{kind, lineage, placement},
     },
     transport::Notice,
 };
@@ -164,7 +166,7 @@ impl Engine {
                 let member = committed.and_then(|(_, it)| placement::sole_member_on(it, host));
                 if let Some(member) = member.filter(|it| it.id == from) {
                     let ReplicaSpec { kind, genesis, .. } = self.entries[&route.group].spec.clone();
-                    let kind = replica_kind::of_member(&kind, member.is_witness());
+                    let kind = kind::of_member(&kind, member.is_witness());
                     let invitation =
                         Invitation { kind, genesis, store: member.store.unwrap_or(store) };
                     peers.send_control(host, route.reversed(), GroupMessage::Create(invitation));

@@ -25,10 +25,10 @@ use super::{Engine, Input, Reply, lifecycle::Stage};
 use crate::{
     Fault, GroupError, HostEvent, StartError,
     multi::{
-        Pool, RecoveryReport, lineage,
+        Pool, RecoveryReport,
+        api::machines::{Kind, OpenParts},
         log_writer::LogRequest,
-        machines::{Kind, OpenParts},
-        placement,
+        replica::{lineage, placement},
     },
     node_logic::Start,
 };
@@ -41,7 +41,7 @@ pub(super) struct Recovery {
 }
 
 /// The durable log and state of a replica that is not running.
-pub(in crate::multi) struct Survivor {
+pub(crate) struct Survivor {
     pub(in crate::multi) recovered: Recovered,
     pub(in crate::multi) start: Start,
 }

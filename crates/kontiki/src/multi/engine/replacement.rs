@@ -9,10 +9,9 @@ use super::Engine;
 use crate::{
     GroupError,
     multi::{
-        group::Group,
-        handle::{MoveStep, plan_move},
-        placement, replica_kind,
-        survey::Finding,
+        api::handle::{MoveStep, plan_move},
+        net::survey::Finding,
+        replica::{group::Group, kind, placement},
     },
 };
 
@@ -74,7 +73,7 @@ impl Engine {
     ) -> Result<Vec<Change>, Finding> {
         let (peers, membership) = (&self.context.peers, &group.membership);
         let old = placement::member_on(membership, lost);
-        let kind = replica_kind::of_group(&self.entries[&group.id].spec.kind);
+        let kind = kind::of_group(&self.entries[&group.id].spec.kind);
         if old.is_some_and(|it| !it.is_witness()) && !kinds.iter().any(|it| **it == *kind) {
             return Err(Finding::UnknownKind(kind.into()));
         }

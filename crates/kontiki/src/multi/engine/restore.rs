@@ -17,7 +17,12 @@ use super::{Engine, Input, Reply, lifecycle::Stage};
 use crate::{
     GroupError,
     backup::{BackupError, format::BackupReader},
-    multi::{Pool, lineage, log_writer::LogRequest, machines::Kind, placement},
+    multi::{
+        Pool,
+        api::machines::Kind,
+        log_writer::LogRequest,
+        replica::{lineage, placement},
+    },
 };
 
 /// The outcome of the job that stores a backup.

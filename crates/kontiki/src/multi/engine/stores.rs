@@ -7,7 +7,7 @@ use kontiki_log::shared::{HostId, ReplicaState};
 use kontiki_raft::{Member, StoreId};
 
 use super::Engine;
-use crate::multi::{group::Group, placement};
+use crate::multi::replica::{group::Group, placement};
 
 impl Engine {
     pub(super) fn correct_peer_stores(&mut self) {

@@ -3,7 +3,7 @@
 use kontiki_log::shared::{GroupId, ReplicaState};
 
 use super::Engine;
-use crate::{Fault, GroupError, HostEvent, multi::events::Subscription};
+use crate::{Fault, GroupError, HostEvent, multi::api::events::Subscription};
 
 impl Engine {
     pub(super) fn subscribe(&mut self, reply: Subscription) {

@@ -12,8 +12,10 @@ use crate::{
     multi::{
         HostLane,
         log_writer::LogRequest,
-        survey::{Answer, Finding, Findings, Question},
-        wire::Item,
+        net::{
+            survey::{Answer, Finding, Findings, Question},
+            wire::Item,
+        },
     },
 };
 

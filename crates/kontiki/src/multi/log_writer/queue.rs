@@ -7,7 +7,7 @@ use kontiki_raft::{Bytes, WriteBatch};
 
 use crate::node_logic::{
     lifecycle::space,
-    log_queue::{Waiting, batch_bytes},
+    log::queue::{Waiting, batch_bytes},
 };
 
 #[derive(Default)]

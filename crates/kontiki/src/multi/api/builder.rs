@@ -1,0 +1,439 @@
+//! Host configuration, and the assembly of a host's components.
+
+use std::{
+    any::TypeId,
+    collections::BTreeMap,
+    fmt, io,
+    net::TcpListener,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use kontiki_disk::{Disk, RealDisk};
+use kontiki_log::{
+    LogError, LogOptions,
+    shared::{GroupId, HostId, HostIdentity, SharedLog, SharedOpened},
+};
+use kontiki_raft::{Config, Membership, NodeId, RestoreError, StoreId};
+use tokio::sync::watch;
+
+use super::handle::Shared;
+use crate::{
+    Clock, Compaction, MonotonicClock, StartError, StateMachine, Witness,
+    clock::lease_drift,
+    multi::{
+        Executor, FrameSink, Host, Machines, Network,
+        engine::{Engine, Kinds, Setup},
+        log_writer::LogWriter,
+        metrics::log_sync_seconds,
+        replica::{kind, quiescence::mix},
+    },
+    node_logic::lifecycle::{lineage::cluster_hash, open::node_settings},
+    runtime::{event_loop::Runnable, handle_parts::Phase, mailbox::Mailbox},
+    standalone::start::setting,
+    targets,
+    transport::tcp::Encryption,
+};
+
+/// Hosts exchange addresses at every tenth heartbeat, so a new host knows its peers after this many.
+const CONNECT_HEARTBEATS: u32 = 30;
+
+/// Configures and starts a [`Host`]. Created by [`Host::builder`].
+#[must_use = "call `start` to run the host"]
+pub struct HostBuilder {
+    pub(crate) id: HostId,
+    data_dir: Option<PathBuf>,
+    pub(crate) listen: Option<String>,
+    pub(crate) socket: Option<TcpListener>,
+    pub(crate) advertise: Option<String>,
+    pub(crate) peers: BTreeMap<HostId, String>,
+    cluster_token: String,
+    kinds: Kinds,
+    /// The first invalid setting.
+    problem: Option<String>,
+    pub(crate) config: Config,
+    compaction: Compaction,
+    request_timeout: Option<Duration>,
+    pub(crate) memory_budget: usize,
+    log_bytes_max: u64,
+    pub(crate) log_options: LogOptions,
+    pub(crate) apply_threads: Option<usize>,
+    is_quiescence_enabled: bool,
+    balances_leaders: bool,
+    has_group_metrics: bool,
+    requires_two_copies: bool,
+    disk: Arc<dyn Disk>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) encryption: Encryption,
+}
+
+/// A host whose components are not running yet.
+pub struct Assembled {
+    /// The application's handle.
+    pub host: Host,
+    /// Takes the frames that arrive from other hosts.
+    pub frames: FrameSink,
+    /// The event loop's work. It never blocks.
+    pub engine: Box<dyn Runnable + Send>,
+    /// The log thread's work.
+    pub log: Box<dyn Runnable + Send>,
+    /// The preallocation thread's work.
+    pub preallocator: Box<dyn Runnable + Send>,
+    pub(crate) phase: watch::Sender<Phase>,
+    memory_bytes: Arc<AtomicUsize>,
+}
+
+impl Assembled {
+    /// Returns [`HostStatus::memory_bytes`](crate::multi::HostStatus::memory_bytes) as of the engine's
+    /// last turn.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes.load(Ordering::Relaxed)
+    }
+}
+
+impl Host {
+    /// Returns a builder for the host with this ID.
+    pub fn builder(id: impl Into<HostId>) -> HostBuilder {
+        HostBuilder {
+            id: id.into(),
+            data_dir: None,
+            listen: None,
+            socket: None,
+            advertise: None,
+            peers: BTreeMap::new(),
+            cluster_token: String::new(),
+            kinds: Kinds::new(),
+            problem: None,
+            config: Config::new(NodeId(1), 0),
+            compaction: Compaction::default(),
+            request_timeout: None,
+            memory_budget: 256 << 20,
+            log_bytes_max: 4 << 30,
+            log_options: LogOptions::default(),
+            apply_threads: None,
+            is_quiescence_enabled: true,
+            balances_leaders: true,
+            has_group_metrics: false,
+            requires_two_copies: false,
+            disk: Arc::new(RealDisk),
+            clock: Arc::new(MonotonicClock::new()),
+            encryption: Encryption::default(),
+        }
+        .witnesses_with(Machines::new(|_| Ok(Witness)))
+    }
+}
+
+impl HostBuilder {
+    /// Sets the data directory. Each host needs its own, and must keep it for as long as its ID is
+    /// in use.
+    pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.data_dir = Some(dir.into());
+        self
+    }
+
+    /// Sets the addresses of other hosts. The list may include this host, and may change between
+    /// starts. A new host needs the address of at least one existing host.
+    pub fn peers(
+        mut self,
+        hosts: impl IntoIterator<Item = (impl Into<HostId>, impl Into<String>)>,
+    ) -> Self {
+        for (host, address) in hosts {
+            let host = host.into();
+            if self.peers.insert(host, address.into()).is_some() {
+                self.problem.get_or_insert(format!("`peers` contains {host} twice"));
+            }
+        }
+        self
+    }
+
+    /// Sets the listen address. Defaults to this host's address in [`peers`](Self::peers).
+    pub fn listen(mut self, address: impl Into<String>) -> Self {
+        self.listen = Some(address.into());
+        self
+    }
+
+    /// Accepts connections on a socket that is already bound. Overrides [`listen`](Self::listen).
+    pub fn listener(mut self, socket: TcpListener) -> Self {
+        self.socket = Some(socket);
+        self
+    }
+
+    /// Sets the address that this host announces to its peers. Defaults to its address in
+    /// [`peers`](Self::peers), or else to the listen address.
+    pub fn advertise(mut self, address: impl Into<String>) -> Self {
+        self.advertise = Some(address.into());
+        self
+    }
+
+    /// Sets a token that all hosts must share. It keeps separate deployments from connecting to each
+    /// other by mistake, and is not a secret.
+    pub fn cluster_token(mut self, token: impl Into<String>) -> Self {
+        self.cluster_token = token.into();
+        self
+    }
+
+    /// Registers a kind of state machine. `open` is called for each replica of that kind, when it is
+    /// created and whenever it is reopened. It may block.
+    ///
+    /// A persistent state machine also needs [`Machines::on_remove`].
+    pub fn machines<S: StateMachine>(
+        self,
+        kind: &str,
+        open: impl Fn(GroupId) -> io::Result<S> + Send + Sync + 'static,
+    ) -> Self {
+        self.machines_with(kind, Machines::new(open))
+    }
+
+    /// Like [`machines`](Self::machines), with further options.
+    pub fn machines_with<S: StateMachine>(mut self, kind: &str, machines: Machines<S>) -> Self {
+        if kind::is_witness(kind) {
+            self.problem.get_or_insert(format!("the machine kind {kind:?} is reserved"));
+        } else if TypeId::of::<S>() == TypeId::of::<Witness>() {
+            self.problem.get_or_insert(format!("a witness needs no machines; remove {kind:?}"));
+        } else if self.kinds.insert(kind.into(), Arc::new(machines)).is_some() {
+            self.problem.get_or_insert(format!("the machine kind {kind:?} is registered twice"));
+        }
+        self
+    }
+
+    /// Replaces the callbacks for the witnesses of all groups.
+    #[doc(hidden)] // public for the simulator
+    pub fn witnesses_with(mut self, machines: Machines<Witness>) -> Self {
+        self.kinds.insert(kind::WITNESS.into(), Arc::new(machines));
+        self
+    }
+
+    /// Never acknowledges a command that only this host and a witness have stored. Set it on every
+    /// host. See [`Builder::require_two_copies`](crate::Builder::require_two_copies).
+    pub fn require_two_copies(mut self) -> Self {
+        self.requires_two_copies = true;
+        self
+    }
+
+    /// Sets the memory for the commands and log entries of all groups. Defaults to 256 MiB.
+    ///
+    /// Above it, groups lose their caches, and those that use much memory reject proposals with
+    /// [`Busy`](crate::Rejection::Busy). Reserves for the other groups can raise the usage to twice
+    /// the budget. State machines are not counted.
+    pub fn memory_budget(mut self, bytes: usize) -> Self {
+        self.memory_budget = bytes;
+        self
+    }
+
+    /// Sets the approximate size limit of the shared log. As it is approached, the groups with the
+    /// largest logs purge, and a replica that cannot purge stops accepting entries. Defaults to
+    /// 4 GiB.
+    ///
+    /// The log can briefly reach one and a half times this size. Its segments are at most an eighth
+    /// of it, whatever [`log_options`](Self::log_options) sets.
+    pub fn log_bytes_max(mut self, bytes: u64) -> Self {
+        self.log_bytes_max = bytes;
+        self
+    }
+
+    /// Sets the number of threads that run state machines. Defaults to the number of CPUs, but at
+    /// least 4 and at most 8. Slow state machines use at most half of them. Snapshots and opening
+    /// replicas have their own threads.
+    pub fn apply_threads(mut self, count: usize) -> Self {
+        self.apply_threads = Some(count);
+        self
+    }
+
+    /// Sets whether idle groups suspend their heartbeats. Defaults to `true`. A group does so only
+    /// if all of its reachable hosts allow it.
+    pub fn quiescence(mut self, is_enabled: bool) -> Self {
+        self.is_quiescence_enabled = is_enabled;
+        self
+    }
+
+    /// Sets whether this host exchanges leadership with its peers, so that each leads a similar
+    /// number of groups. Defaults to `true`. Disable it on all hosts if the application places
+    /// leaders itself. A host with an election [priority](Config::priority) never takes part.
+    pub fn leader_balancing(mut self, is_enabled: bool) -> Self {
+        self.balances_leaders = is_enabled;
+        self
+    }
+
+    /// Also reports the metrics of each replica, with a `group` label. This adds about 30 series per
+    /// group, so use it only with few groups.
+    pub fn group_metrics(mut self) -> Self {
+        self.has_group_metrics = true;
+        self
+    }
+
+    /// Modifies the timeouts and limits of all groups. Use the same timeouts on all hosts.
+    pub fn tune(mut self, change: impl FnOnce(&mut Config)) -> Self {
+        change(&mut self.config);
+        self
+    }
+
+    /// Sets each group's snapshot threshold and log retention.
+    pub fn compaction(mut self, compaction: Compaction) -> Self {
+        self.config.log_keep_bytes = compaction.keep_bytes;
+        self.config.log_bytes_max = compaction.slow_follower_bytes_max;
+        self.compaction = compaction;
+        self
+    }
+
+    /// Enables leader leases. See [`Builder::lease_reads`](crate::Builder::lease_reads).
+    pub fn lease_reads(mut self, drift_ppm_max: u32) -> Self {
+        self.config.clock_drift_ppm_max = lease_drift(drift_ppm_max);
+        self
+    }
+
+    /// Sets the request timeout. See [`Builder::request_timeout`](crate::Builder::request_timeout).
+    pub fn request_timeout(mut self, timeout: Duration) -> Self {
+        self.request_timeout = Some(timeout);
+        self
+    }
+
+    /// Sets the options of the shared log. Segments are at least 64 KiB.
+    pub fn log_options(mut self, options: LogOptions) -> Self {
+        self.log_options = options;
+        self
+    }
+
+    /// Sets the file system implementation for the data directory.
+    pub fn disk(mut self, disk: Arc<dyn Disk>) -> Self {
+        self.disk = disk;
+        self
+    }
+
+    /// Replaces the default monotonic clock.
+    pub fn clock(mut self, clock: impl Clock) -> Self {
+        self.clock = Arc::new(clock);
+        self
+    }
+
+    /// Enables mutual TLS between hosts. Requires the `tls` feature.
+    #[cfg(feature = "tls")]
+    pub fn tls(mut self, tls: kontiki_tls::Tls) -> Self {
+        self.encryption.tls = Some(tls);
+        self
+    }
+
+    pub(crate) fn cluster(&self) -> u64 {
+        cluster_hash(&Membership::default(), &self.cluster_token)
+    }
+
+    pub(crate) fn validate(&mut self) -> Result<PathBuf, StartError> {
+        let config = Config { id: NodeId(1), ..self.config.clone() };
+        config.validate().map_err(|error| StartError::Restore(RestoreError::Config(error)))?;
+        if self.apply_threads.is_some_and(|count| count < 2) {
+            return Err(setting("`apply_threads` must be at least 2"));
+        }
+        if self.memory_budget == 0 {
+            return Err(setting("`memory_budget` must not be 0"));
+        }
+        self.problem.take().map_or(Ok(()), |problem| Err(setting(problem)))?;
+        self.data_dir
+            .clone()
+            .ok_or_else(|| setting("a host requires a data directory; set `data_dir`"))
+    }
+
+    /// Opens the log and connects the components. May block. `seed` must differ on every start.
+    ///
+    /// # Errors
+    ///
+    /// See [`start`](Self::start).
+    #[doc(hidden)] // public for the simulator
+    pub fn assemble(
+        mut self,
+        seed: u64,
+        network: Box<dyn Network>,
+        executor: Box<dyn Executor>,
+    ) -> Result<Assembled, StartError> {
+        let (log, opened) = self.open_log(seed)?;
+        let (inbox, requests) = (Mailbox::default(), Mailbox::default());
+        let (phase, phase_receiver) = watch::channel(Phase::Running);
+        let (kinds, directory) = (Arc::new(self.kinds), Arc::default());
+        let settings = node_settings(&self.config, self.request_timeout, self.compaction, true);
+        let host = Host(Arc::new(Shared {
+            id: self.id,
+            inbox: inbox.clone(),
+            directory: Arc::clone(&directory),
+            kinds: Arc::clone(&kinds),
+            phase: phase_receiver,
+            clock: Arc::clone(&self.clock),
+            poll_interval: self.config.heartbeat_interval,
+            request_timeout: settings.request_timeout,
+            connected_at: self.clock.now() + self.config.heartbeat_interval * CONNECT_HEARTBEATS,
+        }));
+        let mailboxes = (requests.clone(), inbox.clone());
+        let (writer, preallocator) =
+            LogWriter::new(log, Arc::clone(&self.clock), mailboxes, log_sync_seconds(self.id));
+        let address = self.advertise.as_ref().or(self.peers.get(&self.id));
+        let memory_bytes = Arc::default();
+        let balances_leaders = self.balances_leaders && self.config.priority == 0;
+        let setup = Setup {
+            settings,
+            config: self.config,
+            address: address.map_or("", String::as_str).into(),
+            peers: self.peers,
+            memory_budget: self.memory_budget,
+            memory_bytes: Arc::clone(&memory_bytes),
+            balances_leaders,
+            is_quiescence_enabled: self.is_quiescence_enabled,
+            has_group_metrics: self.has_group_metrics,
+            requires_two_copies: self.requires_two_copies,
+            kinds,
+            clock: self.clock,
+            seed,
+            inbox: inbox.clone(),
+            log: requests,
+            directory,
+        };
+        Ok(Assembled {
+            host,
+            frames: FrameSink(inbox),
+            engine: Box::new(Engine::new(setup, opened, (network, executor), phase.clone())),
+            log: Box::new(writer),
+            preallocator: Box::new(preallocator),
+            phase,
+            memory_bytes,
+        })
+    }
+
+    fn open_log(&mut self, seed: u64) -> Result<(SharedLog, SharedOpened), StartError> {
+        let dir = self.validate()?;
+        let store = StoreId(mix(seed));
+        let identity = HostIdentity { cluster: self.cluster(), host: self.id, store };
+        let disk = Arc::clone(&self.disk);
+        let (log, opened) =
+            SharedLog::open(disk, &dir, identity, &self.log_options, self.log_bytes_max)
+                .map_err(|error| StartError::Log(error.into()))?;
+        for error in &opened.corruption {
+            let (path, offset, what) = match error {
+                LogError::Damaged { path, offset, what, .. } => (path, *offset, what.clone()),
+                error => (&dir, 0, error.to_string()),
+            };
+            tracing::error!(
+                target: targets::HOST_BUILDER,
+                file = %path.display(), offset, what, affected_groups = opened.damaged.len(),
+                "shared log corruption detected; the affected replicas are repaired from their peers",
+            );
+        }
+        Ok((log, opened))
+    }
+}
+
+impl fmt::Debug for HostBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HostBuilder")
+            .field("id", &self.id)
+            .field("data_dir", &self.data_dir)
+            .field("peers", &self.peers)
+            .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Assembled {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Assembled").field("host", &self.host).finish_non_exhaustive()
+    }
+}
