@@ -86,7 +86,7 @@ pub use server::{
     restore::{BackupError, BackupSummary, Restore, Restored},
     witness::RunningWitness,
 };
-pub use state::import::HistoryHash;
+pub use state::machine::import::HistoryHash;
 pub use telemetry::metrics;
 
 /// Compiles the code block of the guide.

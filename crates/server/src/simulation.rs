@@ -31,9 +31,9 @@ use crate::{
     shutdown::Shutdown,
     state::{
         auth::{AuthTable, Tokens, text},
-        deadline::Deadline,
         machine::KvMachine,
         members::MemberRegistry,
+        proposals::deadline::Deadline,
         readiness::Readiness,
         service::Service,
     },
@@ -156,12 +156,12 @@ impl Machine {
 
     /// Whether `command` is the empty transaction that releases the write window.
     pub fn is_barrier(command: &Bytes) -> bool {
-        *command == crate::state::admission::barrier()
+        *command == crate::state::proposals::admission::barrier()
     }
 
     /// Whether `command` changes only the records of continuous backup.
     pub fn is_archive_record(command: &Bytes) -> bool {
-        crate::state::command::is_archive_record(command)
+        crate::state::machine::command::is_archive_record(command)
     }
 
     /// Whether the member must restart with an empty store, to make space for a snapshot.

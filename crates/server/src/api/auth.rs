@@ -13,7 +13,7 @@ use crate::{
     },
     state::{
         auth::{AuthChange, AuthTable, ROOT, Tokens, legacy_change, spans::span, text},
-        command, import,
+        machine::{command, import},
         service::Service,
     },
     status::{self, Failure, Refusal},

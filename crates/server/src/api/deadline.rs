@@ -9,7 +9,7 @@ use std::time::Duration;
 use http::HeaderMap;
 use tonic::Code;
 
-pub(crate) use crate::state::deadline::{Deadline, exceeded};
+pub(crate) use crate::state::proposals::deadline::{Deadline, exceeded};
 use crate::{
     environment::Env,
     proto::UnaryRpc,

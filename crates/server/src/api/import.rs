@@ -6,7 +6,12 @@ use crate::{
     api::access::{Admitted, Permit},
     config::features,
     proto::kontikipb::{ImportAction, ImportRequest, ImportResponse},
-    state::{auth::AuthChange, command, import, lanes::Lane, service::Service},
+    state::{
+        auth::AuthChange,
+        lanes::Lane,
+        machine::{command, import},
+        service::Service,
+    },
     status::Failure,
 };
 

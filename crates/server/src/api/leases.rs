@@ -15,9 +15,11 @@ use crate::{
     },
     proto::etcdserverpb as pb,
     state::{
-        command,
-        leases::LeaseDeadline,
-        renewals::{Renewal, RenewalResult},
+        leases::{
+            LeaseDeadline,
+            renewals::{Renewal, RenewalResult},
+        },
+        machine::command,
         service::Service,
     },
     status::{self, Failure, Refusal},

@@ -24,9 +24,8 @@ use crate::{
     state::{
         alarms,
         archive::{ArchiveTracker, Intent, Intents, Lineage},
-        command,
         lanes::{Lane, NO_CONNECTION},
-        restrictions,
+        machine::{command, restrictions},
         service::Service,
     },
     status::{self, Failure, Refusal},

@@ -4,7 +4,7 @@ use std::pin::Pin;
 
 use crate::{
     net::grpc::ResponseSender,
-    state::{restrictions::Restrictions, service::Service},
+    state::{machine::restrictions::Restrictions, service::Service},
     status::{self, Failure, Refusal},
 };
 
@@ -64,7 +64,7 @@ mod tests {
         config::features,
         net::grpc,
         proto::kontikipb::{ImportAction, ImportRequest},
-        state::{auth::Guard, command},
+        state::{auth::Guard, machine::command},
     };
 
     /// A lagging member applies the start and the end of an import in one batch.

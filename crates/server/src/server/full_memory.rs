@@ -16,7 +16,7 @@ use crate::{
     ServerConfig, ServerOptions,
     config::features,
     proto::etcdserverpb::{AlarmMember, AlarmType},
-    state::{restrictions, service::Service},
+    state::{machine::restrictions, service::Service},
     status::{Failure, Refusal},
     storage::repair,
 };

@@ -38,8 +38,7 @@ use crate::{
     shutdown::Shutdown,
     state::{
         auth::Tokens,
-        command::announcement,
-        machine::{KvMachine, Signals},
+        machine::{KvMachine, Signals, command::announcement},
         members::MemberRegistry,
         readiness::Readiness,
         service::Service,

@@ -24,7 +24,7 @@ use super::recovery_record;
 use crate::{
     archive::origin::{Kind, Origin},
     config::{features, host_and_port, raft_address},
-    state::{command, members},
+    state::{machine::command, members},
     storage::{
         data_dir::{Marker, log_dir, member_dir, store_dir},
         ownership::Owner,

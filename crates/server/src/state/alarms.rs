@@ -1,8 +1,8 @@
 //! Automatic member alarms, reported as etcd's NOSPACE and CORRUPT. Manual alarms are
-//! [restrictions](super::restrictions).
+//! [restrictions](super::machine::restrictions).
 //!
 //! An alarm clears automatically when its condition ends. Each member tracks its own alarms and
-//! includes them in its [announcement](super::command::announcement). Another member's alarm never
+//! includes them in its [announcement](super::machine::command::announcement). Another member's alarm never
 //! causes requests to be rejected: a full member gives up leadership, and a corrupt one
 //! resynchronizes. If states diverge and no quorum agrees, all members keep serving.
 //!
@@ -17,7 +17,7 @@ use std::{
 
 use crate::{
     proto::etcdserverpb::{AlarmMember, AlarmType},
-    state::{command, service::Service},
+    state::{machine::command, service::Service},
     status::{Failure, Refusal},
 };
 

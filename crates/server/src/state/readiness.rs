@@ -21,7 +21,7 @@ use tokio::sync::watch;
 
 use crate::{
     proto::kontikipb::ImportState,
-    state::restrictions::Restrictions,
+    state::machine::restrictions::Restrictions,
     status::{self, Failure},
 };
 

@@ -9,8 +9,8 @@ use crate::{
     api::access::audit,
     config::features,
     state::{
-        command,
-        renewals::{Renewal, RenewalResult},
+        leases::renewals::{Renewal, RenewalResult},
+        machine::command,
         service::Service,
     },
     status::Failure,

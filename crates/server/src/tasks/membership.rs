@@ -8,7 +8,7 @@ use super::RETRY_INTERVAL;
 use crate::{
     api::cluster,
     config::features,
-    state::{command::announcement, members::MemberRegistry, service::Service},
+    state::{machine::command::announcement, members::MemberRegistry, service::Service},
     status::{Failure, Refusal},
     storage::data_dir::PublishedIdentity,
 };

@@ -14,7 +14,7 @@ use kontiki_store::Fatal;
 
 use super::repair::{Search, search_other_members};
 use crate::{
-    state::{command::announcement, service::Service},
+    state::{machine::command::announcement, service::Service},
     storage::repair::{NeedsFreshSnapshot, Repair, Source},
 };
 

@@ -19,7 +19,7 @@ use crate::{
     ServerConfig, ServerOptions,
     config::features,
     proto::kontikipb::{ImportAction, ImportRequest},
-    state::{auth::Guard, command, service::Service},
+    state::{auth::Guard, machine::command, service::Service},
     status::Failure,
     storage::data_dir::store_dir,
 };

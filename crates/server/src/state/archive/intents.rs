@@ -12,7 +12,7 @@ use kontiki_store::{MetadataCommand, Store};
 use prost::Message;
 
 use super::Verified;
-use crate::{archive::origin::Origin, state::restrictions::Restrictions};
+use crate::{archive::origin::Origin, state::machine::restrictions::Restrictions};
 
 pub(super) const PREFIX: &[u8] = b"archive/";
 

@@ -3,6 +3,7 @@
 //! It combines the durable [`records`] in the membership with the members' [`announcements`].
 
 mod announcements;
+mod founders;
 mod founding;
 mod ids;
 mod levels;

@@ -14,16 +14,18 @@ use crate::{
     state::{
         archive::is_bookkeeping,
         auth::{AuthState, Guard, is_legacy_change},
-        bulk_writes::BULK_BYTES_MIN,
-        command::{LogCommand, Terms},
-        import,
-        machine::{KvMachine, Reply, is_no_space, restore_failed},
-        restrictions::{self, Restrictions},
+        machine::{
+            KvMachine, Reply,
+            command::{LogCommand, Terms},
+            import, is_no_space, restore_failed,
+            restrictions::{self, Restrictions},
+        },
+        proposals::bulk_writes::BULK_BYTES_MIN,
     },
     status::Failure,
 };
 
-pub(super) fn batch(
+pub(crate) fn batch(
     machine: &KvMachine,
     batch: &Batch<'_>,
     respond: &mut dyn FnMut(Reply),

@@ -61,7 +61,7 @@ const REVISION_BYTES_MAX: usize = 19;
 const ENVELOPE_BYTES: usize = 1 + size_of::<u128>();
 
 /// A decoded log entry.
-pub(super) enum LogCommand {
+pub(crate) enum LogCommand {
     Announce {
         content: Bytes,
         is_question: bool,
@@ -93,32 +93,32 @@ struct Guards {
 /// Announcements are not part of snapshots. A member that starts or installs a snapshot asks the
 /// others to repeat theirs.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Announcement {
+pub(crate) struct Announcement {
     #[prost(uint64, tag = "1")]
-    pub(super) id: u64,
+    pub(crate) id: u64,
     #[prost(string, tag = "2")]
-    pub(super) name: String,
+    pub(crate) name: String,
     #[prost(string, repeated, tag = "4")]
-    pub(super) client_urls: Vec<String>,
+    pub(crate) client_urls: Vec<String>,
     /// Values of etcd's `AlarmType`.
     #[prost(int32, repeated, tag = "16")]
-    pub(super) alarms: Vec<i32>,
+    pub(crate) alarms: Vec<i32>,
     /// See [`kontiki::LevelStatement`].
     #[prost(uint64, tag = "17")]
-    pub(super) feature_level: u64,
+    pub(crate) feature_level: u64,
     #[prost(uint64, tag = "18")]
-    pub(super) answers: u64,
+    pub(crate) answers: u64,
     /// See [`Reserve::announced_window`](crate::storage::reserve::Reserve::announced_window). It
     /// only throttles proposals, so members that ignore it remain compatible.
     #[prost(uint64, tag = "19")]
-    pub(super) write_window: u64,
+    pub(crate) write_window: u64,
     /// It only affects proposals and the sender's own recovery.
     #[prost(message, optional, tag = "20")]
-    pub(super) memory: Option<MemoryReport>,
+    pub(crate) memory: Option<MemoryReport>,
 }
 
 impl LogCommand {
-    pub(super) fn decode(data: &Bytes) -> Result<Self, Box<dyn Error>> {
+    pub(crate) fn decode(data: &Bytes) -> Result<Self, Box<dyn Error>> {
         let envelopes = data.len() - split_envelopes(data).1.len();
         let data = if envelopes == 0 { data } else { &data.slice(envelopes..) };
         let mut content = data.slice(data.len().min(1)..);
@@ -151,7 +151,7 @@ impl LogCommand {
     }
 
     /// Whether the command is rejected when the disk is full or the quota is reached.
-    pub(super) fn needs_space(&self) -> bool {
+    pub(crate) fn needs_space(&self) -> bool {
         match self {
             Self::Announce { .. } | Self::Disarm(_) | Self::Deadline(_) | Self::Bump(_) => false,
             Self::Store { command, .. } => command.needs_space(),
@@ -166,19 +166,19 @@ impl LogCommand {
             Self::Announce { .. } | Self::Disarm(_) | Self::Deadline(_) => true,
             Self::Store { command, .. } => {
                 matches!(command, StoreCommand::Lease(LeaseCommand::Renew { .. }))
-                    || super::archive::is_bookkeeping(command)
+                    || crate::state::archive::is_bookkeeping(command)
             }
             Self::Auth(_) | Self::Import { .. } | Self::Bump(_) => false,
         }
     }
 
     /// Whether the size of the command does not limit the number of keys that it deletes.
-    pub(super) fn may_delete_many(&self) -> bool {
+    pub(crate) fn may_delete_many(&self) -> bool {
         matches!(self, Self::Store { command, .. } if command.may_delete_many())
     }
 
     /// Whether this is the transaction with which Kubernetes claims the next compaction.
-    pub(super) fn announces_compaction(&self) -> bool {
+    pub(crate) fn announces_compaction(&self) -> bool {
         let Self::Store { command, .. } = self else { return false };
         let Some(Request::Txn(txn)) = command.request() else { return false };
         let [RequestOp::Put(put)] = &txn.success[..] else { return false };
@@ -189,9 +189,9 @@ impl LogCommand {
 
     /// Estimates how much the command adds to the store's memory. It is 0 for the commands that must
     /// work while the memory is full, which replace or remove records.
-    pub(super) fn memory_growth_bytes(&self) -> u64 {
+    pub(crate) fn memory_growth_bytes(&self) -> u64 {
         match self {
-            Self::Store { command, .. } if super::archive::is_bookkeeping(command) => 0,
+            Self::Store { command, .. } if crate::state::archive::is_bookkeeping(command) => 0,
             Self::Store { command, .. } => Store::memory_growth_bytes(command),
             Self::Auth(change) if change.needs_space => {
                 Store::memory_growth_bytes(&change.clone().into_store_command())
@@ -207,7 +207,7 @@ impl LogCommand {
 
     /// Estimates how much the command adds to the store's footprint. Auth changes are not counted,
     /// because each depends on the previous one and only one can take effect at a time.
-    pub(super) fn growth_bytes(&self, store: &Store) -> u64 {
+    pub(crate) fn growth_bytes(&self, store: &Store) -> u64 {
         match self {
             Self::Announce { .. }
             | Self::Disarm(_)
@@ -266,7 +266,7 @@ pub(crate) fn disarm(alarm: &pb::AlarmMember) -> Vec<u8> {
 }
 
 /// Makes an encoded store command conditional on `guards`.
-pub(super) fn guarded(guards: &[Guard], command: &[u8]) -> Vec<u8> {
+pub(crate) fn guarded(guards: &[Guard], command: &[u8]) -> Vec<u8> {
     if matches!(guards, [guard] if guard.is_anonymous()) {
         return [&[ANONYMOUS], command].concat();
     }
@@ -292,32 +292,32 @@ pub(crate) fn import(guard: Guard, request: &ImportRequest) -> Vec<u8> {
 }
 
 /// Wraps an encoded command in an envelope with a request ID, which does not affect its result.
-pub(super) fn with_request_id(id: u128, command: &[u8]) -> Vec<u8> {
+pub(crate) fn with_request_id(id: u128, command: &[u8]) -> Vec<u8> {
     [&[UNIQUE], &id.to_le_bytes()[..], command].concat()
 }
 
 /// Limits the tombstones that an encoded command may write.
-pub(super) fn with_deletion_limit(limit: DeletionLimit, command: &[u8]) -> Bytes {
+pub(crate) fn with_deletion_limit(limit: DeletionLimit, command: &[u8]) -> Bytes {
     let (id, command) = split_request_id(command);
     [id, &[LIMITED], &limit.encode(), command].concat().into()
 }
 
 /// Makes the leader accept an encoded command although the members are full.
-pub(super) fn exempt(command: &[u8]) -> Bytes {
+pub(crate) fn exempt(command: &[u8]) -> Bytes {
     let (id, command) = split_request_id(command);
     [id, &[EXEMPT], command].concat().into()
 }
 
 /// What the envelope of a command says about memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Terms {
+pub(crate) enum Terms {
     Ordinary,
     Limited(DeletionLimit),
     Exempt,
 }
 
 impl Terms {
-    pub(super) fn of(command: &[u8]) -> Self {
+    pub(crate) fn of(command: &[u8]) -> Self {
         split_envelopes(command).0
     }
 }
@@ -341,7 +341,7 @@ fn split_envelopes(command: &[u8]) -> (Terms, &[u8]) {
 /// Whether `command` changes only the records of continuous backup.
 pub(crate) fn is_archive_record(command: &Bytes) -> bool {
     let Ok(LogCommand::Store { command, .. }) = LogCommand::decode(command) else { return false };
-    super::archive::is_bookkeeping(&command)
+    crate::state::archive::is_bookkeeping(&command)
 }
 
 pub(super) fn is_unique(command: &[u8]) -> bool {

@@ -7,14 +7,14 @@ const PERIOD: Duration = Duration::from_secs(10);
 
 /// The shortest of the recent samples. Only new samples displace old ones.
 #[derive(Debug, Default)]
-pub(super) struct BaseLatency {
+pub(crate) struct BaseLatency {
     current: Option<Duration>,
     previous: Option<Duration>,
     period_ends_at: Duration,
 }
 
 impl BaseLatency {
-    pub(super) fn record(&mut self, sample: Duration, now: Duration) {
+    pub(crate) fn record(&mut self, sample: Duration, now: Duration) {
         if self.period_ends_at <= now {
             self.previous = self.current.take();
             self.period_ends_at = now + PERIOD;
@@ -22,7 +22,7 @@ impl BaseLatency {
         self.current = Some(self.current.map_or(sample, |current| current.min(sample)));
     }
 
-    pub(super) fn get(&self) -> Option<Duration> {
+    pub(crate) fn get(&self) -> Option<Duration> {
         self.current.into_iter().chain(self.previous).min()
     }
 }

@@ -18,15 +18,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::{
     environment::Env,
     state::{
-        admission::barrier,
-        bulk_window::{BulkWindow, Commit},
         machine::Reply,
+        proposals::{
+            admission::barrier,
+            bulk_window::{BulkWindow, Commit},
+        },
         service::Service,
     },
 };
 
 /// Commands of at least this size are queued.
-pub(super) const BULK_BYTES_MIN: usize = 64 << 10;
+pub(crate) const BULK_BYTES_MIN: usize = 64 << 10;
 
 /// The bytes that one member may have in flight. A larger command runs alone.
 const WINDOW_BYTES: u32 = 16 << 20;
@@ -65,7 +67,7 @@ impl BulkWrites {
     }
 
     /// Records that a small store command of any member was applied.
-    pub(super) fn note_small_write(&self, now: Duration) {
+    pub(crate) fn note_small_write(&self, now: Duration) {
         *self.narrow_until() = now + NARROW_PERIOD;
     }
 
@@ -109,7 +111,7 @@ impl Drop for Turn<'_> {
 
 impl Service {
     /// Replicates a command. A large one first waits for its turn.
-    pub(super) async fn propose_in_turn(
+    pub(crate) async fn propose_in_turn(
         &self,
         command: Bytes,
     ) -> Result<Applied<Reply>, ProposeError> {
@@ -199,7 +201,7 @@ mod tests {
     use super::*;
     use crate::{
         ArchiveOptions, RunningServer, Server, ServerConfig, ServerOptions,
-        state::deadline::Deadline, status::Failure,
+        state::proposals::deadline::Deadline, status::Failure,
     };
 
     #[test]

@@ -57,7 +57,7 @@ impl Releases {
     }
 
     /// Notes a takeover. Call it before the store applies `command`.
-    pub(super) fn on_command(&self, command: &StoreCommand) {
+    pub(crate) fn on_command(&self, command: &StoreCommand) {
         if let Some(key) = taken_over(command)
             && let Some(state) = self.keys().get_mut(key)
         {
@@ -66,7 +66,7 @@ impl Releases {
     }
 
     /// Assumes that a snapshot contains takeovers. Call it before the store is replaced.
-    pub(super) fn on_snapshot(&self) {
+    pub(crate) fn on_snapshot(&self) {
         self.keys().values_mut().for_each(|state| state.takeovers += 1);
     }
 }

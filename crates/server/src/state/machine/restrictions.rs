@@ -27,7 +27,7 @@ pub(crate) struct Restrictions {
 }
 
 impl Restrictions {
-    pub(super) fn load(store: &Store) -> Self {
+    pub(crate) fn load(store: &Store) -> Self {
         let alarms = store.metadata(ALARM_PREFIX).into_iter();
         let import = store.metadata(&IMPORT_KEY).pop();
         Self {

@@ -15,8 +15,10 @@ use crate::{
     config::features,
     memory::MemoryReport,
     state::{
-        command::{self, LogCommand},
-        machine::Reply,
+        machine::{
+            Reply,
+            command::{self, LogCommand},
+        },
         members::Member,
         service::Service,
     },
@@ -32,7 +34,7 @@ const EXEMPTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When the next compaction transaction may be exempted.
 #[derive(Debug, Default)]
-pub(super) struct Exemptions(Mutex<Duration>);
+pub(crate) struct Exemptions(Mutex<Duration>);
 
 impl Exemptions {
     fn take(&self, now: Duration) -> bool {
@@ -79,14 +81,14 @@ impl Service {
     }
 
     /// Whether deletions cannot carry a limit yet, although a large one would not fit.
-    pub(super) fn may_exceed_memory_without_limit(&self) -> bool {
+    pub(crate) fn may_exceed_memory_without_limit(&self) -> bool {
         !self.registry.has_level(features::MEMORY_LIMITS)
             && self.memory.deletion_limit(&self.store).bytes < self.store.deletable_bytes()
     }
 
     /// Refuses a deletion that does not fit beside this member's store. Unlike a limit, this misses
     /// the writes that this member has not applied, and cannot split an expiry.
-    pub(super) async fn check_deletion(&self, command: &[u8]) -> Result<(), Failure> {
+    pub(crate) async fn check_deletion(&self, command: &[u8]) -> Result<(), Failure> {
         let decoded = LogCommand::decode(&Bytes::copy_from_slice(command)).ok();
         let Some(LogCommand::Store { command, .. }) = decoded else { return Ok(()) };
         let is_expiry = matches!(command, StoreCommand::Lease(LeaseCommand::Expire { .. }));
@@ -142,7 +144,7 @@ impl Service {
     }
 
     /// What this member announces about its memory.
-    pub(super) fn memory_report(&self) -> MemoryReport {
+    pub(crate) fn memory_report(&self) -> MemoryReport {
         let capacity = self.memory.capacity();
         let is_limited = self.memory.limit().is_some();
         let is_asked = self.registry.memory_reports().iter().any(|(_, it)| it.is_blocked);

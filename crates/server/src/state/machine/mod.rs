@@ -1,6 +1,10 @@
 //! The replicated state machine: the store and the views derived from it.
 
+mod apply;
+pub(crate) mod command;
+pub(crate) mod import;
 mod memory;
+pub(crate) mod restrictions;
 
 use std::{
     fmt, io,
@@ -25,18 +29,17 @@ use crate::{
     memory::MemoryBudget,
     proto::etcdserverpb as pb,
     state::{
-        admission,
         alarms::{self, Alarms},
-        apply,
         archive::ArchiveTracker,
         auth::{AuthStore, Guard, Tokens},
-        bulk_writes::BulkWrites,
-        command::{self, Announcement, LogCommand, Terms},
-        leases::LeaseClock,
+        leases::{LeaseClock, releases::Releases},
+        machine::{
+            command::{Announcement, LogCommand, Terms},
+            restrictions::Restrictions,
+        },
         members::{MemberInfo, MemberRegistry},
+        proposals::{admission, bulk_writes::BulkWrites},
         readiness::{ImportEpoch, Readiness},
-        releases::Releases,
-        restrictions::Restrictions,
     },
     storage::{
         repair::{self, NeedsStoreSpace, Repair},

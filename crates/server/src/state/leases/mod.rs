@@ -17,6 +17,9 @@
 //! Deadlines are too late on a member that has restarted or was partitioned. That is safe, but
 //! the member asks the leader before it reports such a deadline to a client.
 
+pub(crate) mod releases;
+pub(crate) mod renewals;
+
 use std::{
     collections::BTreeSet,
     mem,

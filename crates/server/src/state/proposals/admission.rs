@@ -17,7 +17,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::{
     environment::BoxFuture,
     state::{
-        command::LogCommand, deadline::Deadline, machine::Reply, memory::Exemptions,
+        machine::{Reply, command::LogCommand},
+        proposals::{deadline::Deadline, memory::Exemptions},
         service::Service,
     },
 };

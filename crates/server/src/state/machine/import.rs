@@ -18,7 +18,7 @@ use crate::{
         kontikipb::{ImportAction, ImportRequest, ImportState},
         mvccpb,
     },
-    state::{backup::kept, restrictions::IMPORT_KEY},
+    state::{backup::kept, machine::restrictions::IMPORT_KEY},
     status::{self, Failure},
 };
 
@@ -29,14 +29,14 @@ const NOTES_KEY: Bytes = Bytes::from_static(b"import/notes");
 const ROOT_KEY: Bytes = Bytes::from_static(b"import/root");
 
 /// What the store must do for a request.
-pub(super) struct Step {
+pub(crate) struct Step {
     /// Whether to discard all keys and history. The command then has only metadata.
-    pub(super) resets: bool,
-    pub(super) command: ImportCommand,
+    pub(crate) resets: bool,
+    pub(crate) command: ImportCommand,
 }
 
 /// Validates `request` against the current state. `store` must have applied all earlier commands.
-pub(super) fn plan(
+pub(crate) fn plan(
     store: &Store,
     current: &ImportState,
     request: ImportRequest,

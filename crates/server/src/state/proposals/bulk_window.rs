@@ -7,7 +7,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use crate::state::base_latency::BaseLatency;
+use crate::state::proposals::base_latency::BaseLatency;
 
 /// The window between nearby members.
 const BYTES_MIN: usize = 1 << 20;
@@ -19,7 +19,7 @@ const QUEUED_ROUND_TRIPS: u32 = 2;
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
-pub(super) struct BulkWindow {
+pub(crate) struct BulkWindow {
     round_trip: BaseLatency,
     next_probe: Duration,
     /// The writes that were committed within the target latency, oldest first.
@@ -34,9 +34,9 @@ struct Credit {
 
 /// A large write that was applied.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Commit {
-    pub(super) bytes: usize,
-    pub(super) latency: Duration,
+pub(crate) struct Commit {
+    pub(crate) bytes: usize,
+    pub(crate) latency: Duration,
     /// It was proposed on a follower, which takes another round trip.
     pub(super) is_forwarded: bool,
 }
@@ -66,7 +66,7 @@ impl BulkWindow {
         self.credits.push_back(Credit { bytes, expires_at: now + target });
     }
 
-    pub(super) fn bytes(&self, now: Duration) -> usize {
+    pub(crate) fn bytes(&self, now: Duration) -> usize {
         let credits = self.credits.iter().filter(|credit| now < credit.expires_at);
         credits.map(|credit| credit.bytes).sum::<usize>().max(BYTES_MIN)
     }

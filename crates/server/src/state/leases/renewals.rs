@@ -13,7 +13,7 @@ use tonic::Status;
 
 use crate::{
     environment::Env,
-    state::{auth::Guard, base_latency::BaseLatency},
+    state::{auth::Guard, proposals::base_latency::BaseLatency},
 };
 
 /// The maximum number of renewals in one command.

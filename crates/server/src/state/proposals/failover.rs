@@ -13,12 +13,12 @@ use kontiki::Role;
 
 use crate::{
     config::features,
-    state::{command, service::Service},
+    state::{machine::command, service::Service},
     status::{Failure, Refusal},
 };
 
 #[derive(Debug)]
-pub(super) struct Failover {
+pub(crate) struct Failover {
     /// The first request ID of this process, which is random.
     first_id: OnceLock<u128>,
     issued_ids: AtomicU64,
@@ -27,7 +27,7 @@ pub(super) struct Failover {
 }
 
 impl Failover {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             first_id: OnceLock::new(),
             issued_ids: AtomicU64::new(0),
