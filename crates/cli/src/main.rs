@@ -3,6 +3,7 @@
 mod arguments;
 mod bench;
 mod client;
+mod commands;
 mod completion;
 mod dev;
 mod duration;
@@ -10,8 +11,10 @@ mod failure;
 mod health;
 mod help;
 mod job;
+mod migration;
 #[cfg(feature = "sim")]
 mod opener;
+mod output;
 mod platform;
 mod pod;
 mod program;
@@ -21,9 +24,11 @@ mod shell;
 #[cfg(feature = "sim")]
 mod simulator;
 mod size;
+mod stop_check;
 mod supervisor;
 mod text_file;
 mod time;
+mod undo;
 
 use std::{
     env,
@@ -35,7 +40,7 @@ use std::{
 use clap::{FromArgMatches as _, Parser, Subcommand};
 use mimalloc::MiMalloc;
 
-use client::{ClientCommand, Etcdutl};
+use commands::{ClientCommand, Etcdutl};
 use failure::Failure;
 use program::Program;
 #[cfg(feature = "sim")]
@@ -85,7 +90,7 @@ enum Command {
     /// Force a new cluster from one surviving member after quorum loss (may lose data)
     Rebuild(rebuild::RebuildArgs),
     /// List, verify, restore or manage a continuous backup
-    Archive(Box<client::ArchiveArgs>),
+    Archive(Box<commands::archive::ArchiveArgs>),
     /// Print a shell completion script
     Completion(completion::CompletionArgs),
     /// Print the version and build commit

@@ -11,12 +11,7 @@ use std::{
 use clap::{Args as _, Command, CommandFactory as _};
 use kontiki_server::API_VERSION;
 
-use crate::{
-    Cli, VERSION,
-    client::{ClientArgs, Etcdutl},
-    failure::Failure,
-    help,
-};
+use crate::{Cli, VERSION, client::ClientArgs, commands::Etcdutl, failure::Failure, help};
 
 /// The commands that are omitted from the help of `etcdctl`.
 const NOT_IN_ETCDCTL: [&str; 11] = [

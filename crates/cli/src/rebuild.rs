@@ -12,7 +12,7 @@ use kontiki_server::{
 };
 
 use crate::{
-    client::{Location, warn_of_unreadable},
+    commands::archive::{Location, warn_of_unreadable},
     failure::{Failure, with_causes},
 };
 

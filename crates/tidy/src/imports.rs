@@ -22,7 +22,7 @@ pub struct Import {
     pub to: String,
 }
 
-/// Returns the imports of the library whose `files` are in the directory `src`.
+/// Returns the imports of the library, or else the binary, whose `files` are in the directory `src`.
 ///
 /// # Panics
 ///
@@ -30,7 +30,8 @@ pub struct Import {
 #[must_use]
 pub fn imports(src: &str, files: &[File]) -> BTreeSet<Import> {
     let mut scanner = Scanner { src, files, ..Scanner::default() };
-    scanner.scan_file("lib");
+    let is_library = files.iter().any(|file| file.path == format!("{src}/lib.rs"));
+    scanner.scan_file(if is_library { "lib" } else { "main" });
     let Scanner { references, mut reexports, top_level, globbed, mut exports, .. } = scanner;
     for module in globbed {
         reexports.extend(exports.remove(&module).unwrap_or_default());

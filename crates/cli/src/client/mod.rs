@@ -1,4 +1,4 @@
-//! The commands that connect to a running cluster.
+//! Connections to a running cluster, with login and retries. This module imports no command.
 //!
 //! Flags and output follow etcdctl. Three kinds of failure are distinguished:
 //!
@@ -6,12 +6,11 @@
 //! - The server rejects the request. Its error is reported without a retry.
 //! - The request times out. The error states that the outcome of a write is unknown.
 
-mod commands;
-mod migration;
-mod output;
-pub(crate) mod stop_check;
-mod transport;
-mod undo;
+mod connection;
+pub(crate) mod login;
+pub(crate) mod metric;
+mod tls;
+pub(crate) mod transport;
 
 use std::{
     env,
@@ -22,16 +21,15 @@ use std::{
 
 use clap::{ArgMatches, Args, parser::ValueSource};
 
-use crate::duration;
-use output::Output;
+use crate::{
+    duration,
+    output::{Format, Output},
+};
 use transport::TransportArgs;
 
-pub(crate) use commands::{
-    ClientCommand, Etcdutl,
-    archive::{ArchiveArgs, Location, warn_of_unreadable},
-};
-pub(crate) use output::Format;
-pub(crate) use transport::{Connection, TlsArgs, connect, connect_over, describe, is_denial};
+pub(crate) use connection::Connection;
+pub(crate) use tls::TlsArgs;
+pub(crate) use transport::{connect, connect_over, describe, is_denial};
 
 /// Flags of every client command.
 #[derive(Args, Clone, Debug)]
@@ -52,7 +50,7 @@ pub(crate) struct ClientArgs {
         value_name = "FORMAT",
         default_value = "simple"
     )]
-    write_out: Format,
+    pub(crate) write_out: Format,
 
     /// Print keys and values as hexadecimal escapes, or member IDs in hexadecimal with `-w json`
     #[arg(long, global = true)]
@@ -60,11 +58,11 @@ pub(crate) struct ClientArgs {
 
     /// Connection timeout; 0 disables it
     #[arg(long, global = true, value_name = "TIME", default_value = "2s", value_parser = parse_limit)]
-    dial_timeout: Duration,
+    pub(crate) dial_timeout: Duration,
 
     /// Request timeout
     #[arg(long, global = true, value_name = "TIME", default_value = "5s", value_parser = duration::parse)]
-    command_timeout: Duration,
+    pub(crate) command_timeout: Duration,
 
     /// User name for authentication; prompts for the password if it is omitted
     #[arg(long, global = true, value_name = "NAME[:PASSWORD]")]
@@ -95,12 +93,12 @@ fn parse_limit(text: &str) -> Result<Duration, String> {
 }
 
 impl ClientArgs {
-    fn output<'a>(&self, stdout: &'a mut dyn io::Write) -> Output<'a> {
+    pub(crate) fn output<'a>(&self, stdout: &'a mut dyn io::Write) -> Output<'a> {
         Output { stdout, format: self.write_out, hex: self.hex }
     }
 
     /// Returns these settings, adapted to another cluster.
-    fn for_cluster(
+    pub(crate) fn for_cluster(
         &self,
         endpoints: Vec<String>,
         user: Option<String>,

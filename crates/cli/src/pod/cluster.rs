@@ -21,8 +21,9 @@ use super::{
     responder::{self, Ids, Responder, TIMEOUT, timed},
 };
 use crate::{
-    client::{Connection, TlsArgs, is_denial, stop_check::Server},
+    client::{Connection, TlsArgs, is_denial},
     failure::Failure,
+    stop_check::Server,
 };
 
 /// The size of the largest cluster that the chart installs. Any quorum includes one of these pods.
@@ -254,7 +255,7 @@ impl Session {
         Ok(state.is_single_copy || state.single_copy_entries != 0)
     }
 
-    /// Returns this member as a source for [`assess`](crate::client::stop_check::assess).
+    /// Returns this member as a source for [`assess`](crate::stop_check::assess).
     pub(super) async fn server(&self) -> Result<Server, Failure> {
         Server::query(self.connection.clone(), TIMEOUT).await
     }

@@ -13,11 +13,9 @@ use super::{
     responder::{self, TIMEOUT},
 };
 use crate::{
-    client::{
-        is_denial,
-        stop_check::{self, Verdict},
-    },
+    client::is_denial,
     failure::Failure,
+    stop_check::{self, Verdict},
 };
 
 /// How long a terminating pod waits for a quorum. It exceeds the duration of an election.

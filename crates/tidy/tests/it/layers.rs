@@ -1,4 +1,4 @@
-//! The modules of the server and of the library form layers with one-way dependencies.
+//! The modules of the server, the library and the CLI form layers with one-way dependencies.
 
 use kontiki_tidy::{File, Import, files, imports};
 
@@ -77,6 +77,16 @@ fn library_layers_import_only_lower_layers() {
     let src = "crates/kontiki/src";
     let found = violations(src, LIBRARY_LAYERS, &files(src, "rs"));
     assert_eq!(found, ["machine imports api"], "imports must follow {LIBRARY_LAYERS:?}");
+}
+
+/// Every command may use `client`, so it must not depend on any of them.
+#[test]
+fn the_cli_client_imports_no_command() {
+    const ALLOWED: &[&str] = &["duration", "failure", "output", "program"];
+    let src = "crates/cli/src";
+    let mut found = imports(src, &files(src, "rs"));
+    found.retain(|import| import.from[0] == "client" && !ALLOWED.contains(&import.to.as_str()));
+    assert!(found.is_empty(), "`client` may import only {ALLOWED:?}:\n{found:#?}");
 }
 
 /// Checks a small crate in which `code` is the module `state::auth`.

@@ -1,0 +1,302 @@
+//! Prints responses. Every format matches etcdctl byte for byte. Unlike in etcdctl, `table` also
+//! supports keys.
+
+mod answer;
+mod endpoint;
+mod fields;
+mod json;
+mod overview;
+mod simple;
+mod status_error;
+mod table;
+mod text;
+
+use std::io;
+
+use clap::ValueEnum;
+use kontiki_server::proto::{
+    etcdserverpb::{
+        AlarmResponse, DeleteRangeResponse, LeaseGrantResponse, LeaseKeepAliveResponse,
+        LeaseLeasesResponse, LeaseTimeToLiveResponse, MemberAddResponse, MemberListResponse,
+        PutResponse, RangeResponse, StatusResponse, TxnResponse, WatchResponse,
+        response_op::Response,
+    },
+    kontikipb::WitnessStatus,
+    mvccpb::{Event, KeyValue, event::EventType},
+};
+use kontiki_server::{BackupHash, BackupSummary};
+use prost::Message;
+
+pub(crate) use answer::Answer;
+pub(crate) use endpoint::Health;
+pub(crate) use json::OnePermission;
+pub(crate) use overview::{Observed, Overview};
+pub(crate) use status_error::StatusError;
+pub(crate) use text::{member_name, quoted, visible};
+
+/// The name of an event's type.
+fn event_name(event: &Event) -> &'static str {
+    if event.r#type() == EventType::Put { "PUT" } else { "DELETE" }
+}
+
+/// The environment variables that describe an event to a command, as in etcdctl.
+pub(crate) fn event_variables(
+    answer: &WatchResponse,
+    event: &Event,
+) -> [(&'static str, String); 4] {
+    let revision = answer.header.as_ref().map_or(0, |header| header.revision);
+    let KeyValue { key, value, .. } = event.kv.clone().unwrap_or_default();
+    [
+        ("ETCD_WATCH_REVISION", revision.to_string()),
+        ("ETCD_WATCH_EVENT_TYPE", quoted(event_name(event).as_bytes())),
+        ("ETCD_WATCH_KEY", quoted(&key)),
+        ("ETCD_WATCH_VALUE", quoted(&value)),
+    ]
+}
+
+/// The responses to a transaction's requests, in order.
+fn responses(answer: &TxnResponse) -> impl Iterator<Item = &Response> {
+    answer.responses.iter().filter_map(|one| one.response.as_ref())
+}
+
+/// The output format. The variants have no docs, so that clap's help stays short.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Format {
+    Simple,
+    Json,
+    Table,
+    Fields,
+    Protobuf,
+}
+
+/// The destination and format of a command's output.
+pub(crate) struct Output<'a> {
+    pub(crate) stdout: &'a mut dyn io::Write,
+    pub(crate) format: Format,
+    pub(crate) hex: bool,
+}
+
+/// As in etcdctl, output that is not a single response has no protobuf form.
+fn no_protobuf() -> io::Error {
+    io::Error::other("protobuf is not supported as the output format of this command")
+}
+
+impl Output<'_> {
+    fn protobuf(&mut self, message: &impl Message) -> io::Result<()> {
+        self.stdout.write_all(&message.encode_to_vec())?;
+        self.stdout.flush()
+    }
+
+    pub(crate) fn put(&mut self, answer: &PutResponse) -> io::Result<()> {
+        match self.format {
+            Format::Simple => simple::put(self.stdout, answer, self.hex),
+            Format::Json => json::line(self.stdout, &json::Put::from(answer)),
+            Format::Table => table::put(self.stdout, answer),
+            Format::Fields => fields::put(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
+        }
+    }
+
+    pub(crate) fn get(&mut self, answer: &RangeResponse) -> io::Result<()> {
+        match self.format {
+            Format::Simple => simple::get(self.stdout, answer, self.hex),
+            Format::Json => json::line(self.stdout, &json::Range::from(answer)),
+            Format::Table => table::get(self.stdout, answer),
+            Format::Fields => fields::get(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
+        }
+    }
+
+    /// For `--count-only`, which etcdctl supports only with `fields`.
+    pub(crate) fn count(&mut self, answer: &RangeResponse) -> io::Result<()> {
+        if self.format == Format::Simple {
+            writeln!(self.stdout, "{}", answer.count)
+        } else {
+            self.get(answer)
+        }
+    }
+
+    /// For `--print-value-only`.
+    pub(crate) fn values(&mut self, answer: &RangeResponse) -> io::Result<()> {
+        if self.format == Format::Simple {
+            simple::values(self.stdout, answer, self.hex)
+        } else {
+            self.get(answer)
+        }
+    }
+
+    pub(crate) fn del(&mut self, answer: &DeleteRangeResponse) -> io::Result<()> {
+        match self.format {
+            Format::Simple => simple::del(self.stdout, answer, self.hex),
+            Format::Json => json::line(self.stdout, &json::Delete::from(answer)),
+            Format::Table => table::del(self.stdout, answer),
+            Format::Fields => fields::del(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
+        }
+    }
+
+    pub(crate) fn txn(&mut self, answer: &TxnResponse) -> io::Result<()> {
+        match self.format {
+            Format::Simple => simple::txn(self.stdout, answer, self.hex),
+            Format::Json => json::line(self.stdout, &json::Txn::from(answer)),
+            Format::Table => table::txn(self.stdout, answer),
+            Format::Fields => fields::txn(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
+        }
+    }
+
+    /// As in etcdctl, `table` falls back to the simple format. The same applies to leases.
+    pub(crate) fn watch(&mut self, answer: &WatchResponse) -> io::Result<()> {
+        match self.format {
+            Format::Simple | Format::Table => simple::watch(self.stdout, answer, self.hex),
+            Format::Json => json::line(self.stdout, &json::Watch::from(answer)),
+            Format::Fields => fields::watch(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
+        }
+    }
+
+    pub(crate) fn lease_granted(&mut self, answer: &LeaseGrantResponse) -> io::Result<()> {
+        let LeaseGrantResponse { id, ttl, .. } = answer;
+        match self.format {
+            Format::Simple | Format::Table => {
+                writeln!(self.stdout, "lease {id:016x} granted with TTL({ttl}s)")
+            }
+            Format::Json => json::line(self.stdout, &json::Granted::from(answer)),
+            Format::Fields => fields::lease_granted(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
+        }
+    }
+
+    pub(crate) fn lease_renewed(&mut self, answer: &LeaseKeepAliveResponse) -> io::Result<()> {
+        let LeaseKeepAliveResponse { id, ttl, .. } = answer;
+        match self.format {
+            Format::Simple | Format::Table => {
+                writeln!(self.stdout, "lease {id:016x} keepalived with TTL({ttl})")
+            }
+            Format::Json => json::line(self.stdout, &json::Renewed::from(answer)),
+            Format::Fields => fields::lease_renewed(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
+        }
+    }
+
+    pub(crate) fn lease_time_to_live(
+        &mut self,
+        answer: &LeaseTimeToLiveResponse,
+        has_keys: bool,
+    ) -> io::Result<()> {
+        match self.format {
+            Format::Simple | Format::Table => {
+                simple::lease_time_to_live(self.stdout, answer, has_keys)
+            }
+            Format::Json => json::line(self.stdout, &json::TimeToLive::from(answer)),
+            Format::Fields => fields::lease_time_to_live(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
+        }
+    }
+
+    pub(crate) fn leases(&mut self, answer: &LeaseLeasesResponse) -> io::Result<()> {
+        match self.format {
+            Format::Simple | Format::Table => simple::leases(self.stdout, answer),
+            Format::Json => json::line(self.stdout, &json::Leases::from(answer)),
+            Format::Fields => fields::leases(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
+        }
+    }
+
+    /// Prints the status of each endpoint that responded.
+    pub(crate) fn status(&mut self, rows: &[(String, StatusResponse)]) -> io::Result<()> {
+        match self.format {
+            Format::Simple => simple::status(self.stdout, rows),
+            Format::Json => {
+                let rows: Vec<json::Status<'_>> = rows.iter().map(json::Status::from).collect();
+                json::line(self.stdout, &rows)
+            }
+            Format::Table => table::status(self.stdout, rows),
+            Format::Fields => fields::status(self.stdout, rows),
+            Format::Protobuf => Err(no_protobuf()),
+        }
+    }
+
+    /// As in etcdctl, `table` falls back to the simple format.
+    pub(crate) fn alarms(&mut self, answer: &AlarmResponse) -> io::Result<()> {
+        match self.format {
+            Format::Simple | Format::Table => simple::alarms(self.stdout, answer),
+            Format::Json => json::line(self.stdout, &json::Alarms::from(answer)),
+            Format::Fields => fields::alarms(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
+        }
+    }
+
+    /// Prints a backup summary as etcdutl does.
+    pub(crate) fn backup(&mut self, summary: &BackupSummary) -> io::Result<()> {
+        let BackupSummary { hash, revision, total_keys, total_size, version, .. } = summary;
+        match self.format {
+            Format::Simple => {
+                let size = text::size(i64::try_from(*total_size).unwrap_or(i64::MAX));
+                writeln!(self.stdout, "{hash:x}, {revision}, {total_keys}, {size}, {version}")
+            }
+            Format::Json => json::line(
+                self.stdout,
+                &serde_json::json!({
+                    "hash": hash,
+                    "revision": revision,
+                    "totalKey": total_keys,
+                    "totalSize": total_size,
+                    "version": version,
+                }),
+            ),
+            Format::Table => table::backup(self.stdout, summary),
+            Format::Protobuf => Err(no_protobuf()),
+            Format::Fields => {
+                writeln!(self.stdout, "\"Hash\" : {hash}\n\"Revision\" : {revision}")?;
+                writeln!(self.stdout, "\"Keys\" : {total_keys}\n\"Size\" : {total_size}")
+            }
+        }
+    }
+
+    /// As in `etcdutl hashkv`.
+    pub(crate) fn backup_hash(&mut self, hash: &BackupHash) -> io::Result<()> {
+        let BackupHash { hash, hash_revision: revision, compact_revision: compact, .. } = hash;
+        match self.format {
+            Format::Simple => writeln!(self.stdout, "{hash}, {revision}, {compact}"),
+            Format::Json => writeln!(
+                self.stdout,
+                r#"{{"hash":{hash},"hashRevision":{revision},"compactRevision":{compact}}}"#
+            ),
+            Format::Table => {
+                let cells = [hash.to_string(), revision.to_string(), compact.to_string()];
+                table::draw(self.stdout, ["HASH", "HASH REVISION", "COMPACT REVISION"], &[cells])
+            }
+            Format::Fields => writeln!(
+                self.stdout,
+                "\"Hash\" : {hash}\n\"Hash revision\" : {revision}\n\"Compact revision\" : {compact}"
+            ),
+            Format::Protobuf => Err(no_protobuf()),
+        }
+    }
+
+    pub(crate) fn member_added(&mut self, added: &MemberAddResponse) -> io::Result<()> {
+        let list = MemberListResponse { header: added.header, members: added.members.clone() };
+        match self.format {
+            Format::Json => {
+                json::line(self.stdout, &json::Members::new(&list, added.member.as_ref(), self.hex))
+            }
+            Format::Protobuf => self.protobuf(added),
+            _ => self.members(&list, &[]),
+        }
+    }
+
+    pub(crate) fn members(
+        &mut self,
+        answer: &MemberListResponse,
+        witnesses: &[WitnessStatus],
+    ) -> io::Result<()> {
+        match self.format {
+            Format::Simple => simple::members(self.stdout, answer, witnesses),
+            Format::Json => json::line(self.stdout, &json::Members::new(answer, None, self.hex)),
+            Format::Table => table::members(self.stdout, answer, witnesses),
+            Format::Fields => fields::members(self.stdout, answer),
+            Format::Protobuf => self.protobuf(answer),
+        }
+    }
+}
