@@ -20,6 +20,7 @@ pub use apply::{
     Applier, ApplierParts, ApplyEvent, ApplyJob, Position, ReadFn, WatchFn,
     comparison::{Comparison, Finding},
 };
+pub(crate) use lifecycle::retention::PurgeUrgency;
 pub use lifecycle::{
     retention::{remove_fallback, remove_snapshots, remove_snapshots_upto},
     space::{SpaceSource, SpaceSources},
@@ -31,7 +32,6 @@ pub use log::{
         FULL_RETRY, LogEvent, LogJob, LogNext, LogWorker, UPKEEP_RETRY, UpkeepNext, upkeep_step,
     },
 };
-pub(crate) use node::PurgeUrgency;
 pub use node::{Node, NodeAction, NodeSettings};
 pub use observation::{Observation, Observer};
 pub use recovery::{Start, recover};

@@ -22,7 +22,7 @@ use super::{
     Reply, SpacePressure, Start, StoredEvent, StoredRead, WatchFn,
     apply::{early::EarlyApply, stall::ApplyStall},
     lifecycle::{
-        retention,
+        retention::{PurgeUrgency, Removal, Retention, Storage},
         space::{self, PurgeNeed},
     },
     log::stored_read::ReadFailures,
@@ -46,15 +46,6 @@ const STORED_READS_MAX: usize = 64;
 
 /// The interval between state hash comparisons.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A required purge uses a snapshot if a persistent state machine flushes nothing for this long.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The interval between attempts to remove the same fallback. Each reads a whole snapshot.
-const FALLBACK_RETRY_INTERVAL: Duration = Duration::from_secs(60);
-
-/// On a full disk, a state machine that flushes nothing for this long gets the space of the log.
-const FULL_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A survey ends after this time even with a longer election timeout, because its callers time out.
 const SURVEY_TIME_MAX: Duration = Duration::from_secs(2);
@@ -129,17 +120,6 @@ pub struct NodeSettings {
     pub snapshot_after_bytes: u64,
 }
 
-/// How much a log needs the space of a group's entries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PurgeUrgency {
-    /// The entries that another replica needs are kept.
-    Optional,
-    /// A replica that needs the entries receives a snapshot instead.
-    Required,
-    /// A required purge is late, so even a persistent state machine takes a snapshot.
-    Overdue,
-}
-
 /// A complete node without I/O. It turns requests and job results into actions.
 pub struct Node<S: StateMachine, W> {
     replica: Replica,
@@ -174,19 +154,12 @@ pub struct Node<S: StateMachine, W> {
     machine_durable: Index,
     /// The state machine will never need the entries up to this index again.
     abandoned: Index,
-    /// Since when a required purge or a full disk has waited for `machine_durable` to advance.
-    unflushed_since: Option<Timestamp>,
+    retention: Retention,
     /// Whether the driver has reported a full disk.
     is_disk_full: bool,
     soft_state: SoftState,
     /// Counts the reads queued for the state machine. Each holds a clone.
     queued_reads: Arc<()>,
-    /// Counts the backups that have yet to open their snapshot. Each holds a clone.
-    snapshot_holds: Arc<()>,
-    /// The index up to which stale snapshots were removed. `None` while the node keeps them.
-    stale_removed_upto: Option<Index>,
-    /// The snapshot whose fallback was last to be removed, and when that may be tried again.
-    fallback_retry: Option<(Index, Timestamp)>,
     /// The number of [`StoredRead`]s in flight.
     stored_reads: usize,
     read_failures: ReadFailures,
@@ -249,13 +222,10 @@ impl<S: StateMachine, W> Node<S, W> {
                 .filter(|last| applied_index < *last && !replica.is_witness()),
             machine_durable: if is_in_memory { Index::ZERO } else { applied_index },
             abandoned: Index::ZERO,
-            unflushed_since: None,
+            retention: Retention::new(is_in_memory),
             is_disk_full: false,
             soft_state: replica.status().soft_state,
             queued_reads: Arc::new(()),
-            snapshot_holds: Arc::new(()),
-            stale_removed_upto: None,
-            fallback_retry: None,
             stored_reads: 0,
             read_failures: ReadFailures::default(),
             stop_at: None,
@@ -430,13 +400,13 @@ impl<S: StateMachine, W> Node<S, W> {
     /// Keeps the latest snapshot until the result is dropped. Under load, the log of a persistent
     /// state machine can pass a snapshot while it is written, which would remove it at once.
     pub(crate) fn hold_snapshots(&self) -> Arc<()> {
-        Arc::clone(&self.snapshot_holds)
+        self.retention.hold()
     }
 
     /// From now on, removes each older snapshot as soon as the log no longer continues from it.
     /// Otherwise, it stays until the next snapshot is written.
     pub(crate) fn remove_stale_snapshots(&mut self) {
-        self.stale_removed_upto.get_or_insert(Index::ZERO);
+        self.retention.remove_stale_snapshots();
     }
 
     /// See [`Raft::abandon_state`](crate::Raft::abandon_state).
@@ -455,40 +425,45 @@ impl<S: StateMachine, W> Node<S, W> {
     /// Purges the log up to `upto`, after taking a snapshot if that is necessary. Returns whether
     /// the purge waits for a persistent state machine to flush entries that it has applied.
     pub(crate) fn compact(&mut self, now: Timestamp, upto: Index, urgency: PurgeUrgency) -> bool {
-        let upto = match urgency {
-            PurgeUrgency::Optional => upto.min(self.replica.core().unneeded_index()),
-            PurgeUrgency::Required | PurgeUrgency::Overdue => upto,
-        };
-        self.core_mut().request_purge(upto);
-        if self.replica.is_witness() {
-            return false;
+        let purge = self.retention.purge(now, &self.storage(now), upto, urgency);
+        self.core_mut().request_purge(purge.upto);
+        if purge.needs_snapshot {
+            self.scheduler.cover(now, purge.upto);
         }
-        // A persistent state machine normally makes the entries durable without a snapshot.
-        let awaits_flush =
-            !self.scheduler.is_in_memory() && self.machine_durable < upto.min(self.applied_index);
-        let is_stalled = awaits_flush
-            && urgency != PurgeUrgency::Optional
-            && *self.unflushed_since.get_or_insert(now) + FLUSH_TIMEOUT <= now;
-        let is_late =
-            is_stalled || (urgency == PurgeUrgency::Overdue && upto <= self.applied_index);
-        if self.machine_durable < upto && (self.scheduler.is_in_memory() || is_late) {
-            self.scheduler.cover(now, upto);
-        }
-        awaits_flush
+        purge.awaits_flush
     }
 
-    /// Purges the entries that no replica needs if the state machine has no space to flush. It cannot
-    /// free any space itself until it has flushed its deletions.
     fn maybe_release_log(&mut self, now: Timestamp) {
+        // This runs in every poll, which usually needs no status.
         if self.is_disk_full
-            && self.is_persistent()
-            // An unusable state never flushes, and may be rebuilt from the log.
-            && !self.replica.core().is_state_corrupt()
-            && self.machine_durable < self.applied_index
-            && *self.unflushed_since.get_or_insert(now) + FULL_FLUSH_TIMEOUT <= now
+            && let Some(upto) = self.retention.release_log(now, &self.storage(now))
         {
-            let core = self.replica.core_mut();
-            core.request_purge(core.unneeded_index());
+            self.replica.core_mut().request_purge(upto);
+        }
+    }
+
+    /// Collects the facts on which [`Retention`] decides.
+    fn storage(&self, now: Timestamp) -> Storage {
+        let Status { log_start, durable_index, is_storage_full, progress, .. } = self.status();
+        let is_snapshot_awaited = progress.iter().any(|follower| {
+            let is_behind =
+                follower.match_index < log_start.index || follower.report.needs_snapshot.is_some();
+            is_behind && now < follower.acked_at + self.settings.request_timeout
+        });
+        Storage {
+            log_start: log_start.index,
+            log_durable: durable_index,
+            unneeded: self.replica.core().unneeded_index(),
+            applied: self.applied_index,
+            flushed: self.machine_durable,
+            snapshot: self.scheduler.durable_index(),
+            is_witness: self.replica.is_witness(),
+            is_state_corrupt: self.replica.core().is_state_corrupt(),
+            is_disk_full: self.is_disk_full,
+            needs_snapshot_space: is_storage_full || self.scheduler.is_newest_in_the_way(),
+            has_snapshot_overflowed: self.scheduler.lacks_space_for(self.applied_index),
+            is_installing: self.scheduler.has_unsettled(),
+            is_snapshot_awaited,
         }
     }
 
@@ -756,74 +731,34 @@ impl<S: StateMachine, W> Node<S, W> {
         // Entries that were truncated since the restart had never been applied.
         self.replay_until.take_if(|until| (*until).min(self.replica.status().last.index) <= upto);
         if std::mem::replace(&mut self.machine_durable, durable) < durable {
-            self.unflushed_since = None;
+            self.retention.on_flushed();
             self.scheduler.on_flushed();
         }
         self.report_applied(now);
         self.settle_snapshots();
     }
 
-    /// Removes the snapshots that a persistent state machine has superseded.
     fn maybe_remove_snapshots(&mut self, now: Timestamp) {
-        if self.scheduler.is_in_memory() || 1 < Arc::strong_count(&self.snapshot_holds) {
+        if !self.retention.tracks_snapshots() {
             return;
         }
         self.scheduler.take_received();
-        let newest = self.scheduler.durable_index();
-        if newest == Index::ZERO {
+        if !self.retention.may_remove(self.scheduler.durable_index()) {
             return; // the usual case, which needs no status
         }
-        let Status { log_start, is_storage_full, progress, .. } = self.status();
-        let position = retention::Newest { last: newest, log_start: log_start.index };
-        let needs_space = is_storage_full || self.scheduler.is_newest_in_the_way();
-        let Some(last) = position.superseded(self.machine_durable, needs_space) else { return };
-        // A transfer can resume only from the same file, and a full leader cannot write another.
-        let is_needed = progress.iter().any(|it| {
-            let is_behind = it.match_index < log_start.index || it.report.needs_snapshot.is_some();
-            is_behind && now < it.acked_at + self.settings.request_timeout
-        });
-        if !is_needed {
-            self.scheduler.forget(last);
-            self.actions.push(NodeAction::RemoveSnapshots(last));
+        match self.retention.removal(&self.storage(now)) {
+            Some(Removal::Superseded(upto)) => {
+                self.scheduler.forget(upto);
+                self.actions.push(NodeAction::RemoveSnapshots(upto));
+            }
+            Some(Removal::Stale(upto)) => self.actions.push(NodeAction::RemoveSnapshots(upto)),
+            None => {}
         }
     }
 
-    /// The start of the log moves with a purge, and also with the installation of a snapshot.
-    fn maybe_remove_stale_snapshots(&mut self) {
-        let Some(removed) = self.stale_removed_upto else { return };
-        self.scheduler.take_received();
-        let last = self.scheduler.durable_index();
-        // Usually only the newest snapshot is left, and no status is needed.
-        if last <= removed.next() || 1 < Arc::strong_count(&self.snapshot_holds) {
-            return;
-        }
-        let log_start = self.status().log_start.index;
-        // Until a received snapshot is restored, a crash may bring back the previous log.
-        if log_start <= self.applied_index
-            && let Some(upto) = (retention::Newest { last, log_start }).stale()
-            && removed < upto
-        {
-            self.stale_removed_upto = Some(upto);
-            self.actions.push(NodeAction::RemoveSnapshots(upto));
-        }
-    }
-
-    /// Frees the fallback snapshot if the next one did not fit on a full disk. A purge removes only
-    /// whole segments, so it may never make that snapshot stale.
     fn maybe_remove_fallback(&mut self, now: Timestamp) {
-        let newest = self.scheduler.durable_index();
-        if self.is_disk_full
-            && self.scheduler.is_in_memory()
-            && self.scheduler.lacks_space_for(self.applied_index)
-            && Arc::strong_count(&self.snapshot_holds) == 1
-            // Recovery must be able to continue from the newest snapshot.
-            && newest <= self.status().durable_index
-            && !self.scheduler.has_unsettled()
-            && self.fallback_retry.is_none_or(|(index, at)| index != newest || at <= now)
-        {
-            self.fallback_retry = Some((newest, now + FALLBACK_RETRY_INTERVAL));
-            self.actions.push(NodeAction::RemoveFallback(newest));
-        }
+        let newest = self.retention.fallback_removal(now, &self.storage(now));
+        self.actions.extend(newest.map(NodeAction::RemoveFallback));
     }
 
     /// Allows the removal of snapshots that a received one has replaced.
@@ -882,7 +817,6 @@ impl<S: StateMachine, W> Node<S, W> {
         self.scheduler.maybe_retry(now);
         self.take_orders(now);
         self.maybe_remove_snapshots(now);
-        self.maybe_remove_stale_snapshots();
         self.settle_promotions(now);
         if !self.replica.has_forwarded() {
             self.unclaimed.clear();

@@ -210,7 +210,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     host(
         "groups: purge the entries that a snapshot's receiver needs (regression)",
-        &[("Node::compact", "upto.min(self.replica.core().unneeded_index())", "upto")],
+        &[("Retention::purge", "upto.min(storage.unneeded)", "upto")],
     ),
     host(
         "groups: keep no-op and membership entries out of the reserve (regression)",
@@ -222,11 +222,15 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     host(
         "groups: remove a snapshot that a follower is waiting for (regression)",
-        &[("Newest::stale", "self.last.min(self.log_start)", "self.log_start")],
+        &[(
+            "Retention::take_stale",
+            "storage.snapshot.min(storage.log_start)",
+            "storage.log_start",
+        )],
     ),
     host(
         "groups: keep a snapshot that the log does not continue from",
-        &[("Newest::stale", "Index(1) < kept", "false && Index(1) < kept")],
+        &[("Retention::take_stale", "!self.may_have_stale(kept)", "true")],
     ),
     host(
         "groups: keep rejecting writes although all hosts report free space",
