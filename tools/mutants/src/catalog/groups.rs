@@ -259,14 +259,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     host(
         "groups: give leadership to a host that reaches fewer peers",
-        &[("Engine::balancing_targets", "|| load.healthy_peers < own.healthy_peers", "")],
+        &[("Balancer::targets", "|| load.healthy_peers < own.healthy_peers", "")],
     ),
     host(
         "groups: give leadership to a replica that does not respond",
-        &[("Engine::successor_on", "&& is_current", "&& (is_current || true)")],
+        &[("Balancer::successor_on", "&& is_current", "&& (is_current || true)")],
     ),
     host(
         "groups: ignore a host that has not answered a survey",
-        &[("Engine::maybe_finish_survey", "known.retain(|host|", "known.retain(|host| false &&")],
+        &[("Surveys::maybe_finish", "known.retain(|host|", "known.retain(|host| false &&")],
     ),
 ];

@@ -4,18 +4,18 @@
 //! leadership to the peers that lead fewer. It closes only its share of each gap, because the other
 //! hosts act on the same numbers at the same time.
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use kontiki_log::shared::{GroupId, HostId};
 use kontiki_raft::{NodeId, ProgressState, Timestamp};
 
-use super::Engine;
 use crate::{
     Event,
     multi::{
-        net::wire::Load,
-        replica::group::{Group, Usage},
+        net::{peers::Peers, wire::Load},
+        replica::group::Group,
     },
+    runtime::scheduler::Scheduler,
 };
 
 /// The maximum number of transfers to one peer in one round.
@@ -34,12 +34,20 @@ const BACKOFF_ROUNDS_MAX: u32 = 8;
 /// attempt delays its writes.
 const RETRY_TIMEOUTS: u32 = 60;
 
-#[derive(Default)]
+/// Decides which leaders this host transfers.
 pub(super) struct Balancer {
-    /// The peers that accept leaders, with their epoch and the number of rounds in that epoch.
-    stable: BTreeMap<HostId, (u64, u32)>,
+    election_timeout: Duration,
+    /// The peers that accept leaders.
+    stable: BTreeMap<HostId, Stability>,
+    /// The number of rounds to skip, and how many of them have passed.
     backoff: u32,
     skipped: u32,
+}
+
+/// For how many rounds a peer has accepted leaders without a failure.
+struct Stability {
+    epoch: u64,
+    rounds: u32,
 }
 
 /// A peer that leads fewer groups than this host.
@@ -50,47 +58,55 @@ struct Target {
     quota: u64,
 }
 
-impl Engine {
-    /// Returns the load that this host's heartbeats report.
-    pub(super) fn load_report(&self) -> Load {
-        let is_caught_up = self.unloaded == 0 && self.context.totals.replaying == 0;
-        let Usage { running, witnesses, .. } = self.context.totals;
-        let can_lead = witnesses == 0 || witnesses < running;
-        let is_ready = can_lead && is_caught_up && !self.is_draining && !self.context.is_full;
-        Load {
-            leaders: self.context.totals.leaders as u64,
-            healthy_peers: self.context.peers.healthy().len() as u64,
-            accepts_leaders: self.setup.balances_leaders && is_ready,
-        }
+impl Balancer {
+    pub(super) fn new(election_timeout: Duration) -> Self {
+        Self { election_timeout, stable: BTreeMap::new(), backoff: 0, skipped: 0 }
     }
 
-    /// Runs one round.
-    pub(super) fn balance_leaders(&mut self, now: Timestamp) {
-        let mut targets = self.balancing_targets();
-        let balancer = &mut self.balancer;
+    /// Runs one round. Returns the groups to transfer, each with its next leader.
+    pub(super) fn plan(
+        &mut self,
+        now: Timestamp,
+        own: Load,
+        peers: &Peers,
+        groups: &Scheduler<Group>,
+        random: impl FnMut() -> u64,
+    ) -> Vec<(GroupId, NodeId)> {
+        let mut targets = self.targets(own, peers, random);
         if targets.is_empty() {
-            (balancer.backoff, balancer.skipped) = (0, 0);
-            return;
+            self.back_off(0);
+            return Vec::new();
         }
-        if balancer.skipped < balancer.backoff {
-            balancer.skipped += 1;
-            return;
+        if self.skipped < self.backoff {
+            self.skipped += 1;
+            return Vec::new();
         }
-        let transfers = self.choose_transfers(now, &mut targets);
-        let backoff = (2 * self.balancer.backoff).clamp(1, BACKOFF_ROUNDS_MAX);
-        (self.balancer.backoff, self.balancer.skipped) =
-            (backoff * u32::from(transfers.is_empty()), 0);
-        let retry_at = now + self.context.election_timeout * RETRY_TIMEOUTS;
-        for (id, to) in transfers {
-            let Some(group) = self.schedule(now, id) else { continue };
-            group.balancing_attempt = Some((group.instance.soft_state().term, retry_at));
-            group.instance.handle(now, Event::TransferLeadership { to: Some(to) });
-        }
+        let transfers = self.choose_transfers(now, groups, &mut targets);
+        // The choice visits every group, and the gap may be impossible to close.
+        let longer = (2 * self.backoff).clamp(1, BACKOFF_ROUNDS_MAX);
+        self.back_off(if transfers.is_empty() { longer } else { 0 });
+        transfers
     }
 
-    fn balancing_targets(&mut self) -> Vec<Target> {
-        let (own, peers) = (self.load_report(), &self.context.peers);
-        let earlier = std::mem::take(&mut self.balancer.stable);
+    /// Starts a planned transfer.
+    pub(super) fn transfer(&self, now: Timestamp, group: &mut Group, to: NodeId) {
+        let retry_at = now + self.election_timeout * RETRY_TIMEOUTS;
+        group.balancing_attempt = Some((group.instance.soft_state().term, retry_at));
+        group.instance.handle(now, Event::TransferLeadership { to: Some(to) });
+    }
+
+    fn back_off(&mut self, rounds: u32) {
+        self.backoff = rounds;
+        self.skipped = 0;
+    }
+
+    fn targets(
+        &mut self,
+        own: Load,
+        peers: &Peers,
+        mut random: impl FnMut() -> u64,
+    ) -> Vec<Target> {
+        let earlier = std::mem::take(&mut self.stable);
         let mut targets = Vec::new();
         for host in peers.healthy().into_iter().filter(|_| own.accepts_leaders) {
             let Some((epoch, load)) = peers.epoch(host).zip(peers.load(host)) else { continue };
@@ -98,17 +114,15 @@ impl Engine {
             if !load.accepts_leaders || load.healthy_peers < own.healthy_peers {
                 continue;
             }
-            let rounds = earlier.get(&host).filter(|it| it.0 == epoch).map_or(0, |it| it.1);
-            self.balancer.stable.insert(host, (epoch, STABLE_ROUNDS.min(rounds + 1)));
+            let stability = earlier.get(&host).filter(|stability| stability.epoch == epoch);
+            let rounds = stability.map_or(0, |stability| stability.rounds);
+            self.stable.insert(host, Stability { epoch, rounds: STABLE_ROUNDS.min(rounds + 1) });
             if rounds == STABLE_ROUNDS && is_imbalanced(own.leaders, load.leaders) {
                 // Random rounding keeps many hosts from filling the same small gap.
                 let hosts = own.healthy_peers + 1;
-                let share = (own.leaders - load.leaders + self.setup.random() % hosts) / hosts;
-                targets.push(Target {
-                    host,
-                    leaders: load.leaders,
-                    quota: share.min(TRANSFERS_MAX),
-                });
+                let share = (own.leaders - load.leaders + random() % hosts) / hosts;
+                let quota = share.min(TRANSFERS_MAX);
+                targets.push(Target { host, leaders: load.leaders, quota });
             }
         }
         targets.retain(|target| 0 < target.quota);
@@ -116,18 +130,27 @@ impl Engine {
     }
 
     /// Prefers quiescent groups, whose transfer delays no request.
-    fn choose_transfers(&self, now: Timestamp, targets: &mut [Target]) -> Vec<(GroupId, NodeId)> {
+    fn choose_transfers(
+        &self,
+        now: Timestamp,
+        groups: &Scheduler<Group>,
+        targets: &mut [Target],
+    ) -> Vec<(GroupId, NodeId)> {
         let mut led: Vec<&Group> =
-            self.groups.iter().map(|(_, it)| it).filter(|it| it.is_leader()).collect();
+            groups.iter().map(|(_, group)| group).filter(|group| group.is_leader()).collect();
         led.retain(|group| group.instance.replica().status().transfer_to.is_none());
         led.sort_by_key(|group| Reverse(group.is_quiescent()));
-        let (mut leaders, mut transfers) = (led.len() as u64, Vec::new());
+        let mut leaders = led.len() as u64;
+        let mut transfers = Vec::new();
         for group in led {
-            let open =
-                targets.iter_mut().filter(|it| 0 < it.quota && is_imbalanced(leaders, it.leaders));
-            let fit = open.filter_map(|it| Some((self.successor_on(now, group, it.host)?, it)));
-            let Some((to, target)) = fit.min_by_key(|(_, target)| target.leaders) else { continue };
-            (target.leaders, target.quota) = (target.leaders + 1, target.quota - 1);
+            let least_loaded = targets
+                .iter_mut()
+                .filter(|target| 0 < target.quota && is_imbalanced(leaders, target.leaders))
+                .filter_map(|target| Some((self.successor_on(now, group, target.host)?, target)))
+                .min_by_key(|(_, target)| target.leaders);
+            let Some((to, target)) = least_loaded else { continue };
+            target.leaders += 1;
+            target.quota -= 1;
             leaders -= 1;
             transfers.push((group.id, to));
         }
@@ -136,9 +159,9 @@ impl Engine {
 
     /// Returns the group's data voter on `host` if it can take over without delay.
     fn successor_on(&self, now: Timestamp, group: &Group, host: HostId) -> Option<NodeId> {
-        let (id, _) = group.others().find(|(_, it)| *it == host)?;
+        let (id, _) = group.others().find(|(_, other)| *other == host)?;
         let status = group.instance.replica().status();
-        let progress = status.progress.iter().find(|it| it.id == id)?;
+        let progress = status.progress.iter().find(|progress| progress.id == id)?;
         let has_failed = |(term, retry_at)| term == status.term() && now < retry_at;
         let is_settled = group.is_settled() && !group.balancing_attempt.is_some_and(has_failed);
         let is_current = match group.is_quiescent() {
@@ -146,7 +169,7 @@ impl Engine {
             false => {
                 progress.state == ProgressState::Replicate
                     && status.last.index < progress.next_index
-                    && now < progress.acked_at + self.context.election_timeout / 2
+                    && now < progress.acked_at + self.election_timeout / 2
             }
         };
         let is_voter = status.membership.data_voters().any(|voter| voter == id);

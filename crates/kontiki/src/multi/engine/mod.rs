@@ -5,18 +5,17 @@
 
 mod balancing;
 mod creation;
-mod departures;
 mod fencing;
 mod health;
 mod lifecycle;
 mod maintenance;
+mod queries;
 mod receive;
 mod recovery;
 mod replacement;
 mod restore;
 mod stores;
 mod subscriptions;
-mod surveys;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -37,8 +36,11 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
 pub(super) use self::recovery::Survivor;
 use self::{
-    balancing::Balancer, creation::Queries, departures::Departure, lifecycle::Entry,
-    recovery::Recovery, restore::Restored, surveys::Survey,
+    balancing::Balancer,
+    lifecycle::Entry,
+    queries::{Purpose, Queries, Request},
+    recovery::Recovery,
+    restore::Restored,
 };
 use super::{
     Executor, GroupError, HostStatus, Network, RecoveryReport,
@@ -53,7 +55,7 @@ use super::{
         peers::Peers,
         survey::{Findings, Question},
         transfers::{TransferEvent, Transfers},
-        wire::Heartbeat,
+        wire::{Heartbeat, Load},
     },
     replica::{
         group::{Context, Group, Usage},
@@ -243,8 +245,6 @@ pub(super) struct Engine {
     unloaded: usize,
     wakes: WakeQueue,
     queries: Queries,
-    departures: Vec<Departure>,
-    surveys: BTreeMap<u64, Survey>,
     balancer: Balancer,
     /// The log's unacknowledged marks, and when they were sent.
     marks: VecDeque<(u64, Timestamp)>,
@@ -307,9 +307,7 @@ impl Engine {
             unloaded: 0,
             wakes: WakeQueue::new(setup.random()),
             queries: Queries::new(setup.random()),
-            departures: Vec::new(),
-            surveys: BTreeMap::new(),
-            balancer: Balancer::default(),
+            balancer: Balancer::new(setup.config.election_timeout),
             marks: VecDeque::new(),
             next_mark: 0,
             log_bytes: 0,
@@ -352,10 +350,11 @@ impl Engine {
     fn on_command(&mut self, now: Timestamp, command: Command) {
         match command {
             Command::Create { group, kind, hosts, witness, reply } => {
-                self.begin_creation(now, (group, kind), (&hosts, witness), reply);
+                let purpose = Purpose::Found;
+                self.begin_creation(now, Request { group, kind, hosts, witness, purpose, reply });
             }
             Command::CheckTarget { group, host, is_witness, reply } => {
-                self.check_target(now, group, (host, is_witness), reply);
+                self.check_target(now, group, host, is_witness, reply);
             }
             Command::ConfirmDeparture { group, host, reply } => {
                 self.confirm_departure(now, group, host, reply);
@@ -364,7 +363,7 @@ impl Engine {
             Command::Discard { group, reply } => self.discard(group, reply),
             Command::Abandon { group, reply } => self.abandon(group, reply),
             Command::CheckVacancy { group, kind, host, reply } => {
-                self.check_vacancy(now, (group, kind), host, reply);
+                self.check_vacancy(now, group, kind, host, reply);
             }
             Command::Restore { group, kind, hosts, backup, reply } => {
                 self.begin_restore((group, kind), &hosts, backup, reply);
@@ -476,13 +475,34 @@ impl Engine {
             tracing::warn!("the log's disk is stalled; leaders on this host are stepping down");
         }
         self.retry_queries(now);
-        self.poll_departures(now);
-        self.retry_surveys(now);
         if is_slow_tick {
             self.metrics.set(&self.status(now));
             self.maintain();
             self.correct_peer_stores();
             self.balance_leaders(now);
+        }
+    }
+
+    /// Returns the load that this host's heartbeats report.
+    fn load_report(&self) -> Load {
+        let is_caught_up = self.unloaded == 0 && self.context.totals.replaying == 0;
+        let Usage { running, witnesses, .. } = self.context.totals;
+        let can_lead = witnesses == 0 || witnesses < running;
+        let is_ready = can_lead && is_caught_up && !self.is_draining && !self.context.is_full;
+        Load {
+            leaders: self.context.totals.leaders as u64,
+            healthy_peers: self.context.peers.healthy().len() as u64,
+            accepts_leaders: self.setup.balances_leaders && is_ready,
+        }
+    }
+
+    fn balance_leaders(&mut self, now: Timestamp) {
+        let own = self.load_report();
+        let random = || self.setup.random();
+        for (id, to) in self.balancer.plan(now, own, &self.context.peers, &self.groups, random) {
+            let Some(group) = self.groups.schedule(id) else { continue };
+            group.refresh(now, &self.context.peers);
+            self.balancer.transfer(now, group, to);
         }
     }
 

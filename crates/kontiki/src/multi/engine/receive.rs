@@ -82,7 +82,6 @@ impl Engine {
             }
             Item::QueryResponse { id, presence } => {
                 self.context.transfers.on_query_response(host, id);
-                self.on_target_presence(id, presence);
                 self.on_presence(now, id, host, presence);
             }
             Item::Question(id, question) => {
@@ -109,7 +108,7 @@ impl Engine {
             GroupMessage::Wake(serial) => {
                 peers.send_control(sender.host, route.reversed(), GroupMessage::WakeAck(serial));
             }
-            GroupMessage::Removed => self.on_removal_confirmed(sender.host, route),
+            GroupMessage::Removed => self.queries.on_removal_confirmed(sender.host, route),
             _ => {}
         }
         let is_running = self.groups.get(route.group).is_some_and(|group| {
