@@ -42,10 +42,7 @@ pub(crate) async fn downgrade(
         }
         // The records may hold a higher level that is not applied yet.
         let recorded = members.iter().map(|member| member.cluster_level.level);
-        let level = recorded.fold(service.registry.levels().0, u64::max);
-        if features::PREVIOUS_LEVEL < level {
-            return Err(status::no_way_back(level, features::PREVIOUS_LEVEL).into());
-        }
+        check_level(recorded.fold(service.registry.levels().0, u64::max))?;
         Ok(target.clone())
     };
     if action == DowngradeAction::Enable {
@@ -55,6 +52,13 @@ pub(crate) async fn downgrade(
         check(&service.registry.members())?;
     }
     Ok(answer(service))
+}
+
+fn check_level(level: u64) -> Result<(), Failure> {
+    if features::PREVIOUS_LEVEL < level {
+        return Err(status::no_way_back(level, features::PREVIOUS_LEVEL).into());
+    }
+    Ok(())
 }
 
 fn answer(service: &Service) -> pb::DowngradeResponse {
@@ -104,6 +108,17 @@ fn minor(text: &str) -> Option<(u64, u64)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The changelog's table starts with this version, followed by the previous release.
+    #[test]
+    fn a_downgrade_is_possible_up_to_the_level_of_the_previous_release() {
+        let changelog = include_str!("../../../../CHANGELOG.md");
+        let row = changelog.lines().filter(|line| line.starts_with("| [")).nth(1).unwrap();
+        let level = row.split('|').nth(3).unwrap().trim().parse().unwrap();
+        assert!(check_level(level).is_ok(), "PREVIOUS_LEVEL is outdated: {row}");
+        let Failure(refusal) = check_level(level + 1).unwrap_err();
+        assert!(refusal.message().starts_with("etcdserver: not capable: cannot downgrade"));
+    }
 
     #[test]
     fn a_target_is_one_minor_version_lower() {

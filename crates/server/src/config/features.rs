@@ -18,7 +18,7 @@
 pub(crate) const LEVEL: u64 = 6;
 
 /// The highest level that the previous release supports.
-pub(crate) const PREVIOUS_LEVEL: u64 = 5;
+pub(crate) const PREVIOUS_LEVEL: u64 = 6;
 
 /// The level that a quorum may give a new cluster while a founder has not reported. All services
 /// work at this level, and the missing founder may still run an earlier release.

@@ -98,7 +98,7 @@ fn an_unmodified_etcd_client_works() {
 /// A server that is limited to the previous version's feature level keeps the cluster there.
 /// `ENABLE` holds that level after the limit is lifted.
 #[test]
-fn a_downgrade_is_possible_until_the_feature_level_rises() {
+fn an_enabled_downgrade_pins_the_feature_level() {
     run(async {
         let cluster = Cluster::configured(1, |_| {});
         let start = async |level_max| {
@@ -141,10 +141,15 @@ fn a_downgrade_is_possible_until_the_feature_level_rises() {
         let (_, why) = lease.unwrap_err();
         assert!(why.contains("stays at level 1"), "{why}");
         ask(&mut client, Cancel, "").await.unwrap();
-        let refusal =
-            eventually("the level rises", async || ask(&mut client, Validate, "3.5").await.err());
-        let refusal = refusal.await;
-        assert!(refusal.starts_with("not capable: cannot downgrade"), "{refusal}");
+        eventually("the level rises", async || {
+            let grant = pb::LeaseGrantRequest { ttl: 60, id: 0 };
+            let lease: Result<pb::LeaseGrantResponse, _> =
+                client.ask("Lease/LeaseGrant", grant).await;
+            lease.ok()
+        })
+        .await;
+        // The previous release supports the same levels as this version.
+        assert_eq!(ask(&mut client, Validate, "3.5").await, Ok("3.6".to_owned()));
         server.shutdown().await.unwrap();
     });
 }

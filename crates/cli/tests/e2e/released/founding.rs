@@ -76,8 +76,8 @@ fn two_founders_serve_leases_and_accept_a_late_founder_at_level_3() {
         limit_level(&mut servers, 2, CURRENT_LEVEL);
         start(&mut servers, &[2]).await;
         until_level(&servers, CURRENT_LEVEL).await;
-        let rejected = ask(&servers.endpoint(0), &["downgrade", "validate", "3.5"]);
-        assert!(rejected.contains("cannot downgrade"), "{rejected}");
+        // The previous release supports this level too.
+        client_command(&servers, 0, &["downgrade", "validate", "3.5"]);
     });
 }
 
