@@ -8,9 +8,9 @@ use std::{
 };
 
 use kontiki::{
-    BoxFuture, Bytes, Change, ChangeSet, Clock, Command, DiscoverError, Discovered, EntryId,
-    Envelope, Inbox, Index, Links, Local, Membership, Message, MonotonicClock, NodeId, Raft,
-    Session, SnapshotTransfer, StartError, StateMachine, Timestamp, Transport,
+    BoxFuture, Bytes, Change, ChangeSet, Clock, Command, Compaction, DiscoverError, Discovered,
+    EntryId, Envelope, Inbox, Index, Links, Local, Membership, Message, MonotonicClock, NodeId,
+    Raft, Session, SnapshotTransfer, StartError, StateMachine, Timestamp, Transport,
 };
 use kontiki_raft::Body;
 use tokio::sync::watch;
@@ -26,6 +26,8 @@ struct Channels {
     /// Proposal replies to these nodes are delayed until their state machine has applied the
     /// entries.
     late_replies: Arc<Mutex<BTreeMap<NodeId, watch::Receiver<Index>>>>,
+    /// If set, snapshot transfers never end instead of failing. It holds the latest one's index.
+    stalled_snapshot: Option<watch::Sender<Index>>,
 }
 
 impl Channels {
@@ -90,8 +92,10 @@ impl Links for Ends {
     }
 
     /// This network carries no snapshots.
-    fn send_snapshot(&mut self, SnapshotTransfer { to, session, .. }: SnapshotTransfer) {
-        if let Some(own) = self.network.inboxes.lock().unwrap().get(&self.id) {
+    fn send_snapshot(&mut self, SnapshotTransfer { to, session, last, .. }: SnapshotTransfer) {
+        if let Some(stalled) = &self.network.stalled_snapshot {
+            stalled.send_replace(last.index);
+        } else if let Some(own) = self.network.inboxes.lock().unwrap().get(&self.id) {
             own.snapshot_sent(to, session, None);
         }
     }
@@ -207,4 +211,50 @@ async fn a_follower_responds_if_the_leaders_reply_arrives_after_the_entry() {
             assert_eq!(result.unwrap().response, command.into_bytes());
         }
     }
+}
+
+/// By default, the leader would keep the entries that follow a snapshot while it is in transit.
+#[tokio::test]
+async fn a_strict_log_limit_applies_during_a_snapshot_transfer() {
+    let cluster = Cluster::new(3);
+    let (stalled, in_transit) = watch::channel(Index::ZERO);
+    let network = Channels { stalled_snapshot: Some(stalled), ..Channels::default() };
+    let start = async |id| {
+        let compaction =
+            Compaction { keep_bytes: 0, slow_follower_bytes_max: 1, ..Compaction::default() };
+        let builder = cluster.builder(id).transport(network.clone()).listen("nowhere");
+        let builder = builder.compaction(compaction).tune(|config| config.purge_entries_min = 1);
+        builder.strict_log_limit().start().await.ok()
+    };
+    let mut nodes = Vec::new();
+    for id in 1..=3 {
+        nodes.push(start(id).await.unwrap());
+    }
+    let away = nodes.remove((leader(&nodes).await + 1) % 3);
+    let id = away.identity().id.get();
+    away.shutdown().await.unwrap();
+    // Appends entries, and waits until both nodes have purged the first of them.
+    let write_and_purge = async |bytes: usize| {
+        let write = || {
+            eventually("a write succeeds", || async { nodes[0].propose(vec![7; bytes]).await.ok() })
+        };
+        write().await;
+        let written = nodes[0].status().await.unwrap().last.index;
+        write().await;
+        write().await;
+        for node in &nodes {
+            eventually("the log is purged", || async {
+                node.snapshot_now().await.ok()?;
+                (written <= node.status().await.unwrap().log_start.index).then_some(())
+            })
+            .await;
+        }
+    };
+    write_and_purge(300_000).await;
+    let _back = eventually("the node starts", || start(id)).await;
+    eventually("a transfer starts", || async {
+        (Index::ZERO < *in_transit.borrow()).then_some(())
+    })
+    .await;
+    write_and_purge(150_000).await;
 }

@@ -139,6 +139,28 @@ async fn a_replica_moves_with_a_snapshot_of_several_chunks() {
     assert!(!cluster.dir.path().join("1/snapshots/7-1").exists());
 }
 
+#[tokio::test]
+async fn add_peer_connects_hosts_that_do_not_know_each_other() {
+    let cluster = Hosts::new(2);
+    let mut hosts = Vec::new();
+    for (id, address) in (1_u64..).zip(&cluster.addresses) {
+        let builder = Host::builder(id).data_dir(cluster.dir.path().join(id.to_string()));
+        hosts.push(builder.peers([(id, address)]).log_options(small_log()).start().await.unwrap());
+    }
+    assert!(hosts[0].status().await.unwrap().peers.is_empty());
+    // The host's own ID is ignored, so that all hosts can be given the same list.
+    for (id, address) in (1_u64..).zip(&cluster.addresses) {
+        hosts[0].add_peer(id, address);
+    }
+    for (host, other) in [(&hosts[0], &hosts[1]), (&hosts[1], &hosts[0])] {
+        eventually("the other host is the only peer, and is healthy", || async {
+            let peers = host.status().await.unwrap().peers;
+            matches!(&peers[..], [peer] if peer.id == other.id() && peer.is_healthy).then_some(())
+        })
+        .await;
+    }
+}
+
 /// Blocks or panics on request, and records the threads that it runs on.
 struct Unreliable {
     release: Arc<Mutex<mpsc::Receiver<()>>>,

@@ -8,7 +8,7 @@ use std::{
 };
 
 use kontiki::{
-    Application, Context, Raft, Retry, SessionLimits, Typed,
+    Application, Context, Raft, Retry, SessionId, SessionLimits, Typed,
     remote::{Client, ClientError, Connection, Request, Response},
     testing::Cluster,
 };
@@ -109,6 +109,35 @@ async fn a_stored_request_keeps_its_response_until_its_session_is_closed() {
     assert_eq!(second.execute_prepared(&stored).await.unwrap().0, 5);
     first.close().await.unwrap();
     assert_eq!(second.execute_prepared(&stored).await, Err(ClientError::Expired));
+}
+
+/// Records the sessions that its responses open, like a server that tracks their owners.
+struct Owner(Raft<Typed<Sum>>, Arc<Mutex<Vec<SessionId>>>);
+
+impl Connection<Sum> for Owner {
+    type Error = io::Error;
+
+    async fn call(&self, request: &Request<u64>) -> io::Result<Response<(u64, String)>> {
+        let response = self.0.serve(request.clone()).await;
+        let mut owned = self.1.lock().unwrap();
+        if let Some(session) = request.session() {
+            assert!(owned.contains(&session), "{session:?} was not opened here");
+            assert_eq!(response.opened_session(), None);
+        }
+        owned.extend(response.opened_session());
+        Ok(response)
+    }
+}
+
+#[tokio::test]
+async fn a_server_learns_each_session_before_a_request_uses_it() {
+    let cluster = Cluster::new(1, Typed::<Sum>::default).await;
+    let owned = Arc::default();
+    let client = Client::new([Owner(cluster.node(1), Arc::clone(&owned))]);
+    let request = client.prepare(1).await.unwrap();
+    assert_eq!(owned.lock().unwrap().last().copied(), request.session());
+    client.execute_prepared(&request).await.unwrap();
+    client.close().await.unwrap();
 }
 
 #[tokio::test]
