@@ -13,7 +13,12 @@ impl ClientArgs {
         self.user.as_ref()?.split(':').next()
     }
 
-    /// The password of that user, without prompting for it.
+    /// Whether a new connection gets a new token. One from `--auth-jwt-token` cannot be replaced.
+    pub(crate) fn can_log_in(&self) -> bool {
+        self.user.as_ref().is_some_and(|user| !user.is_empty())
+    }
+
+    /// The password of `--user`, without prompting for it.
     pub(crate) fn known_password(&self) -> Option<&str> {
         let Self { user, password, asked, .. } = self;
         let inline = user.as_ref()?.split_once(':').map(|(_, password)| password);

@@ -5,12 +5,15 @@
 //! - The server is unreachable. Nothing was sent, and the next endpoint is tried.
 //! - The server rejects the request. Its error is reported without a retry.
 //! - The request times out. The error states that the outcome of a write is unknown.
+//!
+//! Long-running commands instead [`retry`] their idempotent requests.
 
 mod connection;
 pub(crate) mod login;
 pub(crate) mod metric;
+pub(crate) mod retry;
 mod tls;
-pub(crate) mod transport;
+mod transport;
 
 use std::{
     env,

@@ -13,9 +13,9 @@ use tokio::{
     net::TcpStream,
     time::{self, Instant},
 };
-use tonic::{Code, Status, transport::Endpoint};
+use tonic::{Status, transport::Endpoint};
 
-use super::{ClientArgs, Connection, TlsArgs, tls::Route};
+use super::{ClientArgs, Connection, TlsArgs, retry::RETRY_BACKOFF, tls::Route};
 use crate::{duration, failure::Failure, program::Program};
 
 /// Connection tuning, with etcdctl's flag names.
@@ -163,23 +163,6 @@ impl ClientArgs {
         Ok(connected?.with_limits(transport.max_request_bytes, transport.max_recv_bytes))
     }
 
-    /// Reconnects after a stream has ended, retrying indefinitely. Fails if the error is permanent.
-    pub(crate) async fn reconnect(
-        &self,
-        attempt: usize,
-        ended: &Status,
-    ) -> Result<Connection, Failure> {
-        if !is_transient(ended) {
-            return Err(Failure::new(describe(ended)));
-        }
-        loop {
-            time::sleep(RETRY_BACKOFF).await;
-            if let Ok(server) = self.connect_at(attempt).await {
-                return Ok(server);
-            }
-        }
-    }
-
     /// Waits for `call`, up to the command timeout.
     pub(crate) async fn with_timeout<T>(
         &self,
@@ -225,14 +208,6 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The port of a bare host name. A URL without a port uses the default of its scheme.
 const DEFAULT_PORT: u16 = 2379;
-
-/// The backoff before the next endpoint is tried.
-pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(300);
-
-/// Whether a retry on another server may succeed.
-pub(crate) fn is_transient(status: &Status) -> bool {
-    matches!(status.code(), Code::Unavailable | Code::Internal | Code::Unknown | Code::Cancelled)
-}
 
 /// Whether a member has rejected the credentials. The state of the quorum is then unknown.
 pub(crate) fn is_denial(failure: &Failure) -> bool {

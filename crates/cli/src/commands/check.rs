@@ -13,9 +13,8 @@ use tokio::{
 
 use super::{endpoint::defragment, kv::prefix_end};
 use crate::{
-    client::{ClientArgs, Connection, describe, metric::metric},
+    client::{ClientArgs, Connection, describe, metric::metric, retry::is_transient},
     failure::Failure,
-    migration::copy::is_transient,
 };
 
 pub(super) const EXAMPLES: &str = "\

@@ -8,7 +8,7 @@ use tokio::time::{self, Instant};
 
 use super::kv::parse_lease;
 use crate::{
-    client::{ClientArgs, Connection, transport::RETRY_BACKOFF},
+    client::{ClientArgs, Connection, retry::RETRY_BACKOFF},
     failure::Failure,
     output::Answer,
 };
@@ -106,7 +106,8 @@ pub(super) async fn lease(
     Ok(())
 }
 
-/// Renews a lease through any reachable endpoint until the lease ends.
+/// Renews a lease through any reachable endpoint until the lease ends. Even a rejection is retried,
+/// because another endpoint may still save the lease.
 async fn keep_alive(
     id: i64,
     once: bool,
@@ -149,10 +150,58 @@ pub(super) async fn renew(
     id: i64,
 ) -> Result<pb::LeaseKeepAliveResponse, tonic::Status> {
     let mut answers = server.lease_keep_alive(pb::LeaseKeepAliveRequest { id }).await?;
-    Ok(answers.message().await?.unwrap_or_default())
+    // A stream that ends without a response says nothing about the lease.
+    answers
+        .message()
+        .await?
+        .ok_or_else(|| tonic::Status::unavailable("the server closed the stream"))
 }
 
 /// The lease survives two lost renewals.
 pub(crate) fn renewal_interval(ttl: i64) -> Duration {
     Duration::from_secs(u64::try_from(ttl).unwrap_or_default()) / 3
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+    };
+
+    use super::*;
+    use crate::client::{TlsArgs, connect};
+
+    /// Serves one HTTP/2 connection, and ends each call successfully without a message.
+    async fn respond_without_message(listener: TcpListener) -> io::Result<()> {
+        const HEADERS: u8 = 1;
+        const END_STREAM_AND_HEADERS: u8 = 5;
+        const EMPTY_SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+        /// `:status: 200` and `grpc-status: 0` in HPACK.
+        const FIELDS: &[u8; 16] = b"\x88\x00\x0bgrpc-status\x010";
+
+        let (mut socket, _) = listener.accept().await?;
+        socket.read_exact(&mut [0; 24]).await?; // the preface
+        socket.write_all(&EMPTY_SETTINGS).await?;
+        loop {
+            let [_, high, low, kind] = socket.read_u32().await?.to_be_bytes();
+            let _flags = socket.read_u8().await?;
+            let stream = socket.read_u32().await?.to_be_bytes();
+            socket.read_exact(&mut vec![0; u16::from_be_bytes([high, low]).into()]).await?;
+            if kind == HEADERS {
+                let start = [0, 0, 16, HEADERS, END_STREAM_AND_HEADERS];
+                socket.write_all(&[&start[..], &stream, FIELDS].concat()).await?;
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_renewal_without_a_response_is_not_an_expiry() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = listener.local_addr().unwrap().to_string();
+        tokio::spawn(respond_without_message(listener));
+        let connected = connect(&endpoint, Duration::from_secs(60), &TlsArgs::default()).await;
+        let status = renew(&mut connected.unwrap(), 7).await.unwrap_err();
+        assert_eq!(status.message(), "the server closed the stream");
+    }
 }

@@ -13,7 +13,15 @@ use kontiki_server::proto::{etcdserverpb as pb, v3electionpb as election, v3lock
 use tonic::Status;
 
 use super::session::{Interrupted, Session};
-use crate::{client::ClientArgs, failure::Failure, job::Job, program::Program};
+use crate::{
+    client::{
+        ClientArgs, describe,
+        retry::{Endpoints, retry},
+    },
+    failure::Failure,
+    job::Job,
+    program::Program,
+};
 
 pub(super) const LOCK_EXAMPLES: &str = "\
 Examples:
@@ -157,30 +165,25 @@ async fn listen(
     client: &ClientArgs,
     stdout: &mut dyn io::Write,
 ) -> Result<(), Failure> {
-    let mut server = client.connect().await?;
+    let mut servers = Endpoints::new(client, client.connect().await?);
+    // Each new stream starts with the current leader, which may have been printed already.
     let mut known = None;
-    for attempt in 1.. {
-        let request = election::LeaderRequest { name: name.clone() };
-        let ended = match server.observe(request).await {
-            Ok(mut leaders) => loop {
-                let answer = match leaders.message().await {
-                    Ok(Some(answer)) => answer,
-                    Ok(None) => break Status::unavailable("the server closed the stream"),
-                    Err(status) => break status,
-                };
-                let kvs: Vec<_> = answer.kv.into_iter().collect();
-                let count = i64::try_from(kvs.len()).unwrap_or_default();
-                let leader_key =
-                    pb::RangeResponse { header: answer.header, kvs, more: false, count };
-                if known.as_ref() != Some(&leader_key.kvs) {
-                    client.output(stdout).get(&leader_key)?;
-                    stdout.flush()?;
-                    known = Some(leader_key.kvs);
-                }
-            },
-            Err(status) => status,
-        };
-        server = client.reconnect(attempt, &ended).await?;
-    }
-    Ok(())
+    let ended = retry(&mut servers, None, async |mut server| {
+        let mut leaders = server.observe(election::LeaderRequest { name: name.clone() }).await?;
+        while let Some(answer) = leaders.message().await? {
+            let kvs: Vec<_> = answer.kv.into_iter().collect();
+            let count = i64::try_from(kvs.len()).unwrap_or_default();
+            let leader_key = pb::RangeResponse { header: answer.header, kvs, more: false, count };
+            if known.as_ref() == Some(&leader_key.kvs) {
+                continue;
+            }
+            if let Err(error) = client.output(stdout).get(&leader_key).and_then(|()| stdout.flush())
+            {
+                return Ok(Failure::from(error));
+            }
+            known = Some(leader_key.kvs);
+        }
+        Err(Status::unavailable("the server closed the stream"))
+    });
+    Err(ended.await.unwrap_or_else(|status| Failure::new(describe(&status))))
 }

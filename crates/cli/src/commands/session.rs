@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kontiki_server::proto::etcdserverpb as pb;
+use kontiki_server::{proto::etcdserverpb as pb, status::Refusal};
 use rustix::process::Signal;
 use tokio::{
     sync::watch,
@@ -14,7 +14,7 @@ use super::lease::renew;
 use crate::{
     client::{
         ClientArgs, Connection, describe,
-        transport::{RETRY_BACKOFF, is_transient},
+        retry::{Endpoints, RETRY_BACKOFF, retry},
     },
     failure::Failure,
     job::Signals,
@@ -23,6 +23,8 @@ use crate::{
 
 /// The time that each endpoint gets to revoke the lease.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
+
+const LEASE_LOST: &str = "the lease has expired or was revoked; another client may take over";
 
 /// Why an operation of a session did not complete.
 pub(super) enum Interrupted {
@@ -77,25 +79,15 @@ impl<'a> Session<'a> {
     /// Sends an idempotent request, and retries it on other endpoints after transient errors.
     pub(super) async fn request<T>(
         &mut self,
-        mut send: impl AsyncFnMut(Connection) -> Result<T, Status>,
+        send: impl AsyncFnMut(Connection) -> Result<T, Status>,
     ) -> Result<T, Interrupted> {
-        let client = self.lease.client;
-        let mut connection = Ok(self.lease.server.clone());
-        let response = self.run(async {
-            let mut attempt = 0;
-            loop {
-                if let Ok(server) = connection {
-                    match send(server).await {
-                        Err(status) if is_transient(&status) => {}
-                        response => return response,
-                    }
-                }
-                time::sleep(RETRY_BACKOFF).await;
-                attempt += 1;
-                connection = client.connect_at(attempt).await;
-            }
-        });
-        response.await?.map_err(|status| Interrupted::Failed(Failure::new(describe(&status))))
+        let mut servers = Endpoints::new(self.lease.client, self.lease.server.clone());
+        // The loss of the lease ends the retries.
+        self.run(Box::pin(retry(&mut servers, None, send))).await?.map_err(|status| {
+            let is_lost = status.message() == Refusal::LeaseNotFound.message();
+            let cause = if is_lost { LEASE_LOST.to_owned() } else { describe(&status) };
+            Interrupted::Failed(Failure::new(cause))
+        })
     }
 
     /// Revokes the lease. If no endpoint responds, the lease is left to expire.
@@ -141,9 +133,7 @@ impl<'a> Lease<'a> {
             time::sleep_until(deadline - self.ttl * 2 / 3).await;
             match time::timeout_at(deadline, self.renew()).await {
                 Ok(Some(sent)) => self.deadline.send_replace(sent + self.ttl),
-                Ok(None) => {
-                    return "the lease has expired or was revoked; another client may take over";
-                }
+                Ok(None) => return LEASE_LOST,
                 Err(_) => return "the lease was not renewed in time; another client may take over",
             };
         }
@@ -151,6 +141,8 @@ impl<'a> Lease<'a> {
 
     /// Retries a renewal until a server responds. Returns when the successful request was sent, or
     /// `None` if the lease no longer exists.
+    ///
+    /// Even a rejection is retried, because giving up would end the lock before its lease.
     async fn renew(&mut self) -> Option<Instant> {
         let timeout = self.ttl / 6;
         loop {

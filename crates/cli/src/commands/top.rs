@@ -292,8 +292,13 @@ pub(super) async fn top(
         };
     }
     loop {
+        let was_connected = !servers.is_empty();
         let (answers, failures) = measure(&endpoints, &mut servers, args, client).await;
         if answers.is_empty() {
+            // The tokens may have expired. Failed connections are replaced, with a new login.
+            if was_connected {
+                continue;
+            }
             return Err(Failure::new(failures.join("\n       ")));
         }
         let (height, width) = term.size();

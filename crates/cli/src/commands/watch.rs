@@ -18,7 +18,10 @@ use tonic::Status;
 use super::{kv, txn_text::words};
 use crate::{
     arguments,
-    client::{ClientArgs, Connection},
+    client::{
+        ClientArgs, Connection, describe,
+        retry::{Endpoints, Transient, classify, retry},
+    },
     failure::Failure,
     output::{Format, event_variables},
     program::Program,
@@ -165,12 +168,15 @@ pub(super) async fn watch(
     } else {
         session.watchers.push(Watcher::new(args.with_key().map_err(Failure::usage)?));
     }
-    let mut server = client.connect().await?;
-    for attempt in 1.. {
-        let Some(ended) = session.follow(client, server, stdout).await? else { break };
-        server = client.reconnect(attempt, &ended).await?;
-    }
-    Ok(())
+    let mut servers = Endpoints::new(client, client.connect().await?);
+    // Each watcher resumes after the last revision that it has printed.
+    let ended = retry(&mut servers, None, async |server| {
+        match session.follow(client, server, stdout).await {
+            Ok(Some(status)) => Err(status),
+            finished => Ok(finished.map(drop)),
+        }
+    });
+    ended.await.map_err(|status| Failure::new(describe(&status)))?
 }
 
 /// Reads on a detached thread, so that a blocked read does not delay the exit.
@@ -212,7 +218,10 @@ impl Session {
         loop {
             tokio::select! {
                 answer = answers.message() => match answer {
-                    Ok(Some(answer)) => self.print_response(client, &answer, stdout)?,
+                    Ok(Some(answer)) => match stale_token(client, &answer) {
+                        Some(status) => return Ok(Some(status)),
+                        None => self.print_response(client, &answer, stdout)?,
+                    },
                     Ok(None) => return Ok(gone()),
                     Err(status) => return Ok(Some(status)),
                 },
@@ -297,6 +306,13 @@ impl Watcher {
         let watch_id = i64::try_from(at).unwrap_or_default() + 1;
         self.args.request(watch_id, self.next)
     }
+}
+
+/// Returns the cause of a cancellation that a new login resolves. A stream keeps the token with
+/// which it was opened, so all its watchers must move to a new one.
+fn stale_token(client: &ClientArgs, answer: &pb::WatchResponse) -> Option<Status> {
+    let status = answer.canceled.then(|| Status::failed_precondition(&answer.cancel_reason))?;
+    (client.can_log_in() && classify(&status) == Some(Transient::StaleToken)).then_some(status)
 }
 
 /// Scripts match etcdctl's wording.

@@ -17,9 +17,10 @@ use tonic::{Code, Status, Streaming};
 use super::Undo;
 use crate::{
     client::Connection,
+    client::retry::is_transient,
     commands::kv,
     failure::Failure,
-    migration::copy::{Pages, Progress, Spool, is_compacted, is_transient},
+    migration::copy::{Pages, Progress, Spool, is_compacted},
 };
 
 /// A server ignores a progress request until the watcher has caught up, so it is repeated.
@@ -229,11 +230,16 @@ impl Undo<'_> {
                 .cluster
                 .ask(async |server| self.watch(server, found.next_revision).await)
                 .await;
+            let (_, generation) = self.cluster.server();
             // Reading a long history can exceed the request timeout.
             match found.follow(opened.map_err(|status| self.cluster.failure(&status))?, last).await
             {
                 Err(status) if !is_transient(&status) => return Err(self.cluster.failure(&status)),
-                Err(_) => time::sleep(PROGRESS_INTERVAL).await,
+                Err(status) => {
+                    let reconnected =
+                        self.cluster.reconnect(generation, time::Instant::now(), status).await;
+                    reconnected.map_err(|status| self.cluster.failure(&status))?;
+                }
                 Ok(()) => {}
             }
         }

@@ -345,7 +345,7 @@ fn the_key_is_required_even_if_a_plaintext_timeline_has_the_latest_name() {
         fs::remove_dir_all(servers.data_dir(0)).unwrap();
 
         let mut plain = archiving_cluster(1, &[]);
-        times::WallClock::of(&mut plain, 0).set(3600);
+        crate::shim::WallClock::of(&mut plain, 0).set(3600);
         plain.start_all().await;
         let name = until_archived(&plain).await;
         plain.kill(0);

@@ -7,11 +7,14 @@ use std::{
 };
 
 use tokio::time;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::{
     bench::{BACK_OFF, BenchArgs},
-    client::{Connection, describe},
+    client::{
+        Connection, describe,
+        retry::{Failover, Transient, classify, retry},
+    },
 };
 
 /// How long an endpoint is skipped after an error. Otherwise each request for a dead server would
@@ -61,31 +64,43 @@ impl Pool {
     /// The timeout covers all attempts, so that an overloaded cluster is not sent additional load.
     pub(super) async fn call<T>(
         &self,
-        mut slot: usize,
+        slot: usize,
         operation: impl AsyncFn(Connection) -> Result<T, Status>,
     ) -> Result<T, String> {
-        let attempts = async {
-            let mut backoff = BACK_OFF;
-            loop {
-                let (used, connection) = self.pick(slot);
-                match operation(connection).await {
-                    Err(status) if is_transient(&status) => {
-                        *self.retries.borrow_mut().entry(describe(&status)).or_default() += 1;
-                    }
-                    outcome => return outcome.map_err(|status| describe(&status)),
-                }
-                self.avoidance(used).set(Instant::now() + AVOIDANCE);
-                slot = self.next_endpoint(used);
-                time::sleep(backoff.mul_f64(0.5 + fastrand::f64())).await;
-                backoff = BACKOFF_MAX.min(backoff * 2);
-            }
-        };
-        time::timeout(self.timeout, attempts).await.unwrap_or_else(|_| Err(TIMED_OUT.to_owned()))
+        let mut attempts = Attempts { pool: self, slot, backoff: BACK_OFF };
+        match time::timeout(self.timeout, retry(&mut attempts, None, operation)).await {
+            Ok(outcome) => outcome.map_err(|status| describe(&status)),
+            Err(_) => Err(TIMED_OUT.to_owned()),
+        }
     }
 }
 
-fn is_transient(status: &Status) -> bool {
-    matches!(status.code(), Code::Unavailable | Code::Internal | Code::Unknown | Code::Cancelled)
+/// The attempts of one operation.
+struct Attempts<'a> {
+    pool: &'a Pool,
+    slot: usize,
+    backoff: Duration,
+}
+
+impl Failover for Attempts<'_> {
+    fn connection(&mut self) -> Connection {
+        let (slot, connection) = self.pool.pick(self.slot);
+        self.slot = slot;
+        connection
+    }
+
+    async fn fail_over(&mut self, status: &Status) -> Result<(), Status> {
+        // The pool never logs in again, and the report must count an overload as an error.
+        if classify(status) != Some(Transient::Unavailable) {
+            return Err(status.clone());
+        }
+        *self.pool.retries.borrow_mut().entry(describe(status)).or_default() += 1;
+        self.pool.avoidance(self.slot).set(Instant::now() + AVOIDANCE);
+        self.slot = self.pool.next_endpoint(self.slot);
+        time::sleep(self.backoff.mul_f64(0.5 + fastrand::f64())).await;
+        self.backoff = BACKOFF_MAX.min(self.backoff * 2);
+        Ok(())
+    }
 }
 
 /// The number of retries for each error, over several pools.

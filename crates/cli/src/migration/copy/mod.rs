@@ -40,7 +40,7 @@ pub(crate) use pages::Pages;
 pub(crate) use pass::{Compared, Task};
 pub(crate) use progress::Progress;
 pub(crate) use protection::Protection;
-pub(crate) use side::{Side, is_compacted, is_transient};
+pub(crate) use side::{Side, is_compacted};
 pub(crate) use spool::Spool;
 pub(crate) use users::{Copied, UserCopier, Users};
 pub(crate) use watch::Follower;

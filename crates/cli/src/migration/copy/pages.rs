@@ -6,8 +6,8 @@ use kontiki_server::proto::{etcdserverpb as pb, mvccpb::KeyValue};
 use tokio::{sync::mpsc, task, time::Instant};
 use tonic::{Code, Status};
 
-use super::side::{Side, is_transient};
-use crate::commands::kv::prefix_end;
+use super::side::Side;
+use crate::{client::retry::is_transient, commands::kv::prefix_end};
 
 /// The target size of a page.
 const PAGE_BYTES: usize = 4 << 20;

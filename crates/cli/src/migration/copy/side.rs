@@ -2,7 +2,6 @@
 
 use std::{
     cell::{Cell, RefCell},
-    error::Error as _,
     rc::Rc,
     time::Duration,
 };
@@ -12,11 +11,14 @@ use tokio::{
     sync::Mutex,
     time::{self, Instant},
 };
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::Progress;
 use crate::{
-    client::{ClientArgs, Connection, describe, transport::RETRY_BACKOFF},
+    client::{
+        ClientArgs, Connection, describe,
+        retry::{self, Failover, RETRY_BACKOFF},
+    },
     failure::Failure,
 };
 
@@ -129,17 +131,24 @@ impl Side {
     }
 
     /// Returns the current connection and its generation.
-    pub(super) fn server(&self) -> (Connection, usize) {
+    pub(crate) fn server(&self) -> (Connection, usize) {
         (self.current.borrow().clone(), self.generation.get())
     }
 
-    /// Sends a request once. The outcome is unknown if the error [is transient](is_transient).
+    /// Sends a request once. The outcome is unknown if the error [is transient](retry::classify).
     pub(super) async fn once<T>(
         &self,
         call: impl AsyncFn(Connection) -> Result<T, Status>,
     ) -> Result<T, Status> {
+        self.with_timeout(call(self.server().0)).await
+    }
+
+    async fn with_timeout<T>(
+        &self,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
         let time = self.client.command_timeout;
-        let answer = time::timeout(time, call(self.server().0)).await;
+        let answer = time::timeout(time, call).await;
         let answer = answer.unwrap_or_else(|_| {
             Err(Status::unavailable(format!(
                 "request timed out after {time:?} (--command-timeout)"
@@ -156,49 +165,28 @@ impl Side {
         &self,
         call: impl AsyncFn(Connection) -> Result<T, Status>,
     ) -> Result<T, Status> {
-        let began = Instant::now();
-        loop {
-            let generation = self.generation.get();
-            match self.once(&call).await {
-                Err(status) if is_transient(&status) => {
-                    self.reconnect(generation, began, status).await?;
-                }
-                answer => return answer,
-            }
-        }
+        self.retry(async |server| self.with_timeout(call(server)).await).await
+    }
+
+    /// Like [`ask`](Self::ask), for a request that may exceed the command timeout.
+    pub(super) async fn retry<T>(
+        &self,
+        call: impl AsyncFnMut(Connection) -> Result<T, Status>,
+    ) -> Result<T, Status> {
+        let mut attempt = Attempt { side: self, generation: self.generation.get() };
+        retry::retry(&mut attempt, Some(Instant::now() + RETRY_TIMEOUT), call).await
     }
 
     /// Reconnects, unless another task has done so since `generation` failed. The retry timeout
     /// counts from `began`.
-    pub(super) async fn reconnect(
+    pub(crate) async fn reconnect(
         &self,
         generation: usize,
         began: Instant,
         status: Status,
     ) -> Result<(), Status> {
-        let _turn = self.connecting.lock().await;
-        if self.generation.get() != generation {
-            return Ok(());
-        }
-        if !self.is_missed.replace(true) {
-            let words = self.words(&status);
-            self.progress.print_line(&format!("{}: {words}; retrying", self.name));
-        }
-        for attempt in generation + 1.. {
-            if RETRY_TIMEOUT < began.elapsed() {
-                break;
-            }
-            time::sleep(RETRY_BACKOFF).await;
-            let logged_in = self.logged_in.borrow().clone();
-            if let Ok(connection) =
-                logged_in.as_ref().unwrap_or(&self.client).connect_at(attempt).await
-            {
-                self.current.replace(connection);
-                self.generation.set(attempt);
-                return Ok(());
-            }
-        }
-        Err(status)
+        let mut attempt = Attempt { side: self, generation };
+        retry::fail_over(&mut attempt, Some(began + RETRY_TIMEOUT), status).await
     }
 
     pub(crate) async fn range(
@@ -231,6 +219,43 @@ impl Side {
     }
 }
 
+/// One task's use of the connection that all tasks of a side share.
+struct Attempt<'a> {
+    side: &'a Side,
+    generation: usize,
+}
+
+impl Failover for Attempt<'_> {
+    fn connection(&mut self) -> Connection {
+        self.generation = self.side.generation.get();
+        self.side.current.borrow().clone()
+    }
+
+    async fn fail_over(&mut self, status: &Status) -> Result<(), Status> {
+        let side = self.side;
+        let _turn = side.connecting.lock().await;
+        if side.generation.get() != self.generation {
+            return Ok(()); // another task has reconnected
+        }
+        if !side.is_missed.replace(true) {
+            side.progress.print_line(&format!("{}: {}; retrying", side.name, side.words(status)));
+        }
+        for attempt in self.generation + 1.. {
+            time::sleep(RETRY_BACKOFF).await;
+            // A failed login is retried too, because an import may be replacing the credentials.
+            let logged_in = side.logged_in.borrow().clone();
+            if let Ok(connection) =
+                logged_in.as_ref().unwrap_or(&side.client).connect_at(attempt).await
+            {
+                side.current.replace(connection);
+                side.generation.set(attempt);
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Rewrites the flags in error advice to those of this side.
 fn in_its_flags(words: &str, flags: &str) -> String {
     let words =
@@ -238,22 +263,6 @@ fn in_its_flags(words: &str, flags: &str) -> String {
     ["cacert", "cert", "key", "user"]
         .iter()
         .fold(words, |words, flag| words.replace(&format!(" --{flag}"), &format!(" {flags}{flag}")))
-}
-
-/// Whether a retry may succeed, later or on another server.
-pub(crate) fn is_transient(status: &Status) -> bool {
-    let words = status.message();
-    match status.code() {
-        Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded => true,
-        // A transport error, or a lagging server.
-        Code::Internal | Code::Unknown | Code::ResourceExhausted => {
-            status.source().is_some() || words.ends_with("too many requests")
-        }
-        // A new connection logs in again.
-        Code::Unauthenticated => words.ends_with("invalid auth token"),
-        Code::InvalidArgument => words.ends_with("revision of auth store is old"),
-        _ => false,
-    }
 }
 
 pub(crate) fn is_compacted(status: &Status) -> bool {

@@ -19,14 +19,9 @@ use kontiki_server::proto::{
 };
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::{
-    Copy, exact,
-    side::{Side, is_transient},
-    spool,
-};
+use super::{Copy, exact, side::Side, spool};
 use crate::failure::{Failure, with_causes};
 
 /// Has all permissions and cannot be modified.
@@ -326,29 +321,21 @@ async fn write_roles(to: &Side, wanted: &Table, had: &Table) -> Result<(), Statu
 
 /// Downloads a snapshot into a private temporary file, and reads its users.
 async fn download_users(from: &Side) -> Result<BTreeMap<String, User>, Failure> {
-    let began = Instant::now();
-    let file = loop {
-        let mut file = tempfile::NamedTempFile::new().map_err(|error| spool::failed(&error))?;
-        let (mut server, generation) = from.server();
-        let download = async {
-            let mut chunks = server.snapshot(pb::SnapshotRequest {}).await?;
-            while let Some(chunk) = chunks.message().await? {
-                if let Err(error) = file.write_all(&chunk.blob) {
-                    return Ok(Err(spool::failed(&error)));
-                }
-            }
-            Ok(Ok(()))
+    let download = from.retry(async |mut server| {
+        let mut file = match tempfile::NamedTempFile::new() {
+            Ok(file) => file,
+            Err(error) => return Ok(Err(error)),
         };
-        match download.await {
-            Ok(written) => break written.map(|()| file)?,
-            Err(status) if is_transient(&status) => {
-                from.reconnect(generation, began, status)
-                    .await
-                    .map_err(|status| from.failure(&status))?;
+        let mut chunks = server.snapshot(pb::SnapshotRequest {}).await?;
+        while let Some(chunk) = chunks.message().await? {
+            if let Err(error) = file.write_all(&chunk.blob) {
+                return Ok(Err(error));
             }
-            Err(status) => return Err(from.failure(&status)),
         }
-    };
+        Ok(Ok(file))
+    });
+    let written = download.await.map_err(|status| from.failure(&status))?;
+    let file = written.map_err(|error| spool::failed(&error))?;
     // Leases are renewed on this thread in the meantime.
     let users =
         tokio::task::spawn_blocking(move || kontiki_server::backup_users(file.path())).await;

@@ -19,10 +19,9 @@ use super::{
     batch::Batch,
     exact::{self, Importer},
     history::Recorder,
-    side::is_transient,
     writer::Change,
 };
-use crate::commands::kv::prefix_end;
+use crate::{client::retry::is_transient, commands::kv::prefix_end};
 
 /// Interval for polling the source's leases and verifying the history.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -178,7 +177,7 @@ impl<'a> Follower<'a> {
                     self.compact_revision = answer.compact_revision;
                     return Err(Stop::COMPACTED);
                 }
-                refusal(&answer.cancel_reason)
+                Status::failed_precondition(&answer.cancel_reason)
             }
             Ok(Ok(Some(answer))) => {
                 self.missed = None;
@@ -321,14 +320,5 @@ impl<'a> Follower<'a> {
             self.looked = Instant::now();
         }
         if self.copy.has_lost_keys() { Err(Stop::LOST_KEYS) } else { Ok(()) }
-    }
-}
-
-/// Converts the cancel reason of a watch.
-fn refusal(reason: &str) -> Status {
-    if reason.ends_with("invalid auth token") {
-        Status::unauthenticated(reason)
-    } else {
-        Status::failed_precondition(reason)
     }
 }

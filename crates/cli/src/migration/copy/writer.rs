@@ -23,11 +23,8 @@ use kontiki_server::proto::{
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::{
-    leases::Leases,
-    side::{Side, is_transient},
-};
-use crate::failure::Failure;
+use super::{leases::Leases, side::Side};
+use crate::{client::retry::is_transient, failure::Failure};
 
 /// A put or a deletion at the destination.
 #[derive(Clone, Debug)]

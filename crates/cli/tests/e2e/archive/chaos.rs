@@ -22,8 +22,9 @@ use tokio::{
     time,
 };
 
-use super::{json, restore_into, restored, state, timelines, times::WallClock, until_archived};
+use super::{json, restore_into, restored, state, timelines, until_archived};
 use crate::servers::{Process, Servers, alone, free_ports, run, until};
+use crate::shim::WallClock;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {

@@ -1,7 +1,7 @@
 //! Restores by time, with wrong clocks and outages.
 
 use std::{
-    fs::{self, File},
+    fs,
     time::{Duration, SystemTime},
 };
 
@@ -13,31 +13,10 @@ use super::{
 };
 use crate::{
     servers::{Servers, run, shared, until},
-    shim,
+    shim::WallClock,
 };
 
 const DAY: i64 = 86_400;
-
-/// The wall clock of one server.
-pub(super) struct WallClock(File);
-
-impl WallClock {
-    /// Call it before the server starts.
-    pub(super) fn of(servers: &mut Servers, index: usize) -> Self {
-        let dir = servers.dir.path().to_owned();
-        let shim = shim::build("wrong_clock", &dir);
-        let path = dir.join(format!("clock-{index}"));
-        let clock = Self(File::create(&path).unwrap());
-        clock.set(0);
-        servers.set_env(index, "LD_PRELOAD", shim.display().to_string());
-        servers.set_env(index, "WRONG_CLOCK", path.display().to_string());
-        clock
-    }
-
-    pub(super) fn set(&self, seconds_ahead: i64) {
-        self.0.set_len(((1 << 26) + seconds_ahead).try_into().unwrap()).unwrap();
-    }
-}
 
 /// Starts a cluster whose leader has a clock that can be set.
 async fn cluster_with_clock(count: usize) -> (Servers, WallClock) {

@@ -3,6 +3,7 @@
 mod auth;
 mod client;
 mod deadlines;
+mod expired_tokens;
 mod leases;
 mod locks;
 mod readiness;
