@@ -99,7 +99,9 @@ fn endpoint_command_output_matches_etcdctl() {
         let table = ask(at, &["endpoint", "health", "-w", "table"]);
         assert!(table.contains("|    ENDPOINT     | HEALTH |"), "{table}");
 
-        let scale = ask(at, &["check", "datascale", "--auto-compact", "--auto-defrag"]);
+        // The physical compaction takes several seconds on a loaded machine.
+        let timeout = "--command-timeout=60s";
+        let scale = ask(at, &["check", "datascale", "--auto-compact", "--auto-defrag", timeout]);
         assert!(scale.contains("PASS: Approximate system memory used : "), "{scale}");
         assert_eq!(ask(at, &["get", "--prefix", "", "--count-only"]), "0\n");
 
