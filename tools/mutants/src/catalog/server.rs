@@ -231,7 +231,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "server",
         patches: &[(
             "LogCommand::allows_single_copy",
-            "|| super::archive::is_bookkeeping(command)",
+            "|| crate::state::archive::is_bookkeeping(command)",
             "|| true",
         )],
     },
