@@ -47,8 +47,8 @@ use crate::{
 ///    [`apply_early`](Self::apply_early).
 /// 4. Pass [`Input::Timeout`] at [`next_deadline`](Self::next_deadline). A late timeout affects
 ///    liveness but not safety.
-/// 5. Before each [`poll`](Self::poll), call [`take_lost`](Self::take_lost), and persist the range ahead
-///    of later writes. Otherwise, a restart lets a node vote that has lost acknowledged entries.
+/// 5. After each [`poll`](Self::poll), call [`take_lost`](Self::take_lost) and persist the range.
+///    Otherwise, a restart lets a node vote that has lost acknowledged entries.
 /// 6. Check [`contradiction`](Self::contradiction) after each poll, and stop the node if there is one.
 /// 7. With [reports](Self::enable_reports), also do this after each poll: send the results of
 ///    [`take_extensions`](Self::take_extensions), and probe the disk if
@@ -259,7 +259,8 @@ impl RaftCore {
         emit_apply(node, &mut effects.apply);
         effects.proposals.append(&mut node.outbox.proposals);
         effects.reads.append(&mut node.outbox.reads);
-        effects.purge = self.retention.maybe_purge(node, catch_up_floor);
+        let delivery_floor = || state.leading()?.replication.delivery_floor(node);
+        effects.purge = self.retention.maybe_purge(node, catch_up_floor, delivery_floor);
         effects.snapshots.append(&mut node.outbox.snapshots);
         if !matches!(state, State::Stopped) {
             self.emit_reports();

@@ -113,6 +113,15 @@ impl Replication {
         floors.min()
     }
 
+    /// Returns the index after which a data follower is about to acknowledge entries.
+    pub(crate) fn delivery_floor(&self, node: &Node) -> Option<Index> {
+        let receiving = self
+            .progress
+            .values()
+            .filter(|progress| !progress.is_witness() && liveness::is_keeping_up(node, progress));
+        receiving.map(Progress::match_index).min()
+    }
+
     /// Returns whether the entries that all followers are acknowledging replace a heartbeat.
     pub(crate) fn can_skip_heartbeat(&self, node: &Node) -> bool {
         node.options.skips_heartbeats

@@ -239,6 +239,11 @@ impl Progress {
         damaged.is_none() && needs_snapshot.is_none() && !self.is_witness()
     }
 
+    /// Returns when the oldest entries that await an acknowledgement were sent.
+    pub(crate) fn oldest_in_flight(&self) -> Option<Timestamp> {
+        self.window.front().map(|sent| Timestamp(sent.round.get()))
+    }
+
     /// Returns whether all sent entries have been acknowledged.
     pub(crate) fn is_idle(&self) -> bool {
         self.window.is_empty() && self.awaits.is_none()

@@ -5,6 +5,7 @@
 //! | [`can_miss_heartbeat`] | 1/3 | the acknowledged round |
 //! | [`is_silent`] | 1/2 | the acknowledged round |
 //! | [`is_responsive`], [`supports_quorum`] | 1 | the acknowledged round |
+//! | [`is_keeping_up`] | 1 | the sending of the oldest entries in flight |
 //! | [`is_heard`], [`may_supply_copy`] | 2 | the arrival of a reply |
 //! | [`deserves_retention`] | 5 | the acknowledged round |
 //!
@@ -49,6 +50,11 @@ pub(crate) fn is_responsive(node: &Node, progress: &Progress) -> bool {
 /// Like [`is_responsive`], but a follower that has lost data does not count.
 pub(crate) fn supports_quorum(node: &Node, progress: &Progress) -> bool {
     node.now < sent_at(progress.counted_round()) + node.config.election_timeout
+}
+
+/// Returns whether a follower has entries in flight, and can be expected to acknowledge them in a moment.
+pub(crate) fn is_keeping_up(node: &Node, progress: &Progress) -> bool {
+    progress.oldest_in_flight().is_some_and(|sent| node.now < sent + node.config.election_timeout)
 }
 
 /// Returns whether a follower's replies still arrive, however late.

@@ -86,6 +86,8 @@ impl RaftCore {
 
     /// Purges the log up to `upto` as soon as the state machine has made those entries durable,
     /// regardless of the retention settings. A follower that still needs them receives a snapshot.
+    ///
+    /// A leader waits for up to one election timeout for the acknowledgement of entries in flight.
     pub fn request_purge(&mut self, upto: Index) {
         self.retention.request_purge(upto);
     }

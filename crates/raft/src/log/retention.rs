@@ -53,6 +53,7 @@ impl Retention {
         &mut self,
         node: &Node,
         catch_up_floor: Option<Index>,
+        delivery_floor: impl FnOnce() -> Option<Index>,
     ) -> Option<EntryId> {
         let sizes = node.log.sizes();
         let config = &node.config;
@@ -81,7 +82,11 @@ impl Retention {
                 None => excess,
             });
         }
-        upto = upto.max(self.purge_wanted.min(durable).min(node.settled_index()));
+        let wanted = self.purge_wanted.min(durable).min(node.settled_index());
+        if from < wanted {
+            // The disk is short of space, so the snapshot that a follower would need may not fit anywhere.
+            upto = upto.max(delivery_floor().map_or(wanted, |floor| wanted.min(floor)));
+        }
         if upto <= from {
             return None;
         }
