@@ -1,15 +1,16 @@
 //! One Raft group on simulated disks, run by standalone nodes or by hosts.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use kontiki::{Compaction, Disk, Host, LogOptions, Raft};
 use kontiki_disk::sim::SimDisk;
+use tokio::time::{Instant, sleep};
 
 use super::{
     gates::{GatedDisk, Gates},
     machines::{Change, Machine, WriteError},
 };
-use crate::common::{eventually, free_address, quick, small_log};
+use crate::common::{WAIT_LIMIT, eventually, free_address, quick, small_log};
 
 /// The data directory on each member's disk.
 pub(super) const DATA_DIR: &str = "data";
@@ -218,9 +219,37 @@ impl<M: Machine> Cluster<M> {
     /// Waits for a linearizable read on member `id`, and returns the size of each key's value.
     pub(super) async fn sizes(&self, id: u64) -> BTreeMap<u32, usize> {
         let raft = self.raft(id);
-        eventually("the member serves reads", || async {
-            raft.read(|machine| machine.map().sizes()).await.ok()
-        })
-        .await
+        let deadline = Instant::now() + WAIT_LIMIT;
+        loop {
+            match raft.read(|machine| machine.map().sizes()).await {
+                Ok(sizes) => return sizes,
+                Err(error) => assert!(
+                    Instant::now() < deadline,
+                    "member {id} serves no reads: {error}{}",
+                    self.describe().await
+                ),
+            }
+            sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    /// Returns the name and size of each file on a member's disk.
+    pub(super) fn files(&self, id: u64) -> Vec<(PathBuf, u64)> {
+        let disk = self.disk(id);
+        let with_size =
+            |path: PathBuf| disk.open(&path).and_then(|file| Ok((path, file.len()?))).ok();
+        disk.files().into_iter().filter_map(with_size).collect()
+    }
+
+    /// Describes the running members and their disks, for the message of a failed test.
+    pub(super) async fn describe(&self) -> String {
+        let mut text = String::new();
+        for (&id, _) in self.members.iter().filter(|(_, member)| member.running.is_some()) {
+            let status = self.raft(id).status().await;
+            let mut files = self.files(id);
+            files.retain(|(path, _)| path.starts_with(DATA_DIR));
+            text += &format!("\n{status:?}\n{} bytes used: {files:?}", self.disk(id).used());
+        }
+        text
     }
 }

@@ -3,7 +3,7 @@
 use std::{convert::Infallible, path::PathBuf, time::Duration};
 
 use kontiki::{
-    Compaction, Disk, LogOptions, Raft, Rejection,
+    Compaction, LogOptions, Raft, Rejection,
     remote::{Client, Connection, Request, Response},
 };
 use tokio::{
@@ -13,7 +13,6 @@ use tokio::{
 
 use super::{
     Cluster, Machine, Runtime, Setup, TypedMap,
-    cluster::DATA_DIR,
     machines::{Change, Map, WriteError},
     table,
 };
@@ -47,27 +46,9 @@ fn small_disk(runtime: Runtime, members: u64) -> Setup {
 async fn write<M: Machine>(cluster: &Cluster<M>, change: impl Fn() -> Change) {
     let deadline = Instant::now() + WAIT_LIMIT;
     while let Err(error) = M::write(&cluster.raft(1), change()).await {
-        assert!(Instant::now() < deadline, "{error}{}", describe(cluster).await);
+        assert!(Instant::now() < deadline, "{error}{}", cluster.describe().await);
         sleep(RETRY_AFTER).await;
     }
-}
-
-/// Returns the name and size of each file on a member's disk.
-fn files<M: Machine>(cluster: &Cluster<M>, id: u64) -> Vec<(PathBuf, u64)> {
-    let disk = cluster.disk(id);
-    let with_size = |path: PathBuf| disk.open(&path).and_then(|it| Ok((path, it.len()?))).ok();
-    disk.files().into_iter().filter_map(with_size).collect()
-}
-
-async fn describe<M: Machine>(cluster: &Cluster<M>) -> String {
-    let mut text = String::new();
-    for id in 1..=cluster.setup.members {
-        let status = cluster.raft(id).status().await;
-        let mut files = files(cluster, id);
-        files.retain(|(path, _)| path.starts_with(DATA_DIR));
-        text += &format!("\n{status:?}\n{} bytes used: {files:?}", cluster.disk(id).used());
-    }
-    text
 }
 
 async fn is_full<M: Machine>(raft: &Raft<M>) -> bool {
@@ -135,14 +116,18 @@ async fn filled<M: Machine>(runtime: Runtime, members: u64) -> (Cluster<M>, u32)
     let cluster = Cluster::<M>::start(setup).await;
     for key in 0..KEYS {
         write(&cluster, || Change::put(key, 5 * VALUE_BYTES)).await;
+        // A lagging member would get a snapshot. Its two copies would count towards the capacities,
+        // and their removal would let a quorum accept far more than the third disk can hold.
+        for id in 1..=members {
+            cluster.sizes(id).await;
+        }
     }
     for id in 1..=members {
-        cluster.sizes(id).await;
         // The preallocated segments are all the space that the member has left.
         eventually("two segments are preallocated", || async {
             let is_spare =
                 |it: &(PathBuf, u64)| it.0.to_string_lossy().contains("spare") && 0 < it.1;
-            (files(&cluster, id).into_iter().filter(is_spare).count() == 2).then_some(())
+            (cluster.files(id).into_iter().filter(is_spare).count() == 2).then_some(())
         })
         .await;
         cluster.disk(id).set_capacity(cluster.disk(id).used());
@@ -160,7 +145,7 @@ async fn put_until_rejected<M: Machine>(cluster: &Cluster<M>, mut key: u32) -> u
             Err(WriteError::Rejected(_)) => sleep(RETRY_AFTER).await,
             Ok(()) | Err(WriteError::Other(_)) => key += 1,
         }
-        assert!(Instant::now() < deadline, "the disks are not full{}", describe(cluster).await);
+        assert!(Instant::now() < deadline, "the disks are not full{}", cluster.describe().await);
     }
 }
 
@@ -171,7 +156,7 @@ async fn wait_for_space<M: Machine>(cluster: &Cluster<M>) {
             || (cluster.setup.runtime == Runtime::Host
                 && cluster.host(id).status().await.unwrap().is_storage_full)
         {
-            assert!(Instant::now() < deadline, "member {id} is full{}", describe(cluster).await);
+            assert!(Instant::now() < deadline, "member {id} is full{}", cluster.describe().await);
             sleep(RETRY_AFTER).await;
         }
     }
@@ -218,7 +203,7 @@ async fn a_node_recovers_from_segments_that_are_too_large_for_its_full_disk() {
     for _ in 0..28 {
         cluster.put(1, 0, 250 << 10).await.unwrap();
     }
-    let has_large_file = |it: &Cluster<_>| files(it, 1).iter().any(|it| SEGMENT_BYTES / 2 < it.1);
+    let has_large_file = |it: &Cluster<_>| it.files(1).iter().any(|it| SEGMENT_BYTES / 2 < it.1);
     cluster.stop(1).await;
     assert!(has_large_file(&cluster));
     cluster.disk(1).set_capacity(cluster.disk(1).used());
