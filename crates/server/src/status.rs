@@ -243,8 +243,7 @@ pub(crate) fn of_change(error: ProposeError) -> Failure {
                 return Failure(Status::failed_precondition(format!("etcdserver: {other}")));
             }
         },
-        // The remaining voters are unreachable, so the cluster would lose its quorum.
-        ProposeError::Rejected(Rejection::NoQuorum) => Refusal::Unhealthy,
+
         other => return other.into(),
     };
     refusal.into()
@@ -258,6 +257,20 @@ pub(crate) fn of_transfer(error: &TransferError) -> Failure {
         _ => Refusal::TimedOut,
     }
     .into()
+}
+
+/// Why a member with a hung disk fails its health checks.
+pub(crate) const DISK_HUNG: &str =
+    "the disk does not complete writes; this member cannot vote or store entries";
+
+/// The member's disk hangs.
+pub(crate) fn disk_hung() -> Status {
+    Status::unavailable(format!("kontiki: {DISK_HUNG}"))
+}
+
+/// A membership change would leave too few working voters, because of these `problems`.
+pub(crate) fn unhealthy_because(problems: &[String]) -> Status {
+    Status::unavailable(format!("{}: {}", Refusal::Unhealthy.message(), problems.join(", ")))
 }
 
 /// The target of a leadership transfer is out of space.

@@ -92,6 +92,15 @@ async fn until_sample(endpoint: &str, name: &str, part: &str) {
     .await;
 }
 
+/// Waits until `/readyz` and `/health` both pass, or both name a hung disk.
+async fn until_probes(endpoint: &str, is_healthy: bool) {
+    for path in ["/readyz", "/health"] {
+        let part = if is_healthy { " 200 OK" } else { "does not complete writes" };
+        let matches = async || raw::get(endpoint, path).contains(part).then_some(());
+        until(&format!("{path} with `{part}`"), matches).await;
+    }
+}
+
 /// Returns the first line of the web UI's status stream.
 async fn web_status(endpoint: &str) -> serde_json::Value {
     let mut stream = TcpStream::connect(endpoint).await.unwrap();
@@ -192,7 +201,7 @@ fn a_witness_reports_its_disk() {
 }
 
 #[test]
-fn a_leader_with_a_slow_disk_is_replaced_and_named() {
+fn a_leader_with_a_slow_disk_is_named_and_stays_ready() {
     let _shared = shared();
     run(Box::pin(async {
         let mut servers = Servers::unstarted();
@@ -204,9 +213,43 @@ fn a_leader_with_a_slow_disk_is_replaced_and_named() {
         until_result(&other, "put k v", 0, "").await;
         until_result(&slow, "move-leader n1", 0, "").await;
         disk.slow_down();
-        until_sample(&slow, "etcd_server_is_leader", " 0").await;
         until_table(&other, 0, "has a slow disk").await;
         until_sample(&other, "kontiki_slow_member", "member=\"n1\"").await;
+        until_probes(&slow, true).await;
+    }));
+}
+
+#[test]
+fn a_member_whose_disk_hangs_fails_its_checks_and_is_the_only_one_that_can_be_removed() {
+    let _shared = shared();
+    run(Box::pin(async {
+        let mut servers = Servers::unstarted();
+        servers.set_flag("--election-timeout=2000");
+        let disk = FailingDisk::below(&mut servers, 2);
+        (0..3).for_each(|index| servers.start(index));
+        let leader = servers.endpoint(0);
+        let hung = servers.endpoint(2);
+        until_result(&leader, "put k v", 0, "").await;
+        until_result(&leader, "move-leader n1", 0, "").await;
+        for is_healthy in [false, true, false] {
+            if is_healthy {
+                disk.heal();
+            } else {
+                disk.stall();
+            }
+            until_probes(&hung, is_healthy).await;
+            let (code, part) = if is_healthy { (0, "") } else { (1, "does not complete writes") };
+            until_result(&hung, "endpoint health", code, part).await;
+        }
+        // A restart would not help.
+        until("/livez to pass", async || raw::get(&hung, "/livez").ends_with("ok\n").then_some(()))
+            .await;
+
+        let cause = "unhealthy cluster: n3 has a stalled disk";
+        until_result(&leader, "members remove n2", 1, cause).await;
+        until_result(&leader, "members remove n3", 0, "").await;
+        until_result(&leader, "put k v", 0, "").await;
+        disk.heal();
     }));
 }
 

@@ -73,6 +73,9 @@ pub struct Status {
     pub is_storage_full: bool,
     /// The submission time of the oldest write that is not yet durable.
     pub oldest_write: Option<Timestamp>,
+    /// Whether the log's disk has had work for [`storage_stall_timeout`](crate::Config::storage_stall_timeout),
+    /// and has completed none. The node may still serve, but it can neither vote nor acknowledge entries.
+    pub is_disk_hung: bool,
     /// The replication progress of each peer. Empty unless this node is the leader.
     pub progress: Vec<ProgressStatus>,
     /// Whether a cluster with a witness has lost a copy of its data.
@@ -109,6 +112,7 @@ impl Status {
             conflict: None,
             is_storage_full: status.is_storage_full,
             oldest_write: status.oldest_write,
+            is_disk_hung: false,
             progress: status.progress,
             redundancy: Redundancy::default(),
             health: None,

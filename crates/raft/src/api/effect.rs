@@ -303,7 +303,8 @@ pub enum Rejection {
     NotReady,
     /// The leader could not reach a quorum, or its response timed out. Also returned by a leader that
     /// [requires two copies](crate::RaftCore::require_two_copies) while it has only a witness, and
-    /// for a membership change that would leave no voter with a usable copy of the data.
+    /// for a membership change that would leave no voter with a usable copy of the data, or too
+    /// few working voters. [`RaftCore::health`](crate::RaftCore::health) names the members at fault.
     NoQuorum,
     /// This node has stopped.
     Stopped,
@@ -343,7 +344,7 @@ impl fmt::Display for Rejection {
             Self::NotReady => {
                 f.write_str("the leader has not yet committed an entry in its term; retry later")
             }
-            Self::NoQuorum => f.write_str("timed out waiting for a quorum"),
+            Self::NoQuorum => f.write_str("too few members are available: they are unreachable, cannot write or lack the data"),
             Self::Stopped => f.write_str("this node has stopped"),
             Self::MembershipInProgress { at } => {
                 write!(f, "another membership change is in progress at entry {at}")

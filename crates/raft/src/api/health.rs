@@ -82,6 +82,9 @@ pub enum Problem {
     NoLink(NodeId),
     /// Its state machine has not finished an entry or a snapshot for several seconds.
     StateStalled,
+    /// Its syncs take longer than a candidate waits for a vote. It still serves, but an election that needs
+    /// it takes several attempts.
+    DiskTooSlow,
 }
 
 impl Problem {
@@ -100,6 +103,7 @@ impl Problem {
             Self::StateBehind => "state_behind",
             Self::StateStalled => "state_stalled",
             Self::NoLink(_) => "no_link",
+            Self::DiskTooSlow => "disk_too_slow",
         }
     }
 
@@ -109,6 +113,7 @@ impl Problem {
             | Self::NoReports
             | Self::LogCorrupt
             | Self::DiskStalled
+            | Self::DiskTooSlow
             | Self::LogBehind => true,
             Self::DiskFull
             | Self::StateCorrupt
@@ -120,7 +125,7 @@ impl Problem {
     }
 
     pub(crate) fn prevents_serving(self) -> bool {
-        !matches!(self, Self::DiskFull | Self::NoLink(_))
+        !matches!(self, Self::DiskFull | Self::DiskTooSlow | Self::NoLink(_))
     }
 }
 
@@ -138,6 +143,7 @@ impl fmt::Display for Problem {
             Self::LogBehind => "lacks recent entries",
             Self::StateBehind => "has not applied recent entries",
             Self::StateStalled => "has a stalled state machine",
+            Self::DiskTooSlow => "has a disk that is too slow for elections",
             Self::NoLink(peer) => return write!(f, "cannot reach {peer}"),
         })
     }
@@ -165,6 +171,14 @@ impl Health {
 impl MemberHealth {
     pub(crate) fn can_vote(&self) -> bool {
         !self.problems.iter().any(|problem| problem.prevents_voting())
+    }
+
+    /// Like [`can_vote`](Self::can_vote), however long that takes.
+    pub(crate) fn can_vote_eventually(&self) -> bool {
+        !self
+            .problems
+            .iter()
+            .any(|&problem| problem.prevents_voting() && problem != Problem::DiskTooSlow)
     }
 
     pub(crate) fn has(&self, problem: Problem) -> bool {

@@ -32,6 +32,7 @@ pub(crate) struct Election {
 
 impl RaftCore {
     pub(crate) fn on_election_timeout(&mut self) {
+        self.node.timer.note_timeout();
         // Reset the timer first, so that another election follows if this one fails.
         self.node.arm_election();
         if self.node.can_campaign() {
@@ -67,7 +68,7 @@ impl RaftCore {
         node.timer.failover = failover;
         node.voted_for = Some(node.config.id);
         node.writes.note_hard_state();
-        node.arm_election();
+        node.await_election_result();
         self.start_election(kind, term);
     }
 
@@ -111,7 +112,7 @@ impl RaftCore {
                 self.node.voted_for = Some(from);
                 self.node.writes.note_hard_state();
             }
-            self.node.arm_election(); // give the candidate time to win
+            self.node.await_election_result(); // give the candidate time to win
         }
         self.node.reply_vote(from, request, granted);
     }

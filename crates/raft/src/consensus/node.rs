@@ -6,7 +6,7 @@ use super::timer::ElectionTimer;
 use crate::{
     Body, Config, Entry, EntryId, Envelope, Extension, HardState, Index, LogWrite, Message, NodeId,
     Options, Outbound, Payload, ProposalOutcome, Purpose, ReadOutcome, Recovered, Rejection,
-    Report, RestoreError, SnapshotEffect, Term, Timestamp, WriteBatch, WriteTicket,
+    Report, Reporting, RestoreError, SnapshotEffect, Term, Timestamp, WriteBatch, WriteTicket,
     health::disk::Disk,
     log::{apply::Applying, sizes::Sizes, view::LogView, writes::Writes},
     membership::{history::History, peer_stores::PeerStores},
@@ -285,7 +285,7 @@ impl Node {
 
     /// Returns whether this node could accept proposals as the leader.
     pub(crate) fn could_serve(&self) -> bool {
-        !self.disk.is_full() && !self.applying.is_awaiting_snapshot()
+        !self.disk.is_full() && self.applying.is_usable()
     }
 
     /// Returns whether a write has been pending for longer than `storage_stall_timeout`.
@@ -297,6 +297,12 @@ impl Node {
     pub(super) fn stall_deadline(&self) -> Option<Timestamp> {
         let waiting_since = self.disk.waiting_since(self.writes.oldest()?)?;
         Some(waiting_since + self.config.storage_stall_timeout)
+    }
+
+    /// Returns whether an idle disk is probed. A lone member has no peer that could act on the result.
+    pub(crate) fn probes_disk(&self) -> bool {
+        self.options.reporting == Some(Reporting::Periodic)
+            && 1 < self.memberships.current().members.len()
     }
 
     /// See [`HealthReport::sync_time`](crate::HealthReport::sync_time).

@@ -34,6 +34,9 @@ const JITTER_DIVISOR_MAX: u32 = 8;
 /// entered.
 const STUCK_PENALTY_TIMEOUTS: u32 = 3;
 
+/// The time limit of an election doubles at most this often.
+const ELECTION_DOUBLINGS_MAX: u32 = 7;
+
 /// The state that decides when a node votes and campaigns.
 #[derive(Clone, Debug)]
 pub(crate) struct ElectionTimer {
@@ -50,6 +53,10 @@ pub(crate) struct ElectionTimer {
     pub(super) stuck_in: Option<Term>,
     /// Whether this learner has rejected a candidate's log since it last had a leader.
     pub(super) has_rejected_log: bool,
+    /// Whether the deadline is that of an election in which this node has voted.
+    is_awaiting_result: bool,
+    /// How many of those have timed out since this node last had a leader.
+    timed_out_elections: u32,
 }
 
 impl ElectionTimer {
@@ -64,6 +71,8 @@ impl ElectionTimer {
             failover: None,
             stuck_in: None,
             has_rejected_log: false,
+            is_awaiting_result: false,
+            timed_out_elections: 0,
         }
     }
 
@@ -97,6 +106,19 @@ impl ElectionTimer {
     pub(super) fn end_leaderless_period(&mut self) {
         self.failover = None;
         self.has_rejected_log = false;
+        self.forget_elections();
+    }
+
+    /// Records that the deadline has passed.
+    pub(super) fn note_timeout(&mut self) {
+        let has_timed_out = std::mem::take(&mut self.is_awaiting_result);
+        self.timed_out_elections =
+            ELECTION_DOUBLINGS_MAX.min(self.timed_out_elections + u32::from(has_timed_out));
+    }
+
+    fn forget_elections(&mut self) {
+        self.is_awaiting_result = false;
+        self.timed_out_elections = 0;
     }
 
     /// Moves the timers to fixed times after `now`, for the model checker.
@@ -109,6 +131,7 @@ impl ElectionTimer {
         self.sticky_until = sticky_until;
         self.deadline = deadline;
         self.quiescent = self.quiescent.map(|_| now);
+        self.forget_elections();
     }
 }
 
@@ -143,7 +166,29 @@ impl Node {
     /// election on behalf of a failed leader (pitfall B12). Randomization makes split votes rare
     /// (§5.2).
     pub(super) fn arm_election(&mut self) {
+        self.arm_election_with(self.config.election_timeout);
+    }
+
+    /// Resets the election timer after this node has voted, for itself or for another candidate.
+    pub(super) fn await_election_result(&mut self) {
+        self.timer.is_awaiting_result = true;
+        self.arm_election_with(self.vote_timeout());
+    }
+
+    /// Returns the base timeout of an election in which this node votes.
+    ///
+    /// A vote needs a sync on the candidate and then one on the voter. If they outlast the timeout, every
+    /// election is abandoned before it completes. The timeout therefore doubles whenever one fails, until
+    /// it allows for two syncs that are not stalled.
+    ///
+    /// Deviation: in §5.2, every election has the same range of timeouts.
+    fn vote_timeout(&self) -> Duration {
         let timeout = self.config.election_timeout;
+        let timeout_max = timeout.max(self.config.storage_stall_timeout.saturating_mul(2));
+        timeout_max.min(timeout * (1 << self.timer.timed_out_elections))
+    }
+
+    fn arm_election_with(&mut self, timeout: Duration) {
         self.timer.deadline = self.now
             + timeout
             + self.election_penalty()
@@ -178,12 +223,13 @@ impl Node {
     /// Deviation: §5.2 waits for a full timeout after a failed election.
     pub(super) fn retry_election_soon(&mut self, kind: VoteKind) {
         let now = self.now;
-        let timeout = self.config.election_timeout;
-        // A real election waits longer, because votes from distant nodes may be in flight.
-        let is_pre_vote = kind == VoteKind::PreVote;
-        // Repeating a pre-vote is free, but a new election discards those votes.
-        let (at_least, at_random) =
-            if is_pre_vote { (timeout / 16, timeout / 4) } else { (timeout / 2, timeout / 2) };
+        // Repeating a pre-vote is free, but a new election discards the votes that are in flight from
+        // distant nodes or wait for a slow disk.
+        let (at_least, at_random) = if kind == VoteKind::PreVote {
+            (self.config.election_timeout / 16, self.config.election_timeout / 4)
+        } else {
+            (self.vote_timeout() / 2, self.vote_timeout() / 2)
+        };
         let deadline = now + at_least + self.random_delay(at_random);
         self.timer.deadline = self.timer.deadline.min(deadline);
         if let Some(failover) = self.timer.active_failover(now) {
@@ -234,7 +280,7 @@ impl Node {
     }
 
     /// Returns the extra election delay of a node that would be a poor leader: its disk is full,
-    /// its state machine needs a snapshot, or its entries do not reach its peers.
+    /// its state machine is unusable, or its entries do not reach its peers.
     pub(crate) fn election_penalty(&self) -> Duration {
         let unable = if self.could_serve() { Duration::ZERO } else { self.config.election_timeout };
         unable + self.stuck_penalty()

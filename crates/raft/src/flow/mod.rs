@@ -7,7 +7,10 @@ mod quiescence;
 mod sending;
 mod stored;
 
-use crate::{Body, Entry, Envelope, NodeId, RaftCore, Session, Unavailable};
+use crate::{
+    Body, Entry, Envelope, NodeId, RaftCore, Session, Unavailable,
+    leadership::placement::LeaderFault,
+};
 
 impl RaftCore {
     /// Lets a leader skip a periodic heartbeat while all followers are acknowledging its entries.
@@ -54,7 +57,7 @@ impl RaftCore {
         });
         match why {
             Unavailable::Retry => {}
-            Unavailable::Damaged => self.try_transfer_leadership(),
+            Unavailable::Damaged => self.try_transfer_leadership(LeaderFault::Disk),
         }
     }
 }

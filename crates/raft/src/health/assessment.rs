@@ -1,16 +1,19 @@
 //! Which members could serve the data now.
 //!
-//! A vote or a heartbeat does not show that a member has a usable copy. Promotion, removal, repair
-//! and monitoring all use the answers of this module, which rest on the members' `reports`:
+//! A vote or a heartbeat does not show that a member has a usable copy. Promotion, removal, transfers,
+//! repair and monitoring all use the answers of this module, which rest on the members' `reports`:
 //!
-//! - A member *can vote* if it is reachable, its log is intact and recent, and its disk responds.
-//! - A member *serves* if it can vote, and its state machine is intact and recent.
+//! - A member *can vote* if it is reachable, its log is intact and recent, and its disk responds in time.
+//! - A member *serves* if it can vote, however slowly, and its state machine is intact and recent.
 //!
 //! "Recent" means as far as any member had applied the log one election timeout ago.
 
 use std::time::Duration;
 
-use super::{liveness, reports::Reports};
+use super::{
+    liveness,
+    reports::{self, Reports},
+};
 use crate::{
     HealthReport, Index, Membership, NodeId, Problem, ProgressState, Round, Timestamp,
     consensus::{node::Node, replicate::Replication},
@@ -25,6 +28,16 @@ pub(crate) struct Assessment<'a> {
     pub(super) replication: Option<&'a Replication>,
     /// Only reports that echo a later round count.
     after: Round,
+}
+
+/// How good a leader a member would be. A greater value is better.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Fitness {
+    /// It is unreachable, or its log, disk or state machine does not work.
+    Broken,
+    /// It works, but must catch up first or has a very slow disk.
+    Behind,
+    Serving,
 }
 
 impl<'a> Assessment<'a> {
@@ -60,6 +73,33 @@ impl<'a> Assessment<'a> {
         !next.outgoing.iter().any(is_leaving) || next.data_voters().any(|id| self.serves(id, index))
     }
 
+    /// Returns how good a leader follower `id` would be, apart from its disk space. Without a current
+    /// report, its replies to appends decide.
+    pub(crate) fn fitness(self, id: NodeId) -> Fitness {
+        // A report stays current for longer than a follower may be silent.
+        let mut problems = self.problems_from_replies(id);
+        problems.extend(
+            self.report_of(id)
+                .into_iter()
+                .flat_map(|(report, required)| self.reported_problems(&report, required)),
+        );
+        let fitness_with = |problem: Problem| {
+            if matches!(problem, Problem::LogBehind | Problem::StateBehind | Problem::DiskTooSlow) {
+                Fitness::Behind
+            } else if problem.prevents_serving() {
+                Fitness::Broken
+            } else {
+                Fitness::Serving
+            }
+        };
+        problems.into_iter().map(fitness_with).min().unwrap_or(Fitness::Serving)
+    }
+
+    /// Returns whether `id` sends reports, but none of them is current.
+    pub(crate) fn lacks_report(self, id: NodeId) -> bool {
+        self.has_reports(id) && self.report_of(id).is_none()
+    }
+
     /// Returns whether `id` can be expected to send reports.
     pub(crate) fn has_reports(self, id: NodeId) -> bool {
         self.reports.is_supported_by(self.node, id)
@@ -69,6 +109,18 @@ impl<'a> Assessment<'a> {
     pub(crate) fn has_periodic_reports(self) -> bool {
         let mut voters = self.node.memberships.current().voters();
         voters.all(|id| self.reports.is_periodic_with(self.node, id))
+    }
+
+    /// Returns the applied index in the current report of `id`.
+    pub(crate) fn reported_applied(self, id: NodeId) -> Option<Index> {
+        self.report_of(id).map(|(report, _)| report.applied)
+    }
+
+    /// Returns whether this node is a leader that is sending a snapshot.
+    pub(crate) fn is_sending_snapshot(self) -> bool {
+        self.replication.is_some_and(|replication| {
+            replication.progress.values().any(|progress| progress.sending.is_in_flight())
+        })
     }
 
     /// Returns since when all reports of peer `id` have shown a usable copy of the data.
@@ -114,10 +166,22 @@ impl<'a> Assessment<'a> {
     /// Returns the problems of `id` that do not depend on a third member.
     pub(super) fn own_problems(self, id: NodeId) -> Vec<Problem> {
         match self.report_of(id) {
-            Some((report, required)) => report.problems(required).collect(),
+            Some((report, required)) => self.reported_problems(&report, required).collect(),
             None if self.has_reports(id) => vec![Problem::Unreachable],
             None => self.problems_from_replies(id),
         }
+    }
+
+    fn reported_problems(
+        self,
+        report: &HealthReport,
+        required: Index,
+    ) -> impl Iterator<Item = Problem> + use<> {
+        // Without probes, the last syncs of an idle disk may be hours old.
+        let is_too_slow = self.node.probes_disk()
+            && !report.is_stalled
+            && reports::vote_time_max(&self.node.config) <= report.sync_time;
+        report.problems(required).chain(is_too_slow.then_some(Problem::DiskTooSlow))
     }
 
     /// Assesses a member that sends no reports by its replies to this leader.

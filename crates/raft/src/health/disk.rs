@@ -78,6 +78,12 @@ impl Disk {
         self.synced_at = now;
     }
 
+    /// Returns whether the last write or probe took at least `time`, and the one before did not.
+    pub(crate) fn has_slowed_to(&self, time: Duration) -> bool {
+        let [earlier, later] = self.sync_times;
+        earlier < time && time <= later
+    }
+
     /// Requests a probe if the disk has done nothing for `idle_time`.
     pub(crate) fn probe_if_idle(&mut self, idle_time: Duration, now: Timestamp) {
         if self.probe == Probe::Idle && self.synced_at + idle_time <= now {
@@ -113,6 +119,15 @@ impl Disk {
         let oldest = oldest_write.into_iter().chain(self.probe_since()).min();
         let waiting_since = oldest.and_then(|since| self.waiting_since(since));
         waiting_since.map(|since| now - since).unwrap_or_default()
+    }
+
+    /// Like [`pending_time`](Self::pending_time), without the time spent behind writes that have completed.
+    pub(crate) fn time_without_progress(
+        &self,
+        oldest_write: Option<Timestamp>,
+        now: Timestamp,
+    ) -> Duration {
+        self.pending_time(oldest_write, now).min(now - self.synced_at)
     }
 
     /// Returns how long a sync currently takes. One slow sync counts only while it lasts.

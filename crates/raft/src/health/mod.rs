@@ -64,7 +64,7 @@ impl RaftCore {
     }
 
     /// Announces whether the state machine has found corruption in its data. While it has, the other
-    /// members do not count this node as a copy, and it keeps the entries that they lack regardless of
+    /// members do not count this node as a copy, and it avoids the leadership. It keeps the entries that they lack regardless of
     /// [`log_bytes_max`](crate::Config::log_bytes_max), unless its disk is full.
     pub fn set_state_corrupt(&mut self, is_corrupt: bool) {
         self.node.applying.set_corrupt(is_corrupt);
@@ -81,6 +81,16 @@ impl RaftCore {
     #[must_use]
     pub fn is_state_corrupt(&self) -> bool {
         self.node.applying.is_corrupt()
+    }
+
+    /// Returns whether the log's disk has had work for [`storage_stall_timeout`](crate::Config::storage_stall_timeout),
+    /// and has completed none. Such a node may still serve, but it can neither vote nor acknowledge entries.
+    /// An idle disk is examined only with [periodic reports](Reporting::Periodic).
+    #[must_use]
+    pub fn is_disk_hung(&self) -> bool {
+        let node = &self.node;
+        node.config.storage_stall_timeout
+            <= node.disk.time_without_progress(node.writes.oldest(), node.now)
     }
 
     /// Returns `true` once whenever the log's disk has been idle for a while. The driver should then
@@ -118,6 +128,14 @@ impl RaftCore {
     pub(crate) fn on_disk_probed(&mut self) {
         let since = self.node.disk.end_probe();
         self.on_synced(since);
+        self.probe_if_due();
+    }
+
+    fn probe_if_due(&mut self) {
+        let node = &mut self.node;
+        if node.probes_disk() && node.writes.oldest().is_none() {
+            node.disk.probe_if_idle(reports::probe_delay(node), node.now);
+        }
     }
 
     /// Times a write or a probe. Only reports need that.
@@ -175,17 +193,9 @@ impl RaftCore {
 
     fn on_report_interval(&mut self) {
         let leader = self.soft_state().leader;
-        let node = &mut self.node;
-        self.reports.on_interval(node, leader);
-        // A lone member has no peer that could act on the result.
-        let has_peers = 1 < node.memberships.current().members.len();
-        if node.options.reporting == Some(Reporting::Periodic)
-            && has_peers
-            && node.writes.oldest().is_none()
-        {
-            node.disk.probe_if_idle(reports::disk_interval(&node.config) * 3, node.now);
-        }
+        self.reports.on_interval(&self.node, leader);
+        self.probe_if_due();
         let replication = self.state.leading().map(|leading| &leading.replication);
-        self.observations.observe(Assessment::new(node, &self.reports, replication), leader);
+        self.observations.observe(Assessment::new(&self.node, &self.reports, replication), leader);
     }
 }

@@ -18,9 +18,8 @@ use crate::{
 /// intervals pass normally, and the rest allows for lost and slow messages.
 const CURRENT_INTERVALS: u32 = 5;
 
-/// A disk is probed after three report intervals without a write, and is stalled if a write takes
-/// four. A short election timeout does not make disks faster, so the interval counts as at least
-/// this long.
+/// The unit of the limits on a disk is the report interval. A short election timeout does not make
+/// disks faster, so the interval counts as at least this long.
 const DISK_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
 /// The reports that a node has received, and the schedule of its own.
@@ -190,8 +189,8 @@ impl Reports {
 
     /// Returns this node's report, without an echo.
     pub(super) fn own_report(&self, node: &Node) -> HealthReport {
-        let is_stalled = disk_interval(&node.config) * 4
-            <= node.disk.pending_time(node.writes.oldest(), node.now);
+        let pending_time = node.disk.pending_time(node.writes.oldest(), node.now);
+        let is_stalled = disk_interval(&node.config) * 4 <= pending_time;
         let peers = self.peers.keys().copied();
         let round_trip = |id| Some((id, self.current_report(node, id)?.round_trip?));
         HealthReport {
@@ -347,7 +346,19 @@ fn interval(config: &Config) -> Duration {
     config.election_timeout / 2
 }
 
-pub(super) fn disk_interval(config: &Config) -> Duration {
+/// Returns the sync time from which an average candidate gives up before it has the node's vote.
+pub(super) fn vote_time_max(config: &Config) -> Duration {
+    disk_interval(config) * 3
+}
+
+/// Returns how long a disk may be idle before it is probed.
+pub(super) fn probe_delay(node: &Node) -> Duration {
+    // One slow sync counts only while it lasts, so the next must show soon whether it was an exception.
+    let is_in_doubt = node.disk.has_slowed_to(vote_time_max(&node.config));
+    if is_in_doubt { Duration::ZERO } else { disk_interval(&node.config) * 3 }
+}
+
+fn disk_interval(config: &Config) -> Duration {
     interval(config).max(DISK_INTERVAL_MIN)
 }
 

@@ -20,13 +20,22 @@ impl Assessment<'_> {
         let mut members: Vec<MemberHealth> = membership
             .members
             .iter()
-            .map(|member| self.member(member.id, observations, &behind_witness))
+            .map(|member| MemberHealth {
+                slowness: observations.lasting_slowness(self.node, member.id),
+                ..self.member(member.id, &behind_witness)
+            })
             .collect();
-        let quorums = Quorums { membership, members: &members, needs_space: true };
+        let quorums = Quorums::new(membership, &members);
         let full_tolerance = membership.tolerated_failures();
         let is_known =
             !members.iter().any(|member| member.is_voter && member.has(Problem::NoReports));
         let mut tolerance = quorums.tolerance(full_tolerance);
+        // Slow voters still commit, although they would take long to elect a leader.
+        if tolerance == Tolerance::Unavailable
+            && (Quorums { needs_speed: false, ..quorums }).survives(&[])
+        {
+            tolerance = Tolerance::Failures(0);
+        }
         if !is_known && tolerance != Tolerance::Failures(full_tolerance) {
             tolerance = Tolerance::Unknown;
         }
@@ -39,12 +48,29 @@ impl Assessment<'_> {
         Health { tolerance, full_tolerance, members }
     }
 
-    fn member(
+    /// Returns whether the voters of `remaining` pass the test for a safe stop of all others.
+    pub(crate) fn survives_removal(
         self,
-        id: NodeId,
-        observations: &Observations,
+        remaining: &Membership,
         behind_witness: &[NodeId],
-    ) -> MemberHealth {
+    ) -> bool {
+        let has_witness = remaining.voters().any(|id| remaining.is_witness(id));
+        let behind_witness = if has_witness { behind_witness } else { &[] };
+        let assess = |id| MemberHealth { is_voter: true, ..self.member(id, behind_witness) };
+        let members: Vec<MemberHealth> = remaining.voters().map(assess).collect();
+        Quorums::new(remaining, &members).survives(&[])
+    }
+
+    /// Returns whether a removal repairs a cluster that already depends on an impaired member: only members
+    /// without a vote are `leaving`, and a quorum of the `remaining` voters completes its writes.
+    pub(crate) fn is_repair(self, remaining: &Membership, leaving: &[NodeId]) -> bool {
+        let stall_timeout = self.node.config.storage_stall_timeout;
+        let completes_writes = |id| self.sync_time(id).is_some_and(|time| time < stall_timeout);
+        leaving.iter().all(|&id| !self.member(id, &[]).can_vote())
+            && remaining.has_quorum(completes_writes)
+    }
+
+    fn member(self, id: NodeId, behind_witness: &[NodeId]) -> MemberHealth {
         let membership = self.node.memberships.current();
         let is_witness = membership.is_witness(id);
         let is_voter = membership.is_voter(id);
@@ -60,14 +86,14 @@ impl Assessment<'_> {
         MemberHealth {
             id,
             is_voter,
-            applied: self.report_of(id).filter(|_| !is_witness).map(|(report, _)| report.applied),
+            applied: self.reported_applied(id).filter(|_| !is_witness),
             is_serving: !is_witness && !problems.iter().any(|problem| problem.prevents_serving()),
             is_safe_to_stop: false,
             is_partly_known: self.replication.is_some()
                 && id != self.node.config.id
                 && !self.has_reports(id),
             problems: problems.into_iter().collect(),
-            slowness: observations.lasting_slowness(self.node, id),
+            slowness: None,
             round_trip: self.round_trip(self.node.config.id, id),
         }
     }
@@ -109,9 +135,15 @@ struct Quorums<'a> {
     membership: &'a Membership,
     members: &'a [MemberHealth],
     needs_space: bool,
+    /// Whether a disk that is too slow for elections counts as failed.
+    needs_speed: bool,
 }
 
-impl Quorums<'_> {
+impl<'a> Quorums<'a> {
+    fn new(membership: &'a Membership, members: &'a [MemberHealth]) -> Self {
+        Self { membership, members, needs_space: true, needs_speed: true }
+    }
+
     fn tolerance(self, full: usize) -> Tolerance {
         let voters: Vec<NodeId> =
             self.members.iter().filter(|member| member.is_voter).map(|member| member.id).collect();
@@ -132,7 +164,9 @@ impl Quorums<'_> {
     fn survives(self, failed: &[NodeId]) -> bool {
         let usable = self.members.iter().filter(|member| {
             let lacks_space = self.needs_space && member.has(Problem::DiskFull);
-            member.is_voter && member.can_vote() && !lacks_space && !failed.contains(&member.id)
+            let can_vote =
+                if self.needs_speed { member.can_vote() } else { member.can_vote_eventually() };
+            member.is_voter && can_vote && !lacks_space && !failed.contains(&member.id)
         });
         usable.clone().filter(|member| member.is_serving).any(|leader| {
             self.membership.has_quorum(|id| {

@@ -8,7 +8,11 @@ pub(crate) mod stuck;
 mod successor;
 pub(crate) mod transfer;
 
-use self::{placement::Placement, successor::Successors, transfer::Transfer};
+use self::{
+    placement::{LeaderFault, Placement},
+    successor::Successors,
+    transfer::Transfer,
+};
 use crate::{
     EntryId, NodeId, Payload, RaftCore, Term, VoteKind,
     consensus::{
@@ -78,24 +82,27 @@ impl RaftCore {
         self.transfer_if_unfit();
         let State::Leader(leading) = &mut self.state else { return };
         let Some(successors) = leading.successors(&self.node, &self.reports) else { return };
-        if let Some(to) = self.placement.better_leader(successors, &self.observations) {
+        let Some(to) = self.placement.better_leader(successors, &self.observations) else { return };
+        // This leader works, so it can wait for proof that its successor does too.
+        if successors.assessment.lacks_report(to) {
+            self.reports.keep_requesting(&self.node);
+        } else {
             leading.start_transfer(&mut self.node, to);
         }
     }
 
-    /// Attempts a leadership transfer if this node cannot accept proposals, because its disk is
-    /// full or its state machine needs a snapshot.
+    /// Attempts a leadership transfer if this node has a fault.
     pub(crate) fn transfer_if_unfit(&mut self) {
-        if !self.node.could_serve() {
-            self.try_transfer_leadership();
+        if let Some(fault) = LeaderFault::of(&self.node) {
+            self.try_transfer_leadership(fault);
         }
     }
 
     /// Transfers leadership because of a local fault, if there is a successor.
-    pub(crate) fn try_transfer_leadership(&mut self) {
+    pub(crate) fn try_transfer_leadership(&mut self, fault: LeaderFault) {
         let State::Leader(leading) = &mut self.state else { return };
         let Some(successors) = leading.successors(&self.node, &self.reports) else { return };
-        if let Some(to) = self.placement.replace_unfit_leader(successors) {
+        if let Some(to) = self.placement.replace_unfit_leader(successors, fault) {
             leading.start_transfer(&mut self.node, to);
         }
     }

@@ -2,8 +2,8 @@
 //!
 //! There are three reasons, in this order:
 //!
-//! 1. It is unfit: its disk is full, it has no state, or it cannot read old entries (§5.3). None of
-//!    these stops the node, but another one would be a better leader.
+//! 1. It is unfit: its disk is full, its state machine is missing, corrupt or stalled, or it cannot
+//!    read old entries (§5.3). None of these stops the node, but another one would be a better leader.
 //! 2. A follower has a higher `priority`.
 //! 3. A follower would commit much faster (see `slowness`).
 
@@ -14,11 +14,40 @@ use super::{
     slowness::{self, Observations},
     successor::Successors,
 };
-use crate::{NodeId, Slowness, Timestamp, consensus::node::Node, flow::progress::Progress};
+use crate::{
+    NodeId, Reporting, Slowness, Timestamp, consensus::node::Node, flow::progress::Progress,
+    health::assessment::Fitness,
+};
 
 /// The minimum interval between the transfers of an unfit leader, in election timeouts. If no node is fit to lead,
 /// constant leader changes would make the cluster unavailable.
 const TRANSFER_INTERVAL_TIMEOUTS: u32 = 10;
+
+/// Why a leader is unfit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LeaderFault {
+    /// Its disk is full, or cannot read old entries.
+    Disk,
+    /// Its state machine is corrupt, or needs a snapshot.
+    UnusableState,
+    StalledState,
+}
+
+impl LeaderFault {
+    /// Returns the most serious fault that the node currently has.
+    pub(super) fn of(node: &Node) -> Option<Self> {
+        // Only periodic reports show whether a peer's state machine is any better. Two corrupt members would
+        // otherwise pass the leadership back and forth.
+        let knows_peers = node.options.reporting == Some(Reporting::Periodic);
+        if node.applying.is_awaiting_snapshot() || (node.applying.is_corrupt() && knows_peers) {
+            Some(Self::UnusableState)
+        } else if node.disk.is_full() {
+            Some(Self::Disk)
+        } else {
+            (node.applying.is_stalled() && knows_peers).then_some(Self::StalledState)
+        }
+    }
+}
 
 /// Decides which node should lead.
 #[derive(Clone, Debug, Default)]
@@ -30,18 +59,34 @@ pub(crate) struct Placement {
 
 impl Placement {
     /// Returns the successor of a leader with a local fault, subject to the rate limit.
-    pub(super) fn replace_unfit_leader(&mut self, successors: Successors<'_>) -> Option<NodeId> {
-        let node = successors.assessment.node;
+    pub(super) fn replace_unfit_leader(
+        &mut self,
+        successors: Successors<'_>,
+        fault: LeaderFault,
+    ) -> Option<NodeId> {
+        let assessment = successors.assessment;
+        let node = assessment.node;
         let interval = node.config.election_timeout * TRANSFER_INTERVAL_TIMEOUTS;
         if self.last_transfer.is_some_and(|last| node.now < last + interval) {
             return None;
         }
-        let is_caught_up = |_, progress: &Progress| progress.caught_up_since.is_some();
-        let mut successor = successors.best(is_caught_up);
-        // Without a state, this leader rejects even the commands that would free a full follower.
-        if successor.is_none() && node.applying.is_awaiting_snapshot() {
-            successor = successors.best_with_data(is_caught_up);
-        }
+        let works = |id, progress: &Progress| {
+            progress.caught_up_since.is_some() && Fitness::Broken < assessment.fitness(id)
+        };
+        let successor = match fault {
+            LeaderFault::Disk => successors.best(works),
+            // Without a state, this leader does not even process the commands that would free a full follower.
+            LeaderFault::UnusableState => {
+                successors.best(works).or_else(|| successors.best_with_data(works))
+            }
+            // The entry may take as long on every member, so a successor must have got past it.
+            LeaderFault::StalledState => successors.best(|id, progress| {
+                works(id, progress)
+                    && assessment
+                        .reported_applied(id)
+                        .is_some_and(|applied| node.applying.applied() < applied)
+            }),
+        };
         successor.inspect(|_| self.last_transfer = Some(node.now))
     }
 
@@ -62,7 +107,8 @@ impl Placement {
         successors.best(|id, progress| {
             node.config.priority < progress.report.priority
                 && self.is_trusted(node, id, progress)
-                && !slowness::would_yield(assessment, id)
+                && assessment.fitness(id) == Fitness::Serving
+                && !slowness::is_passed_over(assessment, id)
         })
     }
 

@@ -12,7 +12,7 @@ use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use crate::{
     Config, Index, NodeId, Slowness, Timestamp, consensus::node::Node,
-    health::assessment::Assessment,
+    health::assessment::Assessment, log::early,
 };
 
 /// A time is much longer than another if it is at least this many times as long,
@@ -56,7 +56,11 @@ impl Observations {
         });
         self.members = members.collect();
         if let Some(leader) = leader {
-            let is_slow = membership.data_voters().any(|id| is_faster(assessment, id, leader));
+            // A snapshot can fill the leader's links. Its successor would start it again, and be as slow.
+            let is_excused = assessment.is_sending_snapshot()
+                && slowness(assessment, leader) != Some(Slowness::Disk);
+            let is_slow =
+                !is_excused && membership.data_voters().any(|id| is_faster(assessment, id, leader));
             self.observe_leader(node, leader, is_slow);
         }
     }
@@ -106,15 +110,17 @@ fn is_much_longer(time: Duration, other: Duration) -> bool {
 
 /// Returns whether `candidate` serves, and would commit much faster than `leader`.
 pub(super) fn is_faster(assessment: Assessment<'_>, candidate: NodeId, leader: NodeId) -> bool {
-    let times = commit_time(assessment, leader).zip(commit_time(assessment, candidate));
+    // A new leader waits for its own disk at first, so a candidate's always counts.
+    let current = commit_time(assessment, leader, is_disk_bypassed(assessment, leader));
+    let times = current.zip(commit_time(assessment, candidate, false));
     // An unknown voter might be the one that makes the leader fast.
     assessment.has_periodic_reports()
         && times.is_some_and(|(current, other)| is_much_longer(current, other))
         && assessment.serves(candidate, Index::ZERO)
 }
 
-/// Returns whether `id` would give up the leadership because of its disk.
-pub(super) fn would_yield(assessment: Assessment<'_>, id: NodeId) -> bool {
+/// Returns whether the slow disk of `id` outweighs its priority.
+pub(super) fn is_passed_over(assessment: Assessment<'_>, id: NodeId) -> bool {
     assessment.node.options.yields_when_slow && slowness(assessment, id) == Some(Slowness::Disk)
 }
 
@@ -122,15 +128,15 @@ pub(super) fn would_yield(assessment: Assessment<'_>, id: NodeId) -> bool {
 pub(super) fn slowness(assessment: Assessment<'_>, id: NodeId) -> Option<Slowness> {
     let membership = assessment.node.memberships.current();
     let others = || membership.voters().filter(move |&other| other != id);
+    // A witness is meant to be far away, and it writes much less than a data node.
+    let data = || others().filter(|&other| !membership.is_witness(other));
     let mut sync_times: Vec<Duration> =
-        others().filter_map(|other| assessment.sync_time(other)).collect();
+        data().filter_map(|other| assessment.sync_time(other)).collect();
     sync_times.sort_unstable();
     let usual = *sync_times.get(sync_times.len().checked_sub(1)? / 2)?;
     if is_much_longer(assessment.sync_time(id)?, usual) {
         return Some(Slowness::Disk);
     }
-    // A witness is meant to be far away.
-    let data = || others().filter(|&other| !membership.is_witness(other));
     let own = others().filter_map(|other| assessment.round_trip(id, other)).min()?;
     let pairs = data().flat_map(|one| others().map(move |other| (one, other)));
     let fastest = pairs.filter_map(|(one, other)| assessment.round_trip(one, other)).min()?;
@@ -138,7 +144,11 @@ pub(super) fn slowness(assessment: Assessment<'_>, id: NodeId) -> Option<Slownes
 }
 
 /// Estimates the time until `leader` has applied an entry, if it reaches a quorum.
-fn commit_time(assessment: Assessment<'_>, leader: NodeId) -> Option<Duration> {
+fn commit_time(
+    assessment: Assessment<'_>,
+    leader: NodeId,
+    is_disk_bypassed: bool,
+) -> Option<Duration> {
     let membership = assessment.node.memberships.current();
     let own = assessment.sync_time(leader)?;
     let quorum_time = |uses_witness: bool| {
@@ -158,5 +168,16 @@ fn commit_time(assessment: Assessment<'_>, leader: NodeId) -> Option<Duration> {
     let is_awaited = |time: &Duration| *time < assessment.node.config.election_timeout / 2;
     let can_bypass = assessment.node.options.single_copy_filter.is_none();
     let time = quorum_time(false).filter(is_awaited).or_else(|| quorum_time(can_bypass))?;
-    Some(time.max(own))
+    Some(if is_disk_bypassed { time } else { time.max(own) })
+}
+
+/// Returns whether `leader` serves its clients without waiting for its own disk.
+fn is_disk_bypassed(assessment: Assessment<'_>, leader: NodeId) -> bool {
+    let node = assessment.node;
+    // A leader steps down once a write has waited for the stall timeout, and each write waits behind the
+    // previous one.
+    let is_steady = |time: Duration| time < node.config.storage_stall_timeout / 2;
+    node.options.needs_durable_log.is_some()
+        && assessment.sync_time(leader).is_some_and(is_steady)
+        && !(leader == node.config.id && early::has_unsynced_backlog(node))
 }

@@ -17,8 +17,8 @@ impl<'a> Successors<'a> {
         Self { assessment, replication }
     }
 
-    /// Chooses among the voters that satisfy `is_fit` and are able to lead. Prefers caught-up
-    /// followers, then the highest priority, then the highest match index.
+    /// Chooses among the voters that satisfy `is_fit` and are able to lead. Prefers the fittest, then
+    /// caught-up followers, then the highest priority, then the highest match index.
     pub(super) fn best(self, is_fit: impl Fn(NodeId, &Progress) -> bool) -> Option<NodeId> {
         self.best_with_data(|id, progress| !progress.report.is_full && is_fit(id, progress))
     }
@@ -35,9 +35,15 @@ impl<'a> Successors<'a> {
         let fit = followers.filter(|&(&id, progress)| {
             is_voter(id) && progress.has_usable_data() && is_fit(id, progress)
         });
-        let best = fit.max_by_key(|(_, progress)| {
+        let best = fit.max_by_key(|&(&id, progress)| {
             let is_caught_up = progress.caught_up_since.is_some();
-            (is_caught_up, progress.report.priority, progress.match_index(), progress.acked_round)
+            (
+                self.assessment.fitness(id),
+                is_caught_up,
+                progress.report.priority,
+                progress.match_index(),
+                progress.acked_round,
+            )
         });
         best.map(|(&id, _)| id)
     }

@@ -250,6 +250,10 @@ impl Applying {
         self.is_corrupt
     }
 
+    pub(crate) fn is_usable(&self) -> bool {
+        !self.is_corrupt && !self.is_awaiting_snapshot
+    }
+
     /// Returns whether the state machine is stuck in its own work. Waiting for a snapshot does not count.
     pub(crate) fn is_stalled(&self) -> bool {
         self.is_stalled && !self.is_awaiting_snapshot

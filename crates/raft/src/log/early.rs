@@ -51,7 +51,7 @@ pub(crate) fn early_entries(node: &Node, first: Index) -> Vec<Entry> {
 }
 
 /// Returns whether so much waits for the disk that this node's own clients must wait too.
-fn has_unsynced_backlog(node: &Node) -> bool {
+pub(crate) fn has_unsynced_backlog(node: &Node) -> bool {
     let durable = node.writes.durable_index();
     let last = node.log.last().index;
     let bytes = node.log.sizes().between(durable, node.applying.emitted(), last);

@@ -112,7 +112,9 @@ impl Leading {
         let Some(requested) = &self.requested_change else { return };
         let decision = match self.transfer_to() {
             Some(to) => Some(Err(Rejection::Transferring { to })),
-            None => requested.decide(self.assess(node, reports), &self.replication),
+            None => {
+                requested.decide(self.assess(node, reports), &self.replication, &self.withholding)
+            }
         };
         let Some(result) = decision else { return };
         let requester = requested.requester();

@@ -4,7 +4,8 @@
 //! its term (pitfall B1). A requested change of voters is confirmed like a linearizable read: a
 //! quorum of the old voters and a quorum of the new voters must acknowledge a round that started
 //! after the request. Earlier acknowledgements may be stale, and a newly elected leader has none.
-//! New health reports must also show that the change leaves a usable copy of the data.
+//! New health reports must also show that the change leaves a usable copy of the data, and that the
+//! remaining voters work.
 
 use std::sync::Arc;
 
@@ -14,6 +15,7 @@ use crate::{
     ProposalOutcome, Rejection, Round, Timestamp,
     consensus::{node::Node, replicate::Replication},
     health::assessment::Assessment,
+    witness::withholding::Withholding,
 };
 
 /// A requested change that the leader has not yet accepted or rejected.
@@ -75,11 +77,12 @@ impl RequestedChange {
         &self,
         assessment: Assessment<'_>,
         replication: &Replication,
+        withholding: &Withholding,
     ) -> Option<Result<Membership, Rejection>> {
         let node = assessment.node;
         match plan_change(node, replication, &self.change) {
             Ok(next) if next.is_joint() => {
-                match self.confirm_voters(assessment, replication, &next) {
+                match self.confirm_voters(assessment, replication, withholding, &next) {
                     Err(_) if node.now < self.deadline => None,
                     result => Some(result.map(|()| next)),
                 }
@@ -93,6 +96,7 @@ impl RequestedChange {
         &self,
         assessment: Assessment<'_>,
         replication: &Replication,
+        withholding: &Withholding,
         next: &Membership,
     ) -> Result<(), Rejection> {
         let node = assessment.node;
@@ -108,7 +112,17 @@ impl RequestedChange {
         if !assessment.keeps_copy(next, self.committed) {
             return Err(Rejection::NoQuorum);
         }
-        Ok(())
+        // A member that answers heartbeats may still be unable to write.
+        let remaining = reconfigure::leave(next);
+        let leaving: Vec<NodeId> =
+            next.outgoing.iter().copied().filter(|&id| !remaining.is_voter(id)).collect();
+        let behind_witness = withholding.behind_witness(node, replication);
+        if leaving.is_empty() || assessment.survives_removal(&remaining, &behind_witness) {
+            return Ok(());
+        }
+        // Until the deadline, a member that seems to have failed may only have a report in flight.
+        let is_repair = self.deadline <= node.now && assessment.is_repair(&remaining, &leaving);
+        if is_repair { Ok(()) } else { Err(Rejection::NoQuorum) }
     }
 
     /// Rejects the pending change when the leader steps down. The change is not in the log. A

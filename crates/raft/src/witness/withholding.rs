@@ -131,7 +131,7 @@ impl Withholding {
     }
 
     /// Returns the data voters that may lack an entry that the witness has.
-    pub(super) fn behind_witness(&self, node: &Node, replication: &Replication) -> Vec<NodeId> {
+    pub(crate) fn behind_witness(&self, node: &Node, replication: &Replication) -> Vec<NodeId> {
         let needed = if self.is_degraded {
             node.writes.durable_index() // any of these entries may be released at any time
         } else if can_commit_single_copy(node) {

@@ -22,3 +22,4 @@ mod slow_member;
 mod stored_reads;
 mod timed_cluster;
 mod wide_area;
+mod working_members;

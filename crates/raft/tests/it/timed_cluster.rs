@@ -1,6 +1,6 @@
 //! A cluster of cores that runs in virtual time, for tests that do not inject driver faults.
 //!
-//! Disks are reliable, state machines and snapshot transfers are instant, and logs are not purged
+//! Disks are reliable, state machines are instant, and logs are not purged
 //! during a run. Each test chooses the latency and loss of messages with a [`Network`].
 
 use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc, time::Duration};
@@ -47,6 +47,10 @@ pub(crate) struct Node {
     pub(crate) applied: Vec<Entry>,
     /// Whether applied entries are reported as durable, which lets the core request purges.
     pub(crate) is_state_durable: bool,
+    /// Whether the state machine reports the entries that it receives as applied.
+    pub(crate) is_applying: bool,
+    /// The latest purge that the core has requested.
+    pub(crate) purged: Index,
     /// How long each write takes to become durable.
     pub(crate) sync_time: Duration,
     /// The read index and the completion time of each confirmed read.
@@ -71,6 +75,8 @@ impl Node {
             log,
             applied: Vec::new(),
             is_state_durable: false,
+            is_applying: true,
+            purged: Index::ZERO,
             sync_time: Duration::ZERO,
             reads: BTreeMap::new(),
         }
@@ -159,13 +165,22 @@ pub(crate) struct Cluster<N> {
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) network: N,
     pub(crate) snapshots_sent: u64,
+    /// How long a snapshot transfer takes.
+    pub(crate) snapshot_time: Duration,
     queue: Queue,
 }
 
 impl<N: Network> Cluster<N> {
     pub(crate) fn new(nodes: impl IntoIterator<Item = Node>, network: N, now: Timestamp) -> Self {
         let nodes = nodes.into_iter().map(|node| (node.core.status().id, node)).collect();
-        Self { now, nodes, network, snapshots_sent: 0, queue: Queue::default() }
+        Self {
+            now,
+            nodes,
+            network,
+            snapshots_sent: 0,
+            snapshot_time: Duration::ZERO,
+            queue: Queue::default(),
+        }
     }
 
     /// Starts the voters `1..=size` with empty logs.
@@ -192,6 +207,15 @@ impl<N: Network> Cluster<N> {
         self.nodes.iter().filter(move |(_, node)| is_leader(node)).map(|(&id, _)| id)
     }
 
+    /// Returns the leader of the latest term.
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        self.leaders().max_by_key(|id| self.nodes[id].core.status().term())
+    }
+
+    pub(crate) fn node(&mut self, id: NodeId) -> &mut Node {
+        self.nodes.get_mut(&id).expect("the node runs")
+    }
+
     /// Passes an input to a node, unless it has crashed, and executes the resulting effects.
     pub(crate) fn step(&mut self, id: NodeId, input: Input) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
@@ -212,7 +236,10 @@ impl<N: Network> Cluster<N> {
                     self.queue.push(now + node.sync_time, id, persisted);
                 }
             }
-            inputs.extend(effects.apply.into_iter().map(|apply| node.apply(apply)));
+            if node.is_applying {
+                inputs.extend(effects.apply.into_iter().map(|apply| node.apply(apply)));
+            }
+            node.purged = effects.purge.map_or(node.purged, |upto| upto.index);
             if node.core.take_disk_probe() {
                 self.queue.push(now + node.sync_time, id, Input::DiskProbed);
             }
@@ -238,8 +265,9 @@ impl<N: Network> Cluster<N> {
                 let SnapshotEffect::Send { to, session, at_least } = effect else { continue };
                 let meta = node.snapshot(at_least);
                 let sent = Some(meta.last);
-                self.queue.push(now, to, Input::SnapshotReceived { from: id, meta });
-                self.queue.push(now, id, Input::SnapshotSent { to, session, sent });
+                let end = now + self.snapshot_time;
+                self.queue.push(end, to, Input::SnapshotReceived { from: id, meta });
+                self.queue.push(end, id, Input::SnapshotSent { to, session, sent });
                 self.snapshots_sent += 1;
             }
         }

@@ -5,14 +5,17 @@
 //! caught up.
 //!
 //! Any member accepts changes. A change waits for the one in progress, and is replanned if the
-//! membership changes concurrently. The leader checks that the remaining voters are reachable.
+//! membership changes concurrently. The leader checks that the remaining voters work.
 
 use std::collections::BTreeSet;
 
 use kontiki::{Change, ChangeSet, ProposeError, Rejection};
 
 use crate::{
-    api::access::{Admitted, Permit},
+    api::{
+        access::{Admitted, Permit},
+        raft_status,
+    },
     config::{self, features},
     proto::{etcdserverpb as pb, kontikipb},
     state::{
@@ -255,8 +258,21 @@ async fn commit_plan(
             // The membership changed concurrently, so replan.
             Err(ProposeError::Rejected(Rejection::MembershipChanged { .. }))
                 if service.env.now() - began < service.settings.timing.request_timeout => {}
+            Err(ProposeError::Rejected(Rejection::NoQuorum)) => {
+                return Err(unhealthy(service).await);
+            }
             Err(error) => return Err(status::of_change(error)),
         }
+    }
+}
+
+/// Explains why too few voters would work after a change. Unreachable members get etcd's exact error,
+/// which clients match.
+async fn unhealthy(service: &Service) -> Failure {
+    let health = service.raft.status().await.ok().and_then(|status| status.health);
+    match health.and_then(|health| raft_status::voter_problems(&service.registry, &health)) {
+        Some(problems) => status::unhealthy_because(&problems).into(),
+        None => Refusal::Unhealthy.into(),
     }
 }
 

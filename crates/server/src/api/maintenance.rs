@@ -304,6 +304,10 @@ pub(crate) async fn alarm(
     service.sync_alarms().await;
     let mut alarms = service.alarms();
     match AlarmAction::try_from(action) {
+        // `etcdctl endpoint health` lists the alarms. In etcd, that also needs the member's disk.
+        Ok(AlarmAction::Get) if service.is_disk_hung().await => {
+            return Err(status::disk_hung().into());
+        }
         Ok(AlarmAction::Get) => alarms.retain(is_of_kind), // for all members, as in etcd
         Ok(AlarmAction::Activate) if kind != 0 && pb::AlarmType::try_from(kind).is_ok() => {
             service.wait_for_level(features::MANUAL_ALARMS).await?;

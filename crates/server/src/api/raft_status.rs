@@ -30,6 +30,9 @@ pub(super) fn status(registry: &MemberRegistry, status: &Status) -> pb::StatusRe
             damaged.end()
         ));
     }
+    if status.is_disk_hung {
+        errors.push(crate::status::disk_hung().message().to_owned());
+    }
     errors.extend(redundancy_error(registry, &status.redundancy));
     pb::StatusResponse {
         header: Some(header(registry, status)),
@@ -133,6 +136,23 @@ pub(super) fn tolerated_failures(health: &Health) -> Option<i64> {
         Tolerance::Unavailable => Some(-1),
         _ => None,
     }
+}
+
+/// Describes the voters' problems, if one of them is more than an unreachable or lagging member.
+pub(super) fn voter_problems(registry: &MemberRegistry, health: &Health) -> Option<Vec<String>> {
+    let voters = health.members.iter().filter(|member| member.is_voter);
+    let found: Vec<_> =
+        voters.filter_map(|member| Some((member.id, *member.problems.first()?))).collect();
+    let is_explained = found.iter().any(|(_, cause)| {
+        !matches!(
+            cause,
+            Problem::Unreachable | Problem::NoReports | Problem::LogBehind | Problem::StateBehind
+        )
+    });
+    let describe = |&(id, cause): &(NodeId, Problem)| {
+        format!("{} {}", registry.name_of(id), problem(registry, id, cause).description)
+    };
+    is_explained.then(|| found.iter().map(describe).collect())
 }
 
 fn problems(registry: &MemberRegistry, of: NodeId, all: &[Problem]) -> Vec<HealthProblem> {

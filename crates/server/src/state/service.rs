@@ -305,6 +305,12 @@ impl Service {
         }
     }
 
+    /// Returns whether the log's disk hangs. Requests may still succeed, because this member applies
+    /// entries early, so health checks must ask.
+    pub(crate) async fn is_disk_hung(&self) -> bool {
+        self.raft.status().await.is_ok_and(|status| status.is_disk_hung)
+    }
+
     /// Waits until a read from the local store is linearizable.
     pub(crate) async fn read_barrier(&self) -> Result<(), Failure> {
         let barrier = self.raft.read_barrier_with(self.settings.read_mode);

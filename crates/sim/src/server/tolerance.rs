@@ -21,6 +21,9 @@ const LAG_SAMPLES: usize = 5;
 /// A network that loses more messages per million is not healthy.
 const LOSS_MAX: u64 = 10_000;
 
+/// A disk with slower syncs delays its votes beyond an election timeout, and is not healthy.
+const SYNC_TIME_MAX: Duration = Duration::from_secs(1);
+
 /// A fault that keeps a member from taking part in a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outage {
@@ -134,6 +137,7 @@ impl ToleranceMonitor {
                 && !world.has_failed(id)
                 && world.node(id).stalled_until <= world.now
                 && world.node(id).sync_stalled_until <= world.now
+                && Duration::from_nanos(world.node(id).extra_sync_time) <= SYNC_TIME_MAX
                 && world.disk(id).capacity() == world.disk_capacity
         };
         self.outages.is_empty()

@@ -106,7 +106,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "campaign before leader stickiness has expired (pitfall B12)",
         krate: "raft",
         patches: &[(
-            "arm_election",
+            "arm_election_with",
             "self.now + timeout + self.election_penalty() + self.random_delay(self.jitter_max(timeout));",
             "self.now + self.random_delay(self.jitter_max(timeout));",
         )],
@@ -522,8 +522,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "on_request_vote",
-            "node.arm_election(); }",
-            "node.arm_election(); } else { self.node.arm_election(); }",
+            "node.await_election_result(); }",
+            "node.await_election_result(); } else { self.node.arm_election(); }",
         )],
     },
 ];

@@ -77,7 +77,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     core(
         "slowness: return the leadership to a slow disk",
-        &[("Placement::preferred", "&& !slowness::would_yield(assessment, id)", "")],
+        &[("Placement::preferred", "&& !slowness::is_passed_over(assessment, id)", "")],
     ),
     core(
         "slowness: never extend the observation",

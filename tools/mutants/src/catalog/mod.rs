@@ -15,6 +15,7 @@ mod recovery;
 mod regressions;
 mod server;
 mod store;
+mod working_members;
 
 /// `(function, original, replacement)`.
 ///
@@ -91,6 +92,7 @@ pub fn all() -> impl Iterator<Item = &'static Mutant> {
         failover::MUTANTS,
         copies::MUTANTS,
         latency::MUTANTS,
+        working_members::MUTANTS,
     ]
     .into_iter()
     .flatten()

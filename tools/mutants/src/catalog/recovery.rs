@@ -197,7 +197,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "remain the leader with a full disk",
         krate: "raft",
-        patches: &[("transfer_if_unfit", "!self.node.could_serve()", "false")],
+        patches: &[(
+            "transfer_if_unfit",
+            "LeaderFault::of(&self.node)",
+            "LeaderFault::of(&self.node).filter(|_| false)",
+        )],
     },
     Mutant {
         name: "publish a snapshot without verifying it",

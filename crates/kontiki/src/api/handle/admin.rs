@@ -36,6 +36,8 @@ impl<S: StateMachine> Raft<S> {
     ///   [`ChangeSet::expect`] does not match.
     /// - [`Rejection::MembershipInProgress`](crate::Rejection::MembershipInProgress) if another
     ///   change is still in progress at the timeout.
+    /// - [`Rejection::NoQuorum`](crate::Rejection::NoQuorum) if the remaining voters could not serve.
+    ///   [`health`](Self::health) names the members at fault.
     ///
     /// # Cancel safety
     ///

@@ -117,6 +117,7 @@ impl<S: StateMachine> Driver<S> {
         status.agreed_index = self.node.comparison().agreed();
         status.conflict = self.node.comparison().conflict();
         status.redundancy = self.node.replica().redundancy();
+        status.is_disk_hung = self.node.replica().core().is_disk_hung();
         status.health = self.node.replica().core().health();
         status
     }

@@ -27,7 +27,7 @@ use crate::{
         etcdserverpb::{AlarmMember, AlarmType},
     },
     state::{alarms::Alarms, service::Service},
-    status::{Failure, Refusal},
+    status::{DISK_HUNG, Failure, Refusal},
 };
 
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -168,7 +168,7 @@ fn health_response(reason: Option<String>) -> Response {
     }
 }
 
-/// Probes by reading an arbitrary key. A linearizable probe fails immediately without a leader.
+/// Probes by reading an arbitrary key. A linearizable probe fails immediately without a leader, or with a hung disk.
 async fn read(service: &Arc<Service>, is_local: bool, deadline: Instant) -> Result<(), String> {
     if !is_local && service.soft_state().leader.is_none() {
         return Err(Refusal::NoLeader.message().to_owned());
@@ -181,6 +181,9 @@ async fn read_now(service: &Arc<Service>, is_local: bool) -> Result<(), String> 
     let to_message = |Failure(status)| status.message().to_owned();
     if !is_local {
         service.readiness.check().map_err(to_message)?;
+        if service.is_disk_hung().await {
+            return Err(DISK_HUNG.to_owned());
+        }
         service.read_barrier().await.map_err(to_message)?;
     }
     let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };

@@ -55,6 +55,7 @@ fn unready_reason(status: &Status) -> Option<&'static str> {
         ),
         (status.damaged.is_some(), "ALARM CORRUPT"),
         (status.is_storage_full, "ALARM NOSPACE"),
+        (status.is_disk_hung, status::DISK_HUNG),
     ];
     reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
 }

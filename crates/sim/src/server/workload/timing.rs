@@ -271,7 +271,7 @@ fn watches_share_a_barrier_only_if_they_arrived_before_it() {
 }
 
 #[test]
-fn a_slow_disk_delays_no_member_and_loses_the_leadership() {
+fn a_slow_disk_delays_no_member_and_loses_the_leadership_only_if_it_nearly_hangs() {
     for role in [Role::Follower, Role::Leader] {
         let mut cluster = TestCluster::start(3, Duration::from_millis(2));
         let slow = cluster.member(role);
@@ -291,6 +291,9 @@ fn a_slow_disk_delays_no_member_and_loses_the_leadership() {
             });
         }
         cluster.world.run_for(Duration::from_secs(10)).unwrap();
+        assert_eq!(cluster.member(Role::Leader) == slow, role == Role::Leader);
+        cluster.world.slow_disk(slow, Duration::from_secs(3));
+        cluster.world.run_for(Duration::from_secs(30)).unwrap();
         assert_ne!(cluster.member(Role::Leader), slow);
     }
 }
