@@ -178,6 +178,19 @@ fn only_a_disk_that_completes_nothing_is_hung() {
 }
 
 #[test]
+fn a_disk_with_a_long_queue_is_not_hung_while_it_completes_writes() {
+    let mut cluster = NEARBY.start();
+    for sync_time in [3, 6, 9].map(seconds) {
+        cluster.node(N3).sync_time = sync_time;
+        for _ in 0..50 {
+            cluster.write_at(N1, Bytes::from_static(b"x"));
+            cluster.run_for(millis(200));
+            assert!(!cluster.node(N3).core.is_disk_hung(), "{sync_time:?}");
+        }
+    }
+}
+
+#[test]
 fn a_voter_is_not_removed_in_favor_of_a_broken_disk_which_can_be_removed() {
     for witness in [None, Some(N3)] {
         for sync_time in [seconds(2), HUNG] {

@@ -292,9 +292,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "on_message",
-            "if term < self.node.term { self.node.reject_stale(from, &body);",
+            "if term < self.node.term { self.reject_stale(from, &body);",
             "if term < self.node.term && !matches!(body, Body::AppendEntriesReply(_)) {
-             self.node.reject_stale(from, &body);",
+             self.reject_stale(from, &body);",
         )],
     },
     Mutant {
@@ -430,8 +430,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "is_unchanged_since",
-            "(at.index < entry.index && self",
-            "(at.index != entry.index && self",
+            "(at.index < entry.index && node",
+            "(at.index != entry.index && node",
         )],
     },
     Mutant {
