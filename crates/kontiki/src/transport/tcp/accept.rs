@@ -75,9 +75,6 @@ struct Registration {
 const CONNECTIONS_MAX: usize = 256;
 /// Time limit for a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A second process with the same ID is rejected if the first was active within this time. A node
-/// that restarts during a partition may have to wait this long.
-const RECENTLY_ACTIVE_MS: u64 = 1000;
 /// Read buffer size, large enough to receive many messages per system call.
 const READ_BYTES: usize = 64 << 10;
 
@@ -409,12 +406,8 @@ impl Incoming {
     /// Registers a connection, replacing an older one from the same process.
     fn register(&mut self, hello: &Hello, now_ms: u64) -> Result<Registration, Refusal> {
         for other in self.of(hello.from) {
-            if other.incarnation != hello.incarnation
-                && now_ms.saturating_sub(other.last_active_ms.load(Ordering::Relaxed))
-                    < RECENTLY_ACTIVE_MS
-            {
-                return Err(Refusal::AlreadyConnected { id: hello.from });
-            }
+            let idle_ms = now_ms.saturating_sub(other.last_active_ms.load(Ordering::Relaxed));
+            hello.greeting().check_beside(other.incarnation, Duration::from_millis(idle_ms))?;
         }
         let serial = self.next_serial;
         self.next_serial += 1;

@@ -13,6 +13,7 @@ use kontiki_raft::{Membership, NodeId, StoreId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::identity::Inquiry;
+pub(crate) use crate::node_logic::lifecycle::admission::Refusal;
 use crate::{
     Lane,
     codec::{
@@ -20,7 +21,7 @@ use crate::{
         frame::{FrameError, put_frame, take_frame},
         put, put_bytes,
     },
-    node_logic::lifecycle::lineage::Conflict,
+    node_logic::lifecycle::{admission::Greeting, lineage::Conflict},
 };
 
 const MAGIC: [u8; 8] = *b"kontiki\0";
@@ -135,40 +136,6 @@ pub(crate) enum Introduction {
     Unknown { cluster: u64 },
     /// The member at that address has a data directory already.
     Bound { cluster: u64, id: NodeId },
-}
-
-/// Why a connection was rejected. Both sides log it, so the text avoids "this node".
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
-    #[error(
-        "the nodes belong to different clusters ({dialer:016x} connecting to {acceptor:016x}); \
-         check that they have the same initial member list and, after a restore, the same \
-         backup and options. A newly added member must join the existing cluster with an empty \
-         data directory"
-    )]
-    Cluster { dialer: u64, acceptor: u64 },
-    #[error("expected {wanted} at this address, but found {found}")]
-    WrongNode { wanted: NodeId, found: NodeId },
-    #[error("both nodes were started with the same ID ({id})")]
-    SameId { id: NodeId },
-    #[error("{id} is not a cluster member and did not advertise an address")]
-    NotAMember { id: NodeId },
-    #[error("{id} is not a cluster member, and the connection limit for non-members is reached")]
-    TooManyNonMembers { id: NodeId },
-    #[error(
-        "another process is already connected as {id}; check for two nodes that run from copies \
-         of the same data directory"
-    )]
-    AlreadyConnected { id: NodeId },
-    #[error(
-        "data directory mismatch for {id} (expected store ID {known:016x}, found {found:016x}): \
-         its data was wiped or replaced, or two nodes have the same ID",
-        known = known.get(),
-        found = found.get()
-    )]
-    StoreChanged { id: NodeId, known: StoreId, found: StoreId },
-    #[error("cannot write the known peers file")]
-    Unrecorded,
 }
 
 /// Why a handshake failed.
@@ -351,6 +318,11 @@ impl HandshakeRequest {
 }
 
 impl Hello {
+    pub(crate) fn greeting(&self) -> Greeting {
+        let Self { cluster, from, to, incarnation, .. } = *self;
+        Greeting { cluster, from, to, incarnation }
+    }
+
     fn encode(&self, buf: &mut Vec<u8>) {
         put_version(buf);
         buf.push(HELLO);

@@ -212,17 +212,7 @@ impl Shared {
 
     /// Validates a peer's handshake request.
     async fn admit(&self, hello: &Hello) -> Result<(), Refusal> {
-        let local = &self.local;
-        if hello.cluster != local.cluster {
-            let (dialer, acceptor) = (hello.cluster, local.cluster);
-            return Err(Refusal::Cluster { dialer, acceptor });
-        }
-        if hello.to != local.id {
-            return Err(Refusal::WrongNode { wanted: hello.to, found: local.id });
-        }
-        if hello.from == local.id {
-            return Err(Refusal::SameId { id: local.id });
-        }
+        hello.greeting().check(self.local.cluster, self.local.id)?;
         self.check_store(hello.from, hello.store).await
     }
 

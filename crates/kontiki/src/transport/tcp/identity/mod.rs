@@ -18,8 +18,9 @@ use super::{
     stream::Encryption,
 };
 use crate::{
-    Fault, Fence,
+    Fence,
     node_logic::lifecycle::{
+        admission::Reaction,
         enroll::{Enrollment, Grant, JoinRequest},
         fence::{Claim, Place},
         lineage::{Conflict, Lineage},
@@ -153,11 +154,8 @@ impl Shared {
 
     /// Acts on the failure of a handshake with the node that responded at `at` instead of `peer`.
     pub(super) async fn on_stranger(&self, peer: NodeId, at: SocketAddr, error: &HandshakeError) {
-        let is_stranger = match error {
-            HandshakeError::Refused(Refusal::StoreChanged { id, .. }) => *id == peer,
-            HandshakeError::Refused(Refusal::Cluster { .. } | Refusal::WrongNode { .. }) => true,
-            _ => false,
-        };
+        let is_stranger =
+            matches!(error, HandshakeError::Refused(refusal) if refusal.reveals_stranger(peer));
         let first_seen = self.local.known_stores.known(peer);
         let claim = self.consult(|record, place| record.claim(place, peer, first_seen));
         let Some(claim) = claim.filter(|_| is_stranger) else { return };
@@ -173,17 +171,11 @@ impl Shared {
 
     /// Acts on a rejection that concerns this node's own identity.
     pub(super) fn on_rejected(self: &Arc<Self>, peer: NodeId, refusal: &Refusal) {
-        let is_trusted = self.consult(|_, place| place.trusts_rejection(peer));
-        match *refusal {
-            Refusal::StoreChanged { id, known, found } if id == self.local.id && is_trusted => {
-                match self.consult(Record::on_store_rejected) {
-                    Some(cause) => self.fence(cause),
-                    None => self.inbox.refused(Fault::StoreChanged { peer, known, ours: found }),
-                }
-            }
-            // Another process has this node's ID, or had it until a moment ago.
-            Refusal::AlreadyConnected { .. } => self.spawn(Arc::clone(self).check_own_address()),
-            _ => {}
+        match self.consult(|record, place| refusal.reaction(record, place, peer)) {
+            Reaction::Retry => {}
+            Reaction::ProbeOwnAddress => self.spawn(Arc::clone(self).check_own_address()),
+            Reaction::Stop(fault) => self.inbox.refused(fault),
+            Reaction::Fence(cause) => self.fence(cause),
         }
     }
 
