@@ -1,8 +1,8 @@
 //! Simulates the edges of a cluster's life: bootstraps, joins, lost disks, copies and rebuilds.
 //!
-//! Two clusters share a network whose names can be stale. Their nodes run the real log and
-//! [`Replica`](kontiki::Replica), and every identity decision is made by the library's production
-//! code. The simulation supplies only the I/O, and an operator who knows which disk belongs where.
+//! Two clusters share a network whose names can be stale. Their nodes run the real log and the
+//! production driver, and every identity decision is made by the library's production code. The
+//! simulation supplies only the I/O, and an operator who knows which disk belongs where.
 
 mod checker;
 mod database;
@@ -11,6 +11,7 @@ mod member;
 mod network;
 mod operator;
 mod peers;
+mod resources;
 mod start;
 mod world;
 

@@ -18,8 +18,8 @@ use kontiki_raft::{
 };
 
 use crate::{
-    Applied, AppliedHash, BoxFuture, Clock, Event, NodeIdentity, ProposeError, Raft, RequestId,
-    StateMachine,
+    Applied, AppliedHash, BoxFuture, Clock, Event, NodeIdentity, ProposeError, Raft, Replica,
+    RequestId, StateMachine,
     node_logic::{
         ApplierParts, Comparison, LogEvent, Reply, Start,
         lifecycle::open::{OpenOptions, OpenedNode, StoredNode},
@@ -211,6 +211,11 @@ impl<S: StateMachine> SteppedNode<S> {
     /// Returns the node's current status.
     pub fn status(&self) -> Status<'_> {
         self.driver.node.status()
+    }
+
+    /// Returns the replica, which the identity rules observe.
+    pub fn replica(&self) -> &Replica {
+        self.driver.node.replica()
     }
 
     /// Returns the state of a cluster with a witness.

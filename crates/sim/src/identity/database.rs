@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, io};
 
-use kontiki::{Command, EntryId, Index, StateMachine, StoreId};
+use kontiki::{Batch, Command, EntryId, Index, StateMachine, StoreId};
 
 /// Every change is durable at once.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +21,15 @@ impl StateMachine for Database {
     fn apply(&mut self, command: Command<'_>) {
         let value = command.data[..].try_into().expect("clients write eight bytes");
         self.values.insert(u64::from_le_bytes(value));
+    }
+
+    fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(())) -> io::Result<()> {
+        for &command in batch.commands {
+            self.apply(command);
+            respond(());
+        }
+        self.applied = batch.upto.index;
+        Ok(())
     }
 
     fn snapshot(&mut self) -> io::Result<Vec<u8>> {

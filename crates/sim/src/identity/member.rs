@@ -1,25 +1,36 @@
-//! A running member: its replica, its log and its clients.
+//! A running member: the production driver with its workers, and its clients.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use kontiki::{
-    Action, Answer, Bytes, ChangeSet, Command, Config, Entry, Event, KnownStores, Local, LogReader,
-    LogWriter, Membership, NodeId, OpenedLog, Payload, Replica, RequestId, StartError,
-    StateMachine as _, Timestamp,
-    node_logic::{StoredEvent, StoredRead, lifecycle::record::Record},
+    Bytes, ChangeSet, Compaction, Config, Event, Fault, KnownStores, Local, Membership, NodeId,
+    NodeIdentity, StartError, Timestamp,
+    host_parts::{SteppedNode, SteppedWorkers},
+    node_logic::{
+        Applier, LogNext,
+        lifecycle::{
+            open::{OpenOptions, StoredNode, node_settings},
+            record::Record,
+        },
+    },
+    with_causes,
 };
-use kontiki_raft::Apply;
+use kontiki_log::{Log, LogReader, Opened};
+use kontiki_raft::Reporting;
 
 use super::{
+    database::Database,
     network::Respond,
     peers::Link,
+    resources::{Output, Outputs},
     world::{Pid, Stage, World, data_dir},
 };
+use crate::kernel::Tasks;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(super) struct Member {
-    pub(super) replica: Replica,
+    pub(super) node: SteppedNode<Database>,
     /// Its membership is kept up to date.
     pub(super) local: Local,
     pub(super) initial: Arc<Membership>,
@@ -30,32 +41,60 @@ pub(super) struct Member {
     pub(super) announced: BTreeMap<NodeId, Arc<str>>,
     /// The process that last sent something under each ID, and when it did.
     pub(super) senders: BTreeMap<NodeId, (u64, Timestamp)>,
-    writer: Box<dyn LogWriter>,
-    reader: Arc<dyn LogReader>,
-    changes: BTreeMap<RequestId, Respond<Arc<Membership>>>,
+    workers: SteppedWorkers<Database, Log>,
+    reader: LogReader,
+    /// The pending writes by value. Each yields whether it was acknowledged.
+    writes: Tasks<u64, bool>,
+    changes: Tasks<Respond<Arc<Membership>>, Option<Arc<Membership>>>,
     timer: Option<Timestamp>,
 }
 
+/// What a starting member has read from its volume.
+pub(super) struct Stored {
+    pub(super) log: Log,
+    pub(super) opened: Opened,
+    pub(super) record: Record,
+    pub(super) known_stores: KnownStores,
+    pub(super) database: Database,
+}
+
 impl Member {
-    pub(super) fn new(
-        log: OpenedLog,
-        record: Record,
-        known_stores: KnownStores,
-        seed: u64,
-        now: Timestamp,
-    ) -> Result<Self, StartError> {
-        let OpenedLog { identity, recovered, writer, reader, .. } = log;
+    pub(super) fn open(stored: Stored, seed: u64, now: Timestamp) -> Result<Self, StartError> {
+        let Stored { log, opened, record, known_stores, database } = stored;
+        let Opened { identity, recovered, .. } = opened;
         let (_, membership) =
             recovered.memberships.last().cloned().expect("a log has a membership");
-        let config = Config {
-            heartbeat_interval: Duration::from_millis(250),
-            ..Config::new(identity.node, seed)
+        let id = identity.node;
+        let mut stored = StoredNode {
+            id,
+            is_witness: false,
+            recovered,
+            log: Arc::new(log.reader()),
+            machine: database,
+            sessions: None,
+            snapshots: None,
         };
-        let replica = Replica::restore(config, recovered, !known_stores.is_empty(), now);
+        let start = stored.recover()?;
+        let config =
+            Config { heartbeat_interval: Duration::from_millis(250), ..Config::new(id, seed) };
+        let options = OpenOptions {
+            settings: node_settings(&config, Some(REQUEST_TIMEOUT), Compaction::default(), false),
+            config,
+            has_had_peers: !known_stores.is_empty(),
+            requires_two_copies: false,
+            yields_when_slow: false,
+            applies_early: false,
+            reporting: Reporting::Periodic,
+        };
+        let ids = NodeIdentity { id, cluster: identity.cluster, store: identity.store };
+        let (node, parts) =
+            SteppedNode::open(stored, start, options, ids, now).map_err(StartError::Restore)?;
+        let reader = log.reader();
+        let spares = Box::new(log.spares());
         Ok(Self {
-            replica: replica.map_err(StartError::Restore)?,
+            node,
             local: Local {
-                id: identity.node,
+                id,
                 cluster: identity.cluster,
                 store: identity.store,
                 listen: String::new(),
@@ -70,9 +109,10 @@ impl Member {
             links: BTreeMap::new(),
             announced: BTreeMap::new(),
             senders: BTreeMap::new(),
-            writer,
+            workers: SteppedWorkers::new(ids, log, (spares, usize::MAX), Applier::new(parts)),
             reader,
-            changes: BTreeMap::new(),
+            writes: Tasks::default(),
+            changes: Tasks::default(),
             timer: None,
         })
     }
@@ -84,7 +124,7 @@ impl World {
         self.note(pid.host, "member started", &detail);
         self.checker.on_serving(&self.hosts, pid.host, &member.local);
         self.set_stage(pid.host, Stage::Serving(Box::new(member)));
-        self.handle(pid.host, Event::Timeout);
+        self.run_turns(pid.host);
         self.after_in(pid, Duration::ZERO, move |world| world.tick(pid));
     }
 
@@ -94,7 +134,8 @@ impl World {
         self.after_in(pid, delay, move |world| world.tick(pid));
         self.dial_peers(pid);
         let host = &self.hosts[pid.host];
-        let (disk, is_outdated) = (host.volume.disk(), host.is_outdated);
+        let disk = host.volume.disk();
+        let is_outdated = host.is_outdated;
         let member = self.member_mut(pid.host).expect("the member is serving");
         if !is_outdated
             && member.saved != member.record
@@ -103,7 +144,7 @@ impl World {
             member.saved = member.record.clone();
         }
         let record = member.record.clone();
-        let status = member.replica.status();
+        let status = member.node.status();
         if status.membership_at.index <= status.commit_index {
             member.local.known_stores.follow(member.local.id, status.membership);
         }
@@ -111,14 +152,16 @@ impl World {
         self.checker.use_sessions(&self.hosts[pid.host], &record, has_leader);
         self.record_address(pid.host);
         if has_leader && self.draws.percent(40) {
-            let value = self.next_serial();
-            let command = Bytes::copy_from_slice(&value.to_le_bytes());
-            let deadline = self.now + REQUEST_TIMEOUT;
-            self.handle(
-                pid.host,
-                Event::Propose { id: RequestId(value), command, is_session: false, deadline },
-            );
+            self.write(pid.host);
         }
+    }
+
+    fn write(&mut self, host: usize) {
+        let value = self.next_serial();
+        let Some(member) = self.member_mut(host) else { return };
+        let proposal = member.node.propose(Bytes::copy_from_slice(&value.to_le_bytes()), None);
+        member.writes.spawn(value, Box::pin(async { proposal.await.is_ok() }));
+        self.run_turns(host);
     }
 
     pub(super) fn change_membership(
@@ -127,26 +170,60 @@ impl World {
         change: ChangeSet,
         respond: Respond<Arc<Membership>>,
     ) {
-        let id = RequestId(self.next_serial());
-        let deadline = self.now + REQUEST_TIMEOUT;
-        self.member_mut(host).expect("the member is serving").changes.insert(id, respond);
-        self.handle(host, Event::ChangeMembership { id, change, deadline });
+        let member = self.member_mut(host).expect("the member is serving");
+        let raft = member.node.raft().clone();
+        let call = async move { raft.change_membership(change).await.ok() };
+        member.changes.spawn(respond, Box::pin(call));
+        self.run_turns(host);
     }
 
-    /// Passes an event to the replica, and executes all actions that follow from it.
+    /// Passes an event to the node, and executes everything that follows from it.
     pub(super) fn handle(&mut self, host: usize, event: Event) {
         let now = self.now;
         let Some(member) = self.member_mut(host) else { return };
-        member.replica.handle(now, event);
-        let mut actions = Vec::new();
+        member.node.handle(now, event);
+        self.run_turns(host);
+    }
+
+    /// Runs the driver and its workers until they wait. Disks have no latency.
+    pub(super) fn run_turns(&mut self, host: usize) {
+        let now = self.now;
+        self.resume_calls(host);
         while let Some(member) = self.member_mut(host) {
-            member.replica.poll(now, &mut actions);
-            if actions.is_empty() {
-                member.record.observe(&member.replica);
+            let mut outputs = Outputs::default();
+            member.node.turn(now, &mut outputs);
+            member.record.observe(member.node.replica());
+            let is_idle = outputs.0.is_empty();
+            for output in outputs.0 {
+                self.execute(host, output);
+            }
+            self.resume_calls(host);
+            let Some(member) = self.member_mut(host) else { return };
+            while member.workers.run_log() == LogNext::Sync {}
+            let events = member.workers.take_events();
+            if is_idle && events.is_empty() {
                 return self.set_timer(host);
             }
-            for action in actions.drain(..) {
-                self.execute(host, action);
+            for event in events {
+                member.node.on_worker(now, event);
+            }
+        }
+    }
+
+    /// Lets the callers submit their requests and receive their results.
+    fn resume_calls(&mut self, host: usize) {
+        let family = self.hosts[host].volume.family;
+        while let Some(member) = self.member_mut(host) {
+            if let Some(task) = member.writes.runnable.pop() {
+                if let Some((value, true)) = member.writes.resume(task) {
+                    self.checker.on_acknowledged(family, value);
+                }
+            } else if let Some(task) = member.changes.runnable.pop() {
+                if let Some((respond, membership)) = member.changes.resume(task) {
+                    respond(self, membership);
+                }
+            } else {
+                return;
             }
         }
     }
@@ -154,7 +231,7 @@ impl World {
     fn set_timer(&mut self, host: usize) {
         let now = self.now;
         let (Some(pid), Some(member)) = (self.pid(host), self.member_mut(host)) else { return };
-        let Some(deadline) = member.replica.next_deadline().map(|at| at.max(now)) else { return };
+        let Some(deadline) = member.node.next_deadline().map(|at| at.max(now)) else { return };
         if member.timer.is_some_and(|timer| timer <= deadline) {
             return;
         }
@@ -162,68 +239,34 @@ impl World {
         self.after_in(pid, Duration::from_nanos(deadline.get() - now.get()), move |world| {
             let member = world.member_mut(host).expect("the member is serving");
             if member.timer.take_if(|timer| *timer == deadline).is_some() {
-                world.handle(host, Event::Timeout);
+                world.run_turns(host);
             }
         });
     }
 
-    fn execute(&mut self, host: usize, action: Action) {
+    fn execute(&mut self, host: usize, output: Output) {
         let now = self.now;
         let Some(member) = self.member_mut(host) else { return };
-        match action {
-            Action::Send(envelope) => self.send(host, envelope),
-            Action::SendStored { envelope, range, bytes_max, session } => {
-                match (StoredRead { envelope, range, bytes_max, session }).run(&*member.reader) {
-                    StoredEvent::Send(envelope) => self.send(host, envelope),
-                    StoredEvent::Unavailable { .. } => self.exit(host),
-                }
+        match output {
+            Output::Send(to, frame) => self.send(host, to, frame),
+            Output::Log(job) => member.workers.submit_log(job),
+            Output::Apply(job) => {
+                member.workers.run_apply(now, [job]);
+                // Every change of the database is durable at once.
+                let database = member.workers.applier().machine().clone();
+                self.hosts[host].volume.database = database;
             }
-            Action::Write(write) => {
-                match member.writer.write(&[write.batch]).and_then(|()| member.writer.sync()) {
-                    Ok(()) => member.replica.handle(now, Event::Persisted(write.ticket)),
-                    Err(_) => self.exit(host),
-                }
-            }
-            Action::Apply { what, waiters } => {
-                let entries = match what {
-                    Apply::Entries(entries) => Ok(entries),
-                    Apply::Stored(range) => member.reader.read(range, usize::MAX),
-                    Apply::Snapshot(meta) => {
-                        unreachable!("nothing is purged, but {meta:?} was sent")
-                    }
-                };
-                let Ok(entries) = entries else { return self.exit(host) };
-                self.apply(host, &entries);
-                let family = self.hosts[host].volume.family;
-                waiters.iter().for_each(|(_, id)| self.checker.on_acknowledged(family, id.0));
-            }
-            Action::Answer { id, answer } => {
-                let membership = match answer {
-                    Answer::MembershipChanged { membership, .. } => Some(membership),
-                    _ => None,
-                };
-                if let Some(respond) = member.changes.remove(&id) {
-                    respond(self, membership);
-                }
-            }
-            Action::Membership(_, membership) => member.local.membership = membership,
-            Action::SoftState(_) | Action::CancelSnapshot { .. } => {}
-            Action::Purge { .. } | Action::SendSnapshot { .. } => {
-                unreachable!("the logs stay short")
-            }
+            Output::ReadStored(read) => member.node.on_worker(now, read.run(&member.reader)),
+            Output::Membership(membership) => member.local.membership = membership,
+            Output::Stop(fault) => self.on_stop(host, &fault),
         }
     }
 
-    fn apply(&mut self, host: usize, entries: &[Entry]) {
-        let database = &mut self.hosts[host].volume.database;
-        for entry in entries {
-            if let Payload::Command(data) = &entry.payload {
-                database.apply(Command { id: entry.id, data });
-            }
-            database.applied = entry.id.index;
+    fn on_stop(&mut self, host: usize, fault: &Fault) {
+        if !self.hosts[host].volume.disk.is_halted() {
+            let address = &self.hosts[host].address;
+            self.checker.fail(format!("{address} has stopped: {}", with_causes(fault)));
         }
-        let (now, upto) = (self.now, database.applied);
-        let member = self.member_mut(host).expect("the member is serving");
-        member.replica.handle(now, Event::Applied { upto, durable: upto });
+        self.exit(host);
     }
 }

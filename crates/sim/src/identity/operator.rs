@@ -94,7 +94,7 @@ impl World {
     pub(super) fn leader(&self, site: usize) -> Option<usize> {
         let leads = |host: &usize| {
             let is_current = self.hosts[*host].volume.family == self.sites[site].family;
-            let role = self.member(*host).map(|it| it.replica.status().soft_state.role);
+            let role = self.member(*host).map(|it| it.node.status().soft_state.role);
             is_current && role == Some(Role::Leader)
         };
         self.sites[site].hosts.iter().copied().find(leads)
@@ -108,7 +108,7 @@ impl World {
     ) -> Checked {
         self.run_until(RECOVERY_SECONDS, |world| {
             let leader = world.leader(site).ok_or("there is no leader to change the membership")?;
-            let status = world.member(leader).expect("a leader serves").replica.status();
+            let status = world.member(leader).expect("a leader serves").node.status();
             let is_committed = status.membership_at.index <= status.commit_index;
             let expect = Some(status.last);
             match plan(status.membership) {

@@ -1,11 +1,12 @@
-//! Handshakes, messages, probes, claims and requests to join. The steps are those of the TCP
-//! transport.
+//! Carries handshakes, messages, probes, claims and requests to join. The library's `lifecycle`
+//! makes the decisions, as it does for the TCP transport.
 
 use std::{sync::Arc, time::Duration};
 
 use kontiki::{
-    DiscoverError, Discovered, Envelope, Event, Fence, NodeId, StoreCheck, StoreId,
+    DiscoverError, Discovered, Event, Fence, NodeId, StoreCheck, StoreId,
     node_logic::lifecycle::{
+        admission::{Greeting, Reaction, Refusal},
         enroll::{Enrollment, Grant, JoinRequest},
         fence::Place,
         lineage::{Lineage, hash},
@@ -16,11 +17,9 @@ use kontiki::{
 
 use super::{
     network::{Respond, TIMEOUT},
+    resources::Frame,
     world::{Kind, Pid, Stage, World},
 };
-
-/// A second process with the same ID is rejected if the first was active within this time.
-const RECENTLY: Duration = Duration::from_secs(1);
 
 /// An outbound connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,25 +29,18 @@ pub(super) enum Link {
 }
 
 struct Hello {
-    cluster: u64,
-    from: NodeId,
-    to: NodeId,
+    greeting: Greeting,
     store: StoreId,
-    incarnation: u64,
     address: Arc<str>,
 }
 
-enum Reply {
-    Welcome {
-        server: Pid,
-        store: StoreId,
-        lineage: Lineage,
-    },
-    /// The responder is not the peer that was dialed.
-    Stranger,
-    StoreChanged,
-    AlreadyConnected,
+struct Welcome {
+    server: Pid,
+    store: StoreId,
+    lineage: Lineage,
 }
+
+type Reply = Result<Welcome, Refusal>;
 
 impl World {
     fn consult<T>(
@@ -83,15 +75,17 @@ impl World {
         is_same
     }
 
-    /// Returns `false` if the peer has another data directory than before.
-    fn check_store(&mut self, host: usize, id: NodeId, store: StoreId) -> Option<bool> {
-        let local = &self.member(host)?.local;
-        match local.check_peer(&local.membership, id, store) {
-            StoreCheck::Same => self.handle(host, Event::PeerStore { id, store }),
-            StoreCheck::Changed { .. } => return Some(false),
-            StoreCheck::Unrecorded => return None,
+    fn check_store(&mut self, host: usize, id: NodeId, found: StoreId) -> Result<(), Refusal> {
+        let local = &self.member(host).expect("the member is serving").local;
+        match local.check_peer(&local.membership, id, found) {
+            StoreCheck::Same => {}
+            StoreCheck::Changed { known } => {
+                return Err(Refusal::StoreChanged { id, known, found });
+            }
+            StoreCheck::Unrecorded => return Err(Refusal::Unrecorded),
         }
-        self.member(host).map(|_| true)
+        self.handle(host, Event::PeerStore { id, store: found });
+        Ok(())
     }
 
     /// Whether the process that last connected as `from` still has its connection to `pid`.
@@ -121,14 +115,9 @@ impl World {
                 member.announced.remove(&to);
             }
             let local = &member.local;
-            let hello = Hello {
-                cluster: local.cluster,
-                from: local.id,
-                to,
-                store: local.store,
-                incarnation: pid.incarnation,
-                address: own,
-            };
+            let incarnation = pid.incarnation;
+            let greeting = Greeting { cluster: local.cluster, from: local.id, to, incarnation };
+            let hello = Hello { greeting, store: local.store, address: own };
             let serve = move |world: &mut Self, server, respond: Respond<Reply>| {
                 let reply = world.on_hello(server, hello);
                 respond(world, reply);
@@ -137,68 +126,74 @@ impl World {
                 let links = &mut world.member_mut(pid.host).expect("the member is serving").links;
                 links.retain(|id, link| *id != to || *link != Link::Dialing);
                 if let Some(reply) = reply {
-                    world.on_reply(pid, to, &address, &reply);
+                    world.on_reply(pid, to, &address, reply);
                 }
             });
         }
     }
 
+    /// Returns `None` if the process does not respond.
     fn on_hello(&mut self, server: Pid, hello: Hello) -> Option<Reply> {
+        let Hello { greeting, store, address } = hello;
         let local = &self.member(server.host)?.local;
-        if hello.cluster != local.cluster || hello.to != local.id {
-            return Some(Reply::Stranger);
-        }
-        if !self.check_store(server.host, hello.from, hello.store)? {
-            return Some(Reply::StoreChanged);
-        }
+        let checked = greeting.check(local.cluster, local.id);
+        let checked = checked.and_then(|()| self.check_store(server.host, greeting.from, store));
         let now = self.now;
         let is_outdated = self.hosts[server.host].is_outdated;
         let member = self.member_mut(server.host)?;
-        let sender = member.senders.get(&hello.from);
-        if sender.is_some_and(|(other, at)| *other != hello.incarnation && now < *at + RECENTLY) {
-            return Some(Reply::AlreadyConnected);
-        }
-        member.senders.insert(hello.from, (hello.incarnation, now));
-        member.announced.insert(hello.from, hello.address);
-        let lineage =
-            if is_outdated { Lineage::NONE } else { Lineage::of_welcome(member.record.lineage.id) };
-        Some(Reply::Welcome { server, store: member.local.store, lineage })
+        Some(checked.and_then(|()| {
+            if let Some(&(incarnation, at)) = member.senders.get(&greeting.from) {
+                greeting.check_beside(incarnation, Duration::from_nanos(now.get() - at.get()))?;
+            }
+            member.senders.insert(greeting.from, (greeting.incarnation, now));
+            member.announced.insert(greeting.from, address);
+            let own = Lineage::of_welcome(member.record.lineage.id);
+            let lineage = if is_outdated { Lineage::NONE } else { own };
+            Ok(Welcome { server, store: member.local.store, lineage })
+        }))
     }
 
-    fn on_reply(&mut self, pid: Pid, peer: NodeId, address: &str, reply: &Reply) {
-        match *reply {
-            Reply::Welcome { server, store, lineage } => {
-                match self.check_store(pid.host, peer, store) {
-                    Some(true) if self.learn(pid.host, lineage) => {
-                        let member = self.member_mut(pid.host).expect("the member is serving");
-                        member.links.insert(peer, Link::Connected(server));
-                    }
-                    Some(false) => self.claim(pid, peer, address),
-                    Some(true) | None => {}
+    fn on_reply(&mut self, pid: Pid, peer: NodeId, address: &str, reply: Reply) {
+        let verified = reply.and_then(|welcome| {
+            self.check_store(pid.host, peer, welcome.store)?;
+            Ok(welcome)
+        });
+        match verified {
+            Ok(Welcome { server, lineage, .. }) => {
+                if self.learn(pid.host, lineage)
+                    && let Some(member) = self.member_mut(pid.host)
+                {
+                    member.links.insert(peer, Link::Connected(server));
                 }
             }
-            Reply::Stranger => self.claim(pid, peer, address),
-            Reply::StoreChanged => {
-                if self.consult(pid.host, |_, it| Some(it.trusts_rejection(peer))) == Some(false) {
-                    return;
-                }
-                if !self.maybe_fence(pid.host, self.consult(pid.host, Record::on_store_rejected)) {
-                    self.note(pid.host, "wiped member stopped", "");
-                    self.checker.on_fenced(&self.hosts[pid.host]);
-                    self.exit(pid.host);
-                }
-            }
-            Reply::AlreadyConnected => {
-                let recorded =
-                    self.consult(pid.host, |_, place| place.recorded().map(str::to_owned));
-                self.call_all(pid, recorded.as_slice(), Self::report, move |world, reports| {
-                    let Some(report) = reports.into_iter().flatten().next() else { return };
-                    let cause = world
-                        .consult(pid.host, |it, _| it.on_own_address(pid.incarnation, &report));
-                    world.maybe_fence(pid.host, cause);
-                });
-            }
+            Err(refusal) if refusal.reveals_stranger(peer) => self.claim(pid, peer, address),
+            Err(refusal) => self.on_refusal(pid, peer, &refusal),
         }
+    }
+
+    fn on_refusal(&mut self, pid: Pid, peer: NodeId, refusal: &Refusal) {
+        let reaction =
+            self.consult(pid.host, |record, place| Some(refusal.reaction(record, place, peer)));
+        match reaction.unwrap_or(Reaction::Retry) {
+            Reaction::Retry => {}
+            Reaction::ProbeOwnAddress => self.check_own_address(pid),
+            Reaction::Stop(_) => {
+                self.note(pid.host, "wiped member stopped", "");
+                self.checker.on_fenced(&self.hosts[pid.host]);
+                self.exit(pid.host);
+            }
+            Reaction::Fence(cause) => _ = self.maybe_fence(pid.host, Some(cause)),
+        }
+    }
+
+    fn check_own_address(&mut self, pid: Pid) {
+        let recorded = self.consult(pid.host, |_, place| place.recorded().map(str::to_owned));
+        self.call_all(pid, recorded.as_slice(), Self::report, move |world, reports| {
+            let Some(report) = reports.into_iter().flatten().next() else { return };
+            let cause = world
+                .consult(pid.host, |record, _| record.on_own_address(pid.incarnation, &report));
+            world.maybe_fence(pid.host, cause);
+        });
     }
 
     fn claim(&mut self, pid: Pid, peer: NodeId, address: &str) {
@@ -215,9 +210,8 @@ impl World {
     }
 
     /// Each message carries the sender's lineage, which precedes it on a real connection.
-    pub(super) fn send(&mut self, host: usize, envelope: Envelope) {
+    pub(super) fn send(&mut self, host: usize, to: NodeId, frame: Frame) {
         let (Some(sender), Some(member)) = (self.pid(host), self.member(host)) else { return };
-        let Envelope { to, message } = envelope;
         let Some(&Link::Connected(receiver)) = member.links.get(&to) else { return };
         let from = member.local.id;
         let lineage = member.record.lineage;
@@ -231,7 +225,13 @@ impl World {
                 let now = world.now;
                 let member = world.member_mut(receiver.host).expect("the member is serving");
                 member.senders.insert(from, (sender.incarnation, now));
-                world.handle(receiver.host, Event::Message { from, message });
+                match frame {
+                    Frame::Message(message) => {
+                        member.node.handle(now, Event::Message { from, message });
+                    }
+                    Frame::Extension(extension) => member.node.on_extension(now, from, extension),
+                }
+                world.run_turns(receiver.host);
             } else if world.pid(host) == Some(sender) {
                 world.member_mut(host).expect("the member is serving").links.remove(&to);
             }
@@ -280,7 +280,7 @@ impl World {
         let change = member.and_then(|member| {
             let base = Arc::clone(&member.local.membership);
             let update = Enrollment::of_move(base, member.local.id, &self.hosts[host].address)?;
-            update.change(&member.replica.status())
+            update.change(&member.node.status())
         });
         if let Some(change) = change {
             self.change_membership(host, change, Box::new(|_, _| {}));
@@ -308,7 +308,7 @@ impl World {
                     return respond(world, None);
                 };
                 let member = world.member(server.host).expect("the member is serving");
-                let Some(change) = enrollment.change(&member.replica.status()) else {
+                let Some(change) = enrollment.change(&member.node.status()) else {
                     return respond(world, None);
                 };
                 let grant = move |world: &mut Self, membership: Option<_>| {

@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use kontiki::{
-    DiscoverError, Fence, FileLog, Identity, IdentityRequest, KnownPeers, KnownStores,
-    LogStore as _, Membership, NodeId, OpenedLog, StartError, StoreId,
+    DiscoverError, Fence, Identity, IdentityRequest, KnownPeers, KnownStores, Membership, NodeId,
+    StartError, StoreId,
     node_logic::lifecycle::{
         fence::Place,
         join::{Listing, Policy, Response, Step, decide},
@@ -15,9 +15,10 @@ use kontiki::{
     },
     with_causes,
 };
+use kontiki_log::{Log, Opened};
 
 use super::{
-    member::Member,
+    member::{Member, Stored},
     world::{Kind, Pid, Process, Stage, World, data_dir, log_options},
 };
 
@@ -202,30 +203,26 @@ impl World {
         let seed = self.draws.bits();
         let host = &mut self.hosts[host];
         let disk = host.volume.disk();
-        let log = FileLog::new(Arc::clone(&disk), data_dir().to_owned(), log_options(seed));
-        let mut log: OpenedLog = Box::new(log).open(request).map_err(StartError::Log)?;
-        let mut record = Record::without_lineage(log.identity.cluster, log.identity.store);
+        let (log, opened) = Log::open(Arc::clone(&disk), data_dir(), request, log_options(seed))
+            .map_err(|error| StartError::Log(error.into()))?;
+        let Opened { identity, recovered, .. } = &opened;
+        let mut record = Record::without_lineage(identity.cluster, identity.store);
         if !host.is_outdated {
             let opening = Opening {
-                identity: &log.identity,
-                recovered: &log.recovered,
+                identity,
+                recovered,
                 shares_lineage: true,
                 token: hash(host.token.bytes()),
                 scope: &host.scope,
             };
             record = Record::open(&*disk, data_dir(), opening)?;
-            check_owner(&mut host.volume.database, log.identity.store, &log.recovered)?;
+            check_owner(&mut host.volume.database, identity.store, recovered)?;
         }
         let peers =
             KnownPeers::open(disk, data_dir()).map_err(|error| StartError::Log(error.into()))?;
-        kontiki::node_logic::recover(
-            request.node,
-            &mut log.recovered,
-            &mut host.volume.database,
-            None,
-            None,
-        )?;
-        Member::new(log, record, KnownStores::in_file(peers), seed, self.now)
+        let known_stores = KnownStores::in_file(peers);
+        let database = host.volume.database.clone();
+        Member::open(Stored { log, opened, record, known_stores, database }, seed, self.now)
     }
 
     fn fail_start(&mut self, host: usize, error: &StartError) {
