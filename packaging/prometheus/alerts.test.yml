@@ -124,6 +124,7 @@ tests:
       - {series: 'etcd_server_has_leader{job="kontiki",instance="n1"}', values: 0x20}
       - {series: 'kontiki_alarms{job="kontiki",instance="n1",alarm="NOSPACE"}', values: 1x20}
       - {series: 'kontiki_alarms{job="kontiki",instance="n1",alarm="CORRUPT"}', values: 1x20}
+      - {series: 'kontiki_has_disputed_peer{job="kontiki",instance="n1"}', values: 1x20}
       - {series: 'kontiki_is_damaged{job="kontiki",instance="n1"}', values: 1x20}
       - {series: 'kontiki_follower_lag_entries{job="kontiki",instance="n1",peer="3"}', values: 200000x20}
       - {series: 'kontiki_tls_certificate_expiry_timestamp_seconds{job="kontiki",instance="n1"}', values: 86400x20}
@@ -139,6 +140,7 @@ tests:
           - {labels: '{alertname="KontikiDiskFull"}', value: 1}
           - {labels: '{alertname="KontikiStoreCorrupt"}', value: 1}
           - {labels: '{alertname="KontikiLogCorrupt"}', value: 1}
+          - {labels: '{alertname="KontikiDisputedPeer"}', value: 1}
           - {labels: '{alertname="KontikiSlowDisk"}', value: 1}
           - {labels: '{alertname="KontikiFollowerLagging"}', value: 1}
           - {labels: '{alertname="KontikiCertificateExpiring"}', value: 1}

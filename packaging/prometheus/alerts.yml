@@ -120,6 +120,14 @@ groups:
           summary: "The corrupt Raft log of {{ $labels.instance }} has not been repaired."
           runbook: troubleshooting/corruption.md
 
+      - alert: KontikiDisputedPeer
+        expr: kontiki_has_disputed_peer == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A peer of {{ $labels.instance }} has the same cluster ID but another history. Keep all data directories."
+          runbook: library/identity.md
+
       - alert: KontikiSlowDisk
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki"}[5m])) > 0.1
         for: 10m

@@ -1,5 +1,7 @@
 //! The reasons for which a data directory is permanently barred from serving.
 
+use kontiki_raft::NodeId;
+
 /// The reason that a node is fenced: it has stopped, and refuses to start again. Its data is intact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -7,8 +9,9 @@ pub enum Fence {
     /// The node bootstrapped a new cluster at the address of a member that had lost its data.
     #[error(
         "it bootstrapped a new cluster at the address of a member of cluster {cluster:016x}, whose \
-         data directory was lost. Delete this node's data and replace that member. To keep the data \
-         as a separate cluster instead, rebuild it (`kontiki rebuild` or `force_single_member`)"
+         data directory was lost. To keep this node's data as a separate cluster, rebuild it \
+         (`kontiki rebuild` or `force_single_member`). Delete this node's data and replace that \
+         member only if the node belongs to that cluster and has no writes that you need"
     )]
     Wiped {
         /// The ID of the cluster that has a member at this node's address.
@@ -21,4 +24,16 @@ pub enum Fence {
          cluster, rebuild it (`kontiki rebuild` or `force_single_member`)"
     )]
     Copy,
+    /// The node is the only voter of its membership, but its cluster has committed a later one.
+    #[error(
+        "its data directory was rolled back to a time when it was the only voter, and {peer} has \
+         a later membership. The other members have the cluster's current data, so start this node \
+         with its latest directory, or replace this member. Keep a copy of this directory if \
+         clients have written to it since the rollback, because no other member has those writes"
+    )]
+    #[non_exhaustive]
+    RolledBack {
+        /// The member that has the later membership.
+        peer: NodeId,
+    },
 }

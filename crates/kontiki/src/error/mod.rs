@@ -101,7 +101,7 @@ pub enum Fault {
         "data directory mismatch: {peer} expects store ID {known:016x}, but this node has \
          {ours:016x}. Its data was wiped or replaced, so it may have lost votes and acknowledged \
          entries; start it with its original data directory, or replace this member. If the member \
-         was removed, delete its data and add it as a new member",
+         was removed, move its data away and add it as a new member",
         known = known.get(),
         ours = ours.get()
     )]

@@ -121,6 +121,10 @@ fn describe_state() {
         "kontiki_has_conflict",
         "Whether members have diverged and no quorum agrees on the state."
     );
+    describe_gauge!(
+        "kontiki_has_disputed_peer",
+        "Whether a peer has this cluster's ID but another history."
+    );
     describe_counter!(
         "kontiki_snapshots_total",
         Unit::Count,

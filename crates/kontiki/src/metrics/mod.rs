@@ -105,6 +105,7 @@ struct Gauges {
     needs_snapshot: Gauge,
     agreed: Gauge,
     has_conflict: Gauge,
+    has_disputed_peer: Gauge,
     is_degraded: Gauge,
     single_copy_entries: Gauge,
     queue: [Gauge; 3],
@@ -225,6 +226,7 @@ impl NodeMetrics {
                 needs_snapshot: gauge!("kontiki_needs_snapshot", labels()),
                 agreed: gauge!("kontiki_agreed_index", labels()),
                 has_conflict: gauge!("kontiki_has_conflict", labels()),
+                has_disputed_peer: gauge!("kontiki_has_disputed_peer", labels()),
                 is_degraded: gauge!("kontiki_is_degraded", labels()),
                 single_copy_entries: gauge!("kontiki_single_copy_entries", labels()),
                 queue: [queue("requests"), queue("control"), queue("append")],
@@ -358,6 +360,7 @@ impl NodeMetrics {
         gauges.is_damaged.set(flag(status.damaged.is_some()));
         gauges.needs_snapshot.set(flag(status.needs_snapshot.is_some()));
         gauges.agreed.set(number(status.agreed_index.get()));
+        gauges.has_disputed_peer.set(flag(status.disputed_peer.is_some()));
         gauges.has_conflict.set(flag(status.conflict.is_some()));
         gauges.is_degraded.set(flag(status.redundancy.is_degraded));
         gauges.single_copy_entries.set(number(status.redundancy.single_copy_entries));

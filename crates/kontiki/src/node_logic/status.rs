@@ -68,6 +68,11 @@ pub struct Status {
     /// An index at which members have diverged and no quorum of voters agrees.
     #[doc(alias = "divergence")]
     pub conflict: Option<Index>,
+    /// A peer that has this cluster's ID but another history, and was in contact within the last 10
+    /// seconds. Neither node is provably stale, so both keep running, and an operator must
+    /// [decide](crate::guides::identity#disputes).
+    #[doc(alias("fork", "split_brain"))]
+    pub disputed_peer: Option<NodeId>,
     /// Whether the log disk or the state machine disk is full. A leader with a full disk rejects
     /// proposals that need space.
     pub is_storage_full: bool,
@@ -110,6 +115,7 @@ impl Status {
             needs_snapshot: status.needs_snapshot,
             agreed_index: Index::ZERO,
             conflict: None,
+            disputed_peer: None,
             is_storage_full: status.is_storage_full,
             oldest_write: status.oldest_write,
             is_disk_hung: false,

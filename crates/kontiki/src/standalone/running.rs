@@ -16,7 +16,8 @@ use super::{
 use crate::{
     AppliedHash, Clock, Fault, Inbox, KnownStores, Links, SnapshotTransfer, StateMachine, Status,
     node_logic::{
-        ApplyJob, LogJob, StoredRead, remove_fallback, remove_snapshots, remove_snapshots_upto,
+        ApplyJob, LogJob, StoredRead, lifecycle::history::Summary, remove_fallback,
+        remove_snapshots, remove_snapshots_upto,
     },
     runtime::{
         driver::{Driver, Resources, TURN_MAX, WorkerEvent},
@@ -52,6 +53,8 @@ pub(crate) struct Dedicated<S: StateMachine> {
     /// The snapshot removals in flight.
     pub(crate) removals: JoinSet<()>,
     pub(crate) has_strict_log_limit: bool,
+    /// Whether the membership has changed during this turn.
+    pub(crate) has_new_members: bool,
 }
 
 /// The only group of a standalone node.
@@ -60,8 +63,8 @@ pub(crate) struct Standalone<S: StateMachine> {
     resources: Dedicated<S>,
     sources: Sources<S>,
     known_stores: Arc<KnownStores>,
-    /// Set while the lineage is pending.
-    guard: Option<Arc<Guard>>,
+    guard: Arc<Guard>,
+    is_lineage_pending: bool,
     /// The committed membership that `known_stores` reflects.
     known_stores_at: Option<EntryId>,
     /// The write of `known_stores` that is in flight.
@@ -94,7 +97,8 @@ impl<S: StateMachine> Standalone<S> {
             resources,
             sources,
             known_stores,
-            guard: Some(guard),
+            guard,
+            is_lineage_pending: true,
             known_stores_at: None,
             stores_write: None,
         }
@@ -121,7 +125,11 @@ impl<S: StateMachine> Standalone<S> {
             drain(driver, now, counts[2], || control.try_recv().ok(), Driver::on_message);
             drain(driver, now, counts[3], || append.try_recv().ok(), Driver::on_message);
         });
-        if let Some(status) = driver.measure(now, control.len(), append.len()) {
+        let measured = driver.measure(now, control.len(), append.len());
+        if std::mem::take(&mut resources.has_new_members) || measured.is_some() {
+            self.guard.publish(Summary::of(driver.node.replica()));
+        }
+        if let Some(status) = measured {
             self.measure_peers(&status);
             self.update_known_peers(&status);
         }
@@ -134,13 +142,12 @@ impl<S: StateMachine> Standalone<S> {
 
     /// Runs after each turn, so that no purge can come between a commit and its observation.
     fn derive_lineage(&mut self) {
-        let replica = self.driver.node.replica();
-        self.guard.take_if(|guard| {
-            guard.update(|record| {
-                record.observe(replica);
-                !record.lineage.is_pending()
-            })
-        });
+        if self.is_lineage_pending {
+            self.is_lineage_pending = self.guard.update(|record| {
+                record.observe(self.driver.node.replica());
+                record.lineage.is_pending()
+            });
+        }
     }
 
     /// Registers `waker` with all queues, unless one has an input. Returns whether one had.
@@ -189,7 +196,11 @@ impl<S: StateMachine> Standalone<S> {
         let (fault, phase) = self.driver.stop();
         drop(self.sources);
         let Dedicated { links, threads, snapshots, mut removals, .. } = self.resources;
+        if let Fault::Fenced { cause, .. } = fault {
+            self.guard.update(|record| record.fence = record.fence.or(Some(cause)));
+        }
         links.close().await;
+        self.guard.save().await;
         while removals.join_next().await.is_some() {}
         if let Some(stores_write) = self.stores_write {
             // A panic was printed, and nothing else depends on it.
@@ -286,6 +297,7 @@ impl<S: StateMachine> Resources<S> for Dedicated<S> {
     }
 
     fn set_members(&mut self, membership: Arc<Membership>) {
+        self.has_new_members = true;
         self.links.set_members(&membership);
     }
 }

@@ -11,7 +11,7 @@ use crate::{
     node_logic::lifecycle::{
         join::overlap,
         lineage::hash,
-        record::Record,
+        reservation::Reservation,
         seeds::{Search, Settings},
     },
     targets,
@@ -113,13 +113,13 @@ impl<S: StateMachine> Builder<S> {
         let dir = self.data_dir.clone().expect("the settings were validated");
         let reserve = move || {
             let lock = lock_dir(&*disk, &dir).map_err(|error| StartError::Log(error.into()))?;
-            let store = Record::reserve(&*disk, &dir, fresh)?;
-            Ok::<_, StartError>((lock, store))
+            let reservation = Reservation::renew(&*disk, &dir, fresh)?;
+            Ok::<_, StartError>((lock, reservation))
         };
-        let (_lock, store) = tokio::task::spawn_blocking(reserve)
+        let (_lock, reservation) = tokio::task::spawn_blocking(reserve)
             .await
             .map_err(|panic| StartError::System(io::Error::other(panic)))??;
-        let request = tcp.search(Search::new(settings, store, random()?)).await;
+        let request = tcp.search(Search::new(settings, reservation, random()?)).await;
         tracing::info!(
             target: targets::START,
             id = %request.node, cluster = format!("{:016x}", request.cluster), "found the cluster",

@@ -27,10 +27,12 @@ use crate::{
         Applier, ApplierParts, NodeSettings, SessionPolicy, Start,
         lifecycle::{
             fence::Place,
+            history::Summary,
             lineage::{cluster_hash, hash},
             open::{OpenOptions, OpenedNode, StoredNode, node_settings},
             owner::check_owner,
             record::{Opening, Record, Scope},
+            reservation::twins,
             seeds::Settings,
         },
     },
@@ -52,7 +54,7 @@ use crate::{
         group_span,
         guard::Guard,
         isolation::with_isolation,
-        tcp::{ConfiguredTcp, Hints, Seeded},
+        tcp::{ConfiguredTcp, Hints},
     },
 };
 
@@ -121,7 +123,9 @@ impl<S: StateMachine> Builder<S> {
         let opened = tokio::task::spawn_blocking(open)
             .await
             .map_err(|panic| StartError::System(io::Error::other(panic)))??;
-        warn_if_outgrown(listed, &*newest_membership(&opened.stored.recovered)?);
+        let membership = newest_membership(&opened.stored.recovered)?;
+        warn_if_outgrown(listed, &membership);
+        warn_of_twins(&membership);
         if let Network::Tcp(tcp) = &mut network {
             opened.check_place(tcp, token_to_join).await?;
         }
@@ -363,6 +367,18 @@ fn warn_if_outgrown(listed: usize, membership: &Membership) {
     }
 }
 
+fn warn_of_twins(membership: &Membership) {
+    if let Some((one, other)) = twins(membership) {
+        tracing::warn!(
+            target: targets::START,
+            %one, %other,
+            "two members have the same store ID, because they were cloned from an image on which a \
+             node had run. Under version 0.1.3, a reimaged node would return as its old voter and \
+             could lose acknowledged writes; upgrade the image, or remove the data directory from it",
+        );
+    }
+}
+
 /// Checks that a member starts as what it was added as. The data directory records that membership.
 fn check_kind(request: &IdentityRequest, is_witness: bool) -> Result<(), StartError> {
     let id = request.node;
@@ -440,6 +456,7 @@ impl<S: StateMachine> Ready<S> {
         };
         let OpenedNode { node, applier } =
             stored.open(start, options, clock.now()).map_err(StartError::Restore)?;
+        guard.publish(Summary::of(node.replica()));
         let links = transport
             .start(local, inbox.clone())
             .await
@@ -461,7 +478,14 @@ impl<S: StateMachine> Ready<S> {
         let sources = Sources { internal, outlet, _keep: (events, inbox) };
         let has_strict_log_limit = self.has_strict_log_limit;
         let removals = tokio::task::JoinSet::new();
-        let resources = Dedicated { links, threads, snapshots, removals, has_strict_log_limit };
+        let resources = Dedicated {
+            links,
+            threads,
+            snapshots,
+            removals,
+            has_strict_log_limit,
+            has_new_members: false,
+        };
         let record = Some(guard.subscribe());
         let group = Standalone::new(driver, resources, sources, known_stores, guard);
         tokio::spawn(group.run(clock).instrument(span));
@@ -505,8 +529,8 @@ impl<S: StateMachine> Opened<S> {
         tcp: &'a mut ConfiguredTcp,
         token_to_join: Option<u64>,
     ) -> impl Future<Output = Result<(), StartError>> + use<'a, S> {
-        let initial = Arc::new(self.identity.genesis.clone());
-        tcp.hints.seeded = token_to_join.map(|token| Seeded { token, initial });
+        tcp.hints.initial = Arc::new(self.identity.genesis.clone());
+        tcp.hints.token_to_join = token_to_join;
         tcp.hints.guard = Arc::clone(&self.guard);
         let id = self.identity.node;
         let last_index = self.stored.recovered.last.index;
@@ -514,7 +538,8 @@ impl<S: StateMachine> Opened<S> {
         // The future must not borrow the state machine, which need not be `Sync`.
         async move {
             let advertised = tcp.hints.advertised.as_deref();
-            let place = Place { id, membership: &*membership?, advertised };
+            let place =
+                Place { id, membership: &*membership?, initial: &tcp.hints.initial, advertised };
             let fence = tcp.check_move(place, random()?).await;
             fence.map_or(Ok(()), |cause| Err(StartError::Fenced { cause, last_index }))
         }

@@ -18,8 +18,8 @@ use kontiki_raft::{
 };
 
 use crate::{
-    Applied, AppliedHash, BoxFuture, Clock, Event, NodeIdentity, ProposeError, Raft, Replica,
-    RequestId, StateMachine,
+    Applied, AppliedHash, BoxFuture, Clock, Event, Fault, NodeIdentity, ProposeError, Raft,
+    Replica, RequestId, StateMachine,
     node_logic::{
         ApplierParts, Comparison, LogEvent, Reply, Start,
         lifecycle::open::{OpenOptions, OpenedNode, StoredNode},
@@ -201,6 +201,21 @@ impl<S: StateMachine> SteppedNode<S> {
     /// Delivers evidence that a peer's process has exited.
     pub fn on_peer_exited(&mut self, now: Timestamp, id: NodeId) {
         self.driver.on_notice(now, Notice::Exited(id));
+    }
+
+    /// Reports that `peer` has this cluster's ID but another history.
+    pub fn on_dispute(&mut self, now: Timestamp, peer: NodeId) {
+        self.driver.on_notice(now, Notice::Disputed(peer));
+    }
+
+    /// Returns [`Status::disputed_peer`](crate::Status::disputed_peer).
+    pub fn disputed_peer(&self, now: Timestamp) -> Option<NodeId> {
+        self.driver.dispute.peer(now)
+    }
+
+    /// Returns the fault with which the node has stopped.
+    pub fn fault(&self) -> Option<&Fault> {
+        self.driver.fault.as_ref()
     }
 
     /// Delivers an event from a worker.

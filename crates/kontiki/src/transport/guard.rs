@@ -1,4 +1,5 @@
-//! The [`Record`] of a running node, which its transport, its event loop and its handles share.
+//! The [`Record`] and the [`Summary`] of a running node, which its transport, its event loop and its
+//! handles share.
 
 use std::{
     path::PathBuf,
@@ -10,7 +11,10 @@ use kontiki_disk::Disk;
 use kontiki_raft::StoreId;
 use tokio::sync::watch;
 
-use crate::{node_logic::lifecycle::record::Record, targets, with_causes};
+use crate::{
+    node_logic::lifecycle::{history::Summary, record::Record},
+    targets, with_causes,
+};
 
 /// The delay after a failed write.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
@@ -20,6 +24,7 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Guard {
     record: watch::Sender<Record>,
+    summary: watch::Sender<Summary>,
     /// `None` without a data directory.
     file: Option<Mutex<RecordFile>>,
 }
@@ -35,14 +40,19 @@ struct RecordFile {
 impl Default for Guard {
     /// Returns the guard of a node that cannot store a record.
     fn default() -> Self {
-        Self { record: watch::Sender::new(Record::without_lineage(0, StoreId(0))), file: None }
+        let record = watch::Sender::new(Record::without_lineage(0, StoreId(0)));
+        Self { record, summary: watch::Sender::default(), file: None }
     }
 }
 
 impl Guard {
     pub(crate) fn new(record: Record, disk: Arc<dyn Disk>, dir: PathBuf) -> Self {
         let file = RecordFile { disk, dir, written: record.clone(), has_warned: false };
-        Self { record: watch::Sender::new(record), file: Some(Mutex::new(file)) }
+        Self {
+            record: watch::Sender::new(record),
+            summary: watch::Sender::default(),
+            file: Some(Mutex::new(file)),
+        }
     }
 
     pub(crate) fn record(&self) -> watch::Ref<'_, Record> {
@@ -51,6 +61,23 @@ impl Guard {
 
     pub(crate) fn subscribe(&self) -> watch::Receiver<Record> {
         self.record.subscribe()
+    }
+
+    pub(crate) fn summary(&self) -> Summary {
+        self.summary.borrow().clone()
+    }
+
+    /// Returns a receiver that is notified when the history changes.
+    pub(crate) fn subscribe_history(&self) -> watch::Receiver<Summary> {
+        self.summary.subscribe()
+    }
+
+    pub(crate) fn publish(&self, summary: Summary) {
+        self.summary.send_if_modified(|published| {
+            let is_new = published.history != summary.history;
+            *published = summary;
+            is_new
+        });
     }
 
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {

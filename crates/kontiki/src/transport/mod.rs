@@ -426,6 +426,7 @@ pub(crate) enum Notice {
     NotSent(Envelope),
     Fault(Fault),
     Fenced(Fence),
+    Disputed(NodeId),
     Enroll(Enrollment, oneshot::Sender<Result<Arc<Membership>, ProposeError>>),
     SnapshotReceived { from: NodeId, meta: SnapshotMeta },
     SnapshotSent { to: NodeId, session: Session, sent: Option<EntryId> },
@@ -534,6 +535,12 @@ impl Inbox {
     pub(crate) fn fenced(&self, cause: Fence) {
         // The node may have stopped already.
         drop(self.notices.send(Notice::Fenced(cause)));
+    }
+
+    /// Reports that `peer` has this cluster's ID but another history.
+    pub(crate) fn disputed(&self, peer: NodeId) {
+        // The node may have stopped.
+        drop(self.notices.send(Notice::Disputed(peer)));
     }
 
     /// Proposes the change, and returns the committed membership.

@@ -1,5 +1,6 @@
 //! A node never serves in the place of another, although addresses and settings repeat.
 
+mod forks;
 mod guards;
 mod seeds;
 
@@ -43,6 +44,14 @@ async fn start_all(cluster: &Cluster) -> Vec<Node> {
 
 /// Adds two voters to a cluster of one.
 async fn grow(cluster: &Cluster, first: &Node) -> Vec<Node> {
+    grow_with(cluster, first, |builder| builder).await
+}
+
+async fn grow_with(
+    cluster: &Cluster,
+    first: &Node,
+    configure: impl Fn(Builder<Typed<Sum>>) -> Builder<Typed<Sum>>,
+) -> Vec<Node> {
     let mut added = Vec::new();
     for id in [2, 3] {
         let address = free_address();
@@ -53,7 +62,7 @@ async fn grow(cluster: &Cluster, first: &Node) -> Vec<Node> {
         };
         let builder = joiner(&cluster.data_dir(id), &address, &[&cluster.members[0].1]);
         let change = first.change_membership_and_wait(ChangeSet::one(add), WAIT_LIMIT);
-        let (changed, started) = tokio::join!(change, builder.start());
+        let (changed, started) = tokio::join!(change, configure(builder).start());
         changed.unwrap();
         added.push(started.unwrap());
     }

@@ -67,9 +67,14 @@ pub struct Contradiction {
 
 impl RaftCore {
     /// Handles an append request of the current term. A term has at most one leader (§5.2), so a
-    /// request from a second sender is invalid and is ignored (pitfall D15).
+    /// request from a second sender is not applied (pitfall D15), but
+    /// [reported](Self::take_second_leader).
     pub(super) fn on_append_entries(&mut self, from: NodeId, mut append: AppendEntries) {
         if !is_well_formed(&append, self.node.term) {
+            return;
+        }
+        if self.soft_state().leader.is_some_and(|leader| leader != from) {
+            self.second_leader = Some(from);
             return;
         }
         if !witness::entries::can_store(&self.node, &append) {
@@ -111,6 +116,14 @@ impl RaftCore {
     #[must_use]
     pub fn contradiction(&self) -> Option<Contradiction> {
         self.contradiction
+    }
+
+    /// Returns a node that has sent an append request since the last call, although its term has
+    /// another leader. Voters have then lost their votes or their membership, and both leaders may
+    /// acknowledge writes. The core cannot tell which is stale, so the driver should report it.
+    #[doc(alias = "split_brain")]
+    pub fn take_second_leader(&mut self) -> Option<NodeId> {
+        self.second_leader.take()
     }
 }
 

@@ -50,6 +50,7 @@ use crate::{
 /// 5. After each [`poll`](Self::poll), call [`take_lost`](Self::take_lost) and persist the range.
 ///    Otherwise, a restart lets a node vote that has lost acknowledged entries.
 /// 6. Check [`contradiction`](Self::contradiction) after each poll, and stop the node if there is one.
+///    Report the result of [`take_second_leader`](Self::take_second_leader).
 /// 7. With [reports](Self::enable_reports), also do this after each poll: send the results of
 ///    [`take_extensions`](Self::take_extensions), and probe the disk if
 ///    [`take_disk_probe`](Self::take_disk_probe) returns `true`.
@@ -59,6 +60,7 @@ pub struct RaftCore {
     pub(crate) node: Node,
     pub(crate) state: State,
     pub(super) contradiction: Option<Contradiction>,
+    pub(super) second_leader: Option<NodeId>,
     reported: Option<SoftState>,
     /// The entry of the membership last reported to the driver.
     reported_membership: Option<EntryId>,
@@ -144,6 +146,7 @@ impl RaftCore {
             node,
             state: State::Follower(Following::default()),
             contradiction: None,
+            second_leader: None,
             reported: None,
             reported_membership: None,
             forwarded,

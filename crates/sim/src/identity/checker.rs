@@ -29,6 +29,20 @@ struct Session {
     lacks_lineage: bool,
 }
 
+/// The true origin of a message.
+#[derive(Clone, Copy)]
+pub(super) struct Provenance {
+    family: u64,
+    is_rolled_back: bool,
+}
+
+impl Provenance {
+    pub(super) fn of(host: &Host) -> Self {
+        let is_rolled_back = host.volume.standing == Standing::RolledBack;
+        Self { family: host.volume.family, is_rolled_back }
+    }
+}
+
 impl Checker {
     pub(super) fn fail(&mut self, what: String) {
         self.violation.get_or_insert(what);
@@ -66,17 +80,21 @@ impl Checker {
         }
     }
 
-    pub(super) fn on_message(&mut self, receiver: &Host, from: NodeId, family: u64) {
-        if receiver.volume.family != family {
-            self.fail(format!(
-                "{} accepted a message from {from} of another cluster",
-                receiver.address
-            ));
+    pub(super) fn on_message(&mut self, receiver: &Host, from: NodeId, sender: Provenance) {
+        let own = Provenance::of(receiver);
+        let address = &receiver.address;
+        if own.family != sender.family {
+            self.fail(format!("{address} accepted a message from {from} of another cluster"));
+        }
+        if own.is_rolled_back || sender.is_rolled_back {
+            self.fail(format!("{address} accepted a message from {from} across a rollback"));
         }
     }
 
-    pub(super) fn on_acknowledged(&mut self, family: u64, value: u64) {
-        self.acknowledged.entry(family).or_default().push(value);
+    pub(super) fn on_acknowledged(&mut self, host: &Host, value: u64) {
+        if host.volume.standing != Standing::RolledBack {
+            self.acknowledged.entry(host.volume.family).or_default().push(value);
+        }
     }
 
     /// Presents all sessions to a member, and opens one there if it `can_open`.

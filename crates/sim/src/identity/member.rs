@@ -1,6 +1,10 @@
 //! A running member: the production driver with its workers, and its clients.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use kontiki::{
     Bytes, ChangeSet, Compaction, Config, Event, Fault, KnownStores, Local, Membership, NodeId,
@@ -9,6 +13,8 @@ use kontiki::{
     node_logic::{
         Applier, LogNext,
         lifecycle::{
+            dispute::Responses,
+            history::Summary,
             open::{OpenOptions, StoredNode, node_settings},
             record::Record,
         },
@@ -39,6 +45,11 @@ pub(super) struct Member {
     pub(super) links: BTreeMap<NodeId, Link>,
     /// The addresses that peers have announced.
     pub(super) announced: BTreeMap<NodeId, Arc<str>>,
+    /// The further addresses at which to look for peers.
+    pub(super) fallbacks: BTreeSet<(NodeId, Arc<str>)>,
+    /// The addresses at which peers have been reached.
+    pub(super) confirmed: BTreeSet<(NodeId, Arc<str>)>,
+    pub(super) responses: Responses,
     /// The process that last sent something under each ID, and when it did.
     pub(super) senders: BTreeMap<NodeId, (u64, Timestamp)>,
     workers: SteppedWorkers<Database, Log>,
@@ -108,6 +119,9 @@ impl Member {
             record,
             links: BTreeMap::new(),
             announced: BTreeMap::new(),
+            fallbacks: BTreeSet::new(),
+            confirmed: BTreeSet::new(),
+            responses: Responses::default(),
             senders: BTreeMap::new(),
             workers: SteppedWorkers::new(ids, log, (spares, usize::MAX), Applier::new(parts)),
             reader,
@@ -115,6 +129,22 @@ impl Member {
             changes: Tasks::default(),
             timer: None,
         })
+    }
+
+    pub(super) fn summary(&self) -> Summary {
+        Summary::of(self.node.replica())
+    }
+
+    /// Reconnects to the peers whose address has changed.
+    fn set_members(&mut self, membership: Arc<Membership>) {
+        for old in &self.local.membership.members {
+            if membership.member(old.id).is_some_and(|new| new.address != old.address) {
+                self.links.remove(&old.id);
+                self.fallbacks.retain(|(id, _)| *id != old.id);
+                self.confirmed.retain(|(id, _)| *id != old.id);
+            }
+        }
+        self.local.membership = membership;
     }
 }
 
@@ -192,14 +222,18 @@ impl World {
         while let Some(member) = self.member_mut(host) {
             let mut outputs = Outputs::default();
             member.node.turn(now, &mut outputs);
+            if let Some(fault) = member.node.fault().cloned() {
+                return self.on_stop(host, &fault);
+            }
             member.record.observe(member.node.replica());
             let is_idle = outputs.0.is_empty();
             for output in outputs.0 {
                 self.execute(host, output);
             }
             self.resume_calls(host);
+            let is_disk_hung = self.hosts[host].is_disk_hung;
             let Some(member) = self.member_mut(host) else { return };
-            while member.workers.run_log() == LogNext::Sync {}
+            while !is_disk_hung && member.workers.run_log() == LogNext::Sync {}
             let events = member.workers.take_events();
             if is_idle && events.is_empty() {
                 return self.set_timer(host);
@@ -212,11 +246,10 @@ impl World {
 
     /// Lets the callers submit their requests and receive their results.
     fn resume_calls(&mut self, host: usize) {
-        let family = self.hosts[host].volume.family;
         while let Some(member) = self.member_mut(host) {
             if let Some(task) = member.writes.runnable.pop() {
                 if let Some((value, true)) = member.writes.resume(task) {
-                    self.checker.on_acknowledged(family, value);
+                    self.checker.on_acknowledged(&self.hosts[host], value);
                 }
             } else if let Some(task) = member.changes.runnable.pop() {
                 if let Some((respond, membership)) = member.changes.resume(task) {
@@ -257,15 +290,23 @@ impl World {
                 self.hosts[host].volume.database = database;
             }
             Output::ReadStored(read) => member.node.on_worker(now, read.run(&member.reader)),
-            Output::Membership(membership) => member.local.membership = membership,
-            Output::Stop(fault) => self.on_stop(host, &fault),
+            Output::Membership(membership) => member.set_members(membership),
         }
     }
 
-    fn on_stop(&mut self, host: usize, fault: &Fault) {
-        if !self.hosts[host].volume.disk.is_halted() {
-            let address = &self.hosts[host].address;
-            self.checker.fail(format!("{address} has stopped: {}", with_causes(fault)));
+    pub(super) fn on_stop(&mut self, host: usize, fault: &Fault) {
+        match fault {
+            Fault::Fenced { cause, .. } => return self.fence_member(host, *cause),
+            Fault::StoreChanged { .. } => {
+                self.note(host, "wiped member stopped", "");
+                self.checker.on_fenced(&self.hosts[host]);
+                self.hosts[host].volume.was_stopped = true;
+            }
+            _ if self.hosts[host].volume.disk.is_halted() => {}
+            _ => {
+                let address = &self.hosts[host].address;
+                self.checker.fail(format!("{address} has stopped: {}", with_causes(fault)));
+            }
         }
         self.exit(host);
     }

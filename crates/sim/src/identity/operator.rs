@@ -23,6 +23,7 @@ impl World {
             serial: self.next_serial(),
             standing: Standing::Legitimate,
             is_fenced: false,
+            was_stopped: false,
         }
     }
 
@@ -37,6 +38,7 @@ impl World {
             joins: false,
             is_outdated: false,
             is_cut_off: false,
+            is_disk_hung: false,
             is_enabled: false,
             volume,
             process: None,
@@ -157,6 +159,42 @@ impl World {
         self.run_for(Duration::ZERO)
     }
 
+    /// Checks that the hosts of a site keep their leader and their term for some seconds.
+    pub(super) fn hold_leader(&mut self, site: usize, seconds: u64) -> Checked {
+        let state = |world: &Self| {
+            let members = world.sites[site].hosts.iter().filter_map(|host| world.member(*host));
+            members.map(|member| member.node.status().soft_state).collect::<Vec<_>>()
+        };
+        let before = state(self);
+        self.run_for(Duration::from_secs(seconds))?;
+        let after = state(self);
+        if before != after {
+            return Err(format!("without a fault, {before:?} has become {after:?}"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_connected(&self, host: usize) -> Checked {
+        let address = &self.hosts[host].address;
+        let member = self.member(host).ok_or(format!("{address} does not serve"))?;
+        let is_connected =
+            |id| id == member.local.id || matches!(member.links.get(&id), Some(Link::Connected(_)));
+        if !member.local.membership.voters().all(is_connected) {
+            return Err(format!("{address} is not connected to all peers"));
+        }
+        Ok(())
+    }
+
+    /// Waits until a site has acknowledged another write.
+    pub(super) fn await_write(&mut self, site: usize) -> Checked {
+        let family = self.sites[site].family;
+        let earlier = self.checker.acknowledged.entry(family).or_default().len();
+        self.run_until(RECOVERY_SECONDS, |world| {
+            let has_more = earlier < world.checker.acknowledged[&family].len();
+            has_more.then_some(()).ok_or(format!("site {site} accepts no writes"))
+        })
+    }
+
     fn check_settled(&self, host: usize, values: &[u64]) -> Checked {
         let Host { site, address, volume, .. } = &self.hosts[host];
         let member = self.member(host).ok_or(format!("{address} does not serve"))?;
@@ -167,11 +205,7 @@ impl World {
         if own.is_none() || !is_complete || membership.is_joint() {
             return Err(format!("{address} has the membership {membership:?}"));
         }
-        let is_connected =
-            |id| id == member.local.id || matches!(member.links.get(&id), Some(Link::Connected(_)));
-        if !membership.voters().all(is_connected) {
-            return Err(format!("{address} is not connected to all peers"));
-        }
+        self.check_connected(host)?;
         if let Some(lost) = values.iter().find(|value| !volume.database.values.contains(value)) {
             return Err(format!("{address} lacks the acknowledged value {lost}"));
         }

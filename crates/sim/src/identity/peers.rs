@@ -4,18 +4,21 @@
 use std::{sync::Arc, time::Duration};
 
 use kontiki::{
-    DiscoverError, Discovered, Event, Fence, NodeId, StoreCheck, StoreId,
+    DiscoverError, Discovered, Event, NodeId, StoreCheck, StoreId,
     node_logic::lifecycle::{
         admission::{Greeting, Reaction, Refusal},
+        dispute::{Rejection, Verdict},
         enroll::{Enrollment, Grant, JoinRequest},
-        fence::Place,
+        fence::{Contact, Place},
+        history::{Comparison, History},
         lineage::{Lineage, hash},
-        record::Record,
-        report::{Invitation, Report, State},
+        report::{Details, Invitation, Report, State},
     },
 };
 
 use super::{
+    checker::Provenance,
+    member::Member,
     network::{Respond, TIMEOUT},
     resources::Frame,
     world::{Kind, Pid, Stage, World},
@@ -42,37 +45,53 @@ struct Welcome {
 
 type Reply = Result<Welcome, Refusal>;
 
+/// What precedes the messages on a connection.
+#[derive(Clone, Copy)]
+struct Preamble {
+    from: NodeId,
+    store: StoreId,
+    lineage: Lineage,
+    history: History,
+}
+
 impl World {
+    /// Runs a decision about a member, unless its release predates them.
     fn consult<T>(
-        &self,
+        &mut self,
         host: usize,
-        decision: impl FnOnce(&Record, Place<'_>) -> Option<T>,
+        decision: impl FnOnce(&mut Member, Place<'_>) -> Option<T>,
     ) -> Option<T> {
-        let member = self.member(host).filter(|_| !self.hosts[host].is_outdated)?;
-        let advertised = Some(&*self.hosts[host].address);
-        decision(
-            &member.record,
-            Place { id: member.local.id, membership: &member.local.membership, advertised },
-        )
+        let advertised = Arc::clone(&self.hosts[host].address);
+        if self.hosts[host].is_outdated {
+            return None;
+        }
+        let member = self.member_mut(host)?;
+        let membership = Arc::clone(&member.local.membership);
+        let initial = Arc::clone(&member.initial);
+        let place = Place {
+            id: member.local.id,
+            membership: &membership,
+            initial: &initial,
+            advertised: Some(&advertised),
+        };
+        decision(member, place)
     }
 
-    /// Returns whether there was a cause.
-    fn maybe_fence(&mut self, host: usize, cause: Option<Fence>) -> bool {
-        let fenced = cause.zip(self.member(host).map(|member| member.record.clone()));
-        fenced.map(|(cause, record)| self.fence(host, record, cause)).is_some()
+    fn dispute(&mut self, host: usize, peer: NodeId) {
+        let now = self.now;
+        if let Some(member) = self.member_mut(host) {
+            member.node.on_dispute(now, peer);
+        }
     }
 
     /// Adds what a peer knows. Returns `false` if it has another lineage.
-    fn learn(&mut self, host: usize, lineage: Lineage) -> bool {
-        if self.hosts[host].is_outdated {
+    fn learn(&mut self, host: usize, peer: NodeId, lineage: Lineage) -> bool {
+        if self.consult(host, |member, _| member.record.lineage.merge(lineage).err()).is_none() {
             return true;
         }
-        let is_same =
-            self.member_mut(host).is_some_and(|it| it.record.lineage.merge(lineage).is_ok());
-        if !is_same {
-            self.note(host, "peer of another lineage rejected", "");
-        }
-        is_same
+        self.note(host, "peer of another lineage rejected", "");
+        self.dispute(host, peer);
+        false
     }
 
     fn check_store(&mut self, host: usize, id: NodeId, found: StoreId) -> Result<(), Refusal> {
@@ -80,6 +99,7 @@ impl World {
         match local.check_peer(&local.membership, id, found) {
             StoreCheck::Same => {}
             StoreCheck::Changed { known } => {
+                self.dispute(host, id);
                 return Err(Refusal::StoreChanged { id, known, found });
             }
             StoreCheck::Unrecorded => return Err(Refusal::Unrecorded),
@@ -103,7 +123,8 @@ impl World {
         let member = self.member_mut(pid.host).expect("the member is serving");
         let listed =
             member.local.membership.members.iter().map(|it| (it.id, Arc::clone(&it.address)));
-        let mut candidates: Vec<_> = listed.chain(member.announced.clone()).collect();
+        let mut candidates: Vec<_> =
+            listed.chain(member.announced.clone()).chain(member.fallbacks.clone()).collect();
         candidates.retain(|(id, _)| *id != member.local.id && !member.links.contains_key(id));
         for (to, address) in candidates {
             let own = Arc::clone(&self.hosts[pid.host].address);
@@ -153,36 +174,59 @@ impl World {
         }))
     }
 
-    fn on_reply(&mut self, pid: Pid, peer: NodeId, address: &str, reply: Reply) {
+    fn on_reply(&mut self, pid: Pid, peer: NodeId, address: &Arc<str>, reply: Reply) {
         let verified = reply.and_then(|welcome| {
             self.check_store(pid.host, peer, welcome.store)?;
             Ok(welcome)
         });
-        match verified {
-            Ok(Welcome { server, lineage, .. }) => {
-                if self.learn(pid.host, lineage)
-                    && let Some(member) = self.member_mut(pid.host)
-                {
-                    member.links.insert(peer, Link::Connected(server));
-                }
-            }
-            Err(refusal) if refusal.reveals_stranger(peer) => self.claim(pid, peer, address),
-            Err(refusal) => self.on_refusal(pid, peer, &refusal),
+        let Welcome { server, lineage, .. } = match verified {
+            Ok(welcome) => welcome,
+            Err(refusal) => return self.on_refusal(pid, peer, address, &refusal),
+        };
+        if !self.learn(pid.host, peer, lineage) {
+            return;
+        }
+        self.consult(pid.host, |member, place| {
+            member.responses.on_accepted(place, peer);
+            Some(())
+        });
+        if let Some(member) = self.member_mut(pid.host) {
+            member.links.insert(peer, Link::Connected(server));
+            member.confirmed.insert((peer, Arc::clone(address)));
         }
     }
 
-    fn on_refusal(&mut self, pid: Pid, peer: NodeId, refusal: &Refusal) {
-        let reaction =
-            self.consult(pid.host, |record, place| Some(refusal.reaction(record, place, peer)));
+    fn on_refusal(&mut self, pid: Pid, peer: NodeId, address: &str, refusal: &Refusal) {
+        self.claim(pid, peer, address, refusal);
+        let reaction = self.consult(pid.host, |member, place| {
+            member.fallbacks.extend(refusal.next_address(place).map(|next| (peer, next.into())));
+            Some(refusal.reaction(place, peer))
+        });
         match reaction.unwrap_or(Reaction::Retry) {
             Reaction::Retry => {}
             Reaction::ProbeOwnAddress => self.check_own_address(pid),
-            Reaction::Stop(_) => {
-                self.note(pid.host, "wiped member stopped", "");
-                self.checker.on_fenced(&self.hosts[pid.host]);
-                self.exit(pid.host);
+            Reaction::Weigh { known } => {
+                self.call_all(pid, &[address.to_owned()], Self::report, move |world, reports| {
+                    world.weigh(pid.host, peer, known, reports.into_iter().flatten().next());
+                });
             }
-            Reaction::Fence(cause) => _ = self.maybe_fence(pid.host, Some(cause)),
+        }
+    }
+
+    fn weigh(&mut self, host: usize, peer: NodeId, known: StoreId, report: Option<Report>) {
+        let now = self.now;
+        let verdict = self.consult(host, |member, place| {
+            let recorded = place.membership.member(peer).and_then(|member| member.store);
+            let expected = recorded.or_else(|| member.local.known_stores.known(peer));
+            let rejection = Rejection { peer, known, ours: member.local.store, expected, report };
+            let summary = member.summary();
+            Some(member.responses.weigh(now, &member.record, place, &summary, &rejection))
+        });
+        match verdict {
+            None => {}
+            Some(Verdict::Dispute) => self.dispute(host, peer),
+            Some(Verdict::Stop(fault)) => self.on_stop(host, &fault),
+            Some(Verdict::Fence(cause)) => self.fence_member(host, cause),
         }
     }
 
@@ -190,38 +234,55 @@ impl World {
         let recorded = self.consult(pid.host, |_, place| place.recorded().map(str::to_owned));
         self.call_all(pid, recorded.as_slice(), Self::report, move |world, reports| {
             let Some(report) = reports.into_iter().flatten().next() else { return };
-            let cause = world
-                .consult(pid.host, |record, _| record.on_own_address(pid.incarnation, &report));
-            world.maybe_fence(pid.host, cause);
+            let cause = world.consult(pid.host, |member, place| {
+                member.record.on_own_address(place.id, pid.incarnation, &report)
+            });
+            if let Some(cause) = cause {
+                world.fence_member(pid.host, cause);
+            }
         });
     }
 
-    fn claim(&mut self, pid: Pid, peer: NodeId, address: &str) {
-        let first_seen = self.member(pid.host).and_then(|it| it.local.known_stores.known(peer));
-        let claim = self.consult(pid.host, |record, place| record.claim(place, peer, first_seen));
+    fn claim(&mut self, pid: Pid, peer: NodeId, address: &str, refusal: &Refusal) {
+        let claim = self.consult(pid.host, |member, place| {
+            let recorded = Arc::clone(&place.membership.member(peer)?.address);
+            let contact = Contact {
+                first_seen: member.local.known_stores.known(peer),
+                is_address_confirmed: member.confirmed.contains(&(peer, recorded)),
+            };
+            member.record.claim(place, peer, refusal, contact)
+        });
         let Some(claim) = claim else { return };
         let serve = move |world: &mut Self, server: Pid, _: Respond<()>| {
-            let cause = world.consult(server.host, |record, place| record.on_claim(place, &claim));
-            if !world.maybe_fence(server.host, cause) {
-                *world.coverage.entry("claim ignored").or_default() += 1;
+            let cause =
+                world.consult(server.host, |member, place| member.record.on_claim(place, &claim));
+            match cause {
+                Some(cause) => world.fence_member(server.host, cause),
+                None => *world.coverage.entry("claim ignored").or_default() += 1,
             }
         };
         self.call(pid, address, TIMEOUT, serve, |_, _| {});
     }
 
-    /// Each message carries the sender's lineage, which precedes it on a real connection.
+    /// Each frame carries the preamble, which a real connection sends once and after each change.
     pub(super) fn send(&mut self, host: usize, to: NodeId, frame: Frame) {
         let (Some(sender), Some(member)) = (self.pid(host), self.member(host)) else { return };
         let Some(&Link::Connected(receiver)) = member.links.get(&to) else { return };
         let from = member.local.id;
-        let lineage = member.record.lineage;
-        let family = self.hosts[host].volume.family;
+        let is_outdated = self.hosts[host].is_outdated;
+        let preamble = Preamble {
+            from,
+            store: member.local.store,
+            lineage: member.record.lineage,
+            history: if is_outdated { History::default() } else { member.summary().history },
+        };
+        let provenance = Provenance::of(&self.hosts[host]);
         let delay = self.delay() / 4;
         self.after(delay, move |world| {
             let is_open = world.pid(receiver.host) == Some(receiver)
                 && world.is_connected(host, receiver.host);
-            if is_open && world.learn(receiver.host, lineage) {
-                world.checker.on_message(&world.hosts[receiver.host], from, family);
+            if is_open && world.on_preamble(receiver.host, preamble) {
+                world.checker.on_message(&world.hosts[receiver.host], from, provenance);
                 let now = world.now;
                 let member = world.member_mut(receiver.host).expect("the member is serving");
                 member.senders.insert(from, (sender.incarnation, now));
@@ -236,6 +297,24 @@ impl World {
                 world.member_mut(host).expect("the member is serving").links.remove(&to);
             }
         });
+    }
+
+    /// Returns whether the connection stays open.
+    fn on_preamble(&mut self, host: usize, preamble: Preamble) -> bool {
+        let Preamble { from, store, lineage, history } = preamble;
+        let membership = &self.member(host).expect("the member is serving").local.membership;
+        // The membership may have recorded another store ID since the handshake.
+        let recorded = membership.member(from).and_then(|member| member.store);
+        if recorded.is_some_and(|recorded| recorded != store) || !self.learn(host, from, lineage) {
+            return false;
+        }
+        let comparison = self.consult(host, |member, place| {
+            Some(member.summary().history.compare(place, from, &history))
+        });
+        if let Some(Comparison::Stale(cause)) = comparison {
+            self.fence_member(host, cause);
+        }
+        comparison.is_none_or(|comparison| comparison == Comparison::Compatible)
     }
 
     /// Responds to a probe.
@@ -256,6 +335,7 @@ impl World {
             incarnation: server.incarnation,
             address: Arc::clone(&host.address),
             state: State::Member { cluster: member.local.cluster, invitation },
+            details: Some(Details { id: member.local.id, active: member.summary().active }),
         })
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kontiki::{
     AppliedHash, Fault, SnapshotTransfer,
     host_parts::Resources,
-    node_logic::{ApplyJob, LogJob, NodeAction, StoredRead},
+    node_logic::{ApplyJob, LogJob, StoredRead},
 };
 use kontiki_log::Snapshots;
 use kontiki_raft::{Envelope, Extension, Index, Membership, Message, NodeId, Session};
@@ -24,7 +24,6 @@ pub(super) enum Output {
     Apply(ApplyJob<Database>),
     ReadStored(StoredRead),
     Membership(Arc<Membership>),
-    Stop(Fault),
 }
 
 #[derive(Default)]
@@ -73,11 +72,5 @@ impl Resources<Database> for Outputs {
 
     fn set_members(&mut self, membership: Arc<Membership>) {
         self.0.push(Output::Membership(membership));
-    }
-
-    fn observe<W>(&mut self, action: &NodeAction<Database, W>) {
-        if let NodeAction::Stop(fault) = action {
-            self.0.push(Output::Stop(fault.clone()));
-        }
     }
 }

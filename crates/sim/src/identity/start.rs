@@ -11,6 +11,7 @@ use kontiki::{
         lineage::{cluster_hash, hash},
         owner::check_owner,
         record::{Opening, Record},
+        reservation::Reservation,
         seeds::{Next, Search, Settings},
     },
     with_causes,
@@ -74,11 +75,11 @@ impl World {
             is_witness: false,
         };
         let created = disk.create_dir_all(data_dir()).map_err(StartError::System);
-        match created.and_then(|()| Record::reserve(&*disk, data_dir(), fresh)) {
-            Ok(store) => {
+        match created.and_then(|()| Reservation::renew(&*disk, data_dir(), fresh)) {
+            Ok(reservation) => {
                 self.set_stage(
                     pid.host,
-                    Stage::Searching(Search::new(settings, store, pid.incarnation)),
+                    Stage::Searching(Search::new(settings, reservation, pid.incarnation)),
                 );
                 self.run_round(pid);
             }
@@ -180,6 +181,7 @@ impl World {
         let place = Place {
             id: member.local.id,
             membership: &member.local.membership,
+            initial: &member.initial,
             advertised: Some(&advertised),
         };
         let Some(recorded) = place.moves_from().filter(|_| !self.hosts[pid.host].is_outdated)
@@ -188,7 +190,10 @@ impl World {
         };
         self.call_all(pid, &[recorded.to_owned()], Self::report, move |world, reports| {
             let report = reports.into_iter().flatten().next();
-            match report.and_then(|it| member.record.on_own_address(pid.incarnation, &it)) {
+            let id = member.local.id;
+            match report
+                .and_then(|report| member.record.on_own_address(id, pid.incarnation, &report))
+            {
                 Some(cause) => world.fence(pid.host, member.record, cause),
                 None => world.serve(pid, member),
             }
@@ -246,9 +251,19 @@ impl World {
         self.exit(host);
     }
 
+    pub(super) fn fence_member(&mut self, host: usize, cause: Fence) {
+        if let Some(record) = self.member(host).map(|member| member.record.clone()) {
+            self.fence(host, record, cause);
+        }
+    }
+
     /// Stops the process after it has tried to make the fence durable.
     pub(super) fn fence(&mut self, host: usize, mut record: Record, cause: Fence) {
-        let what = if cause == Fence::Copy { "copy fenced" } else { "wiped founder fenced" };
+        let what = match cause {
+            Fence::Copy => "copy fenced",
+            Fence::RolledBack { .. } => "rolled-back founder fenced",
+            _ => "wiped founder fenced",
+        };
         self.note(host, what, "");
         self.checker.on_fenced(&self.hosts[host]);
         record.fence = Some(cause);

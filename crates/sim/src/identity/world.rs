@@ -70,6 +70,8 @@ pub(super) struct Host {
     /// It runs a release without lineages, probes and claims.
     pub(super) is_outdated: bool,
     pub(super) is_cut_off: bool,
+    /// Its log completes no write.
+    pub(super) is_disk_hung: bool,
     /// Its supervisor restarts it.
     pub(super) is_enabled: bool,
     pub(super) volume: Volume,
@@ -86,6 +88,8 @@ pub(super) struct Volume {
     pub(super) standing: Standing,
     /// A fence is durable on the disk.
     pub(super) is_fenced: bool,
+    /// Its node has stopped because of its store ID.
+    pub(super) was_stopped: bool,
 }
 
 /// What a volume is entitled to.
@@ -95,6 +99,8 @@ pub(super) enum Standing {
     Legitimate,
     /// It may serve until it is fenced.
     Impostor,
+    /// It may serve until it is fenced, and its writes are lost. It must exchange no messages.
+    RolledBack,
     /// It must never serve.
     Barred,
 }
@@ -129,6 +135,11 @@ pub(super) fn log_options(seed: u64) -> LogOptions {
 impl Volume {
     pub(super) fn disk(&self) -> Arc<dyn Disk> {
         Arc::new(self.disk.clone())
+    }
+
+    /// Returns a snapshot of the volume.
+    pub(super) fn fork(&self) -> Self {
+        Self { disk: self.disk.fork(), database: self.database.clone(), ..*self }
     }
 
     pub(super) fn identity(&self) -> Option<Identity> {

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use kontiki_raft::{NodeId, StoreId};
 
-use super::{fence::Place, record::Record};
-use crate::{Fault, Fence};
+use super::{fence::Place, join::overlap};
 
 /// A second process with the same ID is rejected if the first was active within this time. A node
 /// that restarts during a partition may have to wait this long.
@@ -38,7 +37,8 @@ pub enum Refusal {
     AlreadyConnected { id: NodeId },
     #[error(
         "data directory mismatch for {id} (expected store ID {known:016x}, found {found:016x}): \
-         its data was wiped or replaced, or two nodes have the same ID",
+         its data was wiped or replaced, two nodes have the same ID, or one of the two nodes is left \
+         from an earlier cluster",
         known = known.get(),
         found = found.get()
     )]
@@ -67,12 +67,14 @@ pub struct Greeting {
 pub enum Reaction {
     /// Dial again later.
     Retry,
-    /// Probe the node's own recorded address, and pass the report to [`Record::on_own_address`].
+    /// Probe the node's own recorded address, and pass the report to
+    /// [`on_own_address`](super::record::Record::on_own_address).
     ProbeOwnAddress,
-    /// Stop the node.
-    Stop(Fault),
-    /// Stop the node, and reject its later starts.
-    Fence(Fence),
+    /// Probe the peer, and [weigh](super::dispute::Responses::weigh) its rejection.
+    Weigh {
+        /// The store ID that the peer expects of this node.
+        known: StoreId,
+    },
 }
 
 impl Greeting {
@@ -120,15 +122,23 @@ impl Refusal {
         }
     }
 
+    /// Returns another address at which to look for the peer that was dialed. A member that is found
+    /// in its place may have exchanged addresses with it. Repeating this follows a longer cycle.
+    #[must_use]
+    pub fn next_address<'a>(&self, place: Place<'a>) -> Option<&'a str> {
+        let Self::WrongNode { wanted, found } = *self else { return None };
+        let dialed = &place.membership.member(wanted)?.address;
+        let vacated = &place.membership.member(found)?.address;
+        // A replacement has the address of its predecessor.
+        (!overlap(dialed, vacated)).then_some(&**vacated)
+    }
+
     /// Returns the reaction of the member at `place` to this refusal by `peer`.
     #[must_use]
-    pub fn reaction(&self, record: &Record, place: Place<'_>, peer: NodeId) -> Reaction {
+    pub fn reaction(&self, place: Place<'_>, peer: NodeId) -> Reaction {
         match *self {
-            Self::StoreChanged { id, known, found }
-                if id == place.id && place.trusts_rejection(peer) =>
-            {
-                let fault = Fault::StoreChanged { peer, known, ours: found };
-                record.on_store_rejected(place).map_or(Reaction::Stop(fault), Reaction::Fence)
+            Self::StoreChanged { id, known, .. } if id == place.id && place.trusts(peer) => {
+                Reaction::Weigh { known }
             }
             // Another process has this node's ID, or had it until a moment ago.
             Self::AlreadyConnected { .. } => Reaction::ProbeOwnAddress,

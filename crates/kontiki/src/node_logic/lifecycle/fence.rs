@@ -1,10 +1,12 @@
 //! Detects a node that serves in the place of another: a wiped founder, or a copy of a disk.
 //!
-//! Only a store ID or a cluster ID counts as evidence. A fence stops the node durably, and deletes nothing.
+//! Only a store ID or a cluster ID counts as evidence. A fence stops the node durably, and deletes
+//! nothing.
 
 use kontiki_raft::{Membership, NodeId, StoreId};
 
 use super::{
+    admission::Refusal,
     join::overlap,
     record::Record,
     report::{Report, State},
@@ -25,6 +27,16 @@ pub struct Claim {
     pub token: Option<u64>,
 }
 
+/// What a member knows about a peer apart from its membership.
+#[derive(Clone, Copy, Debug)]
+#[expect(clippy::exhaustive_structs, reason = "the simulator constructs it")]
+pub struct Contact {
+    /// The peer's entry in the known peers file. A leader does not record its own store ID.
+    pub first_seen: Option<StoreId>,
+    /// Whether this process has reached the peer at the address that the membership now has.
+    pub is_address_confirmed: bool,
+}
+
 /// A running or starting member.
 #[derive(Clone, Copy, Debug)]
 #[expect(clippy::exhaustive_structs, reason = "the simulator constructs it")]
@@ -33,6 +45,8 @@ pub struct Place<'a> {
     pub id: NodeId,
     /// Its latest membership.
     pub membership: &'a Membership,
+    /// The membership with which it first started.
+    pub initial: &'a Membership,
     /// The address that it announces to its peers, if one is configured.
     pub advertised: Option<&'a str>,
 }
@@ -44,11 +58,18 @@ impl<'a> Place<'a> {
         self.membership.member(self.id).map(|member| &*member.address)
     }
 
-    /// Returns whether the member must stop if `peer` rejects its store ID. The address of a removed
+    /// Returns whether `peer` can provide evidence against this member. The address of a removed
     /// member may lead to any node.
     #[must_use]
-    pub fn trusts_rejection(&self, peer: NodeId) -> bool {
+    pub fn trusts(&self, peer: NodeId) -> bool {
         !self.membership.has_removed(peer)
+    }
+
+    /// Whether the member has never had a peer.
+    pub(super) fn has_always_been_alone(&self) -> bool {
+        self.initial.members.len() == 1
+            && self.initial.members[0].id == self.id
+            && self.membership.next_id == self.initial.next_id
     }
 
     /// Returns the recorded address, if the member is about to announce another one. It must probe
@@ -63,22 +84,30 @@ impl<'a> Place<'a> {
 }
 
 impl Record {
-    /// Returns the claim to send after finding a stranger at the address of `peer`. `first_seen` is
-    /// the peer's entry in the known peers file, because a leader does not record its own store ID.
+    /// Returns the claim to send if `refusal` reveals a stranger at the address of `peer`.
     #[must_use]
     pub fn claim(
         &self,
         place: Place<'_>,
         peer: NodeId,
-        first_seen: Option<StoreId>,
+        refusal: &Refusal,
+        contact: Contact,
     ) -> Option<Claim> {
         // A node that was removed no longer learns of changes.
         place.recorded()?;
-        let member = place.membership.member(peer)?;
+        let member = place.membership.member(peer).filter(|_| refusal.reveals_stranger(peer))?;
+        // An updated address may be mistyped, and belong to an unrelated cluster. Another cluster is
+        // therefore only told about an address at which the peer is known to have run.
+        let first = place.initial.member(peer);
+        let is_unchanged = first.is_some_and(|first| first.address == member.address);
+        let is_foreign = matches!(refusal, Refusal::Cluster { .. });
+        if is_foreign && !is_unchanged && !contact.is_address_confirmed {
+            return None;
+        }
         Some(Claim {
             cluster: self.cluster,
             address: member.address.to_string(),
-            store: member.store.or(first_seen),
+            store: member.store.or(contact.first_seen),
             token: self.lineage.token,
         })
     }
@@ -92,23 +121,21 @@ impl Record {
         let is_distinct = claim.token.is_some_and(|token| Some(token) != self.lineage.token);
         // A member that has never run may have been added with a wrong address. But a cluster with
         // this node's cluster ID was bootstrapped by a predecessor with the same settings.
-        let is_successor = claim.store.map_or(claim.cluster == self.cluster, |it| it != self.store);
+        let is_successor =
+            claim.store.map_or(claim.cluster == self.cluster, |store| store != self.store);
         let is_wiped = is_meant && is_successor && !is_distinct;
         (is_wiped && self.is_unproven(place.membership))
             .then_some(Fence::Wiped { cluster: claim.cluster })
     }
 
-    /// Returns the fence that follows when a peer rejects this node's store ID. Any other member
-    /// only stops, because it cannot serve without its peers.
-    #[must_use]
-    pub fn on_store_rejected(&self, place: Place<'_>) -> Option<Fence> {
-        self.is_unproven(place.membership).then_some(Fence::Wiped { cluster: self.cluster })
-    }
-
     /// Returns the fence that follows from a probe of the node's own recorded address.
     /// `incarnation` identifies this process, which the address may lead to.
     #[must_use]
-    pub fn on_own_address(&self, incarnation: u64, report: &Report) -> Option<Fence> {
+    pub fn on_own_address(&self, id: NodeId, incarnation: u64, report: &Report) -> Option<Fence> {
+        // Members that an older release bootstrapped from one image share their store ID.
+        if report.details.as_ref().is_some_and(|details| details.id != id) {
+            return None;
+        }
         // A rebuilt directory keeps its store ID, but belongs to another cluster.
         let is_same_cluster =
             matches!(report.state, State::Member { cluster, .. } if cluster == self.cluster);

@@ -2,14 +2,17 @@
 //! only supply the I/O. Forced recovery is [`kontiki_raft::ForcePlan`], because the log needs it too.
 
 pub mod admission;
+pub mod dispute;
 pub mod enroll;
 pub mod fence;
+pub mod history;
 pub mod join;
 pub mod lineage;
 pub mod open;
 pub mod owner;
 pub mod record;
 pub mod report;
+pub mod reservation;
 pub mod seeds;
 
 pub mod retention;

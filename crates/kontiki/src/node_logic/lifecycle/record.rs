@@ -7,10 +7,13 @@
 use std::path::Path;
 
 use kontiki_disk::{Disk, DiskError, SmallFile};
-use kontiki_log::{Identity, is_unused_dir};
-use kontiki_raft::{Index, MemberRole, Membership, Recovered, Role, StoreId, Term};
+use kontiki_log::Identity;
+use kontiki_raft::{Index, MemberRole, Membership, NodeId, Recovered, Role, StoreId, Term};
 
-use super::lineage::{self, Lineage};
+use super::{
+    lineage::{self, Lineage},
+    reservation,
+};
 use crate::{
     Fence, Replica, StartError,
     codec::{DecodeError, Reader, put, put_bytes},
@@ -89,33 +92,6 @@ impl Record {
         }
     }
 
-    /// Returns the store ID of a directory without a log, which is `fresh` unless one is reserved.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be read or written, or if the directory has data that has lost its
-    /// identity file.
-    pub fn reserve(disk: &dyn Disk, dir: &Path, fresh: StoreId) -> Result<StoreId, StartError> {
-        let found = Self::read(disk, dir).map_err(StartError::Lineage)?;
-        // Any other record has outlived its log, so its store ID stands for votes that are lost.
-        let found = found.filter(|record| record.origin == Origin::Reserved);
-        if found.is_none()
-            && !is_unused_dir(disk, dir).map_err(|error| StartError::Log(error.into()))?
-        {
-            let what = format!(
-                "{} has a node's data, but no identity file; move the directory away to let the \
-                 node rejoin its cluster",
-                dir.display()
-            );
-            return Err(StartError::Log(what.into()));
-        }
-        let store = found.map_or(fresh, |record| record.store);
-        // A record that was found may not be durable yet.
-        let reserved = Self { origin: Origin::Reserved, ..Self::without_lineage(0, store) };
-        reserved.write(disk, dir).map_err(StartError::Lineage)?;
-        Ok(store)
-    }
-
     /// Loads or creates the record in `dir`, and checks that the node may start.
     ///
     /// # Errors
@@ -140,6 +116,9 @@ impl Record {
                 Err(DiskError::NoSpace { .. }) if !is_new => {}
                 written => written.map_err(StartError::Lineage)?,
             }
+        }
+        if is_new {
+            reservation::release(disk, dir);
         }
         Ok(record)
     }
@@ -209,7 +188,7 @@ impl Record {
         self.origin == Origin::SoleFounder && has_been_alone
     }
 
-    fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, DiskError> {
+    pub(super) fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, DiskError> {
         let file = file(dir);
         let Some(content) = file.read(disk)? else { return Ok(None) };
         let record = Self::decode(Reader(content.into()));
@@ -240,6 +219,10 @@ impl Record {
                 put(&mut buf, cluster);
             }
             Some(Fence::Copy) => buf.push(2),
+            Some(Fence::RolledBack { peer }) => {
+                buf.push(3);
+                put(&mut buf, peer.get());
+            }
         }
         file(dir).replace(disk, &buf)
     }
@@ -261,6 +244,7 @@ impl Record {
                 0 => None,
                 1 => Some(Fence::Wiped { cluster: reader.number()? }),
                 2 => Some(Fence::Copy),
+                3 => Some(Fence::RolledBack { peer: NodeId(reader.number()?) }),
                 tag => return Err(DecodeError::Tag { what: "fence", tag }),
             },
         };

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kontiki_raft::{Membership, StoreId};
+use kontiki_raft::{Membership, NodeId, StoreId};
 
 /// The response to a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,6 +16,18 @@ pub struct Report {
     pub address: Arc<str>,
     /// Whether it has data.
     pub state: State,
+    /// `None` if the node has no data, or runs version 0.1.3.
+    pub details: Option<Details>,
+}
+
+/// What a member adds to its report.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::exhaustive_structs, reason = "the simulator constructs it")]
+pub struct Details {
+    /// The member's ID.
+    pub id: NodeId,
+    /// See [`Summary::active`](super::history::Summary::active).
+    pub active: Option<Arc<Membership>>,
 }
 
 /// The stage of a node's life.

@@ -14,13 +14,14 @@
 use std::sync::Arc;
 
 use kontiki_log::IdentityRequest;
-use kontiki_raft::{Member, MemberRole, Membership, NodeId, StoreId};
+use kontiki_raft::{Member, MemberRole, Membership, NodeId};
 
 use super::{
     enroll::JoinRequest,
     join::{Listing, Policy, Response, Step, Wait, decide, overlap},
     lineage::{self, hash},
     report::{Invitation, Report, State},
+    reservation::{Reservation, twins},
 };
 
 /// The settings of a node with seeds.
@@ -65,7 +66,7 @@ pub enum Next {
 #[derive(Debug)]
 pub struct Search {
     settings: Settings,
-    store: StoreId,
+    reservation: Reservation,
     incarnation: u64,
     rounds: u64,
     state: State,
@@ -74,11 +75,11 @@ pub struct Search {
 }
 
 impl Search {
-    /// `store` must be [reserved](super::record::Record::reserve), and `incarnation` random.
+    /// `incarnation` must be random.
     #[must_use]
-    pub fn new(settings: Settings, store: StoreId, incarnation: u64) -> Self {
+    pub fn new(settings: Settings, reservation: Reservation, incarnation: u64) -> Self {
         let state = State::Empty { settings: settings.digest() };
-        Self { settings, store, incarnation, rounds: 0, state, unconfirmed: None }
+        Self { settings, reservation, incarnation, rounds: 0, state, unconfirmed: None }
     }
 
     /// Returns the seeds to probe.
@@ -90,10 +91,11 @@ impl Search {
     #[must_use]
     pub fn report(&self) -> Report {
         Report {
-            store: self.store,
+            store: self.reservation.store(),
             incarnation: self.incarnation,
             address: Arc::clone(&self.settings.address),
             state: self.state.clone(),
+            details: None,
         }
     }
 
@@ -151,7 +153,7 @@ impl Search {
     /// Returns the initial membership if this node may create it.
     fn genesis(&self, results: &[Probed]) -> Result<Membership, String> {
         let Settings { address, seeds, .. } = &self.settings;
-        let mut stores = vec![self.store];
+        let mut stores = vec![self.reservation.store()];
         for (seed, result) in self.peers().zip(results) {
             let report = result.as_ref().map_err(|error| {
                 format!("cannot reach the seed {seed} ({error}); a new cluster needs all seeds")
@@ -182,12 +184,21 @@ impl Search {
             .iter_mut()
             .zip(stores)
             .for_each(|(member, store)| member.store = Some(store));
+        if let Some((one, other)) = twins(&genesis) {
+            let address = |id| genesis.member(id).map_or("", |member| &member.address);
+            return Err(format!(
+                "the seeds {} and {} have the same store ID; upgrade them, or start them with empty \
+                 data directories",
+                address(one),
+                address(other)
+            ));
+        }
         Ok(genesis)
     }
 
     fn founder(&self, genesis: Membership) -> IdentityRequest {
         let cluster = lineage::of_stores(&genesis).expect("the seeds have store IDs");
-        IdentityRequest { cluster, node: NodeId(1), genesis, new_store: self.store }
+        IdentityRequest { cluster, node: NodeId(1), genesis, new_store: self.reservation.store() }
     }
 
     /// Returns the identity of a seed whose store ID is in the initial membership.
@@ -208,20 +219,25 @@ impl Search {
         // The oldest membership is the initial one, unless all of its other members were replaced.
         let memberships = invitations.flat_map(|it| [&it.initial, &it.current]);
         let oldest = memberships
-            .filter(|it| it.member(node).is_some_and(|member| member.store == Some(self.store)))
-            .min_by_key(|it| (lineage::of_stores(it) != Some(cluster), it.next_id));
-        let genesis = oldest.ok_or("the membership has changed")?;
-        Ok(IdentityRequest {
-            cluster,
-            node,
-            genesis: Membership::clone(genesis),
-            new_store: self.store,
-        })
+            .filter_map(|membership| Some((membership, membership.member(node)?.store?)))
+            .filter(|(_, store)| *store == self.reservation.store() || self.reservation.was(*store))
+            .min_by_key(|(membership, _)| {
+                (lineage::of_stores(membership) != Some(cluster), membership.next_id)
+            });
+        let (genesis, new_store) = oldest.ok_or("the membership has changed")?;
+        Ok(IdentityRequest { cluster, node, genesis: Membership::clone(genesis), new_store })
     }
 
     fn request(&self, cluster: u64, attempt: u64) -> JoinRequest {
         let Settings { address, token, is_witness, .. } = self.settings.clone();
-        JoinRequest { cluster, token, address, store: self.store, attempt, is_witness }
+        JoinRequest {
+            cluster,
+            token,
+            address,
+            store: self.reservation.store(),
+            attempt,
+            is_witness,
+        }
     }
 
     /// Describes the cluster of a seed that has data.
@@ -230,20 +246,27 @@ impl Search {
         let is_named = overlap(&report.address, seed);
         let invitation =
             invitation.as_ref().filter(|it| is_named && it.token == self.settings.token);
+        let has_leader = report.details.as_ref().is_some_and(|details| details.active.is_some());
         Some(Response {
             cluster: *cluster,
             is_verified: invitation.is_some(),
-            member: invitation.map_or(Listing::Absent, |it| self.listing(it)),
+            member: invitation
+                .map_or(Listing::Absent, |invitation| self.listing(invitation, has_leader)),
         })
     }
 
-    fn listing(&self, invitation: &Invitation) -> Listing {
+    fn listing(&self, invitation: &Invitation, has_leader: bool) -> Listing {
+        // A copy of this directory may have run under an earlier ID. The node takes that risk only
+        // if the cluster may need it for its first quorum, and otherwise replaces that member.
+        let is_own = |store| {
+            store == self.reservation.store() || (!has_leader && self.reservation.was(store))
+        };
         let members = &invitation.current.members;
         let newest = members.iter().rfind(|it| overlap(&it.address, &self.settings.address));
         match newest {
             None => Listing::Absent,
             // A member without a store ID may have run, with its ID known only to the leader.
-            Some(Member { id, store, .. }) if *store == Some(self.store) => {
+            Some(Member { id, store, .. }) if store.is_some_and(is_own) => {
                 Listing::Awaited { id: id.get(), is_initial: false }
             }
             Some(Member { id, role, .. }) => Listing::Taken {

@@ -116,6 +116,7 @@ impl<S: StateMachine> Driver<S> {
         status.last_cut.clone_from(&self.last_cut);
         status.agreed_index = self.node.comparison().agreed();
         status.conflict = self.node.comparison().conflict();
+        status.disputed_peer = self.dispute.peer(status.now);
         status.redundancy = self.node.replica().redundancy();
         status.is_disk_hung = self.node.replica().core().is_disk_hung();
         status.health = self.node.replica().core().health();
@@ -142,6 +143,26 @@ impl<S: StateMachine> Driver<S> {
             _ => {}
         }
         self.has_conflict = conflict.is_some();
+    }
+
+    /// Logs the start and end of a conflict with a peer.
+    fn log_dispute(&mut self, peer: Option<NodeId>) {
+        let id = self.identity.id;
+        match peer {
+            Some(peer) if !self.has_dispute => tracing::error!(
+                target: targets::NODE_REQUESTS,
+                %id, %peer,
+                "a peer has this cluster's ID but another history: one of the nodes is left from an \
+                 earlier cluster, or its disk was wiped or rolled back. Keep all data directories, \
+                 find out which nodes have the data that you need, and stop the others",
+            ),
+            None if self.has_dispute => tracing::info!(
+                target: targets::NODE_REQUESTS,
+                %id, "no peer with another history is in contact any more",
+            ),
+            _ => {}
+        }
+        self.has_dispute = peer.is_some();
     }
 
     /// Logs when the leader starts and stops relying on a witness.
@@ -178,6 +199,7 @@ impl<S: StateMachine> Driver<S> {
         let depths = QueueDepths { requests, control, append, unanswered };
         self.record(|meters| meters.set(&status, depths));
         self.log_divergence(status.conflict);
+        self.log_dispute(status.disputed_peer);
         self.log_redundancy(status.redundancy.is_degraded);
         let is_damaged = status.damaged.is_some();
         if self.is_damaged && !is_damaged {

@@ -2,7 +2,7 @@
 
 use std::{io, time::Instant};
 
-use kontiki_raft::{Rejection, SnapshotMeta, Timestamp};
+use kontiki_raft::{NodeId, Rejection, SnapshotMeta, Timestamp};
 
 use super::{Driver, WorkerEvent};
 use crate::{
@@ -105,6 +105,14 @@ impl<S: StateMachine> Driver<S> {
         self.node.handle(now, Event::Message { from, message });
     }
 
+    /// Handles an append request from a second `leader` of the current term.
+    pub(super) fn on_second_leader(&mut self, now: Timestamp, leader: NodeId) {
+        match self.fence_for(leader) {
+            Some(fault) => self.node.fail(fault),
+            None => self.dispute.raise(now, leader),
+        }
+    }
+
     pub(crate) fn on_notice(&mut self, now: Timestamp, notice: Notice) {
         let event = match notice {
             Notice::Fault(fault) => return self.node.fail(fault),
@@ -112,6 +120,7 @@ impl<S: StateMachine> Driver<S> {
                 let commit_index = self.node.status().commit_index;
                 return self.node.fail(Fault::Fenced { cause, commit_index });
             }
+            Notice::Disputed(peer) => return self.dispute.raise(now, peer),
             Notice::Enroll(enrollment, reply) => {
                 let status = self.node.status();
                 let Some(change) = enrollment.change(&status) else {

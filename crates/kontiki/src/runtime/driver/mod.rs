@@ -30,6 +30,7 @@ use crate::{
     metrics::NodeMetrics,
     node_logic::{
         ApplyEvent, ApplyJob, LogEvent, LogJob, Node, NodeAction, StoredEvent, StoredRead,
+        lifecycle::dispute::Alarm,
     },
     runtime::{
         handle_parts::{HandleParts, Phase},
@@ -169,8 +170,11 @@ pub(crate) struct Driver<S: StateMachine> {
     has_conflict: bool,
     /// Whether commits relied on a witness at the last gauge update.
     is_degraded: bool,
+    pub(crate) dispute: Alarm,
+    /// Whether that alarm was raised at the last gauge update.
+    has_dispute: bool,
     /// Set when the node has stopped.
-    fault: Option<Fault>,
+    pub(crate) fault: Option<Fault>,
 }
 
 /// Constructor arguments of a driver.
@@ -232,6 +236,8 @@ impl<S: StateMachine> Driver<S> {
             is_stuck: false,
             has_conflict: false,
             is_degraded: false,
+            dispute: Alarm::default(),
+            has_dispute: false,
             fault: None,
         };
         (driver, handle)
@@ -251,6 +257,9 @@ impl<S: StateMachine> Driver<S> {
         let now = self.now();
         self.record(|meters| meters.on_turn(now));
         take_inputs(self, now);
+        if let Some(leader) = self.node.core_mut().take_second_leader() {
+            self.on_second_leader(now, leader);
+        }
         self.accept_requests(now, requests.min(TURN_MAX));
 
         let mut actions = std::mem::take(&mut self.actions);

@@ -136,7 +136,7 @@ impl Ledger {
     }
 }
 
-/// A node that has lost its data must be stopped before its peers act on its messages.
+/// A node that has lost its data must be rejected before its peers act on its messages.
 async fn check_rejection(wiped: &mut Peer, receiver: &mut Peer, number: u64) -> Checked {
     let mut retry = interval(RETRY_INTERVAL);
     let rejected = async {
@@ -148,7 +148,9 @@ async fn check_rejection(wiped: &mut Peer, receiver: &mut Peer, number: u64) -> 
                      `Local::check_peer`",
                 )?,
                 Some(notice) = wiped.inbox.notices.recv() => {
-                    if matches!(notice, Notice::Fault(Fault::StoreChanged { .. })) {
+                    // Only the default transport can report a dispute. It does so here, because
+                    // node 3 might still form a quorum with the rejected node.
+                    if matches!(notice, Notice::Fault(Fault::StoreChanged { .. }) | Notice::Disputed(_)) {
                         return Ok(());
                     }
                 }

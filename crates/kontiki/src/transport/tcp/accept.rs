@@ -103,6 +103,8 @@ pub(super) enum End {
     Decode(#[from] DecodeError),
     #[error(transparent)]
     Lineage(#[from] Conflict),
+    #[error("one of the nodes has a membership from before the cluster grew")]
+    RolledBack,
 }
 
 /// Accepts connections until it is cancelled.
@@ -234,7 +236,7 @@ async fn run_channel(
     };
     drop(accepted);
     match end {
-        End::Frame(_) | End::Decode(_) | End::Lineage(_) => {
+        End::Frame(_) | End::Decode(_) | End::Lineage(_) | End::RolledBack => {
             let error = with_causes(&end);
             tracing::error!(
                 target: targets::TCP_ACCEPT,
@@ -374,7 +376,12 @@ async fn receive_all<R: AsyncRead + Unpin>(
         while let Some(payload) = take_frame(received, shared.local.message_bytes_max)? {
             if let Some(frame) = LinkFrame::decode(&payload) {
                 match frame {
-                    LinkFrame::Lineage(lineage) => shared.learn(lineage)?,
+                    LinkFrame::Lineage(lineage) => shared.on_lineage(from, lineage)?,
+                    LinkFrame::History(history) => {
+                        if !shared.on_history(from, &history) {
+                            return Err(End::RolledBack);
+                        }
+                    }
                     LinkFrame::Listens { level } => shared.on_level(level),
                     LinkFrame::Fetch | LinkFrame::Ping => {}
                 }
@@ -431,6 +438,11 @@ impl Incoming {
     /// The connections of one node.
     fn of(&self, id: NodeId) -> impl Iterator<Item = &Connection> {
         self.connections.iter().filter(move |((from, _), _)| *from == id).map(|(_, it)| it)
+    }
+
+    /// Ends the connections of node `id`.
+    pub(super) fn close(&mut self, id: NodeId) {
+        self.connections.retain(|(from, _), _| *from != id);
     }
 
     /// Unregisters a closed connection unless it has been replaced.

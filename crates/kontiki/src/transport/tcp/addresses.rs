@@ -34,10 +34,16 @@ pub(super) struct PeerAddresses {
 struct Known {
     /// The membership address and the fallbacks: see [`PeerAddresses::new`].
     names: Vec<Name>,
+    /// How many of the names are from the membership.
+    recorded: usize,
     /// The address that the peer advertises, if different.
     advertised: Option<Name>,
     /// The address of the last successful connection.
     last: Option<SocketAddr>,
+    /// Whether a connection to the membership address has ever succeeded.
+    is_confirmed: bool,
+    /// The address of the last refused handshake.
+    refuser: Option<SocketAddr>,
 }
 
 #[derive(Debug)]
@@ -94,7 +100,7 @@ impl PeerAddresses {
     pub(super) fn new<'a>(address: &'a str, others: impl Iterator<Item = &'a str>) -> Arc<Self> {
         let names = std::iter::once(address).chain(others).flat_map(alternatives);
         let names = names.map(Name::new).collect();
-        let known = Known { names, ..Known::default() };
+        let known = Known { names, recorded: alternatives(address).count(), ..Known::default() };
         Arc::new(Self { known: watch::Sender::new(known) })
     }
 
@@ -140,8 +146,46 @@ impl PeerAddresses {
     pub(super) fn found(&self, at: SocketAddr) {
         self.known.send_if_modified(|known| {
             known.last = Some(at);
+            let mut recorded = known.names.iter().take(known.recorded);
+            known.is_confirmed |= recorded.any(|name| name.resolved.contains(&at));
             false
         });
+    }
+
+    /// Whether the peer has been reached at its membership address.
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.known.borrow().is_confirmed
+    }
+
+    /// Records that the node at `at` has refused a handshake, or has failed it.
+    pub(super) fn refused(&self, at: SocketAddr) {
+        self.known.send_if_modified(|known| {
+            known.refuser = Some(at);
+            false
+        });
+    }
+
+    /// The candidates of the node that last refused a handshake. The names serve its certificate check.
+    pub(super) fn of_refuser(&self) -> Arc<Self> {
+        let names = self.texts().iter().map(|text| Name::new(text)).collect();
+        let known = Known { names, last: self.known.borrow().refuser, ..Known::default() };
+        Arc::new(Self { known: watch::Sender::new(known) })
+    }
+
+    /// Adds a fallback address, also to the attempts in flight.
+    pub(super) fn add_fallback(self: &Arc<Self>, address: &str) {
+        let is_new = self.known.send_if_modified(|known| {
+            let count = known.names.len();
+            for text in alternatives(address) {
+                if known.names.iter().all(|name| name.text != text) {
+                    known.names.push(Name::new(text));
+                }
+            }
+            count < known.names.len()
+        });
+        if is_new {
+            self.look_up();
+        }
     }
 
     /// Starts a lookup for each name that has none in flight. Lookups cannot be cancelled, so they

@@ -36,8 +36,9 @@ pub(crate) const VERSION: u8 = 3;
 /// [`Body::ProposeReply`](kontiki_raft::Body::ProposeReply) is enough. Level 2 compares [state
 /// hashes](crate::AppliedHash). Level 3 can send on an inbound connection whose peer
 /// [listens](super::lane::LISTENS). Level 4 [fetches](super::lane::FETCH) snapshots from peers that
-/// cannot connect to it. Level 5 is [`LINEAGE_LEVEL`] and [`EXTENSION_LEVEL`].
-pub(crate) const LEVEL: u64 = 5;
+/// cannot connect to it. Level 5 is [`LINEAGE_LEVEL`] and [`EXTENSION_LEVEL`]. Level 6 is
+/// [`HISTORY_LEVEL`].
+pub(crate) const LEVEL: u64 = 6;
 
 /// The level from which a peer accepts state hashes.
 pub(crate) const HASHES_LEVEL: u64 = 2;
@@ -49,6 +50,9 @@ pub(crate) const EXTENSION_LEVEL: u64 = 5;
 /// The level from which a peer exchanges its [`Lineage`](super::lane::LINEAGE) and handles an
 /// [`Inquiry`].
 pub(crate) const LINEAGE_LEVEL: u64 = 5;
+
+/// The level from which a peer accepts a [history](super::lane::HISTORY).
+pub(crate) const HISTORY_LEVEL: u64 = 6;
 
 /// Maximum size of a handshake request or of the reply to a hello.
 const HANDSHAKE_BYTES_MAX: usize = 512;

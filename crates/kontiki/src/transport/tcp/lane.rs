@@ -29,7 +29,9 @@ use super::{
     accept::{self, Source},
     addresses::{PeerAddresses, Race},
     bulk,
-    handshake::{self, Channel, EXTENSION_LEVEL, HandshakeError, LINEAGE_LEVEL, Welcome},
+    handshake::{
+        self, Channel, EXTENSION_LEVEL, HISTORY_LEVEL, HandshakeError, LINEAGE_LEVEL, Welcome,
+    },
     keepalive::{self, Keepalive, PING},
     outage::Outage,
     stream::{Reader, Stream, Writer, split},
@@ -39,7 +41,7 @@ use crate::{
     Backlog, Lane,
     codec::{self, frame},
     message_bytes,
-    node_logic::lifecycle::lineage::Lineage,
+    node_logic::lifecycle::{history::History, lineage::Lineage},
     platform, targets,
 };
 
@@ -123,6 +125,9 @@ pub(super) const FETCH: &[u8] = b"fetch";
 /// A transport-level frame with what the sender knows about its cluster's lineage. It precedes all
 /// messages on a connection, and follows each change.
 pub(super) const LINEAGE: &[u8] = b"lineage";
+/// A transport-level frame with the positions of the sender's memberships. It precedes all messages on
+/// a connection, and follows each change.
+pub(super) const HISTORY: &[u8] = b"history";
 /// Queue capacity per lane. Larger than the replication window.
 const QUEUE_MAX: usize = 1024;
 /// Queue capacity for optional frames. It exceeds a follower's read requests in flight. Frames are
@@ -367,12 +372,18 @@ impl LaneTask {
         let mut messages = Vec::new();
         let mut record = self.shared.guard.subscribe();
         record.mark_changed();
+        let mut summary = self.shared.guard.subscribe_history();
+        summary.mark_changed();
         loop {
             tokio::select! {
                 biased;
                 Ok(()) = record.changed() => {
                     let lineage = record.borrow_and_update().lineage;
                     self.put_lineage(lineage);
+                }
+                Ok(()) = summary.changed() => {
+                    let history = summary.borrow_and_update().history;
+                    self.put_history(history);
                 }
                 // These come first, so that a busy queue does not starve them.
                 Some(OptionalFrame { level, payload }) = self.frames.recv() => {
@@ -414,6 +425,16 @@ impl LaneTask {
         }
     }
 
+    fn put_history(&mut self, history: History) {
+        // A history without marks proves nothing, and the receiver keeps none.
+        if history != History::default() && HISTORY_LEVEL <= self.shared.table().level(self.peer) {
+            frame::put_frame(&mut self.out, |out| {
+                out.extend_from_slice(HISTORY);
+                history.encode(out);
+            });
+        }
+    }
+
     fn encode(&mut self, message: &Message) {
         let start = self.out.len();
         frame::put_frame(&mut self.out, |out| codec::encode(message, out));
@@ -439,7 +460,7 @@ impl LaneTask {
         }
     }
 
-    /// Logs a connection error once. Stops the node if the error is its own fault.
+    /// Logs a connection error once, and acts on a refusal.
     fn report(&mut self, error: &HandshakeError) {
         let peer = self.peer;
         if let HandshakeError::Refused(refusal) = error {
@@ -488,6 +509,8 @@ pub(super) enum LinkFrame {
     Fetch,
     /// See [`LINEAGE`].
     Lineage(Lineage),
+    /// See [`HISTORY`].
+    History(History),
     /// See [`PING`].
     Ping,
 }
@@ -504,6 +527,10 @@ impl LinkFrame {
             let mut reader = codec::Reader(payload.slice(LINEAGE.len()..));
             return Lineage::decode(&mut reader).ok().map(Self::Lineage);
         }
+        if payload.starts_with(HISTORY) {
+            let mut reader = codec::Reader(payload.slice(HISTORY.len()..));
+            return History::decode(&mut reader).ok().map(Self::History);
+        }
         if !payload.starts_with(LISTENS) {
             return None;
         }
@@ -518,7 +545,10 @@ async fn listen(shared: Arc<Shared>, peer: NodeId, mut reader: Reader, mut recei
     let last_active_ms = AtomicU64::new(0);
     let mut on_frame = |frame| match frame {
         LinkFrame::Fetch => bulk::start_fetch(&shared, peer),
-        LinkFrame::Listens { .. } | LinkFrame::Lineage(_) | LinkFrame::Ping => {}
+        LinkFrame::Listens { .. }
+        | LinkFrame::Lineage(_)
+        | LinkFrame::History(_)
+        | LinkFrame::Ping => {}
     };
     let has_pings = EXTENSION_LEVEL <= shared.table().level(peer);
     let keepalive = Keepalive::new(shared.times.ping, has_pings);
@@ -603,8 +633,12 @@ async fn dial_with(
                 continue;
             }
         };
-        if channel == Channel::Messages(Lane::Control) {
-            shared.on_stranger(peer, at, &error).await;
+        if let HandshakeError::Refused(refusal) = &error {
+            addresses.refused(at);
+            shared.redirect(&addresses, refusal);
+            if channel == Channel::Messages(Lane::Control) {
+                shared.claim(peer, &addresses, refusal).await;
+            }
         }
         // Try the other addresses. If all fail, a rejection is the most informative error.
         refused = Some(error);
@@ -616,9 +650,12 @@ async fn verify(shared: &Shared, peer: NodeId, welcome: Welcome) -> Result<(), H
     let Welcome { store, level, lineage } = welcome;
     // The store comes first: a wiped node has another lineage too, and must be told that it is wiped.
     shared.check_store(peer, store).await.map_err(HandshakeError::Refused)?;
-    shared.learn(Lineage::of_welcome(lineage))?;
+    shared.on_lineage(peer, Lineage::of_welcome(lineage))?;
     shared.on_level(level);
-    shared.table().set_level(peer, level);
+    shared.on_accepted(peer);
+    let mut table = shared.table();
+    table.set_level(peer, level);
+    table.set_store(peer, store);
     Ok(())
 }
 

@@ -42,6 +42,7 @@ use crate::{
     SnapshotTransfer, Transport,
     codec::{encode_extension, encode_hashes},
     error::with_causes,
+    node_logic::lifecycle::dispute::Responses,
     targets,
     transport::{StoreCheck, current_group, guard::Guard},
 };
@@ -51,7 +52,6 @@ use peers::Table;
 use traffic::Traffic;
 
 pub(crate) use handshake::ADDRESS_BYTES_MAX;
-pub(crate) use identity::Seeded;
 pub(crate) use stream::Encryption;
 
 pub use discover::{Discovered, discover};
@@ -102,8 +102,10 @@ pub(crate) struct Hints {
     pub(crate) others: Vec<String>,
     pub(crate) encryption: Encryption,
     pub(crate) guard: Arc<Guard>,
-    /// Set if nodes may ask to join.
-    pub(crate) seeded: Option<Seeded>,
+    /// The membership with which the node first started.
+    pub(crate) initial: Arc<Membership>,
+    /// The hash of the cluster token, if nodes may ask to join.
+    pub(crate) token_to_join: Option<u64>,
 }
 
 impl ConfiguredTcp {
@@ -155,7 +157,9 @@ struct Shared {
     others: Vec<String>,
     encryption: Encryption,
     guard: Arc<Guard>,
-    seeded: Option<Seeded>,
+    initial: Arc<Membership>,
+    token_to_join: Option<u64>,
+    responses: Mutex<Responses>,
     /// The listener's address, for peers whose membership does not include this node.
     bound: String,
     /// Random, to distinguish this process from another with the same node ID.
@@ -234,6 +238,7 @@ impl Shared {
             StoreCheck::Same if is_recorded => {}
             StoreCheck::Same => self.inbox.peer_store(id, found),
             StoreCheck::Changed { known } => {
+                self.inbox.disputed(id);
                 return Err(Refusal::StoreChanged { id, known, found });
             }
             StoreCheck::Unrecorded => return Err(Refusal::Unrecorded),
@@ -345,7 +350,9 @@ impl TcpLinks {
             others: hints.others,
             encryption: hints.encryption,
             guard: hints.guard,
-            seeded: hints.seeded,
+            initial: hints.initial,
+            token_to_join: hints.token_to_join,
+            responses: Mutex::default(),
             bound: listener.local_addr()?.to_string(),
             incarnation,
             started_at: Instant::now(),
@@ -359,7 +366,7 @@ impl TcpLinks {
         });
         shared.set_members(&membership);
         shared.spawn(Arc::clone(&shared.guard).keep_saved());
-        if shared.seeded.is_some() {
+        if shared.token_to_join.is_some() {
             shared.spawn(Arc::clone(&shared).keep_address_recorded());
         }
         shared.spawn(accept::run(listener, Arc::clone(&shared)));

@@ -11,7 +11,7 @@ use std::{
     sync::Arc,
 };
 
-use kontiki_raft::{Membership, NodeId};
+use kontiki_raft::{Membership, NodeId, StoreId};
 
 use super::{
     Shared,
@@ -44,6 +44,8 @@ struct Peer {
     level: u64,
     /// The process that last connected under this ID.
     incarnation: Option<u64>,
+    /// The store ID of the latest handshake.
+    store: Option<StoreId>,
     /// In the order of [`Lane::ALL`].
     lanes: [LaneSender; 2],
 }
@@ -76,6 +78,25 @@ impl Table {
     pub(super) fn set_level(&mut self, id: NodeId, level: u64) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.level = level;
+        }
+    }
+
+    /// Records the store ID with which a peer was admitted.
+    pub(super) fn set_store(&mut self, id: NodeId, store: StoreId) {
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.store = Some(store);
+        }
+    }
+
+    /// Disconnects the peers that were admitted before the membership recorded another store ID for
+    /// them. They may have lost their votes, and their next handshake is rejected.
+    fn evict_impostors(&mut self) {
+        for member in &self.membership.members {
+            let admitted = self.peers.get(&member.id).and_then(|peer| peer.store);
+            if admitted.zip(member.store).is_some_and(|(admitted, store)| admitted != store) {
+                self.peers.remove(&member.id);
+                self.incoming.close(member.id);
+            }
         }
     }
 
@@ -144,6 +165,7 @@ impl Shared {
     pub(super) fn set_members(self: &Arc<Self>, membership: &Arc<Membership>) {
         let mut table = self.table();
         table.membership = Arc::clone(membership);
+        table.evict_impostors();
         for member in &membership.members {
             if member.id != self.local.id {
                 self.set_peer(&mut table, member.id, &member.address, PeerState::Member);
@@ -201,6 +223,7 @@ impl Shared {
                 if let Some(advertised) = advertised {
                     peer.addresses.set_advertised(&advertised);
                 }
+                table.set_store(id, hello.store);
                 return Ok(());
             }
             Some(_) => {}
@@ -213,6 +236,7 @@ impl Shared {
         }
         let address = advertised.ok_or(Refusal::NotAMember { id })?;
         self.set_peer(&mut table, id, &address, PeerState::NonMember);
+        table.set_store(id, hello.store);
         Ok(())
     }
 
@@ -261,9 +285,10 @@ impl Shared {
         });
         // Lanes to a previous address drain their queues and exit.
         let address = address.to_owned();
-        table
-            .peers
-            .insert(id, Peer { address, addresses, standing, level: 0, incarnation: None, lanes });
+        // Its inbound connections stay open.
+        let store = table.peers.get(&id).and_then(|peer| peer.store);
+        let peer = Peer { address, addresses, standing, level: 0, incarnation: None, store, lanes };
+        table.peers.insert(id, peer);
     }
 }
 
@@ -282,8 +307,6 @@ fn answer_address(listen: &str, from: IpAddr) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use kontiki_raft::StoreId;
-
     use super::*;
 
     #[test]

@@ -311,12 +311,22 @@ async fn entries_and_control_messages_use_separate_connections() {
 
 /// Pitfall M7: a wiped node learns of the mismatch and stops.
 #[tokio::test]
-async fn a_node_stops_if_a_peer_rejects_its_store_id() {
+async fn a_node_stops_if_every_quorum_rejects_its_store_id() {
     let (peer, address) = Peer::new().await;
     let mut subject = subject(&address).await;
-    let (known, found) = (StoreId(5), StoreId(1001));
+    let known = StoreId(5);
+    let found = StoreId(1001);
     let changed = Refusal::StoreChanged { id: NodeId(1), known, found };
+    subject.links.shared.on_rejected(NodeId(3), &changed);
+    let disputed = subject.notice(|notice| match notice {
+        Notice::Disputed(peer) => Some(peer),
+        Notice::Fault(fault) => panic!("n1 and n2 are a quorum: {fault}"),
+        _ => None,
+    });
+    assert_eq!(disputed.await, NodeId(3));
+
     peer.accept(Lane::Control, &handshake::Reply::Refused(changed)).await;
+    drop(peer); // the probe fails
     let fault = subject.notice(|notice| match notice {
         Notice::Fault(Fault::StoreChanged { peer, known, ours }) => Some((peer, known, ours)),
         Notice::Fault(fault) => panic!("{fault}"),

@@ -5,23 +5,24 @@ use std::{
     fs,
     pin::pin,
     process::Stdio,
-    sync::mpsc,
+    sync::{Arc, mpsc},
     time::{Duration, Instant},
 };
 
 use kontiki::{
-    Builder, Bytes, Change, ChangeSet, ChannelTransport, Raft, StartError, Typed, with_causes,
+    Builder, Bytes, Change, ChangeSet, ChannelTransport, FileLog, IdentityRequest, LogStore as _,
+    Membership, NodeId, Raft, RealDisk, StartError, StoreId, Typed, with_causes,
 };
 use tokio::time::timeout;
 
 use super::{
-    Node, configured, founder,
+    Node, configured, copy_dir, founder,
     guards::{Database, write_once},
 };
 use kontiki_test_support::{Process, example};
 
 use crate::{
-    common::{Cluster, WAIT_LIMIT, eventually, free_address, quick},
+    common::{Cluster, WAIT_LIMIT, eventually, free_address, quick, small_log},
     session_upgrades::Sum,
 };
 
@@ -111,6 +112,63 @@ async fn no_second_cluster_is_bootstrapped_while_a_seed_has_its_data() {
     timeout(OBSERVATION, &mut either).await.expect_err("a seed started while another was down");
     let _survivor = start(2).await.unwrap();
     timeout(OBSERVATION, &mut either).await.expect_err("a seed started without a quorum");
+}
+
+#[tokio::test]
+async fn a_node_that_is_reimaged_from_a_started_image_returns_as_a_new_member() {
+    let cluster = Cluster::new(3);
+    let start = |position| node(&cluster, position, 3).start();
+    let image = cluster.dir.path().join("image");
+    let reserved =
+        eventually("the node waits", || async { image.join("lineage").exists().then_some(()) });
+    tokio::select! {
+        _ = node(&cluster, 2, 3).data_dir(&image).start() => panic!("a seed started alone"),
+        () = reserved => {}
+    }
+    for (number, _) in &cluster.members {
+        copy_dir(&image, &cluster.data_dir(*number));
+    }
+    let (first, second, third) = tokio::try_join!(start(0), start(1), start(2)).unwrap();
+    third.execute(1).await.unwrap();
+    let stores = [&first, &second, &third].map(|node| node.identity().store);
+    let old = third.identity().id;
+    third.shutdown().await.unwrap();
+    fs::remove_dir_all(cluster.data_dir(3)).unwrap();
+    copy_dir(&image, &cluster.data_dir(3));
+
+    let reimaged = start(2).await.unwrap();
+    assert_ne!(reimaged.identity().id, old);
+    assert_eq!(BTreeSet::from(stores).len(), 3);
+    assert_eq!(reimaged.execute(1).await.unwrap().0, 2);
+}
+
+/// Version 0.1.3 bootstrapped such clusters from clones of one image.
+#[tokio::test]
+async fn members_that_share_a_store_id_start_and_may_exchange_their_addresses() {
+    let cluster = Cluster::new(2);
+    let voters = cluster.members.iter().map(|(id, address)| (NodeId(*id), address.as_str()));
+    let mut genesis = Membership::of_voters(voters);
+    let new_store = StoreId(7);
+    for member in &mut genesis.members {
+        member.store = Some(new_store);
+    }
+    for (id, _) in &cluster.members {
+        let log = FileLog::new(Arc::new(RealDisk), cluster.data_dir(*id), small_log());
+        let genesis = genesis.clone();
+        let request = IdentityRequest { cluster: 1, node: NodeId(*id), genesis, new_store };
+        Box::new(log).open(&request).unwrap();
+    }
+    for (sum, positions) in [(1, [0, 1]), (2, [1, 0])] {
+        let mut nodes = Vec::new();
+        for (id, position) in (1..).zip(positions) {
+            let builder = node(&cluster, position, 2).data_dir(cluster.data_dir(id));
+            nodes.push(builder.start().await.unwrap());
+        }
+        assert_eq!(nodes[0].execute(1).await.unwrap().0, sum);
+        for node in nodes {
+            node.shutdown().await.unwrap();
+        }
+    }
 }
 
 #[tokio::test]

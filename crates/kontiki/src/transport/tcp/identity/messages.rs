@@ -10,7 +10,7 @@ use crate::{
     node_logic::lifecycle::{
         enroll::{Grant, JoinRequest},
         fence::Claim,
-        report::{Invitation, Report, State},
+        report::{Details, Invitation, Report, State},
     },
 };
 
@@ -95,6 +95,13 @@ pub(super) fn encode_report(report: &Report) -> Vec<u8> {
         put_membership(&mut buf, initial);
         put_membership(&mut buf, current);
     }
+    if let Some(Details { id, active }) = &report.details {
+        put(&mut buf, id.get());
+        buf.push(u8::from(active.is_some()));
+        if let Some(active) = active {
+            put_membership(&mut buf, active);
+        }
+    }
     buf
 }
 
@@ -120,7 +127,13 @@ pub(super) fn decode_report(mut reader: Reader) -> Result<Report, DecodeError> {
         }
         tag => return Err(DecodeError::Tag { what: "node state", tag }),
     };
-    Ok(Report { store, incarnation, address, state })
+    let mut details = None;
+    if !reader.0.is_empty() {
+        let id = NodeId(reader.number()?);
+        let active = if reader.bool()? { Some(Arc::new(reader.membership()?)) } else { None };
+        details = Some(Details { id, active });
+    }
+    Ok(Report { store, incarnation, address, state, details })
 }
 
 pub(super) fn encode_grant(result: &Result<Grant, String>) -> Vec<u8> {
@@ -204,8 +217,16 @@ mod tests {
                 invitation: Some(Invitation { token: 4, initial, current }),
             },
         ] {
-            let report = Report { store, incarnation: 5, address: address.clone(), state };
+            let report =
+                Report { store, incarnation: 5, address: address.clone(), state, details: None };
             assert_round_trip(&report, &encode_report(&report), decode_report);
+            for active in [None, Some(Arc::new(Membership::of_voters([(NodeId(6), "c:1")])))] {
+                let details = Some(Details { id: NodeId(6), active });
+                let detailed = Report { details, ..report.clone() };
+                let encoded = encode_report(&detailed);
+                assert!(encoded.starts_with(&encode_report(&report)), "0.1.3 reads only that part");
+                assert_eq!(decode_report(Reader(encoded.into())).unwrap(), detailed);
+            }
         }
     }
 }

@@ -4,9 +4,12 @@
 mod messages;
 mod starting;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, MutexGuard, PoisonError},
+    time::Duration,
+};
 
-use kontiki_raft::{Membership, NodeId};
+use kontiki_raft::{Membership, NodeId, StoreId, Timestamp};
 
 pub(crate) use self::messages::Inquiry;
 use self::messages::{decode_report, encode_grant, encode_report};
@@ -21,11 +24,13 @@ use crate::{
     Fence,
     node_logic::lifecycle::{
         admission::Reaction,
+        dispute::{Rejection, Responses, Verdict},
         enroll::{Enrollment, Grant, JoinRequest},
-        fence::{Claim, Place},
+        fence::{Claim, Contact, Place},
+        history::{Comparison, History},
         lineage::{Conflict, Lineage},
         record::Record,
-        report::{Invitation, Report, State},
+        report::{Details, Invitation, Report, State},
     },
     targets, with_causes,
 };
@@ -35,15 +40,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a member with seeds checks that the membership has its address.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The settings of a member that lets nodes join.
-#[derive(Clone, Debug)]
-pub(crate) struct Seeded {
-    /// The hash of the cluster token.
-    pub(crate) token: u64,
-    /// The membership with which the member started.
-    pub(crate) initial: Arc<Membership>,
-}
 
 async fn probe(
     addresses: &Arc<PeerAddresses>,
@@ -67,9 +63,9 @@ impl Shared {
     }
 
     fn report(&self) -> Report {
-        let invitation = self.seeded.clone().map(|Seeded { token, initial }| Invitation {
+        let invitation = self.token_to_join.map(|token| Invitation {
             token,
-            initial,
+            initial: Arc::clone(&self.initial),
             current: self.membership(),
         });
         Report {
@@ -77,6 +73,7 @@ impl Shared {
             incarnation: self.incarnation,
             address: self.own_address(),
             state: State::Member { cluster: self.local.cluster, invitation },
+            details: Some(Details { id: self.local.id, active: self.guard.summary().active }),
         }
     }
 
@@ -90,13 +87,19 @@ impl Shared {
         let advertised = self.advertised.as_deref();
         decision(
             &self.guard.record(),
-            Place { id: self.local.id, membership: &membership, advertised },
+            Place {
+                id: self.local.id,
+                membership: &membership,
+                initial: &self.initial,
+                advertised,
+            },
         )
     }
 
     async fn enroll(&self, request: &JoinRequest) -> Result<Grant, String> {
-        let token = self.seeded.as_ref().map(|seeded| seeded.token);
-        request.check(self.local.cluster, token).map_err(|denial| denial.to_string())?;
+        request
+            .check(self.local.cluster, self.token_to_join)
+            .map_err(|denial| denial.to_string())?;
         let base = self.membership();
         let report = probe(&PeerAddresses::of(&request.address), &self.encryption).await;
         let enrollment =
@@ -145,6 +148,21 @@ impl Shared {
         self.guard.update(|record| record.lineage.merge(lineage))
     }
 
+    /// Like [`learn`](Self::learn), and raises the alarm if `peer` has another lineage.
+    pub(super) fn on_lineage(&self, peer: NodeId, lineage: Lineage) -> Result<(), Conflict> {
+        self.learn(lineage).inspect_err(|_| self.inbox.disputed(peer))
+    }
+
+    /// Compares the history of an admitted peer. Returns whether its messages may be delivered.
+    pub(super) fn on_history(&self, peer: NodeId, theirs: &History) -> bool {
+        let own = self.guard.summary().history;
+        let comparison = self.consult(|_, place| own.compare(place, peer, theirs));
+        if let Comparison::Stale(cause) = comparison {
+            self.fence(cause);
+        }
+        comparison == Comparison::Compatible
+    }
+
     /// Notes the protocol level of an admitted peer.
     pub(super) fn on_level(&self, level: u64) {
         if level < LINEAGE_LEVEL {
@@ -152,18 +170,35 @@ impl Shared {
         }
     }
 
-    /// Acts on the failure of a handshake with the node that responded at `at` instead of `peer`.
-    pub(super) async fn on_stranger(&self, peer: NodeId, at: SocketAddr, error: &HandshakeError) {
-        let is_stranger =
-            matches!(error, HandshakeError::Refused(refusal) if refusal.reveals_stranger(peer));
-        let first_seen = self.local.known_stores.known(peer);
-        let claim = self.consult(|record, place| record.claim(place, peer, first_seen));
-        let Some(claim) = claim.filter(|_| is_stranger) else { return };
-        // The name is for the certificate check. The claim goes to the node that has just responded.
-        let addresses = PeerAddresses::of(&claim.address);
-        addresses.found(at);
+    /// Notes that `peer` has accepted this node's handshake.
+    pub(super) fn on_accepted(&self, peer: NodeId) {
+        self.consult(|_, place| self.responses().on_accepted(place, peer));
+    }
+
+    fn responses(&self) -> MutexGuard<'_, Responses> {
+        // Each update is a single call.
+        self.responses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a candidate to the `addresses` of a peer, if `refusal` suggests where it has moved.
+    pub(super) fn redirect(&self, addresses: &Arc<PeerAddresses>, refusal: &Refusal) {
+        let next = self.consult(|_, place| refusal.next_address(place).map(str::to_owned));
+        if let Some(next) = next {
+            addresses.add_fallback(&next);
+        }
+    }
+
+    /// Sends a claim if the node that has just refused a handshake is not `peer`.
+    pub(super) async fn claim(&self, peer: NodeId, addresses: &PeerAddresses, refusal: &Refusal) {
+        let contact = Contact {
+            first_seen: self.local.known_stores.known(peer),
+            is_address_confirmed: addresses.is_confirmed(),
+        };
+        let claim = self.consult(|record, place| record.claim(place, peer, refusal, contact));
+        let Some(claim) = claim else { return };
         let request = Inquiry::Claim(claim).encode();
-        if let Err(error) = exchange(&addresses, &self.encryption, &request, PROBE_TIMEOUT).await {
+        let refuser = addresses.of_refuser();
+        if let Err(error) = exchange(&refuser, &self.encryption, &request, PROBE_TIMEOUT).await {
             let error = with_causes(&error);
             tracing::debug!(target: targets::TCP_LANE, %peer, error, "cannot deliver a claim");
         }
@@ -171,11 +206,32 @@ impl Shared {
 
     /// Acts on a rejection that concerns this node's own identity.
     pub(super) fn on_rejected(self: &Arc<Self>, peer: NodeId, refusal: &Refusal) {
-        match self.consult(|record, place| refusal.reaction(record, place, peer)) {
+        match self.consult(|_, place| refusal.reaction(place, peer)) {
             Reaction::Retry => {}
             Reaction::ProbeOwnAddress => self.spawn(Arc::clone(self).check_own_address()),
-            Reaction::Stop(fault) => self.inbox.refused(fault),
-            Reaction::Fence(cause) => self.fence(cause),
+            Reaction::Weigh { known } => self.spawn(Arc::clone(self).weigh(peer, known)),
+        }
+    }
+
+    async fn weigh(self: Arc<Self>, peer: NodeId, known: StoreId) {
+        // A non-member may have disconnected.
+        let addresses = self.table().addresses(peer);
+        let report = match addresses {
+            Some(addresses) => probe(&addresses.of_refuser(), &self.encryption).await.ok(),
+            None => None,
+        };
+        let recorded = self.membership().member(peer).and_then(|member| member.store);
+        let expected = recorded.or_else(|| self.local.known_stores.known(peer));
+        let rejection = Rejection { peer, known, ours: self.local.store, expected, report };
+        let now = Timestamp(0) + self.started_at.elapsed();
+        let summary = self.guard.summary();
+        let verdict = self.consult(|record, place| {
+            self.responses().weigh(now, record, place, &summary, &rejection)
+        });
+        match verdict {
+            Verdict::Dispute => self.inbox.disputed(peer),
+            Verdict::Stop(fault) => self.inbox.refused(fault),
+            Verdict::Fence(cause) => self.fence(cause),
         }
     }
 
@@ -183,7 +239,7 @@ impl Shared {
         let recorded = self.consult(|_, place| place.recorded().map(PeerAddresses::of));
         let Some(recorded) = recorded else { return };
         let Ok(report) = probe(&recorded, &self.encryption).await else { return };
-        let fence = self.guard.record().on_own_address(self.incarnation, &report);
+        let fence = self.guard.record().on_own_address(self.local.id, self.incarnation, &report);
         if let Some(cause) = fence {
             self.fence(cause);
         }

@@ -24,7 +24,7 @@ use crate::{
     node_logic::lifecycle::{
         enroll::JoinRequest,
         fence::Place,
-        report::{Report, State},
+        report::{Details, Report, State},
         seeds::{Next, Probed, Search},
     },
     targets,
@@ -92,10 +92,11 @@ impl ConfiguredTcp {
             incarnation,
             address: place.advertised.unwrap_or_default().into(),
             state: State::Member { cluster: record.cluster, invitation: None },
+            details: Some(Details { id: place.id, active: None }),
         });
         let report =
             self.responding(own.subscribe(), probe(&recorded, &self.hints.encryption)).await;
-        let cause = record.on_own_address(incarnation, &report.ok()?)?;
+        let cause = record.on_own_address(place.id, incarnation, &report.ok()?)?;
         guard.update(|record| record.fence = Some(cause));
         guard.save().await;
         Some(cause)

@@ -186,10 +186,11 @@ async fn a_moved_member_is_dialed_at_its_new_address() {
 #[tokio::test]
 async fn a_store_id_that_differs_from_the_membership_is_rejected() {
     let mut subject = subject("127.0.0.1:1").await;
-    greet(&subject, &hello()).await.unwrap(); // seen with store 1002
+    let mut admitted = greet(&subject, &hello()).await.unwrap(); // seen with store 1002
     let mut members = (*membership(&[(1, &subject.address), (2, "127.0.0.1:1")])).clone();
     members.members[1].store = Some(StoreId(7));
     subject.links.set_members(&Arc::new(members));
+    assert!(is_closed(&mut admitted).await);
     let (known, found) = (StoreId(7), StoreId(1002));
     assert_eq!(
         refusal(&subject, hello()).await,

@@ -1,0 +1,195 @@
+//! Detects a sole voter whose disk was rolled back to a time before its cluster grew.
+//!
+//! Its store ID and lineage are intact, and it elects itself, so only the memberships reveal it. No
+//! membership can succeed that of a sole voter unless that voter has stored it. A peer that has
+//! committed a later one therefore proves that the voter has lost entries.
+
+use std::sync::Arc;
+
+use kontiki_raft::{EntryId, Index, Membership, NodeId, Status};
+
+use super::fence::Place;
+use crate::{
+    Fence, Replica,
+    codec::{DecodeError, Reader, put},
+};
+
+/// What the identity rules need to know about the log of a running member.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Summary {
+    /// What the member sends before any message on a connection.
+    pub history: History,
+    /// The latest committed membership, while the member knows a leader.
+    pub active: Option<Arc<Membership>>,
+    /// Whether the log has never had an entry.
+    pub is_blank: bool,
+}
+
+/// The positions of a member's memberships.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct History {
+    /// Set if it is the only voter and its log is intact. It has been so since the mark's index.
+    alone: Option<Mark>,
+    /// Its latest committed membership, if that has several voters.
+    grown: Option<Mark>,
+}
+
+/// Orders the memberships of one cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Mark {
+    /// An index at which the membership was in effect.
+    index: Index,
+    next_id: NodeId,
+}
+
+/// The result of comparing the histories of two members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::exhaustive_enums, reason = "every caller must handle each result")]
+pub enum Comparison {
+    /// They may exchange messages.
+    Compatible,
+    /// The local member must stop.
+    Stale(Fence),
+    /// The peer stops once it receives the local history. Its messages could stop this member first,
+    /// so they must not be delivered.
+    PeerStale,
+}
+
+impl Summary {
+    /// Summarizes `replica`. Call it again after each change of the membership, before that change
+    /// can be committed. The other fields may lag.
+    #[must_use]
+    pub fn of(replica: &Replica) -> Self {
+        let status = replica.status();
+        let committed = replica.core().committed_membership(status.commit_index);
+        // A joiner starts with a membership at index 0 that may never be committed.
+        let grown = committed.as_ref().filter(|(at, membership)| {
+            at.index != Index::ZERO && (membership.is_joint() || 1 < membership.voters().count())
+        });
+        // A rolled-back voter goes on changing its membership, for example to record a store ID.
+        let memberships: Vec<_> = replica.core().memberships().collect();
+        let alone_since = (memberships.into_iter().rev())
+            .take_while(|(_, membership)| membership.is_lone_voter(status.id))
+            .last()
+            .filter(|_| is_alone(&status));
+        let history = History {
+            alone: alone_since.map(|(at, _)| Mark::of(at, status.membership)),
+            grown: grown.map(|(at, membership)| Mark::of(*at, membership)),
+        };
+        let active = committed.filter(|_| status.soft_state.leader.is_some());
+        Self {
+            history,
+            active: active.map(|(_, membership)| membership),
+            is_blank: status.last.index == Index::ZERO && status.damaged.is_none(),
+        }
+    }
+}
+
+/// A corrupt log may have lost its later memberships. That node does not lead, and gets repaired.
+fn is_alone(status: &Status<'_>) -> bool {
+    status.membership.is_lone_voter(status.id) && status.damaged.is_none()
+}
+
+/// Returns the fence that follows if the entries of another `leader` contradict a node with `status`.
+/// This covers the peers that send no history.
+#[must_use]
+pub fn on_other_leader(status: &Status<'_>, leader: NodeId) -> Option<Fence> {
+    // The addition of a member is committed before that member can lead.
+    let is_unknown = status.membership.next_id <= leader;
+    (is_alone(status) && is_unknown).then_some(Fence::RolledBack { peer: leader })
+}
+
+impl History {
+    /// Compares the history of the member at `place` with that of an admitted `peer`.
+    #[must_use]
+    pub fn compare(&self, place: Place<'_>, peer: NodeId, theirs: &Self) -> Comparison {
+        // A removed member may have started a history of its own.
+        if theirs.outgrows(self) && place.trusts(peer) {
+            Comparison::Stale(Fence::RolledBack { peer })
+        } else if self.outgrows(theirs) {
+            Comparison::PeerStale
+        } else {
+            Comparison::Compatible
+        }
+    }
+
+    fn outgrows(&self, other: &Self) -> bool {
+        // A snapshot advances the index of a membership, so the member IDs count as well.
+        self.grown.zip(other.alone).is_some_and(|(grown, alone)| {
+            alone.index < grown.index || alone.next_id < grown.next_id
+        })
+    }
+
+    pub(crate) fn encode(&self, buf: &mut Vec<u8>) {
+        for mark in [self.alone, self.grown] {
+            buf.push(u8::from(mark.is_some()));
+            if let Some(Mark { index, next_id }) = mark {
+                put(buf, index.get());
+                put(buf, next_id.get());
+            }
+        }
+    }
+
+    pub(crate) fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self { alone: Mark::decode(reader)?, grown: Mark::decode(reader)? })
+    }
+}
+
+impl Mark {
+    fn of(at: EntryId, membership: &Membership) -> Self {
+        Self { index: at.index, next_id: membership.next_id }
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Option<Self>, DecodeError> {
+        if !reader.bool()? {
+            return Ok(None);
+        }
+        Ok(Some(Self { index: Index(reader.number()?), next_id: NodeId(reader.number()?) }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mark(index: u64, next_id: u64) -> Mark {
+        Mark { index: Index(index), next_id: NodeId(next_id) }
+    }
+
+    #[test]
+    fn only_a_later_membership_fences_a_sole_voter() {
+        let mut membership = Membership::of_voters([(NodeId(1), "a:1")]);
+        membership.next_id = NodeId(3);
+        let place = Place {
+            id: NodeId(1),
+            membership: &membership,
+            initial: &membership,
+            advertised: None,
+        };
+        let own = History { alone: Some(mark(10, 3)), grown: None };
+        let compare = |peer, grown| own.compare(place, peer, &History { alone: None, grown });
+        let peer = NodeId(3);
+        let stale = Comparison::Stale(Fence::RolledBack { peer });
+        assert_eq!(compare(peer, Some(mark(11, 3))), stale);
+        assert_eq!(compare(peer, Some(mark(4, 4))), stale, "the voter has made a snapshot");
+        assert_eq!(compare(peer, Some(mark(9, 3))), Comparison::Compatible, "it has shrunk");
+        assert_eq!(compare(peer, None), Comparison::Compatible);
+        assert_eq!(compare(NodeId(2), Some(mark(11, 4))), Comparison::Compatible, "n2 is removed");
+
+        let later = History { alone: None, grown: Some(mark(11, 3)) };
+        assert_eq!(later.compare(place, peer, &own), Comparison::PeerStale);
+    }
+
+    #[test]
+    fn a_history_survives_its_encoding() {
+        let history = History { alone: Some(mark(1, 2)), grown: Some(mark(u64::MAX, 4)) };
+        for history in [history, History::default()] {
+            let mut encoded = Vec::new();
+            history.encode(&mut encoded);
+            assert_eq!(History::decode(&mut Reader(encoded.clone().into())).unwrap(), history);
+            encoded.pop();
+            History::decode(&mut Reader(encoded.into())).unwrap_err();
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Only a node that is provably stale stops. Other conflicts are reported.
+
+use std::{fs, time::Duration};
+
+use kontiki::{Bytes, Change, ChangeSet, ChannelTransport, NodeId, with_causes};
+use tokio::time::timeout;
+
+use super::{Node, copy_dir, founder, grow, grow_with, start_all};
+use crate::common::{Cluster, WAIT_LIMIT, eventually, leader};
+
+/// Covers several attempts to connect. A slow machine can only hide a failure.
+const OBSERVATION: Duration = Duration::from_secs(2);
+
+async fn until_disputed(node: &Node) -> NodeId {
+    eventually("a dispute is reported", || async { node.status().await.unwrap().disputed_peer })
+        .await
+}
+
+/// Runs a cluster of three until all members have met, and stops it.
+async fn run_once(cluster: &Cluster) {
+    let nodes = start_all(cluster).await;
+    for node in &nodes {
+        node.execute(1).await.unwrap();
+        eventually("the peers' store IDs are recorded", || async {
+            let status = node.status().await.unwrap();
+            let recorded = status.membership.members.iter().filter(|member| member.store.is_some());
+            (2 <= recorded.count()).then_some(())
+        })
+        .await;
+    }
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+}
+
+/// The same steps wipe the majority of a cluster, so neither side is provably stale.
+#[tokio::test]
+async fn a_leftover_member_and_a_recreated_cluster_report_each_other_and_keep_running() {
+    let cluster = Cluster::new(3);
+    run_once(&cluster).await;
+    let mut healthy = Vec::new();
+    for id in [1, 2] {
+        fs::remove_dir_all(cluster.data_dir(id)).unwrap();
+    }
+    for id in [1, 2] {
+        healthy.push(founder(&cluster, id).start().await.unwrap());
+    }
+    healthy[0].execute(10).await.unwrap();
+
+    let leftover = founder(&cluster, 3).start().await.unwrap();
+    until_disputed(&leftover).await;
+    for node in &healthy {
+        assert_eq!(until_disputed(node).await, NodeId(3));
+    }
+    timeout(OBSERVATION, healthy[0].stopped()).await.expect_err("a healthy member has stopped");
+    assert_eq!(healthy[1].execute(1).await.unwrap().0, 11);
+    assert_eq!(leftover.status().await.unwrap().soft_state.leader, None);
+}
+
+#[tokio::test]
+async fn a_founder_that_was_rolled_back_to_before_its_cluster_grew_is_fenced() {
+    // Each start of a sole voter increases its term. Without peers, one of two voters has no leader.
+    for (extra_terms, running_peers) in [(0, 2), (3, 2), (0, 1)] {
+        let cluster = Cluster::new(1);
+        let image = cluster.dir.path().join("image");
+        let first = founder(&cluster, 1).start().await.unwrap();
+        first.execute(1).await.unwrap();
+        first.shutdown().await.unwrap();
+        copy_dir(&cluster.data_dir(1), &image);
+        let rolled_back = || founder(&cluster, 1).data_dir(&image);
+        for _ in 0..extra_terms {
+            let alone = rolled_back().start().await.unwrap();
+            alone.execute(0).await.unwrap();
+            alone.shutdown().await.unwrap();
+        }
+        let first = founder(&cluster, 1).start().await.unwrap();
+        let mut peers = grow(&cluster, &first).await;
+        peers[0].execute(1).await.unwrap();
+        first.shutdown().await.unwrap();
+        for peer in peers.split_off(running_peers) {
+            peer.shutdown().await.unwrap();
+        }
+
+        let stale = rolled_back().start().await.unwrap();
+        let fault = timeout(WAIT_LIMIT, stale.stopped()).await.expect("the founder keeps serving");
+        let text = fault.to_string();
+        assert!(text.contains("was rolled back") && !text.contains("rebuild"), "{text}");
+        let error = with_causes(&rolled_back().start().await.unwrap_err());
+        assert!(error.contains("was rolled back"), "{error}");
+
+        let _original = founder(&cluster, 1).start().await.unwrap();
+        assert_eq!(peers[0].execute(1).await.unwrap().0, 3);
+    }
+}
+
+/// A custom transport exchanges no histories, so only the appends of the other leader are evidence.
+#[tokio::test]
+async fn a_rolled_back_founder_is_fenced_by_the_entries_of_another_leader() {
+    for lead_in_terms in [0, 1] {
+        let cluster = Cluster::new(1);
+        let network = ChannelTransport::new();
+        let start = || founder(&cluster, 1).transport(network.clone());
+        let image = cluster.dir.path().join("image");
+        let first = start().start().await.unwrap();
+        first.execute(1).await.unwrap();
+        first.shutdown().await.unwrap();
+        copy_dir(&cluster.data_dir(1), &image);
+        let first = start().start().await.unwrap();
+        let peers = grow_with(&cluster, &first, |builder| builder.transport(network.clone())).await;
+        for _ in 0..10 {
+            peers[0].execute(1).await.unwrap();
+        }
+        first.shutdown().await.unwrap();
+        let term = peers[leader(&peers).await].watch().borrow().term.get() + lead_in_terms;
+
+        // Each start increases the term. The last one leads in the peers' term, or in the next.
+        loop {
+            let builder = founder(&cluster, 1).data_dir(&image).transport(ChannelTransport::new());
+            let alone = builder.start().await.unwrap();
+            alone.execute(0).await.unwrap();
+            let reached = alone.watch().borrow().term.get();
+            alone.shutdown().await.unwrap();
+            if term <= reached + 1 {
+                break;
+            }
+        }
+        let stale = start().data_dir(&image).start().await.unwrap();
+        let fault = timeout(WAIT_LIMIT, stale.stopped()).await.expect("the founder keeps serving");
+        assert!(fault.to_string().contains("was rolled back"), "{fault}");
+        let error = with_causes(&start().data_dir(&image).start().await.unwrap_err());
+        assert!(error.contains("was rolled back"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_mistyped_address_does_not_fence_an_unrelated_cluster() {
+    let cluster = Cluster::new(3);
+    let mut nodes = start_all(&cluster).await;
+    for node in &nodes {
+        node.execute(1).await.unwrap();
+    }
+    let moved = nodes.remove((leader(&nodes).await + 1) % 3);
+    let id = moved.identity().id;
+    moved.shutdown().await.unwrap();
+    for token in ["other", ""] {
+        let other = Cluster::new(1);
+        let unrelated = founder(&other, 1).cluster_token(token).start().await.unwrap();
+        let address = other.members[0].1.as_str().into();
+        let update = ChangeSet::one(Change::Update { id, address, context: Bytes::new() });
+        eventually("the address is updated", || async {
+            let membership = nodes[0].status().await.unwrap().membership;
+            if *membership.member(id)?.address == *other.members[0].1 {
+                return Some(());
+            }
+            // The leader may still be recording store IDs.
+            nodes[0].change_membership(update.clone()).await.ok().map(drop)
+        })
+        .await;
+        timeout(OBSERVATION, unrelated.stopped()).await.expect_err("the cluster was fenced");
+        assert_eq!(unrelated.execute(1).await.unwrap().0, 1);
+    }
+}
+
+#[tokio::test]
+async fn members_that_have_exchanged_their_addresses_reach_each_other() {
+    for count in [2, 3] {
+        let cluster = Cluster::new(3);
+        run_once(&cluster).await;
+        // Each takes the address of the next one, so no member is where its peers expect it.
+        let mut nodes = Vec::new();
+        for (position, (id, _)) in cluster.members[..count].iter().enumerate() {
+            let address = &cluster.members[(position + 1) % count].1;
+            let builder = founder(&cluster, *id).listen(address).advertise(address);
+            nodes.push(builder.start().await.unwrap());
+        }
+        let sum = timeout(WAIT_LIMIT, nodes[0].execute(1)).await.expect("there is no quorum");
+        assert_eq!(sum.unwrap().0, 4);
+    }
+}
