@@ -8,6 +8,7 @@ mod checker;
 mod database;
 mod episodes;
 mod member;
+mod mistakes;
 mod network;
 mod operator;
 mod peers;

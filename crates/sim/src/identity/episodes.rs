@@ -15,7 +15,7 @@ use super::{
 const EPISODES: u64 = 3;
 
 /// How many seconds an impostor may serve once its peers can reach it.
-const FENCE_SECONDS: u64 = 5;
+pub(super) const FENCE_SECONDS: u64 = 5;
 
 impl World {
     pub(super) fn play(&mut self) -> Checked {
@@ -44,7 +44,13 @@ impl World {
         for _ in 0..EPISODES {
             let hosts = self.sites[0].hosts.clone();
             let host = *self.draws.pick(&hosts);
-            match (self.draws.below(12), self.sites[0].kind) {
+            match (self.draws.below(18), self.sites[0].kind) {
+                (17, _) => self.hang_disk(host)?,
+                (12, _) => self.swap_addresses()?,
+                (13, _) => self.mistype_address(host)?,
+                (14..=16, Kind::Seeds) => self.clone_image()?,
+                (14..=16, Kind::Listed) => self.start_leftover()?,
+                (14..=16, Kind::Grown) => self.roll_back_founder()?,
                 (0, _) => self.recreate()?,
                 (1, _) => self.copy_disk(host)?,
                 (2, _) => self.move_host(host)?,
@@ -61,12 +67,13 @@ impl World {
             }
             self.settle(0)?;
         }
-        self.settle(1)
+        self.settle(1)?;
+        self.await_calm()
     }
 
     /// Wipes all hosts of a site for a new cluster with the same settings. Returns those that are
     /// listed in the settings.
-    fn reset(&mut self, site: usize) -> Vec<usize> {
+    pub(super) fn reset(&mut self, site: usize) -> Vec<usize> {
         self.sites[site].family = self.next_serial();
         self.sites[site].is_rebuilt = false;
         for host in self.sites[site].hosts.clone() {
@@ -76,7 +83,7 @@ impl World {
         self.sites[site].hosts[..self.sites[site].listed.len()].to_vec()
     }
 
-    fn bootstrap(&mut self, site: usize) -> Checked {
+    pub(super) fn bootstrap(&mut self, site: usize) -> Checked {
         let founders = self.reset(site);
         let others = self.sites[site].hosts.split_off(founders.len());
         founders.into_iter().for_each(|host| self.enable(host));
@@ -91,7 +98,7 @@ impl World {
         self.join(host)
     }
 
-    fn join(&mut self, host: usize) -> Checked {
+    pub(super) fn join(&mut self, host: usize) -> Checked {
         self.sites[0].hosts.push(host);
         match self.sites[0].kind {
             Kind::Seeds => self.enable(host),
@@ -170,6 +177,7 @@ impl World {
         self.restart_wiped(host, Standing::Impostor);
         self.disturb(0)?;
         self.run_for(Duration::from_secs(2))?;
+        self.await_stop(host)?;
         self.wipe(host);
         self.add_member(host)?;
         self.disturb(0)
@@ -199,7 +207,7 @@ impl World {
         self.add_member(host)
     }
 
-    fn await_fence(&mut self, host: usize) -> Checked {
+    pub(super) fn await_fence(&mut self, host: usize) -> Checked {
         self.run_until(FENCE_SECONDS, |world| {
             let host = &world.hosts[host];
             if host.volume.is_fenced {
@@ -221,12 +229,7 @@ impl World {
         let copy = self.new_host(0, &address, "");
         let original = &self.hosts[host].volume;
         let standing = if is_unannounced { Standing::Impostor } else { Standing::Barred };
-        self.hosts[copy].volume = Volume {
-            disk: original.disk.fork(),
-            database: original.database.clone(),
-            standing,
-            ..*original
-        };
+        self.hosts[copy].volume = Volume { standing, ..original.fork() };
         self.disable(copy);
         if variant == 0 {
             self.note(host, "disk copied into another scope", "");

@@ -12,6 +12,12 @@ fn runs_pass_and_reach_the_guards() {
     let mut missing = vec![
         "wiped founder fenced",
         "copy fenced",
+        "rolled-back founder fenced",
+        "leftover disk started",
+        "seeds cloned from an image",
+        "address mistyped",
+        "addresses swapped",
+        "disk hung",
         "claim ignored",
         "start of a fenced node rejected",
         "start in another scope rejected",

@@ -81,9 +81,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
     identity(
         "identity: reuse the store ID of a lost log",
         &[(
-            "Record::reserve",
-            "record.origin == Origin::Reserved",
-            "record.origin == Origin::Reserved || true",
+            "Reservation::renew",
+            "let is_reserved =",
+            "let fresh = found.as_ref().filter(|record| record.origin != Origin::Reserved).map_or(fresh, |record| record.store); let is_reserved =",
         )],
     ),
     identity(
@@ -101,5 +101,61 @@ pub(super) const MUTANTS: &[Mutant] = &[
     identity(
         "identity: add a node without finding it at its address",
         &[("JoinRequest::plan", "if !report.is_some_and(", "if false && !report.is_some_and(")],
+    ),
+    identity(
+        "identity: stop at the first rejection (regression)",
+        &[("Responses::weigh", "if is_removed ||", "if true || is_removed ||")],
+    ),
+    identity(
+        "identity: stop although the rejection is mutual",
+        &[("Responses::weigh", "if rejection.is_mutual()", "if false && rejection.is_mutual()")],
+    ),
+    identity(
+        "identity: keep a wiped member running",
+        &[(
+            "Responses::weigh",
+            "is_removed || is_superseded || self.is_shut_out(now, place)",
+            "false && (is_removed || is_superseded || self.is_shut_out(now, place))",
+        )],
+    ),
+    identity(
+        "identity: obey the removal that a leftover node has recorded",
+        &[("Summary::of", "status.soft_state.leader.is_some()", "true")],
+    ),
+    identity(
+        "identity: raise no alarm",
+        &[("Alarm::peer", "now < *until", "now < *until && false")],
+    ),
+    identity(
+        "identity: never end an alarm",
+        &[("Alarm::peer", "now < *until", "now < *until || true")],
+    ),
+    identity(
+        "identity: let a rolled-back founder lead (regression)",
+        &[("History::compare", "if theirs.outgrows(self)", "if false && theirs.outgrows(self)")],
+    ),
+    identity(
+        "identity: accept the entries of a rolled-back founder",
+        &[("History::compare", "if self.outgrows(theirs)", "if false && self.outgrows(theirs)")],
+    ),
+    identity(
+        "identity: claim a mistyped address (regression)",
+        &[("Record::claim", "if is_foreign &&", "if false && is_foreign &&")],
+    ),
+    identity(
+        "identity: report the store ID of an image (regression)",
+        &[(
+            "Reservation::renew",
+            "let ids = earlier.iter().chain([&fresh]);",
+            "let fresh = earlier.last().copied().unwrap_or(fresh); let ids = earlier.iter().chain([&fresh]);",
+        )],
+    ),
+    identity(
+        "identity: look for a peer only at its recorded address (regression)",
+        &[(
+            "Refusal::next_address",
+            "(!overlap(dialed, vacated))",
+            "(false && !overlap(dialed, vacated))",
+        )],
     ),
 ];
