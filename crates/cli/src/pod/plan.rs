@@ -113,8 +113,8 @@ const NOT_ALL_EMPTY: &str = "the volume is empty and no quorum is reachable; a n
     bootstrapped once all pods have started with empty volumes";
 const NOT_TWO: &str = "the witness joins only a StatefulSet with 2 replicas";
 const NO_CLUSTER: &str = "the witness joins once both data pods are running";
-const SEVERAL_CLUSTERS: &str = "the pods run several clusters; delete the claims of those that \
-    kept their data from before a rebuild or a restore";
+const SEVERAL_CLUSTERS: &str = "the pods run several clusters; back up each, then delete the \
+    claims of those that kept their data from before a rebuild or a restore";
 const NO_QUORUM: &str = "the volume is empty and the existing cluster has no reachable quorum; \
     restart the members that have data, or see \"Recover from quorum loss\" in \
     docs/operations/helm.md";

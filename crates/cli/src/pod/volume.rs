@@ -57,7 +57,10 @@ impl Volume {
             return Ok(id);
         }
         if self.has_joined() {
-            return Err(Failure::new("the volume has lost part of its data; delete its claim"));
+            return Err(Failure::new(
+                "the volume has lost part of its data; delete its claim if the other members have a \
+                 quorum, and otherwise keep it, because it may have the last copy",
+            ));
         }
         let random = rand::generate(&SystemRandom::new());
         let random = random.map_err(|_| Failure::new("cannot generate a random volume ID"))?;

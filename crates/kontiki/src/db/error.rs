@@ -65,7 +65,8 @@ pub enum DatabaseError {
     },
     /// The library's rows are invalid.
     #[error(
-        "the library's rows in the database are corrupt; replace this node with one that has no data"
+        "the library's rows in the database are corrupt; keep a copy of its file, and replace this \
+         node with an empty one if the other members have a quorum"
     )]
     Corrupt,
     /// The database's disk is full.

@@ -87,9 +87,9 @@ pub enum Fault {
     /// rebuilds the state from its log or from the leader, and can vote in the meantime.
     #[error(
         "state diverged from the other members at index {at}; restart this node with an empty \
-         state machine and its existing log. If this recurs, back up its data directory, because \
-         it may hold writes that the other members have lost, and check this machine for faulty \
-         memory"
+         state machine and its existing log. First back up its data directory and its state, which \
+         may hold writes that the other members have lost. If this recurs, check this machine for \
+         faulty memory"
     )]
     Diverged {
         /// The index at which the divergence was detected.

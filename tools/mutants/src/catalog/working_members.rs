@@ -13,7 +13,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     core(
         "working: judge a disk by old syncs",
-        &[("reported_problems", "self.node.probes_disk() &&", "")],
+        &[("probes_disk", "self.options.reporting == Some(Reporting::Periodic) &&", "")],
     ),
     core(
         "working: take a report in flight for a failure",
@@ -23,10 +23,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "working: yield a corrupt state without reports",
         &[("LeaderFault::of", "is_corrupt() && knows_peers", "is_corrupt()")],
     ),
-    core(
-        "working: trust a slow disk between two probes",
-        &[("reported_problems", "<= report.sync_time", "< Duration::ZERO")],
-    ),
+    core("working: trust a slow disk between two probes", &[("vote_time_max", "* 3", "* 3000")]),
     core(
         "working: call a slow disk hung",
         &[("time_without_progress", ".min(now - self.synced_at)", "")],
