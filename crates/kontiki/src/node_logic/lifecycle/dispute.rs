@@ -34,7 +34,7 @@ pub struct Rejection {
 #[derive(Clone, Debug)]
 #[expect(clippy::exhaustive_enums, reason = "every caller must handle each verdict")]
 pub enum Verdict {
-    /// Neither side is provably stale. Raise the [`Alarm`], and keep running.
+    /// Neither side is provably stale. Raise the alarm, and keep running.
     Dispute,
     /// Stop the node.
     Stop(Fault),
