@@ -302,6 +302,14 @@ impl Node {
     }
 
     fn change(&mut self, change: Change) {
+        // A change waits for the reports of the voters, which this model never delivers. Their replies
+        // decide instead, as for an older version. The leader still receives their read requests.
+        if self.setup.has_extensions {
+            for &id in self.setup.ids().iter().filter(|&&id| id != self.id) {
+                self.core.step(NOW, Input::ExtensionUnsupported { id });
+            }
+        }
+
         let change = ChangeSet::one(change);
         self.core.step(NOW, Input::ChangeMembership { id: ProposalId(1), change });
     }
