@@ -124,7 +124,11 @@ async fn a_rolled_back_founder_is_fenced_by_the_entries_of_another_leader() {
                 break;
             }
         }
+        // Otherwise, it may follow the peers' leader before it has become a second one.
+        [2, 3].into_iter().for_each(|peer| network.block(peer, 1));
         let stale = start().data_dir(&image).start().await.unwrap();
+        stale.execute(0).await.unwrap();
+        network.heal();
         let fault = timeout(WAIT_LIMIT, stale.stopped()).await.expect("the founder keeps serving");
         assert!(fault.to_string().contains("was rolled back"), "{fault}");
         let error = with_causes(&start().data_dir(&image).start().await.unwrap_err());
