@@ -67,7 +67,7 @@ impl Summary {
         let grown = committed.as_ref().filter(|(at, membership)| {
             at.index != Index::ZERO && (membership.is_joint() || 1 < membership.voters().count())
         });
-        // A rolled-back voter goes on changing its membership, for example to record a store ID.
+        // A rolled-back voter can still change its membership, for example to record a store ID.
         let memberships: Vec<_> = replica.core().memberships().collect();
         let alone_since = (memberships.into_iter().rev())
             .take_while(|(_, membership)| membership.is_lone_voter(status.id))
