@@ -95,6 +95,15 @@ impl<'a> Assessment<'a> {
         problems.into_iter().map(fitness_with).min().unwrap_or(Fitness::Serving)
     }
 
+    /// Returns whether the last report of `id` showed a corrupt or stalled state machine. Without periodic
+    /// reports, nothing newer may be known. The news of its recovery may have been lost, so this can only
+    /// decide between members.
+    pub(crate) fn is_suspect(self, id: NodeId) -> bool {
+        self.reports
+            .last_report(id)
+            .is_some_and(|report| report.is_state_corrupt || report.is_state_stalled)
+    }
+
     /// Returns whether `id` sends reports, but none of them is current.
     pub(crate) fn lacks_report(self, id: NodeId) -> bool {
         self.has_reports(id) && self.report_of(id).is_none()

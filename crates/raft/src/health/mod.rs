@@ -74,7 +74,17 @@ impl RaftCore {
     /// Announces whether the state machine has stopped making progress. Comparing applied indexes
     /// cannot show that if all members are stuck in the same entry.
     pub fn set_state_stalled(&mut self, is_stalled: bool) {
-        self.node.applying.set_stalled(is_stalled);
+        if self.node.applying.is_stalled() != is_stalled {
+            self.node.applying.set_stalled(is_stalled);
+            self.reports.note_change(&self.node);
+        }
+    }
+
+    /// Returns whether the last report of peer `id` showed a corrupt or stalled state machine. Unlike
+    /// [`health`](Self::health), this needs no current report, so the peer may have recovered since.
+    #[must_use]
+    pub fn is_peer_suspect(&self, id: NodeId) -> bool {
+        self.assess().is_suspect(id)
     }
 
     /// Returns the value of [`set_state_corrupt`](Self::set_state_corrupt).

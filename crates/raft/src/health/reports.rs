@@ -305,6 +305,11 @@ impl Reports {
         (node.now < sent_at + lifetime(&node.config)).then_some(report)
     }
 
+    /// Returns the latest report of `id`, however old it is.
+    pub(super) fn last_report(&self, id: NodeId) -> Option<&HealthReport> {
+        self.peers.get(&id).map(|report| &report.health)
+    }
+
     /// Returns the index that a serving member must have applied: the highest that any member had
     /// applied one election timeout ago.
     pub(crate) fn required_index(&self, node: &Node) -> Index {

@@ -39,6 +39,7 @@ impl<'a> Successors<'a> {
             let is_caught_up = progress.caught_up_since.is_some();
             (
                 self.assessment.fitness(id),
+                !self.assessment.is_suspect(id),
                 is_caught_up,
                 progress.report.priority,
                 progress.match_index(),

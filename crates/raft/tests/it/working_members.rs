@@ -265,6 +265,26 @@ fn a_transfer_without_a_target_avoids_a_broken_state_machine() {
 }
 
 #[test]
+fn a_transfer_avoids_a_broken_state_machine_without_periodic_reports() {
+    for set_fault in FAULTS {
+        for (broken, recovered) in [(N2, N3), (N3, N2)] {
+            let mut cluster = NEARBY.start();
+            cluster
+                .nodes
+                .values_mut()
+                .for_each(|node| node.core.enable_reports(Reporting::OnRequest));
+            for (id, is_broken) in [(recovered, true), (recovered, false), (broken, true)] {
+                set_fault(&mut cluster.node(id).core, is_broken);
+                cluster.run_for(seconds(10));
+            }
+            cluster.step(N1, Input::TransferLeadership { to: None });
+            cluster.run_for(millis(20));
+            assert_eq!(cluster.leader(), Some(recovered));
+        }
+    }
+}
+
+#[test]
 fn a_transfer_without_a_target_takes_a_broken_successor_over_none() {
     let mut cluster = NEARBY.start();
     cluster.nodes.values_mut().for_each(|node| node.core.set_state_stalled(true));

@@ -269,4 +269,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "groups: ignore a host that has not answered a survey",
         &[("Surveys::maybe_finish", "known.retain(|host|", "known.retain(|host| false &&")],
     ),
+    host(
+        "groups: balance a leader to a corrupt replica (regression)",
+        &[("successor_on", "&& !is_suspect", "&& (!is_suspect || true)")],
+    ),
 ];

@@ -96,4 +96,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
             "others().filter_map(|other| assessment.sync_time(other))",
         )],
     ),
+    core(
+        "working: forget a broken state machine without periodic reports",
+        &[("best_with_data", "!self.assessment.is_suspect(id),", "")],
+    ),
 ];

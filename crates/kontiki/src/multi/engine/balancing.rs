@@ -173,7 +173,8 @@ impl Balancer {
             }
         };
         let is_voter = status.membership.data_voters().any(|voter| voter == id);
-        (is_settled && is_current && is_voter).then_some(id)
+        let is_suspect = group.instance.replica().core().is_peer_suspect(id);
+        (is_settled && is_current && is_voter && !is_suspect).then_some(id)
     }
 }
 
