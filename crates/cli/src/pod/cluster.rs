@@ -47,6 +47,8 @@ pub(super) struct Session {
     slot: Slot,
     pub(super) served_by: Ids,
     pub(super) members: Vec<Member>,
+    /// Whether a member has this pod's name, whatever its URL.
+    pub(super) has_own_name: bool,
 }
 
 impl Cluster {
@@ -153,7 +155,8 @@ impl Cluster {
         if let Some(password) = self.root_password()? {
             timed("log in as root", connection.log_in(ROOT, &password)).await?;
         }
-        let mut session = Session { connection, slot, served_by: ids, members: Vec::new() };
+        let mut session =
+            Session { connection, slot, served_by: ids, members: Vec::new(), has_own_name: false };
         session.refresh(&self.names).await?;
         Ok(session)
     }
@@ -229,6 +232,7 @@ impl Session {
             is_learner: member.is_learner,
         };
         self.members = list.members.iter().map(member).collect();
+        self.has_own_name = list.members.iter().any(|member| member.name == names.pod(names.me));
         self.served_by = Ids::of(list.header.as_ref())?;
         Ok(())
     }

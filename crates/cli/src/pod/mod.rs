@@ -249,7 +249,9 @@ impl Pod {
         }
         // This waits for all pods, so it runs only before data would be moved.
         let sessions = self.cluster.session_per_cluster().await.unwrap_or_default();
-        plan::is_removed(self.me, &Vec::from_iter(sessions.iter().map(Session::quorum)))
+        // A member whose URL was mistyped keeps its name.
+        !sessions.iter().any(|session| session.has_own_name)
+            && plan::is_removed(self.me, &Vec::from_iter(sessions.iter().map(Session::quorum)))
     }
 
     /// After a move, the peers' recorded addresses are outdated, so the server needs the new ones.

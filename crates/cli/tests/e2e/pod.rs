@@ -216,6 +216,35 @@ fn another_releases_member_list_does_not_prove_a_removal() {
 }
 
 #[test]
+fn a_mistyped_peer_url_does_not_prove_a_removal() {
+    let _machine = shared();
+    let network = Network::new();
+    run(async {
+        let pods = [SHOP, SHOP_1, SHOP_2];
+        let members = pods.map(|pod| format!("{}={}", pod.name(), network.peer_url(pod)));
+        let members = format!("--initial-cluster={}", members.join(","));
+        let [_first, _second, third] =
+            pods.map(|pod| network.run(pod, &["serve", "--log-segment-bytes=1048576", &members]));
+        let mut client = network.client(SHOP).await;
+        for pod in pods {
+            network.until_announced(pod).await;
+        }
+        third.stop().await;
+        let mistyped = Pod { ordinal: 2, ..STAGING };
+        network.resolve(&[(mistyped, STAGING)]);
+        until("the update", async || {
+            let list = client.member_list().await.ok()?;
+            let member = list.members().iter().find(|member| member.name() == SHOP_2.name())?;
+            client.member_update(member.id(), [network.peer_url(mistyped)]).await.ok()?;
+            client.put("owner", "shop", None).await.ok()
+        })
+        .await;
+        let _restarted = network.run(SHOP_2, &["pod", "start"]);
+        assert_eq!(network.owner(SHOP_2).await, "shop");
+    });
+}
+
+#[test]
 fn a_reconciler_does_not_mistake_another_release_for_its_own() {
     let _machine = shared();
     let network = Network::new();
