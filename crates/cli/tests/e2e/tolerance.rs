@@ -327,6 +327,25 @@ fn status_prints_a_table_only_on_a_terminal() {
     }));
 }
 
+#[test]
+fn the_status_reports_a_leftover_member_while_the_cluster_stays_healthy() {
+    let _shared = shared();
+    run(Box::pin(async {
+        let mut servers = Servers::three().await;
+        until_result(&servers.endpoint(2), "safe-to-stop", SAFE, "").await;
+        (0..3).for_each(|index| servers.kill(index));
+        for index in 0..2 {
+            std::fs::remove_dir_all(servers.data_dir(index)).unwrap();
+            servers.start(index);
+        }
+        let endpoint = servers.endpoint(0);
+        until_result(&endpoint, "put key value", 0, "OK").await;
+        servers.start(2);
+        until_result(&endpoint, "status -w json", 0, "another history").await;
+        until_result(&endpoint, "endpoint health", 0, "is healthy").await;
+    }));
+}
+
 #[cfg(feature = "slow-tests")]
 #[test]
 fn the_answer_is_sound_at_each_step_of_a_rolling_restart() {

@@ -33,6 +33,13 @@ pub(super) fn status(registry: &MemberRegistry, status: &Status) -> pb::StatusRe
     if status.is_disk_hung {
         errors.push(crate::status::disk_hung().message().to_owned());
     }
+    if let Some(peer) = status.disputed_peer {
+        errors.push(format!(
+            "kontiki: a server that connects as {} has this cluster's ID but another history; keep all \
+             data directories until you know which side has the data that you need",
+            registry.name_of(peer)
+        ));
+    }
     errors.extend(redundancy_error(registry, &status.redundancy));
     pb::StatusResponse {
         header: Some(header(registry, status)),
