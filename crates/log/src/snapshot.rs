@@ -438,6 +438,21 @@ impl Snapshots {
         self.disk().sync_dir(&self.shared.dir).map_err(LogError::io("sync", &self.shared.dir))
     }
 
+    /// Stops listing a snapshot whose contents are in doubt. Like a corrupt file, it is kept under
+    /// another name until the next snapshot is durable.
+    ///
+    /// # Errors
+    ///
+    /// Returns any I/O error from the file system.
+    #[doc(alias = "quarantine")]
+    pub fn withdraw(&self, last: EntryId, reason: &str) -> Result<(), LogError> {
+        if self.remove_view(last) || !self.contains(last) {
+            return Ok(());
+        }
+        self.quarantine(&self.path(last), reason.to_owned())?;
+        self.disk().sync_dir(&self.shared.dir).map_err(LogError::io("sync", &self.shared.dir))
+    }
+
     /// Removes the snapshot that ends at `last` if it is a view. Returns whether it was.
     fn remove_view(&self, last: EntryId) -> bool {
         let mut state = self.state();

@@ -7,6 +7,7 @@
 mod checker;
 mod database;
 mod episodes;
+mod maintenance;
 mod member;
 mod mistakes;
 mod network;

@@ -264,7 +264,7 @@ impl<R> SessionBatch<'_, R> {
         mut self,
         mut apply: impl AsyncFnMut(Command<'_>) -> io::Result<R>,
     ) -> io::Result<SessionChanges> {
-        while let Some(fresh) = self.next_fresh()? {
+        while let Some(fresh) = self.next_fresh() {
             let response = apply(Command { id: fresh.id, data: &fresh.data }).await?;
             self.respond(&fresh, response);
         }

@@ -271,6 +271,9 @@ impl<S: StateMachine> Raft<S> {
                 Err(SessionError::Expired)
             }
             Reply::Refused(SessionRefusal::Answered) => Err(SessionError::Answered),
+            Reply::Refused(SessionRefusal::ResponseUnreadable) => {
+                Err(SessionError::ResponseUnreadable)
+            }
             Reply::Refused(SessionRefusal::Malformed) => Err(SessionError::Unknown),
         }
     }

@@ -25,7 +25,7 @@ use crate::{
 
 /// The commands of a batch, without duplicates.
 pub(super) trait Source<R> {
-    fn next(&mut self) -> io::Result<Option<Fresh>>;
+    fn next(&mut self) -> Option<Fresh>;
 
     fn respond(&mut self, command: &Fresh, response: R);
 
@@ -34,7 +34,7 @@ pub(super) trait Source<R> {
 }
 
 impl<R> Source<R> for SessionBatch<'_, R> {
-    fn next(&mut self) -> io::Result<Option<Fresh>> {
+    fn next(&mut self) -> Option<Fresh> {
         self.next_fresh()
     }
 
@@ -54,8 +54,8 @@ pub(super) struct PlainBatch<'a, R> {
 }
 
 impl<R> Source<R> for PlainBatch<'_, R> {
-    fn next(&mut self) -> io::Result<Option<Fresh>> {
-        Ok(self.commands.split_off_first().copied().map(Fresh::unnumbered))
+    fn next(&mut self) -> Option<Fresh> {
+        self.commands.split_off_first().copied().map(Fresh::unnumbered)
     }
 
     fn respond(&mut self, _: &Fresh, response: R) {
@@ -140,7 +140,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         database.write(|tx| {
             let runner = Runner { database, tx, rules, interrupt };
             while end == End::Batch
-                && let Some(entry) = source.next()?
+                && let Some(entry) = source.next()
             {
                 if let Some(control) = Control::parse(&entry.data) {
                     source.respond(&entry, TypedResponse(Outcome::Missing));

@@ -66,8 +66,7 @@ pub enum Fault {
         /// The entry that contains the command.
         at: EntryId,
     },
-    /// A cached session response cannot be decoded, which indicates a bug in the
-    /// [`SessionResponse`](crate::SessionResponse) implementation.
+    /// Never returned. Only the retried command fails, with [`SessionError::ResponseUnreadable`].
     #[error("cannot decode the cached session response for entry {at}")]
     ResponseUnreadable {
         /// The entry that contains the retried command.
@@ -81,7 +80,8 @@ pub enum Fault {
         at: EntryId,
     },
     /// This node's state differs from that of a quorum of voters, because of a state machine bug or
-    /// faulty hardware. The node has deleted its snapshots, which may contain the diverged state.
+    /// faulty hardware. The node has deleted its snapshots, which may contain the diverged state. The
+    /// newest one of an in-memory state machine stays in quarantine until the next is durable.
     ///
     /// Restart the node with an empty state machine, deleting any persistent state first. It
     /// rebuilds the state from its log or from the leader, and can vote in the meantime.
@@ -309,7 +309,11 @@ impl SessionError {
             Self::Rejected(why) => retry_rejected(why),
             Self::Unknown => Retry::Safe,
             Self::Stopped(_) | Self::Off => Retry::Elsewhere,
-            Self::Expired | Self::Answered | Self::InApply | Self::Invalid(_) => Retry::No,
+            Self::Expired
+            | Self::Answered
+            | Self::ResponseUnreadable
+            | Self::InApply
+            | Self::Invalid(_) => Retry::No,
         }
     }
 }
@@ -390,6 +394,10 @@ pub enum SessionError {
     /// [`StateMachine::validate`](crate::StateMachine::validate) failed. Nothing was proposed.
     #[error("invalid command: {0}")]
     Invalid(Arc<io::Error>),
+    /// An earlier attempt was applied, but [`SessionResponse::from_bytes`](crate::SessionResponse::from_bytes)
+    /// rejects its cached response. Do not submit it again as a new command.
+    #[error("the command was applied, but its cached response cannot be decoded")]
+    ResponseUnreadable,
 }
 
 /// The error returned by [`Raft::transfer_leadership`](crate::Raft::transfer_leadership).
@@ -522,6 +530,19 @@ pub enum StartError {
     /// The owner of a persistent state machine cannot be loaded or stored.
     #[error("cannot access the owner of the state machine")]
     Owner(#[source] io::Error),
+    /// The log of a sole member ends before its own snapshot, so the log was rolled back.
+    #[error(
+        "the log ends at {last}, but this sole member has a snapshot at {snapshot}, so the log was \
+         replaced with an older copy; restore the current log. To give up the later writes instead, \
+         move the newer files out of the snapshot directory"
+    )]
+    #[non_exhaustive]
+    SnapshotAhead {
+        /// The last entry that the snapshot covers.
+        snapshot: EntryId,
+        /// The last entry of the log.
+        last: EntryId,
+    },
 }
 
 /// Formats an error and its chain of sources on one line.

@@ -82,12 +82,12 @@ impl<'a, R> SessionBatch<'a, R> {
     ///
     /// # Errors
     ///
-    /// Fails if `apply` fails, or if a cached response cannot be decoded.
+    /// Fails if `apply` fails.
     pub fn run(
         mut self,
         mut apply: impl FnMut(Command<'_>) -> io::Result<R>,
     ) -> io::Result<SessionChanges> {
-        while let Some(fresh) = self.next_fresh()? {
+        while let Some(fresh) = self.next_fresh() {
             let response = apply(Command { id: fresh.id, data: &fresh.data })?;
             self.respond(&fresh, response);
         }
@@ -95,24 +95,24 @@ impl<'a, R> SessionBatch<'a, R> {
     }
 
     /// Replies to duplicates and session operations, up to the next command to apply.
-    pub(crate) fn next_fresh(&mut self) -> io::Result<Option<Fresh>> {
+    pub(crate) fn next_fresh(&mut self) -> Option<Fresh> {
         while let Some(Entry { id, payload, .. }) = self.entries.get(self.done) {
             self.done += 1;
             let id = *id;
             let step = match payload {
                 Payload::Command(data) => {
-                    return Ok(Some(Fresh::unnumbered(Command { id, data })));
+                    return Some(Fresh::unnumbered(Command { id, data }));
                 }
                 Payload::Session(content) => self.sessions.step(id, content),
                 Payload::Blank | Payload::Membership(_) => continue,
             };
             if let SessionStep::Fresh { session, sequence, command } = step {
-                return Ok(Some(Fresh { id, data: command, number: Some((session, sequence)) }));
+                return Some(Fresh { id, data: command, number: Some((session, sequence)) });
             }
-            let reply = self.sessions.reply(id, step).map_err(io::Error::other)?;
+            let reply = self.sessions.reply(step);
             self.outcome.replies.push((id, reply));
         }
-        Ok(None)
+        None
     }
 
     pub(crate) fn respond(&mut self, fresh: &Fresh, response: R) {

@@ -179,6 +179,8 @@ pub enum SessionRefusal {
     Answered,
     /// The entry cannot be decoded.
     Malformed,
+    /// The command was applied earlier, but its cached response cannot be decoded.
+    ResponseUnreadable,
 }
 
 impl fmt::Display for SessionRefusal {
@@ -187,6 +189,9 @@ impl fmt::Display for SessionRefusal {
             Self::Expired => "the session has expired",
             Self::Answered => "the command was already acknowledged",
             Self::Malformed => "malformed session command",
+            Self::ResponseUnreadable => {
+                "the command was applied, but its cached response cannot be decoded"
+            }
         })
     }
 }

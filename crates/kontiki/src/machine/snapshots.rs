@@ -18,7 +18,7 @@ use kontiki_log::{LogError, SnapshotFileWriter, SnapshotView, Snapshots};
 use kontiki_raft::{Bytes, EntryId, SnapshotMeta};
 
 use crate::{
-    Fault, SessionId, SessionLimits, SessionRefusal, SessionResponse, SessionStep, SessionTable,
+    SessionId, SessionLimits, SessionRefusal, SessionResponse, SessionStep, SessionTable,
     SnapshotWriter, StartError, StateMachine,
     machine::{cancellation::Cancellation, sessions::SessionPolicy},
 };
@@ -122,17 +122,16 @@ impl<R> Sessions<R> {
     }
 
     /// Returns the reply to a step that needs no state machine.
-    pub(crate) fn reply(&self, at: EntryId, step: SessionStep) -> Result<Reply<R>, Fault> {
-        Ok(match step {
-            SessionStep::Repeated(bytes) => {
-                let response = (self.codec.from_bytes)(&bytes);
-                Reply::Response(response.ok_or(Fault::ResponseUnreadable { at })?)
-            }
+    pub(crate) fn reply(&self, step: SessionStep) -> Reply<R> {
+        match step {
+            // A reply is not part of the replicated state, so only this request fails.
+            SessionStep::Repeated(bytes) => (self.codec.from_bytes)(&bytes)
+                .map_or(Reply::Refused(SessionRefusal::ResponseUnreadable), Reply::Response),
             SessionStep::Opened(session) => Reply::Opened(session),
             SessionStep::Closed => Reply::Closed,
             SessionStep::Refused(why) => Reply::Refused(why),
             SessionStep::Fresh { .. } => unreachable!("the caller applies new commands"),
-        })
+        }
     }
 }
 

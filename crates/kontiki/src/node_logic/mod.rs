@@ -22,7 +22,7 @@ pub use apply::{
 };
 pub(crate) use lifecycle::retention::PurgeUrgency;
 pub use lifecycle::{
-    retention::{remove_fallback, remove_snapshots, remove_snapshots_upto},
+    retention::{discard_diverged, remove_fallback, remove_snapshots, remove_snapshots_upto},
     space::{SpaceSource, SpaceSources},
 };
 pub use log::{

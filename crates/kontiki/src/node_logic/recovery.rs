@@ -59,6 +59,11 @@ pub fn recover<S: StateMachine>(
     snapshots: Option<&Snapshots>,
 ) -> Result<Start, StartError> {
     let log_start = recovered.log_start;
+    if let Some(SnapshotInfo { meta, .. }) = snapshots.and_then(Snapshots::newest)
+        && is_only_copy(id, recovered, &meta)
+    {
+        return Err(StartError::SnapshotAhead { snapshot: meta.last, last: recovered.last });
+    }
     let found = snapshots.map(|snapshots| newest_usable(recovered, snapshots)).transpose();
     let mut newest = found.map_err(|error| StartError::Log(error.into()))?.flatten();
     let durable = machine.durable_applied();
@@ -172,6 +177,14 @@ fn is_alone(id: NodeId, recovered: &Recovered) -> bool {
     let newest = recovered.memberships.last().filter(|_| recovered.damaged.is_none());
     newest
         .is_some_and(|(_, membership)| membership.is_voter(id) && membership.replicas().len() == 1)
+}
+
+/// Whether a sole member has made this snapshot of entries that its log has lost. No peer can have
+/// sent it, and none can send those entries again.
+fn is_only_copy(id: NodeId, recovered: &Recovered, meta: &SnapshotMeta) -> bool {
+    recovered.last.index < meta.last.index
+        && meta.membership.replicas().into_iter().all(|member| member == id)
+        && recovered.damaged.is_none()
 }
 
 /// Whether the log continues from this snapshot.

@@ -256,6 +256,7 @@ fn outcome_of<R, T>(reply: Reply<TypedResponse<R>>) -> Result<Outcome<R, T>, Exe
         }),
         Reply::Refused(SessionRefusal::Expired) => Ok(Outcome::Expired { may_have_applied: false }),
         Reply::Refused(SessionRefusal::Answered) => Ok(Outcome::Expired { may_have_applied: true }),
+        Reply::Refused(SessionRefusal::ResponseUnreadable) => Ok(Outcome::ResponseLost),
         Reply::Refused(SessionRefusal::Malformed) | Reply::Opened(_) | Reply::Closed => {
             Err(SessionError::Unknown.into())
         }

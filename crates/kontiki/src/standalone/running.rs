@@ -16,8 +16,8 @@ use super::{
 use crate::{
     AppliedHash, Clock, Fault, Inbox, KnownStores, Links, SnapshotTransfer, StateMachine, Status,
     node_logic::{
-        ApplyJob, LogJob, StoredRead, lifecycle::history::Summary, remove_fallback,
-        remove_snapshots, remove_snapshots_upto,
+        ApplyJob, LogJob, StoredRead, discard_diverged, lifecycle::history::Summary,
+        remove_fallback, remove_snapshots_upto,
     },
     runtime::{
         driver::{Driver, Resources, TURN_MAX, WorkerEvent},
@@ -193,6 +193,7 @@ impl<S: StateMachine> Standalone<S> {
     /// Cancels a snapshot or restore, publishes the fault, closes the transport and joins the threads.
     async fn stop(self) {
         self.resources.threads.apply.cancellation.cancel();
+        let is_persistent = self.driver.node.is_persistent();
         let (fault, phase) = self.driver.stop();
         drop(self.sources);
         let Dedicated { links, threads, snapshots, mut removals, .. } = self.resources;
@@ -212,7 +213,9 @@ impl<S: StateMachine> Standalone<S> {
         let cause = fault.clone();
         let joined = tokio::task::spawn_blocking(move || {
             let fault = join_all(joins, cause);
-            diverged.as_ref().map(remove_snapshots);
+            if let Some(snapshots) = &diverged {
+                discard_diverged(snapshots, is_persistent);
+            }
             fault
         });
         phase.send_replace(Phase::Stopped(joined.await.unwrap_or(fault)));

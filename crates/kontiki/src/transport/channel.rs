@@ -198,7 +198,7 @@ impl Endpoint {
         }
     }
 
-    /// Rejects and stops a peer that has lost its data.
+    /// Rejects a peer that has another data directory than before.
     async fn admit(&self, sender: &Self) -> bool {
         let (local, membership) = (self.local.clone(), Arc::clone(&lock(&self.membership)));
         let (id, ours) = (sender.local.id, sender.local.store);
@@ -208,6 +208,7 @@ impl Endpoint {
                 return true;
             }
             Ok(StoreCheck::Changed { known }) => {
+                self.inbox.disputed(id);
                 sender.inbox.refused(Fault::StoreChanged { peer: self.local.id, known, ours });
             }
             Ok(StoreCheck::Unrecorded) | Err(_) => {}

@@ -425,6 +425,7 @@ pub(crate) enum Notice {
     Exited(NodeId),
     NotSent(Envelope),
     Fault(Fault),
+    Refused(Fault),
     Fenced(Fence),
     Disputed(NodeId),
     Enroll(Enrollment, oneshot::Sender<Result<Arc<Membership>, ProposeError>>),
@@ -525,8 +526,18 @@ impl Inbox {
         }
     }
 
-    /// Stops the node because a peer rejected its store ID.
+    /// Reports that a peer has rejected this node's store ID. Call it for each rejected connection.
+    ///
+    /// The peer may be the one that is in the wrong cluster. [`Fault::StoreChanged`] therefore stops the
+    /// node only on further evidence, and otherwise sets
+    /// [`Status::disputed_peer`](crate::Status::disputed_peer). Any other fault stops it at once.
     pub fn refused(&self, fault: Fault) {
+        // The node may have stopped already.
+        drop(self.notices.send(Notice::Refused(fault)));
+    }
+
+    /// Stops the node on evidence that the transport has weighed.
+    pub(crate) fn stop(&self, fault: Fault) {
         // The node may have stopped already.
         drop(self.notices.send(Notice::Fault(fault)));
     }

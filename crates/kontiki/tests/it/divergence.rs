@@ -86,6 +86,10 @@ async fn a_diverged_node_stops_and_is_resynchronized() {
     let third = nodes.pop().unwrap();
     let fault = timeout(WAIT_LIMIT, third.stopped()).await.expect("n3 detects the divergence");
     assert!(matches!(fault, Fault::Diverged { .. }), "{fault:?}");
+    let files = std::fs::read_dir(cluster.data_dir(3).join("snapshot")).unwrap();
+    let kinds: Vec<_> =
+        files.map(|file| file.unwrap().path().extension().unwrap().to_owned()).collect();
+    assert_eq!(kinds, ["damaged"], "the operator can still back up the state");
     let third = start(&cluster, 3, Length::default()).await;
     assert_eq!(third.read(|length| length.0).await.unwrap(), 6);
     nodes[0].propose("three").await.unwrap();

@@ -4,7 +4,8 @@
 use std::{io, sync::mpsc};
 
 use kontiki::{
-    Command, EntryId, NumberedCommand, Raft, SessionCommand, SessionError, StateMachine,
+    Bytes, Command, EntryId, NumberedCommand, Raft, Retry, SessionCommand, SessionError,
+    SessionResponse, StateMachine,
 };
 
 use crate::common::{Cluster, List, eventually, leader, quick, small_log};
@@ -201,4 +202,56 @@ async fn commands_of_a_remote_client_are_applied_once() {
         }
     }
     assert_eq!(list_of(&nodes[0]).await, [b"first".to_vec(), b"second".to_vec()]);
+}
+
+/// Counts commands. It cannot decode its responses, as after an incompatible release.
+#[derive(Clone, Copy, Debug, Default)]
+struct Undecodable(u8);
+
+impl SessionResponse for Undecodable {
+    fn to_bytes(&self) -> Bytes {
+        vec![self.0].into()
+    }
+
+    fn from_bytes(_: &Bytes) -> Option<Self> {
+        None
+    }
+}
+
+impl StateMachine for Undecodable {
+    type Response = Self;
+    type Snapshot = Vec<u8>;
+
+    fn apply(&mut self, _: Command<'_>) -> Self {
+        self.0 += 1;
+        *self
+    }
+
+    fn snapshot(&mut self) -> io::Result<Vec<u8>> {
+        Ok(vec![self.0])
+    }
+
+    fn restore(&mut self, _: EntryId, from: &mut dyn io::Read) -> io::Result<()> {
+        from.read_exact(std::slice::from_mut(&mut self.0))
+    }
+}
+
+#[tokio::test]
+async fn a_cached_response_that_cannot_be_decoded_fails_only_its_retry() {
+    let cluster = Cluster::new(1);
+    // The second start replays the first retry.
+    for count in [1, 2] {
+        let builder = Raft::builder(1, Undecodable::default())
+            .data_dir(cluster.data_dir(1))
+            .bootstrap(cluster.members.clone())
+            .log_options(small_log());
+        let node = builder.sessions().start().await.unwrap();
+        let session = node.session().await.unwrap();
+        let command = session.number("x");
+        assert_eq!(node.propose_numbered(&command).await.unwrap().response.0, count);
+        let error = node.propose_numbered(&command).await.unwrap_err();
+        assert!(matches!(error, SessionError::ResponseUnreadable), "{error:?}");
+        assert_eq!(error.retry(), Retry::No);
+        node.shutdown().await.unwrap();
+    }
 }

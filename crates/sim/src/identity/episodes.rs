@@ -44,7 +44,8 @@ impl World {
         for _ in 0..EPISODES {
             let hosts = self.sites[0].hosts.clone();
             let host = *self.draws.pick(&hosts);
-            match (self.draws.below(18), self.sites[0].kind) {
+            match (self.draws.below(21), self.sites[0].kind) {
+                (18.., _) => self.maintain(host)?,
                 (17, _) => self.hang_disk(host)?,
                 (12, _) => self.swap_addresses()?,
                 (13, _) => self.mistype_address(host)?,
@@ -172,7 +173,7 @@ impl World {
         self.enable(host);
     }
 
-    fn replace(&mut self, host: usize) -> Checked {
+    pub(super) fn replace(&mut self, host: usize) -> Checked {
         self.note(host, "member wiped", "");
         self.restart_wiped(host, Standing::Impostor);
         self.disturb(0)?;

@@ -7,8 +7,8 @@ use std::{
 };
 
 use kontiki::{
-    Bytes, ChangeSet, Compaction, Config, Event, Fault, KnownStores, Local, Membership, NodeId,
-    NodeIdentity, StartError, Timestamp,
+    Bytes, ChangeSet, Compaction, Config, Event, Fault, Health, KnownStores, Local, Membership,
+    NodeId, NodeIdentity, StartError, Timestamp,
     host_parts::{SteppedNode, SteppedWorkers},
     node_logic::{
         Applier, LogNext,
@@ -29,7 +29,7 @@ use super::{
     network::Respond,
     peers::Link,
     resources::{Output, Outputs},
-    world::{Pid, Stage, World, data_dir},
+    world::{Host, Pid, Stage, World, data_dir},
 };
 use crate::kernel::Tasks;
 
@@ -57,7 +57,10 @@ pub(super) struct Member {
     /// The pending writes by value. Each yields whether it was acknowledged.
     writes: Tasks<u64, bool>,
     changes: Tasks<Respond<Arc<Membership>>, Option<Arc<Membership>>>,
+    surveys: Tasks<Respond<Health>, Option<Health>>,
     timer: Option<Timestamp>,
+    /// The log is waiting for a slow sync.
+    is_syncing: bool,
 }
 
 /// What a starting member has read from its volume.
@@ -93,7 +96,8 @@ impl Member {
             config,
             has_had_peers: !known_stores.is_empty(),
             requires_two_copies: false,
-            yields_when_slow: false,
+            // The server yields, and the library does not by default.
+            yields_when_slow: seed.is_multiple_of(2),
             applies_early: false,
             reporting: Reporting::Periodic,
         };
@@ -127,7 +131,9 @@ impl Member {
             reader,
             writes: Tasks::default(),
             changes: Tasks::default(),
+            surveys: Tasks::default(),
             timer: None,
+            is_syncing: false,
         })
     }
 
@@ -181,7 +187,7 @@ impl World {
         let has_leader = status.soft_state.leader.is_some();
         self.checker.use_sessions(&self.hosts[pid.host], &record, has_leader);
         self.record_address(pid.host);
-        if has_leader && self.draws.percent(40) {
+        if has_leader && !self.is_quiet && self.draws.percent(40) {
             self.write(pid.host);
         }
     }
@@ -207,6 +213,13 @@ impl World {
         self.run_turns(host);
     }
 
+    pub(super) fn request_health(&mut self, host: usize, respond: Respond<Health>) {
+        let member = self.member_mut(host).expect("the member is serving");
+        let raft = member.node.raft().clone();
+        member.surveys.spawn(respond, Box::pin(async move { raft.health().await.ok() }));
+        self.run_turns(host);
+    }
+
     /// Passes an event to the node, and executes everything that follows from it.
     pub(super) fn handle(&mut self, host: usize, event: Event) {
         let now = self.now;
@@ -215,7 +228,7 @@ impl World {
         self.run_turns(host);
     }
 
-    /// Runs the driver and its workers until they wait. Disks have no latency.
+    /// Runs the driver and its workers until they wait.
     pub(super) fn run_turns(&mut self, host: usize) {
         let now = self.now;
         self.resume_calls(host);
@@ -231,15 +244,29 @@ impl World {
                 self.execute(host, output);
             }
             self.resume_calls(host);
-            let is_disk_hung = self.hosts[host].is_disk_hung;
+            self.run_log(host);
             let Some(member) = self.member_mut(host) else { return };
-            while !is_disk_hung && member.workers.run_log() == LogNext::Sync {}
             let events = member.workers.take_events();
             if is_idle && events.is_empty() {
                 return self.set_timer(host);
             }
             for event in events {
                 member.node.on_worker(now, event);
+            }
+        }
+    }
+
+    /// Runs the log worker until it waits for a job or for the disk.
+    fn run_log(&mut self, host: usize) {
+        let Host { is_disk_hung, sync_time, .. } = self.hosts[host];
+        let (Some(pid), Some(member)) = (self.pid(host), self.member_mut(host)) else { return };
+        while !is_disk_hung && !member.is_syncing && member.workers.run_log() == LogNext::Sync {
+            if !sync_time.is_zero() {
+                member.is_syncing = true;
+                return self.after_in(pid, sync_time, move |world| {
+                    world.member_mut(host).expect("the member is serving").is_syncing = false;
+                    world.run_turns(host);
+                });
             }
         }
     }
@@ -254,6 +281,10 @@ impl World {
             } else if let Some(task) = member.changes.runnable.pop() {
                 if let Some((respond, membership)) = member.changes.resume(task) {
                     respond(self, membership);
+                }
+            } else if let Some(task) = member.surveys.runnable.pop() {
+                if let Some((respond, health)) = member.surveys.resume(task) {
+                    respond(self, health);
                 }
             } else {
                 return;

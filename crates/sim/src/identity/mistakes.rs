@@ -70,7 +70,8 @@ impl World {
         self.sites[0].hosts.push(second);
         self.hosts[second].is_cut_off = true;
         self.add_member(second)?;
-        if self.draws.percent(50) {
+        let lists_learner = self.draws.percent(50);
+        if lists_learner {
             // The snapshot lists a learner, to which the founder will send conflicting entries.
             snapshot = self.hosts[founder].volume.fork();
         }
@@ -82,7 +83,14 @@ impl World {
         }
 
         self.note(founder, "founder rolled back", "");
+        let id = self.member(founder).expect("the site has settled").local.id;
         self.disable(founder);
+        // Nobody dials a removed member, so it makes contact only if it knows a peer.
+        let is_removed = lists_learner && 2 < self.sites[0].hosts.len() && self.draws.percent(50);
+        if is_removed {
+            self.note(founder, "rolled-back founder removed", "");
+            self.remove_member(id)?;
+        }
         let snapshot = Volume { standing: Standing::RolledBack, ..snapshot };
         let latest = mem::replace(&mut self.hosts[founder].volume, snapshot);
         self.hosts[founder].is_cut_off = true;
@@ -95,9 +103,14 @@ impl World {
         }
         self.hosts[founder].is_cut_off = false;
         self.await_fence(founder)?;
-        self.disable(founder);
-        self.hosts[founder].volume = latest;
-        self.enable(founder);
+        if is_removed {
+            self.wipe(founder);
+            self.add_member(founder)?;
+        } else {
+            self.disable(founder);
+            self.hosts[founder].volume = latest;
+            self.enable(founder);
+        }
         self.settle(0)?;
         others.try_for_each(|host| self.join(host))
     }
@@ -168,18 +181,6 @@ impl World {
                 all.iter().try_for_each(|host| world.check_connected(*host))
             })?;
         }
-        Ok(())
-    }
-
-    /// The disk of a voter hangs. That is no evidence against anybody, and the others keep serving.
-    pub(super) fn hang_disk(&mut self, host: usize) -> Checked {
-        self.note(host, "disk hung", "");
-        self.hosts[host].is_disk_hung = true;
-        let duration = self.draws.millis(1_000..=20_000);
-        self.run_for(duration)?;
-        self.await_write(0)?;
-        self.hosts[host].is_disk_hung = false;
-        self.run_turns(host);
         Ok(())
     }
 

@@ -2,7 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use kontiki::{Bytes, Change, ChangeSet, Membership, Role, node_logic::lifecycle::record::Scope};
+use kontiki::{
+    Bytes, Change, ChangeSet, Membership, NodeId, Role, node_logic::lifecycle::record::Scope,
+};
 
 use super::{
     database::Database,
@@ -39,6 +41,7 @@ impl World {
             is_outdated: false,
             is_cut_off: false,
             is_disk_hung: false,
+            sync_time: Duration::ZERO,
             is_enabled: false,
             volume,
             process: None,
@@ -147,6 +150,11 @@ impl World {
         Ok(())
     }
 
+    /// Removes a member of the first site.
+    pub(super) fn remove_member(&mut self, id: NodeId) -> Checked {
+        self.reconfigure(0, |membership| membership.member(id).map(|_| Change::Remove(id)))
+    }
+
     /// Waits until all of the site's hosts are its only voters, accept writes, and have lost none.
     pub(super) fn settle(&mut self, site: usize) -> Checked {
         let family = self.sites[site].family;
@@ -188,9 +196,11 @@ impl World {
     /// Waits until a site has acknowledged another write.
     pub(super) fn await_write(&mut self, site: usize) -> Checked {
         let family = self.sites[site].family;
-        let earlier = self.checker.acknowledged.entry(family).or_default().len();
+        // Values increase, and a write that is in flight says nothing about the present.
+        let earlier = self.next_serial();
         self.run_until(RECOVERY_SECONDS, |world| {
-            let has_more = earlier < world.checker.acknowledged[&family].len();
+            let values = world.checker.acknowledged.entry(family).or_default();
+            let has_more = values.iter().any(|&value| earlier < value);
             has_more.then_some(()).ok_or(format!("site {site} accepts no writes"))
         })
     }

@@ -99,6 +99,9 @@ impl World {
         match local.check_peer(&local.membership, id, found) {
             StoreCheck::Same => {}
             StoreCheck::Changed { known } => {
+                if local.membership.has_removed(id) {
+                    self.note(host, "removed founder rejected", "");
+                }
                 self.dispute(host, id);
                 return Err(Refusal::StoreChanged { id, known, found });
             }
@@ -132,9 +135,12 @@ impl World {
             let member = self.member_mut(pid.host).expect("the member is serving");
             member.links.insert(to, Link::Dialing);
             // The transport forgets the address of a non-member with its last connection.
-            if member.local.membership.member(to).is_none() && !has_inbound {
+            let is_unlisted = member.local.membership.member(to).is_none();
+            if is_unlisted && !has_inbound {
                 member.announced.remove(&to);
             }
+            let is_unlisted_leader =
+                is_unlisted && member.node.status().soft_state.leader == Some(to);
             let local = &member.local;
             let incarnation = pid.incarnation;
             let greeting = Greeting { cluster: local.cluster, from: local.id, to, incarnation };
@@ -146,8 +152,12 @@ impl World {
             self.call(pid, &address.clone(), TIMEOUT, serve, move |world, reply| {
                 let links = &mut world.member_mut(pid.host).expect("the member is serving").links;
                 links.retain(|id, link| *id != to || *link != Link::Dialing);
-                if let Some(reply) = reply {
-                    world.on_reply(pid, to, &address, reply);
+                match reply {
+                    Some(reply) => world.on_reply(pid, to, &address, reply),
+                    None if is_unlisted_leader => {
+                        world.note(pid.host, "unlisted leader not reached", "")
+                    }
+                    None => {}
                 }
             });
         }
@@ -281,7 +291,7 @@ impl World {
         self.after(delay, move |world| {
             let is_open = world.pid(receiver.host) == Some(receiver)
                 && world.is_connected(host, receiver.host);
-            if is_open && world.on_preamble(receiver.host, preamble) {
+            if is_open && world.on_preamble(receiver.host, sender, preamble) {
                 world.checker.on_message(&world.hosts[receiver.host], from, provenance);
                 let now = world.now;
                 let member = world.member_mut(receiver.host).expect("the member is serving");
@@ -300,7 +310,7 @@ impl World {
     }
 
     /// Returns whether the connection stays open.
-    fn on_preamble(&mut self, host: usize, preamble: Preamble) -> bool {
+    fn on_preamble(&mut self, host: usize, sender: Pid, preamble: Preamble) -> bool {
         let Preamble { from, store, lineage, history } = preamble;
         let membership = &self.member(host).expect("the member is serving").local.membership;
         // The membership may have recorded another store ID since the handshake.
@@ -308,13 +318,28 @@ impl World {
         if recorded.is_some_and(|recorded| recorded != store) || !self.learn(host, from, lineage) {
             return false;
         }
-        let comparison = self.consult(host, |member, place| {
-            Some(member.summary().history.compare(place, from, &history))
-        });
-        if let Some(Comparison::Stale(cause)) = comparison {
-            self.fence_member(host, cause);
+        let comparison = self.on_history(host, from, history);
+        if comparison == Comparison::PeerStale {
+            let member = self.member(host).expect("the member is serving");
+            let id = member.local.id;
+            let own = member.summary().history;
+            let delay = self.delay();
+            self.after_in(sender, delay, move |world| _ = world.on_history(sender.host, id, own));
         }
-        comparison.is_none_or(|comparison| comparison == Comparison::Compatible)
+        comparison == Comparison::Compatible
+    }
+
+    fn on_history(&mut self, host: usize, peer: NodeId, theirs: History) -> Comparison {
+        let comparison = self.consult(host, |member, place| {
+            Some(member.summary().history.compare(place, peer, &theirs))
+        });
+        let comparison = comparison.unwrap_or(Comparison::Compatible);
+        match comparison {
+            Comparison::Compatible => {}
+            Comparison::Stale(cause) => self.fence_member(host, cause),
+            Comparison::PeerStale => self.dispute(host, peer),
+        }
+        comparison
     }
 
     /// Responds to a probe.

@@ -30,6 +30,8 @@ pub(super) struct World {
     /// The names that resolve to another host than the one with that address.
     pub(super) stale_names: BTreeMap<Arc<str>, usize>,
     pub(super) is_slow: bool,
+    /// No client writes.
+    pub(super) is_quiet: bool,
     pub(super) checker: Checker,
     pub(super) coverage: Coverage,
     events: EventQueue<Event>,
@@ -72,6 +74,8 @@ pub(super) struct Host {
     pub(super) is_cut_off: bool,
     /// Its log completes no write.
     pub(super) is_disk_hung: bool,
+    /// How long each sync of its log takes.
+    pub(super) sync_time: Duration,
     /// Its supervisor restarts it.
     pub(super) is_enabled: bool,
     pub(super) volume: Volume,
@@ -156,6 +160,7 @@ impl World {
             sites: Vec::new(),
             stale_names: BTreeMap::new(),
             is_slow: false,
+            is_quiet: false,
             checker: Checker::default(),
             coverage: Coverage::new(),
             events: EventQueue::default(),

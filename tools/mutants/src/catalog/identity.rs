@@ -1,6 +1,6 @@
 //! Mutants of the identity rules. The simulation of identities must detect each.
 
-use super::{Mutant, Patch};
+use super::{Mutant, Patch, copies::core};
 
 const fn identity(name: &'static str, patches: &'static [Patch]) -> Mutant {
     Mutant { name, krate: "kontiki", patches }
@@ -114,8 +114,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "identity: keep a wiped member running",
         &[(
             "Responses::weigh",
-            "is_removed || is_superseded || self.is_shut_out(now, place)",
-            "false && (is_removed || is_superseded || self.is_shut_out(now, place))",
+            "is_removed || is_superseded || self.is_shut_out(now, place.membership)",
+            "false && (is_removed || is_superseded || self.is_shut_out(now, place.membership))",
         )],
     ),
     identity(
@@ -157,5 +157,17 @@ pub(super) const MUTANTS: &[Mutant] = &[
             "(!overlap(dialed, vacated))",
             "(false && !overlap(dialed, vacated))",
         )],
+    ),
+    identity(
+        "identity: forget the store ID of a removed founder (regression)",
+        &[("Local::check_peer", "self.known_stores.of_removed(id)", "None")],
+    ),
+    core(
+        "identity: approve a stop that needs a slow voter (regression)",
+        &[("vote_time_max", "* 3", "* 3000")],
+    ),
+    core(
+        "identity: approve a removal that needs a hung voter (regression)",
+        &[("confirm_voters", "leaving.is_empty() ||", "true ||")],
     ),
 ];

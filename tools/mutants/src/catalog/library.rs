@@ -27,4 +27,44 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "remote: execute again after a call with an unknown outcome",
         &[("Client::call_until", "may_have_applied || !is_certain", "may_have_applied")],
     ),
+    library(
+        "safeguards: stop at an unreadable response (regression)",
+        &[(
+            "Sessions::reply",
+            ".map_or(Reply::Refused(SessionRefusal::ResponseUnreadable), Reply::Response)",
+            ".map(Reply::Response).unwrap()",
+        )],
+    ),
+    library(
+        "safeguards: delete a diverged node's only copy (regression)",
+        &[("discard_diverged", "!is_persistent", "!is_persistent && false")],
+    ),
+    library(
+        "safeguards: delete a sole member's newer snapshot (regression)",
+        &[("is_only_copy", "recovered.damaged.is_none()", "false")],
+    ),
+    library(
+        "safeguards: obey any rejection on a custom transport (regression)",
+        &[("is_conclusive", "has_grown ||", "true || has_grown ||")],
+    ),
+    library(
+        "safeguards: ignore the leader's rejection",
+        &[("is_conclusive", "status.soft_state.leader == Some(peer)", "false")],
+    ),
+    library(
+        "safeguards: keep an empty node that every quorum rejects",
+        &[("is_conclusive", "(is_blank &&", "(false && is_blank &&")],
+    ),
+    library(
+        "safeguards: follow a leader that the sole voter has not elected (regression)",
+        &[("on_other_leader", "&& lacks_vote", "&& lacks_vote && false")],
+    ),
+    library(
+        "safeguards: follow a leader that the sole voter does not know (regression)",
+        &[("on_other_leader", "status.membership.next_id <= leader", "false")],
+    ),
+    library(
+        "safeguards: return no history to a rolled-back peer",
+        &[("run_lane", "matches!(end, End::RolledBack)", "false")],
+    ),
 ];

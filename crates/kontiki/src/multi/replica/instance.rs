@@ -5,10 +5,7 @@
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, OnceLock},
     task::Waker,
     time::{Duration, Instant},
 };
@@ -34,7 +31,7 @@ use crate::{
     multi::{Job, Pool, engine::Input},
     node_logic::{
         Allowance, Applier, ApplyEvent, ApplyJob, LogEvent, LogJob, PurgeUrgency, StoredRead,
-        remove_fallback, remove_snapshots, remove_snapshots_upto,
+        discard_diverged, remove_fallback, remove_snapshots_upto,
     },
     runtime::{
         driver::{Driver, Resources, Waiter, WorkerEvent},
@@ -73,23 +70,27 @@ pub(crate) struct GroupFiles(Arc<Files>);
 struct Files {
     snapshots: Snapshots,
     log: Arc<GroupReader>,
-    has_diverged: AtomicBool,
+    divergence: OnceLock<Divergence>,
     occupancy: Occupancy,
+}
+
+/// Describes a replica that has stopped with [`Fault::Diverged`].
+struct Divergence {
+    is_persistent: bool,
 }
 
 /// The snapshots of a diverged replica may contain its state, including one that was being written.
 impl Drop for Files {
     fn drop(&mut self) {
-        if *self.has_diverged.get_mut() {
-            remove_snapshots(&self.snapshots);
+        if let Some(divergence) = self.divergence.get() {
+            discard_diverged(&self.snapshots, divergence.is_persistent);
         }
     }
 }
 
 impl GroupFiles {
     pub(crate) fn new(snapshots: Snapshots, log: Arc<GroupReader>, occupancy: Occupancy) -> Self {
-        let has_diverged = AtomicBool::new(false);
-        Self(Arc::new(Files { snapshots, log, has_diverged, occupancy }))
+        Self(Arc::new(Files { snapshots, log, divergence: OnceLock::new(), occupancy }))
     }
 
     pub(crate) fn snapshots(&self) -> &Snapshots {
@@ -471,8 +472,11 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
     fn stop(self: Box<Self>) -> (Fault, watch::Sender<Phase>, Job) {
         self.cancellation.cancel();
         let Self { driver, machine, queue, returned, files, .. } = *self;
+        let is_persistent = driver.node.is_persistent();
         let (fault, phase) = driver.stop();
-        files.0.has_diverged.store(matches!(fault, Fault::Diverged { .. }), Ordering::Relaxed);
+        if matches!(fault, Fault::Diverged { .. }) {
+            files.0.divergence.get_or_init(|| Divergence { is_persistent });
+        }
         // A job that is still running drops its results, including the machine.
         let leftovers = (machine, returned.close(), queue);
         (fault, phase, files.job(move |_| drop(leftovers)))

@@ -601,7 +601,7 @@ impl<S: StateMachine> Applier<S> {
                 Reply::Response(response)
             }
             step => {
-                let reply = sessions.reply(at, step)?;
+                let reply = sessions.reply(step);
                 self.apply_batch(&[], at, |_, _| {})?;
                 reply
             }

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kontiki_raft::{NodeId, StoreId, Timestamp};
+use kontiki_raft::{Index, Membership, NodeId, Status, StoreId, Timestamp};
 
 use super::{fence::Place, history::Summary, record::Record, report::Report};
 use crate::{Fault, Fence};
@@ -55,7 +55,7 @@ enum Response {
 impl Responses {
     /// Notes a successful handshake with `peer`.
     pub fn on_accepted(&mut self, place: Place<'_>, peer: NodeId) {
-        self.note(place, peer, Response::Accepted);
+        self.note(place.membership, peer, Response::Accepted);
     }
 
     /// Decides whether the member at `place` stops.
@@ -81,22 +81,40 @@ impl Responses {
         if rejection.is_mutual() {
             return Verdict::Dispute;
         }
-        self.note(place, peer, Response::Rejected { until: now + EVIDENCE_LIFETIME });
+        self.note(place.membership, peer, Response::Rejected { until: now + EVIDENCE_LIFETIME });
         // A leftover node has no leader, so its membership proves nothing about the present.
         let details = rejection.report.as_ref().and_then(|report| report.details.as_ref());
         let active = details.and_then(|details| details.active.as_deref());
         let is_removed = active.is_some_and(|membership| membership.has_removed(place.id));
         let is_superseded = active.is_some() && summary.is_blank && !self.has_quorum(place);
-        if is_removed || is_superseded || self.is_shut_out(now, place) {
+        if is_removed || is_superseded || self.is_shut_out(now, place.membership) {
             stop
         } else {
             Verdict::Dispute
         }
     }
 
-    fn note(&mut self, place: Place<'_>, peer: NodeId, response: Response) {
+    /// Decides whether the node with `status` stops after a rejection by `peer` on a custom transport, which
+    /// cannot probe that peer.
+    pub(crate) fn is_conclusive(
+        &mut self,
+        now: Timestamp,
+        status: &Status<'_>,
+        peer: NodeId,
+    ) -> bool {
+        let membership = status.membership;
+        self.note(membership, peer, Response::Rejected { until: now + EVIDENCE_LIFETIME });
+        let has_grown = membership.is_lone_voter(status.id) && membership.next_id <= peer;
+        // A leader has a quorum, and this node has accepted it, so the rejection is not mutual.
+        let is_from_leader = status.soft_state.leader == Some(peer);
+        // A node with entries may have the last copy, if the majority was wiped.
+        let is_blank = status.last.index == Index::ZERO && status.damaged.is_none();
+        has_grown || is_from_leader || (is_blank && self.is_shut_out(now, membership))
+    }
+
+    fn note(&mut self, membership: &Membership, peer: NodeId, response: Response) {
         self.0.insert(peer, response);
-        self.0.retain(|id, _| place.membership.member(*id).is_some());
+        self.0.retain(|id, _| membership.member(*id).is_some());
     }
 
     /// Whether a quorum has accepted this node.
@@ -106,9 +124,9 @@ impl Responses {
     }
 
     /// Whether every quorum includes a voter that rejects this node. It then cannot serve anyway.
-    fn is_shut_out(&self, now: Timestamp, place: Place<'_>) -> bool {
+    fn is_shut_out(&self, now: Timestamp, membership: &Membership) -> bool {
         let rejects = |voter| matches!(self.0.get(&voter), Some(Response::Rejected { until }) if now < *until);
-        !place.membership.has_quorum(|voter| !rejects(voter))
+        !membership.has_quorum(|voter| !rejects(voter))
     }
 }
 
@@ -138,8 +156,6 @@ impl Alarm {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-
-    use kontiki_raft::Membership;
 
     use super::*;
     use crate::node_logic::lifecycle::report::{Details, State};

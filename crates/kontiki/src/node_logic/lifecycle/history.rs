@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use kontiki_raft::{EntryId, Index, Membership, NodeId, Status};
+use kontiki_raft::{EntryId, Index, Membership, NodeId, Status, Term};
 
 use super::fence::Place;
 use crate::{
@@ -52,7 +52,8 @@ pub enum Comparison {
     /// The local member must stop.
     Stale(Fence),
     /// The peer stops once it receives the local history. Its messages could stop this member first,
-    /// so they must not be delivered.
+    /// so they must not be delivered. Respond with that history, because nobody dials a removed peer, and
+    /// raise the alarm in case it keeps running.
     PeerStale,
 }
 
@@ -91,13 +92,19 @@ fn is_alone(status: &Status<'_>) -> bool {
     status.membership.is_lone_voter(status.id) && status.damaged.is_none()
 }
 
-/// Returns the fence that follows if the entries of another `leader` contradict a node with `status`.
+/// Returns the fence that follows if a node with `status` receives entries from the `leader` of `term`.
 /// This covers the peers that send no history.
 #[must_use]
-pub fn on_other_leader(status: &Status<'_>, leader: NodeId) -> Option<Fence> {
+pub fn on_other_leader(status: &Status<'_>, leader: NodeId, term: Term) -> Option<Fence> {
     // The addition of a member is committed before that member can lead.
     let is_unknown = status.membership.next_id <= leader;
-    (is_alone(status) && is_unknown).then_some(Fence::RolledBack { peer: leader })
+    // Since this node became the only voter, nobody can have won without its vote.
+    let lacks_vote =
+        status.term() < term || (status.term() == term && status.voted_for != Some(leader));
+    // A member that is older or removed may be the one that was rolled back.
+    let is_later_member = status.id < leader && status.membership.member(leader).is_some();
+    let is_unelected = status.membership_at.term < term && lacks_vote && is_later_member;
+    (is_alone(status) && (is_unknown || is_unelected)).then_some(Fence::RolledBack { peer: leader })
 }
 
 impl History {

@@ -7,7 +7,7 @@
 //! | a persistent state machine has made its contents durable | `Retention::removal`, and [`is_superseded_at_startup`] |
 //! | the log no longer continues from it, and it is not the newest | `Retention::removal` |
 //! | the disk is too full for the next one, and a newer one is intact | `Retention::fallback_removal`, and [`remove_fallback`] |
-//! | the node has diverged | [`remove_snapshots`] |
+//! | the node has diverged | [`discard_diverged`] |
 //!
 //! Two rules are part of the files' own consistency. [`Snapshots`] never keeps more than one
 //! fallback, and recovery removes the snapshots that do not belong to the recovered log.
@@ -260,8 +260,21 @@ pub fn is_superseded_at_startup(last: Index, machine_durable: Index) -> bool {
     last < machine_durable
 }
 
-/// Deletes all snapshots of a diverged node, because they may contain the diverged state. If a
-/// deletion fails, the state is compared again after the next start.
+/// Gives up all snapshots of a diverged node, because they may contain the diverged state. If that
+/// fails, the state is compared again after the next start.
+///
+/// The quorum may be the side that has lost writes. An in-memory state machine has no other copy of
+/// them, so its newest snapshot is only quarantined. That takes no more space than before.
+pub fn discard_diverged(snapshots: &Snapshots, is_persistent: bool) {
+    if let Some(SnapshotInfo { meta, .. }) = snapshots.newest().filter(|_| !is_persistent)
+        && let Err(error) = snapshots.withdraw(meta.last, "the node has diverged")
+    {
+        tracing::error!(target: targets::RECOVERY, at = %meta.last, %error, "cannot quarantine snapshot");
+    }
+    remove_snapshots(snapshots);
+}
+
+/// Deletes all snapshots, and logs any failure.
 pub fn remove_snapshots(snapshots: &Snapshots) {
     remove_snapshots_upto(snapshots, Index(u64::MAX));
 }

@@ -4,8 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use kontiki_log::Snapshots;
 use kontiki_raft::{
-    Apply, EntryId, Envelope, Health, Index, NodeId, Role, SnapshotMeta, SoftState, Timestamp,
-    WriteBatch,
+    Apply, EntryId, Envelope, Health, Index, Role, SnapshotMeta, SoftState, Timestamp, WriteBatch,
 };
 use tokio::sync::oneshot;
 use tracing::Span;
@@ -15,7 +14,7 @@ use crate::{
     Answer, Applied, Fault, ProposeError, ReadError, RequestId, SnapshotError, StateMachine,
     backup::HeldSnapshot,
     error::with_causes,
-    node_logic::{ApplyJob, LogJob, NodeAction, Reply, lifecycle::history},
+    node_logic::{ApplyJob, LogJob, NodeAction, Reply},
     runtime::request::{BackupReply, ChangeResult, ProposeResult, SessionResult, SnapshotReply},
     targets,
 };
@@ -162,11 +161,7 @@ impl<S: StateMachine> Driver<S> {
         }
     }
 
-    fn on_stop(&mut self, mut fault: Fault) {
-        // That fault offers a rebuild from this node, which is wrong if it is provably stale.
-        if let Fault::Contradicted { leader, .. } = fault {
-            fault = self.fence_for(leader).unwrap_or(fault);
-        }
+    fn on_stop(&mut self, fault: Fault) {
         if !matches!(fault, Fault::Shutdown | Fault::Removed | Fault::Deleted) {
             let (id, error) = (self.identity.id, with_causes(&fault));
             tracing::error!(
@@ -175,14 +170,6 @@ impl<S: StateMachine> Driver<S> {
             );
         }
         self.fault = Some(fault);
-    }
-
-    /// Returns the fault of a sole voter whose cluster has elected `leader` without it.
-    pub(super) fn fence_for(&self, leader: NodeId) -> Option<Fault> {
-        let status = self.node.status();
-        // The groups of a host cannot record a fence.
-        let cause = history::on_other_leader(&status, leader).filter(|_| !self.is_multi_group)?;
-        Some(Fault::Fenced { cause, commit_index: status.commit_index })
     }
 
     fn submit_to_log(&mut self, now: Timestamp, job: LogJob, resources: &mut impl Resources<S>) {

@@ -2,13 +2,13 @@
 
 use std::{io, time::Instant};
 
-use kontiki_raft::{NodeId, Rejection, SnapshotMeta, Timestamp};
+use kontiki_raft::{Body, Message, NodeId, Rejection, SnapshotMeta, Timestamp};
 
 use super::{Driver, WorkerEvent};
 use crate::{
-    Event, Fault, ProposeError, RequestId, StateMachine,
+    Event, Fault, Fence, ProposeError, RequestId, StateMachine,
     error::with_causes,
-    node_logic::{ApplyEvent, LogEvent},
+    node_logic::{ApplyEvent, LogEvent, lifecycle::history},
     runtime::request::Request,
     targets,
     transport::{Delivery, Notice},
@@ -101,25 +101,45 @@ impl<S: StateMachine> Driver<S> {
 
     pub(crate) fn on_message(&mut self, now: Timestamp, delivery: Delivery) {
         let Delivery { from, message, .. } = delivery;
+        if let Some(cause) = self.fence_for(from, &message) {
+            return self.fence(cause);
+        }
         self.commit_delay.on_message(now, from, &message);
         self.node.handle(now, Event::Message { from, message });
     }
 
-    /// Handles an append request from a second `leader` of the current term.
-    pub(super) fn on_second_leader(&mut self, now: Timestamp, leader: NodeId) {
-        match self.fence_for(leader) {
-            Some(fault) => self.node.fail(fault),
-            None => self.dispute.raise(now, leader),
+    /// Checks a new leader before the core follows it. The logs of a rolled-back sole voter and its cluster
+    /// can have different entries with equal IDs, which the core would take for a match.
+    fn fence_for(&self, from: NodeId, message: &Message) -> Option<Fence> {
+        let is_new_leader = matches!(message.body, Body::AppendEntries(_))
+            && self.node.soft_state().leader != Some(from);
+        // The groups of a host cannot record a fence.
+        if !is_new_leader || self.is_multi_group {
+            return None;
         }
+        history::on_other_leader(&self.node.status(), from, message.term)
+    }
+
+    fn fence(&mut self, cause: Fence) {
+        let commit_index = self.node.status().commit_index;
+        self.node.fail(Fault::Fenced { cause, commit_index });
+    }
+
+    /// Handles a custom transport's report that a peer has rejected this node.
+    fn on_refused(&mut self, now: Timestamp, fault: Fault) {
+        if let Fault::StoreChanged { peer, .. } = fault
+            && !self.responses.is_conclusive(now, &self.node.status(), peer)
+        {
+            return self.dispute.raise(now, peer);
+        }
+        self.node.fail(fault);
     }
 
     pub(crate) fn on_notice(&mut self, now: Timestamp, notice: Notice) {
         let event = match notice {
             Notice::Fault(fault) => return self.node.fail(fault),
-            Notice::Fenced(cause) => {
-                let commit_index = self.node.status().commit_index;
-                return self.node.fail(Fault::Fenced { cause, commit_index });
-            }
+            Notice::Refused(fault) => return self.on_refused(now, fault),
+            Notice::Fenced(cause) => return self.fence(cause),
             Notice::Disputed(peer) => return self.dispute.raise(now, peer),
             Notice::Enroll(enrollment, reply) => {
                 let status = self.node.status();

@@ -30,7 +30,7 @@ use crate::{
     metrics::NodeMetrics,
     node_logic::{
         ApplyEvent, ApplyJob, LogEvent, LogJob, Node, NodeAction, StoredEvent, StoredRead,
-        lifecycle::dispute::Alarm,
+        lifecycle::dispute::{Alarm, Responses},
     },
     runtime::{
         handle_parts::{HandleParts, Phase},
@@ -170,6 +170,8 @@ pub(crate) struct Driver<S: StateMachine> {
     has_conflict: bool,
     /// Whether commits relied on a witness at the last gauge update.
     is_degraded: bool,
+    /// The rejections that a custom transport has reported. The default one weighs its own.
+    responses: Responses,
     pub(crate) dispute: Alarm,
     /// Whether that alarm was raised at the last gauge update.
     has_dispute: bool,
@@ -236,6 +238,7 @@ impl<S: StateMachine> Driver<S> {
             is_stuck: false,
             has_conflict: false,
             is_degraded: false,
+            responses: Responses::default(),
             dispute: Alarm::default(),
             has_dispute: false,
             fault: None,
@@ -258,7 +261,7 @@ impl<S: StateMachine> Driver<S> {
         self.record(|meters| meters.on_turn(now));
         take_inputs(self, now);
         if let Some(leader) = self.node.core_mut().take_second_leader() {
-            self.on_second_leader(now, leader);
+            self.dispute.raise(now, leader);
         }
         self.accept_requests(now, requests.min(TURN_MAX));
 

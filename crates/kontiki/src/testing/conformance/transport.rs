@@ -150,7 +150,7 @@ async fn check_rejection(wiped: &mut Peer, receiver: &mut Peer, number: u64) -> 
                 Some(notice) = wiped.inbox.notices.recv() => {
                     // Only the default transport can report a dispute. It does so here, because
                     // node 3 might still form a quorum with the rejected node.
-                    if matches!(notice, Notice::Fault(Fault::StoreChanged { .. }) | Notice::Disputed(_)) {
+                    if matches!(notice, Notice::Refused(Fault::StoreChanged { .. }) | Notice::Fault(Fault::StoreChanged { .. }) | Notice::Disputed(_)) {
                         return Ok(());
                     }
                 }

@@ -16,7 +16,7 @@ use std::{
 use bytes::BytesMut;
 use kontiki_raft::NodeId;
 use tokio::{
-    io::AsyncRead,
+    io::{self, AsyncRead, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
     sync::{Mutex, Semaphore, oneshot},
     task::JoinSet,
@@ -30,8 +30,8 @@ use super::{
     http_clients::{HttpRejection, is_http},
     identity::Inquiry,
     keepalive::Keepalive,
-    lane::{LinkFrame, ReversePath, tune},
-    stream::{Stream, split},
+    lane::{LinkFrame, ReversePath, put_history, tune},
+    stream::{Reader, Stream, Writer, split},
 };
 use crate::{
     Lane,
@@ -96,7 +96,7 @@ pub(super) enum End {
     #[error("the node has stopped")]
     Closed,
     #[error("connection failed")]
-    Io(#[from] std::io::Error),
+    Io(#[from] io::Error),
     #[error("invalid frame")]
     Frame(#[from] FrameError),
     #[error("invalid message")]
@@ -194,7 +194,7 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
         }
         Ok(Err(error)) => shared.report_refused(address.ip(), &error),
         Err(_) => {
-            let error = std::io::Error::new(std::io::ErrorKind::TimedOut, "handshake timed out");
+            let error = io::Error::new(io::ErrorKind::TimedOut, "handshake timed out");
             shared.report_refused(address.ip(), &error.into());
         }
     }
@@ -275,11 +275,34 @@ async fn run_lane(
             shared.table().offer(source.from, lane, reverse_path, level);
         }
     };
-    tokio::select! {
+    let end = tokio::select! {
         biased;
         end = receive(&mut reader, &mut received, source, shared, &mut on_frame) => end,
         error = source.keepalive.echo(&writer) => End::Io(error),
+    };
+    if matches!(end, End::RolledBack) {
+        // A peer that misses it connects again.
+        drop(timeout(HISTORY_TIMEOUT, return_history(&mut reader, &writer, shared)).await);
     }
+    end
+}
+
+/// How long a rolled-back peer has to read the history that fences it.
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Sends the local history to a peer that has dialed this node, and discards that peer's messages.
+async fn return_history(
+    reader: &mut Reader,
+    writer: &Mutex<Writer>,
+    shared: &Shared,
+) -> io::Result<()> {
+    let mut frame = Vec::new();
+    put_history(&mut frame, shared.guard.summary().history);
+    let mut writer = writer.lock().await;
+    writer.write_all(&frame).await?;
+    writer.flush().await?;
+    // Closing a socket with unread data resets the connection, which could lose the frame.
+    io::copy(reader, &mut io::sink()).await.map(drop)
 }
 
 /// What the remote endpoint turned out to be.

@@ -428,10 +428,7 @@ impl LaneTask {
     fn put_history(&mut self, history: History) {
         // A history without marks proves nothing, and the receiver keeps none.
         if history != History::default() && HISTORY_LEVEL <= self.shared.table().level(self.peer) {
-            frame::put_frame(&mut self.out, |out| {
-                out.extend_from_slice(HISTORY);
-                history.encode(out);
-            });
+            put_history(&mut self.out, history);
         }
     }
 
@@ -537,6 +534,13 @@ impl LinkFrame {
         let mut reader = codec::Reader(payload.slice(LISTENS.len()..));
         Some(Self::Listens { level: reader.number().unwrap_or(REVERSE_PATH_LEVEL) })
     }
+}
+
+pub(super) fn put_history(out: &mut Vec<u8>, history: History) {
+    frame::put_frame(out, |out| {
+        out.extend_from_slice(HISTORY);
+        history.encode(out);
+    });
 }
 
 /// Delivers messages received on an outbound connection. The peer sends only pings, unless it cannot

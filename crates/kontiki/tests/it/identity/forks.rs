@@ -1,12 +1,17 @@
 //! Only a node that is provably stale stops. Other conflicts are reported.
 
-use std::{fs, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
-use kontiki::{Bytes, Change, ChangeSet, ChannelTransport, NodeId, with_causes};
+use kontiki::{
+    Builder, Bytes, Change, ChangeSet, ChannelTransport, Fault, NodeId, Typed, with_causes,
+};
 use tokio::time::timeout;
 
-use super::{Node, copy_dir, founder, grow, grow_with, start_all};
-use crate::common::{Cluster, WAIT_LIMIT, eventually, leader};
+use super::{Node, copy_dir, founder, grow, grow_with, joiner, start_all};
+use crate::{
+    common::{Cluster, WAIT_LIMIT, eventually, free_address, leader},
+    session_upgrades::Sum,
+};
 
 /// Covers several attempts to connect. A slow machine can only hide a failure.
 const OBSERVATION: Duration = Duration::from_secs(2);
@@ -96,7 +101,7 @@ async fn a_founder_that_was_rolled_back_to_before_its_cluster_grew_is_fenced() {
 /// A custom transport exchanges no histories, so only the appends of the other leader are evidence.
 #[tokio::test]
 async fn a_rolled_back_founder_is_fenced_by_the_entries_of_another_leader() {
-    for lead_in_terms in [0, 1] {
+    for (lead_in_terms, leads_first) in [(0, true), (1, true), (0, false), (1, false)] {
         let cluster = Cluster::new(1);
         let network = ChannelTransport::new();
         let start = || founder(&cluster, 1).transport(network.clone());
@@ -124,16 +129,174 @@ async fn a_rolled_back_founder_is_fenced_by_the_entries_of_another_leader() {
                 break;
             }
         }
-        // Otherwise, it may follow the peers' leader before it has become a second one.
-        [2, 3].into_iter().for_each(|peer| network.block(peer, 1));
+        if leads_first {
+            [2, 3].into_iter().for_each(|peer| network.block(peer, 1));
+        }
         let stale = start().data_dir(&image).start().await.unwrap();
-        stale.execute(0).await.unwrap();
-        network.heal();
+        if leads_first {
+            stale.execute(0).await.unwrap();
+            network.heal();
+        }
         let fault = timeout(WAIT_LIMIT, stale.stopped()).await.expect("the founder keeps serving");
         assert!(fault.to_string().contains("was rolled back"), "{fault}");
         let error = with_causes(&start().data_dir(&image).start().await.unwrap_err());
         assert!(error.contains("was rolled back"), "{error}");
     }
+}
+
+/// Copies the directory of a founder while its two peers are learners, and then promotes them. Returns the
+/// founder and the peers.
+async fn grow_after_image(
+    cluster: &Cluster,
+    image: &Path,
+    configure: impl Fn(Builder<Typed<Sum>>) -> Builder<Typed<Sum>>,
+) -> Vec<Node> {
+    let first = configure(founder(cluster, 1)).start().await.unwrap();
+    first.execute(1).await.unwrap();
+    let addresses = [free_address(), free_address()];
+    for address in &addresses {
+        let add = Change::AddLearner {
+            address: address.as_str().into(),
+            context: Bytes::new(),
+            auto_promote: true,
+        };
+        first.change_membership(ChangeSet::one(add)).await.unwrap();
+    }
+    first.shutdown().await.unwrap();
+    copy_dir(&cluster.data_dir(1), image);
+    let mut nodes = vec![configure(founder(cluster, 1)).start().await.unwrap()];
+    for (id, address) in (2..).zip(&addresses) {
+        let builder = joiner(&cluster.data_dir(id), address, &[&cluster.members[0].1]);
+        nodes.push(configure(builder).start().await.unwrap());
+    }
+    for node in &nodes {
+        eventually("the peers are voters", || async {
+            let membership = node.status().await.unwrap().membership;
+            (membership.voters().count() == 3 && !membership.is_joint()).then_some(())
+        })
+        .await;
+    }
+    nodes
+}
+
+/// Both histories continue in the same term, so their entries have equal IDs.
+#[tokio::test]
+async fn a_rolled_back_founder_does_not_follow_a_leader_that_it_knows_as_a_learner() {
+    let cluster = Cluster::new(1);
+    let network = ChannelTransport::new();
+    let image = cluster.dir.path().join("image");
+    let mut nodes =
+        grow_after_image(&cluster, &image, |builder| builder.transport(network.clone())).await;
+    nodes.remove(0).shutdown().await.unwrap();
+    nodes[0].execute(1).await.unwrap();
+    // Its own entries could otherwise depose that leader.
+    [2, 3].into_iter().for_each(|peer| network.block(1, peer));
+
+    let stale = founder(&cluster, 1).transport(network).data_dir(&image).start().await.unwrap();
+    let fault = timeout(WAIT_LIMIT, stale.stopped()).await.expect("the founder keeps serving");
+    assert!(fault.to_string().contains("was rolled back"), "{fault}");
+    assert_eq!(nodes[0].execute(1).await.unwrap().0, 3);
+}
+
+#[tokio::test]
+async fn a_rolled_back_founder_that_no_peer_can_dial_is_fenced_when_it_dials_one() {
+    let cluster = Cluster::new(1);
+    let image = cluster.dir.path().join("image");
+    let mut nodes = grow_after_image(&cluster, &image, |builder| builder).await;
+    nodes.remove(0).shutdown().await.unwrap();
+    eventually("the founder is removed", || async {
+        drop(nodes[0].change_membership(ChangeSet::one(Change::Remove(NodeId(1)))).await);
+        nodes[0].status().await.unwrap().membership.has_removed(NodeId(1)).then_some(())
+    })
+    .await;
+    nodes[1].execute(1).await.unwrap();
+
+    let hidden = founder(&cluster, 1).listen(free_address()).advertise(&cluster.members[0].1);
+    let stale = hidden.data_dir(&image).start().await.unwrap();
+    let fault = timeout(WAIT_LIMIT, stale.stopped()).await.expect("the founder keeps serving");
+    assert!(fault.to_string().contains("was rolled back"), "{fault}");
+    assert_eq!(nodes[0].execute(1).await.unwrap().0, 3);
+}
+
+/// Runs a cluster of three until each member has led, and so has met the others.
+async fn run_on(cluster: &Cluster, network: &ChannelTransport) -> Vec<Node> {
+    let mut nodes = Vec::new();
+    for id in 1..=3 {
+        nodes.push(founder(cluster, id).transport(network.clone()).start().await.unwrap());
+    }
+    for node in &nodes {
+        eventually("the member leads", || async {
+            let id = node.identity().id;
+            drop(nodes[leader(&nodes).await].transfer_leadership(Some(id)).await);
+            (node.watch().borrow().leader == Some(id)).then_some(())
+        })
+        .await;
+        for peer in &nodes {
+            peer.execute(0).await.unwrap();
+        }
+    }
+    nodes
+}
+
+#[tokio::test]
+async fn on_a_custom_transport_a_leftover_member_stops_nobody() {
+    let cluster = Cluster::new(3);
+    let network = ChannelTransport::new();
+    let start = |id| founder(&cluster, id).transport(network.clone()).start();
+    for node in run_on(&cluster, &network).await {
+        node.shutdown().await.unwrap();
+    }
+    let leftover = start(3).await.unwrap();
+    let mut healthy = Vec::new();
+    for id in [1, 2] {
+        fs::remove_dir_all(cluster.data_dir(id)).unwrap();
+        healthy.push(start(id).await.unwrap());
+    }
+    for node in healthy.iter().chain([&leftover]) {
+        until_disputed(node).await;
+    }
+    assert_eq!(healthy[0].execute(10).await.unwrap().0, 10);
+    assert_eq!(leftover.status().await.unwrap().soft_state.leader, None);
+}
+
+#[tokio::test]
+async fn on_a_custom_transport_a_wiped_member_stops() {
+    for hears_leader in [true, false] {
+        let cluster = Cluster::new(3);
+        let network = ChannelTransport::new();
+        let mut nodes = run_on(&cluster, &network).await;
+        nodes.remove(0).shutdown().await.unwrap();
+        fs::remove_dir_all(cluster.data_dir(1)).unwrap();
+        if !hears_leader {
+            [2, 3].into_iter().for_each(|peer| network.block(peer, 1));
+        }
+        let wiped = founder(&cluster, 1).transport(network).start().await.unwrap();
+        let fault = timeout(WAIT_LIMIT, wiped.stopped()).await.expect("the member keeps running");
+        assert!(matches!(fault, Fault::StoreChanged { .. }), "{fault:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_sole_member_whose_log_was_rolled_back_keeps_its_snapshot() {
+    let cluster = Cluster::new(1);
+    let image = cluster.dir.path().join("image");
+    let node = founder(&cluster, 1).start().await.unwrap();
+    node.execute(1).await.unwrap();
+    node.shutdown().await.unwrap();
+    copy_dir(&cluster.data_dir(1), &image);
+    let node = founder(&cluster, 1).start().await.unwrap();
+    node.execute(10).await.unwrap();
+    node.snapshot_now().await.unwrap();
+    node.shutdown().await.unwrap();
+    let snapshots = image.join("snapshot");
+    copy_dir(&cluster.data_dir(1).join("snapshot"), &snapshots);
+
+    let start = || founder(&cluster, 1).data_dir(&image).start();
+    let error = with_causes(&start().await.unwrap_err());
+    assert!(error.contains("restore the current log"), "{error}");
+    assert_eq!(fs::read_dir(&snapshots).unwrap().count(), 1);
+    fs::remove_dir_all(&snapshots).unwrap();
+    assert_eq!(start().await.unwrap().execute(0).await.unwrap().0, 1);
 }
 
 #[tokio::test]

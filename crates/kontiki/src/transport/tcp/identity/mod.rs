@@ -157,8 +157,10 @@ impl Shared {
     pub(super) fn on_history(&self, peer: NodeId, theirs: &History) -> bool {
         let own = self.guard.summary().history;
         let comparison = self.consult(|_, place| own.compare(place, peer, theirs));
-        if let Comparison::Stale(cause) = comparison {
-            self.fence(cause);
+        match comparison {
+            Comparison::Compatible => {}
+            Comparison::Stale(cause) => self.fence(cause),
+            Comparison::PeerStale => self.inbox.disputed(peer),
         }
         comparison == Comparison::Compatible
     }
@@ -230,7 +232,7 @@ impl Shared {
         });
         match verdict {
             Verdict::Dispute => self.inbox.disputed(peer),
-            Verdict::Stop(fault) => self.inbox.refused(fault),
+            Verdict::Stop(fault) => self.inbox.stop(fault),
             Verdict::Fence(cause) => self.fence(cause),
         }
     }
