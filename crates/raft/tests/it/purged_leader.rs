@@ -4,10 +4,14 @@
 use std::time::Duration;
 
 use kontiki_raft::{
-    Bytes, Config, Entry, EntryId, HardState, Index, NodeId, Payload, Recovered, Term, Timestamp,
+    Bytes, Config, Entry, EntryId, HardState, Index, Input, NodeId, Payload, Recovered, Term,
+    Timestamp,
 };
 
-use crate::timed_cluster::{Cluster, IdealNetwork, Node, voters};
+use crate::{
+    timed_cluster::{Cluster, IdealNetwork, Node, voters},
+    wide_area::{N1, N3, Setup, millis},
+};
 
 /// The last index on the first two nodes, whose entries are all of term 1.
 const LAST: u64 = 4;
@@ -69,4 +73,33 @@ fn a_follower_catches_up_from_any_purged_log() {
         }
     }
     assert!(10 < snapshots, "only {snapshots} snapshots were needed");
+}
+
+#[test]
+fn the_entries_after_a_snapshot_in_transit_are_kept_up_to_a_multiple_of_its_size() {
+    for (snapshot_bytes, transfers) in [(1 << 20, 1), (8 << 10, 2)] {
+        let tune = |config: &mut Config| {
+            config.log_bytes_max = 10_000;
+            config.log_keep_bytes = 0;
+            config.purge_entries_min = 1;
+        };
+        let mut cluster = Setup { tune, round_trip: millis(2), ..Setup::THREE }.start();
+        cluster.snapshot_time = Duration::from_secs(20);
+        cluster.node(N1).is_state_durable = true;
+        cluster.node(N1).core.set_snapshot_bytes(snapshot_bytes);
+        // n3 misses the first writes, and receives its snapshot during the later ones.
+        for (isolated, interval) in [(Some(N3), 10), (None, 100)] {
+            cluster.network.isolated = isolated;
+            cluster.run_for(millis(500));
+            for _ in 0..100 {
+                cluster.write_at(N1, Bytes::from(vec![0; 1_000]));
+                cluster.run_for(millis(interval));
+                let leader = cluster.node(N1);
+                let upto = EntryId { index: leader.purged, term: leader.core.status().term() };
+                cluster.step(N1, Input::Purged { upto });
+            }
+        }
+        cluster.run_for(Duration::from_secs(60));
+        assert_eq!(cluster.snapshots_sent, transfers, "{snapshot_bytes}");
+    }
 }
