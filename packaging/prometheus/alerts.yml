@@ -126,7 +126,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A peer of {{ $labels.instance }} has the same cluster ID but another history. Keep all data directories."
-          runbook: library/identity.md
+          runbook: troubleshooting/corruption.md
 
       - alert: KontikiSlowDisk
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki"}[5m])) > 0.1

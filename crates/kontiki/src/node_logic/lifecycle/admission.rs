@@ -19,7 +19,7 @@ pub enum Refusal {
         "the nodes belong to different clusters ({dialer:016x} connecting to {acceptor:016x}); \
          check that they have the same initial member list and, after a restore, the same \
          backup and options. A newly added member must join the existing cluster with an empty \
-         data directory"
+         data directory. If a member's address was changed, check that it is not mistyped"
     )]
     Cluster { dialer: u64, acceptor: u64 },
     #[error("expected {wanted} at this address, but found {found}")]
