@@ -164,11 +164,12 @@ pub fn force_single_member_with(
         let what = format!("entries {} to {} are corrupt", damaged.start(), damaged.end());
         return Err(LogError::damaged(&dir.join("damaged"), 0, what).at(*damaged.start()));
     }
-    // A snapshot matters only if it may contain entries that the log has lost.
-    let snapshot = match recovered.damaged {
-        Some(_) => Snapshots::open(Arc::clone(disk), dir)?.newest_intact(|_| true)?,
-        None => None,
-    };
+    // A snapshot matters only if it may contain entries that the log has lost. An intact log has lost those
+    // of a snapshot that this node made alone.
+    let snapshot = Snapshots::open(Arc::clone(disk), dir)?.newest_intact(|meta| {
+        let is_own = meta.membership.replicas().into_iter().all(|id| id == identity.node);
+        recovered.damaged.is_some() || (is_own && recovered.last.index < meta.last.index)
+    })?;
     let plan = ForcePlan::new(recovered, request.applied, snapshot.as_ref().map(|it| &it.meta));
     let old = &plan.old_membership;
     let mut membership = single_member(&identity, old, request);

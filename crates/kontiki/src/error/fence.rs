@@ -27,9 +27,9 @@ pub enum Fence {
     /// The node is the only voter of its membership, but its cluster has committed a later one.
     #[error(
         "its data directory was rolled back to a time when it was the only voter, and {peer} has \
-         a later membership. The other members have the cluster's current data, so start this node \
-         with its latest directory, or replace this member. Keep a copy of this directory if \
-         clients have written to it since the rollback, because no other member has those writes"
+         a later membership. Start this node with its latest directory, or check that the other members \
+         have the data that you need and replace this member. Keep a copy of this directory, because it \
+         may hold writes that no other member has"
     )]
     #[non_exhaustive]
     RolledBack {

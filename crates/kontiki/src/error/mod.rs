@@ -533,8 +533,8 @@ pub enum StartError {
     /// The log of a sole member ends before its own snapshot, so the log was rolled back.
     #[error(
         "the log ends at {last}, but this sole member has a snapshot at {snapshot}, so the log was \
-         replaced with an older copy; restore the current log. To give up the later writes instead, \
-         move the newer files out of the snapshot directory"
+         replaced with an older copy; restore the current log. If it is lost, continue from the snapshot \
+         with `kontiki rebuild` or `force_single_member`"
     )]
     #[non_exhaustive]
     SnapshotAhead {

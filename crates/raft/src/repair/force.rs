@@ -39,9 +39,17 @@ impl ForcePlan {
     /// stores only the index. `snapshot` is the newest intact one.
     #[must_use]
     pub fn new(log: &Recovered, applied: Option<EntryId>, snapshot: Option<&SnapshotMeta>) -> Self {
-        // If an intact log does not continue from a snapshot, that was never installed.
+        // If an intact log does not continue from a snapshot, that was never installed. But nobody sends
+        // one to a sole member, so its log must have been rolled back.
+        let is_own = |meta: &SnapshotMeta| {
+            let is_current =
+                log.memberships.iter().all(|(_, known)| known.next_id <= meta.membership.next_id);
+            is_current && meta.membership.replicas().len() == 1 && log.last.index < meta.last.index
+        };
         let snapshot = snapshot.filter(|meta| {
-            log.damaged.is_some() || log.term_at(meta.last.index) == Some(meta.last.term)
+            is_own(meta)
+                || log.damaged.is_some()
+                || log.term_at(meta.last.index) == Some(meta.last.term)
         });
         let states = applied.into_iter().chain(snapshot.map(|meta| meta.last));
         let term = states

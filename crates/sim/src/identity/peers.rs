@@ -319,7 +319,7 @@ impl World {
             return false;
         }
         let comparison = self.on_history(host, from, history);
-        if comparison == Comparison::PeerStale {
+        if comparison == Comparison::Conflict {
             let member = self.member(host).expect("the member is serving");
             let id = member.local.id;
             let own = member.summary().history;
@@ -337,7 +337,7 @@ impl World {
         match comparison {
             Comparison::Compatible => {}
             Comparison::Stale(cause) => self.fence_member(host, cause),
-            Comparison::PeerStale => self.dispute(host, peer),
+            Comparison::Conflict => self.dispute(host, peer),
         }
         comparison
     }

@@ -132,7 +132,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     identity(
         "identity: let a rolled-back founder lead (regression)",
-        &[("History::compare", "if theirs.outgrows(self)", "if false && theirs.outgrows(self)")],
+        &[("History::compare", "if is_outgrown", "if false && is_outgrown")],
     ),
     identity(
         "identity: accept the entries of a rolled-back founder",

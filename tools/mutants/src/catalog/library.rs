@@ -64,6 +64,10 @@ pub(super) const MUTANTS: &[Mutant] = &[
         &[("on_other_leader", "status.membership.next_id <= leader", "false")],
     ),
     library(
+        "safeguards: follow a learner that has never been a voter (regression)",
+        &[("on_other_leader", "|| is_newcomer", "|| (is_newcomer && false)")],
+    ),
+    library(
         "safeguards: return no history to a rolled-back peer",
         &[("run_lane", "matches!(end, End::RolledBack)", "false")],
     ),

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use kontiki_raft::{EntryId, Index, Membership, NodeId, Status, Term};
+use kontiki_raft::{EntryId, Index, MemberRole, Membership, NodeId, Promotion, Status, Term};
 
 use super::fence::Place;
 use crate::{
@@ -41,6 +41,8 @@ struct Mark {
     /// An index at which the membership was in effect.
     index: Index,
     next_id: NodeId,
+    /// The lowest ID among its members.
+    oldest: NodeId,
 }
 
 /// The result of comparing the histories of two members.
@@ -51,10 +53,10 @@ pub enum Comparison {
     Compatible,
     /// The local member must stop.
     Stale(Fence),
-    /// The peer stops once it receives the local history. Its messages could stop this member first,
-    /// so they must not be delivered. Respond with that history, because nobody dials a removed peer, and
-    /// raise the alarm in case it keeps running.
-    PeerStale,
+    /// The peer is stale, or neither side is provably so. Its messages could stop this member, so they must
+    /// not be delivered. Raise the alarm, and respond with the local history, because nobody dials a removed
+    /// peer.
+    Conflict,
 }
 
 impl Summary {
@@ -92,48 +94,69 @@ fn is_alone(status: &Status<'_>) -> bool {
     status.membership.is_lone_voter(status.id) && status.damaged.is_none()
 }
 
-/// Returns the fence that follows if a node with `status` receives entries from the `leader` of `term`.
-/// This covers the peers that send no history.
+/// Decides whether a node with `status` may follow the `leader` of `term`. This covers the peers that send
+/// no history.
 #[must_use]
-pub fn on_other_leader(status: &Status<'_>, leader: NodeId, term: Term) -> Option<Fence> {
+pub fn on_other_leader(status: &Status<'_>, leader: NodeId, term: Term) -> Comparison {
+    if !is_alone(status) {
+        return Comparison::Compatible;
+    }
     // The addition of a member is committed before that member can lead.
     let is_unknown = status.membership.next_id <= leader;
+    // A demoted voter is promoted only by hand, so such a learner has never been a voter.
+    let is_newcomer = status.membership.member(leader).is_some_and(|member| {
+        matches!(member.role, MemberRole::Learner { promotion } if promotion != Promotion::ByHand)
+    });
     // Since this node became the only voter, nobody can have won without its vote.
     let lacks_vote =
         status.term() < term || (status.term() == term && status.voted_for != Some(leader));
-    // A member that is older or removed may be the one that was rolled back.
-    let is_later_member = status.id < leader && status.membership.member(leader).is_some();
-    let is_unelected = status.membership_at.term < term && lacks_vote && is_later_member;
-    (is_alone(status) && (is_unknown || is_unelected)).then_some(Fence::RolledBack { peer: leader })
+    if is_unknown || is_newcomer {
+        Comparison::Stale(Fence::RolledBack { peer: leader })
+    } else if status.membership_at.term < term && lacks_vote {
+        // A former voter may be the one that was rolled back.
+        Comparison::Conflict
+    } else {
+        Comparison::Compatible
+    }
 }
 
 impl History {
     /// Compares the history of the member at `place` with that of an admitted `peer`.
     #[must_use]
     pub fn compare(&self, place: Place<'_>, peer: NodeId, theirs: &Self) -> Comparison {
-        // A removed member may have started a history of its own.
-        if theirs.outgrows(self) && place.trusts(peer) {
+        // A removed member may have started a history of its own, and may have added the peer to it.
+        let is_successor =
+            place.trusts(peer) && theirs.grown.is_none_or(|grown| place.trusts(grown.oldest));
+        let is_outgrown = theirs.outgrows(self);
+        let are_both_alone = self.alone.is_some() && theirs.alone.is_some();
+        if is_outgrown && is_successor {
             Comparison::Stale(Fence::RolledBack { peer })
-        } else if self.outgrows(theirs) {
-            Comparison::PeerStale
+        } else if self.outgrows(theirs) || is_outgrown || are_both_alone {
+            Comparison::Conflict
         } else {
             Comparison::Compatible
         }
     }
 
     fn outgrows(&self, other: &Self) -> bool {
+        let Some(alone) = other.alone else { return false };
         // A snapshot advances the index of a membership, so the member IDs count as well.
-        self.grown.zip(other.alone).is_some_and(|(grown, alone)| {
-            alone.index < grown.index || alone.next_id < grown.next_id
-        })
+        let has_grown = self
+            .grown
+            .is_some_and(|grown| alone.index < grown.index || alone.next_id < grown.next_id);
+        // Two sole voters can be ordered only if one has been so from the start.
+        let has_taken_over =
+            alone.index == Index::ZERO && self.alone.is_some_and(|own| Index::ZERO < own.index);
+        has_grown || has_taken_over
     }
 
     pub(crate) fn encode(&self, buf: &mut Vec<u8>) {
         for mark in [self.alone, self.grown] {
             buf.push(u8::from(mark.is_some()));
-            if let Some(Mark { index, next_id }) = mark {
+            if let Some(Mark { index, next_id, oldest }) = mark {
                 put(buf, index.get());
                 put(buf, next_id.get());
+                put(buf, oldest.get());
             }
         }
     }
@@ -145,14 +168,20 @@ impl History {
 
 impl Mark {
     fn of(at: EntryId, membership: &Membership) -> Self {
-        Self { index: at.index, next_id: membership.next_id }
+        let next_id = membership.next_id;
+        let oldest = membership.members.iter().map(|member| member.id).fold(next_id, NodeId::min);
+        Self { index: at.index, next_id, oldest }
     }
 
     fn decode(reader: &mut Reader) -> Result<Option<Self>, DecodeError> {
         if !reader.bool()? {
             return Ok(None);
         }
-        Ok(Some(Self { index: Index(reader.number()?), next_id: NodeId(reader.number()?) }))
+        Ok(Some(Self {
+            index: Index(reader.number()?),
+            next_id: NodeId(reader.number()?),
+            oldest: NodeId(reader.number()?),
+        }))
     }
 }
 
@@ -161,7 +190,7 @@ mod tests {
     use super::*;
 
     fn mark(index: u64, next_id: u64) -> Mark {
-        Mark { index: Index(index), next_id: NodeId(next_id) }
+        Mark { index: Index(index), next_id: NodeId(next_id), oldest: NodeId(1) }
     }
 
     #[test]
@@ -182,10 +211,18 @@ mod tests {
         assert_eq!(compare(peer, Some(mark(4, 4))), stale, "the voter has made a snapshot");
         assert_eq!(compare(peer, Some(mark(9, 3))), Comparison::Compatible, "it has shrunk");
         assert_eq!(compare(peer, None), Comparison::Compatible);
-        assert_eq!(compare(NodeId(2), Some(mark(11, 4))), Comparison::Compatible, "n2 is removed");
+        assert_eq!(compare(NodeId(2), Some(mark(11, 4))), Comparison::Conflict, "n2 is removed");
+        let fork = Mark { oldest: NodeId(2), ..mark(11, 4) };
+        assert_eq!(compare(peer, Some(fork)), Comparison::Conflict, "n2 has added the peer");
+
+        let alone = |index| History { alone: Some(mark(index, 3)), grown: None };
+        assert_eq!(alone(0).compare(place, peer, &alone(10)), stale);
+        for theirs in [0, 5, 20] {
+            assert_eq!(own.compare(place, peer, &alone(theirs)), Comparison::Conflict);
+        }
 
         let later = History { alone: None, grown: Some(mark(11, 3)) };
-        assert_eq!(later.compare(place, peer, &own), Comparison::PeerStale);
+        assert_eq!(later.compare(place, peer, &own), Comparison::Conflict);
     }
 
     #[test]

@@ -8,7 +8,10 @@ use super::{Driver, WorkerEvent};
 use crate::{
     Event, Fault, Fence, ProposeError, RequestId, StateMachine,
     error::with_causes,
-    node_logic::{ApplyEvent, LogEvent, lifecycle::history},
+    node_logic::{
+        ApplyEvent, LogEvent,
+        lifecycle::history::{self, Comparison},
+    },
     runtime::request::Request,
     targets,
     transport::{Delivery, Notice},
@@ -101,8 +104,10 @@ impl<S: StateMachine> Driver<S> {
 
     pub(crate) fn on_message(&mut self, now: Timestamp, delivery: Delivery) {
         let Delivery { from, message, .. } = delivery;
-        if let Some(cause) = self.fence_for(from, &message) {
-            return self.fence(cause);
+        match self.check_leader(from, &message) {
+            Comparison::Compatible => {}
+            Comparison::Stale(cause) => return self.fence(cause),
+            Comparison::Conflict => return self.dispute.raise(now, from),
         }
         self.commit_delay.on_message(now, from, &message);
         self.node.handle(now, Event::Message { from, message });
@@ -110,12 +115,12 @@ impl<S: StateMachine> Driver<S> {
 
     /// Checks a new leader before the core follows it. The logs of a rolled-back sole voter and its cluster
     /// can have different entries with equal IDs, which the core would take for a match.
-    fn fence_for(&self, from: NodeId, message: &Message) -> Option<Fence> {
+    fn check_leader(&self, from: NodeId, message: &Message) -> Comparison {
         let is_new_leader = matches!(message.body, Body::AppendEntries(_))
             && self.node.soft_state().leader != Some(from);
         // The groups of a host cannot record a fence.
         if !is_new_leader || self.is_multi_group {
-            return None;
+            return Comparison::Compatible;
         }
         history::on_other_leader(&self.node.status(), from, message.term)
     }

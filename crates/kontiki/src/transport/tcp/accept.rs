@@ -236,14 +236,15 @@ async fn run_channel(
     };
     drop(accepted);
     match end {
-        End::Frame(_) | End::Decode(_) | End::Lineage(_) | End::RolledBack => {
+        End::Frame(_) | End::Decode(_) | End::Lineage(_) => {
             let error = with_causes(&end);
             tracing::error!(
                 target: targets::TCP_ACCEPT,
                 peer = %from, %channel, %address, error, "connection closed",
             );
         }
-        End::Eof | End::Replaced | End::Closed | End::Io(_) => {
+        // The node logs a rollback once, as a fence or a dispute.
+        End::Eof | End::Replaced | End::Closed | End::RolledBack | End::Io(_) => {
             let error = with_causes(&end);
             tracing::debug!(
                 target: targets::TCP_ACCEPT,

@@ -7,7 +7,7 @@ use kontiki::{
 };
 use tokio::time::timeout;
 
-use super::{Node, copy_dir, founder, grow, grow_with, joiner, start_all};
+use super::{Node, copy_dir, founder, grow, grow_with, joiner, rebuild, start_all};
 use crate::{
     common::{Cluster, WAIT_LIMIT, eventually, free_address, leader},
     session_upgrades::Sum,
@@ -204,11 +204,7 @@ async fn a_rolled_back_founder_that_no_peer_can_dial_is_fenced_when_it_dials_one
     let image = cluster.dir.path().join("image");
     let mut nodes = grow_after_image(&cluster, &image, |builder| builder).await;
     nodes.remove(0).shutdown().await.unwrap();
-    eventually("the founder is removed", || async {
-        drop(nodes[0].change_membership(ChangeSet::one(Change::Remove(NodeId(1)))).await);
-        nodes[0].status().await.unwrap().membership.has_removed(NodeId(1)).then_some(())
-    })
-    .await;
+    remove(&nodes[0], NodeId(1)).await;
     nodes[1].execute(1).await.unwrap();
 
     let hidden = founder(&cluster, 1).listen(free_address()).advertise(&cluster.members[0].1);
@@ -216,6 +212,56 @@ async fn a_rolled_back_founder_that_no_peer_can_dial_is_fenced_when_it_dials_one
     let fault = timeout(WAIT_LIMIT, stale.stopped()).await.expect("the founder keeps serving");
     assert!(fault.to_string().contains("was rolled back"), "{fault}");
     assert_eq!(nodes[0].execute(1).await.unwrap().0, 3);
+}
+
+/// A cluster of one moves to another node, and the founder's old disk returns with a higher term.
+#[tokio::test]
+async fn a_rolled_back_founder_does_not_stop_the_sole_voter_that_has_replaced_it() {
+    for network in [None, Some(ChannelTransport::new())] {
+        let configure = |builder: Builder<Typed<Sum>>| match &network {
+            Some(network) => builder.transport(network.clone()),
+            None => builder,
+        };
+        let cluster = Cluster::new(1);
+        let image = cluster.dir.path().join("image");
+        let mut nodes = grow_after_image(&cluster, &image, configure).await;
+        let successor = nodes.remove(1);
+        for node in nodes {
+            remove(&successor, node.identity().id).await;
+            node.shutdown().await.unwrap();
+        }
+        successor.execute(1).await.unwrap();
+        let before = *successor.watch().borrow();
+        for _ in 0..before.term.get() {
+            let builder = founder(&cluster, 1).data_dir(&image).transport(ChannelTransport::new());
+            let alone = builder.start().await.unwrap();
+            alone.execute(100).await.unwrap();
+            alone.shutdown().await.unwrap();
+        }
+
+        // A last message to the removed founder would fence it before it sends anything.
+        network.iter().for_each(|network| network.block(2, 1));
+        let stale = configure(founder(&cluster, 1)).data_dir(&image).start().await.unwrap();
+        match &network {
+            Some(_) => assert_eq!(until_disputed(&successor).await, NodeId(1)),
+            None => {
+                let fault =
+                    timeout(WAIT_LIMIT, stale.stopped()).await.expect("the founder keeps serving");
+                assert!(fault.to_string().contains("was rolled back"), "{fault}");
+            }
+        }
+        assert_eq!(successor.execute(1).await.unwrap().0, 3);
+    }
+}
+
+async fn remove(node: &Node, id: NodeId) {
+    eventually("the removal is committed", || async {
+        drop(node.change_membership(ChangeSet::one(Change::Remove(id))).await);
+        let status = node.status().await.unwrap();
+        let is_committed = status.membership_at.index <= status.commit_index;
+        (status.membership.has_removed(id) && is_committed).then_some(())
+    })
+    .await;
 }
 
 /// Runs a cluster of three until each member has led, and so has met the others.
@@ -295,8 +341,9 @@ async fn a_sole_member_whose_log_was_rolled_back_keeps_its_snapshot() {
     let error = with_causes(&start().await.unwrap_err());
     assert!(error.contains("restore the current log"), "{error}");
     assert_eq!(fs::read_dir(&snapshots).unwrap().count(), 1);
-    fs::remove_dir_all(&snapshots).unwrap();
-    assert_eq!(start().await.unwrap().execute(0).await.unwrap().0, 1);
+    rebuild(&image);
+    let rebuilt = joiner(&image, &cluster.members[0].1, &[]).start().await.unwrap();
+    assert_eq!(rebuilt.execute(0).await.unwrap().0, 11);
 }
 
 #[tokio::test]

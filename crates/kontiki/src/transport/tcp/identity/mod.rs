@@ -160,7 +160,7 @@ impl Shared {
         match comparison {
             Comparison::Compatible => {}
             Comparison::Stale(cause) => self.fence(cause),
-            Comparison::PeerStale => self.inbox.disputed(peer),
+            Comparison::Conflict => self.inbox.disputed(peer),
         }
         comparison == Comparison::Compatible
     }
