@@ -3,7 +3,7 @@
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
-use kontiki::{Change, ChangeSet, NodeId};
+use kontiki::{Change, ChangeSet, NodeId, ProposeError};
 
 use super::{
     network::Respond,
@@ -13,6 +13,16 @@ use super::{
 
 /// Clients notice such syncs, but elections do not.
 const TOLERABLE_SYNC: Duration = Duration::from_millis(300);
+
+/// The outcome of one request to remove a member.
+enum Removal {
+    /// A leader has appended it.
+    Approved,
+    /// It must never take effect.
+    Refused,
+    /// It is still in flight, so a leader may approve it once the disks work.
+    Undecided(ProposeError),
+}
 
 impl World {
     /// The disk of a voter hangs. That is no evidence against anybody, and the others keep serving.
@@ -100,11 +110,17 @@ impl World {
     }
 
     fn try_removal(&mut self, target: usize, id: NodeId, is_spare: bool) -> Checked {
-        if !is_spare && !self.accepts_removal(id)? {
-            self.note(target, "removal refused", "");
-            return self.end_impairments();
+        match if is_spare { Removal::Approved } else { self.request_removal(id)? } {
+            Removal::Refused => {
+                self.note(target, "removal refused", "");
+                return self.end_impairments();
+            }
+            Removal::Undecided(error) => {
+                self.note(target, "removal undecided", &error.to_string());
+                self.end_impairments()?;
+            }
+            Removal::Approved => self.note(target, "removal approved", ""),
         }
-        self.note(target, "removal approved", "");
         self.remove_member(id)?;
         self.serve_without(target)?;
         self.end_impairments()?;
@@ -120,14 +136,20 @@ impl World {
         self.add_member(target)
     }
 
-    /// Requests a removal once, and returns whether a leader has appended it.
-    fn accepts_removal(&mut self, id: NodeId) -> Result<bool, String> {
-        let Some(leader) = self.leader(0) else { return Ok(false) };
+    fn request_removal(&mut self, id: NodeId) -> Result<Removal, String> {
+        let Some(leader) = self.leader(0) else { return Ok(Removal::Refused) };
         let change = ChangeSet::one(Change::Remove(id));
-        self.await_response(|world, respond| world.change_membership(leader, change, respond))?;
+        let result =
+            self.await_response(|world, respond| world.change_membership(leader, change, respond))?;
         // The request may time out on slow disks, so the logs decide.
         let mut members = self.sites[0].hosts.iter().filter_map(|host| self.member(*host));
-        Ok(members.any(|member| member.local.membership.voters().all(|voter| voter != id)))
+        let is_appended =
+            members.any(|member| member.node.status().membership.voters().all(|voter| voter != id));
+        Ok(match result {
+            Some(Err(ProposeError::Rejected(_))) => Removal::Refused,
+            Some(Err(error)) if !is_appended => Removal::Undecided(error),
+            _ => Removal::Approved,
+        })
     }
 
     fn serve_without(&mut self, host: usize) -> Checked {

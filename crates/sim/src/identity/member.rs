@@ -8,7 +8,7 @@ use std::{
 
 use kontiki::{
     Bytes, ChangeSet, Compaction, Config, Event, Fault, Health, KnownStores, Local, Membership,
-    NodeId, NodeIdentity, StartError, Timestamp,
+    NodeId, NodeIdentity, ProposeError, StartError, Timestamp,
     host_parts::{SteppedNode, SteppedWorkers},
     node_logic::{
         Applier, LogNext,
@@ -35,6 +35,9 @@ use crate::kernel::Tasks;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// The result of a membership change.
+pub(super) type Changed = Result<Arc<Membership>, ProposeError>;
+
 pub(super) struct Member {
     pub(super) node: SteppedNode<Database>,
     /// Its membership is kept up to date.
@@ -56,7 +59,7 @@ pub(super) struct Member {
     reader: LogReader,
     /// The pending writes by value. Each yields whether it was acknowledged.
     writes: Tasks<u64, bool>,
-    changes: Tasks<Respond<Arc<Membership>>, Option<Arc<Membership>>>,
+    changes: Tasks<Respond<Changed>, Changed>,
     surveys: Tasks<Respond<Health>, Option<Health>>,
     timer: Option<Timestamp>,
     /// The log is waiting for a slow sync.
@@ -204,11 +207,11 @@ impl World {
         &mut self,
         host: usize,
         change: ChangeSet,
-        respond: Respond<Arc<Membership>>,
+        respond: Respond<Changed>,
     ) {
         let member = self.member_mut(host).expect("the member is serving");
         let raft = member.node.raft().clone();
-        let call = async move { raft.change_membership(change).await.ok() };
+        let call = async move { raft.change_membership(change).await };
         member.changes.spawn(respond, Box::pin(call));
         self.run_turns(host);
     }
@@ -279,8 +282,8 @@ impl World {
                     self.checker.on_acknowledged(&self.hosts[host], value);
                 }
             } else if let Some(task) = member.changes.runnable.pop() {
-                if let Some((respond, membership)) = member.changes.resume(task) {
-                    respond(self, membership);
+                if let Some((respond, result)) = member.changes.resume(task) {
+                    respond(self, Some(result));
                 }
             } else if let Some(task) = member.surveys.runnable.pop() {
                 if let Some((respond, health)) = member.surveys.resume(task) {

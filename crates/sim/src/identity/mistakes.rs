@@ -203,7 +203,9 @@ impl World {
 
     /// Checks that all alarms end, and that the leaders stay once the faults are over.
     pub(super) fn await_calm(&mut self) -> Checked {
-        self.run_for(Duration::from_secs(2))?;
+        // A late handshake of a stale node is a new cause.
+        let in_flight = self.delayed_until.max(self.now) - self.now;
+        self.run_for(in_flight.max(Duration::from_secs(2)))?;
         self.run_until(ALARM_SECONDS, |world| {
             let mut hosts = 0..world.hosts.len();
             hosts.find(|host| world.disputed_peer(*host).is_some()).map_or(Ok(()), |host| {

@@ -50,6 +50,9 @@ impl World {
         let Some(target) = self.resolve(name) else { return respond(self, None) };
         let is_stuck = self.is_slow && self.draws.percent(10);
         let delay = if is_stuck { self.draws.millis(2_000..=12_000) } else { self.delay() };
+        if is_stuck {
+            self.delayed_until = self.delayed_until.max(self.now + delay);
+        }
         // A connection reaches only the process that has accepted it.
         let Some(server) = self.pid(target) else { return respond(self, None) };
         self.after(delay, move |world| {

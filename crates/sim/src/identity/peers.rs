@@ -18,7 +18,7 @@ use kontiki::{
 
 use super::{
     checker::Provenance,
-    member::Member,
+    member::{Changed, Member},
     network::{Respond, TIMEOUT},
     resources::Frame,
     world::{Kind, Pid, Stage, World},
@@ -416,7 +416,8 @@ impl World {
                 let Some(change) = enrollment.change(&member.node.status()) else {
                     return respond(world, None);
                 };
-                let grant = move |world: &mut Self, membership: Option<_>| {
+                let grant = move |world: &mut Self, result: Option<Changed>| {
+                    let membership = result.and_then(Result::ok);
                     respond(world, membership.map(|it| enrollment.grant(it)));
                 };
                 world.change_membership(server.host, change, Box::new(grant));

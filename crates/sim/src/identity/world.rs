@@ -30,6 +30,8 @@ pub(super) struct World {
     /// The names that resolve to another host than the one with that address.
     pub(super) stale_names: BTreeMap<Arc<str>, usize>,
     pub(super) is_slow: bool,
+    /// When the last request that a slow network has held back arrives.
+    pub(super) delayed_until: Timestamp,
     /// No client writes.
     pub(super) is_quiet: bool,
     pub(super) checker: Checker,
@@ -160,6 +162,7 @@ impl World {
             sites: Vec::new(),
             stale_names: BTreeMap::new(),
             is_slow: false,
+            delayed_until: Timestamp(0),
             is_quiet: false,
             checker: Checker::default(),
             coverage: Coverage::new(),

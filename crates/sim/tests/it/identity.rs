@@ -48,13 +48,22 @@ fn a_seed_determines_its_run() {
 /// A founder is replaced, loses its disk again, and reaches no peer before it bootstraps.
 #[test]
 fn a_removed_founder_cannot_return_with_another_disk() {
-    for seed in [94, 137, 193, 477] {
-        identity::run(seed).unwrap_or_else(|failure| panic!("seed {seed}:\n{failure}"));
-    }
+    assert_passes_with(232, "removed founder rejected");
 }
 
 /// A learner's log is too short to list the leader, and its first attempt to dial the leader fails.
 #[test]
 fn a_learner_keeps_dialing_a_leader_that_is_missing_from_its_membership() {
-    identity::run(42_526).unwrap_or_else(|failure| panic!("{failure}"));
+    assert_passes_with(599, "unlisted leader not reached");
+}
+
+#[test]
+fn a_removal_with_an_unknown_outcome_may_take_effect_once_the_disks_work() {
+    assert_passes_with(1_251, "removal undecided");
+}
+
+/// Also fails if a change to the simulation has given the seed another scenario.
+fn assert_passes_with(seed: u64, event: &str) {
+    let events = identity::run(seed).unwrap_or_else(|failure| panic!("seed {seed}:\n{failure}"));
+    assert!(events.contains_key(event), "seed {seed} lacks {event:?}; find one that has it");
 }
