@@ -17,8 +17,9 @@ pub struct Config {
     /// (§5.2), and rejects vote requests for `t` after hearing from a leader. Must be at least
     /// twice `heartbeat_interval`. Default: 1 s, as in etcd.
     pub election_timeout: Duration,
-    /// A leader steps down if one of its own log writes is pending for longer than this. Default: 5
-    /// s, an estimate intended to exceed the stalls of a busy cloud disk.
+    /// A leader steps down if one of its own log writes is pending for longer than this. With health
+    /// reports, one that every quorum needs stays until its disk has completed nothing for this long.
+    /// Default: 5 s, an estimate intended to exceed the stalls of a busy cloud disk.
     pub storage_stall_timeout: Duration,
     /// The maximum size of a command in bytes. Default: 8 MiB, well above etcd's request limit.
     pub entry_bytes_max: usize,

@@ -76,7 +76,8 @@ impl RaftCore {
             node.timer.stuck_in = Some(node.term);
             return Next::Follower;
         }
-        if is_deposed || node.is_storage_stalled() {
+        let is_stalled = leading.stall_deadline(node).is_some_and(|deadline| deadline <= node.now);
+        if is_deposed || is_stalled {
             return Next::Follower;
         }
         if leading.expire_transfer(node, &mut self.placement) == Next::Follower {
@@ -208,11 +209,21 @@ impl Leading {
             + node.config.election_timeout
     }
 
+    /// Returns when this leader steps down because of a pending write. If every quorum needs its disk,
+    /// a successor would be no faster, so it stays as long as that disk completes any writes.
+    fn stall_deadline(&self, node: &Node) -> Option<Timestamp> {
+        let deadline = node.stall_deadline()?;
+        if node.now < deadline || stuck::is_replaceable(node, &self.replication) {
+            return Some(deadline);
+        }
+        Some(deadline.max(node.disk.synced_at() + node.config.storage_stall_timeout))
+    }
+
     pub(super) fn leader_deadline(&self, node: &Node) -> Timestamp {
         let transfer = self.transfer.as_ref().map(Transfer::deadline);
         [self.heartbeat_due, self.quorum_expires(node)]
             .into_iter()
-            .chain(node.stall_deadline())
+            .chain(self.stall_deadline(node))
             .chain(transfer)
             .chain(self.reads.deadline())
             .fold(self.heartbeat_due, Timestamp::min)

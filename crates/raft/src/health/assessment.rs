@@ -35,7 +35,9 @@ pub(crate) struct Assessment<'a> {
 pub(crate) enum Fitness {
     /// It is unreachable, or its log, disk or state machine does not work.
     Broken,
-    /// It works, but must catch up first or has a very slow disk.
+    /// It works, but its disk is so slow that its election would take several attempts.
+    Slow,
+    /// It works, but must catch up first.
     Behind,
     Serving,
 }
@@ -84,7 +86,9 @@ impl<'a> Assessment<'a> {
                 .flat_map(|(report, required)| self.reported_problems(&report, required)),
         );
         let fitness_with = |problem: Problem| {
-            if matches!(problem, Problem::LogBehind | Problem::StateBehind | Problem::DiskTooSlow) {
+            if problem == Problem::DiskTooSlow {
+                Fitness::Slow
+            } else if matches!(problem, Problem::LogBehind | Problem::StateBehind) {
                 Fitness::Behind
             } else if problem.prevents_serving() {
                 Fitness::Broken

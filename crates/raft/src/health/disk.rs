@@ -78,6 +78,11 @@ impl Disk {
         self.synced_at = now;
     }
 
+    /// Returns when the disk last completed a write or a probe.
+    pub(crate) fn synced_at(&self) -> Timestamp {
+        self.synced_at
+    }
+
     /// Returns whether the last write or probe took at least `time`, and the one before did not.
     pub(crate) fn has_slowed_to(&self, time: Duration) -> bool {
         let [earlier, later] = self.sync_times;

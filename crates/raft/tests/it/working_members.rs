@@ -191,6 +191,24 @@ fn a_disk_with_a_long_queue_is_not_hung_while_it_completes_writes() {
 }
 
 #[test]
+fn a_leader_with_a_long_queue_steps_down_only_if_its_peers_are_a_quorum() {
+    for is_needed in [false, true] {
+        let mut cluster = NEARBY.start();
+        cluster.nodes.retain(|&id, _| id != N3 || !is_needed);
+        let term = cluster.node(N1).core.status().term();
+        for sync_time in [3, 6].map(seconds) {
+            cluster.node(N1).sync_time = sync_time;
+            for _ in 0..75 {
+                cluster.write_at(N1, Bytes::from_static(b"x"));
+                cluster.run_for(millis(200));
+            }
+        }
+        let state = cluster.node(N1).core.status().soft_state;
+        assert_eq!(state.role == Role::Leader && state.term == term, is_needed);
+    }
+}
+
+#[test]
 fn a_voter_is_not_removed_in_favor_of_a_broken_disk_which_can_be_removed() {
     for witness in [None, Some(N3)] {
         for sync_time in [seconds(2), HUNG] {

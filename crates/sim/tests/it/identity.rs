@@ -62,6 +62,17 @@ fn a_removal_with_an_unknown_outcome_may_take_effect_once_the_disks_work() {
     assert_passes_with(1_251, "removal undecided");
 }
 
+#[test]
+fn a_cluster_serves_after_one_of_its_two_slow_voters_is_removed() {
+    assert_passes_with(9_805, "removal approved");
+}
+
+/// The cluster was rebuilt, so it has another ID, and its members restart before they reach the founder.
+#[test]
+fn a_replaced_founder_that_is_wiped_again_is_fenced() {
+    assert_passes_with(9_929, "wiped founder fenced");
+}
+
 /// Also fails if a change to the simulation has given the seed another scenario.
 fn assert_passes_with(seed: u64, event: &str) {
     let events = identity::run(seed).unwrap_or_else(|failure| panic!("seed {seed}:\n{failure}"));

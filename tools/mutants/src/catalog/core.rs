@@ -245,11 +245,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "remain the leader with a stalled disk (storage table, row 13)",
         krate: "raft",
-        patches: &[(
-            "on_leader_timeout",
-            "if is_deposed || node.is_storage_stalled() {",
-            "if is_deposed {",
-        )],
+        patches: &[("on_leader_timeout", "if is_deposed || is_stalled {", "if is_deposed {")],
     },
     Mutant {
         name: "ignore the term of the previous entry (§5.3)",

@@ -98,8 +98,9 @@ impl Record {
         let member = place.membership.member(peer).filter(|_| refusal.reveals_stranger(peer))?;
         // An updated address may be mistyped, and belong to an unrelated cluster. Another cluster is
         // therefore only told about an address at which the peer is known to have run.
-        let first = place.initial.member(peer);
-        let is_unchanged = first.is_some_and(|first| first.address == member.address);
+        // That includes a replacement at the address of an initial member.
+        let is_unchanged =
+            place.initial.members.iter().any(|first| first.address == member.address);
         let is_foreign = matches!(refusal, Refusal::Cluster { .. });
         if is_foreign && !is_unchanged && !contact.is_address_confirmed {
             return None;
