@@ -166,4 +166,8 @@ impl DiskFile for SnapshotFile {
     fn allocate(&self, len: u64) -> io::Result<()> {
         self.file.allocate(len)
     }
+
+    fn try_uncache(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.file.try_uncache(offset, len)
+    }
 }
