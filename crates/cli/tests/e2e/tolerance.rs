@@ -231,6 +231,8 @@ fn a_member_whose_disk_hangs_fails_its_checks_and_is_the_only_one_that_can_be_re
         let hung = servers.endpoint(2);
         until_result(&leader, "put k v", 0, "").await;
         until_result(&leader, "move-leader n1", 0, "").await;
+        // A member that has not stored the new term sends nothing, so its check would only time out.
+        until_result(&hung, "put k v", 0, "").await;
         for is_healthy in [false, true, false] {
             if is_healthy {
                 disk.heal();
