@@ -155,7 +155,7 @@ impl World {
                 match reply {
                     Some(reply) => world.on_reply(pid, to, &address, reply),
                     None if is_unlisted_leader => {
-                        world.note(pid.host, "unlisted leader not reached", "")
+                        world.note(pid.host, "unlisted leader not reached", "");
                     }
                     None => {}
                 }
