@@ -58,10 +58,6 @@ mod telemetry;
 
 pub use api::http::page;
 pub use audit::{AuditLog, AuditOptions, AuditWriter};
-/// For `kontiki serve`, which configures its allocator before it reads its flags. It is not a stable
-/// API.
-#[doc(hidden)]
-pub use config::memory::detected_hard_limit;
 pub use config::{
     ConfigError, ServerConfig,
     faults::Faults,
@@ -75,6 +71,10 @@ pub use error::{RecoverError, RepairError, ServerFault, ShutdownError, StartErro
 pub use kontiki::node_logic::lifecycle::join;
 pub use kontiki::with_causes;
 pub use kontiki_tls as tls;
+/// For `kontiki serve`, which configures its allocator before it reads its flags. It is not a stable
+/// API.
+#[doc(hidden)]
+pub use memory::detection::detected_hard_limit;
 pub use proto::API_VERSION;
 pub use server::{
     RunningServer, Server,

@@ -23,10 +23,8 @@ use crate::{
     api::{access::Caller, deadline::Retry, routes},
     archive::{Archive, RestorePoint},
     config::{features, settings::Settings},
-    net::{
-        budget::{Budget, Share},
-        grpc::{self, Body, Call, ResponseReceiver},
-    },
+    memory::clients::{Clients, Share},
+    net::grpc::{self, Body, Call, ResponseReceiver},
     proto::StreamingRpc,
     shutdown::Shutdown,
     state::{
@@ -243,7 +241,7 @@ impl Machine {
         let (running, shutdown) = Shutdown::channel();
         let (env, settings) = (Arc::clone(&self.env), self.settings.clone());
         let mut service = Service::new(self.inner.clone(), raft, env, settings, shutdown);
-        service.budget = Budget::with_bytes(BUDGET_BYTES);
+        service.clients = Clients::with_bytes(BUDGET_BYTES);
         let service = Arc::new(service);
         tasks::essential(&service, None).into_iter().for_each(|task| self.env.spawn(task));
         self.env.spawn(Box::pin(tasks::space::run(Arc::clone(&service))));
@@ -292,7 +290,7 @@ impl Handlers {
             ..Caller::default()
         };
         let service = Arc::clone(&self.service);
-        let connect = || Arc::new(service.budget.share());
+        let connect = || Arc::new(service.clients.share());
         let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
         let share = connection
             .map_or_else(connect, |it| Arc::clone(connections.entry(it).or_insert_with(connect)));

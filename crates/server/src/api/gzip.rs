@@ -10,10 +10,8 @@ use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 
 use crate::{
-    net::{
-        budget::Share,
-        grpc::{self, Body, Framing, HEADER_LEN, Response, ResponseSender},
-    },
+    memory::clients::Share,
+    net::grpc::{self, Body, Framing, HEADER_LEN, Response, ResponseSender},
     state::{lanes::Lane, service::Service},
 };
 

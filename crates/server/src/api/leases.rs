@@ -9,10 +9,8 @@ use tokio::sync::oneshot;
 use crate::{
     api::access::{self, Admitted, Caller, Permit},
     config::features,
-    net::{
-        budget::{Charge, Purpose, Share},
-        grpc::{self, Requests, ResponseSender},
-    },
+    memory::clients::{Charge, Purpose, Share},
+    net::grpc::{self, Requests, ResponseSender},
     proto::etcdserverpb as pb,
     state::{
         leases::{

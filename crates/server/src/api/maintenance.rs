@@ -12,7 +12,7 @@ use crate::{
     api::{access::Admitted, kv, raft_status},
     archive::format::millis,
     config::features,
-    net::budget::Share,
+    memory::clients::Share,
     proto::{
         API_VERSION,
         etcdserverpb::{self as pb, alarm_request::AlarmAction},

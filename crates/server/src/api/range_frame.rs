@@ -12,10 +12,8 @@ use prost::{Message as _, encoding};
 use tonic::Status;
 
 use crate::{
-    net::{
-        budget::SMALL_BYTES_MAX,
-        grpc::{self, IntoFrame},
-    },
+    memory::clients::SMALL_BYTES_MAX,
+    net::grpc::{self, IntoFrame},
     proto::{etcdserverpb as pb, key_value},
 };
 

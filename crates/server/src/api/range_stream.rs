@@ -17,10 +17,8 @@ use crate::{
         range_frame::RangeFrame,
         to_wire,
     },
-    net::{
-        budget::Share,
-        grpc::{self, Requests, ResponseSender},
-    },
+    memory::clients::Share,
+    net::grpc::{self, Requests, ResponseSender},
     proto::{etcdserverpb as pb, mvccpb::KeyValue},
     state::{lanes::Lane, service::Service},
     status::{self, Failure},
@@ -267,7 +265,7 @@ mod tests {
         let server = Server::start(config).await.unwrap();
         assert!(server.ready().await);
         let service = &server.service;
-        let share = Arc::new(service.budget.share());
+        let share = Arc::new(service.clients.share());
         let request =
             pb::RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
         let call = Call::Messages(vec![request.encode_to_vec().into()]);

@@ -21,8 +21,8 @@ use crate::{
         http::{self, debug_vars, gateway, page},
         import, kv, leases, locks, maintenance, range_stream, streams, watch,
     },
+    memory::clients::Share,
     net::{
-        budget::Share,
         grpc::{self, Body, Call, Received, Request, Requests, Response, ResponseSender},
         request_body::RequestBody,
     },

@@ -4,7 +4,6 @@
 
 pub(crate) mod faults;
 pub(crate) mod features;
-pub(crate) mod memory;
 pub(crate) mod options;
 pub(crate) mod reloader;
 pub(crate) mod settings;

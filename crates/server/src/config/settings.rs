@@ -6,9 +6,10 @@ use kontiki::ReadMode;
 use kontiki_tls::TlsOptions;
 
 use super::{
-    ServerConfig, is_https, memory,
+    ServerConfig, is_https,
     options::{ServerOptions, WebPage},
 };
+use crate::memory::detection;
 
 // These defaults match etcd's.
 const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(10 * 60);
@@ -117,8 +118,10 @@ impl Settings {
     pub(crate) fn new(config: &ServerConfig, options: &ServerOptions) -> Self {
         let trusts_common_name =
             options.client_tls.trusted_ca_file.is_some() && !options.ignores_client_common_name;
-        let memory_bytes =
-            options.memory_limit_bytes.or_else(memory::detected_hard_limit).filter(|it| *it != 0);
+        let memory_bytes = options
+            .memory_limit_bytes
+            .or_else(detection::detected_hard_limit)
+            .filter(|it| *it != 0);
         Self {
             limits: Limits {
                 request_bytes_max: config.max_request_bytes,
@@ -154,7 +157,7 @@ impl Settings {
             },
             cache_bytes: config
                 .cache_bytes
-                .unwrap_or_else(|| memory::default_cache_bytes(memory_bytes)),
+                .unwrap_or_else(|| detection::default_cache_bytes(memory_bytes)),
             measures_process: options.owns_process || options.memory_limit_bytes.is_none(),
             compresses_values: !options.has_no_compression,
             has_archive: options.archive.is_some(),

@@ -1,6 +1,5 @@
 //! Client connections: sockets, TLS, HTTP/2, gRPC framing and memory limits.
 
-pub(crate) mod budget;
 pub(crate) mod buffers;
 pub(crate) mod connections;
 pub(crate) mod grpc;

@@ -277,7 +277,7 @@ mod tests {
             keepalive_timeout: std::time::Duration::ZERO,
         };
         let is_closing = AtomicBool::new(false);
-        let share = crate::net::budget::Share::detached();
+        let share = crate::memory::clients::Share::detached();
         let connection = pin!(http2::serve(socket, settings, &share, &is_closing, |_| {
             accepted.fetch_add(1, Relaxed);
             async { http::Response::new(String::new()) }

@@ -15,7 +15,7 @@ use std::{
 use bytes::{Buf as _, BytesMut};
 use tokio::io::AsyncWrite;
 
-use crate::net::{budget::Kept, buffers};
+use crate::{memory::clients::Kept, net::buffers};
 
 /// The buffer is flushed early at this size. Larger writes bypass it.
 const BYTES_MAX: usize = 64 << 10;

@@ -18,8 +18,8 @@ use tokio::{io::AsyncReadExt as _, net::TcpStream, sync::watch, task::JoinSet, t
 use crate::{
     ServerOptions,
     api::access::CommonName,
+    memory::clients::{Kept, Purpose},
     net::{
-        budget::{Kept, Purpose},
         connections::{Connection, Connections, Resource},
         http2,
         schemes::Schemes,
@@ -82,10 +82,10 @@ pub(crate) async fn serve(
     let clients: &Arc<Connections> = &service.connections;
     let mut connections = JoinSet::new();
     let mut thread_kept = time::interval(THREAD_INTERVAL);
-    let accounts = service.budget.accounts();
+    let accounts = service.clients.accounts();
     // In its own task, because accepting can wait for evicted connections. Dropping the set ends it.
     let mut reclaim = JoinSet::new();
-    let budget = Arc::clone(&service.budget);
+    let budget = Arc::clone(&service.clients);
     reclaim.spawn(async move { budget.accounts().reclaim().await });
     loop {
         tokio::select! {
@@ -139,7 +139,7 @@ async fn serve_connection(
     service: Arc<Service>,
     mut is_stopping: watch::Receiver<bool>,
 ) {
-    let share = Arc::new(service.budget.share());
+    let share = Arc::new(service.clients.share());
     // The connection may take the memory of small requests at first, so that an operator can always connect.
     if share.try_charge(Purpose::Request, CONNECTION_BYTES).is_none() {
         return;

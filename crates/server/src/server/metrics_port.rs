@@ -27,8 +27,8 @@ use tokio::{
 use crate::{
     ServerOptions, StartError, config,
     environment::BoxFuture,
+    memory::clients::Share,
     net::{
-        budget::Share,
         grpc::{Request, Response},
         http2,
         read_quota::ReadQuota,

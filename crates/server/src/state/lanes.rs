@@ -12,7 +12,7 @@ use std::{
 
 use tokio::sync::{Mutex as Turn, OwnedSemaphorePermit, Semaphore};
 
-use crate::net::budget::ConnectionId;
+use crate::memory::clients::ConnectionId;
 
 /// The maximum number of concurrent jobs in each lane. It exceeds a small machine's core count,
 /// because some jobs wait for the disk.

@@ -10,9 +10,11 @@ use tokio::sync::{Semaphore, watch};
 use crate::{
     config::{features, settings::Settings},
     environment::{Env, Replication},
-    memory::MemoryBudget,
+    memory::{
+        MemoryBudget,
+        clients::{Charge, Clients, ConnectionId, SMALL_BYTES_MAX, Share},
+    },
     net::{
-        budget::{Budget, Charge, ConnectionId, SMALL_BYTES_MAX, Share},
         connections::Connections,
         grpc::{self, Delivery},
         handshakes::Handshakes,
@@ -143,7 +145,7 @@ pub(crate) struct Service {
     pub(crate) connections: Arc<Connections>,
     pub(crate) handshakes: Handshakes,
     pub(crate) member_client: MemberClient,
-    pub(crate) budget: Arc<Budget>,
+    pub(crate) clients: Arc<Clients>,
     pub(crate) memory: Arc<MemoryBudget>,
     pub(crate) leases: Arc<LeaseClock>,
     pub(crate) auth: Arc<AuthStore>,
@@ -198,7 +200,7 @@ impl Service {
             signals,
             connections: Arc::new(Connections::new()),
             handshakes: Handshakes::new(),
-            budget: Budget::new(&machine.memory),
+            clients: Clients::new(&machine.memory),
             memory: machine.memory,
             leases,
             auth,
@@ -533,7 +535,7 @@ impl Service {
             Err(StoreError::Unwanted | StoreError::NeedsRoom { .. }) => {}
             answer => return Ok(answer?),
         }
-        let share = self.budget.share();
+        let share = self.clients.share();
         let plan = ReadPlan { lane: Lane::Bulk, ..self.plan_read(&share, Delivery::Whole) };
         Ok(self.read_charged(&share, plan, read).await?.0)
     }

@@ -8,7 +8,7 @@ use std::{
 
 use tokio::sync::Notify;
 
-use crate::{environment::Env, net::budget::ConnectionId};
+use crate::{environment::Env, memory::clients::ConnectionId};
 
 /// The number of groups in which connections are woken. More would delay the last group.
 const GROUPS: usize = 4;

@@ -20,10 +20,8 @@ use http::HeaderMap;
 use kontiki_store::Outcome;
 
 use crate::{
-    net::{
-        budget::{Charge, Share, UserMemory},
-        grpc::{Delivery, Received},
-    },
+    memory::clients::{Charge, Share, UserMemory},
+    net::grpc::{Delivery, Received},
     state::{
         auth::{AuthState, Grants, Guard, Identity, Need},
         readiness::ImportEpoch,

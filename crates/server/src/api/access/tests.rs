@@ -122,7 +122,7 @@ const ROWS: &[(&str, &[(&str, Privilege)])] = &[
 /// Calls a method with an empty message. Returns `None` if no response arrives in time.
 async fn call(server: &RunningServer, caller: &Caller, path: &str) -> Option<Result<(), Failure>> {
     let service = &server.service;
-    let share = Arc::new(service.budget.share());
+    let share = Arc::new(service.clients.share());
     let message = Call::Messages(vec![Bytes::new()]);
     let Some(rpc) = StreamingRpc::from_path(path) else {
         let answer =

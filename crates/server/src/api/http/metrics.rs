@@ -99,7 +99,7 @@ fn write_server(service: &Service, out: &mut String) -> fmt::Result {
         let count = alarms.iter().filter(|alarm| alarm.alarm() == kind).count();
         sample(out, "kontiki_alarms", &format!("alarm=\"{}\"", kind.as_str_name()), count)?;
     }
-    let (bytes_max, bytes) = service.budget.usage();
+    let (bytes_max, bytes) = service.clients.usage();
     let what = "Approximate memory used by in-flight client requests and responses.";
     gauge(out, "kontiki_client_memory_bytes", what, bytes)?;
     let what = "Memory limit for in-flight client requests and responses.";

@@ -14,10 +14,8 @@ use prost::encoding::message;
 
 use crate::{
     api::{deadline::Deadline, to_wire},
-    net::{
-        budget::{Charge, Share},
-        grpc::{self, Delivery, ResponseSender},
-    },
+    memory::clients::{Charge, Share},
+    net::grpc::{self, Delivery, ResponseSender},
     proto::etcdserverpb::response_op::Response,
     state::service::{ReadFailure, Service, piece_bytes},
     status::{Failure, interrupted, length_changed},

@@ -13,9 +13,11 @@ use super::{Outline, Recipient, respond};
 use crate::{
     RunningServer, Server, ServerConfig,
     api::{access::Caller, deadline::Deadline, from_wire, kv, routes},
-    memory::MemoryBudget,
+    memory::{
+        MemoryBudget,
+        clients::{Clients, Purpose, Share},
+    },
     net::{
-        budget::{Budget, Purpose, Share},
         grpc::{self, Body, Call, Delivery, Framing, HEADER_LEN},
         request_body::RequestBody,
     },
@@ -64,8 +66,8 @@ impl Member {
         }
         let memory = MemoryBudget::new(Some(256 << 20));
         memory.set_data_bytes(memory.capacity_bytes());
-        let poor = Arc::new(Budget::new(&memory).share());
-        let rich = Arc::new(Budget::with_bytes(512 << 20).share());
+        let poor = Arc::new(Clients::new(&memory).share());
+        let rich = Arc::new(Clients::with_bytes(512 << 20).share());
         Self { server, memory, poor, rich, _dir: dir }
     }
 

@@ -25,10 +25,8 @@ use tonic::{Code, Status};
 use crate::{
     api::access::{Caller, Permit, StreamRequests},
     environment::BoxFuture,
-    net::{
-        budget::{Kept, Purpose, Share},
-        grpc::{self, Delivery, Requests, ResponseSender},
-    },
+    memory::clients::{Kept, Purpose, Share},
+    net::grpc::{self, Delivery, Requests, ResponseSender},
     proto::etcdserverpb::{self as pb, watch_request::RequestUnion},
     state::{
         lanes::Lane,

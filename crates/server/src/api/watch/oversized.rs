@@ -14,10 +14,8 @@ use super::{
 };
 use crate::{
     api::streamed::failure_of,
-    net::{
-        budget::{Charge, Purpose, Share},
-        grpc::{Delivery, ResponseSender},
-    },
+    memory::clients::{Charge, Purpose, Share},
+    net::grpc::{Delivery, ResponseSender},
     state::service::{ReadFailure, Service, piece_bytes},
     status::{Failure, interrupted, length_changed},
 };

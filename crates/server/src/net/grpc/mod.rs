@@ -24,8 +24,8 @@ use tonic::{Code, Status};
 
 use crate::{
     config::settings::Limits,
+    memory::clients::{Charge, Share},
     net::{
-        budget::{Charge, Share},
         http2::FRAME_BYTES,
         request_body::{RequestBody, Source},
     },
@@ -385,7 +385,7 @@ mod tests {
         *,
     };
     use crate::{
-        net::budget::Budget,
+        memory::clients::Clients,
         proto::etcdserverpb::{PutRequest, TxnRequest},
     };
 
@@ -416,7 +416,7 @@ mod tests {
     ) -> Result<PutRequest, Status> {
         let mut call = http::Request::new(Pieces(pieces.into_iter().collect()));
         call.headers_mut().insert("grpc-encoding", HeaderValue::from_static(encoding));
-        let share = Arc::new(Budget::with_bytes(512 << 20).share());
+        let share = Arc::new(Clients::with_bytes(512 << 20).share());
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let received = runtime.block_on(receive(&mut call, &LIMITS, &share));
         received.map(|received| received.message).map_err(|Failure(status)| status)
@@ -486,7 +486,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_incomplete_request_times_out() {
-        let budget = Budget::with_bytes(512 << 20);
+        let budget = Clients::with_bytes(512 << 20);
         let share = Arc::new(budget.share());
         let begun = Bytes::from_static(&[0, 0, 16, 0, 0, 1, 2, 3]);
         for piece in [None, Some(begun)] {
@@ -519,7 +519,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_compressed_request_is_charged_and_limited_at_its_decoded_size() {
-        let budget = Budget::with_bytes(512 << 20);
+        let budget = Clients::with_bytes(512 << 20);
         let share = Arc::new(budget.share());
         let charged = async |message: Vec<u8>| {
             let mut call = http::Request::new(Pieces([gzipped(&message)].into()));

@@ -15,10 +15,8 @@ use super::{
     CHARGED_BYTES_MIN, HEADER_LEN, Request, announced, check_length, cut_short, unpack::Payload,
 };
 use crate::{
-    net::{
-        budget::{Admission, Share},
-        request_body::Source,
-    },
+    memory::clients::{Admission, Share},
+    net::request_body::Source,
     status::Failure,
 };
 

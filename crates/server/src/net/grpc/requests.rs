@@ -20,10 +20,8 @@ use super::{
 use crate::{
     config::settings::Limits,
     environment::BoxFuture,
-    net::{
-        budget::{Reservation, Share},
-        request_body::{RequestBody, Source as _},
-    },
+    memory::clients::{Reservation, Share},
+    net::request_body::{RequestBody, Source as _},
     status::Failure,
     telemetry::metrics::Method,
 };
@@ -194,10 +192,8 @@ impl Reader {
 mod tests {
     use super::*;
     use crate::{
-        net::{
-            budget::Budget,
-            grpc::{encode_response, limits::tests::LIMITS},
-        },
+        memory::clients::Clients,
+        net::grpc::{encode_response, limits::tests::LIMITS},
         proto::etcdserverpb::RangeRequest,
     };
 
@@ -208,7 +204,7 @@ mod tests {
         let body =
             || Call::Http(Box::new(http::Request::new(RequestBody::Complete(frame.clone()))));
         let gateway = || Call::Messages(vec![frame.slice(HEADER_LEN..)]);
-        let budget = Budget::with_bytes(64 << 20);
+        let budget = Clients::with_bytes(64 << 20);
         let share = Arc::new(budget.share());
         let next = async |call| {
             Requests::<RangeRequest>::new(call, LIMITS, Arc::clone(&share), None).next().await

@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use super::{CHARGED_BYTES_MIN, limits::Lists};
 use crate::{
     config::settings::Limits,
-    net::budget::{Charge, Share},
+    memory::clients::{Charge, Share},
     status::Failure,
 };
 

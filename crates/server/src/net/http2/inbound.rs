@@ -25,9 +25,9 @@ use bytes::{Bytes, BytesMut};
 use h2::{Reason, RecvStream};
 
 use super::{FRAME_BYTES, STREAM_WINDOW_BYTES};
-use crate::net::{
-    budget::{Kept, Purpose, Share},
-    request_body::RequestBody,
+use crate::{
+    memory::clients::{Kept, Purpose, Share},
+    net::request_body::RequestBody,
 };
 
 /// The flow control windows that the bodies of one connection need.

@@ -18,10 +18,8 @@ use tonic::{Code, Status};
 use super::*;
 use crate::{
     config::settings::Limits,
-    net::{
-        budget::{Budget, Share},
-        grpc,
-    },
+    memory::clients::{Clients, Share},
+    net::grpc,
     proto::etcdserverpb::PutRequest,
     status::{Failure, Refusal},
 };
@@ -70,7 +68,7 @@ async fn handle(mut request: Box<Request>, share: Arc<Share>) -> grpc::Response 
     }
 }
 
-fn start(budget: &Arc<Budget>, streams_max: u32) -> DuplexStream {
+fn start(budget: &Arc<Clients>, streams_max: u32) -> DuplexStream {
     let (client, server) = duplex(32 << 10);
     let settings =
         Settings { streams_max, keepalive_interval: None, keepalive_timeout: Duration::ZERO };
@@ -82,7 +80,7 @@ fn start(budget: &Arc<Budget>, streams_max: u32) -> DuplexStream {
     client
 }
 
-async fn connect(budget: &Arc<Budget>) -> SendRequest<Bytes> {
+async fn connect(budget: &Arc<Clients>) -> SendRequest<Bytes> {
     let (client, connection) = h2::client::handshake(start(budget, u32::MAX)).await.unwrap();
     tokio::spawn(connection);
     settle().await;
@@ -140,7 +138,7 @@ fn finish_puts(bodies: &mut [(SendStream<Bytes>, Bytes)]) {
 
 #[tokio::test(start_paused = true)]
 async fn large_puts_beyond_the_budget_of_a_connection_all_succeed() {
-    let budget = Budget::with_bytes(BUDGET_BYTES);
+    let budget = Clients::with_bytes(BUDGET_BYTES);
     let mut client = connect(&budget).await;
     // The second burst needs everything that the first has reserved.
     for _ in 0..2 {
@@ -157,7 +155,7 @@ async fn large_puts_beyond_the_budget_of_a_connection_all_succeed() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_that_wait_for_memory_do_not_delay_small_ones() {
-    let budget = Budget::with_bytes(BUDGET_BYTES);
+    let budget = Clients::with_bytes(BUDGET_BYTES);
     let mut client = connect(&budget).await;
     let (responses, mut bodies) = begin_puts(&mut client, 500).await;
     // The first 20 stay incomplete, and keep the memory that the rest wait for.
@@ -178,14 +176,14 @@ async fn requests_that_wait_for_memory_do_not_delay_small_ones() {
 
 #[tokio::test(start_paused = true)]
 async fn incomplete_messages_of_one_connection_leave_memory_for_others() {
-    let budget = Budget::with_bytes(BUDGET_BYTES);
+    let budget = Clients::with_bytes(BUDGET_BYTES);
     let _incomplete = begin_puts(&mut connect(&budget).await, 100).await;
     assert_eq!(put(&mut connect(&budget).await, 1_000_000).await, Code::Ok);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_request_waits_while_earlier_ones_arrive_over_a_slow_link() {
-    let budget = Budget::with_bytes(BUDGET_BYTES);
+    let budget = Clients::with_bytes(BUDGET_BYTES);
     let (responses, mut bodies) = begin_puts(&mut connect(&budget).await, 20).await;
     for _ in 0..10 {
         time::sleep(Duration::from_secs(1)).await;
@@ -228,7 +226,7 @@ async fn a_distant_client_gets_the_stream_window_that_the_budget_allows() {
     for (budget_mib, millis, window_kib) in
         [(512, 0, 256), (512, 50, 2048), (256, 50, 1024), (64, 50, 256)]
     {
-        let mut client = connect(&Budget::with_bytes(budget_mib << 20)).await;
+        let mut client = connect(&Clients::with_bytes(budget_mib << 20)).await;
         put_slowly(&mut client, Duration::from_millis(millis)).await;
         assert_eq!(stream_window(&mut client).await, window_kib << 10, "{budget_mib} MiB");
     }
@@ -236,7 +234,7 @@ async fn a_distant_client_gets_the_stream_window_that_the_budget_allows() {
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_large_puts_do_not_widen_the_stream_window() {
-    let mut client = connect(&Budget::with_bytes(512 << 20)).await;
+    let mut client = connect(&Clients::with_bytes(512 << 20)).await;
     let (responses, mut bodies) = begin_puts(&mut client, 2).await;
     time::sleep(Duration::from_millis(50)).await;
     finish_puts(&mut bodies);
@@ -246,7 +244,7 @@ async fn concurrent_large_puts_do_not_widen_the_stream_window() {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_requests_are_charged_for_a_wide_window_and_block_nothing() {
-    let mut client = connect(&Budget::with_bytes(128 << 20)).await;
+    let mut client = connect(&Clients::with_bytes(128 << 20)).await;
     put_slowly(&mut client, Duration::from_millis(50)).await;
     let (responses, mut bodies) = begin_puts(&mut client, 100).await;
     finish_puts(&mut bodies[16..]);
@@ -261,7 +259,8 @@ async fn waiting_requests_are_charged_for_a_wide_window_and_block_nothing() {
 /// Go's client sends each lease renewal in its own frame.
 #[tokio::test(start_paused = true)]
 async fn many_small_frames_wait_for_a_blocked_handler() {
-    let (response, mut body) = open(&mut connect(&Budget::with_bytes(512 << 20)).await, "/blocked");
+    let (response, mut body) =
+        open(&mut connect(&Clients::with_bytes(512 << 20)).await, "/blocked");
     for _ in 0..30_000 {
         body.send_data(Bytes::from_static(&[7; 15]), false).unwrap();
     }
@@ -275,7 +274,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 async fn connect_raw(streams_max: u32) -> DuplexStream {
-    let mut socket = start(&Budget::with_bytes(512 << 20), streams_max);
+    let mut socket = start(&Clients::with_bytes(512 << 20), streams_max);
     socket.write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[])].concat()).await.unwrap();
     socket
 }

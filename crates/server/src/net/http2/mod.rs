@@ -30,7 +30,10 @@ use tokio::{
     task,
 };
 
-use crate::net::{budget::Share, grpc::Request, http2_fields::PREFACE};
+use crate::{
+    memory::clients::Share,
+    net::{grpc::Request, http2_fields::PREFACE},
+};
 use builder::{CONNECTION_WINDOW_BYTES, builder};
 use inbound::Windows;
 use keepalive::Keepalive;

@@ -2,7 +2,7 @@
 //!
 //! The tables never shrink, so their largest size counts for as long as the connection is open.
 
-use crate::net::budget::{Kept, Purpose, Share};
+use crate::memory::clients::{Kept, Purpose, Share};
 
 /// The entries of one stream.
 const ENTRY_BYTES: usize = 1 << 10;

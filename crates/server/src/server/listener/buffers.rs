@@ -2,9 +2,9 @@
 
 use std::{future::poll_fn, task::Poll};
 
-use crate::net::{
-    budget::{Kept, Purpose, Share},
-    read_quota::{ReadQuota, Unparsed},
+use crate::{
+    memory::clients::{Kept, Purpose, Share},
+    net::read_quota::{ReadQuota, Unparsed},
 };
 
 /// This much is part of the charge for the connection itself.

@@ -7,11 +7,8 @@ use http::{HeaderName, HeaderValue};
 
 use crate::{
     api::http::{gateway, page},
-    net::{
-        budget::{Kept, Purpose, Share},
-        grpc::Request,
-        request_body::RequestBody,
-    },
+    memory::clients::{Kept, Purpose, Share},
+    net::{grpc::Request, request_body::RequestBody},
     proto::StreamingRpc,
 };
 

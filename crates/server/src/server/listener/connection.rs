@@ -35,8 +35,8 @@ use crate::{
         self,
         gateway::{self, websocket::SessionSlot},
     },
+    memory::clients::{Purpose, Share},
     net::{
-        budget::{Purpose, Share},
         grpc::Request,
         hang_up::HangUpReader,
         http2,

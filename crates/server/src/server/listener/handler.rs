@@ -14,8 +14,8 @@ use tonic::Status;
 use super::charges::{self, Piece, QUEUED_BYTES};
 use crate::{
     api::{access::CommonName, http, routes},
+    memory::clients::{Kept, Purpose, Share},
     net::{
-        budget::{Kept, Purpose, Share},
         connections::{Connection, OpenCall},
         grpc::{self, Body, Request, Response},
     },

@@ -47,7 +47,7 @@ impl Member {
 
     /// Takes all memory for watchers but `spare_bytes`, as many other clients would.
     fn fill(&self, spare_bytes: usize) -> Kept {
-        let share = self.server.service.budget.share();
+        let share = self.server.service.clients.share();
         let mut kept = share.try_keep(0).unwrap();
         for step in iter::successors(Some(usize::MAX / 4), |step| (1 < *step).then_some(step / 2)) {
             // A failure leaves the size unchanged.

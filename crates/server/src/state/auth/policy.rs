@@ -8,7 +8,7 @@ use kontiki_store::Store;
 
 use super::{AuthTable, Guard, Identity, Need, ROOT, spans::Spans, text};
 use crate::{
-    net::budget::UserMemory,
+    memory::clients::UserMemory,
     proto::authpb::{Role, User, permission::Type},
     status::Refusal,
 };

@@ -31,10 +31,8 @@ use crate::{
         deadline::{self, Deadline},
         routes,
     },
-    net::{
-        budget::Share,
-        grpc::{self, Body, Call, Request, Response},
-    },
+    memory::clients::Share,
+    net::grpc::{self, Body, Call, Request, Response},
     proto::StreamingRpc,
     state::service::Service,
     status::Failure,

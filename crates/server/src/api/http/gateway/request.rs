@@ -12,10 +12,8 @@ use serde_json::Value;
 use tonic::Status;
 
 use crate::{
-    net::{
-        budget::Share,
-        grpc::{self, Request},
-    },
+    memory::clients::Share,
+    net::grpc::{self, Request},
     state::{lanes::Lane, service::Service},
     status::{Failure, Refusal},
 };

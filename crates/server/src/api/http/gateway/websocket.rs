@@ -43,10 +43,8 @@ use tonic::Status;
 use super::{Invocation, error_body, request};
 use crate::{
     environment::BoxFuture,
-    net::{
-        budget::{Kept, Purpose},
-        grpc::{Body, Call, Request, Response},
-    },
+    memory::clients::{Kept, Purpose},
+    net::grpc::{Body, Call, Request, Response},
     status::{Failure, Refusal},
 };
 

@@ -171,13 +171,13 @@ mod tests {
     use std::iter;
 
     use super::*;
-    use crate::net::budget::Budget;
+    use crate::memory::clients::Clients;
 
     const MIB: usize = 1 << 20;
 
     #[tokio::test(start_paused = true)]
     async fn the_backlog_is_limited_per_connection_and_in_total() {
-        let budget = Budget::with_bytes(64 * MIB);
+        let budget = Clients::with_bytes(64 * MIB);
         let held: Vec<Vec<_>> = iter::repeat_with(|| budget.share())
             .map(|share| iter::from_fn(|| share.reserve(MIB).ok()).collect())
             .take(3)

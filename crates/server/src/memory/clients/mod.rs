@@ -24,7 +24,10 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::{config, memory::MemoryBudget, status::Refusal};
+use crate::{
+    memory::{self, MemoryBudget},
+    status::Refusal,
+};
 use account::{Account, Accounts};
 use intake::Intake;
 
@@ -66,7 +69,7 @@ pub(crate) type ConnectionId = usize;
 
 /// The budget of a server.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct Clients {
     bytes_max: usize,
     pools: Pools,
     /// Not part of `bytes_max`. See [`intake`].
@@ -119,7 +122,7 @@ impl Shortage {
 #[derive(Clone, Debug)]
 pub(crate) struct Share {
     account: Arc<Account>,
-    budget: Arc<Budget>,
+    budget: Arc<Clients>,
     own: Arc<Semaphore>,
     /// The authenticated user's budget.
     user: Option<Arc<Pools>>,
@@ -150,10 +153,10 @@ pub(crate) struct Charge {
     memory: Kept,
 }
 
-impl Budget {
+impl Clients {
     /// Sizes the budget from the available memory.
     pub(crate) fn new(memory: &Arc<MemoryBudget>) -> Arc<Self> {
-        Self::with_memory(config::memory::client_bytes_max(memory.limit()), Arc::clone(memory))
+        Self::with_memory(memory::detection::client_bytes_max(memory.limit()), Arc::clone(memory))
     }
 
     /// A budget that only its pools limit.
@@ -203,7 +206,7 @@ impl Budget {
 impl Share {
     /// A share of no budget, for a listener that has its own limits.
     pub(crate) fn detached() -> Self {
-        Budget::with_bytes(0).share()
+        Clients::with_bytes(0).share()
     }
 
     /// Returns a share that also charges a user's budget.
@@ -454,8 +457,8 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     /// A budget of 80 MiB: 20 for the small pool, and 20 per connection.
-    fn budget() -> Arc<Budget> {
-        Budget::with_bytes(80 * MIB)
+    fn budget() -> Arc<Clients> {
+        Clients::with_bytes(80 * MIB)
     }
 
     #[tokio::test]

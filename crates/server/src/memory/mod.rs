@@ -8,10 +8,12 @@
 //! The reserve covers the process, its bounded queues and a minimum for clients. The capacity goes to
 //! the data first, then to clients, and the rest to the value cache.
 
-mod capacity;
+pub(crate) mod clients;
 mod correction;
 mod data;
 mod deletion;
+pub(crate) mod detection;
+mod limits;
 
 use std::sync::{
     Arc,
@@ -20,9 +22,9 @@ use std::sync::{
 
 use tokio::sync::Notify;
 
-pub(crate) use capacity::{Capacity, MemoryReport};
 pub(crate) use data::DataClaim;
 pub(crate) use deletion::{DeletionLimit, Extent};
+pub(crate) use limits::{Capacity, MemoryReport};
 
 /// Clients can always use this fraction of the reserve, so that they can delete data.
 const CLIENT_DIVISOR: u64 = 4;

@@ -323,17 +323,17 @@ mod tests {
 
     use super::*;
     use crate::{
-        net::budget::{Budget, SMALL_BYTES_MAX, Share},
+        memory::clients::{Clients, SMALL_BYTES_MAX, Share},
         status::Refusal,
     };
 
     const MIB: usize = 1 << 20;
 
     /// A limit of 256 MiB, of which the data leaves `spare` MiB. Clients get 16 MiB more.
-    fn budget(spare: u64) -> (Arc<MemoryBudget>, Arc<Budget>) {
+    fn budget(spare: u64) -> (Arc<MemoryBudget>, Arc<Clients>) {
         let memory = MemoryBudget::new(Some(256 << 20));
         memory.set_data_bytes(memory.capacity_bytes() - (spare << 20));
-        let budget = Budget::new(&memory);
+        let budget = Clients::new(&memory);
         (memory, budget)
     }
 
@@ -418,7 +418,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_disabled_budget_rejects_nothing() {
-        let budget = Budget::new(&MemoryBudget::new(None));
+        let budget = Clients::new(&MemoryBudget::new(None));
         let share = budget.share();
         let _kept = [(); 3].map(|()| share.try_keep(usize::MAX).unwrap());
         assert!(share.take(usize::MAX).await.is_ok());
