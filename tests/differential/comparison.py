@@ -2,6 +2,7 @@
 
 from google.protobuf.message import Message
 
+from documented import deletes_a_siblings_put, omit_leases
 from equivalence import (
     align,
     align_ties,
@@ -28,7 +29,12 @@ class Comparison:
     def call(self, member: Client, request: Message) -> Outcome:
         """Returns etcd's outcome."""
         self.catch_up(member)
-        theirs, ours = self.etcd.call(request), member.call(request)
+        ours = member.call(request)
+        if deletes_a_siblings_put(request):
+            assert isinstance(ours, Error), f"{member.name} has accepted {describe(request)}"
+            return ours
+        omit_leases(request, ours)
+        theirs = self.etcd.call(request)
         if isinstance(theirs, Error):
             assert theirs.code != "UNAVAILABLE", f"etcd failed on {describe(request)}"
         else:

@@ -41,14 +41,7 @@ impl State {
     /// Evaluates the comparisons and validates the operations that will run.
     pub(crate) fn plan(&self, txn: &TxnRequest) -> Result<Plan, StoreError> {
         let plan = self.evaluate(txn)?;
-        let path = Self::path(txn, &plan);
-        // etcd checks all puts before all ranges, and returns the first error.
-        self.check_puts(&path)?;
-        for op in &path {
-            if let RequestOp::Range(range) = op {
-                readable_in_txn(range.revision, &self.position)?;
-            }
-        }
+        self.check_operations(&Self::path(txn, &plan))?;
         Ok(plan)
     }
 
@@ -122,8 +115,8 @@ impl State {
         Ok(is_related(guard.result, order))
     }
 
-    /// Checks the puts of `path` in order.
-    fn check_puts(&self, path: &[&RequestOp]) -> Result<(), StoreError> {
+    /// Returns the first error in `path`, in the order of etcd 3.7.
+    fn check_operations(&self, path: &[&RequestOp]) -> Result<(), StoreError> {
         let needs_key = |put: &PutRequest| put.ignore_value || put.ignore_lease;
         // The keys that some put needs, and those of them that exist at the current operation.
         let needed: BTreeSet<&[u8]> = path
@@ -138,11 +131,11 @@ impl State {
         for op in path {
             match op {
                 RequestOp::Put(put) => {
+                    self.check_lease(put)?;
                     let is_created = needed.contains(&put.key[..]) && existing.insert(&put.key);
                     if is_created && needs_key(put) {
                         return Err(StoreError::KeyNotFound);
                     }
-                    self.check_lease(put)?;
                 }
                 // A deletion with the range end `\0` may come before a put of the same key. etcd
                 // panics there; here the put finds no key.
@@ -152,7 +145,10 @@ impl State {
                     }
                 }
                 RequestOp::Empty => return Err(StoreError::KeyNotFound),
-                RequestOp::Range(_) | RequestOp::Txn(_) => {}
+                RequestOp::Range(range) => {
+                    readable_in_txn(range.revision, &self.position)?;
+                }
+                RequestOp::Txn(_) => {}
             }
         }
         Ok(())

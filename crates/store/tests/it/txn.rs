@@ -256,13 +256,14 @@ fn only_the_branch_that_is_taken_can_fail() {
 }
 
 #[test]
-fn puts_are_checked_before_ranges() {
+fn operations_are_checked_in_order() {
     let store = store();
     let lease = RequestOp::Put(PutRequest { lease: 7, ..put("b", "1") });
-    let request = txn(vec![at("k", 99), lease]);
+    assert_eq!(apply_txn(&store, &txn(vec![at("k", 99), lease.clone()])), Err("FutureRevision"));
+    let request = txn(vec![lease, at("k", 99)]);
     assert_eq!(apply_txn(&store, &request), Err("LeaseNotFound"));
     let keep = RequestOp::Put(PutRequest { lease: 7, ignore_value: true, ..put("b", "") });
-    assert_eq!(apply_txn(&store, &txn(vec![keep])), Err("KeyNotFound"), "the key is checked first");
+    assert_eq!(apply_txn(&store, &txn(vec![keep])), Err("LeaseNotFound"), "before the key");
 }
 
 #[test]

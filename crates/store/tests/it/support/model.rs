@@ -150,11 +150,11 @@ fn check(past: &dyn Past, before: &Keys, ops: &[&RequestOp]) -> Result<(), Rejec
     for op in ops {
         match op {
             RequestOp::Put(put) => {
-                if (put.ignore_value || put.ignore_lease) && !alive.contains(&put.key) {
-                    return Err("KeyNotFound");
-                }
                 if put.lease != 0 {
                     return Err("LeaseNotFound");
+                }
+                if (put.ignore_value || put.ignore_lease) && !alive.contains(&put.key) {
+                    return Err("KeyNotFound");
                 }
                 alive.push(put.key.clone());
             }
@@ -163,8 +163,6 @@ fn check(past: &dyn Past, before: &Keys, ops: &[&RequestOp]) -> Result<(), Rejec
             }
             _ => {}
         }
-    }
-    for op in ops {
         if let RequestOp::Range(range) = op
             && range.revision != 0
         {
