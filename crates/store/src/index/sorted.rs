@@ -133,13 +133,16 @@ impl<V: Versioned, const N: usize> SortedMap<V, N> {
     /// next insertions do not each split one.
     pub(crate) fn from_sorted(items: impl IntoIterator<Item = (Key, V)>) -> Self {
         let mut map = Self::new();
-        let mut items = items.into_iter();
+        let mut items = items.into_iter().fuse();
+        let mut next = Vec::with_capacity(split_last(N));
         loop {
-            let leaf = Leaf::from_sorted(items.by_ref().take(split_last(N)), split_last(N));
-            if leaf.is_empty() {
-                break;
-            }
-            map.push_leaf(leaf);
+            next.extend(items.by_ref().take(split_last(N) - next.len()));
+            let len = match next.len() {
+                0 => break,
+                len if len < split_last(N) => len,
+                _ => Leaf::<V, N>::densest_len(&next),
+            };
+            map.push_leaf(Leaf::from_sorted(next.drain(..len), len));
         }
         map.branches.iter_mut().for_each(Branch::recount);
         map.bytes = map.bytes_of(0..map.branches.len());

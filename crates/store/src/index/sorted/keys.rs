@@ -79,7 +79,7 @@ impl Slot {
 impl Packed {
     fn new(keys: &[Key]) -> Self {
         let (Some(first), Some(last)) = (keys.first(), keys.last()) else { return Self::default() };
-        let prefix_len = first.iter().zip(&**last).take_while(|(a, b)| a == b).count();
+        let prefix_len = common_len(first, last);
         let rests = keys.iter().map(|key| key.len().saturating_sub(prefix_len + HEAD_BYTES));
         let mut bytes = Vec::with_capacity(allocated(prefix_len + rests.sum::<usize>()));
         bytes.extend_from_slice(&first[..prefix_len]);
@@ -147,6 +147,10 @@ impl Packed {
     }
 }
 
+fn common_len(first: &[u8], last: &[u8]) -> usize {
+    first.iter().zip(last).take_while(|(a, b)| a == b).count()
+}
+
 /// Makes space for `more` elements, and for as many others as the allocation has space for anyway.
 fn reserve_class<T>(vec: &mut Vec<T>, more: usize) {
     if vec.capacity() - vec.len() < more {
@@ -210,6 +214,22 @@ impl Keys {
             }
             Self::Separate(keys) => keys,
         }
+    }
+
+    /// Estimates the memory of the first key, of the first two, and so on, without a shared prefix.
+    /// It omits the names of keys that are not packed, which take the same memory in any leaf.
+    pub(super) fn leading_sizes<V>(items: &[(Key, V)]) -> impl Iterator<Item = usize> {
+        let is_packed = items.iter().all(|(key, _)| key.len() <= PACKED_KEY_BYTES_MAX);
+        let ends = items.first().zip(items.last());
+        let prefix_len = ends.map_or(0, |((first, _), (last, _))| common_len(first, last));
+        let mut names = 0;
+        (1..).zip(items).map(move |(len, (key, _))| {
+            if !is_packed {
+                return allocated(len * size_of::<Key>());
+            }
+            names += key.len().saturating_sub(HEAD_BYTES).max(prefix_len);
+            allocated(names) + allocated(len * size_of::<Slot>())
+        })
     }
 
     pub(super) fn size(&self) -> Size {

@@ -57,6 +57,20 @@ impl<V: Versioned, const N: usize> Leaf<V, N> {
         leaf
     }
 
+    /// Returns how many of the leading `items` make the leaf with the least memory per key.
+    ///
+    /// With a fixed number, every leaf of equally long keys could just exceed a size class. A restart
+    /// would then need up to a quarter more memory than the writes did.
+    pub(super) fn densest_len(items: &[(Key, V)]) -> usize {
+        // A quarter of the items spans a size class. A few items waste too little to matter.
+        let len_min = items.len() - items.len() / 16 * 4;
+        let sizes = (1..).zip(Keys::leading_sizes(items)).filter(|(len, _)| len_min <= *len);
+        let per_key = |&(len, keys): &(usize, usize)| {
+            N * (keys + allocated(len * size_of::<V>()) + size_of::<(Key, Self)>()) / len
+        };
+        sizes.min_by_key(per_key).map_or(items.len(), |(len, _)| len)
+    }
+
     pub(super) fn len(&self) -> usize {
         self.values.len()
     }

@@ -433,3 +433,23 @@ fn a_count_scans_only_leaves_that_changed_after_its_revision() {
     assert_eq!(count_in_steps(&map, all, 9, 0), (10_002, 1));
     assert_eq!(count_in_steps(&map, all, 8, 0), (10_000, 3));
 }
+
+#[test]
+fn a_loaded_map_takes_no_more_memory_than_the_one_that_was_written() {
+    let bytes = |map: &SortedMap<u64>| map.size().heap + map.size().saved;
+    for len in (20..600).step_by(9) {
+        let key = |number| format!("{:-<len$}", format!("{number:08}"));
+        let loaded = SortedMap::from_sorted((0..3_000).map(|at| (key(at).as_bytes().into(), at)));
+        let mut shuffled = Vec::from_iter(0..3_000);
+        Rng::with_seed(1).shuffle(&mut shuffled);
+        for order in [(0..3_000).collect(), (0..3_000).rev().collect(), shuffled] {
+            let mut written = SortedMap::new();
+            for number in order {
+                written.insert(key(number).as_bytes(), number);
+            }
+            // Writes resume 2% below the capacity, so that much is noise.
+            let percent = 100 * bytes(&loaded) / bytes(&written);
+            assert!(percent < 102, "{percent}% with keys of {len} bytes");
+        }
+    }
+}
