@@ -258,11 +258,11 @@ impl KeyIndex {
     pub(crate) fn delete<E>(
         &mut self,
         span: Span<'_>,
-        mut write: impl FnMut(&[u8], Hit<'_>) -> Result<(Revision, Location), E>,
+        mut write: impl FnMut(&[u8], &KeyEntry) -> Result<(Revision, Location), E>,
     ) -> Result<(), E> {
         let mut delete = |key: &[u8], entry: &mut KeyEntry| {
-            if let Some(hit) = entry.at(i64::MAX) {
-                let (at, location) = write(key, hit)?;
+            if !entry.is_tombstone() {
+                let (at, location) = write(key, entry)?;
                 self.totals.push(key, entry, &Version::tombstone(at), location);
             }
             Ok(())

@@ -82,6 +82,7 @@ impl Store {
         while state.index.is_cache_over_limit() && 0 < calls_left {
             state.index.evict();
             calls_left -= 1;
+            shared.stats.update_memory(&state);
             RwLockWriteGuard::bump(&mut state);
         }
         shared.stats.update_memory(&state);

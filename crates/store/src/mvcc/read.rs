@@ -6,6 +6,7 @@
 //! compaction deletes them.
 
 mod chunks;
+mod ranking;
 mod sink;
 
 use std::{
@@ -36,6 +37,7 @@ use crate::{
     store::ReadBounds,
 };
 use chunks::{Chunks, Slice};
+use ranking::Ranking;
 pub use sink::RangeSink;
 
 /// The maximum number of rows to preallocate. It covers a typical response.
@@ -97,6 +99,8 @@ pub(crate) struct Selection<'a> {
     is_counted: bool,
     /// The number of keys in the range that pass the filters.
     matched: usize,
+    /// Chooses the rows of a sorted range with a limit, before any is picked.
+    ranking: Option<Box<Ranking>>,
     /// The last key seen.
     cursor: Option<Key>,
     /// Receives the result. Rows bypass `rows` as long as they are in memory and in order.
@@ -183,6 +187,7 @@ impl<'a> Selection<'a> {
             count: 0,
             is_counted: false,
             matched: 0,
+            ranking: None,
             cursor: None,
             sink: None,
             copied: 0,
@@ -242,6 +247,10 @@ impl<'a> Selection<'a> {
             return entry.map_or(Ok(()), |entry| self.visit(key, entry, state)).map(|()| true);
         }
         let Some((first, end)) = span.bounds() else { return Ok(true) };
+        // Ranking by value reads files, which a read that never releases the lock must not do.
+        if self.is_ranked() && (keys_max != usize::MAX || !self.may_rank_from_files()) {
+            return self.advance_ranked(state, (first, end), keys_max);
+        }
         let counted_max = keys_max.saturating_mul(COUNTED_PER_VISIT);
         if self.needs_count() {
             self.count_keys(state, (first, end), counted_max);
@@ -343,7 +352,8 @@ impl<'a> Selection<'a> {
         self.request.sort_target == SortTarget::Key && self.request.sort_order == SortOrder::Descend
     }
 
-    /// Returns the number of keys to collect before sorting.
+    /// Returns the number of keys that are sorted. The response limit of a command depends on it, so
+    /// it must not change between releases.
     ///
     /// With a sort target but no order, etcd takes the first `limit + 1` keys in key order and
     /// sorts only those.
@@ -369,12 +379,16 @@ impl<'a> Selection<'a> {
         }
     }
 
-    fn visit(&mut self, key: &[u8], entry: &KeyEntry, state: &State) -> Result<(), Fatal> {
-        let hit = match self.before {
+    /// The version of a key that this read sees.
+    fn visible<'e>(&self, entry: &'e KeyEntry) -> Option<Hit<'e>> {
+        match self.before {
             None => entry.at(self.at),
             Some(bound) => entry.before(bound),
-        };
-        let Some(hit) = hit else { return Ok(()) };
+        }
+    }
+
+    fn visit(&mut self, key: &[u8], entry: &KeyEntry, state: &State) -> Result<(), Fatal> {
+        let Some(hit) = self.visible(entry) else { return Ok(()) };
         self.count += i64::from(!self.is_counted);
         if self.request.count_only || !self.passes(key, hit, state)? {
             return Ok(());
@@ -416,11 +430,15 @@ impl<'a> Selection<'a> {
         Ok(is_within(create_revision, min, max))
     }
 
-    /// Adds the size of a row, which the index supplies. Returns `false` if the memory limit is
-    /// exceeded.
-    fn has_capacity(&mut self, key: &[u8], hit: Hit<'_>) -> bool {
+    /// The size of a row, which the index supplies.
+    fn row_bytes(&self, key: &[u8], hit: Hit<'_>) -> usize {
         let value = if self.needs_values() { hit.location.value_len_max(key) } else { 0 };
-        self.needed = self.needed.saturating_add(ROW_BYTES + key.len() + value);
+        ROW_BYTES + key.len() + value
+    }
+
+    /// Adds the size of a row. Returns `false` if the memory limit is exceeded.
+    fn has_capacity(&mut self, key: &[u8], hit: Hit<'_>) -> bool {
+        self.needed = self.needed.saturating_add(self.row_bytes(key, hit));
         if !self.is_over_limit && self.bounds.bytes_max < self.needed {
             self.is_over_limit = true;
             (self.rows, self.bytes) = (Vec::new(), Chunks::default());

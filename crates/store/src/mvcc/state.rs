@@ -228,8 +228,12 @@ impl Write<'_> {
         let at = if request.revision <= 0 { current } else { request.revision };
         let bounds = ReadBounds { bytes_max: self.bytes_left, ..ReadBounds::NONE };
         let mut selection = Selection::new(request, at, current).within(bounds);
-        while !selection.advance(self.state, STEP_KEYS)? && selection.needed() <= self.bytes_left {}
-        if selection.needed() <= self.bytes_left && !selection.reads_files() {
+        let is_inline = !selection.may_rank_from_files();
+        while is_inline
+            && !selection.advance(self.state, STEP_KEYS)?
+            && selection.needed() <= self.bytes_left
+        {}
+        if is_inline && selection.needed() <= self.bytes_left && !selection.reads_files() {
             self.bytes_left -= selection.needed();
             return selection.finish(&mut Vec::new()).map_err(StoreError::only_fatal);
         }
@@ -309,14 +313,16 @@ impl Write<'_> {
             response.prev_kvs = self.read_prev(&request.key, &request.range_end)?;
         }
         let State { index, tail, segments, watch_events, leases, .. } = &mut *self.state;
-        index.delete(Span::new(&request.key, &request.range_end), |key, hit| {
+        index.delete(Span::new(&request.key, &request.range_end), |key, entry| {
             let at = Revision { main: self.main, sub: self.next_sub };
             let version = Version::tombstone(at);
             if let Some(wants_prev) = watch_events.on_write(at.main, key) {
-                let prev = wants_prev.then(|| complete(tail, segments, key, hit)).transpose()?;
+                // As in etcd, a put by the same transaction is not the previous value.
+                let hit = entry.at(at.main - 1).filter(|_| wants_prev);
+                let prev = hit.map(|hit| complete(tail, segments, key, hit)).transpose()?;
                 watch_events.push(WatchEvent::new(key_value(key, &version, Bytes::new()), prev));
             }
-            leases.move_key(key, hit.newest.map_or(0, |live| live.lease), 0);
+            leases.move_key(key, entry.live().map_or(0, |live| live.lease), 0);
             self.next_sub = next_sub(self.next_sub);
             response.deleted += 1;
             Ok::<_, Fatal>((at, tail.push(&Event::plain(version, key, &[]))))

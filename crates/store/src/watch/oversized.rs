@@ -182,7 +182,9 @@ impl OversizedRevision {
             return Ok(None);
         };
         let has_prev = self.wants_prev && pinned < at.main;
-        let prev_at = has_prev.then(|| entry.before(at)).flatten().map(|hit| hit.at);
+        // A transaction can change a key twice. A put that follows its deletion creates the key.
+        let is_creation = entry.before(at).is_none();
+        let prev_at = entry.at(at.main - 1).filter(|_| has_prev && !is_creation).map(|hit| hit.at);
         drop(state);
         // Only the end of the pin removes a version.
         let mut read = |at| read_version(shared, key, at, buf)?.ok_or(StoreError::Compacted);

@@ -643,3 +643,45 @@ fn many_small_revisions_of_one_command_do_not_overflow_the_event_buffer() {
     let deleted = |id| (before + id, key(id), Bytes::new(), Some(value.clone()));
     client.check(&(1..=20).map(deleted).collect::<Vec<_>>());
 }
+
+#[test]
+fn the_previous_value_is_the_one_before_the_transaction_for_every_watcher() {
+    let put = |key: &'static str, value: &'static str| PutRequest {
+        key: key.into(),
+        value: value.into(),
+        ..PutRequest::default()
+    };
+    let watch = |start_revision| WatchRequest {
+        key: "a".into(),
+        range_end: "z".into(),
+        start_revision,
+        prev_kv: true,
+    };
+    let mut harness = Harness::new(1);
+    harness.apply(Request::Put(put("a", "old")));
+    harness.apply(Request::Put(put("c", "old")));
+    let [mut live, mut late, mut in_parts] = [(); 3].map(|()| Client::new(&harness.store));
+    in_parts.revision_bytes_max = 1;
+    live.watch(&harness.store, watch(0));
+    // Only an open range may overlap the puts of its transaction.
+    let delete = DeleteRangeRequest { key: "a".into(), range_end: "\0".into(), prev_kv: false };
+    let [a, b, c] = ["a", "b", "c"].map(|key| RequestOp::Put(put(key, "new")));
+    let success = vec![a, b, RequestOp::DeleteRange(delete), c];
+    harness.apply(Request::Txn(TxnRequest { success, ..TxnRequest::default() }));
+    let expected = [
+        ("a", "new", Some("old")),
+        ("b", "new", None),
+        ("a", "", Some("old")),
+        ("b", "", None),
+        ("c", "", Some("old")),
+        ("c", "new", None),
+    ]
+    .map(|(key, value, prev)| (4, key.into(), value.into(), prev.map(Bytes::from)));
+    in_parts.watch(&harness.store, watch(4));
+    late.watch(&harness.store, watch(4));
+    for client in [&mut live, &mut in_parts, &mut late] {
+        while client.take(&harness.store) {}
+        client.check(&expected);
+    }
+    assert_eq!(in_parts.oversized, 1);
+}
