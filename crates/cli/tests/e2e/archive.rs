@@ -1,6 +1,8 @@
 //! Continuous backup and point-in-time restore.
 
 #[cfg(feature = "slow-tests")]
+mod azurite;
+#[cfg(feature = "slow-tests")]
 mod chaos;
 mod faults;
 mod health;

@@ -2,6 +2,7 @@
 
 use std::{
     env, io,
+    str::FromStr,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -13,8 +14,8 @@ use bytes::Bytes;
 use object_store::{
     ClientConfigKey, Error, ObjectStore, PutMode, RetryConfig,
     aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum},
-    azure::MicrosoftAzureBuilder,
-    gcp::GoogleCloudStorageBuilder,
+    azure::{AzureConfigKey, MicrosoftAzureBuilder},
+    gcp::{GoogleCloudStorageBuilder, GoogleConfigKey},
     list::{PaginatedListOptions, PaginatedListStore},
     path::Path,
 };
@@ -32,6 +33,8 @@ pub(super) struct Bucket {
     /// header, but not every implementation of S3 accepts it.
     with_checksums: Option<Arc<dyn ObjectStore>>,
     needs_checksums: AtomicBool,
+    /// An S3 directory bucket lists only prefixes that end in a slash.
+    lists_only_directories: AtomicBool,
 }
 
 impl Bucket {
@@ -58,12 +61,12 @@ impl Bucket {
         };
         let bucket = match scheme {
             "gs" => {
-                check_variables("GOOGLE_")?;
+                check_variables::<GoogleConfigKey>("GOOGLE_")?;
                 let builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(name);
                 builder.with_retry(retry).build().map(Self::new)
             }
             "az" => {
-                check_variables("AZURE_")?;
+                check_variables::<AzureConfigKey>("AZURE_")?;
                 let builder = MicrosoftAzureBuilder::from_env().with_container_name(name);
                 builder.with_retry(retry).build().map(Self::new)
             }
@@ -89,6 +92,7 @@ impl Bucket {
             store,
             with_checksums: None,
             needs_checksums: AtomicBool::new(false),
+            lists_only_directories: AtomicBool::new(false),
         }
     }
 
@@ -107,8 +111,7 @@ impl Bucket {
             return put(with_checksums).await;
         }
         match put(&*self.store).await {
-            // `object_store` does not expose the status.
-            Err(error) if error.to_string().contains("400 Bad Request") => {
+            Err(error) if is_bad_request(&error) => {
                 let result = put(with_checksums).await;
                 let is_accepted = matches!(result, Ok(()) | Err(Error::AlreadyExists { .. }));
                 self.needs_checksums.store(is_accepted, Ordering::Relaxed);
@@ -118,17 +121,30 @@ impl Bucket {
         }
     }
 
-    /// Lists the objects and directories in `dir` whose names start with one of `starts`. A complete
-    /// listing would fail at a foreign name that `object_store` cannot represent, such as an empty one.
+    /// Lists the objects and directories in `dir`, at least those whose names start with one of
+    /// `starts`. A complete listing is the last resort, because it fails at a foreign name that
+    /// `object_store` cannot represent, such as an empty one.
     pub(super) async fn list(&self, dir: &Path, starts: &[&str]) -> Result<Vec<String>, Error> {
+        if !self.lists_only_directories.load(Ordering::Relaxed) {
+            match self.list_from(dir, starts).await {
+                Err(error) if is_bad_request(&error) => {}
+                result => return result,
+            }
+        }
+        let result = self.list_from(dir, &[""]).await;
+        self.lists_only_directories.store(result.is_ok(), Ordering::Relaxed);
+        result
+    }
+
+    async fn list_from(&self, dir: &Path, starts: &[&str]) -> Result<Vec<String>, Error> {
         let mut names = Vec::new();
         for start in starts {
-            let prefix = dir.clone().join(*start);
+            let prefix = format!("{dir}/{start}");
+            let prefix = Some(prefix.trim_start_matches('/')).filter(|prefix| !prefix.is_empty());
             let mut options =
                 PaginatedListOptions { delimiter: Some("/".into()), ..Default::default() };
             loop {
-                let page =
-                    self.lister.list_paginated(Some(prefix.as_ref()), options.clone()).await?;
+                let page = self.lister.list_paginated(prefix, options.clone()).await?;
                 let objects = page.result.objects.iter().map(|it| &it.location);
                 let paths = objects.chain(&page.result.common_prefixes);
                 names.extend(paths.filter_map(Path::filename).map(str::to_owned));
@@ -142,12 +158,18 @@ impl Bucket {
     }
 }
 
+/// `object_store` does not expose the status.
+fn is_bad_request(error: &Error) -> bool {
+    error.to_string().contains("400 Bad Request")
+}
+
 fn parse_url(text: &str) -> Option<http::Uri> {
     reqwest::Url::parse(text).ok().and(text.parse().ok())
 }
 
 /// Rejects the values that `object_store` would put into a URL or a header unchecked, and then panic.
-fn check_variables(prefix: &str) -> io::Result<()> {
+/// It reads only the variables that name a `Key`. Others with that prefix belong to other programs.
+fn check_variables<Key: FromStr>(prefix: &str) -> io::Result<()> {
     for (name, value) in env::vars_os() {
         let name = name.to_string_lossy();
         let value = value.to_string_lossy();
@@ -158,7 +180,8 @@ fn check_variables(prefix: &str) -> io::Result<()> {
         } else {
             true
         };
-        if name.starts_with(prefix) && !is_valid {
+        let is_read = name.starts_with(prefix) && name.to_ascii_lowercase().parse::<Key>().is_ok();
+        if is_read && !is_valid {
             return Err(io::Error::other(format!(
                 "{name} is invalid; check it for spaces and line breaks, and that a URL starts with https://"
             )));

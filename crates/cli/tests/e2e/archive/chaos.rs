@@ -1,7 +1,7 @@
 //! Continuous backup under load and faults.
 //!
-//! `E2E_WEED` names the binary of SeaweedFS, as in `.ci/run archive`. Without it, the archive is a
-//! directory and has no outages.
+//! `E2E_WEED` names the binary of SeaweedFS, and `E2E_AZURITE` the `node_modules` with Azurite, as in
+//! `.ci/run archive`. Without either, the archive is a directory and has no outages.
 
 use std::{
     cell::{Cell, RefCell},
@@ -22,7 +22,7 @@ use tokio::{
     time,
 };
 
-use super::{json, restore_into, restored, state, timelines, until_archived};
+use super::{azurite, json, restore_into, restored, state, timelines, until_archived};
 use crate::servers::{Process, Servers, alone, free_ports, run, until};
 use crate::shim::WallClock;
 
@@ -99,6 +99,12 @@ impl Destination {
             assert!(shell.wait().unwrap().success());
             let fault = fault.subscribe();
             std::thread::spawn(move || run(proxy(ports[8], ports[6], fault)));
+        } else if let Some(modules) = env::var_os("E2E_AZURITE") {
+            let ports = free_ports(2);
+            server = Some(azurite::start(modules.as_ref(), &dir, ports[0]).await);
+            env = azurite::variables(ports[1]);
+            let fault = fault.subscribe();
+            std::thread::spawn(move || run(proxy(ports[1], ports[0], fault)));
         }
         let destination = Self { env, fault, _server: server };
         (0..3).for_each(|index| destination.configure(servers, index));

@@ -7,7 +7,7 @@ use super::{
     timelines, until_archived,
 };
 use crate::{
-    raw::metric,
+    raw::{metric, try_metric},
     servers::{Servers, binary, directory, run, shared, until},
 };
 
@@ -220,4 +220,63 @@ fn a_restored_majority_uploads_and_its_last_member_can_follow() {
         servers.start(2);
         servers.until_ready(2).await;
     });
+}
+
+#[test]
+fn an_archive_in_a_directory_bucket_can_be_restored() {
+    let _shared = shared();
+    for url in ["s3://b", "s3://b/production"] {
+        run(async {
+            let (mut servers, s3) = with_bucket(&[]);
+            servers.set_env(0, "KONTIKI_ARCHIVE_URL", url.to_owned());
+            s3.bucket().listing_failure =
+                Some(|prefix| (!prefix.is_empty() && !prefix.ends_with('/')).then_some(400));
+            servers.start_all().await;
+            run_all(&servers, "put a 1; archive snapshot");
+            assert!(servers.command("archive export out").unwrap().contains("revision 2 ("));
+        });
+    }
+}
+
+#[test]
+fn an_archive_is_not_verified_until_a_restore_can_find_it() {
+    let _shared = shared();
+    run(async {
+        let (mut servers, s3) = with_bucket(&[]);
+        // Uploads do not need this listing.
+        s3.bucket().listing_failure = Some(|prefix| prefix.contains("/parts").then_some(403));
+        servers.start_all().await;
+        until("a snapshot", async || s3.names("snapshots").pop()).await;
+        let age = || try_metric::<f64>(servers.endpoint(0), "kontiki_archive_verified_age_seconds");
+        until("the verified point is old", async || (3.0 <= age()?).then_some(())).await;
+        s3.bucket().listing_failure = None;
+        until("the verification resumes", async || (age()? < 3.0).then_some(())).await;
+    });
+}
+
+#[test]
+fn only_the_variables_that_a_bucket_uses_are_checked() {
+    let _shared = shared();
+    for (url, endpoint, token) in [
+        ("az://b", "AZURE_STORAGE_ENDPOINT", "AZURE_STORAGE_TOKEN"),
+        ("gs://b", "GOOGLE_BASE_URL", "GOOGLE_BEARER_TOKEN"),
+    ] {
+        run(async {
+            let (mut servers, s3) = with_bucket(&[]);
+            for (name, value) in [
+                ("KONTIKI_ARCHIVE_URL", url),
+                (endpoint, &s3.url),
+                (token, "token"),
+                ("AZURE_STORAGE_ACCOUNT_NAME", "account"),
+                ("AZURE_SUBSCRIPTION_NAME", "Pay As You Go"),
+                ("GOOGLE_API_USE_MTLS_ENDPOINT", "never"),
+            ] {
+                servers.set_env(0, name, value.to_owned());
+            }
+            servers.start_all().await;
+            run_all(&servers, "put a 1");
+            servers.set_env(0, token, "token\n".to_owned());
+            assert_fails(&servers, "archive list", &[token, "is invalid"]);
+        });
+    }
 }

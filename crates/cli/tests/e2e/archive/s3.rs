@@ -24,19 +24,25 @@ pub(super) struct Bucket {
     /// Rejects uploads without a checksum header, as Object Lock does.
     pub(super) needs_checksums: bool,
     pub(super) rejects_deletions: bool,
+    /// Returns the status with which a listing of this prefix fails, if it does.
+    pub(super) listing_failure: Option<fn(&str) -> Option<u16>>,
     /// The number of listings within a timeline. Listing all of its objects takes three.
     pub(super) listings: usize,
 }
 
-pub(super) struct S3(Arc<Mutex<Bucket>>);
+pub(super) struct S3 {
+    pub(super) url: String,
+    bucket: Arc<Mutex<Bucket>>,
+}
 
 impl S3 {
     /// Starts the server, and makes it the destination of the first member.
     pub(super) fn start_for(servers: &mut Servers) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
         for (name, value) in [
             ("KONTIKI_ARCHIVE_URL", "s3://b"),
-            ("AWS_ENDPOINT_URL", &format!("http://{}", listener.local_addr().unwrap())),
+            ("AWS_ENDPOINT_URL", &url),
             ("AWS_ALLOW_HTTP", "true"),
             ("AWS_ACCESS_KEY_ID", "id"),
             ("AWS_SECRET_ACCESS_KEY", "secret"),
@@ -51,11 +57,11 @@ impl S3 {
                 thread::spawn(move || serve(stream, &bucket));
             }
         });
-        Self(bucket)
+        Self { url, bucket }
     }
 
     pub(super) fn bucket(&self) -> MutexGuard<'_, Bucket> {
-        self.0.lock().unwrap()
+        self.bucket.lock().unwrap()
     }
 
     /// The names of the objects in a directory of the timeline, in order.
@@ -112,7 +118,7 @@ impl Bucket {
                 (200, Vec::new())
             }
             "POST" => (200, self.delete(&String::from_utf8(body).unwrap()).into()),
-            _ if name.is_empty() => (200, self.list(query).into()),
+            _ if name.is_empty() => self.list(query),
             _ if self.unreadable.contains(name) => (403, Vec::new()),
             _ => {
                 if name.contains("/parts/") {
@@ -132,8 +138,11 @@ impl Bucket {
         format!("<DeleteResult>{response}</DeleteResult>")
     }
 
-    fn list(&mut self, query: &str) -> String {
+    fn list(&mut self, query: &str) -> (u16, Vec<u8>) {
         let prefix = query.split('&').find_map(|it| it.strip_prefix("prefix=")).unwrap_or_default();
+        if let Some(status) = self.listing_failure.and_then(|failure| failure(prefix)) {
+            return (status, Vec::new());
+        }
         self.listings += usize::from(prefix.contains('/'));
         let item = |name: &String| {
             let dir =
@@ -149,6 +158,6 @@ impl Bucket {
             })
         };
         let items = BTreeSet::from_iter(self.objects.keys().filter_map(item));
-        format!("<ListBucketResult>{}</ListBucketResult>", String::from_iter(items))
+        (200, format!("<ListBucketResult>{}</ListBucketResult>", String::from_iter(items)).into())
     }
 }

@@ -41,7 +41,7 @@ impl Session<'_> {
             steady_time: self.steady_time(),
             retention,
             settled: if is_owner { pending.unwrap_or(head.sequence) } else { 0 },
-            objects: archive.objects(&self.timeline.timeline).await?,
+            objects: self.list().await?,
         };
         if 0 < head.sequence && cleanup.objects.is_empty() {
             return Err(UploadError::Superseded);

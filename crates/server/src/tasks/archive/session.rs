@@ -99,6 +99,8 @@ pub(super) struct Progress {
     finished: Option<Manifest>,
     /// The snapshots before this sequence number cannot reach the head, because an object is unusable.
     pub(super) intact_from: u64,
+    /// The latest listing has found this timeline.
+    pub(super) is_listed: bool,
     /// An operator has asked for a snapshot with at least this sequence number.
     wanted_from: u64,
     pub(super) repairs: Repairs,

@@ -1,10 +1,12 @@
 //! Reads the uploads back, and replaces a damaged one with a new snapshot.
 //!
 //! Each new object is downloaded and decoded once, as a restore would. The objects of the newest
-//! verified point are then read again and again, much more slowly.
+//! verified point are then read again and again, much more slowly. A restore finds them through
+//! listings, so nothing counts as verified unless those work too.
 
 use std::{
-    convert::Infallible, ops::ControlFlow::Continue, sync::atomic::Ordering, time::Duration,
+    collections::BTreeSet, convert::Infallible, io, ops::ControlFlow::Continue,
+    sync::atomic::Ordering, time::Duration,
 };
 
 use bytes::Bytes;
@@ -82,6 +84,7 @@ impl Session<'_> {
 
     /// Decodes an object as the next one of `chain`, at a bounded rate.
     async fn read_back(&self, object: Object, mut chain: Chain) -> Result<Read, UploadError> {
+        self.check_listed().await?;
         let decode = move |content| {
             let mut segment = None;
             let mut visit = |item| {
@@ -107,6 +110,30 @@ impl Session<'_> {
         }
         self.update_verified(|verified| verified.add_snapshot(snapshot));
         Ok(())
+    }
+
+    /// Lists the objects of the timeline, as a restore would find them.
+    pub(super) async fn list(&self) -> Result<BTreeSet<Object>, ArchiveError> {
+        let archive = &self.uploader.archive;
+        let timeline = &self.timeline.timeline;
+        let listing = async {
+            let objects = archive.objects(timeline).await?;
+            if objects.is_empty() || archive.timeline_names().await?.contains(timeline) {
+                return Ok(objects);
+            }
+            Err(ArchiveError::Destination(io::Error::other(
+                "its listing omits the current timeline",
+            )))
+        };
+        let objects = listing.await;
+        self.progress().is_listed = objects.as_ref().is_ok_and(|objects| !objects.is_empty());
+        objects
+    }
+
+    /// Repeats the listing, unless the latest one has succeeded.
+    async fn check_listed(&self) -> Result<(), ArchiveError> {
+        let is_listed = self.progress().is_listed;
+        if is_listed || !self.list().await?.is_empty() { Ok(()) } else { Err(ArchiveError::Empty) }
     }
 
     pub(super) async fn verify_snapshots(&self) -> Infallible {
