@@ -118,6 +118,23 @@ tests:
         eval_time: 11m
         exp_samples: [{labels: '{}', value: 3}]
 
+  - name: clients outgrow the memory of a member
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_memory_capacity_bytes{job="kontiki",instance="n1"}', values: 100x12}
+      - {series: 'kontiki_memory_data_bytes{job="kontiki",instance="n1"}', values: 40x12}
+      - {series: 'kontiki_memory_used_bytes{job="kontiki",instance="n1"}', values: 70 85x8 105x2}
+      - {series: 'kontiki_memory_shortages_total{job="kontiki",instance="n1"}', values: 0x9 7x2}
+      - {series: 'kontiki_memory_evictions_total{job="kontiki",instance="n1"}', values: 0x12}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing",alertname=~".*Memory.*"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="KontikiClientMemoryHigh"}', value: 1}
+      - expr: count(ALERTS{alertstate="firing",alertname="KontikiMemoryShort"})
+        eval_time: 11m
+        exp_samples: [{labels: '{}', value: 1}]
+
   - name: every other rule fires on its condition
     interval: 1m
     input_series:

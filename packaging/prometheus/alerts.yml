@@ -82,6 +82,26 @@ groups:
           summary: "The data on {{ $labels.instance }} takes over 80% of its memory capacity."
           runbook: operations/memory.md
 
+      - alert: KontikiClientMemoryHigh
+        expr: >-
+          kontiki_memory_used_bytes / kontiki_memory_capacity_bytes > 0.8
+          unless kontiki_memory_data_bytes / kontiki_memory_capacity_bytes > 0.8
+          or kontiki_client_memory_bytes / kontiki_client_memory_max_bytes > 0.7
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} will soon refuse clients for lack of memory. Reduce the load, or raise its limit."
+          runbook: operations/memory.md
+
+      - alert: KontikiMemoryShort
+        expr: >-
+          increase(kontiki_memory_shortages_total[5m]) + increase(kontiki_memory_evictions_total[5m]) > 0
+          or kontiki_memory_is_exhausted == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} delays, refuses or disconnects clients for lack of memory."
+          runbook: operations/memory.md
+
       - alert: KontikiMemoryFull
         expr: kontiki_memory_is_full == 1
         labels: {severity: critical}

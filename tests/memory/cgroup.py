@@ -35,11 +35,18 @@ class Cgroup:
             raise OSError(f"{above} does not enable the memory controller for its children")
         self.path = above / f"kontiki-test-{os.getpid()}-{next(NUMBERS)}"
         self.path.mkdir()
+        self.limit_bytes = limit_bytes
+        self.resize(limit_bytes)
+
+    def resize(self, limit_bytes: int) -> None:
         if self.is_v1:
             settings = {"memory.limit_in_bytes": limit_bytes, "memory.memsw.limit_in_bytes": limit_bytes, "memory.swappiness": 0}
         else:
             settings = {"memory.max": limit_bytes, "memory.swap.max": 0}
-        for name, value in settings.items():
+        # In version 1, the limit with swap must never be the lower one.
+        is_raised = limit_bytes > self.limit_bytes
+        self.limit_bytes = limit_bytes
+        for name, value in sorted(settings.items(), reverse=is_raised):
             # The files for swap are missing if the kernel does not account for it.
             if (self.path / name).exists():
                 (self.path / name).write_text(str(value))

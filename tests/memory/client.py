@@ -105,6 +105,11 @@ class Client:
             raise Refused(stream.error)
         return stream.messages.popleft()
 
+    def begin_receiving(self, stream: Stream) -> None:
+        self.until(lambda: bool(stream.pending) or stream.error is not None)
+        if not stream.pending:
+            raise Refused(stream.error)
+
     def call(self, method: str, request: bytes = b"") -> memoryview:
         return self.receive(self.start(method, request))
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import resource
+import select
 import socket
 import struct
 from collections.abc import Iterator
@@ -37,6 +38,12 @@ class Crowd:
         while self.sockets:
             self.sockets.pop().close()
 
+    def disconnected(self) -> int:
+        poll = select.poll()
+        for link in self.sockets:
+            poll.register(link, select.POLLRDHUP)
+        return len(poll.poll(0))
+
     @contextlib.contextmanager
     def until_rejected(self) -> Iterator[None]:
         try:
@@ -62,6 +69,22 @@ class Crowd:
             for first in range(0, count, BATCH):
                 for stream in [client.start("Watch/Watch", create_watcher(first + n), end=False) for n in range(BATCH)]:
                     check_created(client.receive(stream))
+
+    def sessions(self, count: int) -> None:
+        """Each has a connection, a watcher and a keepalive stream, like a service that registers itself."""
+        with self.until_rejected():
+            for number in self.allowed(count):
+                client = self.connect()
+                renewals = client.start("Lease/LeaseKeepAlive", pb.field(1, 1), end=False)
+                check_created(client.receive(client.start("Watch/Watch", create_watcher(number), end=False)))
+                client.receive(renewals)
+
+    def slow_readers(self, request: bytes, count: int) -> None:
+        """Each connection is served a range, and reads only the start of it."""
+        with self.until_rejected():
+            for _ in self.allowed(count):
+                client = self.connect(window=1)
+                client.begin_receiving(client.start("KV/Range", request))
 
     def watchers(self, count: int) -> None:
         with self.until_rejected():

@@ -33,6 +33,7 @@ class Data:
         self.member = member
         self.next_number = 0
         self.is_full = False
+        self.retries = 0
 
     def call(self, method: str, request: bytes) -> memoryview:
         """Repeats a call while the member is busy, as a client library does."""
@@ -44,6 +45,7 @@ class Data:
                 is_busy = not isinstance(error, Refused) or TOO_MANY in str(error) or "timed out" in str(error)
                 if not is_busy or time.monotonic() > deadline:
                     raise
+            self.retries += 1
             time.sleep(0.05)
 
     def write(self, puts: Iterable[bytes], put_bytes: int) -> int:

@@ -9,6 +9,7 @@ import threading
 import time
 import urllib.request
 from collections.abc import Callable
+from enum import Enum
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -43,15 +44,29 @@ def free_port() -> int:
     raise OSError("no free port")
 
 
-class Member:
-    """Leaving its `with` block fails the test if the kernel has killed it."""
+class Mode(Enum):
+    """Where a member gets its limit."""
 
-    def __init__(self, limit_mib: int, name: str = "first") -> None:
+    CGROUP = "cgroup"
+    FLAG = "flag"
+    NO_BUDGET = "no budget"
+
+
+class Member:
+    """Leaving its `with` block fails the test if the kernel has killed it, or it has exceeded its flag."""
+
+    def __init__(self, limit_mib: int, name: str = "first", mode: Mode = Mode.CGROUP) -> None:
+        self.flags = {
+            Mode.CGROUP: [],
+            Mode.FLAG: [f"--memory-limit-bytes={limit_mib * MIB}"],
+            Mode.NO_BUDGET: ["--memory-limit-bytes=0", "--cache-bytes=0"],
+        }[mode]
         try:
-            self.cgroup = Cgroup(limit_mib * MIB)
+            self.cgroup = Cgroup((8192 if mode == Mode.FLAG else limit_mib) * MIB)
         except OSError as error:
             pytest.skip(f"cannot create a memory cgroup: {error}")
         self.name = name
+        self.mode = mode
         self.limit_mib = limit_mib
         self.dir = Path(tempfile.mkdtemp(prefix="kontiki-memory-"))
         self.port = free_port()
@@ -62,6 +77,7 @@ class Member:
         self.probe = "/readyz"
         self.sampled_bytes_max = 0
         self.has_thrashed = False
+        self.has_exceeded = False
         self.is_done = threading.Event()
         self.watchdog = threading.Thread(target=self.kill_if_thrashing)
         self.watchdog.start()
@@ -74,12 +90,13 @@ class Member:
         self.is_done.set()
         self.watchdog.join()
         kills = self.cgroup.kills()
-        if kills or self.has_thrashed or error:
+        if kills or self.has_thrashed or self.has_exceeded or error:
             lines = [line[:300] for line in self.log().splitlines() if "slow request" not in line]
             print(f"the log of {self.name} ends with:", *lines[-15:], sep="\n")
         self.cgroup.remove()
         shutil.rmtree(self.dir)
         assert kills == 0, f"{self.name} was killed for memory, with a limit of {self.limit_mib} MiB"
+        assert not self.has_exceeded, f"{self.name} exceeded its limit of {self.limit_mib} MiB"
         assert not self.has_thrashed, f"{self.name} stayed at its limit of {self.limit_mib} MiB"
 
     def kill_if_thrashing(self) -> None:
@@ -96,14 +113,16 @@ class Member:
     def start(self) -> None:
         command = [os.environ["KONTIKI"], "serve", f"--name={self.name}", f"--data-dir={self.dir / 'data'}"]
         command += [f"--listen-client-urls={self.url}", f"--advertise-client-urls={self.url}"]
-        command += [f"--listen-peer-urls={self.peer_url}", f"--initial-advertise-peer-urls={self.peer_url}"]
+        command += [f"--listen-peer-urls={self.peer_url}", f"--initial-advertise-peer-urls={self.peer_url}", *self.cluster]
         with (self.dir / "log").open("ab") as log:
-            self.process = subprocess.Popen(self.cgroup.wrap(command + self.cluster + FLAGS), stdout=log, stderr=log)
+            self.process = subprocess.Popen(self.cgroup.wrap(command + FLAGS + self.flags), stdout=log, stderr=log)
         self.until("it is ready", lambda: self.get(self.probe) is not None)
 
     def kill(self) -> None:
         if self.process:
             print(f"{self.name} was seen to use {self.sampled_bytes_max // MIB} of {self.limit_mib} MiB")
+            if self.mode == Mode.FLAG and self.process.poll() is None:
+                self.has_exceeded |= self.anonymous_peak_mib() > self.limit_mib
             self.sampled_bytes_max = 0
             self.process.kill()
             self.process.wait()
@@ -148,8 +167,8 @@ class Member:
         """Counts the installs beside the old store, and those that had to delete it first."""
         return self.log().count("snapshot installed") + self.log().count("restored from a snapshot")
 
-    def until(self, what: str, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + TIMEOUT_SECONDS
+    def until(self, what: str, condition: Callable[[], bool], seconds: int = TIMEOUT_SECONDS) -> None:
+        deadline = time.monotonic() + seconds
         while True:
             assert self.process and self.process.poll() is None, f"{self.name} has exited before {what}"
             try:
@@ -187,6 +206,15 @@ class Member:
     def peak_mib(self) -> int:
         """The highest resident memory of the current process."""
         return self.status_mib("VmHWM:")
+
+    def anonymous_peak_mib(self) -> int:
+        """The same, without the program's code."""
+        return self.peak_mib() - self.status_mib("RssFile:")
+
+    def resize(self, limit_mib: int) -> None:
+        self.cgroup.resize(limit_mib * MIB)
+        self.limit_mib = limit_mib
+        self.until("it has read the limit", lambda: self.metric("kontiki_memory_limit_bytes") == limit_mib * MIB, 10)
 
     def resident_mib(self) -> int:
         return self.status_mib("VmRSS:")

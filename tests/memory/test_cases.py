@@ -1,15 +1,17 @@
 """One test for each kind of load that can exhaust the memory of a member."""
 
+import contextlib
 import os
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import protobuf as pb
-from client import Client
+from client import Client, Refused
 from crowd import Crowd
-from data import PREFIX, Data
-from member import MIB, Member
+from data import NO_SPACE, PREFIX, TOO_MANY, Data, between, key
+from member import MIB, Member, Mode
 
 PREV_KV = pb.field(3, True)
 
@@ -146,3 +148,70 @@ def test_a_watcher_receives_previous_values_that_exceed_the_memory(member: Membe
     events = pb.parts(watcher.receive(stream), 11)
     watcher.close()
     assert [bytes(pb.parts(pb.parts(event, 3)[0], 5)[0]) == value for event in events] == [True] * 4_000
+
+
+@pytest.mark.parametrize("flags", [[], ["--memory-mlock"]])
+def test_reads_do_not_count_as_data(flags: list[str]) -> None:
+    with Member(256, mode=Mode.FLAG) as member:
+        member.flags += flags
+        member.start()
+        if flags and not member.status_mib("VmLck:"):
+            pytest.skip("cannot lock memory")
+        data = Data(member)
+        first = data.create(60_000, 2_000)
+        keys = between(first, first + data.create(20_000, value=os.urandom(3_000)))
+        counted = member.metric("kontiki_memory_data_bytes")
+        with ThreadPoolExecutor(6) as pool:
+            for limit in (500, 2_500, 5_000, 20_000):
+                list(pool.map(lambda request: len(member.call("KV/Range", request)), [keys + pb.field(3, limit)] * 6))
+        assert member.metric("kontiki_memory_data_bytes") == counted
+        assert (data.create(1), data.retries) == (1, 0)
+        data.delete_all()
+        data.create(1)
+        data.compact()
+        member.until("the memory is returned", lambda: member.cgroup.anonymous_bytes() < 96 * MIB, 10)
+
+
+def test_sessions_stay_connected_while_a_third_of_the_memory_is_free(member: Member) -> None:
+    data = Data(member)
+    with contextlib.closing(Crowd(member)) as crowd:
+        crowd.sessions(1_300)
+        assert data.create(550_000) == 550_000
+        assert (data.retries, crowd.rejections, crowd.disconnected()) == (0, 0, 0)
+        assert 128 * MIB < member.metric("kontiki_memory_used_bytes") < 192 * MIB
+
+
+def test_the_latest_of_many_keys_is_found(member: Member) -> None:
+    Data(member).create(250_000)
+    member.call("KV/Put", pb.field(1, key(7)))
+    response = member.call("KV/Range", pb.span(PREFIX) + pb.field(3, 1) + pb.field(5, 2) + pb.field(6, 3))
+    assert [bytes(pb.parts(pair, 1)[0]) for pair in pb.parts(response, 2)] == [key(7)]
+
+
+@pytest.mark.parametrize("first_mib", [1024, 4096])
+def test_a_member_follows_the_limit_of_its_cgroup(first_mib: int) -> None:
+    with Member(first_mib) as member:
+        member.start()
+        data = Data(member)
+        member.resize(256)
+        assert data.fill(key_bytes=10_000) < 21_000
+        member.resize(384)
+        member.until("it accepts writes again", lambda: data.create(1) == 1, 10)
+        assert data.fill(key_bytes=10_000) > 10_000
+
+
+def test_gaps_between_keys_do_not_get_a_member_killed(member: Member) -> None:
+    """The allocator cannot use the memory of every other key for longer keys."""
+    data = Data(member)
+    count = data.create(150_000, 1_000)
+    for first in range(0, count, 2_000):
+        data.call("KV/Txn", pb.txn(pb.field(3, pb.field(1, key(number, 1_000))) for number in range(first, first + 2_000, 2)))
+    data.compact()
+    with pytest.raises(Refused, match=f"{TOO_MANY}|{NO_SPACE}"):
+        for first in range(count, 2 * count, 100):
+            member.call("KV/Txn", pb.txn(pb.put(key(number, 10_000), b"x") for number in range(first, first + 100)))
+    data.delete(count, 2 * count)
+    data.delete(0, 10)
+    data.compact()
+    member.until("it accepts writes again", lambda: not member.metric("kontiki_memory_is_exhausted"), 10)
+    assert data.create(1) == 1

@@ -25,11 +25,23 @@ pub(crate) fn lock_memory() -> io::Result<()> {
     };
 
     // Under a finite limit, locking could succeed now and make later allocations fail.
-    if getrlimit(Resource::Memlock).current.is_some() {
+    if getrlimit(Resource::Memlock).current.is_some() && !may_lock_any_amount() {
         setrlimit(Resource::Memlock, Rlimit { current: None, maximum: None })?;
     }
     // Lock each page on first use, instead of populating all mappings.
     Ok(mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)?)
+}
+
+/// Whether the process has `CAP_IPC_LOCK`, which has no effect in a user namespace.
+#[cfg(target_os = "linux")]
+fn may_lock_any_amount() -> bool {
+    const CAP_IPC_LOCK: u64 = 1 << 14;
+    let read = |path| fs::read_to_string(path).unwrap_or_default();
+    let status = read("/proc/self/status");
+    let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    let effective = effective.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok());
+    effective.is_some_and(|bits| bits & CAP_IPC_LOCK != 0)
+        && read("/proc/self/uid_map").split_whitespace().eq(["0", "0", "4294967295"])
 }
 
 /// macOS does not implement `mlockall`.

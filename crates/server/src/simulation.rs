@@ -168,6 +168,12 @@ impl Machine {
         source.get_ref().is_some_and(|source| source.is::<NeedsStoreSpace>())
     }
 
+    /// If `fault` says that a blocked member has received its snapshot, the argument for
+    /// [`await_snapshot`](Self::await_snapshot).
+    pub fn received_snapshot(fault: &Fault) -> Option<Index> {
+        repair::received_snapshot(fault)
+    }
+
     pub fn has_level(&self, level: u64) -> bool {
         self.inner.registry.has_level(level)
     }

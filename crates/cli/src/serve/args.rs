@@ -578,7 +578,7 @@ fn named(urls: &[String]) -> Vec<String> {
 }
 
 /// A smaller limit would not even hold the process, and was probably meant in another unit.
-fn memory_limit(text: &str) -> Result<u64, String> {
+pub(super) fn memory_limit(text: &str) -> Result<u64, String> {
     match size::parse::<u64>(text)? {
         bytes if bytes == 0 || 32 << 20 <= bytes => Ok(bytes),
         _ => Err("must be 0, or at least 33554432 (32 MiB)".to_owned()),

@@ -11,6 +11,8 @@ use std::{
 
 use tokio::time;
 
+use super::{Settings, args::memory_limit};
+
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long mimalloc retains freed memory, in milliseconds.
@@ -23,6 +25,10 @@ const SHORT_DELAY: &str = "10";
 const RECLAIM_VARIABLE: &str = "MIMALLOC_PAGE_MAX_RECLAIM";
 const RECLAIMED_PAGES: &str = "8";
 
+/// Locked memory returns to the system only if it is unmapped. This maps each page of the allocator
+/// separately, which would exceed the kernel's limit on mappings in a large process.
+const UNMAP_VARIABLE: &str = "MIMALLOC_DISALLOW_ARENA_ALLOC";
+
 /// These settings apply below this memory limit. They cost page faults.
 const SMALL_LIMIT_BYTES: u64 = 2 << 30;
 
@@ -30,12 +36,20 @@ const SMALL_LIMIT_BYTES: u64 = 2 << 30;
 ///
 /// mimalloc reads its options before `main`, and its setters are unsafe. The process therefore
 /// executes itself again, so call this before reading any input.
-pub(crate) fn shorten_retention() {
+pub(crate) fn shorten_retention(preview: impl FnOnce() -> Settings) {
     let mut args = env::args_os();
     let Some(name) = args.next() else { return };
     match env::var_os(DELAY_VARIABLE) {
-        None if kontiki_server::detected_hard_limit().is_some_and(|it| it < SMALL_LIMIT_BYTES) => {
-            if let Ok(program) = env::current_exe() {
+        None => {
+            let Some(available) = kontiki_server::detected_hard_limit() else { return };
+            let settings = preview();
+            let value = |flag| settings.value(flag).and_then(|value| value.to_str());
+            let flag = value("memory-limit-bytes").and_then(|text| memory_limit(text).ok());
+            let limit = flag.filter(|bytes| *bytes != 0).unwrap_or(available).min(available);
+            let is_locked = value("memory-mlock") == Some("true");
+            if limit < SMALL_LIMIT_BYTES
+                && let Ok(program) = env::current_exe()
+            {
                 // This returns only if it fails. The server then paces its writes instead.
                 drop(
                     Command::new(program)
@@ -43,6 +57,7 @@ pub(crate) fn shorten_retention() {
                         .args(args)
                         .env(DELAY_VARIABLE, SHORT_DELAY)
                         .env(RECLAIM_VARIABLE, RECLAIMED_PAGES)
+                        .envs(is_locked.then_some((UNMAP_VARIABLE, "1")))
                         .exec(),
                 );
             }
@@ -52,7 +67,7 @@ pub(crate) fn shorten_retention() {
             let name = Path::new(&name).file_name().unwrap_or_default();
             drop(fs::write("/proc/self/comm", name.as_encoded_bytes()));
         }
-        _ => {}
+        Some(_) => {}
     }
 }
 

@@ -6,7 +6,10 @@ use bytes::Bytes;
 
 use crate::{
     api::access::{self, Caller},
-    memory::{ClientMemory, MemoryBudget},
+    memory::{
+        MemoryBudget,
+        clients::{Clients, Kept},
+    },
     net::grpc::{self, Requests, ResponseSender},
     proto::{API_VERSION, etcdserverpb as pb},
     state::{
@@ -55,7 +58,7 @@ pub(crate) async fn snapshot(
             let _slot = slot; // held even if the client cancels
             service.readiness.check()?;
             let snapshot = service.store.snapshot().map_err(kontiki_store::StoreError::from)?;
-            let base = charge(&service.memory, Backup::base_bytes(&snapshot))?;
+            let base = charge(&service.memory, &service.clients, Backup::base_bytes(&snapshot))?;
             let backup = Backup::prepare(&snapshot, has_history, is_wanted);
             Ok((backup.map_err(|error| failed(service, &error))?, base))
         });
@@ -70,12 +73,14 @@ pub(crate) async fn snapshot(
 }
 
 /// Takes the memory for a backup. Waiting helps only if other clients hold it.
-fn charge(memory: &Arc<MemoryBudget>, bytes: u64) -> Result<ClientMemory, Failure> {
+fn charge(memory: &MemoryBudget, clients: &Clients, bytes: u64) -> Result<Kept, Failure> {
     let bytes_max = memory.client_bytes_max();
     if bytes_max < bytes {
         return Err(status::no_memory_for_backup(bytes, bytes_max).into());
     }
-    Ok(memory.try_charge(bytes).ok_or(Refusal::TooManyRequests)?)
+    let mut kept = clients.accounts().background();
+    let fits = kept.try_resize(usize::try_from(bytes).unwrap_or(usize::MAX));
+    if fits { Ok(kept) } else { Err(Refusal::TooManyRequests.into()) }
 }
 
 /// Converts an error, and starts a repair if the backup has found corruption.
@@ -92,9 +97,9 @@ async fn send(
     mut backup: Backup,
     responses: &ResponseSender,
 ) -> Result<(), Failure> {
-    let mut scan = service.memory.try_charge(0).ok_or(Refusal::TooManyRequests)?;
+    let mut scan = service.clients.accounts().background();
     while 0 < backup.remaining() {
-        scan.resize(backup.scan_bytes());
+        scan.resize(usize::try_from(backup.scan_bytes()).unwrap_or(usize::MAX));
         let read = service.run_on(Lane::Bulk, NO_CONNECTION, move |service, _| {
             let bytes = backup.read(CHUNK_BYTES).map_err(|error| failed(service, &error))?;
             let mut remaining = backup.remaining() + bytes.len() as u64;
@@ -143,11 +148,11 @@ mod tests {
 
     #[test]
     fn a_backup_that_can_never_fit_names_memory_as_the_cause() {
-        let memory = MemoryBudget::new(Some(256 << 20));
-        memory.set_data_bytes(memory.capacity_bytes());
-        let message = |bytes| charge(&memory, bytes).unwrap_err().0.message().to_owned();
+        let memory = MemoryBudget::with_spare(0);
+        let clients = Clients::new(&memory);
+        let message = |bytes| charge(&memory, &clients, bytes).unwrap_err().0.message().to_owned();
         assert!(message(17 << 20).contains("raise the memory limit"));
-        let _other = charge(&memory, 10 << 20).unwrap();
+        let _other = charge(&memory, &clients, 10 << 20).unwrap();
         assert_eq!(message(10 << 20), Refusal::TooManyRequests.message());
     }
 }

@@ -9,7 +9,7 @@ use super::{
     ServerConfig, is_https,
     options::{ServerOptions, WebPage},
 };
-use crate::memory::detection;
+use crate::memory::{self, detection::Available};
 
 // These defaults match etcd's.
 const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(10 * 60);
@@ -26,8 +26,10 @@ pub(crate) struct Settings {
     pub(crate) auth: Auth,
     /// How linearizable reads confirm leadership.
     pub(crate) read_mode: ReadMode,
-    /// The size of the value cache while there is memory for it.
-    pub(crate) cache_bytes: usize,
+    /// The memory limits at startup.
+    pub(crate) memory: memory::Limits,
+    /// `--cache-bytes`.
+    pub(crate) cache_bytes: Option<usize>,
     /// Whether all memory of the process counts toward the limit.
     pub(crate) measures_process: bool,
     pub(crate) compresses_values: bool,
@@ -40,8 +42,6 @@ pub(crate) struct Limits {
     pub(crate) request_bytes_max: usize,
     pub(crate) txn_ops_max: usize,
     pub(crate) quota_bytes: Option<u64>,
-    /// `None` disables the memory budget.
-    pub(crate) memory_bytes: Option<u64>,
     /// The maximum number of learners that await manual promotion.
     pub(crate) learners_max: usize,
 }
@@ -118,16 +118,11 @@ impl Settings {
     pub(crate) fn new(config: &ServerConfig, options: &ServerOptions) -> Self {
         let trusts_common_name =
             options.client_tls.trusted_ca_file.is_some() && !options.ignores_client_common_name;
-        let memory_bytes = options
-            .memory_limit_bytes
-            .or_else(detection::detected_hard_limit)
-            .filter(|it| *it != 0);
         Self {
             limits: Limits {
                 request_bytes_max: config.max_request_bytes,
                 txn_ops_max: config.max_txn_ops,
                 quota_bytes: options.quota_bytes,
-                memory_bytes,
                 learners_max: options.max_learners.unwrap_or(LEARNERS_MAX),
             },
             timing: Timing {
@@ -155,9 +150,12 @@ impl Settings {
                     || options.jwt.is_some()
                     || options.allows_passwordless_root,
             },
-            cache_bytes: config
-                .cache_bytes
-                .unwrap_or_else(|| detection::default_cache_bytes(memory_bytes)),
+            memory: memory::Limits::new(
+                options.memory_limit_bytes,
+                config.cache_bytes,
+                Available::detect(),
+            ),
+            cache_bytes: config.cache_bytes,
             measures_process: options.owns_process || options.memory_limit_bytes.is_none(),
             compresses_values: !options.has_no_compression,
             has_archive: options.archive.is_some(),

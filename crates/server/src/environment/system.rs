@@ -82,6 +82,13 @@ fn unreclaimable_bytes(status: &str) -> Option<u64> {
         let line = status.lines().find_map(|line| line.strip_prefix(name))?;
         line.split_whitespace().next()?.parse().ok()
     };
+    // Locked pages stay resident after they are freed, unless the allocator unmaps them. The size of
+    // the process is then only its peak.
+    if field("RssAnon:") <= field("VmLck:")
+        && std::env::var_os("MIMALLOC_DISALLOW_ARENA_ALLOC").is_none()
+    {
+        return None;
+    }
     let others: u64 = ["RssShmem:", "VmSwap:", "VmPTE:"].into_iter().filter_map(field).sum();
     Some((field("RssAnon:")? + others) * 1024)
 }
@@ -95,5 +102,6 @@ mod tests {
         let status = "VmRSS:\t 900 kB\nRssAnon:\t 100 kB\nRssFile:\t 800 kB\nVmSwap:\t 20 kB\n";
         assert_eq!(unreclaimable_bytes(status), Some(120 << 10));
         assert_eq!(unreclaimable_bytes("VmRSS:\t 900 kB\n"), None);
+        assert_eq!(unreclaimable_bytes(&format!("{status}VmLck: 5000 kB")), None);
     }
 }

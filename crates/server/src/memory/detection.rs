@@ -1,90 +1,98 @@
-//! Memory budgets derived from physical memory and cgroup limits.
+//! Reads the memory of the machine and the limits of the cgroup.
 
-use std::fs;
+use std::{cell::Cell, fs, io::ErrorKind};
 
 const CGROUPS: &str = "/sys/fs/cgroup";
 
-/// The value cache defaults to a quarter of the memory limit.
-const CACHE_DIVISOR: u64 = 4;
+/// The memory that this process can use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Available {
+    /// Above this, it is throttled or swapped.
+    pub(crate) soft_bytes: u64,
+    /// Above this, it is killed.
+    pub(crate) hard_bytes: u64,
+}
 
-/// The cap on the default cache size. Further memory is better used elsewhere.
-const CACHE_BYTES_MAX: u64 = 1 << 30;
+impl Available {
+    /// Returns `None` if it is unknown. Blocks.
+    pub(crate) fn detect() -> Option<Self> {
+        Self::from_files(|path| fs::read_to_string(path).ok())
+    }
 
-/// Client requests and responses may use an eighth of the memory limit.
-const CLIENT_DIVISOR: u64 = 8;
+    /// Like [`detect`](Self::detect), but also returns `None` if a limit may have been missed, as for lack
+    /// of file descriptors.
+    pub(crate) fn detect_again() -> Option<Self> {
+        let has_failed = Cell::new(false);
+        let available = Self::from_files(|path| {
+            let text = fs::read_to_string(path).map_err(|error| error.kind());
+            let is_final =
+                matches!(text, Ok(_) | Err(ErrorKind::NotFound | ErrorKind::PermissionDenied));
+            has_failed.set(has_failed.get() || !is_final);
+            text.ok()
+        });
+        available.filter(|_| !has_failed.get())
+    }
 
-/// The minimum client budget, which fits a few large requests.
-const CLIENT_BYTES_MIN: u64 = 64 << 20;
-const CLIENT_BYTES_MAX: u64 = 512 << 20;
+    fn from_files(read: impl Fn(&str) -> Option<String>) -> Option<Self> {
+        let dirs = cgroup_dirs(&read("/proc/self/cgroup").unwrap_or_default());
+        let files = |name: &str| {
+            Vec::from_iter(dirs.iter().filter_map(|dir| read(&format!("{dir}/{name}"))))
+        };
+        let smallest = |texts: &[String], field: &str| {
+            texts.iter().filter_map(|text| number(text, field)).min()
+        };
+        let meminfo = read("/proc/meminfo").unwrap_or_default();
+        let machine = |field| number(&meminfo, field).map(|kib| kib.saturating_mul(1024));
+        let version_1 = files("memory.limit_in_bytes");
+        // A container cannot see its ancestors, but version 1 reports their limits here.
+        let stat = |dir| read(&format!("{dir}/memory.stat"));
+        let stats = Vec::from_iter(dirs.iter().filter(|_| !version_1.is_empty()).find_map(stat));
+        let resident = [
+            machine("MemTotal:"),
+            smallest(&files("memory.max"), ""),
+            smallest(&version_1, ""),
+            smallest(&stats, "hierarchical_memory_limit "),
+        ];
+        let resident = resident.into_iter().flatten().min()?;
+        let soft_bytes =
+            smallest(&files("memory.high"), "").map_or(resident, |high| high.min(resident));
 
-/// The cache size when the memory limit is unknown.
-const CACHE_BYTES_UNKNOWN: u64 = 256 << 20;
-
-/// The memory that this process can use without being throttled or swapped, or `None` if that is
-/// unknown. It sizes caches.
-pub(crate) fn detected_limit() -> Option<u64> {
-    memory(read_file)
+        let swap = machine("SwapTotal:").unwrap_or(0);
+        // A cgroup with a swappiness of 0 kills the process instead of swapping it out. Version 2
+        // uses the setting of the machine.
+        let swappiness = || {
+            let own = files("memory.swappiness").into_iter().next();
+            number(&own.or_else(|| read("/proc/sys/vm/swappiness"))?, "")
+        };
+        if swap == 0 || (Some(resident) != machine("MemTotal:") && swappiness() == Some(0)) {
+            return Some(Self { soft_bytes, hard_bytes: resident });
+        }
+        let totals = [
+            smallest(&files("memory.swap.max"), "").map(|swap| resident.saturating_add(swap)),
+            smallest(&files("memory.memsw.limit_in_bytes"), ""),
+            smallest(&stats, "hierarchical_memsw_limit "),
+        ];
+        let hard_bytes = totals.into_iter().flatten().fold(resident.saturating_add(swap), u64::min);
+        Some(Self { soft_bytes, hard_bytes })
+    }
 }
 
 /// The memory above which this process is killed, or `None` if that is unknown.
 #[must_use]
 pub fn detected_hard_limit() -> Option<u64> {
-    hard_limit(read_file)
+    Available::detect().map(|available| available.hard_bytes)
 }
 
-fn read_file(path: &str) -> Option<String> {
-    fs::read_to_string(path).ok()
+/// The number in the first line that starts with `field`. An unlimited cgroup reports `max`, or a very
+/// large number.
+fn number(text: &str, field: &str) -> Option<u64> {
+    text.lines().find_map(|line| line.strip_prefix(field))?.split_whitespace().next()?.parse().ok()
 }
 
-/// The default size of the value cache, for a member with the memory `limit`.
-pub(crate) fn default_cache_bytes(limit: Option<u64>) -> usize {
-    cache_bytes(limit.into_iter().chain(detected_limit()).min())
-}
-
-/// The memory budget for in-flight requests and responses.
-pub(crate) fn client_bytes_max(limit: Option<u64>) -> usize {
-    let bytes =
-        limit.or_else(detected_limit).map_or(CLIENT_BYTES_MIN, |bytes| bytes / CLIENT_DIVISOR);
-    usize::try_from(bytes.clamp(CLIENT_BYTES_MIN, CLIENT_BYTES_MAX)).unwrap_or(usize::MAX)
-}
-
-fn cache_bytes(memory: Option<u64>) -> usize {
-    let bytes = memory.map_or(CACHE_BYTES_UNKNOWN, |bytes| bytes / CACHE_DIVISOR);
-    usize::try_from(bytes.min(CACHE_BYTES_MAX)).unwrap_or(usize::MAX)
-}
-
-/// The minimum of physical memory and this process's cgroup limits, or `None` if all are unknown.
-/// Includes `memory.high`, above which the process is throttled.
-fn memory(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
-    let limits = cgroup_values(&read, &["memory.max", "memory.high", "memory.limit_in_bytes"]);
-    meminfo(&read, "MemTotal:").into_iter().chain(limits).min()
-}
-
-/// The minimum of physical memory and the hard cgroup limits, plus the swap that the process may use.
-fn hard_limit(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
-    let limits = cgroup_values(&read, &["memory.max", "memory.limit_in_bytes"]);
-    let resident = meminfo(&read, "MemTotal:").into_iter().chain(limits).min()?;
-    let swap = match cgroup_values(&read, &["memory.swappiness"]).first() {
-        // In version 1, the process is then killed instead of being swapped out.
-        Some(0) => 0,
-        _ => meminfo(&read, "SwapTotal:").unwrap_or(0),
-    };
-    let swap = cgroup_values(&read, &["memory.swap.max"]).into_iter().fold(swap, u64::min);
-    let totals = cgroup_values(&read, &["memory.memsw.limit_in_bytes"]);
-    Some(totals.into_iter().fold(resident.saturating_add(swap), u64::min))
-}
-
-fn meminfo(read: impl Fn(&str) -> Option<String>, name: &str) -> Option<u64> {
-    let text = read("/proc/meminfo")?;
-    let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    Some(kib * 1024)
-}
-
-/// The numbers in the files `names` of this process's cgroup, and then of its ancestors.
-fn cgroup_values(read: impl Fn(&str) -> Option<String>, names: &[&str]) -> Vec<u64> {
+/// The directories of this process's cgroup, and then of its ancestors.
+fn cgroup_dirs(groups: &str) -> Vec<String> {
     let mut dirs = Vec::new();
-    for line in read("/proc/self/cgroup").unwrap_or_default().lines() {
+    for line in groups.lines() {
         // `0::/path` in version 2, `9:cpu,memory:/path` in version 1.
         let mut fields = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else { continue };
@@ -101,9 +109,7 @@ fn cgroup_values(read: impl Fn(&str) -> Option<String>, names: &[&str]) -> Vec<u
     }
     // In a container, the process's cgroup is mounted as the root, regardless of its host path.
     dirs.extend([CGROUPS.to_owned(), format!("{CGROUPS}/memory")]);
-    let paths = dirs.iter().flat_map(|dir| names.iter().map(move |name| format!("{dir}/{name}")));
-    // An unlimited cgroup reports `max` or a very large number.
-    paths.filter_map(|path| read(&path)?.trim().parse().ok()).collect()
+    dirs
 }
 
 #[cfg(test)]
@@ -117,18 +123,27 @@ mod tests {
     }
 
     fn with(files: &[(&str, &str)]) -> Option<u64> {
-        memory(reader(files))
+        Available::from_files(reader(files)).map(|available| available.soft_bytes)
     }
 
     #[test]
     fn the_hard_limit_ignores_throttling_and_includes_usable_swap() {
-        let limit = |files: &[(&str, &str)]| hard_limit(reader(files));
+        let limit = |files: &[(&str, &str)]| {
+            Available::from_files(reader(files)).map(|available| available.hard_bytes)
+        };
         let machine = ("/proc/meminfo", "MemTotal: 1000 kB\nSwapTotal: 100 kB\n");
         assert_eq!(limit(&[]), None);
         assert_eq!(limit(&[machine, ("/sys/fs/cgroup/memory.high", "5\n")]), Some(1_126_400));
         let max = ("/sys/fs/cgroup/memory.max", "500\n");
         assert_eq!(limit(&[machine, max]), Some(102_900));
         assert_eq!(limit(&[machine, max, ("/sys/fs/cgroup/memory.swap.max", "0\n")]), Some(500));
+        let reluctant = ("/proc/sys/vm/swappiness", "0\n");
+        assert_eq!(limit(&[machine, max, reluctant]), Some(500));
+        assert_eq!(limit(&[machine, reluctant]), Some(1_126_400), "a full machine still swaps");
+        let unlimited = ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n");
+        let parent = "rss 1\nhierarchical_memory_limit 500\nhierarchical_memsw_limit 600\n";
+        let nested = [machine, unlimited, ("/sys/fs/cgroup/memory/memory.stat", parent)];
+        assert_eq!((with(&nested), limit(&nested)), (Some(500), Some(600)));
         let max = ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "500\n");
         let total = ("/sys/fs/cgroup/memory/memory.memsw.limit_in_bytes", "700\n");
         assert_eq!(limit(&[machine, max, total]), Some(700));
@@ -155,12 +170,5 @@ mod tests {
         let group = ("/proc/self/cgroup", "8:cpu:/x\n9:hugetlb,memory:/docker/a\n0::/y\n");
         let limit = ("/sys/fs/cgroup/memory/docker/a/memory.limit_in_bytes", "536870912\n");
         assert_eq!(with(&[machine, group, limit]), Some(512 << 20));
-    }
-
-    #[test]
-    fn the_cache_uses_a_quarter_of_memory_up_to_a_gibibyte() {
-        assert_eq!(cache_bytes(Some(1 << 30)), 256 << 20);
-        assert_eq!(cache_bytes(Some(64 << 30)), 1 << 30);
-        assert_eq!(cache_bytes(None), 256 << 20);
     }
 }

@@ -1,165 +1,271 @@
 //! The memory budget of a member.
 //!
 //! ```text
-//!   │ data │ borrowed by clients │ value cache │ unused │ reserve │
-//!   │◄──────────────────── capacity ──────────────────►│
+//!   │ data │ clients │ correction │ value cache │ unused │ reserve │
+//!   │◄──────── used ─────────────►│
+//!   │◄──────────────────── capacity ────────────────────►│
 //! ```
 //!
-//! The reserve covers the process, its bounded queues and a minimum for clients. The capacity goes to
-//! the data first, then to clients, and the rest to the value cache.
+//! Data and clients are counted before they allocate, by upper bounds. A measurement of the process
+//! then corrects the sum, in either direction. The capacity goes to the data first, then to clients,
+//! and the rest to the value cache. Only the count of the data makes a member full, because a restart
+//! may need all of it.
+//!
+//! The reserve covers the process, its bounded queues, a minimum for clients and the kernel.
 
 pub(crate) mod clients;
-mod correction;
 mod data;
 mod deletion;
 pub(crate) mod detection;
 mod limits;
+#[cfg(test)]
+mod tests;
 
 use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+    Arc, Mutex, MutexGuard, PoisonError,
+    atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
 };
 
 use tokio::sync::Notify;
 
 pub(crate) use data::DataClaim;
 pub(crate) use deletion::{DeletionLimit, Extent};
-pub(crate) use limits::{Capacity, MemoryReport};
+pub(crate) use limits::{Capacity, Limits, MemoryReport};
 
 /// Clients can always use this fraction of the reserve, so that they can delete data.
 const CLIENT_DIVISOR: u64 = 4;
 
+/// This fraction of the reserve covers the process and its queues.
+const PROCESS_DIVISOR: u64 = 4;
+
+/// The process is measured again, and the cache resized, in steps of this fraction of the reserve.
+const STEP_DIVISOR: u64 = 32;
+
+/// Writes resume once the data is 2% below the capacity.
+const HYSTERESIS_DIVISOR: u64 = 50;
+
+/// A charge requests a measurement only if the clients' total crosses a multiple of this.
+const GRANULE_BYTES: u64 = 256 << 10;
+
 /// Accounts for the memory of the data and the clients.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
-    /// `None` if the budget is disabled.
-    limit: Option<u64>,
-    capacity: Capacity,
+    ledger: Mutex<Ledger>,
+    shared: Shared,
     store: data::Data,
-    data: AtomicU64,
-    clients: AtomicU64,
-    /// Notified when the value cache may have to shrink.
+    /// Notified when the process must be measured, or the value cache must shrink.
     pub(crate) pressure: Notify,
-    /// The cache size that the other consumers currently leave.
-    cache: AtomicU64,
 }
 
-/// Memory that a client uses. It is released on drop.
-#[derive(Debug)]
-pub(crate) struct ClientMemory {
-    budget: Arc<MemoryBudget>,
-    bytes: u64,
+/// The figures that only applying and measuring change.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Ledger {
+    pub(crate) limits: Limits,
+    /// The store's count of its keys, their history, the leases and the metadata.
+    pub(crate) data: u64,
+    /// See [`DataClaim`].
+    claimed: Option<u64>,
+    /// The frames that the reserve does not cover.
+    unflushed: u64,
+    /// The last measurement.
+    pub(crate) resident: Option<u64>,
+    /// What it found beyond the counts, the cache and the process's part of the reserve.
+    correction: i64,
+    /// The counts that were certainly allocated at that time.
+    allocated: u64,
+    /// The most that the cache can hold.
+    cache: u64,
+}
+
+/// The figures that every request reads or changes, without a lock.
+#[derive(Debug, Default)]
+struct Shared {
+    clients: AtomicU64,
+    /// The part of `clients` that may not be allocated yet.
+    reserved: AtomicU64,
+    // The rest follows from the ledger.
+    capacity: AtomicU64,
+    reserve: AtomicU64,
+    data: AtomicU64,
+    clients_max: AtomicU64,
+    is_full: AtomicBool,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Ledger {
+    /// What a deletion or a snapshot takes. A claimed frame becomes unflushed.
+    pub(crate) fn temporary(&self) -> u64 {
+        self.unflushed.max(self.claimed.unwrap_or(0))
+    }
+
+    /// What the data leaves of `bytes`.
+    fn spare_of(&self, bytes: u64) -> u64 {
+        bytes.saturating_add_signed(-self.correction).saturating_sub(self.data + self.temporary())
+    }
 }
 
 impl MemoryBudget {
-    pub(crate) fn new(limit: Option<u64>) -> Arc<Self> {
-        Arc::new(Self {
-            limit,
-            capacity: Capacity::of(limit),
+    pub(crate) fn new(limits: Limits) -> Arc<Self> {
+        let ledger = Ledger {
+            limits,
+            data: 0,
+            claimed: None,
+            unflushed: 0,
+            resident: None,
+            correction: 0,
+            allocated: 0,
+            cache: 0,
+        };
+        let budget = Self {
+            ledger: Mutex::new(ledger),
+            shared: Shared::default(),
             store: data::Data::default(),
-            data: AtomicU64::new(0),
-            clients: AtomicU64::new(0),
             pressure: Notify::new(),
-            cache: AtomicU64::new(0),
-        })
+        };
+        budget.change(|_| {});
+        Arc::new(budget)
     }
 
-    pub(crate) fn limit(&self) -> Option<u64> {
-        self.limit
+    pub(crate) fn ledger(&self) -> Ledger {
+        *lock(&self.ledger)
     }
 
-    pub(crate) fn capacity(&self) -> Capacity {
-        self.capacity
+    /// Changes the ledger, and derives the shared figures.
+    fn change(&self, change: impl FnOnce(&mut Ledger)) -> Ledger {
+        let mut ledger = lock(&self.ledger);
+        change(&mut ledger);
+        let Capacity { bytes: capacity, reserve_bytes } = ledger.limits.capacity();
+        let margin = if self.is_full() { capacity / HYSTERESIS_DIVISOR } else { 0 };
+        let clients_max = ledger.spare_of(capacity).saturating_add(reserve_bytes / CLIENT_DIVISOR);
+        self.shared.is_full.store(capacity - margin <= ledger.data, Relaxed);
+        self.shared.capacity.store(capacity, Relaxed);
+        self.shared.reserve.store(reserve_bytes, Relaxed);
+        self.shared.data.store(ledger.data, Relaxed);
+        self.shared.clients_max.store(clients_max, Relaxed);
+        *ledger
     }
 
-    pub(crate) fn reserve_bytes(&self) -> u64 {
-        self.capacity.reserve_bytes
+    /// Corrects the counts from the `resident` memory of the process, which includes `cached` bytes.
+    pub(crate) fn correct(&self, resident: u64, cached: u64) {
+        self.change(|ledger| {
+            ledger.resident = Some(resident);
+            ledger.allocated = ledger.data + self.allocated_client_bytes();
+            let explained = ledger.allocated + cached + self.reserve_bytes() / PROCESS_DIVISOR;
+            let most = resident.cast_signed() - explained.cast_signed();
+            // Any part of the reservations may be allocated by now. Assuming none would count them
+            // twice, and assuming all would cancel them. So the correction changes only if it must.
+            let reserved = ledger.temporary() + self.shared.reserved.load(Relaxed);
+            ledger.correction =
+                ledger.correction.clamp(most.saturating_sub_unsigned(reserved), most);
+        });
     }
 
-    /// The most that the data may take.
-    pub(crate) fn capacity_bytes(&self) -> u64 {
-        self.capacity.bytes
-    }
-
-    /// What clients can use even if the data has reached the capacity.
-    pub(crate) fn client_bytes_min(&self) -> u64 {
-        self.reserve_bytes() / CLIENT_DIVISOR
-    }
-
-    /// What clients can use beside the current data.
-    pub(crate) fn client_bytes_max(&self) -> u64 {
-        let spare = self.capacity_bytes().saturating_sub(self.data_bytes());
-        spare.saturating_add(self.client_bytes_min())
-    }
-
-    pub(crate) fn client_bytes(&self) -> u64 {
-        self.clients.load(Ordering::Relaxed)
-    }
-
-    /// How much clients must give back, because the data has grown into what they had borrowed.
-    pub(crate) fn overdrawn_bytes(&self) -> u64 {
-        self.client_bytes().saturating_sub(self.client_bytes_max())
-    }
-
-    pub(crate) fn data_bytes(&self) -> u64 {
-        self.data.load(Ordering::Relaxed)
-    }
-
-    /// Records the memory of the keys, their history, the leases and the metadata.
-    pub(crate) fn set_data_bytes(&self, bytes: u64) {
-        self.data.store(bytes, Ordering::Relaxed);
-        self.check_cache();
-    }
-
-    /// What the data and the clients leave for the value cache.
-    pub(crate) fn cache_bytes_max(&self) -> u64 {
-        let borrowed = self.client_bytes().saturating_sub(self.client_bytes_min());
-        self.capacity_bytes().saturating_sub(self.data_bytes()).saturating_sub(borrowed)
-    }
-
-    /// Records the current limit of the value cache.
-    pub(crate) fn set_cache_bytes(&self, bytes: u64) {
-        self.cache.store(bytes, Ordering::Relaxed);
-    }
-
-    fn check_cache(&self) {
-        if self.cache_bytes_max() < self.cache.load(Ordering::Relaxed) {
+    /// Requests a measurement if the counts have changed much, or the cache is in the way.
+    fn check_pressure(&self, ledger: &Ledger) {
+        let drift = ledger.allocated.abs_diff(ledger.data + self.allocated_client_bytes());
+        let is_outdated = ledger.resident.is_some() && self.step_bytes() < drift;
+        if is_outdated || self.cache_bytes_max(ledger) < ledger.cache {
             self.pressure.notify_one();
         }
     }
 
-    /// Charges memory to the clients, unless they would exceed their limit.
-    pub(crate) fn try_charge(self: &Arc<Self>, bytes: u64) -> Option<ClientMemory> {
-        let mut charge = ClientMemory { budget: Arc::clone(self), bytes: 0 };
-        charge.try_resize(bytes).then_some(charge)
-    }
-}
-
-impl ClientMemory {
-    /// Changes the size of the charge. Returns `false`, and changes nothing, if the increase does not fit.
-    pub(crate) fn try_resize(&mut self, bytes: u64) -> bool {
-        let (budget, held) = (&self.budget, self.bytes);
-        let bytes_max = if bytes <= held { u64::MAX } else { budget.client_bytes_max() };
-        let resize = |total: u64| (total - held).checked_add(bytes).filter(|sum| *sum <= bytes_max);
-        if budget.clients.fetch_update(Ordering::Relaxed, Ordering::Relaxed, resize).is_err() {
+    /// Whether growth that is not counted could soon reach the limit.
+    pub(crate) fn is_tight(&self) -> bool {
+        let Ledger { resident: Some(resident), claimed, data, .. } = self.ledger() else {
             return false;
+        };
+        claimed.is_some() || self.capacity_bytes() < resident.max(data + self.client_bytes())
+    }
+
+    pub(crate) fn is_limited(&self) -> bool {
+        self.capacity_bytes() != u64::MAX
+    }
+
+    pub(crate) fn capacity(&self) -> Capacity {
+        Capacity { bytes: self.capacity_bytes(), reserve_bytes: self.reserve_bytes() }
+    }
+
+    pub(crate) fn reserve_bytes(&self) -> u64 {
+        self.shared.reserve.load(Relaxed)
+    }
+
+    /// The most that the data may take.
+    pub(crate) fn capacity_bytes(&self) -> u64 {
+        self.shared.capacity.load(Relaxed)
+    }
+
+    fn step_bytes(&self) -> u64 {
+        (self.reserve_bytes() / STEP_DIVISOR).max(1)
+    }
+
+    pub(crate) fn data_bytes(&self) -> u64 {
+        self.shared.data.load(Relaxed)
+    }
+
+    /// Whether the data has reached the capacity, so that writes must be rejected.
+    pub(crate) fn is_full(&self) -> bool {
+        self.shared.is_full.load(Relaxed)
+    }
+
+    /// The corrected sum of the data and the clients. Below the capacity, no client is short of memory.
+    pub(crate) fn used_bytes(&self) -> u64 {
+        let ledger = self.ledger();
+        (ledger.data + ledger.temporary() + self.client_bytes())
+            .saturating_add_signed(ledger.correction)
+    }
+
+    /// What clients can charge even if the data has reached the capacity.
+    pub(crate) fn client_bytes_min(&self) -> u64 {
+        self.reserve_bytes() / CLIENT_DIVISOR
+    }
+
+    /// What clients can charge beside the current data.
+    pub(crate) fn client_bytes_max(&self) -> u64 {
+        self.shared.clients_max.load(Relaxed)
+    }
+
+    /// The same, less this many sixteenths of their minimum.
+    pub(crate) fn client_bytes_less(&self, sixteenths: u64) -> u64 {
+        self.client_bytes_max().saturating_sub(self.client_bytes_min() / 16 * sixteenths)
+    }
+
+    pub(crate) fn client_bytes(&self) -> u64 {
+        self.shared.clients.load(Relaxed)
+    }
+
+    fn allocated_client_bytes(&self) -> u64 {
+        self.client_bytes().saturating_sub(self.shared.reserved.load(Relaxed))
+    }
+
+    /// What the data and the clients leave for the value cache. Brief reservations use the clients'
+    /// minimum first, so that they evict nothing.
+    fn cache_bytes_max(&self, ledger: &Ledger) -> u64 {
+        let brief = self.shared.reserved.load(Relaxed).min(self.client_bytes_min());
+        let clients = self.client_bytes().saturating_sub(brief);
+        ledger.spare_of(self.capacity_bytes()).saturating_sub(clients)
+    }
+
+    /// Changes a client's charge, unless the total would then exceed `total_max`.
+    fn try_recharge(&self, from: u64, to: u64, is_reserved: bool, total_max: u64) -> bool {
+        let recharge = |total: u64| Some(total - from + to).filter(|sum| *sum <= total_max);
+        let Ok(before) = self.shared.clients.fetch_update(Relaxed, Relaxed, recharge) else {
+            return false;
+        };
+        if is_reserved {
+            // The sum wraps around if this is a decrease.
+            self.shared.reserved.fetch_add(to.wrapping_sub(from), Relaxed);
         }
-        self.bytes = bytes;
-        budget.check_cache();
+        if before / GRANULE_BYTES != (before - from + to) / GRANULE_BYTES {
+            self.check_pressure(&self.ledger());
+        }
         true
     }
 
-    /// Changes the size of the charge even if that overdraws the budget, for memory that is already in use.
-    pub(crate) fn resize(&mut self, bytes: u64) {
-        // The sum wraps around if this is a decrease.
-        self.budget.clients.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
-        self.bytes = bytes;
-        self.budget.check_cache();
-    }
-}
-
-impl Drop for ClientMemory {
-    fn drop(&mut self) {
-        self.budget.clients.fetch_sub(self.bytes, Ordering::Relaxed);
+    /// Records that a reservation of `bytes` is now allocated.
+    fn on_allocated(&self, bytes: u64) {
+        self.shared.reserved.fetch_sub(bytes, Relaxed);
     }
 }

@@ -1,6 +1,10 @@
 //! Tests that servers stay within their memory limits, and recover without additional memory.
 
-use std::{cell::Cell, time::Duration};
+use std::{
+    cell::Cell,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use kontiki_store::{
@@ -11,12 +15,16 @@ use kontiki_test_support::{free_ports, incompressible};
 use tempfile::TempDir;
 use tokio::time;
 
-use super::{RunningServer, Server};
+use super::{RunningServer, Server, StoreOrigin, full_disk::limited_disk::LimitedDisk};
 use crate::{
     ServerConfig, ServerOptions,
     config::features,
+    memory::Limits,
     proto::etcdserverpb::{AlarmMember, AlarmType},
-    state::{machine::restrictions, service::Service},
+    state::{
+        machine::{command::announcement, restrictions},
+        service::Service,
+    },
     status::{Failure, Refusal},
     storage::repair,
 };
@@ -31,13 +39,17 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// The configuration of a member, which outlives its restarts.
 struct Member {
     config: ServerConfig,
+    disk: Arc<LimitedDisk>,
     _dir: TempDir,
 }
 
 impl Member {
     async fn start(&self, limit: u64) -> RunningServer {
         let options = ServerOptions { memory_limit_bytes: Some(limit), ..ServerOptions::default() };
-        Box::pin(Server::start_with(self.config.clone(), options)).await.unwrap()
+        let disk = Arc::clone(&self.disk);
+        Box::pin(Server::start_inner(self.config.clone(), options, disk, StoreOrigin::Found))
+            .await
+            .unwrap()
     }
 }
 
@@ -59,7 +71,7 @@ async fn cluster(limits: &[u64]) -> (Vec<Member>, Vec<RunningServer>) {
             priority: u8::from(index == 0),
             ..ServerConfig::on_free_ports(dir.path())
         };
-        Member { config, _dir: dir }
+        Member { config, disk: LimitedDisk::new(1 << 40), _dir: dir }
     };
     let members: Vec<_> = (0..limits.len()).map(member).collect();
     let servers = join_all(members.iter().zip(limits).map(|(it, limit)| it.start(*limit))).await;
@@ -179,7 +191,7 @@ async fn a_full_member_rejects_writes_and_reopens_with_less_memory_to_delete_key
 #[tokio::test]
 async fn the_cache_yields_to_keys_clients_and_deletions() {
     let (_members, servers) = cluster(&[LARGE]).await;
-    let Service { store, memory, .. } = &*servers[0].service;
+    let Service { store, memory, clients, .. } = &*servers[0].service;
     let warm_up = async || {
         for number in 0..60 {
             let key = format!("v/{number}").into();
@@ -191,7 +203,8 @@ async fn the_cache_yields_to_keys_clients_and_deletions() {
     };
     warm_up().await;
     assert!(1 << 20 < store.cached_bytes());
-    let borrowed = memory.try_charge(memory.client_bytes_max() - (64 << 10)).unwrap();
+    let mut borrowed = clients.accounts().background();
+    assert!(borrowed.try_resize(usize::try_from(memory.client_bytes_max()).unwrap() - (64 << 10)));
     until("an empty cache", async || store.cached_bytes() <= 64 << 10).await;
     drop(borrowed);
 
@@ -207,19 +220,23 @@ async fn the_cache_yields_to_keys_clients_and_deletions() {
 }
 
 #[tokio::test]
-async fn a_snapshot_takes_the_cache_but_not_the_memory_of_a_few_clients() {
+async fn a_snapshot_takes_the_cache_but_not_the_memory_of_clients() {
     let (_members, servers) = cluster(&[LARGE]).await;
-    let Service { env, store, memory, .. } = &*servers[0].service;
+    let Service { env, store, memory, clients, .. } = &*servers[0].service;
     for number in 0..40 {
         let key = format!("v/{number}").into();
         let put = PutRequest { key, value: incompressible(32 << 10).into(), ..Default::default() };
         commit(&servers[0].service, &Request::Put(put)).await;
     }
     assert!(512 << 10 < store.cached_bytes());
-    let _clients = memory.try_charge(256 << 10).unwrap();
-    let (_claim, bytes_max) = memory.claim_for_snapshot(env, store);
+    let mut watchers = clients.share().try_keep(256 << 10).unwrap();
+    let (claim, bytes_max) = memory.claim_for_snapshot(env, store);
     assert!(memory.client_bytes_min() + (200 << 10) < memory.client_bytes_max());
     assert!(memory.capacity_bytes() < bytes_max);
+    drop(claim);
+    assert!(watchers.try_resize(1 << 20));
+    let _claim = memory.claim_for_snapshot(env, store);
+    assert_eq!(clients.accounts().excess_bytes(), 0);
 }
 
 #[tokio::test]
@@ -389,7 +406,9 @@ async fn a_blocked_member_does_not_replay_the_peak_from_its_log() {
     }
     until("the member is blocked", async || small.service.readiness.is_out_of_memory()).await;
     clear(&servers[0].service, 70).await;
-    servers.push(recover(small).await);
+    let fault = time::timeout(TIMEOUT, small.failed()).await.unwrap();
+    assert!(repair::needs_store_space(&fault), "the store must outlast the transfer: {fault}");
+    servers.push(small.recover(fault).await.unwrap());
     assert_converges(&servers).await;
     assert_eq!(servers[2].service.raft.status().await.unwrap().log_start.index.get(), 0);
 }
@@ -420,4 +439,77 @@ async fn a_snapshot_replaces_a_store_that_does_not_fit_beside_it() {
     assert!(repair::needs_store_space(&fault), "{fault}");
     servers.push(lagging.recover(fault).await.unwrap());
     assert_converges(&servers).await;
+}
+
+#[tokio::test]
+async fn blocked_members_without_disk_space_delete_their_stores_in_turn() {
+    let (members, mut servers) = cluster(&[LARGE, LARGE, LARGE, SMALL, SMALL]).await;
+    let mut small = servers.split_off(3);
+    for number in 0..70 {
+        commit(&servers[0].service, &keys(number, 0)).await;
+    }
+    let is_blocked = |server: &RunningServer| server.service.readiness.is_out_of_memory();
+    until("both are blocked", async || small.iter().all(is_blocked)).await;
+    members[3..].iter().for_each(|member| member.disk.set_reported_free(Some(1)));
+    clear(&servers[0].service, 70).await;
+    let is_due = |server: &RunningServer| server.service.signals.repair.borrow().is_some();
+    until("one has its turn", async || small.iter().any(is_due)).await;
+    let first = usize::from(is_due(&small[1]));
+    // Each question of the other member is a round in which it could have followed.
+    let answered = || servers[0].service.registry.latest_data_size().map(|size| size.applied);
+    for _ in 0..3 {
+        let before = answered();
+        until("a question", async || before < answered() || small.iter().all(is_due)).await;
+    }
+    assert!(!small.iter().all(is_due));
+    for (member, server) in [(first, small.remove(first)), (1 - first, small.remove(0))] {
+        until("its turn", async || is_due(&server)).await;
+        members[3 + member].disk.set_reported_free(None);
+        servers.push(recover(server).await);
+    }
+    assert_converges(&servers).await;
+}
+
+#[tokio::test]
+async fn a_changed_limit_applies_without_a_restart() {
+    let (_members, servers) = cluster(&[SMALL; 3]).await;
+    let set_limit = |limit| {
+        for Service { memory, store, signals, .. } in servers.iter().map(|server| &*server.service)
+        {
+            memory.set_limits(Limits::new(Some(limit), None, None), store);
+            signals.announce.notify_one();
+        }
+    };
+    let service = &servers[0].service;
+    fill(service, 0).await;
+    set_limit(LARGE);
+    for number in 0..100 {
+        commit(service, &keys(number, 0)).await;
+    }
+    assert_converges(&servers).await;
+    set_limit(SMALL);
+    until("the alarm", async || has_alarm(service)).await;
+    clear(service, 100).await;
+    assert_converges(&servers).await;
+}
+
+#[tokio::test]
+async fn an_exhausted_quorum_refuses_only_growth_and_raises_no_alarm() {
+    // Without a limit, no sample resets the flag.
+    let (_members, servers) = cluster(&[0; 3]).await;
+    let service = &servers[0].service;
+    let set_exhausted = async |index: usize, is_exhausted| {
+        let peer = &servers[index].service;
+        peer.signals.is_exhausted.store(is_exhausted, Ordering::Relaxed);
+        let announce = async || peer.raft.propose(announcement(peer, false).into()).await.is_ok();
+        until("the announcement", announce).await;
+        commit(service, &delete("k/")).await;
+    };
+    set_exhausted(1, true).await;
+    commit(service, &keys(0, 0)).await;
+    set_exhausted(2, true).await;
+    let Failure(status) = service.propose(keys(0, 0).encode()).await.unwrap_err();
+    assert_eq!((status.message(), has_alarm(service)), (Refusal::TooManyRequests.message(), false));
+    set_exhausted(2, false).await;
+    commit(service, &keys(0, 0)).await;
 }

@@ -83,10 +83,6 @@ pub(crate) async fn serve(
     let mut connections = JoinSet::new();
     let mut thread_kept = time::interval(THREAD_INTERVAL);
     let accounts = service.clients.accounts();
-    // In its own task, because accepting can wait for evicted connections. Dropping the set ends it.
-    let mut reclaim = JoinSet::new();
-    let budget = Arc::clone(&service.clients);
-    reclaim.spawn(async move { budget.accounts().reclaim().await });
     loop {
         tokio::select! {
             biased;

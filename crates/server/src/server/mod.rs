@@ -28,7 +28,6 @@ use crate::{
     config::{self, BootstrapMode, Checked, ENTRY_BYTES_MAX, ServerConfig, settings::Settings},
     environment::{Env, System},
     error::{RecoverError, RepairError, ServerFault, ShutdownError, StartError},
-    memory::Capacity,
     net::{
         schemes::{self, Schemes},
         sockets,
@@ -322,7 +321,7 @@ fn configure_node<S: StateMachine>(
 }
 
 fn queue_sizing(settings: &Settings) -> QueueSizing {
-    QueueSizing::new(Capacity::of(settings.limits.memory_bytes))
+    QueueSizing::new(settings.memory.capacity())
 }
 
 /// Opens the store on a blocking thread, because it scans all keys. Also returns whether a corrupt
@@ -334,9 +333,9 @@ async fn open_store(
 ) -> Result<(Arc<Store>, bool), StartError> {
     let data_dir = config.data_dir.clone();
     let path = store_dir(&data_dir);
-    let value_cache_bytes = settings.cache_bytes;
-    let memory_limit_bytes = settings.limits.memory_bytes;
-    tracing::info!(value_cache_bytes, memory_limit_bytes, "opening the store");
+    let value_cache_bytes = settings.memory.cache_bytes;
+    let memory_limit_bytes = settings.memory.limit_bytes;
+    settings.memory.log("opening the store");
     if let Some(available_bytes) = crate::detected_hard_limit()
         && Some(available_bytes) < memory_limit_bytes
     {
@@ -536,6 +535,7 @@ impl RunningServer {
         let fault = self.confirm(fault).await;
         let outgrown = match &fault {
             ServerFault::Store(fatal) => repair::fresh_snapshot_from(fatal),
+            ServerFault::Raft(fault) => repair::received_snapshot(fault),
             _ => None,
         };
         if outgrown.is_some() || repair::needs_store_space(&fault) {

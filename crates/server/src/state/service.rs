@@ -414,7 +414,7 @@ impl Service {
     /// The size limit for a response that must be in memory as a whole.
     pub(crate) fn buffered_bytes_max(&self, share: &Share) -> usize {
         // Connections and small requests keep a part of the clients' minimum.
-        let bytes = self.memory.client_bytes_max() - self.memory.client_bytes_min() / 4;
+        let bytes = self.memory.client_bytes_less(4);
         let bytes = readable_within(usize::try_from(bytes).unwrap_or(usize::MAX));
         bytes.min(share.response_bytes_max())
     }

@@ -105,9 +105,12 @@ pub(crate) enum NeedsStoreSpace {
         "the snapshot needs more than the {bytes_max} bytes of memory that the outdated store leaves"
     )]
     Memory { bytes_max: u64 },
+    #[error("the store ran out of memory, and the snapshot that replaces it has arrived")]
+    Blocked,
 }
 
 /// The store has stopped following the log for lack of memory, and the data of the peers now fits.
+/// The disk has no space for a snapshot beside it.
 #[derive(Debug, thiserror::Error)]
 #[error("the member ran out of memory, and needs a snapshot at index {first} or later")]
 pub(crate) struct NeedsFreshSnapshot {
@@ -118,6 +121,13 @@ pub(crate) struct NeedsFreshSnapshot {
 pub(crate) fn fresh_snapshot_from(fatal: &Fatal) -> Option<Index> {
     let Fatal::Io { source, .. } = fatal else { return None };
     source.downcast_ref().map(|needed: &NeedsFreshSnapshot| needed.first)
+}
+
+/// The index of the snapshot, if `fault` was caused by [`NeedsStoreSpace::Blocked`]. The restarted member
+/// must wait for a snapshot, because a node with a complete log would replay that instead.
+pub(crate) fn received_snapshot(fault: &Fault) -> Option<Index> {
+    let Fault::Restore { at, source } = fault else { return None };
+    matches!(source.get_ref()?.downcast_ref()?, NeedsStoreSpace::Blocked).then_some(at.index)
 }
 
 /// Whether `fault` was caused by [`NeedsStoreSpace`].

@@ -1,11 +1,36 @@
-//! Samples the [memory budget](crate::memory), and logs when the data approaches its capacity.
+//! Measures the process for the [memory budget](crate::memory), and acts on a shortage.
+//!
+//! From the mildest to the harshest, it shrinks the cache, closes connections and refuses writes.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
-use crate::{memory::MemoryBudget, state::service::Service};
+use tokio::sync::Notify;
 
-/// The maximum interval between samples. Clients that borrow memory request earlier ones.
+use crate::{
+    memory::{Limits, MemoryBudget, detection::Available},
+    state::service::{Service, event_bytes_max},
+};
+
+/// The interval between samples, normally and while memory is tight. Large charges request earlier ones.
 const INTERVAL: Duration = Duration::from_millis(200);
+const TIGHT_INTERVAL: Duration = Duration::from_millis(20);
+const INTERVAL_MIN: Duration = Duration::from_millis(2);
+
+/// How often the limit of the cgroup is read.
+const LIMIT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time for a small excess to end, and for the allocator to return what an eviction has freed.
+const GRACE_TIME: Duration = Duration::from_millis(400);
+
+/// Writes are refused once the process has left less than three eighths of the reserve for this long.
+/// The cgroup needs those for the code, socket buffers and pages that are not written back yet.
+const EXHAUSTION_TIME: Duration = Duration::from_secs(2);
+
+/// The interval between log lines about the clients.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The warning starts and ends at these percentages of the capacity.
 const WARNING_PERCENT: u64 = 80;
@@ -23,7 +48,7 @@ impl Level {
         let percent = if self == Self::Normal { WARNING_PERCENT } else { RELIEF_PERCENT };
         if memory.is_full() {
             Self::Full
-        } else if memory.capacity_bytes() / 100 * percent <= memory.used_bytes() {
+        } else if memory.capacity_bytes() / 100 * percent <= memory.data_bytes() {
             Self::High
         } else {
             Self::Normal
@@ -31,23 +56,153 @@ impl Level {
     }
 }
 
-/// Resizes the value cache, and corrects the count from the memory of the process.
-pub(super) async fn run(service: Arc<Service>) {
-    let mut level = Level::Normal;
-    loop {
-        let sampled = Arc::clone(&service);
-        service.env.run_blocking(move || sampled.memory.sample(&sampled.env, &sampled.store)).await;
-        let next = level.next(&service.memory);
-        if next != level {
-            log(&service.memory, level, next);
-            level = next;
+/// What earlier samples have found.
+#[derive(Default)]
+struct History {
+    /// Since when clients hold too much, or when some were last evicted for that.
+    short_since: Option<Duration>,
+    /// The excess at that eviction.
+    evicted_bytes: u64,
+    at_limit_since: Option<Duration>,
+    logged_shortages: u64,
+    next_log: Duration,
+}
+
+impl History {
+    /// Whether to evict clients for an `excess`. One that grows by more than `tolerated` cannot wait.
+    fn must_evict(&mut self, excess: u64, tolerated: u64, now: Duration) -> bool {
+        self.evicted_bytes = self.evicted_bytes.min(excess);
+        self.short_since = self.short_since.or(Some(now)).filter(|_| 0 < excess);
+        let has_lasted = self.short_since.is_some_and(|since| since + GRACE_TIME <= now);
+        let is_due = has_lasted || self.evicted_bytes + tolerated < excess;
+        if is_due {
+            self.short_since = Some(now);
+            self.evicted_bytes = excess;
         }
-        service.env.timeout(INTERVAL, service.memory.pressure.notified()).await;
+        is_due
+    }
+
+    fn is_exhausted(&mut self, is_at_limit: bool, now: Duration) -> bool {
+        self.at_limit_since = self.at_limit_since.or(Some(now)).filter(|_| is_at_limit);
+        self.at_limit_since.is_some_and(|since| since + EXHAUSTION_TIME <= now)
+    }
+
+    fn sample(&mut self, service: &Service) {
+        let Service { env, memory, clients, store, signals, .. } = service;
+        let accounts = clients.accounts();
+        let now = env.now();
+        memory.recount(store);
+        if let Some(resident) = memory.measure(env) {
+            memory.correct(resident + accounts.socket_bytes(), store.cached_bytes() as u64);
+        }
+        let excess = accounts.excess_bytes();
+        if self.must_evict(excess, memory.client_bytes_min() / 4, now) {
+            accounts.evict(excess);
+        }
+        let is_at_limit = Some(memory.capacity().with_eighths(5)) < memory.ledger().resident;
+        let is_exhausted = self.is_exhausted(is_at_limit, now);
+        if signals.is_exhausted.swap(is_exhausted, Ordering::Relaxed) != is_exhausted {
+            signals.announce.notify_one();
+            log_charges(
+                service,
+                if is_exhausted {
+                    "the process is at its memory limit; refusing writes. If this lasts, raise the limit or restart this member"
+                } else {
+                    "the process is below its memory limit again"
+                },
+            );
+        }
+        let shortages = clients.shortages() + accounts.evictions();
+        if self.logged_shortages < shortages && self.next_log <= now {
+            self.logged_shortages = shortages;
+            self.next_log = now + LOG_INTERVAL;
+            log_charges(
+                service,
+                "memory for clients is short; reduce the load, or raise the limit",
+            );
+        }
     }
 }
 
+/// Samples the budget. Whatever blocks runs beside that, so that it delays no measurement.
+pub(super) async fn run(service: Arc<Service>) {
+    let Service { env, memory, .. } = &*service;
+    let resize = Notify::new();
+    let purge = Notify::new();
+    let sample = async {
+        let mut history = History::default();
+        let mut level = Level::Normal;
+        loop {
+            history.sample(&service);
+            if memory.new_cache_bytes().is_some() {
+                resize.notify_one();
+            }
+            if Some(memory.capacity().overrun_bytes()) < memory.ledger().resident {
+                purge.notify_one();
+            }
+            let next = level.next(memory);
+            if next != level {
+                log(memory, level, next);
+                level = next;
+            }
+            let interval = if memory.is_tight() { TIGHT_INTERVAL } else { INTERVAL };
+            if env.timeout(interval, memory.pressure.notified()).await.is_some() {
+                env.sleep(INTERVAL_MIN).await;
+            }
+        }
+    };
+    let resizes = on_request(&service, &resize, |service| service.memory.fit_cache(&service.store));
+    let purges = on_request(&service, &purge, |service| service.env.wait_for_allocator());
+    tokio::join!(sample, resizes, purges);
+}
+
+async fn on_request(service: &Arc<Service>, request: &Notify, work: fn(&Service)) {
+    loop {
+        request.notified().await;
+        let shared = Arc::clone(service);
+        service.env.run_blocking(move || work(&shared)).await;
+    }
+}
+
+/// Follows the limit of the cgroup, which an in-place resize changes.
+pub(super) async fn follow_limit(service: Arc<Service>) {
+    loop {
+        service.env.sleep(LIMIT_INTERVAL).await;
+        let shared = Arc::clone(&service);
+        service.env.run_blocking(move || read_limit(&shared)).await;
+        service.clients.follow_limits();
+    }
+}
+
+fn read_limit(Service { memory, store, settings, signals, .. }: &Service) {
+    let limits = Limits::new(None, settings.cache_bytes, Available::detect_again());
+    if limits.limit_bytes.is_some() && limits != memory.ledger().limits {
+        limits.log("the memory limit has changed");
+        memory.set_limits(limits, store);
+        store.limit_watch_memory(event_bytes_max(memory));
+        signals.announce.notify_one();
+    }
+}
+
+fn log_charges(Service { memory, clients, .. }: &Service, message: &str) {
+    let ledger = memory.ledger();
+    let [connection_bytes, stream_bytes, request_bytes, message_bytes] =
+        clients.accounts().charges().map(|(_, bytes)| bytes);
+    tracing::warn!(
+        limit_bytes = ledger.limits.limit_bytes,
+        resident_bytes = ledger.resident,
+        data_bytes = ledger.data,
+        temporary_bytes = ledger.temporary(),
+        connection_bytes,
+        stream_bytes,
+        request_bytes,
+        message_bytes,
+        "{message}",
+    );
+}
+
 fn log(memory: &MemoryBudget, before: Level, now: Level) {
-    let data_bytes = memory.used_bytes();
+    let data_bytes = memory.data_bytes();
     let capacity_bytes = memory.capacity_bytes();
     match (before, now) {
         (_, Level::Full) => tracing::error!(
@@ -65,5 +220,31 @@ fn log(memory: &MemoryBudget, before: Level, now: Level) {
         (_, Level::Normal) => {
             tracing::info!(data_bytes, capacity_bytes, "memory use has decreased");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_are_evicted_for_an_excess_that_lasts_or_grows() {
+        let mut history = History::default();
+        let mut evicts =
+            |excess, millis| history.must_evict(excess, 4, Duration::from_millis(millis));
+        assert!(!evicts(3, 0) && !evicts(0, 300) && !evicts(3, 600));
+        assert!(evicts(3, 1_000));
+        assert!(evicts(9, 1_010));
+        assert!(!evicts(9, 1_020), "the allocator has not returned that memory yet");
+        assert!(!evicts(0, 2_000));
+    }
+
+    #[test]
+    fn writes_are_refused_only_while_the_process_stays_at_its_limit() {
+        let mut history = History::default();
+        let mut times = (0..).map(Duration::from_secs);
+        let refused = [true, true, false, true, true, true, false]
+            .map(|is_at_limit| history.is_exhausted(is_at_limit, times.next().unwrap()));
+        assert_eq!(refused, [false, false, false, false, false, true, false]);
     }
 }

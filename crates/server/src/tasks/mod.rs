@@ -48,6 +48,9 @@ pub(crate) fn start(
     tasks.spawn(pins::run(Arc::clone(service)));
     tasks.spawn(scrub::run(Arc::clone(service)));
     tasks.spawn(space::run(Arc::clone(service)));
+    if options.memory_limit_bytes.is_none() && service.memory.is_limited() {
+        tasks.spawn(memory::follow_limit(Arc::clone(service)));
+    }
     if let Some(policy) = options.auto_compaction {
         tasks.spawn(auto_compaction::run(Arc::clone(service), policy));
     }
@@ -72,7 +75,7 @@ pub(crate) fn essential(
         Box::pin(leases::report_deadlines(Arc::clone(service))),
         Box::pin(Arc::clone(&service.wakeups).dispatch(Arc::clone(&service.env))),
     ];
-    if service.memory.limit().is_some() {
+    if service.memory.is_limited() {
         tasks.push(Box::pin(memory::run(Arc::clone(service))));
     }
     tasks

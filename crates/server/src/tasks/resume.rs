@@ -3,6 +3,9 @@
 //! The member keeps asking its peers for the size of their data. An answer also proves that the
 //! peer has applied the log up to the question, so this member no longer needs to keep that part.
 //! Once the data fits, it takes a fresh snapshot, because replaying the log would repeat the peak.
+//!
+//! The outdated store stays until that snapshot is durable. If the disk cannot hold both, the store is
+//! deleted first, by one member at a time.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -31,6 +34,7 @@ pub(super) struct Resumption {
     first_question: Option<Index>,
     next_request: Duration,
     has_logged_wait: bool,
+    has_logged_turn: bool,
 }
 
 impl Resumption {
@@ -53,6 +57,7 @@ impl Resumption {
         }
         self.has_logged_wait = false;
         // This is also the entry that a requested snapshot needs in an idle cluster.
+        let has_asked_for_turn = service.signals.wants_turn.load(Ordering::Relaxed);
         let question = service.raft.propose(announcement(service, true).into());
         let timeout = 2 * service.settings.timing.election_timeout;
         let Some(Ok(asked)) = service.env.timeout(timeout, question).await else { return Ok(None) };
@@ -65,9 +70,16 @@ impl Resumption {
         let fits = answer.bytes <= capacity - capacity / HEADROOM_DIVISOR;
         // The question was applied after any snapshot, which may have resumed the member.
         if !fits || service.env.now() < self.next_request || !service.readiness.is_out_of_memory() {
+            service.signals.wants_turn.store(false, Ordering::Relaxed);
             return Ok(None);
         }
-        if service.store.applied().0 != 0 {
+        let snapshot_bytes = answer.disk_bytes.unwrap_or_else(|| service.store.size_bytes());
+        let needed = snapshot_bytes.saturating_add(snapshot_bytes / HEADROOM_DIVISOR);
+        let lacks_space = service.reserve.free_bytes().is_some_and(|free| free < needed);
+        if lacks_space && service.store.applied().0 != 0 {
+            if !self.has_turn(service, has_asked_for_turn) {
+                return Ok(None);
+            }
             let source = Arc::new(NeedsFreshSnapshot { first: answer.applied });
             let damage = Fatal::Io { op: "update", source };
             return Ok(Some(Repair { damage, source: Source::Peer }));
@@ -77,5 +89,28 @@ impl Resumption {
         service.signals.wanted_snapshot.store(answer.applied.get(), Ordering::Relaxed);
         service.raft.request_snapshot()?;
         Ok(None)
+    }
+
+    /// Whether this member may delete its store. `has_asked` says that its request for a turn has been
+    /// applied. The log orders the requests, so of two members at least one sees the other's.
+    fn has_turn(&mut self, service: &Service, has_asked: bool) -> bool {
+        let me = service.registry.me().id;
+        let reports = service.registry.memory_reports().into_iter();
+        let others = reports.filter(|(member, report)| {
+            report.is_replacing && member.id != me && !member.is_learner
+        });
+        let other = others.map(|(member, _)| member).min_by_key(|member| member.id);
+        // Of two members that have asked, the one with the higher ID withdraws.
+        let asks = other.as_ref().is_none_or(|other| has_asked && me < other.id);
+        service.signals.wants_turn.store(asks, Ordering::Relaxed);
+        let Some(other) = other else { return has_asked };
+        if !std::mem::replace(&mut self.has_logged_turn, true) {
+            tracing::warn!(
+                member = service.registry.name_of(other.node),
+                "the disk cannot hold a snapshot beside the outdated store; keeping the store until \
+                 another member has replaced its own, or the disk has space",
+            );
+        }
+        false
     }
 }

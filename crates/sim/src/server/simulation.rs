@@ -203,7 +203,7 @@ impl Simulation {
         }
     }
 
-    /// Checks the members' memory, and finds those that must restart for a fresh snapshot.
+    /// Checks the members' memory, and that a blocked one keeps its store.
     fn observe_memory(&self) -> Checked {
         let Some(limits) = self.cluster.parameters.memory else { return Ok(()) };
         for (&id, member) in &*self.cluster.members.borrow() {
@@ -211,9 +211,10 @@ impl Simulation {
             if bytes_max < peak {
                 return Err(format!("{id} exceeded its memory limit: {peak} of {bytes_max} bytes"));
             }
-            if let Some(first) = member.server.machine.fresh_snapshot_from() {
-                self.resuming.borrow_mut().insert(id, first);
-                self.outgrown.borrow_mut().insert(id);
+            if member.server.machine.fresh_snapshot_from().is_some() {
+                return Err(format!(
+                    "{id} deletes its store before it has a snapshot, although both fit its disk"
+                ));
             }
         }
         Ok(())
@@ -341,6 +342,9 @@ impl Application for Simulation {
     fn on_fault(&self, id: NodeId, fault: &Fault) -> bool {
         let is_outgrown = Machine::needs_empty_store(fault);
         self.outgrown.borrow_mut().extend(is_outgrown.then_some(id));
+        self.resuming
+            .borrow_mut()
+            .extend(Machine::received_snapshot(fault).map(|first| (id, first)));
         is_outgrown
     }
 

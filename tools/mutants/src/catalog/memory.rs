@@ -11,13 +11,17 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "memory: accept writes at the capacity",
         krate: "server",
-        patches: &[("recount", "capacity - margin <= used", "capacity - margin == u64::MAX")],
+        patches: &[(
+            "MemoryBudget::change",
+            "capacity - margin <= ledger.data",
+            "capacity - margin == u64::MAX",
+        )],
     },
     Mutant {
         name: "memory: do not shrink the value cache",
         krate: "server",
         patches: &[(
-            "MemoryBudget::resize_cache",
+            "MemoryBudget::new_cache_bytes",
             "fitting / step * step",
             "fitting.max(wanted) / step * step",
         )],
@@ -54,6 +58,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "memory: resume a blocked member without a snapshot",
         krate: "server",
         patches: &[("Resumption::step", "service.raft.request_snapshot()?;", "")],
+    },
+    Mutant {
+        name: "memory: delete a blocked store before its snapshot has arrived (regression)",
+        krate: "server",
+        patches: &[("Resumption::step", "free < needed", "free < needed || true")],
     },
     Mutant {
         name: "memory: abandon entries that no peer has confirmed",

@@ -99,11 +99,10 @@ fn write_server(service: &Service, out: &mut String) -> fmt::Result {
         let count = alarms.iter().filter(|alarm| alarm.alarm() == kind).count();
         sample(out, "kontiki_alarms", &format!("alarm=\"{}\"", kind.as_str_name()), count)?;
     }
-    let (bytes_max, bytes) = service.clients.usage();
     let what = "Approximate memory used by in-flight client requests and responses.";
-    gauge(out, "kontiki_client_memory_bytes", what, bytes)?;
+    gauge(out, "kontiki_client_memory_bytes", what, service.clients.message_bytes())?;
     let what = "Memory limit for in-flight client requests and responses.";
-    gauge(out, "kontiki_client_memory_max_bytes", what, bytes_max)?;
+    gauge(out, "kontiki_client_memory_max_bytes", what, service.clients.message_bytes_max())?;
     write_levels(service, out)?;
     let name = "etcd_network_known_peers";
     head(out, name, "gauge", "The current number of known peers.")?;
@@ -233,12 +232,34 @@ fn write_store(service: &Service, out: &mut String) -> fmt::Result {
 }
 
 fn write_memory(service: &Service, out: &mut String) -> fmt::Result {
-    let Service { memory, store, readiness, .. } = service;
+    let Service { memory, clients, store, readiness, signals, .. } = service;
     let what = "Memory used by keys, history, leases and metadata.";
-    gauge(out, "kontiki_memory_data_bytes", what, memory.used_bytes().max(store.memory_bytes()))?;
+    gauge(out, "kontiki_memory_data_bytes", what, store.memory_bytes())?;
     let what = "Memory used by the value cache.";
     gauge(out, "kontiki_memory_cache_bytes", what, store.cached_bytes())?;
-    let Some(limit) = memory.limit() else { return Ok(()) };
+    let name = "kontiki_memory_charged_bytes";
+    head(out, name, "gauge", "Upper bounds on the memory of clients, deletions and snapshots.")?;
+    let ledger = memory.ledger();
+    for (kind, bytes) in
+        clients.accounts().charges().into_iter().chain([("temporary", ledger.temporary())])
+    {
+        sample(out, name, &format!("kind=\"{kind}\""), bytes)?;
+    }
+    let Some(limit) = ledger.limits.limit_bytes else { return Ok(()) };
+    let what =
+        "Measured memory of the data and the clients. Above the capacity, clients are refused.";
+    gauge(out, "kontiki_memory_used_bytes", what, memory.used_bytes())?;
+    let what = "How often a client had to wait for memory, or was refused.";
+    counter(out, "kontiki_memory_shortages_total", what, clients.shortages())?;
+    let what = "Connections that were closed because they used the most memory.";
+    counter(out, "kontiki_memory_evictions_total", what, clients.accounts().evictions())?;
+    let what = "1 while writes are refused because the process stays at its limit.";
+    gauge(
+        out,
+        "kontiki_memory_is_exhausted",
+        what,
+        u64::from(signals.is_exhausted.load(Ordering::Relaxed)),
+    )?;
     gauge(out, "kontiki_memory_limit_bytes", "The memory limit of this member.", limit)?;
     let what = "The size of the data at which writes are rejected.";
     gauge(out, "kontiki_memory_capacity_bytes", what, memory.capacity_bytes())?;

@@ -64,8 +64,7 @@ impl Member {
             let put = Request::Put(PutRequest { key, value: value.into(), ..Default::default() });
             kv::write(&server.service, None, put, VALUE_BYTES).await.unwrap();
         }
-        let memory = MemoryBudget::new(Some(256 << 20));
-        memory.set_data_bytes(memory.capacity_bytes());
+        let memory = MemoryBudget::with_spare(0);
         let poor = Arc::new(Clients::new(&memory).share());
         let rich = Arc::new(Clients::with_bytes(512 << 20).share());
         Self { server, memory, poor, rich, _dir: dir }

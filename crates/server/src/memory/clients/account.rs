@@ -13,14 +13,14 @@
 //! Only a connection that holds little for a purpose can go that far, so one client cannot starve the others.
 //!
 //! Some memory is in use before it can be refused, and the data can grow into what clients have
-//! borrowed. [`Accounts::reclaim`] then closes the connections that hold the most.
+//! borrowed. [`Accounts::evict`] then closes the connections that hold the most.
 
 use std::{
     cmp::Reverse,
     collections::BTreeMap,
     future::poll_fn,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     task::Poll,
@@ -28,10 +28,10 @@ use std::{
 };
 
 use futures_util::task::AtomicWaker;
-use tokio::{sync::Notify, time};
+use tokio::time;
 
 use super::ConnectionId;
-use crate::memory::{ClientMemory, MemoryBudget};
+use crate::memory::{MemoryBudget, lock};
 
 /// A connection that holds more than this for one purpose is heavy.
 const LIGHT_BYTES_MAX: u64 = 256 << 10;
@@ -42,11 +42,8 @@ const CHARGE_BYTES_MAX: u64 = 1 << 40;
 /// How often the first waiter looks for free memory. Releasing memory thus needs no wakeup.
 const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
-/// How often the growth of the data is compared with what clients hold.
-const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Requests in flight get this long to end a small overdraft.
-const GRACE_TIME: Duration = Duration::from_millis(200);
+/// The kernel's memory for a socket. The cgroup counts it, but the process does not.
+const SOCKET_BYTES: u64 = 4 << 10;
 
 /// What memory is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,24 +60,29 @@ pub(crate) enum Purpose {
     Request,
 }
 
-const PURPOSES: usize = Purpose::Request as usize + 1;
+/// The bytes that are charged for each [`Purpose`].
+#[derive(Debug, Default)]
+struct Totals([AtomicU64; Purpose::Request as usize + 1]);
 
-impl Purpose {
-    fn is_lasting(self) -> bool {
-        matches!(self, Self::Stream | Self::Session)
+impl Totals {
+    fn of(&self, purpose: Purpose) -> u64 {
+        self.0[purpose as usize].load(Relaxed)
+    }
+
+    /// The part that is not released until a client decides so.
+    fn lasting(&self) -> u64 {
+        self.of(Purpose::Stream) + self.of(Purpose::Session)
     }
 }
 
 /// The accounts of all connections.
 #[derive(Debug)]
 pub(crate) struct Accounts {
-    memory: Arc<MemoryBudget>,
-    /// The part of the clients' memory that is not released until a client decides so.
-    lasting_bytes: AtomicU64,
+    pub(super) memory: Arc<MemoryBudget>,
+    totals: Totals,
+    evictions: AtomicU64,
     next_id: AtomicUsize,
     open: Mutex<BTreeMap<ConnectionId, Weak<Account>>>,
-    /// Notified when a charge has exceeded the limit.
-    overdrawn: Notify,
     /// The queues of those that wait for memory.
     small_waiters: tokio::sync::Mutex<()>,
     large_waiters: tokio::sync::Mutex<()>,
@@ -91,10 +93,9 @@ pub(crate) struct Accounts {
 pub(super) struct Account {
     pub(super) id: ConnectionId,
     all: Arc<Accounts>,
-    /// Indexed by [`Purpose`].
-    bytes: [AtomicU64; PURPOSES],
+    totals: Totals,
     is_evicted: AtomicBool,
-    /// The connection's task checks at every turn, where a [`Notify`] would take a lock.
+    /// The connection's task checks at every turn, where a `Notify` would take a lock.
     task: AtomicWaker,
 }
 
@@ -102,7 +103,8 @@ pub(super) struct Account {
 #[derive(Debug)]
 pub(crate) struct Kept {
     account: Arc<Account>,
-    memory: ClientMemory,
+    /// The memory may not be allocated yet, so a measurement of the process may miss it.
+    is_reserved: bool,
     bytes: u64,
     purpose: Purpose,
 }
@@ -111,10 +113,11 @@ impl Accounts {
     pub(super) fn new(memory: Arc<MemoryBudget>) -> Arc<Self> {
         Arc::new(Self {
             memory,
-            lasting_bytes: AtomicU64::new(0),
+            totals: Totals::default(),
+            evictions: AtomicU64::new(0),
             next_id: AtomicUsize::new(0),
             open: Mutex::default(),
-            overdrawn: Notify::new(),
+
             small_waiters: tokio::sync::Mutex::default(),
             large_waiters: tokio::sync::Mutex::default(),
         })
@@ -124,94 +127,106 @@ impl Accounts {
         let account = Arc::new(Account {
             id: self.next_id.fetch_add(1, Relaxed),
             all: Arc::clone(self),
-            bytes: Default::default(),
+            totals: Totals::default(),
             is_evicted: AtomicBool::new(false),
             task: AtomicWaker::new(),
         });
-        self.table().insert(account.id, Arc::downgrade(&account));
+        lock(&self.open).insert(account.id, Arc::downgrade(&account));
         account
     }
 
-    fn table(&self) -> MutexGuard<'_, BTreeMap<ConnectionId, Weak<Account>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    /// The charges of all connections, by their names in metrics.
+    pub(crate) fn charges(&self) -> [(&'static str, u64); 4] {
+        [
+            ("connections", self.totals.of(Purpose::Session)),
+            ("streams", self.totals.of(Purpose::Stream)),
+            ("requests", self.totals.of(Purpose::Request)),
+            ("messages", self.totals.of(Purpose::Small) + self.totals.of(Purpose::Large)),
+        ]
     }
 
-    /// The clients' limit, less this many sixteenths of their minimum.
-    fn limit_less(&self, sixteenths: u64) -> u64 {
-        self.memory.client_bytes_max() - self.memory.client_bytes_min() / 16 * sixteenths
+    pub(crate) fn evictions(&self) -> u64 {
+        self.evictions.load(Relaxed)
     }
 
-    /// How much more a connection can charge for `purpose`.
-    pub(super) fn free_bytes(&self, purpose: Purpose, is_heavy: bool) -> u64 {
-        let total = |left| self.limit_less(left).saturating_sub(self.memory.client_bytes());
-        let lasting = |left| self.limit_less(left).saturating_sub(self.lasting_bytes.load(Relaxed));
-        match (purpose, is_heavy) {
-            (Purpose::Stream, _) | (Purpose::Session, true) => lasting(8).min(total(4)),
-            // Large messages in flight must not keep a client from connecting.
-            (Purpose::Session, false) => lasting(6).min(total(2)),
-            // Requests must leave the memory that they need in order to end.
-            (Purpose::Request, true) => total(6),
-            (Purpose::Large, _) | (Purpose::Small, true) => total(4),
-            (Purpose::Small | Purpose::Request, false) => total(0),
-        }
+    pub(crate) fn socket_bytes(&self) -> u64 {
+        lock(&self.open).len() as u64 * SOCKET_BYTES
     }
 
     /// Whether an idle connection should make room for a new one. This begins before connections are
     /// evicted for their size, by a margin for those that are still closing.
     pub(crate) fn is_crowded(&self) -> bool {
-        self.limit_less(7) < self.lasting_bytes.load(Relaxed)
+        self.memory.client_bytes_less(7) < self.totals.lasting()
+    }
+
+    fn lasting_excess_bytes(&self) -> u64 {
+        self.totals.lasting().saturating_sub(self.memory.client_bytes_less(6))
     }
 
     /// How much clients must give back, so that the budget holds and small requests find memory.
-    fn excess_bytes(&self) -> u64 {
-        let lasting = self.lasting_bytes.load(Relaxed).saturating_sub(self.limit_less(6));
-        lasting.max(self.memory.overdrawn_bytes())
+    pub(crate) fn excess_bytes(&self) -> u64 {
+        let overdrawn =
+            self.memory.allocated_client_bytes().saturating_sub(self.memory.client_bytes_max());
+        overdrawn.max(self.lasting_excess_bytes())
     }
 
-    /// Closes the largest borrowers whenever clients hold too much. Never completes.
-    pub(crate) async fn reclaim(&self) {
-        if self.memory.limit().is_none() {
-            return std::future::pending().await;
-        }
-        let tolerated = self.memory.client_bytes_min() / 4;
-        let mut short_since = None;
-        loop {
-            let excess = self.excess_bytes();
-            short_since = (0 < excess).then(|| short_since.unwrap_or_else(time::Instant::now));
-            if tolerated < excess || short_since.is_some_and(|at| GRACE_TIME <= at.elapsed()) {
-                self.evict_largest(excess);
-            }
-            let _timed_out = time::timeout(CHECK_INTERVAL, self.overdrawn.notified()).await;
-        }
-    }
-
-    /// Evicts connections that together hold `excess` bytes, counting those that are already closing.
-    fn evict_largest(&self, excess: u64) {
+    /// Evicts the largest connections that together hold `excess` bytes, counting those that are already closing.
+    pub(crate) fn evict(&self, excess: u64) {
+        // If streams take the memory, ending a request in progress would not help.
+        let is_lasting = excess / 2 < self.lasting_excess_bytes();
+        let held =
+            |account: &Account| if is_lasting { account.totals.lasting() } else { account.bytes() };
         // An account locks the table when it is dropped, so none may be dropped under the lock.
-        let mut accounts: Vec<_> = self.table().values().filter_map(Weak::upgrade).collect();
-        accounts.sort_by_cached_key(|it| Reverse((it.is_evicted.load(Relaxed), it.bytes())));
+        let mut accounts: Vec<_> = lock(&self.open).values().filter_map(Weak::upgrade).collect();
+        accounts.sort_by_cached_key(|account| {
+            Reverse((account.is_evicted.load(Relaxed), held(account)))
+        });
         let mut freed = 0;
         for account in accounts {
             if excess <= freed {
                 break;
             }
-            freed += account.bytes();
+            freed += held(&account);
             if !account.is_evicted.swap(true, Relaxed) {
+                self.evictions.fetch_add(1, Relaxed);
                 account.task.wake();
             }
         }
+    }
+
+    /// An empty reservation that belongs to no connection, and so cannot be evicted.
+    pub(crate) fn background(self: &Arc<Self>) -> Kept {
+        let account = self.open();
+        lock(&self.open).remove(&account.id);
+        account.empty(Purpose::Small)
     }
 }
 
 impl Account {
     pub(super) fn bytes(&self) -> u64 {
-        self.bytes.iter().map(|bytes| bytes.load(Relaxed)).sum()
+        self.totals.0.iter().map(|bytes| bytes.load(Relaxed)).sum()
     }
 
-    /// An empty charge.
+    /// An empty charge. Only messages are charged long before they are allocated.
     pub(super) fn empty(self: &Arc<Self>, purpose: Purpose) -> Kept {
-        let memory = self.all.memory.try_charge(0).expect("an empty charge always fits");
-        Kept { account: Arc::clone(self), memory, bytes: 0, purpose }
+        let is_reserved = matches!(purpose, Purpose::Small | Purpose::Large);
+        Kept { account: Arc::clone(self), is_reserved, bytes: 0, purpose }
+    }
+
+    /// The limit on all clients, up to which this one can charge `more` bytes for `purpose`.
+    fn total_max(&self, purpose: Purpose, more: u64) -> u64 {
+        let Accounts { memory, totals, .. } = &*self.all;
+        let may_last = |sixteenths| totals.lasting() + more <= memory.client_bytes_less(sixteenths);
+        memory.client_bytes_less(match (purpose, self.is_heavy(purpose)) {
+            (Purpose::Stream, _) | (Purpose::Session, true) if may_last(8) => 4,
+            // Large messages in flight must not keep a client from connecting.
+            (Purpose::Session, false) if may_last(6) => 2,
+            (Purpose::Stream | Purpose::Session, _) => return 0,
+            // Requests must leave the memory that they need in order to end.
+            (Purpose::Request, true) => 6,
+            (Purpose::Large, _) | (Purpose::Small, true) => 4,
+            (Purpose::Small | Purpose::Request, false) => 0,
+        })
     }
 
     pub(super) fn try_charge(self: &Arc<Self>, purpose: Purpose, bytes: usize) -> Option<Kept> {
@@ -225,7 +240,7 @@ impl Account {
         if kept.try_resize(bytes) {
             return Some(kept);
         }
-        if self.all.limit_less(4) < counted(bytes) {
+        if self.all.memory.client_bytes_less(4) < counted(bytes) {
             return None;
         }
         let _first = if purpose == Purpose::Small && !self.is_heavy(purpose) {
@@ -240,7 +255,7 @@ impl Account {
     }
 
     fn is_heavy(&self, purpose: Purpose) -> bool {
-        LIGHT_BYTES_MAX < self.bytes[purpose as usize].load(Relaxed)
+        LIGHT_BYTES_MAX < self.totals.of(purpose)
     }
 
     /// Completes when the connection must be closed to free its memory.
@@ -255,7 +270,7 @@ impl Account {
 
 impl Drop for Account {
     fn drop(&mut self) {
-        self.all.table().remove(&self.id);
+        lock(&self.all.open).remove(&self.id);
     }
 }
 
@@ -266,48 +281,44 @@ impl Kept {
 
     /// Changes the size. Returns `false`, and changes nothing, if an increase does not fit.
     pub(crate) fn try_resize(&mut self, bytes: usize) -> bool {
-        let (account, bytes) = (&self.account, counted(bytes));
-        if bytes == self.bytes {
-            return true;
+        let bytes = counted(bytes);
+        match bytes.saturating_sub(self.bytes) {
+            0 => self.resize_within(bytes, u64::MAX),
+            more => self.resize_within(bytes, self.account.total_max(self.purpose, more)),
         }
-        let fits = bytes < self.bytes
-            || bytes - self.bytes
-                <= account.all.free_bytes(self.purpose, account.is_heavy(self.purpose));
-        let is_resized = fits && self.memory.try_resize(bytes);
-        if is_resized {
-            self.record(bytes);
-        }
-        is_resized
     }
 
     /// Changes the size of memory that is already in use. If an increase does not fit, the largest
     /// borrower is closed.
     pub(crate) fn resize(&mut self, bytes: usize) {
-        let (before, bytes) = (self.bytes, counted(bytes));
-        if before == bytes {
-            return;
-        }
-        self.memory.resize(bytes);
-        self.record(bytes);
-        if before < bytes && 0 < self.account.all.excess_bytes() {
-            self.account.all.overdrawn.notify_one();
-        }
+        self.resize_within(counted(bytes), u64::MAX);
     }
 
-    fn record(&mut self, bytes: u64) {
-        // The sums wrap around if this is a decrease.
-        let change = bytes.wrapping_sub(self.bytes);
-        self.bytes = bytes;
-        self.account.bytes[self.purpose as usize].fetch_add(change, Relaxed);
-        if self.purpose.is_lasting() {
-            self.account.all.lasting_bytes.fetch_add(change, Relaxed);
+    fn resize_within(&mut self, bytes: u64, total_max: u64) -> bool {
+        let Account { all, totals, .. } = &*self.account;
+        if bytes != self.bytes
+            && all.memory.try_recharge(self.bytes, bytes, self.is_reserved, total_max)
+        {
+            for Totals(totals) in [totals, &all.totals] {
+                // The sums wrap around if this is a decrease.
+                totals[self.purpose as usize].fetch_add(bytes.wrapping_sub(self.bytes), Relaxed);
+            }
+            self.bytes = bytes;
+        }
+        self.bytes == bytes
+    }
+
+    /// From now on, a measurement of the process includes this memory.
+    pub(super) fn set_allocated(&mut self) {
+        if std::mem::take(&mut self.is_reserved) && self.bytes != 0 {
+            self.account.all.memory.on_allocated(self.bytes);
         }
     }
 }
 
 impl Drop for Kept {
     fn drop(&mut self) {
-        self.record(0);
+        self.resize(0);
     }
 }
 
@@ -329,10 +340,8 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// A limit of 256 MiB, of which the data leaves `spare` MiB. Clients get 16 MiB more.
     fn budget(spare: u64) -> (Arc<MemoryBudget>, Arc<Clients>) {
-        let memory = MemoryBudget::new(Some(256 << 20));
-        memory.set_data_bytes(memory.capacity_bytes() - (spare << 20));
+        let memory = MemoryBudget::with_spare(spare);
         let budget = Clients::new(&memory);
         (memory, budget)
     }
@@ -405,24 +414,43 @@ mod tests {
         let (memory, budget) = budget(100);
         let shares = [10, 50, 20].map(|mib| (budget.share(), mib));
         let _kept = shares.each_ref().map(|(share, mib)| share.try_keep(mib * MIB).unwrap());
-        let evicted = async || {
-            time::timeout(Duration::from_secs(1), budget.accounts().reclaim()).await.unwrap_err();
+        let evicted = || {
+            budget.accounts().evict(budget.accounts().excess_bytes());
             shares.each_ref().map(|(share, _)| is_evicted(share))
         };
-        assert_eq!(evicted().await, [false; 3]);
+        assert_eq!(evicted(), [false; 3]);
         // The budget is not overdrawn yet, but nothing would be left for small requests.
         memory.set_data_bytes(memory.capacity_bytes() - (64 << 20));
-        assert_eq!(evicted().await, [false, true, false]);
-        assert_eq!(evicted().await, [false, true, false], "its memory counts as free");
+        assert_eq!(evicted(), [false, true, false]);
+        assert_eq!(evicted(), [false, true, false], "its memory counts as free");
+    }
+
+    #[test]
+    fn a_writer_is_not_evicted_for_the_streams_of_others() {
+        let (memory, budget) = budget(100);
+        let writer = budget.share();
+        let _request = writer.try_take(2 * MIB).unwrap();
+        let _sessions: Vec<_> = iter::from_fn(|| budget.share().try_keep(MIB)).collect();
+        memory.set_data_bytes(memory.data_bytes() + (10 << 20));
+        budget.accounts().evict(budget.accounts().excess_bytes());
+        assert_eq!((budget.accounts().evictions(), is_evicted(&writer)), (8, false));
+    }
+
+    #[test]
+    fn unread_responses_delay_no_request_while_there_is_room() {
+        let (_, budget) = budget(150);
+        let response = bytes::Bytes::from(vec![7; MIB]);
+        let respond = |share: Share| Some(share.hold(response.clone(), share.try_take(MIB)?));
+        assert_eq!(Vec::from_iter(iter::from_fn(|| respond(budget.share()))).len(), 166);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_disabled_budget_rejects_nothing() {
-        let budget = Clients::new(&MemoryBudget::new(None));
+        let budget = Clients::with_bytes(512 * MIB);
         let share = budget.share();
         let _kept = [(); 3].map(|()| share.try_keep(usize::MAX).unwrap());
         assert!(share.take(usize::MAX).await.is_ok());
-        time::timeout(Duration::from_secs(1), budget.accounts().reclaim()).await.unwrap_err();
+        budget.accounts().evict(budget.accounts().excess_bytes());
         assert!(!is_evicted(&share));
     }
 }

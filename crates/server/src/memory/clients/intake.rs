@@ -10,33 +10,22 @@
 
 use std::{
     pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    time,
-};
+use tokio::{sync::OwnedSemaphorePermit, time};
 
-use super::{Charge, Kept, PARTS, Purpose, Share, WAIT_TIMEOUT, units};
+use super::{Charge, Kept, Limits, Pool, Purpose, Share, WAIT_TIMEOUT};
 use crate::status::Refusal;
 
-/// The backlog pool is half as large as the budget, and one connection can use half of the pool.
-const BACKLOG_DIVISOR: usize = 2;
-
-/// A connection's part of that pool holds at least this many stream windows.
+/// A connection's part of the backlog holds at least this many stream windows.
 const WAITING_MIN: usize = 64;
 
 /// The limits of one connection.
 #[derive(Debug)]
 pub(super) struct Intake {
-    receiving: Arc<Semaphore>,
-    receiving_bytes_max: usize,
-    backlog: Arc<Semaphore>,
-    backlog_bytes_max: usize,
+    receiving: Pool,
+    backlog: Pool,
     /// Counts the calls to [`Share::on_received`].
     progress: AtomicUsize,
 }
@@ -56,30 +45,10 @@ pub(crate) struct Admission {
     _receiving: OwnedSemaphorePermit,
 }
 
-fn semaphore(bytes: usize) -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(units(bytes) as usize))
-}
-
-/// The backlog pool for a budget of this size.
-pub(super) fn backlog_pool(budget_bytes: usize) -> Arc<Semaphore> {
-    semaphore(budget_bytes / BACKLOG_DIVISOR)
-}
-
 impl Intake {
-    pub(super) fn new(budget_bytes: usize) -> Self {
-        let receiving_bytes_max = budget_bytes / PARTS / 2;
-        let backlog_bytes_max = budget_bytes / BACKLOG_DIVISOR / 2;
-        Self {
-            receiving: semaphore(receiving_bytes_max),
-            receiving_bytes_max,
-            backlog: semaphore(backlog_bytes_max),
-            backlog_bytes_max,
-            progress: AtomicUsize::new(0),
-        }
-    }
-
-    fn receiving_units(&self, bytes: usize) -> u32 {
-        units(bytes.min(self.receiving_bytes_max))
+    pub(super) fn new(limits: Limits) -> Self {
+        let bytes = limits.connection_bytes();
+        Self { receiving: Pool::new(bytes / 2), backlog: Pool::new(bytes), progress: 0.into() }
     }
 }
 
@@ -97,13 +66,12 @@ impl Share {
     ///
     /// If the pool or the connection's part of it is full, or the member has no memory to spare.
     pub(crate) fn reserve(&self, bytes: usize) -> Result<Reservation, Refusal> {
-        let count = units(bytes.min(self.intake.backlog_bytes_max));
-        let take = |pool: &Arc<Semaphore>| {
-            Arc::clone(pool).try_acquire_many_owned(count).map_err(|_| Refusal::TooManyRequests)
-        };
+        let own = &self.own.intake.backlog;
+        let take =
+            |pool: &Pool| pool.try_take(bytes.min(own.bytes())).ok_or(Refusal::TooManyRequests);
         Ok(Reservation {
-            _own: take(&self.intake.backlog)?,
-            _all: take(&self.budget.backlog)?,
+            _own: take(own)?,
+            _all: take(&self.own.clients.backlog)?,
             _memory: self.try_charge(Purpose::Large, bytes).ok_or(Refusal::TooManyRequests)?,
         })
     }
@@ -123,8 +91,7 @@ impl Share {
 
     /// Like [`admit`](Self::admit), but returns `None` instead of waiting.
     pub(crate) fn try_admit(&self, bytes: usize) -> Option<Admission> {
-        let count = self.intake.receiving_units(bytes);
-        let _receiving = Arc::clone(&self.intake.receiving).try_acquire_many_owned(count).ok()?;
+        let _receiving = self.own.intake.receiving.try_take(bytes)?;
         Some(Admission { charge: self.try_take(bytes)?, _receiving })
     }
 
@@ -134,15 +101,14 @@ impl Share {
     ///
     /// On timeout. The time that earlier messages of the connection take to arrive does not count.
     pub(crate) async fn admit(&self, bytes: usize) -> Result<Admission, Refusal> {
-        let Intake { receiving, progress, .. } = &*self.intake;
-        let count = self.intake.receiving_units(bytes);
-        let mut acquire = pin!(Arc::clone(receiving).acquire_many_owned(count));
+        let Intake { receiving, progress, .. } = &self.own.intake;
+        let mut acquire = pin!(receiving.take(bytes));
         let _receiving = loop {
             let before = progress.load(Relaxed);
             match time::timeout(WAIT_TIMEOUT, &mut acquire).await {
-                Ok(Ok(permit)) => break permit,
+                Ok(permit) => break permit,
                 Err(_) if progress.load(Relaxed) != before => {}
-                _ => return Err(Refusal::TooManyRequests),
+                Err(_) => return Err(Refusal::TooManyRequests),
             }
         };
         Ok(Admission { charge: self.take(bytes).await?, _receiving })
@@ -151,18 +117,18 @@ impl Share {
     /// The largest stream window that the budget allows. A request that waits for memory reserves up
     /// to one window.
     pub(crate) fn window_bytes_max(&self) -> u32 {
-        u32::try_from(self.intake.backlog_bytes_max / WAITING_MIN).unwrap_or(u32::MAX)
+        u32::try_from(self.own.intake.backlog.bytes() / WAITING_MIN).unwrap_or(u32::MAX)
     }
 
     /// The number of calls to [`on_received`](Self::on_received) on this connection. It wraps.
     pub(crate) fn received_count(&self) -> usize {
-        self.intake.progress.load(Relaxed)
+        self.own.intake.progress.load(Relaxed)
     }
 
     /// Records that data of an admitted message has arrived, or that a request has left the
     /// connection's read buffer.
     pub(crate) fn on_received(&self) {
-        self.intake.progress.fetch_add(1, Relaxed);
+        self.own.intake.progress.fetch_add(1, Relaxed);
     }
 }
 

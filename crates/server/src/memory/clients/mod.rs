@@ -1,35 +1,34 @@
-//! The memory budget for requests and responses in flight.
+//! The memory of clients.
 //!
-//! The budget is global, with a limit per connection and per user. Memory is released when the
-//! bytes are sent or the connection closes. Small requests have a separate pool, also within a
-//! user's limit, so they never wait for large ones.
+//! Each connection has an [`account`], through which all of its memory counts against the member's
+//! [`MemoryBudget`]. Only that budget finds memory to be short.
 //!
-//! These pools are upper limits. Every charge also counts against the member's [`MemoryBudget`],
-//! together with the lasting state of connections and streams: see [`account`].
+//! Messages also take turns, within the [`Limits`] of their connection, their user and the member.
+//! Small ones have their own part of the last two, so they never wait for large ones.
 
 mod account;
 mod intake;
+mod pool;
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
-        atomic::{AtomicUsize, Ordering},
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
+    sync::OwnedSemaphorePermit,
     time::{self, Instant},
 };
 
-use crate::{
-    memory::{self, MemoryBudget},
-    status::Refusal,
-};
+use super::{Limits, MemoryBudget, limits::MESSAGE_BYTES_MAX, lock};
+use crate::status::Refusal;
 use account::{Account, Accounts};
 use intake::Intake;
+use pool::{Pool, UNIT_BYTES};
 
 pub(crate) use account::{Kept, Purpose};
 pub(crate) use intake::{Admission, Reservation};
@@ -37,23 +36,17 @@ pub(crate) use intake::{Admission, Reservation};
 /// Charges up to this size use the small pool.
 pub(crate) const SMALL_BYTES_MAX: usize = 2 << 20;
 
-/// The small pool and each connection's limit are a quarter of the budget.
-const PARTS: usize = 4;
+/// Small messages get this fraction of a limit.
+const SMALL_DIVISOR: usize = 4;
 
-/// A user's limit over all connections, in quarters.
-const USER_PARTS: usize = 2;
-
-/// One stream message is charged at most this fraction of the budget.
-const STREAM_PARTS: usize = 16;
+/// One stream message takes at most this fraction of its connection's limit.
+const STREAM_DIVISOR: usize = 4;
 
 /// A stream message is sent once this much of it fits the member's memory.
 const STREAM_START_BYTES: usize = 1 << 20;
 
 /// The response size limit is never lower than this, which is the most that a write can return.
 const RESPONSE_BYTES_MIN: usize = 256 << 20;
-
-/// The size of one permit. Permit counts have 32 bits.
-const UNIT_BYTES: usize = 1 << 10;
 
 /// How long a request waits for memory before it is rejected.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,54 +60,41 @@ const SHORTAGE_INTERVAL: Duration = Duration::from_millis(500);
 /// Distinguishes open connections.
 pub(crate) type ConnectionId = usize;
 
-/// The budget of a server.
+/// All clients of a server.
 #[derive(Debug)]
 pub(crate) struct Clients {
-    bytes_max: usize,
-    pools: Pools,
-    /// Not part of `bytes_max`. See [`intake`].
-    backlog: Arc<Semaphore>,
     accounts: Arc<Accounts>,
-    shortage: Shortage,
+    pools: Pools,
+    /// Finished responses that have left `pools`, so that slow readers delay nobody while there is room.
+    unread: Pool,
+    /// See [`intake`].
+    backlog: Pool,
+    /// When memory was last requested and not available.
+    short_at: Mutex<Option<Instant>>,
+    shortages: AtomicU64,
 }
 
-/// The limits for small and for large charges, of a server or of one user.
+/// The limits for small and for large messages, of a server or of one user.
 #[derive(Debug)]
 struct Pools {
-    small: Arc<Semaphore>,
-    large: Arc<Semaphore>,
+    small: Pool,
+    large: Pool,
 }
 
 impl Pools {
-    fn new(bytes_max: usize) -> Self {
-        let small = bytes_max / PARTS;
-        Self {
-            small: Arc::new(Semaphore::new(small / UNIT_BYTES)),
-            large: Arc::new(Semaphore::new((bytes_max - small) / UNIT_BYTES)),
-        }
+    fn new(bytes: usize) -> Self {
+        let pools = Self { small: Pool::new(0), large: Pool::new(0) };
+        pools.resize(bytes);
+        pools
     }
 
-    fn pool(&self, is_small: bool) -> Arc<Semaphore> {
-        Arc::clone(if is_small { &self.small } else { &self.large })
-    }
-}
-
-/// When memory was last requested and not available.
-#[derive(Debug, Default)]
-struct Shortage(Mutex<Option<Instant>>);
-
-impl Shortage {
-    fn at(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn resize(&self, bytes: usize) {
+        self.small.resize(bytes / SMALL_DIVISOR);
+        self.large.resize(bytes - bytes / SMALL_DIVISOR);
     }
 
-    /// Acquires `units` from `pool`, or records that they are not available.
-    fn try_acquire(&self, pool: Arc<Semaphore>, units: u32) -> Option<OwnedSemaphorePermit> {
-        pool.try_acquire_many_owned(units).inspect_err(|_| self.record()).ok()
-    }
-
-    fn record(&self) {
-        *self.at() = Some(Instant::now());
+    fn of(&self, purpose: Purpose) -> &Pool {
+        if purpose == Purpose::Small { &self.small } else { &self.large }
     }
 }
 
@@ -122,84 +102,108 @@ impl Shortage {
 #[derive(Clone, Debug)]
 pub(crate) struct Share {
     account: Arc<Account>,
-    budget: Arc<Clients>,
-    own: Arc<Semaphore>,
-    /// The authenticated user's budget.
+    own: Arc<Connection>,
+    /// The limits of the authenticated user.
     user: Option<Arc<Pools>>,
-    responses: Arc<PendingResponses>,
-    intake: Arc<Intake>,
 }
 
-/// A user's budget over all connections, created on first use.
+/// A user's limits over all connections, created on first use.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UserMemory(Arc<OnceLock<Arc<Pools>>>);
 
-/// Tracks the responses of a connection that are not fully sent.
+/// The messages of a connection.
 #[derive(Debug)]
-struct PendingResponses {
-    count: AtomicUsize,
+struct Connection {
+    clients: Arc<Clients>,
+    /// The limits when it was opened.
+    limits: Limits,
+    pool: Pool,
+    intake: Intake,
+    /// The number of responses that are not fully sent.
+    responses: AtomicUsize,
     /// When the client last read something.
     progress_at: Mutex<Instant>,
-    /// A connection that reaches its own limit does not affect other connections.
-    shortage: Shortage,
+    /// When it last reached its own limit, which does not affect other connections.
+    short_at: Mutex<Option<Instant>>,
 }
 
-/// Reserved memory, which is released on drop.
+/// The memory of a message, which is released on drop.
 #[derive(Debug)]
 pub(crate) struct Charge {
-    all: OwnedSemaphorePermit,
-    own: OwnedSemaphorePermit,
-    user: Option<OwnedSemaphorePermit>,
+    /// Its parts of the limits of the member, the user and the connection.
+    permits: [Option<OwnedSemaphorePermit>; 3],
     memory: Kept,
 }
 
 impl Clients {
-    /// Sizes the budget from the available memory.
     pub(crate) fn new(memory: &Arc<MemoryBudget>) -> Arc<Self> {
-        Self::with_memory(memory::detection::client_bytes_max(memory.limit()), Arc::clone(memory))
+        let clients = Self {
+            accounts: Accounts::new(Arc::clone(memory)),
+            pools: Pools::new(0),
+            unread: Pool::new(0),
+            backlog: Pool::new(0),
+            short_at: Mutex::default(),
+            shortages: AtomicU64::new(0),
+        };
+        clients.follow_limits();
+        Arc::new(clients)
     }
 
-    /// A budget that only its pools limit.
-    pub(crate) fn with_bytes(bytes_max: usize) -> Arc<Self> {
-        Self::with_memory(bytes_max, MemoryBudget::new(None))
+    /// Clients without a budget, which process `message_bytes` at once.
+    pub(crate) fn with_bytes(message_bytes: usize) -> Arc<Self> {
+        Self::new(&MemoryBudget::new(Limits { limit_bytes: None, cache_bytes: 0, message_bytes }))
     }
 
-    fn with_memory(bytes_max: usize, memory: Arc<MemoryBudget>) -> Arc<Self> {
-        Arc::new(Self {
-            bytes_max,
-            pools: Pools::new(bytes_max),
-            backlog: intake::backlog_pool(bytes_max),
-            accounts: Accounts::new(memory),
-            shortage: Shortage::default(),
-        })
+    /// Sizes the pools of the member. See [`Pool::resize`].
+    pub(crate) fn follow_limits(&self) {
+        let Limits { limit_bytes, message_bytes, .. } = self.accounts.memory.ledger().limits;
+        // Messages that only wait cause no further allocations, so a budget alone can limit them.
+        let total = if limit_bytes.is_some() { MESSAGE_BYTES_MAX } else { message_bytes };
+        self.pools.resize(message_bytes);
+        self.unread.resize(total - message_bytes);
+        self.backlog.resize(total / 2);
     }
 
-    pub(crate) fn accounts(&self) -> &Accounts {
+    pub(crate) fn accounts(&self) -> &Arc<Accounts> {
         &self.accounts
     }
 
-    /// Returns the total and the reserved bytes.
-    pub(crate) fn usage(&self) -> (usize, usize) {
-        let free = self.pools.small.available_permits() + self.pools.large.available_permits();
-        (self.bytes_max, self.bytes_max.saturating_sub(free * UNIT_BYTES))
+    /// The size of the requests and responses in flight.
+    pub(crate) fn message_bytes(&self) -> usize {
+        self.pools.small.used_bytes() + self.pools.large.used_bytes() + self.unread.used_bytes()
+    }
+
+    /// The size at which further ones wait.
+    pub(crate) fn message_bytes_max(&self) -> usize {
+        self.pools.small.bytes() + self.pools.large.bytes() + self.unread.used_bytes()
+    }
+
+    /// How often a client has found no memory, and had to wait or was refused.
+    pub(crate) fn shortages(&self) -> u64 {
+        self.shortages.load(Ordering::Relaxed)
+    }
+
+    /// Records a shortage if something was not `taken`.
+    fn or_short<T>(&self, taken: Option<T>) -> Option<T> {
+        if taken.is_none() {
+            *lock(&self.short_at) = Some(Instant::now());
+        }
+        taken
     }
 
     /// The share of a new connection.
     pub(crate) fn share(self: &Arc<Self>) -> Share {
-        let own = Arc::new(Semaphore::new(self.bytes_max / PARTS / UNIT_BYTES));
-        let responses = PendingResponses {
-            count: AtomicUsize::new(0),
+        let limits = self.accounts.memory.ledger().limits;
+        let own = Connection {
+            clients: Arc::clone(self),
+            limits,
+            pool: Pool::new(limits.connection_bytes()),
+            intake: Intake::new(limits),
+            responses: AtomicUsize::new(0),
             progress_at: Mutex::new(Instant::now()),
-            shortage: Shortage::default(),
+            short_at: Mutex::default(),
         };
-        Share {
-            account: self.accounts.open(),
-            budget: Arc::clone(self),
-            own,
-            user: None,
-            responses: Arc::new(responses),
-            intake: Arc::new(Intake::new(self.bytes_max)),
-        }
+        Share { account: self.accounts.open(), own: Arc::new(own), user: None }
     }
 }
 
@@ -209,10 +213,9 @@ impl Share {
         Clients::with_bytes(0).share()
     }
 
-    /// Returns a share that also charges a user's budget.
+    /// Returns a share that is also within a user's limits.
     pub(crate) fn of_user(&self, memory: &UserMemory) -> Self {
-        let bytes_max = self.budget.bytes_max / PARTS * USER_PARTS;
-        let user = memory.0.get_or_init(|| Arc::new(Pools::new(bytes_max)));
+        let user = memory.0.get_or_init(|| Arc::new(Pools::new(self.own.limits.user_bytes())));
         Self { user: Some(Arc::clone(user)), ..self.clone() }
     }
 
@@ -231,14 +234,15 @@ impl Share {
     pub(crate) fn try_charge(&self, purpose: Purpose, bytes: usize) -> Option<Kept> {
         let kept = self.account.try_charge(purpose, bytes);
         if kept.is_none() {
-            self.budget.shortage.record();
+            self.own.clients.shortages.fetch_add(1, Ordering::Relaxed);
         }
-        kept
+        self.own.clients.or_short(kept)
     }
 
     /// Charges memory that is already in use. See [`Kept::resize`].
     pub(crate) fn charge_used(&self, purpose: Purpose, bytes: usize) -> Kept {
         let mut kept = self.account.empty(purpose);
+        kept.set_allocated();
         kept.resize(bytes);
         kept
     }
@@ -255,13 +259,14 @@ impl Share {
 
     /// The largest charge that the member's memory can back right now. A small charge may have to wait.
     pub(crate) fn chargeable_bytes_max(&self) -> usize {
-        let free = self.budget.accounts.free_bytes(Purpose::Large, true);
+        let memory = &self.own.clients.accounts.memory;
+        let free = memory.client_bytes_less(4).saturating_sub(memory.client_bytes());
         usize::try_from(free).unwrap_or(usize::MAX).max(SMALL_BYTES_MAX)
     }
 
     /// The size limit for the response to a read.
     pub(crate) fn response_bytes_max(&self) -> usize {
-        self.budget.bytes_max.max(RESPONSE_BYTES_MIN)
+        self.own.limits.message_bytes.max(RESPONSE_BYTES_MIN)
     }
 
     /// Reserves memory, waiting if necessary. A request for more than the pool reserves the entire
@@ -275,27 +280,25 @@ impl Share {
         if let Some(charge) = self.try_take(bytes) {
             return Ok(charge);
         }
-        let is_small = bytes <= SMALL_BYTES_MAX;
-        let all_max = self.budget.bytes_max / PARTS * if is_small { 1 } else { 3 };
-        let (own_units, all_units) = (self.own_units(bytes), units(bytes.min(all_max)));
+        let Connection { clients, pool, .. } = &*self.own;
+        let purpose = purpose(bytes);
         // Acquire the narrowest limit first, so that a blocked connection holds no global memory.
         let taken = time::timeout(WAIT_TIMEOUT, async {
-            let own = Arc::clone(&self.own).acquire_many_owned(own_units).await.ok()?;
-            // The connection's limit never exceeds the user's.
+            let own = pool.take(bytes).await;
             let user = match &self.user {
-                Some(user) => Some(user.pool(is_small).acquire_many_owned(own_units).await.ok()?),
+                Some(user) => Some(user.of(purpose).take(bytes.min(pool.bytes())).await),
                 None => None,
             };
-            let all = self.budget.pools.pool(is_small).acquire_many_owned(all_units).await.ok()?;
-            let memory = self.account.charge(purpose(is_small), bytes).await?;
-            Some(Charge { all, own, user, memory })
+            let all = clients.pools.of(purpose).take(bytes).await;
+            let memory = self.account.charge(purpose, bytes).await?;
+            Some(Charge { permits: [Some(all), user, Some(own)], memory })
         });
         taken.await.ok().flatten().ok_or(Refusal::TooManyRequests)
     }
 
     /// Like [`take`](Self::take), but returns `None` instead of waiting.
     pub(crate) fn try_take(&self, bytes: usize) -> Option<Charge> {
-        self.try_take_of(bytes <= SMALL_BYTES_MAX, bytes, bytes)
+        self.try_take_of(purpose(bytes), bytes, bytes)
     }
 
     /// Like [`try_take`](Self::try_take), for a stream message that is already encoded. It uses the large
@@ -304,58 +307,64 @@ impl Share {
     /// The charge is capped. Holding back an oversized message frees no memory, and charging all of it
     /// would block every other stream, or never succeed.
     pub(crate) fn try_take_for_stream(&self, bytes: usize) -> Option<Charge> {
-        let capped = bytes.min(self.budget.bytes_max / STREAM_PARTS);
-        let mut charge = self.try_take_of(false, capped, bytes.min(STREAM_START_BYTES))?;
+        let capped = bytes.min(self.own.pool.bytes() / STREAM_DIVISOR);
+        let mut charge = self.try_take_of(Purpose::Large, capped, bytes.min(STREAM_START_BYTES))?;
         charge.memory.resize(bytes);
         Some(charge)
     }
 
     /// Takes `bytes` from the pools, and `memory_bytes` from the member's memory.
-    fn try_take_of(&self, is_small: bool, bytes: usize, memory_bytes: usize) -> Option<Charge> {
-        let (own_units, shared) = (self.own_units(bytes), &self.budget.shortage);
-        let own = self.responses.shortage.try_acquire(Arc::clone(&self.own), own_units)?;
+    fn try_take_of(&self, purpose: Purpose, bytes: usize, memory_bytes: usize) -> Option<Charge> {
+        let Connection { clients, pool, short_at, .. } = &*self.own;
+        let Some(own) = pool.try_take(bytes) else {
+            *lock(short_at) = Some(Instant::now());
+            return None;
+        };
         let user = match &self.user {
-            Some(user) => Some(shared.try_acquire(user.pool(is_small), own_units)?),
+            Some(user) => {
+                Some(clients.or_short(user.of(purpose).try_take(bytes.min(pool.bytes())))?)
+            }
             None => None,
         };
-        let all = shared.try_acquire(self.budget.pools.pool(is_small), units(bytes))?;
-        let memory = self.try_charge(purpose(is_small), memory_bytes)?;
-        Some(Charge { all, own, user, memory })
-    }
-
-    fn own_units(&self, bytes: usize) -> u32 {
-        units(bytes.min(self.budget.bytes_max / PARTS))
+        let mut all = clients.pools.of(purpose).try_take(bytes);
+        // While unread responses can leave the pool, closing their connections would not help.
+        if all.is_none()
+            && clients.unread.bytes() < clients.unread.used_bytes() + self.own.limits.message_bytes
+        {
+            all = clients.or_short(all);
+        }
+        let permits = [Some(all?), user, Some(own)];
+        Some(Charge { permits, memory: self.try_charge(purpose, memory_bytes)? })
     }
 
     /// Keeps `charge` until the last byte of a response is dropped.
     pub(crate) fn hold(&self, response: Bytes, mut charge: Charge) -> Bytes {
         charge.shrink(response.len());
-        self.track(response, Backing::Pooled { _charge: charge })
+        charge.memory.set_allocated();
+        let unread = &self.own.clients.unread;
+        if response.len() <= unread.bytes()
+            && let Some(permit) = unread.try_take(response.len())
+        {
+            charge.permits[0] = Some(permit);
+        }
+        self.own.moved();
+        self.own.responses.fetch_add(1, Ordering::Relaxed);
+        Bytes::from_owner(Held { response, _charge: charge, connection: Arc::clone(&self.own) })
     }
 
     /// Holds a response that must be sent even if no memory is free. The stall timeout applies either way.
     pub(crate) fn hold_required(&self, response: Bytes) -> Bytes {
-        let backing = match self.try_take(response.len()) {
-            Some(_charge) => Backing::Pooled { _charge },
-            None => Backing::Unpooled { _memory: self.charge_used(Purpose::Large, response.len()) },
-        };
-        self.track(response, backing)
-    }
-
-    fn track(&self, response: Bytes, backing: Backing) -> Bytes {
-        self.responses.moved();
-        self.responses.count.fetch_add(1, Ordering::Relaxed);
-        Bytes::from_owner(Held {
-            response,
-            _backing: backing,
-            responses: Arc::clone(&self.responses),
-        })
+        let charge = self.try_take(response.len()).unwrap_or_else(|| Charge {
+            permits: [None, None, None],
+            memory: self.charge_used(Purpose::Large, response.len()),
+        });
+        self.hold(response, charge)
     }
 
     /// Records that the client has read something.
     pub(crate) fn moved(&self) {
-        if 0 < self.responses.count.load(Ordering::Relaxed) {
-            self.responses.moved();
+        if 0 < self.own.responses.load(Ordering::Relaxed) {
+            self.own.moved();
         }
     }
 
@@ -363,7 +372,7 @@ impl Share {
     pub(crate) async fn quiet(&self, timeout: Duration) {
         let began = Instant::now();
         loop {
-            let idle = self.responses.progress_at().max(began).elapsed();
+            let idle = self.own.progress_at().max(began).elapsed();
             if timeout <= idle {
                 return;
             }
@@ -376,12 +385,12 @@ impl Share {
     /// the progress of a slow reader for many minutes.
     pub(crate) async fn stalled(&self) {
         loop {
-            let progress_at = self.responses.progress_at();
+            let progress_at = self.own.progress_at();
             let left = STALL_TIMEOUT.saturating_sub(progress_at.elapsed());
-            let is_waiting = 0 < self.responses.count.load(Ordering::Relaxed);
+            let is_waiting = 0 < self.own.responses.load(Ordering::Relaxed);
             // A response that found no memory begins just after the shortage.
             let is_recent = |at: Instant| progress_at <= at + STALL_TIMEOUT;
-            let shortage_at = self.budget.shortage.at().max(*self.responses.shortage.at());
+            let shortage_at = lock(&self.own.clients.short_at).max(*lock(&self.own.short_at));
             if is_waiting && left.is_zero() && shortage_at.is_some_and(is_recent) {
                 return;
             }
@@ -390,20 +399,20 @@ impl Share {
     }
 }
 
-impl PendingResponses {
+impl Connection {
     fn progress_at(&self) -> Instant {
-        *self.progress_at.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.progress_at)
     }
 
     fn moved(&self) {
-        *self.progress_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *lock(&self.progress_at) = Instant::now();
     }
 }
 
 impl Charge {
     /// Releases everything above `bytes`.
     pub(crate) fn shrink(&mut self, bytes: usize) {
-        for permit in [&mut self.all, &mut self.own].into_iter().chain(&mut self.user) {
+        for permit in self.permits.iter_mut().flatten() {
             let more = permit.num_permits().saturating_sub(bytes.div_ceil(UNIT_BYTES).max(1));
             drop(permit.split(more));
         }
@@ -414,19 +423,8 @@ impl Charge {
 /// A response that is being sent.
 struct Held {
     response: Bytes,
-    _backing: Backing,
-    responses: Arc<PendingResponses>,
-}
-
-/// The charge for a response.
-enum Backing {
-    Pooled {
-        _charge: Charge,
-    },
-    /// The pools were full, but the response had to be sent.
-    Unpooled {
-        _memory: Kept,
-    },
+    _charge: Charge,
+    connection: Arc<Connection>,
 }
 
 impl AsRef<[u8]> for Held {
@@ -437,17 +435,13 @@ impl AsRef<[u8]> for Held {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.responses.moved();
-        self.responses.count.fetch_sub(1, Ordering::Relaxed);
+        self.connection.moved();
+        self.connection.responses.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-fn purpose(is_small: bool) -> Purpose {
-    if is_small { Purpose::Small } else { Purpose::Large }
-}
-
-fn units(bytes: usize) -> u32 {
-    u32::try_from(bytes / UNIT_BYTES).unwrap_or(u32::MAX).max(1)
+fn purpose(message_bytes: usize) -> Purpose {
+    if message_bytes <= SMALL_BYTES_MAX { Purpose::Small } else { Purpose::Large }
 }
 
 #[cfg(test)]
@@ -466,14 +460,14 @@ mod tests {
         let budget = budget();
         let share = budget.share();
         let charge = share.take(10 * MIB).await.unwrap();
-        assert_eq!(budget.usage(), (80 * MIB, 10 * MIB));
+        assert_eq!((budget.message_bytes_max(), budget.message_bytes()), (80 * MIB, 10 * MIB));
         let mut response = share.hold(Bytes::from(vec![7; 4 * MIB]), charge);
-        assert_eq!(budget.usage().1, 4 * MIB, "the charge shrinks to the response size");
+        assert_eq!(budget.message_bytes(), 4 * MIB, "the charge shrinks to the response size");
         let last = response.split_off(4 * MIB - 1);
         drop(response);
-        assert_eq!(budget.usage().1, 4 * MIB);
+        assert_eq!(budget.message_bytes(), 4 * MIB);
         drop(last);
-        assert_eq!(budget.usage().1, 0);
+        assert_eq!(budget.message_bytes(), 0);
     }
 
     #[tokio::test(start_paused = true)]
@@ -529,7 +523,7 @@ mod tests {
         assert_eq!(of_ann[2].take(3 * MIB).await.unwrap_err(), Refusal::TooManyRequests);
         let _small: Vec<_> = std::iter::from_fn(|| of_ann[2].try_take(MIB)).collect();
         assert!(of_ann[3].try_take(1).is_none());
-        assert_eq!(budget.usage().1, 40 * MIB);
+        assert_eq!(budget.message_bytes(), 40 * MIB);
         assert!(connections[3].of_user(&bob).take(20 * MIB).await.is_ok());
         assert!(connections[3].of_user(&bob).take(MIB).await.is_ok());
     }
@@ -548,10 +542,10 @@ mod tests {
     async fn a_request_larger_than_the_budget_gets_the_whole_budget() {
         let budget = budget();
         let charge = budget.share().take(usize::MAX).await.unwrap();
-        assert_eq!(budget.usage().1, 60 * MIB);
+        assert_eq!(budget.message_bytes(), 60 * MIB);
         assert!(budget.share().try_take(3 * MIB).is_none());
         drop(charge);
-        assert_eq!(budget.usage().1, 0);
+        assert_eq!(budget.message_bytes(), 0);
     }
 
     /// Shutdown waits for a client that is reading a large response.
@@ -577,7 +571,7 @@ mod tests {
         let charge = share.take(MIB).await.unwrap();
         let response = share.hold(Bytes::from(vec![7; MIB]), charge);
         assert!(!is_stalled(STALL_TIMEOUT * 100).await, "no other request needs the memory");
-        let other = share.budget.share();
+        let other = share.own.clients.share();
         let _limit: Vec<_> = std::iter::from_fn(|| other.try_take(10 * MIB)).collect();
         assert!(!is_stalled(STALL_TIMEOUT).await, "another connection has reached only its limit");
         assert!(share.try_take(usize::MAX).is_none());

@@ -148,13 +148,8 @@ pub(super) mod tests {
 
     use super::*;
 
-    pub(crate) const LIMITS: Limits = Limits {
-        request_bytes_max: 3 << 19,
-        txn_ops_max: 128,
-        quota_bytes: None,
-        memory_bytes: None,
-        learners_max: 1,
-    };
+    pub(crate) const LIMITS: Limits =
+        Limits { request_bytes_max: 3 << 19, txn_ops_max: 128, quota_bytes: None, learners_max: 1 };
 
     pub(crate) fn field(number: u32, content: &[u8]) -> Vec<u8> {
         let mut field = Vec::new();

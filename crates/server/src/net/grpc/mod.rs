@@ -493,7 +493,7 @@ mod tests {
             let mut call = http::Request::new(Endless(piece));
             let received = receive::<PutRequest, _>(&mut call, &LIMITS, &share).await;
             assert_eq!(received.unwrap_err().0.code(), Code::Cancelled);
-            assert_eq!(budget.usage().1, 0);
+            assert_eq!(budget.message_bytes(), 0);
         }
     }
 
@@ -525,7 +525,9 @@ mod tests {
             let mut call = http::Request::new(Pieces([gzipped(&message)].into()));
             call.headers_mut().insert("grpc-encoding", HeaderValue::from_static("gzip"));
             let received = receive::<TxnRequest, _>(&mut call, &LIMITS, &share).await;
-            received.map(|_held| budget.usage().1 / 100_000).map_err(|failure| failure.0.code())
+            received
+                .map(|_held| budget.message_bytes() / 100_000)
+                .map_err(|failure| failure.0.code())
         };
         assert_eq!(charged(field(1, &field(3, &vec![7; 300_000]))).await, Ok(3));
         assert_eq!(

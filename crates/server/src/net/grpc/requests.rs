@@ -213,7 +213,7 @@ mod tests {
         for call in (0..8).flat_map(|_| [body(), gateway()]) {
             keys.push(next(call).await.unwrap().unwrap().key);
         }
-        assert_eq!(budget.usage().1, 0);
+        assert_eq!(budget.message_bytes(), 0);
         for call in [body(), gateway()] {
             assert_eq!(next(call).await.unwrap_err().0.code(), tonic::Code::ResourceExhausted);
         }

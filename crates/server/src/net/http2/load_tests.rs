@@ -24,13 +24,8 @@ use crate::{
     status::{Failure, Refusal},
 };
 
-const LIMITS: Limits = Limits {
-    request_bytes_max: 3 << 19,
-    txn_ops_max: 128,
-    quota_bytes: None,
-    memory_bytes: None,
-    learners_max: 1,
-};
+const LIMITS: Limits =
+    Limits { request_bytes_max: 3 << 19, txn_ops_max: 128, quota_bytes: None, learners_max: 1 };
 
 /// The budget under a memory limit of 512 MiB.
 const BUDGET_BYTES: usize = 64 << 20;
@@ -149,7 +144,7 @@ async fn large_puts_beyond_the_budget_of_a_connection_all_succeed() {
             assert_eq!(status.code(), Code::Ok, "{status}");
         }
         assert!(began.elapsed() < 10 * COMMIT_TIME, "{:?}", began.elapsed());
-        assert_eq!(budget.usage().1, 0);
+        assert_eq!(budget.message_bytes(), 0);
     }
 }
 

@@ -11,7 +11,7 @@ use kontiki::{Disk, DiskFile, DiskLock, DiskSpace, RealDisk};
 
 /// Counts the files that are created through it. A removed file counts until it is closed.
 #[derive(Debug)]
-pub(super) struct LimitedDisk {
+pub(crate) struct LimitedDisk {
     usage: Arc<Mutex<Usage>>,
     files: Mutex<BTreeMap<PathBuf, Arc<Allocation>>>,
 }
@@ -23,6 +23,7 @@ struct Usage {
     /// No file can be created in this directory.
     full_dir: Option<PathBuf>,
     rejections: usize,
+    reported_free: Option<u64>,
 }
 
 impl Usage {
@@ -59,7 +60,7 @@ impl Drop for Allocation {
 }
 
 impl LimitedDisk {
-    pub(super) fn new(capacity: u64) -> Arc<Self> {
+    pub(crate) fn new(capacity: u64) -> Arc<Self> {
         let usage = Arc::new(Mutex::new(Usage { capacity, ..Usage::default() }));
         Arc::new(Self { usage, files: Mutex::default() })
     }
@@ -67,6 +68,11 @@ impl LimitedDisk {
     /// The number of operations that have failed with `ENOSPC`.
     pub(super) fn rejections(&self) -> usize {
         self.usage.lock().unwrap().rejections
+    }
+
+    /// Overrides the free space that is reported, but not what can be written.
+    pub(crate) fn set_reported_free(&self, bytes: Option<u64>) {
+        self.usage.lock().unwrap().reported_free = bytes;
     }
 
     /// Makes the creation of files in `dir` fail with `ENOSPC`.
@@ -129,7 +135,8 @@ impl Disk for LimitedDisk {
 
     fn space(&self, _: &Path) -> io::Result<DiskSpace> {
         let usage = self.usage.lock().unwrap();
-        Ok(DiskSpace { capacity: usage.capacity, free: usage.capacity - usage.used })
+        let free = usage.reported_free.unwrap_or(usage.capacity - usage.used);
+        Ok(DiskSpace { capacity: usage.capacity, free })
     }
 }
 

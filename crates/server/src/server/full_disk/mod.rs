@@ -1,6 +1,6 @@
 //! Tests that servers on small disks recover from a full disk without additional space.
 
-mod limited_disk;
+pub(super) mod limited_disk;
 
 use std::{cell::Cell, sync::Arc, time::Duration};
 

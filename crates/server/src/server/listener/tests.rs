@@ -40,7 +40,10 @@ impl Member {
             listen_peer_urls: vec!["http://127.0.0.1:0".into()],
             ..ServerConfig::default()
         };
-        let server = Server::start(config).await.unwrap();
+        // With an explicit limit, no measurement finds that the charges of `fill` take no memory.
+        let options =
+            ServerOptions { memory_limit_bytes: Some(8 << 30), ..ServerOptions::default() };
+        let server = Box::pin(Server::start_with(config, options)).await.unwrap();
         assert!(server.ready().await);
         Self { address: server.client_addresses()[0], server, _dir: dir }
     }
@@ -212,10 +215,13 @@ async fn the_largest_connection_is_closed_when_memory_is_overdrawn() {
     for _ in 0..100 {
         streams.push(large.stream(WATCH).await.unwrap());
     }
-    // To the accounts, memory that belongs to no connection looks like growing data.
-    let memory = &member.server.service.memory;
-    let mut data = memory.try_charge(0).unwrap();
-    data.resize(memory.client_bytes_max() - memory.client_bytes() + MIB);
+    let Service { memory, env, store, .. } = &*member.server.service;
+    // The data leaves the clients their minimum, and others hold most of that.
+    let _deletion = memory.claim(env, store, memory.capacity_bytes());
+    let mut others = Vec::new();
+    while memory.client_bytes() < memory.client_bytes_max() + MIB {
+        others.push(member.server.service.clients.share().charge_used(Purpose::Large, 32 << 10));
+    }
     time::timeout(Duration::from_secs(30), large.connection).await.unwrap().unwrap();
     member.until_charged(|bytes| bytes < memory.client_bytes_max() - MIB).await;
     assert!(small.call(DELETE).await.is_ok());

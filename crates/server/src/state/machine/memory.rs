@@ -73,7 +73,7 @@ impl KvMachine {
     pub(super) fn block(&self, cause: &dyn std::error::Error) {
         tracing::error!(
             %cause,
-            memory_limit_bytes = self.memory.limit(),
+            memory_limit_bytes = self.memory.ledger().limits.limit_bytes,
             "out of memory: this member stops applying entries until the data fits; delete keys and \
              compact through another member, or raise the memory limit",
         );
@@ -94,12 +94,16 @@ impl KvMachine {
     pub(super) fn install(&self, at: EntryId, from: &mut dyn io::Read) -> io::Result<Install> {
         let is_empty = self.store.applied().0 == 0;
         let wanted = self.signals.wanted_snapshot.load(Ordering::Relaxed);
-        let is_wanted = is_empty && (1..=at.index.get()).contains(&wanted);
+        let is_wanted = (1..=at.index.get()).contains(&wanted);
         // The node may delete a snapshot that it has restored at its start, so that cannot be skipped.
         let is_started = self.signals.is_started.load(Ordering::Relaxed);
         if self.readiness.is_out_of_memory() && !is_wanted {
             let outdated = || io::Error::new(io::ErrorKind::QuotaExceeded, "waiting for memory");
             return if is_started { Ok(Install::Skipped) } else { Err(outdated()) };
+        }
+        if self.readiness.is_out_of_memory() && !is_empty {
+            // The snapshot is durable, so the server can now restart without the outdated store.
+            return Err(io::Error::other(NeedsStoreSpace::Blocked));
         }
         let (claim, bytes_max) = self.memory.claim_for_snapshot(&self.env, &self.store);
         let at = (at.index.get(), at.term.get());

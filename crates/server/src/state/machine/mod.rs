@@ -120,6 +120,12 @@ pub(crate) struct Signals {
     pub(crate) repair: watch::Sender<Option<Repair>>,
     /// The earliest index of the snapshot that a blocked member waits for, or 0.
     pub(crate) wanted_snapshot: AtomicU64,
+    /// A blocked member asks for its turn to delete its store.
+    pub(crate) wants_turn: AtomicBool,
+    /// This member's process stays at its memory limit.
+    pub(crate) is_exhausted: AtomicBool,
+    /// So many members are exhausted that the others form no quorum.
+    pub(crate) is_quorum_exhausted: AtomicBool,
     /// A lock key was taken over during its release.
     pub(crate) releases: Releases,
 }
@@ -364,8 +370,7 @@ impl KvMachine {
     ) -> Self {
         store.survive_corrupt_reads();
         reserve.sample(&store); // a member that restarts on a full disk must not accept writes
-        let memory = MemoryBudget::new(settings.limits.memory_bytes);
-        memory.open(&store, settings.cache_bytes, settings.measures_process);
+        let memory = MemoryBudget::open(settings.memory, &store, settings.measures_process);
         Self {
             registry: Arc::new(registry),
             signals: Arc::default(),
@@ -445,8 +450,13 @@ impl KvMachine {
 
     fn note_capacities(&self) {
         let me = self.registry.me().id;
-        let reports = self.registry.memory_reports().into_iter();
-        let applying = reports.filter(|(member, report)| member.id != me && !report.is_blocked);
+        let reports = self.registry.memory_reports();
+        let voters = || reports.iter().filter(|(member, _)| !member.is_learner);
+        let exhausted = voters().filter(|(_, report)| report.is_exhausted).count();
+        let is_quorum_exhausted = 0 < exhausted && voters().count() <= 2 * exhausted;
+        self.signals.is_quorum_exhausted.store(is_quorum_exhausted, Ordering::Relaxed);
+        let applying =
+            reports.iter().filter(|(member, report)| member.id != me && !report.is_blocked);
         self.memory.set_peers(applying.map(|(_, report)| report.capacity()).collect());
     }
 

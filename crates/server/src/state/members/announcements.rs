@@ -24,6 +24,8 @@ pub(crate) struct DataSize {
     /// The peer had applied at least this entry.
     pub(crate) applied: Index,
     pub(crate) bytes: u64,
+    /// Release 0.1.3 does not report it.
+    pub(crate) disk_bytes: Option<u64>,
 }
 
 impl MemberRegistry {
@@ -113,7 +115,11 @@ impl MemberRegistry {
         let voters = inner.members.iter().filter(|it| it.id != inner.me.id && !it.is_learner);
         let infos = voters.filter_map(|member| inner.announced.get(&member.id));
         let size = |info: &MemberInfo| {
-            Some(DataSize { applied: info.answers, bytes: info.memory.data_bytes? })
+            Some(DataSize {
+                applied: info.answers,
+                bytes: info.memory.data_bytes?,
+                disk_bytes: info.memory.disk_bytes,
+            })
         };
         infos.filter_map(size).max()
     }

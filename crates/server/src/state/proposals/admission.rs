@@ -83,7 +83,7 @@ impl Service {
         &self,
         command: Bytes,
     ) -> Result<Applied<Reply>, ProposeError> {
-        let memory_window = self.memory.capacity().write_window(self.memory.used_bytes());
+        let memory_window = self.memory.capacity().write_window(self.memory.data_bytes());
         let window = self.reserve.write_window(&self.store).min(memory_window);
         if UNLIMITED_BYTES <= window {
             return self.submit(command).await;
@@ -198,4 +198,28 @@ fn take_permits(shared: &Mutex<Unresolved>) -> Option<OwnedSemaphorePermit> {
     let mut unresolved = lock(shared);
     unresolved.has_task = unresolved.permits.is_some();
     unresolved.permits.take()
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use kontiki_store::PutRequest;
+
+    use super::*;
+    use crate::{Server, ServerConfig, ServerOptions};
+
+    #[tokio::test]
+    async fn a_canceled_write_keeps_its_part_of_the_window_until_a_barrier_is_applied() {
+        let dir = tempfile::tempdir().unwrap();
+        let options =
+            ServerOptions { memory_limit_bytes: Some(1 << 20), ..ServerOptions::default() };
+        let server = Server::start_with(ServerConfig::on_free_ports(dir.path()), options);
+        let server = Box::pin(server).await.unwrap();
+        assert!(server.ready().await);
+        let put = Request::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
+        assert!(server.service.propose_within_window(put.encode().into()).now_or_never().is_none());
+        let permits = &server.service.write_window.permits;
+        assert!(permits.try_acquire_many(PERMITS).is_err());
+        assert!(permits.acquire_many(PERMITS).await.is_ok());
+    }
 }

@@ -4,7 +4,7 @@
 //! deletion carries its limit, and all members then reach the same result.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
     time::Duration,
 };
 
@@ -54,6 +54,16 @@ impl Service {
         &self,
         command: Bytes,
     ) -> Result<Applied<Reply>, ProposeError> {
+        // Writes need no deletion to resume, so this is not NOSPACE.
+        let grows = |command: LogCommand| {
+            0 < command.memory_growth_bytes() && !command.announces_compaction()
+        };
+        if self.is_exhausted()
+            && !self.memory.is_full()
+            && LogCommand::decode(&command).is_ok_and(grows)
+        {
+            return Err(ProposeError::Rejected(Rejection::Busy));
+        }
         let result = self.propose_within_window(command.clone()).await;
         if matches!(result, Err(ProposeError::Rejected(Rejection::NoSpace)))
             && self.may_exempt(&command)
@@ -65,8 +75,14 @@ impl Service {
 
     /// Whether no member is close to its limit.
     pub(super) fn has_plenty_of_memory(&self) -> bool {
-        let spare = self.memory.smallest_capacity_bytes().saturating_sub(self.memory.used_bytes());
-        PLENTY_BYTES <= spare
+        let spare = self.memory.smallest_capacity_bytes().saturating_sub(self.memory.data_bytes());
+        PLENTY_BYTES <= spare && !self.is_exhausted()
+    }
+
+    /// Whether a write could get this member or a quorum killed, although the data would fit.
+    fn is_exhausted(&self) -> bool {
+        self.signals.is_exhausted.load(Ordering::Relaxed)
+            || self.signals.is_quorum_exhausted.load(Ordering::Relaxed)
     }
 
     /// Attaches a limit to a deletion, even if memory seems plentiful: this member may be far behind.
@@ -125,7 +141,7 @@ impl Service {
     /// memory. It also accepts metadata, so that a full disk does not prevent alarms.
     pub(super) fn lacks_memory_for(&self, growth: u64) -> bool {
         let capacity = self.memory.capacity();
-        let used = self.memory.used_bytes();
+        let used = self.memory.data_bytes();
         let is_too_large = capacity.deletion_bytes_max(used) / 2 < growth;
         if growth == 0 || !(self.memory.is_full() || is_too_large) {
             return false;
@@ -146,14 +162,21 @@ impl Service {
     /// What this member announces about its memory.
     pub(crate) fn memory_report(&self) -> MemoryReport {
         let capacity = self.memory.capacity();
-        let is_limited = self.memory.limit().is_some();
+        let is_limited = self.memory.is_limited();
         let is_asked = self.registry.memory_reports().iter().any(|(_, it)| it.is_blocked);
+        let answers = is_asked && self.readiness.has_state();
+        let is_blocked = self.readiness.is_out_of_memory();
+        let wants_turn = self.signals.wants_turn.load(Ordering::Relaxed);
         MemoryReport {
             capacity_bytes: is_limited.then_some(capacity.bytes),
             reserve_bytes: if is_limited { capacity.reserve_bytes } else { 0 },
             is_full: self.memory.is_full(),
-            is_blocked: self.readiness.is_out_of_memory(),
-            data_bytes: (is_asked && self.readiness.has_state()).then(|| self.store.memory_bytes()),
+            is_blocked,
+            data_bytes: answers.then(|| self.store.memory_bytes()),
+            disk_bytes: answers
+                .then(|| self.store.size_bytes() + self.store.unflushed_bytes() as u64),
+            is_replacing: is_blocked && (wants_turn || self.store.applied().0 == 0),
+            is_exhausted: self.signals.is_exhausted.load(Ordering::Relaxed),
         }
     }
 }
