@@ -73,12 +73,12 @@ pub(crate) async fn snapshot(
 }
 
 /// Takes the memory for a backup. Waiting helps only if other clients hold it.
-fn charge(memory: &MemoryBudget, clients: &Clients, bytes: u64) -> Result<Kept, Failure> {
+fn charge(memory: &MemoryBudget, clients: &Arc<Clients>, bytes: u64) -> Result<Kept, Failure> {
     let bytes_max = memory.client_bytes_max();
     if bytes_max < bytes {
         return Err(status::no_memory_for_backup(bytes, bytes_max).into());
     }
-    let mut kept = clients.accounts().background();
+    let mut kept = clients.background();
     let fits = kept.try_resize(usize::try_from(bytes).unwrap_or(usize::MAX));
     if fits { Ok(kept) } else { Err(Refusal::TooManyRequests.into()) }
 }
@@ -97,7 +97,7 @@ async fn send(
     mut backup: Backup,
     responses: &ResponseSender,
 ) -> Result<(), Failure> {
-    let mut scan = service.clients.accounts().background();
+    let mut scan = service.clients.background();
     while 0 < backup.remaining() {
         scan.resize(usize::try_from(backup.scan_bytes()).unwrap_or(usize::MAX));
         let read = service.run_on(Lane::Bulk, NO_CONNECTION, move |service, _| {

@@ -129,7 +129,7 @@ fn clients_are_refused_only_near_the_limit_and_never_exceed_it() {
             assert!(resident < 232 * MIB, "seed {seed}: {resident} bytes");
             if budget.pressure.notified().now_or_never().is_some() {
                 budget.correct(resident, 0);
-                clients.accounts().evict(clients.accounts().excess_bytes());
+                clients.evict(clients.excess_bytes());
             }
             let mut wanted = sessions.len();
             sessions.retain(|(share, _)| share.evicted().now_or_never().is_none());

@@ -203,7 +203,7 @@ async fn the_cache_yields_to_keys_clients_and_deletions() {
     };
     warm_up().await;
     assert!(1 << 20 < store.cached_bytes());
-    let mut borrowed = clients.accounts().background();
+    let mut borrowed = clients.background();
     assert!(borrowed.try_resize(usize::try_from(memory.client_bytes_max()).unwrap() - (64 << 10)));
     until("an empty cache", async || store.cached_bytes() <= 64 << 10).await;
     drop(borrowed);
@@ -236,7 +236,7 @@ async fn a_snapshot_takes_the_cache_but_not_the_memory_of_clients() {
     drop(claim);
     assert!(watchers.try_resize(1 << 20));
     let _claim = memory.claim_for_snapshot(env, store);
-    assert_eq!(clients.accounts().excess_bytes(), 0);
+    assert_eq!(clients.excess_bytes(), 0);
 }
 
 #[tokio::test]

@@ -82,7 +82,6 @@ pub(crate) async fn serve(
     let clients: &Arc<Connections> = &service.connections;
     let mut connections = JoinSet::new();
     let mut thread_kept = time::interval(THREAD_INTERVAL);
-    let accounts = service.clients.accounts();
     loop {
         tokio::select! {
             biased;
@@ -91,7 +90,7 @@ pub(crate) async fn serve(
             accepted = listener.accept() => match accepted {
                 Ok((stream, address)) => {
                     // If no connection is idle, the largest one makes room later.
-                    if accounts.is_crowded() {
+                    if service.clients.is_crowded() {
                         clients.evict_idle(Resource::Memory).await;
                     }
                     // Dropping the socket closes it, and the client retries.

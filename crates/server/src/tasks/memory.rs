@@ -89,15 +89,14 @@ impl History {
 
     fn sample(&mut self, service: &Service) {
         let Service { env, memory, clients, store, signals, .. } = service;
-        let accounts = clients.accounts();
         let now = env.now();
         memory.recount(store);
         if let Some(resident) = memory.measure(env) {
-            memory.correct(resident + accounts.socket_bytes(), store.cached_bytes() as u64);
+            memory.correct(resident + clients.socket_bytes(), store.cached_bytes() as u64);
         }
-        let excess = accounts.excess_bytes();
+        let excess = clients.excess_bytes();
         if self.must_evict(excess, memory.client_bytes_min() / 4, now) {
-            accounts.evict(excess);
+            clients.evict(excess);
         }
         let is_at_limit = Some(memory.capacity().with_eighths(5)) < memory.ledger().resident;
         let is_exhausted = self.is_exhausted(is_at_limit, now);
@@ -112,7 +111,7 @@ impl History {
                 },
             );
         }
-        let shortages = clients.shortages() + accounts.evictions();
+        let shortages = clients.shortages() + clients.evictions();
         if self.logged_shortages < shortages && self.next_log <= now {
             self.logged_shortages = shortages;
             self.next_log = now + LOG_INTERVAL;
@@ -187,7 +186,7 @@ fn read_limit(Service { memory, store, settings, signals, .. }: &Service) {
 fn log_charges(Service { memory, clients, .. }: &Service, message: &str) {
     let ledger = memory.ledger();
     let [connection_bytes, stream_bytes, request_bytes, message_bytes] =
-        clients.accounts().charges().map(|(_, bytes)| bytes);
+        clients.charges().map(|(_, bytes)| bytes);
     tracing::warn!(
         limit_bytes = ledger.limits.limit_bytes,
         resident_bytes = ledger.resident,

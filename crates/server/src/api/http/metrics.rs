@@ -240,9 +240,7 @@ fn write_memory(service: &Service, out: &mut String) -> fmt::Result {
     let name = "kontiki_memory_charged_bytes";
     head(out, name, "gauge", "Upper bounds on the memory of clients, deletions and snapshots.")?;
     let ledger = memory.ledger();
-    for (kind, bytes) in
-        clients.accounts().charges().into_iter().chain([("temporary", ledger.temporary())])
-    {
+    for (kind, bytes) in clients.charges().into_iter().chain([("temporary", ledger.temporary())]) {
         sample(out, name, &format!("kind=\"{kind}\""), bytes)?;
     }
     let Some(limit) = ledger.limits.limit_bytes else { return Ok(()) };
@@ -252,7 +250,7 @@ fn write_memory(service: &Service, out: &mut String) -> fmt::Result {
     let what = "How often a client had to wait for memory, or was refused.";
     counter(out, "kontiki_memory_shortages_total", what, clients.shortages())?;
     let what = "Connections that were closed because they used the most memory.";
-    counter(out, "kontiki_memory_evictions_total", what, clients.accounts().evictions())?;
+    counter(out, "kontiki_memory_evictions_total", what, clients.evictions())?;
     let what = "1 while writes are refused because the process stays at its limit.";
     gauge(
         out,

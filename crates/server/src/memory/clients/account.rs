@@ -1,9 +1,9 @@
-//! Charges the memory of each connection to the member's [`MemoryBudget`].
+//! Charges the memory of each connection to the member's [budget](crate::memory).
 //!
 //! Clients share what the data leaves. Each kind of charge stops at a different distance from that
 //! limit, so that a member that is full of watchers can still send their events, and one that is full of
 //! responses can still delete keys. The distances are fractions of
-//! [`client_bytes_min`](MemoryBudget::client_bytes_min):
+//! [`client_bytes_min`](super::MemoryBudget::client_bytes_min):
 //!
 //! ```text
 //!   │ streams and watchers │ connections and renewals │ large messages │ small requests │
@@ -13,25 +13,22 @@
 //! Only a connection that holds little for a purpose can go that far, so one client cannot starve the others.
 //!
 //! Some memory is in use before it can be refused, and the data can grow into what clients have
-//! borrowed. [`Accounts::evict`] then closes the connections that hold the most.
+//! borrowed. [`Clients::evict`] then closes the connections that hold the most.
 
 use std::{
     cmp::Reverse,
-    collections::BTreeMap,
     future::poll_fn,
     sync::{
-        Arc, Mutex, Weak,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
+        Arc, Weak,
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
     task::Poll,
     time::Duration,
 };
 
-use futures_util::task::AtomicWaker;
 use tokio::time;
 
-use super::ConnectionId;
-use crate::memory::{MemoryBudget, lock};
+use super::{Account, Clients, Share, lock};
 
 /// A connection that holds more than this for one purpose is heavy.
 const LIGHT_BYTES_MAX: u64 = 256 << 10;
@@ -62,7 +59,7 @@ pub(crate) enum Purpose {
 
 /// The bytes that are charged for each [`Purpose`].
 #[derive(Debug, Default)]
-struct Totals([AtomicU64; Purpose::Request as usize + 1]);
+pub(super) struct Totals([AtomicU64; Purpose::Request as usize + 1]);
 
 impl Totals {
     fn of(&self, purpose: Purpose) -> u64 {
@@ -75,66 +72,17 @@ impl Totals {
     }
 }
 
-/// The accounts of all connections.
-#[derive(Debug)]
-pub(crate) struct Accounts {
-    pub(super) memory: Arc<MemoryBudget>,
-    totals: Totals,
-    evictions: AtomicU64,
-    next_id: AtomicUsize,
-    open: Mutex<BTreeMap<ConnectionId, Weak<Account>>>,
-    /// The queues of those that wait for memory.
-    small_waiters: tokio::sync::Mutex<()>,
-    large_waiters: tokio::sync::Mutex<()>,
-}
-
-/// The memory of one connection.
-#[derive(Debug)]
-pub(super) struct Account {
-    pub(super) id: ConnectionId,
-    all: Arc<Accounts>,
-    totals: Totals,
-    is_evicted: AtomicBool,
-    /// The connection's task checks at every turn, where a `Notify` would take a lock.
-    task: AtomicWaker,
-}
-
 /// Memory that is charged to a connection until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Kept {
-    account: Arc<Account>,
+    pub(super) account: Arc<Account>,
     /// The memory may not be allocated yet, so a measurement of the process may miss it.
     is_reserved: bool,
     bytes: u64,
     purpose: Purpose,
 }
 
-impl Accounts {
-    pub(super) fn new(memory: Arc<MemoryBudget>) -> Arc<Self> {
-        Arc::new(Self {
-            memory,
-            totals: Totals::default(),
-            evictions: AtomicU64::new(0),
-            next_id: AtomicUsize::new(0),
-            open: Mutex::default(),
-
-            small_waiters: tokio::sync::Mutex::default(),
-            large_waiters: tokio::sync::Mutex::default(),
-        })
-    }
-
-    pub(super) fn open(self: &Arc<Self>) -> Arc<Account> {
-        let account = Arc::new(Account {
-            id: self.next_id.fetch_add(1, Relaxed),
-            all: Arc::clone(self),
-            totals: Totals::default(),
-            is_evicted: AtomicBool::new(false),
-            task: AtomicWaker::new(),
-        });
-        lock(&self.open).insert(account.id, Arc::downgrade(&account));
-        account
-    }
-
+impl Clients {
     /// The charges of all connections, by their names in metrics.
     pub(crate) fn charges(&self) -> [(&'static str, u64); 4] {
         [
@@ -196,26 +144,20 @@ impl Accounts {
 
     /// An empty reservation that belongs to no connection, and so cannot be evicted.
     pub(crate) fn background(self: &Arc<Self>) -> Kept {
-        let account = self.open();
-        lock(&self.open).remove(&account.id);
-        account.empty(Purpose::Small)
+        let share = self.share();
+        lock(&self.open).remove(&share.account.id);
+        share.empty(Purpose::Small)
     }
 }
 
 impl Account {
-    pub(super) fn bytes(&self) -> u64 {
+    fn bytes(&self) -> u64 {
         self.totals.0.iter().map(|bytes| bytes.load(Relaxed)).sum()
-    }
-
-    /// An empty charge. Only messages are charged long before they are allocated.
-    pub(super) fn empty(self: &Arc<Self>, purpose: Purpose) -> Kept {
-        let is_reserved = matches!(purpose, Purpose::Small | Purpose::Large);
-        Kept { account: Arc::clone(self), is_reserved, bytes: 0, purpose }
     }
 
     /// The limit on all clients, up to which this one can charge `more` bytes for `purpose`.
     fn total_max(&self, purpose: Purpose, more: u64) -> u64 {
-        let Accounts { memory, totals, .. } = &*self.all;
+        let Clients { memory, totals, .. } = &*self.clients;
         let may_last = |sixteenths| totals.lasting() + more <= memory.client_bytes_less(sixteenths);
         memory.client_bytes_less(match (purpose, self.is_heavy(purpose)) {
             (Purpose::Stream, _) | (Purpose::Session, true) if may_last(8) => 4,
@@ -229,40 +171,70 @@ impl Account {
         })
     }
 
-    pub(super) fn try_charge(self: &Arc<Self>, purpose: Purpose, bytes: usize) -> Option<Kept> {
-        let mut kept = self.empty(purpose);
-        kept.try_resize(bytes).then_some(kept)
+    fn is_heavy(&self, purpose: Purpose) -> bool {
+        LIGHT_BYTES_MAX < self.totals.of(purpose)
+    }
+}
+
+impl Share {
+    /// An empty charge. Only messages are charged long before they are allocated.
+    fn empty(&self, purpose: Purpose) -> Kept {
+        let is_reserved = matches!(purpose, Purpose::Small | Purpose::Large);
+        Kept { account: Arc::clone(&self.account), is_reserved, bytes: 0, purpose }
     }
 
-    /// Waits for the memory. Returns `None` at once if it exceeds what the data leaves.
-    pub(super) async fn charge(self: &Arc<Self>, purpose: Purpose, bytes: usize) -> Option<Kept> {
+    /// Charges state that lasts as long as the client wants, such as a watcher. Returns `None` if it
+    /// would take the memory that requests and responses need.
+    pub(crate) fn try_keep(&self, bytes: usize) -> Option<Kept> {
+        self.try_charge(Purpose::Stream, bytes)
+    }
+
+    /// Charges memory that no pool limits, unless it does not fit.
+    pub(crate) fn try_charge(&self, purpose: Purpose, bytes: usize) -> Option<Kept> {
         let mut kept = self.empty(purpose);
         if kept.try_resize(bytes) {
             return Some(kept);
         }
-        if self.all.memory.client_bytes_less(4) < counted(bytes) {
+        self.account.clients.shortages.fetch_add(1, Relaxed);
+        self.account.clients.or_short(None)
+    }
+
+    /// Charges memory that is already in use. See [`Kept::resize`].
+    pub(crate) fn charge_used(&self, purpose: Purpose, bytes: usize) -> Kept {
+        let mut kept = self.empty(purpose);
+        kept.set_allocated();
+        kept.resize(bytes);
+        kept
+    }
+
+    /// Waits for the memory. Returns `None` at once if it exceeds what the data leaves.
+    pub(super) async fn charge(&self, purpose: Purpose, bytes: usize) -> Option<Kept> {
+        let Clients { memory, waiters, .. } = &*self.account.clients;
+        let mut kept = self.empty(purpose);
+        if kept.try_resize(bytes) {
+            return Some(kept);
+        }
+        if memory.client_bytes_less(4) < counted(bytes) {
             return None;
         }
-        let _first = if purpose == Purpose::Small && !self.is_heavy(purpose) {
-            self.all.small_waiters.lock().await
-        } else {
-            self.all.large_waiters.lock().await
-        };
+        let is_large = purpose != Purpose::Small || self.account.is_heavy(purpose);
+        let _first = waiters[usize::from(is_large)].lock().await;
         while !kept.try_resize(bytes) {
             time::sleep(RETRY_INTERVAL).await;
         }
         Some(kept)
     }
 
-    fn is_heavy(&self, purpose: Purpose) -> bool {
-        LIGHT_BYTES_MAX < self.totals.of(purpose)
+    /// Everything that is charged to this connection.
+    pub(crate) fn charged_bytes(&self) -> u64 {
+        self.account.bytes()
     }
 
     /// Completes when the connection must be closed to free its memory.
-    pub(super) async fn evicted(&self) {
+    pub(crate) async fn evicted(&self) {
         poll_fn(|cx| {
-            self.task.register(cx.waker());
-            if self.is_evicted.load(Relaxed) { Poll::Ready(()) } else { Poll::Pending }
+            self.account.task.register(cx.waker());
+            if self.account.is_evicted.load(Relaxed) { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
     }
@@ -270,7 +242,7 @@ impl Account {
 
 impl Drop for Account {
     fn drop(&mut self) {
-        lock(&self.all.open).remove(&self.id);
+        lock(&self.clients.open).remove(&self.id);
     }
 }
 
@@ -295,11 +267,11 @@ impl Kept {
     }
 
     fn resize_within(&mut self, bytes: u64, total_max: u64) -> bool {
-        let Account { all, totals, .. } = &*self.account;
+        let Account { clients, totals, .. } = &*self.account;
         if bytes != self.bytes
-            && all.memory.try_recharge(self.bytes, bytes, self.is_reserved, total_max)
+            && clients.memory.try_recharge(self.bytes, bytes, self.is_reserved, total_max)
         {
-            for Totals(totals) in [totals, &all.totals] {
+            for Totals(totals) in [totals, &clients.totals] {
                 // The sums wrap around if this is a decrease.
                 totals[self.purpose as usize].fetch_add(bytes.wrapping_sub(self.bytes), Relaxed);
             }
@@ -311,7 +283,7 @@ impl Kept {
     /// From now on, a measurement of the process includes this memory.
     pub(super) fn set_allocated(&mut self) {
         if std::mem::take(&mut self.is_reserved) && self.bytes != 0 {
-            self.account.all.memory.on_allocated(self.bytes);
+            self.account.clients.memory.on_allocated(self.bytes);
         }
     }
 }
@@ -334,7 +306,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        memory::clients::{Clients, SMALL_BYTES_MAX, Share},
+        memory::{MemoryBudget, clients::SMALL_BYTES_MAX},
         status::Refusal,
     };
 
@@ -415,7 +387,7 @@ mod tests {
         let shares = [10, 50, 20].map(|mib| (budget.share(), mib));
         let _kept = shares.each_ref().map(|(share, mib)| share.try_keep(mib * MIB).unwrap());
         let evicted = || {
-            budget.accounts().evict(budget.accounts().excess_bytes());
+            budget.evict(budget.excess_bytes());
             shares.each_ref().map(|(share, _)| is_evicted(share))
         };
         assert_eq!(evicted(), [false; 3]);
@@ -432,8 +404,8 @@ mod tests {
         let _request = writer.try_take(2 * MIB).unwrap();
         let _sessions: Vec<_> = iter::from_fn(|| budget.share().try_keep(MIB)).collect();
         memory.set_data_bytes(memory.data_bytes() + (10 << 20));
-        budget.accounts().evict(budget.accounts().excess_bytes());
-        assert_eq!((budget.accounts().evictions(), is_evicted(&writer)), (8, false));
+        budget.evict(budget.excess_bytes());
+        assert_eq!((budget.evictions(), is_evicted(&writer)), (8, false));
     }
 
     #[test]
@@ -450,7 +422,7 @@ mod tests {
         let share = budget.share();
         let _kept = [(); 3].map(|()| share.try_keep(usize::MAX).unwrap());
         assert!(share.take(usize::MAX).await.is_ok());
-        budget.accounts().evict(budget.accounts().excess_bytes());
+        budget.evict(budget.excess_bytes());
         assert!(!is_evicted(&share));
     }
 }

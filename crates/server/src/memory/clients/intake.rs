@@ -4,8 +4,8 @@
 //!
 //! - The incomplete messages of one connection take at most half of the small pool. A client that
 //!   stops sending then leaves the other half to other clients.
-//! - Request bytes that are in memory without a [`Charge`] need a [`Reservation`] from a separate
-//!   backlog pool. These are the bytes of requests that wait for a charge, and large messages that
+//! - Request bytes that are in memory without being processed need a [`Charge`] from a separate
+//!   backlog pool. These are the bytes of requests that wait for their turn, and large messages that
 //!   a stream retains. Nothing waits for that pool: if it is full, the request is rejected.
 
 use std::{
@@ -15,7 +15,7 @@ use std::{
 
 use tokio::{sync::OwnedSemaphorePermit, time};
 
-use super::{Charge, Kept, Limits, Pool, Purpose, Share, WAIT_TIMEOUT};
+use super::{Charge, Limits, Pool, Purpose, Share, WAIT_TIMEOUT};
 use crate::status::Refusal;
 
 /// A connection's part of the backlog holds at least this many stream windows.
@@ -28,14 +28,6 @@ pub(super) struct Intake {
     backlog: Pool,
     /// Counts the calls to [`Share::on_received`].
     progress: AtomicUsize,
-}
-
-/// Memory from the backlog pool, which is released on drop.
-#[derive(Debug)]
-pub(crate) struct Reservation {
-    _all: OwnedSemaphorePermit,
-    _own: OwnedSemaphorePermit,
-    _memory: Kept,
 }
 
 /// The memory for a message that is being received.
@@ -65,15 +57,13 @@ impl Share {
     /// # Errors
     ///
     /// If the pool or the connection's part of it is full, or the member has no memory to spare.
-    pub(crate) fn reserve(&self, bytes: usize) -> Result<Reservation, Refusal> {
-        let own = &self.own.intake.backlog;
+    pub(crate) fn reserve(&self, bytes: usize) -> Result<Charge, Refusal> {
+        let own = &self.account.intake.backlog;
         let take =
             |pool: &Pool| pool.try_take(bytes.min(own.bytes())).ok_or(Refusal::TooManyRequests);
-        Ok(Reservation {
-            _own: take(own)?,
-            _all: take(&self.own.clients.backlog)?,
-            _memory: self.try_charge(Purpose::Large, bytes).ok_or(Refusal::TooManyRequests)?,
-        })
+        let permits = [Some(take(&self.account.clients.backlog)?), None, Some(take(own)?)];
+        let memory = self.try_charge(Purpose::Large, bytes).ok_or(Refusal::TooManyRequests)?;
+        Ok(Charge { permits, memory })
     }
 
     /// Like [`take`](Self::take), for a caller that holds `held` uncharged bytes while it waits.
@@ -91,7 +81,7 @@ impl Share {
 
     /// Like [`admit`](Self::admit), but returns `None` instead of waiting.
     pub(crate) fn try_admit(&self, bytes: usize) -> Option<Admission> {
-        let _receiving = self.own.intake.receiving.try_take(bytes)?;
+        let _receiving = self.account.intake.receiving.try_take(bytes)?;
         Some(Admission { charge: self.try_take(bytes)?, _receiving })
     }
 
@@ -101,7 +91,7 @@ impl Share {
     ///
     /// On timeout. The time that earlier messages of the connection take to arrive does not count.
     pub(crate) async fn admit(&self, bytes: usize) -> Result<Admission, Refusal> {
-        let Intake { receiving, progress, .. } = &self.own.intake;
+        let Intake { receiving, progress, .. } = &self.account.intake;
         let mut acquire = pin!(receiving.take(bytes));
         let _receiving = loop {
             let before = progress.load(Relaxed);
@@ -117,18 +107,18 @@ impl Share {
     /// The largest stream window that the budget allows. A request that waits for memory reserves up
     /// to one window.
     pub(crate) fn window_bytes_max(&self) -> u32 {
-        u32::try_from(self.own.intake.backlog.bytes() / WAITING_MIN).unwrap_or(u32::MAX)
+        u32::try_from(self.account.intake.backlog.bytes() / WAITING_MIN).unwrap_or(u32::MAX)
     }
 
     /// The number of calls to [`on_received`](Self::on_received) on this connection. It wraps.
     pub(crate) fn received_count(&self) -> usize {
-        self.own.intake.progress.load(Relaxed)
+        self.account.intake.progress.load(Relaxed)
     }
 
     /// Records that data of an admitted message has arrived, or that a request has left the
     /// connection's read buffer.
     pub(crate) fn on_received(&self) {
-        self.own.intake.progress.fetch_add(1, Relaxed);
+        self.account.intake.progress.fetch_add(1, Relaxed);
     }
 }
 

@@ -11,14 +11,16 @@ mod intake;
 mod pool;
 
 use std::{
+    collections::BTreeMap,
     sync::{
-        Arc, Mutex, OnceLock,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        Arc, Mutex, OnceLock, Weak,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
+use futures_util::task::AtomicWaker;
 use tokio::{
     sync::OwnedSemaphorePermit,
     time::{self, Instant},
@@ -26,12 +28,12 @@ use tokio::{
 
 use super::{Limits, MemoryBudget, limits::MESSAGE_BYTES_MAX, lock};
 use crate::status::Refusal;
-use account::{Account, Accounts};
+use account::Totals;
 use intake::Intake;
 use pool::{Pool, UNIT_BYTES};
 
 pub(crate) use account::{Kept, Purpose};
-pub(crate) use intake::{Admission, Reservation};
+pub(crate) use intake::Admission;
 
 /// Charges up to this size use the small pool.
 pub(crate) const SMALL_BYTES_MAX: usize = 2 << 20;
@@ -63,7 +65,12 @@ pub(crate) type ConnectionId = usize;
 /// All clients of a server.
 #[derive(Debug)]
 pub(crate) struct Clients {
-    accounts: Arc<Accounts>,
+    memory: Arc<MemoryBudget>,
+    totals: Totals,
+    next_id: AtomicUsize,
+    open: Mutex<BTreeMap<ConnectionId, Weak<Account>>>,
+    /// The queues of those that wait for memory: the small messages of light connections, and the rest.
+    waiters: [tokio::sync::Mutex<()>; 2],
     pools: Pools,
     /// Finished responses that have left `pools`, so that slow readers delay nobody while there is room.
     unread: Pool,
@@ -72,6 +79,7 @@ pub(crate) struct Clients {
     /// When memory was last requested and not available.
     short_at: Mutex<Option<Instant>>,
     shortages: AtomicU64,
+    evictions: AtomicU64,
 }
 
 /// The limits for small and for large messages, of a server or of one user.
@@ -102,7 +110,6 @@ impl Pools {
 #[derive(Clone, Debug)]
 pub(crate) struct Share {
     account: Arc<Account>,
-    own: Arc<Connection>,
     /// The limits of the authenticated user.
     user: Option<Arc<Pools>>,
 }
@@ -111,12 +118,17 @@ pub(crate) struct Share {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UserMemory(Arc<OnceLock<Arc<Pools>>>);
 
-/// The messages of a connection.
+/// The memory of one connection.
 #[derive(Debug)]
-struct Connection {
+struct Account {
+    id: ConnectionId,
     clients: Arc<Clients>,
     /// The limits when it was opened.
     limits: Limits,
+    totals: Totals,
+    is_evicted: AtomicBool,
+    /// The connection's task checks at every turn, where a `Notify` would take a lock.
+    task: AtomicWaker,
     pool: Pool,
     intake: Intake,
     /// The number of responses that are not fully sent.
@@ -138,12 +150,17 @@ pub(crate) struct Charge {
 impl Clients {
     pub(crate) fn new(memory: &Arc<MemoryBudget>) -> Arc<Self> {
         let clients = Self {
-            accounts: Accounts::new(Arc::clone(memory)),
+            memory: Arc::clone(memory),
+            totals: Totals::default(),
+            next_id: AtomicUsize::new(0),
+            open: Mutex::default(),
+            waiters: Default::default(),
             pools: Pools::new(0),
             unread: Pool::new(0),
             backlog: Pool::new(0),
             short_at: Mutex::default(),
             shortages: AtomicU64::new(0),
+            evictions: AtomicU64::new(0),
         };
         clients.follow_limits();
         Arc::new(clients)
@@ -156,16 +173,12 @@ impl Clients {
 
     /// Sizes the pools of the member. See [`Pool::resize`].
     pub(crate) fn follow_limits(&self) {
-        let Limits { limit_bytes, message_bytes, .. } = self.accounts.memory.ledger().limits;
+        let Limits { limit_bytes, message_bytes, .. } = self.memory.ledger().limits;
         // Messages that only wait cause no further allocations, so a budget alone can limit them.
         let total = if limit_bytes.is_some() { MESSAGE_BYTES_MAX } else { message_bytes };
         self.pools.resize(message_bytes);
         self.unread.resize(total - message_bytes);
         self.backlog.resize(total / 2);
-    }
-
-    pub(crate) fn accounts(&self) -> &Arc<Accounts> {
-        &self.accounts
     }
 
     /// The size of the requests and responses in flight.
@@ -193,17 +206,22 @@ impl Clients {
 
     /// The share of a new connection.
     pub(crate) fn share(self: &Arc<Self>) -> Share {
-        let limits = self.accounts.memory.ledger().limits;
-        let own = Connection {
+        let limits = self.memory.ledger().limits;
+        let account = Arc::new(Account {
+            id: self.next_id.fetch_add(1, Ordering::Relaxed),
             clients: Arc::clone(self),
             limits,
+            totals: Totals::default(),
+            is_evicted: AtomicBool::new(false),
+            task: AtomicWaker::new(),
             pool: Pool::new(limits.connection_bytes()),
             intake: Intake::new(limits),
             responses: AtomicUsize::new(0),
             progress_at: Mutex::new(Instant::now()),
             short_at: Mutex::default(),
-        };
-        Share { account: self.accounts.open(), own: Arc::new(own), user: None }
+        });
+        lock(&self.open).insert(account.id, Arc::downgrade(&account));
+        Share { account, user: None }
     }
 }
 
@@ -215,7 +233,7 @@ impl Share {
 
     /// Returns a share that is also within a user's limits.
     pub(crate) fn of_user(&self, memory: &UserMemory) -> Self {
-        let user = memory.0.get_or_init(|| Arc::new(Pools::new(self.own.limits.user_bytes())));
+        let user = memory.0.get_or_init(|| Arc::new(Pools::new(self.account.limits.user_bytes())));
         Self { user: Some(Arc::clone(user)), ..self.clone() }
     }
 
@@ -224,49 +242,16 @@ impl Share {
         self.account.id
     }
 
-    /// Charges state that lasts as long as the client wants, such as a watcher. Returns `None` if it
-    /// would take the memory that requests and responses need.
-    pub(crate) fn try_keep(&self, bytes: usize) -> Option<Kept> {
-        self.try_charge(Purpose::Stream, bytes)
-    }
-
-    /// Charges memory that no pool limits, unless it does not fit.
-    pub(crate) fn try_charge(&self, purpose: Purpose, bytes: usize) -> Option<Kept> {
-        let kept = self.account.try_charge(purpose, bytes);
-        if kept.is_none() {
-            self.own.clients.shortages.fetch_add(1, Ordering::Relaxed);
-        }
-        self.own.clients.or_short(kept)
-    }
-
-    /// Charges memory that is already in use. See [`Kept::resize`].
-    pub(crate) fn charge_used(&self, purpose: Purpose, bytes: usize) -> Kept {
-        let mut kept = self.account.empty(purpose);
-        kept.set_allocated();
-        kept.resize(bytes);
-        kept
-    }
-
-    /// Everything that is charged to this connection.
-    pub(crate) fn charged_bytes(&self) -> u64 {
-        self.account.bytes()
-    }
-
-    /// Completes when the connection must be closed to free its memory.
-    pub(crate) async fn evicted(&self) {
-        self.account.evicted().await;
-    }
-
     /// The largest charge that the member's memory can back right now. A small charge may have to wait.
     pub(crate) fn chargeable_bytes_max(&self) -> usize {
-        let memory = &self.own.clients.accounts.memory;
+        let memory = &self.account.clients.memory;
         let free = memory.client_bytes_less(4).saturating_sub(memory.client_bytes());
         usize::try_from(free).unwrap_or(usize::MAX).max(SMALL_BYTES_MAX)
     }
 
     /// The size limit for the response to a read.
     pub(crate) fn response_bytes_max(&self) -> usize {
-        self.own.limits.message_bytes.max(RESPONSE_BYTES_MIN)
+        self.account.limits.message_bytes.max(RESPONSE_BYTES_MIN)
     }
 
     /// Reserves memory, waiting if necessary. A request for more than the pool reserves the entire
@@ -280,7 +265,7 @@ impl Share {
         if let Some(charge) = self.try_take(bytes) {
             return Ok(charge);
         }
-        let Connection { clients, pool, .. } = &*self.own;
+        let Account { clients, pool, .. } = &*self.account;
         let purpose = purpose(bytes);
         // Acquire the narrowest limit first, so that a blocked connection holds no global memory.
         let taken = time::timeout(WAIT_TIMEOUT, async {
@@ -290,7 +275,7 @@ impl Share {
                 None => None,
             };
             let all = clients.pools.of(purpose).take(bytes).await;
-            let memory = self.account.charge(purpose, bytes).await?;
+            let memory = self.charge(purpose, bytes).await?;
             Some(Charge { permits: [Some(all), user, Some(own)], memory })
         });
         taken.await.ok().flatten().ok_or(Refusal::TooManyRequests)
@@ -307,7 +292,7 @@ impl Share {
     /// The charge is capped. Holding back an oversized message frees no memory, and charging all of it
     /// would block every other stream, or never succeed.
     pub(crate) fn try_take_for_stream(&self, bytes: usize) -> Option<Charge> {
-        let capped = bytes.min(self.own.pool.bytes() / STREAM_DIVISOR);
+        let capped = bytes.min(self.account.pool.bytes() / STREAM_DIVISOR);
         let mut charge = self.try_take_of(Purpose::Large, capped, bytes.min(STREAM_START_BYTES))?;
         charge.memory.resize(bytes);
         Some(charge)
@@ -315,7 +300,7 @@ impl Share {
 
     /// Takes `bytes` from the pools, and `memory_bytes` from the member's memory.
     fn try_take_of(&self, purpose: Purpose, bytes: usize, memory_bytes: usize) -> Option<Charge> {
-        let Connection { clients, pool, short_at, .. } = &*self.own;
+        let Account { clients, pool, short_at, .. } = &*self.account;
         let Some(own) = pool.try_take(bytes) else {
             *lock(short_at) = Some(Instant::now());
             return None;
@@ -329,7 +314,8 @@ impl Share {
         let mut all = clients.pools.of(purpose).try_take(bytes);
         // While unread responses can leave the pool, closing their connections would not help.
         if all.is_none()
-            && clients.unread.bytes() < clients.unread.used_bytes() + self.own.limits.message_bytes
+            && clients.unread.bytes()
+                < clients.unread.used_bytes() + self.account.limits.message_bytes
         {
             all = clients.or_short(all);
         }
@@ -341,15 +327,15 @@ impl Share {
     pub(crate) fn hold(&self, response: Bytes, mut charge: Charge) -> Bytes {
         charge.shrink(response.len());
         charge.memory.set_allocated();
-        let unread = &self.own.clients.unread;
+        let unread = &self.account.clients.unread;
         if response.len() <= unread.bytes()
             && let Some(permit) = unread.try_take(response.len())
         {
             charge.permits[0] = Some(permit);
         }
-        self.own.moved();
-        self.own.responses.fetch_add(1, Ordering::Relaxed);
-        Bytes::from_owner(Held { response, _charge: charge, connection: Arc::clone(&self.own) })
+        self.account.moved();
+        self.account.responses.fetch_add(1, Ordering::Relaxed);
+        Bytes::from_owner(Held { response, charge })
     }
 
     /// Holds a response that must be sent even if no memory is free. The stall timeout applies either way.
@@ -363,8 +349,8 @@ impl Share {
 
     /// Records that the client has read something.
     pub(crate) fn moved(&self) {
-        if 0 < self.own.responses.load(Ordering::Relaxed) {
-            self.own.moved();
+        if 0 < self.account.responses.load(Ordering::Relaxed) {
+            self.account.moved();
         }
     }
 
@@ -372,7 +358,7 @@ impl Share {
     pub(crate) async fn quiet(&self, timeout: Duration) {
         let began = Instant::now();
         loop {
-            let idle = self.own.progress_at().max(began).elapsed();
+            let idle = lock(&self.account.progress_at).max(began).elapsed();
             if timeout <= idle {
                 return;
             }
@@ -385,12 +371,13 @@ impl Share {
     /// the progress of a slow reader for many minutes.
     pub(crate) async fn stalled(&self) {
         loop {
-            let progress_at = self.own.progress_at();
+            let progress_at = *lock(&self.account.progress_at);
             let left = STALL_TIMEOUT.saturating_sub(progress_at.elapsed());
-            let is_waiting = 0 < self.own.responses.load(Ordering::Relaxed);
+            let is_waiting = 0 < self.account.responses.load(Ordering::Relaxed);
             // A response that found no memory begins just after the shortage.
             let is_recent = |at: Instant| progress_at <= at + STALL_TIMEOUT;
-            let shortage_at = lock(&self.own.clients.short_at).max(*lock(&self.own.short_at));
+            let shortage_at =
+                lock(&self.account.clients.short_at).max(*lock(&self.account.short_at));
             if is_waiting && left.is_zero() && shortage_at.is_some_and(is_recent) {
                 return;
             }
@@ -399,11 +386,7 @@ impl Share {
     }
 }
 
-impl Connection {
-    fn progress_at(&self) -> Instant {
-        *lock(&self.progress_at)
-    }
-
+impl Account {
     fn moved(&self) {
         *lock(&self.progress_at) = Instant::now();
     }
@@ -423,8 +406,7 @@ impl Charge {
 /// A response that is being sent.
 struct Held {
     response: Bytes,
-    _charge: Charge,
-    connection: Arc<Connection>,
+    charge: Charge,
 }
 
 impl AsRef<[u8]> for Held {
@@ -435,8 +417,8 @@ impl AsRef<[u8]> for Held {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.connection.moved();
-        self.connection.responses.fetch_sub(1, Ordering::Relaxed);
+        self.charge.memory.account.moved();
+        self.charge.memory.account.responses.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -571,7 +553,7 @@ mod tests {
         let charge = share.take(MIB).await.unwrap();
         let response = share.hold(Bytes::from(vec![7; MIB]), charge);
         assert!(!is_stalled(STALL_TIMEOUT * 100).await, "no other request needs the memory");
-        let other = share.own.clients.share();
+        let other = share.account.clients.share();
         let _limit: Vec<_> = std::iter::from_fn(|| other.try_take(10 * MIB)).collect();
         assert!(!is_stalled(STALL_TIMEOUT).await, "another connection has reached only its limit");
         assert!(share.try_take(usize::MAX).is_none());

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     config::settings::Limits,
     environment::BoxFuture,
-    memory::clients::{Reservation, Share},
+    memory::clients::{Charge, Share},
     net::request_body::{RequestBody, Source as _},
     status::Failure,
     telemetry::metrics::Method,
@@ -45,7 +45,7 @@ enum Input {
     /// Messages from a WebSocket or the simulator.
     Channel(mpsc::UnboundedReceiver<Bytes>),
     /// All messages of a gateway request, and their memory once reading has begun.
-    Queue(VecDeque<Bytes>, Option<Reservation>),
+    Queue(VecDeque<Bytes>, Option<Charge>),
     Ended,
 }
 
@@ -59,7 +59,7 @@ struct Reader {
 /// A large message, which the keys of a watcher or an observer can keep alive indefinitely.
 struct Retained {
     message: Bytes,
-    _reservation: Reservation,
+    _reservation: Charge,
 }
 
 impl AsRef<[u8]> for Retained {
