@@ -10,7 +10,7 @@ import pytest
 import protobuf as pb
 from client import Client, Refused
 from crowd import Crowd
-from data import NO_SPACE, PREFIX, TOO_MANY, Data, between, key
+from data import NO_SPACE, PREFIX, Data, between, key
 from member import MIB, Member, Mode
 
 PREV_KV = pb.field(3, True)
@@ -200,18 +200,42 @@ def test_a_member_follows_the_limit_of_its_cgroup(first_mib: int) -> None:
         assert data.fill(key_bytes=10_000) > 10_000
 
 
-def test_gaps_between_keys_do_not_get_a_member_killed(member: Member) -> None:
-    """The allocator cannot use the memory of every other key for longer keys."""
-    data = Data(member)
+def leave_gaps(data: Data) -> int:
+    """Deletes nine of every ten keys. The allocator cannot use their memory for longer keys."""
     count = data.create(150_000, 1_000)
     for first in range(0, count, 2_000):
-        data.call("KV/Txn", pb.txn(pb.field(3, pb.field(1, key(number, 1_000))) for number in range(first, first + 2_000, 2)))
+        data.call("KV/Txn", pb.txn(pb.field(3, between(number, number + 9)) for number in range(first, first + 2_000, 10)))
     data.compact()
-    with pytest.raises(Refused, match=f"{TOO_MANY}|{NO_SPACE}"):
-        for first in range(count, 2 * count, 100):
+    return count
+
+
+@pytest.mark.parametrize("writers", [1, 48])
+def test_gaps_between_keys_do_not_get_a_member_killed(member: Member, writers: int) -> None:
+    data = Data(member)
+    count = leave_gaps(data)
+
+    def write(first: int) -> None:
+        try:
             member.call("KV/Txn", pb.txn(pb.put(key(number, 10_000), b"x") for number in range(first, first + 100)))
+        except (Refused, ConnectionError) as error:
+            assert NO_SPACE not in str(error)
+
+    with ThreadPoolExecutor(writers) as pool:
+        list(pool.map(write, range(count, count + 30_000, 100)))
+    assert member.count(PREFIX) < count // 10 + 15_000, "the gaps have not limited the keys"
     data.delete(count, 2 * count)
     data.delete(0, 10)
     data.compact()
     member.until("it accepts writes again", lambda: not member.metric("kontiki_memory_is_exhausted"), 10)
     assert data.create(1) == 1
+
+
+def test_a_follower_with_gaps_resumes_from_a_snapshot() -> None:
+    with Member(1024) as leader, Member(256, "second") as follower:
+        leader.start()
+        follower.join(leader)
+        data = Data(leader)
+        count = leave_gaps(data) // 10 + data.create(12_000, 10_000)
+        follower.until("it has a fresh store", lambda: follower.snapshot_installs() > 0)
+        follower.catch_up(leader)
+        assert follower.count(PREFIX) == count

@@ -3,6 +3,7 @@
 use std::{
     fs, hint,
     num::NonZero,
+    os::unix::fs::FileExt as _,
     sync::Arc,
     thread,
     time::{Duration, SystemTime},
@@ -17,16 +18,22 @@ use super::{BoxFuture, Completion, Env, Environment};
 /// A tenth of the time for which mimalloc retains freed memory.
 const ALLOCATOR_WAIT: Duration = Duration::from_millis(100);
 
+/// Enough to reach the memory in `/proc/self/status`, even after a long list of groups.
+const STATUS_BYTES_MAX: usize = 8 << 10;
+
 #[derive(Debug)]
 pub(crate) struct System {
     clock: MonotonicClock,
     runtime: Handle,
+    /// Kept open, so that the process can be measured when no file descriptor is left.
+    status: Option<fs::File>,
 }
 
 impl System {
     /// An environment on the current tokio runtime.
     pub(crate) fn current() -> Env {
-        Arc::new(Self { clock: MonotonicClock::new(), runtime: Handle::current() })
+        let status = fs::File::open("/proc/self/status").ok();
+        Arc::new(Self { clock: MonotonicClock::new(), runtime: Handle::current(), status })
     }
 }
 
@@ -65,7 +72,9 @@ impl Environment for System {
 
     /// The usage of the cgroup would include other processes, whose memory no deletion can free.
     fn unreclaimable_bytes(&self) -> Option<u64> {
-        unreclaimable_bytes(&fs::read_to_string("/proc/self/status").ok()?)
+        let mut text = [0; STATUS_BYTES_MAX];
+        let length = self.status.as_ref()?.read_at(&mut text, 0).ok()?;
+        unreclaimable_bytes(&String::from_utf8_lossy(&text[..length]))
     }
 
     fn wait_for_allocator(&self) {

@@ -35,6 +35,8 @@ pub(super) struct Data {
     measures_process: AtomicBool,
     /// The memory of the store when the limits were set.
     opened: AtomicU64,
+    /// See [`MemoryBudget::set_ceiling`].
+    ceiling: AtomicU64,
     /// The size of the commands that were applied since the process was measured for them.
     unmeasured: AtomicU64,
     /// The size of the process below which waiting for the allocator has proved useless.
@@ -67,6 +69,7 @@ impl MemoryBudget {
         let budget = Self::new(limits);
         budget.store.measures_process.store(measures_process, Relaxed);
         budget.change(|ledger| ledger.cache = with_overshoot(limits.cache_bytes as u64));
+        budget.set_ceiling(None);
         budget.set_limits(limits, store);
         budget
     }
@@ -177,6 +180,17 @@ impl MemoryBudget {
         let capacity = self.capacity();
         let replayed = self.store.opened.load(Relaxed) + capacity.queue_bytes();
         capacity.overrun_bytes().max(replayed).saturating_sub(store.memory_bytes())
+    }
+
+    /// Limits writes to a store of `bytes`, because the process cannot grow any further.
+    pub(crate) fn set_ceiling(&self, bytes: Option<u64>) {
+        self.store.ceiling.store(bytes.unwrap_or(u64::MAX), Relaxed);
+    }
+
+    /// How much writes may add before the member is blocked.
+    pub(crate) fn write_bytes_max(&self, store: &Store) -> u64 {
+        let below_ceiling = self.store.ceiling.load(Relaxed).saturating_sub(self.data_bytes());
+        self.growth_bytes_max(store).min(below_ceiling)
     }
 
     /// The largest frame that the member may build. It exceeds the limit that a deletion carries,

@@ -17,6 +17,7 @@ pub(crate) mod clients;
 mod data;
 mod deletion;
 pub(crate) mod detection;
+mod exhaustion;
 mod limits;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,7 @@ use tokio::sync::Notify;
 
 pub(crate) use data::DataClaim;
 pub(crate) use deletion::{DeletionLimit, Extent};
+pub(crate) use exhaustion::Exhaustion;
 pub(crate) use limits::{Capacity, Limits, MemoryReport};
 
 /// Clients can always use this fraction of the reserve, so that they can delete data.
@@ -215,6 +217,12 @@ impl MemoryBudget {
         let ledger = self.ledger();
         (ledger.data + ledger.temporary() + self.client_bytes())
             .saturating_add_signed(ledger.correction)
+    }
+
+    /// The larger of the data's count and the used part of the capacity. Takes no lock.
+    pub(crate) fn occupied_bytes(&self) -> u64 {
+        let spare = self.client_bytes_less(16).saturating_sub(self.client_bytes());
+        self.capacity_bytes().saturating_sub(spare).max(self.data_bytes())
     }
 
     /// What clients can charge even if the data has reached the capacity.

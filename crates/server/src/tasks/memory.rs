@@ -10,7 +10,7 @@ use std::{
 use tokio::sync::Notify;
 
 use crate::{
-    memory::{Limits, MemoryBudget, detection::Available},
+    memory::{Exhaustion, Limits, MemoryBudget, detection::Available},
     state::service::{Service, event_bytes_max},
 };
 
@@ -24,10 +24,6 @@ const LIMIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time for a small excess to end, and for the allocator to return what an eviction has freed.
 const GRACE_TIME: Duration = Duration::from_millis(400);
-
-/// Writes are refused once the process has left less than three eighths of the reserve for this long.
-/// The cgroup needs those for the code, socket buffers and pages that are not written back yet.
-const EXHAUSTION_TIME: Duration = Duration::from_secs(2);
 
 /// The interval between log lines about the clients.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -63,7 +59,7 @@ struct History {
     short_since: Option<Duration>,
     /// The excess at that eviction.
     evicted_bytes: u64,
-    at_limit_since: Option<Duration>,
+    exhaustion: Exhaustion,
     logged_shortages: u64,
     next_log: Duration,
 }
@@ -82,11 +78,6 @@ impl History {
         is_due
     }
 
-    fn is_exhausted(&mut self, is_at_limit: bool, now: Duration) -> bool {
-        self.at_limit_since = self.at_limit_since.or(Some(now)).filter(|_| is_at_limit);
-        self.at_limit_since.is_some_and(|since| since + EXHAUSTION_TIME <= now)
-    }
-
     fn sample(&mut self, service: &Service) {
         let Service { env, memory, clients, store, signals, .. } = service;
         let now = env.now();
@@ -98,8 +89,11 @@ impl History {
         if self.must_evict(excess, memory.client_bytes_min() / 4, now) {
             clients.evict(excess);
         }
-        let is_at_limit = Some(memory.capacity().with_eighths(5)) < memory.ledger().resident;
-        let is_exhausted = self.is_exhausted(is_at_limit, now);
+        let verdict = self.exhaustion.judge(&memory.ledger(), now);
+        // If a quorum is exhausted, all members refuse writes. Blocking them would leave none that serves.
+        let is_outvoted = !signals.is_quorum_exhausted.load(Ordering::Relaxed);
+        memory.set_ceiling(verdict.ceiling.filter(|_| is_outvoted));
+        let is_exhausted = verdict.is_exhausted;
         if signals.is_exhausted.swap(is_exhausted, Ordering::Relaxed) != is_exhausted {
             signals.announce.notify_one();
             log_charges(
@@ -236,14 +230,5 @@ mod tests {
         assert!(evicts(9, 1_010));
         assert!(!evicts(9, 1_020), "the allocator has not returned that memory yet");
         assert!(!evicts(0, 2_000));
-    }
-
-    #[test]
-    fn writes_are_refused_only_while_the_process_stays_at_its_limit() {
-        let mut history = History::default();
-        let mut times = (0..).map(Duration::from_secs);
-        let refused = [true, true, false, true, true, true, false]
-            .map(|is_at_limit| history.is_exhausted(is_at_limit, times.next().unwrap()));
-        assert_eq!(refused, [false, false, false, false, false, true, false]);
     }
 }

@@ -84,6 +84,7 @@ impl Resumption {
             let damage = Fatal::Io { op: "update", source };
             return Ok(Some(Repair { damage, source: Source::Peer }));
         }
+        service.signals.wants_turn.store(false, Ordering::Relaxed);
         tracing::info!(data_bytes = answer.bytes, "the data fits in memory; requesting a snapshot");
         self.next_request = service.env.now() + REQUEST_INTERVAL;
         service.signals.wanted_snapshot.store(answer.applied.get(), Ordering::Relaxed);

@@ -97,14 +97,12 @@ impl Destination {
                 .unwrap();
             shell.stdin.take().unwrap().write_all(b"s3.bucket.create -name backups\n").unwrap();
             assert!(shell.wait().unwrap().success());
-            let fault = fault.subscribe();
-            std::thread::spawn(move || run(proxy(ports[8], ports[6], fault)));
+            start_proxy(ports[8], ports[6], fault.subscribe());
         } else if let Some(modules) = env::var_os("E2E_AZURITE") {
             let ports = free_ports(2);
             server = Some(azurite::start(modules.as_ref(), &dir, ports[0]).await);
             env = azurite::variables(ports[1]);
-            let fault = fault.subscribe();
-            std::thread::spawn(move || run(proxy(ports[1], ports[0], fault)));
+            start_proxy(ports[1], ports[0], fault.subscribe());
         }
         let destination = Self { env, fault, _server: server };
         (0..3).for_each(|index| destination.configure(servers, index));
@@ -116,6 +114,10 @@ impl Destination {
     fn configure(&self, servers: &mut Servers, index: usize) {
         self.env.iter().for_each(|(name, value)| servers.set_env(index, name, value.clone()));
     }
+}
+
+fn start_proxy(from: u16, to: u16, fault: tokio::sync::watch::Receiver<Fault>) {
+    std::thread::spawn(move || run(proxy(from, to, fault)));
 }
 
 async fn proxy(from: u16, to: u16, fault: tokio::sync::watch::Receiver<Fault>) {

@@ -66,6 +66,13 @@ impl Share {
         Ok(Charge { permits, memory })
     }
 
+    /// Like [`reserve`](Self::reserve), for a message that has arrived and stays in use.
+    pub(crate) fn retain(&self, bytes: usize) -> Result<Charge, Refusal> {
+        let mut charge = self.reserve(bytes)?;
+        charge.memory.set_allocated();
+        Ok(charge)
+    }
+
     /// Like [`take`](Self::take), for a caller that holds `held` uncharged bytes while it waits.
     ///
     /// # Errors

@@ -108,7 +108,7 @@ impl<M: Message + Default> Requests<M> {
             // Decoding from a slice copies the keys, so that they do not retain the whole buffer.
             M::decode(&message[..])
         } else {
-            let _reservation = self.share.reserve(message.len())?;
+            let _reservation = self.share.retain(message.len())?;
             M::decode(Bytes::from_owner(Retained { message, _reservation }))
         };
         decoded.map(Some).map_err(|error| not_decoded(&error))
@@ -143,7 +143,7 @@ impl<M: Message + Default> Requests<M> {
                     check_length(message.len(), self.limits.message_bytes_max())?;
                     if reservation.is_none() && !messages.is_empty() {
                         let bytes = messages.iter().map(|it| it.len() + size_of::<Bytes>());
-                        *reservation = Some(self.share.reserve(bytes.sum())?);
+                        *reservation = Some(self.share.retain(bytes.sum())?);
                     }
                     return Ok(Some(message));
                 }

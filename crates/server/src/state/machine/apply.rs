@@ -55,7 +55,7 @@ fn part(machine: &KvMachine, batch: &Batch<'_>, respond: &mut dyn FnMut(Reply)) 
         replies: Vec::with_capacity(count),
         applied: None,
         deletion_limits: Vec::new(),
-        growth_bytes_max: machine.memory.growth_bytes_max(&machine.store),
+        growth_bytes_max: machine.memory.write_bytes_max(&machine.store),
         respond,
     };
     let upto = (batch.upto.index.get(), batch.upto.term.get());

@@ -31,7 +31,7 @@ pub(super) enum Install {
 impl KvMachine {
     /// Returns how much the store may grow, which is at least `bytes`.
     pub(in crate::state) fn make_room_for_growth(&self, bytes: u64) -> io::Result<u64> {
-        self.make_room(bytes, || self.memory.growth_bytes_max(&self.store))
+        self.make_room(bytes, || self.memory.write_bytes_max(&self.store))
     }
 
     /// Frees the memory for the frame of a deletion, unless enough is unused. The store must have

@@ -83,9 +83,9 @@ impl Service {
         &self,
         command: Bytes,
     ) -> Result<Applied<Reply>, ProposeError> {
-        let memory_window = self.memory.capacity().write_window(self.memory.data_bytes());
+        let memory_window = self.memory.capacity().write_window(self.memory.occupied_bytes());
         let window = self.reserve.write_window(&self.store).min(memory_window);
-        if UNLIMITED_BYTES <= window {
+        if UNLIMITED_BYTES <= window && !self.is_exhausted() {
             return self.submit(command).await;
         }
         let permit = Box::pin(self.acquire_window(window, &command)).await;
@@ -180,7 +180,17 @@ impl Service {
             permit = Some(acquired.and_then(Result::ok).ok_or(Rejection::Busy)?);
         }
         // The writes that were ahead in the queue may have filled the memory.
-        if self.lacks_memory_for(memory_growth) { Err(Rejection::NoSpace) } else { Ok(permit) }
+        if self.lacks_memory_for(memory_growth) {
+            return Err(Rejection::NoSpace);
+        }
+        // Writes need no deletion to resume from this, so it is not NOSPACE.
+        if self.is_exhausted()
+            && 0 < command.memory_growth_bytes()
+            && !command.announces_compaction()
+        {
+            return Err(Rejection::Busy);
+        }
+        Ok(permit)
     }
 }
 

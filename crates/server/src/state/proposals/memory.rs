@@ -54,16 +54,6 @@ impl Service {
         &self,
         command: Bytes,
     ) -> Result<Applied<Reply>, ProposeError> {
-        // Writes need no deletion to resume, so this is not NOSPACE.
-        let grows = |command: LogCommand| {
-            0 < command.memory_growth_bytes() && !command.announces_compaction()
-        };
-        if self.is_exhausted()
-            && !self.memory.is_full()
-            && LogCommand::decode(&command).is_ok_and(grows)
-        {
-            return Err(ProposeError::Rejected(Rejection::Busy));
-        }
         let result = self.propose_within_window(command.clone()).await;
         if matches!(result, Err(ProposeError::Rejected(Rejection::NoSpace)))
             && self.may_exempt(&command)
@@ -76,11 +66,11 @@ impl Service {
     /// Whether no member is close to its limit.
     pub(super) fn has_plenty_of_memory(&self) -> bool {
         let spare = self.memory.smallest_capacity_bytes().saturating_sub(self.memory.data_bytes());
-        PLENTY_BYTES <= spare && !self.is_exhausted()
+        PLENTY_BYTES <= spare
     }
 
     /// Whether a write could get this member or a quorum killed, although the data would fit.
-    fn is_exhausted(&self) -> bool {
+    pub(super) fn is_exhausted(&self) -> bool {
         self.signals.is_exhausted.load(Ordering::Relaxed)
             || self.signals.is_quorum_exhausted.load(Ordering::Relaxed)
     }
