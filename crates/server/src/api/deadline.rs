@@ -21,7 +21,7 @@ const CANCELLATION_GRACE: Duration = Duration::from_millis(100);
 
 /// Parses the `grpc-timeout` header: up to eight digits and a unit.
 pub(crate) fn timeout(headers: &HeaderMap) -> Option<Duration> {
-    let text = headers.get("grpc-timeout")?.to_str().ok()?;
+    let text = headers.get(&crate::net::grpc::headers::TIMEOUT)?.to_str().ok()?;
     let (count, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let count: u32 = count.parse().ok()?;
     let unit = match unit {

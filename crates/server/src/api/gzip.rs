@@ -15,7 +15,6 @@ use crate::{
     state::{lanes::Lane, service::Service},
 };
 
-const ENCODING: &str = "grpc-encoding";
 const GZIP: HeaderValue = HeaderValue::from_static("gzip");
 
 /// Smaller messages are sent uncompressed, which gRPC allows for each message.
@@ -25,7 +24,7 @@ const MESSAGE_BYTES_MIN: usize = 1 << 10;
 const STEP_BYTES: usize = 128 << 10;
 
 pub(super) fn is_requested(headers: &HeaderMap) -> bool {
-    headers.get(ENCODING) == Some(&GZIP)
+    headers.get(&grpc::headers::ENCODING) == Some(&GZIP)
 }
 
 /// Compresses the message of a unary response.
@@ -36,7 +35,7 @@ pub(super) async fn compress_response(
 ) -> Response {
     if let Body::Message(frame) = response.body_mut() {
         *frame = compress(service, share, mem::take(frame)).await;
-        response.headers_mut().insert(ENCODING, GZIP);
+        response.headers_mut().insert(&grpc::headers::ENCODING, GZIP);
     }
     response
 }
@@ -47,7 +46,7 @@ pub(super) fn compress_stream(
     response: &mut Response,
     out: ResponseSender,
 ) -> ResponseSender {
-    response.headers_mut().insert(ENCODING, GZIP);
+    response.headers_mut().insert(&grpc::headers::ENCODING, GZIP);
     let (sender, mut frames) = grpc::answers();
     Arc::clone(&service.env).spawn(Box::pin(async move {
         let mut framing = Framing::default();

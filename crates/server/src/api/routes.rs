@@ -144,7 +144,7 @@ pub(crate) fn check_version(
     path: &str,
     headers: &HeaderMap,
 ) -> Result<(), Failure> {
-    let version = headers.get("client-api-version");
+    let version = headers.get(&grpc::headers::API_VERSION);
     let version = version.map(|version| str::from_utf8(version.as_bytes())).transpose();
     let version = version.map_err(|_| Refusal::InvalidClientApiVersion)?;
     service
@@ -161,7 +161,7 @@ pub(crate) fn lacks_leader(service: &Service, headers: &HeaderMap) -> bool {
 }
 
 pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
-    headers.get("hasleader").is_some_and(|value| value == "true")
+    headers.get(&grpc::headers::HAS_LEADER).is_some_and(|value| value == "true")
 }
 
 /// Serves a gRPC request that is not one of etcd's unary RPCs.

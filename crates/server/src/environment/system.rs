@@ -87,6 +87,8 @@ impl Environment for System {
 }
 
 fn unreclaimable_bytes(status: &str) -> Option<u64> {
+    // The fields are adjacent, in the middle of a long file.
+    let status = &status[status.find("Vm")?..];
     let field = |name: &str| -> Option<u64> {
         let line = status.lines().find_map(|line| line.strip_prefix(name))?;
         line.split_whitespace().next()?.parse().ok()

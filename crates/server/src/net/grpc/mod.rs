@@ -4,6 +4,7 @@
 //! this one returns etcd's errors for oversized messages and avoids copies. A request that arrives
 //! in one DATA frame is decoded in place, and its keys and values are slices of that frame.
 
+pub(crate) mod headers;
 mod limits;
 mod read;
 mod requests;
@@ -332,7 +333,7 @@ impl http_body::Body for Body {
             Self::Trailers => {
                 *self = Self::Done;
                 let mut trailers = HeaderMap::with_capacity(1);
-                trailers.insert("grpc-status", HeaderValue::from_static("0"));
+                trailers.insert(&headers::STATUS, HeaderValue::from_static("0"));
                 Frame::trailers(trailers)
             }
             Self::Plain(bytes) => {
