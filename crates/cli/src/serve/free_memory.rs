@@ -21,9 +21,10 @@ const SHORT_DELAY: &str = "10";
 
 /// How many partly used pages of one size a thread takes back when it frees a block in them. Whatever
 /// other threads free there later stays resident until that thread allocates again. After a large
-/// deletion and a compaction, this can be almost all of the memory.
+/// deletion and a compaction, this can be almost all of the memory. A page that is not taken back is not
+/// reused until an eighth of it is free, so the number must cover the watch events of a few batches.
 const RECLAIM_VARIABLE: &str = "MIMALLOC_PAGE_MAX_RECLAIM";
-const RECLAIMED_PAGES: &str = "8";
+const RECLAIMED_PAGES: &str = "192";
 
 /// Locked memory returns to the system only if it is unmapped. This maps each page of the allocator
 /// separately, which would exceed the kernel's limit on mappings in a large process.
@@ -69,6 +70,11 @@ pub(crate) fn shorten_retention(preview: impl FnOnce() -> Settings) {
         }
         Some(_) => {}
     }
+}
+
+/// Whether [`shorten_retention`] has taken effect.
+pub(super) fn is_retention_short() -> bool {
+    env::var_os(DELAY_VARIABLE).is_some_and(|delay| delay == SHORT_DELAY)
 }
 
 /// Triggers a purge periodically, for as long as the server runs.

@@ -8,10 +8,12 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread,
+    time::Duration,
 };
 
 use tokio::runtime::{Builder, Runtime};
 
+use super::free_memory;
 use crate::platform;
 
 /// More threads gain little, because writes are ordered and applied by one thread each.
@@ -21,13 +23,34 @@ const DEFAULT_THREADS_MAX: usize = 8;
 /// must not starve.
 const BLOCKING_NICENESS: i32 = 5;
 
+/// An idle thread retains the buffers that it has allocated and others have freed. Periodic jobs go to
+/// each blocking thread in turn, so with tokio's 10 s, dozens of them would never exit.
+const SHORT_KEEP_ALIVE: Duration = Duration::from_millis(250);
+
 /// Builds a runtime with `threads` workers. Its blocking threads have a lower priority, so that long
 /// reads do not delay the log, the state machine or the network.
 pub(super) fn build(threads: Option<usize>) -> io::Result<Runtime> {
     let cpus = thread::available_parallelism().map_or(1, NonZero::get);
     let threads = threads.unwrap_or_else(|| default_threads(cpus));
+    let mut builder =
+        if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    if !free_memory::is_retention_short() {
+        return start(builder, threads);
+    }
+    builder.thread_keep_alive(SHORT_KEEP_ALIVE);
+    let runtime = start(builder, threads)?;
+    // If no thread can be created, `spawn_blocking` queues its job, but panics if the pool is empty.
+    runtime.spawn_blocking(|| {
+        loop {
+            thread::park();
+        }
+    });
+    Ok(runtime)
+}
+
+fn start(mut builder: Builder, threads: usize) -> io::Result<Runtime> {
     if threads == 1 {
-        return Builder::new_current_thread().enable_all().on_thread_start(lower_priority).build();
+        return builder.enable_all().on_thread_start(lower_priority).build();
     }
     // The hook runs for both kinds of thread. Workers are the ones that start before this returns.
     let has_workers = Arc::new(AtomicBool::new(false));
@@ -37,7 +60,6 @@ pub(super) fn build(threads: Option<usize>) -> io::Result<Runtime> {
             lower_priority();
         }
     };
-    let mut builder = Builder::new_multi_thread();
     let runtime = builder.worker_threads(threads).enable_all().on_thread_start(on_start).build()?;
     // Workers start from the queue of blocking jobs. Until each has run, a later thread could take
     // its place.
