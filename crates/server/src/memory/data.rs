@@ -270,8 +270,7 @@ impl MemoryBudget {
         // The basis comes first, so that the sizes are at least as recent.
         let basis = Extent::of(store);
         let stored = store.memory_bytes();
-        // Deleting and compacting lower the count at once, but may leave only gaps, which a frame
-        // cannot use.
+        // A frame cannot use the gaps between keys.
         let Ledger { data, correction, .. } = self.ledger();
         let occupied = data.saturating_add_signed(correction).saturating_sub(self.margin_bytes());
         let peers = lock(&self.store.peers);

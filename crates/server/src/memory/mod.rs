@@ -138,7 +138,13 @@ impl MemoryBudget {
     /// Changes the ledger, and derives the shared figures.
     fn change(&self, change: impl FnOnce(&mut Ledger)) -> Ledger {
         let mut ledger = lock(&self.ledger);
+        let data_before = ledger.data;
         change(&mut ledger);
+        // Deleting and compacting lower the count at once, but may leave only gaps. That memory is
+        // free once a measurement says so.
+        if ledger.resident.is_some() {
+            ledger.correction += data_before.saturating_sub(ledger.data).cast_signed();
+        }
         let Capacity { bytes: capacity, reserve_bytes } = ledger.limits.capacity();
         let margin = if self.is_full() { capacity / HYSTERESIS_DIVISOR } else { 0 };
         let clients_max = ledger.spare_of(capacity).saturating_add(reserve_bytes / CLIENT_DIVISOR);

@@ -102,6 +102,16 @@ fn resident_memory_takes_the_cache_but_does_not_fill_the_store() {
 }
 
 #[test]
+fn deleted_data_is_free_only_after_a_measurement() {
+    let budget = MemoryBudget::with_spare(0);
+    budget.correct(208 * MIB, 0);
+    budget.set_data_bytes(100 * MIB);
+    assert_eq!((budget.is_full(), budget.used_bytes()), (false, 192 * MIB));
+    budget.correct(166 * MIB, 0);
+    assert_eq!(budget.used_bytes(), 150 * MIB);
+}
+
+#[test]
 fn a_reservation_counts_once_before_and_after_it_is_allocated() {
     let budget = MemoryBudget::with_spare(192);
     let _reserved = Clients::new(&budget).share().try_charge(Purpose::Large, 100 << 20).unwrap();
