@@ -12,6 +12,7 @@ use tonic::Code;
 pub(crate) use crate::state::proposals::deadline::{Deadline, exceeded};
 use crate::{
     environment::Env,
+    net::grpc::headers::TIMEOUT,
     proto::UnaryRpc,
     status::{Failure, Refusal},
 };
@@ -21,7 +22,7 @@ const CANCELLATION_GRACE: Duration = Duration::from_millis(100);
 
 /// Parses the `grpc-timeout` header: up to eight digits and a unit.
 pub(crate) fn timeout(headers: &HeaderMap) -> Option<Duration> {
-    let text = headers.get(&crate::net::grpc::headers::TIMEOUT)?.to_str().ok()?;
+    let text = headers.get(&TIMEOUT)?.to_str().ok()?;
     let (count, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let count: u32 = count.parse().ok()?;
     let unit = match unit {

@@ -166,6 +166,15 @@ impl MemoryBudget {
         self.resize_cache(store);
     }
 
+    /// Blocks until the cache has given up what clients have reserved. Large reads could otherwise
+    /// allocate that memory sooner than the cache returns it.
+    pub(crate) fn wait_for_cache(&self, env: &Env, store: &Store) {
+        if self.cache_bytes_max(&self.ledger()) < store.cached_bytes() as u64 {
+            self.fit_cache(store);
+            env.wait_for_allocator();
+        }
+    }
+
     fn resize_cache(&self, store: &Store) {
         if let Some(bytes) = self.new_cache_bytes() {
             self.change(|ledger| ledger.cache = with_overshoot(bytes));

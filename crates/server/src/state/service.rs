@@ -481,6 +481,9 @@ impl Service {
             let (slot, charge) = acquired.map_err(|_| ReadFailure::NoMemory)?;
             let read = read.clone();
             let work = move |service: &Self, is_wanted: &dyn Fn() -> bool| {
+                if SMALL_BYTES_MAX < bytes {
+                    service.memory.wait_for_cache(&service.env, &service.store);
+                }
                 let answer =
                     read(service, ReadBounds { bytes_max, is_wanted: &lane.limit(is_wanted) });
                 Ok(service.report_corruption(answer).map(|answer| (answer, charge)))

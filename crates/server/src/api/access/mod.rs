@@ -21,7 +21,7 @@ use kontiki_store::Outcome;
 
 use crate::{
     memory::clients::{Charge, Share, UserMemory},
-    net::grpc::{Delivery, Received},
+    net::grpc::{Delivery, Received, headers::TOKEN},
     state::{
         auth::{AuthState, Grants, Guard, Identity, Need},
         readiness::ImportEpoch,
@@ -54,7 +54,7 @@ pub(crate) struct CommonName(pub(crate) String);
 impl Caller {
     /// As in etcd, a certificate identifies a user only for gRPC requests.
     pub(crate) fn of(headers: &HeaderMap, certificate: Option<&CommonName>, is_grpc: bool) -> Self {
-        let names = [&crate::net::grpc::headers::TOKEN, &http::header::AUTHORIZATION];
+        let names = [&TOKEN, &http::header::AUTHORIZATION];
         let token = names.iter().find_map(|name| headers.get(*name)?.to_str().ok());
         let token = token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token).into());
         let name = certificate.map(|CommonName(name)| name.as_str().into());
