@@ -21,6 +21,9 @@ RECOVERY_SECONDS = 10
 # The largest limit with which the allocator is tuned as for a small one. Otherwise, the peak would be higher.
 UNLIMITED_MIB = 2047
 
+# Without the budget, small messages may then take 64 MiB, including those of the other steps.
+SLOW_READERS_MAX = 100
+
 
 class Load:
     """Steps that each take a small part of the limit, and stay within the limits of a connection."""
@@ -31,6 +34,7 @@ class Load:
         self.member = member
         self.data = Data(member)
         self.crowd = Crowd(member)
+        self.readers_left = SLOW_READERS_MAX
         kinds = [self.history, self.leases, self.lists, self.writers, self.deletion, self.slow_readers]
         clients = [self.sessions, self.watchers, self.streams]
         self.kinds: list[Callable[[int], None]] = [self.keys, *self.rng.sample(kinds, 2), *self.rng.sample(clients, 2)]
@@ -74,7 +78,9 @@ class Load:
 
     def slow_readers(self, size: int) -> None:
         self.data.create(1, 0, self.rng.randbytes(400_000))
-        self.crowd.slow_readers(pb.field(1, key(self.data.next_number - 1)), size // 500_000)
+        count = min(size // 500_000, self.readers_left)
+        self.readers_left -= count
+        self.crowd.slow_readers(pb.field(1, key(self.data.next_number - 1)), count)
 
     def sessions(self, size: int) -> None:
         self.crowd.sessions(size // 60_000)
