@@ -34,10 +34,11 @@ class Data:
         self.next_number = 0
         self.is_full = False
         self.retries = 0
+        self.retry_seconds = TIMEOUT_SECONDS
 
     def call(self, method: str, request: bytes) -> memoryview:
         """Repeats a call while the member is busy, as a client library does."""
-        deadline = time.monotonic() + TIMEOUT_SECONDS
+        deadline = time.monotonic() + self.retry_seconds
         while True:
             try:
                 return self.member.call(method, request)

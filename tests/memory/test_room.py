@@ -103,13 +103,24 @@ class Load:
         if self.rng.random() < 0.5:
             self.crowd.close()
             self.member.until("it serves again", self.is_served, RECOVERY_SECONDS)
-        self.data.fill(key_bytes=log_uniform(self.rng, 1_000, 10_000))
+        self.fill(log_uniform(self.rng, 1_000, 10_000))
         self.crowd.close()
         self.data.delete(first, self.data.next_number - 1)
         # A compaction keeps the deletions of its own revision.
         self.data.delete(self.data.next_number - 1, self.data.next_number)
         self.data.compact()
         self.member.until("it serves again", self.is_served, RECOVERY_SECONDS)
+
+    def fill(self, key_bytes: int) -> None:
+        """With a fragmented heap, the process reaches its limit before the data reaches the capacity."""
+        self.data.retry_seconds = 30
+        try:
+            while not self.data.is_full:
+                self.data.create(MIB // (key_bytes + 1), key_bytes)
+        except Refused:
+            assert self.member.metric("kontiki_memory_is_exhausted")
+            assert self.member.cgroup.anonymous_bytes() > 0.85 * self.limit
+            print("exhausted before the data was full")
 
     def is_served(self) -> bool:
         crowd = Crowd(self.member)
