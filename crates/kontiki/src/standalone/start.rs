@@ -435,6 +435,7 @@ impl<S: StateMachine> Ready<S> {
             requires_two_copies: self.requires_two_copies,
             yields_when_slow: self.yields_when_slow,
             applies_early: self.applies_early,
+            narrows_read_rounds: true,
             reporting: Reporting::Periodic,
         };
         let OpenedNode { node, applier } =

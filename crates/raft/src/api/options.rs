@@ -21,6 +21,8 @@ pub struct Options {
     pub allows_fast_failover: bool,
     /// See [`skip_redundant_heartbeats`](crate::RaftCore::skip_redundant_heartbeats).
     pub skips_heartbeats: bool,
+    /// See [`narrow_read_rounds`](crate::RaftCore::narrow_read_rounds).
+    pub narrows_read_rounds: bool,
     /// See [`evict_eagerly`](crate::RaftCore::evict_eagerly).
     pub evicts_eagerly: bool,
     /// See [`yield_when_slow`](crate::RaftCore::yield_when_slow).

@@ -135,6 +135,15 @@ impl Leading {
         self.replication.send_heartbeats(node);
     }
 
+    fn start_read_round(&mut self, node: &mut Node) {
+        match self.reads.try_start_narrow_round(node, &self.replication) {
+            Some(followers) => {
+                followers.into_iter().for_each(|id| self.replication.send_heartbeat(node, id));
+            }
+            None => self.broadcast_heartbeat(node),
+        }
+    }
+
     pub(super) fn on_append_entries_reply(
         &mut self,
         node: &mut Node,
@@ -186,7 +195,7 @@ impl Leading {
         let released = self.withholding.released();
         self.replication.replicate(node, reports, released);
         if self.reads.next_round_at().is_some_and(|at| at <= node.now) {
-            self.broadcast_heartbeat(node);
+            self.start_read_round(node);
         }
         self.replication.note_caught_up(node, released);
         self.replication.update_held_by_all(node);

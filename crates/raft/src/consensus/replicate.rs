@@ -216,7 +216,7 @@ impl Replication {
     /// reply may have been lost, and the loss timeout is much longer than the heartbeat interval.
     ///
     /// Deviation: in Figure 2, a heartbeat refers to the entry before `nextIndex`, like any append.
-    fn send_heartbeat(&mut self, node: &mut Node, to: NodeId) {
+    pub(super) fn send_heartbeat(&mut self, node: &mut Node, to: NodeId) {
         let round = self.round.advance(node.now);
         let Some(progress) = self.progress.get_mut(&to) else { return };
         let is_overdue = progress.is_overdue(node.now, node.config.heartbeat_interval * 3 / 4);

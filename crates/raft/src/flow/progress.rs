@@ -207,6 +207,11 @@ impl Progress {
         self.link.delivery_time()
     }
 
+    /// Returns the smoothed round-trip time, once the follower has replied.
+    pub(crate) fn round_trip(&self) -> Option<Duration> {
+        self.link.round_trip()
+    }
+
     /// Returns the last commit index sent.
     pub(crate) fn sent_commit(&self) -> Index {
         self.sent_commit.0

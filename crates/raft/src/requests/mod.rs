@@ -8,6 +8,7 @@
 pub(crate) mod forwarded;
 pub(crate) mod forwarded_reads;
 pub(crate) mod lease;
+mod narrow;
 mod overlap;
 pub(crate) mod read;
 pub(crate) mod seen;

@@ -10,7 +10,10 @@
 
 use std::collections::VecDeque;
 
-use super::overlap::Overlap;
+use super::{
+    narrow::{self, Narrowing},
+    overlap::Overlap,
+};
 use crate::{
     Body, Index, NodeId, ReadId, ReadOutcome, Rejection, Round, Timestamp,
     consensus::{node::Node, replicate::Replication},
@@ -24,6 +27,7 @@ pub(crate) struct Reads {
     /// The rounds for reads that await a quorum, oldest first.
     open: VecDeque<OpenRound>,
     overlap: Overlap,
+    narrowing: Narrowing,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -31,6 +35,8 @@ struct OpenRound {
     /// The latest round before it.
     before: Round,
     since: Timestamp,
+    /// Whether only a quorum was asked.
+    is_narrow: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -123,11 +129,13 @@ impl Reads {
         }
     }
 
-    /// Returns when to start a round, if a read has arrived since the last one started.
+    /// Returns when to start a round, if a read has arrived since the last one started, or if that
+    /// one was narrow.
     pub(crate) fn next_round_at(&self) -> Option<Timestamp> {
         let newest = self.waiting.back()?;
         match self.open.back() {
             None => Some(Timestamp(0)),
+            Some(round) if round.is_narrow => Some(round.since + narrow::TIMEOUT),
             Some(round) if newest.after <= round.before => None,
             Some(_) => self.overlap.next_at(self.open.len()),
         }
@@ -136,12 +144,35 @@ impl Reads {
     /// Records the start of a heartbeat round. `newest` is the latest round before it.
     pub(crate) fn on_round(&mut self, now: Timestamp, newest: Round) {
         if self.next_round_at().is_some() {
-            self.open.push_back(OpenRound { before: newest, since: now });
-            self.overlap.on_started(now);
+            if self.open.back().is_some_and(|round| round.is_narrow) {
+                self.narrowing.on_repeated(newest);
+            }
+            self.open_round(OpenRound { before: newest, since: now, is_narrow: false });
         }
     }
 
-    /// Returns when the leader must wake up to start an overlapping round.
+    /// Records the start of a round with a quorum only, and returns its followers. Returns `None` if the
+    /// round that is due must include all.
+    pub(crate) fn try_start_narrow_round(
+        &mut self,
+        node: &Node,
+        replication: &Replication,
+    ) -> Option<Vec<NodeId>> {
+        // An open round shows that a follower is late.
+        if !self.open.is_empty() {
+            return None;
+        }
+        let followers = self.narrowing.choose(node, replication)?;
+        self.open_round(OpenRound { before: replication.round, since: node.now, is_narrow: true });
+        Some(followers)
+    }
+
+    fn open_round(&mut self, round: OpenRound) {
+        self.open.push_back(round);
+        self.overlap.on_started(round.since);
+    }
+
+    /// Returns when the leader must wake up to start another round while one is open.
     pub(crate) fn deadline(&self) -> Option<Timestamp> {
         self.next_round_at().filter(|_| !self.open.is_empty())
     }

@@ -7,6 +7,7 @@ mod harness;
 mod hostile;
 mod lossy_elections;
 mod mixed_settings;
+mod narrow_reads;
 mod pacing;
 mod priority;
 mod purged_leader;

@@ -28,6 +28,8 @@ pub(crate) struct WideArea {
     pub(crate) isolated: Option<NodeId>,
     /// The longest time that entries have waited for their link.
     pub(crate) queueing_max: Duration,
+    /// The number of append requests that were sent, including heartbeats.
+    pub(crate) appends: usize,
     sender: NodeId,
     free_at: BTreeMap<NodeId, Timestamp>,
 }
@@ -41,6 +43,7 @@ impl WideArea {
 
 impl Network for WideArea {
     fn transmit(&mut self, now: Timestamp, envelope: &Envelope) -> Option<Timestamp> {
+        self.appends += usize::from(matches!(envelope.message.body, Body::AppendEntries(_)));
         let delay = self.delay(envelope.to)?;
         let bytes: usize = match &envelope.message.body {
             Body::AppendEntries(append) => append.entries.iter().map(Entry::byte_len).sum(),
@@ -106,6 +109,7 @@ impl Setup {
             bytes_per_second: 125_000_000,
             isolated: None,
             queueing_max: Duration::ZERO,
+            appends: 0,
             sender: N1,
             free_at: BTreeMap::new(),
         };

@@ -102,6 +102,7 @@ impl Member {
             // The server yields, and the library does not by default.
             yields_when_slow: seed.is_multiple_of(2),
             applies_early: false,
+            narrows_read_rounds: true,
             reporting: Reporting::Periodic,
         };
         let ids = NodeIdentity { id, cluster: identity.cluster, store: identity.store };

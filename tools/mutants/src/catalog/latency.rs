@@ -40,6 +40,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
         &[("Overlap::next_at", "in_flight < IN_FLIGHT_MAX", "false")],
     ),
     core(
+        "reads: never repeat a narrow round",
+        &[("Reads::next_round_at", "if round.is_narrow", "if false")],
+    ),
+    core(
+        "reads: keep choosing a failed follower",
+        &[("Narrowing::choose", "&& self.repeated_after < progress.counted_round()", "")],
+    ),
+    core(
         "distance: withhold the commit index while entries are in flight",
         &[("Replication::maybe_send_commit", "|| progress.is_commit_overdue(node.now)", "")],
     ),

@@ -188,8 +188,9 @@ impl<S: StateMachine> Kind for Machines<S> {
             // The lost entries of a lone founder may have added other members, which then repair it.
             has_had_peers: true,
             requires_two_copies: parts.requires_two_copies,
-            yields_when_slow: false, // a host balances its leaders itself
+            yields_when_slow: false,    // a host balances its leaders itself
             applies_early: false, // its groups share a memory budget, which unsynced entries would fill
+            narrows_read_rounds: false, // its groups share their wakeups, and would each need a timer
             reporting: Reporting::OnRequest,
         };
         let OpenedNode { node, applier } =

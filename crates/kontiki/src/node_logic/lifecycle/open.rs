@@ -50,6 +50,8 @@ pub struct OpenOptions {
     pub yields_when_slow: bool,
     /// See [`Builder::apply_early`](crate::Builder::apply_early).
     pub applies_early: bool,
+    /// See [`RaftCore::narrow_read_rounds`](kontiki_raft::RaftCore::narrow_read_rounds).
+    pub narrows_read_rounds: bool,
     /// When the node sends health reports.
     pub reporting: Reporting,
 }
@@ -91,6 +93,7 @@ impl<S: StateMachine> StoredNode<S> {
             requires_two_copies,
             yields_when_slow,
             applies_early,
+            narrows_read_rounds,
             reporting,
         } = options;
         config.keeps_sessions = sessions.is_some();
@@ -106,6 +109,9 @@ impl<S: StateMachine> StoredNode<S> {
         }
         if yields_when_slow {
             replica.core_mut().yield_when_slow();
+        }
+        if narrows_read_rounds {
+            replica.core_mut().narrow_read_rounds();
         }
         replica.core_mut().enable_reports(reporting);
         let position = start.position.clone();

@@ -137,6 +137,7 @@ impl Process {
             requires_two_copies: false,
             yields_when_slow: false,
             applies_early: false,
+            narrows_read_rounds: true,
             reporting: Reporting::Periodic,
         };
         let (node, applier) =
