@@ -255,7 +255,7 @@ impl<S: StateMachine> SteppedNode<S> {
 
     /// Returns the time at which the next turn is due.
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        self.driver.node.next_deadline()
+        self.driver.next_deadline()
     }
 }
 

@@ -1,8 +1,9 @@
-//! Lets the next append carry the commit index while a leader's callers write back to back.
+//! Keeps commit index updates from delaying a leader's own callers.
 //!
-//! A separate commit index update costs a message and a wakeup per follower and write. It is sent at
-//! once after an isolated write, and to a follower that forwards requests. Hosts have
-//! `CommitUpdates` instead, which needs no timer per group.
+//! A separate update costs a message and a wakeup per follower and write. While the callers write back to
+//! back, the next append carries the commit index instead. After an isolated write, the update follows
+//! the response. A follower that forwards requests gets it at once. Hosts have `CommitUpdates` instead,
+//! which needs no timer per group.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,7 +16,23 @@ const DELAY: Duration = Duration::from_millis(2);
 const STREAK_MIN: u32 = 64;
 
 #[derive(Debug, Default)]
-pub(super) struct CommitDelay(BTreeMap<NodeId, Follower>);
+pub(super) struct CommitDelay {
+    followers: BTreeMap<NodeId, Follower>,
+    lone_write: LoneWrite,
+}
+
+/// The progress of a committed write that only one local caller waits for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum LoneWrite {
+    #[default]
+    None,
+    /// Updates wait for its response, but not beyond this time.
+    Applying(Timestamp),
+    /// It was answered in the current turn.
+    Answered,
+    /// Its caller has had time to run, so the updates are due since this time.
+    Released(Timestamp),
+}
 
 #[derive(Debug, Default)]
 struct Follower {
@@ -25,15 +42,40 @@ struct Follower {
     delayed: Option<Envelope>,
 }
 
+impl Follower {
+    fn is_busy(&self) -> bool {
+        STREAK_MIN <= self.streak
+    }
+
+    /// Whether its update waits only for a response.
+    fn is_held(&self) -> bool {
+        self.delayed.is_some() && !self.is_busy()
+    }
+}
+
 impl CommitDelay {
+    /// Call this before the updates of a commit that only one local caller waits for.
+    pub(super) fn on_lone_commit(&mut self, now: Timestamp) {
+        self.lone_write = LoneWrite::Applying(now + DELAY);
+    }
+
+    /// Notes that a proposal has received its response.
+    #[inline]
+    pub(super) fn on_response(&mut self) {
+        if matches!(self.lone_write, LoneWrite::Applying(_)) {
+            self.lone_write = LoneWrite::Answered;
+        }
+    }
+
     /// Returns an outgoing message, unless it is delayed.
     pub(super) fn filter(&mut self, now: Timestamp, envelope: Envelope) -> Option<Envelope> {
         let Body::AppendEntries(append) = &envelope.message.body else { return Some(envelope) };
-        let follower = self.0.entry(envelope.to).or_default();
+        let follower = self.followers.entry(envelope.to).or_default();
         follower.delayed = None; // every append carries the commit index
         if envelope.message.is_commit_update() {
             follower.due.get_or_insert(now + DELAY);
-            if STREAK_MIN <= follower.streak {
+            let awaits_response = matches!(self.lone_write, LoneWrite::Applying(end) if now < end);
+            if awaits_response || follower.is_busy() {
                 follower.delayed = Some(envelope);
                 return None;
             }
@@ -48,20 +90,41 @@ impl CommitDelay {
     /// Notes an incoming message. The callers of a follower wait for its commit index.
     pub(super) fn on_message(&mut self, now: Timestamp, from: NodeId, message: &Message) {
         if !matches!(message.body, Body::AppendEntriesReply(_))
-            && let Some(follower) = self.0.get_mut(&from)
+            && let Some(follower) = self.followers.get_mut(&from)
         {
             (follower.streak, follower.due) = (0, Some(now));
         }
     }
 
-    /// Removes the updates that must be sent now.
-    pub(super) fn take_due(&mut self, now: Timestamp) -> impl Iterator<Item = Envelope> {
-        let expired = self.0.extract_if(.., move |_, it| it.due.is_some_and(|due| due <= now));
-        expired.filter_map(|(_, follower)| follower.delayed)
+    /// Ends a turn, and sends the updates that are due.
+    pub(super) fn flush(&mut self, now: Timestamp, mut send: impl FnMut(Envelope)) {
+        let is_expired = |follower: &Follower| follower.due.is_some_and(|due| due <= now);
+        let expired = self.followers.extract_if(.., |_, follower| is_expired(follower));
+        expired.filter_map(|(_, follower)| follower.delayed).for_each(&mut send);
+        let mut held = self.followers.values_mut().filter(|follower| follower.is_held());
+        self.lone_write = match self.lone_write {
+            LoneWrite::Answered => {
+                held.next().map_or(LoneWrite::None, |_| LoneWrite::Released(now))
+            }
+            LoneWrite::Released(_) => {
+                held.filter_map(|follower| follower.delayed.take()).for_each(send);
+                LoneWrite::None
+            }
+            unchanged => unchanged,
+        };
+    }
+
+    /// Whether updates wait only for the next turn.
+    pub(super) fn has_released(&self) -> bool {
+        matches!(self.lone_write, LoneWrite::Released(_))
     }
 
     pub(super) fn next_deadline(&self) -> Option<Timestamp> {
-        self.0.values().filter(|it| it.delayed.is_some()).filter_map(|it| it.due).min()
+        if let LoneWrite::Released(at) = self.lone_write {
+            return Some(at);
+        }
+        let waiting = self.followers.values().filter(|follower| follower.delayed.is_some());
+        waiting.filter_map(|follower| follower.due).min()
     }
 }
 
@@ -89,6 +152,13 @@ mod tests {
         Envelope { to: PEER, message: Message { term: Term(1), body: Body::AppendEntries(append) } }
     }
 
+    /// Ends a turn, and returns the number of updates that it sends.
+    fn flush(delay: &mut CommitDelay, now: Timestamp) -> usize {
+        let mut sent = 0;
+        delay.flush(now, |_| sent += 1);
+        sent
+    }
+
     /// Sends 100 entries with their updates. Returns the number of updates sent, and the time.
     fn write(delay: &mut CommitDelay, interval: Duration) -> (u32, Timestamp) {
         let (mut sent, mut now) = (0, Timestamp(0));
@@ -97,7 +167,7 @@ mod tests {
             let entries = vec![Entry::new(EntryId::new(1, 1), Payload::Blank)];
             assert!(delay.filter(now, append(Round(1), entries)).is_some());
             sent += u32::from(delay.filter(now, append(UPDATE, Vec::new())).is_some());
-            assert_eq!(delay.take_due(now).count(), 0);
+            assert_eq!(flush(delay, now), 0);
         }
         (sent, now)
     }
@@ -108,8 +178,32 @@ mod tests {
         let mut delay = CommitDelay::default();
         let (sent, now) = write(&mut delay, DELAY / 4);
         assert_eq!((sent, delay.next_deadline()), (STREAK_MIN, Some(now + DELAY)));
-        assert_eq!(delay.take_due(now + DELAY).count(), 1);
+        assert_eq!(flush(&mut delay, now + DELAY), 1);
         assert_eq!(delay.next_deadline(), None);
+    }
+
+    #[test]
+    fn the_update_of_a_lone_write_follows_its_response_by_one_turn() {
+        let mut delay = CommitDelay::default();
+        let now = Timestamp(1);
+        delay.on_lone_commit(now);
+        assert!(delay.filter(now, append(UPDATE, Vec::new())).is_none());
+        assert_eq!(flush(&mut delay, now), 0);
+        delay.on_response();
+        assert_eq!((flush(&mut delay, now), delay.next_deadline()), (0, Some(now)));
+        assert_eq!((flush(&mut delay, now), delay.next_deadline()), (1, None));
+        assert!(delay.filter(now, append(UPDATE, Vec::new())).is_some());
+    }
+
+    #[test]
+    fn a_slow_state_machine_does_not_hold_updates_back() {
+        let mut delay = CommitDelay::default();
+        let now = Timestamp(1);
+        delay.on_lone_commit(now);
+        assert!(delay.filter(now, append(UPDATE, Vec::new())).is_none());
+        assert_eq!(delay.next_deadline(), Some(now + DELAY));
+        assert_eq!(flush(&mut delay, now + DELAY), 1);
+        assert!(delay.filter(now + DELAY, append(UPDATE, Vec::new())).is_some());
     }
 
     #[test]
@@ -117,7 +211,7 @@ mod tests {
         let mut delay = CommitDelay::default();
         let (_, now) = write(&mut delay, DELAY / 4);
         delay.on_message(now, PEER, &Message { term: Term(1), body: Body::ReadIndex { batch: 1 } });
-        assert_eq!(delay.take_due(now).count(), 1);
+        assert_eq!(flush(&mut delay, now), 1);
         assert!(delay.filter(now, append(UPDATE, Vec::new())).is_some());
     }
 }
