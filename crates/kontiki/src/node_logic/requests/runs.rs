@@ -29,6 +29,9 @@ pub(super) struct Runs {
     submitted: VecDeque<Submission>,
     /// The proposals that are appended and not yet applied, in log order.
     appended: VecDeque<Run>,
+    /// The deadlines of `appended` that no later run undercuts, each with the last index that has it. Both
+    /// ascend, so the first is the earliest.
+    deadlines: VecDeque<(Timestamp, Index)>,
     /// The last index that was dispatched to the state machine.
     dispatched: Index,
 }
@@ -40,8 +43,6 @@ struct Run {
     at: EntryId,
     count: u64,
     deadline: Timestamp,
-    /// The earliest deadline of this run and the later ones.
-    earliest: Timestamp,
 }
 
 impl Run {
@@ -59,7 +60,7 @@ impl Run {
 impl Runs {
     pub(super) fn next_deadline(&self) -> Option<Timestamp> {
         let submitted = self.submitted.iter().map(|submission| submission.deadline);
-        submitted.chain(self.appended.front().map(|run| run.earliest)).min()
+        submitted.chain(self.deadlines.front().map(|&(deadline, _)| deadline)).min()
     }
 
     /// Adds the oldest submitted proposal to a run, if that is `id`. Returns the size of its command.
@@ -71,20 +72,17 @@ impl Runs {
             Some(run) if run.nth(run.count) == (id, at) && run.deadline == deadline => {
                 run.count += 1;
             }
-            _ => {
-                let earlier = self.appended.iter_mut().rev();
-                earlier
-                    .take_while(|run| deadline < run.earliest)
-                    .for_each(|run| run.earliest = deadline);
-                self.appended.push_back(Run { id, at, count: 1, deadline, earliest: deadline });
-            }
+            _ => self.appended.push_back(Run { id, at, count: 1, deadline }),
         }
+        while self.deadlines.pop_back_if(|(former, _)| deadline <= *former).is_some() {}
+        self.deadlines.push_back((deadline, at.index));
         Some(command.len())
     }
 
     /// Forgets the proposals up to `index`, whose responses the driver delivers.
     pub(super) fn remove_upto(&mut self, index: Index) {
         while self.appended.pop_front_if(|run| run.count_upto(index) == run.count).is_some() {}
+        while self.deadlines.pop_front_if(|(_, last)| *last <= index).is_some() {}
         if let Some(run) = self.appended.front_mut() {
             let count = run.count_upto(index);
             (run.id, run.at) = run.nth(count);
@@ -95,6 +93,7 @@ impl Runs {
     pub(super) fn shrink_to_fit(&mut self) {
         self.submitted.shrink_to_fit();
         self.appended.shrink_to_fit();
+        self.deadlines.shrink_to_fit();
     }
 }
 
@@ -151,6 +150,7 @@ impl Requests {
     /// Gives every proposal a record.
     pub(crate) fn expand_runs(&mut self) {
         let runs = std::mem::take(&mut self.runs.appended);
+        self.runs.deadlines.clear();
         let all =
             || runs.iter().flat_map(|run| (0..run.count).map(|nth| (run.nth(nth), run.deadline)));
         self.deadlines.merge(all().map(|((id, _), deadline)| ((deadline, id), ())));
@@ -163,5 +163,37 @@ impl Requests {
             (id, Request { deadline, what, stage, retained: None })
         }));
         self.expand_submitted();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_deadline_is_the_earliest_of_the_unapplied_proposals() {
+        for order in 0..3_u64.pow(5) {
+            let deadlines: Vec<_> =
+                (0..5).map(|nth| Timestamp(order / 3_u64.pow(nth) % 3)).collect();
+            let mut runs = Runs::default();
+            for (number, &deadline) in (1..).zip(&deadlines) {
+                let id = RequestId(number);
+                let command = Bytes::new();
+                runs.submitted.push_back(Submission {
+                    id,
+                    command,
+                    is_session: false,
+                    term: None,
+                    deadline,
+                });
+                runs.on_appended(id, EntryId::new(number, 1));
+            }
+            // Equal and falling deadlines replace their predecessors, so no append revisits them.
+            assert!(runs.deadlines.iter().is_sorted_by(|first, second| first.0 < second.0));
+            for applied in 0..=5 {
+                runs.remove_upto(Index(applied as u64));
+                assert_eq!(runs.next_deadline(), deadlines[applied..].iter().copied().min());
+            }
+        }
     }
 }
