@@ -2,6 +2,7 @@
 
 pub(crate) mod async_machine;
 pub(crate) mod builder;
+mod chunks;
 pub(crate) mod client_session;
 pub(crate) mod feature_levels;
 pub(crate) mod handle;
