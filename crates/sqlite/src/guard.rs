@@ -28,7 +28,7 @@ use crate::{
 /// A temporary table. rusqlite cannot set the last rowid or the count of changes, but statements can.
 const RESET_TABLE: &str = "_kontiki_reset";
 const RESET_ROWID: &str = "INSERT OR REPLACE INTO temp._kontiki_reset VALUES (0) /* kontiki */";
-const RESET_CHANGES: &str = "DELETE FROM temp._kontiki_reset WHERE id = 1 /* kontiki */";
+const RESET_CHANGES: &str = "DELETE FROM temp._kontiki_reset WHERE 0 /* kontiki */";
 
 const VIRTUAL_TABLES: &str = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND rootpage = 0";
 

@@ -16,8 +16,8 @@ use kontiki_sqlite::Sqlite;
 
 type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
-const USAGE: &str = "usage: kontiki-db-bench writes DIR [HIQLITE_BENCH] | snapshot sqlite|redb DIR \
-    | kills sqlite|redb DIR COUNT | subscribers|long-queries|comparison DIR";
+const USAGE: &str = "usage: kontiki-db-bench writes DIR [HIQLITE_BENCH] | replicated DIR CALLERS \
+    | snapshot sqlite|redb DIR | kills sqlite|redb DIR COUNT | subscribers|long-queries|comparison DIR";
 
 #[tokio::main]
 async fn main() -> Outcome {
@@ -25,6 +25,10 @@ async fn main() -> Outcome {
     match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["writes", dir] => writes::run(Path::new(dir), None).await,
         ["writes", dir, hiqlite] => writes::run(Path::new(dir), Some(hiqlite)).await,
+        ["replicated", dir, callers] => {
+            println!("{:.0}", writes::replicated(Path::new(dir), callers.parse()?).await?);
+            Ok(())
+        }
         ["snapshot", "sqlite", dir] => snapshot::run::<Sqlite>(Path::new(dir)).await,
         ["snapshot", "redb", dir] => snapshot::run::<Redb>(Path::new(dir)).await,
         ["kills", "sqlite", dir, count] => {

@@ -31,7 +31,7 @@ pub(crate) async fn run(dir: &Path, hiqlite: Option<&str>) -> Outcome {
 }
 
 /// The callers use the leader.
-async fn replicated(dir: &Path, callers: usize) -> Outcome<f64> {
+pub(crate) async fn replicated(dir: &Path, callers: usize) -> Outcome<f64> {
     let dir = tempfile::tempdir_in(dir)?;
     let nodes = cluster::start(dir.path(), |machine| machine).await?;
     let leader = nodes[0].clone();

@@ -9,7 +9,7 @@ use std::io;
 use kontiki_raft::{EntryId, Index};
 
 use super::{
-    Database, DatabaseError, Persistent, RowChanges, Step, Transactional,
+    Database, DatabaseError, Persistent, RowChanges, Rules, Step, Transactional,
     control::record::{Basis, Control},
     error::catch_engine_panic,
     inspector::diagnose,
@@ -35,7 +35,7 @@ pub(super) trait Source<R> {
     fn respond(&mut self, command: &Fresh, response: R);
 
     /// Returns the changes to the session table since the last call.
-    fn take_rows(&mut self) -> RowChanges;
+    fn take_rows(&mut self, rules: Rules) -> RowChanges;
 }
 
 impl<R> Source<R> for SessionBatch<'_, R> {
@@ -47,7 +47,10 @@ impl<R> Source<R> for SessionBatch<'_, R> {
         SessionBatch::respond(self, command, response);
     }
 
-    fn take_rows(&mut self) -> RowChanges {
+    fn take_rows(&mut self, rules: Rules) -> RowChanges {
+        if Rules::SECOND <= rules {
+            self.pack_rows();
+        }
         self.take_changes()
     }
 }
@@ -67,7 +70,7 @@ impl<R> Source<R> for PlainBatch<'_, R> {
         (self.respond)(response);
     }
 
-    fn take_rows(&mut self) -> RowChanges {
+    fn take_rows(&mut self, _: Rules) -> RowChanges {
         Vec::new()
     }
 }
@@ -247,7 +250,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
 }
 
 fn rows<R>(source: &mut dyn Source<R>, state: State) -> RowChanges {
-    let mut rows = source.take_rows();
+    let mut rows = source.take_rows(state.rules);
     rows.push(state.row());
     rows
 }

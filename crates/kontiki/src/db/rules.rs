@@ -17,7 +17,8 @@ impl Rules {
     /// The rules of Kontiki 0.1.3, with which every log starts.
     pub const FIRST: Self = Self(1);
 
-    /// The rules of Kontiki 0.1.4. Invalid input aborts its command, and migrations are tried first.
+    /// The rules of Kontiki 0.1.4. Invalid input aborts its command, migrations are tried first, and
+    /// small cached responses share their rows.
     pub const SECOND: Self = Self(2);
 
     /// The newest rules that this release supports.

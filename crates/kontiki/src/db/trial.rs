@@ -6,11 +6,12 @@ use kontiki_raft::EntryId;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    Database, Persistent, QueryError, Transactional, error::catch_engine_panic, runner::Runner,
+    Database, Persistent, QueryError, Transactional, error::catch_engine_panic, rows::Stored,
+    runner::Runner,
 };
 use crate::{
-    Command, ExecuteError, Raft, ReadError, Rejection, SessionError,
-    machine::{session_batch::Fresh, sessions::row_key},
+    Command, ExecuteError, Raft, ReadError, Rejection, SessionError, SessionTable,
+    machine::session_batch::Fresh,
     typed::{FIRST_VERSION, encoding::invalid, protocol::Attempt},
     with_causes,
 };
@@ -74,8 +75,9 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     /// Whether the command was applied, so that its retry will not run. This reads all sessions.
     fn has_response_to(&self, attempt: &Attempt) -> bool {
         attempt.number.is_some_and(|(session, sequence)| {
-            let key = row_key(session, sequence);
-            self.database.rows().is_ok_and(|rows| rows.iter().any(|(stored, _)| *stored == key))
+            let stored = self.database.rows().ok().and_then(|rows| Stored::decode(rows).ok());
+            let table = stored.and_then(|stored| SessionTable::from_rows(stored.sessions));
+            table.is_some_and(|table| table.has_response(session, sequence))
         })
     }
 }

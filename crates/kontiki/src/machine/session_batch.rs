@@ -126,6 +126,12 @@ impl<'a, R> SessionBatch<'a, R> {
         self.take_changes()
     }
 
+    /// See [`SessionTable::pack_rows`](crate::SessionTable::pack_rows).
+    #[cfg(feature = "serde")]
+    pub(crate) fn pack_rows(&mut self) {
+        self.sessions.table.pack_rows();
+    }
+
     /// Returns the changes of the entries that were processed since the last call.
     pub(crate) fn take_changes(&mut self) -> SessionChanges {
         let done = std::mem::take(&mut self.done);
