@@ -10,6 +10,7 @@
 //! Finally, the client history is checked for linearizability.
 
 mod backups;
+mod batches;
 mod bounds;
 mod clients;
 mod draw;

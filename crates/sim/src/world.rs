@@ -8,6 +8,7 @@
 //! The [`InvariantChecker`] runs after every event. The first violation ends the run.
 
 pub(crate) mod application;
+pub(crate) mod batches;
 mod clients;
 mod congestion;
 pub(crate) mod connections;

@@ -128,7 +128,6 @@ impl<C, T> Tasks<C, T> {
     }
 
     /// Drops the tasks whose value matches. Returns whether there were any.
-    #[cfg(feature = "server")]
     pub(crate) fn cancel(&mut self, matches: impl Fn(&C) -> bool) -> bool {
         0 < self.tasks.extract_if(.., |_, task| matches(&task.value)).count()
     }

@@ -73,6 +73,8 @@ pub enum Trial {
     /// Like [`ServerFailover`](Self::ServerFailover), with three members that have different memory
     /// limits. At the end, the data outgrows the smallest member, and is then deleted.
     ServerMemory,
+    /// Concurrent callers submit batches while faults are injected. Some have deadlines or give up.
+    Batches,
 }
 
 impl Trial {
@@ -90,7 +92,7 @@ impl Trial {
     ];
 
     /// The trials that also change the run before them.
-    pub(crate) const MODES: [Self; 10] = [
+    pub(crate) const MODES: [Self; 11] = [
         Self::Server,
         Self::Restore,
         Self::Failover,
@@ -101,6 +103,7 @@ impl Trial {
         Self::ServerWitness,
         Self::ServerTwoCopies,
         Self::ServerMemory,
+        Self::Batches,
     ];
 
     pub(super) const fn is_server(self) -> bool {
@@ -132,7 +135,10 @@ impl Play {
     pub(super) fn check_bounds(&mut self) -> Result<(), Failure> {
         let trial = self.scenario.trial;
         let is_partitioned = trial.has_failover() && self.scenario.rest != 0;
-        if trial == Trial::None || is_partitioned || !self.are_all_available() {
+        if matches!(trial, Trial::None | Trial::Batches)
+            || is_partitioned
+            || !self.are_all_available()
+        {
             return Ok(());
         }
         let mut draws = Draws::new(Dice::new(self.scenario.setup.seed), Stream::Bounds, 0);
@@ -147,6 +153,7 @@ impl Play {
             | Trial::ServerWitness
             | Trial::ServerTwoCopies
             | Trial::ServerMemory
+            | Trial::Batches
             | Trial::Restore => Ok(()),
             Trial::Failover => self.try_failover(&mut draws),
             Trial::Witness | Trial::TwoCopies => self.try_witness(&mut draws),

@@ -89,18 +89,20 @@ kinds! {
     /// See [`Trial::Restore`].
     Restore "restore" 0,
     /// See [`Trial::Failover`]. By default, only runs without another trial or mixed versions have
-    /// this kind or the next two.
+    /// this kind or the next three.
     Failover "failover" 25,
     /// See [`Trial::Witness`].
     Witness "witness" 30,
     /// See [`Trial::TwoCopies`].
     TwoCopies "two-copies" 20,
+    /// See [`Trial::Batches`].
+    Batches "batches" 50,
 }
 
 impl Kind {
-    /// Whether this kind changes how the nodes of the whole run are configured.
+    /// Whether this kind changes the nodes' configuration or their load for the whole run.
     pub(super) const fn is_mode(self) -> bool {
-        matches!(self, Self::Failover | Self::Witness | Self::TwoCopies)
+        matches!(self, Self::Failover | Self::Witness | Self::TwoCopies | Self::Batches)
     }
 
     /// Adds this fault kind to a scenario, always if `is_requested` and otherwise at random.
@@ -173,6 +175,7 @@ impl Kind {
             Self::Failover => steps.fail_over(Trial::Failover),
             Self::Witness => steps.add_witness(Trial::Witness),
             Self::TwoCopies => steps.add_witness(Trial::TwoCopies),
+            Self::Batches => steps.add_batches(),
         }
     }
 }
@@ -266,6 +269,17 @@ impl Steps<'_> {
             // Writes need both data nodes, and leases cannot expire once a disk is lost.
             self.end_with(trial);
             (self.scenario.setup.lease_holders, self.scenario.setup.lockers) = (0, 0);
+        }
+    }
+
+    /// In half of the runs, a single batch can exceed the limit of uncommitted commands.
+    fn add_batches(&mut self) {
+        self.remove_versions();
+        self.scenario.trial = Trial::Batches;
+        if self.draws.percent(50) {
+            let config = &mut self.scenario.setup.config;
+            config.entry_bytes_max = config.entry_bytes_max.min(4_000);
+            config.uncommitted_bytes_max = config.uncommitted_bytes_max.min(8_000);
         }
     }
 

@@ -7,6 +7,7 @@ use kontiki_raft::{EntryId, Index, NodeId};
 use super::{
     Seen, Trial,
     backups::BackupClient,
+    batches::BatchLoad,
     clients::{Client, leader},
     failover::FailoverLoad,
     members::NO_MEMBERSHIP,
@@ -26,6 +27,7 @@ pub(crate) struct Play {
     pub(super) clients: Vec<Client>,
     backups: Option<BackupClient>,
     failover: Option<FailoverLoad>,
+    batches: Option<BatchLoad>,
     /// The nodes with a scheduled disk failure.
     failing: Vec<NodeId>,
     /// The entry of the last committed membership that was observed.
@@ -57,6 +59,8 @@ impl Play {
             scenario.trial.is_server() || (world.has_failover && scenario.setup.seed % 4 < 2);
         Self {
             failover: world.has_failover.then(|| FailoverLoad::new(scenario.setup.seed)),
+            batches: (scenario.trial == Trial::Batches)
+                .then(|| BatchLoad::new(scenario.setup.seed)),
             world,
             seen: Seen::default(),
             clients: Vec::new(),
@@ -93,6 +97,7 @@ impl Play {
         }
         self.run_until(self.scenario.end)?;
         self.failover = None;
+        self.batches = None;
         self.end_faults()
     }
 
@@ -115,6 +120,9 @@ impl Play {
             }
             if let Some(failover) = &mut self.failover {
                 failover.act(&mut self.world)?;
+            }
+            if let Some(batches) = &mut self.batches {
+                batches.act(&mut self.world)?;
             }
             self.poll_versions()?;
             self.world.poll_watchers()?;

@@ -272,7 +272,6 @@ pub(crate) enum Asked {
         is_session: bool,
     },
     /// The deadline is on the node's clock.
-    #[cfg(feature = "server")]
     ProposeUntil {
         command: Bytes,
         deadline: kontiki_raft::Timestamp,

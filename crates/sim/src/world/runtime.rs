@@ -207,6 +207,9 @@ impl World {
                     self.recorder.borrow_mut().note_with(note, Detail::Write(batch));
                     self.invariants.on_write(id, batch, leads)?;
                     self.assert_appended_in_time(id, &batch.entries, leads)?;
+                    if let Some(term) = leads {
+                        self.assert_uncommitted_bytes(id, term, &batch.entries)?;
+                    }
                 }
                 Output::SoftState(state) => self.note(Note::became(id, *state)),
                 _ => {}
@@ -218,6 +221,7 @@ impl World {
         }
         self.poll_backup(id)?;
         self.assert_answered(id)?;
+        self.assert_deadlines(id)?;
         self.assert_no_conflict(id)?;
         self.set_timer(id)
     }

@@ -2,7 +2,7 @@
 
 use super::{Mutant, Patch};
 
-const fn library(name: &'static str, patches: &'static [Patch]) -> Mutant {
+pub(super) const fn library(name: &'static str, patches: &'static [Patch]) -> Mutant {
     Mutant { name, krate: "kontiki", patches }
 }
 

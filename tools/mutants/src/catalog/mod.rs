@@ -1,6 +1,7 @@
 //! The list of mutants.
 
 mod archive;
+mod batches;
 mod copies;
 mod core;
 mod failover;
@@ -93,6 +94,7 @@ pub fn all() -> impl Iterator<Item = &'static Mutant> {
         copies::MUTANTS,
         latency::MUTANTS,
         working_members::MUTANTS,
+        batches::MUTANTS,
     ]
     .into_iter()
     .flatten()
@@ -104,7 +106,7 @@ impl Mutant {
     pub fn is_tested_by(&self, krate: &str) -> bool {
         match self.krate {
             _ if self.concerns_groups() => krate == "sim",
-            _ if self.concerns_server() || self.concerns_identity() => false, // must be detected by simulation
+            _ if self.needs_simulation() => false,
             "disk" | "log" => ["disk", "log", "sim"].contains(&krate),
             own => own == krate,
         }
@@ -130,6 +132,15 @@ impl Mutant {
         if self.concerns_groups() { "groups::" } else { "" }
     }
 
+    /// Whether only a simulation's failure counts.
+    fn needs_simulation(&self) -> bool {
+        self.concerns_server() || self.concerns_identity() || self.concerns_batches()
+    }
+
+    fn concerns_batches(&self) -> bool {
+        batches::MUTANTS.iter().any(|mutant| mutant.name == self.name)
+    }
+
     fn concerns_groups(&self) -> bool {
         groups::MUTANTS.iter().any(|mutant| mutant.name == self.name)
     }
@@ -146,7 +157,11 @@ impl Mutant {
     #[must_use]
     pub fn seeds(&self, base: u64) -> u64 {
         // A run of the identity simulation is short, and has only a few of the possible events.
-        if self.name.ends_with("(regression)") || self.concerns_identity() {
+        // Only about one run in ten has batches.
+        if self.name.ends_with("(regression)")
+            || self.concerns_identity()
+            || self.concerns_batches()
+        {
             base.saturating_mul(10)
         } else {
             base

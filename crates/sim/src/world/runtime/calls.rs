@@ -14,7 +14,7 @@ use crate::{
     check::requests::{Ask, Outcome},
     kernel::{TaskFuture, Tasks, poll_once},
     report::trace::{How, Note},
-    world::{Checked, World, node::Asked},
+    world::{Checked, World, batches::BatchChecks, node::Asked},
 };
 
 /// The result of a call to the handle.
@@ -32,6 +32,7 @@ pub(crate) struct Calls {
     pub(super) backup: Option<BackupCall>,
     /// By request number, the time on the node's clock after which it must not be submitted.
     pub(super) submission_limits: BTreeMap<u64, Timestamp>,
+    pub(crate) batches: BatchChecks,
     /// The number of canceled proposals that the node has not completed yet.
     canceled: usize,
     /// Membership changes that were collected at the completion of a canceled proposal.
@@ -43,11 +44,15 @@ const BACKUP: u64 = u64::MAX;
 
 impl Calls {
     /// Drops the call of a request. Returns false if it has already completed.
-    #[cfg(feature = "server")]
     pub(super) fn cancel(&mut self, number: u64) -> bool {
-        let is_canceled = self.tasks.cancel(|&request| request == number);
+        let is_canceled = self.drop_call(number);
         self.canceled += usize::from(is_canceled);
         is_canceled
+    }
+
+    /// Like [`cancel`](Self::cancel), for a request that the node will never complete.
+    pub(super) fn drop_call(&mut self, number: u64) -> bool {
+        self.tasks.cancel(|&request| request == number)
     }
 
     /// Returns the waker for the read barrier of a backup, which completes like a request.
@@ -58,7 +63,29 @@ impl Calls {
 
 impl World {
     pub(crate) fn on_asked(&mut self, id: NodeId, number: u64, asked: Asked) -> Checked {
-        let (now, timeout) = (self.now, self.setup.request_timeout);
+        self.start_call(id, number, asked)?;
+        let now = self.now;
+        let process = self.process(id)?;
+        process.node.accept_requests(process.clock.at(now));
+        Ok(())
+    }
+
+    /// Lets the node collect its queued proposals. Those that have already expired fail at once.
+    pub(crate) fn accept_batch(&mut self, id: NodeId) -> Checked {
+        let now = self.now;
+        let process = self.process(id)?;
+        process.node.accept_requests(process.clock.at(now));
+        while let Some(task) = self.process(id)?.calls.tasks.runnable.pop_earliest() {
+            if let Some((number, returned)) = self.process(id)?.calls.tasks.resume(task) {
+                self.on_returned(id, number, returned, None)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Calls the handle, which queues the request or rejects it.
+    pub(crate) fn start_call(&mut self, id: NodeId, number: u64, asked: Asked) -> Checked {
+        let timeout = self.setup.request_timeout;
         let process = self.process(id)?;
         let node = &mut process.node;
         let raft = node.raft().clone();
@@ -66,7 +93,6 @@ impl World {
         let call: TaskFuture<Returned> = match asked {
             Asked::Propose { command, is_session: true } => proposal(node.propose_session(command)),
             Asked::Propose { command, is_session: false } => proposal(node.propose(command, None)),
-            #[cfg(feature = "server")]
             Asked::ProposeUntil { command, deadline } => {
                 proposal(node.propose_until(command, deadline))
             }
@@ -82,7 +108,6 @@ impl World {
             }),
         };
         let rejected = process.calls.tasks.start(number, call);
-        node.accept_requests(process.clock.at(now));
         rejected.map_or(Ok(()), |returned| self.on_returned(id, number, returned, None))
     }
 

@@ -1,19 +1,15 @@
 //! Proposals that have a deadline or are canceled, and the check that none is submitted afterwards.
 
-#[cfg(feature = "server")]
-use kontiki_raft::Timestamp;
-use kontiki_raft::{Body, Bytes, Entry, NodeId, Payload, Term};
+use kontiki_raft::{Body, Bytes, Entry, NodeId, Payload, Rejection, Term, Timestamp};
 
-#[cfg(feature = "server")]
-use crate::check::requests::Outcome;
 use crate::{
+    check::requests::Outcome,
     workload::command::Command,
     world::{Checked, World},
 };
 
 impl World {
     /// Requires that `id` does not submit the request `number` after `limit` on its own clock.
-    #[cfg(feature = "server")]
     pub(crate) fn limit_submission(&mut self, id: NodeId, number: u64, limit: Timestamp) {
         if let Ok(process) = self.process(id) {
             let known = process.calls.submission_limits.entry(number).or_insert(limit);
@@ -22,7 +18,6 @@ impl World {
     }
 
     /// Drops the future of a pending proposal, as a caller that gives up does.
-    #[cfg(feature = "server")]
     pub(crate) fn cancel_proposal(&mut self, id: NodeId, number: u64) -> Checked {
         let now = self.now;
         let process = self.process(id)?;
@@ -32,6 +27,14 @@ impl World {
         let limit = process.clock.at(now);
         self.limit_submission(id, number, limit);
         self.requests.close(id, self.now(), number, Outcome::Unknown)
+    }
+
+    /// Drops the future of a proposal that the node has not collected yet. It must never be committed.
+    pub(crate) fn cancel_queued(&mut self, id: NodeId, number: u64) -> Checked {
+        if !self.process(id)?.calls.drop_call(number) {
+            return Ok(());
+        }
+        self.requests.close(id, self.now(), number, Outcome::Rejected(Rejection::Stopped))
     }
 
     /// Checks the proposals that `id` forwards to the leader.
