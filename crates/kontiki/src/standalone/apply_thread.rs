@@ -20,11 +20,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kontiki_raft::{Apply, Payload, Timestamp};
+use kontiki_raft::{Apply, Bytes, Payload, Timestamp};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::{
-    Clock, NodeIdentity, StateMachine,
+    Clock, NodeIdentity, SessionCommand, StateMachine,
     machine::{cancellation::Cancellation, snapshots::Frozen},
     node_logic::{Applier, ApplyEvent, ApplyJob, SpaceSource},
     runtime::{driver::WorkerEvent, handle_parts::applying_for},
@@ -176,8 +176,17 @@ impl<S: StateMachine> ApplyWorker<S> {
             && !self.applier.has_watches()
             && entries.iter().all(|entry| match &entry.payload {
                 Payload::Command(command) => self.applier.machine().is_brief(command),
-                Payload::Blank | Payload::Session(_) | Payload::Membership(_) => false,
+                Payload::Session(content) => self.is_brief_in_session(content),
+                Payload::Blank | Payload::Membership(_) => false,
             })
+    }
+
+    fn is_brief_in_session(&self, content: &Bytes) -> bool {
+        let Some(SessionCommand::Command { command, .. }) = SessionCommand::decode(content) else {
+            return false;
+        };
+        // The hint does not cover the work of storing the session's rows.
+        self.applier.machine().is_brief(&command) && !self.applier.has_persistent_sessions()
     }
 
     /// Runs a job and all jobs queued behind it.

@@ -1,8 +1,11 @@
 //! Tests that each command of a batch has its own deadline, limits and outcome.
 
-use std::time::Duration;
+use std::{thread, time::Duration};
 
-use kontiki::{Answer, EntryId, Index, NodeId, Raft, Rejection, SessionError};
+use kontiki::{
+    Answer, Application, Context, EntryId, Index, MemoryLog, NodeId, Raft, Rejection, SessionError,
+    Typed,
+};
 use tokio::{runtime::Builder, time::timeout};
 
 use crate::{
@@ -95,4 +98,38 @@ fn a_command_times_out_while_the_runtime_of_its_node_is_blocked() {
     let other = Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     let result = other.block_on(async { timeout(2 * LONG, session.propose("a")).await });
     assert!(matches!(result, Ok(Err(SessionError::Unknown))), "{result:?}");
+}
+
+/// Responds with whether it ran on the apply thread.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Locator<const IS_BRIEF: bool>;
+
+impl<const IS_BRIEF: bool> Application for Locator<IS_BRIEF> {
+    type Command = String;
+    type Response = bool;
+
+    const IS_BRIEF: bool = IS_BRIEF;
+
+    fn apply(&mut self, _: String, _: &Context) -> bool {
+        thread::current().name() == Some("kontiki-n1-apply")
+    }
+}
+
+/// A job goes to the thread while that is still busy, so only some commands are applied inline.
+async fn is_ever_inline<const IS_BRIEF: bool>(bytes: usize) -> bool {
+    let builder = Raft::builder(1, Typed::new(Locator::<IS_BRIEF>)).log_store(MemoryLog::new());
+    let raft = builder.bootstrap([(1, "127.0.0.1:0")]).start().await.expect("the node starts");
+    for _ in 0..500 {
+        if !raft.execute("x".repeat(bytes)).await.expect("the command is applied") {
+            return true;
+        }
+    }
+    false
+}
+
+#[tokio::test]
+async fn only_the_small_commands_of_a_brief_application_are_applied_inline() {
+    assert!(is_ever_inline::<true>(100).await);
+    assert!(!is_ever_inline::<true>(9_000).await);
+    assert!(!is_ever_inline::<false>(100).await);
 }

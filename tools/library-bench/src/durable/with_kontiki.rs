@@ -14,6 +14,9 @@ impl Application for State {
     type Command = Put;
     type Response = u64;
 
+    /// The other libraries apply their commands on the runtime too.
+    const IS_BRIEF: bool = true;
+
     fn apply(&mut self, command: Put, _: &Context) -> u64 {
         self.put(command)
     }

@@ -531,7 +531,7 @@ impl<S: StateMachine> Applier<S> {
         applied
     }
 
-    fn has_persistent_sessions(&self) -> bool {
+    pub(crate) fn has_persistent_sessions(&self) -> bool {
         self.sessions().is_some_and(SessionTable::is_persistent)
     }
 
