@@ -139,7 +139,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "do not store the cached response of a session on disk",
         krate: "kontiki",
-        patches: &[("SessionTable::cache", "self.changed.mark(session, sequence);", "")],
+        patches: &[("SessionTable::cache", "self.changed.mark_response(session, sequence, &answer);", "")],
     },
     Mutant {
         name: "derive the membership from the remainder of a corrupt log (regression)",
