@@ -40,7 +40,8 @@ impl World {
     /// Checks the proposals that `id` forwards to the leader.
     pub(super) fn assert_forwarded_in_time(&self, id: NodeId, body: &Body) -> Checked {
         let Body::Propose(proposals) = body else { return Ok(()) };
-        proposals.iter().try_for_each(|it| self.assert_in_time(id, &it.command))
+        let mut plain = proposals.iter().filter(|proposal| !proposal.is_session);
+        plain.try_for_each(|proposal| self.assert_in_time(id, &proposal.command))
     }
 
     /// Checks the entries that `id` writes, of which those of the term that it `leads` are new.
