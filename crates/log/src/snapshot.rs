@@ -116,6 +116,9 @@ struct State {
     damaged: Vec<DamagedSnapshot>,
     /// Received snapshots that the log may not have been durably reset to yet.
     unsettled: BTreeSet<(Index, Term)>,
+    /// The received snapshot from which the log continues, until a local one covers it. A node that has
+    /// lost entries can have newer snapshots, which must not displace it.
+    base: Option<(Index, Term)>,
     /// The generation number of the latest receiver.
     generation: u64,
 }
@@ -485,11 +488,10 @@ impl Snapshots {
     /// are therefore retained until this call.
     pub fn settle(&self, durable: Index) {
         let mut state = self.state();
-        let before = state.unsettled.len();
-        state.unsettled.retain(|(last, _)| durable < *last);
-        let has_settled = state.unsettled.len() < before;
+        let settled = state.unsettled.extract_if(.., |(last, _)| *last <= durable).max();
+        state.base = state.base.max(settled);
         drop(state);
-        if has_settled {
+        if settled.is_some() {
             self.remove_old(Origin::Received);
         }
     }
@@ -504,6 +506,7 @@ impl Snapshots {
         let info = source.info().clone();
         state.files.insert(key, info.clone());
         state.views.insert(key, source);
+        state.base.take_if(|base| *base <= key);
         drop(state);
         self.remove_old(Origin::Own);
         info
@@ -537,6 +540,8 @@ impl Snapshots {
         state.views.remove(&key(info.meta.last));
         if origin == Origin::Received {
             state.unsettled.insert(key(info.meta.last));
+        } else {
+            state.base.take_if(|base| *base <= key(info.meta.last));
         }
         drop(state);
         self.remove_old(origin);
@@ -550,7 +555,8 @@ impl Snapshots {
         let unsettled = self.state().unsettled.clone();
         settled.retain(|info| !unsettled.contains(&key(info.meta.last)));
         let old = settled.len().saturating_sub(KEPT);
-        for info in &settled[..old] {
+        let base = self.state().base;
+        for info in settled[..old].iter().filter(|info| base != Some(key(info.meta.last))) {
             drop(match origin {
                 Origin::Own => self.remove_gradually(info),
                 Origin::Received => self.remove(info.meta.last),

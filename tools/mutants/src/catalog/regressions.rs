@@ -4,6 +4,11 @@ use super::Mutant;
 
 pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
+        name: "let newer local snapshots displace a received one (regression)",
+        krate: "log",
+        patches: &[("Snapshots::settle", "state.base = state.base.max(settled);", "")],
+    },
+    Mutant {
         name: "delay a vote behind entries that wait for disk space (regression)",
         krate: "kontiki",
         patches: &[(

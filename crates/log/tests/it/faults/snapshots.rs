@@ -342,6 +342,22 @@ fn snapshots_are_retained_until_the_log_reset_is_durable() {
     assert_eq!(observe(&snapshots, "a local snapshot"), [13, 21]);
 }
 
+/// A node that has lost the end of its log can have snapshots that are newer than its leader's.
+#[test]
+fn newer_local_snapshots_do_not_displace_a_received_one() {
+    let snapshots = open(&SimDisk::new()).unwrap();
+    for index in [90, 92] {
+        make(&snapshots, index).unwrap();
+    }
+    transfer(&snapshots, &sender(88).1, 88).unwrap();
+    snapshots.settle(Index(88));
+    assert_eq!(observe(&snapshots, "the log was reset"), [88, 90, 92]);
+    make(&snapshots, 62).unwrap();
+    assert_eq!(observe(&snapshots, "a write from before the reset has ended"), [88, 90, 92]);
+    make(&snapshots, 95).unwrap();
+    assert_eq!(observe(&snapshots, "a local snapshot covers it"), [92, 95]);
+}
+
 /// A snapshot that is being sent stays readable after newer ones have replaced it.
 #[test]
 fn a_source_stays_readable_after_its_file_is_removed() {
