@@ -5,7 +5,10 @@ use std::time::Duration;
 use kontiki_raft::NodeId;
 
 use super::clients::leader;
-use crate::{Dice, Draws, Failure, Stream, World, world::batches::Batched};
+use crate::{
+    Dice, Draws, Failure, Stream, World,
+    world::batches::{Batched, Deadline},
+};
 
 /// The RNG key of this load. Clients have lower ones.
 const KEY: u64 = u64::MAX;
@@ -38,18 +41,20 @@ impl BatchLoad {
                 world.give_up(id, number)?;
             }
         }
-        let batch: Vec<Batched> = (0..draws.log_uniform(2..=24)).map(|_| command(draws)).collect();
+        let usual = *draws.pick(&[Deadline::Default, Deadline::Shared]);
+        let batch: Vec<Batched> =
+            (0..draws.log_uniform(2..=24)).map(|_| command(draws, usual)).collect();
         self.last = Some((id, world.write_batch(id, &batch)?));
         Ok(())
     }
 }
 
-fn command(draws: &mut Draws) -> Batched {
-    let timeout = match draws.below(100) {
-        0..3 => Some(Duration::ZERO),
-        3..25 => Some(Duration::from_micros(draws.log_uniform(10..=2_000_000))),
-        _ => None,
+fn command(draws: &mut Draws, usual: Deadline) -> Batched {
+    let deadline = match draws.below(100) {
+        0..3 => Deadline::After(Duration::ZERO),
+        3..25 => Deadline::After(Duration::from_micros(draws.log_uniform(10..=2_000_000))),
+        _ => usual,
     };
     let padding = usize::try_from(draws.log_uniform(1..=1_500)).unwrap_or_default();
-    Batched { padding, timeout, is_canceled: draws.percent(8) }
+    Batched { padding, deadline, is_canceled: draws.percent(8) }
 }

@@ -18,9 +18,29 @@ use crate::{
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Batched {
     pub(crate) padding: usize,
-    pub(crate) timeout: Option<Duration>,
+    pub(crate) deadline: Deadline,
     /// Whether its caller gives up before the node has collected the batch.
     pub(crate) is_canceled: bool,
+}
+
+/// When a caller stops waiting.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Deadline {
+    /// After the node's request timeout.
+    Default,
+    After(Duration),
+    /// At the next full second of the node's clock, like the callers of other batches.
+    Shared,
+}
+
+impl Deadline {
+    fn at(self, now: Timestamp) -> Option<Timestamp> {
+        match self {
+            Self::Default => None,
+            Self::After(timeout) => Some(now + timeout),
+            Self::Shared => Some(Timestamp(now.get().next_multiple_of(1_000_000_000))),
+        }
+    }
 }
 
 /// What the checks remember about one process.
@@ -73,10 +93,9 @@ impl World {
         let command = Command { request, stamp: None, is_guarded: false, action }.encode();
         let now = self.now;
         let process = self.process(id)?;
-        let asked = match batched.timeout {
+        let asked = match batched.deadline.at(process.clock.at(now)) {
             None => Asked::Propose { command, is_session: false },
-            Some(timeout) => {
-                let deadline = process.clock.at(now) + timeout;
+            Some(deadline) => {
                 process.calls.batches.deadlines.insert(request, deadline);
                 self.limit_submission(id, request, deadline);
                 Asked::ProposeUntil { command, deadline }
