@@ -116,8 +116,8 @@ struct State {
     damaged: Vec<DamagedSnapshot>,
     /// Received snapshots that the log may not have been durably reset to yet.
     unsettled: BTreeSet<(Index, Term)>,
-    /// The received snapshot from which the log continues, until a local one covers it. A node that has
-    /// lost entries can have newer snapshots, which must not displace it.
+    /// The snapshot that the node has last installed, or a later one that it has written since. A node
+    /// that has lost entries can have newer snapshots, which must not displace it.
     base: Option<(Index, Term)>,
     /// The generation number of the latest receiver.
     generation: u64,
@@ -489,7 +489,7 @@ impl Snapshots {
     pub fn settle(&self, durable: Index) {
         let mut state = self.state();
         let settled = state.unsettled.extract_if(.., |(last, _)| *last <= durable).max();
-        state.base = state.base.max(settled);
+        state.base = settled.or(state.base);
         drop(state);
         if settled.is_some() {
             self.remove_old(Origin::Received);
@@ -506,7 +506,7 @@ impl Snapshots {
         let info = source.info().clone();
         state.files.insert(key, info.clone());
         state.views.insert(key, source);
-        state.base.take_if(|base| *base <= key);
+        state.base = state.base.max(Some(key));
         drop(state);
         self.remove_old(Origin::Own);
         info
@@ -541,7 +541,7 @@ impl Snapshots {
         if origin == Origin::Received {
             state.unsettled.insert(key(info.meta.last));
         } else {
-            state.base.take_if(|base| *base <= key(info.meta.last));
+            state.base = state.base.max(Some(key(info.meta.last)));
         }
         drop(state);
         self.remove_old(origin);

@@ -6,7 +6,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "let newer local snapshots displace a received one (regression)",
         krate: "log",
-        patches: &[("Snapshots::settle", "state.base = state.base.max(settled);", "")],
+        patches: &[("Snapshots::settle", "state.base = settled.or(state.base);", "")],
     },
     Mutant {
         name: "delay a vote behind entries that wait for disk space (regression)",

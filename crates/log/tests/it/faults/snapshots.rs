@@ -354,6 +354,11 @@ fn newer_local_snapshots_do_not_displace_a_received_one() {
     assert_eq!(observe(&snapshots, "the log was reset"), [88, 90, 92]);
     make(&snapshots, 62).unwrap();
     assert_eq!(observe(&snapshots, "a write from before the reset has ended"), [88, 90, 92]);
+    make(&snapshots, 89).unwrap();
+    assert_eq!(observe(&snapshots, "its successor is older than the others too"), [89, 90, 92]);
+    transfer(&snapshots, &sender(70).1, 70).unwrap();
+    snapshots.settle(Index(70));
+    assert_eq!(observe(&snapshots, "another loss"), [70, 90, 92]);
     make(&snapshots, 95).unwrap();
     assert_eq!(observe(&snapshots, "a local snapshot covers it"), [92, 95]);
 }
