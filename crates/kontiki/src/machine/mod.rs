@@ -236,7 +236,8 @@ pub trait StateMachine: Send + 'static {
     ///
     /// The event loop applies a batch of these commands inline if it expects that to take at most
     /// 50 µs, which avoids waking the state machine's thread. This blocks the event loop, so
-    /// return `false` if in doubt.
+    /// return `false` if in doubt. [`state_hash`](Self::state_hash) and the encoding of a session's
+    /// response then run inline too.
     #[doc(alias("inline", "non_blocking"))]
     #[must_use]
     fn is_brief(&self, command: &Bytes) -> bool {
@@ -315,7 +316,7 @@ pub trait StateMachine: Send + 'static {
     /// [`Fault::Diverged`](crate::Fault::Diverged). With `None`, members only compare the applied
     /// entries.
     ///
-    /// Called on the apply thread every 1,024 entries and when the log is idle, so maintain the
+    /// Called between commands every 1,024 entries and when the log is idle, so maintain the
     /// hash incrementally. It must depend only on the state, not on its history or on the process.
     fn state_hash(&self) -> Option<StateHash> {
         None

@@ -2,7 +2,7 @@
 //!
 //! A separate update costs a message and a wakeup per follower and write. While the callers write back to
 //! back, the next append carries the commit index instead. After an isolated write, the update follows
-//! the response. A follower that forwards requests gets it at once. Hosts have `CommitUpdates` instead,
+//! the response. A request from a follower ends its delay. Hosts have `CommitUpdates` instead,
 //! which needs no timer per group.
 
 use std::{collections::BTreeMap, time::Duration};
