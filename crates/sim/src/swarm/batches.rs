@@ -34,6 +34,9 @@ impl BatchLoad {
         self.write_at = world.now() + Duration::from_millis(draws.log_uniform(1..=1_500));
         let nodes: Vec<NodeId> = world.node_ids().collect();
         let mut id = leader(world).filter(|_| draws.percent(50)).unwrap_or(*draws.pick(&nodes));
+        if let Some(leader) = leader(world).filter(|_| draws.percent(15)) {
+            return interleave(world, leader, *draws.pick(&nodes));
+        }
         // The next batch then meets the results that nobody waits for.
         if let Some((former, requests)) = self.last.take().filter(|_| draws.percent(40)) {
             id = former;
@@ -47,6 +50,15 @@ impl BatchLoad {
         self.last = Some((id, world.write_batch(id, &batch)?));
         Ok(())
     }
+}
+
+/// Lets the entries of `other` separate two of the leader's batches that have the same deadline.
+fn interleave(world: &mut World, leader: NodeId, other: NodeId) -> Result<(), Failure> {
+    let batch = [Batched { padding: 1, deadline: Deadline::Shared, is_canceled: false }; 2];
+    world.write_batch(leader, &batch)?;
+    world.write_batch(other, &batch)?;
+    world.run_for(world.network().delay.1)?;
+    world.write_batch(leader, &batch).map(drop)
 }
 
 fn command(draws: &mut Draws, usual: Deadline) -> Batched {
