@@ -69,7 +69,9 @@ async fn serve(node: impl Node, setup: &Setup) -> Outcome {
     timeout(TIMEOUT, node.execute(Put::new(0, setup.bytes))).await??;
     send(io::stdout(), &())?;
     let workload = spawn_blocking(|| receive(io::stdin())).await??;
-    send(io::stdout(), &load::drive(&node, setup.id, workload).await?)?;
+    let report = load::drive(&node, setup.id, workload).await?;
+    // The parent reads the reports in turn, and another node may still need this one for a quorum.
+    spawn_blocking(move || send(io::stdout(), &report)).await??;
     let commands: u64 = spawn_blocking(|| receive(io::stdin())).await??;
     let expected = commands + 3; // with the first command of each node
     until("every command applied once", || state::applied() == expected).await?;
