@@ -9,6 +9,7 @@ use std::{cmp::Reverse, time::Duration};
 use crate::{
     NodeId, RaftCore, Round,
     consensus::{node::Node, replicate::Replication},
+    health::liveness,
 };
 
 /// A round that has not completed within this time is repeated with all followers.
@@ -55,7 +56,10 @@ impl Narrowing {
         for (&id, _) in followers {
             chosen.push(id);
             if membership.has_quorum(|voter| voter == node.config.id || chosen.contains(&voter)) {
-                return Some(chosen);
+                // Sparing only failed followers saves nothing, and the timeout still needs a timer.
+                let mut spared = replication.progress.iter().filter(|(id, _)| !chosen.contains(id));
+                let is_useful = spared.any(|(_, progress)| liveness::is_responsive(node, progress));
+                return is_useful.then_some(chosen);
             }
         }
         None

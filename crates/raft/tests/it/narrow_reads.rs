@@ -49,6 +49,7 @@ fn a_failed_follower_delays_at_most_one_read() {
         cluster.network.isolated = Some(failed);
         delays.push(read(&mut cluster).0 - ROUND_TRIP);
         assert!((0..300).all(|_| read(&mut cluster).0 == ROUND_TRIP), "without {failed}");
+        assert_eq!(read(&mut cluster).1, 2, "there is no follower left to spare");
     }
     delays.sort();
     assert_eq!(delays, [Duration::ZERO, millis(2)]);

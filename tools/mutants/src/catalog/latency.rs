@@ -44,6 +44,10 @@ pub(super) const MUTANTS: &[Mutant] = &[
         &[("Reads::next_round_at", "if round.is_narrow", "if false")],
     ),
     core(
+        "reads: spare a failed follower",
+        &[("Narrowing::choose", "is_useful.then_some(chosen)", "Some(chosen)")],
+    ),
+    core(
         "reads: keep choosing a failed follower",
         &[("Narrowing::choose", "&& self.repeated_after < progress.counted_round()", "")],
     ),
