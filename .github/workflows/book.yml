@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v6
       - run: rustup toolchain install 1.95 && rustup default 1.95
       - run: cargo install --locked mdbook --version 0.5.4
       - run: cargo run --locked -p kontiki-sim --example book

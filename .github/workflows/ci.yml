@@ -17,13 +17,13 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/checkout@v6
+      - uses: mamba-org/setup-micromamba@v3
       - run: rustup toolchain install 1.95 --component clippy,rustfmt && rustup default 1.95
       - run: .ci/run default dependencies workflows
         env:
           KONTIKI_CI_STRICT: "1"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: failure()
         with:
           name: failures
@@ -42,7 +42,7 @@ jobs:
     steps:
       # Golden files have LF line endings, and the licenses are symbolic links.
       - run: git config --global core.autocrlf false && git config --global core.symlinks true
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - run: rustup toolchain install 1.95 && rustup default 1.95
       - run: >-
           cargo test --locked -p kontiki -p kontiki-raft -p kontiki-disk -p kontiki-log -p kontiki-tls

@@ -19,7 +19,7 @@ jobs:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - uses: ./.github/actions/linux
       - run: rustup toolchain install 1.95 && rustup default 1.95
       - name: Build
@@ -33,7 +33,7 @@ jobs:
         run: |
           sudo env "PATH=$PATH" "KONTIKI_CI_SKIPS=$RUNNER_TEMP/skips" packaging/tests/artifacts "$RUNNER_TEMP/release"
           [[ ! -s "$RUNNER_TEMP/skips" ]] || { echo "an artifact was not tested"; exit 1; }
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.arch }}
           path: ${{ runner.temp }}/release
@@ -43,16 +43,25 @@ jobs:
     runs-on: ubuntu-24.04
     permissions:
       contents: write
+      # For the attestation.
+      id-token: write
+      attestations: write
+      artifact-metadata: write
     steps:
-      - uses: actions/download-artifact@v4
-      - name: Create a draft release
+      - uses: actions/download-artifact@v8
+      - name: Merge the architectures
         # The chart and the crates do not depend on the architecture.
         run: |
           mv aarch64/*-linux-* aarch64/*.deb x86_64
           cd x86_64
           rm SHA256SUMS
           sha256sum -- * >../SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." ./* ../SHA256SUMS
+      - name: Attest the provenance of every file
+        uses: actions/attest@v4
+        with:
+          subject-checksums: SHA256SUMS
+      - name: Create a draft release
+        run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." x86_64/* SHA256SUMS
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}

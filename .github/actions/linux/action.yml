@@ -3,7 +3,7 @@ description: Installs the programs that the suites, campaigns and releases need.
 runs:
   using: composite
   steps:
-    - uses: mamba-org/setup-micromamba@v2
+    - uses: mamba-org/setup-micromamba@v3
     - shell: bash
       run: |
         sudo apt-get update
