@@ -21,8 +21,12 @@ fn product_code(file: &File) -> String {
 fn contains_message(code: &str, message: &str) -> bool {
     // A macro in `status.rs` adds this prefix to etcd's messages.
     let message = message.trim_start_matches("etcdserver: ");
-    code.lines().any(|line| {
-        let mut parts = message.split('…').map(str::trim);
+    let parts = message.split('…').map(str::trim);
+    let longest = parts.clone().max_by_key(|part| part.len()).unwrap_or_default();
+    code.match_indices(longest).any(|(at, _)| {
+        let start = code[..at].rfind('\n').map_or(0, |newline| newline + 1);
+        let line = code[start..].lines().next().unwrap_or_default();
+        let mut parts = parts.clone();
         parts.try_fold(line, |rest, part| Some(rest.split_once(part)?.1)).is_some()
     })
 }
