@@ -6,29 +6,33 @@ use kontiki_sim::{
     swarm::{self, Options},
 };
 
+use crate::tier;
+
 const SEEDS: u64 = 16;
 
 #[test]
 fn random_runs_pass_and_reach_every_check() {
     // This range includes two runs with imports, and two with scarce resources.
-    let options =
-        Options { seed: Some(60), seeds: Some(SEEDS), jobs: Some(2), ..Options::default() };
+    let seeds = Some(tier::runs(SEEDS));
+    let options = Options { seed: Some(60), seeds, jobs: Some(2), ..Options::default() };
     let (report, coverage) = server::run_many(&options, &|_| ());
     if let Some(failed) = report.failures.first() {
         panic!("{}\nto replay: kontiki sim --server --seeds 1 --seed {}", failed.text, failed.seed);
     }
-    for (event, count) in coverage.rows() {
-        assert!(0 < count, "{SEEDS} seeds had no {event}");
+    if tier::is_slow() {
+        for (event, count) in coverage.rows() {
+            assert!(0 < count, "{SEEDS} seeds had no {event}");
+        }
     }
 }
 
 #[test]
 fn a_seed_determines_the_run() {
-    // Continue up to a restored cluster, because a restore involves real files.
+    // The slow tier continues up to a restored cluster, because a restore involves real files.
     for seed in 1..=SEEDS {
         let summary = server::run(seed).unwrap();
         assert_eq!(server::run(seed).unwrap(), summary, "seed {seed}");
-        if summary.coverage.rows().contains(&("clusters restored", 1)) {
+        if !tier::is_slow() || summary.coverage.rows().contains(&("clusters restored", 1)) {
             return;
         }
     }
@@ -56,7 +60,7 @@ fn a_learner_does_not_count_an_outage_against_leases() {
         at 30000000 start-all
         at 33000000 promote 1
         at 34000000 transfer 4";
-    for seed in 1..=4 {
+    for seed in 1..=tier::runs(4) {
         swarm::play(&format!("{scenario}\nset seed {seed}").parse().unwrap()).unwrap();
     }
 }
@@ -69,20 +73,21 @@ fn the_smallest_member_is_blocked_and_then_agrees_with_the_others() {
         set clients 1
         set trial 18
         set end 5000000";
-    for seed in 1..=3 {
+    for seed in 1..=tier::runs(3) {
         let scenario: Scenario = format!("{scenario}\nset seed {seed}").parse().unwrap();
         assert_eq!(scenario.trial, swarm::Trial::ServerMemory);
         swarm::play(&scenario).unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
     }
 }
 
-/// Minimized scenarios that random runs have found.
+/// Minimized scenarios that random runs have found. `.ci/run sim_server` replays all of them.
 #[test]
 fn saved_server_regression_scenarios_pass() {
     let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/found-server");
-    for entry in std::fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        let scenario = std::fs::read_to_string(&path).unwrap().parse().unwrap();
+    let mut paths: Vec<_> = dir.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
+    paths.sort();
+    for path in paths.iter().step_by(if tier::is_slow() { 1 } else { 12 }) {
+        let scenario = std::fs::read_to_string(path).unwrap().parse().unwrap();
         swarm::play(&scenario).unwrap_or_else(|failure| panic!("{}: {failure}", path.display()));
     }
 }

@@ -1,8 +1,8 @@
 //! Randomized clusters with injected faults and checked client histories.
 
-use kontiki_sim::swarm::{Kind, Options, play_told, run_many};
+use kontiki_sim::swarm::{Kind, Options, Seen, play_told, run_many};
 
-use crate::drawn::drawn;
+use crate::{drawn::drawn, tier};
 
 const SEEDS: u64 = 160;
 
@@ -18,7 +18,7 @@ const RARE: [&str; 6] = [
 
 #[test]
 fn random_runs_are_safe_and_recover() {
-    let options = Options { seeds: Some(SEEDS), jobs: Some(2), ..Options::default() };
+    let options = Options { seeds: Some(tier::runs(SEEDS)), jobs: Some(2), ..Options::default() };
     let report = run_many(&options, &|_| ());
     if let Some(failed) = report.failures.first() {
         let replay = format!("kontiki sim --seeds 1 --seed {}", failed.seed);
@@ -28,8 +28,8 @@ fn random_runs_are_safe_and_recover() {
         });
         panic!("{name}:\n{}\n  to replay: {replay}\n  {seen}", failed.text);
     }
-    if cfg!(not(feature = "store")) {
-        return; // many of the counters below require a store
+    if cfg!(not(feature = "store")) || !tier::is_slow() {
+        return; // many of the counters below require a store, or all seeds
     }
     // The runs prove nothing about a case that they never reached.
     for (what, count) in report.seen.rows() {
@@ -37,46 +37,54 @@ fn random_runs_are_safe_and_recover() {
     }
 }
 
+/// Runs the tier's share of `seeds` with faults of these kinds. Continues with the remaining seeds
+/// until `has_occurred` holds.
+#[track_caller]
+fn assert_occurs(seeds: u64, kinds: &[Kind], has_occurred: fn(&Seen) -> bool) {
+    let mut seen = Seen::default();
+    for seed in 1..=seeds {
+        let options = Options {
+            seed: Some(seed),
+            seeds: Some(1),
+            kinds: kinds.to_vec(),
+            ..Options::default()
+        };
+        let report = run_many(&options, &|_| ());
+        assert!(report.failures.is_empty(), "{kinds:?}: {:?}", report.failures);
+        seen = seen.and(report.seen);
+        if has_occurred(&seen) && tier::runs(seeds) <= seed {
+            return;
+        }
+    }
+    panic!("{kinds:?}: {seen:?}");
+}
+
 /// Requesting a rare fault kind makes that fault occur.
 #[test]
 fn a_requested_fault_kind_is_injected() {
-    let seen_in = |seeds, kinds: &[Kind]| {
-        let kinds = kinds.to_vec();
-        let options = Options { seeds: Some(seeds), jobs: Some(2), kinds, ..Options::default() };
-        let report = run_many(&options, &|_| ());
-        assert!(report.failures.is_empty(), "{:?}", report.failures);
-        report.seen
-    };
-    let seen_with = |kinds: &[Kind]| seen_in(12, kinds);
-    let seen = seen_with(&[Kind::SlowLinks, Kind::LargePacketsLost, Kind::SlowReads]);
-    assert!(0 < seen.slow_links && 0 < seen.narrow_links && 0 < seen.slow_reads, "{seen:?}");
-    assert!(0 < seen_with(&[Kind::Calm]).trials && 0 < seen_with(&[Kind::FullFollower]).trials);
-    assert!(0 < seen_with(&[Kind::Diverged]).diverged);
-    let seen = seen_in(30, &[Kind::DisksSetBack]);
-    assert!(0 < seen.told_lost, "{seen:?}");
-    let seen = seen_with(&[Kind::SuspendedMachines, Kind::FullDisks]);
-    assert!(0 < seen.suspensions && 0 < seen.clock_jumps && 0 < seen.full_disks, "{seen:?}");
+    assert_occurs(12, &[Kind::SlowLinks, Kind::LargePacketsLost, Kind::SlowReads], |seen| {
+        0 < seen.slow_links && 0 < seen.narrow_links && 0 < seen.slow_reads
+    });
+    assert_occurs(12, &[Kind::Calm], |seen| 0 < seen.trials);
+    assert_occurs(12, &[Kind::FullFollower], |seen| 0 < seen.trials);
+    assert_occurs(12, &[Kind::Diverged], |seen| 0 < seen.diverged);
+    assert_occurs(30, &[Kind::DisksSetBack], |seen| 0 < seen.told_lost);
+    assert_occurs(12, &[Kind::SuspendedMachines, Kind::FullDisks], |seen| {
+        0 < seen.suspensions && 0 < seen.clock_jumps && 0 < seen.full_disks
+    });
 }
 
 #[test]
 fn runs_with_fast_failover_and_witnesses_are_safe_and_recover() {
     for kind in [Kind::Failover, Kind::Witness, Kind::TwoCopies] {
-        let options =
-            Options { seeds: Some(10), jobs: Some(2), kinds: vec![kind], ..Options::default() };
-        let report = run_many(&options, &|_| ());
-        assert!(report.failures.is_empty(), "{kind:?}: {:?}", report.failures);
-        assert!(0 < report.seen.trials && 0 < report.seen.kills, "{kind:?}: {:?}", report.seen);
+        assert_occurs(10, &[kind], |seen| 0 < seen.trials && 0 < seen.kills);
     }
 }
 
 /// Odd seeds catch up through a snapshot, and even seeds from the log.
 #[test]
 fn a_follower_on_a_slow_link_catches_up_under_load() {
-    let kinds = vec![Kind::SlowLink];
-    let options = Options { seeds: Some(16), jobs: Some(2), kinds, ..Options::default() };
-    let report = run_many(&options, &|_| ());
-    assert!(report.failures.is_empty(), "{:?}", report.failures);
-    assert!(4 <= report.seen.trials, "{:?}", report.seen);
+    assert_occurs(16, &[Kind::SlowLink], |seen| 4 <= seen.trials);
 }
 
 #[cfg(not(feature = "store"))]

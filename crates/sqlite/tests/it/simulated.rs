@@ -29,7 +29,7 @@ fn an_upgrade_with_a_migration_passes() {
         .commands(command)
         .invariant("bounded", |db| first(db, "SELECT count(*) FROM items").unwrap() <= Some(12))
         .upgrade_from(check_db(|| Sql::<1>, open).commands(command))
-        .seeds(0..if std::env::var_os("KONTIKI_SLOW_TESTS").is_some() { 100 } else { 3 })
+        .seeds(0..if std::env::var_os("KONTIKI_SLOW_TESTS").is_some() { 100 } else { 2 })
         .run();
     assert!(0 < summary.commands && 0 < summary.upgrades && summary.version == 2, "{summary:?}");
 }
