@@ -32,6 +32,11 @@ pub(crate) struct Worker {
 
 impl Worker {
     pub(crate) fn spawn(name: String, run: impl FnOnce() + Send + 'static) -> io::Result<Self> {
+        Self::spawn_boxed(name, Box::new(run))
+    }
+
+    /// Not generic, so that it is not compiled again for each state machine.
+    fn spawn_boxed(name: String, run: Box<dyn FnOnce() + Send>) -> io::Result<Self> {
         let (running, ended) = mpsc::channel();
         let is_abandonable = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&is_abandonable);

@@ -738,6 +738,8 @@ pub(crate) fn message_bytes_max(config: &Config) -> usize {
 pub(super) async fn blocking<T: Send + 'static>(
     run: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, StartError> {
+    // Without the box, the task's code would be compiled again for each state machine.
+    let run: Box<dyn FnOnce() -> T + Send> = Box::new(run);
     tokio::task::spawn_blocking(run)
         .await
         .map_err(|panic| StartError::System(io::Error::other(panic)))

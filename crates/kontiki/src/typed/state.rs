@@ -141,6 +141,8 @@ pub(super) fn spawn<'scope, T: Send + 'scope>(
     scope: &'scope Scope<'scope, '_>,
     work: impl FnOnce() -> T + Send + 'scope,
 ) -> io::Result<ScopedJoinHandle<'scope, T>> {
+    // Without the box, the code that starts a thread would be compiled for each closure.
+    let work: Box<dyn FnOnce() -> T + Send + 'scope> = Box::new(work);
     let thread = thread::Builder::new().name("kontiki-serde".to_owned());
     thread.stack_size(STACK_BYTES).spawn_scoped(scope, work)
 }
