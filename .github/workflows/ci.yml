@@ -20,7 +20,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: mamba-org/setup-micromamba@v3
       - run: rustup toolchain install 1.95 --component clippy,rustfmt && rustup default 1.95
-      - run: .ci/run default dependencies workflows
+      - run: .ci/run default doc dependencies workflows
         env:
           KONTIKI_CI_STRICT: "1"
       - uses: actions/upload-artifact@v7

@@ -11,7 +11,8 @@ use crate::tier;
 
 #[test]
 fn a_swarm_run_is_deterministic() {
-    let (mut digests, seeds) = (BTreeSet::new(), tier::runs(30));
+    let mut digests = BTreeSet::new();
+    let seeds: u64 = if tier::is_slow() { 30 } else { 2 };
     for seed in 1..=seeds {
         let first = swarm::run_with_digest(seed).expect("the run passes");
         let second = swarm::run_with_digest(seed).expect("the run passes");

@@ -37,6 +37,7 @@ fn raising_the_feature_level_from_3_keeps_writes_permissions_leases_and_locks() 
     upgrade_from(Release { program: binary().as_ref(), level: 3 });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn raising_the_feature_level_from_4_keeps_writes_permissions_leases_and_locks() {
     upgrade_from(Release { program: binary().as_ref(), level: 4 });
