@@ -106,7 +106,7 @@ impl Links {
     async fn connect(&self, incoming: TcpStream, peer: SocketAddr, to: usize, behind: u16) {
         // A dialer that has already disconnected cannot be identified. Drop its connection, because
         // it would bypass partitions.
-        let Some(from) = self.dialer(peer) else { return };
+        let Some(from) = self.dialer(peer, incoming.local_addr().unwrap()) else { return };
         let Ok(outgoing) = TcpStream::connect(("127.0.0.1", behind)).await else { return };
         let ((back, forth), (answers, requests)) = (incoming.into_split(), outgoing.into_split());
         tokio::select! {
@@ -133,9 +133,9 @@ impl Links {
         }
     }
 
-    /// The server whose process has connected from `peer`.
-    fn dialer(&self, peer: SocketAddr) -> Option<usize> {
-        let socket = format!("socket:[{}]", inode(peer)?);
+    /// The server whose process has connected from `peer` to `proxy`.
+    fn dialer(&self, peer: SocketAddr, proxy: SocketAddr) -> Option<usize> {
+        let socket = format!("socket:[{}]", inode(peer, proxy)?);
         let processes = self.0.processes.borrow();
         processes.iter().position(|process| process.is_some_and(|id| holds(id, &socket)))
     }
@@ -147,14 +147,17 @@ impl Drop for State {
     }
 }
 
-/// The inode number of the socket that is bound to this address.
-fn inode(address: SocketAddr) -> Option<String> {
-    let SocketAddr::V4(address) = address else { return None };
-    let octets = u32::from_le_bytes(address.ip().octets());
-    let wanted = format!(": {octets:08X}:{:04X} ", address.port());
+/// The inode number of a connected socket. Connections to different destinations can have the same
+/// local address, also in different processes.
+fn inode(local: SocketAddr, remote: SocketAddr) -> Option<String> {
+    let column = |address| {
+        let SocketAddr::V4(address) = address else { return None };
+        Some(format!("{:08X}:{:04X}", u32::from_le_bytes(address.ip().octets()), address.port()))
+    };
+    let wanted = format!(": {} {} ", column(local)?, column(remote)?);
     let table = fs::read_to_string("/proc/net/tcp").unwrap();
     // This blocks all links, and a busy machine has too many sockets to parse every line.
-    let mut inodes = table.split(&wanted).skip(1).filter_map(|it| it.split_whitespace().nth(7));
+    let mut inodes = table.split(&wanted).skip(1).filter_map(|it| it.split_whitespace().nth(6));
     // A closed socket with the same address has no inode.
     inodes.find(|inode| *inode != "0").map(str::to_owned)
 }
@@ -164,4 +167,33 @@ fn holds(process: u32, socket: &str) -> bool {
     files
         .flatten()
         .any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == socket))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd as _;
+
+    use tokio::net::TcpSocket;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn connections_with_the_same_local_address_are_told_apart() {
+        let mut local: SocketAddr = "127.0.0.1:0".parse().unwrap();
+        let mut connections = Vec::new();
+        for _ in 0..2 {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.set_reuseaddr(true).unwrap();
+            socket.bind(local).unwrap();
+            local = socket.local_addr().unwrap();
+            let stream = socket.connect(listener.local_addr().unwrap()).await.unwrap();
+            connections.push((stream, listener));
+        }
+        for (stream, listener) in &connections {
+            let found = inode(local, listener.local_addr().unwrap()).unwrap();
+            let socket = fs::read_link(format!("/proc/self/fd/{}", stream.as_raw_fd())).unwrap();
+            assert_eq!(socket.as_os_str(), format!("socket:[{found}]").as_str());
+        }
+    }
 }
