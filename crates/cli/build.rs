@@ -10,7 +10,8 @@ fn main() {
     let version = env::var("CARGO_PKG_VERSION").unwrap_or_default();
     let commit = of_package().or_else(|| is_release().then(of_repository).flatten());
     let commit = commit.map(|commit| format!(" ({commit:.10})")).unwrap_or_default();
-    println!("cargo:rustc-env=KONTIKI_VERSION={version}{commit}");
+    // `cargo run` also sets this variable, and the server would take `KONTIKI_*` for a setting.
+    println!("cargo:rustc-env=BUILD_VERSION={version}{commit}");
 }
 
 fn is_release() -> bool {

@@ -49,7 +49,7 @@ use simulator::{labs, sim};
 static ALLOCATOR: MiMalloc = MiMalloc;
 
 /// The version, including the build commit if it is known.
-const VERSION: &str = env!("KONTIKI_VERSION");
+const VERSION: &str = env!("BUILD_VERSION");
 
 const SESSION: &str = "\
 Examples:
