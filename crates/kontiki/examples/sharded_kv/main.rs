@@ -90,7 +90,9 @@ impl Client {
     }
 
     async fn call(&mut self, first: u64, request: &str) -> Result<String> {
-        let (deadline, mut id) = (Instant::now() + Duration::from_secs(120), first % HOSTS + 1);
+        let deadline = Instant::now() + Duration::from_secs(600);
+        let mut id = first % HOSTS + 1;
+        let mut backoff = Duration::from_millis(5);
         loop {
             match self.call_one(id, request).await {
                 Ok(value) => return Ok(value),
@@ -100,7 +102,9 @@ impl Client {
                 Err(error) => {
                     let redirect = error.to_string().strip_prefix("error try ").map(str::parse);
                     id = redirect.unwrap_or(Ok(id % HOSTS + 1))?;
-                    sleep(Duration::from_millis(5)).await;
+                    // Hundreds of clients that retry at once would keep a busy cluster overloaded.
+                    sleep(backoff).await;
+                    backoff = (backoff * 2).min(Duration::from_millis(250));
                 }
             }
         }
