@@ -310,6 +310,11 @@ impl Servers {
         if self.varies_threads {
             flags.push(format!("--threads={}", 1 + index % 3));
         }
+        // On a busy machine, a hash at the default cost can outlast a request's timeout. The oldest
+        // release lacks this flag.
+        if node.program == Path::new(binary()) {
+            flags.push("--bcrypt-cost=4".to_owned());
+        }
         // If the variable is set, a proxy may be listening on the client port.
         if node.env.iter().all(|(name, _)| *name != "KONTIKI_LISTEN_CLIENT_URLS") {
             flags.push(format!("--listen-client-urls=http://127.0.0.1:{}", node.client_port));

@@ -14,7 +14,7 @@ use crate::{
 async fn audited_server() -> Servers {
     let mut servers = Servers::unstarted_with(1);
     servers.set_flag(&format!("--audit-log={}/audit", servers.dir.path().display()));
-    ["--audit-read-prefixes=s/", "--bcrypt-cost=4"].iter().for_each(|flag| servers.set_flag(flag));
+    servers.set_flag("--audit-read-prefixes=s/");
     servers.start_all().await;
     servers
 }
@@ -88,7 +88,6 @@ fn a_request_that_is_not_authorized_has_a_small_record() {
     run(async {
         let mut servers = Servers::unstarted_with(2);
         servers.set_env(0, "KONTIKI_AUDIT_LOG", format!("{}/audit", servers.dir.path().display()));
-        servers.set_flag("--bcrypt-cost=4");
         servers.start_all().await;
         run_all(&servers, "user add root:r; auth enable");
         servers.client(0).await.get("a", None).await.unwrap_err(); // applies the change on this member

@@ -260,7 +260,6 @@ fn the_exit_code_distinguishes_safe_unsafe_and_unknown() {
     let _shared = shared();
     run(Box::pin(async {
         let mut servers = Servers::unstarted();
-        servers.set_flag("--bcrypt-cost=4");
         servers.start_all().await;
         servers.command("user add root:secret").unwrap();
         servers.command("auth enable").unwrap();

@@ -330,7 +330,7 @@ fn the_only_copy_is_protected_and_awaited() {
 fn requiring_two_copies_rejects_writes_but_allows_the_repair() {
     let _shared = shared();
     run(Box::pin(async {
-        let mut servers = start_cluster(&["--require-two-copies", "--bcrypt-cost=4"]).await;
+        let mut servers = start_cluster(&["--require-two-copies"]).await;
         let (survivor, mut client) = (servers.endpoint(0), servers.client(0).await);
         let lease = until("a lease", async || client.lease_grant(600, None).await.ok()).await.id();
         command(&survivor, "user add root:secret").unwrap();

@@ -39,7 +39,6 @@ async fn download(mut client: Client) -> Result<Vec<u8>, String> {
 
 async fn cluster_with_one_key() -> Servers {
     let mut servers = Servers::unstarted();
-    servers.set_flag("--bcrypt-cost=4");
     servers.start_all().await;
     servers.client(0).await.put("key", "value", None).await.unwrap();
     servers

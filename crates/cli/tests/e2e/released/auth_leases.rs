@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::{ask, rebuild_alone, unpack};
+use super::{rebuild_alone, unpack};
 use crate::servers::{Servers, kontiki, run, shared, until};
 
 /// The directory `n1` of a killed server, its `backup.db`, and in `seen` what its clients saw. The
@@ -74,6 +74,11 @@ fn assert_backup_restores(fixture: &[u8]) {
     ]);
     assert!(restored.status.success(), "{restored:?}");
     run(assert_intact(&mut servers));
+}
+
+/// The fixtures' password hashes have the default cost, and take seconds on a busy machine.
+fn ask(endpoint: &str, args: &[&str]) -> String {
+    super::ask(endpoint, &[args, &["--command-timeout=60s"]].concat())
 }
 
 /// The second start reads whatever the first one has converted to a newer format.

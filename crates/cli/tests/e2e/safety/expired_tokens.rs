@@ -30,7 +30,6 @@ impl Fixture {
         let key = servers.dir.path().join("jwt.key");
         fs::write(&key, "the shared secret of these tests").unwrap();
         servers.set_flag(&format!("--auth-token=jwt,sign-method=HS256,priv-key={}", key.display()));
-        servers.set_flag("--bcrypt-cost=4");
         let clock = WallClock::of(&mut servers, 0);
         servers.start_all().await;
         let root = enable_auth(&Api::at(&servers, 0)).await;

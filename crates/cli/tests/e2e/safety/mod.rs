@@ -31,7 +31,6 @@ async fn proxied_cluster(flags: &[&str]) -> (Servers, Links) {
 }
 
 async fn start(servers: &mut Servers, flags: &[&str]) {
-    servers.set_flag("--bcrypt-cost=4");
     flags.iter().for_each(|flag| servers.set_flag(flag));
     servers.start_all().await;
     for index in 0..3 {
