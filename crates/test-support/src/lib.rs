@@ -4,6 +4,8 @@
 #![expect(clippy::missing_errors_doc, reason = "callers only report the errors")]
 
 mod disk;
+#[cfg(feature = "grpc")]
+pub mod grpc;
 mod ports;
 mod process;
 pub mod procfs;

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use kontiki_server::proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
+use kontiki_test_support::grpc::Connection;
 use prost::{
     DecodeError, Message,
     bytes::{Buf, BufMut},
@@ -10,13 +11,7 @@ use prost::{
 };
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::{Stream, wrappers::ReceiverStream};
-use tonic::{
-    Code, Request, Status, Streaming,
-    client::Grpc,
-    metadata::AsciiMetadataValue,
-    transport::{Channel, Endpoint},
-};
-use tonic_prost::ProstCodec;
+use tonic::{Code, Status, Streaming};
 
 use super::TIMEOUT;
 
@@ -25,7 +20,7 @@ pub(crate) type Refused = (Code, String);
 
 /// A connection to one server.
 pub(crate) struct Client {
-    grpc: Grpc<Channel>,
+    connection: Connection,
 }
 
 /// A stream of watchers.
@@ -55,10 +50,7 @@ impl Watching {
 
 impl Client {
     pub(crate) async fn connect(to: SocketAddr) -> Self {
-        let endpoint = Endpoint::from_shared(format!("http://{to}")).expect("an address");
-        let channel = endpoint.connect().await.expect("the server listens");
-        let grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
-        Self { grpc }
+        Self { connection: Connection::open(to).await }
     }
 
     /// Calls the unary method at `path`.
@@ -67,13 +59,13 @@ impl Client {
         Q: Message + Send + Sync + 'static,
         A: Message + Default + Send + Sync + 'static,
     {
-        self.call_with(path, Request::new(request)).await
+        self.connection.unary(path, request).await
     }
 
     /// Calls a unary method with one metadata header.
     pub(crate) async fn call_with_metadata<Q, A>(
         &mut self,
-        (key, value): (&'static str, &'static str),
+        header: (&'static str, &'static str),
         path: &str,
         request: Q,
     ) -> Result<A, Status>
@@ -81,20 +73,7 @@ impl Client {
         Q: Message + Send + Sync + 'static,
         A: Message + Default + Send + Sync + 'static,
     {
-        let mut request = Request::new(request);
-        request.metadata_mut().insert(key, AsciiMetadataValue::from_static(value));
-        self.call_with(path, request).await
-    }
-
-    async fn call_with<Q, A>(&mut self, path: &str, request: Request<Q>) -> Result<A, Status>
-    where
-        Q: Message + Send + Sync + 'static,
-        A: Message + Default + Send + Sync + 'static,
-    {
-        self.grpc.ready().await.expect("the connection is open");
-        let path = path.parse().expect("a path");
-        let answer = self.grpc.unary(request, path, ProstCodec::default()).await;
-        answer.map(tonic::Response::into_inner)
+        self.connection.with_metadata(&[header]).unary(path, request).await
     }
 
     /// Opens any streaming RPC.
@@ -104,14 +83,7 @@ impl Client {
         metadata: &[(&'static str, &'static str)],
         requests: impl Stream<Item = Q> + Send + 'static,
     ) -> Streaming<A> {
-        let mut request = Request::new(requests);
-        for &(key, value) in metadata {
-            request.metadata_mut().insert(key, AsciiMetadataValue::from_static(value));
-        }
-        self.grpc.ready().await.expect("the connection is open");
-        let path = path.parse().expect("a path");
-        let response = self.grpc.streaming(request, path, ProstCodec::default()).await;
-        response.expect("a stream").into_inner()
+        self.connection.with_metadata(metadata).streaming(path, requests).await.expect("a stream")
     }
 
     /// Opens a stream of watchers.
@@ -146,11 +118,7 @@ impl Client {
         &mut self,
         request: pb::RangeRequest,
     ) -> Result<Streaming<pb::RangeStreamResponse>, Status> {
-        self.grpc.ready().await.expect("the connection is open");
-        let path = "/etcdserverpb.KV/RangeStream".parse().expect("a path");
-        let request = Request::new(request);
-        let answers = self.grpc.server_streaming(request, path, ProstCodec::default()).await;
-        answers.map(tonic::Response::into_inner)
+        self.connection.server_streaming("/etcdserverpb.KV/RangeStream", request).await
     }
 
     pub(crate) async fn put(&mut self, request: pb::PutRequest) -> Result<pb::PutResponse, Status> {

@@ -4,8 +4,7 @@ use kontiki_server::proto::{
     kontikipb::{ImportAction, ImportRequest, ImportResponse},
     mvccpb::KeyValue,
 };
-use tonic::{Request, client::Grpc, transport::Endpoint};
-use tonic_prost::ProstCodec;
+use kontiki_test_support::grpc::Connection;
 
 use super::{Running, Server, history};
 use crate::raw;
@@ -103,11 +102,8 @@ fn an_import_keeps_the_authentication_that_the_operator_enabled() {
 }
 
 async fn send(server: &Server, request: ImportRequest) -> ImportResponse {
-    let endpoint = Endpoint::from_shared(format!("http://{}", server.endpoint())).unwrap();
-    let mut grpc = Grpc::new(endpoint.connect().await.unwrap());
-    grpc.ready().await.unwrap();
-    let path = "/kontikipb.Maintenance/Import".parse().unwrap();
-    grpc.unary(Request::new(request), path, ProstCodec::default()).await.unwrap().into_inner()
+    let connection = Connection::open(server.endpoint()).await;
+    connection.unary("/kontikipb.Maintenance/Import", request).await.unwrap()
 }
 
 /// The final keys are equal, because a later put hides the wrong event.

@@ -5,14 +5,10 @@ use http_body_util::Full;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kontiki_server::proto::{etcdserverpb as pb, v3lockpb};
+use kontiki_test_support::grpc::Connection;
 use prost::Message;
 use tokio::{net::TcpStream, time::timeout};
-use tonic::{
-    Request, Status, Streaming,
-    client::Grpc,
-    transport::{Channel, Endpoint},
-};
-use tonic_prost::ProstCodec;
+use tonic::{Status, Streaming};
 
 use crate::servers::{Servers, WAIT_LIMIT};
 
@@ -21,14 +17,13 @@ pub(super) type Reply<T> = Result<T, String>;
 
 #[derive(Clone)]
 pub(super) struct Api {
-    channel: Channel,
+    connection: Connection,
     pub(super) token: String,
 }
 
 impl Api {
     pub(super) fn at(servers: &Servers, index: usize) -> Self {
-        let endpoint = Endpoint::from_shared(format!("http://{}", servers.endpoint(index)));
-        Self { channel: endpoint.unwrap().connect_lazy(), token: String::new() }
+        Self { connection: Connection::lazy(servers.endpoint(index)), token: String::new() }
     }
 
     pub(super) fn with_token(&self, token: &str) -> Self {
@@ -37,9 +32,8 @@ impl Api {
 
     /// An anonymous client on the same connection.
     pub(super) async fn etcd(&self) -> etcd_client::Client {
-        etcd_client::Client::from_channel(etcd_client::Channel::Tonic(self.channel.clone()), None)
-            .await
-            .unwrap()
+        let channel = etcd_client::Channel::Tonic(self.connection.channel());
+        etcd_client::Client::from_channel(channel, None).await.unwrap()
     }
 
     /// Sends one request. The package of `method` defaults to `etcdserverpb`.
@@ -49,16 +43,11 @@ impl Api {
         message: impl Message + 'static,
     ) -> Reply<Streaming<R>> {
         let package = if method.contains('.') { "" } else { "etcdserverpb." };
-        let path = format!("/{package}{method}").parse().unwrap();
-        let mut request = Request::new(message);
-        if !self.token.is_empty() {
-            request.metadata_mut().insert("token", self.token.parse().unwrap());
-        }
-        let mut grpc = Grpc::new(self.channel.clone());
-        grpc.ready().await.map_err(|error| error.to_string())?;
-        let response =
-            timeout(WAIT_LIMIT, grpc.server_streaming(request, path, ProstCodec::default())).await;
-        Ok(response.expect("a response").map_err(|status| describe(&status))?.into_inner())
+        let path = format!("/{package}{method}");
+        let token = (!self.token.is_empty()).then_some(("token", self.token.as_str()));
+        let connection = self.connection.with_metadata(token.as_slice());
+        let response = timeout(WAIT_LIMIT, connection.server_streaming(&path, message)).await;
+        response.expect("a response").map_err(|status| describe(&status))
     }
 
     /// Sends one request and returns the first response. `()` ignores its content.
