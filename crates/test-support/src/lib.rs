@@ -9,6 +9,7 @@ pub mod grpc;
 mod ports;
 mod process;
 pub mod procfs;
+pub mod proxy;
 pub mod raw;
 #[cfg(feature = "servers")]
 #[expect(clippy::print_stderr, reason = "failures include the server logs")]

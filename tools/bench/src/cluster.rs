@@ -1,10 +1,9 @@
 //! Runs a temporary cluster on loopback, and guarantees that its processes and data are removed.
 //!
-//! Unlike the launcher of the end-to-end tests, it also runs etcd, which lacks
-//! `--stop-with-stdin`, and it returns errors for the user instead of panicking.
+//! Unlike the launcher of the end-to-end tests, it also removes data and cgroups after Ctrl-C,
+//! needs no async runtime, and returns errors for the user instead of panicking.
 
 mod launch;
-mod proxy;
 mod sync_delay;
 mod throttle;
 
@@ -20,15 +19,11 @@ use std::{
 };
 
 use clap::Parser;
+pub(crate) use kontiki_test_support::proxy::{Link, Proxy};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-pub(crate) use self::{
-    launch::Layout,
-    proxy::{Link, Proxy},
-    sync_delay::sync_delay_wrapper,
-    throttle::Throttle,
-};
+pub(crate) use self::{launch::Layout, sync_delay::sync_delay_wrapper, throttle::Throttle};
 use crate::{
     Result,
     machine::Mount,

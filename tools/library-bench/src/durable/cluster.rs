@@ -11,11 +11,12 @@ use std::{
 
 use serde::{Serialize, de::DeserializeOwned};
 
+use kontiki_test_support::proxy::{Link, Proxy};
+
 use crate::{
     Library, Outcome,
     load::{Load, Report, Workload},
     node::{self, Setup},
-    proxy::{Link, Proxy},
     sync_delay::sync_delay_wrapper,
 };
 

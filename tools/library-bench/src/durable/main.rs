@@ -7,8 +7,6 @@ mod cluster;
 mod load;
 mod node;
 mod peers;
-#[path = "../../../bench/src/cluster/proxy.rs"]
-mod proxy;
 mod state;
 #[path = "../../../bench/src/cluster/sync_delay.rs"]
 mod sync_delay;

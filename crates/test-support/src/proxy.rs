@@ -21,21 +21,24 @@ const CHUNKS_IN_FLIGHT_MAX: usize = 8192;
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(30);
 
 /// The properties of a connection. The default is that of loopback.
-#[derive(Clone, Copy, Default, PartialEq)]
-pub(crate) struct Link {
-    pub(crate) round_trip: Duration,
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Link {
+    /// The delay of both directions together.
+    pub round_trip: Duration,
     /// The limit for each direction.
-    pub(crate) megabits_per_second: Option<f64>,
+    pub megabits_per_second: Option<f64>,
 }
 
 /// Accepts connections until it is dropped. Open connections last until their ends close them.
-pub(crate) struct Proxy {
+#[derive(Debug)]
+pub struct Proxy {
     address: SocketAddr,
     is_stopped: Arc<AtomicBool>,
 }
 
 impl Proxy {
-    pub(super) fn start(listener: TcpListener, target: SocketAddr, link: Link) -> io::Result<Self> {
+    /// Forwards the connections of `listener` to `target`.
+    pub fn start(listener: TcpListener, target: SocketAddr, link: Link) -> io::Result<Self> {
         let proxy = Self { address: listener.local_addr()?, is_stopped: Arc::default() };
         let is_stopped = proxy.is_stopped.clone();
         thread::spawn(move || {
@@ -47,7 +50,8 @@ impl Proxy {
         Ok(proxy)
     }
 
-    pub(crate) fn address(&self) -> SocketAddr {
+    /// Returns the address to connect to.
+    pub fn address(&self) -> SocketAddr {
         self.address
     }
 }
@@ -89,6 +93,7 @@ struct Wire {
 impl Wire {
     /// Returns when the last of `bytes` arrives, if the sender provides them at `now`.
     fn schedule(&mut self, bytes: usize, now: Instant) -> Instant {
+        #[expect(clippy::cast_precision_loss, reason = "a chunk has at most 64 KiB")]
         let bits = 8.0 * bytes as f64;
         let seconds = self.link.megabits_per_second.map_or(0.0, |rate| bits / (rate * 1e6));
         self.busy_until = self.busy_until.max(now) + Duration::from_secs_f64(seconds);
