@@ -57,9 +57,10 @@ impl Cluster {
                 listen_peer_urls: vec![peer.clone()],
                 initial_advertise_peer_urls: vec![peer.clone()],
                 initial_cluster: initial_cluster.join(","),
-                // A tenth of the defaults, to keep the tests fast.
+                // Frequent heartbeats keep the tests fast.
                 heartbeat_interval: Duration::from_millis(20),
-                election_timeout: Duration::from_millis(200),
+                // A slow sync on a busy machine must not cause an election.
+                election_timeout: Duration::from_secs(2),
                 // Small segments, because the tests share a disk.
                 log_segment_bytes: 4 << 20,
                 ..ServerConfig::default()
@@ -94,6 +95,21 @@ impl Cluster {
     pub(crate) async fn ready(&self, at: usize) {
         let is_ready = tokio::time::timeout(TIMEOUT, self.server(at).ready()).await;
         assert!(is_ready.expect("the server becomes ready"));
+    }
+
+    /// Waits until one of the running servers is the leader, and returns it.
+    pub(crate) async fn leader(&self) -> usize {
+        let is_leader =
+            |server: &Option<RunningServer>| server.as_ref().is_some_and(RunningServer::is_leader);
+        let elected = async {
+            loop {
+                if let Some(at) = self.servers.iter().position(is_leader) {
+                    return at;
+                }
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, elected).await.expect("a leader is elected")
     }
 
     /// Stops a server.

@@ -355,7 +355,7 @@ fn a_health_watcher_is_notified_of_shutdown() {
 fn a_stopped_leader_transfers_leadership_and_rejoins() {
     run(async {
         let mut cluster = Cluster::start(3).await;
-        let leader = (0..3).find(|&at| cluster.server(at).is_leader()).unwrap();
+        let leader = cluster.leader().await;
         let other = (leader + 1) % 3;
         let mut client = etcd_client(cluster.endpoint(other)).await;
         client.put("before", "1", None).await.unwrap();
@@ -527,10 +527,7 @@ fn a_server_that_cannot_start_reports_the_cause() {
 #[test]
 fn a_large_value_round_trips_through_every_server() {
     run(async {
-        let mut cluster = Cluster::configured(3, |config| {
-            config.max_request_bytes = 32 << 20;
-            config.election_timeout = std::time::Duration::from_secs(2); // large entries are slow
-        });
+        let mut cluster = Cluster::configured(3, |config| config.max_request_bytes = 32 << 20);
         for at in 0..3 {
             cluster.launch(at).await;
         }

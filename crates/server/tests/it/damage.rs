@@ -126,7 +126,7 @@ fn a_corrupt_store_is_resynchronized_from_peers() {
         }
         fill(&cluster, 300).await;
         purged(&cluster, 3).await;
-        let at = (0..3).find(|at| cluster.server(*at).is_leader()).unwrap();
+        let at = cluster.leader().await;
         let other = (at + 1) % 3;
         let server = cluster.servers[at].take().unwrap();
         let recovering = tokio::spawn(server.recover(damage()));
@@ -498,9 +498,7 @@ fn copy_dir(from: &Path, to: &Path) {
 #[test]
 fn a_server_with_writes_that_its_peers_lost_stops_and_preserves_them() {
     run(async {
-        // An additional election would give the new entries another term.
-        let mut cluster =
-            Cluster::configured(3, |config| config.election_timeout = Duration::from_secs(2));
+        let mut cluster = Cluster::configured(3, |_| {});
         for at in 0..3 {
             cluster.launch(at).await;
         }

@@ -33,7 +33,8 @@ fn a_lease_is_granted_renewed_queried_and_revoked() {
         let id = granted.id();
         assert!(0 < id && granted.ttl() == 30);
         let seven = Some(LeaseGrantOptions::new().with_id(7));
-        assert_eq!(client.lease_grant(0, seven.clone()).await.unwrap().ttl(), 1, "the minimum TTL");
+        // One and a half election timeouts.
+        assert_eq!(client.lease_grant(0, seven.clone()).await.unwrap().ttl(), 3, "the minimum TTL");
         let refused = client.lease_grant(30, seven).await.unwrap_err().to_string();
         assert!(refused.contains("etcdserver: lease already exists"), "{refused}");
         let refused = client.lease_grant(9_000_000_001, None).await.unwrap_err().to_string();
@@ -80,7 +81,7 @@ fn a_lease_expires_on_time_after_its_last_renewal() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(3).await;
         let mut first = client(&cluster, 0).await;
-        let leader = (0..3).find(|&at| cluster.server(at).is_leader()).unwrap();
+        let leader = cluster.leader().await;
         let other = (leader + 1) % 3;
         let mut client = client(&cluster, other).await;
         let lease = first.lease_grant(3, None).await.unwrap().id();

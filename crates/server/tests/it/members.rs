@@ -146,7 +146,7 @@ fn only_the_leader_accepts_move_leader() {
     run(async {
         let mut cluster = Cluster::start(3).await;
         let members = list(&mut cluster.client(0).await).await;
-        let leader = (0..3).find(|&at| cluster.server(at).is_leader()).unwrap();
+        let leader = cluster.leader().await;
         let other = (leader + 1) % 3;
         let not_leader = refused(Code::FailedPrecondition, "not leader");
         let mut follower = cluster.client(other).await;
@@ -316,7 +316,7 @@ fn a_voter_is_removed_and_its_peers_continue() {
     run(async {
         let mut cluster = Cluster::start(3).await;
         let before = list(&mut cluster.client(0).await).await;
-        let leader = (0..3).find(|&at| cluster.server(at).is_leader()).unwrap();
+        let leader = cluster.leader().await;
         let mut client = cluster.client((leader + 1) % 3).await;
         let left = remove(&mut client, before[leader].id).await.unwrap().members;
         let ids: Vec<u64> = left.iter().map(|member| member.id).collect();

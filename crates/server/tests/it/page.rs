@@ -227,7 +227,10 @@ fn shutdown_ends_the_status_stream() {
         let began = Instant::now();
         cluster.stop_all().await;
         listener.await.unwrap();
-        assert!(began.elapsed() < std::time::Duration::from_millis(1500), "{:?}", began.elapsed());
+        // Only `.ci/run slow_tests` enforces the time limit, because it needs an idle machine.
+        if std::env::var_os("KONTIKI_SLOW_TESTS").is_some() {
+            assert!(began.elapsed().as_millis() < 1500, "{:?}", began.elapsed());
+        }
     });
 }
 
