@@ -1,8 +1,7 @@
-//! Benchmarks the store in isolation on a real disk, compared with the same layout on redb.
+//! Benchmarks the store in isolation on a real disk.
 //!
 //! ```text
 //! cargo bench -p kontiki-store                        all benchmarks, 1 million keys
-//! cargo bench -p kontiki-store -- --ours-only         without redb
 //! cargo bench -p kontiki-store -- --ranges            only ranges of cached values
 //! cargo bench -p kontiki-store -- --open 10000000     startup time with ten million keys
 //! ```
@@ -21,10 +20,9 @@
     reason = "results are only displayed"
 )]
 
-mod baseline;
 mod load;
-mod ours;
 mod results;
+mod subject;
 
 use std::{
     path::{Path, PathBuf},
@@ -32,30 +30,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use baseline::Redb;
-use load::{Batch, Load};
-use ours::Ours;
+use load::Load;
 use results::{Latencies, Table, resident_bytes};
-
-/// A store under test.
-trait Subject: Sync {
-    const NAME: &'static str;
-    /// Opens the store, with or without a value cache.
-    fn open(dir: &Path, cache: bool) -> Self;
-    fn apply(&self, batch: &Batch);
-    /// Whether the key has a value.
-    fn get(&self, key: &[u8]) -> bool;
-    /// Reads a range with values, and returns the number of keys.
-    fn range(&self, from: &[u8], end: &[u8]) -> usize;
-    /// Scans all events and returns their number.
-    fn scan(&self) -> u64;
-    /// Streams the whole state to `take`.
-    fn snapshot(&self, take: &mut dyn FnMut(&[u8]));
-    /// Compacts about half of the events, and waits for completion.
-    fn compact_half(&self);
-    fn flush(&self);
-    fn close(self);
-}
+use subject::Subject;
 
 const VALUE_BYTES: usize = 256;
 
@@ -65,8 +42,7 @@ fn main() {
     if let [flag, dir] = &args[..] {
         match flag.as_str() {
             "--write-until-killed" => return write_until_killed(Path::new(dir)),
-            "--memory-of-kontiki" => return memory::<Ours>(Path::new(dir), 1_000_000),
-            "--memory-of-redb" => return memory::<Redb>(Path::new(dir), 1_000_000),
+            "--memory" => return memory(Path::new(dir), 1_000_000),
             _ => {}
         }
     }
@@ -82,36 +58,33 @@ fn main() {
     } else {
         println!("1000000 keys of 24 bytes, values of {VALUE_BYTES} bytes, batches of 128");
         let mut table = Table::default();
-        run::<Ours>(&dir, 1_000_000, &mut table);
-        if !args.iter().any(|arg| arg == "--ours-only") {
-            run::<Redb>(&dir, 1_000_000, &mut table);
-        }
+        run(&dir, 1_000_000, &mut table);
         table.print();
         opening(&dir, 1_000_000, VALUE_BYTES);
     }
     drop(std::fs::remove_dir_all(&dir));
 }
 
-fn run<S: Subject>(dir: &Path, keys: u64, table: &mut Table) {
-    let dir = dir.join(S::NAME);
+fn run(dir: &Path, keys: u64, table: &mut Table) {
+    let dir = dir.join("operations");
     std::fs::create_dir_all(&dir).unwrap();
     let place = dir.join("memory");
-    let child_output = this_program(&format!("--memory-of-{}", S::NAME), &place).output().unwrap();
+    let child_output = this_program("--memory", &place).output().unwrap();
     let bytes = String::from_utf8(child_output.stdout).unwrap().trim().parse::<f64>().unwrap();
-    table.add(S::NAME, "memory, without values", bytes, "bytes a key", Some(-130.0));
+    table.add("memory, without values", bytes, "bytes a key", Some(-130.0));
     let place = dir.join("store");
-    let subject = S::open(&place, true);
+    let subject = Subject::open(&place, true);
     let mut load = Load::new(keys, VALUE_BYTES);
     puts(&subject, &mut load, 0, "load", table);
     puts(&subject, &mut load, 3, "overwrite", table);
     reads(&subject, keys, "values in memory", table);
     subject.close();
 
-    let subject = S::open(&place, false);
+    let subject = Subject::open(&place, false);
     reads(&subject, keys, "values on disk", table);
     let before = Instant::now();
     let events = subject.scan();
-    table.rate(S::NAME, "catch-up", events as f64, before, "M events/s", 1e6, Some(10.0));
+    table.rate("catch-up", events as f64, before, "M events/s", 1e6, Some(10.0));
     snapshot(&subject, &mut load, table);
     compaction(&subject, &mut load, table);
     subject.close();
@@ -122,7 +95,7 @@ fn run<S: Subject>(dir: &Path, keys: u64, table: &mut Table) {
 /// effect of most code changes.
 fn ranges(dir: &Path) {
     const KEYS: u64 = 1_000_000;
-    let subject = Ours::open(&dir.join("ranges"), true);
+    let subject = Subject::open(&dir.join("ranges"), true);
     let mut load = Load::new(KEYS, VALUE_BYTES);
     for what in ["one version a key", "two versions a key"] {
         load.restart();
@@ -136,16 +109,16 @@ fn ranges(dir: &Path) {
     subject.close();
 }
 
-fn ten_ranges(subject: &Ours, keys: u64) {
+fn ten_ranges(subject: &Subject, keys: u64) {
     for _ in 0..10 {
         println!("{:.2} M keys/s", ranges_of_1000(subject, keys));
     }
 }
 
 /// Prints the memory use per key without a value cache. Runs in a separate process.
-fn memory<S: Subject>(dir: &Path, keys: u64) {
+fn memory(dir: &Path, keys: u64) {
     let idle = resident_bytes();
-    let subject = S::open(dir, false);
+    let subject = Subject::open(dir, false);
     let mut load = Load::new(keys, 16);
     while let Some(batch) = load.next(0) {
         subject.apply(&batch);
@@ -155,7 +128,7 @@ fn memory<S: Subject>(dir: &Path, keys: u64) {
     subject.close();
 }
 
-fn puts<S: Subject>(subject: &S, load: &mut Load, deletes: u64, what: &str, table: &mut Table) {
+fn puts(subject: &Subject, load: &mut Load, deletes: u64, what: &str, table: &mut Table) {
     load.restart();
     let mut latencies = Latencies::default();
     let mut count = 0.0;
@@ -164,11 +137,11 @@ fn puts<S: Subject>(subject: &S, load: &mut Load, deletes: u64, what: &str, tabl
         latencies.time(|| subject.apply(&batch));
     }
     let rate = count / latencies.total().as_secs_f64();
-    table.add(S::NAME, &format!("{what}, in apply"), rate / 1e3, "thousand puts/s", Some(300.0));
-    latencies.report(S::NAME, what, table, None);
+    table.add(&format!("{what}, in apply"), rate / 1e3, "thousand puts/s", Some(300.0));
+    latencies.report(what, table, None);
 }
 
-fn reads<S: Subject>(subject: &S, keys: u64, what: &str, table: &mut Table) {
+fn reads(subject: &Subject, keys: u64, what: &str, table: &mut Table) {
     const GETS: u64 = 400_000;
     let target = (what == "values in memory").then_some(300.0);
     for threads in [1, 2] {
@@ -185,20 +158,20 @@ fn reads<S: Subject>(subject: &S, keys: u64, what: &str, table: &mut Table) {
         });
         let name = format!("get, {what}, {threads} threads");
         let count = (GETS * threads) as f64;
-        table.rate(S::NAME, &name, count, before, "thousand/s", 1e3, target);
+        table.rate(&name, count, before, "thousand/s", 1e3, target);
     }
     let mut rates: Vec<f64> = (0..RANGE_PASSES).map(|_| ranges_of_1000(subject, keys)).collect();
     rates.sort_by(f64::total_cmp);
     let target = if what == "values in memory" { 5.0 } else { 0.8 };
     let name = format!("range of 1,000, {what}");
-    table.add(S::NAME, &name, rates[RANGE_PASSES / 2], "M keys/s", Some(target));
+    table.add(&name, rates[RANGE_PASSES / 2], "M keys/s", Some(target));
 }
 
 /// The number of passes of a thousand ranges. The median is reported, to tolerate noisy machines.
 const RANGE_PASSES: usize = 5;
 
 /// Reads a thousand ranges of a thousand keys, and returns millions of keys per second.
-fn ranges_of_1000<S: Subject>(subject: &S, keys: u64) -> f64 {
+fn ranges_of_1000(subject: &Subject, keys: u64) -> f64 {
     let (before, mut read) = (Instant::now(), 0);
     for n in 0..1000 {
         let first = load::scatter(n, keys).min(keys.saturating_sub(1000));
@@ -208,7 +181,7 @@ fn ranges_of_1000<S: Subject>(subject: &S, keys: u64) -> f64 {
 }
 
 /// Measures a snapshot while another thread writes at full speed.
-fn snapshot<S: Subject>(subject: &S, load: &mut Load, table: &mut Table) {
+fn snapshot(subject: &Subject, load: &mut Load, table: &mut Table) {
     load.restart();
     let is_done = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -228,16 +201,16 @@ fn snapshot<S: Subject>(subject: &S, load: &mut Load, table: &mut Table) {
         let (before, mut bytes) = (Instant::now(), 0.0);
         subject.snapshot(&mut |piece| bytes += piece.len() as f64);
         let name = "snapshot beside writes";
-        table.rate(S::NAME, name, bytes, before, "MB/s", 1e6, Some(1500.0));
+        table.rate(name, bytes, before, "MB/s", 1e6, Some(1500.0));
         is_done.store(true, std::sync::atomic::Ordering::Relaxed);
         let (latencies, count) = writer.join().unwrap();
         let rate = count as f64 / latencies.total().as_secs_f64();
-        table.add(S::NAME, "puts beside a snapshot", rate / 1e3, "thousand puts/s", None);
+        table.add("puts beside a snapshot", rate / 1e3, "thousand puts/s", None);
     });
 }
 
 /// Measures a compaction while a writer puts 16 keys every 0.6 ms.
-fn compaction<S: Subject>(subject: &S, load: &mut Load, table: &mut Table) {
+fn compaction(subject: &Subject, load: &mut Load, table: &mut Table) {
     load.restart();
     let is_done = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -256,9 +229,9 @@ fn compaction<S: Subject>(subject: &S, load: &mut Load, table: &mut Table) {
         let before = Instant::now();
         subject.compact_half();
         let seconds = before.elapsed().as_secs_f64();
-        table.add(S::NAME, "compaction of half", seconds, "s", None);
+        table.add("compaction of half", seconds, "s", None);
         is_done.store(true, std::sync::atomic::Ordering::Relaxed);
-        writer.join().unwrap().report(S::NAME, "beside compaction", table, Some(-10.0));
+        writer.join().unwrap().report("beside compaction", table, Some(-10.0));
     });
 }
 
@@ -266,7 +239,7 @@ fn compaction<S: Subject>(subject: &S, load: &mut Load, table: &mut Table) {
 fn opening(dir: &Path, keys: u64, value_bytes: usize) {
     let place = dir.join("opening");
     std::fs::create_dir_all(&place).unwrap();
-    let store = Ours::open(&place, true);
+    let store = Subject::open(&place, true);
     let mut load = Load::new(keys, value_bytes);
     while let Some(batch) = load.next(0) {
         store.apply(&batch);
@@ -274,7 +247,7 @@ fn opening(dir: &Path, keys: u64, value_bytes: usize) {
     store.close();
     let open = |what: &str| {
         let before = Instant::now();
-        let store = Ours::open(&place, true);
+        let store = Subject::open(&place, true);
         println!("open {keys} keys {what}: {:.2} s", before.elapsed().as_secs_f64());
         store
     };
@@ -303,7 +276,7 @@ fn this_program(flag: &str, dir: &Path) -> Command {
 
 /// The child process of [`opening`], which writes until it is killed.
 fn write_until_killed(dir: &Path) {
-    let store = Ours::open(dir, true);
+    let store = Subject::open(dir, true);
     let mut load = Load::new(100_000, VALUE_BYTES);
     loop {
         match load.next(0) {
