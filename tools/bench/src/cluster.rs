@@ -134,7 +134,7 @@ impl Cluster {
     }
 
     /// Returns the addresses at which clients are served.
-    fn endpoints(&self) -> impl Iterator<Item = SocketAddr> {
+    pub(crate) fn endpoints(&self) -> impl Iterator<Item = SocketAddr> {
         self.running().filter(|member| !member.is_witness).map(|member| member.endpoint)
     }
 

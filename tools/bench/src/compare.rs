@@ -5,6 +5,7 @@ mod catch_up;
 mod chart;
 mod delays;
 mod history;
+mod kubernetes;
 mod library;
 mod metrics;
 mod million_keys;
@@ -72,7 +73,7 @@ pub(crate) struct Options {
     /// Directory for temporary server data; on a disk unless --sync-ms is set (default: --out)
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Workloads to run, in this order (default: all but put-100k-32, empty-follower, watch-*, lease-*, library-* and network-*)
+    /// Workloads to run, in this order (default: all but put-100k-32, empty-follower, kubernetes, watch-*, lease-*, library-* and network-*)
     #[arg(value_name = "WORKLOAD", value_parser = workloads::names())]
     workloads: Vec<String>,
 }

@@ -8,7 +8,7 @@ use super::{
 };
 
 /// The field of a result, its label, and whether a higher value is better.
-const METRICS: [(&str, &str, bool); 10] = [
+const METRICS: [(&str, &str, bool); 14] = [
     ("write_amplification", "bytes written per payload byte", false),
     ("light_p99_ms", "light writer's p99, ms", false),
     ("bulk_mb_per_s", "bulk writers, MB/s", true),
@@ -18,6 +18,10 @@ const METRICS: [(&str, &str, bool); 10] = [
     ("first_response_ms", "start to first response, ms", false),
     ("memory_mb", "resident memory, MB", false),
     ("file_mb", "file size, MB", false),
+    ("updates_per_s", "successful updates/s", true),
+    ("update_p50_ms", "update p50, ms", false),
+    ("update_p99_ms", "update p99, ms", false),
+    ("member_cores", "CPU of one member, cores", false),
     ("commands_per_s", "commands/s; the baseline is openraft", true),
 ];
 

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use serde_json::{Value, json};
 
 use super::{
-    Options, bulk_writes, history, library, million_keys,
+    Options, bulk_writes, history, kubernetes, library, million_keys,
     network::{Sampler, lagging_follower},
     workloads::{Kind, Workload},
 };
@@ -119,6 +119,7 @@ impl Schedule<'_> {
             Kind::SingleServer(run) => run(cluster),
             Kind::MillionKeys(operation) => operation.run(cluster, self.servers[side]),
             Kind::EmptyFollower => lagging_follower::receive_gigabyte(cluster),
+            Kind::Kubernetes => kubernetes::update_nodes(cluster, self.servers[0]),
             Kind::Library => library::run(library::NAMES[side], seconds),
             Kind::Network(measurement) => {
                 let commit_time = self.options.delays.commit_time();

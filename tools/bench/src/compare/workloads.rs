@@ -22,6 +22,7 @@ pub(super) enum Kind {
     SingleServer(fn(&mut Cluster) -> Result<Value>),
     MillionKeys(Operation),
     EmptyFollower,
+    Kubernetes,
     Library,
     Network(Measurement),
 }
@@ -70,12 +71,13 @@ static DEFAULT: [Workload; 20] = [
 ];
 
 /// Grants come last, because the expiry of their leases would slow down a later workload.
-static OPTIONAL: [Workload; 8] = [
+static OPTIONAL: [Workload; 9] = [
     workload(
         "put-100k-32",
         "put --prefix big/ --val-size 100000 --key-space 1000 --clients 32 --target-leader",
     ),
     Workload { name: "empty-follower", kind: Kind::EmptyFollower },
+    Workload { name: "kubernetes", kind: Kind::Kubernetes },
     Workload { name: "library-typed", kind: Kind::Library },
     workload("watch-paced", "watch --prefix w/ --watchers 1000 --rate 200 --clients 64 --conns 4"),
     workload("watch-1", "watch --prefix w/ --watchers 1000 --watchers-per-stream 63 --clients 1"),
@@ -149,7 +151,7 @@ mod tests {
             let names: Vec<_> = names.iter().map(ToString::to_string).collect();
             select(&names).iter().map(|workload| workload.name).collect()
         };
-        assert_eq!((selected(&[]).len(), selected(&["all"]).len()), (20, 42));
+        assert_eq!((selected(&[]).len(), selected(&["all"]).len()), (20, 43));
         assert_eq!(selected(&["network"]).len(), NETWORK.len());
         assert_eq!(selected(&["watch-1", "get-1"]), ["watch-1", "get-1"]);
     }
