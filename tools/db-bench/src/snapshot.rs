@@ -36,7 +36,8 @@ pub(crate) async fn run<D: Engine>(dir: &Path) -> Outcome {
     }
     loaders.join_all().await.into_iter().collect::<Outcome>()?;
 
-    println!("longest write before, ms | during, ms | snapshot, s | memory growth, MB");
+    println!("\n| Longest write before, ms | During, ms | Snapshot, s | Memory growth, MB |");
+    println!("| ---: | ---: | ---: | ---: |");
     for _ in 0..ROUNDS {
         let idle = async {
             tokio::time::sleep(load::MEASURED).await;
@@ -49,7 +50,7 @@ pub(crate) async fn run<D: Engine>(dir: &Path) -> Outcome {
         let during =
             longest_write(&raft, async { Ok(raft.snapshot_now().await.map(drop)?) }).await?;
         println!(
-            "{:24} | {:10} | {:11.1} | {:17}",
+            "| {} | {} | {:.1} | {} |",
             before.as_millis(),
             during.as_millis(),
             started.elapsed().as_secs_f64(),

@@ -9,7 +9,8 @@ use crate::{Outcome, app::Engine, cluster, load};
 const ROUNDS: usize = 3;
 
 pub(crate) async fn run(dir: &Path, hiqlite: Option<&str>) -> Outcome {
-    println!("callers system        writes/s  range");
+    println!("\n| Callers | System | Writes/s | min to max |");
+    println!("| --- | --- | ---: | ---: |");
     for callers in [1, 256] {
         let mut results = ["kontiki", "unreplicated", "hiqlite"].map(|name| (name, Vec::new()));
         for _ in 0..ROUNDS {
@@ -23,7 +24,10 @@ pub(crate) async fn run(dir: &Path, hiqlite: Option<&str>) -> Outcome {
         for (name, mut rates) in results {
             rates.sort_by(f64::total_cmp);
             if let [low, .., high] = rates[..] {
-                println!("{callers:7} {name:12} {:9.0}  {low:.0}-{high:.0}", rates[ROUNDS / 2]);
+                println!(
+                    "| {callers} | {name} | {:.0} | {low:.0} to {high:.0} |",
+                    rates[ROUNDS / 2]
+                );
             }
         }
     }

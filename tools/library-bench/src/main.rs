@@ -112,8 +112,9 @@ fn main() -> ExitCode {
 /// the faster configuration of openraft.
 fn compare(args: &Args) -> Outcome {
     println!(
-        "threads callers library                ops/s   p50 us   p99 us cpu us/op switch/op errors  ratio  range"
+        "\n| Threads | Callers | Library | Commands/s | p50, µs | p99, µs | CPU, µs | Context switches | Errors | Ratio | min to max |"
     );
+    println!("| --- | --- | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |");
     for threads in args.threads.iter().map(|count| count.get()) {
         for callers in args.callers.iter().map(|count| count.get()) {
             let mut results: Vec<_> =
@@ -132,7 +133,10 @@ fn compare(args: &Args) -> Outcome {
                 let (rate, median) = &runs[middle];
                 let ratio = *rate as f64 / baseline as f64;
                 let name = library.name();
-                println!("{threads:7} {callers:7} {name:18} {median} {ratio:6.2}  {low}-{high}");
+                let median = median.split_whitespace().collect::<Vec<_>>().join(" | ");
+                println!(
+                    "| {threads} | {callers} | {name} | {median} | {ratio:.2} | {low} to {high} |"
+                );
             }
         }
     }

@@ -69,8 +69,8 @@ async fn measure(
     };
     let ((longest, memory, count), ()) =
         tokio::try_join!(write, async { work.await.map(|()| done.set(true)) })?;
-    let memory = memory.map_or_else(String::new, |it| format!(", {it} MB resident"));
-    println!("{name}: longest write {longest:.1?} of {count} in {:.1?}{memory}", start.elapsed());
+    let memory = memory.map_or_else(String::new, |megabytes| megabytes.to_string());
+    println!("| {name} | {:.1?} | {count} | {longest:.1?} | {memory} |", start.elapsed());
     Ok(())
 }
 
@@ -89,7 +89,9 @@ pub(super) async fn run(mode: Mode, megabytes: u64) -> Result {
         sleep(Duration::from_secs(2)).await;
         Ok(())
     };
-    measure("no snapshot", &raft, keys, idle).await?;
+    println!("\n| Snapshot | Duration | Writes | Longest write | Resident memory, MB |");
+    println!("| --- | ---: | ---: | ---: | ---: |");
+    measure("none", &raft, keys, idle).await?;
     for _ in 0..SNAPSHOTS {
         measure(name, &raft, keys, async { Ok(raft.snapshot_now().await.map(drop)?) }).await?;
     }

@@ -150,7 +150,8 @@ fn restart(dir: &Path, groups: u64) -> Result<()> {
     let seconds = began.elapsed().as_secs_f64();
     sleep(Duration::from_mins(1).saturating_sub(began.elapsed()));
     let (last, quiescent) = (cluster.all("lead", 0)?, cluster.all("quiescent", 0)?);
-    println!("| Leaders after the restart | All within 30 to 37% | After a minute | Quiescent |");
+    println!("\n| Leaders after the restart | All within 30 to 37% | After a minute | Quiescent |");
+    println!("| --- | ---: | ---: | ---: |");
     println!("| {first:?} | {seconds:.1} s | {last:?} | {quiescent:?} |");
     Ok(())
 }
@@ -204,7 +205,8 @@ fn busy(dir: &Path) -> Result<()> {
             results.push(throughput(dir, *case)?);
         }
     }
-    println!("| Runtime | Groups | Callers | Writes/s | Range | Ratio to standalone |");
+    println!("\n| Runtime | Groups | Callers | Writes/s | Range | Ratio to standalone |");
+    println!("| --- | ---: | ---: | ---: | ---: | ---: |");
     results.iter_mut().for_each(|results| results.sort_unstable());
     for (at, (mode, groups, callers)) in cases.into_iter().enumerate() {
         let (median, baseline) = (results[at][ROUNDS / 2], results[at - at % 3][ROUNDS / 2]);
@@ -219,15 +221,19 @@ pub(super) fn run(dir: &Path, parts: &[Part]) -> Result {
     fs::create_dir_all(dir)?;
     if parts.contains(&Part::Idle) {
         println!(
-            "| Groups | Threads | Memory per group | CPU | Creation | Failover | Reopening | Catching up |"
+            "\n| Groups | Threads | Memory per group | CPU | Creation | Failover | Reopening | Catching up |"
         );
+        println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |");
         [1_000, 10_000].into_iter().try_for_each(|groups| idle(dir, groups))?;
     }
     if parts.contains(&Part::Restart) {
         restart(dir, 1_000)?;
     }
     if parts.contains(&Part::Failover) {
-        println!("| Groups | Third host | Leaders killed | Median until all are writable | Max |");
+        println!(
+            "\n| Groups | Third host | Leaders killed | Median until all are writable | Max |"
+        );
+        println!("| --- | ---: | ---: | ---: | ---: |");
         failover(dir, 1_000, ("data", "create"))?;
         failover(dir, 1_000, ("witness", "create-with-witness"))?;
     }

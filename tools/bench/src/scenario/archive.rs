@@ -49,19 +49,22 @@ pub(crate) async fn measure_throughput(setup: &Setup, rounds: usize) {
                 .unwrap();
         }
     }
+    println!(
+        "\n| Enabled | Puts/s | Ratio within a round | min to max | 95% confidence interval |"
+    );
+    println!("| --- | ---: | ---: | ---: | ---: |");
     for (variant, name) in VARIANTS.iter().enumerate() {
         let (mut own, mut ratios): (Vec<_>, Vec<_>) =
             rates.iter().map(|it| (it[variant], it[variant] / it[0])).unzip();
         own.sort_by(f64::total_cmp);
         ratios.sort_by(f64::total_cmp);
         let (median, min, max) = (ratios[rounds / 2], ratios[0], ratios[rounds - 1]);
+        let interval = median_interval(&ratios).map(|(low, high)| format!("{low:.2} to {high:.2}"));
         println!(
-            "{name}: {:.0} puts/s; ratio within a round {median:.2} ({min:.2} to {max:.2})",
-            own[rounds / 2]
+            "| {name} | {:.0} | {median:.2} | {min:.2} to {max:.2} | {} |",
+            own[rounds / 2],
+            interval.unwrap_or_default()
         );
-        if let Some((low, high)) = median_interval(&ratios).filter(|_| variant != 0) {
-            println!("  95% confidence interval of the median: {low:.2} to {high:.2}");
-        }
     }
 }
 

@@ -57,11 +57,10 @@ pub(crate) async fn measure(servers: Servers, endpoints: &[String]) {
     let endpoint = &endpoints[leader];
     latencies(&mut client).await;
     let baseline = latencies(&mut client).await;
-    println!(
-        "baseline put and get from one client:    p50 {:>9}  p99 {:>9}",
-        ms(baseline.0),
-        ms(baseline.1)
-    );
+    let system = if servers.is_etcd { "etcd" } else { "Kontiki" };
+    println!("\n| Concurrent load on {system} | p50 | p99 | Extra memory |");
+    println!("| --- | ---: | ---: | ---: |");
+    println!("| none | {} | {} | |", ms(baseline.0), ms(baseline.1));
     for (name, load) in LOADS {
         let term = client.status().await.unwrap().raft_term();
         let before = process::Memory::of(servers.process(leader)).now;
@@ -76,7 +75,7 @@ pub(crate) async fn measure(servers: Servers, endpoints: &[String]) {
             |loaded: Duration, baseline: Duration| loaded.as_secs_f64() / baseline.as_secs_f64();
         let more = process::Memory::of(servers.process(leader)).peak.saturating_sub(before);
         println!(
-            "{name:<40} p50 {:>5.1} ×    p99 {:>5.1} ×    {more:>4} MB more memory",
+            "| {name} | {:.1}× | {:.1}× | {more} MB |",
             ratio(loaded.0, baseline.0),
             ratio(loaded.1, baseline.1),
         );

@@ -37,9 +37,10 @@ pub(crate) async fn measure(setup: &Setup, kills: usize) {
     gaps.sort_unstable();
     let [least, median, most] = [0, kills / 2, kills - 1].map(|at| gaps[at].as_millis());
     println!(
-        "{name}, {kills} leader kills: write gap {median} ms (median), {least} to {most} ms; \
-         {failed} of {sent} puts to surviving members failed"
+        "\n| System | Writes unavailable, ms | min to max | Failed puts to the other members |"
     );
+    println!("| --- | ---: | ---: | ---: |");
+    println!("| {name} | {median} | {least} to {most} | {failed} of {sent} |");
 }
 
 struct Put {

@@ -86,8 +86,9 @@ fn main() -> ExitCode {
 
 fn compare(args: &Args) -> Outcome {
     println!(
-        "delay bytes   load library     ops/s   p50 us   p99 us cpu us/op syncs/op encodings  ratio  range"
+        "\n| Delay, ms | Bytes | Load | Library | Commands/s | p50, µs | p99, µs | CPU, µs | Syncs | Encodings | Ratio | min to max |"
     );
+    println!("| --- | --- | --- | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |");
     for &delay in &args.delays {
         for bytes in &args.bytes {
             for &load in &args.loads {
@@ -117,9 +118,9 @@ fn compare_at(args: &Args, delay_ms: u16, workload: Workload) -> Outcome {
         let rates = || runs.iter().map(|run| run.rate);
         let syncs = median(&runs, |run| run.syncs_per_command.unwrap_or(f64::NAN));
         println!(
-            "{delay_ms:5} {:5} {:>6} {:8} {:8.0} {:8.0} {:8.0} {:9.1} {:>8} {:9} {:>6}  {:.0}-{:.0}",
+            "| {delay_ms} | {} | {} | {} | {:.0} | {:.0} | {:.0} | {:.1} | {} | {} | {} | {:.0} to {:.0} |",
             workload.bytes,
-            workload.load.to_string(),
+            workload.load,
             library.name(),
             median(&runs, |run| run.rate),
             median(&runs, |run| run.p50_micros),
