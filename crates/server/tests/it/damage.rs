@@ -3,7 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use etcd_client::{AlarmAction, AlarmOptions, AlarmType, Client, GetOptions};

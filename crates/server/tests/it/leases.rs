@@ -47,6 +47,7 @@ fn a_lease_is_granted_renewed_queried_and_revoked() {
         let refused = client.put("d", "1", with(99)).await.unwrap_err().to_string();
         assert!(refused.contains("etcdserver: requested lease not found"), "{refused}");
 
+        let renewed = Instant::now();
         let (mut keeper, mut kept) = client.lease_keep_alive(id).await.unwrap();
         for _ in 0..3 {
             keeper.keep_alive().await.unwrap();
@@ -57,7 +58,8 @@ fn a_lease_is_granted_renewed_queried_and_revoked() {
 
         let keys = Some(LeaseTimeToLiveOptions::new().with_keys());
         let found = client.lease_time_to_live(id, keys.clone()).await.unwrap();
-        assert!((28..=30).contains(&found.ttl()) && found.granted_ttl() == 30);
+        let elapsed = renewed.elapsed().as_secs().cast_signed();
+        assert!((28 - elapsed..=30).contains(&found.ttl()) && found.granted_ttl() == 30);
         assert_eq!(found.keys(), [b"a".to_vec(), b"b".to_vec()]);
         assert_eq!(client.lease_time_to_live(99, keys).await.unwrap().ttl(), -1);
         let leases = client.leases().await.unwrap();
