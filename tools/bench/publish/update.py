@@ -1,0 +1,168 @@
+#!/usr/bin/env python3
+"""Runs the commands of docs/reference/performance.md, and replaces the results below them.
+
+The page changes only once every command has succeeded on one commit and one machine. After a
+failure or an interruption, a rerun keeps the finished measurements.
+"""
+
+import argparse
+import hashlib
+import os
+import platform
+import re
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+PAGE = Path("docs/reference/performance.md")
+CHART = Path("docs/images/throughput.svg")
+# The page's first comparison writes it.
+NEW_CHART = Path("target/bench/throughput/throughput.svg")
+FINISHED = Path("target/bench/finished")
+
+BLOCK = re.compile(
+    r"(?P<head>```sh\n(?P<commands>[^`]*)```\n\n<!-- (?P<kind>setup|results) -->\n)"
+    r"(?:(?!<!--).)*<!-- end -->",
+    re.DOTALL,
+)
+
+BUSY_SHARE_MAX = 0.1
+# Long enough for the kernel to write back the data of the previous command.
+IDLE_WAIT_SECONDS = 60
+
+
+class Failure(Exception):
+    """An error with a message for the user."""
+
+
+def run(commands: str) -> str:
+    """Runs shell commands that must all succeed, and returns their standard output."""
+    # The page names the programs by their paths in the default target directory.
+    env = os.environ | {"CARGO_TARGET_DIR": str(Path("target").absolute())}
+    shell = ["bash", "-euo", "pipefail", "-c", commands]
+    result = subprocess.run(shell, env=env, stdout=subprocess.PIPE, encoding="utf-8", check=False)
+    if result.returncode != 0:
+        raise Failure(f"a command exited with status {result.returncode}:\n{commands}{result.stdout}")
+    return result.stdout
+
+
+def commit() -> str:
+    changed = run(f"git status --porcelain --untracked-files=no -- ':!*.md' ':!{CHART}'")
+    if changed:
+        raise Failure(f"the results must belong to a commit; commit or stash these files:\n{changed}")
+    return run("git rev-parse --short=8 HEAD").strip()
+
+
+def describe_machine() -> str:
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    cores = len(os.sched_getaffinity(0))
+    gibibytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
+    file_system = run(f"df --output=fstype {FINISHED}").split()[-1]
+    return (
+        f"- Machine: {model[1] if model else platform.machine()}, {cores} cores, "
+        f"{gibibytes:.0f} GiB of memory, {file_system}, Linux {platform.release().split('-')[0]}"
+    )
+
+
+def busy_share() -> float:
+    """Returns the share of the next second in which the CPUs work or wait for a disk."""
+
+    def ticks() -> list[int]:
+        return [int(field) for field in Path("/proc/stat").read_text().split()[1:9]]
+
+    before = ticks()
+    time.sleep(1)
+    spent = [end - start for start, end in zip(before, ticks(), strict=True)]
+    return 1 - spent[3] / sum(spent)
+
+
+def tables(output: str) -> str:
+    """Returns the Markdown tables of a benchmark's output, and its warnings."""
+    if problem := re.search(r"^Skipped .*", output, re.MULTILINE):
+        raise Failure(f"the results are incomplete: {problem[0]}")
+    found = re.findall(r"(?:^\|.*\n)+", output, re.MULTILINE)
+    if not found:
+        raise Failure(f"a benchmark printed no table:\n{output}")
+    warnings = re.findall(r"^Warning: .*\n", output, re.MULTILINE)
+    return "\n".join(found + warnings).strip()
+
+
+def measure(commands: str, setup: str, sample_load: Callable[[], float]) -> str:
+    """Returns the tables of `commands`, and runs them unless they have finished on this setup."""
+    # Virtual machines with the same description differ in speed.
+    boot = Path("/proc/sys/kernel/random/boot_id").read_text()
+    saved = FINISHED / hashlib.sha256((boot + setup + commands).encode()).hexdigest()
+    if saved.exists():
+        return saved.read_text("utf-8")
+    print(f"==> {commands}", end="", file=sys.stderr)
+    if all(sample_load() > BUSY_SHARE_MAX for _ in range(IDLE_WAIT_SECONDS)):
+        raise Failure("the machine is not idle; stop the other programs, and rerun this command")
+    measured = commit()
+    result = tables(run(commands))
+    if commit() != measured:
+        raise Failure("the commit changed during a measurement; rerun this command")
+    replace(saved, result)
+    return result
+
+
+def replace(path: Path, text: str) -> None:
+    """Writes a file, or keeps its content if the disk is full."""
+    temporary = path.with_suffix(".tmp")
+    temporary.write_text(text, "utf-8")
+    temporary.replace(path)
+
+
+def blocks(page: str) -> list[re.Match[str]]:
+    found = list(BLOCK.finditer(page))
+    if not found or page.count("<!--") != 2 * len(found):
+        raise Failure(
+            f"{PAGE} has a misplaced marker; each sh block needs an empty line, "
+            "<!-- setup --> or <!-- results -->, and <!-- end -->"
+        )
+    return found
+
+
+def update(sample_load: Callable[[], float] = busy_share) -> None:
+    FINISHED.mkdir(parents=True, exist_ok=True)
+    first_commit = commit()
+    setup = f"- Commit: {first_commit}\n{describe_machine()}"
+    results: dict[str, str] = {}
+    for block in blocks(PAGE.read_text("utf-8")):
+        if commit() != first_commit:
+            raise Failure("the commit changed during the run; rerun this command")
+        if block["kind"] == "setup":
+            run(block["commands"])
+            results[block["head"]] = setup
+        else:
+            results[block["head"]] = measure(block["commands"], setup, sample_load)
+
+    # The text may have been edited in the meantime.
+    page = PAGE.read_text("utf-8")
+    if any(block["head"] not in results for block in blocks(page)):
+        raise Failure(f"the commands of {PAGE} changed during the run; rerun this command")
+    shutil.copyfile(NEW_CHART, CHART)
+    replace(PAGE, BLOCK.sub(lambda block: f"{block['head']}\n{results[block['head']]}\n\n<!-- end -->", page))
+    shutil.rmtree(FINISHED)
+
+
+def main() -> None:
+    argparse.ArgumentParser(description=__doc__).parse_args()
+    os.chdir(Path(__file__).resolve().parents[3])
+    try:
+        if missing := [name for name in ("cargo", "git", "go", "strace") if not shutil.which(name)]:
+            raise Failure(f"install {', '.join(missing)}, and rerun this command")
+        if os.geteuid() != 0:
+            raise Failure("limiting the disk's bandwidth requires root")
+        update()
+    except (Failure, OSError) as error:
+        sys.exit(f"error: {error}")
+    except KeyboardInterrupt:
+        sys.exit("interrupted; rerun this command to continue")
+    print(f"Updated {PAGE}. Check its text, and the figures in README.md, against the new tables.")
+
+
+if __name__ == "__main__":
+    main()
