@@ -83,8 +83,9 @@ async fn the_last_voter_with_usable_data_cannot_be_removed() {
     nodes[1].set_state_corrupt(true).unwrap();
     until_reported(&nodes[0], 0, None).await;
     // If node 2 was the leader, it hands over. A change during that has an unknown outcome.
-    let leads =
-        || async { (nodes[0].status().await.unwrap().leader == Some(NodeId(1))).then_some(()) };
+    let leads = || async {
+        (nodes[0].status().await.unwrap().soft_state.leader == Some(NodeId(1))).then_some(())
+    };
     eventually("node 1 leads", leads).await;
     let remove = || nodes[0].change_membership(ChangeSet::one(Change::Remove(NodeId(1))));
     let error = remove().await.unwrap_err();
