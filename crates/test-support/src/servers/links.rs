@@ -136,6 +136,7 @@ impl Links {
         // it would bypass partitions.
         let Some(from) = self.dialer(peer, incoming.local_addr().unwrap()) else { return };
         let Ok(mut outgoing) = TcpStream::connect(("127.0.0.1", behind)).await else { return };
+        let Ok(()) = incoming.set_nodelay(true).and(outgoing.set_nodelay(true)) else { return };
         let (connection, reset) = oneshot::channel();
         self.0.connections.borrow_mut().push(connection);
         let (back, forth) = incoming.split();
