@@ -113,6 +113,10 @@ impl Cluster {
         self.members[0].process.id()
     }
 
+    pub(crate) fn pids(&self) -> impl Iterator<Item = u32> {
+        self.running().map(|member| member.process.id())
+    }
+
     /// Returns the client address of the first member.
     pub(crate) fn endpoint(&self) -> SocketAddr {
         self.members[0].endpoint
@@ -254,8 +258,7 @@ impl Cluster {
     pub(crate) fn generate_load(&self, arguments: &str) -> Result<Value> {
         let disk = Mount::of(&self.directory)?.block_device().unwrap_or_default();
         let endpoints = self.endpoints().map(|it| it.to_string()).collect::<Vec<_>>().join(",");
-        let pids =
-            self.running().map(|it| it.process.id().to_string()).collect::<Vec<_>>().join(",");
+        let pids = self.pids().map(|pid| pid.to_string()).collect::<Vec<_>>().join(",");
         let line = format!(
             "kontiki-bench {arguments} --endpoints {endpoints} --pids {pids} --disk={disk}"
         );

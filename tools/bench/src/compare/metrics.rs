@@ -21,7 +21,7 @@ const METRICS: [(&str, &str, bool); 14] = [
     ("updates_per_s", "successful updates/s", true),
     ("update_p50_ms", "update p50, ms", false),
     ("update_p99_ms", "update p99, ms", false),
-    ("member_cores", "CPU of one member, cores", false),
+    ("server_cores", "CPU of all members, cores", false),
     ("commands_per_s", "commands/s; the baseline is openraft", true),
 ];
 
