@@ -9,7 +9,8 @@ from pathlib import Path
 from update import CHART, NEW_CHART, PAGE, Failure, blocks, run, update
 
 MANUAL = Path(__file__).resolve().parents[3] / PAGE
-COMMIT = "git -c user.name=test -c user.email=test@localhost commit -q --allow-empty -m change"
+COMMIT = "git -c user.name=test -c user.email=test@localhost commit -qam change"
+CHANGE = f"echo >>source; {COMMIT}"
 # Reports how often it has run.
 COUNT = 'echo >>runs; echo progress; echo "| run $(wc -l <runs) |"'
 
@@ -54,18 +55,27 @@ class Update(unittest.TestCase):
     def test_a_rerun_keeps_only_the_measurements_of_its_commit(self):
         page = block(COUNT) + block("test -e ready; echo '| last |'")
         self.assert_refused(page, "status 1")
-        run(COMMIT)
+        run(CHANGE)
         self.assert_refused(page, "status 1")
         Path("ready").touch()
         update(idle)
         self.assertIn("| run 2 |", PAGE.read_text())
 
+    def test_a_rerun_repeats_only_a_disturbed_measurement(self):
+        disturbed = "echo '| last |'; test -e quiet || echo Warning: other programs"
+        PAGE.write_text(block(COUNT) + block(disturbed))
+        with self.assertRaisesRegex(Failure, "busy machine"):
+            update(idle)
+        run(f"touch quiet; {COMMIT}")
+        update(idle)
+        self.assertEqual(PAGE.read_text(), block(COUNT, result="| run 1 |") + block(disturbed, result="| last |"))
+
     def test_unusable_results_are_refused(self):
         self.assert_refused(block(COUNT), "not idle", load=lambda: 0.5)
         self.assert_refused(block(f"{COUNT}; echo Skipped backup"), "incomplete")
         self.assert_refused(block("true"), "no table")
-        self.assert_refused(block(f"{COUNT}; {COMMIT}"), "commit changed")
-        self.assert_refused(block(COMMIT, "setup") + block(COUNT), "commit changed")
+        self.assert_refused(block(f"{COUNT}; {CHANGE}"), "commit changed")
+        self.assert_refused(block(CHANGE, "setup") + block(COUNT), "commit changed")
         self.assert_refused(block(f"{COUNT}; echo >source"), "commit or stash")
 
     def test_a_missing_marker_loses_no_text(self):

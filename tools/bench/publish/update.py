@@ -29,6 +29,7 @@ BLOCK = re.compile(
     re.DOTALL,
 )
 
+DISTURBED = "Warning: other programs"
 BUSY_SHARE_MAX = 0.1
 # Long enough for the kernel to write back the data of the previous command.
 IDLE_WAIT_SECONDS = 60
@@ -42,6 +43,7 @@ def run(commands: str) -> str:
     """Runs shell commands that must all succeed, and returns their standard output."""
     # The page names the programs by their paths in the default target directory.
     env = os.environ | {"CARGO_TARGET_DIR": str(Path("target").absolute())}
+    env["TMPDIR"] = str(FINISHED.parent.absolute())  # /tmp may ignore fsync
     shell = ["bash", "-euo", "pipefail", "-c", commands]
     result = subprocess.run(shell, env=env, stdout=subprocess.PIPE, encoding="utf-8", check=False)
     if result.returncode != 0:
@@ -50,10 +52,12 @@ def run(commands: str) -> str:
 
 
 def commit() -> str:
-    changed = run(f"git status --porcelain --untracked-files=no -- ':!*.md' ':!{CHART}'")
+    """Returns the last commit that changed more than the documentation."""
+    sources = f"-- . ':!*.md' ':!{CHART}'"
+    changed = run(f"git status --porcelain --untracked-files=no {sources}")
     if changed:
         raise Failure(f"the results must belong to a commit; commit or stash these files:\n{changed}")
-    return run("git rev-parse --short=8 HEAD").strip()
+    return run(f"git log -1 --abbrev=8 --format=%h {sources}").strip()
 
 
 def describe_machine() -> str:
@@ -104,7 +108,8 @@ def measure(commands: str, setup: str, sample_load: Callable[[], float]) -> str:
     result = tables(run(commands))
     if commit() != measured:
         raise Failure("the commit changed during a measurement; rerun this command")
-    replace(saved, result)
+    if DISTURBED not in result:
+        replace(saved, result)
     return result
 
 
@@ -145,6 +150,8 @@ def update(sample_load: Callable[[], float] = busy_share) -> None:
         raise Failure(f"the commands of {PAGE} changed during the run; rerun this command")
     shutil.copyfile(NEW_CHART, CHART)
     replace(PAGE, BLOCK.sub(lambda block: f"{block['head']}\n{results[block['head']]}\n\n<!-- end -->", page))
+    if any(DISTURBED in result for result in results.values()):
+        raise Failure(f"{PAGE} now has warnings of a busy machine; rerun this command to repeat those tables")
     shutil.rmtree(FINISHED)
 
 
