@@ -69,3 +69,13 @@ class PublishCrates(unittest.TestCase):
         manifest.write_text(manifest.read_text().replace("0.1.0", "0.1.1"))
         self.publish(0)
         self.assertEqual(self.registry.uploads, [*ALL, "part2 0.1.1"])
+
+    def test_changes_outside_the_sources_need_a_new_version_too(self) -> None:
+        crate = self.root / "crates/part2"
+        (crate / "build.rs").write_text("fn main() {}")
+        self.publish(0)
+        for name, addition in ("build.rs", "// changed"), ("Cargo.toml", "[features]\nadded = []"):
+            original = (crate / name).read_text()
+            (crate / name).write_text(original + addition)
+            self.assertIn("part2 0.1.0 is published with other sources", self.publish(1))
+            (crate / name).write_text(original)
