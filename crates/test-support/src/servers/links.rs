@@ -16,8 +16,8 @@ use std::{
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream, tcp::ReadHalf, tcp::WriteHalf},
-    sync::{Notify, oneshot},
+    net::{TcpListener, TcpStream, tcp::OwnedReadHalf, tcp::OwnedWriteHalf},
+    sync::Notify,
     task::JoinHandle,
     time::Instant,
 };
@@ -37,27 +37,12 @@ struct State {
     rate: Cell<u64>,
     /// The bytes that each link has carried, and when it can carry more.
     carried: RefCell<BTreeMap<(usize, usize), (u64, Instant)>>,
-    /// The port of each server's proxy, and the port behind it.
-    ports: RefCell<BTreeMap<usize, (u16, u16)>>,
-    /// The proxies that are listening, by server.
-    proxies: RefCell<BTreeMap<usize, JoinHandle<()>>>,
-    /// Dropping a sender resets its connection.
-    connections: RefCell<Vec<oneshot::Sender<()>>>,
+    proxies: RefCell<Vec<JoinHandle<()>>>,
 }
 
 impl Links {
     /// Starts a proxy on `port` for the server `to`, which listens on `behind`.
     pub(super) async fn add(&self, to: usize, port: u16, behind: u16) {
-        self.0.ports.borrow_mut().insert(to, (port, behind));
-        self.open_port(to).await;
-    }
-
-    /// Lets the proxy of a server accept connections.
-    pub async fn open_port(&self, to: usize) {
-        if self.0.proxies.borrow().contains_key(&to) {
-            return;
-        }
-        let (port, behind) = self.0.ports.borrow()[&to];
         let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
         let links = self.clone();
         let proxy = tokio::task::spawn_local(async move {
@@ -68,20 +53,7 @@ impl Links {
                 }));
             }
         });
-        self.0.proxies.borrow_mut().insert(to, proxy);
-    }
-
-    /// Refuses new connections to a server, as if its process had exited. Open ones remain.
-    pub async fn close_port(&self, to: usize) {
-        let Some(proxy) = self.0.proxies.borrow_mut().remove(&to) else { return };
-        proxy.abort();
-        drop(proxy.await);
-    }
-
-    /// Resets each open connection for which `is_chosen` returns true. Returns their number.
-    pub fn reset(&self, mut is_chosen: impl FnMut() -> bool) -> usize {
-        let mut connections = self.0.connections.borrow_mut();
-        connections.extract_if(.., |connection| !connection.is_closed() && is_chosen()).count()
+        self.0.proxies.borrow_mut().push(proxy);
     }
 
     /// Records the process ID of a server.
@@ -131,26 +103,20 @@ impl Links {
         }
     }
 
-    async fn connect(&self, mut incoming: TcpStream, peer: SocketAddr, to: usize, behind: u16) {
+    async fn connect(&self, incoming: TcpStream, peer: SocketAddr, to: usize, behind: u16) {
         // A dialer that has already disconnected cannot be identified. Drop its connection, because
         // it would bypass partitions.
         let Some(from) = self.dialer(peer, incoming.local_addr().unwrap()) else { return };
-        let Ok(mut outgoing) = TcpStream::connect(("127.0.0.1", behind)).await else { return };
-        let Ok(()) = incoming.set_nodelay(true).and(outgoing.set_nodelay(true)) else { return };
-        let (connection, reset) = oneshot::channel();
-        self.0.connections.borrow_mut().push(connection);
-        let (back, forth) = incoming.split();
-        let (answers, requests) = outgoing.split();
+        let Ok(outgoing) = TcpStream::connect(("127.0.0.1", behind)).await else { return };
+        let ((back, forth), (answers, requests)) = (incoming.into_split(), outgoing.into_split());
         tokio::select! {
             () = self.pass((from, to), back, requests) => {}
             () = self.pass((to, from), answers, forth) => {}
-            // Without lingering, closing a socket sends a reset.
-            _ = reset => drop(incoming.set_zero_linger().and(outgoing.set_zero_linger())),
         }
     }
 
     /// Forwards bytes while the link is not partitioned.
-    async fn pass(&self, link: (usize, usize), mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) {
+    async fn pass(&self, link: (usize, usize), mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
         let mut bytes = vec![0; 64 << 10];
         while let Ok(count @ 1..) = from.read(&mut bytes).await {
             loop {
@@ -177,7 +143,7 @@ impl Links {
 
 impl Drop for State {
     fn drop(&mut self) {
-        self.proxies.take().values().for_each(JoinHandle::abort);
+        self.proxies.take().iter().for_each(JoinHandle::abort);
     }
 }
 
