@@ -230,7 +230,7 @@ impl Cluster {
         }
     }
 
-    fn check_running(&mut self) -> Result {
+    pub(crate) fn check_running(&mut self) -> Result {
         for member in self.members.iter_mut().filter(|member| !member.is_killed) {
             if let Ok(Some(status)) = member.process.try_wait() {
                 return Err(format!("a server exited ({status}){}", member.log_tail()));

@@ -110,7 +110,7 @@ impl Schedule<'_> {
 
     fn measure(&self, kind: Kind, cluster: &mut Cluster, side: usize) -> Result<Value> {
         let seconds = self.options.seconds;
-        match kind {
+        let result = match kind {
             Kind::Load(arguments) => {
                 cluster.run(&format!("{arguments} --duration={seconds} --warmup=1"))
             }
@@ -125,6 +125,8 @@ impl Schedule<'_> {
                 let commit_time = self.options.delays.commit_time();
                 measurement.run(cluster, Sampler { seconds, commit_time })
             }
-        }
+        };
+        cluster.check_running()?; // clients that fail over would hide a crash
+        result
     }
 }
