@@ -108,6 +108,7 @@ impl Links {
         // it would bypass partitions.
         let Some(from) = self.dialer(peer, incoming.local_addr().unwrap()) else { return };
         let Ok(outgoing) = TcpStream::connect(("127.0.0.1", behind)).await else { return };
+        let Ok(()) = incoming.set_nodelay(true).and(outgoing.set_nodelay(true)) else { return };
         let ((back, forth), (answers, requests)) = (incoming.into_split(), outgoing.into_split());
         tokio::select! {
             () = self.pass((from, to), back, requests) => {}
