@@ -128,7 +128,8 @@ impl Play {
             self.world.poll_watchers()?;
             self.world.poll_lease_clients()?;
             self.world.poll_lock_clients()?;
-            let step = Duration::from_millis(5).min(end - self.world.now());
+            // The batches advance time, possibly beyond `end`.
+            let step = Duration::from_millis(5).min(end.saturating_sub(self.world.now()));
             self.world.run_for(step)?;
         }
         Ok(())
