@@ -109,6 +109,7 @@ impl Replication {
     /// Sends one append request, if there are entries to send and the window allows it. Returns
     /// whether to try sending another.
     fn send_entries(&mut self, node: &mut Node, to: NodeId, released: Index) -> bool {
+        let promotion = self.unstored_promotion(node, to);
         let Some(progress) = self.progress.get_mut(&to) else { return false };
         let first = progress.next_index();
         let last = match progress.is_witness {
@@ -116,6 +117,7 @@ impl Replication {
             Some(true) => released.max(first.prev()),
             None => first.prev(), // only probe it, because a witness must not receive commands
         };
+        let last = promotion.map_or(last, |at| last.min(at.max(first).prev()));
         let config = &node.config;
         let is_nothing_to_send = last < first && !progress.needs_probe(node.log.last().index);
         if is_nothing_to_send

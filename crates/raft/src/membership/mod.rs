@@ -25,13 +25,15 @@ use self::{
     retirement::RetirementStep,
 };
 use crate::{
-    ChangeSet, Membership, NodeId, Payload, ProposalId, ProposalOutcome, RaftCore, Rejection,
-    StoreId,
+    ChangeSet, Index, Membership, NodeId, Payload, ProposalId, ProposalOutcome, RaftCore,
+    Rejection, StoreId,
     consensus::{
         core::{Next, State},
         leader::Leading,
         node::Node,
+        replicate::Replication,
     },
+    flow::progress::Progress,
     health::{assessment::Assessment, reports::Reports},
 };
 
@@ -79,6 +81,21 @@ impl RaftCore {
         self.lead(|leading, node| leading.replication.remind_removed(node, id, false));
         let commit_index = self.node.commit_index();
         self.node.peer_stores.insert(id, store, &self.node.memberships, commit_index);
+    }
+}
+
+impl Replication {
+    /// Returns the index of a promotion that `to` must not receive yet, because the only voter so far
+    /// has not stored it. It cannot commit before then anyway.
+    ///
+    /// The learner could otherwise be elected, while that voter crashes and loses the entry. That is
+    /// safe, but cannot be distinguished from a rollback of the voter's disk, which must stop it.
+    pub(crate) fn unstored_promotion(&self, node: &Node, to: NodeId) -> Option<Index> {
+        let [voter] = node.memberships.current().outgoing[..] else { return None };
+        let at = node.memberships.current_at().index;
+        let durable = node.writes.durable_index();
+        let stored = self.progress.get(&voter).map_or(durable, Progress::match_index);
+        (to != voter && stored.max(node.commit_index()) < at).then_some(at)
     }
 }
 

@@ -103,7 +103,8 @@ pub fn on_other_leader(status: &Status<'_>, leader: NodeId, term: Term) -> Compa
     }
     // The addition of a member is committed before that member can lead.
     let is_unknown = status.membership.next_id <= leader;
-    // A demoted voter is promoted only by hand, so such a learner has never been a voter.
+    // A demoted voter is promoted only by hand, so such a learner has never been a voter. A sole
+    // voter stores a promotion before any learner receives it, so a crash cannot have lost one.
     let is_newcomer = status.membership.member(leader).is_some_and(|member| {
         matches!(member.role, MemberRole::Learner { promotion } if promotion != Promotion::ByHand)
     });
