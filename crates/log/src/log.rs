@@ -611,16 +611,27 @@ impl Log {
         }
         let (crc_before, salt) = (self.tail.crc, self.current.salt);
         let encoded = encode_frame(&spec, offset, crc_before, salt, &mut self.buf);
-        self.tail.remains_end = end; // a failed write may be partial
-        self.retry_if_urgent(is_urgent, |log| {
+        let written = self.retry_if_urgent(is_urgent, |log| {
             let Segment { file, path, .. } = &*log.current;
             let result = file.write_at(offset, &log.buf);
             let result = result.map_err(DiskError::making("write", path));
             log.or_poison(result)
-        })?;
+        });
+        written.inspect_err(|_| self.tail.remains_end = self.end_of_remains())?;
         self.unsynced = Some(Unsynced { offset, is_lost: false, is_urgent });
         self.tail = Tail { offset: end, seq: spec.seq, crc: encoded.crc, remains_end: end };
         Ok((offset, encoded.mask))
+    }
+
+    /// Returns the end of what a failed write of `buf` has left at the tail, and overwrites `buf`.
+    ///
+    /// On a copy-on-write disk, wiping the whole record would need space that a vote does not.
+    fn end_of_remains(&mut self) -> u64 {
+        let len = match self.current.file.read_at(self.tail.offset, &mut self.buf) {
+            Ok(()) => self.buf.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1),
+            Err(_) => self.buf.len(),
+        };
+        self.tail.offset + len as u64
     }
 
     /// Ensures that the current segment has space for a record of `len` bytes, rotating if needed.
