@@ -192,9 +192,16 @@ impl Monitor {
         impaired: &Impaired,
         unmet: &mut BTreeSet<Obligation>,
     ) {
+        let replicas = &lock(&hosts.checker).replicas;
+        // A full host creates no replica, so such a group has neither a quorum nor data to free.
+        let is_being_created = |group: GroupId| {
+            let running = replicas.all_running().filter(|((_, of), _)| *of == group);
+            replicas.committed(group) == Index::ZERO && running.count() == 1
+        };
         let is_exempt = |group: GroupId| {
             (impaired.is_overloaded && group.0 == BUSY_GROUP && !impaired.are_disks_full)
                 || impaired.blocked.iter().any(|(_, blocked)| *blocked == group)
+                || (impaired.are_disks_full && is_being_created(group))
         };
         let has_space = self.have_all_hosts_space(hosts, impaired);
         let rejecting = self.load.groups_without_space(has_space).into_iter();
@@ -210,7 +217,6 @@ impl Monitor {
         let healthy = hosts.ids().into_iter().filter(|host| !impaired.hosts.contains(host));
         let groups: BTreeSet<GroupId> =
             healthy.filter_map(|host| hosts.host(host)).flat_map(|host| host.groups()).collect();
-        let replicas = &lock(&hosts.checker).replicas;
         for group in groups.into_iter().filter(|&group| can_copy && !is_exempt(group)) {
             let commits = self.commits.entry(group).or_insert([replicas.committed(group); 4]);
             commits.rotate_left(1);

@@ -163,6 +163,50 @@ at 24928000 stall 3 11400
 steady 1049000 deafen 1 31
 ";
 
+/// The disks fill up while a paused host delays the creation of a group.
+const LATE_CREATION: &str = "kontiki groups scenario 1
+set seed 9000456
+set focus 3
+set hosts 5
+set groups 3
+set fault-micros 1000000
+set steady-micros 9000000
+set clients 3
+set operators 2
+set command-bytes 14
+set busy-rate 0
+set quiet-bytes 2000
+set snapshot-after-bytes 5290238
+set keep-bytes 829
+set slow-follower-bytes 5234
+set purge-entries 40
+set log-bytes-max 16777216
+set memory-budget 4810
+set cache-bytes 242
+set queue-bytes 15644
+set link-bandwidth 0
+set disk-bandwidth 0
+set disk-capacity 0
+set disk-quirks 0
+set apply-threads 5
+set job-micros 0
+set slow-apply-micros 0
+set snapshot-bytes 0
+set snapshot-micros 0
+set lease-reads 0
+set clock-drift-ppm 0
+set exit-evidence 0
+set witness-percent 100
+at 628000 pause 5 2449
+steady 52000 fill-disks 7
+steady 5999000 delete 3
+";
+
+#[test]
+fn a_creation_on_full_disks_completes_once_there_is_space() {
+    groups::play(&LATE_CREATION.parse().unwrap()).unwrap();
+}
+
 #[test]
 fn a_witness_group_recovers_from_a_stall_before_the_next_failure() {
     groups::play(&LATE_STALL.parse().unwrap()).unwrap();
