@@ -182,6 +182,12 @@ fn finish_load(
             reachable = world.node_ids().collect();
             cluster.stable_since.set(Some(world.now()));
         }
+        // The tombstones at the compact revision can leave the leader no space for a snapshot. The
+        // manual compacts again.
+        if 2 * STUCK_TIMEOUT <= lagging_for && needs_snapshot(world, &connected) {
+            lagging_for = Duration::ZERO;
+            simulation.spawn(workload::compact_again);
+        }
     }
     Ok(())
 }

@@ -151,6 +151,12 @@ async fn recover(client: &Client) -> Option<()> {
     }
 }
 
+/// Reclaims the tombstones of the last deletion.
+pub(crate) async fn compact_again(client: Client) {
+    let operator = Operator { client: &client, began: client.now() };
+    operator.retry("compact again", async |member| compact(&client, member).await).await;
+}
+
 struct Operator<'a> {
     client: &'a Client,
     began: Duration,
