@@ -108,6 +108,11 @@ impl<'a> Assessment<'a> {
             .is_some_and(|report| report.is_state_corrupt || report.is_state_stalled)
     }
 
+    /// Returns whether the current report of `id` shows a disk that completes no writes.
+    pub(crate) fn is_disk_stalled(self, id: NodeId) -> bool {
+        self.report_of(id).is_some_and(|(report, _)| report.is_stalled)
+    }
+
     /// Returns whether `id` sends reports, but none of them is current.
     pub(crate) fn lacks_report(self, id: NodeId) -> bool {
         self.has_reports(id) && self.report_of(id).is_none()

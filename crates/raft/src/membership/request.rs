@@ -103,6 +103,10 @@ impl RequestedChange {
         if !would_decide(node, replication, next, self.after) {
             return Err(Rejection::NoQuorum);
         }
+        // A hung disk does not stop heartbeats, and the old voters must store the change too.
+        if !next.has_quorum(|voter| !assessment.is_disk_stalled(voter)) {
+            return Err(Rejection::NoQuorum);
+        }
         let assessment = assessment.after(self.reports_after);
         let added_by = node.memberships.current_at().index;
         let mut promoted = next.data_voters().filter(|id| !next.outgoing.contains(id));
