@@ -105,6 +105,9 @@ struct Admitted {
     uncommitted_bytes: usize,
     /// Whether the disks have space for a command that may commit with a witness.
     has_space: bool,
+    /// Whether space is scarce, and a quorum may be full without having told this new leader. Commands
+    /// that it cannot store would block the deletions behind them.
+    is_space_unknown: bool,
 }
 
 /// Proposals.
@@ -116,10 +119,13 @@ impl Leading {
         proposals: Vec<Proposal>,
         mut report: impl FnMut(&mut Node, ProposalId, Result<EntryId, Rejection>),
     ) {
+        let has_space = self.has_space(node, false);
+        let is_new = node.commit_index() < self.replication.noop_index;
         let mut batch = Admitted {
             entries: Vec::with_capacity(proposals.len()),
             uncommitted_bytes: self.replication.uncommitted_bytes,
-            has_space: self.has_space(node, false),
+            has_space,
+            is_space_unknown: has_space && is_new && node.disk.has_window(),
         };
         for proposal in proposals {
             let id = proposal.id;
@@ -155,6 +161,9 @@ impl Leading {
         }
         let bytes = proposal.command.len();
         node.check_size(bytes)?;
+        if batch.is_space_unknown {
+            return Err(Rejection::NotReady);
+        }
         let uncommitted_bytes = batch.uncommitted_bytes;
         if node.config.uncommitted_bytes_max < uncommitted_bytes + bytes || node.is_throttled {
             return Err(Rejection::Busy);

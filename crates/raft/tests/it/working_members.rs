@@ -237,6 +237,34 @@ fn a_failed_voter_is_removed_unless_that_leaves_a_hung_disk_in_every_quorum() {
 }
 
 #[test]
+fn a_hung_voter_is_not_removed_if_the_removal_needs_a_hung_disk() {
+    for size in [2, 4] {
+        let mut cluster = Setup { size, ..NEARBY }.start();
+        (size / 2 + 1..=size).for_each(|id| cluster.node(NodeId(id)).sync_time = HUNG);
+        cluster.run_for(seconds(10));
+        assert!(!remove(&mut cluster, NodeId(size)), "{size} voters");
+    }
+}
+
+#[test]
+fn a_new_leader_with_a_small_disk_accepts_commands_only_after_its_first_commit() {
+    for (window, expected) in [(None, 1), (Some(1 << 20), 0)] {
+        let mut cluster = Setup { round_trip: millis(20), ..NEARBY }.start();
+        cluster.nodes.remove(&N1);
+        cluster.nodes.values_mut().for_each(|node| node.core.set_write_window(window));
+        let elected = (0..10_000).find_map(|_| {
+            cluster.run_for(millis(1));
+            cluster.leader()
+        });
+        let leader = elected.expect("a leader is elected");
+        let before = cluster.node(leader).core.status().last.index.get();
+        cluster.write_at(leader, Bytes::from_static(b"x"));
+        assert_eq!(cluster.node(leader).core.status().last.index.get() - before, expected);
+        assert!(commits_within(&mut cluster, seconds(1)));
+    }
+}
+
+#[test]
 fn an_approved_stop_or_removal_leaves_a_cluster_that_serves() {
     let mut approved = 0;
     for seed in 0..300 {

@@ -202,6 +202,61 @@ steady 52000 fill-disks 7
 steady 5999000 delete 3
 ";
 
+/// The only host with space is elected while large proposals are waiting.
+const FULL_FOLLOWERS: &str = "kontiki groups scenario 1
+set seed 9002856
+set focus 1
+set hosts 3
+set groups 3
+set fault-micros 1000000
+set steady-micros 9000000
+set clients 3
+set operators 3
+set command-bytes 42
+set busy-rate 141579
+set quiet-bytes 2000
+set snapshot-after-bytes 16777216
+set keep-bytes 4
+set slow-follower-bytes 16777216
+set purge-entries 4
+set log-bytes-max 16777216
+set memory-budget 466992
+set cache-bytes 227816
+set queue-bytes 23751379
+set link-bandwidth 0
+set disk-bandwidth 0
+set disk-capacity 1271874
+set disk-quirks 0
+set apply-threads 7
+set job-micros 116
+set slow-apply-micros 0
+set snapshot-bytes 703
+set snapshot-micros 0
+set lease-reads 1
+set clock-drift-ppm 987
+set exit-evidence 1
+set witness-percent 0
+at 46000 slow-links 3 40437
+at 152000 disk-fails 1 3
+at 217000 heal
+at 238743 false-exit 2 3
+at 435000 start 3
+at 435000 cut 2 1
+at 685000 heal
+at 798000 crash 2
+steady 1476000 fill-disks 1566
+steady 1818000 overload 200000
+steady 4528000 restart 1
+steady 5648000 restart 2
+steady 6145000 restart 3
+steady 6496000 delete 1
+";
+
+#[test]
+fn a_new_leader_does_not_overrun_its_full_followers() {
+    groups::play(&FULL_FOLLOWERS.parse().unwrap()).unwrap();
+}
+
 #[test]
 fn a_creation_on_full_disks_completes_once_there_is_space() {
     groups::play(&LATE_CREATION.parse().unwrap()).unwrap();
