@@ -7,7 +7,7 @@ use kontiki::{
     node_logic::lifecycle::{lineage::SessionOrigin, record::Record},
 };
 
-use super::world::{Checked, Host, Standing};
+use super::world::{Checked, Host, Stage, Standing};
 
 #[derive(Default)]
 pub(super) struct Checker {
@@ -33,13 +33,22 @@ struct Session {
 #[derive(Clone, Copy)]
 pub(super) struct Provenance {
     family: u64,
+    serial: u64,
     is_rolled_back: bool,
+    /// The cluster ID and node ID that a wiped host has bootstrapped with.
+    impostor: Option<(u64, NodeId)>,
 }
 
 impl Provenance {
     pub(super) fn of(host: &Host) -> Self {
         let is_rolled_back = host.volume.standing == Standing::RolledBack;
-        Self { family: host.volume.family, is_rolled_back }
+        let impostor = match host.process.as_ref().map(|process| &process.stage) {
+            Some(Stage::Serving(member)) if host.volume.standing == Standing::Impostor => {
+                Some((member.local.cluster, member.local.id))
+            }
+            _ => None,
+        };
+        Self { family: host.volume.family, serial: host.volume.serial, is_rolled_back, impostor }
     }
 }
 
@@ -83,12 +92,24 @@ impl Checker {
     pub(super) fn on_message(&mut self, receiver: &Host, from: NodeId, sender: Provenance) {
         let own = Provenance::of(receiver);
         let address = &receiver.address;
-        if own.family != sender.family {
+        if own.family != sender.family
+            && !self.admit_late_founder(sender, own.family)
+            && !self.admit_late_founder(own, sender.family)
+        {
             self.fail(format!("{address} accepted a message from {from} of another cluster"));
         }
         if own.is_rolled_back || sender.is_rolled_back {
             self.fail(format!("{address} accepted a message from {from} across a rollback"));
         }
+    }
+
+    /// Whether `node` is the first to run under a founder's ID in `family`. It has forgotten no vote
+    /// and no entry, so it is that founder.
+    fn admit_late_founder(&mut self, node: Provenance, family: u64) -> bool {
+        node.impostor.is_some_and(|(cluster, id)| {
+            self.volumes.keys().any(|it| (it.0, it.1) == (family, cluster))
+                && *self.volumes.entry((family, cluster, id)).or_insert(node.serial) == node.serial
+        })
     }
 
     pub(super) fn on_acknowledged(&mut self, host: &Host, value: u64) {

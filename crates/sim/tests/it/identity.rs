@@ -67,10 +67,16 @@ fn a_cluster_serves_after_one_of_its_two_slow_voters_is_removed() {
     assert_passes_with(9_805, "removal approved");
 }
 
-/// The cluster was rebuilt, so it has another ID, and its members restart before they reach the founder.
+/// The cluster was rebuilt, so it has another ID.
 #[test]
 fn a_replaced_founder_that_is_wiped_again_is_fenced() {
-    assert_passes_with(9_929, "wiped founder fenced");
+    assert_passes_with(288, "wiped founder fenced");
+}
+
+/// One member has never seen a store ID under that node ID.
+#[test]
+fn a_founder_may_start_for_the_first_time_after_its_replacement() {
+    assert_passes_with(9_001_302, "leftover disk started");
 }
 
 /// Also fails if a change to the simulation has given the seed another scenario.

@@ -144,3 +144,27 @@ impl Record {
         (is_same_cluster && is_twin).then_some(Fence::Copy)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unconfirmed_address_is_claimed_only_if_an_initial_member_had_it() {
+        let initial = Membership::of_voters([(NodeId(1), "a:1"), (NodeId(2), "b:1")]);
+        for (address, is_claimed) in [("a:1", true), ("c:1", false)] {
+            let membership = Membership::of_voters([(NodeId(2), "b:1"), (NodeId(3), address)]);
+            let place = Place {
+                id: NodeId(2),
+                membership: &membership,
+                initial: &initial,
+                advertised: None,
+            };
+            let refusal = Refusal::Cluster { dialer: 1, acceptor: 2 };
+            let contact = Contact { first_seen: None, is_address_confirmed: false };
+            let claim =
+                Record::without_lineage(1, StoreId(1)).claim(place, NodeId(3), &refusal, contact);
+            assert_eq!(claim.is_some(), is_claimed, "{address}");
+        }
+    }
+}
