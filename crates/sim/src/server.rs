@@ -184,7 +184,10 @@ fn finish_load(
         }
         // The tombstones at the compact revision can leave the leader no space for a snapshot. The
         // manual compacts again.
-        if 2 * STUCK_TIMEOUT <= lagging_for && needs_snapshot(world, &connected) {
+        if 2 * STUCK_TIMEOUT <= lagging_for
+            && needs_snapshot(world, &connected)
+            && reachable.iter().any(|&id| leads_without_space(world, id))
+        {
             lagging_for = Duration::ZERO;
             simulation.spawn(workload::compact_again);
         }
@@ -231,6 +234,15 @@ fn is_overrun(world: &World, id: NodeId) -> bool {
     let process = world.node(id).process.as_ref();
     let kv = process.and_then(|process| process.machine().kv.as_ref());
     kv.is_some_and(|kv| kv.store().is_full())
+}
+
+/// Whether a member leads, and has no space for a snapshot beside its reserve and as much headroom.
+fn leads_without_space(world: &World, id: NodeId) -> bool {
+    let disk = world.disk(id);
+    let process = world.node(id).process.as_ref();
+    let leader = process.filter(|it| it.node.status().soft_state.leader == Some(id));
+    let kv = leader.and_then(|process| process.machine().kv.as_ref());
+    kv.is_some_and(|kv| disk.capacity() / 4 * 3 < disk.used() + kv.store().size_bytes())
 }
 
 fn largest_file(disk: &crate::SimDisk, extension: &str) -> u64 {

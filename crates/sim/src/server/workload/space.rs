@@ -154,7 +154,11 @@ async fn recover(client: &Client) -> Option<()> {
 /// Reclaims the tombstones of the last deletion.
 pub(crate) async fn compact_again(client: Client) {
     let operator = Operator { client: &client, began: client.now() };
-    operator.retry("compact again", async |member| compact(&client, member).await).await;
+    let attempt = async |member| {
+        kv::put(&client, member, kv::random_key(&client), 0).await?;
+        compact(&client, member).await
+    };
+    operator.retry("compact again", attempt).await;
 }
 
 struct Operator<'a> {
