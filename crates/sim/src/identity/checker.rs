@@ -128,9 +128,14 @@ impl Checker {
             let origin = lineage.session_origin(cluster, session.tag);
             session.family != family && origin == Some(SessionOrigin::Here) && !is_excused
         };
-        if !host.is_outdated && self.sessions.iter().any(is_mistaken) {
+        let mistaken: Vec<Session> = self.sessions.iter().copied().filter(is_mistaken).collect();
+        if !host.is_outdated
+            && mistaken.iter().any(|it| !self.admit_late_founder(Provenance::of(host), it.family))
+        {
             self.fail(format!("{} accepted the session of another cluster", host.address));
         }
+        // The sessions of a late founder belong to the family that it has joined.
+        let family = mistaken.first().filter(|_| !host.is_outdated).map_or(family, |it| it.family);
         if let Some(tag) = lineage.session_tag(cluster).filter(|_| can_open) {
             self.sessions.insert(Session { family, tag, lacks_lineage: lineage.is_partial });
         }

@@ -77,6 +77,7 @@ fn a_replaced_founder_that_is_wiped_again_is_fenced() {
 #[test]
 fn a_founder_may_start_for_the_first_time_after_its_replacement() {
     assert_passes_with(9_001_302, "leftover disk started");
+    assert_passes_with(9_018_787, "leftover disk started");
 }
 
 /// Also fails if a change to the simulation has given the seed another scenario.
