@@ -116,6 +116,13 @@ impl LogSpace {
         }
     }
 
+    /// Admits only what fits beside the reserve of a shared log with segments of `next_bytes`. Its next
+    /// rotation would otherwise take the space of entries that it has accepted.
+    pub(crate) fn before_growth_to(self, next_bytes: u64) -> Self {
+        let growth = (RESERVE_SEGMENTS + 1) * next_bytes.saturating_sub(self.segment_bytes);
+        Self { admission_bytes: self.admission_bytes.saturating_sub(growth), ..self }
+    }
+
     /// Returns whether the log has reached the reserve, counting the entries that wait for it. Once
     /// it has, it needs a free segment to accept proposals again.
     #[must_use]

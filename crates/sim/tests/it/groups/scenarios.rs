@@ -252,6 +252,54 @@ steady 6145000 restart 3
 steady 6496000 delete 1
 ";
 
+/// The disks fill up while the segments are still small. The next one doubles the reserve.
+const SMALL_SEGMENTS: &str = "kontiki groups scenario 1
+set seed 9006018
+set focus 1
+set hosts 5
+set groups 1
+set fault-micros 3000000
+set steady-micros 2000000
+set clients 5
+set operators 1
+set command-bytes 6509
+set busy-rate 0
+set quiet-bytes 495
+set snapshot-after-bytes 7359
+set keep-bytes 14
+set slow-follower-bytes 16777216
+set purge-entries 1
+set log-bytes-max 16777216
+set memory-budget 63779
+set cache-bytes 6
+set queue-bytes 67108864
+set link-bandwidth 0
+set disk-bandwidth 0
+set disk-capacity 0
+set disk-quirks 0
+set apply-threads 8
+set job-micros 0
+set slow-apply-micros 0
+set snapshot-bytes 0
+set snapshot-micros 0
+set lease-reads 1
+set clock-drift-ppm 100000
+set exit-evidence 1
+set witness-percent 0
+at 937000 pause 5 3164
+at 1069000 pause 4 1420
+at 2844000 kill 1
+at 2901175 false-exit 5 4
+steady 489000 fill-disks 112
+steady 1010000 overload 200000
+steady 3375000 restart 1
+";
+
+#[test]
+fn a_larger_segment_does_not_take_the_space_of_accepted_entries() {
+    groups::play(&SMALL_SEGMENTS.parse().unwrap()).unwrap();
+}
+
 #[test]
 fn a_new_leader_does_not_overrun_its_full_followers() {
     groups::play(&FULL_FOLLOWERS.parse().unwrap()).unwrap();
