@@ -107,8 +107,14 @@ impl Checker {
     /// and no entry, so it is that founder.
     fn admit_late_founder(&mut self, node: Provenance, family: u64) -> bool {
         node.impostor.is_some_and(|(cluster, id)| {
-            self.volumes.keys().any(|it| (it.0, it.1) == (family, cluster))
-                && *self.volumes.entry((family, cluster, id)).or_insert(node.serial) == node.serial
+            let key = (family, cluster, id);
+            let is_known = self.volumes.keys().any(|it| (it.0, it.1) == (family, cluster));
+            let has_own_history =
+                self.acknowledged.get(&node.family).is_some_and(|it| !it.is_empty());
+            if is_known && !has_own_history {
+                self.volumes.entry(key).or_insert(node.serial);
+            }
+            self.volumes.get(&key) == Some(&node.serial)
         })
     }
 
