@@ -307,4 +307,10 @@ impl Node {
     pub(crate) fn own_sync_time(&self) -> Duration {
         self.disk.sync_time(self.writes.oldest(), self.now)
     }
+
+    /// See [`RaftCore::is_disk_hung`](crate::RaftCore::is_disk_hung).
+    pub(crate) fn is_disk_hung(&self) -> bool {
+        self.config.storage_stall_timeout
+            <= self.disk.time_without_progress(self.writes.oldest(), self.now)
+    }
 }

@@ -108,9 +108,19 @@ impl<'a> Assessment<'a> {
             .is_some_and(|report| report.is_state_corrupt || report.is_state_stalled)
     }
 
-    /// Returns whether the current report of `id` shows a disk that completes no writes.
-    pub(crate) fn is_disk_stalled(self, id: NodeId) -> bool {
-        self.report_of(id).is_some_and(|(report, _)| report.is_stalled)
+    /// Returns whether the disk of `id` is known to complete no writes. One with a long queue also
+    /// reports a stall, but its log grows.
+    pub(crate) fn is_disk_hung(self, id: NodeId) -> bool {
+        let node = self.node;
+        if id == node.config.id {
+            return node.is_disk_hung();
+        }
+        let timeout = node.config.storage_stall_timeout;
+        self.reports.current_report(node, id).is_some_and(|report| {
+            report.health.is_stalled
+                && timeout <= report.health.sync_time
+                && report.stored_at.is_none_or(|at| at + timeout <= node.now)
+        })
     }
 
     /// Returns whether `id` sends reports, but none of them is current.

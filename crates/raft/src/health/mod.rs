@@ -98,9 +98,7 @@ impl RaftCore {
     /// An idle disk is examined only with [periodic reports](Reporting::Periodic).
     #[must_use]
     pub fn is_disk_hung(&self) -> bool {
-        let node = &self.node;
-        node.config.storage_stall_timeout
-            <= node.disk.time_without_progress(node.writes.oldest(), node.now)
+        self.node.is_disk_hung()
     }
 
     /// Returns `true` once whenever the log's disk has been idle for a while. The driver should then
@@ -115,7 +113,8 @@ impl RaftCore {
     /// It also limits the entries that are [applied early](Self::apply_early).
     ///
     /// With a window, a new leader is [not ready](crate::Rejection::NotReady) for proposals until it has
-    /// committed an entry, because it does not know yet whether its followers have space.
+    /// committed an entry, because it does not know yet whether its followers have space. Commands that
+    /// [need no space](Self::take_without_space) are exempt.
     pub fn set_write_window(&mut self, bytes: Option<usize>) {
         self.node.disk.set_window(bytes);
     }

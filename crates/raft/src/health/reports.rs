@@ -61,6 +61,8 @@ pub(crate) struct PeerReport {
     pub(crate) serving_since: Option<Timestamp>,
     /// The round trip of the echo, without the time that the peer held it.
     pub(crate) round_trip: Option<Duration>,
+    /// When a report last showed another durable entry than the one before.
+    pub(super) stored_at: Option<Timestamp>,
     received_at: Timestamp,
 }
 
@@ -265,6 +267,9 @@ impl Reports {
         let was_current = !is_first && self.current_report(node, from).is_some();
         let serving_since =
             previous.filter(|_| was_current).and_then(|previous| previous.serving_since);
+        let stored_at = previous.and_then(|previous| {
+            if previous.health.last == health.last { previous.stored_at } else { Some(node.now) }
+        });
 
         let echoed = health.echo.and_then(|(incarnation, round)| {
             (incarnation == self.incarnation && round <= self.round).then_some(round)
@@ -280,8 +285,16 @@ impl Reports {
         let received_at = node.now;
         let round_trip = echoed
             .map(|round| (node.now - Timestamp(round.get())).saturating_sub(health.echo_delay));
-        let report =
-            PeerReport { health, behind, echoed, required, serving_since, round_trip, received_at };
+        let report = PeerReport {
+            health,
+            behind,
+            echoed,
+            required,
+            serving_since,
+            round_trip,
+            stored_at,
+            received_at,
+        };
         self.peers.insert(from, report);
     }
 

@@ -100,11 +100,7 @@ impl RequestedChange {
         next: &Membership,
     ) -> Result<(), Rejection> {
         let node = assessment.node;
-        if !would_decide(node, replication, next, self.after) {
-            return Err(Rejection::NoQuorum);
-        }
-        // A hung disk does not stop heartbeats, and the old voters must store the change too.
-        if !next.has_quorum(|voter| !assessment.is_disk_stalled(voter)) {
+        if !would_decide(assessment, replication, next, self.after) {
             return Err(Rejection::NoQuorum);
         }
         let assessment = assessment.after(self.reports_after);
@@ -165,14 +161,21 @@ fn plan_change(
 }
 
 /// Returns whether the joint membership `next` could be completed. A quorum of the old voters
-/// and a quorum of the new voters must have acknowledged a round later than `after`, have disk
-/// space, and be able to vote. A follower that is still repairing its log does not count,
+/// and a quorum of the new voters must have acknowledged a round later than `after`, have a working
+/// disk with space, and be able to vote. A follower that is still repairing its log does not count,
 /// because it could not help to elect a replacement if this leader failed.
 ///
 /// Without this check, a change could start and never finish, blocking all commits. For
 /// example, a voter that is needed for the quorum must not be removed while another is down.
-fn would_decide(node: &Node, replication: &Replication, next: &Membership, after: Round) -> bool {
+fn would_decide(
+    assessment: Assessment<'_>,
+    replication: &Replication,
+    next: &Membership,
+    after: Round,
+) -> bool {
+    let node = assessment.node;
     next.has_quorum(|voter| match replication.progress.get(&voter) {
+        _ if assessment.is_disk_hung(voter) => false, // it still answers heartbeats
         Some(progress) => {
             let may_vote = progress.readmission().is_none();
             after < progress.counted_round() && may_vote && !progress.report.is_full

@@ -161,7 +161,7 @@ impl Leading {
         }
         let bytes = proposal.command.len();
         node.check_size(bytes)?;
-        if batch.is_space_unknown {
+        if batch.is_space_unknown && !needs_no_space(node, &proposal) {
             return Err(Rejection::NotReady);
         }
         let uncommitted_bytes = batch.uncommitted_bytes;

@@ -247,18 +247,45 @@ fn a_hung_voter_is_not_removed_if_the_removal_needs_a_hung_disk() {
 }
 
 #[test]
+fn a_hung_voter_and_a_failed_one_do_not_add_up_to_a_working_one() {
+    let mut cluster = Setup { size: 4, ..NEARBY }.start();
+    cluster.node(N3).sync_time = HUNG;
+    cluster.nodes.remove(&NodeId(4));
+    cluster.run_for(seconds(10));
+    assert!(!remove(&mut cluster, NodeId(4)));
+}
+
+#[test]
+fn a_slow_voter_is_removed_under_load_although_the_removal_needs_it() {
+    // The second case is a queue that outlasts the stall timeout.
+    for sync_time in [3, 6].map(seconds) {
+        let mut cluster = Setup { size: 2, ..NEARBY }.start();
+        cluster.node(N2).sync_time = sync_time;
+        for _ in 0..75 {
+            cluster.write_at(N1, Bytes::from_static(b"x"));
+            cluster.run_for(millis(200));
+        }
+        assert!(remove(&mut cluster, N2), "{sync_time:?}");
+    }
+}
+
+#[test]
 fn a_new_leader_with_a_small_disk_accepts_commands_only_after_its_first_commit() {
-    for (window, expected) in [(None, 1), (Some(1 << 20), 0)] {
+    let small = Some(1 << 20);
+    for (window, command, expected) in [(None, "put", 1), (small, "put", 0), (small, "delete", 1)] {
         let mut cluster = Setup { round_trip: millis(20), ..NEARBY }.start();
         cluster.nodes.remove(&N1);
-        cluster.nodes.values_mut().for_each(|node| node.core.set_write_window(window));
+        for node in cluster.nodes.values_mut() {
+            node.core.set_write_window(window);
+            node.core.take_without_space(|command| command == "delete");
+        }
         let elected = (0..10_000).find_map(|_| {
             cluster.run_for(millis(1));
             cluster.leader()
         });
         let leader = elected.expect("a leader is elected");
         let before = cluster.node(leader).core.status().last.index.get();
-        cluster.write_at(leader, Bytes::from_static(b"x"));
+        cluster.write_at(leader, Bytes::from(command));
         assert_eq!(cluster.node(leader).core.status().last.index.get() - before, expected);
         assert!(commits_within(&mut cluster, seconds(1)));
     }
