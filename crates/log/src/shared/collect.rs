@@ -101,6 +101,14 @@ impl Collector {
         pressure: Pressure,
         requests: &mut Vec<PurgeRequest>,
     ) -> Result<bool, LogError> {
+        // A power failure can lose the last spare, and other files would then take its space.
+        let spare_bytes = frames.position.segment_bytes.min(frames.maker.size_limit);
+        if pressure.is_disk_full
+            && self.rewrite.is_none()
+            && Some(spare_bytes) <= pressure.free_bytes
+        {
+            restore_spare(frames);
+        }
         let written = self.written_bytes(frames);
         let new_bytes = self.written_before.map_or(0, |before| written.saturating_sub(before));
         let mut has_more = self.step(frames, pressure, requests)?;

@@ -1,5 +1,6 @@
 //! On a full disk, the shared log reclaims the space that elections take from its reserve.
 
+use kontiki_disk::Disk;
 use kontiki_log::{
     LogError,
     shared::{GroupId, GroupWrite, RegistryRecord, SharedLog},
@@ -116,6 +117,19 @@ fn elections_use_free_space_that_is_less_than_a_segment() {
     assert!(segment < log.current_segment());
     drop(log);
     assert_intact(&mut open(&disk).unwrap().0, 100, refused + 20);
+}
+
+#[test]
+fn a_lost_spare_is_replaced_before_other_files_take_its_space() {
+    let disk = SimDisk::new();
+    collect(&mut pinned_log(&disk, 0));
+    let spares = || disk.files().into_iter().filter(|it| it.to_string_lossy().contains("spare"));
+    spares().for_each(|path| disk.remove(&path).unwrap());
+    disk.set_capacity(disk.used());
+    let (mut log, _) = open(&disk).unwrap();
+    disk.set_capacity(disk.used() + FREE_BYTES);
+    collect(&mut log);
+    assert_eq!(spares().count(), 1);
 }
 
 #[test]
