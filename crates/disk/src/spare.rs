@@ -260,19 +260,6 @@ impl SparePool {
         Ok(true)
     }
 
-    /// Preallocates a spare that is one size below the current segment, after [`fill`](Self::fill) has
-    /// found no space. The disk still counts as full.
-    ///
-    /// # Errors
-    ///
-    /// See [`fill`](Self::fill).
-    pub fn fill_smaller(&self) -> Result<(), DiskError> {
-        let spare = self.make(self.shared.sizes.round_down(self.growth().current - 1))?;
-        self.shared.is_full.store(true, Ordering::Relaxed);
-        self.add(spare);
-        Ok(())
-    }
-
     /// Takes a spare of at least `bytes` bytes from the pool, or creates one if none is suitable.
     ///
     /// While the disk is full, the last spare is reserved for callers that set `may_take_reserve`.

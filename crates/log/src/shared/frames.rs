@@ -203,8 +203,8 @@ impl FrameWriter {
         if self.free_bytes() < needed {
             self.roll(needed, is_essential)?;
         }
-        if !is_essential {
-            self.require_spare()?;
+        if !is_essential && self.maker.spares.count() == 0 {
+            self.maker.spares.fill()?; // until this succeeds, the current segment is the reserve
         }
         let frame = self.position.encode(DATA, body, 0);
         if !is_essential {
@@ -214,14 +214,6 @@ impl FrameWriter {
         }
         self.unfinished = Some(frame);
         self.finish()
-    }
-
-    /// Fails while no spare fits, because the current segment is then the reserve.
-    pub(super) fn require_spare(&self) -> Result<(), LogError> {
-        if self.maker.spares.count() == 0 {
-            self.maker.spares.fill()?;
-        }
-        Ok(())
     }
 
     /// The unused space in the current segment.

@@ -245,9 +245,7 @@ impl SharedLog {
         self.guarded(|log| {
             log.frames.finish()?;
             let (body, _) = log.encode(writes);
-            // A merge that used the last spare can leave slightly too little space to replace it.
-            let has_capacity = log.frames.has_capacity_for(&body, log.space().segment_bytes / 4)
-                || log.frames.maker.spares.fill_smaller().is_ok();
+            let has_capacity = log.frames.has_capacity_for(&body, log.space().segment_bytes / 4);
             if has_capacity && !body.is_empty() {
                 log.frames.append(body, true)?;
             }
@@ -331,17 +329,12 @@ impl SharedLog {
 
     /// Repeats the manifests of the latest frames, which otherwise only later writes do. Call this
     /// when the log is idle, so that corruption of those frames can be attributed to their groups.
-    /// It repeats nothing while the disk has no space for another segment.
     ///
     /// # Errors
     ///
     /// See [`SharedLog`].
     pub fn repeat_manifests(&mut self) -> Result<(), LogError> {
-        self.guarded(|log| match log.frames.require_spare() {
-            // The padding would take the space of many elections.
-            Err(LogError::NoSpace { .. }) => log.frames.finish(),
-            result => result.and_then(|()| log.frames.repeat_manifests()),
-        })
+        self.guarded(|log| log.frames.repeat_manifests())
     }
 
     /// Records where the log ends, so that corruption of its last block can be attributed to groups.
@@ -352,7 +345,6 @@ impl SharedLog {
     /// See [`SharedLog`].
     pub fn record_shutdown(&mut self) -> Result<(), LogError> {
         self.guarded(|log| {
-            log.frames.require_spare()?;
             log.frames.pad_to_block()?;
             Shutdown::write(&*log.frames.maker.disk, &log.root, &log.frames.position)
         })

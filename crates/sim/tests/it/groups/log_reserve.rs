@@ -1,10 +1,7 @@
 //! On a full disk, the shared log reclaims the space that elections take from its reserve.
 
 use kontiki_disk::Disk;
-use kontiki_log::{
-    LogError,
-    shared::{GroupId, GroupWrite, RegistryRecord, SharedLog},
-};
+use kontiki_log::shared::{GroupId, GroupWrite, RegistryRecord, SharedLog};
 use kontiki_raft::{Entry, EntryId, HardState, Index, Payload, WriteBatch};
 use kontiki_sim::SimDisk;
 
@@ -45,17 +42,12 @@ fn collect(log: &mut SharedLog) {
 }
 
 /// Writes the no-op entry of `term`, purges the previous one, and pads the log as an idle host does.
-fn try_elect(log: &mut SharedLog, term: u64) -> bool {
+fn elect(log: &mut SharedLog, term: u64) {
     let batches = batch(EntryId::new(term, term), Payload::Blank);
     let purge = Some(EntryId::new(term - 1, term - 1));
     let write = GroupWrite { group: ELECTING, batches: &batches, lost: None, purge };
-    let is_written = log.write_reserved(&[write]).unwrap();
+    assert!(log.write_reserved(&[write]).unwrap(), "no space in term {term}");
     log.repeat_manifests().unwrap();
-    is_written
-}
-
-fn elect(log: &mut SharedLog, term: u64) {
-    assert!(try_elect(log, term), "no space in term {term}");
 }
 
 fn assert_intact(log: &mut SharedLog, commands: u64, term: u64) {
@@ -90,33 +82,6 @@ fn empty_segments_do_not_accumulate_behind_a_pinned_one() {
 #[test]
 fn a_segment_without_garbage_does_not_block_the_rewrite_of_later_ones() {
     assert_survives_crash_loop(34);
-}
-
-#[test]
-fn padding_does_not_use_up_the_last_segment() {
-    let disk = SimDisk::new();
-    let mut log = pinned_log(&disk, 100);
-    disk.set_capacity(disk.used());
-    for term in 1..=80 {
-        elect(&mut log, term);
-        assert!(matches!(log.record_shutdown(), Ok(()) | Err(LogError::NoSpace { .. })));
-    }
-    drop(log);
-    assert_intact(&mut open(&disk).unwrap().0, 100, 80);
-}
-
-#[test]
-fn elections_use_free_space_that_is_less_than_a_segment() {
-    let disk = SimDisk::new();
-    let mut log = pinned_log(&disk, 100);
-    disk.set_capacity(disk.used());
-    let refused = (1..10_000).find(|&term| !try_elect(&mut log, term)).unwrap();
-    let segment = log.current_segment();
-    disk.set_capacity(disk.used() + FREE_BYTES);
-    (refused..=refused + 20).for_each(|term| elect(&mut log, term));
-    assert!(segment < log.current_segment());
-    drop(log);
-    assert_intact(&mut open(&disk).unwrap().0, 100, refused + 20);
 }
 
 #[test]
