@@ -113,8 +113,7 @@ impl RaftCore {
     /// It also limits the entries that are [applied early](Self::apply_early).
     ///
     /// With a window, a new leader is [not ready](crate::Rejection::NotReady) for proposals until it has
-    /// committed an entry, because it does not know yet whether its followers have space. Commands that
-    /// [need no space](Self::take_without_space) are exempt.
+    /// committed an entry, because it does not know yet whether its followers have space.
     pub fn set_write_window(&mut self, bytes: Option<usize>) {
         self.node.disk.set_window(bytes);
     }

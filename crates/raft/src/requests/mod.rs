@@ -161,7 +161,8 @@ impl Leading {
         }
         let bytes = proposal.command.len();
         node.check_size(bytes)?;
-        if batch.is_space_unknown && !needs_no_space(node, &proposal) {
+        // Deletions wait too, or they would overtake the earlier commands of their batch.
+        if batch.is_space_unknown {
             return Err(Rejection::NotReady);
         }
         let uncommitted_bytes = batch.uncommitted_bytes;

@@ -272,7 +272,7 @@ fn a_slow_voter_is_removed_under_load_although_the_removal_needs_it() {
 #[test]
 fn a_new_leader_with_a_small_disk_accepts_commands_only_after_its_first_commit() {
     let small = Some(1 << 20);
-    for (window, command, expected) in [(None, "put", 1), (small, "put", 0), (small, "delete", 1)] {
+    for (window, command, expected) in [(None, "put", 1), (small, "put", 0), (small, "delete", 0)] {
         let mut cluster = Setup { round_trip: millis(20), ..NEARBY }.start();
         cluster.nodes.remove(&N1);
         for node in cluster.nodes.values_mut() {
