@@ -293,11 +293,20 @@ impl Collector {
         let maker = &frames.maker;
         let spare_bytes = maker.spares.bytes() / maker.spares.count().max(1) as u64;
         // Shrinking a source needs a file too.
-        let bytes_max = (free + spare_bytes).checked_sub(2 * REWRITE_OVERHEAD_BYTES)?;
-        let bytes_max = bytes_max.min(maker.size_limit);
+        let available = (free + spare_bytes).checked_sub(2 * REWRITE_OVERHEAD_BYTES)?;
+        let bytes_max = available.min(maker.size_limit);
         let index = self.index.lock();
-        let newest_first = index.segments.range(..=index.rewritten_upto).rev();
-        let live: Vec<_> = newest_first.map(|(&it, _)| (it, index.live_bytes_in(it))).collect();
+        let rewritten = index.segments.range(..=index.rewritten_upto);
+        // A source that is too small to shrink keeps its space until it is deleted.
+        let small = rewritten.clone().filter(|(_, (_, len))| len / 8 * 7 < REWRITE_OVERHEAD_BYTES);
+        let duplicated: u64 = small.map(|(&it, _)| index.live_bytes_in(it)).sum();
+        let movable_max = available.saturating_sub(duplicated).min(bytes_max);
+        // A merge after a segment that cannot move would free nothing, and could cost the spare.
+        let mut live: Vec<_> = rewritten
+            .map(|(&it, _)| (it, index.live_bytes_in(it)))
+            .take_while(|(_, bytes)| *bytes <= movable_max)
+            .collect();
+        live.reverse();
         let sparse = live.iter().filter(|(_, bytes)| *bytes < REWRITE_OVERHEAD_BYTES).count();
         // All older entries may have to move, which a small gain does not justify.
         if sparse as u64 * REWRITE_OVERHEAD_BYTES < maker.size_limit / 8 {
@@ -437,9 +446,9 @@ impl Collector {
     }
 }
 
-/// Preallocates a segment if none is left.
+/// Preallocates a segment if the reserve lacks one.
 fn restore_spare(frames: &FrameWriter) {
-    if frames.maker.spares.count() == 0 {
+    if frames.maker.spares.count() == 0 || frames.is_growing() {
         drop(frames.maker.spares.fill()); // the next write of entries tries again
     }
 }

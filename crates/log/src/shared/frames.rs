@@ -216,6 +216,12 @@ impl FrameWriter {
         self.finish()
     }
 
+    /// Whether the segments have yet to reach their size. Such a log has little to purge, and one spare
+    /// would last for few elections.
+    pub(super) fn is_growing(&self) -> bool {
+        2 * self.position.segment_bytes <= self.maker.size_limit
+    }
+
     /// The unused space in the current segment.
     pub(super) fn free_bytes(&self) -> u64 {
         self.position.segment_bytes - self.position.offset

@@ -3,7 +3,7 @@
 use kontiki_disk::Disk;
 use kontiki_log::shared::{GroupId, GroupWrite, RegistryRecord, SharedLog};
 use kontiki_raft::{Entry, EntryId, HardState, Index, Payload, WriteBatch};
-use kontiki_sim::SimDisk;
+use kontiki_sim::{SimDisk, groups};
 
 use super::log::{open, spec};
 
@@ -131,4 +131,23 @@ fn a_power_failure_at_any_point_of_a_merge_loses_neither_entries_nor_the_reserve
         (log, _) = open(&disk).unwrap();
     }
     assert!(50 < failures, "{failures}");
+}
+
+/// The hosts restart repeatedly, while another program takes all the space that they free.
+fn assert_serves_beside_another_program(seed: u64) {
+    let scenario = groups::draw(seed);
+    assert!(1 < scenario.to_string().matches("fill-disks").count(), "{seed} has another scenario");
+    groups::play(&scenario).unwrap();
+}
+
+#[test]
+fn a_log_with_small_segments_keeps_both_spares() {
+    assert_serves_beside_another_program(9_000_607);
+    assert_serves_beside_another_program(9_005_287);
+}
+
+#[test]
+fn a_merge_that_cannot_reach_the_oldest_segment_does_not_take_the_spare() {
+    assert_serves_beside_another_program(9_005_922);
+    assert_serves_beside_another_program(9_008_944);
 }
