@@ -105,6 +105,7 @@ impl Collector {
         let spare_bytes = frames.position.segment_bytes.min(frames.maker.size_limit);
         if pressure.is_disk_full
             && self.rewrite.is_none()
+            && !frames.is_unfinished()
             && Some(spare_bytes) <= pressure.free_bytes
         {
             restore_spare(frames);
@@ -297,7 +298,7 @@ impl Collector {
         let bytes_max = available.min(maker.size_limit);
         let index = self.index.lock();
         let rewritten = index.segments.range(..=index.rewritten_upto);
-        // A source that is too small to shrink keeps its space until it is deleted.
+        // A source that is too small to shrink keeps its space until it is deleted. This is an upper bound.
         let small = rewritten.clone().filter(|(_, (_, len))| len / 8 * 7 < REWRITE_OVERHEAD_BYTES);
         let duplicated: u64 = small.map(|(&it, _)| index.live_bytes_in(it)).sum();
         let movable_max = available.saturating_sub(duplicated).min(bytes_max);
@@ -448,7 +449,7 @@ impl Collector {
 
 /// Preallocates a segment if the reserve lacks one.
 fn restore_spare(frames: &FrameWriter) {
-    if frames.maker.spares.count() == 0 || frames.is_growing() {
+    if frames.maker.spares.count() == 0 || frames.needs_all_spares() {
         drop(frames.maker.spares.fill()); // the next write of entries tries again
     }
 }

@@ -216,10 +216,9 @@ impl FrameWriter {
         self.finish()
     }
 
-    /// Whether the segments have yet to reach their size. Such a log has little to purge, and one spare
-    /// would last for few elections.
-    pub(super) fn is_growing(&self) -> bool {
-        2 * self.position.segment_bytes <= self.maker.size_limit
+    /// Whether the segments are still so small that one spare would last for few elections.
+    pub(super) fn needs_all_spares(&self) -> bool {
+        self.position.segment_bytes < SEGMENT_BYTES_MIN
     }
 
     /// The unused space in the current segment.

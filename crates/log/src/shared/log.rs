@@ -403,7 +403,7 @@ impl SharedLog {
             requests.push(PurgeRequest { group, upto: log.next.prev(), is_required: true });
         }
         let spares = &self.frames.maker.spares;
-        let has_surplus = 1 < spares.count() && !self.frames.is_growing();
+        let has_surplus = 1 < spares.count() && !self.frames.needs_all_spares();
         if before < requests.len() && space.is_exhausted() && has_surplus {
             _ = spares.give_up();
         }

@@ -19,7 +19,8 @@ use kontiki_raft::{
 };
 use kontiki_sim::{Dice, Draws, SimDisk, Stream};
 
-const IDENTITY: HostIdentity = HostIdentity { cluster: 7, host: HostId(1), store: StoreId(9) };
+pub(super) const IDENTITY: HostIdentity =
+    HostIdentity { cluster: 7, host: HostId(1), store: StoreId(9) };
 const GROUPS: u64 = 8;
 
 fn options() -> LogOptions {

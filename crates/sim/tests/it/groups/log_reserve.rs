@@ -1,11 +1,16 @@
 //! On a full disk, the shared log reclaims the space that elections take from its reserve.
 
+use std::{path::Path, sync::Arc};
+
 use kontiki_disk::Disk;
-use kontiki_log::shared::{GroupId, GroupWrite, RegistryRecord, SharedLog};
+use kontiki_log::{
+    LogOptions,
+    shared::{GroupId, GroupWrite, RegistryRecord, SharedLog},
+};
 use kontiki_raft::{Entry, EntryId, HardState, Index, Payload, WriteBatch};
 use kontiki_sim::{SimDisk, groups};
 
-use super::log::{open, spec};
+use super::log::{IDENTITY, open, spec};
 
 /// A group that cannot purge, because its snapshot does not fit.
 const PINNED: GroupId = GroupId(1);
@@ -24,7 +29,10 @@ fn batch(id: EntryId, payload: Payload) -> [WriteBatch; 1] {
 
 /// Returns a log in which [`PINNED`] has this many commands.
 fn pinned_log(disk: &SimDisk, commands: u64) -> SharedLog {
-    let (mut log, _) = open(disk).unwrap();
+    pin(open(disk).unwrap().0, commands)
+}
+
+fn pin(mut log: SharedLog, commands: u64) -> SharedLog {
     let specs = [spec(PINNED.0), spec(ELECTING.0)];
     log.prepare(&specs).unwrap();
     log.register(&specs.map(RegistryRecord::Replica)).unwrap();
@@ -95,6 +103,20 @@ fn a_lost_spare_is_replaced_before_other_files_take_its_space() {
     disk.set_capacity(disk.used() + FREE_BYTES);
     collect(&mut log);
     assert_eq!(spares().count(), 1);
+}
+
+#[test]
+fn a_new_log_with_default_sizes_releases_a_spare_for_snapshots() {
+    let disk = SimDisk::new();
+    let options = LogOptions::default();
+    let opened =
+        SharedLog::open(Arc::new(disk.clone()), Path::new("data"), IDENTITY, &options, 1 << 30);
+    let mut log = pin(opened.unwrap().0, 1);
+    while log.spares().fill().unwrap() {}
+    disk.set_capacity(disk.used());
+    log.request_all_purges(&mut Vec::new());
+    collect(&mut log);
+    assert!(4 << 20 <= disk.capacity() - disk.used());
 }
 
 #[test]
