@@ -98,7 +98,7 @@ impl Disk for RealDisk {
         let mut options = OpenOptions::new();
         let file = open(path, options.read(true).write(true).create(true).truncate(false))?;
         match file.try_lock() {
-            Ok(()) => Ok(Box::new(RealLock { _file: file })),
+            Ok(()) => Ok(Box::new(RealLock { file })),
             Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
             Err(TryLockError::Error(error)) => Err(error),
         }
@@ -201,14 +201,32 @@ impl Drop for RealFile {
 /// The kernel releases the lock when the file is closed, including when the process dies.
 #[derive(Debug)]
 struct RealLock {
-    _file: File,
+    file: File,
 }
 
 impl DiskLock for RealLock {}
 
+/// Closing the file is not enough while a child process that is starting shares its descriptor.
+impl Drop for RealLock {
+    fn drop(&mut self) {
+        drop(self.file.unlock());
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lock_is_released_while_its_descriptor_is_shared() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("LOCK");
+        let file = File::create(&path).unwrap();
+        file.try_lock().unwrap();
+        let _inherited = file.try_clone().unwrap();
+        drop(RealLock { file });
+        RealDisk.lock(&path).unwrap();
+    }
 
     #[test]
     fn a_file_system_without_a_size_is_unlimited() {
