@@ -120,7 +120,7 @@ pub struct HostStatus {
     /// The size of the shared log's segments, without preallocated ones.
     pub log_bytes: u64,
     /// Whether the log's disk is full, or has no space for an incoming snapshot or for one that the
-    /// log's size limit requires.
+    /// log's size limit requires. A blocked state machine takes no snapshots, so it does not count.
     pub is_storage_full: bool,
     /// The other hosts, in ascending order.
     pub peers: Vec<PeerStatus>,

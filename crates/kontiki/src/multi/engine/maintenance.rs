@@ -18,6 +18,9 @@ use crate::{
 /// The log repeats a required purge every second. It has ended if no reminder arrives for this long.
 const PURGE_REMINDER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// A state machine counts as blocked once a job has taken this long. It cannot retry a snapshot.
+const BLOCKED_AFTER: Duration = Duration::from_secs(10);
+
 impl Engine {
     pub(super) fn maintain(&mut self) {
         std::mem::take(&mut self.failed_cleanups).into_iter().for_each(|id| self.clean(id));
@@ -64,7 +67,10 @@ impl Engine {
         let Some(group) = self.schedule(now, id) else { return };
         group.instance.compact(now, upto, urgency);
         if urgency != PurgeUrgency::Optional && group.instance.lacks_snapshot_space(upto) {
-            self.purge_blocked_until = now + PURGE_REMINDER_TIMEOUT;
+            // Without a new attempt, the last failure does not show that the disk is still full.
+            if group.instance.busy_since().is_none_or(|since| now < since + BLOCKED_AFTER) {
+                self.purge_blocked_until = now + PURGE_REMINDER_TIMEOUT;
+            }
             self.context.log.push(LogRequest::Oversized(id));
         }
     }

@@ -145,6 +145,8 @@ pub(crate) trait Instance: Send {
     fn awaits_snapshot(&self) -> bool;
     /// Whether a purge up to `upto` needs a snapshot that does not fit on the disk.
     fn lacks_snapshot_space(&self, upto: Index) -> bool;
+    /// When the state machine's current job was submitted, unless it is idle.
+    fn busy_since(&self) -> Option<Timestamp>;
     fn needs_no_space(&self) -> fn(&Bytes) -> bool;
     fn fail(&mut self, fault: Fault);
     /// Stops the replica, after transferring its leadership.
@@ -193,6 +195,7 @@ pub(crate) struct TypedInstance<S: StateMachine> {
     driver: Driver<S>,
     /// `None` while a job has it.
     machine: Option<Box<Machine<S>>>,
+    job_submitted_at: Timestamp,
     queue: Vec<ApplyJob<S>>,
     capture: Capture,
     returned: Mailbox<Returned<S>>,
@@ -225,6 +228,7 @@ impl<S: StateMachine> TypedInstance<S> {
         Self {
             driver,
             machine: Some(Box::new(machine)),
+            job_submitted_at: Timestamp(0),
             queue: Vec::new(),
             capture: Capture::NotDue,
             returned: Mailbox::default(),
@@ -269,6 +273,7 @@ impl<S: StateMachine> TypedInstance<S> {
             None => Pool::Apply,
         };
         let Some(mut machine) = self.machine.take_if(|_| is_due || slot.is_some()) else { return };
+        self.job_submitted_at = now;
         let (queue, returned) = (std::mem::take(&mut self.queue), self.returned.clone());
         let run = move |_: &GroupFiles| {
             if machine.applier.cancellation().is_canceled() {
@@ -412,6 +417,10 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
 
     fn lacks_snapshot_space(&self, upto: Index) -> bool {
         self.driver.node.lacks_snapshot_space(upto)
+    }
+
+    fn busy_since(&self) -> Option<Timestamp> {
+        self.machine.is_none().then_some(self.job_submitted_at)
     }
 
     fn needs_no_space(&self) -> fn(&Bytes) -> bool {

@@ -173,3 +173,11 @@ fn a_merge_that_cannot_reach_the_oldest_segment_does_not_take_the_spare() {
     assert_serves_beside_another_program(9_005_922);
     assert_serves_beside_another_program(9_008_944);
 }
+
+/// A snapshot fails on a full disk. The space returns, but the state machine blocks before the retry.
+#[test]
+fn a_blocked_state_machine_does_not_keep_its_host_reported_as_full() {
+    let scenario = groups::draw(9_005_370);
+    assert!(scenario.to_string().contains("block 2 1"), "the seed has another scenario");
+    groups::play(&scenario).unwrap();
+}
