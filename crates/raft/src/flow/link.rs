@@ -32,6 +32,11 @@ const BYTES_PER_MILLI: usize = 1 << 10;
 /// The upper bound on the remembered delivery time.
 const DELIVERY_TIME_MAX: Duration = Duration::from_secs(8);
 
+/// The most that waiting for timeouts adds to the delivery time. Each timeout grows with that time,
+/// so a few losses in a row would otherwise raise both to their limits. Some increase is useful,
+/// because a follower that drops entries is usually overloaded.
+const LOSS_TIME_MAX: Duration = Duration::from_secs(1);
+
 /// The maximum number of timeout doublings, which gives 64 times the initial timeout.
 const DOUBLINGS_MAX: u32 = 6;
 
@@ -97,10 +102,19 @@ impl Link {
 
     /// Records that more entries were delivered.
     pub(crate) fn on_delivered(&mut self, now: Timestamp) {
-        if let Some(since) = self.busy_since.replace(now) {
-            self.delivery_time =
-                (now - since).max(self.delivery_time * 3 / 4).min(DELIVERY_TIME_MAX);
-        }
+        let Some(since) = self.busy_since.replace(now) else { return };
+        let tried = Timestamp(self.tried.get());
+        // One round trip detects the loss, and another repairs it. On a slow link, the original
+        // message arrives at an unrelated time, and rarely within so small a part of the wait.
+        let repair_time = self.reply_timeout().saturating_mul(2).min((now - since) / 16);
+        let was_lost = since < tried && now <= tried + repair_time;
+        let took =
+            if was_lost { (tried - since).min(LOSS_TIME_MAX) + (now - tried) } else { now - since };
+        self.delivery_time = took.max(self.delivery_time * 3 / 4).min(DELIVERY_TIME_MAX);
+    }
+
+    fn reply_timeout(&self) -> Duration {
+        self.round_trip.unwrap_or_default() + self.variation.saturating_mul(4)
     }
 
     /// Resets the backoff after all entries were delivered.
@@ -129,7 +143,7 @@ impl Link {
         answered: Round,
         wait_min: Duration,
     ) -> bool {
-        let timeout = self.round_trip.unwrap_or_default() + self.variation.saturating_mul(4);
+        let timeout = self.reply_timeout();
         let millis = u64::try_from(bytes / BYTES_PER_MILLI).unwrap_or(u64::MAX);
         let transfer = Duration::from_millis(millis);
         let wait =
@@ -143,6 +157,21 @@ impl Link {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_slow_link_has_a_long_delivery_time() {
+        let at = |millis| Timestamp(0) + Duration::from_millis(millis);
+        for (round_trip, arrival, expected) in
+            [(10, 5_020, 1_020), (10, 5_100, 5_100), (300, 5_500, 5_500)]
+        {
+            let mut link = Link::default();
+            link.on_reply(Duration::from_millis(round_trip));
+            link.on_sent(at(0));
+            link.on_lost(Round(at(5_000).0));
+            link.on_delivered(at(arrival));
+            assert_eq!(link.delivery_time(), Duration::from_millis(expected));
+        }
+    }
 
     #[test]
     fn the_loss_timeout_is_capped() {
