@@ -244,6 +244,26 @@ fn a_member_does_not_bootstrap_in_place_of_etcd() {
     });
 }
 
+/// The proxy of etcd's tests hangs after 16 connections to a member that does not listen yet.
+#[test]
+fn a_founder_opens_few_connections_to_a_peer_that_has_not_started() {
+    on_host(async |host| {
+        let proxy = TcpListener::bind(("127.0.0.1", free_ports(1)[0])).unwrap();
+        let [first, second] = [1, 2].map(|ip| format!("http://127.0.0.{ip}:{}", host.ports[1]));
+        // The occupied peer port ends the start before the node dials its peers.
+        let _occupied = TcpListener::bind(("127.0.0.1", host.ports[1])).unwrap();
+        let _founder = host.spawn(&format!(
+            "serve --data-dir own --initial-advertise-peer-urls {first},{second} \
+             --initial-cluster default={first},default={second},b=http://{}",
+            proxy.local_addr().unwrap()
+        ));
+        host.until_logged("creating a new, empty cluster").await;
+        proxy.set_nonblocking(true).unwrap();
+        let connections = proxy.incoming().map_while(Result::ok).count();
+        assert!((1..=6).contains(&connections), "{connections} connections");
+    });
+}
+
 #[test]
 fn the_root_password_applies_only_to_a_new_cluster() {
     on_host(async |mut host| {

@@ -177,7 +177,9 @@ impl<'a> EtcdPeers<'a> {
 
     /// Returns `None` if Kontiki responds at `address`.
     async fn check_foreign(&self, address: &str) -> Option<()> {
-        let asked = discover(&[address.to_owned()], self.own, Duration::ZERO, self.tls).await;
+        // Each own address takes a connection, and any response is enough.
+        let own = self.own.get(..1).unwrap_or_default();
+        let asked = discover(&[address.to_owned()], own, Duration::ZERO, self.tls).await;
         matches!(asked, Err(DiscoverError::Unreachable { .. })).then_some(())
     }
 }
