@@ -130,6 +130,14 @@ pub(crate) async fn leader<S: StateMachine>(nodes: &[Raft<S>]) -> usize {
     .await
 }
 
+/// Waits until a node has applied at least `count` commands.
+pub(crate) async fn until_applied(node: &Raft<List>, count: usize) {
+    eventually("the commands are applied", || async {
+        node.read_stale(|list| list.0.len()).await.ok().filter(|&applied| count <= applied)
+    })
+    .await;
+}
+
 /// Returns an unused address. Its port is below the ephemeral range, so an outgoing connection
 /// cannot take it while the node is down.
 pub(crate) fn free_address() -> String {

@@ -8,7 +8,7 @@ use kontiki::{
 };
 
 use crate::{
-    common::{Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick},
+    common::{Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick, until_applied},
     faults::Durable,
 };
 
@@ -49,8 +49,8 @@ async fn a_session_command_is_applied_once_across_leader_changes() {
             through
         })
     };
-    for _ in 0..3 {
-        tokio::time::sleep(Duration::from_millis(300)).await;
+    for count in [50, 125, 200] {
+        until_applied(&nodes[0], count).await;
         let old = leader(&nodes).await;
         nodes[old].transfer_leadership(None).await.ok();
     }

@@ -8,7 +8,7 @@ use kontiki::{
 };
 
 use crate::{
-    common::{Cluster, List, eventually, leader, quick, small_log},
+    common::{Cluster, List, eventually, leader, quick, small_log, until_applied},
     faults::Durable,
 };
 
@@ -193,9 +193,9 @@ async fn writes_continue_during_a_snapshot() {
     nodes[at].read_barrier().await.unwrap(); // there is no state to snapshot before the first entry
     let writer = nodes[at].clone();
     let writes = tokio::spawn(async move { fill(&writer, 300).await });
-    for _ in 0..5 {
+    for count in [0, 50, 100, 150, 200] {
+        until_applied(&nodes[at], count).await;
         nodes[at].snapshot_now().await.unwrap();
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
     writes.await.unwrap();
     for node in &nodes {
