@@ -17,6 +17,6 @@ pub mod servers;
 mod values;
 
 pub use disk::{DiskHooks, HookedDisk};
-pub use ports::{base_port, free_ports};
+pub use ports::{base_port, free_ports, wait_until_free};
 pub use process::{Process, Worker, example};
 pub use values::incompressible;

@@ -5,10 +5,15 @@
 //! kernel releases the reservation when the process exits.
 
 use std::{
-    net::{Ipv4Addr, TcpListener, UdpSocket},
+    io,
+    net::{Ipv4Addr, SocketAddr, UdpSocket},
     ops::Range,
     sync::{Mutex, PoisonError},
+    thread,
+    time::{Duration, Instant},
 };
+
+use socket2::{Domain, Socket, Type};
 
 /// Below the ephemeral range of outgoing connections and the default ports of `.ci/run`. Above
 /// the peer ports that are recorded in the data of releases, which its members dial when they start.
@@ -44,7 +49,31 @@ fn reserve(start: u16) -> Option<(u16, UdpSocket)> {
 }
 
 fn is_free(port: u16) -> bool {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+    probe(port).is_ok()
+}
+
+/// Binds like a listener, but does not listen. A child process shares this process's sockets while it
+/// starts, and its copy of a listener would occupy the port.
+fn probe(port: u16) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    // On Windows, the option would allow a port that is in use.
+    socket.set_reuse_address(cfg!(unix))?;
+    socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into())?;
+    Ok(socket)
+}
+
+/// Blocks until the port of a closed listener is free. A child process that another test is starting
+/// keeps the listener open for a moment.
+///
+/// # Panics
+///
+/// If the port stays in use.
+pub fn wait_until_free(port: u16) {
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while let Err(error) = probe(port) {
+        assert!(Instant::now() < deadline, "cannot bind port {port}: {error}");
+        thread::sleep(Duration::from_millis(1));
+    }
 }
 
 /// Returns `count` consecutive ports, which stay reserved until this process exits.
@@ -67,6 +96,15 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_probe_detects_a_listener_but_does_not_obstruct_one() {
+        let port = free_ports(1)[0];
+        let _inherited = probe(port).unwrap();
+        let _listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
+        assert!(!is_free(port));
+    }
 
     #[test]
     fn independent_allocators_never_share_a_port() {

@@ -161,6 +161,7 @@ fn etcds_files_are_current_until_the_first_start_and_never_afterwards() {
         let taken = TcpListener::bind(("127.0.0.1", host.ports[1])).unwrap();
         host.refuses("serve --adopt-etcd", "--listen-peer-urls").await;
         drop(taken);
+        kontiki_test_support::wait_until_free(host.ports[1]);
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let flag = format!("--listen-metrics-urls http://{}", taken.local_addr().unwrap());
         host.refuses(&format!("serve --adopt-etcd {flag}"), "--listen-metrics-urls").await;

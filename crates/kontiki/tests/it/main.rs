@@ -16,7 +16,6 @@ mod disk_faults;
 mod divergence;
 mod early_apply;
 mod exactly_once;
-mod examples;
 mod failover;
 mod faults;
 mod harness;

@@ -33,6 +33,7 @@ async fn two_databases_and_a_witness_migrate_and_survive_the_loss_of_a_data_node
 
     // The witness reports no version, and must not hold the migration back.
     second.shutdown().await.unwrap();
+    kontiki_test_support::wait_until_free(ports[1]);
     let second = start(2, 2).await.unwrap();
     assert_eq!(second.query("SELECT count(size) FROM items".to_owned()).await.unwrap(), 1);
 

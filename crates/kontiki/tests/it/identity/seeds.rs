@@ -1,13 +1,6 @@
 //! Nodes that all have the same seeds.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    pin::pin,
-    process::Stdio,
-    sync::{Arc, mpsc},
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, fs, pin::pin, sync::Arc, time::Duration};
 
 use kontiki::{
     Builder, Bytes, Change, ChangeSet, ChannelTransport, FileLog, IdentityRequest, LogStore as _,
@@ -19,10 +12,8 @@ use super::{
     Node, configured, copy_dir, founder,
     guards::{Database, write_once},
 };
-use kontiki_test_support::{Process, example};
-
 use crate::{
-    common::{Cluster, WAIT_LIMIT, eventually, free_address, quick, small_log},
+    common::{Cluster, eventually, free_address, quick, small_log},
     session_upgrades::Sum,
 };
 
@@ -48,47 +39,6 @@ async fn until_voters(node: &Node, count: usize) {
         (is_complete && !membership.is_joint()).then_some(())
     })
     .await;
-}
-
-/// Each process prints the counter after each of its increments. A count that is printed twice shows
-/// that an acknowledged increment was lost.
-#[test]
-fn processes_bootstrap_grow_and_replace_themselves_under_load() {
-    const REPLACEMENT_LIMIT: Duration = Duration::from_secs(15);
-    let cluster = Cluster::new(5);
-    let (sender, printed) = mpsc::channel();
-    let start = |position: usize| {
-        let (number, address) = &cluster.members[position];
-        let mut command = example("seeds");
-        command.arg(cluster.data_dir(*number)).arg(address).args(seeds(&cluster, 3));
-        let mut node = Process::piped(command.stderr(Stdio::null()));
-        let pid = node.id();
-        node.forward(&sender, move |line| Some((pid, line)));
-        node
-    };
-    let mut counts = BTreeSet::new();
-    let mut until_voter = |process: &Process, members: usize, limit: Duration| {
-        let deadline = Instant::now() + limit;
-        loop {
-            let (pid, line) = printed.recv_timeout(limit).unwrap();
-            assert!(Instant::now() < deadline, "the node is no voter after {limit:?}: {line}");
-            let count: u64 = line.split(' ').next().unwrap().parse().unwrap();
-            assert!(counts.insert(count), "the count {count} was acknowledged twice");
-            if pid == process.id() && line.ends_with(&format!("a voter among {members} members")) {
-                return;
-            }
-        }
-    };
-    let mut processes: Vec<Process> = (0..3).map(start).collect();
-    processes.iter().for_each(|process| until_voter(process, 3, WAIT_LIMIT));
-    processes.extend((3..5).map(start));
-    processes.iter().for_each(|process| until_voter(process, 5, WAIT_LIMIT));
-    for position in 0..5 {
-        drop(processes.remove(position));
-        fs::remove_dir_all(cluster.data_dir(cluster.members[position].0)).unwrap();
-        processes.insert(position, start(position));
-        until_voter(&processes[position], 5, REPLACEMENT_LIMIT);
-    }
 }
 
 #[tokio::test]

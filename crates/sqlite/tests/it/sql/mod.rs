@@ -10,13 +10,13 @@ mod processes;
 mod statements;
 mod time;
 
-use std::{fmt::Debug, path::PathBuf, time::Duration};
+use std::{fmt::Debug, net::SocketAddr, path::PathBuf, time::Duration};
 
 use kontiki_sqlite::{
     Db,
     sql::{Builder, Error},
 };
-use kontiki_test_support::free_ports;
+use kontiki_test_support::{free_ports, wait_until_free};
 use tempfile::TempDir;
 
 use crate::simulation::differential::dump;
@@ -37,8 +37,14 @@ impl Site {
         self.dir.path().join(name)
     }
 
+    /// The address for a node that is about to start.
+    fn free_address(&self, at: usize) -> &str {
+        wait_until_free(self.seeds[at].parse::<SocketAddr>().unwrap().port());
+        &self.seeds[at]
+    }
+
     fn node(&self, at: usize) -> Builder {
-        Db::builder(self.path(&at.to_string()), &self.seeds[at], &self.seeds)
+        Db::builder(self.path(&at.to_string()), self.free_address(at), &self.seeds)
     }
 
     async fn start(&self, configure: impl Fn(Builder) -> Builder) -> Vec<Db> {

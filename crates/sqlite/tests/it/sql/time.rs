@@ -153,7 +153,7 @@ async fn start<const VERSION: u32>(site: &Site) -> Raft<Persistent<Events<VERSIO
     let database = Sqlite::open(site.path(&format!("db{VERSION}"))).unwrap();
     let node =
         Raft::builder(1, Persistent::new(Events, database).unwrap()).data_dir(site.path("raft"));
-    node.bootstrap([(1, &site.seeds[0])]).start().await.unwrap()
+    node.bootstrap([(1, site.free_address(0))]).start().await.unwrap()
 }
 
 #[tokio::test]

@@ -1,10 +1,20 @@
 //! Runs the examples as separate processes.
+//!
+//! These tests have their own binary, because a child process shares its parent's sockets while it
+//! starts. A node that another test restarted at that moment would find its port in use.
 
-use std::{collections::BTreeSet, sync::mpsc, time::Instant};
+use std::{
+    collections::BTreeSet,
+    fs,
+    process::Stdio,
+    sync::mpsc,
+    time::{Duration, Instant},
+};
 
-use kontiki_test_support::{Process, base_port, example};
+use kontiki_test_support::{Process, base_port, example, free_ports};
 
-use crate::common::WAIT_LIMIT;
+/// Far longer than any step takes, even on a busy machine.
+const WAIT_LIMIT: Duration = Duration::from_secs(20);
 
 /// Every other victim is the leader.
 #[test]
@@ -87,6 +97,48 @@ fn the_counter_survives_kill_9_of_any_node() {
         };
     }
     assert!(3 <= last);
+}
+
+/// Each process prints the counter after each of its increments. A count that is printed twice shows
+/// that an acknowledged increment was lost.
+#[test]
+fn processes_bootstrap_grow_and_replace_themselves_under_load() {
+    const REPLACEMENT_LIMIT: Duration = Duration::from_secs(15);
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = |position: usize| dir.path().join(position.to_string());
+    let addresses: Vec<_> = free_ports(5).iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    let (sender, printed) = mpsc::channel();
+    let start = |position: usize| {
+        let mut command = example("seeds");
+        command.arg(data_dir(position)).arg(&addresses[position]).args(&addresses[..3]);
+        let mut node = Process::piped(command.stderr(Stdio::null()));
+        let pid = node.id();
+        node.forward(&sender, move |line| Some((pid, line)));
+        node
+    };
+    let mut counts = BTreeSet::new();
+    let mut until_voter = |process: &Process, members: usize, limit: Duration| {
+        let deadline = Instant::now() + limit;
+        loop {
+            let (pid, line) = printed.recv_timeout(limit).unwrap();
+            assert!(Instant::now() < deadline, "the node is no voter after {limit:?}: {line}");
+            let count: u64 = line.split(' ').next().unwrap().parse().unwrap();
+            assert!(counts.insert(count), "the count {count} was acknowledged twice");
+            if pid == process.id() && line.ends_with(&format!("a voter among {members} members")) {
+                return;
+            }
+        }
+    };
+    let mut processes: Vec<Process> = (0..3).map(start).collect();
+    processes.iter().for_each(|process| until_voter(process, 3, WAIT_LIMIT));
+    processes.extend((3..5).map(start));
+    processes.iter().for_each(|process| until_voter(process, 5, WAIT_LIMIT));
+    for position in 0..5 {
+        drop(processes.remove(position));
+        fs::remove_dir_all(data_dir(position)).unwrap();
+        processes.insert(position, start(position));
+        until_voter(&processes[position], 5, REPLACEMENT_LIMIT);
+    }
 }
 
 #[test]
