@@ -53,7 +53,7 @@ fn is_free(port: u16) -> bool {
 }
 
 /// Binds like a listener, but does not listen. A child process shares this process's sockets while it
-/// starts, and its copy of a listener would occupy the port.
+/// starts, and its copy of a listener would occupy the port. On Linux, a copy of this socket does not.
 fn probe(port: u16) -> io::Result<Socket> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     // On Windows, the option would allow a port that is in use.

@@ -19,7 +19,7 @@ fn with_sessions(cluster: &Cluster, id: u64) -> Builder<List> {
         .compaction(Compaction { snapshot_after_bytes: 50_000, ..Compaction::default() })
 }
 
-/// The leader is killed repeatedly while a client retries until it gets a response.
+/// The leadership is transferred repeatedly while a client retries until it gets a response.
 #[tokio::test]
 async fn a_session_command_is_applied_once_across_leader_changes() {
     let cluster = Cluster::new(3);
