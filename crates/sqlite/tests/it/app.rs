@@ -1,8 +1,10 @@
 //! An application that runs any SQL, and clusters of it.
 
 use std::{
+    env,
     io::Read as _,
     path::{Path, PathBuf},
+    process,
     task::Poll,
     time::Duration,
 };
@@ -159,4 +161,18 @@ pub(crate) async fn cluster(dir: &Path, version: u32) -> Cluster<Machine> {
 pub(crate) fn single(dir: PathBuf, machine: Machine) -> Builder<Machine> {
     let log = LogOptions { segment_bytes: 1 << 16, ..LogOptions::default() };
     Raft::builder(1, machine).data_dir(dir).bootstrap([(1, "127.0.0.1:0")]).log_options(log)
+}
+
+/// Runs the calling test in a process of its own, and asserts that it passes. Returns false in that
+/// process.
+pub(crate) fn ran_in_child(test: &str, variables: &[(&str, &str)]) -> bool {
+    const MARKER: &str = "KONTIKI_TEST_CHILD";
+    if env::var_os(MARKER).is_some() {
+        return false;
+    }
+    let mut child = process::Command::new(env::current_exe().unwrap());
+    let output = child.arg(test).env(MARKER, "1").envs(variables.iter().copied()).output();
+    let output = String::from_utf8(output.unwrap().stdout).unwrap();
+    assert!(output.contains("ok. 1 passed"), "{output}");
+    true
 }

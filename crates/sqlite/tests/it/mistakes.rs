@@ -1,6 +1,6 @@
 //! A mistake of the application costs one command, and a corrupt file costs none.
 
-use std::{env, fs, io::Cursor, path::Path, process::Command};
+use std::{fs, io::Cursor, path::Path};
 
 use kontiki::{
     ExecuteError, Index, Raft,
@@ -127,13 +127,11 @@ async fn the_report_of_a_panic_names_the_entry_and_the_remedy() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_large_update_needs_no_temporary_directory() {
-    const UNUSABLE: &str = "/proc/self/fd";
-    if env::var_os("SQLITE_TMPDIR").is_none_or(|dir| dir != UNUSABLE) {
-        let mut child = Command::new(env::current_exe().unwrap());
-        let output =
-            child.arg("needs_no_temporary_directory").env("SQLITE_TMPDIR", UNUSABLE).output();
-        let output = String::from_utf8(output.unwrap().stdout).unwrap();
-        return assert!(output.contains("1 passed"), "{output}");
+    if crate::app::ran_in_child(
+        "needs_no_temporary_directory",
+        &[("SQLITE_TMPDIR", "/proc/self/fd")],
+    ) {
+        return;
     }
     let dir = tempfile::tempdir().unwrap();
     let raft = node(dir.path()).await;

@@ -122,3 +122,17 @@ async fn an_import_rolls_back_the_transaction_of_a_crashed_writer() {
     assert_eq!(db.query_one::<i64>("SELECT a FROM t", ()).await.unwrap(), 1);
     assert!(site.path("crashed-journal").exists());
 }
+
+#[tokio::test]
+async fn a_shutdown_frees_the_port_before_it_returns() {
+    // A process that another test starts would keep the listener open.
+    if crate::app::ran_in_child("a_shutdown_frees_the_port", &[]) {
+        return;
+    }
+    let site = Site::new(3);
+    for (node, address) in site.start(|node| node).await.into_iter().zip(&site.seeds) {
+        let _other_handle = node.clone();
+        node.shutdown().await.unwrap();
+        std::net::TcpListener::bind(address).unwrap();
+    }
+}
