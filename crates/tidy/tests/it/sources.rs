@@ -42,6 +42,20 @@ fn banned_words_do_not_occur() {
     }
 }
 
+/// A starting child process keeps its parent's listeners open, so a concurrent test could not restart
+/// a node on the same port.
+#[test]
+fn the_main_test_binary_of_the_library_starts_no_process() {
+    for file in files("crates/kontiki/tests/it", "rs") {
+        for (number, line) in file.code_lines() {
+            let starts =
+                ["Command::new", "Process", "Worker::start"].iter().any(|it| has_word(line, it))
+                    || line.contains("example(\"");
+            assert!(!starts, "{}:{number} belongs in tests/examples.rs", file.path);
+        }
+    }
+}
+
 /// Tests of logic do not wait for time to pass: they say what time it is. Tests of real
 /// processes poll with a deadline, and are not asked here. Three files of the product wait for the
 /// real system; their tests do not.
