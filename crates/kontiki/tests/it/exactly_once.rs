@@ -1,6 +1,12 @@
 //! Tests client sessions over real sockets: a retried command is applied once.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use kontiki::{
     Builder, Bytes, Change, ChangeSet, Compaction, Raft, Rejection, SessionError, SessionLimits,
@@ -29,13 +35,16 @@ async fn a_session_command_is_applied_once_across_leader_changes() {
     }
     leader(&nodes).await;
     let session = nodes[0].session().await.unwrap().with_patience(Duration::from_secs(60));
+    let is_transferring = Arc::new(AtomicBool::new(true));
     let client = {
+        let is_transferring = Arc::clone(&is_transferring);
         // The client uses any running node.
         let through = nodes.iter().map(|node| session.through(node.clone())).collect::<Vec<_>>();
         drop(session);
         tokio::spawn(async move {
             let mut at = 0;
-            for count in 0..300u32 {
+            let mut count = 0u32;
+            while count < 300 || is_transferring.load(Ordering::Relaxed) {
                 let command = format!("{count:06} {}", "x".repeat(1000));
                 // The session retries internally. Switch nodes only if this one has stopped.
                 loop {
@@ -45,22 +54,25 @@ async fn a_session_command_is_applied_once_across_leader_changes() {
                         Err(error) => panic!("{count}: {error:?}"),
                     }
                 }
+                count += 1;
             }
-            through
+            count
         })
     };
     for count in [50, 125, 200] {
         until_applied(&nodes[0], count).await;
-        let old = leader(&nodes).await;
-        nodes[old].transfer_leadership(None).await.ok();
+        eventually("the leadership is transferred", || async {
+            nodes[leader(&nodes).await].transfer_leadership(None).await.ok()
+        })
+        .await;
     }
-    let through = client.await.unwrap();
-    drop(through);
+    is_transferring.store(false, Ordering::Relaxed);
+    let count = client.await.unwrap();
     for node in &nodes {
         let list = node.read(|list| list.0.clone()).await.unwrap();
         let numbers: Vec<u32> =
             list.iter().map(|c| std::str::from_utf8(&c[..6]).unwrap().parse().unwrap()).collect();
-        assert_eq!(numbers, (0..300).collect::<Vec<_>>());
+        assert_eq!(numbers, (0..count).collect::<Vec<_>>());
     }
 }
 
