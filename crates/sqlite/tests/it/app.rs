@@ -171,8 +171,9 @@ pub(crate) fn ran_in_child(test: &str, variables: &[(&str, &str)]) -> bool {
         return false;
     }
     let mut child = process::Command::new(env::current_exe().unwrap());
-    let output = child.arg(test).env(MARKER, "1").envs(variables.iter().copied()).output();
-    let output = String::from_utf8(output.unwrap().stdout).unwrap();
-    assert!(output.contains("ok. 1 passed"), "{output}");
+    let output = child.arg(test).env(MARKER, "1").envs(variables.iter().copied()).output().unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stdout.contains("ok. 1 passed"), "{}\n{stdout}{stderr}", output.status);
     true
 }

@@ -46,11 +46,14 @@ fn banned_words_do_not_occur() {
 /// a node on the same port.
 #[test]
 fn the_main_test_binary_of_the_library_starts_no_process() {
-    for file in files("crates/kontiki/tests/it", "rs") {
+    let tests = files("crates/kontiki/tests/it", "rs");
+    assert!(!tests.is_empty());
+    for file in tests {
         for (number, line) in file.code_lines() {
-            let starts =
-                ["Command::new", "Process", "Worker::start"].iter().any(|it| has_word(line, it))
-                    || line.contains("example(\"");
+            let starts = ["Command::new", "Process", "Worker::start"]
+                .iter()
+                .any(|name| has_word(line, name))
+                || line.contains("example(");
             assert!(!starts, "{}:{number} belongs in tests/examples.rs", file.path);
         }
     }
