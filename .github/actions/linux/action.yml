@@ -10,3 +10,5 @@ runs:
         sudo apt-get install --yes jq python3-venv umoci valgrind
         # Docker's containerd.io provides runc, and conflicts with that package.
         command -v runc || sudo apt-get install --yes runc
+        # Patroni runs from the checkout as an unprivileged user.
+        chmod o+x "$HOME"
