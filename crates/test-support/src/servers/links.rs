@@ -9,11 +9,13 @@ use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
     fs,
+    io::{Read as _, Write as _},
     net::SocketAddr,
     rc::Rc,
     time::Duration,
 };
 
+use socket2::{Domain, Protocol, Socket, Type};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream, tcp::OwnedReadHalf, tcp::OwnedWriteHalf},
@@ -150,17 +152,48 @@ impl Drop for State {
 
 /// The inode number of a connected socket. Connections to different destinations can have the same
 /// local address, also in different processes.
-fn inode(local: SocketAddr, remote: SocketAddr) -> Option<String> {
-    let column = |address| {
-        let SocketAddr::V4(address) = address else { return None };
-        Some(format!("{:08X}:{:04X}", u32::from_le_bytes(address.ip().octets()), address.port()))
-    };
-    let wanted = format!(": {} {} ", column(local)?, column(remote)?);
-    let table = fs::read_to_string("/proc/net/tcp").unwrap();
-    // This blocks all links, and a busy machine has too many sockets to parse every line.
-    let mut inodes = table.split(&wanted).skip(1).filter_map(|it| it.split_whitespace().nth(6));
-    // A closed socket with the same address has no inode.
-    inodes.find(|inode| *inode != "0").map(str::to_owned)
+///
+/// This blocks all links, so it asks `sock_diag(7)` for the one socket. Reading `/proc/net/tcp` can
+/// outlast a peer's connection timeout on a machine with many sockets.
+#[expect(clippy::host_endian_bytes, reason = "netlink uses the host's byte order")]
+fn inode(local: SocketAddr, remote: SocketAddr) -> Option<u32> {
+    const AF_NETLINK: i32 = 16;
+    const NETLINK_SOCK_DIAG: i32 = 4;
+    const INODE_OFFSET: usize = 84;
+
+    let protocol = Protocol::from(NETLINK_SOCK_DIAG);
+    let mut kernel = Socket::new(Domain::from(AF_NETLINK), Type::DGRAM, Some(protocol)).unwrap();
+    let request = diagnostic_request(local, remote)?;
+    kernel.write_all(&request).unwrap();
+    let mut response = [0; 1024];
+    let length = kernel.read(&mut response).unwrap();
+    // If no such socket exists, the response is an error, which has another message type.
+    let is_found = response[4..6] == request[4..6];
+    let inode = response[..length].get(INODE_OFFSET..)?.first_chunk().filter(|_| is_found)?;
+    Some(u32::from_ne_bytes(*inode))
+}
+
+/// An `nlmsghdr` and an `inet_diag_req_v2` that select one TCP socket.
+#[expect(clippy::host_endian_bytes, reason = "netlink uses the host's byte order")]
+fn diagnostic_request(local: SocketAddr, remote: SocketAddr) -> Option<[u8; 72]> {
+    const SOCK_DIAG_BY_FAMILY: u16 = 20;
+    const NLM_F_REQUEST: u16 = 1;
+    const AF_INET: u8 = 2;
+    const IPPROTO_TCP: u8 = 6;
+
+    let (SocketAddr::V4(local), SocketAddr::V4(remote)) = (local, remote) else { return None };
+    let mut request = [0; 72];
+    request[..4].copy_from_slice(&72u32.to_ne_bytes());
+    request[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    request[6..8].copy_from_slice(&NLM_F_REQUEST.to_ne_bytes());
+    request[16..18].copy_from_slice(&[AF_INET, IPPROTO_TCP]);
+    request[20..24].fill(0xff); // any state
+    request[24..26].copy_from_slice(&local.port().to_be_bytes());
+    request[26..28].copy_from_slice(&remote.port().to_be_bytes());
+    request[28..32].copy_from_slice(&local.ip().octets());
+    request[44..48].copy_from_slice(&remote.ip().octets());
+    request[64..].fill(0xff); // no cookie
+    Some(request)
 }
 
 fn holds(process: u32, socket: &str) -> bool {
