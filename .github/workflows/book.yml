@@ -22,7 +22,7 @@ jobs:
       - run: cargo install --locked mdbook --version 0.5.4
       - run: cargo run --locked -p kontiki-sim --example book
       - run: mdbook build docs/book
-      - run: tools/check-links.py target/book
+      - run: tools/scripts/check-links.py target/book
       - uses: actions/upload-pages-artifact@v5
         with:
           path: target/book

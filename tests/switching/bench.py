@@ -3,7 +3,7 @@
     KONTIKI=target/release/kontiki SWITCHING_TOOLS=target python3 -B tests/switching/bench.py
 
 Both are timed until the member serves a linearizable read. Fails if the median ratio exceeds 1.5.
-Needs etcd in SWITCHING_TOOLS/etcd (see tools/build-etcd), and six times the data size in TMPDIR.
+Needs etcd in SWITCHING_TOOLS/etcd (see tools/scripts/build-etcd), and six times the data size in TMPDIR.
 """
 
 import argparse

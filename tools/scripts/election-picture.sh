@@ -2,10 +2,10 @@
 # Regenerates docs/images/election.png, a screenshot of the trace viewer. Requires Chromium and
 # Python.
 #
-#   tools/election-picture.sh             uses `cargo run --release`
-#   tools/election-picture.sh PROGRAM     uses the given `kontiki` binary
+#   tools/scripts/election-picture.sh             uses `cargo run --release`
+#   tools/scripts/election-picture.sh PROGRAM     uses the given `kontiki` binary
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 if (($# > 0)); then kontiki=("$1"); else kontiki=(cargo run --release --); fi
 
 scratch="$(mktemp -d)"

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Checks that every internal link in the built book points to an existing file and anchor.
 
-    tools/check-links.py target/book
+    tools/scripts/check-links.py target/book
 """
 
 import sys
