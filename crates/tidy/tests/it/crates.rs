@@ -30,7 +30,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("cli", &["kontiki-server", "kontiki-sim"]),
     ("test-support", &["kontiki-disk"]),
     ("tidy", &[]),
-    ("bench", &["kontiki", "kontiki-test-support", "kontiki-tls"]),
+    ("bench/server", &["kontiki", "kontiki-test-support", "kontiki-tls"]),
     ("golden", &[]),
     ("model-check", &["kontiki-raft"]),
     ("mutants", &["kontiki-server", "kontiki-sim"]),

@@ -8,7 +8,7 @@ mod load;
 mod node;
 mod peers;
 mod state;
-#[path = "../../../bench/src/cluster/sync_delay.rs"]
+#[path = "../../../server/src/cluster/sync_delay.rs"]
 mod sync_delay;
 mod with_kontiki;
 

@@ -1,4 +1,4 @@
-//! Builds and runs `tools/library-bench` with one caller.
+//! Builds and runs `tools/bench/library` with one caller.
 
 use serde_json::{Value, json};
 
@@ -11,10 +11,10 @@ use crate::{
 pub(super) const NAMES: [&str; 2] = ["kontiki-typed", "openraft"];
 
 pub(super) fn run(library: &str, seconds: f64) -> Result<Value> {
-    eprintln!("building and running tools/library-bench for {library}");
+    eprintln!("building and running tools/bench/library for {library}");
     let line = output_of(
         cargo()
-            .args(["run", "--release", "--manifest-path=../library-bench/Cargo.toml", "--"])
+            .args(["run", "--release", "--manifest-path=../library/Cargo.toml", "--"])
             .args(["--threads=1", "--callers=1", "--single", library])
             .arg(format!("--seconds={seconds}")),
     )?;
