@@ -4,6 +4,7 @@
 #![expect(clippy::missing_errors_doc, reason = "callers only report the errors")]
 
 mod disk;
+pub mod golden;
 #[cfg(feature = "grpc")]
 pub mod grpc;
 mod ports;

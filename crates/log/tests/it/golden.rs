@@ -11,15 +11,15 @@ use std::{
 };
 
 use kontiki_disk::RealDisk;
-use kontiki_golden::{
-    Field,
-    Shown::{Hex, Nothing, Number, Text},
-    check_page, render,
-};
 use kontiki_log::{IdentityRequest, KnownPeers, Log, LogOptions, Snapshots};
 use kontiki_raft::{
     Bytes, Entry, EntryId, HardState, Index, Membership, NodeId, Payload, SnapshotMeta, StoreId,
     Term, WriteBatch,
+};
+use kontiki_test_support::golden::{
+    Field,
+    Shown::{Hex, Nothing, Number, Text},
+    check_page, render,
 };
 
 const SEGMENT: [Field; 13] = [

@@ -10,13 +10,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kontiki_golden::{
+use kontiki_store::{
+    CompactRequest, DeleteRangeRequest, PutRequest, RangeRequest, Request, Store, StoreOptions,
+};
+use kontiki_test_support::golden::{
     Field,
     Shown::{Hex, Nothing, Number, Text},
     check_page, render,
-};
-use kontiki_store::{
-    CompactRequest, DeleteRangeRequest, PutRequest, RangeRequest, Request, Store, StoreOptions,
 };
 
 const STATE: [Field; 10] = [
@@ -183,7 +183,7 @@ fn the_format_matches_the_documentation() {
     write(dir.path());
     let path = root().join("../../docs/internals/store-format.md");
     check_page(&path, &examples(dir.path()));
-    if kontiki_golden::is_update() {
+    if kontiki_test_support::golden::is_update() {
         fs::create_dir_all(fixture()).unwrap();
         for name in FILES {
             fs::copy(dir.path().join(name), fixture().join(name)).unwrap();

@@ -31,7 +31,6 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("test-support", &["kontiki-disk"]),
     ("tidy", &[]),
     ("bench/server", &["kontiki", "kontiki-test-support", "kontiki-tls"]),
-    ("golden", &[]),
     ("model-check", &["kontiki-raft"]),
     ("mutants", &["kontiki-server", "kontiki-sim"]),
 ];

@@ -1,4 +1,4 @@
-//! Test support: renders annotated hex dumps and compares them with the format documentation.
+//! Renders annotated hex dumps and compares them with the format documentation.
 
 use std::{env, fmt::Write as _, fs, path::Path};
 
