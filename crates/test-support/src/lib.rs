@@ -16,8 +16,12 @@ pub mod raw;
 #[expect(clippy::print_stderr, reason = "failures include the server logs")]
 pub mod servers;
 mod values;
+#[cfg(feature = "wait")]
+mod wait;
 
 pub use disk::{DiskHooks, HookedDisk};
 pub use ports::{base_port, free_ports, wait_until_free};
 pub use process::{Process, Worker, example};
 pub use values::incompressible;
+#[cfg(feature = "wait")]
+pub use wait::eventually;

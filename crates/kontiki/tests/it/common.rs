@@ -1,12 +1,11 @@
 //! A small cluster in this process, on real disks and loopback sockets.
 
-use std::{future::Future, io, path::PathBuf, time::Duration};
+use std::{io, path::PathBuf, time::Duration};
 
 use kontiki::{
     Builder, Command, Config, EntryId, LogOptions, Raft, Role, StartError, StateMachine,
 };
 use tempfile::TempDir;
-use tokio::time::{Instant, sleep};
 
 /// Far longer than any step takes, even on a busy machine.
 pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(20);
@@ -108,18 +107,8 @@ pub(crate) fn small_log() -> LogOptions {
 }
 
 /// Polls until `attempt` returns `Some`.
-pub(crate) async fn eventually<T, F>(what: &str, mut attempt: impl FnMut() -> F) -> T
-where
-    F: Future<Output = Option<T>>,
-{
-    let deadline = Instant::now() + WAIT_LIMIT;
-    loop {
-        if let Some(value) = attempt().await {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        sleep(Duration::from_millis(10)).await;
-    }
+pub(crate) async fn eventually<T>(what: &str, attempt: impl AsyncFnMut() -> Option<T>) -> T {
+    kontiki_test_support::eventually(what, WAIT_LIMIT, attempt).await
 }
 
 /// Waits for a leader, and returns its position in `nodes`.

@@ -20,6 +20,11 @@ pub(crate) fn runtime() -> Runtime {
 /// The timeout for any expected event, even on a slow machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Polls until `attempt` returns `Some`.
+pub(crate) async fn eventually<T>(what: &str, attempt: impl AsyncFnMut() -> Option<T>) -> T {
+    kontiki_test_support::eventually(what, TIMEOUT, attempt).await
+}
+
 /// In-process servers with temporary data directories.
 pub(crate) struct Cluster {
     configs: Vec<ServerConfig>,
@@ -101,15 +106,7 @@ impl Cluster {
     pub(crate) async fn leader(&self) -> usize {
         let is_leader =
             |server: &Option<RunningServer>| server.as_ref().is_some_and(RunningServer::is_leader);
-        let elected = async {
-            loop {
-                if let Some(at) = self.servers.iter().position(is_leader) {
-                    return at;
-                }
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        tokio::time::timeout(TIMEOUT, elected).await.expect("a leader is elected")
+        eventually("a leader is elected", async || self.servers.iter().position(is_leader)).await
     }
 
     /// Stops a server.

@@ -1,6 +1,6 @@
 //! In-process clusters, tested with etcd clients.
 
-use std::{collections::BTreeSet, time::Instant};
+use std::collections::BTreeSet;
 
 use etcd_client::{
     Compare, CompareOp, DeleteOptions, GetOptions, PutOptions, SortOrder, SortTarget, Txn, TxnOp,
@@ -17,7 +17,7 @@ use tonic_health::pb::{
     health_client::HealthClient,
 };
 
-use crate::harness::{Cluster, TIMEOUT};
+use crate::harness::{Cluster, eventually};
 
 /// Runs a test on the runtime that servers are designed for.
 fn run(story: impl Future<Output = ()>) {
@@ -26,18 +26,6 @@ fn run(story: impl Future<Output = ()>) {
 
 async fn etcd_client(endpoint: String) -> etcd_client::Client {
     etcd_client::Client::connect([endpoint], None).await.expect("the server listens")
-}
-
-/// Polls `question` until it returns a value.
-async fn eventually<T>(what: &str, mut question: impl AsyncFnMut() -> Option<T>) -> T {
-    let began = Instant::now();
-    loop {
-        if let Some(answer) = question().await {
-            return answer;
-        }
-        assert!(began.elapsed() < TIMEOUT, "timed out waiting until {what}");
-        tokio::task::yield_now().await;
-    }
 }
 
 /// The code and message of a call that must fail.

@@ -3,7 +3,6 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    time::Instant,
 };
 
 use etcd_client::{AlarmAction, AlarmOptions, AlarmType, Client, GetOptions};
@@ -14,22 +13,10 @@ use kontiki_store::{Fatal, PutRequest, Request, Store, StoreOptions};
 use kontiki_test_support::{incompressible, raw};
 use tokio::time::timeout;
 
-use crate::harness::{Cluster, TIMEOUT};
+use crate::harness::{Cluster, TIMEOUT, eventually};
 
 fn run(story: impl Future<Output = ()>) {
     crate::harness::runtime().block_on(story);
-}
-
-/// Polls `question` until it returns a value.
-async fn eventually<T>(what: &str, mut question: impl AsyncFnMut() -> Option<T>) -> T {
-    let began = Instant::now();
-    loop {
-        if let Some(answer) = question().await {
-            return answer;
-        }
-        assert!(began.elapsed() < TIMEOUT, "timed out waiting until {what}");
-        tokio::task::yield_now().await;
-    }
 }
 
 /// Purges the log aggressively, so that a server without its store needs a snapshot.

@@ -9,8 +9,7 @@ use kontiki_store::{
     Bytes, CompactRequest, DeleteRangeRequest, LeaseCommand, PutRequest, Request, RequestOp,
     TxnRequest,
 };
-use kontiki_test_support::free_ports;
-use kontiki_test_support::incompressible;
+use kontiki_test_support::{eventually, free_ports, incompressible};
 use tempfile::TempDir;
 use tokio::time;
 
@@ -82,12 +81,7 @@ async fn cluster(capacities: &[u64]) -> (Vec<Member>, Vec<RunningServer>) {
 }
 
 async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let wait = async {
-        while !condition().await {
-            time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    time::timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
+    eventually(what, TIMEOUT, async || condition().await.then_some(())).await;
 }
 
 /// Proposes an idempotent request until it succeeds.
