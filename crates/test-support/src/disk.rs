@@ -6,9 +6,9 @@ use std::{
     sync::Arc,
 };
 
-use kontiki_disk::{Disk, DiskFile, DiskLock};
+use kontiki_disk::{Disk, DiskFile, DiskLock, DiskSpace};
 
-/// The operations of a [`HookedDisk`] that a test can intercept. By default, all pass through.
+/// The operations of a [`HookedDisk`] that a test can intercept. Most pass through by default.
 ///
 /// If a `before_` hook returns an error, the operation fails without reaching the wrapped disk.
 #[expect(clippy::missing_errors_doc, reason = "the errors are those that a test injects")]
@@ -62,13 +62,38 @@ pub trait DiskHooks: fmt::Debug + Send + Sync + 'static {
     fn write_at(&self, file: &dyn DiskFile, offset: u64, bytes: &[u8]) -> io::Result<()> {
         file.write_at(offset, bytes)
     }
+
+    /// Runs before the length of a file is set.
+    fn before_set_len(&self, _len: u64) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Replaces the preallocation of `file`. Unsupported by default, so that files grow through
+    /// [`write_at`](Self::write_at).
+    fn allocate(&self, _file: &dyn DiskFile, _len: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Replaces the query for the free space of `disk`. Unsupported by default, because the actual
+    /// space would contradict an injected `ENOSPC`.
+    fn space(&self, _disk: &dyn Disk, _dir: &Path) -> io::Result<DiskSpace> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Whether syncs reach the wrapped disk. A test that loses no power is faster without them.
+    fn is_durable(&self) -> bool {
+        true
+    }
+
+    /// Returns the hooks for a file that has just been opened or created, or `None` to use these.
+    fn for_file(&self, _path: &Path) -> Option<Arc<dyn DiskHooks>> {
+        None
+    }
 }
 
 /// Forwards operations to another disk, through [`DiskHooks`].
 ///
-/// The optional methods `space` and `remove_dir` keep their default implementations. In
-/// particular, the wrapped disk's free space is not reported, because it would contradict an
-/// injected `ENOSPC`.
+/// The optional method `remove_dir` keeps its default implementation.
 #[derive(Debug)]
 pub struct HookedDisk {
     disk: Box<dyn Disk>,
@@ -81,8 +106,9 @@ impl HookedDisk {
         Arc::new(Self { disk: Box::new(disk), hooks })
     }
 
-    fn wrap(&self, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        Arc::new(HookedFile { file, hooks: Arc::clone(&self.hooks) })
+    fn wrap(&self, path: &Path, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
+        let hooks = self.hooks.for_file(path).unwrap_or_else(|| Arc::clone(&self.hooks));
+        Arc::new(HookedFile { file, hooks })
     }
 }
 
@@ -97,12 +123,12 @@ impl Disk for HookedDisk {
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         self.hooks.before_open(path)?;
-        Ok(self.wrap(self.disk.open(path)?))
+        Ok(self.wrap(path, self.disk.open(path)?))
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         self.hooks.before_create(path)?;
-        Ok(self.wrap(self.disk.create(path)?))
+        Ok(self.wrap(path, self.disk.create(path)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -117,12 +143,16 @@ impl Disk for HookedDisk {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.hooks.before_sync_dir(dir)?;
-        self.disk.sync_dir(dir)
+        if self.hooks.is_durable() { self.disk.sync_dir(dir) } else { Ok(()) }
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
         self.hooks.before_lock(path)?;
         self.disk.lock(path)
+    }
+
+    fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
+        self.hooks.space(&*self.disk, dir)
     }
 }
 
@@ -143,7 +173,7 @@ impl DiskFile for HookedFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.hooks.before_sync_data()?;
-        self.file.sync_data()
+        if self.hooks.is_durable() { self.file.sync_data() } else { Ok(()) }
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -151,7 +181,12 @@ impl DiskFile for HookedFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
+        self.hooks.before_set_len(len)?;
         self.file.set_len(len)
+    }
+
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        self.hooks.allocate(&*self.file, len)
     }
 
     fn try_uncache(&self, offset: u64, len: u64) -> io::Result<()> {

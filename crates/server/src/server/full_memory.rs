@@ -46,7 +46,7 @@ struct Member {
 impl Member {
     async fn start(&self, limit: u64) -> RunningServer {
         let options = ServerOptions { memory_limit_bytes: Some(limit), ..ServerOptions::default() };
-        let disk = Arc::clone(&self.disk);
+        let disk = self.disk.disk();
         Box::pin(Server::start_inner(self.config.clone(), options, disk, StoreOrigin::Found))
             .await
             .unwrap()

@@ -4,10 +4,11 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use kontiki::{Compaction, Disk, Host, LogOptions, Raft};
 use kontiki_disk::sim::SimDisk;
+use kontiki_test_support::HookedDisk;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    gates::{GatedDisk, Gates},
+    gates::{GateHooks, Gates},
     machines::{Change, Machine, WriteError},
 };
 use crate::common::{WAIT_LIMIT, eventually, free_address, quick, small_log};
@@ -171,7 +172,7 @@ impl<M: Machine> Cluster<M> {
     }
 
     fn gated_disk(&self, id: u64) -> Arc<dyn Disk> {
-        Arc::new(GatedDisk { disk: self.disk(id).clone(), gates: Arc::clone(self.gates(id)) })
+        HookedDisk::new(self.disk(id).clone(), GateHooks::new(self.gates(id)))
     }
 
     async fn wait_until_open(&self, id: u64) {

@@ -1,13 +1,13 @@
-//! A disk that can hold a snapshot or a restore in the middle of its file.
+//! Disk hooks that can hold a snapshot or a restore in the middle of its file.
 
 use std::{
     io,
-    path::{Path, PathBuf},
+    path::Path,
     sync::{Arc, Condvar, Mutex},
 };
 
-use kontiki::{Disk, DiskFile, DiskLock, DiskSpace};
-use kontiki_disk::sim::SimDisk;
+use kontiki::{Disk, DiskFile, DiskSpace};
+use kontiki_test_support::DiskHooks;
 
 use crate::common::{WAIT_LIMIT, eventually};
 
@@ -66,63 +66,12 @@ impl Gate {
     }
 }
 
-/// Unlike a `HookedDisk`, it reports free space and can preallocate.
+/// Puts the snapshot files of a disk behind its gates.
 #[derive(Debug)]
-pub(super) struct GatedDisk {
-    pub(super) disk: SimDisk,
-    pub(super) gates: Arc<Gates>,
-}
-
-impl GatedDisk {
-    fn wrap(&self, path: &Path, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        let name = path.file_name().unwrap().to_string_lossy();
-        let stage = if name.starts_with("making-") {
-            Stage::Writing
-        } else if name.ends_with(".snap") {
-            Stage::Complete
-        } else {
-            return file;
-        };
-        Arc::new(SnapshotFile { file, stage, gates: Arc::clone(&self.gates) })
-    }
-}
-
-impl Disk for GatedDisk {
-    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.disk.create_dir_all(dir)
-    }
-
-    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        self.disk.list(dir)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(self.wrap(path, self.disk.open(path)?))
-    }
-
-    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(self.wrap(path, self.disk.create(path)?))
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.disk.rename(from, to)
-    }
-
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        self.disk.remove(path)
-    }
-
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.disk.sync_dir(dir)
-    }
-
-    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        self.disk.lock(path)
-    }
-
-    fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
-        self.disk.space(dir)
-    }
+pub(super) struct GateHooks {
+    gates: Arc<Gates>,
+    /// `None` for the disk itself and for its other files.
+    stage: Option<Stage>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -131,43 +80,44 @@ enum Stage {
     Complete,
 }
 
-#[derive(Debug)]
-struct SnapshotFile {
-    file: Arc<dyn DiskFile>,
-    stage: Stage,
-    gates: Arc<Gates>,
+impl GateHooks {
+    pub(super) fn new(gates: &Arc<Gates>) -> Arc<Self> {
+        Arc::new(Self { gates: Arc::clone(gates), stage: None })
+    }
 }
 
-impl DiskFile for SnapshotFile {
-    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        if self.stage == Stage::Complete {
+impl DiskHooks for GateHooks {
+    fn for_file(&self, path: &Path) -> Option<Arc<dyn DiskHooks>> {
+        let name = path.file_name().unwrap().to_string_lossy();
+        let stage = if name.starts_with("making-") {
+            Stage::Writing
+        } else if name.ends_with(".snap") {
+            Stage::Complete
+        } else {
+            return None;
+        };
+        Some(Arc::new(Self { gates: Arc::clone(&self.gates), stage: Some(stage) }))
+    }
+
+    fn read_at(&self, file: &dyn DiskFile, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        if self.stage == Some(Stage::Complete) {
             self.gates.restore.pass(buf.len());
         }
-        self.file.read_at(offset, buf)
+        file.read_at(offset, buf)
     }
 
-    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.gates.snapshot.pass(bytes.len());
-        self.file.write_at(offset, bytes)
+    fn write_at(&self, file: &dyn DiskFile, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        if self.stage.is_some() {
+            self.gates.snapshot.pass(bytes.len());
+        }
+        file.write_at(offset, bytes)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()
+    fn allocate(&self, file: &dyn DiskFile, len: u64) -> io::Result<()> {
+        file.allocate(len)
     }
 
-    fn len(&self) -> io::Result<u64> {
-        self.file.len()
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.file.set_len(len)
-    }
-
-    fn allocate(&self, len: u64) -> io::Result<()> {
-        self.file.allocate(len)
-    }
-
-    fn try_uncache(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.file.try_uncache(offset, len)
+    fn space(&self, disk: &dyn Disk, dir: &Path) -> io::Result<DiskSpace> {
+        disk.space(dir)
     }
 }

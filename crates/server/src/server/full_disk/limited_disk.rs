@@ -7,7 +7,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use kontiki::{Disk, DiskFile, DiskLock, DiskSpace, RealDisk};
+use kontiki::{Disk, DiskFile, DiskSpace, RealDisk};
+use kontiki_test_support::{DiskHooks, HookedDisk};
 
 /// Counts the files that are created through it. A removed file counts until it is closed.
 #[derive(Debug)]
@@ -80,38 +81,29 @@ impl LimitedDisk {
         self.usage.lock().unwrap().full_dir = dir;
     }
 
-    fn wrap(&self, path: &Path, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        let empty = || Arc::new(Allocation { usage: Arc::clone(&self.usage), bytes: 0.into() });
-        let mut files = self.files.lock().unwrap();
-        let allocation = Arc::clone(files.entry(path.to_owned()).or_insert_with(empty));
-        Arc::new(LimitedFile { file, allocation })
+    /// Returns the real disk with this limit.
+    pub(crate) fn disk(self: &Arc<Self>) -> Arc<HookedDisk> {
+        HookedDisk::new(RealDisk, Arc::clone(self))
     }
 }
 
-impl Disk for LimitedDisk {
-    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        RealDisk.create_dir_all(dir)
+impl DiskHooks for LimitedDisk {
+    fn for_file(&self, path: &Path) -> Option<Arc<dyn DiskHooks>> {
+        let empty = || Arc::new(Allocation { usage: Arc::clone(&self.usage), bytes: 0.into() });
+        let mut files = self.files.lock().unwrap();
+        let allocation = Arc::clone(files.entry(path.to_owned()).or_insert_with(empty));
+        Some(allocation)
     }
 
-    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        RealDisk.list(dir)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(self.wrap(path, RealDisk.open(path)?))
-    }
-
-    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+    fn before_create(&self, path: &Path) -> io::Result<()> {
         let mut usage = self.usage.lock().unwrap();
         if usage.full_dir.as_deref() == path.parent() {
             return Err(usage.reject());
         }
-        drop(usage);
-        Ok(self.wrap(path, RealDisk.create(path)?))
+        Ok(())
     }
 
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        RealDisk.rename(from, to)?;
+    fn before_rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut files = self.files.lock().unwrap();
         if let Some(allocation) = files.remove(from) {
             files.insert(to.to_owned(), allocation);
@@ -119,53 +111,37 @@ impl Disk for LimitedDisk {
         Ok(())
     }
 
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        RealDisk.remove(path)?;
+    fn before_remove(&self, path: &Path) -> io::Result<()> {
         self.files.lock().unwrap().remove(path);
         Ok(())
     }
 
-    fn sync_dir(&self, _: &Path) -> io::Result<()> {
-        Ok(()) // these tests lose no power
-    }
-
-    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        RealDisk.lock(path)
-    }
-
-    fn space(&self, _: &Path) -> io::Result<DiskSpace> {
+    fn space(&self, _: &dyn Disk, _: &Path) -> io::Result<DiskSpace> {
         let usage = self.usage.lock().unwrap();
         let free = usage.reported_free.unwrap_or(usage.capacity - usage.used);
         Ok(DiskSpace { capacity: usage.capacity, free })
     }
+
+    fn is_durable(&self) -> bool {
+        false
+    }
 }
 
-#[derive(Debug)]
-struct LimitedFile {
-    file: Arc<dyn DiskFile>,
-    allocation: Arc<Allocation>,
-}
-
-impl DiskFile for LimitedFile {
-    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        self.file.read_at(offset, buf)
+impl DiskHooks for Allocation {
+    fn write_at(&self, file: &dyn DiskFile, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.resize(|size| size.max(offset + bytes.len() as u64))?;
+        file.write_at(offset, bytes)
     }
 
-    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.allocation.resize(|size| size.max(offset + bytes.len() as u64))?;
-        self.file.write_at(offset, bytes)
+    fn before_set_len(&self, len: u64) -> io::Result<()> {
+        self.resize(|_| len)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        Ok(())
+    fn on_uncache(&self, _offset: u64, _len: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
-    fn len(&self) -> io::Result<u64> {
-        self.file.len()
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.allocation.resize(|_| len)?;
-        self.file.set_len(len)
+    fn is_durable(&self) -> bool {
+        false
     }
 }

@@ -42,7 +42,7 @@ struct Member {
 
 impl Member {
     async fn start(&self) -> RunningServer {
-        let (config, disk) = (self.config.clone(), Arc::clone(&self.disk));
+        let (config, disk) = (self.config.clone(), self.disk.disk());
         Box::pin(Server::start_inner(config, ServerOptions::default(), disk, StoreOrigin::Found))
             .await
             .unwrap()
