@@ -12,7 +12,7 @@ use kontiki_test_support::{DiskHooks, HookedDisk};
 
 /// Counts the files that are created through it. A removed file counts until it is closed.
 #[derive(Debug)]
-pub(crate) struct LimitedDisk {
+pub(super) struct LimitedDisk {
     usage: Arc<Mutex<Usage>>,
     files: Mutex<BTreeMap<PathBuf, Arc<Allocation>>>,
 }
@@ -61,7 +61,7 @@ impl Drop for Allocation {
 }
 
 impl LimitedDisk {
-    pub(crate) fn new(capacity: u64) -> Arc<Self> {
+    pub(super) fn new(capacity: u64) -> Arc<Self> {
         let usage = Arc::new(Mutex::new(Usage { capacity, ..Usage::default() }));
         Arc::new(Self { usage, files: Mutex::default() })
     }
@@ -72,7 +72,7 @@ impl LimitedDisk {
     }
 
     /// Overrides the free space that is reported, but not what can be written.
-    pub(crate) fn set_reported_free(&self, bytes: Option<u64>) {
+    pub(super) fn set_reported_free(&self, bytes: Option<u64>) {
         self.usage.lock().unwrap().reported_free = bytes;
     }
 
@@ -82,7 +82,7 @@ impl LimitedDisk {
     }
 
     /// Returns the real disk with this limit.
-    pub(crate) fn disk(self: &Arc<Self>) -> Arc<HookedDisk> {
+    pub(super) fn disk(self: &Arc<Self>) -> Arc<HookedDisk> {
         HookedDisk::new(RealDisk, Arc::clone(self))
     }
 }

@@ -1,28 +1,26 @@
 //! Tests that servers on small disks recover from a full disk without additional space.
 
-pub(super) mod limited_disk;
-
 use std::{cell::Cell, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use kontiki_store::{
-    Bytes, CompactRequest, DeleteRangeRequest, LeaseCommand, PutRequest, Request, RequestOp,
-    TxnRequest,
+    Bytes, DeleteRangeRequest, LeaseCommand, PutRequest, Request, RequestOp, TxnRequest,
 };
-use kontiki_test_support::{eventually, free_ports, incompressible};
-use tempfile::TempDir;
+use kontiki_test_support::incompressible;
 use tokio::time;
 
-use super::{RunningServer, Server, StoreOrigin};
+use super::{
+    fixture::{Member, TIMEOUT, commit, compact, start_cluster, until},
+    limited_disk::LimitedDisk,
+};
 use crate::{
-    ServerConfig, ServerOptions,
     config::features,
     proto::kontikipb::{ImportAction, ImportRequest},
+    server::RunningServer,
     state::{auth::Guard, machine::command, service::Service},
     status::Failure,
     storage::data_dir::store_dir,
 };
-use limited_disk::LimitedDisk;
 
 const MIB: u64 = 1 << 20;
 
@@ -30,63 +28,17 @@ const MIB: u64 = 1 << 20;
 const SMALL: u64 = 32 * MIB;
 const LARGE: u64 = 1 << 40;
 
-/// Only ends a test that would otherwise hang.
-const TIMEOUT: Duration = Duration::from_secs(120);
-
-/// The configuration and the disk of a member, which outlive its restarts.
-struct Member {
-    config: ServerConfig,
-    disk: Arc<LimitedDisk>,
-    _dir: TempDir,
-}
-
-impl Member {
-    async fn start(&self) -> RunningServer {
-        let (config, disk) = (self.config.clone(), self.disk.disk());
-        Box::pin(Server::start_inner(config, ServerOptions::default(), disk, StoreOrigin::Found))
-            .await
-            .unwrap()
-    }
-}
-
 /// Starts a cluster with one member for each disk capacity.
 async fn cluster(capacities: &[u64]) -> (Vec<Member>, Vec<RunningServer>) {
-    let ports = free_ports(capacities.len());
-    let url = |index: usize| format!("http://127.0.0.1:{}", ports[index]);
-    let peers: Vec<_> = (0..ports.len()).map(|index| format!("n{index}={}", url(index))).collect();
-    let member = |(index, &capacity): (usize, &u64)| {
-        let dir = tempfile::tempdir().unwrap();
-        let config = ServerConfig {
-            name: format!("n{index}"),
-            data_dir: dir.path().join("data"),
-            listen_client_urls: vec!["http://127.0.0.1:0".into()],
-            listen_peer_urls: vec![url(index)],
-            initial_advertise_peer_urls: vec![url(index)],
-            initial_cluster: peers.join(","),
-            heartbeat_interval: Duration::from_millis(50),
-            election_timeout: Duration::from_millis(500),
-            log_segment_bytes: MIB,
-            log_keep_bytes: MIB,
-            log_bytes_max: 4 * MIB,
-            ..ServerConfig::default()
-        };
-        Member { config, disk: LimitedDisk::new(capacity), _dir: dir }
-    };
-    let members: Vec<_> = capacities.iter().enumerate().map(member).collect();
-    let servers = join_all(members.iter().map(Member::start)).await;
-    for server in &servers {
-        assert!(server.ready().await);
-    }
-    (members, servers)
-}
-
-async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    eventually(what, TIMEOUT, async || condition().await.then_some(())).await;
-}
-
-/// Proposes an idempotent request until it succeeds.
-async fn commit(service: &Service, what: &str, request: &Request) {
-    until(what, async || service.propose(request.encode()).await.is_ok()).await;
+    start_cluster(capacities.len(), |index, Member { config, disk, .. }| {
+        *disk = LimitedDisk::new(capacities[index]);
+        config.heartbeat_interval = Duration::from_millis(50);
+        config.election_timeout = Duration::from_millis(500);
+        config.log_segment_bytes = MIB;
+        config.log_keep_bytes = MIB;
+        config.log_bytes_max = 4 * MIB;
+    })
+    .await
 }
 
 fn put(key: String, value_bytes: usize) -> PutRequest {
@@ -125,14 +77,8 @@ async fn fill(service: &Service, clients: usize, request: impl Fn(usize) -> Requ
     time::timeout(TIMEOUT, join_all((0..clients).map(client))).await.expect("the disk fills up");
 }
 
-async fn compact(service: &Service) {
-    let revision = service.store.revision();
-    let request = Request::Compact(CompactRequest { revision, physical: false });
-    until("the compaction", async || {
-        drop(service.propose(request.encode()).await);
-        service.store.compact_revision() == revision
-    })
-    .await;
+async fn reclaim(service: &Service) {
+    let revision = compact(service).await;
     until("reclaimed space", async || service.store.wait_compacted(revision, Duration::ZERO)).await;
 }
 
@@ -144,8 +90,8 @@ async fn assert_recovers(members: &[Member], service: &Service) {
     };
     service.store.flush().unwrap();
     assert_reserves_held();
-    compact(service).await;
-    commit(service, "a put after the compaction", &large_value(0)).await;
+    reclaim(service).await;
+    commit(service, &large_value(0)).await;
     assert_reserves_held();
 }
 
@@ -159,7 +105,7 @@ async fn the_tombstones_of_many_keys_fit_even_after_a_restart() {
     let server = members[0].start().await;
     assert!(server.ready().await);
     fill(&server.service, 2, |number| many_keys(number + 1_000_000, 0)).await;
-    commit(&server.service, "the deletion", &delete_all()).await;
+    commit(&server.service, &delete_all()).await;
     assert_recovers(&members, &server.service).await;
 }
 
@@ -180,7 +126,7 @@ async fn a_burst_of_large_values_does_not_overrun_the_reserve() {
     let (members, servers) = cluster(&[SMALL]).await;
     let service = &servers[0].service;
     fill(service, 128, large_value).await;
-    commit(service, "the deletion", &delete_all()).await;
+    commit(service, &delete_all()).await;
     assert_recovers(&members, service).await;
 }
 
@@ -188,7 +134,7 @@ async fn a_burst_of_large_values_does_not_overrun_the_reserve() {
 async fn a_burst_of_small_requests_that_copy_a_value_does_not_overrun_the_reserve() {
     let (members, servers) = cluster(&[SMALL]).await;
     let service = &servers[0].service;
-    commit(service, "the first put", &large_value(0)).await;
+    commit(service, &large_value(0)).await;
     let copy = PutRequest { ignore_value: true, ..put("k/0".into(), 0) };
     fill(service, 128, |_| Request::Put(copy.clone())).await;
     assert_recovers(&members, service).await;
@@ -200,7 +146,7 @@ async fn a_member_with_a_large_disk_respects_the_windows_of_its_peers() {
     let service = &servers[0].service;
     until("an announcement", async || service.reserve.write_window(&service.store) < MIB).await;
     fill(service, 128, large_value).await;
-    commit(service, "the deletion", &delete_all()).await;
+    commit(service, &delete_all()).await;
     assert_recovers(&members, service).await;
 }
 
@@ -217,8 +163,8 @@ async fn the_start_of_an_import_waits_for_space() {
     let (members, servers) = cluster(&[LARGE]).await;
     let (Member { config, disk, .. }, service) = (&members[0], &servers[0].service);
     service.wait_for_level(features::IMPORT).await.unwrap();
-    commit(service, "a put", &large_value(0)).await;
-    commit(service, "the deletion", &delete_all()).await;
+    commit(service, &large_value(0)).await;
+    commit(service, &delete_all()).await;
     service.store.flush().unwrap();
 
     disk.set_full_dir(Some(store_dir(&config.data_dir)));
@@ -247,9 +193,9 @@ async fn installing_a_snapshot_needs_only_two_copies_of_the_data() {
     let service = Arc::clone(&servers[0].service);
     let write_all = async || {
         for number in 0..40 {
-            commit(&service, "a put", &large_value(number)).await;
+            commit(&service, &large_value(number)).await;
         }
-        compact(&service).await;
+        reclaim(&service).await;
     };
     write_all().await;
     let mut follower = servers.remove(2);
@@ -259,8 +205,7 @@ async fn installing_a_snapshot_needs_only_two_copies_of_the_data() {
     // In the second round, the file of the first snapshot must not remain as a third copy.
     for _ in 0..2 {
         until("the follower", async || has_caught_up(&follower)).await;
-        commit(&follower.service, "an entry after the snapshot", &Request::Put(put("x".into(), 0)))
-            .await;
+        commit(&follower.service, &Request::Put(put("x".into(), 0))).await;
         follower.shutdown().await.unwrap();
         write_all().await;
         let (other, revision) = (&servers[1].service.store, service.store.compact_revision());

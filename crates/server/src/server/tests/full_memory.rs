@@ -1,26 +1,22 @@
 //! Tests that servers stay within their memory limits, and recover without additional memory.
 
-use std::{
-    cell::Cell,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{cell::Cell, sync::atomic::Ordering};
 
 use futures_util::future::join_all;
 use kontiki_store::{
-    CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, LeaseCommand,
-    PutRequest, RangeRequest, Request, RequestOp, TxnRequest,
+    Compare, CompareResult, CompareTarget, DeleteRangeRequest, LeaseCommand, PutRequest,
+    RangeRequest, Request, RequestOp, TxnRequest,
 };
-use kontiki_test_support::{eventually, free_ports, incompressible};
-use tempfile::TempDir;
+use kontiki_test_support::incompressible;
 use tokio::time;
 
-use super::{RunningServer, Server, StoreOrigin, full_disk::limited_disk::LimitedDisk};
+use super::fixture::{Member, TIMEOUT, commit, compact, start_cluster, until};
 use crate::{
     ServerConfig, ServerOptions,
     config::features,
     memory::Limits,
     proto::etcdserverpb::{AlarmMember, AlarmType},
+    server::{RunningServer, Server},
     state::{
         machine::{command::announcement, restrictions},
         service::Service,
@@ -33,63 +29,22 @@ use crate::{
 const SMALL: u64 = 1 << 20;
 const LARGE: u64 = 4 << 20;
 
-/// Only ends a test that would otherwise hang.
-const TIMEOUT: Duration = Duration::from_secs(120);
-
-/// The configuration of a member, which outlives its restarts.
-struct Member {
-    config: ServerConfig,
-    disk: Arc<LimitedDisk>,
-    _dir: TempDir,
-}
-
-impl Member {
-    async fn start(&self, limit: u64) -> RunningServer {
-        let options = ServerOptions { memory_limit_bytes: Some(limit), ..ServerOptions::default() };
-        let disk = self.disk.disk();
-        Box::pin(Server::start_inner(self.config.clone(), options, disk, StoreOrigin::Found))
-            .await
-            .unwrap()
-    }
-}
-
 /// Starts a cluster with one member for each limit. The first one is preferred as the leader.
 async fn cluster(limits: &[u64]) -> (Vec<Member>, Vec<RunningServer>) {
-    let ports = free_ports(limits.len());
-    let url = |index: usize| format!("http://127.0.0.1:{}", ports[index]);
-    let peers: Vec<_> = (0..ports.len()).map(|index| format!("n{index}={}", url(index))).collect();
-    let member = |index: usize| {
-        let dir = tempfile::tempdir().unwrap();
-        let config = ServerConfig {
-            name: format!("n{index}"),
-            listen_peer_urls: vec![url(index)],
-            initial_advertise_peer_urls: vec![url(index)],
-            initial_cluster: peers.join(","),
-            log_segment_bytes: 64 << 10,
-            log_keep_bytes: 64 << 10,
-            cache_bytes: Some(64 << 20),
-            priority: u8::from(index == 0),
-            ..ServerConfig::on_free_ports(dir.path())
-        };
-        Member { config, disk: LimitedDisk::new(1 << 40), _dir: dir }
-    };
-    let members: Vec<_> = (0..limits.len()).map(member).collect();
-    let servers = join_all(members.iter().zip(limits).map(|(it, limit)| it.start(*limit))).await;
+    let (members, servers) =
+        start_cluster(limits.len(), |index, Member { config, options, .. }| {
+            options.memory_limit_bytes = Some(limits[index]);
+            config.log_segment_bytes = 64 << 10;
+            config.log_keep_bytes = 64 << 10;
+            config.cache_bytes = Some(64 << 20);
+            config.priority = u8::from(index == 0);
+        })
+        .await;
     for server in &servers {
-        assert!(server.ready().await);
         let registry = &server.service.registry;
         until("the feature level", async || registry.has_level(features::MEMORY_LIMITS)).await;
     }
     (members, servers)
-}
-
-async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    eventually(what, TIMEOUT, async || condition().await.then_some(())).await;
-}
-
-/// Proposes an idempotent request until it succeeds.
-async fn commit(service: &Service, request: &Request) {
-    until("a write", async || service.propose(request.encode()).await.is_ok()).await;
 }
 
 /// Caches `count` values of 32 KiB. Each is flushed at once, because unflushed frames take memory from
@@ -147,13 +102,7 @@ async fn clear(service: &Service, count: usize) {
     for number in 0..count {
         commit(service, &delete(&format!("k/{number:04}/"))).await;
     }
-    let revision = service.store.revision();
-    let compact = Request::Compact(CompactRequest { revision, physical: false });
-    until("the compaction", async || {
-        drop(service.propose(compact.encode()).await);
-        service.store.compact_revision() == revision
-    })
-    .await;
+    compact(service).await;
 }
 
 fn has_alarm(service: &Service) -> bool {
@@ -178,7 +127,7 @@ async fn assert_converges(servers: &[RunningServer]) {
 
 #[tokio::test]
 async fn a_full_member_rejects_writes_and_reopens_with_less_memory_to_delete_keys() {
-    let (members, mut servers) = cluster(&[LARGE]).await;
+    let (mut members, mut servers) = cluster(&[LARGE]).await;
     let server = servers.remove(0);
     let count = fill(&server.service, 0).await;
     let capacity = server.service.memory.capacity();
@@ -186,7 +135,8 @@ async fn a_full_member_rejects_writes_and_reopens_with_less_memory_to_delete_key
     assert!((capacity.bytes..=capacity.overrun_bytes()).contains(&used), "{used} bytes");
     server.shutdown().await.unwrap();
 
-    let server = members[0].start(SMALL).await;
+    members[0].options.memory_limit_bytes = Some(SMALL);
+    let server = members[0].start().await;
     assert!(server.ready().await);
     let service = &server.service;
     assert!(is_no_space(&service.propose(keys(0, 0).encode()).await));
@@ -332,7 +282,7 @@ async fn a_deletion_through_a_lagging_member_blocks_no_member() {
     for number in 0..125 {
         commit(&servers[0].service, &keys(number, 0)).await;
     }
-    servers.push(members[2].start(LARGE).await);
+    servers.push(members[2].start().await);
     until("the rejection", async || {
         let result = servers[2].service.propose(delete("k/").encode()).await;
         assert!(servers.iter().all(|it| !it.service.readiness.is_out_of_memory()));
@@ -364,7 +314,7 @@ async fn a_smaller_member_is_blocked_purges_its_log_and_resumes_from_a_snapshot(
 
     // Its log no longer continues its store, and the snapshot fits neither beside it nor alone.
     small.shutdown().await.unwrap();
-    let small = recover(members[2].start(SMALL).await).await;
+    let small = recover(members[2].start().await).await;
     until("the member is blocked again", async || is_blocked(&small)).await;
     assert_eq!(small.service.store.applied().0, 0);
 
@@ -400,7 +350,7 @@ async fn a_blocked_member_does_not_replay_the_peak_from_its_log() {
     let (mut members, mut servers) = cluster(&[LARGE, LARGE, SMALL]).await;
     servers.pop().unwrap().shutdown().await.unwrap();
     members[2].config.log_keep_bytes = 1 << 30;
-    let small = members[2].start(SMALL).await;
+    let small = members[2].start().await;
     for number in 0..70 {
         commit(&servers[0].service, &keys(number, 0)).await;
     }
@@ -434,7 +384,7 @@ async fn a_snapshot_replaces_a_store_that_does_not_fit_beside_it() {
         statuses.into_iter().all(|it| last.next() < it.unwrap().log_start.index)
     })
     .await;
-    let lagging = members[2].start(SMALL).await;
+    let lagging = members[2].start().await;
     let fault = time::timeout(TIMEOUT, lagging.failed()).await.unwrap();
     assert!(repair::needs_store_space(&fault), "{fault}");
     servers.push(lagging.recover(fault).await.unwrap());
