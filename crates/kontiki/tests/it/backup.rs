@@ -17,7 +17,7 @@ use kontiki::{
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use crate::common::{
+use crate::support::{
     Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick, small_log,
 };
 

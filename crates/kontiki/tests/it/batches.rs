@@ -9,9 +9,11 @@ use kontiki::{
 use tokio::{runtime::Builder, time::timeout};
 
 use crate::{
-    common::List,
-    harness::{ELECTION_TIMEOUT, HEARTBEAT, Harness, Outcome},
     replica::assert_applied,
+    support::{
+        List,
+        harness::{ELECTION_TIMEOUT, HEARTBEAT, Harness, Outcome},
+    },
 };
 
 const LONG: Duration = Duration::from_secs(60);

@@ -2,7 +2,7 @@
 
 use kontiki::Isolation;
 
-use crate::common::{Cluster, eventually, leader};
+use crate::support::{Cluster, eventually, leader};
 
 #[tokio::test]
 async fn a_write_on_any_node_is_readable_on_every_node() {

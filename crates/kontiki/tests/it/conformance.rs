@@ -15,7 +15,7 @@ use kontiki::{
     WriteBatch, testing::conformance,
 };
 
-use crate::common::{free_address, small_log};
+use crate::support::{free_address, small_log};
 
 fn file_log(disk: Arc<dyn Disk>, dir: &Path) -> FileLog {
     FileLog::new(disk, dir.to_owned(), small_log())

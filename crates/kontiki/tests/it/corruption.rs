@@ -11,8 +11,8 @@ use kontiki::{
 };
 
 use crate::{
-    common::{Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick, small_log},
     faults::Durable,
+    support::{Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick, small_log},
 };
 
 /// Flips one bit in the entry that contains `needle`.

@@ -7,7 +7,7 @@ use kontiki::{
     LogStore, MemoryLog, OpenedLog, Raft, testing::Cluster,
 };
 
-use crate::common::{List, WAIT_LIMIT, quick};
+use crate::support::{List, WAIT_LIMIT, quick};
 
 /// Implements only the required method.
 #[derive(Clone, Debug, Default)]

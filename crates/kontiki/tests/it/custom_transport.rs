@@ -15,7 +15,7 @@ use kontiki::{
 use kontiki_raft::Body;
 use tokio::sync::watch;
 
-use crate::common::{Cluster, List, eventually, leader, quick, small_log};
+use crate::support::{Cluster, List, eventually, leader, quick, small_log};
 
 /// A network of channels in which every started node is reachable.
 #[derive(Clone, Debug, Default)]

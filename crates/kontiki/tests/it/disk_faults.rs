@@ -15,7 +15,7 @@ use kontiki::{
 };
 use kontiki_test_support::{DiskHooks, HookedDisk};
 
-use crate::common::{Cluster, List, WAIT_LIMIT, eventually, leader};
+use crate::support::{Cluster, List, WAIT_LIMIT, eventually, leader};
 
 /// No file can be created or extended while the flag is set.
 #[derive(Debug, Default)]

@@ -18,7 +18,7 @@ use kontiki_raft::Apply;
 
 use tokio::time::timeout;
 
-use crate::common::{Cluster, WAIT_LIMIT, eventually, quick, small_log};
+use crate::support::{Cluster, WAIT_LIMIT, eventually, quick, small_log};
 
 /// Sums the lengths of all applied commands. Skips one command on request.
 #[derive(Clone, Debug, Default)]

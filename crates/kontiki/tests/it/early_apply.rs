@@ -6,8 +6,8 @@ use kontiki::RealDisk;
 use kontiki_test_support::HookedDisk;
 
 use crate::{
-    common::{Cluster, leader},
     health::Stall,
+    support::{Cluster, leader},
 };
 
 #[tokio::test]

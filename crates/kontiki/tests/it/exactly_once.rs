@@ -14,8 +14,8 @@ use kontiki::{
 };
 
 use crate::{
-    common::{Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick, until_applied},
     faults::Durable,
+    support::{Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick, until_applied},
 };
 
 fn with_sessions(cluster: &Cluster, id: u64) -> Builder<List> {

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use kontiki::{Answer, Body, Bytes, NodeId, Raft, RequestId};
 
-use crate::{
-    common::{Cluster, List, WAIT_LIMIT, eventually},
+use crate::support::{
+    Cluster, List, WAIT_LIMIT, eventually,
     harness::{Flight, HEARTBEAT, Harness, Outcome},
 };
 

@@ -15,7 +15,7 @@ use kontiki::{
 };
 use kontiki_test_support::{DiskHooks, HookedDisk};
 
-use crate::common::{Cluster, List, eventually, leader, quick, small_log};
+use crate::support::{Cluster, List, eventually, leader, quick, small_log};
 
 /// Every file sync fails while the flag is set.
 #[derive(Debug)]

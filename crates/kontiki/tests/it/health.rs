@@ -12,7 +12,7 @@ use kontiki::{
 };
 use kontiki_test_support::{DiskHooks, HookedDisk};
 
-use crate::common::{Cluster, eventually, quick, small_log};
+use crate::support::{Cluster, eventually, quick, small_log};
 
 /// Blocks syncs while the lock is held.
 #[derive(Debug, Default)]

@@ -19,7 +19,7 @@ use kontiki::{
 use tempfile::TempDir;
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 
-use crate::common::{List, eventually, free_address, quick, small_log};
+use crate::support::{List, eventually, free_address, quick, small_log};
 
 pub(crate) struct Hosts {
     pub(crate) dir: TempDir,

@@ -15,8 +15,8 @@ use kontiki::{
 use tokio::{sync::watch, time::timeout};
 
 use crate::{
-    common::{Cluster, WAIT_LIMIT, eventually, free_address, leader, quick, small_log},
     session_upgrades::Sum,
+    support::{Cluster, WAIT_LIMIT, eventually, free_address, leader, quick, small_log},
 };
 
 type Node = Raft<Typed<Sum>>;

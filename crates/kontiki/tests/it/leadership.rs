@@ -5,7 +5,7 @@ use std::{pin::pin, time::Duration};
 use kontiki::{NodeId, ProposeError, ReadError, Rejection, testing::Cluster};
 use tokio::time::timeout;
 
-use crate::common::{List, WAIT_LIMIT};
+use crate::support::{List, WAIT_LIMIT};
 
 async fn is_pending(future: impl Future) -> bool {
     timeout(Duration::ZERO, future).await.is_err()

@@ -10,7 +10,7 @@ use std::{
 use kontiki::{BoxFuture, Clock, Isolation, MonotonicClock, ReadMode, Timestamp};
 use tokio::sync::oneshot;
 
-use crate::common::{Cluster, eventually};
+use crate::support::{Cluster, eventually};
 
 /// Far longer than a lease.
 const STALL: Duration = Duration::from_secs(60);

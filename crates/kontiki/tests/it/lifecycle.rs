@@ -12,7 +12,7 @@ use kontiki::{
 };
 use tokio::{runtime::Handle, time::Instant};
 
-use crate::common::{Cluster, WAIT_LIMIT, eventually, leader, small_log};
+use crate::support::{Cluster, WAIT_LIMIT, eventually, leader, small_log};
 
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()

@@ -8,8 +8,8 @@ use kontiki::{
 };
 
 use crate::{
-    common::{Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick, small_log},
     corruption::{flip, is_repaired},
+    support::{Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick, small_log},
 };
 
 async fn join(cluster: &Cluster, name: &str, address: &str, peers: &[String]) -> Raft<List> {

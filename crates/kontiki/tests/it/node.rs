@@ -10,7 +10,7 @@ use kontiki::{
     node_logic::{Position, Reply, Start},
 };
 
-use crate::common::List;
+use crate::support::List;
 
 const SETTINGS: NodeSettings = NodeSettings {
     request_timeout: Duration::from_secs(5),

@@ -8,7 +8,7 @@ use kontiki::{
     SessionResponse, StateMachine,
 };
 
-use crate::common::{Cluster, List, eventually, leader, quick, small_log};
+use crate::support::{Cluster, List, eventually, leader, quick, small_log};
 
 /// A list that blocks at the command `held` until its gate, if any, is dropped.
 #[derive(Default)]

@@ -19,7 +19,7 @@ use kontiki::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::common::free_port;
+use crate::support::free_port;
 
 /// The program's state machine: a count per name. A command is a name, and its response is the new
 /// count.

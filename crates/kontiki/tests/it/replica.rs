@@ -6,7 +6,7 @@ use kontiki::{Answer, Bytes, Envelope, Event, Index, NodeId, Rejection, RequestI
 use kontiki_raft::{Body, LogWrite};
 use proptest::prelude::*;
 
-use crate::harness::{ELECTION_TIMEOUT, Flight, HEARTBEAT, Harness, Outcome};
+use crate::support::harness::{ELECTION_TIMEOUT, Flight, HEARTBEAT, Harness, Outcome};
 
 const LONG: Duration = Duration::from_secs(60);
 

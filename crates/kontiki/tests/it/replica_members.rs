@@ -7,7 +7,7 @@ use kontiki::{
     Rejection, RequestId, SnapshotMeta,
 };
 
-use crate::harness::{ELECTION_TIMEOUT, HEARTBEAT, Harness, Outcome};
+use crate::support::harness::{ELECTION_TIMEOUT, HEARTBEAT, Harness, Outcome};
 
 const LONG: Duration = Duration::from_secs(60);
 

@@ -10,7 +10,7 @@ use kontiki::{
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use crate::common::{Cluster, WAIT_LIMIT, quick, small_log};
+use crate::support::{Cluster, WAIT_LIMIT, quick, small_log};
 
 /// Adds its commands. Each release pads its responses differently.
 #[derive(Default, Serialize, Deserialize)]

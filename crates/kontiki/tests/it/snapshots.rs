@@ -8,8 +8,8 @@ use kontiki::{
 };
 
 use crate::{
-    common::{Cluster, List, eventually, leader, quick, small_log, until_applied},
     faults::Durable,
+    support::{Cluster, List, eventually, leader, quick, small_log, until_applied},
 };
 
 /// Configures frequent snapshots and short retention. A segment holds 64 of these tests' commands.

@@ -8,8 +8,8 @@ use kontiki::{
 };
 
 use crate::{
-    common::{Cluster, List, eventually, leader},
     hosts::{Hosts, replica},
+    support::{Cluster, List, eventually, leader},
 };
 
 fn certificates(dir: &Path) -> Tls {

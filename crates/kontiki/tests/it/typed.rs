@@ -16,7 +16,7 @@ use kontiki::{
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use crate::common::quick;
+use crate::support::quick;
 
 #[derive(Default, Serialize, Deserialize)]
 struct Old {

@@ -13,7 +13,7 @@ use kontiki::{
 };
 use tokio::time::timeout;
 
-use crate::common::{
+use crate::support::{
     Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick, small_log,
 };
 

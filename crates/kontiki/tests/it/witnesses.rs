@@ -7,7 +7,7 @@ use kontiki::{
     Raft, ReadError, RealDisk, Rejection, StartError, Witness, force_single_member,
 };
 
-use crate::common::{
+use crate::support::{
     Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick, small_log,
 };
 

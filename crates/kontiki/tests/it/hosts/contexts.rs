@@ -3,7 +3,7 @@
 use kontiki::{Bytes, Change, ChangeSet, Host, Member, Raft};
 
 use super::Hosts;
-use crate::common::{List, eventually};
+use crate::support::{List, eventually};
 
 /// Gives each member the ID of its host as its metadata.
 async fn label_members(raft: &Raft<List>) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use kontiki::{Host, HostBuilder, Raft, Role, Typed, Witness};
 
 use super::{Hosts, Sum, replica};
-use crate::common::{WAIT_LIMIT, eventually, quick, small_log};
+use crate::support::{WAIT_LIMIT, eventually, quick, small_log};
 
 #[tokio::test]
 async fn closed_connections_elect_a_leader_with_a_witness_that_knows_no_kinds() {

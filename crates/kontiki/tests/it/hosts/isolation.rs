@@ -19,7 +19,7 @@ use kontiki_test_support::{DiskHooks, HookedDisk};
 use tokio::time::timeout;
 
 use super::{Hosts, replica};
-use crate::common::{List, WAIT_LIMIT, eventually};
+use crate::support::{List, WAIT_LIMIT, eventually};
 
 /// Blocks threads until its sender is dropped.
 #[derive(Debug)]

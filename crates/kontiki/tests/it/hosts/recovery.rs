@@ -5,7 +5,7 @@ use std::{fs, io::Cursor, path::Path, time::Duration};
 use kontiki::{GroupError, Host, HostBuilder, HostId, Raft, Typed, backup::BackupError};
 
 use super::{Hosts, Sum, replica};
-use crate::common::{List, eventually, small_log};
+use crate::support::{List, eventually, small_log};
 
 /// Overwrites the last written block of a host's log.
 fn corrupt_last_block(data_dir: &Path) {

@@ -9,8 +9,8 @@ use tokio::time::timeout;
 
 use super::{Node, copy_dir, founder, grow, grow_with, joiner, rebuild, start_all};
 use crate::{
-    common::{Cluster, WAIT_LIMIT, eventually, free_address, leader},
     session_upgrades::Sum,
+    support::{Cluster, WAIT_LIMIT, eventually, free_address, leader},
 };
 
 /// Covers several attempts to connect. A slow machine can only hide a failure.

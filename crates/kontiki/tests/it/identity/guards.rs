@@ -10,7 +10,7 @@ use kontiki::{
 };
 
 use super::{founder, joiner, rebuild, start_all};
-use crate::common::{Cluster, small_log};
+use crate::support::{Cluster, small_log};
 
 #[tokio::test]
 async fn all_members_keep_one_lineage() {

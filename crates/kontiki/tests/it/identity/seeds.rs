@@ -13,8 +13,8 @@ use super::{
     guards::{Database, write_once},
 };
 use crate::{
-    common::{Cluster, eventually, free_address, quick, small_log},
     session_upgrades::Sum,
+    support::{Cluster, eventually, free_address, quick, small_log},
 };
 
 /// Several rounds of probes. A node that is going to start does so in its second round.

@@ -11,12 +11,11 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{
-    Cluster, Machine, Runtime, Setup, TypedMap,
-    machines::{Change, Map, WriteError},
-    table,
+use super::{Cluster, Machine, Runtime, Setup, TypedMap, table};
+use crate::support::{
+    WAIT_LIMIT, eventually,
+    runtimes::machines::{Change, Map, WriteError},
 };
-use crate::common::{WAIT_LIMIT, eventually};
 
 const MIB: u64 = 1 << 20;
 

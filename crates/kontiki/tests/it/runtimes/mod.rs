@@ -3,15 +3,14 @@
 //! A test is a function that is generic over the [`Machine`] and takes the [`Runtime`]. [`table!`]
 //! runs it for all six combinations.
 
-mod cluster;
 mod full_disk;
-mod gates;
-mod machines;
 mod recovery;
 mod shutdown;
 
-use cluster::{Cluster, Runtime, Setup};
-use machines::{ByteMap, Machine, PersistentMap, TypedMap};
+use crate::support::runtimes::{
+    Cluster, Runtime, Setup,
+    machines::{ByteMap, Machine, PersistentMap, TypedMap},
+};
 
 /// Defines a module with six tests for each of the given functions.
 macro_rules! table {

@@ -4,11 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use kontiki::{Change, ChangeSet, Disk, ForceRequest, NodeId, force_single_member};
 
-use super::{
-    ByteMap, Cluster, Machine, Runtime, Setup,
-    cluster::{DATA_DIR, GROUP},
-    table,
-};
+use super::{ByteMap, Cluster, Machine, Runtime, Setup, table};
+use crate::support::runtimes::{DATA_DIR, GROUP};
 
 table!(a_survivor_continues_without_its_peers, a_snapshot_replaces_corrupt_entries);
 

@@ -2,8 +2,8 @@
 
 use kontiki::{Compaction, Index};
 
-use super::{Cluster, Machine, Runtime, Setup, gates::Gate, table};
-use crate::common::eventually;
+use super::{Cluster, Machine, Runtime, Setup, table};
+use crate::support::{eventually, runtimes::gates::Gate};
 
 const VALUES: u32 = 8;
 const VALUE_BYTES: usize = 512 << 10;

@@ -13,7 +13,7 @@ use kontiki::{
 use tokio::time::timeout;
 
 use super::{Lossy, Mixed, New, NewCommand, ONE, Old};
-use crate::common::{WAIT_LIMIT, quick};
+use crate::support::{WAIT_LIMIT, quick};
 
 const ADD: NewCommand = NewCommand::Add { times: None, step: 1 };
 

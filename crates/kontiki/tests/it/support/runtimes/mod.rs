@@ -1,5 +1,8 @@
 //! One Raft group on simulated disks, run by standalone nodes or by hosts.
 
+pub(crate) mod gates;
+pub(crate) mod machines;
+
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use kontiki::{Compaction, Disk, Host, LogOptions, Raft};
@@ -7,42 +10,42 @@ use kontiki_disk::sim::SimDisk;
 use kontiki_test_support::HookedDisk;
 use tokio::time::{Instant, sleep};
 
-use super::{
+use self::{
     gates::{GateHooks, Gates},
     machines::{Change, Machine, WriteError},
 };
-use crate::common::{WAIT_LIMIT, eventually, free_address, quick, small_log};
+use crate::support::{WAIT_LIMIT, eventually, free_address, quick, small_log};
 
 /// The data directory on each member's disk.
-pub(super) const DATA_DIR: &str = "data";
+pub(crate) const DATA_DIR: &str = "data";
 
 /// The group's ID on hosts.
-pub(super) const GROUP: u64 = 1;
+pub(crate) const GROUP: u64 = 1;
 
 const KIND: &str = "map";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Runtime {
+pub(crate) enum Runtime {
     Standalone,
     Host,
 }
 
 /// The settings of all members.
 #[derive(Clone, Debug)]
-pub(super) struct Setup {
-    pub(super) runtime: Runtime,
+pub(crate) struct Setup {
+    pub(crate) runtime: Runtime,
     /// The members have the IDs from 1 to this number.
-    pub(super) members: u64,
+    pub(crate) members: u64,
     /// The size of each disk, which a persistent state machine shares with the log.
-    pub(super) capacity: u64,
-    pub(super) compaction: Compaction,
-    pub(super) log: LogOptions,
-    pub(super) request_timeout: Duration,
+    pub(crate) capacity: u64,
+    pub(crate) compaction: Compaction,
+    pub(crate) log: LogOptions,
+    pub(crate) request_timeout: Duration,
 }
 
 impl Setup {
     /// One member with a large disk and small log segments.
-    pub(super) fn new(runtime: Runtime) -> Self {
+    pub(crate) fn new(runtime: Runtime) -> Self {
         Self {
             runtime,
             members: 1,
@@ -54,9 +57,9 @@ impl Setup {
     }
 }
 
-pub(super) struct Cluster<M: Machine> {
+pub(crate) struct Cluster<M: Machine> {
     /// A change takes effect when a member starts.
-    pub(super) setup: Setup,
+    pub(crate) setup: Setup,
     members: BTreeMap<u64, Member<M>>,
 }
 
@@ -68,13 +71,13 @@ struct Member<M: Machine> {
 }
 
 /// A running member.
-pub(super) enum Running<M: Machine> {
+pub(crate) enum Running<M: Machine> {
     Standalone(Raft<M>),
     Host(Host),
 }
 
 impl<M: Machine> Running<M> {
-    pub(super) async fn shutdown(self) {
+    pub(crate) async fn shutdown(self) {
         match self {
             Self::Standalone(raft) => raft.shutdown().await.unwrap(),
             Self::Host(host) => host.shutdown().await.unwrap(),
@@ -84,7 +87,7 @@ impl<M: Machine> Running<M> {
 
 impl<M: Machine> Cluster<M> {
     /// Starts all members, and waits until each of them serves reads.
-    pub(super) async fn start(setup: Setup) -> Self {
+    pub(crate) async fn start(setup: Setup) -> Self {
         let ids = 1..=setup.members;
         let member = |id| {
             let disk = SimDisk::with_seed(id);
@@ -107,21 +110,21 @@ impl<M: Machine> Cluster<M> {
     }
 
     /// Starts a member again, after shutting it down if it is running.
-    pub(super) async fn restart(&mut self, id: u64) {
+    pub(crate) async fn restart(&mut self, id: u64) {
         self.stop(id).await;
         self.launch(id).await;
         self.wait_until_open(id).await;
     }
 
     /// Shuts a member down if it is running.
-    pub(super) async fn stop(&mut self, id: u64) {
+    pub(crate) async fn stop(&mut self, id: u64) {
         if let Some(running) = self.take(id) {
             running.shutdown().await;
         }
     }
 
     /// Leaves the shutdown of a member to the caller.
-    pub(super) fn take(&mut self, id: u64) -> Option<Running<M>> {
+    pub(crate) fn take(&mut self, id: u64) -> Option<Running<M>> {
         self.members.get_mut(&id).unwrap().running.take()
     }
 
@@ -185,22 +188,22 @@ impl<M: Machine> Cluster<M> {
         self.members[&id].running.as_ref().expect("the member is not running")
     }
 
-    pub(super) fn disk(&self, id: u64) -> &SimDisk {
+    pub(crate) fn disk(&self, id: u64) -> &SimDisk {
         &self.members[&id].disk
     }
 
-    pub(super) fn gates(&self, id: u64) -> &Arc<Gates> {
+    pub(crate) fn gates(&self, id: u64) -> &Arc<Gates> {
         &self.members[&id].gates
     }
 
-    pub(super) fn host(&self, id: u64) -> &Host {
+    pub(crate) fn host(&self, id: u64) -> &Host {
         match self.running(id) {
             Running::Host(host) => host,
             Running::Standalone(_) => panic!("the member is a standalone node"),
         }
     }
 
-    pub(super) fn raft(&self, id: u64) -> Raft<M> {
+    pub(crate) fn raft(&self, id: u64) -> Raft<M> {
         match self.running(id) {
             Running::Standalone(raft) => raft.clone(),
             Running::Host(host) => host.group(GROUP).unwrap(),
@@ -208,17 +211,17 @@ impl<M: Machine> Cluster<M> {
     }
 
     /// Stores a value of `size` bytes through member `id`.
-    pub(super) async fn put(&self, id: u64, key: u32, size: usize) -> Result<(), WriteError> {
+    pub(crate) async fn put(&self, id: u64, key: u32, size: usize) -> Result<(), WriteError> {
         M::write(&self.raft(id), Change::put(key, size)).await
     }
 
     /// Deletes a key through member `id`.
-    pub(super) async fn delete(&self, id: u64, key: u32) -> Result<(), WriteError> {
+    pub(crate) async fn delete(&self, id: u64, key: u32) -> Result<(), WriteError> {
         M::write(&self.raft(id), Change::Delete(key)).await
     }
 
     /// Waits for a linearizable read on member `id`, and returns the size of each key's value.
-    pub(super) async fn sizes(&self, id: u64) -> BTreeMap<u32, usize> {
+    pub(crate) async fn sizes(&self, id: u64) -> BTreeMap<u32, usize> {
         let raft = self.raft(id);
         let deadline = Instant::now() + WAIT_LIMIT;
         loop {
@@ -235,7 +238,7 @@ impl<M: Machine> Cluster<M> {
     }
 
     /// Returns the name and size of each file on a member's disk.
-    pub(super) fn files(&self, id: u64) -> Vec<(PathBuf, u64)> {
+    pub(crate) fn files(&self, id: u64) -> Vec<(PathBuf, u64)> {
         let disk = self.disk(id);
         let with_size =
             |path: PathBuf| disk.open(&path).and_then(|file| Ok((path, file.len()?))).ok();
@@ -243,7 +246,7 @@ impl<M: Machine> Cluster<M> {
     }
 
     /// Describes the running members and their disks, for the message of a failed test.
-    pub(super) async fn describe(&self) -> String {
+    pub(crate) async fn describe(&self) -> String {
         let mut text = String::new();
         for (&id, _) in self.members.iter().filter(|(_, member)| member.running.is_some()) {
             let status = self.raft(id).status().await;

@@ -9,22 +9,22 @@ use std::{
 use kontiki::{Disk, DiskFile, DiskSpace};
 use kontiki_test_support::DiskHooks;
 
-use crate::common::{WAIT_LIMIT, eventually};
+use crate::support::{WAIT_LIMIT, eventually};
 
 /// Smaller accesses are for the header or the trailer of a snapshot file.
 const DATA_BYTES_MIN: usize = 4096;
 
 /// The gates of one disk. They are open at first.
 #[derive(Debug, Default)]
-pub(super) struct Gates {
+pub(crate) struct Gates {
     /// Holds the writes to a snapshot that the member creates.
-    pub(super) snapshot: Gate,
+    pub(crate) snapshot: Gate,
     /// Holds the reads from a complete snapshot.
-    pub(super) restore: Gate,
+    pub(crate) restore: Gate,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Gate {
+pub(crate) struct Gate {
     state: Mutex<GateState>,
     opened: Condvar,
 }
@@ -37,21 +37,21 @@ struct GateState {
 }
 
 impl Gate {
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         *self.state.lock().unwrap() = GateState { is_closed: true, bytes: 0 };
     }
 
-    pub(super) fn open(&self) {
+    pub(crate) fn open(&self) {
         self.state.lock().unwrap().is_closed = false;
         self.opened.notify_all();
     }
 
     /// Returns the number of bytes that have arrived since the gate was last closed.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.state.lock().unwrap().bytes
     }
 
-    pub(super) async fn wait_for_arrival(&self) {
+    pub(crate) async fn wait_for_arrival(&self) {
         eventually("a thread waits at the gate", || async { (0 < self.bytes()).then_some(()) })
             .await;
     }
@@ -68,7 +68,7 @@ impl Gate {
 
 /// Puts the snapshot files of a disk behind its gates.
 #[derive(Debug)]
-pub(super) struct GateHooks {
+pub(crate) struct GateHooks {
     gates: Arc<Gates>,
     /// `None` for the disk itself and for its other files.
     stage: Option<Stage>,
@@ -81,7 +81,7 @@ enum Stage {
 }
 
 impl GateHooks {
-    pub(super) fn new(gates: &Arc<Gates>) -> Arc<Self> {
+    pub(crate) fn new(gates: &Arc<Gates>) -> Arc<Self> {
         Arc::new(Self { gates: Arc::clone(gates), stage: None })
     }
 }

@@ -1,4 +1,10 @@
-//! A small cluster in this process, on real disks and loopback sockets.
+//! Fixtures of the tests.
+//!
+//! This module has a small cluster in this process, on real disks and loopback sockets. [`harness`]
+//! steps replicas manually, and [`runtimes`] runs nodes or hosts on simulated disks.
+
+pub(crate) mod harness;
+pub(crate) mod runtimes;
 
 use std::{io, path::PathBuf, time::Duration};
 

@@ -16,7 +16,7 @@ use kontiki_disk::sim::SimDisk;
 use serde::{Deserialize, Serialize};
 
 /// A state machine that holds a [`Map`].
-pub(super) trait Machine: StateMachine + Sized {
+pub(crate) trait Machine: StateMachine + Sized {
     fn open(disk: &SimDisk) -> io::Result<Self>;
 
     fn map(&self) -> &Map;
@@ -41,7 +41,7 @@ pub(super) trait Machine: StateMachine + Sized {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum WriteError {
+pub(crate) enum WriteError {
     /// The change was not applied.
     #[error("rejected: {0}")]
     Rejected(Rejection),
@@ -60,13 +60,13 @@ impl From<ProposeError> for WriteError {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum Change {
+pub(crate) enum Change {
     Put(u32, String),
     Delete(u32),
 }
 
 impl Change {
-    pub(super) fn put(key: u32, size: usize) -> Self {
+    pub(crate) fn put(key: u32, size: usize) -> Self {
         Self::Put(key, "v".repeat(size))
     }
 
@@ -86,10 +86,10 @@ impl Change {
 
 /// The values are strings, because serde copies those in one piece.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Map(BTreeMap<u32, String>);
+pub(crate) struct Map(BTreeMap<u32, String>);
 
 impl Map {
-    pub(super) fn sizes(&self) -> BTreeMap<u32, usize> {
+    pub(crate) fn sizes(&self) -> BTreeMap<u32, usize> {
         self.0.iter().map(|(key, value)| (*key, value.len())).collect()
     }
 
@@ -109,7 +109,7 @@ impl Map {
     }
 }
 
-pub(super) type TypedMap = Typed<Map>;
+pub(crate) type TypedMap = Typed<Map>;
 
 impl Application for Map {
     type Command = Change;
@@ -146,7 +146,7 @@ impl Machine for TypedMap {
 }
 
 #[derive(Default)]
-pub(super) struct ByteMap(Map);
+pub(crate) struct ByteMap(Map);
 
 impl StateMachine for ByteMap {
     type Response = ();
@@ -185,7 +185,7 @@ const STATE_DIR: &str = "state";
 
 /// Stores each value in a file. The files may be ahead of the stored position, which is harmless
 /// because replaying a change is idempotent. On a full disk, changes wait in memory.
-pub(super) struct PersistentMap {
+pub(crate) struct PersistentMap {
     map: Map,
     applied: EntryId,
     /// A free space check also retries the writes, and it has no mutable access.
