@@ -414,9 +414,9 @@ proptest! {
             };
             prop_assert!(is_true, "{request:?} of n{id}: {outcome:?}, in the log {times} times");
         }
-        let log = harness.node(1).log.clone();
+        let log = harness.node(1).log.entries.clone();
         for node in &harness.nodes {
-            prop_assert_eq!(&node.log, &log);
+            prop_assert_eq!(&node.log.entries, &log);
         }
     }
 }

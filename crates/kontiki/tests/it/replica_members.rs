@@ -108,16 +108,16 @@ fn proposals_skipped_by_a_snapshot_have_an_unknown_outcome() {
     let lost = harness.propose(old, "in the way", LONG);
     let superseded = harness.propose(old, "at the end", LONG);
     harness.settle();
-    let appended = harness.node(old).log.last().unwrap().id;
+    let appended = harness.node(old).log.last();
     let new = harness.elect();
     assert_ne!(old, new);
     // The other nodes commit entries at both indexes.
-    while harness.node(new).log.last().unwrap().id.index < appended.index {
+    while harness.node(new).log.last().index < appended.index {
         harness.propose(new, "instead", LONG);
         harness.settle();
     }
     let at = usize::try_from(appended.index.get() - 1).unwrap();
-    let last = harness.node(new).log[at].id;
+    let last = harness.node(new).log.entries[at].id;
     let membership = harness.node(new).replica.status().membership.clone().into();
     let meta = SnapshotMeta { last, membership };
     harness.handle(old, Event::SnapshotReceived { from: NodeId(new), meta });

@@ -5,6 +5,7 @@ mod early_apply;
 mod failover;
 mod harness;
 mod hostile;
+mod log_model;
 mod lossy_elections;
 mod mixed_settings;
 mod narrow_reads;

@@ -8,6 +8,7 @@ use kontiki_raft::{
     Timestamp,
 };
 
+use crate::log_model::term_runs;
 use crate::{
     timed_cluster::{Cluster, IdealNetwork, Node, voters},
     wide_area::{N1, N3, Setup, millis},
@@ -25,13 +26,11 @@ fn entry(index: u64, term: u64) -> Entry {
 fn node(id: u64, start: u64, terms: &[u64]) -> Node {
     let log: Vec<Entry> =
         (start + 1..).zip(terms).map(|(index, &term)| entry(index, term)).collect();
-    let mut term_runs: Vec<EntryId> = log.iter().map(|entry| entry.id).collect();
-    term_runs.dedup_by_key(|run| run.term);
     let log_start = EntryId::new(start, start.min(1));
     let recovered = Recovered {
         hard_state: HardState { term: Term(2), voted_for: None, commit: Index(start) },
         log_start,
-        term_runs,
+        term_runs: term_runs(&log),
         last: log.last().map_or(log_start, |entry| entry.id),
         memberships: vec![(EntryId::ZERO, voters(3))],
         applied: Index(start),

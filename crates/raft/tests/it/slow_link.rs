@@ -60,7 +60,7 @@ fn lag(cluster: &Cluster<SlowLink>) -> u64 {
 }
 
 fn needed_bytes(cluster: &Cluster<SlowLink>) -> usize {
-    cluster.nodes[&LEADER].log.values().map(Entry::byte_len).sum()
+    cluster.nodes[&LEADER].log.entries.iter().map(Entry::byte_len).sum()
 }
 
 /// The follower lacks `behind` entries, and one more is written every 100 ms while it catches

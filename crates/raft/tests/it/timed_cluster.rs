@@ -8,8 +8,10 @@ use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc, time::Duration}
 use kontiki_raft::{
     Apply, Body, Config, Effects, Entry, EntryId, Envelope, Index, Input, Membership, NodeId,
     Outbound, RaftCore, ReadId, ReadOutcome, Recovered, Role, SnapshotEffect, SnapshotMeta,
-    Timestamp, WriteBatch,
+    Timestamp,
 };
+
+use crate::log_model::Image;
 
 /// The links between the nodes.
 pub(crate) trait Network {
@@ -42,7 +44,7 @@ pub(crate) fn voters(size: u64) -> Arc<Membership> {
 /// A core, its log and its state machine.
 pub(crate) struct Node {
     pub(crate) core: RaftCore,
-    pub(crate) log: BTreeMap<Index, Entry>,
+    pub(crate) log: Image,
     /// The entries that were applied during the run.
     pub(crate) applied: Vec<Entry>,
     /// Whether applied entries are reported as durable, which lets the core request purges.
@@ -68,8 +70,8 @@ impl Node {
         Self::new(RaftCore::new(config, recovered, now).expect("the state is valid"), log)
     }
 
-    pub(crate) fn new(core: RaftCore, log: Vec<Entry>) -> Self {
-        let log = log.into_iter().map(|entry| (entry.id.index, entry)).collect();
+    pub(crate) fn new(core: RaftCore, entries: Vec<Entry>) -> Self {
+        let log = Image { start: core.status().log_start, entries, ..Image::default() };
         Self {
             core,
             log,
@@ -82,19 +84,9 @@ impl Node {
         }
     }
 
-    fn write(&mut self, batch: WriteBatch) {
-        if batch.reset_to.is_some() {
-            self.log.clear();
-        }
-        if let Some(first) = batch.entries.first() {
-            self.log.split_off(&first.id.index);
-        }
-        self.log.extend(batch.entries.into_iter().map(|entry| (entry.id.index, entry)));
-    }
-
-    fn read(&self, range: RangeInclusive<Index>, bytes_max: usize) -> Vec<Entry> {
+    fn read(&self, range: &RangeInclusive<Index>, bytes_max: usize) -> Vec<Entry> {
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        for (_, entry) in self.log.range(range) {
+        for entry in self.log.read(range) {
             bytes += entry.byte_len();
             if bytes_max < bytes && !entries.is_empty() {
                 break;
@@ -107,7 +99,7 @@ impl Node {
     fn apply(&mut self, apply: Apply) -> Input {
         let (upto, entries) = match apply {
             Apply::Entries(entries) => (entries.last().expect("not empty").id.index, entries),
-            Apply::Stored(range) => (*range.end(), self.read(range, usize::MAX)),
+            Apply::Stored(range) => (*range.end(), self.read(&range, usize::MAX)),
             Apply::Snapshot(meta) => (meta.last.index, Vec::new()),
         };
         self.applied.extend(entries);
@@ -120,7 +112,7 @@ impl Node {
             Outbound::Send(envelope) => envelope,
             Outbound::SendStored { mut envelope, range, bytes_max, .. } => {
                 if let Body::AppendEntries(append) = &mut envelope.message.body {
-                    append.entries = self.read(range, bytes_max);
+                    append.entries = self.read(&range, bytes_max);
                 }
                 self.core.note_stored_sent(&envelope);
                 envelope
@@ -131,7 +123,11 @@ impl Node {
     /// Returns the oldest snapshot that reaches `at_least`.
     fn snapshot(&self, at_least: Index) -> SnapshotMeta {
         let status = self.core.status();
-        let last = self.log.get(&at_least).map_or(status.log_start, |entry| entry.id);
+        let last = self
+            .log
+            .read(&(at_least..=at_least))
+            .first()
+            .map_or(status.log_start, |entry| entry.id);
         SnapshotMeta { last, membership: Arc::new(status.membership.clone()) }
     }
 }
@@ -228,7 +224,7 @@ impl<N: Network> Cluster<N> {
             let mut effects = Effects::default();
             node.core.poll(now, &mut effects);
             if let Some(write) = effects.write {
-                node.write(write.batch);
+                node.log.write(&write.batch);
                 let persisted = Input::Persisted(write.ticket);
                 if node.sync_time.is_zero() {
                     inputs.push(persisted);

@@ -9,10 +9,11 @@ use std::{
 
 use kontiki::{
     Action, Answer, Bytes, Config, Entry, EntryId, Event, Index, Membership, Message, NodeId,
-    Payload, ReadMode, Recovered, Replica, RequestId, Role, SnapshotMeta, Term, Timestamp,
-    WriteBatch,
+    Payload, ReadMode, Recovered, Replica, RequestId, Role, Term, Timestamp,
 };
-use kontiki_raft::{Apply, Body, HardState, LogWrite};
+use kontiki_raft::{Apply, Body, LogWrite};
+
+use super::log_model::Image;
 
 /// The outcome of a request: an answer, or the applied entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,8 +45,7 @@ pub(crate) struct Harness {
 pub(crate) struct TestNode {
     pub(crate) replica: Replica,
     config: Config,
-    hard_state: HardState,
-    pub(crate) log: Vec<Entry>,
+    pub(crate) log: Image,
     pub(crate) writes: VecDeque<LogWrite>,
     pub(crate) applies: VecDeque<(Apply, Vec<(Index, RequestId)>)>,
     pub(crate) outcomes: BTreeMap<RequestId, Vec<Outcome>>,
@@ -85,8 +85,7 @@ impl Harness {
                 replica: Replica::new(config.clone(), recovered, now)
                     .expect("the configuration is valid"),
                 config,
-                hard_state: HardState::default(),
-                log: Vec::new(),
+                log: Image::default(),
                 writes: VecDeque::new(),
                 applies: VecDeque::new(),
                 outcomes: BTreeMap::new(),
@@ -128,20 +127,7 @@ impl Harness {
     pub(crate) fn restart(&mut self, id: u64) {
         let (now, genesis) = (self.now, Arc::clone(&self.genesis));
         let node = self.node(id);
-        let mut term_runs: Vec<EntryId> = Vec::new();
-        for entry in &node.log {
-            if term_runs.last().is_none_or(|run| run.term != entry.id.term) {
-                term_runs.push(entry.id);
-            }
-        }
-        let recovered = Recovered {
-            hard_state: node.hard_state,
-            term_runs,
-            last: node.log.last().map_or(EntryId::ZERO, |entry| entry.id),
-            memberships: vec![(EntryId::ZERO, genesis)],
-            applied: Index::ZERO,
-            ..Recovered::default()
-        };
+        let recovered = Recovered { is_pristine: false, ..node.log.recover(&genesis, Index::ZERO) };
         node.replica = Replica::new(node.config.clone(), recovered, now)
             .expect("the recovered state is valid");
         if node.keeps_responses {
@@ -216,7 +202,7 @@ impl Harness {
             match action {
                 Action::Send(envelope) => self.send(id, envelope.to, envelope.message),
                 Action::SendStored { mut envelope, range, .. } => {
-                    let entries = self.node(id).stored(range.start().get(), range.end().get());
+                    let entries = self.node(id).log.read(&range).to_vec();
                     if let Body::AppendEntries(append) = &mut envelope.message.body {
                         append.entries = entries;
                     }
@@ -264,7 +250,7 @@ impl Harness {
         let mut has_worked = false;
         while let Some(write) = self.node(id).next_write() {
             let LogWrite { batch, ticket } = write;
-            self.node(id).write(batch);
+            self.node(id).log.write(&batch);
             self.handle(id, Event::Persisted(ticket));
             self.poll(id);
             has_worked = true;
@@ -336,7 +322,7 @@ impl Harness {
     /// Returns the number of times that `command` occurs in a node's log.
     pub(crate) fn times_in_log(&mut self, id: u64, command: &Bytes) -> usize {
         let is_it = |entry: &&Entry| entry.payload == Payload::Command(command.clone());
-        self.node(id).log.iter().filter(is_it).count()
+        self.node(id).log.entries.iter().filter(is_it).count()
     }
 
     pub(crate) fn count(&self) -> u64 {
@@ -347,26 +333,6 @@ impl Harness {
 impl TestNode {
     fn next_write(&mut self) -> Option<LogWrite> {
         if self.is_disk_stalled { None } else { self.writes.pop_front() }
-    }
-
-    fn write(&mut self, batch: WriteBatch) {
-        if let Some(SnapshotMeta { last, .. }) = batch.reset_to {
-            // Entries that the snapshot covers are never read, so placeholders suffice.
-            let noop = |index| Entry::new(EntryId { index: Index(index), ..last }, Payload::Blank);
-            self.log = (1..=last.index.get()).map(noop).collect();
-        }
-        self.hard_state = batch.hard_state.unwrap_or(self.hard_state);
-        for entry in batch.entries {
-            let position =
-                usize::try_from(entry.id.index.prev().get()).expect("the index fits in a usize");
-            self.log.truncate(position);
-            self.log.push(entry);
-        }
-    }
-
-    fn stored(&self, first: u64, last: u64) -> Vec<Entry> {
-        let at = |index: u64| usize::try_from(index).expect("the index fits in a usize");
-        self.log[at(first - 1)..at(last)].to_vec()
     }
 
     /// Returns the cached response to the entry `at`, if any.
@@ -387,7 +353,7 @@ impl TestNode {
                 assert!(waiters.is_empty(), "a snapshot has no waiters");
                 return Some(meta.last.index);
             }
-            Apply::Stored(range) => self.stored(range.start().get(), range.end().get()),
+            Apply::Stored(range) => self.log.read(&range).to_vec(),
         };
         for (index, request) in waiters {
             assert!(self.keeps_responses || request != RequestId::UNCLAIMED);

@@ -4,6 +4,9 @@
 //! steps replicas manually, and [`runtimes`] runs nodes or hosts on simulated disks.
 
 pub(crate) mod harness;
+#[expect(dead_code, reason = "only the tests of the core purge the model")]
+#[path = "../../../../raft/tests/it/log_model.rs"]
+mod log_model;
 pub(crate) mod runtimes;
 
 use std::{io, path::PathBuf, time::Duration};

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use kontiki_raft::{AppendResult, Body, Entry, EntryId, Index, Message, NodeId, Term};
 
-use super::disk::{Disk, Image};
+use super::disk::Disk;
+use crate::log_model::Image;
 
 /// The history that the checks need.
 #[derive(Debug, Default)]

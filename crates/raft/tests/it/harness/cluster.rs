@@ -12,10 +12,11 @@ use kontiki_raft::{
 use super::{
     checks::Checks,
     command::{Link, Log, Pace},
-    disk::{Disk, Image},
+    disk::Disk,
     network::{Network, Parcel},
     print,
 };
+use crate::log_model::Image;
 
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -189,7 +190,7 @@ impl Cluster {
             if self.witnesses.contains(&id) { RaftCore::restore_witness } else { RaftCore::new };
         let node = self.node(id)?;
         node.recover_machine();
-        let recovered = node.disk.recover(&genesis, node.applied);
+        let recovered = node.disk.durable.recover(&genesis, node.applied);
         let mut core = start(node.config.clone(), recovered, now)?;
         core.allow_fast_failover(allows_fast_failover);
         if requires_two_copies {
@@ -421,7 +422,7 @@ impl Cluster {
             Outbound::SendStored { mut envelope, range, bytes_max, session } => {
                 let to = envelope.to;
                 let node = self.node(from)?;
-                let mut entries = node.disk.written.read(&range);
+                let mut entries = node.disk.written.read(&range).to_vec();
                 let why = node.cannot_read_back;
                 if why.is_some() || entries.is_empty() {
                     self.print_as(from, &format!("cannot read back {}", range.start()))?;
@@ -466,7 +467,7 @@ impl Cluster {
         let node = self.node(id)?;
         let entries = match apply {
             Apply::Entries(entries) => entries,
-            Apply::Stored(range) => node.disk.durable.read(&range),
+            Apply::Stored(range) => node.disk.durable.read(&range).to_vec(),
             Apply::Snapshot(meta) => return self.install(id, &meta),
         };
         for entry in &entries {
@@ -625,7 +626,7 @@ fn describe(before: &Image, batch: &kontiki_raft::WriteBatch) -> String {
         parts.push(format!("[{}]", print::ids(&batch.entries)));
         let gone = before.read(&(first.id.index..=Index(u64::MAX)));
         if !gone.is_empty() && batch.reset_to.is_none() {
-            parts.push(format!("in place of [{}]", print::ids(&gone)));
+            parts.push(format!("in place of [{}]", print::ids(gone)));
         }
     }
     parts.join(" ")

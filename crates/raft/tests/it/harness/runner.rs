@@ -11,10 +11,11 @@ use kontiki_raft::{
 use super::{
     cluster::{Cluster, Result, image},
     command::{Command, Link, Name, Pace},
-    disk::{Disk, Image},
+    disk::Disk,
     network::Parcel,
     print,
 };
+use crate::log_model::Image;
 
 /// Runs the script at `path`. With `UPDATE_GOLDENFILES=1`, rewrites its expected output.
 ///

@@ -7,9 +7,10 @@ use std::{
 };
 
 use kontiki_raft::{
-    Entry, EntryId, HardState, Index, LogWrite, Membership, Payload, Recovered, SnapshotMeta,
-    WriteBatch,
+    Entry, EntryId, HardState, Index, LogWrite, Membership, Recovered, SnapshotMeta, WriteBatch,
 };
+
+use crate::log_model::{memberships_in, term_runs};
 
 /// The durable contents and pending writes of a node's disk.
 #[derive(Default)]
@@ -118,12 +119,7 @@ impl Disk {
     }
 
     pub(crate) fn recovered(&self, genesis: &Arc<Membership>) -> Recovered {
-        let mut term_runs: Vec<EntryId> = Vec::new();
-        for entry in self.log.iter().filter(|entry| self.start.index < entry.id.index) {
-            if term_runs.last().is_none_or(|run| run.term < entry.id.term) {
-                term_runs.push(entry.id);
-            }
-        }
+        let visible = self.log.iter().filter(|entry| self.start.index < entry.id.index);
         // Ignore a received snapshot that the log was never reset to. A corrupt log may end before
         // a valid snapshot, so the logs from before the corruption count too.
         let is_covered = |last: EntryId| {
@@ -137,7 +133,7 @@ impl Disk {
         Recovered {
             hard_state: self.hard_state,
             log_start: self.start,
-            term_runs,
+            term_runs: term_runs(visible),
             last: self.log.last().map_or(EntryId::ZERO, |entry| entry.id),
             memberships: memberships(genesis, &self.log).collect(),
             applied: applied.unwrap_or_default(),
@@ -154,8 +150,5 @@ pub(crate) fn memberships<'a>(
     log: &'a [Entry],
 ) -> impl Iterator<Item = (EntryId, Arc<Membership>)> + use<'a> {
     let first = (EntryId::ZERO, Arc::clone(genesis));
-    std::iter::once(first).chain(log.iter().filter_map(|entry| match &entry.payload {
-        Payload::Membership(membership) => Some((entry.id, Arc::clone(membership))),
-        Payload::Blank | Payload::Command(_) | Payload::Session(_) => None,
-    }))
+    std::iter::once(first).chain(memberships_in(log))
 }
