@@ -77,6 +77,11 @@ fn server_data_of_1cd2fe9_opens_intact() {
     assert_servers_open(include_bytes!("../released/1cd2fe9-servers.tar.zst"));
 }
 
+#[test]
+fn server_data_of_6f7399b_opens_intact() {
+    assert_servers_open(include_bytes!("../released/6f7399b-servers.tar.zst"));
+}
+
 /// The archive holds three data directories, and in `seen` what their clients saw. The data
 /// includes history, deletions, a compaction, and large and unusual keys. The third server had
 /// replaced another. The first was shut down cleanly, and the others were killed.

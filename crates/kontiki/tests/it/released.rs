@@ -80,6 +80,11 @@ async fn data_of_1cd2fe9_opens_intact() {
     check_fixture(include_bytes!("../released/1cd2fe9-library.tar.zst")).await;
 }
 
+#[tokio::test]
+async fn data_of_6f7399b_opens_intact() {
+    check_fixture(include_bytes!("../released/6f7399b-library.tar.zst")).await;
+}
+
 /// Each fixture holds a snapshot, later log entries, client sessions, and an applied command
 /// whose response was never delivered.
 async fn check_fixture(archive: &[u8]) {
@@ -142,6 +147,11 @@ async fn typed_applications_and_hosts_of_462a811_open_intact() {
 #[tokio::test]
 async fn typed_applications_and_hosts_of_1cd2fe9_open_intact() {
     check_groups_fixture(include_bytes!("../released/1cd2fe9-groups.tar.zst")).await;
+}
+
+#[tokio::test]
+async fn typed_applications_and_hosts_of_6f7399b_open_intact() {
+    check_groups_fixture(include_bytes!("../released/6f7399b-groups.tar.zst")).await;
 }
 
 /// The fixture holds a typed standalone node, and three hosts with groups 1 to 12. Even groups have

@@ -1,4 +1,4 @@
-//! The logs, databases and backups of Kontiki 0.1.3 open intact on both engines, and migrate.
+//! The logs, databases and backups of each release open intact on both engines, and migrate.
 
 use std::{fs, io, path::Path, task::Poll};
 
@@ -7,6 +7,9 @@ use kontiki::{Context, ExecuteError, NumberedCommand, Raft};
 use kontiki_redb::redb::{ReadTransaction, ReadableTable, TableDefinition, WriteTransaction};
 use kontiki_redb::{Abort as RedbAbort, Redb};
 use kontiki_sqlite::{Abort, Sqlite, rusqlite::Connection};
+
+const OF_1CD2FE9: &[u8] = include_bytes!("../released/1cd2fe9-databases.tar.zst");
+const OF_6F7399B: &[u8] = include_bytes!("../released/6f7399b-databases.tar.zst");
 
 const WRITES: i64 = 40;
 const BALANCES: TableDefinition<'_, &str, i64> = TableDefinition::new("balances");
@@ -80,13 +83,12 @@ impl Transactional<Redb> for Ledger {
 }
 
 /// `port` is part of the cluster's identity.
-async fn check<D: Database>(open: fn(&Path) -> io::Result<D>, port: u16)
+async fn check<D: Database>(archive: &[u8], open: fn(&Path) -> io::Result<D>, port: u16)
 where
     Ledger: Transactional<D>
         + Protocol<Command = (String, i64), Response = i64, Query = String, Answer = i64>,
 {
     let unpacked = tempfile::tempdir().unwrap();
-    let archive = &include_bytes!("../released/1cd2fe9-databases.tar.zst")[..];
     tar::Archive::new(ruzstd::decoding::StreamingDecoder::new(archive).unwrap())
         .unpack(&unpacked)
         .unwrap();
@@ -114,10 +116,20 @@ where
 
 #[tokio::test]
 async fn the_sqlite_data_of_1cd2fe9_opens_intact() {
-    check(|path| Sqlite::open(path), 12_951).await;
+    check(OF_1CD2FE9, |path| Sqlite::open(path), 12_951).await;
+}
+
+#[tokio::test]
+async fn the_sqlite_data_of_6f7399b_opens_intact() {
+    check(OF_6F7399B, |path| Sqlite::open(path), 12_951).await;
 }
 
 #[tokio::test]
 async fn the_redb_data_of_1cd2fe9_opens_intact() {
-    check(|path| Redb::open(path, &[&BALANCES]), 12_953).await;
+    check(OF_1CD2FE9, |path| Redb::open(path, &[&BALANCES]), 12_953).await;
+}
+
+#[tokio::test]
+async fn the_redb_data_of_6f7399b_opens_intact() {
+    check(OF_6F7399B, |path| Redb::open(path, &[&BALANCES]), 12_953).await;
 }

@@ -182,6 +182,11 @@ fn a_timeline_of_1cd2fe9_is_continued_and_stays_restorable() {
     assert_timeline_is_continued(include_bytes!("../../released/1cd2fe9-archive.tar.zst"));
 }
 
+#[test]
+fn a_timeline_of_6f7399b_is_continued_and_stays_restorable() {
+    assert_timeline_is_continued(include_bytes!("../../released/6f7399b-archive.tar.zst"));
+}
+
 /// The fixture has two data nodes, their witness, their encrypted archive, and in `old` and
 /// `old-time` a point at which the keys below `lost/` existed.
 fn assert_timeline_is_continued(fixture: &[u8]) {

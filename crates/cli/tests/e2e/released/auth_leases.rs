@@ -11,6 +11,7 @@ const OF_206C5D1: &[u8] = include_bytes!("../../released/206c5d1-auth-leases.tar
 const OF_462A811: &[u8] = include_bytes!("../../released/462a811-auth-leases.tar.zst");
 const OF_BF7DE4F: &[u8] = include_bytes!("../../released/bf7de4f-auth-leases.tar.zst");
 const OF_1CD2FE9: &[u8] = include_bytes!("../../released/1cd2fe9-auth-leases.tar.zst");
+const OF_6F7399B: &[u8] = include_bytes!("../../released/6f7399b-auth-leases.tar.zst");
 
 #[test]
 fn the_data_directory_of_206c5d1_opens() {
@@ -30,6 +31,11 @@ fn the_data_directory_of_bf7de4f_opens() {
 #[test]
 fn the_data_directory_of_1cd2fe9_opens() {
     assert_directory_opens(OF_1CD2FE9);
+}
+
+#[test]
+fn the_data_directory_of_6f7399b_opens() {
+    assert_directory_opens(OF_6F7399B);
 }
 
 fn assert_directory_opens(fixture: &[u8]) {
@@ -57,6 +63,11 @@ fn the_backup_of_bf7de4f_restores() {
 #[test]
 fn the_backup_of_1cd2fe9_restores() {
     assert_backup_restores(OF_1CD2FE9);
+}
+
+#[test]
+fn the_backup_of_6f7399b_restores() {
+    assert_backup_restores(OF_6F7399B);
 }
 
 fn assert_backup_restores(fixture: &[u8]) {

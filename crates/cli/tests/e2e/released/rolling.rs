@@ -73,6 +73,12 @@ fn an_upgrade_from_1cd2fe9_keeps_writes_permissions_leases_and_locks() {
     upgrade_from(Release { program: &super::released_binary("1cd2fe9"), level: 6 });
 }
 
+#[cfg(feature = "release-tests")]
+#[test]
+fn an_upgrade_from_6f7399b_keeps_writes_permissions_leases_and_locks() {
+    upgrade_from(Release { program: &super::released_binary("6f7399b"), level: 6 });
+}
+
 fn upgrade_from(release: Release<'_>) {
     let _shared = shared();
     run(Box::pin(async {

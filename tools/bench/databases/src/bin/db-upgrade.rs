@@ -36,6 +36,9 @@ const PEER_PORT: u64 = 19_220;
 const CLIENT_PORT: u64 = 19_230;
 const TIME_LIMIT: Duration = Duration::from_mins(5);
 
+/// `Rules::LATEST` of this tree. The file also compiles against releases, which have other values.
+const CURRENT_RULES: u32 = 2;
+
 /// The first rules abort the first of these and accept the second, and later rules do the opposite.
 const DISPUTED: [&str; 2] = [
     "DROP TABLE IF EXISTS a;
@@ -81,8 +84,10 @@ async fn main() -> Outcome {
     match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["serve", "2", id, dir] => serve::<2>(id.parse()?, Path::new(dir)).await,
         ["serve", "3", id, dir] => serve::<3>(id.parse()?, Path::new(dir)).await,
-        [released, current] => timeout(TIME_LIMIT, upgrade(released, current)).await?,
-        _ => Err("usage: db-upgrade RELEASED_BUILD CURRENT_BUILD".into()),
+        [released, current, rules] => {
+            timeout(TIME_LIMIT, upgrade(released, current, rules.parse()?)).await?
+        }
+        _ => Err("usage: db-upgrade RELEASED_BUILD CURRENT_BUILD RELEASED_RULES".into()),
     }
 }
 
@@ -120,7 +125,7 @@ fn connect(ids: &[u64]) -> Remote {
         .with_timeout(TIME_LIMIT)
 }
 
-async fn upgrade(released: &str, current: &str) -> Outcome {
+async fn upgrade(released: &str, current: &str, released_rules: u32) -> Outcome {
     let dir = tempfile::tempdir()?;
     let command = |program: &str, version: &str, id: u64| {
         let mut command = Command::new(program);
@@ -134,7 +139,7 @@ async fn upgrade(released: &str, current: &str) -> Outcome {
     let client = connect(&[1, 2, 3]);
     client.query("SELECT name FROM sqlite_schema WHERE name = 'names'".into()).await?;
     let is_done = Arc::new(AtomicBool::new(false));
-    let writer = tokio::spawn(write(Arc::clone(&is_done)));
+    let writer = tokio::spawn(write(Arc::clone(&is_done), released_rules));
     let feed = tokio::spawn(async {
         connect(&[3, 2, 1]).feed(None).next("SELECT '' FROM events WHERE version = 3".into()).await
     });
@@ -156,24 +161,35 @@ async fn upgrade(released: &str, current: &str) -> Outcome {
     is_done.store(true, Relaxed);
     let expected = writer.await??;
     for id in 1..=4 {
-        let sql = "SELECT group_concat(tag || '@' || version, ' ' ORDER BY id) FROM events";
-        if connect(&[id]).query(sql.into()).await? != expected.join(" ") {
-            return Err(format!("node {id} differs from the responses").into());
-        }
+        check_events(id, &expected).await?;
     }
     if dir.path().join("4/raft/snapshot").read_dir().is_ok_and(|mut files| files.next().is_some()) {
         return Err("the new node has not replayed the log".into());
     }
     nodes.remove(&1);
-    if !String::from_utf8(command(released, "3", 1).output()?.stderr)?.contains("Version") {
+    if released_rules == CURRENT_RULES {
+        // The rules have not changed, so the released library can still take over a node.
+        nodes.insert(1, Killed(command(released, "3", 1).spawn()?));
+        check_events(1, &expected).await?;
+    } else if !String::from_utf8(command(released, "3", 1).output()?.stderr)?.contains("Version") {
         return Err("the released library does not ask for an upgrade".into());
     }
     println!("{} events are equal on four nodes", expected.len());
     Ok(())
 }
 
+async fn check_events(id: u64, expected: &[String]) -> Outcome {
+    let sql = "SELECT group_concat(tag || '@' || version, ' ' ORDER BY id) FROM events";
+    if connect(&[id]).query(sql.into()).await? != expected.join(" ") {
+        return Err(format!("node {id} differs from the responses").into());
+    }
+    Ok(())
+}
+
 /// Returns the tag and the version of each accepted command.
-async fn write(is_done: Arc<AtomicBool>) -> Outcome<Vec<String>> {
+async fn write(is_done: Arc<AtomicBool>, released_rules: u32) -> Outcome<Vec<String>> {
+    // The index of the disputed command that each version must abort.
+    let aborted_at = |version: u32| usize::from(version == 3 || released_rules != 1);
     let client = connect(&[1, 2, 3]);
     let mut accepted = Vec::new();
     for tag in (0..).take_while(|_| !is_done.load(Relaxed)) {
@@ -182,7 +198,7 @@ async fn write(is_done: Arc<AtomicBool>) -> Outcome<Vec<String>> {
             .execute(format!("INSERT INTO events VALUES (NULL, {tag}, $version); {disputed}"))
             .await
         {
-            Ok(version) if matches!((version, tag % 3), (2, 0) | (3, 1)) => {
+            Ok(version) if tag % 3 == aborted_at(version) => {
                 return Err(format!("the command {tag} ran under the wrong rules").into());
             }
             Ok(version) => accepted.push(format!("{tag}@{version}")),
