@@ -11,6 +11,7 @@ mod mistakes;
 mod released;
 mod remote;
 mod rules;
+mod shell;
 mod simulated;
 mod simulation;
 mod sql;

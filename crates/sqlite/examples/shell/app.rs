@@ -1,21 +1,18 @@
-//! A replicated SQLite database whose commands and queries are SQL statements.
+//! An application whose commands and queries are SQL statements.
 
-mod legacy;
-
-use std::{error::Error, path::Path, task::Poll};
+use std::task::Poll;
 
 use kontiki::{
-    Builder, Context, Raft,
-    db::{Persistent, Protocol, Transactional},
+    Context,
+    db::{Protocol, Transactional},
 };
 use kontiki_sqlite::{
     Abort, Sqlite,
     rusqlite::{self, Connection, types::ValueRef},
 };
 
-// ANCHOR: application
 /// Each statement returns its rows, one per line.
-pub struct Shell;
+pub(crate) struct Shell;
 
 impl Protocol for Shell {
     type Command = String;
@@ -38,26 +35,11 @@ impl Transactional<Sqlite> for Shell {
         Ok(Poll::Ready(rows(db, sql)?))
     }
 
-    /// Only needed for the log of an earlier release, which proposed plain bytes.
+    /// Only needed if the log began under a `StateMachine`, whose commands are plain bytes.
     fn convert_command(bytes: &[u8]) -> Option<String> {
         Some(String::from_utf8_lossy(bytes).into_owned())
     }
 }
-// ANCHOR_END: application
-
-/// One node's state machine.
-pub type Database = Persistent<Shell, Sqlite>;
-
-// ANCHOR: node
-/// Prepares node `id` with its files in `dir`. The nodes listen on the three ports after `port`.
-pub fn node(id: u64, port: u64, dir: &Path) -> Result<Builder<Database>, Box<dyn Error>> {
-    let (file, log) = (dir.join("state.sqlite"), dir.join("raft"));
-    legacy::convert(&file, &log)?;
-    let machine = Persistent::new(Shell, Sqlite::open(file)?)?;
-    let members = [1, 2, 3].map(|id| (id, format!("127.0.0.1:{}", port + id)));
-    Ok(Raft::builder(id, machine).data_dir(log).bootstrap(members))
-}
-// ANCHOR_END: node
 
 fn rows(connection: &Connection, sql: &str) -> rusqlite::Result<String> {
     let mut statement = connection.prepare(sql)?;
