@@ -2,9 +2,8 @@
 
 mod large_state;
 mod many_groups;
-mod typed_overhead;
 
-use std::{error::Error, num::NonZeroUsize, path::PathBuf};
+use std::{error::Error, path::PathBuf};
 
 use clap::Subcommand;
 
@@ -12,13 +11,6 @@ type Result<T = ()> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
 #[derive(Subcommand)]
 pub(crate) enum Benchmark {
-    /// Compare the throughput of a typed application with that of the byte API
-    TypedOverhead {
-        #[arg(default_value = "5")]
-        rounds: NonZeroUsize,
-        #[arg(default_values_t = [1, 256, 4096])]
-        callers: Vec<usize>,
-    },
     /// Measure how long a snapshot of a large typed state pauses writes
     LargeState {
         #[arg(default_value = "background")]
@@ -40,9 +32,6 @@ pub(crate) enum Benchmark {
 
 pub(crate) fn run(benchmark: Benchmark) -> crate::Result {
     let result = match benchmark {
-        Benchmark::TypedOverhead { rounds, callers } => {
-            block_on(typed_overhead::run(rounds.get(), &callers))
-        }
         Benchmark::LargeState { mode, megabytes } => block_on(large_state::run(mode, megabytes)),
         Benchmark::ManyGroups { directory, parts } => many_groups::run(&directory, &parts),
         Benchmark::Member { directory, mode, id, addresses } => {

@@ -5,19 +5,16 @@
 #![expect(clippy::unwrap_used, reason = "an unexpected error ends the measurement")]
 
 mod archive;
-mod bystander;
 mod careless;
 mod failover;
 mod full_disk;
 mod kubernetes;
 mod process;
-mod recovery;
 mod resets;
 mod secure;
-mod witness;
 mod writers;
 
-use std::{fs, num::NonZeroUsize, path::PathBuf, time::Duration};
+use std::{fs, num::NonZeroUsize, path::PathBuf};
 
 use clap::{Args, Subcommand};
 use kontiki_test_support::servers::{self, Servers};
@@ -47,18 +44,6 @@ enum Scenario {
         #[arg(default_value = "20")]
         kills: NonZeroUsize,
     },
-    /// Let a follower catch up from a snapshot
-    CatchUp {
-        #[arg(default_value_t = 1024)]
-        megabytes: usize,
-    },
-    /// Replace a follower under load
-    Replace,
-    /// Let a follower catch up over a link of 100 Mbit/s
-    SlowLink {
-        #[arg(default_value_t = 60)]
-        megabytes: usize,
-    },
     /// Measure the effect of careless clients on a well-behaved one
     Careless,
     /// Run the load of a Kubernetes cluster, with a backup and a leader kill
@@ -70,20 +55,10 @@ enum Scenario {
         #[arg(default_value_t = 600)]
         seconds: usize,
     },
-    /// Compare a witness with a third data node (Kontiki only)
-    Witness {
-        #[arg(default_value_t = 5120)]
-        megabytes: usize,
-    },
     /// Measure the throughput with continuous backup and with the audit log (Kontiki only)
     Archive {
         #[arg(default_value = "21")]
         rounds: NonZeroUsize,
-    },
-    /// Measure the memory of an upload and a restore (Kontiki only)
-    ArchiveMemory {
-        #[arg(default_value_t = 5120)]
-        megabytes: usize,
     },
     /// Fill the disks, and recover by the manual (Kontiki only; requires root)
     FullDisk(full_disk::Options),
@@ -91,11 +66,7 @@ enum Scenario {
 
 impl Scenario {
     const fn supports_etcd(&self) -> bool {
-        use Scenario::{Careless, CatchUp, Failover, Kubernetes, Replace, SlowLink};
-        matches!(
-            self,
-            Failover { .. } | CatchUp { .. } | Replace | SlowLink { .. } | Careless | Kubernetes(_)
-        )
+        matches!(self, Self::Failover { .. } | Self::Careless | Self::Kubernetes(_))
     }
 }
 
@@ -115,9 +86,6 @@ pub(crate) fn run(options: Options) -> Result {
     servers::run(Box::pin(async {
         match scenario {
             Scenario::Failover { kills } => failover::measure(setup, kills.get()).await,
-            Scenario::CatchUp { megabytes } => recovery::catch_up(setup, megabytes).await,
-            Scenario::Replace => recovery::replace(setup).await,
-            Scenario::SlowLink { megabytes } => recovery::slow_link(setup, megabytes).await,
             Scenario::Careless => {
                 let servers = setup.cluster(&[]).await;
                 let endpoints = servers.endpoints();
@@ -131,11 +99,7 @@ pub(crate) fn run(options: Options) -> Result {
                 kubernetes::measure(setup, &kontiki()?.path, &options).await?;
             }
             Scenario::Resets { seconds } => resets::measure(setup, seconds).await?,
-            Scenario::Witness { megabytes } => witness::measure(setup, megabytes).await,
             Scenario::Archive { rounds } => archive::measure_throughput(setup, rounds.get()).await,
-            Scenario::ArchiveMemory { megabytes } => {
-                archive::measure_memory(setup, megabytes).await;
-            }
             Scenario::FullDisk(options) => full_disk::run(setup, &options).await?,
         }
         Ok(())
@@ -172,8 +136,4 @@ impl Setup {
         (0..count).for_each(|index| servers.set_program(index, &self.server.path));
         servers
     }
-}
-
-async fn pause(seconds: u64) {
-    tokio::time::sleep(Duration::from_secs(seconds)).await;
 }

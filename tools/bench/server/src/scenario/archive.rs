@@ -1,19 +1,10 @@
 //! Measures the cost of continuous backup and of the audit log.
 
-use std::{
-    fs,
-    process::{Command, Stdio},
-    time::{Duration, Instant},
-};
+use std::fs;
 
 use kontiki_test_support::servers::Servers;
 
-use super::{
-    Setup, pause,
-    process::{self, Memory},
-};
-
-const VALUE_BYTES: usize = 16 << 10;
+use super::Setup;
 
 /// The flags of an encrypted archive on the servers' disk.
 fn archive_flags(servers: &Servers) -> [String; 2] {
@@ -82,58 +73,4 @@ fn median_interval(sorted: &[f64]) -> Option<(f64, f64)> {
         probability *= (count - below) as f64 / (below + 1) as f64;
     }
     interval
-}
-
-/// Uploads and restores a snapshot of one server, whose memory is then mostly the key index.
-pub(crate) async fn measure_memory(setup: &Setup, megabytes: usize) {
-    let mut servers = setup.unstarted(1, &["--cache-bytes=0"]);
-    servers.start_all().await;
-    let writers = (0..16).map(|first| (first..(megabytes << 20) / VALUE_BYTES).step_by(16));
-    let (client, mut tasks) = (servers.client(0).await, tokio::task::JoinSet::new());
-    // Compression finds no repetition at a distance above 64 KiB.
-    let pool: bytes::Bytes =
-        std::iter::repeat_with(|| fastrand::u8(..)).take(256 * VALUE_BYTES).collect();
-    for keys in writers {
-        let (mut client, pool) = (client.clone(), pool.clone());
-        tasks.spawn_local(async move {
-            for key in keys {
-                client
-                    .put(key.to_string(), &pool[key % 256 * VALUE_BYTES..][..VALUE_BYTES], None)
-                    .await
-                    .unwrap();
-            }
-        });
-    }
-    tasks.join_all().await;
-    servers.stop(0).await;
-    servers.start_all().await;
-    let idle = Memory::of(servers.process(0)).now;
-    servers.stop(0).await;
-
-    let (flags, began) = (archive_flags(&servers), Instant::now());
-    flags.iter().for_each(|flag| servers.set_flag(flag));
-    servers.start_all().await;
-    while !servers.log(0).contains("uploaded a snapshot") {
-        pause(1).await;
-    }
-    let (peak, size) = (
-        Memory::of(servers.process(0)).peak,
-        process::allocated_bytes(&servers.dir.path().join("archive")) >> 20,
-    );
-    println!(
-        "backup: {size} MB in {:.0?}; at most {peak} MB of memory, and {idle} MB without a backup",
-        began.elapsed()
-    );
-    servers.kill(0);
-    fs::remove_dir_all(servers.data_dir(0)).unwrap();
-
-    let (mut command, began, mut peak) = (Command::new(&setup.server.path), Instant::now(), None);
-    command.args(["archive", "restore", "--data-dir"]).arg(servers.data_dir(0)).args(flags);
-    let mut restore = command.stdin(Stdio::null()).spawn().unwrap();
-    while restore.try_wait().unwrap().is_none() {
-        peak = peak.max(process::resident(restore.id()));
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    assert!(restore.wait().unwrap().success());
-    println!("restore: {:.0?}; at most {} MB of memory", began.elapsed(), peak.unwrap());
 }

@@ -1,8 +1,8 @@
 //! Reads the memory and disk use of the servers, in megabytes.
 
-use std::{fmt, fs, os::unix::fs::MetadataExt as _, path::Path};
+use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
-use kontiki_test_support::{procfs, servers::Servers};
+use kontiki_test_support::procfs;
 
 /// The memory use of a process.
 #[derive(Clone, Copy, Debug)]
@@ -18,43 +18,11 @@ impl Memory {
     }
 }
 
-impl fmt::Display for Memory {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} MB, peak {} MB", self.now, self.peak)
-    }
-}
-
 /// Resets the recorded peak.
 pub(crate) fn reset_peak(process: u32) {
     if let Err(error) = procfs::reset_peak(process) {
         eprintln!("cannot reset the peak memory counter, so it includes startup: {error}");
     }
-}
-
-/// Lists the subdirectories of the servers' data directories, with their sizes in megabytes.
-pub(crate) fn files(servers: &Servers) -> String {
-    fn bytes(dir: &Path) -> u64 {
-        let entries = fs::read_dir(dir).unwrap().map(Result::unwrap);
-        let sizes = entries.map(|entry| {
-            let path = entry.path();
-            if path.is_dir() { bytes(&path) } else { entry.metadata().map_or(0, |data| data.len()) }
-        });
-        sizes.sum()
-    }
-    fn walk(dir: &Path, root: &Path, lines: &mut Vec<String>) {
-        for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
-            let path = entry.path();
-            if path.is_dir() {
-                let name = path.strip_prefix(root).unwrap().display();
-                lines.push(format!("{name} {} MB", bytes(&path) >> 20));
-                walk(&path, root, lines);
-            }
-        }
-    }
-    let mut lines = Vec::new();
-    walk(servers.dir.path(), servers.dir.path(), &mut lines);
-    lines.sort();
-    lines.join(", ")
 }
 
 /// The resident megabytes of a process, or `None` if it has ended.
