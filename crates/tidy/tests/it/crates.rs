@@ -42,7 +42,9 @@ fn is_ours(name: &str) -> bool {
 #[test]
 fn crates_depend_only_on_lower_layers() {
     for Manifest { dir, dependencies, .. } in manifests() {
-        let row = ARROWS.iter().find(|(name, _)| dir.ends_with(&format!("/{name}")));
+        let row = ARROWS
+            .iter()
+            .find(|(name, _)| dir.split_once('/').is_some_and(|(_, rest)| rest == *name));
         let (_, allowed) = row.unwrap_or_else(|| panic!("{dir} has no row in ARROWS"));
         for name in dependencies.iter().filter(|name| is_ours(name)) {
             assert!(allowed.contains(&name.as_str()), "{dir} must not depend on {name}");
