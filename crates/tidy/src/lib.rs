@@ -14,7 +14,7 @@ use std::{
 };
 
 pub use imports::{Import, imports};
-pub use manifests::{Manifest, manifests};
+pub use manifests::{Manifest, Target, manifests};
 pub use markdown::{anchors, links};
 
 /// The root of the repository.

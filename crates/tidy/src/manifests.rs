@@ -17,6 +17,37 @@ pub struct Manifest {
     pub dependencies: Vec<String>,
     /// Whether it defines Cargo features.
     pub has_features: bool,
+    /// Its library, programs, examples, tests and benchmarks.
+    pub targets: Vec<Target>,
+}
+
+/// A Cargo target.
+#[derive(Clone, Debug)]
+pub struct Target {
+    /// The name that selects it on Cargo's command line.
+    pub name: String,
+    /// `lib`, `bin`, `test`, `example`, `bench` or `custom-build`.
+    pub kind: String,
+    /// Its root source file, relative to the repository root.
+    pub path: String,
+    /// Whether `cargo test` runs it without being asked, as it does unless `test = false`.
+    pub is_tested: bool,
+    /// The features without which Cargo skips it silently.
+    pub required_features: Vec<String>,
+}
+
+impl Target {
+    fn from_json(target: &Value) -> Option<Self> {
+        let path = Path::new(target["src_path"].as_str()?).strip_prefix(root()).ok()?;
+        let features = target["required-features"].as_array().into_iter().flatten();
+        Some(Self {
+            name: target["name"].as_str()?.to_owned(),
+            kind: target["kind"][0].as_str()?.to_owned(),
+            path: path.to_str()?.to_owned(),
+            is_tested: target["test"].as_bool()?,
+            required_features: features.filter_map(Value::as_str).map(str::to_owned).collect(),
+        })
+    }
 }
 
 impl Manifest {
@@ -30,6 +61,11 @@ impl Manifest {
                 .map(|it| Some(it["name"].as_str()?.to_owned()))
                 .collect::<Option<_>>()?,
             has_features: !package["features"].as_object()?.is_empty(),
+            targets: package["targets"]
+                .as_array()?
+                .iter()
+                .map(Target::from_json)
+                .collect::<Option<_>>()?,
         })
     }
 

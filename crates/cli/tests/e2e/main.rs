@@ -29,14 +29,12 @@ mod chaos_live;
 mod chaos_members;
 #[cfg(feature = "slow-tests")]
 mod chaos_store;
-mod cluster;
 mod commands;
 mod deployments;
 mod dev;
 mod drop_in;
 mod etcd_tools;
 mod failing_disk;
-mod failover;
 mod flags;
 mod full_cluster;
 mod import;
@@ -53,6 +51,7 @@ mod rebuild;
 mod released;
 mod reload;
 mod safety;
+#[path = "../support/servers.rs"]
 mod servers;
 mod shim;
 mod slow_watchers;
@@ -64,6 +63,7 @@ mod undo;
 mod wire;
 mod witness;
 mod worlds;
+#[path = "../support/writers.rs"]
 mod writers;
 
 use kontiki_test_support::raw;

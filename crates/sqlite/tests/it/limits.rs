@@ -19,7 +19,7 @@ use kontiki_sqlite::{
 use tokio::task::JoinSet;
 
 use crate::{
-    app::{Machine, Sql, cluster, count, insert, open, single, soon, until},
+    app::{Machine, Sql, count, insert, open, single, soon, until},
     remote::client,
 };
 
@@ -97,23 +97,6 @@ async fn a_shutdown_interrupts_an_endless_command_and_commits_nothing() {
     soon(raft.shutdown()).await.unwrap();
     let db = Connection::open(dir.path().join("db")).unwrap();
     assert_eq!(crate::app::first(&db, &count()).unwrap(), Some(0));
-}
-
-#[tokio::test]
-async fn nodes_that_are_all_stuck_report_it_and_shut_down() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = cluster(dir.path(), 2).await;
-    let raft = cluster.node(1);
-    tokio::spawn(async move { raft.execute("rust hang".into()).await });
-    until(async || {
-        let members = cluster.node(2).health().await.unwrap().members;
-        members
-            .iter()
-            .all(|member| member.problems.iter().any(|problem| problem.name() == "state_stalled"))
-    })
-    .await;
-    let fault = soon(cluster.node(2).shutdown()).await.unwrap_err();
-    assert!(fault.to_string().contains("a command has not returned"), "{fault}");
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod adapter;
+#[path = "../support/app.rs"]
 mod app;
 mod cluster;
 mod limits;
@@ -11,8 +12,7 @@ mod mistakes;
 mod released;
 mod remote;
 mod rules;
-mod shell;
-mod simulated;
-mod simulation;
+#[path = "../support/site.rs"]
+mod site;
 mod sql;
 mod topologies;

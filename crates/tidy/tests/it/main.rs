@@ -1,6 +1,7 @@
 //! Repository checks: crate dependencies, source rules and documentation.
 
 mod book;
+mod ci;
 mod crates;
 mod docs;
 mod errors;

@@ -4,7 +4,7 @@ use std::fs;
 
 use kontiki_sqlite::{ExportError, export_backup, rusqlite::Connection, sql::Builder};
 
-use super::{Site, assert_fails, contents, dump, single, stop};
+use crate::site::{Site, assert_fails, contents, dump, single, stop};
 
 const MIGRATIONS: [&str; 3] = [
     "CREATE TABLE posts (id INTEGER PRIMARY KEY, up REFERENCES posts, body, at DEFAULT CURRENT_TIMESTAMP)",
@@ -40,12 +40,12 @@ async fn an_import_founds_a_cluster_once_and_leaves_the_file_unchanged() {
             let membership = node.raft().status().await.unwrap().membership;
             !membership.is_joint() && membership.voters().count() == 3
         };
-        super::soon(async { while !is_complete().await {} }).await;
+        crate::app::soon(async { while !is_complete().await {} }).await;
     }
     let founder = (0..3).min_by_key(|at| &site.seeds[*at]).unwrap();
     nodes[founder].clone().shutdown().await.unwrap();
     fs::remove_dir_all(site.path(&founder.to_string())).unwrap();
-    nodes[founder] = super::soon(configure(site.node(founder)).start()).await.unwrap();
+    nodes[founder] = crate::app::soon(configure(site.node(founder)).start()).await.unwrap();
     assert_eq!(contents(&nodes).await, expected);
 
     stop(nodes).await;

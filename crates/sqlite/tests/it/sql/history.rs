@@ -3,7 +3,7 @@
 
 use kontiki_sqlite::{Db, sql::Batch};
 
-use super::{assert_fails, single};
+use crate::site::{assert_fails, single};
 
 #[tokio::test]
 async fn a_repeated_definition_is_checked_again() {

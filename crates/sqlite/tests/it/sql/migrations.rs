@@ -2,7 +2,10 @@
 
 use kontiki_sqlite::{Db, rusqlite, sql::Error};
 
-use super::{Site, assert_fails, contents, single, soon, until};
+use crate::{
+    app::{soon, until},
+    site::{Site, assert_fails, contents, single},
+};
 
 const FIRST: &str = "CREATE TABLE t (\na\n)";
 const SECOND: &str = "PRAGMA journal_mode=WAL; BEGIN; ALTER TABLE t ADD b; COMMIT;";
@@ -51,11 +54,11 @@ async fn founders_wait_until_most_have_the_same_first_migration() {
     let site = Site::new(3);
     let scripts = [FIRST, "CREATE TABLE u (a)", "CREATE TABLE v (a)"];
     let [first, second, _third] = found(&site, scripts).await.map(Result::unwrap);
-    until(|| first.raft().database_status().migration_failure.is_some()).await;
+    until(async || first.raft().database_status().migration_failure.is_some()).await;
     second.shutdown().await.unwrap();
     let second = site.node(1).migrations([FIRST]).start().await.unwrap();
     second.execute("INSERT INTO t VALUES (1)", ()).await.unwrap();
-    until(|| first.raft().database_status().migration_failure.is_none()).await;
+    until(async || first.raft().database_status().migration_failure.is_none()).await;
 }
 
 #[tokio::test]
@@ -63,7 +66,7 @@ async fn a_failed_migration_can_be_corrected() {
     let site = Site::new(1);
     assert_fails(site.node(0).migrations(["CREATE TABEL t (a)"]).start().await, "syntax error");
     let db = site.node(0).migrations([FIRST, "ALTER TABLE u ADD b"]).start().await.unwrap();
-    until(|| db.raft().database_status().migration_failure.is_some()).await;
+    until(async || db.raft().database_status().migration_failure.is_some()).await;
     db.execute("INSERT INTO t VALUES (1)", ()).await.unwrap();
     assert_fails(db.execute("UPDATE t SET b = 2", ()).await, "version 2 failed: no such table: u");
     db.shutdown().await.unwrap();
@@ -84,5 +87,5 @@ async fn a_rolling_upgrade_serves_the_old_schema_until_its_end() {
     assert_eq!(nodes[0].execute("UPDATE t SET b = 2", ()).await.unwrap().changes, 3);
     contents(&nodes).await;
     let versions = || nodes[0].raft().database_status().engine_versions;
-    until(|| versions().values().eq([rusqlite::version(); 3])).await;
+    until(async || versions().values().eq([rusqlite::version(); 3])).await;
 }

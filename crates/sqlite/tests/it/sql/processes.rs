@@ -14,10 +14,8 @@ use kontiki_sqlite::{Db, export_backup, sql::Sql};
 use kontiki_test_support::{Process, example, free_ports};
 use tokio::task::JoinSet;
 
-use super::{
-    bank::{Bank, Transfer, TransfersAfter},
-    dump, soon,
-};
+use super::bank::{Bank, Transfer, TransfersAfter};
+use crate::{app::soon, site::dump};
 
 /// The arguments of node `at`.
 fn own_first(ports: &[u16], at: usize) -> impl Iterator<Item = String> {

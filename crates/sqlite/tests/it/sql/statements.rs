@@ -4,7 +4,11 @@ use kontiki::db::Constraint;
 use kontiki_sqlite::sql::{Batch, Error, Value};
 use serde_json::json;
 
-use super::{Site, assert_fails, bank, single, soon, stop};
+use super::bank;
+use crate::{
+    app::soon,
+    site::{Site, assert_fails, single, stop},
+};
 
 const USERS: &str = "CREATE TABLE users (id INTEGER PRIMARY KEY, name UNIQUE, photo)";
 const INSERT: &str = "INSERT INTO users (name) VALUES (?)";

@@ -19,7 +19,10 @@ use kontiki_sqlite::{
     rusqlite::{Connection, Error, OptionalExtension as _},
     without_foreign_keys,
 };
-use tokio::time::{sleep, timeout};
+use kontiki_test_support::eventually;
+use tokio::time::timeout;
+
+const WAIT_LIMIT: Duration = Duration::from_mins(2);
 
 /// Version 2 adds a column, and fails if a name is "poison".
 pub(crate) struct Sql<const VERSION: u32>;
@@ -100,16 +103,11 @@ pub(crate) async fn dump(raft: &Raft<Machine>) -> Vec<String> {
 
 /// Fails the test instead of hanging.
 pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
-    timeout(Duration::from_mins(2), future).await.expect("timed out")
+    timeout(WAIT_LIMIT, future).await.expect("timed out")
 }
 
 pub(crate) async fn until(mut condition: impl AsyncFnMut() -> bool) {
-    soon(async {
-        while !condition().await {
-            sleep(Duration::from_millis(20)).await;
-        }
-    })
-    .await;
+    eventually("the condition holds", WAIT_LIMIT, async || condition().await.then_some(())).await;
 }
 
 /// Overwrites the root page of a table in a database that is closed.

@@ -3,14 +3,14 @@
 use kontiki_sim::{Dice, Draws, Stream};
 use kontiki_sqlite::{Db, rusqlite::Connection, sql::Batch};
 
-use super::{Site, contents, dump, stop, until};
 use crate::{
-    app::first,
+    app::{first, until},
     simulation::{
         differential::{TABLES, create, migrate_plain, migration, statement, transaction},
         node::WITHOUT_KEYS,
         seeds,
     },
+    site::{Site, contents, dump, stop},
 };
 
 #[tokio::test]
@@ -45,7 +45,7 @@ async fn run(rng: &mut Draws) {
         let status = || nodes[0].raft().database_status();
         let failure = || status().migration_failure.filter(|failure| failure.node.is_some());
         let has_migrated = || status().version as usize == migrations.len();
-        until(|| has_migrated() || failure().is_some()).await;
+        until(async || has_migrated() || failure().is_some()).await;
         if !migrate_plain(&plain, &sql, has_migrated(), failure().as_ref()) {
             migrations.pop();
             stop(nodes).await;

@@ -1,23 +1,18 @@
 //! Runs generated schemas, statements and migrations on a cluster and on plain SQLite.
 
-use std::path::Path;
-
 use kontiki::{
-    db::{Database as _, MigrationFailure, Rules},
+    db::{MigrationFailure, Rules},
     remote::ClientError,
 };
 use kontiki_sim::{Dice, Draws, Stream};
-use kontiki_sqlite::{
-    Sqlite,
-    rusqlite::{Connection, Error, Result},
-};
+use kontiki_sqlite::rusqlite::{Connection, Error, Result};
 
 use super::{
     node::{Release, WITHOUT_KEYS},
     seeds, simulate,
     world::World,
 };
-use crate::app::first;
+use crate::{app::first, site::dump};
 
 pub(crate) const TABLES: u64 = 3;
 
@@ -104,10 +99,6 @@ async fn run(seed: u64, counts: &mut Counts) {
         assert_eq!(world.converge().await, dump(&path));
     }
     counts.snapshots += world.snapshots;
-}
-
-pub(crate) fn dump(path: &Path) -> Vec<String> {
-    Sqlite::dump(&Sqlite::open(path).unwrap().view().unwrap()).unwrap()
 }
 
 pub(crate) fn transaction<T>(plain: &Connection, work: impl FnOnce() -> Result<T>) -> Result<T> {

@@ -14,7 +14,10 @@ use kontiki_sim::{Draws, check_db};
 use kontiki_sqlite::{Abort, Sqlite, rusqlite::Connection, sql::Batch};
 use tokio::task::JoinSet;
 
-use super::{Site, assert_fails, contents, single, stop, until};
+use crate::{
+    app::until,
+    site::{Site, assert_fails, contents, single, stop},
+};
 
 const SCHEMA: &str = "
     CREATE TABLE events (key UNIQUE, token DEFAULT (randomblob(16)), at DEFAULT CURRENT_TIMESTAMP);
@@ -163,7 +166,7 @@ async fn a_command_that_was_aborted_stays_aborted() {
     assert!(matches!(old.execute(1).await, Err(ExecuteError::Aborted(_))));
     old.shutdown().await.unwrap();
     let new = start::<2>(&site).await;
-    until(|| new.database_status().version == 2).await;
+    until(async || new.database_status().version == 2).await;
     new.execute(1).await.unwrap();
 }
 
