@@ -1,6 +1,14 @@
 //! An auction on three replicated redb databases, with remote clients, a feed and two releases.
 //!
-//! `docs/book/embed.md` shows a session. `AUCTION_PORT` moves the nine ports after 7300.
+//! Run `auction serve 1 1`, `auction serve 2 1`, `auction serve 3 1` and `auction feed`, each in
+//! its own terminal. The feed prints each bid, such as `auction bid ada 100`. It continues without
+//! a gap when you kill a node, because each query names the last bid that it has seen.
+//!
+//! Release 2 counts the bids of each bidder in a new table. Upgrade one node at a time: wait until
+//! `auction overview` reports that it is safe to stop, stop it, and run `auction serve NODE 2`.
+//! After the third upgrade, all nodes run the migration, and `auction counts` answers.
+//!
+//! `AUCTION_PORT` moves the nine ports after 7300.
 
 #![expect(clippy::print_stdout, reason = "an example prints its results")]
 
@@ -52,7 +60,6 @@ async fn main() -> Outcome {
     Ok(())
 }
 
-// ANCHOR: serve
 async fn serve<const RELEASE: u32>(auction: Auction<RELEASE>, node: usize) -> Outcome {
     let dir = PathBuf::from(format!("auction-data/{node}"));
     let own = |kind| addresses(kind)[node - 1].clone();
@@ -69,9 +76,7 @@ async fn serve<const RELEASE: u32>(auction: Auction<RELEASE>, node: usize) -> Ou
         fault = raft.stopped() => Err(kontiki::with_causes(&fault).into()),
     }
 }
-// ANCHOR_END: serve
 
-// ANCHOR: follow
 /// Prints every bid once, whichever servers fail. It ends with an error after a restore.
 async fn follow(client: &Client<Auction<2>, Http>) -> Outcome {
     let mut feed = client.feed(None);
@@ -87,7 +92,6 @@ async fn follow(client: &Client<Auction<2>, Http>) -> Outcome {
         }
     }
 }
-// ANCHOR_END: follow
 
 fn urls(kind: u16) -> [String; 3] {
     addresses(kind).map(|address| format!("http://{address}"))

@@ -50,6 +50,17 @@ fn the_code_in_the_book_matches_its_sources() {
     }
 }
 
+/// The first Rust in the tutorial is a short program that the build runs.
+#[test]
+fn the_tutorial_starts_with_the_counter_example() {
+    let tutorial = File::read("docs/book/embed.md");
+    let example = File::read("crates/kontiki/examples/counter.rs");
+    let (_, rest) = tutorial.text.split_once("```rust\n").expect("the tutorial has a Rust block");
+    let (block, _) = rest.split_once("```").expect("the block ends");
+    assert_eq!(block, example.text, "{} and {} differ", tutorial.path, example.path);
+    assert!(example.line_count() < 50, "the counter has {} lines", example.line_count());
+}
+
 #[test]
 fn an_anchor_selects_its_lines_and_removes_their_indentation() {
     let code = "a\n  // ANCHOR: x\n  b\n\n    c\n  // ANCHOR_END: x\n// ANCHOR: open\nd\n";
