@@ -4,6 +4,25 @@
 //! running, and acknowledged writes survive a simultaneous power failure on all nodes. Commands and
 //! linearizable reads work on any node.
 //!
+//! # Where to start
+//!
+//! - **To replicate SQLite with only SQL**, use `Db` from the crate `kontiki-sqlite`. It needs no
+//!   traits, and can start from an existing file ([guide](guides::sql)).
+//! - **To replicate a type in memory**, implement [`Application`], as the counter below does
+//!   ([guide](guides::typed_applications)).
+//! - **To write your own commands on a database**, implement [`db::Transactional`], and add
+//!   `kontiki-sqlite` or `kontiki-redb` ([guide](guides::databases)).
+//! - **For any other state, or for commands that are bytes**, implement [`StateMachine`]
+//!   ([guide](guides::state_machines)).
+//! - **To shard data over many Raft groups**, start a [`Host`]. Its groups share one log, one port
+//!   and a few threads ([guide](guides::multiple_groups)).
+//! - **To serve clients in other processes**, add `kontiki-http` ([guide](guides::http_api)).
+//! - **To test your application under injected faults**, add `kontiki-sim`
+//!   ([guide](guides::testing)).
+//!
+//! `kontiki-server` runs the etcd-compatible server inside your program. `kontiki-raft` is the
+//! protocol alone, for programs that perform their own I/O.
+//!
 //! # A counter
 //!
 //! With the `serde` feature, an [`Application`] is a serde type with a deterministic `apply`
@@ -39,12 +58,6 @@
 //! }
 //! ```
 //!
-//! # A database
-//!
-//! To keep the state in SQLite or redb, implement [`db::Transactional`] instead. Its commands, queries
-//! and migrations use the database's own transactions. The [guide](guides::databases) has a complete
-//! program. For any other state, or for commands that are bytes, implement [`StateMachine`].
-//!
 //! # A cluster
 //!
 //! Give every node the same [seeds](Builder::seeds). The nodes then bootstrap a cluster, join it, or
@@ -59,17 +72,13 @@
 //! }
 //! ```
 //!
-//! # A test
-//!
-//! A [`testing::Cluster`] runs real nodes in one process, which a test can stop, partition and
-//! upgrade. The `kontiki-sim` crate runs your application under thousands of injected faults, and
-//! reproduces each failure from its seed. The [guide](guides::testing) shows both.
-//!
 //! # Features
 //!
 //! - `serde`: typed applications, in memory or on a database, and remote clients.
-//! - `testing`: an in-process cluster, and conformance suites for logs, transports and databases.
-//! - `tls`: mutual TLS between peers.
+//! - `testing`: [`testing::Cluster`], which runs real nodes in one process, and conformance suites
+//!   for logs, transports and databases.
+//! - `tls`: mutual TLS between peers, with `Builder::tls`. **Without it, peer traffic is neither
+//!   encrypted nor authenticated**, so keep the peer port on a private network.
 //!
 //! # Architecture
 //!
@@ -79,19 +88,11 @@
 //! logic. You can replace the log ([`LogStore`]), the network ([`Transport`]), the clock
 //! ([`Clock`]) and the file system ([`Disk`]).
 //!
-//! To run many groups in one process, start a [`Host`]. Its groups share one log, one port and a few
-//! threads, and each has an ordinary [`Raft`] handle.
-//!
 //! # Further reading
 //!
-//! The [guides] cover retries, snapshots, membership changes, client sessions, recovery, upgrades
-//! and the [supported platforms](guides::platforms). `docs/reference/metrics.md` in the repository
-//! lists the metrics.
-//!
-//! # Limitations
-//!
-//! By default, peer traffic is neither encrypted nor authenticated. Enable the `tls` feature and call `Builder::tls` to use
-//! mutual TLS, or keep the peer port on a private network.
+//! The [guides] also cover retries, membership changes, backups, recovery and upgrades. Only Linux
+//! on x86-64 is fully tested. In the repository, `docs/getting-started/installation.md` describes
+//! the other platforms, and `docs/reference/metrics.md` lists the metrics.
 
 #![cfg_attr(
     not(all(feature = "serde", feature = "testing")),
