@@ -104,9 +104,15 @@ fn summary_lists_every_page() {
 fn redirects() -> Vec<(String, String)> {
     let book = File::read("docs/book/book.toml").text;
     let (_, table) = book.split_once("[output.html.redirect]").expect("the book has redirects");
-    let page = |url: &str| format!("docs/{}", url.trim_matches(['"', '/']).replace(".html", ".md"));
+    let markdown = |url: &str| url.trim_matches('"').replace(".html", ".md");
     let rows = table.lines().filter_map(|line| line.split_once(" = "));
-    rows.map(|(old, new)| (page(old), page(new))).collect()
+    rows.map(|(old, new)| {
+        let old = format!("docs{}", markdown(old));
+        // A browser resolves the target against the old page's directory.
+        let (new, _) = resolve(&old, &markdown(new)).expect("the target is in the book");
+        (old, new)
+    })
+    .collect()
 }
 
 #[test]
