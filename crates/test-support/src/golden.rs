@@ -1,4 +1,4 @@
-//! Renders annotated hex dumps and compares them with the format documentation.
+//! Renders annotated hex dumps and compares them with golden files.
 
 use std::{env, fmt::Write as _, fs, path::Path};
 
@@ -59,25 +59,20 @@ pub fn is_update() -> bool {
     env::var_os("UPDATE_GOLDEN").is_some()
 }
 
-/// Compares each example with the fenced block `text golden NAME` of a Markdown page.
+/// Compares each example with the file `NAME.txt` in `dir`, where hyphens replace the spaces in
+/// its name.
 ///
 /// # Panics
 ///
-/// Panics if a block is missing or differs, or on an I/O error.
-pub fn check_page(path: &Path, examples: &[(&str, String)]) {
-    let mut page = fs::read_to_string(path).expect("the page is readable");
+/// Panics if a file is missing or differs, or on an I/O error.
+pub fn check_files(dir: &Path, examples: &[(&str, String)]) {
     for (name, rendered) in examples {
-        let fence = format!("```text golden {name}\n");
-        let start =
-            page.find(&fence).unwrap_or_else(|| panic!("no example of {name}")) + fence.len();
-        let end = start + page[start..].find("```").expect("the block is closed");
+        let path = dir.join(format!("{}.txt", name.replace(' ', "-")));
         if is_update() {
-            page.replace_range(start..end, rendered);
-        } else {
-            assert_eq!(page[start..end], *rendered, "{name}: the format has changed");
+            fs::write(&path, rendered).expect("the golden file is writable");
         }
-    }
-    if is_update() {
-        fs::write(path, page).expect("the page is writable");
+        let expected = fs::read_to_string(&path)
+            .unwrap_or_else(|error| panic!("cannot read {}: {error}", path.display()));
+        assert_eq!(expected, *rendered, "{name}: the format has changed");
     }
 }

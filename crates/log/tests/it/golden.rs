@@ -1,14 +1,10 @@
-//! Every kind of record, byte for byte, as `docs/internals/log-format.md` shows it.
+//! Compares every kind of record with its annotated hex dump in `golden/`.
+//! `docs/internals/log-format.md` specifies the format.
 //!
 //! A difference is a format change, which would make existing logs unreadable. To record an
 //! intended change: `UPDATE_GOLDEN=1 cargo test -p kontiki-log --test it golden`.
 
-use std::{
-    fs,
-    io::Write as _,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{fs, io::Write as _, path::Path, sync::Arc};
 
 use kontiki_disk::RealDisk;
 use kontiki_log::{IdentityRequest, KnownPeers, Log, LogOptions, Snapshots};
@@ -19,7 +15,7 @@ use kontiki_raft::{
 use kontiki_test_support::golden::{
     Field,
     Shown::{Hex, Nothing, Number, Text},
-    check_page, render,
+    check_files, render,
 };
 
 const SEGMENT: [Field; 13] = [
@@ -155,7 +151,7 @@ fn write(dir: &Path) -> [Vec<u8>; 2] {
         vec![entry(1, Payload::Blank), entry(2, command(b"put hello world"))],
     );
     write(None, vec![entry(3, Payload::Membership(Arc::new(membership)))]);
-    write(None, vec![entry(4, command(&[0; 40]))]);
+    write(None, vec![entry(4, command(&[0; 40]))]); // masked, or its last word would be zero
     write(None, vec![entry(5, command(&[b'x'; 3600]))]); // does not fit into the first segment
     let read = |number| {
         fs::read(dir.join(format!("wal/000000000000000{number}.wal"))).expect("read the file")
@@ -286,11 +282,7 @@ fn snapshot(dir: &Path) -> Vec<u8> {
     fs::read(dir.join(name)).expect("read the file")
 }
 
-fn doc_path() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/internals/log-format.md")
-}
-
 #[test]
-fn the_format_matches_the_documentation() {
-    check_page(&doc_path(), &examples());
+fn the_format_matches_the_golden_files() {
+    check_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/golden"), &examples());
 }

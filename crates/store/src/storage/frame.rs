@@ -12,7 +12,7 @@
 //! another file nor a client's value can be mistaken for a frame. `seq` numbers frames across all
 //! segments. `durable seq` is the last frame known to be durable when this one was created, which
 //! lets recovery distinguish a torn tail from corruption. `docs/internals/store-format.md`
-//! specifies every byte, with golden examples.
+//! specifies every byte.
 //!
 //! The position and the data share one frame and one checksum, so they are atomic (pitfall D9).
 #![cfg_attr(not(test), warn(clippy::indexing_slicing, clippy::arithmetic_side_effects))]

@@ -1,5 +1,6 @@
-//! Checks every kind of store file, byte for byte, against `docs/internals/store-format.md`. Also
-//! opens a fixture of each released format, which must remain readable forever.
+//! Compares every kind of store file with its annotated hex dump in `golden/`. Also opens a fixture
+//! of each released format, which must remain readable forever. `docs/internals/store-format.md`
+//! specifies the format.
 //!
 //! A difference is a format change. To record an intended one:
 //! `UPDATE_GOLDEN=1 cargo test -p kontiki-store --test it golden`.
@@ -16,7 +17,7 @@ use kontiki_store::{
 use kontiki_test_support::golden::{
     Field,
     Shown::{Hex, Nothing, Number, Text},
-    check_page, render,
+    check_files, render,
 };
 
 const STATE: [Field; 10] = [
@@ -178,11 +179,10 @@ fn fixture() -> PathBuf {
 }
 
 #[test]
-fn the_format_matches_the_documentation() {
+fn the_format_matches_the_golden_files() {
     let dir = tempfile::tempdir().unwrap();
     write(dir.path());
-    let path = root().join("../../docs/internals/store-format.md");
-    check_page(&path, &examples(dir.path()));
+    check_files(&root().join("tests/it/golden"), &examples(dir.path()));
     if kontiki_test_support::golden::is_update() {
         fs::create_dir_all(fixture()).unwrap();
         for name in FILES {
