@@ -4,6 +4,7 @@
 //! only reads and parses files. If a rule is harmful in one place, add an exception with a reason
 //! instead of deleting the rule.
 
+mod coverage;
 mod imports;
 mod manifests;
 mod markdown;
@@ -13,6 +14,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+pub use coverage::{Requirement, requirements};
 pub use imports::{Import, imports};
 pub use manifests::{Manifest, Target, manifests};
 pub use markdown::{anchors, links};

@@ -1,4 +1,4 @@
-//! The bounds that are checked. `docs/internals/model-checking.md` lists their state counts.
+//! The bounds that are checked.
 
 use kontiki_raft::NodeId;
 

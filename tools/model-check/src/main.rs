@@ -1,5 +1,5 @@
-//! Bounded model checking of the real `RaftCore`. `docs/internals/model-checking.md` describes the
-//! method.
+//! Bounded model checking of the real `RaftCore`. `docs/internals/testing.md` describes its use and
+//! its limits.
 #![expect(clippy::print_stdout, reason = "a command-line tool")]
 
 mod configurations;

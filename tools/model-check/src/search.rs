@@ -1,4 +1,10 @@
 //! Breadth-first search with subsumption.
+//!
+//! A state is skipped if a visited state has the same nodes and history, a superset of its messages
+//! and at least its remaining budgets. A delivery that only produces a response happens immediately.
+//! Both optimizations preserve all reachable node states.
+//!
+//! `stateright` compares states only for equality, so it would visit up to five times as many.
 
 use std::fmt;
 

@@ -1,4 +1,7 @@
 //! The command line of the mutation test runner.
+//!
+//! `--seeds` sets the simulation runs per mutant. The default is 100, and 0 disables simulation.
+//! Mutants marked `(regression)`, and those of identity and batches, get ten times as many.
 #![expect(clippy::print_stdout, reason = "a command-line tool")]
 
 use std::{

@@ -1,6 +1,13 @@
 //! The file system calls and error codes that differ between operating systems.
 //!
-//! `docs/library/platforms.md` lists what each call guarantees.
+//! | Purpose | Linux | macOS | Windows |
+//! | --- | --- | --- | --- |
+//! | Sync a file | `fdatasync` | `F_FULLFSYNC` | `FlushFileBuffers` |
+//! | Sync a directory | `fsync` | `F_FULLFSYNC` | `FlushFileBuffers` |
+//! | Preallocate a log segment | `fallocate` | Writes zeros | Writes zeros |
+//! | Lock the data directory | `flock` | `flock` | `LockFileEx` |
+//! | Query free space | `statvfs` | `statfs` | `GetDiskFreeSpaceExW` |
+//! | Bypass the page cache | `posix_fadvise` | Not supported | Not supported |
 
 #[cfg(unix)]
 mod unix;

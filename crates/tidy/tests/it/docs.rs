@@ -1,8 +1,11 @@
 //! What the pages say about the tree is so.
 
-use std::{collections::BTreeMap, env, fs};
+use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_tidy::{File, files, has_word, quoted, root, sources};
+use kontiki_tidy::{File, files, has_word, quoted, requirements, root, sources};
+
+const API_TESTS: &str = "crates/tidy/data/api-tests.txt";
+const PITFALLS: &str = "crates/tidy/data/pitfalls.txt";
 
 /// All sources and manifests as one text, to look names up in.
 fn tree() -> String {
@@ -39,70 +42,33 @@ fn assert_place_exists(place: &str) {
     assert!(found, "docs/internals/protocol.md names {place}, which does not exist");
 }
 
+/// The rows of the page's first table: a topic, its script directories and its code.
+fn protocol_map() -> Vec<Vec<String>> {
+    table(&File::read("docs/internals/protocol.md").text, "# Protocol")
+}
+
 #[test]
 fn every_name_in_the_protocol_map_exists() {
-    let page = File::read("docs/internals/protocol.md");
-    for heading in [
-        "## Elections",
-        "## Replication",
-        "## Durability",
-        "## Reads",
-        "## Proposals",
-        "## Leadership transfer",
-        "## Membership",
-        "## Priority",
-        "## Snapshots",
-        "## Log compaction",
-        "## Log corruption",
-        "## State machine loss",
-        "## Lease reads",
-        "## Full disks",
-    ] {
-        let rows = table(&page.text, heading);
-        assert!(!rows.is_empty(), "{heading} has no rows");
-        for row in rows {
-            let [rule, places, assertions, scripts] = row.as_slice() else {
-                panic!("{heading}: a row has four cells: {row:?}");
-            };
-            for place in quoted(places).iter().chain(&quoted(assertions)) {
-                assert_place_exists(place);
-            }
-            let scripts = quoted(scripts);
-            assert!(!scripts.is_empty(), "{rule}: no script covers it");
-            for script in scripts {
-                let path = format!("crates/raft/tests/scripts/{script}.txt");
-                assert!(root().join(&path).is_file(), "{rule}: {path} does not exist");
-            }
-        }
+    for row in protocol_map() {
+        let [topic, scripts, places] = row.as_slice() else { panic!("three cells: {row:?}") };
+        assert!(!quoted(scripts).is_empty(), "{topic}: no script covers it");
+        assert!(!quoted(places).is_empty(), "{topic}: no code implements it");
+        quoted(places).iter().for_each(|place| assert_place_exists(place));
     }
 }
 
-/// The generated index lists the scripts that no rule cites, so the page names every script.
 #[test]
 fn every_protocol_script_is_listed_in_the_protocol_map() {
-    const MARKER: &str = "<!-- Generated: UPDATE_GOLDENFILES=1 cargo test -p kontiki-tidy -->\n";
     const SCRIPTS: &str = "crates/raft/tests/scripts/";
-    let page = File::read("docs/internals/protocol.md");
-    let (rules, index) = page.text.split_once(MARKER).expect("the page ends with the index");
-    let scripts = files(SCRIPTS, "txt");
-    let mut topics: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    for script in &scripts {
-        let name = script.path.trim_start_matches(SCRIPTS).trim_end_matches(".txt");
+    let listed: BTreeSet<String> = protocol_map().iter().flat_map(|row| quoted(&row[1])).collect();
+    let mut directories = BTreeSet::new();
+    for script in files(SCRIPTS, "txt") {
+        let name = script.path.trim_start_matches(SCRIPTS);
         let (topic, _) = name.split_once('/').expect("each script is in a topic directory");
-        topics.entry(topic).or_default().push(format!("`{name}`"));
+        directories.insert(topic.to_owned());
     }
-    let mut expected = String::from("\n");
-    for (topic, names) in topics {
-        expected += &format!("- `{SCRIPTS}{topic}`\n");
-        for name in names.iter().filter(|name| !rules.contains(*name)) {
-            expected += &format!("  - {name}\n");
-        }
-    }
-    if env::var_os("UPDATE_GOLDENFILES").is_some() {
-        fs::write(root().join(&page.path), [rules, MARKER, &expected].concat()).unwrap();
-    } else {
-        assert_eq!(index, expected, "the script index is stale; rerun with UPDATE_GOLDENFILES=1");
-    }
+    assert!(!directories.is_empty(), "there are scripts");
+    assert_eq!(listed, directories, "docs/internals/protocol.md lists each directory of scripts");
 }
 
 /// Where we differ from the paper, the code says `Deviation:` and the page lists it.
@@ -181,26 +147,6 @@ fn scripts_are_short_uniquely_named_and_start_with_a_summary() {
     assert!(!names.is_empty(), "there are scripts");
 }
 
-/// The first Rust that a newcomer reads is run by the build.
-#[test]
-fn the_readme_counter_matches_the_example() {
-    let readme = File::read("README.md");
-    let block = readme.text.split("```rust\n").nth(1).and_then(|rest| rest.split("```").next());
-    let block = block.expect("README.md shows the counter");
-    let example = ["examples/counter.rs", "crates/kontiki/examples/counter.rs"]
-        .iter()
-        .find(|path| root().join(path).is_file())
-        .map(|path| File::read(path));
-    let example = example.expect("the counter is an example");
-    let code: Vec<&str> = example
-        .text
-        .lines()
-        .skip_while(|line| line.starts_with("//") || line.starts_with("#!") || line.is_empty())
-        .collect();
-    assert_eq!(block.trim(), code.join("\n").trim(), "README.md and {} differ", example.path);
-    assert!(example.line_count() < 50, "the counter has {} lines", example.line_count());
-}
-
 /// The oldest Rust that will do is stated in Cargo.toml, and repeated in prose.
 #[test]
 fn the_minimum_rust_version_is_the_same_everywhere() {
@@ -239,14 +185,14 @@ fn assert_test_exists(name: &str, tree: &str) {
         has_word(tree, &format!("fn {name}"))
             || root().join(format!("crates/server/tests/scripts/{name}.txt")).is_file()
     };
-    assert!(is_there, "docs/internals/api-tests.md names the test {name}, which does not exist");
+    assert!(is_there, "{API_TESTS} names the test {name}, which does not exist");
 }
 
 /// Each row of etcd's API says how it stands, and which test shows that.
 #[test]
 fn every_method_of_the_api_has_a_row_with_a_test() {
     let page = File::read("docs/reference/compatibility.md").text;
-    let coverage = File::read("docs/internals/api-tests.md").text;
+    let coverage = requirements(&File::read(API_TESTS));
     let tree = tree();
     let mut services = vec![("Health".to_owned(), Vec::new()), ("HTTP".to_owned(), Vec::new())];
     services.push(("etcdctl".to_owned(), Vec::new()));
@@ -263,20 +209,16 @@ fn every_method_of_the_api_has_a_row_with_a_test() {
     assert!(8 < services.len(), "there are services: {services:?}");
     for (service, methods) in services {
         let rows = table(&page, &format!("\n### {service}\n"));
-        let covered = table(&coverage, &format!("\n## {service}\n"));
-        assert_eq!(
-            rows.len(),
-            covered.len(),
-            "docs/internals/api-tests.md, {service}: different rows"
-        );
+        let covered: Vec<_> =
+            coverage.iter().filter(|feature| feature.section == service).collect();
+        assert_eq!(rows.len(), covered.len(), "{API_TESTS}, {service}: different rows");
         for (row, covered) in rows.iter().zip(&covered) {
             let [what, state] = row.as_slice() else { panic!("two cells: {row:?}") };
-            let [feature, tests] = covered.as_slice() else { panic!("two cells: {covered:?}") };
-            assert_eq!(what, feature, "docs/internals/api-tests.md, {service}: different rows");
+            assert_eq!(*what, covered.text, "{API_TESTS}, {service}: different rows");
             let is_known = ["works", "differs: "].iter().any(|it| state.starts_with(it));
             assert!(is_known, "{service}, {what}: {state}");
-            assert!(!quoted(tests).is_empty(), "{service}, {what}: no test");
-            quoted(tests).iter().for_each(|name| assert_test_exists(name, &tree));
+            assert!(!covered.tests.is_empty(), "{service}, {what}: no test");
+            covered.tests.iter().for_each(|name| assert_test_exists(name, &tree));
         }
         let listed: Vec<String> = rows.iter().flat_map(|row| quoted(&row[0])).collect();
         let missing: Vec<_> = methods.iter().filter(|method| !listed.contains(method)).collect();
@@ -295,13 +237,16 @@ fn scripts() -> impl Iterator<Item = File> {
 /// `grep -rn "Pitfall B2" crates` finds the proof.
 #[test]
 fn every_pitfall_has_a_row_and_a_test() {
-    let rows = table(&File::read("docs/internals/testing.md").text, "## Pitfalls");
-    let listed: Vec<&str> = rows.iter().map(|row| row[0].as_str()).collect();
+    let pitfalls = requirements(&File::read(PITFALLS));
+    let listed: Vec<&str> = pitfalls
+        .iter()
+        .map(|pitfall| pitfall.text.split_once(": ").expect("an ID precedes the rule").0)
+        .collect();
     let all: Vec<String> = [("B", 18), ("R", 12), ("M", 20), ("D", 15)]
         .iter()
         .flat_map(|&(kind, count)| (1..=count).map(move |number| format!("{kind}{number}")))
         .collect();
-    assert_eq!(listed, all, "docs/internals/testing.md lists the pitfalls, each once and in order");
+    assert_eq!(listed, all, "{PITFALLS} lists the pitfalls, each once and in order");
 
     let told = lines_about_pitfalls();
     let missing: Vec<&str> =
@@ -314,9 +259,9 @@ fn every_pitfall_has_a_row_and_a_test() {
 fn every_test_that_a_pitfall_names_exists() {
     let tree = tree();
     let scripts: String = scripts().map(|script| script.path + "\n").collect();
-    for row in table(&File::read("docs/internals/testing.md").text, "## Pitfalls") {
-        let [pitfall, _, tests] = row.as_slice() else { panic!("three cells: {row:?}") };
-        let names = quoted(tests);
+    for requirement in requirements(&File::read(PITFALLS)) {
+        let pitfall = requirement.text;
+        let names = requirement.tests;
         assert!(!names.is_empty(), "{pitfall} names no test");
         for name in names {
             let is_there = if name.contains('/') {

@@ -21,7 +21,8 @@ mod working_members;
 /// `(function, original, replacement)`.
 ///
 /// The function is given as `name` or `Type::name`. The tokens of `original` must occur exactly
-/// once in the crate's functions of that name.
+/// once in the crate's functions of that name. If the function returns `impl Trait`, the patch can
+/// change only closures and async blocks.
 pub type Patch = (&'static str, &'static str, &'static str);
 
 /// A source change that introduces one bug.

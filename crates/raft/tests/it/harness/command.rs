@@ -1,6 +1,18 @@
 //! The commands that scripts may use.
 //!
-//! `docs/internals/testing.md` documents them for script authors.
+//! A script spells each variant of [`Command`] in snake case, with its `key` arguments as
+//! `name=value`: `cluster nodes=3 log=1,1,2`, `deliver n1->n2`. The election timeout is 1 s, and the
+//! heartbeat interval is 100 ms.
+//!
+//! # Output
+//!
+//! - `n1/4` is node 1 in term 4.
+//! - `2@3` is the entry at index 2 in term 3, and `3..5@2` is entries 3 to 5 in term 2. Log entries
+//!   in parentheses are not yet durable.
+//! - `(lost)` marks a message sent on a partitioned link. A message sent by a silent command is
+//!   printed on delivery.
+//! - In `{n1 n2 n3 +n4}`, `n4` is a learner, and `++n4` would be promoted automatically.
+//!   `{n1 n2 n4 & n1 n2 n3}` is a joint membership, with the outgoing voters last.
 
 use std::{str::FromStr, time::Duration};
 
