@@ -1,4 +1,15 @@
 //! The system calls that differ between Linux and macOS.
+//!
+//! On macOS, the binary differs from Linux as follows:
+//!
+//! - The open file limit is raised to at most 10,240.
+//! - `--memory-mlock` logs a warning and has no effect.
+//! - The default memory budgets are fixed: 256 MiB for the value cache and 64 MiB for clients.
+//! - The `process_*` and `os_fd_*` metrics are omitted.
+//! - Background scrubbing may read the page cache instead of the disk.
+//! - Long reads run at normal priority.
+//! - A data directory on a network file system causes no warning.
+//! - `kontiki lock` does not forward SIGHUP and SIGQUIT. They end it, and its command is killed.
 
 use std::{
     fs::{self, File},

@@ -1,5 +1,8 @@
 //! The name that the binary runs under. As `etcd`, `etcdctl` or `etcdutl`, it has that tool's
 //! command line and defaults.
+//!
+//! The name, or a path to it, can also be the first argument, as in `kontiki etcdctl get KEY`. Each
+//! flag's help gives a default that depends on the name.
 
 use std::{
     env,

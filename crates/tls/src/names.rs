@@ -3,6 +3,13 @@
 //!
 //! As in Go, the constraint `example.com` includes its subdomains. Only the common forms of names
 //! are parsed, and any other form is rejected under a constraint.
+//!
+//! This differs from Go in two cases:
+//!
+//! - Under a constraint on email addresses or URIs, Go evaluates a quoted email address, a URI with
+//!   user information, and a domain with unusual characters. They are rejected here.
+//! - Under constraints on DNS names or IP addresses only, Go rejects a malformed email address, or
+//!   a URI without a domain. They are ignored here.
 
 use std::net::IpAddr;
 

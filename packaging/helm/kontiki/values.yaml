@@ -4,6 +4,7 @@
 replicas: 3
 
 # A third voter for two data pods, which stores no keys. Read docs/operations/two-sites.md first.
+# It mounts root's password, to replace its own member, but gets no secrets of the archive.
 witness:
   # Fixed at installation.
   enabled: false
@@ -26,7 +27,8 @@ witness:
 
 image:
   # Build the image from packaging/Containerfile, and push it to your registry. An installation
-  # needs a repository. If it is empty, an upgrade keeps the one that the release runs.
+  # needs a repository, without a tag, and so does `helm template`. If it is empty, an upgrade keeps
+  # the one that the release runs.
   repository: ""
   # Defaults to the chart's appVersion.
   tag: ""
@@ -45,7 +47,12 @@ config:
   # Without compaction, the history grows until the volume is full.
   auto-compaction-retention: 1h
 
-# Before each installation and upgrade, a Job runs the image to validate `config`.
+# Before each installation and upgrade, a Job runs the image to validate `config`. It mounts no
+# volumes and reads no Secrets, so it checks neither files nor the archive. Disable it if the Job
+# cannot run, as when a parent chart creates the image pull Secret in the same installation.
+# The pods of both hooks use podLabels, nodeAffinity, nodeSelector, tolerations, podSecurityContext,
+# imagePullSecrets and reconcilerResources, but not podAnnotations or priorityClassName. A selector
+# that includes app.kubernetes.io/name=kontiki does not match them.
 checkHook:
   enabled: true
 
@@ -63,6 +70,8 @@ tmpVolume:
 tls:
   # Encrypts client and peer traffic. Fixed at installation. cert-manager issues each certificate
   # that has no existingSecret. An existing Secret needs the keys tls.crt, tls.key and ca.crt.
+  # Its certificate must allow serverAuth and clientAuth, and list *.NAME-peers.NAMESPACE.svc. The
+  # one for clients must also list the names that they use.
   enabled: false
   client:
     existingSecret: ""
@@ -176,7 +185,8 @@ networkPolicy:
   clientsFrom: []
   metricsFrom: []
 
-# These need the Prometheus Operator. Set the labels that your Prometheus selects.
+# These need the Prometheus Operator. Set the labels that your Prometheus selects. The job is
+# NAMESPACE/NAME.
 serviceMonitor:
   enabled: false
   interval: 30s

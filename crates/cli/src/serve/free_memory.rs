@@ -3,6 +3,10 @@
 //! mimalloc retains freed memory for one second, for reuse. It purges older memory only when more
 //! is freed or a thread exits. An idle server does neither, and would retain the memory of its last
 //! requests. A busy server frees more in one second than the reserve of a small memory limit holds.
+//!
+//! These settings are chosen at startup, and ignore a limit in a configuration that is read from a
+//! pipe. With `--memory-mlock`, a member whose limit is raised above 2 GiB must be restarted, or it
+//! can exceed `vm.max_map_count`.
 
 use std::{
     env, fs, hint, os::unix::process::CommandExt as _, path::Path, process::Command, thread,

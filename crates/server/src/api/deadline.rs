@@ -3,6 +3,8 @@
 //! etcd's Go client retries any request that fails with `DEADLINE_EXCEEDED` or `CANCELLED` before
 //! its own deadline. The server cannot know that time: clocks run at different rates, and proxies
 //! shorten timeouts. A write that may take effect must therefore never end with these codes.
+//!
+//! That client also repeats `LeaseGrant` after `UNAVAILABLE`, which can leave an unused lease.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! The `Lease` service.
+//!
+//! A member that the cluster cannot commit without, or that waits for an election or a slow link,
+//! ends its keepalive streams only at the request timeout. The renewal may still take effect.
 
 use std::{collections::VecDeque, pin::pin, sync::Arc, time::Duration};
 

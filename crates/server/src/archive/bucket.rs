@@ -1,4 +1,9 @@
 //! Connects to a bucket of Amazon S3, Google Cloud Storage or Azure Blob Storage.
+//!
+//! Without static credentials, S3 tries a web identity token, container credentials and the
+//! instance metadata service. Google Cloud tries the credentials of `gcloud` and the metadata
+//! server. Azure tries a workload identity and a managed identity. The variables also apply with
+//! `--config-file`.
 
 use std::{
     env, io,

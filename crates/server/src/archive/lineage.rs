@@ -1,4 +1,8 @@
 //! Decisions that involve several timelines.
+//!
+//! Two timelines are known to overlap only if the original uploaded after the other began, which an
+//! idle cluster does every 30 seconds. A restored cluster whose clock was behind can look like such
+//! an overlap.
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,12 @@
 //! Reconstructs the state at one point from a snapshot and the changes after it.
+//!
+//! Keys are exact at every revision, but the other tables have no revisions:
+//!
+//! - A revision includes the changes to leases, users and roles up to the next write.
+//! - A point may include a few leases without keys that were granted slightly later or had just
+//!   ended.
+//! - Changes to leases can appear late if the store rewrote its files before they were uploaded. So
+//!   can changes to users and roles after a long outage or a restart. The restore then warns.
 
 use std::{
     collections::BTreeMap,

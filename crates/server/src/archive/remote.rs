@@ -2,6 +2,9 @@
 //!
 //! Requests run on a separate runtime, so that signing and TLS do not delay heartbeats, and a hung
 //! file system cannot exhaust the server's blocking threads.
+//!
+//! In a directory, a crash can leave a temporary file whose name ends in `#1`. It is safe to
+//! delete.
 
 use std::{
     fmt,

@@ -3,6 +3,15 @@
 //! Times normally ascend, so there is one such place. There can be several if a clock was set back.
 //! The place is also uncertain if the time falls into a jump of the clock, or among changes that were
 //! dated only coarsely. The caller must then choose a revision.
+//!
+//! That is the case for a time:
+//!
+//! - at which the clocks disagreed, or that a correction of the clocks has skipped or repeated,
+//! - at which continuous backup was turned off,
+//! - at which the cluster had been down for several seconds, if it went down within half a second
+//!   of a write, or if the next leader crashed within half a second of its first write, or
+//! - in an outage of the destination that ended with a restart below feature level 6, or that had
+//!   writes for more than two hours.
 
 use std::{ops::ControlFlow::Continue, time::SystemTime};
 

@@ -2,6 +2,9 @@
 //!
 //! A cluster that an earlier release has created may depend on such peers not being verified. Its
 //! members therefore verify a peer only after a probe has shown that this works.
+//!
+//! A peer's scheme comes from `--initial-cluster`. The scheme of this member's advertised URL
+//! decides for an unlisted peer, and for all peers if this member's own entry is outdated.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -3,6 +3,9 @@
 //! Work runs in one of two lanes, each with its own threads. Every job in the quick lane is short. A
 //! read of unknown size starts there, and restarts in the bulk lane if it exceeds a step limit.
 //! Within a lane, connections take turns, regardless of how many jobs each has queued.
+//!
+//! The comparisons of a read-only transaction are not interrupted, so comparing a very large range
+//! can occupy a quick thread for longer.
 
 use std::{
     cell::Cell,

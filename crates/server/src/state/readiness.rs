@@ -5,6 +5,16 @@
 //! that true if the member restarts halfway.
 //!
 //! The keys of an unfinished import are incomplete, so they are not served as current either.
+//!
+//! | State | Client requests |
+//! | --- | --- |
+//! | Joining, or awaiting automatic promotion | Wait until the request timeout. |
+//! | Repairing its store | The same, but serializable reads fail at once. |
+//! | Restarted and catching up | Serializable reads and watches wait for at most two election timeouts, or one request timeout if there is a leader. |
+//! | No quorum | Only serializable reads succeed. |
+//!
+//! A non-linearizable `MemberList` works in all of these states. So does `Status`, except on a new
+//! member. They need no credentials until the member learns that authentication is enabled.
 
 use std::{
     io,

@@ -6,6 +6,9 @@
 //!
 //! A client can revoke a lease and grant the same ID with another TTL. No watch reports that, so the
 //! TTLs are compared at the cutover, and before an exact import attaches keys.
+//!
+//! A lease that expires at the source during the cutover is deleted from both clusters. With
+//! `--prefix`, a lease that ends while no import runs loses its keys, but remains until it expires.
 
 use std::{
     cell::{Cell, RefCell},

@@ -7,6 +7,10 @@
 //!
 //! An import into an empty Kontiki cluster replaces the writing pass with an [`exact`] copy, which
 //! keeps the source's revisions. Its [`history`] is verified too.
+//!
+//! The destination can also be etcd. It then gets new revisions, and the user `root` cannot be
+//! copied. Only one import can run at a time. An exact import does not compress the values that it
+//! writes.
 
 mod batch;
 pub(crate) mod exact;

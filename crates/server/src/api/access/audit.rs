@@ -1,6 +1,9 @@
 //! Collects what a request does, and writes its audit record.
 //!
 //! The record belongs to the request's [`Permit`], so it is written even if the client cancels.
+//!
+//! A failed login names its user only if that user exists, because the name could be a mistyped
+//! password. Leases that expire together are all recorded with the last of their revisions.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -7,6 +7,9 @@
 //! - Request bytes that are in memory without being processed need a [`Charge`] from a separate
 //!   backlog pool. These are the bytes of requests that wait for their turn, and large messages that
 //!   a stream retains. Nothing waits for that pool: if it is full, the request is rejected.
+//!
+//! The duration of a message that keeps arriving slowly is not limited, so two such connections can
+//! occupy the small pool.
 
 use std::{
     pin::pin,

@@ -4,6 +4,8 @@
 //! The claims are etcd's: `username`, `revision` (the auth revision at issuance) and `exp`. etcd
 //! rejects a token after any change to users or roles. Kontiki checks permissions on every request,
 //! so only changing the password or deleting the user invalidates a token early.
+//!
+//! After a restore, a token is rejected if its `revision` is older than the backup.
 
 use std::{
     collections::HashMap,

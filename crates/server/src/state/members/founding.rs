@@ -8,6 +8,10 @@
 //! Instead, a cluster is recognized as new by having no member records, and the level is written
 //! together with the first records. An older founder may write them first, without a level. A server
 //! that has applied every entry since then can still decide, because it has missed no report.
+//!
+//! A founder whose `--feature-level-max` is below the recorded level exits if it starts late. To
+//! bootstrap at a lower level, every founder therefore needs that flag. At level 3, the first login
+//! after a restore advances the revision, because it stores a new signing key.
 
 use super::{Inner, Member, MemberRegistry};
 use crate::config::features;

@@ -4,6 +4,9 @@
 //! Raft node IDs are separate: founders are numbered from 1 by name, and each added member gets the
 //! next number. A [rebuilt](crate::Rebuild) cluster gets a new ID, so that it rejects members of
 //! the old one.
+//!
+//! Clients see a cluster ID that derives from the server's `--initial-cluster-token` at its first
+//! start, even after a restore with another token. After a rebuild, it equals the Raft cluster ID.
 
 use std::sync::Arc;
 
