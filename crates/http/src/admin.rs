@@ -44,6 +44,10 @@ const PROBES_MAX: usize = 16;
 /// | `POST /kontiki/backup` | A [backup](Raft::backup) |
 ///
 /// The router has no fallback, so it can be merged or nested. `access` covers only these routes.
+///
+/// A body may take 64 KiB. One backup runs at a time, includes all acknowledged writes, and is
+/// aborted if its caller stops reading for 60 seconds. A probe returns 503 if it fails or takes two
+/// seconds. A witness is ready once it knows a leader.
 pub fn admin_router<S: StateMachine>(raft: Raft<S>, access: Access) -> Router {
     routes(raft, access, None)
 }

@@ -58,6 +58,15 @@ impl<A: Transactional<D>, D: Database> Servable for Persistent<A, D> {
 ///
 /// The router has no fallback, so it can be merged or nested. `access` covers only these routes. For
 /// a [`Queryable`] application, use [`router_with_queries`].
+///
+/// A failure has a JSON body: `rejected` (400, 401, 403, 413, 415), `aborted` (422), `unavailable`
+/// (408, 503), `"response_lost"` (500) or `unknown` (504). A query can also fail with `rejected`
+/// (500) if JSON cannot represent its answer, or with `"pending"` (504) after 35 seconds. JSON
+/// turns `Some(None)`, NaN and infinity into `null`, and has no maps with struct or tuple keys.
+///
+/// A body must be `application/json`, and may take 32 MiB and 30 seconds. Arriving bodies may total
+/// 128 MiB, and so may commands in progress, which are limited to the connections of
+/// [`serve`](crate::serve). Queries get half that number and 32 MiB. Further requests get 503.
 pub fn router<S: Servable>(raft: Raft<S>, access: Access) -> Router {
     routes::<S, S::Protocol>(raft, access, |raft, request| Box::pin(S::serve(raft, request)))
 }

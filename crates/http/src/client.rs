@@ -149,6 +149,9 @@ impl fmt::Debug for ClientBuilder {
 
 /// The [`Connection`] of a client to one server. It sends each call once, follows no redirects, and
 /// ignores proxy variables.
+///
+/// It accepts responses of up to 256 MiB. A wrong token, or a request that is too large or cannot
+/// be decoded, fails at once with `ClientError::Rejected`.
 #[derive(Debug)]
 pub struct Http {
     pool: legacy::Client<Connector, Full<Bytes>>,

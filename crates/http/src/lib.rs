@@ -14,8 +14,8 @@
 //! }
 //! ```
 //!
-//! The [guide](https://docs.rs/kontiki/latest/kontiki/guides/http_api/) lists the routes, the status
-//! codes and the limits.
+//! The [guide](https://docs.rs/kontiki/latest/kontiki/guides/http_api/) explains how to call,
+//! secure and operate it.
 
 mod access;
 mod admin;

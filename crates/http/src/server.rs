@@ -43,6 +43,10 @@ pub enum ServeError {
 /// for 10 seconds. It keeps running after a node has stopped, so also wait for
 /// [`Raft::stopped`](kontiki::Raft::stopped).
 ///
+/// It accepts a third of `ulimit -n` connections, at most 8,192. Further ones wait, and each
+/// waiting feed holds one. Headers may take 64 KiB. On Linux, a caller that stops reading is
+/// disconnected after 60 seconds. Give a proxy an idle timeout below 10 seconds.
+///
 /// # Errors
 ///
 /// Fails if it cannot listen on `address`.
@@ -54,6 +58,26 @@ pub async fn serve(
 }
 
 /// Like [`serve`], with TLS. If `tls` has a trusted CA, callers need a certificate from it.
+///
+/// ```rust
+/// use std::error::Error;
+///
+/// use kontiki::tls::{Tls, TlsOptions};
+/// use kontiki_http::{ClientBuilder, axum::Router};
+///
+/// async fn server(router: Router) -> Result<(), Box<dyn Error>> {
+///     let mut options = TlsOptions::default();
+///     options.cert_file = Some("server.pem".into());
+///     options.key_file = Some("server.key".into());
+///     Ok(kontiki_http::serve_tls("0.0.0.0:8001", router, Tls::new(options)?).await?)
+/// }
+///
+/// fn client() -> Result<ClientBuilder, Box<dyn Error>> {
+///     let mut options = TlsOptions::default();
+///     options.trusted_ca_file = Some("ca.pem".into());
+///     Ok(kontiki_http::connect(["https://db1.internal:8001"]).tls(Tls::new(options)?))
+/// }
+/// ```
 ///
 /// # Errors
 ///

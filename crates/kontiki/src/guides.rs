@@ -12,27 +12,18 @@ macro_rules! guides {
 }
 
 guides! {
-    backups: "backups.md",
-    client_sessions: "client-sessions.md",
-    database_operations: "database-operations.md",
     #[cfg(not(doctest))] // needs `kontiki-sqlite`, which runs its doctests
     databases: "databases.md",
-    errors_and_retries: "errors-and-retries.md",
-    group_recovery: "group-recovery.md",
-    host_disk_space: "host-disk-space.md",
     host_operations: "host-operations.md",
     #[cfg(not(doctest))] // needs `kontiki-http`, which runs its doctests
     http_api: "http-api.md",
     identity: "identity.md",
-    leadership: "leadership.md",
     membership: "membership.md",
     monitoring: "monitoring.md",
     multiple_groups: "multiple-groups.md",
-    platforms: "platforms.md",
     reads_and_writes: "reads-and-writes.md",
     recovery: "recovery.md",
     remote_clients: "remote-clients.md",
-    snapshots: "snapshots.md",
     #[cfg(not(doctest))] // needs `kontiki-sqlite`, which runs its doctests
     sql: "sql.md",
     state_machines: "state-machines.md",
@@ -41,5 +32,36 @@ guides! {
     testing: "testing.md",
     typed_applications: "typed-applications.md",
     upgrades: "upgrades.md",
-    witnesses: "witnesses.md",
 }
+
+// These guides were merged into others. Their modules remain, because the paths are public.
+
+/// Moved to [Backup and recovery](crate::guides::recovery).
+pub mod backups {}
+
+/// Moved to [Reads and writes](crate::guides::reads_and_writes#client-sessions).
+pub mod client_sessions {}
+
+/// Moved to [Applications on a database](crate::guides::databases).
+pub mod database_operations {}
+
+/// Moved to [Reads and writes](crate::guides::reads_and_writes#retries).
+pub mod errors_and_retries {}
+
+/// Moved to [Operating hosts](crate::guides::host_operations).
+pub mod group_recovery {}
+
+/// Moved to [Operating hosts](crate::guides::host_operations#recover-from-a-full-disk).
+pub mod host_disk_space {}
+
+/// Moved to [Membership and leadership](crate::guides::membership#leadership).
+pub mod leadership {}
+
+/// Moved to `docs/getting-started/installation.md` in the repository.
+pub mod platforms {}
+
+/// Moved to [State machines](crate::guides::state_machines#snapshots).
+pub mod snapshots {}
+
+/// Moved to [Membership and leadership](crate::guides::membership#witnesses).
+pub mod witnesses {}

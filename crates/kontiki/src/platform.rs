@@ -1,6 +1,4 @@
 //! The clocks and socket options that differ between operating systems.
-//!
-//! `docs/library/platforms.md` describes the differences.
 
 use std::{io, time::Duration};
 

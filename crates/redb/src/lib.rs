@@ -59,8 +59,8 @@
 //! # }
 //! ```
 //!
-//! [Kontiki's guide](https://docs.rs/kontiki/latest/kontiki/guides/databases/) covers migrations,
-//! feeds and backups.
+//! [Kontiki's guide](https://docs.rs/kontiki/latest/kontiki/guides/databases/) covers migrations
+//! and failures.
 
 mod backend;
 mod errors;
@@ -156,6 +156,10 @@ impl Redb {
     ///
     /// `tables` must list every table that any version of the application creates, unless all nodes
     /// and backups have deleted it. The types of a table cannot change, so give a new one a new name.
+    ///
+    /// Create tables in migrations. A command that creates an unlisted table stops every node,
+    /// until a release lists it. A command that opens or deletes the library's table `_kontiki` is
+    /// aborted, so skip that name in `list_tables`.
     ///
     /// # Errors
     ///

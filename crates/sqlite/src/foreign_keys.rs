@@ -38,6 +38,14 @@ const VIOLATION: &str =
 /// }
 /// ```
 ///
+/// The tables that reference the rebuilt one need no change. Drop the views and the other tables'
+/// triggers that use it first. Afterwards, create them again, along with its own indexes and
+/// triggers.
+///
+/// The copy of an `AUTOINCREMENT` table continues after its highest remaining key. If deleted keys
+/// must not be reused, read the old table's `seq` from `sqlite_sequence`, and insert and delete a
+/// row with that key in the empty copy.
+///
 /// # Errors
 ///
 /// Returns the error of `work`, or fails if a row refers to one that does not exist. Return that error

@@ -8,6 +8,9 @@
 //!
 //! SQLite is bundled, so building this crate requires a C compiler. Use the re-exported [`rusqlite`] and
 //! [`kontiki`].
+//!
+//! This crate accepts rusqlite 0.43 and 0.44, so a program can also depend on sqlx, diesel or
+//! `rusqlite_migration`. Those crates cannot write to the replicated database.
 
 mod clock;
 mod copy;
@@ -67,6 +70,24 @@ const MIGRATIONS: &str = "_kontiki_migrations";
 const INTERRUPT_STEPS: i32 = 1_000;
 
 /// One node's copy of a SQLite database.
+///
+/// A command or a migration that uses any of the following is aborted. Queries can use all
+/// functions, and pragmas such as `integrity_check`.
+///
+/// - `changes()`, `total_changes()`, `last_insert_rowid()`, and functions that describe the SQLite
+///   release. The methods `Connection::changes` and `Connection::last_insert_rowid` are safe.
+/// - `random()`, `randomblob()`, `CURRENT_TIMESTAMP` and `'now'`, unless the application uses
+///   [`Db`] or sets `TIME_AND_RANDOMNESS_SINCE`
+/// - The current time in an index, a check or a generated column, and the modifiers `localtime` and
+///   `utc`
+/// - Transactions, savepoints, `ATTACH`, temporary tables and triggers, and pragmas that do more
+///   than describe or check the schema
+/// - Deferred foreign keys, and those to the internal tables of a full-text index
+/// - The rowid 9223372036854775807, writes to `sqlite_sequence`, `dbstat`, the library's table
+///   `_kontiki`, and tables named like the `pragma_` functions that the library reads
+///
+/// If no temporary directory is writable at startup, SQLite keeps the temporary data of large
+/// statements in memory. Set `SQLITE_TMPDIR` to a directory on the data volume to avoid that.
 pub struct Sqlite {
     /// The evidence if the file is too corrupt to open. Only an import then succeeds.
     writer: Result<Writer, String>,

@@ -157,6 +157,42 @@ pub trait AsyncStateMachine: Send + 'static {
 ///
 /// Await [`Raft::shutdown`](crate::Raft::shutdown) before the runtime ends, or a pending future may
 /// panic or be canceled. Return such a failure as an error, never as a response.
+///
+/// ```rust
+/// use std::io;
+///
+/// use kontiki::{AsyncStateMachine, Batch, BlockOn, Builder, EntryId, Raft};
+///
+/// struct Total(u64);
+///
+/// impl AsyncStateMachine for Total {
+///     type Response = u64;
+///     type Snapshot = Vec<u8>;
+///
+///     async fn apply_batch(&mut self, batch: Batch<'_>) -> io::Result<Vec<u64>> {
+///         let mut responses = Vec::new();
+///         for command in batch.commands {
+///             let data = command.data.clone();
+///             self.0 += tokio::spawn(async move { data.len() as u64 }).await?; // any async work
+///             responses.push(self.0);
+///         }
+///         Ok(responses)
+///     }
+///
+///     async fn snapshot(&mut self) -> io::Result<Vec<u8>> {
+///         Ok(self.0.to_string().into_bytes())
+///     }
+///
+///     async fn restore(&mut self, _: EntryId, from: &mut dyn io::Read) -> io::Result<()> {
+///         self.0 = io::read_to_string(from)?.parse().map_err(io::Error::other)?;
+///         Ok(())
+///     }
+/// }
+///
+/// fn builder() -> Builder<BlockOn<Total>> {
+///     Raft::builder(1, BlockOn(Total(0)))
+/// }
+/// ```
 #[doc(alias = "async")]
 #[derive(Debug, Default)]
 pub struct BlockOn<M>(pub M);

@@ -191,6 +191,16 @@ impl<S: StateMachine> Builder<S> {
     ///     Raft::joiner(machine).data_dir("/var/lib/myapp").listen(address).seeds(seeds).start().await
     /// }
     /// ```
+    ///
+    /// A node that is not a seed needs one running seed to join. A cluster that was started with
+    /// `bootstrap`, restored or rebuilt can switch to seeds at any restart.
+    ///
+    /// If all seeds lose their data, they bootstrap a new cluster, even if other members still have
+    /// theirs. A single seed does so whenever it is empty, until a former peer
+    /// [fences](crate::Fence) it.
+    ///
+    /// You can take a machine image of a node that has waited for its seeds, provided that it never
+    /// becomes a member.
     #[doc(alias("discovery", "retry_join", "bootstrap_expect"))]
     pub fn seeds<A: Into<String>>(mut self, seeds: impl IntoIterator<Item = A>) -> Self {
         self.seeds = Some(seeds.into_iter().map(Into::into).collect());
@@ -210,6 +220,9 @@ impl<S: StateMachine> Builder<S> {
 
     /// Lets a data directory of the scope `name` move to the current [`scope`](Self::scope). Set it
     /// only when the nodes in the previous scope are stopped for good.
+    ///
+    /// Each node needs this setting for one start. Without a current scope, it clears the recorded
+    /// one.
     pub fn previous_scope(mut self, name: impl Into<String>) -> Self {
         self.scope.previous = Some(name.into());
         self
@@ -253,6 +266,10 @@ impl<S: StateMachine> Builder<S> {
     /// Proposals wait for a data node that is slow. While the other data node is down, proposals fail with
     /// [`NoQuorum`](crate::Rejection::NoQuorum). Those that were in flight when it failed have an
     /// unknown outcome. Reads and membership changes still work.
+    ///
+    /// A slow data node counts as down once it has made no progress for about five seconds. If the
+    /// disk of either data node is full, proposals that need space fail with
+    /// [`NoSpace`](crate::Rejection::NoSpace).
     pub fn require_two_copies(mut self) -> Self {
         self.requires_two_copies = true;
         self
@@ -292,6 +309,15 @@ impl<S: StateMachine> Builder<S> {
     ///     Ok(builder.restore(File::open("1042.backup")?).start().await?)
     /// }
     /// ```
+    ///
+    /// The membership and the members' contexts are not restored. The new cluster reuses the
+    /// indexes and terms that the old one assigned after the backup. If another system uses them as
+    /// IDs or fencing tokens, qualify them with the cluster ID.
+    ///
+    /// Keep the file `restored` in the data directory, because it maps the `bootstrap` list to the
+    /// random cluster ID. A custom log needs a data directory or a
+    /// [`snapshot_disk`](LogStore::snapshot_disk), and should implement [`LogStore::identity`].
+    /// Otherwise, a log in use is rejected only after the restore has begun.
     #[doc(alias("import", "from_backup"))]
     pub fn restore(mut self, backup: impl io::Read + io::Seek + Send + 'static) -> Self {
         self.backup = Some(Source::Open(Box::new(backup)));
@@ -327,18 +353,45 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// The node also announces this address when it connects to a peer. A node that has moved is
     /// therefore reachable by those peers even if the membership still has its old address.
+    ///
+    /// Before it announces a new address, the node probes the old one for up to two seconds. If its
+    /// data directory is running there, the node is [fenced](crate::Fence::Copy) as a copy.
+    ///
+    /// No membership change can take an address that another member has. To record that two members
+    /// have exchanged their addresses, first update one of them to an unused address.
     pub fn advertise(mut self, address: impl Into<String>) -> Self {
         self.advertise = Some(address.into());
         self
     }
 
     /// Sets a token that distinguishes clusters with the same initial members and addresses.
+    ///
+    /// Members keep dialing the address of a former member until they learn of its removal, and can
+    /// [fence](crate::Fence::Wiped) an unrelated single-node cluster there. Another token prevents
+    /// that, unless their cluster was restored, rebuilt, or bootstrapped with several members or by
+    /// version 0.1.2 or earlier. Use another address then.
     pub fn cluster_token(mut self, token: impl Into<String>) -> Self {
         self.cluster_token = token.into();
         self
     }
 
     /// Modifies the protocol's timeouts and limits.
+    ///
+    /// By default, the heartbeat interval is 100 ms and the election timeout is one second. Use the
+    /// same timeouts on all members.
+    ///
+    /// ```rust
+    /// use std::time::Duration;
+    ///
+    /// use kontiki::{Builder, StateMachine};
+    ///
+    /// fn for_high_latency<S: StateMachine>(builder: Builder<S>) -> Builder<S> {
+    ///     builder.tune(|config| {
+    ///         config.heartbeat_interval = Duration::from_millis(250);
+    ///         config.election_timeout = Duration::from_millis(2500);
+    ///     })
+    /// }
+    /// ```
     #[doc(alias("config", "configure"))]
     pub fn tune(mut self, change: impl FnOnce(&mut Config)) -> Self {
         change(&mut self.config);
@@ -346,6 +399,19 @@ impl<S: StateMachine> Builder<S> {
     }
 
     /// Sets the snapshot threshold and log retention.
+    ///
+    /// ```rust
+    /// use kontiki::{Builder, Compaction, Raft, SnapshotError, StateMachine};
+    ///
+    /// fn snapshot_often<S: StateMachine>(builder: Builder<S>) -> Builder<S> {
+    ///     builder.compaction(Compaction { snapshot_after_bytes: 8 << 20, ..Compaction::default() })
+    /// }
+    ///
+    /// async fn snapshot<S: StateMachine>(raft: &Raft<S>) -> Result<(), SnapshotError> {
+    ///     println!("created a snapshot at {}", raft.snapshot_now().await?.last);
+    ///     Ok(())
+    /// }
+    /// ```
     pub fn compaction(mut self, compaction: Compaction) -> Self {
         self.config.log_keep_bytes = compaction.keep_bytes;
         self.config.log_bytes_max = compaction.slow_follower_bytes_max;
@@ -367,6 +433,9 @@ impl<S: StateMachine> Builder<S> {
     /// has space for a snapshot and for commands that [free space](StateMachine::needs_no_space).
     /// Without the reserve, only the [`compaction`](Self::compaction) settings limit the log, and
     /// the node writes until the disk is full.
+    ///
+    /// The reserve is two log segments plus an eighth of the disk, where that eighth is at most 128
+    /// MiB. On a disk below 32 MiB, lower the segment size with [`log_options`](Self::log_options).
     pub fn without_disk_reserve(mut self) -> Self {
         self.has_disk_reserve = false;
         self
@@ -391,6 +460,14 @@ impl<S: StateMachine> Builder<S> {
     /// When the cached responses exceed their limit, the leader evicts sessions through the log.
     /// Without this, each node evicts by the size of its own responses, so releases with different
     /// responses diverge. Every node must run version 0.1.1 or later.
+    ///
+    /// To change the responses in a cluster that has run without this setting, or a typed one that
+    /// has run on version 0.1.1:
+    ///
+    /// 1. Deploy this setting to all nodes, with the old responses.
+    /// 2. Execute any command, and then call [`Raft::snapshot_now`] on every node, so that none
+    ///    replays earlier entries.
+    /// 3. Deploy the new responses.
     pub fn logged_evictions(mut self) -> Self
     where
         S::Response: SessionResponse,
@@ -429,6 +506,21 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// If a leader with leases crashes, its followers wait for an election timeout instead of electing
     /// a successor at once.
+    ///
+    /// Without a valid lease, a read falls back to the heartbeat round.
+    ///
+    /// ```rust
+    /// use kontiki::{Builder, Raft, ReadError, ReadMode, StateMachine};
+    ///
+    /// fn enable_leases<S: StateMachine>(builder: Builder<S>) -> Builder<S> {
+    ///     builder.lease_reads(100_000)
+    /// }
+    ///
+    /// async fn lease_barrier<S: StateMachine>(raft: &Raft<S>) -> Result<(), ReadError> {
+    ///     raft.read_barrier_with(ReadMode::Lease).await?;
+    ///     Ok(())
+    /// }
+    /// ```
     pub fn lease_reads(mut self, drift_ppm_max: u32) -> Self {
         self.config.clock_drift_ppm_max = lease_drift(drift_ppm_max);
         self
@@ -436,6 +528,10 @@ impl<S: StateMachine> Builder<S> {
 
     /// Sets the election priority. A node with a higher priority campaigns sooner. Priority never
     /// affects how nodes vote.
+    ///
+    /// A leader transfers its leadership to a healthy node with a higher priority, at most once per
+    /// ten election timeouts. The election after a leader's exit ignores priorities, so such a
+    /// transfer may follow it.
     pub fn priority(mut self, priority: u8) -> Self {
         self.config.priority = priority;
         self
@@ -444,7 +540,13 @@ impl<S: StateMachine> Builder<S> {
     /// Transfers this node's leadership if its disk or its links make commits much slower than they
     /// would be under another leader. Set it on every data node. It has no effect on a host's groups.
     ///
-    /// See [Slow leaders](crate::guides::leadership#slow-leaders).
+    /// It does so once a peer would have committed three times as fast, and 50 ms faster, for five
+    /// election timeouts and at least five seconds. It needs health reports from all voters. A
+    /// higher [priority](Self::priority) outweighs slow links, but not a slow disk.
+    ///
+    /// A leader that [applies entries early](Self::apply_early) keeps a slow disk for longer, and
+    /// so does one with a witness. A slow disk never causes a transfer if [two
+    /// copies](Self::require_two_copies) are required.
     pub fn yield_when_slow(mut self) -> Self {
         self.yields_when_slow = true;
         self
@@ -455,6 +557,18 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// It has no effect on a host's groups, or on a persistent state machine that does not implement
     /// [`follow_log`](StateMachine::follow_log). See [Slow disks](crate::guides::state_machines#slow-disks).
+    ///
+    /// A disk counts as slow while a sync takes at least a tenth of the heartbeat interval. The
+    /// node still waits for it:
+    ///
+    /// - after a leader change, until it has stored the new term;
+    /// - at a membership change, and before a snapshot or a shutdown;
+    /// - while the disk is full, or the log is corrupt;
+    /// - once [`Config::inflight_bytes_max`] are unsynced.
+    ///
+    /// A crash can take entries that were applied early off this node, until the leader sends them
+    /// again. A stale read here can then return an older state than before the crash, and a forced
+    /// recovery from this node lacks them.
     pub fn apply_early(mut self) -> Self {
         self.applies_early = true;
         self

@@ -2,8 +2,28 @@
 //!
 //! [`Raft::backup`](crate::Raft::backup) streams the state of a running node to a writer.
 //! [`Builder::restore`](crate::Builder::restore) bootstraps a new cluster from that backup, and
-//! [`verify`] checks one without restoring it. `docs/library/backups.md` describes the procedure,
+//! [`verify`] checks one without restoring it. `docs/library/recovery.md` describes the procedure,
 //! and `docs/internals/library-formats.md#backup-file` the file format.
+//!
+//! A program without seeds typically restores a backup only when a command line option asks for it:
+//!
+//! ```rust
+//! use std::{error::Error, fs::File, path::Path};
+//!
+//! use kontiki::{Raft, StateMachine};
+//!
+//! /// `backup` comes from a command line option, such as `--restore`.
+//! async fn start<S: StateMachine>(machine: S, backup: Option<&Path>) -> Result<Raft<S>, Box<dyn Error>> {
+//!     let mut builder = Raft::builder(1, machine)
+//!         .application_name("orders")
+//!         .data_dir("/var/lib/orders")
+//!         .bootstrap([(1, "10.0.0.1:7000")]);
+//!     if let Some(path) = backup {
+//!         builder = builder.restore(File::open(path)?);
+//!     }
+//!     Ok(builder.start().await?)
+//! }
+//! ```
 
 pub(crate) mod format;
 mod marker;

@@ -45,6 +45,8 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
     ///
     /// A member that takes ten seconds and four times as long as this one is reported as missing.
     ///
+    /// Statistics and the internal tables of full-text indexes are not compared.
+    ///
     /// # Errors
     ///
     /// Fails if no quorum is reachable for 30 seconds, or the node stops or is removed.

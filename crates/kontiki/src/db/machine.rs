@@ -262,6 +262,10 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     /// Returns a view of the applied state, which any thread can read. `raft.read(Persistent::view)`
     /// returns a linearizable one. The database cannot reuse space while a view exists.
     ///
+    /// SQLite's write-ahead log grows for as long as views or slow queries overlap. Once it is
+    /// larger than the disk's free space, writes wait for them for up to four seconds at a time. A
+    /// view also keeps the file open after a shutdown.
+    ///
     /// # Errors
     ///
     /// Fails if the database is unreadable.

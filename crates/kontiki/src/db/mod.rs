@@ -78,6 +78,12 @@ pub trait Transactional<D: Database>: Protocol {
     /// It must be deterministic, and must not panic. It must have no effects outside of `tx`,
     /// because it runs again if a later command of the same batch is rolled back.
     ///
+    /// `?` accepts an `io::Error` as invalid input if its kind is `UnexpectedEof`, `InvalidData`,
+    /// `InvalidInput` or `WriteZero`, and it has no payload or a parse error of the standard
+    /// library. One with a custom message stops the node, because that may be the text of a disk
+    /// error. Use [`Abort::other`] for it. An `io::Error` that a helper has converted to the
+    /// database's error type also counts as a disk failure.
+    ///
     /// # Errors
     ///
     /// An error rolls back all changes of this command. Return every error of the database: a node
@@ -104,6 +110,8 @@ pub trait Transactional<D: Database>: Protocol {
 
     /// Returns whether `command` does not enlarge the database, as with a deletion. These commands
     /// are accepted when the disk is almost full, so that the application can free space.
+    ///
+    /// The disk is almost full once less than 64 MiB or an eighth of it is free, whichever is less.
     #[doc(alias = "frees_space")]
     fn needs_no_space(command: &Self::Command) -> bool {
         let _ = command;

@@ -40,6 +40,9 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
     /// If the application returns [`Poll::Pending`], this waits for an answer without a time limit.
     /// Use [`tokio::time::timeout`] to set one.
     ///
+    /// Up to eight queries run at once on a node. An interrupt ends a SQL statement, but not a loop
+    /// in your own code.
+    ///
     /// # Errors
     ///
     /// Fails if no quorum is reachable, the query is aborted, or the node stops or is removed.

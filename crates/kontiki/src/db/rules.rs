@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 ///
 /// A cluster switches to newer rules at a log position, once all members support them. Earlier entries
 /// keep their results. This is independent of the application's version.
+///
+/// If one deployment also raises the application's version, the rules change together with its
+/// migration. Both can be rolled back until that succeeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 #[doc(alias = "feature_level")]

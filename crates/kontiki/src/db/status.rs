@@ -22,6 +22,15 @@ pub struct DatabaseStatus {
     /// The latest comparison of all rows.
     pub comparison: Option<Comparison>,
     /// The evidence that this node's copy is corrupt. `None` once it was replaced.
+    ///
+    /// A node finds corruption when it reads a corrupt page, and when it verifies its file for a
+    /// snapshot, a backup or a comparison. SQLite has no checksums, so only a comparison finds a
+    /// changed byte within an unindexed value.
+    ///
+    /// While no other voter has an intact copy, or the disk has no room for one, the node serves
+    /// what it can and its backups fail. If only an index is corrupt, a `REINDEX` command and a
+    /// comparison also end this report. A file that could not be opened is kept with the suffix
+    /// `.corrupt`, and can be deleted after the repair.
     pub corruption: Option<String>,
     /// The release of the engine, such as SQLite, that each member has last reported. The same command
     /// can have different results on different releases.

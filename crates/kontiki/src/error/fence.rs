@@ -7,6 +7,10 @@ use kontiki_raft::NodeId;
 #[non_exhaustive]
 pub enum Fence {
     /// The node bootstrapped a new cluster at the address of a member that had lost its data.
+    ///
+    /// It may have acknowledged writes before a former peer reached it, which takes about a second,
+    /// or as long as a partition lasts. The former members of a restored or rebuilt cluster do not
+    /// fence it once its member has been removed.
     #[error(
         "it bootstrapped a new cluster at the address of a member of cluster {cluster:016x}, whose \
          data directory was lost. To keep this node's data as a separate cluster, rebuild it \
@@ -25,6 +29,10 @@ pub enum Fence {
     )]
     Copy,
     /// The node is the only voter of its membership, but its cluster has committed a later one.
+    ///
+    /// If both sides have changed their membership, it may be unclear which was rolled back, and
+    /// they report a dispute instead. To revert a whole cluster to such a directory, stop all other
+    /// members for good first.
     #[error(
         "its data directory was rolled back to a time when it was the only voter, and {peer} has \
          a later membership. Start this node with its latest directory, or check that the other members \

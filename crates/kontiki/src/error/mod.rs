@@ -178,6 +178,36 @@ pub enum Fault {
 }
 
 /// The error returned by proposals and membership changes.
+///
+/// This retries a proposal for as long as that is safe:
+///
+/// ```rust
+/// use std::time::Duration;
+///
+/// use kontiki::{Applied, Bytes, ProposeError, Raft, Retry, StateMachine};
+///
+/// async fn propose_with_retries<S: StateMachine>(
+///     raft: &Raft<S>,
+///     command: Bytes,
+///     is_idempotent: bool,
+/// ) -> Result<Applied<S::Response>, ProposeError> {
+///     let mut backoff = Duration::from_millis(50);
+///     for _ in 0..5 {
+///         let error = match raft.propose(command.clone()).await {
+///             Ok(applied) => return Ok(applied),
+///             Err(error) => error,
+///         };
+///         match error.retry() {
+///             Retry::Safe => {}
+///             Retry::AtRisk if is_idempotent => {}
+///             _ => return Err(error),
+///         }
+///         tokio::time::sleep(backoff).await;
+///         backoff *= 2;
+///     }
+///     raft.propose(command).await
+/// }
+/// ```
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
@@ -510,6 +540,9 @@ pub enum StartError {
         configured: String,
     },
     /// The file that records the cluster's lineage, the scope and a fence is unusable.
+    ///
+    /// If the file `lineage` is corrupt, you can delete it, provided that the node was neither
+    /// fenced nor copied. New sessions then lose their protection against a recreated cluster.
     #[error("cannot use the lineage file")]
     Lineage(#[source] DiskError),
     /// The persistent state machine was written by another node. See

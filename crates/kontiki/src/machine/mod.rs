@@ -177,6 +177,9 @@ pub trait StateMachine: Send + 'static {
     /// The owner is local to this node: leave it out of snapshots, and keep it in
     /// [`restore`](Self::restore).
     ///
+    /// If you rebuild a node whose log directory was lost entirely, delete the owner from its
+    /// state.
+    ///
     /// # Errors
     ///
     /// An error prevents the start.
@@ -337,6 +340,42 @@ pub(crate) fn sessions_unsupported<R>(batch: &SessionBatch<'_, R>) -> io::Error 
 }
 
 /// A state machine's hash of its state, used to detect divergence.
+///
+/// A sum of per-key hashes can be maintained incrementally, and does not depend on the history:
+///
+/// ```rust
+/// use std::{collections::BTreeMap, hash::{DefaultHasher, Hash, Hasher}};
+///
+/// use kontiki::StateHash;
+///
+/// #[derive(Default)]
+/// struct Map {
+///     content: BTreeMap<String, String>,
+///     sum: u64,
+/// }
+///
+/// impl Map {
+///     fn put(&mut self, key: String, value: String) {
+///         self.sum = self.sum.wrapping_add(hash(&key, &value));
+///         if let Some(old) = self.content.insert(key.clone(), value) {
+///             self.sum = self.sum.wrapping_sub(hash(&key, &old));
+///         }
+///     }
+///
+///     fn state_hash(&self) -> Option<StateHash> {
+///         Some(StateHash::new(1, self.sum)) // change the scheme whenever `hash` changes
+///     }
+/// }
+///
+/// fn hash(key: &str, value: &str) -> u64 {
+///     let mut hasher = DefaultHasher::new();
+///     (key, value).hash(&mut hasher);
+///     hasher.finish()
+/// }
+/// ```
+///
+/// `DefaultHasher` can change between Rust releases. Use a stable hash function if the nodes may be
+/// built with different compilers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StateHash {
@@ -386,6 +425,10 @@ pub trait SnapshotWriter: Send + 'static {
     /// `write_to` then only supplies the checksums, and the view must return the same bytes for as long
     /// as it exists. The view is lost in a restart, but the log is purged up to the snapshot.
     /// **Return one only after the state up to this snapshot is durable.**
+    ///
+    /// The node verifies each read against those checksums, and creates another snapshot after a
+    /// mismatch. `write_to` should therefore detect corruption of its source. An in-memory state
+    /// machine must not return a view.
     fn persistent_view(&mut self) -> Option<std::sync::Arc<dyn crate::SnapshotView>> {
         None
     }

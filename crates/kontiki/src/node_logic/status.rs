@@ -38,6 +38,21 @@ pub struct Status {
     pub log_start: EntryId,
     /// The last log entry. Pass it as [`ChangeSet::expect`](crate::ChangeSet::expect) to make a
     /// change conditional on the current [`membership`](Self::membership).
+    ///
+    /// After a permanent loss of the quorum, it identifies the most up-to-date survivor:
+    ///
+    /// ```rust
+    /// use kontiki::{EntryId, NodeId};
+    ///
+    /// fn most_up_to_date(survivors: &[(NodeId, EntryId)]) -> Option<NodeId> {
+    ///     let best = survivors.iter().max_by_key(|(_, last)| (last.term, last.index));
+    ///     best.map(|(id, _)| *id)
+    /// }
+    ///
+    /// let entry = |index, term| EntryId { index: kontiki::Index(index), term: kontiki::Term(term) };
+    /// let survivors = [(NodeId(1), entry(120, 3)), (NodeId(2), entry(105, 4))];
+    /// assert_eq!(most_up_to_date(&survivors), Some(NodeId(2)));
+    /// ```
     pub last: EntryId,
     /// The most recent range of uncommitted entries that was truncated because it conflicted with
     /// the leader's log (§5.3). Reset on restart.
@@ -57,10 +72,20 @@ pub struct Status {
     pub transfer_to: Option<NodeId>,
     /// The corrupt log range that awaits repair. The node does not vote or campaign until it is
     /// repaired.
+    ///
+    /// ```rust
+    /// use kontiki::{Raft, ReadError, StateMachine};
+    ///
+    /// async fn is_log_intact<S: StateMachine>(raft: &Raft<S>) -> Result<bool, ReadError> {
+    ///     Ok(raft.status().await?.damaged.is_none())
+    /// }
+    /// ```
     #[doc(alias = "corrupt")]
     pub damaged: Option<RangeInclusive<Index>>,
     /// Set if the state machine is missing purged entries. It applies nothing until it receives a
     /// snapshot that covers this index.
+    ///
+    /// The node still votes meanwhile. Linearizable reads wait, and stale reads fail.
     pub needs_snapshot: Option<Index>,
     /// The latest index at which this node's state hash matched a quorum of voters. 0 until enough
     /// members have exchanged hashes.
@@ -127,6 +152,17 @@ impl Status {
 
     /// Returns the replication lag of peer `id` in entries. Returns `None` unless this node is the
     /// leader and `id` is one of its peers.
+    ///
+    /// ```rust
+    /// use kontiki::{NodeId, Raft, ReadError, StateMachine};
+    ///
+    /// async fn wait_for<S: StateMachine>(leader: &Raft<S>, follower: NodeId) -> Result<(), ReadError> {
+    ///     let mut status = leader.watch_status().await?;
+    ///     let caught_up = status.wait_for(|status| status.lag(follower) == Some(0)).await;
+    ///     println!("{follower} caught up: {}", caught_up.is_ok());
+    ///     Ok(())
+    /// }
+    /// ```
     #[must_use]
     pub fn lag(&self, id: NodeId) -> Option<u64> {
         let progress = self.progress.iter().find(|progress| progress.id == id)?;

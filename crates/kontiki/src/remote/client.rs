@@ -34,6 +34,50 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Carries the requests of a [`Client`] to one server.
+///
+/// Use a format that preserves your types, and allow concurrent calls, so that a slow query can
+/// stay on its server. Here, `post` stands for your HTTP client:
+///
+/// ```rust
+/// use std::io;
+///
+/// use kontiki::db::Protocol;
+/// use kontiki::remote::{Connection, RequestOf, ResponseOf};
+///
+/// struct Server(String);
+///
+/// impl<P: Protocol<Command: Sync>> Connection<P> for Server {
+///     type Error = io::Error;
+///
+///     async fn call(&self, request: &RequestOf<P>) -> io::Result<ResponseOf<P>> {
+///         let body = post(&self.0, serde_json::to_vec(request)?).await?;
+///         Ok(serde_json::from_slice(&body)?)
+///     }
+/// }
+///
+/// async fn post(_url: &str, _body: Vec<u8>) -> io::Result<Vec<u8>> {
+///     Err(io::ErrorKind::Unsupported.into())
+/// }
+/// ```
+///
+/// The server passes each request to its node:
+///
+/// ```rust
+/// use axum::{Json, extract::State};
+/// use kontiki::remote::{Request, Response};
+/// use kontiki::{Application, Raft, Typed};
+///
+/// async fn execute<A: Application>(
+///     State(raft): State<Raft<Typed<A>>>,
+///     Json(request): Json<Request<A::Command>>,
+/// ) -> Json<Response<A::Response>> {
+///     Json(raft.serve(request).await)
+/// }
+/// ```
+///
+/// Authenticate clients yourself. If they do not trust each other, record the owner of each
+/// [`Response::opened_session`](super::Response::opened_session), and check it against
+/// [`Request::session`](super::Request::session).
 pub trait Connection<A: Protocol>: Send + Sync {
     /// A failure to send the request or to receive the response.
     type Error: Into<Box<dyn Error + Send + Sync>>;
@@ -58,6 +102,10 @@ pub trait Connection<A: Protocol>: Send + Sync {
 ///
 /// Create one client per process and Raft group, and share it in an [`Arc`]. Its commands may run
 /// concurrently. They use one session, which is opened on first use and replaced if it expires.
+///
+/// A call that gets no response within two seconds moves to the next server, with twice the time
+/// limit. A cluster that was recreated is unavailable to a client that has a session of its
+/// predecessor, so create a new client.
 pub struct Client<A, C> {
     connections: Vec<C>,
     /// Counts failovers. It selects the connection to use.

@@ -16,6 +16,52 @@ use crate::{
 ///
 /// Its clients have the type `Client<Typed<A>, _>`, and its servers call
 /// [`Raft::serve_with_queries`].
+///
+/// ```rust
+/// use std::{convert::Infallible, task::Poll};
+///
+/// use kontiki::remote::{Client, Connection, Queryable, RequestOf, ResponseOf};
+/// use kontiki::{Application, Context, Raft, Typed, testing::Cluster};
+///
+/// #[derive(Default, serde::Serialize, serde::Deserialize)]
+/// struct Sum(u64);
+///
+/// impl Application for Sum {
+///     type Command = u64;
+///     type Response = ();
+///
+///     fn apply(&mut self, step: u64, _: &Context) {
+///         self.0 += step;
+///     }
+/// }
+///
+/// impl Queryable for Sum {
+///     type Query = u64;
+///     type Answer = u64;
+///
+///     fn query(&self, at_least: &u64) -> Poll<u64> {
+///         if *at_least <= self.0 { Poll::Ready(self.0) } else { Poll::Pending }
+///     }
+/// }
+///
+/// struct InProcess(Raft<Typed<Sum>>);
+///
+/// impl Connection<Typed<Sum>> for InProcess {
+///     type Error = Infallible;
+///
+///     async fn call(&self, request: &RequestOf<Typed<Sum>>) -> Result<ResponseOf<Typed<Sum>>, Infallible> {
+///         Ok(self.0.serve_with_queries(request.clone()).await)
+///     }
+/// }
+///
+/// #[tokio::main(flavor = "current_thread")]
+/// async fn main() {
+///     let cluster = Cluster::new(1, Typed::<Sum>::default).await;
+///     let client = Client::new([InProcess(cluster.node(1))]);
+///     let (sum, _) = tokio::join!(client.query(5), client.execute(7));
+///     assert_eq!(sum, Ok(7));
+/// }
+/// ```
 pub trait Queryable: Application {
     /// A request to read the state. Queries are not logged.
     type Query: Serialize + DeserializeOwned + Send + Sync + 'static;

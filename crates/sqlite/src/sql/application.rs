@@ -22,6 +22,19 @@ use crate::{Abort, Sqlite};
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The [`Protocol`] of a [`Db`](crate::Db) whose commands and queries in Rust are `E`.
+///
+/// The routers of `kontiki-http` accept its messages as JSON:
+///
+/// ```sh
+/// curl --oauth2-bearer secret http://127.0.0.1:8001/kontiki/execute \
+///     --json '{"sql": {"statements": [{"sql": "INSERT INTO users (name) VALUES (?)", "params": ["d"]}]}}'
+/// curl --oauth2-bearer secret http://127.0.0.1:8001/kontiki/query \
+///     --json '{"sql": {"statement": {"sql": "SELECT * FROM users"}}}'
+/// curl --oauth2-bearer secret http://127.0.0.1:8001/kontiki/execute --json '{"rust": {"Register": "e"}}'
+/// ```
+///
+/// A query returns `{"sql": {"columns": […], "rows": […], "tag": "…"}}`. Pass the tag as `"unless"`
+/// beside `"statement"` to wait for a different result. A blob is `{"blob": "BASE64"}`.
 pub struct Sql<E = ()>(pub(super) PhantomData<fn() -> E>);
 
 /// A command of [`Sql`]. `C` is that of its extension.

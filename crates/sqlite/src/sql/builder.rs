@@ -86,6 +86,13 @@ impl Db {
 impl<E: Extension> Builder<E> {
     /// Appends SQL scripts that each lead to the next version of the schema. The cluster runs each once,
     /// when all of its members have it. Never edit or remove one that has run.
+    ///
+    /// Each script is one transaction, and may be enclosed in `BEGIN` and `COMMIT`. Remove pragmas
+    /// other than a leading `journal_mode = WAL` or `foreign_keys`. To [rebuild a
+    /// table](crate::without_foreign_keys), start the script with `PRAGMA foreign_keys = OFF;`.
+    ///
+    /// A new cluster runs the first script that a majority of its founders has, and the other
+    /// founders stop. Without a majority, all of them log the problem and wait.
     pub fn migrations<S: AsRef<str>>(mut self, scripts: impl IntoIterator<Item = S>) -> Self {
         scripts.into_iter().for_each(|sql| self.settings.scripts.push(sql.as_ref()));
         self
@@ -93,6 +100,10 @@ impl<E: Extension> Builder<E> {
 
     /// Founds the cluster on a copy of the SQLite file at `path`, which already has the first `version`
     /// migrations. It never replaces existing data. See [`kontiki::Builder::import`].
+    ///
+    /// `version` is at least 1. The file and its `-wal` file stay unchanged, but SQLite may create
+    /// or rewrite the `-shm` file. A file is rejected if it is corrupt, uses UTF-16, or has a
+    /// schema or a rowid that [`Sqlite`] does not allow.
     pub fn import(mut self, path: impl Into<PathBuf>, version: u32) -> Self {
         self.settings.initial = Initial::Import(path.into(), version);
         self

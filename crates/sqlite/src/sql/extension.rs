@@ -13,6 +13,63 @@ use crate::Abort;
 ///
 /// It stays in the log under the name of its type, so every later release must keep that name, decode its
 /// fields and apply it in the same way.
+///
+/// This service has a command and a waiting query, which a client in another process uses. The
+/// example `bank` is a complete program.
+///
+/// ```rust
+/// use std::{error::Error, task::Poll};
+///
+/// use kontiki_http::{Access, admin_router, router};
+/// use kontiki_sqlite::sql::{Builder, Command, Query, Sql};
+/// use kontiki_sqlite::{Abort, Db, kontiki::Context, rusqlite::{Connection, OptionalExtension}};
+///
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Register(String);
+///
+/// impl Command for Register {
+///     const SINCE: u32 = 2; // the number of migrations when this command was added
+///     type Response = i64;
+///
+///     fn apply(self, tx: &Connection, _: &Context) -> Result<i64, Abort<i64>> {
+///         tx.execute("INSERT INTO users (name) VALUES (?)", [self.0.trim()])?;
+///         Ok(tx.last_insert_rowid())
+///     }
+/// }
+///
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct UserAfter(i64);
+///
+/// impl Query for UserAfter {
+///     type Answer = i64;
+///
+///     fn answer(&self, db: &Connection) -> Result<Poll<i64>, Abort> {
+///         let sql = "SELECT id FROM users WHERE id > ? ORDER BY id LIMIT 1";
+///         Ok(db.query_one(sql, [self.0], |row| row.get(0)).optional()?.map_or(Poll::Pending, Poll::Ready))
+///     }
+/// }
+///
+/// kontiki_sqlite::extension!(Users { commands: [Register], queries: [UserAfter] });
+///
+/// async fn server(node: Builder) -> Result<(), Box<dyn Error>> {
+///     let db: Db<Users> = node.extension().start().await?;
+///     let clients = router(db.raft().clone(), Access::bearer("secret"));
+///     let operators = admin_router(db.raft().clone(), Access::bearer("other"));
+///     tokio::select! {
+///         result = kontiki_http::serve("0.0.0.0:8001", clients.merge(operators)) => Ok(result?),
+///         error = db.stopped() => Err(error.into()),
+///     }
+/// }
+///
+/// async fn client(urls: &[&str]) -> Result<(), Box<dyn Error>> {
+///     let db = Db::remote(kontiki_http::connect(urls).bearer("secret").build::<Sql<Users>>()?);
+///     let mut id = db.call(Register("c".into())).await?;
+///     let mut feed = db.feed(None);
+///     loop {
+///         id = feed.next(UserAfter(id)).await?;
+///     }
+/// }
+/// ```
 pub trait Command: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The number of migrations in the first release that has this command. It waits until the cluster
     /// has run them. **A release that adds a command must add a migration**, which can be empty.

@@ -37,6 +37,10 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
     /// Applies one statement exactly once, and returns when a majority has synced it to disk. The result
     /// has the rows of a `RETURNING` clause.
     ///
+    /// The statement and its parameters must fit in one log entry, where blobs count as Base64. The
+    /// result may take 1 MiB, counting 16 more bytes for each value. Beyond that, the write is
+    /// rolled back.
+    ///
     /// # Errors
     ///
     /// [`Error::Aborted`] had no effect. For other errors, see [`Error::retry`].
@@ -46,6 +50,13 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
     }
 
     /// Like [`execute`](Self::execute), for several statements in one transaction.
+    ///
+    /// A statement cannot call `last_insert_rowid()`, so select the row of an earlier one with a
+    /// subquery.
+    ///
+    /// A write with `WITH` and `UNION` is first tried on the node that accepts it, and is rejected
+    /// if it takes over one second. That trial does not catch a huge join, or recursion inside a
+    /// view or a trigger.
     ///
     /// # Errors
     ///
@@ -132,6 +143,8 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
 
     /// Returns a handle whose statements wait until the cluster has run `version` migrations. Use it if
     /// they would succeed on an earlier schema, but with a wrong result.
+    ///
+    /// A remote client must use it to wait for a new table or column.
     #[must_use]
     pub fn after_migration(&self, version: u32) -> Self {
         Self { version, ..self.clone() }
@@ -184,6 +197,9 @@ impl<E: Extension> Db<E> {
     }
 
     /// Writes an ordinary SQLite file, and returns the number of its migrations. See [`export`](crate::export).
+    ///
+    /// `Db` does not maintain `PRAGMA user_version`. If another program counts its migrations
+    /// there, set it to the returned number.
     ///
     /// # Errors
     ///

@@ -27,6 +27,10 @@ impl<S: StateMachine> Raft<S> {
     /// A new node can start before or after the change that adds its address, and only needs the
     /// addresses of existing members. The cluster assigns node IDs and never reuses them.
     ///
+    /// The leader promotes a learner once it has kept up with the log and applied it for an
+    /// election timeout. A voter change needs a quorum of both the old and the new voters. A
+    /// cluster that grows from one voter to two therefore stops if the new one fails.
+    ///
     /// # Errors
     ///
     /// Returns the errors of [`propose`](Self::propose), and these rejections:
@@ -102,6 +106,19 @@ impl<S: StateMachine> Raft<S> {
 
     /// Transfers leadership to `to`, or to the best-suited follower if `to` is `None`. Returns the
     /// new leader.
+    ///
+    /// Proposals wait during the transfer, for at most one election timeout. A leader also
+    /// transfers its leadership by itself if its disk is full, or its state machine is corrupt or
+    /// stalled. In the groups of a host, a corrupt or stalled leader stays.
+    ///
+    /// ```rust
+    /// use kontiki::{Raft, StateMachine, TransferError};
+    ///
+    /// async fn step_down<S: StateMachine>(raft: &Raft<S>) -> Result<(), TransferError> {
+    ///     println!("the new leader is {}", raft.transfer_leadership(None).await?);
+    ///     Ok(())
+    /// }
+    /// ```
     ///
     /// # Errors
     ///

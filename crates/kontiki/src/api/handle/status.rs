@@ -43,6 +43,9 @@ impl<S: StateMachine> Raft<S> {
     /// # }
     /// ```
     ///
+    /// With [`require_two_copies`](crate::Builder::require_two_copies), a data node counts as safe
+    /// to stop, although writes fail while it is down.
+    ///
     /// # Errors
     ///
     /// See [`status`](Self::status).
@@ -110,6 +113,9 @@ impl<S: StateMachine> Raft<S> {
     /// Waits until this node learns that it was removed from the cluster, after which it is safe to
     /// [shut down](Self::shutdown). A node that is unreachable during its removal may not be
     /// notified.
+    ///
+    /// Keep the node running until then, because the removal may need it for a quorum. Afterwards,
+    /// it rejects proposals and linearizable reads. It does not rejoin unless you delete its data.
     ///
     /// # Errors
     ///

@@ -36,6 +36,29 @@ impl Host {
     /// Streams a backup of a group to `to`, like [`Raft::backup`], whatever the type of its state
     /// machine. The backup's [application name](BackupInfo::application) is the group's kind.
     ///
+    /// To restore it into a standalone cluster, pass that name to
+    /// [`Builder::application_name`](crate::Builder::application_name).
+    ///
+    /// ```rust
+    /// use std::{error::Error, fs::{self, File}};
+    ///
+    /// use kontiki::{GroupError, Host};
+    ///
+    /// async fn back_up_all(host: &Host) -> Result<(), Box<dyn Error>> {
+    ///     for group in host.groups() {
+    ///         let file = match host.backup(group, File::create("backup.tmp")?).await {
+    ///             Ok((file, _info)) => file,
+    ///             // A witness has no data. Back up its group on another host.
+    ///             Err(GroupError::Witness(_)) => continue,
+    ///             Err(error) => return Err(error.into()),
+    ///         };
+    ///         file.sync_all()?;
+    ///         fs::rename("backup.tmp", format!("{}.backup", group.0))?;
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Fails if this host has no running data replica of the group, or with [`GroupError::Backup`].
@@ -69,6 +92,9 @@ impl Host {
     ///
     /// `backup` is read once, on one of the host's two threads for snapshot restores. It may block,
     /// but a [shutdown](Self::shutdown) waits for the current read.
+    ///
+    /// A persistent state machine must be empty. If you abandon a restore after a crash, delete the
+    /// state that it may have received.
     ///
     /// # Errors
     ///

@@ -220,6 +220,18 @@ impl HostBuilder {
     /// Above it, groups lose their caches, and those that use much memory reject proposals with
     /// [`Busy`](crate::Rejection::Busy). Reserves for the other groups can raise the usage to twice
     /// the budget. State machines are not counted.
+    ///
+    /// The following memory is bounded separately, regardless of the number of groups:
+    ///
+    /// | Memory | Bound | By default |
+    /// | --- | --- | --- |
+    /// | Request queues | Half of the budget, and at least two entries of the maximum size | 128 MiB |
+    /// | Each receive queue, and the control send queue | A sixteenth of the budget, from 4 to 64 MiB, plus one message | 24 MiB |
+    /// | Entries that wait for one peer | 1.5 times that limit, plus 1 MiB and two messages | 41 MiB |
+    /// | Snapshot chunks | In each direction, 4 MiB per transfer plus up to 12 MiB | 88 MiB |
+    ///
+    /// A host also holds up to four captured snapshots. It transfers up to eight in each direction,
+    /// and four per peer.
     pub fn memory_budget(mut self, bytes: usize) -> Self {
         self.memory_budget = bytes;
         self
@@ -231,6 +243,17 @@ impl HostBuilder {
     ///
     /// The log can briefly reach one and a half times this size. Its segments are at most an eighth
     /// of it, whatever [`log_options`](Self::log_options) sets.
+    ///
+    /// Two preallocated segments and the snapshots come on top. On a smaller disk, the limit is
+    /// three quarters of the space outside the reserve. The reserve is three segments plus an
+    /// eighth of the disk, where that eighth is at most 128 MiB.
+    ///
+    /// For a replica move, allow at least twice the bytes that the host's groups write while its
+    /// snapshot is created, transferred and restored. With less, the move repeats until the writes
+    /// slow down.
+    ///
+    /// Other groups' writes do not purge the entries that a reachable replica needs to catch up,
+    /// unless the disk is full or the live entries of all groups exceed five eighths of the limit.
     pub fn log_bytes_max(mut self, bytes: u64) -> Self {
         self.log_bytes_max = bytes;
         self
@@ -239,6 +262,10 @@ impl HostBuilder {
     /// Sets the number of threads that run state machines. Defaults to the number of CPUs, but at
     /// least 4 and at most 8. Slow state machines use at most half of them. Snapshots and opening
     /// replicas have their own threads.
+    ///
+    /// A state machine counts as slow after a batch of 50 ms or more, so `count` of them that
+    /// become slow at once delay all groups for one batch. [`StateMachine::is_brief`] has no effect
+    /// on a host.
     pub fn apply_threads(mut self, count: usize) -> Self {
         self.apply_threads = Some(count);
         self
@@ -246,6 +273,10 @@ impl HostBuilder {
 
     /// Sets whether idle groups suspend their heartbeats. Defaults to `true`. A group does so only
     /// if all of its reachable hosts allow it.
+    ///
+    /// A request wakes its group without an election, but `status`, `read_stale` and `snapshot_now`
+    /// do not wake it. A quiescent group still elects a new leader if the leader's host or replica
+    /// fails.
     pub fn quiescence(mut self, is_enabled: bool) -> Self {
         self.is_quiescence_enabled = is_enabled;
         self
@@ -254,6 +285,9 @@ impl HostBuilder {
     /// Sets whether this host exchanges leadership with its peers, so that each leads a similar
     /// number of groups. Defaults to `true`. Disable it on all hosts if the application places
     /// leaders itself. A host with an election [priority](Config::priority) never takes part.
+    ///
+    /// Balancing counts leaders, not requests, and never moves a replica. A transfer delays the
+    /// group's writes for about two round trips, and ends its [`Leadership`](crate::Leadership).
     pub fn leader_balancing(mut self, is_enabled: bool) -> Self {
         self.balances_leaders = is_enabled;
         self

@@ -44,6 +44,11 @@ pub enum GroupError {
     /// The group was [recovered](crate::Host::force_recover) or restored without this replica, which
     /// has stopped. Its data is kept until it is [discarded](crate::Host::force_discard), or until
     /// this host gets a new replica of the group.
+    ///
+    /// To extract its data, start its host without network access to the others. Call
+    /// `force_recover` with only that host, and back the group up. Then shut the replica down and
+    /// discard it. That host can never hold a replica of the group again, so work on a copy of its
+    /// data directory if it must rejoin.
     #[error(
         "{0} was recovered or restored on another host, so this replica has stopped; discard it \
          with `force_discard`, or add this host to the group again"

@@ -91,6 +91,21 @@ enum Source {
 impl Host {
     /// Subscribes to this host's events. The stream starts with the current state: the replicas that
     /// are running, stopped or failed, their leaders, and the healthy peers. It wakes no group.
+    ///
+    /// ```rust
+    /// use kontiki::{Host, HostEvent};
+    ///
+    /// async fn supervise(host: &Host) {
+    ///     let mut events = host.events();
+    ///     while let Some(event) = events.recv().await {
+    ///         match event {
+    ///             HostEvent::ReplicaFailed { error, .. } => eprintln!("{error}"),
+    ///             HostEvent::LeaderChanged { group, leader, .. } => println!("{group}: {leader:?}"),
+    ///             _ => {}
+    ///         }
+    ///     }
+    /// }
+    /// ```
     #[doc(alias("subscribe", "watch"))]
     #[must_use]
     pub fn events(&self) -> HostEvents {

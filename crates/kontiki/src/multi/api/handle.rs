@@ -336,6 +336,10 @@ impl Host {
     /// The new replica catches up as a learner before it takes over the vote. The old one is then
     /// discarded by its host. This waits without a timeout, because the copy can take long.
     ///
+    /// Other [membership changes](Raft::change_membership) work too. A member's address is its host
+    /// ID in decimal, such as `"4"`, and a member with any other address never gets a replica. A
+    /// host has at most one replica of a group.
+    ///
     /// # Errors
     ///
     /// Fails if `to` is unreachable or has a replica, if `from` has no voter, if the group has no
@@ -472,6 +476,8 @@ impl Host {
 
     /// Adds a host, or changes its address. This is needed only if neither host knows the other,
     /// because hosts learn and remember the addresses of those that connect to them.
+    ///
+    /// An address in `peers` overrides a learned one, so update that list too.
     pub fn add_peer(&self, host: impl Into<HostId>, address: impl Into<String>) {
         self.0.inbox.push(Input::Command(Command::AddPeer(host.into(), address.into())));
     }

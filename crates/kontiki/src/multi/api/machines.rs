@@ -58,6 +58,29 @@ impl<S: StateMachine> Machines<S> {
     ///
     /// It runs after the state machine is dropped, and before the host accepts another replica of
     /// the group. It is called again after an error or a crash, so it must be idempotent.
+    ///
+    /// ```rust
+    /// use std::{fs, io, path::PathBuf};
+    ///
+    /// use kontiki::{GroupId, HostBuilder, Machines, StateMachine};
+    ///
+    /// fn register<S: StateMachine>(builder: HostBuilder, open: fn(PathBuf) -> io::Result<S>) -> HostBuilder {
+    ///     let dir = |group: GroupId| PathBuf::from(format!("state/{}", group.0));
+    ///     let machines = Machines::new(move |group| open(dir(group))).on_remove(move |group| {
+    ///         match fs::remove_dir_all(dir(group)) {
+    ///             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+    ///             removed => removed?,
+    ///         }
+    ///         fs::create_dir_all("state")?;
+    ///         fs::File::open("state")?.sync_all()
+    ///     });
+    ///     builder.machines_with("orders", machines)
+    /// }
+    /// ```
+    ///
+    /// Without it, a replica that later returns to this host finds stale state, and fails to open
+    /// with `acknowledged entries are missing from the log`. Delete that state, and call
+    /// [`Host::open`](crate::Host::open).
     pub fn on_remove(
         mut self,
         remove: impl Fn(GroupId) -> io::Result<()> + Send + Sync + 'static,

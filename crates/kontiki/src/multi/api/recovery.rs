@@ -62,6 +62,49 @@ impl Host {
     /// Former replicas cannot rejoin. Each stops with [`GroupError::Superseded`] once it reaches a
     /// host of the recovered group. It keeps its data, unless its host gets a new replica.
     ///
+    /// Recoveries on two hosts produce two independent groups with one ID, and you must discard one
+    /// of them. Upgrade any host that runs version 0.1.1 first, because it does not stop its former
+    /// replica.
+    ///
+    /// This waits until the new replicas are voters:
+    ///
+    /// ```rust
+    /// use kontiki::{Raft, ReadError, StateMachine};
+    ///
+    /// async fn wait_for_voters<S: StateMachine>(raft: &Raft<S>, count: usize) -> Result<bool, ReadError> {
+    ///     let mut status = raft.watch_status().await?;
+    ///     let is_complete =
+    ///         status.wait_for(|it| it.membership.voters().count() == count && !it.membership.is_joint());
+    ///     Ok(is_complete.await.is_ok())
+    /// }
+    /// ```
+    ///
+    /// If the end of the shared log is corrupt after a crash, or a segment is missing, every group
+    /// of the host is affected. This recovers all that have a single replica. Each keeps its
+    /// entries before the corrupt data:
+    ///
+    /// ```rust
+    /// use kontiki::{GroupError, Host, StateMachine};
+    /// use tokio::task::JoinSet;
+    ///
+    /// async fn recover_damaged<S: StateMachine>(host: &Host) -> Result<(), GroupError> {
+    ///     let mut recoveries = JoinSet::new();
+    ///     for group in host.groups() {
+    ///         let raft = match host.group::<S>(group) {
+    ///             // A witness is never the only replica.
+    ///             Err(GroupError::Witness(_)) => continue,
+    ///             result => result?,
+    ///         };
+    ///         let Ok(status) = raft.status().await else { continue };
+    ///         if status.damaged.is_some() && status.membership.members.len() == 1 {
+    ///             let host = host.clone();
+    ///             recoveries.spawn(async move { host.force_recover(group, [host.id()]).await });
+    ///         }
+    ///     }
+    ///     recoveries.join_all().await.into_iter().try_for_each(|result| result.map(drop))
+    /// }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Fails without a change if the group [has a quorum](GroupError::HasQuorum), if this replica

@@ -29,6 +29,15 @@ impl Host {
     /// Unless this host has a replica that knows its leader, this sends a request to every healthy
     /// host. Cache the result until a request to the group fails.
     ///
+    /// ```rust
+    /// use kontiki::{GroupError, Host, HostId};
+    ///
+    /// async fn host_for(host: &Host, group: u64) -> Result<Option<HostId>, GroupError> {
+    ///     let placement = host.locate(group).await?;
+    ///     Ok(placement.leader.or(placement.voters.first().copied()))
+    /// }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Fails with [`GroupError::NotFound`] if no host has a running replica. If that is uncertain

@@ -41,6 +41,9 @@ impl Host {
     ///
     /// [`move_replica`](Self::move_replica) replaces a witness, and [`Change::Remove`] removes it.
     ///
+    /// Unlike this method, `Raft::change_membership` does not check that all of the group's hosts
+    /// support witnesses.
+    ///
     /// # Errors
     ///
     /// Fails if `host` is unreachable or has a data replica, if the group has another witness or no

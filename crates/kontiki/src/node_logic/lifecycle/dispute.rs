@@ -3,6 +3,21 @@
 //! A rejection shows only that one of the two nodes is in the wrong cluster. A wiped member and a
 //! member of a recreated cluster that meets a leftover node receive the same one. The node therefore
 //! stops only on further evidence, and otherwise both sides keep their data and raise an alarm.
+//!
+//! The first matching row applies:
+//!
+//! | Evidence | Result |
+//! | --- | --- |
+//! | The node has never had a peer | It stops. A sole founder is also fenced. |
+//! | The node knows the peer with another store ID too | A dispute |
+//! | The peer has a leader, and its cluster has removed the node's ID | The node stops. |
+//! | The peer has a leader, the node's log is empty, and no quorum has accepted it | The node stops. |
+//! | Every quorum includes a voter that rejects the node | The node stops. |
+//! | Anything else | A dispute |
+//!
+//! A leftover node that has a leader and has removed the IDs of a recreated cluster therefore stops
+//! those members. With a custom transport, removed founders that form a quorum of their own only
+//! report a dispute.
 
 use std::{collections::BTreeMap, time::Duration};
 

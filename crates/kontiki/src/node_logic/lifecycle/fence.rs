@@ -2,6 +2,10 @@
 //!
 //! Only a store ID or a cluster ID counts as evidence. A fence stops the node durably, and deletes
 //! nothing.
+//!
+//! A mistyped address must not fence an unrelated cluster. A member therefore trusts an updated
+//! address only after it has reached its peer there, or if the address was already in the
+//! membership when it joined.
 
 use kontiki_raft::{Membership, NodeId, StoreId};
 

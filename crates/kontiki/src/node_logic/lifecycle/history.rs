@@ -3,6 +3,11 @@
 //! Its store ID and lineage are intact, and it elects itself, so only the memberships reveal it. No
 //! membership can succeed that of a sole voter unless that voter has stored it. A peer that has
 //! committed a later one therefore proves that the voter has lost entries.
+//!
+//! The comparison has two known gaps. A rolled-back founder sends entries to the learners that it
+//! lists. With a custom transport, or if it lists all later voters and has purged its log, a
+//! conflicting entry can stop them before it is fenced. And if it grows a cluster of its own and
+//! then leaves, the members of that cluster can fence the sole voter that had replaced it.
 
 use std::sync::Arc;
 

@@ -280,6 +280,10 @@ pub fn remove_snapshots(snapshots: &Snapshots) {
 }
 
 /// Deletes the snapshots before the one that ends at `newest`, if that one is still intact.
+///
+/// The check reads from the disk, because the page cache can hide corruption. Where that is not
+/// possible (macOS, Windows, a custom disk without `try_uncache`), or after a read error, both
+/// files are kept. The node then stays full until the state shrinks or space is added.
 pub fn remove_fallback(snapshots: &Snapshots, newest: Index) {
     // The oldest snapshot has no fallback.
     let mut with_fallback = snapshots.list().into_iter().skip(1).map(|info| info.meta.last);

@@ -1,6 +1,13 @@
 //! Log retention settings.
 
 /// Snapshot and log retention settings. See [`Builder::compaction`](crate::Builder::compaction).
+///
+/// Each entry counts as its command's size plus 32 bytes. Tiny commands that are not batched take
+/// about three times that on disk.
+///
+/// A reachable follower catches up under continuous load if its link and the disks are faster than
+/// the write rate, and less than [`Config::inflight_bytes_max`](crate::Config::inflight_bytes_max)
+/// is written per round trip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compaction {
     /// Bytes of applied log that trigger a snapshot of an in-memory state machine. This bounds log
