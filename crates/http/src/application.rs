@@ -64,9 +64,10 @@ impl<A: Transactional<D>, D: Database> Servable for Persistent<A, D> {
 /// (500) if JSON cannot represent its answer, or with `"pending"` (504) after 35 seconds. JSON
 /// turns `Some(None)`, NaN and infinity into `null`, and has no maps with struct or tuple keys.
 ///
-/// A body must be `application/json`, and may take 32 MiB and 30 seconds. Arriving bodies may total
-/// 128 MiB, and so may commands in progress, which are limited to the connections of
-/// [`serve`](crate::serve). Queries get half that number and 32 MiB. Further requests get 503.
+/// A body must be `application/json`. It may have up to 32 MiB, and must arrive within 30 seconds.
+/// The router buffers up to 128 MiB of arriving bodies. It runs as many commands at once as
+/// [`serve`](crate::serve) accepts connections, with up to 128 MiB in total. It runs half as many
+/// queries, with up to 32 MiB. Further requests get 503.
 pub fn router<S: Servable>(raft: Raft<S>, access: Access) -> Router {
     routes::<S, S::Protocol>(raft, access, |raft, request| Box::pin(S::serve(raft, request)))
 }

@@ -23,6 +23,9 @@ const VIOLATION: &str =
 /// [procedure](https://www.sqlite.org/lang_altertable.html#otheralter) for rebuilding a table: dropping
 /// the old table does not cascade. No other statement of `work` cascades either.
 ///
+/// Outside of this function, `DROP TABLE` runs the `ON DELETE` actions of the tables that reference
+/// the dropped one. It is aborted if they reach a table that remains, or the rows of a copy.
+///
 /// ```
 /// use kontiki_sqlite::{Abort, rusqlite::Connection, without_foreign_keys};
 ///

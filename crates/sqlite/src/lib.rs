@@ -88,6 +88,8 @@ const INTERRUPT_STEPS: i32 = 1_000;
 ///
 /// If no temporary directory is writable at startup, SQLite keeps the temporary data of large
 /// statements in memory. Set `SQLITE_TMPDIR` to a directory on the data volume to avoid that.
+///
+/// The node stops if another program locks the file for a minute.
 pub struct Sqlite {
     /// The evidence if the file is too corrupt to open. Only an import then succeeds.
     writer: Result<Writer, String>,

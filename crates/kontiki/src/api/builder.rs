@@ -331,6 +331,9 @@ impl<S: StateMachine> Builder<S> {
     /// sorted order reads the file, and the others receive its data. [`start`](Self::start) returns once
     /// a majority of them has it. A node that has data, or finds a cluster, does not open the file, so
     /// the setting can stay.
+    ///
+    /// Remove it before you change the seeds. With this setting, every start waits until the
+    /// cluster has as many voters as a majority of the listed seeds.
     pub fn restore_file(mut self, path: impl Into<PathBuf>) -> Self {
         let path = path.into();
         self.backup = Some(Source::Lazy(Box::new(move |_, _| {
@@ -544,8 +547,8 @@ impl<S: StateMachine> Builder<S> {
     /// election timeouts and at least five seconds. It needs health reports from all voters. A
     /// higher [priority](Self::priority) outweighs slow links, but not a slow disk.
     ///
-    /// A leader that [applies entries early](Self::apply_early) keeps a slow disk for longer, and
-    /// so does one with a witness. A slow disk never causes a transfer if [two
+    /// A leader tolerates a slower disk if it [applies entries early](Self::apply_early) or has a
+    /// witness. With a witness, a slow disk never causes a transfer if [two
     /// copies](Self::require_two_copies) are required.
     pub fn yield_when_slow(mut self) -> Self {
         self.yields_when_slow = true;

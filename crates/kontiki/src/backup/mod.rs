@@ -79,6 +79,8 @@ impl BackupInfo {
 /// Reads a whole backup, verifies its checksums, and returns its description. This blocks, and
 /// uses about 1 MiB of memory.
 ///
+/// The checksums detect corruption, but not tampering.
+///
 /// # Errors
 ///
 /// Fails if `backup` is unreadable, truncated or corrupt, is not a backup, or needs a newer

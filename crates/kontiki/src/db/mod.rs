@@ -67,6 +67,9 @@ pub trait Transactional<D: Database>: Protocol {
     /// every node. It must be deterministic, and must have no effects outside of `tx`. Never change a
     /// migration that a cluster has committed. No commands or queries start meanwhile.
     ///
+    /// Keep the earlier migrations, because a new node runs them all. The trial fails if its result
+    /// does not fit on the disk.
+    ///
     /// # Errors
     ///
     /// After an error, the cluster stays at its version, reports a [`MigrationFailure`], and tries again
@@ -112,6 +115,9 @@ pub trait Transactional<D: Database>: Protocol {
     /// are accepted when the disk is almost full, so that the application can free space.
     ///
     /// The disk is almost full once less than 64 MiB or an eighth of it is free, whichever is less.
+    ///
+    /// A deletion rarely shrinks the file. SQLite's free pages count as free space, but at most
+    /// double it, and redb's do not count. Neither helps a log on the same disk.
     #[doc(alias = "frees_space")]
     fn needs_no_space(command: &Self::Command) -> bool {
         let _ = command;

@@ -9,8 +9,8 @@ pub enum Fence {
     /// The node bootstrapped a new cluster at the address of a member that had lost its data.
     ///
     /// It may have acknowledged writes before a former peer reached it, which takes about a second,
-    /// or as long as a partition lasts. The former members of a restored or rebuilt cluster do not
-    /// fence it once its member has been removed.
+    /// or as long as a partition lasts. A restored or rebuilt cluster no longer fences the node
+    /// once it has removed the node's member.
     #[error(
         "it bootstrapped a new cluster at the address of a member of cluster {cluster:016x}, whose \
          data directory was lost. To keep this node's data as a separate cluster, rebuild it \

@@ -154,6 +154,9 @@ pub enum Fault {
         peer: HostId,
     },
     /// A component of the node panicked. The panic hook has printed the message.
+    ///
+    /// With `panic = "abort"`, any panic ends the process instead. That includes one in a read
+    /// closure, in a migration, or at a corrupt page of redb.
     #[error("node component panicked: {part}")]
     Panicked {
         /// The name of the component.
@@ -170,6 +173,8 @@ pub enum Fault {
     },
     /// The node was shut down while a command on a database did not return. Its thread keeps running
     /// and keeps the node's files open, but commits nothing.
+    ///
+    /// A shutdown interrupts a command's SQL, and waits ten seconds for the application's own code.
     #[error(
         "the node was shut down, but a command has not returned; exit the process, and deploy a \
          release in which that command ends"

@@ -20,6 +20,9 @@ pub struct Release<S: StateMachine> {
 
 impl<S: StateMachine> Release<S> {
     /// Creates a release whose nodes get their state machine from `machine`.
+    ///
+    /// It does not inherit the settings of a configured cluster. Repeat them in
+    /// [`configured`](Self::configured).
     pub fn new(machine: impl Fn() -> S + Send + Sync + 'static) -> Self {
         Self::configured(move |_| machine(), |builder| builder)
     }

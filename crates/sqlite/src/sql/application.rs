@@ -35,6 +35,9 @@ const TRIAL_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// A query returns `{"sql": {"columns": […], "rows": […], "tag": "…"}}`. Pass the tag as `"unless"`
 /// beside `"statement"` to wait for a different result. A blob is `{"blob": "BASE64"}`.
+///
+/// A caller can run any statement, but cannot reach other files. Its writes must be deterministic,
+/// or the nodes can diverge.
 pub struct Sql<E = ()>(pub(super) PhantomData<fn() -> E>);
 
 /// A command of [`Sql`]. `C` is that of its extension.

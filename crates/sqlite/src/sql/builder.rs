@@ -91,6 +91,9 @@ impl<E: Extension> Builder<E> {
     /// other than a leading `journal_mode = WAL` or `foreign_keys`. To [rebuild a
     /// table](crate::without_foreign_keys), start the script with `PRAGMA foreign_keys = OFF;`.
     ///
+    /// [`start`](Self::start) fails if a script was edited after it ran. That check ignores line
+    /// endings, and skips the scripts that an imported file already had.
+    ///
     /// A new cluster runs the first script that a majority of its founders has, and the other
     /// founders stop. Without a majority, all of them log the problem and wait.
     pub fn migrations<S: AsRef<str>>(mut self, scripts: impl IntoIterator<Item = S>) -> Self {

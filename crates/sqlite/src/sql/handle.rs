@@ -73,6 +73,8 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
     /// Runs a linearizable query, which sees every write that was acknowledged before this call. The rows
     /// are converted as in [`Output::all`].
     ///
+    /// The result may take 16 MiB, counting 16 more bytes for each value.
+    ///
     /// # Errors
     ///
     /// Fails if no quorum is reachable, the statement is invalid or writes, or a row does not match `T`.

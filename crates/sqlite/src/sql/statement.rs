@@ -22,6 +22,9 @@ const VALUE_BYTES: usize = 16;
 ///
 /// Pass `()` for none, an array, a slice or a vector for values of one type, or a tuple of up to 16.
 /// Each implements [`rusqlite::ToSql`].
+///
+/// Write `(a, b)` instead of `params![a, b]`, because that macro keeps the future from being
+/// `Send`.
 pub trait Params {
     /// Converts the parameters.
     ///

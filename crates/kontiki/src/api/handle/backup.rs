@@ -45,6 +45,8 @@ impl<S: StateMachine> Raft<S> {
     /// The snapshot's disk space is released only when the copy ends, and the copy uses about 2 MiB
     /// of memory. Wrap an async writer in `tokio_util::io::SyncIoBridge`.
     ///
+    /// Call this on a follower to keep the cost of the snapshot off the leader.
+    ///
     /// A database needs free space for one copy of itself with redb, and two with SQLite. Add 80
     /// MiB, the data that is written meanwhile, and the backup file if it is on the same disk.
     /// Deleted rows are not in the backup, but can remain in the live file, the log, cached

@@ -131,6 +131,9 @@ impl Host {
 impl HostBuilder {
     /// Sets the data directory. Each host needs its own, and must keep it for as long as its ID is
     /// in use.
+    ///
+    /// A host that returns with an empty directory starts, and then [stops](crate::Host::stopped)
+    /// once a peer has rejected it.
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.data_dir = Some(dir.into());
         self
@@ -263,9 +266,9 @@ impl HostBuilder {
     /// least 4 and at most 8. Slow state machines use at most half of them. Snapshots and opening
     /// replicas have their own threads.
     ///
-    /// A state machine counts as slow after a batch of 50 ms or more, so `count` of them that
-    /// become slow at once delay all groups for one batch. [`StateMachine::is_brief`] has no effect
-    /// on a host.
+    /// A state machine counts as slow only after a batch of 50 ms or more. If as many become slow
+    /// at once as there are threads, they delay all groups for one batch.
+    /// [`StateMachine::is_brief`] has no effect on a host.
     pub fn apply_threads(mut self, count: usize) -> Self {
         self.apply_threads = Some(count);
         self

@@ -38,6 +38,10 @@ const HOSTS_MAX: usize = 7;
 /// [`Raft`] handle. Dropping such a handle does not stop its group, but dropping all clones of the
 /// `Host` stops them all.
 ///
+/// Besides its apply threads, a host has two threads for the log, six for snapshots, three for
+/// opening and removing replicas, and three for other file access. It cannot form a group with
+/// standalone nodes.
+///
 /// ```
 /// use kontiki::{Application, Context, Host, Raft, Typed};
 /// use serde::{Deserialize, Serialize};

@@ -5,6 +5,11 @@
 /// Each entry counts as its command's size plus 32 bytes. Tiny commands that are not batched take
 /// about three times that on disk.
 ///
+/// With the defaults and healthy members, the log takes about 256 MiB for a persistent state
+/// machine, and up to 320 MiB for an in-memory one. A higher snapshot threshold adds the
+/// difference. To use less space, lower these limits and the [segment
+/// size](crate::Builder::log_options).
+///
 /// A reachable follower catches up under continuous load if its link and the disks are faster than
 /// the write rate, and less than [`Config::inflight_bytes_max`](crate::Config::inflight_bytes_max)
 /// is written per round trip.
