@@ -6,7 +6,18 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from update import CHART, NEW_CHART, PAGE, Failure, blocks, run, update
+from summaries import SUMMARIES, parse
+from update import (
+    ALL_RESULTS,
+    CHART,
+    NEW_CHART,
+    PAGE,
+    Failure,
+    blocks,
+    run,
+    summarize,
+    update,
+)
 
 MANUAL = Path(__file__).resolve().parents[3] / PAGE
 COMMIT = "git -c user.name=test -c user.email=test@localhost commit -qam change"
@@ -17,6 +28,11 @@ COUNT = 'echo >>runs; echo progress; echo "| run $(wc -l <runs) |"'
 
 def block(commands, kind="results", result="| old |"):
     return f"Text.\n\n```sh\n{commands}\n```\n\n<!-- {kind} -->\n\n{result}\n\n<!-- end -->\n\n"
+
+
+def table(header, *rows):
+    lines = [header, "|".join("---" for _ in header.split("|")), *rows]
+    return "".join(f"| {line.replace('|', ' | ')} |\n" for line in lines) + "\n"
 
 
 def idle():
@@ -78,6 +94,20 @@ class Update(unittest.TestCase):
         self.assert_refused(block(CHANGE, "setup") + block(COUNT), "commit changed")
         self.assert_refused(block(f"{COUNT}; echo >source"), "commit or stash")
 
+    def test_the_page_gets_a_summary_with_all_warnings(self):
+        Path("output").write_text(table("Callers|System|Writes/s", "1|a|10", "1|b|20") + "Warning: lost\n")
+        PAGE.write_text(block("cat output", "results: database-writes"))
+        update(idle)
+        summary = "| Callers | a | b |\n| ---: | ---: | ---: |\n| 1 | 10 | 20 |\n\nWarning: lost"
+        self.assertEqual(PAGE.read_text(), block("cat output", "results: database-writes", summary))
+        self.assertIn("| 1 | b | 20 |", ALL_RESULTS.read_text())
+
+    def test_an_impossible_summary_is_refused(self):
+        self.assert_refused(block(COUNT) + block(COUNT, "results: typo"), "unknown summaries: typo")
+        self.assertFalse(Path("runs").exists())
+        Path("output").write_text(table("Renamed", "1"))
+        self.assert_refused(block("cat output", "results: database-writes"), "cannot summarize")
+
     def test_a_missing_marker_loses_no_text(self):
         self.assert_refused(block(COUNT).replace("<!-- end -->", "") + block(COUNT), "misplaced")
 
@@ -90,3 +120,37 @@ class Update(unittest.TestCase):
         found = blocks(MANUAL.read_text("utf-8"))
         self.assertEqual(found[0]["kind"], "setup")
         self.assertEqual(sum(f"--out {NEW_CHART.parent}" in block["commands"] for block in found), 1)
+
+    def test_the_manual_uses_every_summary(self):
+        used = {block["summary"] for block in blocks(MANUAL.read_text("utf-8"))}
+        self.assertEqual(used - {None}, set(SUMMARIES))
+
+
+class Summaries(unittest.TestCase):
+    def rows(self, name, output):
+        (summary,) = parse(summarize(output.strip(), name))
+        return ["|".join(row.values()) for row in summary]
+
+    def test_throughput_has_the_latency_of_the_same_workload(self):
+        rates = table("Workload|Kontiki ops/s|etcd ops/s|Ratio", "get|4|2|2×", "put|3|1|3×")
+        header = "Workload|Kontiki p50 / p99 / p99.9, ms|etcd p50 / p99 / p99.9, ms"
+        latencies = table(header, "put|1 / 2 / 3|4 / 5 / 6", "get|7 / 8 / 9|10 / 11 / 12")
+        expected = ["get|4|2|2×|7 / 8|10 / 11", "put|3|1|3×|1 / 2|4 / 5"]
+        self.assertEqual(self.rows("throughput", rates + latencies), expected)
+
+    def test_durable_figures_are_in_the_order_that_the_page_states(self):
+        header = "Delay, ms|Bytes|Load|Library|Commands/s|p99, µs|CPU, µs|Ratio"
+        rows = ["0|8|1|raft-rs|3|6|9|1.00", "0|8|1|kontiki|1|4|7|0.33", "0|8|1|openraft|2|5|8|0.67"]
+        output = table(header, *rows, "0|8|10/s|kontiki|10|1|1|1.00")
+        self.assertEqual(self.rows("durable", output), ["0|8|1|0.33|1 / 2 / 3|4 / 5 / 6|7 / 8 / 9"])
+
+    def test_the_worst_snapshot_is_found_across_units(self):
+        header = "Snapshot|Duration|Longest write|Resident memory, MB"
+        output = table(header, "blocking|900ms|2.0ms|996", "blocking|1.2s|800.5µs|1054")
+        self.assertEqual(self.rows("large-states", output), ["blocking|1.2s|2.0ms|1054"])
+
+    def test_failed_commands_are_not_hidden(self):
+        header = "Callers|Library|Commands/s|Errors|Ratio"
+        self.assertEqual(self.rows("in-memory", table(header, "1|a|5|0|1.00")), ["a|5 (1.00)"])
+        with self.assertRaisesRegex(Failure, "commands failed"):
+            self.rows("in-memory", table(header, "1|a|5|2|1.00"))

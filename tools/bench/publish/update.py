@@ -1,6 +1,9 @@
 #!/usr/bin/env python3
 """Runs the commands of docs/reference/performance.md, and replaces the results below them.
 
+A marker such as `<!-- results: throughput -->` names the summary that the page shows. The full
+tables go to target/bench/all-results.md.
+
 The page changes only once every command has succeeded on one commit and one machine. After a
 failure or an interruption, a rerun keeps the finished measurements.
 """
@@ -17,14 +20,17 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from summaries import SUMMARIES, parse, render
+
 PAGE = Path("docs/reference/performance.md")
 CHART = Path("docs/images/throughput.svg")
 # The page's first comparison writes it.
 NEW_CHART = Path("target/bench/throughput/throughput.svg")
 FINISHED = Path("target/bench/finished")
+ALL_RESULTS = Path("target/bench/all-results.md")
 
 BLOCK = re.compile(
-    r"(?P<head>```sh\n(?P<commands>[^`]*)```\n\n<!-- (?P<kind>setup|results) -->\n)"
+    r"(?P<head>```sh\n(?P<commands>[^`]*)```\n\n<!-- (?P<kind>setup|results)(?:: (?P<summary>\S+))? -->\n)"
     r"(?:(?!<!--).)*<!-- end -->",
     re.DOTALL,
 )
@@ -113,6 +119,17 @@ def measure(commands: str, setup: str, sample_load: Callable[[], float]) -> str:
     return result
 
 
+def summarize(result: str, name: str | None) -> str:
+    """Returns the named summary of a measurement with all of its warnings, or the whole measurement."""
+    if name is None:
+        return result
+    try:
+        summary = [render(table) for table in SUMMARIES[name](parse(result))]
+    except (LookupError, ValueError) as error:
+        raise Failure(f"cannot summarize these tables as {name}: {error!r}\n{result}") from error
+    return "\n\n".join(summary + re.findall(r"^Warning: .*", result, re.MULTILINE))
+
+
 def replace(path: Path, text: str) -> None:
     """Writes a file, or keeps its content if the disk is full."""
     temporary = path.with_suffix(".tmp")
@@ -127,6 +144,8 @@ def blocks(page: str) -> list[re.Match[str]]:
             f"{PAGE} has a misplaced marker; each sh block needs an empty line, "
             "<!-- setup --> or <!-- results -->, and <!-- end -->"
         )
+    if unknown := [block["summary"] for block in found if block["summary"] not in (None, *SUMMARIES)]:
+        raise Failure(f"{PAGE} names unknown summaries: {', '.join(unknown)}")
     return found
 
 
@@ -135,6 +154,7 @@ def update(sample_load: Callable[[], float] = busy_share) -> None:
     first_commit = commit()
     setup = f"- Commit: {first_commit}\n{describe_machine()}"
     results: dict[str, str] = {}
+    all_results = [setup]
     for block in blocks(PAGE.read_text("utf-8")):
         if commit() != first_commit:
             raise Failure("the commit changed during the run; rerun this command")
@@ -142,12 +162,15 @@ def update(sample_load: Callable[[], float] = busy_share) -> None:
             run(block["commands"])
             results[block["head"]] = setup
         else:
-            results[block["head"]] = measure(block["commands"], setup, sample_load)
+            result = measure(block["commands"], setup, sample_load)
+            results[block["head"]] = summarize(result, block["summary"])
+            all_results.append(f"```sh\n{block['commands']}```\n\n{result}")
 
     # The text may have been edited in the meantime.
     page = PAGE.read_text("utf-8")
     if any(block["head"] not in results for block in blocks(page)):
         raise Failure(f"the commands of {PAGE} changed during the run; rerun this command")
+    replace(ALL_RESULTS, "\n\n".join(all_results) + "\n")
     shutil.copyfile(NEW_CHART, CHART)
     replace(PAGE, BLOCK.sub(lambda block: f"{block['head']}\n{results[block['head']]}\n\n<!-- end -->", page))
     if any(DISTURBED in result for result in results.values()):
@@ -168,7 +191,7 @@ def main() -> None:
         sys.exit(f"error: {error}")
     except KeyboardInterrupt:
         sys.exit("interrupted; rerun this command to continue")
-    print(f"Updated {PAGE}. Check its text, and the figures in README.md, against the new tables.")
+    print(f"Updated {PAGE}. Check its text, and the figures in README.md, against the tables in {ALL_RESULTS}.")
 
 
 if __name__ == "__main__":
