@@ -1,4 +1,4 @@
-//! Metric descriptions, exported as `HELP` text. See also `docs/reference/metrics.md`.
+//! Metric descriptions, exported as `HELP` text and copied to `docs/reference/metrics.md`.
 
 use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
 
@@ -16,7 +16,7 @@ fn describe_times() {
         "kontiki_proposal_seconds",
         Unit::Seconds,
         "Latency from proposal submission to each stage: persisted, committed, applied and \
-         answered."
+         answered. One in 61 proposals is sampled."
     );
     describe_histogram!("kontiki_log_sync_seconds", Unit::Seconds, "Duration of log syncs.");
 }
@@ -25,7 +25,7 @@ fn describe_waits() {
     describe_gauge!(
         "kontiki_queue_length",
         Unit::Count,
-        "Requests and peer messages queued for the event loop."
+        "Items queued for the event loop, by queue: local requests, or control and append messages."
     );
     describe_gauge!("kontiki_unanswered_requests", Unit::Count, "Pending requests on this node.");
     describe_gauge!(
@@ -39,23 +39,28 @@ fn describe_peers() {
     describe_gauge!(
         "kontiki_follower_lag_entries",
         Unit::Count,
-        "Replication lag of a follower in entries; NaN unless this node is the leader."
+        "Replication lag of a peer in entries; NaN unless this node is the leader."
     );
     describe_gauge!(
         "kontiki_round_trip_seconds",
         Unit::Seconds,
-        "Smoothed round-trip time to a follower; NaN unless this node is the leader."
+        "Smoothed round-trip time to a peer; NaN unless this node is the leader, and after ten \
+         seconds without a response."
     );
     describe_gauge!(
         "kontiki_lane_length",
         Unit::Count,
-        "Messages or snapshot chunks queued for a peer."
+        "Messages queued for a peer, by lane: control, append or snapshot."
     );
-    describe_gauge!("kontiki_lane_bytes", Unit::Bytes, "Approximate bytes queued for a peer.");
+    describe_gauge!(
+        "kontiki_lane_bytes",
+        Unit::Bytes,
+        "Approximate bytes queued for a peer, by lane."
+    );
     describe_histogram!(
         "kontiki_peer_round_trip_seconds",
         Unit::Seconds,
-        "Round-trip time from the leader to a follower, sampled once per second."
+        "Round-trip time from the leader to a peer, sampled once per second."
     );
     describe_counter!("kontiki_peer_sent_bytes_total", Unit::Bytes, "Bytes sent to a peer.");
     describe_counter!(
@@ -77,7 +82,7 @@ fn describe_peers() {
     describe_counter!(
         "kontiki_peer_snapshots_total",
         Unit::Count,
-        "Snapshot transfers with a peer, by result: sent, received or failed."
+        "Snapshot transfers with a peer, by the label what: sent, received or failed."
     );
 }
 
@@ -92,7 +97,8 @@ fn describe_state() {
     describe_counter!(
         "kontiki_late_heartbeats_total",
         Unit::Count,
-        "Number of times the leader's heartbeats were more than one interval late."
+        "Number of times the leader's heartbeats were more than one interval late, as from CPU \
+         starvation."
     );
     describe_gauge!("kontiki_commit_index", "Index of the last committed entry.");
     describe_gauge!("kontiki_applied_index", "Index of the last applied entry.");
@@ -104,10 +110,14 @@ fn describe_state() {
     );
     describe_gauge!(
         "kontiki_is_storage_full",
-        "Whether the log disk or the state machine disk is full."
+        "Whether the disk of the log or the state machine is full. On a server, this includes the \
+         quota and the memory."
     );
     describe_gauge!("kontiki_is_degraded", "Whether this leader needs the witness to commit.");
-    describe_gauge!("kontiki_single_copy_entries", "Committed entries on only one data node.");
+    describe_gauge!(
+        "kontiki_single_copy_entries",
+        "On a leader with a witness, the committed entries on only one data node."
+    );
     describe_gauge!("kontiki_is_damaged", "Whether the log is corrupt and awaiting repair.");
     describe_gauge!(
         "kontiki_needs_snapshot",
@@ -115,7 +125,8 @@ fn describe_state() {
     );
     describe_gauge!(
         "kontiki_agreed_index",
-        "Latest index at which this node's state hash matched a quorum."
+        "Latest index at which this node's state hash matched a quorum; 0 while too few members \
+         report hashes."
     );
     describe_gauge!(
         "kontiki_has_conflict",
@@ -128,7 +139,7 @@ fn describe_state() {
     describe_counter!(
         "kontiki_snapshots_total",
         Unit::Count,
-        "Snapshot operations, by result: made, failed, sent, received or restored."
+        "Snapshot operations, by the label what: made, failed, sent, received or restored."
     );
 }
 
@@ -136,7 +147,8 @@ fn describe_tolerance() {
     describe_gauge!(
         "kontiki_tolerated_failures",
         Unit::Count,
-        "Voters that may fail now; -1 without a usable quorum, and NaN if unknown."
+        "Voters that may fail now; -1 without a usable quorum, and NaN if unknown, as just after a \
+         start and on a host."
     );
     describe_gauge!(
         "kontiki_tolerated_failures_max",
@@ -145,6 +157,7 @@ fn describe_tolerance() {
     );
     describe_gauge!(
         "kontiki_tolerance_limited_by",
-        "Whether this problem of this member limits the tolerated failures."
+        "Whether this problem of this member limits the tolerated failures. Earlier series remain \
+         at 0."
     );
 }

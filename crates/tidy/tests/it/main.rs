@@ -7,4 +7,5 @@ mod docs;
 mod errors;
 mod layers;
 mod links;
+mod metrics;
 mod sources;

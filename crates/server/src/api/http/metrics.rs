@@ -81,7 +81,7 @@ fn write_process(registry: &MemberRegistry, out: &mut String) -> fmt::Result {
 
 fn write_certificates(certificates: &Certificates, out: &mut String) -> fmt::Result {
     let name = "kontiki_tls_certificate_expiry_timestamp_seconds";
-    head(out, name, "gauge", "Unix time at which a loaded certificate file expires.")?;
+    head(out, name, "gauge", "Unix time at which a certificate expires, by side and file.")?;
     for (side, path, expires) in &*certificates.borrow() {
         let file = recorder::escaped(&path.to_string_lossy());
         let seconds = expires.duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -210,7 +210,7 @@ fn write_store(service: &Service, out: &mut String) -> fmt::Result {
     let store = &service.store;
     let what = "Total size of the underlying database physically allocated in bytes.";
     gauge(out, "etcd_mvcc_db_total_size_in_bytes", what, store.size_bytes())?;
-    // The name used until etcd 3.4, which many dashboards still query.
+    let what = "The size of the database under its name until etcd 3.4, for older dashboards.";
     gauge(out, "etcd_debugging_mvcc_db_total_size_in_bytes", what, store.size_bytes())?;
     let what = "Maximum database size in bytes, limited by the quota and free disk space.";
     gauge(out, "etcd_server_quota_backend_bytes", what, quota_bytes(service))?;
@@ -238,7 +238,7 @@ fn write_memory(service: &Service, out: &mut String) -> fmt::Result {
     let what = "Memory used by the value cache.";
     gauge(out, "kontiki_memory_cache_bytes", what, store.cached_bytes())?;
     let name = "kontiki_memory_charged_bytes";
-    head(out, name, "gauge", "Upper bounds on the memory of clients, deletions and snapshots.")?;
+    head(out, name, "gauge", "Upper bounds on the memory of clients and other work, by kind.")?;
     let ledger = memory.ledger();
     for (kind, bytes) in clients.charges().into_iter().chain([("temporary", ledger.temporary())]) {
         sample(out, name, &format!("kind=\"{kind}\""), bytes)?;
@@ -336,13 +336,13 @@ fn write_applied(service: &Service, out: &mut String) -> fmt::Result {
     let what = "Total number of ranges seen by this member.";
     let ranges = read(&applied.ranges) + service.telemetry.meters.range_count();
     counter(out, "etcd_mvcc_range_total", what, ranges)?;
-    let what = "Total number of txns seen by this member.";
+    let what = "Total number of txns with several operations seen by this member.";
     counter(out, "etcd_mvcc_txn_total", what, read(&applied.transactions))?;
     let what = "The total number of granted leases.";
     counter(out, "etcd_debugging_lease_granted_total", what, read(&applied.leases_granted))?;
-    let what = "The total number of revoked leases.";
+    let what = "The total number of revoked or expired leases.";
     counter(out, "etcd_debugging_lease_revoked_total", what, read(&applied.leases_revoked))?;
-    let what = "The total number of slow apply requests (likely overloaded from slow disk).";
+    let what = "The total number of reads and writes that exceeded --warning-apply-duration.";
     let slow = read(&applied.slow) + service.telemetry.slow_log.slow_reads();
     counter(out, "etcd_server_slow_apply_total", what, slow)?;
     let what = "1 while a snapshot is being applied, otherwise 0.";

@@ -33,7 +33,7 @@ const PER_PEER: [(Name, &str); 4] = [
         (
             "kontiki_peer_round_trip_seconds",
             "etcd_network_peer_round_trip_time_seconds",
-            "Round-Trip-Time histogram between peers",
+            "Round-Trip-Time histogram between peers.",
         ),
         "To",
     ),
@@ -84,7 +84,7 @@ const SNAPSHOTS: [(&str, Name, &str); 3] = [
         (
             "kontiki_peer_snapshots_total",
             "etcd_network_snapshot_send_success",
-            "Total number of successful snapshot sends",
+            "Total number of successful snapshot sends.",
         ),
         "To",
     ),
@@ -93,7 +93,7 @@ const SNAPSHOTS: [(&str, Name, &str); 3] = [
         (
             "kontiki_peer_snapshots_total",
             "etcd_network_snapshot_send_failures",
-            "Total number of snapshot send failures",
+            "Total number of snapshot send failures.",
         ),
         "To",
     ),
@@ -102,7 +102,7 @@ const SNAPSHOTS: [(&str, Name, &str); 3] = [
         (
             "kontiki_peer_snapshots_total",
             "etcd_network_snapshot_receive_success",
-            "Total number of successful snapshot receives",
+            "Total number of successful snapshot receives.",
         ),
         "From",
     ),

@@ -181,9 +181,9 @@ impl Meters {
             what,
             read(&self.leases_expired),
         )?;
-        let what = "The total number of successful health checks";
+        let what = "The total number of successful health checks.";
         counter(out, "etcd_server_health_success", what, read(&self.healthy))?;
-        let what = "The total number of failed health checks";
+        let what = "The total number of failed health checks.";
         counter(out, "etcd_server_health_failures", what, read(&self.unhealthy))?;
         let what = "Bytes of the store that the background scrub has verified.";
         counter(out, "kontiki_store_scrubbed_bytes_total", what, read(&self.scrubbed_bytes))?;

@@ -3,7 +3,7 @@
 //! There are three sources: per-server counters, server and process state sampled at scrape time,
 //! and the library's reports through the `metrics` facade (see [`Recorder`]). An etcd metric name
 //! is used only where the meaning is the same; etcd metrics without an equivalent are omitted.
-//! Metric names are part of the API and are listed in `docs/reference/metrics.md`.
+//! Metric names are part of the API. `docs/reference/metrics.md` is generated from the help texts.
 
 mod calls;
 mod client_versions;
@@ -55,34 +55,4 @@ pub(crate) fn counter(
 ) -> fmt::Result {
     head(out, name, "counter", help)?;
     sample(out, name, "", value)
-}
-
-#[cfg(test)]
-mod tests {
-    /// Metric names are part of the API.
-    #[test]
-    fn every_metric_is_documented() {
-        let page = include_str!("../../../../../docs/reference/metrics.md");
-        let sources = [
-            include_str!("../../api/http/metrics.rs"),
-            include_str!("calls.rs"),
-            include_str!("meters.rs"),
-            include_str!("../../api/http/peer_metrics.rs"),
-            include_str!("process.rs"),
-        ];
-        let prefixes = ["etcd_", "kontiki_", "grpc_server_", "process_", "os_fd_"];
-        let mut count = 0;
-        for name in sources.iter().flat_map(|source| source.split('"')) {
-            let is_name = name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-            if is_name && prefixes.iter().any(|prefix| name.starts_with(prefix) && name != *prefix)
-            {
-                assert!(
-                    page.contains(&format!("`{name}`")),
-                    "{name} is not in docs/reference/metrics.md"
-                );
-                count += 1;
-            }
-        }
-        assert!(20 < count, "only {count} names were checked");
-    }
 }
