@@ -3,6 +3,8 @@
 
 # shellcheck source=tests/skip.sh
 source "$(dirname "${BASH_SOURCE[0]}")/skip.sh"
+# shellcheck source=tests/venv.sh
+source "$(dirname "${BASH_SOURCE[0]}")/venv.sh"
 
 readonly port="${KONTIKI_CI_PORT:-23790}"
 scratch="$(mktemp -d)"

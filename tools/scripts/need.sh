@@ -1,6 +1,9 @@
 # shellcheck shell=bash
 # Installs the tools of the checks and the release script, in the versions that are pinned here.
 
+# shellcheck source=tests/venv.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../../tests/venv.sh"
+
 # need TOOL...: puts each tool on the PATH. One that is missing is installed in the target directory.
 need() {
     local dir tool
@@ -20,8 +23,7 @@ need() {
         shellcheck) from_conda_forge "$dir" "$tool" shellcheck ;;
         syft) from_conda_forge "$dir" "$tool" syft=1.44.0 ;;
         cargo-zigbuild)
-            python3 -m venv "$dir/zig"
-            "$dir/zig/bin/pip" install --quiet --disable-pip-version-check cargo-zigbuild==0.24.1 ziglang==0.17.1
+            make_venv "$dir/zig" cargo-zigbuild==0.24.1 ziglang==0.17.1
             ln -sf "$dir/zig/bin/cargo-zigbuild" "$dir"/zig/lib/python*/site-packages/ziglang/zig "$dir/bin"
             ;;
         *)
