@@ -6,11 +6,13 @@ import http.client
 import json
 import os
 import shutil
-import socket
+import signal
 import subprocess
 import tempfile
-import time
 from pathlib import Path
+
+from support.ports import free_ports
+from support.process import Process
 
 KONTIKI = os.environ["KONTIKI"]
 THEIRS = Path(os.environ["ETCD_DIR"])
@@ -23,22 +25,6 @@ for tool in ("etcd", "etcdctl", "etcdutl"):
 def run(*command, env=None, stdin=b"", cwd=None):
     command = [str(word) for word in command]
     return subprocess.run(command, env=env or {}, input=stdin, cwd=cwd, capture_output=True, timeout=120, check=False)
-
-
-def free_ports(count):
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [each.getsockname()[1] for each in sockets]
-    for each in sockets:
-        each.close()
-    return ports
-
-
-def until(condition, seconds=20):
-    deadline = time.monotonic() + seconds
-    while not (result := condition()):
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.02)
-    return result
 
 
 def b64(text):
@@ -81,14 +67,12 @@ class Member:
 
     def launch(self):
         env = {"KONTIKI_LOG_SEGMENT_BYTES": "1048576", **self.env}
-        with (self.dir / "log").open("ab") as log:
-            self.process = subprocess.Popen([self.tools / "etcd", *self.flags], env=env, cwd=self.dir, stdout=log, stderr=log)
+        self.process = Process([self.tools / "etcd", *self.flags], self.dir / "log", env=env, cwd=self.dir)
 
     def start(self):
         """Returns whether the server became ready."""
         self.launch()
-        until(lambda: self.process.poll() is not None or self.is_ready())
-        return self.process.poll() is None
+        return self.process.comes_up(self.is_ready)
 
     def is_ready(self):
         try:
@@ -98,11 +82,10 @@ class Member:
 
     def stop(self):
         if self.process:
-            self.process.kill()
-            self.process.wait()
+            self.process.stop(signal.SIGKILL)
 
     def log(self):
-        return (self.dir / "log").read_text()[-1500:]
+        return self.process.log()[-1500:]
 
     def __enter__(self):
         return self

@@ -2,16 +2,15 @@
 
 import os
 import signal
-import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from harness import OURS, THEIRS, Member, until
+from harness import OURS, THEIRS, Member
 from rpc import MIB, TIMEOUT_SECONDS, Client, Error, kv
+from support.wait import until
 
 MEMORY_LIMIT_BYTES = 256 * MIB
-FIRST_PORT = int(os.environ.get("KONTIKI_CI_PORT", "26000"))
 KONTIKI_SETTINGS = {
     "memory-limit-bytes": MEMORY_LIMIT_BYTES,
     "heartbeat-interval": 100,
@@ -20,16 +19,6 @@ KONTIKI_SETTINGS = {
     "log-keep-bytes": MIB,
     "log-bytes-max": 8 * MIB,
 }
-
-
-def unused_ports() -> Iterator[int]:
-    """Ports below the ephemeral range, which no client socket can take during a restart."""
-    for port in range(FIRST_PORT, FIRST_PORT + 1000):
-        try:
-            socket.create_server(("127.0.0.1", port)).close()
-        except OSError:
-            continue
-        yield port
 
 
 def metric(member: Member, name: str) -> float:
@@ -42,10 +31,8 @@ class Servers:
     """The second Kontiki member is a learner, so that stopping it causes no election."""
 
     def __init__(self, stack: ExitStack) -> None:
-        ports = unused_ports()
-
         def create(name: str, tools: Path, settings: dict[str, object]) -> tuple[Member, Client]:
-            member = stack.enter_context(Member(tools, settings, ports=[next(ports) for _ in range(3)]))
+            member = stack.enter_context(Member(tools, settings))
             client = Client(name, member.port)
             stack.callback(client.channel.close)
             return member, client
@@ -69,13 +56,13 @@ class Servers:
 
     def wait_for_learner(self) -> None:
         def serves() -> bool:
-            assert self.second.process.poll() is None, self.second.log()
+            assert self.second.process.is_running(), self.second.log()
             return not isinstance(self.learner.call(kv.RangeRequest(key=b"\0")), Error)
 
         until(serves, TIMEOUT_SECONDS)
 
     def installs(self) -> int:
-        return (self.second.dir / "log").read_text().count("snapshot installed")
+        return self.second.process.log().count("snapshot installed")
 
     @contextmanager
     def learner_behind(self, *, crash: bool) -> Iterator[None]:

@@ -5,7 +5,9 @@ import subprocess
 
 import pytest
 
-from harness import OURS, THEIRS, Member, both, free_ports, until
+from harness import OURS, THEIRS, Member, both
+from support.ports import free_ports
+from support.wait import until
 
 KEYS = {
     "rsa1024": "RSA -pkeyopt rsa_keygen_bits:1024",

@@ -7,7 +7,8 @@ import subprocess
 
 import pytest
 
-from harness import KONTIKI, OURS, THEIRS, Member, b64, run, until
+from harness import KONTIKI, OURS, THEIRS, Member, b64, run
+from support.wait import until
 
 
 def fill(member, seed, count, size):

@@ -5,7 +5,8 @@ import re
 
 import pytest
 
-from harness import OURS, THEIRS, Member, free_ports, run
+from harness import OURS, THEIRS, Member, run
+from support.ports import free_ports
 
 HELP = run(THEIRS / "etcd", "--help").stdout.decode()
 DEFAULTS = {name: default.strip(" '") for name, default in re.findall(r"^  --([\w-]+)(.*)$", HELP, re.MULTILINE)}

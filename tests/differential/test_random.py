@@ -1,7 +1,7 @@
 """Seeded random requests get the same responses, errors and watch events from etcd and Kontiki.
 
-DIFFERENTIAL_SEED sets the first seed, DIFFERENTIAL_RUNS the number of seeds, and KONTIKI_CI_PORT the
-first port. watcher.py names the documented differences that are tolerated.
+DIFFERENTIAL_SEED sets the first seed, and DIFFERENTIAL_RUNS the number of seeds.
+watcher.py names the documented differences that are tolerated.
 """
 
 import os

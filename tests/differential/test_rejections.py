@@ -13,7 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from harness import OURS, THEIRS, Member, free_ports, until
+from harness import OURS, THEIRS, Member
+from support.ports import free_ports
+from support.wait import until
 
 ROLES = ("client", "inbound peer", "dialed peer")
 POSITIONS = ("listed", "root", "intermediate", "leaf")

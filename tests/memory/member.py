@@ -2,8 +2,7 @@
 
 import os
 import shutil
-import socket
-import subprocess
+import signal
 import tempfile
 import threading
 import time
@@ -17,12 +16,14 @@ from typing import Self
 import pytest
 
 import protobuf as pb
-from cgroup import Cgroup
 from client import TIMEOUT_SECONDS, Client
+from support.cgroup import Cgroup
+from support.ports import free_port
+from support.process import Process
+from support.wait import until
 
 MIB = 1 << 20
 TXN_OPS_MAX = 5_000
-PORTS = iter(range(int(os.environ.get("KONTIKI_CI_PORT", "23790")), 32_768))
 
 # With less free memory than this, the kernel evicts the program's code instead of killing it, and the
 # member crawls for minutes. That counts as a kill if it lasts this long.
@@ -31,17 +32,6 @@ THRASHING_SECONDS = 3
 
 # A short log, so that a member that was down soon needs a snapshot.
 FLAGS = [f"--max-txn-ops={TXN_OPS_MAX}", f"--log-segment-bytes={8 * MIB}", f"--log-bytes-max={32 * MIB}"]
-
-
-def free_port() -> int:
-    """A port below the ephemeral range, where the thousands of client sockets cannot take it."""
-    for port in PORTS:
-        try:
-            socket.create_server(("127.0.0.1", port)).close()
-        except OSError:
-            continue
-        return port
-    raise OSError("no free port")
 
 
 class Mode(Enum):
@@ -73,7 +63,7 @@ class Member:
         self.url = f"http://127.0.0.1:{self.port}"
         self.peer_url = f"http://127.0.0.1:{free_port()}"
         self.cluster = [f"--initial-cluster={name}={self.peer_url}"]
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: Process | None = None
         self.probe = "/readyz"
         self.sampled_bytes_max = 0
         self.has_thrashed = False
@@ -114,18 +104,16 @@ class Member:
         command = [os.environ["KONTIKI"], "serve", f"--name={self.name}", f"--data-dir={self.dir / 'data'}"]
         command += [f"--listen-client-urls={self.url}", f"--advertise-client-urls={self.url}"]
         command += [f"--listen-peer-urls={self.peer_url}", f"--initial-advertise-peer-urls={self.peer_url}", *self.cluster]
-        with (self.dir / "log").open("ab") as log:
-            self.process = subprocess.Popen(self.cgroup.wrap(command + FLAGS + self.flags), stdout=log, stderr=log)
+        self.process = Process(self.cgroup.wrap(command + FLAGS + self.flags), self.dir / "log")
         self.until("it is ready", lambda: self.get(self.probe) is not None)
 
     def kill(self) -> None:
         if self.process:
             print(f"{self.name} was seen to use {self.sampled_bytes_max // MIB} of {self.limit_mib} MiB")
-            if self.mode == Mode.FLAG and self.process.poll() is None:
+            if self.mode == Mode.FLAG and self.process.is_running():
                 self.has_exceeded |= self.anonymous_peak_mib() > self.limit_mib
             self.sampled_bytes_max = 0
-            self.process.kill()
-            self.process.wait()
+            self.process.stop(signal.SIGKILL)
             self.process = None
 
     def crash_and_restart(self) -> None:
@@ -168,16 +156,12 @@ class Member:
         return self.log().count("snapshot installed") + self.log().count("restored from a snapshot")
 
     def until(self, what: str, condition: Callable[[], bool], seconds: int = TIMEOUT_SECONDS) -> None:
-        deadline = time.monotonic() + seconds
-        while True:
-            assert self.process and self.process.poll() is None, f"{self.name} has exited before {what}"
-            try:
-                if condition():
-                    return
-            except OSError:
-                pass  # it is not listening yet, or restarts to make room for a snapshot
-            assert time.monotonic() < deadline, f"{self.name} timed out before {what}"
-            time.sleep(0.1)
+        def holds() -> bool:
+            assert self.process and self.process.is_running(), f"{self.name} has exited before {what}"
+            return condition()
+
+        # A connection fails if the member is not listening yet, or restarts to make room for a snapshot.
+        until(holds, seconds, what=f"{self.name}, before {what}", interval=0.1, retry_on=(OSError,))
 
     def call(self, method: str, request: bytes = b"") -> memoryview:
         """A call on a new connection, as by an operator."""

@@ -1,6 +1,6 @@
 """Compares an adoption with a restore of the same data, each in a new memory cgroup and with a cold page cache.
 
-    KONTIKI=target/release/kontiki SWITCHING_TOOLS=target python3 -B tests/switching/bench.py
+    KONTIKI=target/release/kontiki SWITCHING_TOOLS=target PYTHONPATH=tests python3 -B tests/switching/bench.py
 
 Both are timed until the member serves a linearizable read. Fails if the median ratio exceeds 1.5.
 Needs etcd in SWITCHING_TOOLS/etcd (see tools/scripts/build-etcd), and six times the data size in TMPDIR.
@@ -18,9 +18,9 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from cgroup import Cgroup
 from client import ALL_KEYS, Client, encode
 from members import Lab, Member, adopting, etcd, kontiki
+from support.cgroup import Cgroup
 
 MAX_RATIO = 1.5
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from members import Command, Lab, Member
+from members import Lab, Member
+from support.process import Command
 
 pytest.register_assert_rewrite("checks")
 
@@ -23,8 +24,8 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
 def lab(tmp_path: Path) -> Iterator[Lab]:
     with closing(Lab(tmp_path)) as lab:
         yield lab
-    for _, log in lab.started[-3:]:
-        print(log, log.read_text(errors="replace")[-1500:], sep="\n")
+    for process in lab.started[-3:]:
+        print(process.log_path, process.log()[-1500:], sep="\n")
 
 
 @pytest.fixture

@@ -4,18 +4,17 @@ import itertools
 import os
 import signal
 import subprocess
-import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Self
 
 from client import Client, RequestError
+from support.ports import free_port
+from support.process import Command, Process
+from support.wait import until
 
-Command = Sequence[str | Path]
 VERSIONS = ("3.5", "3.6", "3.7")
-PORTS = itertools.cycle(range(23000, 24000))
 ENVIRONMENT = {"PATH": os.environ["PATH"], "NO_COLOR": "1"}
 FAST = ("--heartbeat-interval=30", "--election-timeout=300", "--bcrypt-cost=4")
 # Keeps etcd from flushing its database, so that a put exists only in the WAL.
@@ -43,13 +42,7 @@ def run(*command: str | Path, code: int | None = 0, timeout: float = 30) -> str:
 
 
 def wait_until(condition: Callable[[], object], what: str, timeout: float = 20) -> None:
-    deadline = time.monotonic() + timeout
-    while time.monotonic() < deadline:
-        with suppress(RequestError):
-            if condition():
-                return
-        time.sleep(0.02)
-    raise AssertionError(f"timed out waiting for {what}")
+    until(condition, timeout, what=what, retry_on=(RequestError,))
 
 
 @dataclass
@@ -64,8 +57,7 @@ class Member:
     cluster: str = ""
     wal: Path | None = None
     extra: Sequence[str] = ()
-    process: subprocess.Popen[bytes] = field(init=False, repr=False)
-    log_path: Path = field(init=False, repr=False)
+    process: Process = field(init=False, repr=False)
 
     @property
     def client(self) -> Client:
@@ -95,7 +87,7 @@ class Member:
         ]
 
     def spawn(self, program: Command, *flags: str) -> Self:
-        self.process, self.log_path = self.lab.spawn(self.name, [*program, *self.flags(), *flags])
+        self.process = self.lab.spawn(self.name, [*program, *self.flags(), *flags])
         return self
 
     def serves(self, timeout: float = 0.5) -> bool:
@@ -107,12 +99,11 @@ class Member:
         return True
 
     def is_running(self) -> bool:
-        return self.process.poll() is None
+        return self.process.is_running()
 
     def comes_up(self, timeout: float = 30) -> bool:
         """Waits until the member serves or exits."""
-        wait_until(lambda: not self.is_running() or self.serves(), f"{self.name} to serve or exit", timeout)
-        return self.is_running()
+        return self.process.comes_up(self.serves, timeout)
 
     def start(self, program: Command, *flags: str) -> Client:
         assert self.spawn(program, *flags).comes_up(), self.log()[-2000:]
@@ -125,16 +116,14 @@ class Member:
         return self.log()
 
     def stop(self, how: signal.Signals = signal.SIGTERM) -> None:
-        if self.is_running():
-            os.killpg(self.process.pid, how)
-        self.process.wait(30)
+        self.process.stop(how, 30)
 
     def kill(self) -> None:
         self.stop(signal.SIGKILL)
 
     def log(self) -> str:
         """The output since the last start."""
-        return self.log_path.read_text(errors="replace")
+        return self.process.log()
 
     def wait_for_log(self, text: str) -> None:
         wait_until(lambda: text in self.log(), f"{self.name} to log {text!r}")
@@ -161,30 +150,26 @@ class Lab:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.numbers = itertools.count()
-        self.started: list[tuple[subprocess.Popen[bytes], Path]] = []
+        self.started: list[Process] = []
 
     def path(self, name: str) -> Path:
         return self.root / f"{next(self.numbers)}-{name}"
 
     def member(self, name: str = "default", peer_port: int | None = None) -> Member:
-        peer_port = peer_port or next(PORTS)
-        return Member(self, name, self.path(name), next(PORTS), peer_port, f"http://127.0.0.1:{peer_port}")
+        peer_port = peer_port or free_port()
+        return Member(self, name, self.path(name), free_port(), peer_port, f"http://127.0.0.1:{peer_port}")
 
     def three(self) -> list[Member]:
         return introduce([self.member(f"m{number}") for number in range(3)])
 
-    def spawn(self, name: str, command: Command) -> tuple[subprocess.Popen[bytes], Path]:
-        path = self.path(f"{name}.log")
-        with path.open("w") as log:
-            process = subprocess.Popen(command, cwd=self.root, env=ENVIRONMENT, stdout=log, stderr=log, start_new_session=True)
-        self.started.append((process, path))
-        return process, path
+    def spawn(self, name: str, command: Command) -> Process:
+        process = Process(command, self.path(f"{name}.log"), env=ENVIRONMENT, cwd=self.root, own_group=True)
+        self.started.append(process)
+        return process
 
     def close(self) -> None:
-        for process, _ in self.started:
-            if process.poll() is None:
-                os.killpg(process.pid, signal.SIGKILL)
-                process.wait()
+        for process in self.started:
+            process.stop(signal.SIGKILL)
 
 
 def introduce(members: list[Member]) -> list[Member]:

@@ -225,8 +225,8 @@ def test_a_full_disk_is_refused(lab: Lab, member: Member) -> None:
     disk = lab.path("disk")
     disk.mkdir()
     script = 'mount -t tmpfs -o size=256m tmpfs "$0" && cp -a "$1" "$0/data" && echo mounted && exec sleep infinity'
-    holder, log = lab.spawn("mount", ["unshare", "-Urm", "sh", "-c", script, disk, member.data])
-    wait_until(lambda: "mounted" in log.read_text(), "the mount")
+    holder = lab.spawn("mount", ["unshare", "-Urm", "sh", "-c", script, disk, member.data])
+    wait_until(lambda: "mounted" in holder.log(), "the mount")
     inside = ["nsenter", f"--target={holder.pid}", "--user", "--mount", "--preserve-credentials"]
     view = Path(f"/proc/{holder.pid}/root{disk}")
     member.data = disk / "data"

@@ -7,7 +7,8 @@ import signal
 import pytest
 
 from checks import fingerprint
-from members import VERSIONS, Command, Member, adopting, etcd, kontiki, run
+from members import VERSIONS, Member, adopting, etcd, kontiki, run
+from support.process import Command
 
 
 @pytest.fixture(params=["new", "wal-dir", "existing", "restored", "adopted"])

@@ -6,7 +6,8 @@ from dataclasses import dataclass
 import pytest
 
 from checks import check_waiting
-from members import Command, Lab, Member, introduce, kontiki, start_all, wait_until
+from members import Lab, Member, introduce, kontiki, start_all, wait_until
+from support.process import Command
 from tls import Authority, Proxy
 
 

@@ -5,7 +5,8 @@ from dataclasses import replace
 import pytest
 
 from checks import fingerprint
-from members import Command, Member, adopting, etcd, kontiki, run
+from members import Member, adopting, etcd, kontiki, run
+from support.process import Command
 
 
 @pytest.fixture(params=["new", "released", "upgraded", "adopted"])

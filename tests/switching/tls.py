@@ -6,7 +6,8 @@ from concurrent.futures import Future
 from contextlib import closing, suppress
 from threading import Thread
 
-from members import PORTS, Lab, run
+from members import Lab, run
+from support.ports import free_port
 
 
 class Authority:
@@ -27,7 +28,7 @@ class Proxy:
     """Forwards a local port to another, and records what it forwards. Without an authority, it has no TLS."""
 
     def __init__(self, target_port: int, authority: Authority | None) -> None:
-        self.port, self.target_port = next(PORTS), target_port
+        self.port, self.target_port = free_port(), target_port
         self.forwarded = bytearray()
         self.start(authority)
 
