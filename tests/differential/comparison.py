@@ -11,7 +11,8 @@ from equivalence import (
     first_difference,
 )
 from generator import Generator
-from rpc import Client, Error, Outcome, kv
+from rpc import Client, Error, Outcome
+from support.protos import kv
 from watcher import Watcher
 
 

@@ -5,7 +5,8 @@ from itertools import combinations
 
 from google.protobuf.message import Message
 
-from rpc import Outcome, kv
+from rpc import Outcome
+from support.protos import kv
 
 
 def omit_leases(request: Message, ours: Outcome) -> None:

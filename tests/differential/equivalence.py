@@ -8,7 +8,8 @@ from itertools import zip_longest
 
 from google.protobuf.message import Message
 
-from rpc import Outcome, kv, lease
+from rpc import Outcome
+from support.protos import kv, lease
 
 Range = kv.RangeRequest
 SORT_FIELDS = {Range.VERSION: "version", Range.CREATE: "create_revision", Range.MOD: "mod_revision", Range.VALUE: "value"}

@@ -5,7 +5,7 @@ import random
 from google.protobuf.message import Message
 
 from equivalence import candidates_request
-from rpc import kv, lease, watch
+from support.protos import kv, lease, watch
 
 KEYS = [prefix + suffix for prefix in (b"a", b"b", b"c", b"\xff") for suffix in (b"", b"\0", b"/1", b"/10", b"/2", b"\xff")]
 LEASES = [1, 2, 3, -4, 2**63 - 1]

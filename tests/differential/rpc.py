@@ -1,24 +1,14 @@
-"""A gRPC client, with messages compiled from the server's `.proto` files."""
+"""A gRPC client for unary calls."""
 
-import sys
 from dataclasses import dataclass
-from pathlib import Path
 
 import grpc
 from google.protobuf.message import Message
-from google.protobuf.message_factory import GetMessageClass
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "crates/server/proto"))
-kv, lease, watch = (grpc.protos(f"{name}.proto") for name in ("kv", "lease", "watch"))
+from support.protos import kv, path_of, response_type
 
 MIB = 1 << 20
 TIMEOUT_SECONDS = 60
-UNARY_METHODS = {
-    method.input_type: method
-    for service in (kv.DESCRIPTOR.services_by_name["KV"], lease.DESCRIPTOR.services_by_name["Lease"])
-    for method in service.methods
-    if not method.server_streaming
-}
 
 
 @dataclass
@@ -38,13 +28,12 @@ class Client:
 
     def call(self, request: Message) -> Outcome:
         """Calls the unary method that accepts this type of request."""
-        method = UNARY_METHODS[request.DESCRIPTOR]
-        send = self.channel.unary_unary(f"/{method.containing_service.full_name}/{method.name}")
+        send = self.channel.unary_unary(path_of(request))
         try:
             response = send(request.SerializeToString(), timeout=TIMEOUT_SECONDS, wait_for_ready=True)
         except grpc.RpcError as error:
             return Error(error.code().name, error.details())
-        return GetMessageClass(method.output_type).FromString(response)
+        return response_type(request).FromString(response)
 
     def ok(self, request: Message) -> Message:
         outcome = self.call(request)

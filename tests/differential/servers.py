@@ -7,7 +7,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from harness import OURS, THEIRS, Member
-from rpc import MIB, TIMEOUT_SECONDS, Client, Error, kv
+from rpc import MIB, TIMEOUT_SECONDS, Client, Error
+from support.protos import kv
 from support.wait import until
 
 MEMORY_LIMIT_BYTES = 256 * MIB

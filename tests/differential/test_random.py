@@ -11,8 +11,9 @@ import pytest
 
 from comparison import Comparison
 from generator import ALL_KEYS, LEASES, Generator, txn_of
-from rpc import MIB, Client, kv, lease, watch
+from rpc import MIB, Client
 from servers import MEMORY_LIMIT_BYTES, Servers
+from support.protos import kv, lease, watch
 
 FIRST_SEED = int(os.environ.get("DIFFERENTIAL_SEED", "1"))
 RUNS = int(os.environ.get("DIFFERENTIAL_RUNS", "1"))

@@ -12,7 +12,8 @@ import grpc
 from google.protobuf.message import Message
 
 from equivalence import mask_identity
-from rpc import TIMEOUT_SECONDS, Client, Error, Outcome, watch
+from rpc import TIMEOUT_SECONDS, Client, Error, Outcome
+from support.protos import watch
 
 
 class Watcher:

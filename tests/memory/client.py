@@ -10,9 +10,13 @@ import struct
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Any
 from urllib.parse import unquote
 
 import hpack
+from google.protobuf.message import Message
+
+from support.protos import path_of, response_type
 
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
 END_STREAM = ACK = 1
@@ -32,6 +36,7 @@ class Refused(Exception):
 class Stream:
     id: int
     window: int
+    response_type: type[Message]
     pending: bytearray = field(default_factory=bytearray)
     messages: deque[memoryview] = field(default_factory=deque)
     # Set once the call has ended. It is empty after a success.
@@ -42,8 +47,9 @@ def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
     return struct.pack(">IBBI", len(payload), kind, flags, stream)[1:] + payload
 
 
-def framed(message: bytes) -> bytes:
-    return struct.pack(">BI", 0, len(message)) + message
+def framed(message: Message) -> bytes:
+    data = message.SerializeToString()
+    return struct.pack(">BI", 0, len(data)) + data
 
 
 def header_block(path: str) -> bytes:
@@ -76,10 +82,11 @@ class Client:
     def close(self) -> None:
         self.socket.close()
 
-    def open(self, path: str) -> Stream:
-        stream = self.streams[self.next_id] = Stream(self.next_id, self.stream_window)
+    def open(self, request: Message) -> Stream:
+        """Opens a call of the method that accepts this type of request, without sending the request."""
+        stream = self.streams[self.next_id] = Stream(self.next_id, self.stream_window, response_type(request))
         self.next_id += 2
-        self.output += frame(HEADERS, END_HEADERS, stream.id, header_block(path))
+        self.output += frame(HEADERS, END_HEADERS, stream.id, header_block(path_of(request)))
         return stream
 
     def send(self, stream: Stream, data: bytes, end: bool = False) -> None:
@@ -94,24 +101,24 @@ class Client:
             stream.window -= len(piece)
             self.output += frame(DATA, END_STREAM if end and at == len(data) else 0, stream.id, piece)
 
-    def start(self, method: str, request: bytes, end: bool = True) -> Stream:
-        stream = self.open(f"/etcdserverpb.{method}")
+    def start(self, request: Message, end: bool = True) -> Stream:
+        stream = self.open(request)
         self.send(stream, framed(request), end)
         return stream
 
-    def receive(self, stream: Stream) -> memoryview:
+    def receive(self, stream: Stream) -> Any:
         self.until(lambda: bool(stream.messages) or stream.error is not None)
         if not stream.messages:
             raise Refused(stream.error)
-        return stream.messages.popleft()
+        return stream.response_type.FromString(bytes(stream.messages.popleft()))
 
     def begin_receiving(self, stream: Stream) -> None:
         self.until(lambda: bool(stream.pending) or stream.error is not None)
         if not stream.pending:
             raise Refused(stream.error)
 
-    def call(self, method: str, request: bytes = b"") -> memoryview:
-        return self.receive(self.start(method, request))
+    def call(self, request: Message) -> Any:
+        return self.receive(self.start(request))
 
     def ping(self) -> None:
         """Returns once the server has read everything before."""

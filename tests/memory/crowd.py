@@ -6,11 +6,15 @@ import select
 import socket
 import struct
 from collections.abc import Iterator
+from typing import Any
 
-import protobuf as pb
+from google.protobuf.message import Message
+
 from client import HEADERS, TIMEOUT_SECONDS, WINDOW, Client, Refused, frame, framed
 from data import TOO_MANY
 from member import Member
+from messages import watch_with_previous_values
+from support.protos import kv, lease, watch
 
 UPGRADE = (
     b"GET /v3/watch HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
@@ -19,8 +23,8 @@ UPGRADE = (
 BATCH = 100
 
 
-def create_watcher(number: int) -> bytes:
-    return pb.watch(pb.field(1, b"/services/%s/%09d" % (b"n" * 40, number)))
+def create_watcher(number: int) -> Any:
+    return watch.WatchRequest(create_request={"key": b"/services/%s/%09d" % (b"n" * 40, number)})
 
 
 class Crowd:
@@ -67,7 +71,7 @@ class Crowd:
         with self.until_rejected():
             client = self.connect()
             for first in range(0, count, BATCH):
-                for stream in [client.start("Watch/Watch", create_watcher(first + n), end=False) for n in range(BATCH)]:
+                for stream in [client.start(create_watcher(first + n), end=False) for n in range(BATCH)]:
                     check_created(client.receive(stream))
 
     def sessions(self, count: int) -> None:
@@ -75,21 +79,21 @@ class Crowd:
         with self.until_rejected():
             for number in self.allowed(count):
                 client = self.connect()
-                renewals = client.start("Lease/LeaseKeepAlive", pb.field(1, 1), end=False)
-                check_created(client.receive(client.start("Watch/Watch", create_watcher(number), end=False)))
+                renewals = client.start(lease.LeaseKeepAliveRequest(ID=1), end=False)
+                check_created(client.receive(client.start(create_watcher(number), end=False)))
                 client.receive(renewals)
 
-    def slow_readers(self, request: bytes, count: int) -> None:
+    def slow_readers(self, request: Message, count: int) -> None:
         """Each connection is served a range, and reads only the start of it."""
         with self.until_rejected():
             for _ in self.allowed(count):
                 client = self.connect(window=1)
-                client.begin_receiving(client.start("KV/Range", request))
+                client.begin_receiving(client.start(request))
 
     def watchers(self, count: int) -> None:
         with self.until_rejected():
             client = self.connect()
-            stream = client.open("/etcdserverpb.Watch/Watch")
+            stream = client.open(watch.WatchRequest())
             for first in range(0, count, 10 * BATCH):
                 client.send(stream, b"".join(framed(create_watcher(first + n)) for n in range(10 * BATCH)))
                 for _ in range(10 * BATCH):
@@ -120,7 +124,7 @@ class Crowd:
             for _ in self.allowed(count):
                 client = self.connect()
                 # After the first request, the server passes header blocks straight to its decoder.
-                client.call("KV/Range", pb.field(1, b"absent"))
+                client.call(kv.RangeRequest(key=b"absent"))
                 client.socket.sendall(frame(HEADERS, 0, client.next_id, b"\x90" * 16_000))
                 # The server can only reject it by closing the connection.
                 if previous:
@@ -128,21 +132,21 @@ class Crowd:
                         previous.read()
                 previous = client
 
-    def unread(self, method: str, request: bytes, count: int) -> None:
+    def unread(self, request: Message, count: int) -> None:
         """Sends requests, and accepts none of their responses."""
         with self.until_rejected():
             client = self.connect(window=0)
             for first in range(0, count, BATCH):
-                calls = [client.start(method, request) for _ in range(min(BATCH, count - first))]
+                calls = [client.start(request) for _ in range(min(BATCH, count - first))]
                 client.ping()
                 if any(TOO_MANY in (call.error or "") for call in calls):
                     raise Refused(TOO_MANY)
 
     def lagging_watchers(self, prefix: bytes, count: int) -> None:
         """Watches with previous values, and accepts no events."""
-        self.unread("Watch/Watch", pb.watch(pb.span(prefix), prev_kv=True), count)
+        self.unread(watch_with_previous_values(prefix), count)
 
 
-def check_created(response: memoryview) -> None:
-    if pb.integer(response, 4):
-        raise Refused(b"".join(pb.parts(response, 6)).decode())
+def check_created(response: Any) -> None:
+    if response.canceled:
+        raise Refused(response.cancel_reason)

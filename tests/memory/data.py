@@ -4,10 +4,14 @@ import itertools
 import os
 import time
 from collections.abc import Callable, Iterable
+from typing import Any
 
-import protobuf as pb
+from google.protobuf.message import Message
+
 from client import TIMEOUT_SECONDS, Client, Refused
 from member import MIB, TXN_OPS_MAX, Member
+from messages import Keys, put, txn
+from support.protos import kv, lease, maintenance
 
 PREFIX = b"/keys/"
 NO_SPACE = "database space exceeded"
@@ -22,8 +26,8 @@ def key(number: int, length: int = 0) -> bytes:
     return start + PADDING[: max(0, length - len(start))]
 
 
-def between(first: int, end: int) -> bytes:
-    return pb.field(1, key(first)) + pb.field(2, key(end))
+def between(first: int, end: int) -> Keys:
+    return {"key": key(first), "range_end": key(end)}
 
 
 class Data:
@@ -36,12 +40,12 @@ class Data:
         self.retries = 0
         self.retry_seconds = TIMEOUT_SECONDS
 
-    def call(self, method: str, request: bytes) -> memoryview:
+    def call(self, request: Message) -> Any:
         """Repeats a call while the member is busy, as a client library does."""
         deadline = time.monotonic() + self.retry_seconds
         while True:
             try:
-                return self.member.call(method, request)
+                return self.member.call(request)
             except (Refused, ConnectionResetError, BrokenPipeError) as error:
                 is_busy = not isinstance(error, Refused) or TOO_MANY in str(error) or "timed out" in str(error)
                 if not is_busy or time.monotonic() > deadline:
@@ -49,12 +53,12 @@ class Data:
             self.retries += 1
             time.sleep(0.05)
 
-    def write(self, puts: Iterable[bytes], put_bytes: int) -> int:
+    def write(self, puts: Iterable[Message], put_bytes: int) -> int:
         """Returns how many puts were accepted."""
         remaining, accepted = iter(puts), 0
         while batch := list(itertools.islice(remaining, max(1, min(TXN_OPS_MAX, MIB // put_bytes)))):
             try:
-                self.call("KV/Txn", pb.txn(batch))
+                self.call(txn(batch))
             except Refused as error:
                 if NO_SPACE not in str(error):
                     raise
@@ -65,7 +69,7 @@ class Data:
 
     def create(self, count: int, key_bytes: int = 100, value: bytes = b"x", lease: Callable[[int], int] = lambda _: 0) -> int:
         numbers = range(self.next_number, self.next_number + count)
-        puts = (pb.put(key(number, key_bytes), value, lease(number)) for number in numbers)
+        puts = (put(key(number, key_bytes), value, lease(number)) for number in numbers)
         accepted = self.write(puts, key_bytes + len(value))
         self.next_number += accepted
         return accepted
@@ -77,7 +81,7 @@ class Data:
         return accepted
 
     def create_history(self, count: int, versions: int) -> None:
-        puts = [pb.put(key(number), b"x") for number in range(self.next_number, self.next_number + count)]
+        puts = [put(key(number), b"x") for number in range(self.next_number, self.next_number + count)]
         self.next_number += count
         for _ in range(versions):
             self.write(puts, 32)
@@ -87,8 +91,8 @@ class Data:
         leases: list[int] = []
         try:
             while len(leases) < count:
-                calls = [client.start("Lease/LeaseGrant", pb.field(1, 3600)) for _ in range(250)]
-                leases += [pb.integer(client.receive(call), 2) for call in calls]
+                calls = [client.start(lease.LeaseGrantRequest(TTL=3600)) for _ in range(250)]
+                leases += [client.receive(call).ID for call in calls]
         except Refused as error:
             if NO_SPACE not in str(error) and TOO_MANY not in str(error):
                 raise
@@ -101,7 +105,7 @@ class Data:
     def delete(self, first: int, end: int) -> None:
         """Halves the range whenever the member asks for a smaller one."""
         try:
-            self.call("KV/DeleteRange", between(first, end))
+            self.call(kv.DeleteRangeRequest(**between(first, end)))
         except Refused as error:
             if "smaller range" not in str(error) or end - first == 1:
                 raise
@@ -115,16 +119,14 @@ class Data:
         assert self.member.count(PREFIX) == 0
 
     def compact(self) -> None:
-        revision = pb.revision(self.call("KV/Range", pb.field(1, PREFIX)))
-        self.call("KV/Compact", pb.field(1, revision) + pb.field(2, True))
+        revision = self.call(kv.RangeRequest(key=PREFIX)).header.revision
+        self.call(kv.CompactionRequest(revision=revision, physical=True))
 
     def wait_until_writable(self) -> None:
         def is_writable() -> bool:
             # As for a full disk, the operator disarms the alarms.
-            for alarm in pb.parts(self.call("Maintenance/Alarm", b""), 2):
-                self.call(
-                    "Maintenance/Alarm", pb.field(1, 2) + pb.field(2, pb.integer(alarm, 1)) + pb.field(3, pb.integer(alarm, 2))
-                )
+            for alarm in self.call(maintenance.AlarmRequest(action="GET")).alarms:
+                self.call(maintenance.AlarmRequest(action="DEACTIVATE", memberID=alarm.memberID, alarm=alarm.alarm))
             return self.create(1) == 1
 
         self.member.until("it accepts writes again", is_writable)

@@ -11,15 +11,17 @@ from collections.abc import Callable
 from enum import Enum
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 import pytest
+from google.protobuf.message import Message
 
-import protobuf as pb
 from client import TIMEOUT_SECONDS, Client
+from messages import span
 from support.cgroup import Cgroup
 from support.ports import free_port
 from support.process import Process
+from support.protos import cluster, kv
 from support.wait import until
 
 MIB = 1 << 20
@@ -122,7 +124,7 @@ class Member:
 
     def join(self, leader: "Member") -> None:
         """Starts as a learner, so that the leader does not depend on it."""
-        leader.call("Cluster/MemberAdd", pb.field(1, self.peer_url.encode()) + pb.field(2, True))
+        leader.call(cluster.MemberAddRequest(peerURLs=[self.peer_url], isLearner=True))
         peers = f"{leader.name}={leader.peer_url},{self.name}={self.peer_url}"
         self.cluster = [f"--initial-cluster={peers}", "--initial-cluster-state=existing"]
         self.probe = "/livez"  # a learner is never ready
@@ -141,7 +143,7 @@ class Member:
         def is_discarded() -> bool:
             # Deleting a long key that does not exist fills the log, even of a member that is full.
             for _ in range(8):
-                leader.call("KV/DeleteRange", pb.field(1, os.urandom(MIB)))
+                leader.call(kv.DeleteRangeRequest(key=os.urandom(MIB)))
             return leader.metric("kontiki_log_first_index") > needed + 8
 
         leader.until("the log is compacted", is_discarded)
@@ -161,13 +163,13 @@ class Member:
             return condition()
 
         # A connection fails if the member is not listening yet, or restarts to make room for a snapshot.
-        until(holds, seconds, what=f"{self.name}, before {what}", interval=0.1, retry_on=(OSError,))
+        until(holds, seconds, what=f"{self.name}: {what}", interval=0.1, retry_on=(OSError,))
 
-    def call(self, method: str, request: bytes = b"") -> memoryview:
+    def call(self, request: Message) -> Any:
         """A call on a new connection, as by an operator."""
         client = Client(self.port)
         try:
-            return client.call(method, request)
+            return client.call(request)
         finally:
             client.close()
 
@@ -184,8 +186,7 @@ class Member:
         return int(self.metric("kontiki_applied_index"))
 
     def count(self, prefix: bytes) -> int:
-        serializable, count_only = pb.field(7, True), pb.field(9, True)
-        return pb.integer(self.call("KV/Range", pb.span(prefix) + serializable + count_only), 4)
+        return int(self.call(kv.RangeRequest(**span(prefix), serializable=True, count_only=True)).count)
 
     def peak_mib(self) -> int:
         """The highest resident memory of the current process."""

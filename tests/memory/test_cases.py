@@ -4,16 +4,16 @@ import contextlib
 import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 
-import protobuf as pb
 from client import Client, Refused
 from crowd import Crowd
 from data import NO_SPACE, PREFIX, Data, between, key
 from member import MIB, Member, Mode
-
-PREV_KV = pb.field(3, True)
+from messages import latest, put, span, txn, watch_with_previous_values
+from support.protos import kv, lease
 
 
 @pytest.fixture
@@ -37,9 +37,9 @@ def test_a_member_rejects_keys_at_its_limit_and_recovers(member: Member) -> None
 def test_a_member_restarts_although_its_keys_then_share_less(member: Member) -> None:
     """Directories with a long path. Recovery divides them among other leaves than the writes did."""
     data = Data(member)
-    member.call("KV/Put", pb.field(1, b"/z"))
+    member.call(kv.PutRequest(key=b"/z"))
     keys = (b"%s%06d/%0190d" % (PREFIX, number // 100, number % 100) for number in range(3_000_000))
-    accepted = data.write((pb.put(key, b"x") for key in keys), 200)
+    accepted = data.write((put(key, b"x") for key in keys), 200)
     assert data.is_full
     member.crash_and_restart()
     assert member.count(PREFIX) >= accepted
@@ -57,7 +57,7 @@ def test_recovery_takes_little_more_memory_than_serving() -> None:
 
 def test_a_prefix_with_650_000_keys_is_deleted_at_once(member: Member) -> None:
     assert Data(member).create(650_000) == 650_000
-    assert pb.integer(member.call("KV/DeleteRange", pb.span(PREFIX)), 2) == 650_000
+    assert member.call(kv.DeleteRangeRequest(**span(PREFIX))).deleted == 650_000
     member.crash_and_restart()
     assert member.count(PREFIX) == 0
 
@@ -65,10 +65,10 @@ def test_a_prefix_with_650_000_keys_is_deleted_at_once(member: Member) -> None:
 @pytest.mark.parametrize("key_bytes", [1_000, 4_000, 10_000])
 def test_a_lease_that_fills_the_memory_expires_and_frees_it(member: Member, key_bytes: int) -> None:
     data = Data(member)
-    lease = pb.integer(member.call("Lease/LeaseGrant", pb.field(1, 20)), 2)
+    lease_id = member.call(lease.LeaseGrantRequest(TTL=20)).ID
     while not data.is_full:
-        member.call("Lease/LeaseKeepAlive", pb.field(1, lease))
-        data.create(10_000_000 // key_bytes, key_bytes, lease=lambda _: lease)
+        member.call(lease.LeaseKeepAliveRequest(ID=lease_id))
+        data.create(10_000_000 // key_bytes, key_bytes, lease=lambda _: lease_id)
     member.until("the lease has expired", lambda: member.count(PREFIX) == 0)
     data.compact()
     data.wait_until_writable()
@@ -86,24 +86,24 @@ def test_a_member_installs_a_snapshot_of_the_keys_that_it_serves() -> None:
         assert follower.count(PREFIX) == 600_000
 
 
-def listed(member: Member) -> list[memoryview]:
-    return pb.parts(member.call("KV/Range", pb.span(PREFIX)), 2)
+def listed(member: Member) -> Any:
+    return member.call(kv.RangeRequest(**span(PREFIX))).kvs
 
 
-def listed_in_txn(member: Member) -> list[memoryview]:
-    response = member.call("KV/Txn", pb.txn([pb.field(1, pb.span(PREFIX)), pb.put(b"other", b"x")]))
-    return pb.parts(pb.parts(pb.parts(response, 3)[0], 1)[0], 2)
+def listed_in_txn(member: Member) -> Any:
+    response = member.call(txn([kv.RequestOp(request_range=span(PREFIX)), put(b"other", b"x")]))
+    return response.responses[0].response_range.kvs
 
 
-def deleted(member: Member) -> list[memoryview]:
-    return pb.parts(member.call("KV/DeleteRange", pb.span(PREFIX) + PREV_KV), 3)
+def deleted(member: Member) -> Any:
+    return member.call(kv.DeleteRangeRequest(**span(PREFIX), prev_kv=True)).prev_kvs
 
 
 @pytest.mark.parametrize("read", [listed, listed_in_txn, deleted])
-def test_a_response_of_200_mb_is_served(member: Member, read: Callable[[Member], list[memoryview]]) -> None:
+def test_a_response_of_200_mb_is_served(member: Member, read: Callable[[Member], Any]) -> None:
     value = os.urandom(100_000)
     assert Data(member).create(2_000, value=value) == 2_000
-    assert [bytes(pb.parts(kv, 5)[0]) == value for kv in read(member)] == [True] * 2_000
+    assert [pair.value == value for pair in read(member)] == [True] * 2_000
 
 
 CROWDS: dict[str, Callable[[Crowd], None]] = {
@@ -111,7 +111,7 @@ CROWDS: dict[str, Callable[[Crowd], None]] = {
     "watchers": lambda crowd: crowd.watchers(1_000_000),
     "websockets": lambda crowd: crowd.websockets(10_000),
     "unfinished_headers": lambda crowd: crowd.unfinished_headers(2_000),
-    "unread_responses": lambda crowd: crowd.unread("KV/Range", pb.field(1, b"absent"), 200_000),
+    "unread_responses": lambda crowd: crowd.unread(kv.RangeRequest(key=b"absent"), 200_000),
 }
 
 
@@ -123,7 +123,7 @@ def test_clients_are_turned_away_while_small_requests_succeed(member: Member, lo
     try:
         CROWDS[load](crowd)
         assert crowd.rejections == 1
-        member.call("KV/DeleteRange", pb.span(PREFIX))
+        member.call(kv.DeleteRangeRequest(**span(PREFIX)))
         member.get("/health")
     finally:
         crowd.close()
@@ -142,12 +142,12 @@ def test_a_watcher_receives_previous_values_that_exceed_the_memory(member: Membe
     value = b"compressible " * 8_000
     assert Data(member).create(4_000, value=value) == 4_000
     watcher = Client(member.port)
-    stream = watcher.start("Watch/Watch", pb.watch(pb.span(PREFIX), prev_kv=True), end=False)
+    stream = watcher.start(watch_with_previous_values(PREFIX), end=False)
     watcher.receive(stream)
-    member.call("KV/DeleteRange", pb.span(PREFIX))
-    events = pb.parts(watcher.receive(stream), 11)
+    member.call(kv.DeleteRangeRequest(**span(PREFIX)))
+    events = watcher.receive(stream).events
     watcher.close()
-    assert [bytes(pb.parts(pb.parts(event, 3)[0], 5)[0]) == value for event in events] == [True] * 4_000
+    assert [event.prev_kv.value == value for event in events] == [True] * 4_000
 
 
 @pytest.mark.parametrize("flags", [[], ["--memory-mlock"]])
@@ -163,7 +163,7 @@ def test_reads_do_not_count_as_data(flags: list[str]) -> None:
         counted = member.metric("kontiki_memory_data_bytes")
         with ThreadPoolExecutor(6) as pool:
             for limit in (500, 2_500, 5_000, 20_000):
-                list(pool.map(lambda request: len(member.call("KV/Range", request)), [keys + pb.field(3, limit)] * 6))
+                list(pool.map(lambda request: member.call(request).count, [kv.RangeRequest(**keys, limit=limit)] * 6))
         assert member.metric("kontiki_memory_data_bytes") == counted
         assert (data.create(1), data.retries) == (1, 0)
         data.delete_all()
@@ -183,9 +183,9 @@ def test_sessions_stay_connected_while_a_third_of_the_memory_is_free(member: Mem
 
 def test_the_latest_of_many_keys_is_found(member: Member) -> None:
     Data(member).create(250_000)
-    member.call("KV/Put", pb.field(1, key(7)))
-    response = member.call("KV/Range", pb.span(PREFIX) + pb.field(3, 1) + pb.field(5, 2) + pb.field(6, 3))
-    assert [bytes(pb.parts(pair, 1)[0]) for pair in pb.parts(response, 2)] == [key(7)]
+    member.call(kv.PutRequest(key=key(7)))
+    response = member.call(latest(PREFIX, 1))
+    assert [pair.key for pair in response.kvs] == [key(7)]
 
 
 @pytest.mark.parametrize("first_mib", [1024, 4096])
@@ -204,7 +204,8 @@ def leave_gaps(data: Data) -> int:
     """Deletes nine of every ten keys. The allocator cannot use their memory for longer keys."""
     count = data.create(150_000, 1_000)
     for first in range(0, count, 2_000):
-        data.call("KV/Txn", pb.txn(pb.field(3, between(number, number + 9)) for number in range(first, first + 2_000, 10)))
+        numbers = range(first, first + 2_000, 10)
+        data.call(txn(kv.RequestOp(request_delete_range=between(number, number + 9)) for number in numbers))
     data.compact()
     return count
 
@@ -216,7 +217,7 @@ def test_gaps_between_keys_do_not_get_a_member_killed(member: Member, writers: i
 
     def write(first: int) -> None:
         try:
-            member.call("KV/Txn", pb.txn(pb.put(key(number, 10_000), b"x") for number in range(first, first + 100)))
+            member.call(txn(put(key(number, 10_000), b"x") for number in range(first, first + 100)))
         except (Refused, ConnectionError) as error:
             assert NO_SPACE not in str(error)
 

@@ -6,12 +6,14 @@ import random
 from collections.abc import Callable
 
 import pytest
+from google.protobuf.message import Message
 
-import protobuf as pb
 from client import Refused
 from crowd import Crowd
 from data import PREFIX, TOO_MANY, Data, between
 from member import MIB, Member
+from messages import Keys
+from support.protos import kv, lease
 
 FIRST_SEED = int(os.environ.get("MEMORY_SEED", "1"))
 RUNS = int(os.environ.get("MEMORY_RUNS", "3"))
@@ -41,27 +43,27 @@ class Mix:
         if leases := self.data.grant_leases(self.size(250, 10_000)):
             used = self.size(1, len(leases))
             self.data.create(self.size(1_000, 100_000), lease=lambda number: leases[number % used])
-            self.read("Lease/LeaseTimeToLive", pb.field(1, leases[0]) + pb.field(2, True))
-        self.read("Lease/LeaseLeases", b"")
+            self.read(lease.LeaseTimeToLiveRequest(ID=leases[0], keys=True))
+        self.read(lease.LeaseLeasesRequest())
 
     def large_responses(self) -> None:
         length, first = self.size(10_000, 1_000_000), self.data.next_number
         value = self.rng.choice([self.rng.randbytes(length), bytes(length)])
         count = self.data.create(self.size(20 * MIB, 250 * MIB) // length, value=value)
         keys = between(first, first + count) if count else self.some_keys()
-        self.crowd.unread("KV/Range", keys, self.size(1, 8))
-        self.read("KV/Range", keys)
+        self.crowd.unread(kv.RangeRequest(**keys), self.size(1, 8))
+        self.read(kv.RangeRequest(**keys))
         if count and self.rng.random() < 0.5:
-            self.read("KV/DeleteRange", keys + pb.field(3, True))
+            self.read(kv.DeleteRangeRequest(**keys, prev_kv=True))
 
-    def some_keys(self) -> bytes:
+    def some_keys(self) -> Keys:
         first = self.rng.randrange(self.data.next_number + 1)
         return between(first, first + self.data.next_number // 8 + 1)
 
-    def read(self, method: str, request: bytes) -> None:
+    def read(self, request: Message) -> None:
         """A large response may be rejected while other clients hold the memory."""
         try:
-            self.data.member.call(method, request)
+            self.data.member.call(request)
         except Refused as error:
             if TOO_MANY not in str(error) and "smaller range" not in str(error):
                 raise
@@ -82,7 +84,7 @@ class Mix:
         self.crowd.lagging_watchers(PREFIX, self.size(1, 100))
 
     def unread_responses(self) -> None:
-        self.crowd.unread("KV/Range", self.some_keys() + pb.field(3, self.size(1, 100)), self.size(10, 2_000))
+        self.crowd.unread(kv.RangeRequest(**self.some_keys(), limit=self.size(1, 100)), self.size(10, 2_000))
 
     def run(self, count: int) -> None:
         loads: list[Callable[[], None]] = [self.keys, self.history, self.leases, self.large_responses, self.watchers]

@@ -6,12 +6,14 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from google.protobuf.message import Message
 
-import protobuf as pb
 from client import Refused
 from crowd import Crowd
 from data import PREFIX, Data, between, key
 from member import MIB, Member, Mode
+from messages import latest
+from support.protos import kv
 from test_random import FIRST_SEED, RUNS, log_uniform
 
 # A load that peaks below this part of the limit must be served.
@@ -59,20 +61,19 @@ class Load:
     def lists(self, size: int) -> None:
         first = self.data.next_number
         keys = between(first, first + self.data.create(size // 10_000, value=self.rng.randbytes(3_000)))
-        latest = pb.span(PREFIX) + pb.field(3, 10) + pb.field(5, 2) + pb.field(6, 3)
-        self.at_once("KV/Range", [keys] * 4 + [latest])
+        self.at_once([kv.RangeRequest(**keys)] * 4 + [latest(PREFIX, 10)])
 
     def writers(self, size: int) -> None:
-        put = pb.field(1, b"large") + pb.field(2, self.rng.randbytes(500_000))
-        self.at_once("KV/Put", [put] * (size // MIB))
+        put = kv.PutRequest(key=b"large", value=self.rng.randbytes(500_000))
+        self.at_once([put] * (size // MIB))
 
-    def at_once(self, method: str, requests: list[bytes]) -> None:
+    def at_once(self, requests: list[Message]) -> None:
         with ThreadPoolExecutor(len(requests)) as pool:
-            list(pool.map(lambda request: len(self.member.call(method, request)), requests))
+            list(pool.map(lambda request: self.member.call(request).header.revision, requests))
 
     def deletion(self, size: int) -> None:
         first = self.data.next_number
-        self.member.call("KV/DeleteRange", between(first, first + self.data.create(size // 2_000, 1_000)))
+        self.member.call(kv.DeleteRangeRequest(**between(first, first + self.data.create(size // 2_000, 1_000))))
         self.data.create(1)
         self.data.compact()
 
@@ -80,7 +81,7 @@ class Load:
         self.data.create(1, 0, self.rng.randbytes(400_000))
         count = min(size // 500_000, self.readers_left)
         self.readers_left -= count
-        self.crowd.slow_readers(pb.field(1, key(self.data.next_number - 1)), count)
+        self.crowd.slow_readers(kv.RangeRequest(key=key(self.data.next_number - 1)), count)
 
     def sessions(self, size: int) -> None:
         self.crowd.sessions(size // 60_000)
@@ -126,7 +127,7 @@ class Load:
         crowd = Crowd(self.member)
         try:
             crowd.sessions(100)
-            self.member.call("KV/Put", pb.field(1, b"probe"))
+            self.member.call(kv.PutRequest(key=b"probe"))
         except Refused:
             return False
         finally:
