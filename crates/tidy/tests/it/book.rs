@@ -4,22 +4,8 @@ use std::{env, fs};
 
 use kontiki_tidy::{File, files, root};
 
-/// Starts the comment above a copied code block. `PATH` or `PATH:ANCHOR` follows.
+/// Starts the comment above a copied code block. The path of its source file follows.
 const MARKER: &str = "<!-- Copied from ";
-
-/// Returns the lines between `// ANCHOR: name` and `// ANCHOR_END: name`, without the anchor's
-/// indentation.
-fn anchored(code: &str, name: &str) -> Option<String> {
-    let (before, rest) = code.split_once(&format!("// ANCHOR: {name}\n"))?;
-    let indent = before.rsplit('\n').next()?;
-    let (body, _) = rest.split_once(&format!("{indent}// ANCHOR_END: {name}\n"))?;
-    Some(body.split_inclusive('\n').map(|line| line.strip_prefix(indent).unwrap_or(line)).collect())
-}
-
-fn read_source(source: &str) -> String {
-    let Some((path, name)) = source.split_once(':') else { return File::read(source).text };
-    anchored(&File::read(path).text, name).unwrap_or_else(|| panic!("{path} has no anchor {name}"))
-}
 
 /// Returns the page with the current code in each copied block.
 fn with_current_code(page: &File) -> String {
@@ -28,7 +14,8 @@ fn with_current_code(page: &File) -> String {
     for part in parts {
         let (source, block) = part.split_once(" -->\n```rust").expect("a Rust block follows");
         let (_, rest) = block.split_once("\n```\n").expect("the block ends");
-        text += &format!("{MARKER}{source} -->\n```rust\n{}```\n{rest}", read_source(source));
+        let code = File::read(source).text;
+        text += &format!("{MARKER}{source} -->\n```rust\n{code}```\n{rest}");
     }
     text
 }
@@ -59,14 +46,6 @@ fn the_tutorial_starts_with_the_counter_example() {
     let (block, _) = rest.split_once("```").expect("the block ends");
     assert_eq!(block, example.text, "{} and {} differ", tutorial.path, example.path);
     assert!(example.line_count() < 50, "the counter has {} lines", example.line_count());
-}
-
-#[test]
-fn an_anchor_selects_its_lines_and_removes_their_indentation() {
-    let code = "a\n  // ANCHOR: x\n  b\n\n    c\n  // ANCHOR_END: x\n// ANCHOR: open\nd\n";
-    assert_eq!(anchored(code, "x").unwrap(), "b\n\n  c\n");
-    assert_eq!(anchored(code, "open"), None);
-    assert_eq!(anchored(code, "missing"), None);
 }
 
 #[test]
