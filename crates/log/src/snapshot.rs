@@ -1,6 +1,6 @@
 //! Snapshot files, created locally or received. They are verified before use and on every read.
 //!
-//! Layout and rules: `docs/internals/log-format.md`, "Snapshots". This module only manages the
+//! Layout: `docs/internals/log-format.md`, "Snapshots". This module only manages the
 //! files. Callers interpret their contents and decide whether the log continues from a snapshot.
 //!
 //! # Invariants

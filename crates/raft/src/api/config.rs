@@ -51,6 +51,10 @@ pub struct Config {
     /// The election priority. A node with a higher priority campaigns sooner, and a leader
     /// transfers leadership to an up-to-date follower with a higher priority. Priority never
     /// affects whether a vote is granted. Default: 0.
+    ///
+    /// The random part of the election delay shrinks by at most a factor of eight. A node that has
+    /// lost the leadership gets it back only after it has kept up for 10 election timeouts. That
+    /// period doubles with each further loss, up to 640 timeouts.
     pub priority: u8,
     /// The size of the log suffix that is retained even after every member has stored it, so that a
     /// briefly unavailable node can catch up without a snapshot. Default: 16 MiB.

@@ -5,7 +5,7 @@
 //! Once the data fits, it takes a fresh snapshot, because replaying the log would repeat the peak.
 //!
 //! The outdated store stays until that snapshot is durable. If the disk cannot hold both, the store is
-//! deleted first, by one member at a time.
+//! deleted first, by one member at a time. A member of release 0.1.3 does not wait for its turn.
 
 use std::{
     sync::{Arc, atomic::Ordering},

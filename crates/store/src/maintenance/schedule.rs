@@ -2,6 +2,9 @@
 //!
 //! The two exclude each other, and a checkpoint takes time in proportion to the index. The interval
 //! therefore grows with the index, and compaction has a turn of several intervals after each checkpoint.
+//!
+//! An interval of about the checkpoint's size makes the replay as fast as loading the checkpoint,
+//! and at most doubles the writes. With a fixed interval, a large index would starve compaction.
 
 use crate::{error::Fatal, mvcc::state::State, store::Shared};
 
