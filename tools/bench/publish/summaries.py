@@ -39,13 +39,14 @@ def group(table: Table, column: str) -> dict[str, Table]:
     return groups
 
 
+def value(cell: str) -> float:
+    """Returns the number in a cell, in seconds if it is a duration."""
+    units = (("µs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("", 1.0))
+    return next(float(cell.removesuffix(unit)) * scale for unit, scale in units if cell.endswith(unit))
+
+
 def largest(table: Table, column: str) -> str:
     """Returns the cell with the largest number. Durations may have different units."""
-
-    def value(cell: str) -> float:
-        units = (("µs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("", 1.0))
-        return next(float(cell.removesuffix(unit)) * scale for unit, scale in units if cell.endswith(unit))
-
     return max((row[column] for row in table), key=value)
 
 
@@ -54,8 +55,7 @@ def throughput(tables: list[Table]) -> list[Table]:
     by_workload = {row["Workload"]: row for row in latencies}
 
     def latency(row: Row, system: str) -> Row:
-        percentiles = by_workload[row["Workload"]][f"{system} p50 / p99 / p99.9, ms"]
-        return {f"{system} p50 / p99, ms": percentiles.rpartition(" / ")[0]}
+        return select(by_workload[row["Workload"]], f"{system} p50 / p99 / p99.9, ms")
 
     columns = ("Workload", "Kontiki ops/s", "etcd ops/s", "Ratio")
     return [[select(row, *columns) | latency(row, "Kontiki") | latency(row, "etcd") for row in rates]]
@@ -91,23 +91,24 @@ def in_memory(tables: list[Table]) -> list[Table]:
         raise ValueError(f"commands failed in {failed}")
 
     def rates(rows: Table) -> Row:
-        return {f"Callers: {row['Callers']}": f"{row['Commands/s']} ({row['Ratio']})" for row in rows}
+        return {
+            f"Callers: {row['Callers']}": f"{row['Commands/s']} ({row['Ratio']}), {row['CPU, µs']} µs" for row in rows
+        }
 
     return [[{"Library": library} | rates(rows) for library, rows in group(table, "Library").items()]]
 
 
 def durable(tables: list[Table]) -> list[Table]:
-    """Omits the loads with a fixed rate, which every library sustains."""
     (table,) = tables
     runs: dict[tuple[str, str, str], dict[str, Row]] = {}
     for row in table:
-        if row["Load"].isdigit():
-            runs.setdefault((row["Delay, ms"], row["Bytes"], row["Load"]), {})[row["Library"]] = row
+        runs.setdefault((row["Delay, ms"], row["Bytes"], row["Load"]), {})[row["Library"]] = row
     summary = []
-    for (delay, size, callers), libraries in runs.items():
+    for (delay, size, load), libraries in runs.items():
         rows = [libraries[name] for name in ("kontiki", "openraft", "raft-rs")]
-        figures = {name: " / ".join(row[name] for row in rows) for name in ("Commands/s", "p99, µs", "CPU, µs")}
-        summary.append({"Delay, ms": delay, "Bytes": size, "Callers": callers, "Ratio": rows[0]["Ratio"]} | figures)
+        columns = ("Commands/s", "p50, µs", "p99, µs", "CPU, µs")
+        figures = {name: " / ".join(row[name] for row in rows) for name in columns}
+        summary.append({"Delay, ms": delay, "Bytes": size, "Load": load, "Ratio": rows[0]["Ratio"]} | figures)
     return [summary]
 
 
@@ -126,7 +127,13 @@ def database_snapshots(tables: list[Table]) -> list[Table]:
 def large_states(tables: list[Table]) -> list[Table]:
     modes = group([row for table in tables for row in table], "Snapshot").items()
     columns = ("Duration", "Longest write", "Resident memory, MB")
-    return [[{"Snapshot": mode} | {column: largest(rows, column) for column in columns} for mode, rows in modes]]
+
+    def worst(rows: Table) -> Row:
+        rate = min(value(row["Writes"]) / value(row["Duration"]) for row in rows)
+        # The durations have only two digits.
+        return {column: largest(rows, column) for column in columns} | {"Writes/s": f"{round(rate, -2):.0f}"}
+
+    return [[{"Snapshot": mode} | worst(rows) for mode, rows in modes]]
 
 
 def many_groups(tables: list[Table]) -> list[Table]:

@@ -135,22 +135,24 @@ class Summaries(unittest.TestCase):
         rates = table("Workload|Kontiki ops/s|etcd ops/s|Ratio", "get|4|2|2×", "put|3|1|3×")
         header = "Workload|Kontiki p50 / p99 / p99.9, ms|etcd p50 / p99 / p99.9, ms"
         latencies = table(header, "put|1 / 2 / 3|4 / 5 / 6", "get|7 / 8 / 9|10 / 11 / 12")
-        expected = ["get|4|2|2×|7 / 8|10 / 11", "put|3|1|3×|1 / 2|4 / 5"]
+        expected = ["get|4|2|2×|7 / 8 / 9|10 / 11 / 12", "put|3|1|3×|1 / 2 / 3|4 / 5 / 6"]
         self.assertEqual(self.rows("throughput", rates + latencies), expected)
 
     def test_durable_figures_are_in_the_order_that_the_page_states(self):
-        header = "Delay, ms|Bytes|Load|Library|Commands/s|p99, µs|CPU, µs|Ratio"
-        rows = ["0|8|1|raft-rs|3|6|9|1.00", "0|8|1|kontiki|1|4|7|0.33", "0|8|1|openraft|2|5|8|0.67"]
-        output = table(header, *rows, "0|8|10/s|kontiki|10|1|1|1.00")
-        self.assertEqual(self.rows("durable", output), ["0|8|1|0.33|1 / 2 / 3|4 / 5 / 6|7 / 8 / 9"])
+        header = "Delay, ms|Bytes|Load|Library|Commands/s|p50, µs|p99, µs|CPU, µs|Ratio"
+        rows = ["raft-rs|3|6|9|12|1.00", "kontiki|1|4|7|10|0.33", "openraft|2|5|8|11|0.67"]
+        loads = ["1", "10/s"]
+        output = table(header, *(f"0|8|{load}|{row}" for load in loads for row in rows))
+        expected = [f"0|8|{load}|0.33|1 / 2 / 3|4 / 5 / 6|7 / 8 / 9|10 / 11 / 12" for load in loads]
+        self.assertEqual(self.rows("durable", output), expected)
 
     def test_the_worst_snapshot_is_found_across_units(self):
-        header = "Snapshot|Duration|Longest write|Resident memory, MB"
-        output = table(header, "blocking|900ms|2.0ms|996", "blocking|1.2s|800.5µs|1054")
-        self.assertEqual(self.rows("large-states", output), ["blocking|1.2s|2.0ms|1054"])
+        header = "Snapshot|Duration|Writes|Longest write|Resident memory, MB"
+        output = table(header, "blocking|900ms|910|2.0ms|996", "blocking|1.2s|2400|800.5µs|1054")
+        self.assertEqual(self.rows("large-states", output), ["blocking|1.2s|2.0ms|1054|1000"])
 
     def test_failed_commands_are_not_hidden(self):
-        header = "Callers|Library|Commands/s|Errors|Ratio"
-        self.assertEqual(self.rows("in-memory", table(header, "1|a|5|0|1.00")), ["a|5 (1.00)"])
+        header = "Callers|Library|Commands/s|CPU, µs|Errors|Ratio"
+        self.assertEqual(self.rows("in-memory", table(header, "1|a|5|7|0|1.00")), ["a|5 (1.00), 7 µs"])
         with self.assertRaisesRegex(Failure, "commands failed"):
-            self.rows("in-memory", table(header, "1|a|5|2|1.00"))
+            self.rows("in-memory", table(header, "1|a|5|7|2|1.00"))
