@@ -4,6 +4,7 @@
 
 pub(crate) mod client;
 pub(crate) mod language;
+pub(crate) mod watch;
 
 use std::time::Duration;
 

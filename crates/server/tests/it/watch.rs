@@ -4,46 +4,23 @@ use std::time::Duration;
 
 use kontiki_server::{
     Server, ServerOptions,
-    proto::{
-        etcdserverpb::{self as pb, watch_create_request::FilterType, watch_request::RequestUnion},
-        mvccpb::event::EventType,
+    proto::etcdserverpb::{
+        self as pb, watch_create_request::FilterType, watch_request::RequestUnion,
     },
 };
 use tonic::Code;
 
-use crate::harness::{Cluster, TIMEOUT, client::Client, runtime};
-
-async fn put(client: &mut Client, key: &'static str, value: &'static str) -> i64 {
-    let put = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
-    let answer: pb::PutResponse = client.ask("KV/Put", put).await.unwrap();
-    answer.header.unwrap().revision
-}
+use crate::harness::{
+    Cluster,
+    client::Client,
+    runtime,
+    watch::{on, on_a, put, told},
+};
 
 async fn delete(client: &mut Client, key: &'static str) -> i64 {
     let delete = pb::DeleteRangeRequest { key: key.into(), ..Default::default() };
     let answer: pb::DeleteRangeResponse = client.ask("KV/DeleteRange", delete).await.unwrap();
     answer.header.unwrap().revision
-}
-
-fn on(key: &'static str) -> pb::WatchCreateRequest {
-    pb::WatchCreateRequest { key: key.into(), ..Default::default() }
-}
-
-/// All keys that begin with `a`.
-fn on_a() -> pb::WatchCreateRequest {
-    pb::WatchCreateRequest { range_end: "b".into(), ..on("a") }
-}
-
-/// Summarizes a response: the watch ID, and each event's type, key, value and previous value.
-fn told(response: &pb::WatchResponse) -> (i64, Vec<String>) {
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let event = |event: &kontiki_server::proto::mvccpb::Event| {
-        let kv = event.kv.as_ref().unwrap();
-        let kind = if event.r#type() == EventType::Put { "put" } else { "del" };
-        let before = event.prev_kv.as_ref().map(|kv| format!(" was {}", text(&kv.value)));
-        format!("{kind} {}={}{}", text(&kv.key), text(&kv.value), before.unwrap_or_default())
-    };
-    (response.watch_id, response.events.iter().map(event).collect())
 }
 
 #[test]
@@ -252,33 +229,5 @@ fn a_large_response_is_fragmented_on_request() {
             parts.each_ref().map(|part| (part.fragment, part.events.len())),
             [(true, 3), (false, 1)]
         );
-    });
-}
-
-/// A client that resumes on another server receives each missed event exactly once.
-#[test]
-fn a_watch_resumes_on_any_server() {
-    runtime().block_on(async {
-        let mut cluster = Cluster::start(3).await;
-        let mut client = cluster.client(0).await;
-        let mut watching = cluster.client(2).await.watch(&[("hasleader", "true")]).await;
-        watching.create(on_a()).await;
-        let first = put(&mut client, "a", "1").await;
-        assert_eq!(watching.next().await.header.unwrap().revision, first);
-        cluster.stop(2).await;
-        put(&mut client, "a", "2").await;
-        let mut watching = cluster.client(1).await.watch(&[]).await;
-        watching.create(pb::WatchCreateRequest { start_revision: first + 1, ..on_a() }).await;
-        assert_eq!(told(&watching.next().await).1, ["put a=2"]);
-
-        // Without a leader, a stream that requires one ends, and the other stream continues.
-        let mut anxious = cluster.client(1).await.watch(&[("hasleader", "true")]).await;
-        anxious.create(on_a()).await;
-        cluster.stop(0).await;
-        let end = tokio::time::timeout(TIMEOUT, anxious.responses.message()).await.unwrap();
-        let end = end.unwrap_err();
-        assert_eq!((end.code(), end.message()), (Code::Unavailable, "etcdserver: no leader"));
-        watching.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
-        assert_eq!(watching.next().await.watch_id, -1);
     });
 }
