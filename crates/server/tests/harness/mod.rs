@@ -36,7 +36,12 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts `count` servers, and waits until all of them can serve.
     pub(crate) async fn start(count: usize) -> Self {
-        let mut cluster = Self::configured(count, |_| {});
+        let mut cluster = Self::configured(count, |config| {
+            // A server that lists only itself first listens for etcd peers, which delays its start.
+            if count == 1 {
+                config.initial_cluster.clear();
+            }
+        });
         for at in 0..count {
             cluster.launch(at).await;
         }
@@ -81,11 +86,16 @@ impl Cluster {
     /// The settings of a server that joins this cluster, once it has been added.
     pub(crate) fn joiner(&self, name: &str) -> ServerConfig {
         let peer = format!("http://127.0.0.1:{}", free_ports(1)[0]);
+        let listing = |config: &ServerConfig| {
+            format!("{}={}", config.name, config.initial_advertise_peer_urls[0])
+        };
+        let founders: Vec<String> = self.configs.iter().map(listing).collect();
         ServerConfig {
             name: name.to_owned(),
             data_dir: self.dir.path().join(name),
             listen_peer_urls: vec![peer.clone()],
             initial_advertise_peer_urls: vec![peer],
+            initial_cluster: founders.join(","),
             initial_cluster_state: "existing".to_owned(),
             ..self.configs[0].clone()
         }
