@@ -137,12 +137,15 @@ fn clients_are_refused_only_near_the_limit_and_never_exceed_it() {
         for step in 0..3_000 {
             let resident = 8 * MIB + keys * key_bytes + sessions.len() as u64 * session_bytes;
             assert!(resident < 232 * MIB, "seed {seed}: {resident} bytes");
+            let evictions = clients.evictions();
             if budget.pressure.notified().now_or_never().is_some() {
                 budget.correct(resident, 0);
                 clients.evict(clients.excess_bytes());
             }
             let mut wanted = sessions.len();
-            sessions.retain(|(share, _)| share.evicted().now_or_never().is_none());
+            if evictions < clients.evictions() {
+                sessions.retain(|(share, _)| share.evicted().now_or_never().is_none());
+            }
             if step % 1_400 == 0 {
                 wanted = rng.usize(..=sessions.len());
                 sessions.truncate(wanted);
