@@ -16,7 +16,9 @@ use tokio::{sync::watch, time::timeout};
 
 use crate::{
     session_upgrades::Sum,
-    support::{Cluster, WAIT_LIMIT, eventually, free_address, leader, quick, small_log},
+    support::{
+        Cluster, WAIT_LIMIT, concurrently, eventually, free_address, leader, quick, small_log,
+    },
 };
 
 type Node = Raft<Typed<Sum>>;
@@ -111,7 +113,7 @@ fn address_of(node: &Node) -> Address {
 
 #[tokio::test]
 async fn a_wiped_sole_founder_is_fenced_by_its_former_peers() {
-    for is_rebuilt in [true, false] {
+    concurrently([true, false], async |is_rebuilt| {
         let cluster = Cluster::new(1);
         let mut first = founder(&cluster, 1).start().await.unwrap();
         first.execute(1).await.unwrap();
@@ -139,7 +141,8 @@ async fn a_wiped_sole_founder_is_fenced_by_its_former_peers() {
         let separate =
             joiner(&cluster.data_dir(1), &cluster.members[0].1, &[]).start().await.unwrap();
         assert_eq!(separate.execute(5).await.unwrap().0, 5);
-    }
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -12,6 +12,9 @@ use crate::{
     support::{Cluster, List, eventually, leader},
 };
 
+/// The request timeout of a node that must not reach its peers. A slow machine can only hide a failure.
+const OBSERVATION: Duration = Duration::from_secs(2);
+
 fn certificates(dir: &Path) -> Tls {
     let made = make_certificates(&dir.join("tls"), vec!["127.0.0.1".into()]).unwrap();
     let mut options = TlsOptions::default();
@@ -45,7 +48,8 @@ fn allowed_and_excluded(dir: &Path) -> [Tls; 2] {
 async fn a_node_that_is_not_on_the_allowlist_is_not_dialed() {
     let cluster = Cluster::new(3);
     let [allowed, excluded] = allowed_and_excluded(cluster.dir.path());
-    let third = cluster.builder(3).tls(excluded).start().await.unwrap();
+    let third =
+        cluster.builder(3).tls(excluded).request_timeout(OBSERVATION).start().await.unwrap();
     let mut nodes = Vec::new();
     for id in 1..=2 {
         nodes.push(cluster.builder(id).tls(allowed.clone()).start().await.unwrap());
@@ -90,7 +94,7 @@ async fn nodes_with_certificates_replicate_and_others_are_rejected() {
         nodes.push(cluster.builder(id).tls(tls.clone()).start().await.unwrap());
     }
     // The third node has no certificate, so only the first two participate.
-    nodes.push(cluster.start(3).await);
+    nodes.push(cluster.builder(3).request_timeout(OBSERVATION).start().await.unwrap());
     let at = leader(&nodes[..2]).await;
     nodes[at].propose("secret").await.unwrap();
     let alone = nodes[2].propose("from outside").await;

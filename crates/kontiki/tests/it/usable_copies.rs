@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use crate::support::{
     Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick, small_log,
 };
+use crate::witnesses::propose_during_failure;
 
 fn add_learner(address: &str, auto_promote: bool) -> ChangeSet {
     let address = address.into();
@@ -128,9 +129,10 @@ async fn a_learner_does_not_acknowledge_a_single_copy_if_two_are_required() {
     let learner = joiner(&cluster, 4, &address, List::default()).start().await.unwrap();
     eventually("the learner serves", || async { learner.propose("two copies").await.ok() }).await;
 
-    let follower = &isolations[1 - leader(&nodes).await];
+    let at = leader(&nodes).await;
+    let follower = &isolations[1 - at];
     follower.set(true);
-    let error = learner.propose("in flight").await.unwrap_err();
+    let error = propose_during_failure(&learner, &nodes[at]).await;
     assert!(matches!(error, ProposeError::Unknown { .. }), "{error}");
     let error = learner.propose("later").await.unwrap_err();
     assert!(matches!(error, ProposeError::Rejected(Rejection::NoQuorum)), "{error}");

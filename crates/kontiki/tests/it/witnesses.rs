@@ -1,6 +1,11 @@
 //! Tests clusters of two data nodes and a witness, with real sockets and files.
 
-use std::{fs, path::Path, sync::Arc};
+use std::{
+    fs,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use kontiki::{
     Builder, Change, ChangeSet, Disk, ForceRequest, LogError, LogOptions, NodeId, ProposeError,
@@ -34,6 +39,18 @@ async fn until_redundant(nodes: &[Raft<List>]) {
         (is_current && !status.redundancy.is_degraded).then_some(())
     })
     .await;
+}
+
+/// Checks that `node` does not acknowledge a proposal while `leader` detects a failed follower.
+pub(crate) async fn propose_during_failure(node: &Raft<List>, leader: &Raft<List>) -> ProposeError {
+    // This covers several election timeouts. A slow machine can only hide a failure.
+    let deadline = Instant::now() + Duration::from_secs(2);
+    let error = node.propose_until("in flight", deadline).await.unwrap_err();
+    eventually("the failure is detected", || async {
+        leader.status().await.unwrap().redundancy.is_degraded.then_some(())
+    })
+    .await;
+    error
 }
 
 #[tokio::test]
@@ -93,7 +110,7 @@ async fn no_single_copy_is_acknowledged_if_two_are_required() {
     until_redundant(&nodes).await;
     nodes.remove(1 - leader(&nodes).await).shutdown().await.unwrap();
     // The leader may accept this one, because it has not noticed the failure yet.
-    nodes[0].propose("in flight").await.unwrap_err();
+    propose_during_failure(&nodes[0], &nodes[0]).await;
     let error = nodes[0].propose("later").await.unwrap_err();
     assert!(matches!(error, ProposeError::Rejected(Rejection::NoQuorum)), "{error}");
     nodes[0].read_barrier().await.unwrap();

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::{Node, copy_dir, founder, grow, grow_with, joiner, rebuild, start_all};
 use crate::{
     session_upgrades::Sum,
-    support::{Cluster, WAIT_LIMIT, eventually, free_address, leader},
+    support::{Cluster, WAIT_LIMIT, concurrently, eventually, free_address, leader},
 };
 
 /// Covers several attempts to connect. A slow machine can only hide a failure.
@@ -65,7 +65,7 @@ async fn a_leftover_member_and_a_recreated_cluster_report_each_other_and_keep_ru
 #[tokio::test]
 async fn a_founder_that_was_rolled_back_to_before_its_cluster_grew_is_fenced() {
     // Each start of a sole voter increases its term. Without peers, one of two voters has no leader.
-    for (extra_terms, running_peers) in [(0, 2), (3, 2), (0, 1)] {
+    concurrently([(0, 2), (3, 2), (0, 1)], async |(extra_terms, running_peers)| {
         let cluster = Cluster::new(1);
         let image = cluster.dir.path().join("image");
         let first = founder(&cluster, 1).start().await.unwrap();
@@ -95,53 +95,61 @@ async fn a_founder_that_was_rolled_back_to_before_its_cluster_grew_is_fenced() {
 
         let _original = founder(&cluster, 1).start().await.unwrap();
         assert_eq!(peers[0].execute(1).await.unwrap().0, 3);
-    }
+    })
+    .await;
 }
 
 /// A custom transport exchanges no histories, so only the appends of the other leader are evidence.
 #[tokio::test]
 async fn a_rolled_back_founder_is_fenced_by_the_entries_of_another_leader() {
-    for (lead_in_terms, leads_first) in [(0, true), (1, true), (0, false), (1, false)] {
-        let cluster = Cluster::new(1);
-        let network = ChannelTransport::new();
-        let start = || founder(&cluster, 1).transport(network.clone());
-        let image = cluster.dir.path().join("image");
-        let first = start().start().await.unwrap();
-        first.execute(1).await.unwrap();
-        first.shutdown().await.unwrap();
-        copy_dir(&cluster.data_dir(1), &image);
-        let first = start().start().await.unwrap();
-        let peers = grow_with(&cluster, &first, |builder| builder.transport(network.clone())).await;
-        for _ in 0..10 {
-            peers[0].execute(1).await.unwrap();
-        }
-        first.shutdown().await.unwrap();
-        let term = peers[leader(&peers).await].watch().borrow().term.get() + lead_in_terms;
-
-        // Each start increases the term. The last one leads in the peers' term, or in the next.
-        loop {
-            let builder = founder(&cluster, 1).data_dir(&image).transport(ChannelTransport::new());
-            let alone = builder.start().await.unwrap();
-            alone.execute(0).await.unwrap();
-            let reached = alone.watch().borrow().term.get();
-            alone.shutdown().await.unwrap();
-            if term <= reached + 1 {
-                break;
+    concurrently(
+        [(0, true), (1, true), (0, false), (1, false)],
+        async |(lead_in_terms, leads_first)| {
+            let cluster = Cluster::new(1);
+            let network = ChannelTransport::new();
+            let start = || founder(&cluster, 1).transport(network.clone());
+            let image = cluster.dir.path().join("image");
+            let first = start().start().await.unwrap();
+            first.execute(1).await.unwrap();
+            first.shutdown().await.unwrap();
+            copy_dir(&cluster.data_dir(1), &image);
+            let first = start().start().await.unwrap();
+            let peers =
+                grow_with(&cluster, &first, |builder| builder.transport(network.clone())).await;
+            for _ in 0..10 {
+                peers[0].execute(1).await.unwrap();
             }
-        }
-        if leads_first {
-            [2, 3].into_iter().for_each(|peer| network.block(peer, 1));
-        }
-        let stale = start().data_dir(&image).start().await.unwrap();
-        if leads_first {
-            stale.execute(0).await.unwrap();
-            network.heal();
-        }
-        let fault = timeout(WAIT_LIMIT, stale.stopped()).await.expect("the founder keeps serving");
-        assert!(fault.to_string().contains("was rolled back"), "{fault}");
-        let error = with_causes(&start().data_dir(&image).start().await.unwrap_err());
-        assert!(error.contains("was rolled back"), "{error}");
-    }
+            first.shutdown().await.unwrap();
+            let term = peers[leader(&peers).await].watch().borrow().term.get() + lead_in_terms;
+
+            // Each start increases the term. The last one leads in the peers' term, or in the next.
+            loop {
+                let builder =
+                    founder(&cluster, 1).data_dir(&image).transport(ChannelTransport::new());
+                let alone = builder.start().await.unwrap();
+                alone.execute(0).await.unwrap();
+                let reached = alone.watch().borrow().term.get();
+                alone.shutdown().await.unwrap();
+                if term <= reached + 1 {
+                    break;
+                }
+            }
+            if leads_first {
+                [2, 3].into_iter().for_each(|peer| network.block(peer, 1));
+            }
+            let stale = start().data_dir(&image).start().await.unwrap();
+            if leads_first {
+                stale.execute(0).await.unwrap();
+                network.heal();
+            }
+            let fault =
+                timeout(WAIT_LIMIT, stale.stopped()).await.expect("the founder keeps serving");
+            assert!(fault.to_string().contains("was rolled back"), "{fault}");
+            let error = with_causes(&start().data_dir(&image).start().await.unwrap_err());
+            assert!(error.contains("was rolled back"), "{error}");
+        },
+    )
+    .await;
 }
 
 /// Copies the directory of a founder while its two peers are learners, and then promotes them. Returns the
@@ -217,7 +225,7 @@ async fn a_rolled_back_founder_that_no_peer_can_dial_is_fenced_when_it_dials_one
 /// A cluster of one moves to another node, and the founder's old disk returns with a higher term.
 #[tokio::test]
 async fn a_rolled_back_founder_does_not_stop_the_sole_voter_that_has_replaced_it() {
-    for network in [None, Some(ChannelTransport::new())] {
+    concurrently([None, Some(ChannelTransport::new())], async |network| {
         let configure = |builder: Builder<Typed<Sum>>| match &network {
             Some(network) => builder.transport(network.clone()),
             None => builder,
@@ -251,7 +259,8 @@ async fn a_rolled_back_founder_does_not_stop_the_sole_voter_that_has_replaced_it
             }
         }
         assert_eq!(successor.execute(1).await.unwrap().0, 3);
-    }
+    })
+    .await;
 }
 
 async fn remove(node: &Node, id: NodeId) {
@@ -273,7 +282,11 @@ async fn run_on(cluster: &Cluster, network: &ChannelTransport) -> Vec<Node> {
     for node in &nodes {
         eventually("the member leads", || async {
             let id = node.identity().id;
-            drop(nodes[leader(&nodes).await].transfer_leadership(Some(id)).await);
+            let current = &nodes[leader(&nodes).await];
+            // A transfer to the leader itself would only time out.
+            if current.identity().id != id {
+                drop(current.transfer_leadership(Some(id)).await);
+            }
             (node.watch().borrow().leader == Some(id)).then_some(())
         })
         .await;
@@ -307,7 +320,7 @@ async fn on_a_custom_transport_a_leftover_member_stops_nobody() {
 
 #[tokio::test]
 async fn on_a_custom_transport_a_wiped_member_stops() {
-    for hears_leader in [true, false] {
+    concurrently([true, false], async |hears_leader| {
         let cluster = Cluster::new(3);
         let network = ChannelTransport::new();
         let mut nodes = run_on(&cluster, &network).await;
@@ -319,7 +332,8 @@ async fn on_a_custom_transport_a_wiped_member_stops() {
         let wiped = founder(&cluster, 1).transport(network).start().await.unwrap();
         let fault = timeout(WAIT_LIMIT, wiped.stopped()).await.expect("the member keeps running");
         assert!(matches!(fault, Fault::StoreChanged { .. }), "{fault:?}");
-    }
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -377,7 +391,7 @@ async fn a_mistyped_address_does_not_fence_an_unrelated_cluster() {
 
 #[tokio::test]
 async fn members_that_have_exchanged_their_addresses_reach_each_other() {
-    for count in [2, 3] {
+    concurrently([2, 3], async |count| {
         let cluster = Cluster::new(3);
         run_once(&cluster).await;
         // Each takes the address of the next one, so no member is where its peers expect it.
@@ -389,5 +403,6 @@ async fn members_that_have_exchanged_their_addresses_reach_each_other() {
         }
         let sum = timeout(WAIT_LIMIT, nodes[0].execute(1)).await.expect("there is no quorum");
         assert_eq!(sum.unwrap().0, 4);
-    }
+    })
+    .await;
 }

@@ -8,12 +8,12 @@ use kontiki::{
 };
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{Cluster, Machine, Runtime, Setup, TypedMap, table};
 use crate::support::{
-    WAIT_LIMIT, eventually,
+    WAIT_LIMIT, concurrently, eventually,
     runtimes::machines::{Change, Map, WriteError},
 };
 
@@ -139,10 +139,14 @@ async fn filled<M: Machine>(runtime: Runtime, members: u64) -> (Cluster<M>, u32)
 async fn put_until_rejected<M: Machine>(cluster: &Cluster<M>, mut key: u32) -> u32 {
     let deadline = Instant::now() + WAIT_LIMIT;
     loop {
-        match M::write_once(&cluster.raft(1), Change::put(key, VALUE_BYTES / 4)).await {
-            Err(WriteError::Rejected(Rejection::NoSpace)) => return key,
-            Err(WriteError::Rejected(_)) => sleep(RETRY_AFTER).await,
-            Ok(()) | Err(WriteError::Other(_)) => key += 1,
+        let raft = cluster.raft(1);
+        let put = M::write_once(&raft, Change::put(key, VALUE_BYTES / 4));
+        // The put that fills the disk may wait for space until its request times out. Its outcome
+        // is unknown either way.
+        match timeout(Duration::from_secs(1), put).await {
+            Ok(Err(WriteError::Rejected(Rejection::NoSpace))) => return key,
+            Ok(Err(WriteError::Rejected(_))) => sleep(RETRY_AFTER).await,
+            Ok(Ok(()) | Err(WriteError::Other(_))) | Err(_) => key += 1,
         }
         assert!(Instant::now() < deadline, "the disks are not full{}", cluster.describe().await);
     }
@@ -227,12 +231,13 @@ impl Connection<Map> for Direct {
 
 #[tokio::test]
 async fn a_new_remote_client_frees_space_on_a_full_disk() {
-    for runtime in [Runtime::Standalone, Runtime::Host] {
+    concurrently([Runtime::Standalone, Runtime::Host], async |runtime| {
         let (cluster, count) = filled::<TypedMap>(runtime, 1).await;
         let client = Client::new([Direct(cluster.raft(1))]);
         for key in 0..count {
             client.execute(Change::Delete(key)).await.unwrap();
         }
         client.execute(Change::put(0, 7)).await.unwrap();
-    }
+    })
+    .await;
 }

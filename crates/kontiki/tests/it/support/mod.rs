@@ -11,6 +11,7 @@ pub(crate) mod runtimes;
 
 use std::{io, path::PathBuf, time::Duration};
 
+use futures_util::future::join_all;
 use kontiki::{
     Builder, Command, Config, EntryId, LogOptions, Raft, Role, StartError, StateMachine,
 };
@@ -118,6 +119,11 @@ pub(crate) fn small_log() -> LogOptions {
 /// Polls until `attempt` returns `Some`.
 pub(crate) async fn eventually<T>(what: &str, attempt: impl AsyncFnMut() -> Option<T>) -> T {
     kontiki_test_support::eventually(what, WAIT_LIMIT, attempt).await
+}
+
+/// Runs the independent cases of a test at once, so that their waits for timers overlap.
+pub(crate) async fn concurrently<T>(cases: impl IntoIterator<Item = T>, test: impl AsyncFn(T)) {
+    join_all(cases.into_iter().map(|case| test(case))).await;
 }
 
 /// Waits for a leader, and returns its position in `nodes`.
