@@ -6,8 +6,9 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::RangeInclusive,
+    ops::{Range, RangeInclusive},
     sync::Arc,
+    thread,
     time::Duration,
 };
 
@@ -23,33 +24,46 @@ const STEPS: u64 = 10_000;
 
 #[test]
 fn safety_holds_under_any_order_of_events() {
+    // This test takes as long as all others together, so it uses two threads.
+    let seen = thread::scope(|scope| {
+        let first_half = scope.spawn(|| run_seeds(0..126));
+        [run_seeds(126..252), first_half.join().expect("the first half of the seeds passes")]
+    });
+    let total = |count: fn(&Seen) -> usize| seen.iter().map(count).sum::<usize>();
+    // The test is vacuous unless these events occur.
+    assert!(100 < total(|seen| seen.leaders), "elections: {seen:?}");
+    assert!(1_000 < total(|seen| seen.committed), "entries: {seen:?}");
+    assert!(100 < total(|seen| seen.crashes), "crashes: {seen:?}");
+    assert!(50 < total(|seen| seen.lost_writes), "writes lost in crashes: {seen:?}");
+    assert!(100 < total(|seen| seen.reads), "reads: {seen:?}");
+    assert!(20 < total(|seen| seen.overwritten), "entries that another leader replaced: {seen:?}");
+    assert!(100 < total(|seen| seen.changes), "changes of the membership: {seen:?}");
+    assert!(50 < total(|seen| seen.joint), "joint memberships that were applied: {seen:?}");
+    assert!(3 < total(|seen| seen.rolled_back), "memberships that were reverted: {seen:?}");
+    assert!(10 < total(|seen| seen.retired), "leaders that were removed: {seen:?}");
+    assert!(100 < total(|seen| seen.purged), "purges: {seen:?}");
+    assert!(50 < total(|seen| seen.installed), "snapshots that were installed: {seen:?}");
+    assert!(20 < total(|seen| seen.damaged), "logs that were corrupted: {seen:?}");
+    assert!(20 < total(|seen| seen.repaired), "logs that were repaired: {seen:?}");
+    assert!(20 < total(|seen| seen.lost_state), "states that were lost: {seen:?}");
+    assert!(
+        3 < total(|seen| seen.leaders_without_state),
+        "leaders that had lost their state: {seen:?}"
+    );
+}
+
+fn run_seeds(seeds: Range<u64>) -> Seen {
     let mut seen = Seen::default();
-    for seed in 0..252 {
+    for seed in seeds {
         Cluster::new(seed, 1 + seed % 7).run(&mut seen);
     }
-    // The test is vacuous unless these events occur.
-    assert!(100 < seen.leaders, "elections: {seen:?}");
-    assert!(1_000 < seen.committed, "entries: {seen:?}");
-    assert!(100 < seen.crashes, "crashes: {seen:?}");
-    assert!(50 < seen.lost_writes, "writes lost in crashes: {seen:?}");
-    assert!(100 < seen.reads, "reads: {seen:?}");
-    assert!(20 < seen.overwritten, "entries that another leader replaced: {seen:?}");
-    assert!(100 < seen.changes, "changes of the membership: {seen:?}");
-    assert!(50 < seen.joint, "joint memberships that were applied: {seen:?}");
-    assert!(3 < seen.rolled_back, "memberships that were reverted: {seen:?}");
-    assert!(10 < seen.retired, "leaders that were removed: {seen:?}");
-    assert!(100 < seen.purged, "purges: {seen:?}");
-    assert!(50 < seen.installed, "snapshots that were installed: {seen:?}");
-    assert!(20 < seen.damaged, "logs that were corrupted: {seen:?}");
-    assert!(20 < seen.repaired, "logs that were repaired: {seen:?}");
-    assert!(20 < seen.lost_state, "states that were lost: {seen:?}");
-    assert!(3 < seen.leaders_without_state, "leaders that had lost their state: {seen:?}");
+    seen
 }
 
 #[derive(Debug, Default)]
 struct Seen {
     leaders: usize,
-    committed: u64,
+    committed: usize,
     crashes: usize,
     lost_writes: usize,
     reads: usize,
@@ -177,7 +191,7 @@ impl Cluster {
             }
         }
         self.recover_and_agree(seen);
-        seen.committed += self.committed.len() as u64;
+        seen.committed += self.committed.len();
     }
 
     /// Ends all faults, and checks that the cluster converges.
