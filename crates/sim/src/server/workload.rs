@@ -10,11 +10,9 @@ mod maintenance;
 mod memory;
 mod operator;
 mod probe;
-#[cfg(test)]
-mod root_password;
 mod space;
 #[cfg(test)]
-mod timing;
+mod tests;
 mod watch;
 
 use kontiki::Bytes;

@@ -11,7 +11,6 @@ use kontiki_server::{
     simulation::{Code, Status},
 };
 
-use super::{auth, leases};
 use crate::{
     Setup, World,
     server::{
@@ -22,6 +21,7 @@ use crate::{
         methods::Method,
         simulation::Simulation,
         wait_for_clients,
+        workload::{auth, leases},
     },
 };
 

@@ -1,0 +1,4 @@
+//! Scripted clients of a simulated cluster.
+
+mod root_password;
+mod timing;
