@@ -13,7 +13,6 @@ mod mistakes;
 mod network;
 mod operator;
 mod peers;
-mod resources;
 mod start;
 mod world;
 

@@ -32,6 +32,8 @@ mod report;
 pub mod scenario;
 #[cfg(feature = "server")]
 pub mod server;
+#[doc(hidden)] // for the simulations of the database adapters
+pub mod stepped;
 pub mod swarm;
 mod user;
 mod workload;

@@ -1,6 +1,6 @@
 //! A log wrapper that records operations for the invariant checker.
 
-use std::{mem, ops::RangeInclusive};
+use std::{borrow::Borrow, mem, ops::RangeInclusive};
 
 use kontiki::{LogFailure, LogWriter};
 use kontiki_log::{Log, LogError};
@@ -45,6 +45,12 @@ impl WatchedLog {
     /// Returns the operations since the last call, in order.
     pub(crate) fn take_done(&mut self) -> Vec<Done> {
         mem::take(&mut self.done)
+    }
+}
+
+impl Borrow<Log> for WatchedLog {
+    fn borrow(&self) -> &Log {
+        &self.log
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
 use kontiki::{
     Bytes, ChangeSet, Compaction, Config, Event, Fault, Health, KnownStores, Local, Membership,
     NodeId, NodeIdentity, ProposeError, StartError, Timestamp,
-    host_parts::{SteppedNode, SteppedWorkers},
+    host_parts::SteppedNode,
     node_logic::{
         Applier, LogNext,
         lifecycle::{
@@ -21,17 +21,18 @@ use kontiki::{
     },
     with_causes,
 };
-use kontiki_log::{Log, LogReader, Opened};
-use kontiki_raft::Reporting;
+use kontiki_log::{Log, Opened};
 
 use super::{
     database::Database,
     network::Respond,
-    peers::Link,
-    resources::{Output, Outputs},
+    peers::{Frame, Link},
     world::{Host, Pid, Stage, World, data_dir},
 };
-use crate::kernel::Tasks;
+use crate::{
+    kernel::Tasks,
+    stepped::{Output, SimNode, default_options},
+};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -39,7 +40,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 pub(super) type Changed = Result<Arc<Membership>, ProposeError>;
 
 pub(super) struct Member {
-    pub(super) node: SteppedNode<Database>,
+    pub(super) node: SimNode<Database>,
     /// Its membership is kept up to date.
     pub(super) local: Local,
     pub(super) initial: Arc<Membership>,
@@ -55,8 +56,6 @@ pub(super) struct Member {
     pub(super) responses: Responses,
     /// The process that last sent something under each ID, and when it did.
     pub(super) senders: BTreeMap<NodeId, (u64, Timestamp)>,
-    workers: SteppedWorkers<Database, Log>,
-    reader: LogReader,
     /// The pending writes by value. Each yields whether it was acknowledged.
     writes: Tasks<u64, bool>,
     changes: Tasks<Respond<Changed>, Changed>,
@@ -94,24 +93,18 @@ impl Member {
         let start = stored.recover()?;
         let config =
             Config { heartbeat_interval: Duration::from_millis(250), ..Config::new(id, seed) };
+        let settings = node_settings(&config, Some(REQUEST_TIMEOUT), Compaction::default(), false);
         let options = OpenOptions {
-            settings: node_settings(&config, Some(REQUEST_TIMEOUT), Compaction::default(), false),
-            config,
             has_had_peers: !known_stores.is_empty(),
-            requires_two_copies: false,
             // The server yields, and the library does not by default.
             yields_when_slow: seed.is_multiple_of(2),
-            applies_early: false,
-            narrows_read_rounds: true,
-            reporting: Reporting::Periodic,
+            ..default_options(settings, config)
         };
         let ids = NodeIdentity { id, cluster: identity.cluster, store: identity.store };
         let (node, parts) =
             SteppedNode::open(stored, start, options, ids, now).map_err(StartError::Restore)?;
-        let reader = log.reader();
-        let spares = Box::new(log.spares());
         Ok(Self {
-            node,
+            node: SimNode::new(node, Applier::new(parts), log, usize::MAX, None),
             local: Local {
                 id,
                 cluster: identity.cluster,
@@ -131,8 +124,6 @@ impl Member {
             confirmed: BTreeSet::new(),
             responses: Responses::default(),
             senders: BTreeMap::new(),
-            workers: SteppedWorkers::new(ids, log, (spares, usize::MAX), Applier::new(parts)),
-            reader,
             writes: Tasks::default(),
             changes: Tasks::default(),
             surveys: Tasks::default(),
@@ -156,6 +147,19 @@ impl Member {
         }
         self.local.membership = membership;
     }
+}
+
+/// Whether this simulation executes an output. It has no snapshots, and compares no state hashes.
+fn has_effect(output: &Output<Database>) -> bool {
+    matches!(
+        output,
+        Output::Send(_)
+            | Output::SendExtension(..)
+            | Output::Log(_)
+            | Output::Apply(_)
+            | Output::ReadStored(_)
+            | Output::Membership(..)
+    )
 }
 
 impl World {
@@ -237,25 +241,22 @@ impl World {
         let now = self.now;
         self.resume_calls(host);
         while let Some(member) = self.member_mut(host) {
-            let mut outputs = Outputs::default();
-            member.node.turn(now, &mut outputs);
+            let mut outputs = Vec::new();
+            member.node.turn(now, &mut |output| outputs.push(output));
             if let Some(fault) = member.node.fault().cloned() {
                 return self.on_stop(host, &fault);
             }
             member.record.observe(member.node.replica());
-            let is_idle = outputs.0.is_empty();
-            for output in outputs.0 {
+            let is_idle = !outputs.iter().any(has_effect);
+            for output in outputs {
                 self.execute(host, output);
             }
             self.resume_calls(host);
             self.run_log(host);
             let Some(member) = self.member_mut(host) else { return };
-            let events = member.workers.take_events();
-            if is_idle && events.is_empty() {
+            let has_events = member.node.deliver_events(now);
+            if is_idle && !has_events {
                 return self.set_timer(host);
-            }
-            for event in events {
-                member.node.on_worker(now, event);
             }
         }
     }
@@ -264,7 +265,8 @@ impl World {
     fn run_log(&mut self, host: usize) {
         let Host { is_disk_hung, sync_time, .. } = self.hosts[host];
         let (Some(pid), Some(member)) = (self.pid(host), self.member_mut(host)) else { return };
-        while !is_disk_hung && !member.is_syncing && member.workers.run_log() == LogNext::Sync {
+        while !is_disk_hung && !member.is_syncing && member.node.workers.run_log() == LogNext::Sync
+        {
             if !sync_time.is_zero() {
                 member.is_syncing = true;
                 return self.after_in(pid, sync_time, move |world| {
@@ -312,20 +314,27 @@ impl World {
         });
     }
 
-    fn execute(&mut self, host: usize, output: Output) {
+    fn execute(&mut self, host: usize, output: Output<Database>) {
         let now = self.now;
         let Some(member) = self.member_mut(host) else { return };
         match output {
-            Output::Send(to, frame) => self.send(host, to, frame),
-            Output::Log(job) => member.workers.submit_log(job),
+            Output::Send(envelope) => {
+                self.send(host, envelope.to, Frame::Message(envelope.message));
+            }
+            Output::SendExtension(to, extension) => {
+                self.send(host, to, Frame::Extension(extension));
+            }
+            Output::Log(job) => member.node.workers.submit_log(job),
             Output::Apply(job) => {
-                member.workers.run_apply(now, [job]);
+                member.node.workers.run_apply(now, [job]);
                 // Every change of the database is durable at once.
-                let database = member.workers.applier().machine().clone();
+                let database = member.node.machine().clone();
                 self.hosts[host].volume.database = database;
             }
-            Output::ReadStored(read) => member.node.on_worker(now, read.run(&member.reader)),
-            Output::Membership(membership) => member.set_members(membership),
+            Output::ReadStored(read) => member.node.run_read(now, read),
+            Output::Membership(_, membership) => member.set_members(membership),
+            Output::SendSnapshot(_) => unreachable!("the logs stay short"),
+            _ => {}
         }
     }
 

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use kontiki::{
-    DiscoverError, Discovered, Event, NodeId, StoreCheck, StoreId,
+    DiscoverError, Discovered, Event, Extension, Message, NodeId, StoreCheck, StoreId,
     node_logic::lifecycle::{
         admission::{Greeting, Reaction, Refusal},
         dispute::{Rejection, Verdict},
@@ -20,9 +20,14 @@ use super::{
     checker::Provenance,
     member::{Changed, Member},
     network::{Respond, TIMEOUT},
-    resources::Frame,
     world::{Kind, Pid, Stage, World},
 };
+
+/// What a connection carries.
+pub(super) enum Frame {
+    Message(Message),
+    Extension(Extension),
+}
 
 /// An outbound connection.
 #[derive(Clone, Copy, PartialEq, Eq)]

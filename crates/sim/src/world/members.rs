@@ -100,7 +100,7 @@ impl World {
     pub(crate) fn has_failed(&self, id: NodeId) -> bool {
         let Some(process) = &self.nodes[place(id)].process else { return false };
         process.node.status().soft_state.role == Role::Stopped
-            || process.workers.has_log_failed()
+            || process.node.workers.has_log_failed()
             || process.has_failed_store()
     }
 

@@ -9,10 +9,9 @@ use std::{
 
 use kontiki::{
     Event, RequestId,
-    host_parts::{SteppedNode, SteppedWorkers},
     node_logic::{ApplyJob, StoredRead},
 };
-use kontiki_log::{LogReader, Snapshots};
+use kontiki_log::Snapshots;
 use kontiki_raft::{
     Bytes, ChangeSet, EntryId, Index, Membership, NodeId, ReadMode, Role, StoreId, Term,
 };
@@ -20,6 +19,7 @@ use kontiki_raft::{
 use crate::{
     check::{node_history::NodeHistory, watched_log::WatchedLog},
     kernel::Clock,
+    stepped::SimNode,
     world::{
         disk::SimDisk,
         kv::Kv,
@@ -111,12 +111,9 @@ pub struct Counts {
 pub(crate) struct Process {
     pub(crate) incarnation: u64,
     pub(crate) clock: Clock,
-    /// The production driver and handle.
-    pub(crate) node: SteppedNode<SimMachine>,
+    /// The production driver, handle and workers.
+    pub(crate) node: SimNode<SimMachine, WatchedLog>,
     pub(crate) calls: Calls,
-    /// The production workers, which own the log and the state machine.
-    pub(crate) workers: SteppedWorkers<SimMachine, WatchedLog>,
-    pub(crate) reader: LogReader,
     /// The apply worker's log reader.
     pub(crate) apply_reader: Arc<WatchedReader>,
     pub(crate) snapshots: Snapshots,
@@ -152,15 +149,15 @@ pub(crate) struct Process {
 impl Process {
     /// Returns the state machine's applied index.
     pub(crate) fn applied(&self) -> Index {
-        self.workers.applier().position().applied.index
+        self.node.workers.applier().position().applied.index
     }
 
     pub(crate) fn machine(&self) -> &SimMachine {
-        self.workers.applier().machine()
+        self.node.machine()
     }
 
     pub(crate) fn machine_mut(&mut self) -> &mut SimMachine {
-        self.workers.applier_mut().machine_mut()
+        self.node.workers.applier_mut().machine_mut()
     }
 
     /// The store, if the state is kept in one.

@@ -13,7 +13,6 @@ mod extensions;
 pub(crate) mod kv;
 mod log_writer;
 mod members;
-mod outputs;
 mod restore;
 pub(crate) mod snapshots;
 mod start;
@@ -26,15 +25,16 @@ use kontiki::{
 };
 use kontiki_raft::{Body, Envelope, LogWrite, Message, NodeId, Role};
 
-use self::outputs::{Output, Outputs};
 use crate::{
     check::model::command_of,
     kernel::{Stream, nanos},
     report::trace::{Detail, Fate, Note, Summary, Undelivered},
+    stepped::Output,
     world::{
         Checked, World,
         connections::Passage,
         encode,
+        machine::SimMachine,
         network::Arrivals,
         node::{NO_MESSAGE, Node, NodeEvent, Process},
         place,
@@ -193,12 +193,13 @@ impl World {
 
     /// Runs a turn of the driver, checks and schedules its outputs, and sets its timer.
     pub(crate) fn finish(&mut self, id: NodeId) -> Checked {
-        let (now, is_strict) = (self.now, self.has_strict_log_limit);
+        let now = self.now;
         let process = self.process(id)?;
-        let mut outputs = Outputs::new(process.snapshots.clone(), is_strict);
-        process.node.turn(process.clock.at(now), &mut outputs);
+        // The checkers see the whole turn before any of it takes effect.
+        let mut outputs = Vec::new();
+        process.node.turn(process.clock.at(now), &mut |output| outputs.push(output));
         // Record writes before running the checks, so that the trace shows the offending one.
-        for output in &outputs.list {
+        for output in &outputs {
             match output {
                 Output::Log(LogJob::Write(LogWrite { batch, .. })) => {
                     let state = self.process(id)?.node.status().soft_state;
@@ -216,7 +217,7 @@ impl World {
             }
         }
         self.observe(id)?;
-        for output in outputs.list {
+        for output in outputs {
             self.on_output(id, output)?;
         }
         self.poll_backup(id)?;
@@ -286,7 +287,7 @@ impl World {
 
     // ------------------------------------------------------------------------- outputs
 
-    fn on_output(&mut self, id: NodeId, output: Output) -> Checked {
+    fn on_output(&mut self, id: NodeId, output: Output<SimMachine>) -> Checked {
         match output {
             Output::Send(envelope) => self.send(id, &envelope),
             Output::ReadStored(read) => {
@@ -333,7 +334,7 @@ impl World {
             Output::SoftState(_) => Ok(()), // recorded before the checks ran
             Output::Completed(changed_at) => self.on_completed(id, changed_at),
             // The process exits soon.
-            Output::Stop(Fault::Log(error)) if self.process(id)?.workers.has_log_failed() => {
+            Output::Stop(Fault::Log(error)) if self.process(id)?.node.workers.has_log_failed() => {
                 if !self.node(id).disk.has_failed() {
                     return Err(format!(
                         "{id} reported a disk failure, but none was injected: {error}"

@@ -115,7 +115,7 @@ impl World {
     pub(super) fn on_applied(&mut self, id: NodeId) -> Checked {
         #[cfg(feature = "store")]
         if self.wait_for_flush(id)? {
-            self.process(id)?.workers.report_space();
+            self.process(id)?.node.workers.report_space();
             return self.deliver_events(id);
         }
         let count = self.node(id).apply_count;
@@ -153,11 +153,11 @@ impl World {
     pub(super) fn run_apply(&mut self, id: NodeId, jobs: Vec<ApplyJob<SimMachine>>) -> Checked {
         let now = self.now;
         let process = self.process(id)?;
-        process.workers.run_apply(process.clock.at(now), jobs);
-        let events = process.workers.take_events();
+        process.node.workers.run_apply(process.clock.at(now), jobs);
+        let events = process.node.workers.take_events();
         let read = process.apply_reader.take();
         let steps = mem::take(&mut process.machine_mut().steps);
-        let frozen = process.workers.take_frozen();
+        let frozen = process.node.workers.take_frozen();
         read.iter().try_for_each(|entry| self.invariants.on_applied(id, entry))?;
         for Step { at, command, digest } in steps {
             self.invariants.assert_command(id, at, &command)?;
@@ -195,7 +195,7 @@ impl World {
     /// Checks the state, sessions and applied index against the reference model.
     pub(super) fn assert_state(&self, id: NodeId) -> Checked {
         let Some(process) = self.node(id).process.as_ref() else { return Ok(()) };
-        let (applier, applied) = (process.workers.applier(), process.applied());
+        let (applier, applied) = (process.node.workers.applier(), process.applied());
         if applied != applier.machine().content.applied {
             return Err(format!(
                 "{id} reports applied index {applied}, but its state machine differs"
@@ -268,7 +268,7 @@ impl World {
     fn maybe_retry_restore(&mut self, id: NodeId) -> Checked {
         let now = self.now;
         let process = self.process(id)?;
-        let Some(at) = process.workers.retry_at().filter(|_| !process.is_retrying) else {
+        let Some(at) = process.node.workers.retry_at().filter(|_| !process.is_retrying) else {
             return Ok(());
         };
         process.is_retrying = true;
@@ -289,7 +289,7 @@ impl World {
     /// Saves the state and the client sessions atomically.
     pub(super) fn save(&mut self, id: NodeId) -> Checked {
         if self.setup.machine == MachineKind::Durable {
-            let applier = self.process(id)?.workers.applier_mut();
+            let applier = self.process(id)?.node.workers.applier_mut();
             if applier.machine().is_ahead_of_log() {
                 return Ok(());
             }

@@ -22,7 +22,7 @@ const PURGE_DELAY: Duration = Duration::from_millis(1);
 impl World {
     /// Submits a log job. It waits if a sync is in progress.
     pub(super) fn submit_log(&mut self, id: NodeId, job: LogJob) -> Checked {
-        let workers = &mut self.process(id)?.workers;
+        let workers = &mut self.process(id)?.node.workers;
         if matches!(job, LogJob::Write(_)) {
             workers.log().expect_write();
         }
@@ -38,8 +38,8 @@ impl World {
     pub(super) fn step_log(&mut self, id: NodeId) -> Checked {
         let process = self.process(id)?;
         process.is_syncing = false;
-        let (incarnation, next) = (process.incarnation, process.workers.run_log());
-        for done in process.workers.log().take_done() {
+        let (incarnation, next) = (process.incarnation, process.node.workers.run_log());
+        for done in process.node.workers.log().take_done() {
             self.check_log_operation(id, done)?;
         }
         self.deliver_events(id)?;
@@ -63,7 +63,7 @@ impl World {
                 }
             }
         }
-        if self.process(id)?.workers.take_upkeep_wakeup() {
+        if self.process(id)?.node.workers.take_upkeep_wakeup() {
             let delay = self.small_delay(id, Stream::Housekeeping);
             return self.maybe_fill_spare(id, delay);
         }
@@ -102,7 +102,7 @@ impl World {
 
     /// Passes the workers' events to the node.
     pub(super) fn deliver_events(&mut self, id: NodeId) -> Checked {
-        let events = self.process(id)?.workers.take_events();
+        let events = self.process(id)?.node.workers.take_events();
         events.into_iter().try_for_each(|event| self.deliver_event(id, event))
     }
 
@@ -147,7 +147,7 @@ impl World {
     pub(super) fn on_fill_spare(&mut self, id: NodeId) -> Checked {
         let process = self.process(id)?;
         process.is_filling = false;
-        let next = process.workers.run_upkeep();
+        let next = process.node.workers.run_upkeep();
         if next == UpkeepNext::Again {
             let delay = self.small_delay(id, Stream::Housekeeping);
             return self.maybe_fill_spare(id, delay);
@@ -160,8 +160,8 @@ impl World {
     pub(super) fn on_stored_read(&mut self, id: NodeId, read: StoredRead) -> Checked {
         let now = self.now;
         let process = self.process(id)?;
-        if !process.workers.has_log_failed() {
-            process.node.on_worker(process.clock.at(now), read.run(&process.reader));
+        if !process.node.workers.has_log_failed() {
+            process.node.run_read(process.clock.at(now), read);
             self.stored_reads += 1;
         }
         Ok(())

@@ -454,7 +454,7 @@ impl World {
     // ---------------------------------------------------------------------- receiving
 
     fn on_offer(&mut self, id: NodeId, from: NodeId, number: u64, bytes: &[u8]) -> Checked {
-        if self.process(id)?.workers.has_log_failed() {
+        if self.process(id)?.node.workers.has_log_failed() {
             return Ok(());
         }
         let mut received = Received::default();

@@ -9,7 +9,7 @@ use std::{
 
 use kontiki::{
     Compaction, NodeIdentity, StartError, StateMachine as _,
-    host_parts::{SteppedNode, SteppedWorkers},
+    host_parts::SteppedNode,
     node_logic::{
         Applier, ApplierParts, SessionCodec, Sessions,
         lifecycle::open::{OpenOptions, StoredNode, node_settings},
@@ -17,16 +17,17 @@ use kontiki::{
     with_causes,
 };
 use kontiki_log::{IdentityRequest, Log, LogError, Opened, Snapshots};
-use kontiki_raft::{Config, Index, Membership, NodeId, Reporting, RestoreError, StoreId};
+use kontiki_raft::{Config, Index, Membership, NodeId, RestoreError, StoreId};
 
 use super::{apply::WatchedReader, calls::Calls, compare::WINDOW, snapshots::SnapshotTransfers};
 use crate::{
     check::watched_log::WatchedLog,
     kernel::{Clock, Stream},
     report::trace::{Detail, Note},
+    stepped::{SimNode, default_options},
     workload::versions::Features,
     world::{
-        Checked, Setup, World, data_dir,
+        Checked, World, data_dir,
         disk::SimDisk,
         machine::{Machine, MachineKind, SimMachine},
         node::{Process, Saved},
@@ -50,22 +51,21 @@ impl Found {
         parts: ApplierParts<SimMachine>,
         incarnation: u64,
         transfers: SnapshotTransfers,
-        setup: &Setup,
+        world: &World,
     ) -> Process {
         let Self { clock, node, log, apply_reader, snapshots, log_start, membership } = self;
         let store = node.identity().store;
         let applier = Applier::with_window(parts, WINDOW);
-        let upkeep_bytes = usize::try_from(setup.log.segment_bytes / 16).unwrap_or(usize::MAX);
-        let (reader, spares) = (log.reader(), Box::new(log.spares()));
+        let upkeep_bytes =
+            usize::try_from(world.setup.log.segment_bytes / 16).unwrap_or(usize::MAX);
         let log = WatchedLog::new(log);
-        let workers = SteppedWorkers::new(node.identity(), log, (spares, upkeep_bytes), applier);
+        let mut node = SimNode::new(node, applier, log, upkeep_bytes, Some(snapshots.clone()));
+        node.has_strict_log_limit = world.has_strict_log_limit;
         Process {
             incarnation,
             clock,
             node,
             calls: Calls::default(),
-            workers,
-            reader,
             apply_reader,
             snapshots,
             transfers,
@@ -166,7 +166,7 @@ impl World {
         let commands = self.invariants.commands_at(parts.position.applied.index);
         let transfers = SnapshotTransfers::new(commands);
         self.node_mut(id).incarnations += 1;
-        let process = found.process(parts, self.node(id).incarnations, transfers, &self.setup);
+        let process = found.process(parts, self.node(id).incarnations, transfers, self);
         self.node_mut(id).process = Some(process);
         self.after_restart(id)?;
         self.finish(id)
@@ -189,15 +189,13 @@ impl World {
             bytes => bytes,
         };
         let compaction = Compaction { snapshot_after_bytes, ..Compaction::default() };
+        let settings = node_settings(&config, Some(self.setup.request_timeout), compaction, true);
         OpenOptions {
-            settings: node_settings(&config, Some(self.setup.request_timeout), compaction, true),
-            config,
             has_had_peers: self.node(id).has_had_peers,
             requires_two_copies: self.requires_two_copies,
             yields_when_slow: self.yields_when_slow,
             applies_early: self.applies_early,
-            narrows_read_rounds: true,
-            reporting: Reporting::Periodic,
+            ..default_options(settings, config)
         }
     }
 

@@ -3,19 +3,18 @@
 use std::{cell::RefCell, io, path::Path, sync::Arc, task::Poll, time::Duration};
 
 use kontiki::{
-    AppliedHash, Compaction, Config, Context, Envelope, Extension, Fault, IdentityRequest, Index,
-    LogOptions, LogReader, Membership, MemoryDisk, NodeId, NodeIdentity, Session, SnapshotTransfer,
-    StoreId, Timestamp,
+    AppliedHash, Compaction, Config, Context, Envelope, Extension, IdentityRequest, LogOptions,
+    Membership, MemoryDisk, NodeId, NodeIdentity, SnapshotTransfer, StoreId, Timestamp,
     db::{Persistent, Protocol, Rules, Transactional},
-    host_parts::{Resources, SteppedNode, SteppedWorkers},
+    host_parts::SteppedNode,
     node_logic::{
-        Applier, ApplyJob, LogJob, LogNext, NodeAction, SessionCodec, Sessions, StoredRead,
+        Applier, ApplyJob, LogNext, SessionCodec, Sessions,
         lifecycle::open::{OpenOptions, StoredNode, node_settings},
     },
     with_causes,
 };
 use kontiki_log::{Log, Snapshots};
-use kontiki_raft::Reporting;
+use kontiki_sim::stepped::{Output, SimNode, default_options};
 use kontiki_sqlite::{Abort, Sqlite, rusqlite::Connection, without_foreign_keys};
 
 use crate::app::Sql;
@@ -77,18 +76,11 @@ pub(super) enum Packet {
 }
 
 pub(super) struct Process {
-    pub(super) node: SteppedNode<Machine>,
-    pub(super) parts: Parts,
-    migrations: Vec<String>,
-}
-
-pub(super) struct Parts {
-    workers: SteppedWorkers<Machine, Log>,
-    reader: Arc<dyn LogReader>,
+    pub(super) node: SimNode<Machine>,
     pub(super) snapshots: Snapshots,
-    jobs: Vec<ApplyJob<Machine>>,
-    reads: Vec<StoredRead>,
     pub(super) outbox: Vec<Packet>,
+    jobs: Vec<ApplyJob<Machine>>,
+    migrations: Vec<String>,
 }
 
 impl Process {
@@ -111,7 +103,6 @@ impl Process {
         let (log, opened) =
             Log::open(Arc::new(disk.clone()), Path::new("/"), &request, options).unwrap();
         let snapshots = Snapshots::open(Arc::new(disk.clone()), Path::new("/")).unwrap();
-        let reader: Arc<dyn LogReader> = Arc::new(log.reader());
         // A small cache exposes the pages that are corrupted while the node runs.
         let database = Sqlite::open_with(path, |db| db.execute_batch("PRAGMA cache_size = 2"));
         let machine = Persistent::new(Scripted, database.unwrap())
@@ -124,126 +115,68 @@ impl Process {
             id,
             is_witness: false,
             recovered: opened.recovered,
-            log: Arc::clone(&reader),
+            log: Arc::new(log.reader()),
             machine,
             sessions: Some(Sessions::new(SessionCodec::new().with_logged_evictions())),
             snapshots: Some(snapshots.clone()),
         };
         let start = stored.recover().unwrap();
-        let options = OpenOptions {
-            settings: node_settings(&config, None, Compaction::default(), true),
-            config,
-            has_had_peers: 1 < size,
-            requires_two_copies: false,
-            yields_when_slow: false,
-            applies_early: false,
-            narrows_read_rounds: true,
-            reporting: Reporting::Periodic,
-        };
-        let (node, applier) =
+        let settings = node_settings(&config, None, Compaction::default(), true);
+        let options = OpenOptions { has_had_peers: 1 < size, ..default_options(settings, config) };
+        let (driver, parts) =
             SteppedNode::open_typed(stored, start, options, identity, now).unwrap();
-        let spares = Box::new(log.spares());
-        let workers = SteppedWorkers::new(identity, log, (spares, 1 << 10), Applier::new(applier));
-        let parts = Parts {
-            workers,
-            reader,
-            snapshots,
-            jobs: Vec::new(),
-            reads: Vec::new(),
-            outbox: Vec::new(),
-        };
-        Self { node, parts, migrations: release.migrations.clone() }
+        let mut node =
+            SimNode::new(driver, Applier::new(parts), log, 1 << 10, Some(snapshots.clone()));
+        node.has_strict_log_limit = true;
+        let migrations = release.migrations.clone();
+        Self { node, snapshots, outbox: Vec::new(), jobs: Vec::new(), migrations }
     }
 
     pub(super) fn machine(&self) -> &Machine {
-        self.parts.workers.applier().machine()
+        self.node.machine()
     }
 
     /// Runs the node and its workers. The state machine falls behind unless it `applies`.
     pub(super) fn turn(&mut self, now: Timestamp, applies: bool) {
-        let Self { node, parts, migrations } = self;
-        node.turn(now, parts);
-        while parts.workers.run_log() == LogNext::Sync {}
-        if parts.workers.take_upkeep_wakeup() {
-            parts.workers.run_upkeep();
+        let Self { node, snapshots, outbox, jobs, migrations } = self;
+        let mut log_jobs = Vec::new();
+        let mut reads = Vec::new();
+        node.turn(now, &mut |output| match output {
+            Output::Send(envelope) => outbox.push(Packet::Message(envelope)),
+            Output::SendExtension(to, extension) => outbox.push(Packet::Extension(to, extension)),
+            Output::SendHashes(hashes) => outbox.push(Packet::Hashes(hashes)),
+            Output::SendSnapshot(transfer) => outbox.push(Packet::Snapshot(transfer)),
+            Output::Log(job) => log_jobs.push(job),
+            Output::Apply(job) => jobs.push(job),
+            Output::ReadStored(read) => reads.push(read),
+            Output::SettleSnapshots(durable) => snapshots.settle(durable),
+            Output::RemoveSnapshots(upto) => {
+                for info in snapshots.list().iter().filter(|info| info.meta.last.index <= upto) {
+                    snapshots.remove(info.meta.last).unwrap();
+                }
+            }
+            Output::RemoveFallback(_) => unreachable!("a persistent state machine has none"),
+            Output::Stop(fault) => panic!("a node has stopped: {}", with_causes(&fault)),
+            // A canceled transfer completes, as if the cancellation came too late.
+            _ => {}
+        });
+        log_jobs.into_iter().for_each(|job| node.workers.submit_log(job));
+        while node.workers.run_log() == LogNext::Sync {}
+        if node.workers.take_upkeep_wakeup() {
+            node.workers.run_upkeep();
         }
-        for read in parts.reads.drain(..) {
-            node.on_worker(now, read.run(&*parts.reader));
-        }
-        if let Some(mut frozen) = parts.workers.take_frozen() {
+        reads.into_iter().for_each(|read| node.run_read(now, read));
+        if let Some(mut frozen) = node.workers.take_frozen() {
             let meta = frozen.meta.clone();
-            let mut file = frozen.begin(&parts.snapshots).unwrap();
+            let mut file = frozen.begin(snapshots).unwrap();
             let written: io::Result<_> =
                 frozen.write_to(&mut file).and_then(|()| Ok(file.finish()?));
             node.on_worker(now, written.map(|_| meta));
         }
-        if applies && !parts.jobs.is_empty() {
+        if applies && !jobs.is_empty() {
             MIGRATIONS.set(migrations.clone());
-            parts.workers.run_apply(now, parts.jobs.drain(..));
+            node.workers.run_apply(now, jobs.drain(..));
         }
-        for event in parts.workers.take_events() {
-            node.on_worker(now, event);
-        }
-    }
-}
-
-impl Resources<Machine> for Parts {
-    fn send(&mut self, envelope: Envelope) {
-        self.outbox.push(Packet::Message(envelope));
-    }
-
-    fn log(&mut self, job: LogJob) -> Result<(), Fault> {
-        self.workers.submit_log(job);
-        Ok(())
-    }
-
-    fn apply(&mut self, job: ApplyJob<Machine>) {
-        self.jobs.push(job);
-    }
-
-    fn read_stored(&mut self, read: StoredRead) {
-        self.reads.push(read);
-    }
-
-    fn snapshots(&self) -> Option<&Snapshots> {
-        Some(&self.snapshots)
-    }
-
-    fn send_snapshot(&mut self, transfer: SnapshotTransfer) {
-        self.outbox.push(Packet::Snapshot(transfer));
-    }
-
-    /// The transfer completes, as if the cancellation came too late.
-    fn cancel_snapshot(&mut self, _: NodeId, _: Session) {}
-
-    fn settle_snapshots(&mut self, durable: Index) {
-        self.snapshots.settle(durable);
-    }
-
-    fn remove_snapshots(&mut self, upto: Index) {
-        for info in self.snapshots.list().iter().filter(|info| info.meta.last.index <= upto) {
-            self.snapshots.remove(info.meta.last).unwrap();
-        }
-    }
-
-    fn remove_fallback(&mut self, _: Index) {
-        unreachable!("a persistent state machine has none");
-    }
-
-    fn send_hashes(&mut self, hashes: Vec<AppliedHash>) {
-        self.outbox.push(Packet::Hashes(hashes));
-    }
-
-    fn send_extension(&mut self, to: NodeId, extension: Extension) -> bool {
-        self.outbox.push(Packet::Extension(to, extension));
-        true
-    }
-
-    fn set_members(&mut self, _: Arc<Membership>) {}
-
-    fn observe<W>(&mut self, action: &NodeAction<Machine, W>) {
-        if let NodeAction::Stop(fault) = action {
-            panic!("a node has stopped: {}", with_causes(fault));
-        }
+        node.deliver_events(now);
     }
 }

@@ -227,7 +227,7 @@ impl World {
             if self.rng.percent(2) {
                 drop(process.machine().sync()); // the next commit reports a failure
             }
-            for packet in process.parts.outbox.drain(..) {
+            for packet in process.outbox.drain(..) {
                 let is_slow =
                     self.rng.percent(self.loss_percent) || matches!(packet, Packet::Snapshot(_));
                 let delay = if is_slow { self.rng.millis(0..=500) } else { Duration::ZERO };
@@ -276,11 +276,9 @@ impl World {
 
     fn transfer(&mut self, from: u64, transfer: &SnapshotTransfer) -> Option<()> {
         let now = self.now;
-        let source = self.processes[&from].parts.snapshots.source(transfer.last).ok()?;
+        let source = self.processes[&from].snapshots.source(transfer.last).ok()?;
         let receiver = self.reach(from, transfer.to)?;
-        if let Receiving::Wanted(mut file) =
-            receiver.parts.snapshots.receive(source.info()).unwrap()
-        {
+        if let Receiving::Wanted(mut file) = receiver.snapshots.receive(source.info()).unwrap() {
             for number in file.next_chunk()..source.info().chunk_count {
                 file.put(number, &source.chunk(number).unwrap()).unwrap();
             }
