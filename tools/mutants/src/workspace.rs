@@ -122,7 +122,12 @@ impl Workspace {
         let mut arguments = vec!["test", "--no-run"];
         // The library's tests also need its examples.
         arguments.extend((krate != "kontiki").then_some("--tests"));
-        let built = self.cargo(&self.crate_dir(krate), &arguments)?;
+        let dir = self.crate_dir(krate);
+        let mut built = self.cargo(&dir, &arguments)?;
+        // `--tests` omits a target with `test = false`, and overrides `--test`.
+        if dir.join("tests/long").exists() {
+            built.extend(self.cargo(&dir, &["test", "--no-run", "--test", "long"])?);
+        }
         let tests = built.iter().filter(|artifact| artifact["profile"]["test"] == true);
         Ok(tests.filter_map(executable).collect())
     }

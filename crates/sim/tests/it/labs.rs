@@ -8,32 +8,14 @@ use std::{
 
 use kontiki_sim::{
     Listeners, TextTrace,
-    labs::{self, Options, scenario_named},
+    labs::{self, Options},
 };
 
-use crate::{drawn::drawn, tier};
-
-/// Runs one scenario under many seeds and shows the first failure.
-fn check(name: &str, seeds: u64) {
-    let scenario = scenario_named(name).expect("a scenario of this name");
-    for seed in 1..=tier::runs(seeds) {
-        let run = labs::run_one(scenario, seed);
-        if let Err(failure) = run.result {
-            let names = vec![name.to_owned()];
-            let options = Options { seed: Some(seed), names, ..Options::default() };
-            let seen = drawn(&format!("{name}-{seed}"), |listeners| {
-                labs::run_told(&options, listeners).expect("a scenario");
-            });
-            panic!(
-                "{name} with seed {seed}:\n{failure}\n  to replay: kontiki labs --seed {seed} {name}\n  {seen}"
-            );
-        }
-    }
-}
+use crate::{lab_check::check, tier};
 
 macro_rules! scenarios {
     ($($name:ident: $seeds:literal,)*) => {
-        $(#[test] fn $name() { check(stringify!($name), $seeds); })*
+        $(#[test] fn $name() { check(stringify!($name), 1..=tier::runs($seeds)); })*
     };
 }
 
@@ -58,8 +40,9 @@ scenarios! {
     unreliable_agree_2c: 24,
     figure_8_unreliable_2c: 24,
     figure_8_long_reordering_2c: 24,
-    reliable_churn_2c: 24,
-    unreliable_churn_2c: 24,
+    // The `long` target has the other seeds of these two.
+    reliable_churn_2c: 1,
+    unreliable_churn_2c: 1,
     snapshot_basic_2d: 8,
     snapshot_install_2d: 8,
     snapshot_install_unreliable_2d: 8,

@@ -1,13 +1,12 @@
-//! Integration tests of the simulator, linked into one binary.
+//! Integration tests of the simulator, linked into one binary. The `long` target has the slow ones.
 
-mod backup;
 mod book;
 mod determinism;
 mod distant;
 mod drawn;
-mod found;
 mod groups;
 mod identity;
+mod lab_check;
 mod labs;
 mod linear;
 mod picture;
@@ -17,6 +16,3 @@ mod released;
 mod server;
 mod swarm;
 mod tier;
-mod user;
-#[cfg(feature = "store")]
-mod user_store;
