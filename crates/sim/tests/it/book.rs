@@ -1,13 +1,19 @@
 //! Checks that the runs in the Learning Raft chapters match the text.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, sync::OnceLock};
 
-use kontiki_sim::book::{CHAPTERS, FIGURES, Moment, chapter_named, moments};
+use kontiki_sim::book::{CHAPTERS, FIGURES, Moment, moments};
+
+/// Returns the traces of a chapter. Its runs are simulated once for all tests.
+fn traces_of(name: &str) -> &'static [String] {
+    static TRACES: [OnceLock<Vec<String>>; CHAPTERS.len()] = [const { OnceLock::new() }; _];
+    let index = CHAPTERS.iter().position(|chapter| chapter.name == name).expect("a chapter");
+    TRACES[index].get_or_init(|| CHAPTERS[index].traces().expect("the runs pass"))
+}
 
 /// Returns the cluster's state at each annotation and at the end, for each run of a chapter.
 fn moments_of(chapter: &str) -> Vec<Vec<Moment>> {
-    let traces = chapter_named(chapter).expect("a chapter").traces().expect("the runs pass");
-    traces.iter().map(|trace| moments(trace)).collect()
+    traces_of(chapter).iter().map(|trace| moments(trace)).collect()
 }
 
 /// Returns the state at the annotation that contains `words`.
@@ -115,7 +121,7 @@ fn only_the_majority_side_of_a_partition_commits() {
 
 #[test]
 fn a_membership_change_requires_both_majorities() {
-    let trace = &chapter_named("members").expect("a chapter").traces().expect("the runs pass")[0];
+    let trace = &traces_of("members")[0];
     for membership in [
         r#""voters":[1,2,3,4],"outgoing":[1,2,3]"#,
         r#""voters":[2,3,4],"outgoing":[1,2,3,4]"#,
