@@ -1,6 +1,6 @@
 //! Locates functions in a source file, and the parts of a function that can be mutated.
 
-use std::ops::Range;
+use std::{collections::BTreeSet, ops::Range};
 
 use syn::{
     Attribute, ExprAsync, ExprClosure, ImplItemFn, ItemFn, ItemImpl, ItemMod, ItemTrait, Signature,
@@ -11,6 +11,7 @@ use syn::{
 
 /// A function outside of test modules.
 pub(crate) struct Function {
+    name: String,
     /// `name`, or `Type::name` for an associated function.
     path: String,
     /// Its bytes in the file.
@@ -19,8 +20,16 @@ pub(crate) struct Function {
 
 impl Function {
     pub(crate) fn has_name(&self, name: &str) -> bool {
-        self.path == name || self.path.rsplit("::").next() == Some(name)
+        self.path == name || self.name == name
     }
+}
+
+/// Whether `source` may define one of these functions. This is much cheaper than parsing it.
+pub(crate) fn may_define(source: &str, names: &BTreeSet<&str>) -> bool {
+    source.split("fn ").skip(1).any(|rest| {
+        let mut words = rest.trim_start().split(|c: char| !c.is_alphanumeric() && c != '_');
+        words.next().is_some_and(|name| names.contains(name))
+    })
 }
 
 /// Returns the functions of a file in source order. Nested functions belong to their parent.
@@ -38,8 +47,9 @@ struct Finder {
 
 impl Finder {
     fn add(&mut self, signature: &Signature, item: &impl Spanned) {
-        let path = format!("{}{}", self.prefix, signature.ident);
-        self.found.push(Function { path, range: item.span().byte_range() });
+        let name = signature.ident.to_string();
+        let path = format!("{}{name}", self.prefix);
+        self.found.push(Function { name, path, range: item.span().byte_range() });
     }
 }
 

@@ -2,7 +2,7 @@
 //! the active one at run time.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ops::Range,
     path::{Path, PathBuf},
 };
@@ -49,10 +49,14 @@ struct Variant {
 ///
 /// # Errors
 ///
-/// If a source file does not parse.
+/// If a source file with a mutated function does not parse.
 pub fn weave(sources: &Sources, mutants: &[&Mutant]) -> Result<Woven> {
+    let patches = mutants.iter().flat_map(|mutant| mutant.patches);
+    let names: BTreeSet<_> =
+        patches.filter_map(|(function, ..)| function.rsplit("::").next()).collect();
     let mut targets = Vec::new();
-    for (path, source) in sources {
+    for (path, source) in sources.iter().filter(|(_, source)| functions::may_define(source, &names))
+    {
         let found = functions::in_file(source);
         for function in found.map_err(|error| format!("{}: {error}", path.display()))? {
             let text = &source[function.range.clone()];
