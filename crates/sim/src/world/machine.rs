@@ -237,9 +237,13 @@ fn guard_digest(client: u64, (sequence, at): (u64, Index)) -> u64 {
 /// A 64-bit digest of `bytes`.
 pub(crate) fn bytes_digest(bytes: &[u8]) -> u64 {
     let mut digest = count(bytes.len());
-    for chunk in bytes.chunks(8) {
+    let (words, rest) = bytes.as_chunks();
+    for word in words {
+        digest = splitmix(digest ^ u64::from_le_bytes(*word));
+    }
+    if !rest.is_empty() {
         let mut word = [0; 8];
-        word[..chunk.len()].copy_from_slice(chunk);
+        word[..rest.len()].copy_from_slice(rest);
         digest = splitmix(digest ^ u64::from_le_bytes(word));
     }
     digest
