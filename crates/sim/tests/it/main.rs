@@ -1,8 +1,6 @@
 //! Integration tests of the simulator, linked into one binary. The `long` target has the slow ones.
 
-mod book;
 mod determinism;
-mod distant;
 mod drawn;
 mod groups;
 mod identity;

@@ -3,7 +3,9 @@
 //! `cargo test` skips this target unless `--test long` selects it.
 
 mod backup;
+mod book;
 mod determinism;
+mod distant;
 #[path = "../it/drawn.rs"]
 mod drawn;
 mod found;
