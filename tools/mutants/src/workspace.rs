@@ -2,9 +2,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    env, fs,
+    env, fs, panic,
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    thread,
 };
 
 use serde_json::Value;
@@ -42,21 +43,30 @@ fn root() -> &'static Path {
 ///
 /// If a source file cannot be read or parsed.
 pub fn weave_catalog() -> Result<Woven> {
-    let mut all = Woven::default();
-    for krate in catalog::all().map(|mutant| mutant.krate).collect::<BTreeSet<_>>() {
-        let mut sources = Sources::new();
-        for path in list_files(root(), &Path::new("crates").join(krate).join("src"))? {
-            let is_test = path.iter().any(|part| part == "tests" || part == "tests.rs");
-            if !is_test && path.extension().is_some_and(|extension| extension == "rs") {
-                sources.insert(path.clone(), fs::read_to_string(root().join(path))?);
-            }
+    let crates: BTreeSet<_> = catalog::all().map(|mutant| mutant.krate).collect();
+    thread::scope(|scope| {
+        let threads: Vec<_> =
+            crates.iter().map(|krate| scope.spawn(|| weave_crate(krate))).collect();
+        let mut all = Woven::default();
+        for thread in threads {
+            let woven = thread.join().unwrap_or_else(|payload| panic::resume_unwind(payload))?;
+            all.sources.extend(woven.sources);
+            all.stale.extend(woven.stale);
         }
-        let mutants: Vec<_> = catalog::all().filter(|mutant| mutant.krate == krate).collect();
-        let woven = weave::weave(&sources, &mutants)?;
-        all.sources.extend(woven.sources);
-        all.stale.extend(woven.stale);
+        Ok(all)
+    })
+}
+
+fn weave_crate(krate: &str) -> Result<Woven> {
+    let mut sources = Sources::new();
+    for path in list_files(root(), &Path::new("crates").join(krate).join("src"))? {
+        let is_test = path.iter().any(|part| part == "tests" || part == "tests.rs");
+        if !is_test && path.extension().is_some_and(|extension| extension == "rs") {
+            sources.insert(path.clone(), fs::read_to_string(root().join(path))?);
+        }
     }
-    Ok(all)
+    let mutants: Vec<_> = catalog::all().filter(|mutant| mutant.krate == krate).collect();
+    weave::weave(&sources, &mutants)
 }
 
 /// A copy of the workspace with all mutants in it.
