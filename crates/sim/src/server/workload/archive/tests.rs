@@ -55,8 +55,13 @@ fn revision_during_outage(seed: u64, nodes: u64) -> Option<Checked<i64>> {
 
 #[test]
 fn the_first_write_of_a_leader_does_not_make_an_outage_uncertain() {
-    for nodes in [1, 3] {
-        let results = (1..).filter_map(|seed| revision_during_outage(seed, nodes));
-        assert_eq!(results.take(10).collect::<Vec<_>>(), vec![Ok(1); 10], "{nodes} nodes");
-    }
+    // The other unit tests finish much sooner, and would leave a core idle.
+    std::thread::scope(|scope| {
+        for nodes in [1, 3] {
+            scope.spawn(move || {
+                let results = (1..).filter_map(|seed| revision_during_outage(seed, nodes));
+                assert_eq!(results.take(10).collect::<Vec<_>>(), vec![Ok(1); 10], "{nodes} nodes");
+            });
+        }
+    });
 }
