@@ -157,7 +157,8 @@ fn reference() -> String {
         write!(text, "\n## {heading}\n\n| Name | Type | Description |\n| --- | --- | --- |\n")
             .unwrap();
         for Metric { name, kind, help } in &known[start..] {
-            writeln!(text, "| `{name}` | {kind} | {help} |").unwrap();
+            writeln!(text, "| `{name}` | {kind} | {help} |")
+                .expect("writing to a string cannot fail");
         }
     }
     text
