@@ -44,6 +44,8 @@ jobs:
       - run: git config --global core.autocrlf false && git config --global core.symlinks true
       - uses: actions/checkout@v6
       - run: rustup toolchain install 1.95 && rustup default 1.95
-      - run: >-
-          cargo test --locked -p kontiki -p kontiki-raft -p kontiki-disk -p kontiki-log -p kontiki-tls
-          --features kontiki/serde,kontiki/testing,kontiki/tls
+      - run: |
+          library=(--locked -p kontiki -p kontiki-raft -p kontiki-disk -p kontiki-log -p kontiki-tls
+            --features "kontiki/serde,kontiki/testing,kontiki/tls")
+          cargo test "${library[@]}"
+          cargo test "${library[@]}" --test long

@@ -1,4 +1,4 @@
-//! Integration tests of the store: etcd's semantics, fault injection and differential tests.
+//! Integration tests of the store: etcd's semantics and fault injection.
 #![expect(clippy::unwrap_used, reason = "a test stops at its first unexpected result")]
 
 mod bit_flips;
@@ -12,7 +12,6 @@ mod compression;
 mod corruption;
 mod crash;
 mod deletion_limit;
-mod differential;
 mod export;
 mod faults;
 mod full_disk;
@@ -24,11 +23,10 @@ mod memory;
 mod metadata;
 mod put_delete;
 mod range;
-mod recovery_memory;
-mod restore_memory;
-mod scaling;
 mod snapshot;
 mod snapshot_scans;
+#[path = "../support/mod.rs"]
+#[expect(dead_code, reason = "the `long` target uses the rest")]
 mod support;
 mod threads;
 mod tombstones;
