@@ -148,7 +148,23 @@ async fn put_until_rejected<M: Machine>(cluster: &Cluster<M>, mut key: u32) -> u
             Ok(Err(WriteError::Rejected(_))) => sleep(RETRY_AFTER).await,
             Ok(Ok(()) | Err(WriteError::Other(_))) | Err(_) => key += 1,
         }
+        wait_for_slow_members(cluster).await;
         assert!(Instant::now() < deadline, "the disks are not full{}", cluster.describe().await);
+    }
+}
+
+/// Keeps every member within the log that the leader retains for it. One that falls further behind
+/// needs a snapshot, and a full disk has no space for that.
+async fn wait_for_slow_members<M: Machine>(cluster: &Cluster<M>) {
+    // The disks do not become full at exactly the same entry.
+    const LAG_MAX: u64 = 16;
+    let deadline = Instant::now() + WAIT_LIMIT;
+    let committed = cluster.raft(1).status().await.unwrap().commit_index.get();
+    for id in 1..=cluster.setup.members {
+        while cluster.raft(id).status().await.unwrap().durable_index.get() + LAG_MAX < committed {
+            assert!(Instant::now() < deadline, "member {id} lags{}", cluster.describe().await);
+            sleep(RETRY_AFTER).await;
+        }
     }
 }
 
@@ -179,6 +195,7 @@ async fn disks_that_another_program_has_filled_recover_after_restarts_and_deleti
     }
     for key in 1..put_until_rejected(&cluster, count).await {
         write(&cluster, || Change::Delete(key)).await;
+        wait_for_slow_members(&cluster).await;
     }
     wait_for_space(&cluster).await;
     write(&cluster, || Change::put(1, VALUE_BYTES)).await;

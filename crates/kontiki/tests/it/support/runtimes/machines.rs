@@ -330,11 +330,6 @@ impl StateMachine for PersistentMap {
     fn restore(&mut self, at: EntryId, from: &mut dyn Read) -> io::Result<()> {
         let files = self.files.get_mut();
         let map = Map::decode(from)?;
-        // The new generation needs space beside the old one. A member that has missed the deletions
-        // on a full disk would never have it.
-        for key in self.map.0.keys().filter(|key| !map.0.contains_key(key)) {
-            drop(files.disk.remove(&value_path(files.generation, *key))); // it may never have existed
-        }
         let restored = files.restore(&map, at);
         files.load()?; // removes the old generation, or the incomplete new one
         restored?;
