@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Output, Stdio},
     sync::LazyLock,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use etcd_client::{Channel, Client};
@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use tonic::transport::Endpoint;
 
 pub use self::links::Links;
-use crate::{Process, free_ports, process::profile_dir};
+use crate::{Process, eventually, free_ports, process::profile_dir};
 
 /// The binary under test: `E2E_KONTIKI` if that variable is set, otherwise the one Cargo built.
 pub fn binary() -> &'static str {
@@ -57,15 +57,8 @@ pub async fn client_of(endpoint: &str) -> Client {
 }
 
 /// Calls `attempt` until it returns `Some`. Panics after [`WAIT_LIMIT`].
-pub async fn until<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + WAIT_LIMIT;
-    loop {
-        if let Some(done) = attempt().await {
-            return done;
-        }
-        assert!(Instant::now() < deadline, "{what}: not within {WAIT_LIMIT:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+pub async fn until<T>(what: &str, attempt: impl AsyncFnMut() -> Option<T>) -> T {
+    eventually(what, WAIT_LIMIT, attempt).await
 }
 
 /// Waits for a process to exit.
