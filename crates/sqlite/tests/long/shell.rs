@@ -15,7 +15,7 @@ use std::{
 
 use kontiki::{Index, SessionRows, db::Persistent};
 use kontiki_sqlite::{Sqlite, rusqlite::Connection};
-use kontiki_test_support::{Process, example, free_ports};
+use kontiki_test_support::{Process, eventually, example, free_ports};
 
 type Done = Result<(), Box<dyn Error>>;
 
@@ -79,9 +79,11 @@ fn acknowledged_writes_survive_kill_9() -> Done {
 
 /// The data was written by the release that implemented `StateMachine` itself, on the ports after
 /// 19100. Node 3 was killed before the last two towns, which it therefore receives as plain bytes.
-#[test]
-fn the_data_of_the_earlier_release_opens() -> Done {
-    let _reservation = UdpSocket::bind("127.0.0.1:19100")?; // keeps `free_ports` off this block
+#[tokio::test]
+async fn the_data_of_the_earlier_release_opens() -> Done {
+    // This keeps `free_ports` off the block, and waits for this test in another checkout.
+    let reserve = async || UdpSocket::bind("127.0.0.1:19100").ok();
+    let _reservation = eventually("the ports are free", Duration::from_mins(5), reserve).await;
     let dir = tempfile::tempdir()?;
     let archive = ruzstd::decoding::StreamingDecoder::new(
         &include_bytes!("../released/bf7de4f-shell.tar.zst")[..],
