@@ -155,7 +155,7 @@ fn reference() -> String {
         }
         known[start..].sort();
         write!(text, "\n## {heading}\n\n| Name | Type | Description |\n| --- | --- | --- |\n")
-            .unwrap();
+            .expect("writing to a string cannot fail");
         for Metric { name, kind, help } in &known[start..] {
             writeln!(text, "| `{name}` | {kind} | {help} |")
                 .expect("writing to a string cannot fail");
