@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 
 use harness::{Cluster, TIMEOUT};
 use kontiki_server::{Server, ServerConfig, ServerOptions, proto::etcdserverpb as pb};
-use kontiki_test_support::raw;
+use kontiki_test_support::{free_ports, raw};
 
 fn run(story: impl Future<Output = ()>) {
     harness::runtime().block_on(story);
@@ -70,7 +70,7 @@ fn metrics_can_be_served_on_a_separate_port() {
     run(async {
         let dir = tempfile::tempdir().unwrap();
         let config = harness::alone(&dir);
-        let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let free = SocketAddr::from(([127, 0, 0, 1], free_ports(1)[0]));
         let at = |url: String| {
             let mut options = ServerOptions::default();
             options.listen_metrics_urls = vec![url];

@@ -184,9 +184,8 @@ mod tests {
         texts.iter().map(|text| (*text).to_owned()).collect()
     }
 
-    /// Returns a port that was just free.
     fn free_port() -> u16 {
-        std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+        kontiki_test_support::free_ports(1)[0]
     }
 
     #[test]
