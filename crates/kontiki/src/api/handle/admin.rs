@@ -108,7 +108,7 @@ impl<S: StateMachine> Raft<S> {
     /// new leader.
     ///
     /// Proposals wait during the transfer, for at most one election timeout. A leader also
-    /// transfers its leadership by itself if its disk is full, or its state machine is corrupt or
+    /// automatically transfers leadership if its disk is full, or its state machine is corrupt or
     /// stalled. In the groups of a host, a corrupt or stalled leader stays.
     ///
     /// ```rust
