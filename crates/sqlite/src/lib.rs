@@ -12,21 +12,13 @@
 //! This crate accepts rusqlite 0.43 and 0.44, so a program can also depend on sqlx, diesel or
 //! `rusqlite_migration`. Those crates cannot write to the replicated database.
 
-mod clock;
-mod copy;
 mod digest;
-mod drops;
 mod dump;
-mod erase;
 mod errors;
-mod file;
-mod foreign_keys;
-mod functions;
+mod files;
 mod guard;
-mod plain;
 pub mod sql;
 mod tokens;
-mod verify;
 mod views;
 mod wal;
 mod writer;
@@ -45,14 +37,17 @@ pub use rusqlite;
 use rusqlite::{Connection, OpenFlags, ffi};
 
 use crate::{
-    copy::TemporaryCopy,
     errors::{corrupt, corruption, extended_code, is_deterministic, is_full, is_misuse, to_io},
-    file::DatabaseFile,
+    files::{
+        copy::{self, TemporaryCopy},
+        location::DatabaseFile,
+        plain, verify,
+    },
     writer::Writer,
 };
 pub use crate::{
-    foreign_keys::without_foreign_keys,
-    plain::{ExportError, export, export_backup},
+    files::plain::{ExportError, export, export_backup},
+    guard::foreign_keys::without_foreign_keys,
     sql::handle::Db,
     views::View,
 };

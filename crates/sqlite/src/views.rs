@@ -15,7 +15,7 @@ use rusqlite::{
     hooks::{AuthAction, AuthContext, Authorization},
 };
 
-use crate::{INTERRUPT_STEPS, file::DatabaseFile, guard::connection_denial};
+use crate::{INTERRUPT_STEPS, files::location::DatabaseFile, guard::authorizer::connection_denial};
 
 /// Enough for the queries that a node runs at once.
 const IDLE_MAX: usize = 8;

@@ -10,9 +10,8 @@ use rusqlite::{Connection, OpenFlags, config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_
 
 use crate::{
     ROWS, View,
-    copy::copy_pages,
     errors::to_io,
-    file::DatabaseFile,
+    files::{copy::copy_pages, location::DatabaseFile},
     guard::Guard,
     views::Pool,
     wal::{self, Wal},

@@ -20,7 +20,7 @@ use super::{
     link::Requests as _,
     migrations::{self, Scripts},
 };
-use crate::{Abort, Db, Sqlite, errors::rejection, file::Setup};
+use crate::{Abort, Db, Sqlite, errors::rejection, files::location::Setup};
 
 /// One expression such as `zeroblob(1e9)` must not exhaust the memory of every node. Old entries depend
 /// on this limit.

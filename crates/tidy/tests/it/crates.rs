@@ -154,9 +154,9 @@ fn only_the_disk_crate_touches_files() {
         "crates/disk/",
         "crates/log/",
         "crates/store/",
-        "crates/sqlite/src/file.rs", // it syncs a replacement through a disk
-        "crates/sqlite/src/wal.rs",  // SQLite opens its own files
-        "crates/redb/src/backend.rs", // it passes redb's syncs to a disk
+        "crates/sqlite/src/files/location.rs", // it syncs a replacement through a disk
+        "crates/sqlite/src/wal.rs",            // SQLite opens its own files
+        "crates/redb/src/backend.rs",          // it passes redb's syncs to a disk
         "crates/sim/",
         "crates/test-support/",
         "crates/tidy/",

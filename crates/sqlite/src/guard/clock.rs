@@ -13,9 +13,9 @@ use std::{
 use kontiki::{Context, db::Rng};
 use rusqlite::{Connection, params_from_iter, types::Value};
 
+use super::functions::{CURRENT, DATE_FUNCTIONS, PASS_TIME};
 use crate::{
     errors::{is_deterministic, rejection},
-    functions::{CURRENT, DATE_FUNCTIONS, PASS_TIME},
     quoted, rowid_name,
     tokens::{span, tokens},
 };

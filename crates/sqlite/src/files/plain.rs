@@ -13,14 +13,16 @@ use kontiki::{
 };
 use rusqlite::{Connection, OpenFlags, ffi};
 
+use super::{
+    copy::{self, TemporaryCopy, copy_pages},
+    location::DatabaseFile,
+    verify::verify,
+};
 use crate::{
     MIGRATIONS, ROWS, Sqlite,
-    clock::Clock,
-    copy::{self, TemporaryCopy, copy_pages},
     errors::{corruption, extended_code, rejection, to_io},
-    file::DatabaseFile,
-    foreign_keys, guard, quoted, rowid_name,
-    verify::verify,
+    guard::{self, clock::Clock, foreign_keys},
+    quoted, rowid_name,
     writer::CREATE_ROWS,
 };
 

@@ -12,7 +12,8 @@ use rusqlite::{
     types::{Value, ValueRef},
 };
 
-use crate::{clock::Clock, errors::rejection};
+use super::clock::Clock;
+use crate::errors::rejection;
 
 const FLAGS: FunctionFlags = FunctionFlags::SQLITE_UTF8.union(FunctionFlags::SQLITE_INNOCUOUS);
 

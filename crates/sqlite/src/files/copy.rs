@@ -9,9 +9,8 @@ use rusqlite::{
 };
 use tempfile::NamedTempFile;
 
-use crate::{
-    View, erase::Pages, errors::to_io, file::DatabaseFile, verify::verify, writer::store_rows,
-};
+use super::{erase::Pages, location::DatabaseFile, verify::verify};
+use crate::{View, errors::to_io, writer::store_rows};
 
 /// An export checks the free space after this many pages.
 const STEP_PAGES: i32 = 64;

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use rusqlite::{Connection, OptionalExtension as _, config::DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY};
 
-use crate::{Abort, ROWS, errors::rejection, guard::LIBRARY_TABLE, tokens::tokens};
+use super::authorizer::LIBRARY_TABLE;
+use crate::{Abort, ROWS, errors::rejection, tokens::tokens};
 
 /// The tables whose definition contains the words of a deferred key, possibly in strings.
 const MAYBE_DEFERRED: &str = "SELECT name, sql FROM sqlite_schema

@@ -9,7 +9,8 @@ use rusqlite::{
     hooks::{AuthAction, AuthContext},
 };
 
-use crate::{foreign_keys::Cascade, quoted};
+use super::foreign_keys::Cascade;
+use crate::quoted;
 
 /// The tables that one command has dropped.
 #[derive(Default)]

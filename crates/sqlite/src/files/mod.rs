@@ -1,0 +1,7 @@
+//! The files of a database, and how they are copied and verified.
+
+pub(crate) mod copy;
+mod erase;
+pub(crate) mod location;
+pub(crate) mod plain;
+pub(crate) mod verify;
