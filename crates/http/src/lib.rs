@@ -3,6 +3,7 @@
 //! - [`router`] serves commands, queries and feeds.
 //! - [`admin_router`] serves health checks, metrics, administration and backups.
 //! - [`serve`] and [`serve_tls`] listen for either. You can also merge them into your own router.
+//! - [`serve_with_shutdown`] and [`serve_tls_with_shutdown`] also shut down gracefully.
 //! - [`connect`] creates a client that executes each command exactly once, on any server.
 //!
 //! ```
@@ -34,7 +35,7 @@ pub use admin::{admin_router, admin_router_with_metrics};
 pub use application::{Servable, router, router_with_queries};
 pub use axum;
 pub use client::{BuildError, CallError, ClientBuilder, Http, connect};
-pub use server::{ServeError, serve, serve_tls};
+pub use server::{ServeError, serve, serve_tls, serve_tls_with_shutdown, serve_with_shutdown};
 
 /// Runs the code blocks of the guide.
 #[cfg(doctest)]

@@ -1,6 +1,6 @@
 //! Accepts a bounded number of connections, and serves HTTP/1.1 on them with timeouts.
 
-use std::{fmt, io, net::SocketAddr, time::Duration};
+use std::{fmt, future::pending, io, net::SocketAddr, pin::pin, time::Duration};
 
 use axum::{Router, extract::ConnectInfo};
 use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
@@ -8,6 +8,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use kontiki::tls::{Stream, Tls};
 use tokio::{
     net::{TcpListener, TcpStream, ToSocketAddrs},
+    sync::watch,
     task::JoinSet,
     time::{sleep, timeout},
 };
@@ -22,7 +23,7 @@ use crate::{
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(250);
 
-/// The error returned by [`serve`] and [`serve_tls`].
+/// The error returned by [`serve`] and its variants.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServeError {
@@ -37,7 +38,8 @@ pub enum ServeError {
     },
 }
 
-/// Serves `router` in plaintext until the future is dropped, which closes its connections.
+/// Serves `router` in plaintext until the future is dropped, which closes its connections. To let
+/// requests finish first, use [`serve_with_shutdown`].
 ///
 /// Unlike `axum::serve`, it limits the number of connections, and closes those that send no request
 /// for 10 seconds. It keeps running after a node has stopped, so also wait for
@@ -54,7 +56,7 @@ pub async fn serve(
     address: impl ToSocketAddrs + fmt::Debug,
     router: Router,
 ) -> Result<(), ServeError> {
-    accept(bind(address).await?, router, None).await
+    serve_with_shutdown(address, router, pending(), Duration::ZERO).await
 }
 
 /// Like [`serve`], with TLS. If `tls` has a trusted CA, callers need a certificate from it.
@@ -87,7 +89,80 @@ pub async fn serve_tls(
     router: Router,
     tls: Tls,
 ) -> Result<(), ServeError> {
-    accept(bind(address).await?, router, Some(tls)).await
+    serve_tls_with_shutdown(address, router, tls, pending(), Duration::ZERO).await
+}
+
+/// Like [`serve`], but shuts down gracefully once `signal` completes.
+///
+/// It then refuses new connections, closes idle ones, and returns when the requests in flight have
+/// finished. After `grace_period`, it closes the remaining connections, and the outcome of their
+/// commands is unknown. Connections that a route has upgraded, such as WebSockets, stay open.
+///
+/// Stop the node afterwards, because the requests need it:
+///
+/// ```rust
+/// use std::{error::Error, time::Duration};
+///
+/// use kontiki::{Application, Raft, Typed};
+/// use kontiki_http::{Access, router, serve_with_shutdown};
+///
+/// async fn run<A: Application>(
+///     raft: Raft<Typed<A>>,
+///     signal: impl Future<Output = ()>,
+/// ) -> Result<(), Box<dyn Error>> {
+///     let routes = router(raft.clone(), Access::bearer("secret"));
+///     serve_with_shutdown("127.0.0.1:8001", routes, signal, Duration::from_secs(10)).await?;
+///     Ok(raft.shutdown().await?)
+/// }
+/// ```
+///
+/// # Errors
+///
+/// Fails if it cannot listen on `address`.
+#[doc(alias = "with_graceful_shutdown")]
+pub async fn serve_with_shutdown(
+    address: impl ToSocketAddrs + fmt::Debug,
+    router: Router,
+    signal: impl Future<Output = ()>,
+    grace_period: Duration,
+) -> Result<(), ServeError> {
+    accept(bind(address).await?, router, None, signal).await.drain(grace_period).await;
+    Ok(())
+}
+
+/// Like [`serve_with_shutdown`], with the TLS of [`serve_tls`].
+///
+/// # Errors
+///
+/// Fails if it cannot listen on `address`.
+pub async fn serve_tls_with_shutdown(
+    address: impl ToSocketAddrs + fmt::Debug,
+    router: Router,
+    tls: Tls,
+    signal: impl Future<Output = ()>,
+    grace_period: Duration,
+) -> Result<(), ServeError> {
+    accept(bind(address).await?, router, Some(tls), signal).await.drain(grace_period).await;
+    Ok(())
+}
+
+/// The connections of one listener. Dropping this closes them.
+struct Connections {
+    tasks: JoinSet<()>,
+    is_draining: watch::Sender<bool>,
+}
+
+impl Connections {
+    /// Closes each connection after its current request, and all of them after `grace_period`.
+    async fn drain(mut self, grace_period: Duration) {
+        self.is_draining.send_replace(true);
+        let finished = async { while self.tasks.join_next().await.is_some() {} };
+        if timeout(grace_period, finished).await.is_err() {
+            let count = self.tasks.len();
+            tracing::warn!(count, "closing HTTP connections whose requests did not finish in time");
+            self.tasks.shutdown().await;
+        }
+    }
 }
 
 async fn bind(address: impl ToSocketAddrs + fmt::Debug) -> Result<TcpListener, ServeError> {
@@ -95,20 +170,36 @@ async fn bind(address: impl ToSocketAddrs + fmt::Debug) -> Result<TcpListener, S
     TcpListener::bind(address).await.map_err(|source| ServeError::Bind { address: text, source })
 }
 
-async fn accept(listener: TcpListener, router: Router, tls: Option<Tls>) -> ! {
+/// Accepts connections until `signal` completes. Then closes the listener, and returns the open ones.
+async fn accept(
+    listener: TcpListener,
+    router: Router,
+    tls: Option<Tls>,
+    signal: impl Future<Output = ()>,
+) -> Connections {
     let router = router.with_state(()); // builds the routes once, instead of for each request
     let limit = connections_max();
-    let mut connections = JoinSet::new();
+    let mut signal = pin!(signal);
+    let mut tasks = JoinSet::new();
+    let is_draining = watch::Sender::new(false);
     loop {
         // At the limit, new connections wait in the kernel's backlog.
         let accepted = tokio::select! {
-            accepted = listener.accept(), if connections.len() < limit => accepted,
-            Some(_) = connections.join_next() => continue,
+            biased;
+            () = &mut signal => return Connections { tasks, is_draining },
+            Some(_) = tasks.join_next() => continue,
+            accepted = listener.accept(), if tasks.len() < limit => accepted,
         };
         match accepted {
             Ok((stream, caller)) => {
-                let connection = serve_connection(stream, caller, router.clone(), tls.clone());
-                connections.spawn(async move {
+                let connection = serve_connection(
+                    stream,
+                    caller,
+                    router.clone(),
+                    tls.clone(),
+                    is_draining.subscribe(),
+                );
+                tasks.spawn(async move {
                     if let Err(error) = connection.await {
                         tracing::debug!(%caller, %error, "an HTTP connection failed");
                     }
@@ -129,13 +220,18 @@ async fn serve_connection(
     caller: SocketAddr,
     router: Router,
     tls: Option<Tls>,
+    mut is_draining: watch::Receiver<bool>,
 ) -> io::Result<()> {
+    let mut draining = pin!(async { drop(is_draining.wait_for(|is_set| *is_set).await) });
     stream.set_nodelay(true)?;
     if let Err(error) = platform::detect_dead_peer(&stream, STALL_TIMEOUT) {
         tracing::debug!(%caller, %error, "cannot set the TCP timeouts of an HTTP connection");
     }
     let stream = match tls {
-        Some(tls) => timeout(HEADER_TIMEOUT, Box::pin(tls.accept(stream))).await??,
+        Some(tls) => tokio::select! {
+            stream = timeout(HEADER_TIMEOUT, Box::pin(tls.accept(stream))) => stream??,
+            () = &mut draining => return Ok(()),
+        },
         None => Stream::Left(stream),
     };
     let service = service_fn(move |mut request: Request<Incoming>| {
@@ -149,5 +245,11 @@ async fn serve_connection(
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
+    let mut connection = pin!(connection);
+    tokio::select! {
+        biased; // a request that has already arrived is read first, and counts as in flight
+        result = &mut connection => return result.map_err(io::Error::other),
+        () = draining => connection.as_mut().graceful_shutdown(),
+    }
     connection.await.map_err(io::Error::other)
 }

@@ -8,4 +8,5 @@ mod client;
 mod common;
 mod example;
 mod limits;
+mod shutdown;
 mod tls;

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use kontiki::tls::{SelfMade, Tls, TlsOptions, make_certificates};
-use kontiki_http::{BuildError, connect};
+use kontiki_http::{BuildError, connect, serve_tls_with_shutdown};
+use kontiki_test_support::free_ports;
+use tokio::{net::TcpStream, sync::Notify, time::timeout};
 
 use crate::common::{Machine, Server, cluster, fast_forward, rest, routes};
 
@@ -45,4 +47,27 @@ async fn both_sides_verify_certificates() {
     assert!(matches!(plaintext, Err(BuildError::PlaintextUrl(_))));
     // A handshake that never starts times out.
     assert!(fast_forward(rest(&mut server.send("").await)).await.is_empty());
+}
+
+#[tokio::test]
+async fn a_stalled_handshake_does_not_delay_a_shutdown() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = make_certificates(dir.path(), vec!["127.0.0.1".to_owned()]).unwrap();
+    let cluster = cluster(1).await;
+    let address = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let stop = Notify::new();
+    let router = routes(cluster.node(1));
+    let own = tls(Some(&files), None);
+    let serve = serve_tls_with_shutdown(&address, router, own, stop.notified(), Duration::MAX);
+    let call = async {
+        let mut stalled = TcpStream::connect(&address).await.unwrap();
+        let builder = connect([format!("https://{address}")]).bearer("secret");
+        let client = builder.tls(tls(None, Some(&files))).build::<Machine>().unwrap();
+        assert_eq!(client.execute(0.into()).await, Ok(1));
+        stop.notify_one();
+        // The handshake itself times out after ten seconds.
+        timeout(Duration::from_secs(5), rest(&mut stalled)).await.unwrap();
+    };
+    // The first poll binds the port.
+    tokio::join!(biased; serve, call).0.unwrap();
 }
