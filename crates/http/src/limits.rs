@@ -30,6 +30,9 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECTIONS_MAX: usize = 8192;
 
+/// Some Windows tools start UTF-8 text with it. RFC 8259 lets a JSON parser ignore it.
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
 /// Returns the limit of one listener. Two full listeners leave file descriptors for the node's log.
 pub(crate) fn connections_max() -> usize {
     platform::open_files_max()
@@ -93,6 +96,9 @@ impl BodyReader {
             self.check_size(bytes.len() + data.len())?;
             reserved.merge(self.budget.reserve(data.len())?);
             bytes.extend_from_slice(&data);
+        }
+        if bytes.starts_with(BYTE_ORDER_MARK) {
+            bytes.drain(..BYTE_ORDER_MARK.len());
         }
         Ok(bytes)
     }

@@ -7,7 +7,7 @@ use kontiki::{db::Protocol, remote::ClientError};
 use kontiki_http::{BuildError, connect};
 use serde_json::json;
 
-use crate::common::{Machine, Server, USER, cluster, fast_forward, routes, status};
+use crate::common::{Machine, OPERATOR, Server, USER, cluster, fast_forward, routes, status};
 
 #[tokio::test]
 async fn commands_and_a_feed_continue_on_the_next_server() {
@@ -97,6 +97,22 @@ async fn the_failure_of_a_proxy_leaves_the_outcome_unknown() {
     for proxy in [200, 503].map(proxy) {
         let client = proxy.client().with_timeout(Duration::from_millis(200));
         assert!(matches!(client.execute_prepared(&request).await, Err(ClientError::Unknown(_))));
+    }
+}
+
+#[tokio::test]
+async fn a_body_may_start_with_a_byte_order_mark() {
+    let cluster = cluster(1).await;
+    let server = Server::new(routes(cluster.node(1)));
+    let post = async |route, headers, body| {
+        server.request(&format!("POST /kontiki/{route}"), headers, &format!("\u{feff}{body}")).await
+    };
+    assert_eq!(post("execute", USER, "\"\u{feff}\"").await, "200 1");
+    assert_eq!(post("query", USER, "0").await, "200 \"\u{feff}\"");
+    assert!(post("call", USER, r#""open""#).await.starts_with(r#"200 {"opened""#));
+    assert!(post("admin", OPERATOR, r#"{"admin":"overview"}"#).await.starts_with("200"));
+    for body in ["", "\u{feff}1"] {
+        assert!(post("execute", USER, body).await.starts_with("400"));
     }
 }
 
