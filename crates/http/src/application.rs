@@ -61,10 +61,12 @@ impl<A: Transactional<D>, D: Database> Servable for Persistent<A, D> {
 ///
 /// A failure has a JSON body: `rejected` (400, 401, 403, 413, 415), `aborted` (422), `unavailable`
 /// (408, 503), `"response_lost"` (500) or `unknown` (504). A query can also fail with `rejected`
-/// (500) if JSON cannot represent its answer, or with `"pending"` (504) after 35 seconds. JSON
-/// turns `Some(None)`, NaN and infinity into `null`, and has no maps with struct or tuple keys.
+/// (500) if JSON cannot represent its answer, or with `"pending"` (504) after 35 seconds. One
+/// that runs for 30 seconds is `aborted`. JSON turns `Some(None)`, NaN and infinity into `null`,
+/// and has no maps with struct or tuple keys.
 ///
-/// A body must be `application/json`. It may have up to 32 MiB, and must arrive within 30 seconds.
+/// A body must be `application/json` in UTF-8, with or without a byte order mark.
+/// It may have up to 32 MiB, and must arrive within 30 seconds.
 /// The router buffers up to 128 MiB of arriving bodies. It runs as many commands at once as
 /// [`serve`](crate::serve) accepts connections, with up to 128 MiB in total. It runs half as many
 /// queries, with up to 32 MiB. Further requests get 503.
@@ -210,6 +212,19 @@ fn query_failure(error: ClientError) -> Failure {
     match error {
         ClientError::Aborted(reason) => Failure::Aborted(reason),
         ClientError::Rejected(reason) => Failure::Rejected(reason),
+        // As when the node itself ends a slow query. After a 503, callers would run it everywhere.
+        error @ ClientError::QueryTimeout(_) => Failure::Aborted(error.to_string()),
         error => Failure::Unavailable(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_query_is_aborted() {
+        let failure = query_failure(ClientError::QueryTimeout(Duration::from_secs(30)));
+        assert!(matches!(failure, Failure::Aborted(why) if why.contains("did not finish")));
     }
 }

@@ -152,6 +152,11 @@ impl fmt::Debug for ClientBuilder {
 ///
 /// It accepts responses of up to 256 MiB. A wrong token, or a request that is too large or cannot
 /// be decoded, fails at once with `ClientError::Rejected`.
+///
+/// A response without Kontiki's JSON body comes from a proxy or another route, so the client moves
+/// to the next URL. After a redirect or a status such as 401, 404 or 405, the call has had no effect,
+/// and the client fails at once if every URL responds like that. After any other status, such as 502,
+/// the call may have been forwarded.
 #[derive(Debug)]
 pub struct Http {
     pool: legacy::Client<Connector, Full<Bytes>>,
@@ -159,13 +164,18 @@ pub struct Http {
     authorization: Option<HeaderValue>,
 }
 
-/// A failed call of [`Http`] that may have reached the server. The client retries it.
+/// A call of [`Http`] that has received no response from a server. The client retries it.
 #[derive(Debug, thiserror::Error)]
 #[error("the request to {url} failed")]
 pub struct CallError {
     url: Uri,
     source: BoxError,
 }
+
+/// The status with which a proxy or another route has turned a call away.
+#[derive(Debug, thiserror::Error)]
+#[error("it returned {0} without reaching a Kontiki server; check the URL and any proxy")]
+struct Misdirected(StatusCode);
 
 impl<P: Protocol> Connection<P> for Http {
     type Error = CallError;
@@ -187,9 +197,13 @@ impl<P: Protocol> Connection<P> for Http {
                 .map_err(|source| CallError { url: self.url.clone(), source })
         }
     }
+
+    fn is_misdirected(&self, error: &CallError) -> bool {
+        error.source.is::<Misdirected>()
+    }
 }
 
-/// The result of a call, unless the transport has failed with an unknown outcome.
+/// The result of a call, unless it has failed with a [`CallError`].
 enum Received {
     Message(Bytes),
     Failure(Failure),
@@ -231,7 +245,7 @@ impl Http {
         }
         // A proxy or another route has responded. Even after a 503, it may have forwarded the call.
         match status.as_u16() {
-            300..=407 | 410..=417 | 431 => Ok(rejected(format!("{} returned {status}", self.url))),
+            300..=407 | 410..=417 | 421 | 431 => Err(Misdirected(status).into()),
             _ => Err(format!("the server returned {status}").into()),
         }
     }
@@ -242,7 +256,8 @@ fn decode<P: Protocol>(received: Received) -> Result<ResponseOf<P>, BoxError> {
         Received::Failure(failure) => failure,
         Received::Message(body) => match serde_json::from_slice(&body) {
             Ok(response) => return Ok(response),
-            Err(error) => undecodable(&body, error)?,
+            Err(error) => undecodable(&body, error)
+                .map_err(|error| format!("the response is not a Kontiki message: {error}"))?,
         },
     };
     Ok(wire::convert(&failure)?)

@@ -1,11 +1,22 @@
 //! Commands, queries and feeds, with the client and without it.
 
-use std::time::Duration;
+use std::{
+    future::pending,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
-use axum::{Router, http::StatusCode};
-use kontiki::{db::Protocol, remote::ClientError};
-use kontiki_http::{BuildError, connect};
+use axum::{Router, http::StatusCode, response::Html};
+use kontiki::{
+    db::Protocol,
+    remote::{Client, ClientError, Connection, RequestOf, ResponseOf},
+};
+use kontiki_http::{BuildError, Http, connect};
 use serde_json::json;
+use tokio::time::Instant;
 
 use crate::common::{Machine, OPERATOR, Server, USER, cluster, fast_forward, routes, status};
 
@@ -100,6 +111,62 @@ async fn the_failure_of_a_proxy_leaves_the_outcome_unknown() {
     }
 }
 
+/// A proxy that forwards nothing.
+fn error_page(code: u16) -> Server {
+    let page = (StatusCode::from_u16(code).unwrap(), Html("<html>No such site</html>"));
+    Server::new(Router::new().fallback(page))
+}
+
+fn client_of<const N: usize>(servers: [&Server; N]) -> Client<Machine, Http> {
+    connect(servers.map(Server::url)).bearer("secret").build().unwrap()
+}
+
+#[tokio::test]
+async fn the_client_leaves_a_url_that_returns_an_error_page() {
+    let cluster = cluster(1).await;
+    let server = Server::new(routes(cluster.node(1)));
+    let codes = [404, 200, 301, 308, 400, 401, 403, 405, 413, 421, 429, 502, 503];
+    for (index, code) in codes.into_iter().enumerate() {
+        let proxy = error_page(code);
+        let client = || client_of([&proxy, &server]);
+        assert_eq!(client().execute(json!(code)).await, Ok(index + 1), "{code}");
+        assert_eq!(client().query(index).await, Ok(json!(code)));
+        assert_eq!(client().feed(None).next(index).await, Ok(json!(code)));
+    }
+}
+
+#[tokio::test]
+async fn a_request_is_rejected_once_every_url_has_turned_it_away() {
+    let (first, second) = (error_page(404), error_page(405));
+    let client = client_of([&first, &second]).with_timeout(Duration::MAX);
+    for (proxy, status) in [(&first, "404 Not Found"), (&second, "405 Method Not Allowed")] {
+        let text = format!("{}/kontiki/call failed: it returned {status}", proxy.url());
+        assert_rejected(client.execute(json!(0)).await, &text);
+        assert_rejected(client.query(0).await, &text);
+    }
+}
+
+#[tokio::test]
+async fn an_error_page_changes_nothing_that_is_known_about_a_command() {
+    let cluster = cluster(1).await;
+    let server = Server::new(routes(cluster.node(1)));
+    let request = server.client().prepare(json!(0)).await.unwrap();
+    let missing = error_page(404);
+    let refusal = (StatusCode::SERVICE_UNAVAILABLE, r#"{"unavailable":"no leader"}"#);
+    let leaderless = Server::new(Router::new().fallback(refusal));
+    let client = client_of([&missing, &leaderless]).with_timeout(Duration::from_secs(2));
+    let result = client.execute_prepared(&request).await;
+    assert!(matches!(result, Err(ClientError::Unavailable(_))), "{result:?}");
+
+    // This proxy may have forwarded the first call, before it lost its route.
+    let has_failed = Arc::new(AtomicBool::new(false));
+    let failing = Server::new(Router::new().fallback(async move || {
+        if has_failed.swap(true, Relaxed) { StatusCode::NOT_FOUND } else { StatusCode::BAD_GATEWAY }
+    }));
+    let result = client_of([&failing, &missing]).execute_prepared(&request).await;
+    assert!(matches!(&result, Err(ClientError::Unknown(why)) if why.contains("404")), "{result:?}");
+}
+
 #[tokio::test]
 async fn a_body_may_start_with_a_byte_order_mark() {
     let cluster = cluster(1).await;
@@ -113,6 +180,34 @@ async fn a_body_may_start_with_a_byte_order_mark() {
     assert!(post("admin", OPERATOR, r#"{"admin":"overview"}"#).await.starts_with("200"));
     for body in ["", "\u{feff}1"] {
         assert!(post("execute", USER, body).await.starts_with("400"));
+    }
+}
+
+/// Never finishes a query, and confirms that it is running until the given time.
+struct Slow(Instant);
+
+impl Connection<Machine> for Slow {
+    type Error = serde_json::Error;
+
+    async fn call(&self, request: &RequestOf<Machine>) -> serde_json::Result<ResponseOf<Machine>> {
+        let is_probe = serde_json::to_value(request)?["query"]["origin"] == 1;
+        if !is_probe || self.0 <= Instant::now() {
+            return pending().await;
+        }
+        serde_json::from_value(json!({"probed": {"origin": 7, "is_running": true}}))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_query_is_distinguished_from_a_server_that_stops_responding() {
+    for (seconds, text) in [
+        (60, "the query did not finish within 30s"),
+        (10, "the cluster is unavailable"),
+        (0, "the cluster is unavailable"),
+    ] {
+        let client = Client::new([Slow(Instant::now() + Duration::from_secs(seconds))]);
+        let error = client.query(0).await.unwrap_err();
+        assert!(error.to_string().starts_with(text), "{seconds}: {error}");
     }
 }
 

@@ -1,12 +1,13 @@
 //! A client that numbers its commands and retries them on any server.
 
 use std::{
+    collections::BTreeMap,
     error::Error,
     fmt,
     marker::PhantomData,
     sync::{
         self, Arc, PoisonError,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -95,6 +96,16 @@ pub trait Connection<A: Protocol>: Send + Sync {
         &self,
         request: &RequestOf<A>,
     ) -> impl Future<Output = Result<ResponseOf<A>, Self::Error>> + Send;
+
+    /// Returns whether `error` proves that the request has reached no server, because something else
+    /// has turned it away. An example is a proxy without a route. The default is false.
+    ///
+    /// The client then tries the next server. If that happens on all of its connections, it fails
+    /// without waiting for its timeout.
+    fn is_misdirected(&self, error: &Self::Error) -> bool {
+        let _ = error;
+        false
+    }
 }
 
 /// Executes the commands of application `A` exactly once, and runs its queries, through connections
@@ -136,7 +147,7 @@ impl<A: Protocol, C: Connection<A>> Client<A, C> {
         }
     }
 
-    /// Sets how long each command is retried. The default is 30 seconds.
+    /// Sets how long each request is retried, and how long a query may run. The default is 30 seconds.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -288,15 +299,32 @@ impl<A: Protocol, C: Connection<A>> Client<A, C> {
         let (mut is_certain, mut failures) = (true, 0);
         let mut why =
             if count == 0 { "the client has no connections" } else { "timed out" }.to_owned();
+        // The errors of the connections whose latest call was misdirected.
+        let mut misdirected = BTreeMap::new();
         let mut slowest = Duration::ZERO;
         let mut time_needed = Duration::ZERO;
         while 0 < count && Instant::now() + time_needed < deadline {
             let called_at = Instant::now();
             let current = self.current.load(Ordering::Relaxed);
-            let call = call_server(&self.connections[current % count], request, call_timeout);
+            let index = current % count;
+            let is_running = AtomicBool::new(false);
+            let call = call_server(&self.connections[index], request, call_timeout, &is_running);
+            misdirected.remove(&index);
             let outcome = match timeout_at(deadline, call).await {
-                Ok(Some(outcome)) => outcome,
-                Ok(None) | Err(_) => {
+                Ok(Call::Completed(outcome)) => outcome,
+                Ok(Call::Misdirected(text)) => {
+                    misdirected.insert(index, text.clone());
+                    if misdirected.len() < count {
+                        Outcome::Unavailable(text)
+                    } else {
+                        let errors: Vec<_> = misdirected.values().map(String::as_str).collect();
+                        Outcome::Rejected(errors.join("; "))
+                    }
+                }
+                Err(_) if is_running.load(Ordering::Relaxed) => {
+                    return Err(ClientError::QueryTimeout(self.timeout));
+                }
+                Ok(Call::Unresponsive) | Err(_) => {
                     call_timeout = call_timeout.saturating_mul(2);
                     Outcome::Unknown("the server did not respond in time".to_owned())
                 }
@@ -352,13 +380,23 @@ impl<A: Protocol, C: Connection<A>> Client<A, C> {
     }
 }
 
-/// Returns `None` if the server does not respond within `limit`. A query gets more time for as long as
-/// its server is running it, because another server would need just as long.
+/// How a call to one server has ended.
+enum Call<O> {
+    Completed(O),
+    /// See [`Connection::is_misdirected`].
+    Misdirected(String),
+    Unresponsive,
+}
+
+/// Gives the server `limit` to respond. A query gets more time for as long as its server is running it,
+/// because another server would need just as long. `is_running` holds the result of the latest probe,
+/// for a caller that stops waiting.
 async fn call_server<A: Protocol, C: Connection<A>>(
     connection: &C,
     request: &RequestOf<A>,
     limit: Duration,
-) -> Option<OutcomeOf<A>> {
+    is_running: &AtomicBool,
+) -> Call<OutcomeOf<A>> {
     let is_alive = async {
         sleep(limit * 3 / 4).await;
         let mut expires_at = Instant::now() + limit / 4;
@@ -369,7 +407,9 @@ async fn call_server<A: Protocol, C: Connection<A>>(
                     Ok(Response(Outcome::Probed { is_running: true, .. }))
                 )
             };
-            if timeout(limit, confirm).await != Ok(true) {
+            let is_confirmed = timeout(limit, confirm).await == Ok(true);
+            is_running.store(is_confirmed, Ordering::Relaxed);
+            if !is_confirmed {
                 break;
             }
             sleep(limit / 2).await;
@@ -379,14 +419,17 @@ async fn call_server<A: Protocol, C: Connection<A>>(
     };
     let call = async {
         match connection.call(request).await {
-            Ok(Response(outcome)) => outcome,
-            Err(error) => Outcome::Unknown(with_causes(&*error.into())),
+            Ok(Response(outcome)) => Call::Completed(outcome),
+            Err(error) if connection.is_misdirected(&error) => {
+                Call::Misdirected(with_causes(&*error.into()))
+            }
+            Err(error) => Call::Completed(Outcome::Unknown(with_causes(&*error.into()))),
         }
     };
     tokio::select! {
         biased;
-        outcome = call => Some(outcome),
-        () = is_alive => None,
+        ended = call => ended,
+        () = is_alive => Call::Unresponsive,
     }
 }
 

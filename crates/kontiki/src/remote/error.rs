@@ -1,5 +1,7 @@
 //! The error of a remote client.
 
+use std::time::Duration;
+
 use crate::{Retry, typed::Constraint};
 
 /// The error returned when a [`Client`](super::Client) gets no response to a request.
@@ -8,7 +10,8 @@ use crate::{Retry, typed::Constraint};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// The command is invalid or too large. It was not applied.
+    /// The command is invalid or too large, or every connection has
+    /// [misdirected](super::Connection::is_misdirected) it. It was not applied.
     #[error("command rejected: {0}")]
     Rejected(String),
     /// No server accepted the command before the timeout. It was not applied.
@@ -32,6 +35,12 @@ pub enum ClientError {
     /// lost events, and reused their cursors.
     #[error("the cluster was restored or rebuilt; read its state again, and start a new feed")]
     Restored,
+    /// A server was still running the query when the client's timeout, which this contains, expired.
+    ///
+    /// The client first asks after 1.5 seconds whether a query is running. With a shorter timeout, it
+    /// reports [`Unavailable`](Self::Unavailable) instead.
+    #[error("the query did not finish within {0:?}; split it, or add an index")]
+    QueryTimeout(Duration),
 }
 
 impl ClientError {
@@ -48,7 +57,7 @@ impl ClientError {
     pub fn retry(&self) -> Retry {
         match self {
             Self::Rejected(_) | Self::Response | Self::Aborted(_) | Self::Restored => Retry::No,
-            Self::Unavailable(_) => Retry::Safe,
+            Self::Unavailable(_) | Self::QueryTimeout(_) => Retry::Safe,
             Self::Unknown(_) | Self::Expired => Retry::AtRisk,
         }
     }

@@ -25,7 +25,8 @@ impl<A: Protocol, C: Connection<A>> Client<A, C> {
     ///
     /// # Errors
     ///
-    /// Fails if the query is aborted, or no server can run it within the client's timeout.
+    /// Fails if the query is aborted, or no server can run it within the client's timeout. Returns
+    /// [`ClientError::QueryTimeout`] if it is still running then.
     ///
     /// # Cancel safety
     ///

@@ -140,3 +140,16 @@ async fn a_lost_answer_is_not_taken_for_a_slow_query() {
     let client = Client::new([Lossy(Link::Ordinary(raft), AtomicBool::new(false))]);
     assert_eq!(client.query(count()).await, Ok(0));
 }
+
+#[tokio::test]
+async fn an_endless_query_is_not_taken_for_an_unavailable_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let raft = single(dir.path().join("log"), open(dir.path(), 1)).start().await.unwrap();
+    raft.query(count()).await.unwrap();
+    let endless =
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n";
+    let client = client([raft]).with_timeout(Duration::from_secs(4));
+    let error = client.query(endless.to_owned()).await.unwrap_err();
+    assert!(error.to_string().starts_with("the query did not finish within 4s"), "{error}");
+    assert_eq!(client.query(count()).await, Ok(0));
+}
