@@ -4,6 +4,7 @@ use std::{
     fs::{self, File},
     io::{self, Read as _},
     path::{Path, PathBuf},
+    sync::Once,
 };
 
 use kontiki::{Disk as _, DiskSpace, RealDisk};
@@ -27,6 +28,7 @@ pub(crate) struct DatabaseFile {
 
 impl DatabaseFile {
     pub(crate) fn new(path: &Path, setup: Box<Setup>) -> io::Result<Self> {
+        warn_about_old_sqlite();
         // A replacement must reach the target of a link, next to which SQLite keeps its other files.
         let target = path.is_symlink().then(|| fs::canonicalize(path).ok()).flatten();
         let path = std::path::absolute(target.as_deref().unwrap_or(path))?;
@@ -71,6 +73,9 @@ impl DatabaseFile {
         let flags = flags | OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags(path, flags)?;
         connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
+        // On macOS, a plain `fsync` leaves the data in the drive's cache. This setting also covers the
+        // header of the write-ahead log, so `fullfsync` would add nothing for its commits.
+        connection.execute_batch("PRAGMA checkpoint_fullfsync = on")?;
         if !has_temporary_dir {
             connection.execute_batch("PRAGMA temp_store = memory")?;
         }
@@ -153,4 +158,46 @@ fn if_present(result: io::Result<()>) -> io::Result<()> {
 fn has_temporary_dir() -> bool {
     const SPILL: &str = "PRAGMA cache_size = 1; CREATE TABLE probe AS SELECT zeroblob(200000)";
     Connection::open("").and_then(|temporary| temporary.execute_batch(SPILL)).is_ok()
+}
+
+/// A program can link the system's SQLite instead of the bundled one.
+fn warn_about_old_sqlite() {
+    static WARNING: Once = Once::new();
+    if has_wal_reset_bug(rusqlite::version_number()) {
+        WARNING.call_once(|| {
+            tracing::warn!(
+                version = rusqlite::version(),
+                "this release of SQLite can corrupt a database during a checkpoint (the WAL-reset \
+                 bug); use the bundled SQLite, or upgrade to 3.51.3 or later"
+            );
+        });
+    }
+}
+
+/// The fix was backported to 3.44.6 and 3.50.7.
+fn has_wal_reset_bug(version: i32) -> bool {
+    !matches!(version, 3_044_006..3_045_000 | 3_050_007..3_051_000 | 3_051_003..)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_with_the_wal_reset_bug_are_recognized() {
+        for version in [3_037_002, 3_044_005, 3_045_000, 3_050_006, 3_051_000, 3_051_002] {
+            assert!(has_wal_reset_bug(version), "{version}");
+        }
+        for version in [3_044_006, 3_050_007, 3_051_003, 3_053_000] {
+            assert!(!has_wal_reset_bug(version), "{version}");
+        }
+    }
+
+    #[test]
+    fn checkpoints_flush_the_cache_of_the_drive() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = DatabaseFile::new(&dir.path().join("db"), Box::new(|_| Ok(()))).unwrap();
+        let db = file.connect(OpenFlags::SQLITE_OPEN_CREATE).unwrap();
+        assert_eq!(db.query_one("PRAGMA checkpoint_fullfsync", [], |row| row.get(0)), Ok(true));
+    }
 }
