@@ -9,7 +9,6 @@ use std::{
     ffi::OsString,
     fs::{File, OpenOptions},
     io,
-    path::Path,
     sync::{
         Mutex, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -18,9 +17,9 @@ use std::{
 };
 
 use kontiki::DiskSpace;
-use rusqlite::{Connection, ErrorCode};
+use rusqlite::{Connection, ErrorCode, OpenFlags};
 
-use crate::{errors::to_io, is_low};
+use crate::{errors::to_io, files::location::DatabaseFile, is_low};
 
 /// The WAL is reused after this many pages, which are 16 MiB by default.
 const RESTART_PAGES: i64 = 4_096;
@@ -63,12 +62,14 @@ struct Checkpoint {
 
 impl Wal {
     /// Another connection must keep the database open, so that the WAL is not deleted.
-    pub(crate) fn open(database: &Path) -> io::Result<Self> {
-        let connection = Connection::open(database).map_err(to_io)?;
+    pub(crate) fn open(database: &DatabaseFile) -> io::Result<Self> {
+        // A checkpoint reads the schema, which may need the application's functions.
+        let connection = database.connect(OpenFlags::empty()).map_err(to_io)?;
         connection.execute_batch("PRAGMA synchronous = normal").map_err(to_io)?;
         connection.busy_timeout(Duration::from_millis(VIEW_TIMEOUT)).map_err(to_io)?;
         // SQLite resolves symbolic links before it derives the WAL's name.
-        let mut path = connection.path().map_or_else(|| database.into(), OsString::from);
+        let mut path =
+            connection.path().map_or_else(|| database.path.clone().into(), OsString::from);
         path.push("-wal");
         let file = OpenOptions::new().write(true).open(path)?;
         let background = Mutex::new(Background { connection, copied: 0 });

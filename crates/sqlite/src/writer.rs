@@ -99,7 +99,7 @@ impl Writer {
             db.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false)?;
             db.busy_timeout(wal::LOCK_TIMEOUT)
         })?;
-        let wal = Wal::open(&self.file.path)?;
+        let wal = Wal::open(&self.file)?;
         Ok(self.wal.get_or_init(|| wal))
     }
 
