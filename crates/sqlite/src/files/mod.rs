@@ -1,5 +1,6 @@
 //! The files of a database, and how they are copied and verified.
 
+mod advice;
 pub(crate) mod copy;
 mod erase;
 pub(crate) mod location;

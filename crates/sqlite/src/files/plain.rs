@@ -14,13 +14,14 @@ use kontiki::{
 use rusqlite::{Connection, OpenFlags, ffi};
 
 use super::{
+    advice,
     copy::{self, TemporaryCopy, copy_pages},
     location::DatabaseFile,
     verify::verify,
 };
 use crate::{
     MIGRATIONS, ROWS, Sqlite,
-    errors::{corruption, extended_code, rejection, to_io},
+    errors::{corruption, extended_code, is_deterministic, rejection, to_io},
     guard::{self, clock::Clock, foreign_keys},
     quoted, rowid_name,
     writer::CREATE_ROWS,
@@ -78,7 +79,9 @@ fn create(
     path: &Path,
     write: impl FnOnce(&mut File) -> Result<u32, ExportError>,
 ) -> Result<u32, ExportError> {
-    let target = DatabaseFile::new(path, Box::new(|_| Ok(())))?;
+    // Without the application's functions, some definitions may not parse. This makes SQLite skip them.
+    let setup = |db: &Connection| db.execute_batch("PRAGMA writable_schema = on");
+    let target = DatabaseFile::new(path, Box::new(setup))?;
     let mut taken = ["", "-wal", "-journal"].map(|suffix| target.sibling(suffix)).into_iter();
     if let Some(existing) = taken.find(|path| path.exists()) {
         return Err(ExportError::Exists(existing));
@@ -103,10 +106,9 @@ pub(crate) fn import(database: &DatabaseFile, path: &Path) -> io::Result<Box<dyn
     let checked = copy_of(database, path).and_then(|copy| {
         let db = copy.connection();
         verify(db)?;
-        drop_library_tables(db)
-            .and_then(|()| check_replicable(db))
-            .and_then(|()| db.execute_batch(CREATE_ROWS))
-            .map_err(to_io)?;
+        for warning in prepare_import(db).map_err(to_io)? {
+            tracing::warn!(file = %path.display(), "in the imported database, {warning}");
+        }
         copy.close()
     });
     match checked {
@@ -119,6 +121,49 @@ pub(crate) fn import(database: &DatabaseFile, path: &Path) -> io::Result<Box<dyn
             None => error,
         }),
     }
+}
+
+/// Turns a verified copy into the first state of a cluster. Returns the warnings.
+fn prepare_import(db: &Connection) -> rusqlite::Result<Vec<String>> {
+    drop_library_tables(db)?;
+    check_replicable(db)?;
+    let mut warnings = rebuild_indexes(db)?;
+    warnings.extend(advice::warnings(db)?);
+    db.execute_batch(CREATE_ROWS)?;
+    Ok(warnings)
+}
+
+/// Another program, or another release of a function, may have computed other keys. Deleting such a
+/// row would stop every node. Returns a warning for each index that stays as it is.
+fn rebuild_indexes(db: &Connection) -> rusqlite::Result<Vec<String>> {
+    const INDEXES: &str = "SELECT name FROM sqlite_schema WHERE type = 'index' ORDER BY name";
+    let names: Vec<String> =
+        db.prepare(INDEXES)?.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
+    let mut warnings = Vec::new();
+    for name in names {
+        // Without the name of the database, a collation with this name would take precedence.
+        let mut rebuild = match db.prepare(&format!("REINDEX main.{}", quoted(&name))) {
+            Err(error) if is_deterministic(&error) => {
+                warnings.push(format!(
+                    "the index {name} cannot be rebuilt ({error}), so writes to its table can \
+                     fail; register its functions and collations for each connection, and run \
+                     REINDEX in a migration"
+                ));
+                continue;
+            }
+            rebuild => rebuild?,
+        };
+        match rebuild.execute([]) {
+            Err(error) if is_deterministic(&error) => {
+                return Err(rejection(&format!(
+                    "cannot rebuild the index {name}: {error}; register the functions and \
+                     collations that built it, or drop it and correct its table's rows"
+                )));
+            }
+            rebuilt => rebuilt?,
+        };
+    }
+    Ok(warnings)
 }
 
 fn copy_of(database: &DatabaseFile, path: &Path) -> io::Result<TemporaryCopy> {
@@ -142,8 +187,8 @@ fn copy_of(database: &DatabaseFile, path: &Path) -> io::Result<TemporaryCopy> {
     }
     let source =
         Connection::open_with_flags(&path, OpenFlags::SQLITE_OPEN_READ_ONLY).map_err(to_io)?;
-    let begin =
-        |db: &Connection| db.execute_batch("BEGIN; SELECT 1 FROM sqlite_schema WHERE false");
+    // This starts a read without parsing the schema, which may need the application's functions.
+    let begin = |db: &Connection| db.execute_batch("BEGIN; PRAGMA schema_version");
     match begin(&source) {
         // Its writer has crashed. Only the copy is rolled back.
         Err(error) if extended_code(&error) == Some(ffi::SQLITE_READONLY_ROLLBACK) => {
@@ -186,4 +231,25 @@ fn check_replicable(db: &Connection) -> rusqlite::Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_import_warns_about_indexes_and_definitions() {
+        let db = Connection::open_in_memory().unwrap();
+        db.create_collation("own", str::cmp).unwrap();
+        db.execute_batch(
+            "CREATE TABLE t (a DEFAULT (time('now', 'localtime')));
+             CREATE INDEX by_a ON t (a COLLATE own)",
+        )
+        .unwrap();
+        db.remove_collation("own").unwrap();
+        let warnings = prepare_import(&db).unwrap();
+        assert_eq!(warnings.len(), 2, "{warnings:#?}");
+        assert!(warnings[0].starts_with("the index by_a cannot be rebuilt (no such collation"));
+        assert!(warnings[1].starts_with("the default of t.a"));
+    }
 }

@@ -1,8 +1,12 @@
 //! Imports, exports and restores.
 
-use std::fs;
+use std::{fs, path::Path};
 
-use kontiki_sqlite::{ExportError, export_backup, rusqlite::Connection, sql::Builder};
+use kontiki_sqlite::{
+    ExportError, export_backup,
+    rusqlite::{self, Connection, functions::FunctionFlags},
+    sql::Builder,
+};
 
 use crate::site::{Site, assert_fails, contents, dump, single, stop};
 
@@ -134,5 +138,155 @@ async fn a_shutdown_frees_the_port_before_it_returns() {
         let _other_handle = node.clone();
         node.shutdown().await.unwrap();
         std::net::TcpListener::bind(address).unwrap();
+    }
+}
+
+/// Registers a collation, and a function that is built in with another number of arguments.
+fn setup(db: &Connection) -> rusqlite::Result<()> {
+    db.create_collation("folded", |left, right| left.to_lowercase().cmp(&right.to_lowercase()))?;
+    db.create_scalar_function("lower", 2, FunctionFlags::SQLITE_DETERMINISTIC, |call| {
+        Ok(call.get::<String>(0)?.to_lowercase())
+    })
+}
+
+fn open_with_setup(path: &Path) -> Connection {
+    let db = Connection::open(path).unwrap();
+    setup(&db).unwrap();
+    db
+}
+
+const OWN_KEYS: [&str; 2] = ["lower(name, 'en')", "name COLLATE folded"];
+
+fn names_indexed_by(key: &str) -> String {
+    format!(
+        "CREATE TABLE names (name); CREATE UNIQUE INDEX by_name ON names ({key});
+         INSERT INTO names VALUES ('a'), ('B')"
+    )
+}
+
+#[track_caller]
+fn assert_exported(path: &Path) {
+    let db = open_with_setup(path);
+    let text = |sql| db.query_one(sql, [], |row| row.get::<_, String>(0)).unwrap();
+    assert_eq!(text("PRAGMA integrity_check"), "ok");
+    assert_eq!(text("SELECT group_concat(name ORDER BY name) FROM sqlite_schema"), "by_name,names");
+    assert_eq!(text("SELECT group_concat(name ORDER BY rowid) FROM names"), "a,B");
+}
+
+#[tokio::test]
+async fn a_node_restarts_with_an_index_that_needs_its_setup() {
+    for key in OWN_KEYS {
+        let site = Site::new(1);
+        let configure = |node: Builder| node.connection(setup).migrations([names_indexed_by(key)]);
+        stop(site.start(configure).await).await;
+        let db = site.start(configure).await.remove(0);
+        assert_eq!(db.execute("DELETE FROM names WHERE true", ()).await.unwrap().changes, 2);
+        db.shutdown().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn an_index_that_needs_the_setup_is_exported() {
+    for key in OWN_KEYS {
+        let site = Site::new(1);
+        let path = site.path("app.db");
+        // With this setting, dropping the library's tables moves the root page of the index.
+        let original = Connection::open(&path).unwrap();
+        original.execute_batch("PRAGMA auto_vacuum = full; VACUUM").unwrap();
+        let scripts = ["SELECT 1".to_owned(), names_indexed_by(key)];
+        let node = site.node(0).connection(setup).migrations(scripts).import(&path, 1);
+        node.start().await.unwrap().export(site.path("plain")).await.unwrap();
+        assert_exported(&site.path("plain"));
+    }
+}
+
+#[tokio::test]
+async fn an_index_that_needs_the_setup_is_exported_from_a_backup() {
+    for key in OWN_KEYS {
+        let site = Site::new(1);
+        let node = site.node(0).connection(setup).migrations([names_indexed_by(key)]);
+        let [backup, plain] = ["backup", "plain"].map(|name| site.path(name));
+        let db = node.start().await.unwrap();
+        db.raft().backup(fs::File::create(&backup).unwrap()).await.unwrap();
+        export_backup(fs::File::open(&backup).unwrap(), &plain).unwrap();
+        assert_exported(&plain);
+    }
+}
+
+#[tokio::test]
+async fn an_index_that_needs_the_setup_is_imported() {
+    for (key, source) in OWN_KEYS.into_iter().flat_map(|key| [(key, "live"), (key, "crashed")]) {
+        let site = Site::new(1);
+        let writer = open_with_setup(&site.path("live"));
+        writer.execute_batch(&names_indexed_by(key)).unwrap();
+        writer.execute_batch("BEGIN; INSERT INTO names VALUES ('c')").unwrap();
+        writer.cache_flush().unwrap();
+        for (from, to) in [("live", "crashed"), ("live-journal", "crashed-journal")] {
+            fs::copy(site.path(from), site.path(to)).unwrap();
+        }
+        drop(writer);
+        let db = site.node(0).connection(setup).import(site.path(source), 1).start().await.unwrap();
+        assert_fails(db.execute("INSERT INTO names VALUES ('b')", ()).await, "UNIQUE");
+        db.export(site.path("plain")).await.unwrap();
+        assert_exported(&site.path("plain"));
+    }
+}
+
+/// Creates a file with functions that distinguish the case, unlike those of [`setup`].
+fn create_stale(path: &Path, key: &str) -> Connection {
+    let db = Connection::open(path).unwrap();
+    db.create_collation("folded", str::cmp).unwrap();
+    let flags = FunctionFlags::SQLITE_DETERMINISTIC;
+    db.create_scalar_function("lower", 2, flags, |call| call.get::<String>(0)).unwrap();
+    // An import reads such a file without a connection.
+    db.execute_batch("PRAGMA journal_mode = wal").unwrap();
+    db.execute_batch(&names_indexed_by(key)).unwrap();
+    db
+}
+
+#[tokio::test]
+async fn an_import_rebuilds_a_stale_index() {
+    for key in OWN_KEYS.into_iter().rev() {
+        let site = Site::new(1);
+        let path = site.path("app.db");
+        drop(create_stale(&path, key));
+        let db = site.node(0).connection(setup).import(&path, 1).start().await.unwrap();
+        assert_eq!(db.query_one::<String>("PRAGMA integrity_check", ()).await.unwrap(), "ok");
+        assert_eq!(db.execute("DELETE FROM names WHERE rowid = 2", ()).await.unwrap().changes, 1);
+    }
+}
+
+#[tokio::test]
+async fn an_import_rejects_duplicates_that_a_stale_index_hides() {
+    for key in OWN_KEYS.into_iter().rev() {
+        let site = Site::new(1);
+        let path = site.path("app.db");
+        create_stale(&path, key).execute_batch("INSERT INTO names VALUES ('b')").unwrap();
+        let started = site.node(0).connection(setup).import(&path, 1).start().await;
+        assert_fails(started, "cannot rebuild the index by_name: UNIQUE constraint failed");
+    }
+}
+
+#[tokio::test]
+async fn an_import_keeps_an_index_whose_function_or_collation_is_not_registered() {
+    for key in ["own(name)", "name COLLATE folded"] {
+        let site = Site::new(1);
+        let path = site.path("app.db");
+        let original = open_with_setup(&path);
+        let flags = FunctionFlags::SQLITE_DETERMINISTIC;
+        original.create_scalar_function("own", 1, flags, |call| call.get::<String>(0)).unwrap();
+        original.execute_batch(&names_indexed_by(key)).unwrap();
+        let db = site.node(0).import(&path, 1).start().await.unwrap();
+        let names = db.query::<String>("SELECT name FROM names ORDER BY rowid", ()).await;
+        assert_eq!(names.unwrap(), ["a", "B"]);
+        db.shutdown().await.unwrap();
+
+        // This is the remedy that the warning gives.
+        let node = site.node(0).migrations(["SELECT 1", "REINDEX by_name"]).connection(move |db| {
+            db.create_scalar_function("own", 1, flags, |call| Ok(call.get::<String>(0)? + "!"))?;
+            db.create_collation("folded", str::cmp)
+        });
+        let db = node.start().await.unwrap();
+        assert_eq!(db.query_one::<String>("PRAGMA integrity_check", ()).await.unwrap(), "ok");
     }
 }
