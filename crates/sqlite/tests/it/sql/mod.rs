@@ -6,4 +6,5 @@ mod files;
 mod history;
 mod migrations;
 mod processes;
+mod rows;
 mod statements;
