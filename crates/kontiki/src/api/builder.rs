@@ -13,6 +13,8 @@ use crate::{
     transport::tcp::Encryption,
 };
 
+type FoundingCheck = Box<dyn FnOnce() -> Result<(), String> + Send + Sync>;
+
 /// Configures and starts a node. Created by [`Raft::builder`] or [`Raft::joiner`].
 #[must_use = "call `start` to run the node"]
 pub struct Builder<S: StateMachine> {
@@ -50,6 +52,7 @@ pub struct Builder<S: StateMachine> {
     pub(crate) group: Option<Arc<str>>,
     pub(crate) application: Arc<str>,
     pub(crate) backup: Option<Source>,
+    pub(crate) founding_check: Option<FoundingCheck>,
     /// State that an adapter shares between the node's handles.
     pub(crate) extension: Option<Arc<dyn Adapter>>,
     /// Tells an adapter the ID that a node has obtained from its seeds.
@@ -95,6 +98,7 @@ impl<S: StateMachine> Raft<S> {
             group: None,
             application: Arc::default(),
             backup: None,
+            founding_check: None,
             extension: None,
             on_identified: |_, _| {},
             on_start: |_| {},

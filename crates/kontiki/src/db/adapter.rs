@@ -144,6 +144,12 @@ pub trait Database: Send + 'static {
     /// Fails if the database is unreadable.
     fn rows(&self) -> io::Result<Rows>;
 
+    /// Returns the size of the largest value that one of the library's rows can have. A larger response
+    /// reaches its caller, but is not kept for a retry.
+    fn row_bytes_max(&self) -> usize {
+        usize::MAX
+    }
+
     /// Returns whether the database contains anything but the library's rows.
     ///
     /// # Errors
@@ -161,6 +167,11 @@ pub trait Database: Send + 'static {
     ///
     /// Fails if the database is unreadable.
     fn view(&self) -> io::Result<Self::View>;
+
+    /// Runs a query of the application. An adapter can give it a larger stack.
+    fn read<T>(view: &Self::View, query: impl FnOnce(&Self::Reader) -> T) -> T {
+        query(view)
+    }
 
     /// Makes the reads of `view` fail once `interrupt` is set, if the engine allows that.
     fn set_interrupt(view: &mut Self::View, interrupt: &Interrupt) {

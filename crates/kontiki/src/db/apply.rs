@@ -205,7 +205,8 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
             };
             let blame =
                 |error| database.blame_command(&error, rerun).map(Outcome::Aborted).ok_or(error);
-            source.respond(&entry, TypedResponse(outcome.or_else(blame)?));
+            let outcome = outcome.or_else(blame)?.shortened_for(database.row_bytes_max());
+            source.respond(&entry, TypedResponse(outcome));
             *outcomes = outcomes.wrapping_add(mix(entry.id.index.get()));
             state = State { applied: entry.id.index, is_decided: true, ..state };
             end = End::Aborted;
@@ -235,7 +236,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
             Some(Record::Command(_, value)) => protocol::decode::<A>(id, value)?,
             _ => A::convert_command(data).ok_or_else(|| foreign(&format!("the entry at {id}")))?,
         };
-        let context = context_of(id, version, data);
+        let context = context_of(id, version, data).with_rules(runner.rules);
         let result = runner.run(Step::Command, &context, |tx| A::apply(tx, command, &context))?;
         Ok(result.map_or_else(Effect::Aborted, Effect::Accepted))
     }

@@ -359,6 +359,7 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
         mut batch: SessionBatch<'_, Self::Response>,
     ) -> io::Result<()> {
         let upto = batch.upto();
+        batch.response_bytes_max = self.database.row_bytes_max();
         self.interrupt = Interrupt::new(batch.cancellation.clone());
         Ok(self.apply_all(&mut batch, upto)?)
     }
@@ -431,6 +432,7 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
         let mut client =
             Client::new(versions.negotiation.subscribe(), Some(Arc::clone(shared) as _));
         client.trial = Some(Box::new(protocol::Trial::<Self> {
+            check: A::check_command,
             timeout: A::trial_timeout,
             run: |raft, attempt, timeout, deadline| {
                 Box::pin(raft.try_command(attempt, timeout, deadline))

@@ -158,7 +158,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     ) -> io::Result<()> {
         let version = context.version;
         // A trial has another position than the commit, which must not depend on it.
-        let mut visible = *context;
+        let mut visible = context.with_rules(runner.rules);
         visible.at = EntryId::ZERO;
         let result = runner.run(Step::Migration, context, |tx| match steps.get::<D>(version) {
             Some(migrate) => migrate(tx, &visible),

@@ -124,6 +124,18 @@ pub trait Transactional<D: Database>: Protocol {
         false
     }
 
+    /// Checks `command` on the node that accepts it. Commands that are already in the log are not
+    /// checked, so a later release may refuse more.
+    ///
+    /// # Errors
+    ///
+    /// The command is not proposed, and its caller receives the reason in
+    /// [`ExecuteError::Invalid`](crate::ExecuteError::Invalid).
+    fn check_command(command: &Self::Command) -> Result<(), String> {
+        let _ = command;
+        Ok(())
+    }
+
     /// Returns a time limit if `command` might never end. The node that accepts it then runs it first
     /// and rolls it back, and proposes it only if it has ended in time. Other commands wait meanwhile.
     ///

@@ -147,7 +147,8 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
         let turn = slot.turn.take();
         let query = Arc::clone(query);
         let run = move || {
-            let answer = catch_panic(|| A::query(&view, &query, version).map_err(query_error::<D>));
+            let read = |db: &D::Reader| A::query(db, &query, version).map_err(query_error::<D>);
+            let answer = catch_panic(|| D::read(&view, read));
             drop((view, slot));
             answer.unwrap_or(Err(ReadError::Panicked.into()))
         };

@@ -24,6 +24,8 @@ pub struct SessionBatch<'a, R> {
     outcome: &'a mut BatchOutcome<R>,
     /// Set when the node stops.
     pub(crate) cancellation: &'a Cancellation,
+    /// The size of the largest response that the state machine can store.
+    pub(crate) response_bytes_max: usize,
 }
 
 /// What a [`SessionBatch`] has produced.
@@ -55,7 +57,15 @@ impl<'a, R> SessionBatch<'a, R> {
         outcome: &'a mut BatchOutcome<R>,
         cancellation: &'a Cancellation,
     ) -> Self {
-        Self { entries, done: 0, upto, sessions, outcome, cancellation }
+        Self {
+            entries,
+            done: 0,
+            upto,
+            sessions,
+            outcome,
+            cancellation,
+            response_bytes_max: usize::MAX,
+        }
     }
 
     /// Returns the last entry that this batch covers. Store its index in the same transaction.
@@ -117,7 +127,7 @@ impl<'a, R> SessionBatch<'a, R> {
 
     pub(crate) fn respond(&mut self, fresh: &Fresh, response: R) {
         if let Some((session, sequence)) = fresh.number {
-            self.sessions.record(session, sequence, &response);
+            self.sessions.record_within(session, sequence, &response, self.response_bytes_max);
         }
         self.outcome.replies.push((fresh.id, Reply::Response(response)));
     }
