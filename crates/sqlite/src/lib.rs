@@ -17,7 +17,9 @@ mod dump;
 mod errors;
 mod files;
 mod guard;
+mod math;
 pub mod sql;
+mod stack;
 mod tokens;
 mod views;
 mod wal;
@@ -43,6 +45,7 @@ use crate::{
         location::DatabaseFile,
         plain, verify,
     },
+    stack::with_large_stack,
     writer::Writer,
 };
 pub use crate::{
@@ -69,8 +72,8 @@ const INTERRUPT_STEPS: i32 = 1_000;
 /// A command or a migration that uses any of the following is aborted. Queries can use all
 /// functions, and pragmas such as `integrity_check`.
 ///
-/// - `changes()`, `total_changes()`, `last_insert_rowid()`, and functions that describe the SQLite
-///   release. The methods `Connection::changes` and `Connection::last_insert_rowid` are safe.
+/// - `changes()`, `total_changes()`, and functions that describe the SQLite release. The method
+///   `Connection::changes` is safe.
 /// - `random()`, `randomblob()`, `CURRENT_TIMESTAMP` and `'now'`, unless the application uses
 ///   [`Db`] or sets `TIME_AND_RANDOMNESS_SINCE`
 /// - The current time in an index, a check or a generated column, and the modifiers `localtime` and
@@ -78,8 +81,15 @@ const INTERRUPT_STEPS: i32 = 1_000;
 /// - Transactions, savepoints, `ATTACH`, temporary tables and triggers, and pragmas that do more
 ///   than describe or check the schema
 /// - Deferred foreign keys, and those to the internal tables of a full-text index
-/// - The rowid 9223372036854775807, writes to `sqlite_sequence`, `dbstat`, the library's table
+/// - The rowid 9223372036854775807, `dbstat`, the library's table
 ///   `_kontiki`, and tables named like the `pragma_` functions that the library reads
+///
+/// `last_insert_rowid()` is 0 at the start of each command. The mathematical functions `ceil`, `ceiling`,
+/// `floor`, `trunc` and `sqrt` are available, unless you register your own. Commands can use these, and set
+/// `sqlite_sequence`, once the cluster has [`Rules::THIRD`].
+///
+/// SQLite runs on a stack of 64 MiB on Unix with x86-64 or AArch64. On other platforms, set
+/// `RUST_MIN_STACK=67108864`, or a long `LIKE` pattern can overflow the stack.
 ///
 /// If no temporary directory is writable at startup, SQLite keeps the temporary data of large
 /// statements in memory. Set `SQLITE_TMPDIR` to a directory on the data volume to avoid that.
@@ -175,8 +185,8 @@ impl Database for Sqlite {
         self.writer()?.rehearse(work)
     }
 
-    /// SQLite reports an exhausted `AUTOINCREMENT` sequence as a full disk, and no hook sees the
-    /// ignored insertion that exhausts it.
+    /// SQLite reports an exhausted `AUTOINCREMENT` sequence and too many segments of a full-text index
+    /// as a full disk. No hook sees what causes that.
     fn blame_command(
         &self,
         error: &io::Error,
@@ -186,24 +196,19 @@ impl Database for Sqlite {
         if !is_full(error) || self.file.space().is_some_and(is_low) {
             return None;
         }
-        let writer = self
-            .writer
-            .as_ref()
-            .ok()
-            .filter(|writer| writer.may_have_had_sequences())?
-            .in_memory()
-            .ok()?;
-        let twin = Self { writer: Ok(writer), file: Arc::clone(&self.file) };
+        let writer = self.writer.as_ref().ok()?;
+        let reason = writer.suspected_limit()?;
+        let twin = Self { writer: Ok(writer.in_memory().ok()?), file: Arc::clone(&self.file) };
         let mut result = Ok(());
         let discarded = twin.write(|tx| {
             result = rerun(&twin, tx);
             Ok(None)
         });
-        (discarded.is_ok() && is_full(&result.err()?)).then(|| guard::LAST_ROWID.to_owned())
+        (discarded.is_ok() && is_full(&result.err()?)).then(|| reason.to_owned())
     }
 
     fn set_rules(&mut self, rules: Rules) {
-        if let Ok(writer) = &self.writer {
+        if let Ok(writer) = &mut self.writer {
             writer.set_rules(rules);
         }
     }
@@ -252,6 +257,10 @@ impl Database for Sqlite {
         self.writer()?.rows()
     }
 
+    fn row_bytes_max(&self) -> usize {
+        self.writer.as_ref().map_or(usize::MAX, Writer::row_bytes_max)
+    }
+
     fn has_data(&self) -> io::Result<bool> {
         self.writer()?.has_data()
     }
@@ -267,6 +276,10 @@ impl Database for Sqlite {
         self.writer()?.view()
     }
 
+    fn read<T>(view: &View, query: impl FnOnce(&Connection) -> T) -> T {
+        with_large_stack(|| query(view))
+    }
+
     fn set_interrupt(view: &mut View, interrupt: &Interrupt) {
         view.set_interrupt(interrupt);
     }
@@ -277,13 +290,13 @@ impl Database for Sqlite {
         Box::new(move |interrupt| {
             let mut connection = file.connect(OpenFlags::empty()).map_err(to_io)?;
             views::set_interrupt(&mut connection, Some(interrupt));
-            let verified = verify::verify(&connection);
+            let verified = with_large_stack(|| verify::verify(&connection));
             interrupt.check().and(verified).map(drop)
         })
     }
 
     fn digest(view: &View, digest: &mut Digest) -> io::Result<()> {
-        digest::digest(view, digest)
+        with_large_stack(|| digest::digest(view, digest))
     }
 
     fn export(view: View, to: &mut dyn io::Write) -> io::Result<()> {
@@ -291,7 +304,7 @@ impl Database for Sqlite {
     }
 
     fn import(&mut self, from: &mut dyn io::Read, changes: RowChanges) -> io::Result<()> {
-        let copy = TemporaryCopy::receive(&self.file, from, changes)?;
+        let copy = with_large_stack(|| TemporaryCopy::receive(&self.file, from, changes))?;
         match self.writer.as_mut().map_or(Ok(false), |writer| writer.overwrite(copy.connection())) {
             Ok(true) => Ok(()),
             Err(error) if corruption(&error).is_none() => Err(error),
@@ -302,7 +315,7 @@ impl Database for Sqlite {
     fn importer(&self, path: &Path) -> ImportFn {
         let file = Arc::clone(&self.file);
         let path = path.to_owned();
-        Box::new(move || plain::import(&file, &path))
+        Box::new(move || with_large_stack(|| plain::import(&file, &path)))
     }
 
     fn engine_version() -> Option<String> {
@@ -315,7 +328,7 @@ impl Database for Sqlite {
     }
 
     fn dump(view: &View) -> io::Result<Vec<String>> {
-        dump::dump(view).map_err(to_io)
+        with_large_stack(|| dump::dump(view)).map_err(to_io)
     }
 
     /// Deletions do not shrink the file, so its free pages count too. They count for at most half,
@@ -339,7 +352,7 @@ impl Database for Sqlite {
     }
 
     fn perturb(&mut self) -> io::Result<()> {
-        self.writer()?.trusted(|db| db.execute_batch("PRAGMA reverse_unordered_selects = on"))
+        self.writer.as_mut().map_err(|evidence| corrupt(evidence.clone()))?.perturb().map_err(to_io)
     }
 }
 

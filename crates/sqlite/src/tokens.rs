@@ -29,9 +29,57 @@ pub(crate) fn tokens(mut sql: &str) -> Vec<&str> {
 
 /// Returns the text of `sql` from the first to the last of `tokens`, which must be some of its own.
 pub(crate) fn span<'a>(sql: &'a str, tokens: &[&str]) -> &'a str {
-    let offset = |token: &str| token.as_ptr().addr() - sql.as_ptr().addr();
     tokens
         .first()
         .zip(tokens.last())
-        .map_or("", |(first, last)| &sql[offset(first)..offset(last) + last.len()])
+        .map_or("", |(first, last)| &sql[offset(sql, first)..offset(sql, last) + last.len()])
+}
+
+fn offset(sql: &str, token: &str) -> usize {
+    token.as_ptr().addr() - sql.as_ptr().addr()
+}
+
+/// Like [`tokens`], with one token for a text that contains doubled quotes, and for each parameter.
+pub(crate) fn whole_tokens(sql: &str) -> Vec<&str> {
+    let mut whole: Vec<&str> = Vec::new();
+    for token in tokens(sql) {
+        let continues = |last: &str| match last.as_bytes()[0] {
+            _ if offset(sql, last) + last.len() != offset(sql, token) => false,
+            quote @ (b'\'' | b'"' | b'`') => token.as_bytes()[0] == quote,
+            b'?' => last == "?" && token.bytes().all(|byte| byte.is_ascii_digit()),
+            // SQLite takes `$1::text` for one name.
+            b':' | b'@' | b'#' | b'$' => token.starts_with(|first: char| {
+                first.is_alphanumeric() || !first.is_ascii() || "_$:".contains(first)
+            }),
+            _ => false,
+        };
+        match whole.last_mut() {
+            Some(last) if continues(last) => *last = span(sql, &[*last, token]),
+            _ => whole.push(token),
+        }
+    }
+    whole
+}
+
+/// Returns a token without its quotes.
+pub(crate) fn unquoted(token: &str) -> String {
+    let inner = || token.get(1..token.len() - 1).unwrap_or_default();
+    match token.get(..1) {
+        Some("[") => inner().to_owned(),
+        Some(quote @ ("'" | "\"" | "`")) => inner().replace(&quote.repeat(2), quote),
+        _ => token.to_owned(),
+    }
+}
+
+/// Returns `sql` with the [whole tokens](whole_tokens) for which `replace` returns another text replaced.
+pub(crate) fn replaced(sql: &str, replace: impl Fn(&str) -> Option<String>) -> String {
+    let mut result = String::new();
+    let mut copied = 0;
+    for token in whole_tokens(sql) {
+        if let Some(replacement) = replace(token) {
+            result.extend([&sql[copied..offset(sql, token)], " ", &replacement, " "]);
+            copied = offset(sql, token) + token.len();
+        }
+    }
+    result + &sql[copied..]
 }

@@ -1,18 +1,22 @@
 //! The connection that applies commands, and those that depend on it.
 
 use std::{
+    cell::OnceCell,
     io,
     sync::{Arc, OnceLock},
 };
 
 use kontiki::db::{RowChanges, Rows, Rules, SyncFn, space_to_keep};
-use rusqlite::{Connection, OpenFlags, config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE};
+use rusqlite::{
+    Connection, OpenFlags, config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, limits::Limit,
+};
 
 use crate::{
     ROWS, View,
     errors::to_io,
     files::{copy::copy_pages, location::DatabaseFile},
     guard::Guard,
+    stack::with_large_stack,
     views::Pool,
     wal::{self, Wal},
 };
@@ -37,50 +41,108 @@ const IN_MEMORY: &str = "
 
 pub(crate) const CREATE_ROWS: &str = "CREATE TABLE IF NOT EXISTS _kontiki (key BLOB PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;";
 
+/// What a row of the library needs in addition to its value.
+const ROW_OVERHEAD_BYTES: usize = 256;
+
+const PERTURB: &str = "PRAGMA reverse_unordered_selects = on";
+
 pub(crate) struct Writer {
-    connection: Connection,
-    guard: Guard,
+    original: Guarded,
+    /// The third rules need other functions, and thus their own connection. It is opened at its first use.
+    /// The original one stays open, so that returning to it after a failed migration cannot fail.
+    third: OnceCell<Guarded>,
+    uses_third: bool,
+    is_perturbed: bool,
     file: Arc<DatabaseFile>,
     views: Arc<Pool>,
     /// Empty while the file belongs to another program, and must stay unchanged.
     wal: Arc<OnceLock<Wal>>,
 }
 
+struct Guarded {
+    connection: Connection,
+    guard: Guard,
+}
+
+impl Guarded {
+    /// Configures a further connection to a file that is already prepared for replication.
+    fn new(mut connection: Connection, rules: Rules) -> rusqlite::Result<Self> {
+        connection.busy_timeout(wal::LOCK_TIMEOUT)?;
+        connection.execute_batch(SETTINGS)?;
+        let guard = Guard::install(&mut connection, rules)?;
+        guard.set_rules(&connection, rules);
+        Ok(Self { connection, guard })
+    }
+}
+
 impl Writer {
     pub(crate) fn open(file: &Arc<DatabaseFile>) -> io::Result<Self> {
         let had_wal = file.sibling("-wal").exists();
-        let mut connection = file.connect(OpenFlags::SQLITE_OPEN_CREATE).map_err(to_io)?;
+        let mut connection = file.connect_writer(OpenFlags::SQLITE_OPEN_CREATE).map_err(to_io)?;
         connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, had_wal).map_err(to_io)?;
-        let guard = Guard::install(&mut connection).map_err(to_io)?;
-        let views = Arc::new(Pool::new(Arc::clone(file)));
-        let writer = Self { connection, guard, file: Arc::clone(file), views, wal: Arc::default() };
+        let guard = Guard::install(&mut connection, Rules::FIRST).map_err(to_io)?;
+        let writer = Self::new(Guarded { connection, guard }, file, Arc::default());
         if !writer.has_data()? || writer.trusted(|db| db.table_exists(Some("main"), ROWS))? {
             writer.claim()?;
         }
         Ok(writer)
     }
 
-    pub(crate) fn may_have_had_sequences(&self) -> bool {
-        self.guard.may_have_had_sequences(&self.connection)
+    fn new(original: Guarded, file: &Arc<DatabaseFile>, wal: Arc<OnceLock<Wal>>) -> Self {
+        Self {
+            original,
+            third: OnceCell::new(),
+            uses_third: false,
+            is_perturbed: false,
+            file: Arc::clone(file),
+            views: Arc::new(Pool::new(Arc::clone(file))),
+            wal,
+        }
+    }
+
+    fn current(&self) -> &Guarded {
+        self.third.get().filter(|_| self.uses_third).unwrap_or(&self.original)
+    }
+
+    fn connect_third(&self) -> rusqlite::Result<()> {
+        if self.uses_third && self.third.get().is_none() {
+            let connection = self.file.connect_writer(OpenFlags::empty())?;
+            if self.is_perturbed {
+                connection.execute_batch(PERTURB)?;
+            }
+            let third = Guarded::new(connection, Rules::THIRD)?;
+            self.third.get_or_init(|| third);
+            // The idle connection needs no cache.
+            self.original.connection.release_memory()?;
+        }
+        Ok(())
+    }
+
+    /// See [`Guard::suspected_limit`].
+    pub(crate) fn suspected_limit(&self) -> Option<&'static str> {
+        self.guard().suspected_limit(&self.current().connection)
     }
 
     /// Returns a second writer whose uncommitted changes need no disk space.
     pub(crate) fn in_memory(&self) -> io::Result<Self> {
-        let mut connection = self.file.connect_without_temporary_files().map_err(to_io)?;
-        connection.execute_batch(SETTINGS).map_err(to_io)?;
+        let connection = self.file.connect_without_temporary_files().map_err(to_io)?;
         connection.execute_batch(IN_MEMORY).map_err(to_io)?;
-        connection.busy_timeout(wal::LOCK_TIMEOUT).map_err(to_io)?;
-        let guard = Guard::install(&mut connection).map_err(to_io)?;
-        if self.guard.has_second_rules() {
-            guard.set_rules(&connection, Rules::SECOND);
-        }
-        Ok(Self {
-            connection,
-            guard,
-            file: Arc::clone(&self.file),
-            views: Arc::clone(&self.views),
-            wal: Arc::clone(&self.wal),
+        let twin = Guarded::new(connection, self.guard().rules()).map_err(to_io)?;
+        Ok(Self::new(twin, &self.file, Arc::clone(&self.wal)))
+    }
+
+    pub(crate) fn perturb(&mut self) -> rusqlite::Result<()> {
+        self.is_perturbed = true;
+        let mut all = [Some(&self.original), self.third.get()].into_iter().flatten();
+        all.try_for_each(|Guarded { connection, guard }| {
+            guard.trusted(|| connection.execute_batch(PERTURB))
         })
+    }
+
+    pub(crate) fn row_bytes_max(&self) -> usize {
+        let limit = self.original.connection.limit(Limit::SQLITE_LIMIT_LENGTH).ok();
+        let limit = limit.and_then(|bytes| usize::try_from(bytes).ok());
+        limit.map_or(usize::MAX, |bytes| bytes.saturating_sub(ROW_OVERHEAD_BYTES))
     }
 
     /// Prepares the file for replication, unless that was done before.
@@ -104,11 +166,15 @@ impl Writer {
     }
 
     pub(crate) fn guard(&self) -> &Guard {
-        &self.guard
+        &self.current().guard
     }
 
-    pub(crate) fn set_rules(&self, rules: Rules) {
-        self.guard.set_rules(&self.connection, rules);
+    pub(crate) fn set_rules(&mut self, rules: Rules) {
+        self.uses_third = Rules::THIRD <= rules;
+        let selected = if self.uses_third { self.third.get() } else { Some(&self.original) };
+        if let Some(Guarded { connection, guard }) = selected {
+            guard.set_rules(connection, rules);
+        }
     }
 
     /// Runs statements of the library.
@@ -116,7 +182,8 @@ impl Writer {
         &self,
         run: impl FnOnce(&Connection) -> rusqlite::Result<T>,
     ) -> io::Result<T> {
-        self.guard.trusted(|| run(&self.connection)).map_err(to_io)
+        let Guarded { connection, guard } = self.current();
+        guard.trusted(|| run(connection)).map_err(to_io)
     }
 
     fn execute(&self, sql: &str) -> io::Result<()> {
@@ -127,19 +194,28 @@ impl Writer {
         &self,
         work: impl FnOnce(&Connection) -> io::Result<Option<RowChanges>>,
     ) -> io::Result<()> {
+        with_large_stack(|| self.transact(work))
+    }
+
+    fn transact(
+        &self,
+        work: impl FnOnce(&Connection) -> io::Result<Option<RowChanges>>,
+    ) -> io::Result<()> {
         let wal = self.claim()?;
-        self.guard.reset();
-        self.guard.reload_statistics(&self.connection).map_err(to_io)?;
+        self.connect_third().map_err(to_io)?;
+        let Guarded { connection, guard } = self.current();
+        guard.reset();
+        guard.reload_statistics(connection).map_err(to_io)?;
         self.execute(BEGIN)?;
-        let result = work(&self.connection).and_then(|changes| {
+        let result = work(connection).and_then(|changes| {
             let Some(changes) = changes else { return Ok(()) };
             self.trusted(|db| store_rows(db, changes))?;
             self.execute(COMMIT)?;
-            self.guard.trusted(|| wal.after_commit(&self.connection));
+            guard.trusted(|| wal.after_commit(connection));
             Ok(())
         });
         // SQLite itself rolls back after some errors.
-        if self.connection.is_autocommit() {
+        if connection.is_autocommit() {
             return result;
         }
         let rolled_back = self.execute("ROLLBACK /* kontiki */");
@@ -204,7 +280,7 @@ impl Writer {
         if self.trusted(page_size)? != page_size(from).map_err(to_io)? {
             return Ok(false);
         }
-        copy_pages(from, &mut self.connection, || Ok(())).map(|()| true)
+        copy_pages(from, &mut self.original.connection, || Ok(())).map(|()| true)
     }
 }
 

@@ -24,8 +24,12 @@ impl Rules {
     /// small cached responses share their rows.
     pub const SECOND: Self = Self(2);
 
+    /// The rules of Kontiki 0.1.5. SQLite plans each command as a restarted node would, aborts a command
+    /// that overflows a full-text index, and accepts more functions and migration scripts.
+    pub const THIRD: Self = Self(3);
+
     /// The newest rules that this release supports.
-    pub const LATEST: Self = Self::SECOND;
+    pub const LATEST: Self = Self::THIRD;
 }
 
 impl Default for Rules {

@@ -10,7 +10,7 @@ use rusqlite::{
 use tempfile::NamedTempFile;
 
 use super::{erase::Pages, location::DatabaseFile, verify::verify};
-use crate::{View, errors::to_io, writer::store_rows};
+use crate::{View, errors::to_io, stack::with_large_stack, writer::store_rows};
 
 /// An export checks the free space after this many pages.
 const STEP_PAGES: i32 = 64;
@@ -67,7 +67,8 @@ pub(crate) fn export(view: View, to: &mut dyn io::Write) -> io::Result<()> {
         Ok(())
     })?;
     drop(view); // the write-ahead log can shrink again
-    let pages = verify(&copy.connection)?.then(|| Pages::list(&copy.connection)).transpose()?;
+    let is_verified = with_large_stack(|| verify(&copy.connection))?;
+    let pages = is_verified.then(|| Pages::list(&copy.connection)).transpose()?;
     let closed = copy.close()?;
     let mut file = File::open(closed.path())?;
     match pages {

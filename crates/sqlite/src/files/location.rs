@@ -56,7 +56,14 @@ impl DatabaseFile {
 
     /// Connects to the database or a copy of it, with the application's functions and collations.
     pub(crate) fn connect_to(&self, path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
-        self.open(path, flags, self.has_temporary_dir)
+        let connection = self.open(path, flags, self.has_temporary_dir)?;
+        crate::math::register(&connection)?;
+        Ok(connection)
+    }
+
+    /// Connects without the library's functions, because a writer's depend on its rules.
+    pub(crate) fn connect_writer(&self, flags: OpenFlags) -> rusqlite::Result<Connection> {
+        self.open(&self.path, flags, self.has_temporary_dir)
     }
 
     /// Changing `temp_store` later would drop the temporary objects of the application's setup.

@@ -22,6 +22,7 @@ const HARMLESS_PRAGMAS: [&str; 9] = [
     "page_size",
 ];
 
+const DBSTAT: &str = "dbstat differs between nodes; read it in a query";
 const TEMPORARY: &str = "temporary objects are lost at a restart; use a WITH clause or a table";
 pub(super) const LIBRARY_TABLE: &str = "the table _kontiki belongs to the library";
 
@@ -55,12 +56,18 @@ pub(super) fn denial(
             Some(LIBRARY_TABLE)
         }
         AuthAction::Update { table_name: "sqlite_sequence", column_name: "seq" }
-        | AuthAction::Insert { table_name: "sqlite_sequence" } => {
+        | AuthAction::Insert { table_name: "sqlite_sequence" }
+            if rules < Rules::THIRD =>
+        {
             Some("sqlite_sequence cannot be set; insert and delete a row with that key")
         }
         AuthAction::Read { table_name: "dbstat", .. }
-        | AuthAction::CreateVtable { module_name: "dbstat", .. } => {
-            Some("dbstat differs between nodes; read it in a query")
+        | AuthAction::CreateVtable { module_name: "dbstat", .. } => Some(DBSTAT),
+        AuthAction::Read { table_name: name, .. }
+        | AuthAction::CreateVtable { module_name: name, .. }
+            if Rules::THIRD <= rules && name.eq_ignore_ascii_case("dbstat") =>
+        {
+            Some(DBSTAT)
         }
         AuthAction::CreateTable { .. }
         | AuthAction::CreateView { .. }
@@ -108,23 +115,29 @@ mod tests {
         let sequence = Update { table_name: "sqlite_sequence", column_name: "seq" };
         // A part of the reason under each rule set. It is empty if the action is allowed.
         let cases = [
-            (Insert { table_name: "notes" }, "main", ["", ""]),
-            (Delete { table_name: "_KONTIKI" }, "main", ["belongs to"; 2]),
-            (read("_kontiki_reset"), "temp", ["belongs to"; 2]),
-            (read("dbstat"), "main", ["dbstat differs"; 2]),
-            (read("DBSTAT"), "main", ["", ""]),
-            (sequence, "main", ["cannot be set", "cannot be set"]),
-            (Delete { table_name: "sqlite_sequence" }, "main", ["", ""]),
-            (CreateTable { table_name: "notes" }, "temp", ["temporary"; 2]),
-            (Insert { table_name: "sqlite_temp_master" }, "temp", ["", "temporary"]),
-            (pragma("TABLE_INFO"), "main", ["", ""]),
-            (pragma("cache_size"), "main", ["open_with"; 2]),
-            (pragma("foreign_keys"), "main", ["open_with", "without_foreign_keys"]),
-            (Transaction { operation: TransactionOperation::Begin }, "main", ["already a"; 2]),
-            (Attach { filename: "other" }, "main", ["attached"; 2]),
+            (Insert { table_name: "notes" }, "main", [""; 3]),
+            (Delete { table_name: "_KONTIKI" }, "main", ["belongs to"; 3]),
+            (read("_kontiki_reset"), "temp", ["belongs to"; 3]),
+            (read("dbstat"), "main", ["dbstat differs"; 3]),
+            (read("DBSTAT"), "main", ["", "", "dbstat differs"]),
+            (sequence, "main", ["cannot be set", "cannot be set", ""]),
+            (Delete { table_name: "sqlite_sequence" }, "main", [""; 3]),
+            (CreateTable { table_name: "notes" }, "temp", ["temporary"; 3]),
+            (Insert { table_name: "sqlite_temp_master" }, "temp", ["", "temporary", "temporary"]),
+            (pragma("TABLE_INFO"), "main", [""; 3]),
+            (pragma("cache_size"), "main", ["open_with"; 3]),
+            (
+                pragma("foreign_keys"),
+                "main",
+                ["open_with", "without_foreign_keys", "without_foreign_keys"],
+            ),
+            (Transaction { operation: TransactionOperation::Begin }, "main", ["already a"; 3]),
+            (Attach { filename: "other" }, "main", ["attached"; 3]),
         ];
         for (action, database, reasons) in cases {
-            for (rules, part) in [Rules::FIRST, Rules::SECOND].into_iter().zip(reasons) {
+            for (rules, part) in
+                [Rules::FIRST, Rules::SECOND, Rules::THIRD].into_iter().zip(reasons)
+            {
                 let found = denial(rules, action, Some(database));
                 let is_expected =
                     found.map_or(part.is_empty(), |why| !part.is_empty() && why.contains(part));

@@ -23,6 +23,9 @@ use crate::{
 /// A table with more changed rows is scanned.
 const ROWS_MAX: usize = 10_000;
 
+/// The function through which a trigger reports a row of a table without rowids.
+pub(super) const KEY_WRITTEN: &str = "_kontiki_written";
+
 const DEFINITIONS: &str = "SELECT tbl_name, type = 'index', sql FROM sqlite_schema
     WHERE type IN ('table', 'index') AND 0 < rootpage AND sql IS NOT NULL ORDER BY name";
 
@@ -38,6 +41,8 @@ struct State {
     calls: Option<(i64, Arc<Calls>)>,
     /// Whether a date function has read the time, which the query planner may have asked it to do.
     may_have_shaped_plan: bool,
+    /// The tables without rowids whose triggers call [`KEY_WRITTEN`].
+    watched: Vec<String>,
 }
 
 struct Running {
@@ -45,7 +50,11 @@ struct Running {
     rng: Rng,
     has_read_time: bool,
     changed: BTreeMap<String, BTreeSet<i64>>,
+    /// The primary keys that were written in watched tables. `None` if the table must be scanned.
+    keys: BTreeMap<String, Option<Vec<Key>>>,
 }
+
+type Key = Vec<Value>;
 
 /// The tables whose definitions call date functions.
 type Calls = BTreeMap<String, TableCalls>;
@@ -67,9 +76,49 @@ impl Clock {
 
     /// Call this before each transaction.
     pub(crate) fn reset(&self) {
-        let mut state = self.state();
-        state.running = None;
-        state.calls = None;
+        self.state().running = None;
+    }
+
+    /// Call this if the schema may have been rolled back or replaced.
+    pub(super) fn forget_schema(&self) {
+        self.state().calls = None;
+    }
+
+    /// Creates temporary triggers for the `rowless` tables that call date functions, because SQLite's hook
+    /// does not report their rows. A table on which that fails is scanned instead.
+    pub(super) fn watch(&self, tx: &Connection, rowless: &[String]) -> rusqlite::Result<()> {
+        self.state().watched.clear();
+        if rowless.is_empty() {
+            return Ok(());
+        }
+        let Some(calls) = unless_deterministic(self.calls(tx))? else { return Ok(()) };
+        for (table, calls) in calls.iter().filter(|(table, _)| is_listed(rowless, table)) {
+            let create = |event: &str| {
+                tx.execute_batch(&format!(
+                    "CREATE TEMP TRIGGER {} AFTER {event} ON main.{} BEGIN SELECT {KEY_WRITTEN}('{}', NEW.{}); END",
+                    quoted(&format!("_kontiki {event} {table}")),
+                    quoted(table),
+                    table.replace('\'', "''"),
+                    calls.key.join(", NEW."),
+                ))
+            };
+            if unless_deterministic(["INSERT", "UPDATE"].into_iter().try_for_each(create))?
+                .is_some()
+            {
+                self.state().watched.push(table.clone());
+            }
+        }
+        Ok(())
+    }
+
+    /// `key` is `None` if it cannot be read.
+    pub(super) fn on_key_written(&self, table: String, key: Option<Key>) {
+        let Some(running) = &mut self.state().running else { return };
+        let keys = running.keys.entry(table).or_insert_with(|| Some(Vec::new()));
+        match (keys.as_mut(), key) {
+            (Some(keys), Some(key)) if keys.len() < ROWS_MAX => keys.push(key),
+            _ => *keys = None,
+        }
     }
 
     pub(crate) fn on_date_of_now(&self) {
@@ -86,7 +135,13 @@ impl Clock {
         self.state().running = stamp.map(|(time, rng)| {
             let millis = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
             let unix_millis = millis.try_into().unwrap_or(i64::MAX);
-            Running { unix_millis, rng, has_read_time: false, changed: BTreeMap::new() }
+            Running {
+                unix_millis,
+                rng,
+                has_read_time: false,
+                changed: BTreeMap::new(),
+                keys: BTreeMap::new(),
+            }
         });
     }
 
@@ -111,7 +166,7 @@ impl Clock {
     }
 
     /// Ends the command, and fails if the schema may have read its time. If it `is_redefined`, and in
-    /// `rowless` tables, [`on_row_written`](Self::on_row_written) has not seen all evaluated rows.
+    /// `rowless` tables that are not [watched](Self::watch), the hooks have not seen all evaluated rows.
     pub(crate) fn finish(
         &self,
         tx: &Connection,
@@ -119,7 +174,9 @@ impl Clock {
         rowless: &[String],
     ) -> rusqlite::Result<()> {
         let running = self.state().running.take();
-        let Some(Running { mut changed, has_read_time, .. }) = running else { return Ok(()) };
+        let Some(Running { mut changed, mut keys, has_read_time, .. }) = running else {
+            return Ok(());
+        };
         if is_redefined {
             self.check_definitions(tx)?;
         }
@@ -127,11 +184,20 @@ impl Clock {
             return Ok(());
         }
         for (table, calls) in self.calls(tx)?.iter() {
-            let rows = changed.remove(table).unwrap_or_default();
-            let is_tracked =
-                !is_redefined && !rowless.iter().any(|name| name.eq_ignore_ascii_case(table));
-            let rows = (is_tracked && rows.len() <= ROWS_MAX).then_some(&rows);
-            calls.expressions.iter().try_for_each(|call| calls.evaluate(tx, call, rows))?;
+            let is_watched = self.state().watched.contains(table);
+            let written: Option<Vec<Key>> = if is_redefined {
+                None
+            } else if is_watched {
+                keys.remove(table).unwrap_or(Some(Vec::new()))
+            } else {
+                let rows = changed.remove(table).unwrap_or_default();
+                let is_complete = !is_listed(rowless, table) && rows.len() <= ROWS_MAX;
+                is_complete.then(|| rows.into_iter().map(|rowid| vec![rowid.into()]).collect())
+            };
+            calls
+                .expressions
+                .iter()
+                .try_for_each(|call| calls.evaluate(tx, call, written.as_deref()))?;
         }
         Ok(())
     }
@@ -175,6 +241,14 @@ impl Clock {
     }
 }
 
+fn is_listed(tables: &[String], table: &str) -> bool {
+    tables.iter().any(|name| name.eq_ignore_ascii_case(table))
+}
+
+fn unless_deterministic<T>(result: rusqlite::Result<T>) -> rusqlite::Result<Option<T>> {
+    result.map(Some).or_else(|error| if is_deterministic(&error) { Ok(None) } else { Err(error) })
+}
+
 fn uses_time(table: &str) -> rusqlite::Error {
     rejection(&format!(
         "an index, a check or a generated column of {table} uses the current time, which is not \
@@ -202,23 +276,21 @@ impl TableCalls {
         Ok(Self { table: table.to_owned(), source, expressions: Vec::new(), key })
     }
 
-    /// Runs `call` on the rows with these `rowids`, or on all. Fails if it needs the time.
-    fn evaluate(
-        &self,
-        tx: &Connection,
-        call: &str,
-        rowids: Option<&BTreeSet<i64>>,
-    ) -> rusqlite::Result<()> {
+    /// Runs `call` on the rows with these `keys`, or on all. Fails if it needs the time.
+    fn evaluate(&self, tx: &Connection, call: &str, keys: Option<&[Key]>) -> rusqlite::Result<()> {
         let source = &self.source;
         let lookup = || {
             let key = self.key.join(" = ? AND ");
             tx.prepare_cached(&format!("SELECT {call} {source} WHERE {key} = ? /* kontiki */"))
         };
-        if let Some(rowids) = rowids.filter(|_| !self.key.is_empty()) {
+        if let Some(keys) = keys.filter(|_| !self.key.is_empty()) {
             let mut lookup = lookup()?;
-            return rowids
-                .iter()
-                .try_for_each(|rowid| self.judge(lookup.exists([rowid]).map(drop)));
+            // A column's collation can match more rows than that of the primary key.
+            return keys.iter().try_for_each(|key| {
+                self.judge(
+                    lookup.query_map(params_from_iter(key), |_| Ok(())).and_then(Iterator::collect),
+                )
+            });
         }
         let mut scan = tx.prepare(&format!("SELECT {call} {source}"))?;
         let scanned: rusqlite::Result<()> = scan.query_map([], |_| Ok(()))?.collect();

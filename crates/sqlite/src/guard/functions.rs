@@ -4,6 +4,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
+use kontiki::db::Rules;
 use rusqlite::{
     Connection,
     functions::{Context, FunctionFlags},
@@ -12,22 +13,27 @@ use rusqlite::{
     types::{Value, ValueRef},
 };
 
-use super::clock::Clock;
-use crate::errors::rejection;
+use super::clock::{Clock, KEY_WRITTEN};
+use crate::{
+    errors::rejection,
+    math::{self, Registered},
+};
+
+const ANY_COUNT: i32 = -1;
 
 const FLAGS: FunctionFlags = FunctionFlags::SQLITE_UTF8.union(FunctionFlags::SQLITE_INNOCUOUS);
 
-/// Functions whose result depends on the connection or the release, with the remedy.
-const NONDETERMINISTIC: [(&str, &str); 9] = [
-    ("changes", "use the count that `execute` returns"),
-    ("total_changes", "use the count that `execute` returns"),
-    ("last_insert_rowid", "use a RETURNING clause"),
-    ("sqlite_version", USE_QUERY),
-    ("sqlite_source_id", USE_QUERY),
-    ("fts5_source_id", USE_QUERY),
-    ("sqlite_compileoption_get", USE_QUERY),
-    ("sqlite_compileoption_used", USE_QUERY),
-    ("sqlite_offset", USE_QUERY),
+/// Functions whose result depends on the connection or the release, with their number of arguments and
+/// the remedy.
+const NONDETERMINISTIC: [(&str, i32, &str); 8] = [
+    ("changes", 0, "use the count that `execute` returns"),
+    ("total_changes", 0, "use the count that `execute` returns"),
+    ("sqlite_version", 0, USE_QUERY),
+    ("sqlite_source_id", 0, USE_QUERY),
+    ("fts5_source_id", 0, USE_QUERY),
+    ("sqlite_compileoption_get", 1, USE_QUERY),
+    ("sqlite_compileoption_used", 1, USE_QUERY),
+    ("sqlite_offset", 1, USE_QUERY),
 ];
 const PASS_VALUE: &str = "pass the value in the command";
 pub(crate) const PASS_TIME: &str = "pass the time in the command";
@@ -51,23 +57,37 @@ pub(crate) const DATE_FUNCTIONS: [(&str, usize); 7] = [
 /// As a time, these mean the current one with milliseconds.
 const SUBSECOND: [&str; 2] = ["subsec", "subsecond"];
 
-/// Unlike the authorizer, this also reaches column defaults.
-pub(crate) fn override_functions(connection: &Connection, clock: &Clock) -> rusqlite::Result<()> {
-    for (name, remedy) in NONDETERMINISTIC {
-        connection.create_scalar_function(name, -1, FLAGS, move |_| {
-            Err::<i64, _>(nondeterministic(name, remedy))
-        })?;
-    }
+/// Unlike the authorizer, this also reaches column defaults. SQLite cannot restore a replaced function, so
+/// the connection can then serve only the third `rules`, or only earlier ones.
+pub(super) fn override_functions(
+    connection: &Connection,
+    clock: &Clock,
+    rules: Rules,
+) -> rusqlite::Result<()> {
     let original = Arc::new(Mutex::new(Connection::open_in_memory()?));
     let functions = Functions { original, clock: clock.clone() };
-    let register = |name: &str, flags, call: Call| {
+    let registered = Registered::list(connection)?;
+    let register = |name: &str, count: i32, flags, call: Call| {
+        // With a wrong number of arguments in the schema, no other connection can read it.
+        let count = if Rules::THIRD <= rules { count } else { ANY_COUNT };
+        // An application's function with exactly these arguments wins under all rules.
+        if count != ANY_COUNT && registered.has(name, count) && name != "fts5_source_id" {
+            return Ok(());
+        }
         let functions = functions.clone();
-        connection.create_scalar_function(name, -1, flags, move |context| call(&functions, context))
+        connection
+            .create_scalar_function(name, count, flags, move |context| call(&functions, context))
     };
+    let last_rowid =
+        (rules < Rules::THIRD).then_some(("last_insert_rowid", 0, "use a RETURNING clause"));
+    for (name, count, remedy) in NONDETERMINISTIC.into_iter().chain(last_rowid) {
+        register(name, count, FLAGS, Box::new(move |_, _| Err(nondeterministic(name, remedy))))?;
+    }
     let bytes_max = connection.limit(Limit::SQLITE_LIMIT_LENGTH)?;
-    register("random", FLAGS, Box::new(|functions, context| functions.random(context)))?;
+    register("random", 0, FLAGS, Box::new(|functions, context| functions.random(context)))?;
     register(
         "randomblob",
+        1,
         FLAGS,
         Box::new(move |functions, context| functions.random_blob(context, bytes_max)),
     )?;
@@ -76,11 +96,23 @@ pub(crate) fn override_functions(connection: &Connection, clock: &Clock) -> rusq
             let now = functions.now().ok_or_else(|| nondeterministic(name, PASS_TIME))??;
             functions.call_original(function, vec![now])
         });
-        register(name, FLAGS, call)?;
+        register(name, 0, FLAGS, call)?;
     }
     for (name, time_at) in DATE_FUNCTIONS {
         let call: Call = Box::new(move |functions, context| functions.date(context, name, time_at));
-        register(name, FLAGS | FunctionFlags::SQLITE_DETERMINISTIC, call)?;
+        let count = if name == "timediff" { 2 } else { ANY_COUNT };
+        register(name, count, FLAGS | FunctionFlags::SQLITE_DETERMINISTIC, call)?;
+    }
+    if Rules::THIRD <= rules {
+        math::register(connection)?;
+        let clock = clock.clone();
+        connection.create_scalar_function(KEY_WRITTEN, ANY_COUNT, FLAGS, move |context| {
+            let key = (1..context.len()).map(|at| context.get(at).ok()).collect();
+            if !context.is_empty() {
+                clock.on_key_written(context.get(0)?, key);
+            }
+            Ok(Value::Null)
+        })?;
     }
     Ok(())
 }

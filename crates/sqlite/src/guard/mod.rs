@@ -28,7 +28,7 @@ use self::{
     drops::Drops,
     foreign_keys::Cascade,
     functions::override_functions,
-    state::{Findings, Observed, Schema, Transaction},
+    state::{Findings, Observed, Residue, Schema, Transaction},
 };
 use crate::{
     INTERRUPT_STEPS,
@@ -50,7 +50,9 @@ const RESERVED_NAME: &str = "SELECT name FROM sqlite_schema WHERE type IN ('tabl
     'pragma_index_info', 'pragma_index_list', 'pragma_index_xinfo', 'pragma_page_count',
     'pragma_page_size', 'pragma_table_list', 'pragma_table_xinfo')";
 
-pub(crate) const LAST_ROWID: &str = "the largest rowid is reserved; use a smaller key";
+const LAST_ROWID: &str = "the largest rowid is reserved; use a smaller key";
+const LIMIT_REACHED: &str = "a table has reached the largest rowid, or a full-text index has 2,000 \
+    segments; use a smaller key, or run the index's 'rebuild' command";
 
 /// The hooks of the connection that applies commands.
 pub(crate) struct Guard {
@@ -76,9 +78,10 @@ impl Shared {
 }
 
 impl Guard {
-    pub(crate) fn install(connection: &mut Connection) -> rusqlite::Result<Self> {
+    /// The connection can then switch between the first and the second `rules`, but not to or from the third.
+    pub(crate) fn install(connection: &mut Connection, rules: Rules) -> rusqlite::Result<Self> {
         let clock = Clock::default();
-        override_functions(connection, &clock)?;
+        override_functions(connection, &clock, rules)?;
         // Protects the internal tables of full-text indexes.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
 
@@ -136,12 +139,19 @@ impl Guard {
         self.clock.reset();
         if self.transaction.take().has_changed_schema {
             self.schema.take();
+            self.shared.observed().connection.is_unsettled = true;
+        }
+        if self.rules() < Rules::THIRD {
+            self.clock.forget_schema();
         }
     }
 
     /// Call this between transactions. A rollback does not reset the planner's statistics, which decide
     /// the order in which a command visits rows.
     pub(crate) fn reload_statistics(&self, connection: &Connection) -> rusqlite::Result<()> {
+        if Rules::THIRD <= self.rules() {
+            return self.trusted(|| self.settle(connection));
+        }
         if self.shared.observed().connection.has_analyzed {
             connection.flush_prepared_statement_cache();
             self.trusted(|| connection.execute_batch("PRAGMA writable_schema = reset"))?;
@@ -150,11 +160,35 @@ impl Guard {
         Ok(())
     }
 
+    /// Reads the schema and its statistics again after a command has changed them. What `ANALYZE` or
+    /// `ALTER TABLE` leaves in memory differs from what a restarted node reads, and so would its plans.
+    fn settle(&self, db: &Connection) -> rusqlite::Result<()> {
+        if !self.shared.observed().connection.is_unsettled {
+            return Ok(());
+        }
+        if !db.is_autocommit() {
+            self.transaction.set(Transaction { has_sequences: None, has_changed_schema: true });
+        }
+        db.flush_prepared_statement_cache();
+        db.execute_batch("PRAGMA writable_schema = reset")?;
+        drop_temporary_triggers(db)?;
+        let schema = Schema::read(db)?;
+        self.clock.forget_schema();
+        self.clock.watch(db, &schema.rowless)?;
+        let residue = &mut self.shared.observed().connection;
+        residue.has_had_virtual_tables |= schema.has_virtual_tables;
+        residue.is_unsettled = false;
+        self.schema.replace(Some(schema));
+        Ok(())
+    }
+
     pub(crate) fn set_rules(&self, connection: &Connection, rules: Rules) {
         self.shared.observed().rules = rules;
         // A cached statement is not authorized again.
         connection.flush_prepared_statement_cache();
-        self.schema.take(); // an import may have replaced the schema
+        // An import may have replaced the schema.
+        self.schema.take();
+        self.shared.observed().connection.is_unsettled = true;
         // Commands can see the table in the temporary schema, so the first rules must not have it.
         let sql = if self.has_second_rules() {
             format!("CREATE TEMP TABLE IF NOT EXISTS {RESET_TABLE} (id INTEGER PRIMARY KEY)")
@@ -164,8 +198,16 @@ impl Guard {
         drop(self.trusted(|| connection.execute_batch(&sql))); // `begin` then fails
     }
 
-    pub(crate) fn has_second_rules(&self) -> bool {
-        Rules::SECOND <= self.shared.observed().rules
+    pub(crate) fn rules(&self) -> Rules {
+        self.shared.observed().rules
+    }
+
+    fn has_second_rules(&self) -> bool {
+        Rules::SECOND <= self.rules()
+    }
+
+    fn has_virtual_tables(&self) -> bool {
+        self.schema.borrow().as_ref().is_some_and(|schema| schema.has_virtual_tables)
     }
 
     /// Removes what earlier commands have left in the connection, because a restarted node lacks it.
@@ -177,12 +219,16 @@ impl Guard {
     ) -> rusqlite::Result<()> {
         self.step.set(step);
         self.shared.observed().command.interrupt = Some(interrupt.clone());
-        if !self.has_second_rules() {
+        let rules = self.rules();
+        if rules < Rules::SECOND {
             return Ok(());
         }
         tx.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
         self.trusted(|| {
             self.forget_unrepeatable_statements(tx)?;
+            if Rules::THIRD <= rules {
+                self.settle(tx)?;
+            }
             // A rollback brings them back, so the flag stays set.
             if self.shared.observed().connection.has_temporary_triggers {
                 drop_temporary_triggers(tx)?;
@@ -191,8 +237,8 @@ impl Guard {
                 self.schema.replace(Some(Schema::read(tx)?));
             }
             // A full-text index would write an earlier command's terms later, and set the last rowid.
-            if self.schema.borrow().as_ref().is_some_and(|schema| schema.has_virtual_tables) {
-                FLUSH.iter().try_for_each(|sql| tx.prepare_cached(sql)?.execute([]).map(drop))?;
+            if rules < Rules::THIRD && self.has_virtual_tables() {
+                flush(tx)?;
             }
             if tx.last_insert_rowid() != 0 {
                 tx.prepare_cached(RESET_ROWID)?.execute([])?;
@@ -239,6 +285,10 @@ impl Guard {
         }
         if tx.is_autocommit() {
             return Err(rejection("a failed statement has rolled back the command"));
+        }
+        // If a full-text index cannot take the terms, that must abort the command that has added them.
+        if (self.has_virtual_tables() || findings.has_named_table) && Rules::THIRD <= self.rules() {
+            self.trusted(|| flush(tx))?;
         }
         if findings.has_named_table && self.has_second_rules() {
             self.trusted(|| check_names(tx))?;
@@ -293,10 +343,18 @@ impl Guard {
         )))
     }
 
-    /// Whether the transaction that was just rolled back may have had a table with AUTOINCREMENT.
-    pub(crate) fn may_have_had_sequences(&self, connection: &Connection) -> bool {
-        let has_created = self.shared.observed().connection.has_created_sequences;
-        has_created || self.has_sequences(connection).unwrap_or(false)
+    /// Names the limits that SQLite reports as a full disk, if the transaction that was just rolled back
+    /// may have reached one.
+    pub(crate) fn suspected_limit(&self, connection: &Connection) -> Option<&'static str> {
+        let Residue { has_created_sequences, has_had_virtual_tables, .. } =
+            self.shared.observed().connection;
+        let has_sequences =
+            has_created_sequences || self.has_sequences(connection).unwrap_or(false);
+        if Rules::THIRD <= self.rules() {
+            (has_sequences || has_had_virtual_tables).then_some(LIMIT_REACHED)
+        } else {
+            has_sequences.then_some(LAST_ROWID)
+        }
     }
 
     fn has_sequences(&self, tx: &Connection) -> rusqlite::Result<bool> {
@@ -305,6 +363,10 @@ impl Guard {
         self.transaction.update(|known| Transaction { has_sequences: Some(exists), ..known });
         Ok(exists)
     }
+}
+
+fn flush(tx: &Connection) -> rusqlite::Result<()> {
+    FLUSH.iter().try_for_each(|sql| tx.prepare_cached(sql)?.execute([]).map(drop))
 }
 
 pub(crate) fn check_names(db: &Connection) -> rusqlite::Result<()> {

@@ -56,6 +56,10 @@ pub(super) struct Residue {
     pub(super) has_analyzed: bool,
     /// Whether a command has tried to create the first table with AUTOINCREMENT.
     pub(super) has_created_sequences: bool,
+    /// Whether the connection has seen a virtual table.
+    pub(super) has_had_virtual_tables: bool,
+    /// Whether the schema in memory may differ from the one that a new connection would read.
+    pub(super) is_unsettled: bool,
     /// Whether the statement cache may hold a change of the schema.
     pub(super) has_compiled_definition: bool,
 }
@@ -72,6 +76,8 @@ impl Observed {
         command.drops.on_action(context);
         connection.has_compiled_definition |= is_definition(action);
         connection.has_analyzed |= changes_statistics(action);
+        connection.is_unsettled |= changes_schema(action) || changes_statistics(action);
+        connection.has_had_virtual_tables |= matches!(action, AuthAction::CreateVtable { .. });
         connection.has_created_sequences |=
             matches!(action, AuthAction::CreateTable { table_name: "sqlite_sequence" });
         connection.has_temporary_triggers |= *rules == Rules::FIRST
@@ -100,6 +106,19 @@ fn is_definition(action: AuthAction<'_>) -> bool {
     use AuthAction::{CreateIndex, DropTable, DropVtable};
     names_table(action)
         || matches!(action, CreateIndex { .. } | DropTable { .. } | DropVtable { .. })
+}
+
+fn changes_schema(action: AuthAction<'_>) -> bool {
+    use AuthAction::{CreateTrigger, DropIndex, DropTempTrigger, DropTrigger, DropView};
+    is_definition(action)
+        || matches!(
+            action,
+            CreateTrigger { .. }
+                | DropIndex { .. }
+                | DropTempTrigger { .. }
+                | DropTrigger { .. }
+                | DropView { .. }
+        )
 }
 
 fn changes_statistics(action: AuthAction<'_>) -> bool {

@@ -10,12 +10,12 @@ use std::{
 
 use kontiki::{
     Context,
-    db::{Protocol, Transactional},
+    db::{Protocol, Rules, Transactional},
 };
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
-use super::{Extension, Output, Statement, Value, statement::Budget};
+use super::{Extension, Output, Statement, Value, checks, statement::Budget};
 use crate::{Abort, Sqlite};
 
 /// A node applies no commands during a trial. A remote client's first call has two seconds.
@@ -147,9 +147,17 @@ impl<E: Extension> Transactional<Sqlite> for Sql<E> {
     ) -> Result<Self::Response, Abort<Self::Response>> {
         match command {
             SqlCommand::Sql { statements, .. } => {
-                statements.iter().try_for_each(Statement::check_replicable)?;
+                let has_third_rules = Rules::THIRD <= context.database_rules();
+                if !has_third_rules {
+                    statements.iter().try_for_each(Statement::check_words)?;
+                }
                 let mut budget = Budget::COMMAND;
-                let outputs = statements.iter().map(|statement| statement.run(tx, &mut budget));
+                let outputs = statements.iter().map(|statement| {
+                    if has_third_rules {
+                        statement.check_replicable(tx)?;
+                    }
+                    statement.run(tx, &mut budget)
+                });
                 Ok(SqlResponse::Sql(outputs.collect::<Result<_, _>>()?))
             }
             SqlCommand::Rust(command) => E::apply(tx, command, context)
@@ -161,6 +169,7 @@ impl<E: Extension> Transactional<Sqlite> for Sql<E> {
     fn query(db: &Connection, query: &Self::Query, _: u32) -> Result<Poll<Self::Answer>, Abort> {
         match query {
             SqlQuery::Sql { statement, unless, .. } => {
+                checks::check_parameters(statement).map_err(Abort::Invalid)?;
                 let mut budget = Budget::QUERY;
                 let Output { columns, rows, .. } = statement.run(db, &mut budget)?;
                 let tag = tag(&columns, &rows);
@@ -175,6 +184,11 @@ impl<E: Extension> Transactional<Sqlite> for Sql<E> {
 
     fn needs_no_space(command: &Self::Command) -> bool {
         matches!(command, SqlCommand::Sql { statements, .. } if statements.iter().all(Statement::is_deletion))
+    }
+
+    fn check_command(command: &Self::Command) -> Result<(), String> {
+        let SqlCommand::Sql { statements, .. } = command else { return Ok(()) };
+        checks::check_batch(statements)
     }
 
     fn trial_timeout(command: &Self::Command) -> Option<Duration> {

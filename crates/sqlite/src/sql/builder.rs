@@ -4,7 +4,7 @@ use std::{
     fmt, io,
     marker::PhantomData,
     path::PathBuf,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Duration, SystemTime},
 };
 
@@ -17,7 +17,6 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     Error, Extension, Local, Sql,
-    link::Requests as _,
     migrations::{self, Scripts},
 };
 use crate::{Abort, Db, Sqlite, errors::rejection, files::location::Setup};
@@ -87,9 +86,11 @@ impl<E: Extension> Builder<E> {
     /// Appends SQL scripts that each lead to the next version of the schema. The cluster runs each once,
     /// when all of its members have it. Never edit or remove one that has run.
     ///
-    /// Each script is one transaction, and may be enclosed in `BEGIN` and `COMMIT`. Remove pragmas
-    /// other than a leading `journal_mode = WAL` or `foreign_keys`. To [rebuild a
-    /// table](crate::without_foreign_keys), start the script with `PRAGMA foreign_keys = OFF;`.
+    /// Each script is one transaction, and its `BEGIN` and `COMMIT` are ignored. To [rebuild a
+    /// table](crate::without_foreign_keys), put `PRAGMA foreign_keys = OFF;` before it, as Prisma and Drizzle
+    /// do. All keys are then checked at the end of the script. In such a script, a `DROP TABLE` that is
+    /// followed by a rename never cascades, and `defer_foreign_keys` is ignored. Remove other settings than
+    /// these and `journal_mode = WAL`.
     ///
     /// [`start`](Self::start) fails if a script was edited after it ran. That check ignores line
     /// endings, and skips the scripts that an imported file already had.
@@ -106,7 +107,8 @@ impl<E: Extension> Builder<E> {
     ///
     /// `version` is at least 1. The file and its `-wal` file stay unchanged, but SQLite may create
     /// or rewrite the `-shm` file. A file is rejected if it is corrupt, uses UTF-16, or has a
-    /// schema or a rowid that [`Sqlite`] does not allow.
+    /// schema or a rowid that [`Sqlite`] does not allow. The indexes of the copy are rebuilt. Defaults,
+    /// triggers and orphaned rows that would make later writes fail are logged as warnings.
     pub fn import(mut self, path: impl Into<PathBuf>, version: u32) -> Self {
         self.settings.initial = Initial::Import(path.into(), version);
         self
@@ -145,7 +147,7 @@ impl<E: Extension> Builder<E> {
     /// # Errors
     ///
     /// Fails if a setting or the first migration is invalid, a migration was edited, or the directory or
-    /// the address cannot be used.
+    /// the address cannot be used. The first seed of a new, empty cluster also fails if a later migration does.
     ///
     /// # Cancel safety
     ///
@@ -168,19 +170,24 @@ impl<E: Extension> Builder<E> {
     ) -> Result<Db<E>, Error> {
         let Settings { dir, address, seeds, scripts, initial, held_version, .. } =
             self.settings.clone();
+        let release = scripts.version().min(held_version);
+        let is_imported = matches!(initial, Initial::Import(..));
+        let failure = Arc::new(OnceLock::new());
+        let check = self.settings.clone().founding_check(release, Arc::clone(&failure));
         let opened = tokio::task::spawn_blocking(move || self.settings.open()).await;
         let machine = opened.map_err(|panic| DatabaseError::Io(io::Error::other(panic)))??;
         let node = Raft::joiner(machine).data_dir(dir.join("raft")).seeds(seeds);
         let node = node.listen(&address).advertise(address);
         let node = match initial {
-            Initial::Empty => node,
+            Initial::Empty => node.before_founding(check),
             Initial::Import(path, version) => node.import(path, version),
             Initial::Restore(path) => node.restore_file(path),
         };
-        let raft =
-            Box::pin(configure(node).start()).await.map_err(|error| Error::Start(error.into()))?;
-        let node = Local { raft, release: scripts.version().min(held_version) };
-        if let Err(error) = settle(&node, scripts).await {
+        let raft = Box::pin(configure(node).start()).await.map_err(|error| {
+            failure.get().cloned().map_or_else(|| Error::Start(error.into()), Error::from)
+        })?;
+        let node = Local { raft, release, names: scripts.names().into() };
+        if let Err(error) = settle(&node, scripts, is_imported).await {
             drop(node.raft.shutdown().await); // `error` has the cause
             return Err(error);
         }
@@ -189,11 +196,19 @@ impl<E: Extension> Builder<E> {
 }
 
 /// Waits briefly until the node has its schema, and checks the migrations that it has received.
-async fn settle<E: Extension>(node: &Local<E>, scripts: Scripts) -> Result<(), Error> {
+async fn settle<E: Extension>(
+    node: &Local<E>,
+    scripts: Scripts,
+    is_imported: bool,
+) -> Result<(), Error> {
+    // An import starts under the second rules, which every founder supports.
+    let awaits_rules =
+        || is_imported && !node.has_pending() && node.raft.database_status().rules < Rules::LATEST;
     let migrated = async {
         // Every cluster of this application switches its rules with its first migration.
         while node.raft.database_status().rules == Rules::FIRST
             || matches!(node.pending_version(), Some(Ok(_)))
+            || awaits_rules()
         {
             sleep(MIGRATION_CHECK_INTERVAL).await;
         }
@@ -213,6 +228,19 @@ fn check_unedited<E: Extension>(machine: &Machine<E>, scripts: &Scripts) -> Resu
     machine.view().map_or(Ok(()), |view| scripts.check_unedited(&view))
 }
 
+/// A migration that has failed on an empty database.
+#[derive(Clone)]
+struct Failure {
+    version: u32,
+    reason: String,
+}
+
+impl From<Failure> for Error {
+    fn from(Failure { version, reason }: Failure) -> Self {
+        Self::Migration { version, reason }
+    }
+}
+
 impl Settings {
     fn open<E: Extension>(&self) -> Result<Machine<E>, Error> {
         let database =
@@ -220,9 +248,10 @@ impl Settings {
         let machine =
             Persistent::with_migrations(Sql(PhantomData), database, self.scripts.to_migrations())?;
         check_unedited(&machine, &self.scripts)?;
+        // A cluster cannot stay below version 1, so a mistake in it must not reach the log.
         if self.initial == Initial::Empty && machine.durable_applied() == Some(Index::ZERO) {
-            let failure = self.try_first_migration().map_err(DatabaseError::from)?;
-            failure.map_or(Ok(()), |reason| Err(Error::Migration { version: 1, reason }))?;
+            let failure = self.try_migrations(1).map_err(DatabaseError::from)?;
+            failure.map_or(Ok(()), Err)?;
         }
         Ok(machine.hold_version(self.held_version))
     }
@@ -244,26 +273,49 @@ impl Settings {
         })
     }
 
-    /// A cluster cannot stay below version 1, so a mistake in it must not reach the log.
-    fn try_first_migration(&self) -> io::Result<Option<String>> {
+    /// Only a new cluster is certain to run its migrations on an empty database. Those of an existing one
+    /// may need its data, and must not keep a replacement from starting.
+    fn founding_check(
+        self,
+        release: u32,
+        failure: Arc<OnceLock<Failure>>,
+    ) -> impl FnOnce() -> Result<(), String> + Send + Sync {
+        move || {
+            // `open` has tried the first one. After a local error, the cluster's own trial decides.
+            let tried = (1 < release).then(|| self.try_migrations(release));
+            let Some(Ok(Some(found))) = tried else { return Ok(()) };
+            Err(failure.get_or_init(|| found).reason.clone())
+        }
+    }
+
+    /// Runs the migrations up to `last` on a temporary database.
+    fn try_migrations(&self, last: u32) -> io::Result<Option<Failure>> {
         let dir = tempfile::tempdir_in(&self.dir)?;
         let mut database = self.open_database(dir.path().join("trial.sqlite"))?;
         database.set_rules(Rules::LATEST);
         let mut failure = None;
         database.write(|tx| {
-            database.begin_step(tx, Step::Migration, &Interrupt::default())?;
-            database.set_context(
-                &Context::new(EntryId::ZERO, 1).with_time_and_seed(SystemTime::now(), [0; 32]),
-            );
-            let error = match migrations::run(tx, 1, self.scripts.first()) {
-                Err(Abort::Database(error)) => Some(error),
-                Err(Abort::Invalid(reason)) => Some(rejection(&reason)),
-                _ => None,
-            };
-            match database.check(tx, error).map_err(Sqlite::classify) {
-                Err(ErrorClass::Command(reason)) => failure = Some(reason),
-                Err(ErrorClass::Node(error)) => return Err(error),
-                _ => {}
+            for (version, sql) in self.scripts.numbered().take(last as usize) {
+                let mut seed = [0; 32];
+                seed[..4].copy_from_slice(&version.to_le_bytes());
+                database.begin_step(tx, Step::Migration, &Interrupt::default())?;
+                database.set_context(
+                    &Context::new(EntryId::ZERO, version)
+                        .with_time_and_seed(SystemTime::now(), seed),
+                );
+                let error = match migrations::run(tx, version, sql, Rules::LATEST) {
+                    Err(Abort::Database(error)) => Some(error),
+                    Err(Abort::Invalid(reason)) => Some(rejection(&reason)),
+                    _ => None,
+                };
+                match database.check(tx, error).map_err(Sqlite::classify) {
+                    Err(ErrorClass::Command(reason)) => {
+                        failure = Some(Failure { version, reason });
+                        break;
+                    }
+                    Err(ErrorClass::Node(error)) => return Err(error),
+                    _ => {}
+                }
             }
             Ok(None)
         })?;

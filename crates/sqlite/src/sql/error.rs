@@ -88,12 +88,6 @@ impl Error {
             _ => Retry::No,
         }
     }
-
-    /// Whether a migration that has not run yet could be the cause.
-    pub(super) fn is_about_schema(&self) -> bool {
-        let signs = ["no such table", "no such column", "no such index", "has no column named"];
-        matches!(self, Self::Aborted(reason) if signs.iter().any(|sign| reason.contains(sign)))
-    }
 }
 
 impl From<DecodeError> for Error {

@@ -1,17 +1,17 @@
 //! The handle through which an application uses its replicated database.
 
-use std::{fmt, marker::PhantomData, path::PathBuf, sync::Arc};
+use std::{fmt, marker::PhantomData, path::PathBuf, slice, sync::Arc};
 
 use kontiki::{
     Raft,
-    db::Persistent,
+    db::{Persistent, QueryError},
     remote::{self, Client, Connection},
 };
 use serde::de::DeserializeOwned;
 
 use super::{
     Batch, CommandOf, Error, Extension, Link, Local, Output, Params, QueryOf, Remote, Sql,
-    SqlAnswer, SqlCommand, SqlQuery, SqlResponse, Statement,
+    SqlAnswer, SqlCommand, SqlQuery, SqlResponse, Statement, checks,
 };
 use crate::{ExportError, Sqlite};
 
@@ -51,8 +51,8 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
 
     /// Like [`execute`](Self::execute), for several statements in one transaction.
     ///
-    /// A statement cannot call `last_insert_rowid()`, so select the row of an earlier one with a
-    /// subquery.
+    /// A statement can call `last_insert_rowid()` after an earlier one of the batch has inserted a row. A
+    /// batch has at most 65,536 statements.
     ///
     /// A write with `WITH` and `UNION` is first tried on the node that accepts it, and is rejected
     /// if it takes over one second. That trial does not catch a huge join, or recursion inside a
@@ -63,8 +63,9 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
     /// If one statement is aborted, none has any effect.
     pub async fn batch(&self, batch: Batch) -> Result<Vec<Output>, Error> {
         let statements = batch.0.into_iter().collect::<Result<Vec<_>, _>>()?;
-        let send = |statements, version| self.link.execute(SqlCommand::Sql { statements, version });
-        match self.with_schema(statements, send).await? {
+        checks::check_batch(&statements).map_err(Error::Aborted)?;
+        let version = self.link.required_version(&statements).await?.max(self.version);
+        match self.link.execute(SqlCommand::Sql { statements, version }).await? {
             SqlResponse::Sql(outputs) => Ok(outputs),
             SqlResponse::Rust(_) => Err(Error::Unexpected),
         }
@@ -146,7 +147,8 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
     /// Returns a handle whose statements wait until the cluster has run `version` migrations. Use it if
     /// they would succeed on an earlier schema, but with a wrong result.
     ///
-    /// A remote client must use it to wait for a new table or column.
+    /// A remote client must use it for a new table, column or index. Otherwise, SQLite can take a new
+    /// column in double quotes for a string.
     #[must_use]
     pub fn after_migration(&self, version: u32) -> Self {
         Self { version, ..self.clone() }
@@ -157,26 +159,9 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
         statement: Statement,
         unless: Option<String>,
     ) -> Result<(Output, String), Error> {
-        let send = |statement, version| {
-            self.link.query(SqlQuery::Sql { statement, version, unless: unless.clone() })
-        };
-        output_of(self.with_schema(statement, send).await?)
-    }
-
-    /// During a rolling upgrade, only a request that lacks a new table or column waits for the migration.
-    async fn with_schema<R: Clone, T, F: Future<Output = Result<T, Error>>>(
-        &self,
-        request: R,
-        send: impl Fn(R, u32) -> F,
-    ) -> Result<T, Error> {
-        let Some(pending) = self.link.pending_version() else {
-            return send(request, self.version).await;
-        };
-        match send(request.clone(), self.version).await {
-            Err(error) if error.is_about_schema() => {}
-            result => return result,
-        }
-        send(request, pending?.max(self.version)).await
+        let version =
+            self.link.required_version(slice::from_ref(&statement)).await?.max(self.version);
+        output_of(self.link.query(SqlQuery::Sql { statement, version, unless }).await?)
     }
 }
 
@@ -193,6 +178,10 @@ impl<E: Extension> Db<E> {
         params: impl Params,
     ) -> Result<Vec<T>, Error> {
         let statement = Statement::new(sql, &params)?;
+        if self.link.has_pending() {
+            let check = self.link.schema_check(slice::from_ref(&statement));
+            self.raft().read_stale(check).await.map_err(QueryError::from)??;
+        }
         let answer =
             self.raft().query_stale(SqlQuery::Sql { statement, version: 0, unless: None }).await?;
         output_of(answer)?.0.all()

@@ -5,12 +5,15 @@
 
 mod application;
 mod builder;
+mod checks;
 mod decode;
 mod error;
 mod extension;
 pub(crate) mod handle;
 mod link;
 mod migrations;
+mod pending;
+mod script;
 mod statement;
 mod value;
 

@@ -9,7 +9,7 @@ use super::{Error, Value, decode::decode};
 use crate::{
     MIGRATIONS,
     errors::{is_deterministic, rejection},
-    tokens::tokens,
+    tokens::{replaced, tokens, unquoted, whole_tokens},
 };
 
 /// Longer statements are rarely repeated, and would fill the cache.
@@ -18,10 +18,16 @@ const CACHED_BYTES_MAX: usize = 4 << 10;
 /// What each value and column name counts toward the limit of a result, in addition to its length.
 const VALUE_BYTES: usize = 16;
 
+/// The tables that only queries can use.
+const RESERVED: [&str; 4] = [MIGRATIONS, "sqlite_stat1", "sqlite_stat4", "dbstat"];
+
 /// The values for the placeholders of a statement, in their order.
 ///
 /// Pass `()` for none, an array, a slice or a vector for values of one type, or a tuple of up to 16.
 /// Each implements [`rusqlite::ToSql`].
+///
+/// Named placeholders such as `:name` are positional too, in the order of their first use. A statement
+/// is refused if that order differs from the numbers of its `$N`, so write `?N`.
 ///
 /// Write `(a, b)` instead of `params![a, b]`, because that macro keeps the future from being
 /// `Send`.
@@ -95,7 +101,7 @@ impl Statement {
     }
 
     /// The statement cache trims more kinds of white space than SQLite skips.
-    fn text(&self) -> &str {
+    pub(super) fn text(&self) -> &str {
         self.sql.trim()
     }
 
@@ -108,18 +114,57 @@ impl Statement {
     }
 
     pub(super) fn is_deletion(&self) -> bool {
-        tokens(self.text()).first().is_some_and(|first| first.eq_ignore_ascii_case("delete"))
+        self.starts_with(&["delete"])
     }
 
-    /// Rejects what only a query may do. Old entries depend on these rules.
-    pub(super) fn check_replicable(&self) -> rusqlite::Result<()> {
+    pub(super) fn starts_with(&self, verbs: &[&str]) -> bool {
+        let is_verb = |token: &&str| verbs.iter().any(|verb| verb.eq_ignore_ascii_case(token));
+        tokens(self.text()).first().is_some_and(is_verb)
+    }
+
+    /// Rejects what only a query may do, just before the statement runs. Old entries depend on these rules.
+    pub(super) fn check_replicable(&self, tx: &Connection) -> rusqlite::Result<()> {
+        let sql = self.text().to_ascii_lowercase();
+        // The caller expects the rowid of an earlier request.
+        if sql.contains("last_insert_rowid")
+            && tx.last_insert_rowid() == 0
+            && whole_tokens(&sql).windows(2).any(|call| call == ["last_insert_rowid", "("])
+            && !self.starts_with(&["create"])
+        {
+            return Err(rejection(
+                "last_insert_rowid() needs an earlier insertion in the same batch; use a batch, or a RETURNING clause",
+            ));
+        }
+        if !RESERVED.iter().chain(&["explain"]).any(|word| sql.contains(word)) {
+            return Ok(());
+        }
+        let tokens = whole_tokens(&sql);
+        if tokens.iter().find(|token| **token != ";") == Some(&"explain") {
+            return Err(only_in_query("explain"));
+        }
+        let is_reserved = |token: &str| RESERVED.contains(&&*unquoted(token).to_ascii_lowercase());
+        let names: Vec<&str> = tokens.iter().copied().filter(|token| is_reserved(token)).collect();
+        let Some(first) = names.first() else { return Ok(()) };
+        // SQLite also accepts a string as a name. It is a value only where NULL can take its place, and
+        // anything can in the arguments of a virtual table.
+        if names.iter().all(|name| name.starts_with('\'')) && !tokens.contains(&"virtual") {
+            let with_nulls =
+                replaced(self.text(), |token| is_reserved(token).then(|| "NULL".to_owned()));
+            if compiles(tx, &with_nulls)? || !compiles(tx, self.text())? {
+                return Ok(());
+            }
+        }
+        Err(only_in_query(&unquoted(first)))
+    }
+
+    /// The same before the third rules, which check a whole batch first, and also reject strings.
+    pub(super) fn check_words(&self) -> rusqlite::Result<()> {
         let sql = self.text().to_ascii_lowercase();
         let tokens = tokens(&sql);
-        let reserved = [MIGRATIONS, "sqlite_stat1", "sqlite_stat4", "dbstat"];
         let mut names = tokens.iter().map(|token| token.trim_matches(['"', '\'', '`', '[', ']']));
         let explain = names.clone().find(|name| *name != ";").filter(|first| *first == "explain");
-        match explain.or_else(|| names.find(|name| reserved.contains(name))) {
-            Some(name) => Err(rejection(&format!("{name} can only be used in a query"))),
+        match explain.or_else(|| names.find(|name| RESERVED.contains(name))) {
+            Some(name) => Err(only_in_query(name)),
             None => Ok(()),
         }
     }
@@ -153,19 +198,13 @@ impl Statement {
             self.collect(&mut *db.prepare_cached(self.text())?, budget)?
         };
         // Otherwise, the count is still that of an earlier statement.
-        if db.total_changes() != total_before && self.changes_rows() {
+        if db.total_changes() != total_before
+            && self.starts_with(&["insert", "replace", "update", "delete", "with"])
+        {
             output.changes = db.changes();
         }
         output.last_insert_rowid = db.last_insert_rowid();
         Ok(output)
-    }
-
-    fn changes_rows(&self) -> bool {
-        let is_verb = |token: &&str| {
-            let verbs = ["insert", "replace", "update", "delete", "with"];
-            verbs.iter().any(|verb| verb.eq_ignore_ascii_case(token))
-        };
-        tokens(self.text()).first().is_some_and(is_verb)
     }
 
     fn collect(
@@ -198,6 +237,15 @@ impl Statement {
         }
         Ok(output)
     }
+}
+
+fn only_in_query(name: &str) -> rusqlite::Error {
+    rejection(&format!("{name} can only be used in a query"))
+}
+
+fn compiles(db: &Connection, sql: &str) -> rusqlite::Result<bool> {
+    let compiled = rusqlite::Batch::new(db, sql).next().map(|_| true);
+    compiled.or_else(|error| if is_deterministic(&error) { Ok(false) } else { Err(error) })
 }
 
 /// What remains of the size limit of a request's results.

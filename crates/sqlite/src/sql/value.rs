@@ -15,7 +15,8 @@ use serde::{
 /// A parameter, or a column of a row.
 ///
 /// In JSON, it is `null`, a number, a string, `{"blob": "BASE64"}`, or `{"real": "inf"}` for a number
-/// that is not finite. A boolean is read as 0 or 1.
+/// that is not finite. A boolean is read as 0 or 1. An integer from 2⁶³ to 2⁶⁴ − 1 is refused, and one
+/// beyond 64 bits becomes a `REAL`, so send it as a string.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(clippy::exhaustive_enums, reason = "these are SQLite's storage classes")]
 pub enum Value {

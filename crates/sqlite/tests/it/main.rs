@@ -9,6 +9,7 @@ mod cluster;
 mod limits;
 mod maintenance;
 mod mistakes;
+mod plans;
 mod released;
 mod remote;
 mod rules;

@@ -1,15 +1,16 @@
-//! The entries of Kontiki 0.1.3 replay with their original results, up to the switch of the rules.
+//! The entries of earlier releases replay with their original results, up to the switch of the rules.
 
 use std::io;
 
 use kontiki::{
     Batch, Bytes, Command, EntryId, Membership, NodeId, StateMachine as _,
-    db::{DatabaseError, Rules},
+    db::{Database as _, DatabaseError, Persistent, Rules},
 };
+use kontiki_sqlite::Sqlite;
 
 use crate::{
     adapter::apply,
-    app::{Machine, count, insert, open},
+    app::{Machine, Sql, count, insert, open},
 };
 
 const RAISE_TO_2: &[u8] = b"\xc1\x03\x02\0\0\0";
@@ -19,6 +20,39 @@ fn apply_raw(machine: &mut Machine, entry: &[u8]) -> io::Result<()> {
     let id = EntryId::new(100, 1);
     let commands = [Command { id, data: &Bytes::copy_from_slice(entry) }];
     machine.apply_batch(Batch { commands: &commands, upto: id }, &mut drop)
+}
+
+pub(crate) fn switch_to(machine: &mut Machine, rules: Rules) {
+    let mut entry = SWITCH.to_vec();
+    entry[SWITCH.len() - 12] = rules.to_string().parse().unwrap();
+    apply_raw(machine, &entry).unwrap();
+    assert_eq!(machine.status().rules, rules);
+}
+
+#[test]
+fn the_second_rules_keep_their_results_after_a_trial_of_the_third() {
+    let sequence = "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT) | INSERT INTO sqlite_sequence VALUES ('t', 5)";
+    let cases = [
+        ("SELECT floor(2)", "aborted: no such function: floor", "Some(2)"),
+        ("SELECT last_insert_rowid()", "aborted: last_insert_rowid() is not", "Some(0)"),
+        ("SELECT timediff(1) WHERE 0", "None", "aborted: wrong number of arguments"),
+        (sequence, "aborted: sqlite_sequence cannot be set", "None"),
+    ];
+    for (sql, before, after) in cases {
+        let dir = tempfile::tempdir().unwrap();
+        let mut machine = open(dir.path(), 1);
+        switch_to(&mut machine, Rules::SECOND);
+        drop(machine);
+        let mut database = Sqlite::open(dir.path().join("1.db")).unwrap();
+        database.set_rules(Rules::THIRD);
+        database.rehearse(|_| Ok(())).unwrap();
+        let mut machine: Machine = Persistent::new(Sql, database).unwrap();
+        for (rules, expected) in [(Rules::SECOND, before), (Rules::THIRD, after)] {
+            switch_to(&mut machine, rules);
+            let responses = apply(&mut machine, &[&insert(&rules.to_string()), sql]).unwrap();
+            assert!(responses[1].starts_with(expected), "{sql}: {responses:?}");
+        }
+    }
 }
 
 #[test]

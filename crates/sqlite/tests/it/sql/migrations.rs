@@ -65,6 +65,7 @@ async fn founders_wait_until_most_have_the_same_first_migration() {
 async fn a_failed_migration_can_be_corrected() {
     let site = Site::new(1);
     assert_fails(site.node(0).migrations(["CREATE TABEL t (a)"]).start().await, "syntax error");
+    site.node(0).migrations([FIRST]).start().await.unwrap().shutdown().await.unwrap();
     let db = site.node(0).migrations([FIRST, "ALTER TABLE u ADD b"]).start().await.unwrap();
     until(async || db.raft().database_status().migration_failure.is_some()).await;
     db.execute("INSERT INTO t VALUES (1)", ()).await.unwrap();

@@ -2,9 +2,12 @@
 
 #[path = "../../../examples/bank/logic.rs"]
 mod bank;
+mod extremes;
 mod files;
 mod history;
 mod migrations;
+mod pending;
+mod porting;
 mod processes;
 mod rows;
 mod statements;

@@ -37,7 +37,7 @@ const CLIENT_PORT: u64 = 19_230;
 const TIME_LIMIT: Duration = Duration::from_mins(5);
 
 /// `Rules::LATEST` of this tree. The file also compiles against releases, which have other values.
-const CURRENT_RULES: u32 = 2;
+const CURRENT_RULES: u32 = 3;
 
 /// The first rules abort the first of these and accept the second, and later rules do the opposite.
 const DISPUTED: [&str; 2] = [

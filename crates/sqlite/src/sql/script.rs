@@ -1,0 +1,143 @@
+//! Runs a migration script that was written for plain SQLite, and controls its own transaction and
+//! foreign keys. Old entries depend on what each rule set accepts.
+
+use kontiki::db::Rules;
+use rusqlite::{Connection, config::DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY};
+
+use crate::{
+    Abort,
+    tokens::{span, tokens, unquoted},
+    without_foreign_keys,
+};
+
+pub(super) fn execute(tx: &Connection, script: &str, rules: Rules) -> Result<(), Abort> {
+    if rules < Rules::THIRD {
+        return execute_enclosed(tx, script);
+    }
+    let tokens = tokens(script);
+    let statements: Vec<&[&str]> = tokens.split_inclusive(|token| *token == ";").collect();
+    let mut kinds: Vec<Kind> = statements.iter().map(|statement| Kind::of(statement)).collect();
+    let suspends_keys = kinds.contains(&Kind::ForeignKeys(false));
+    for kind in kinds.iter_mut().filter(|kind| **kind == Kind::DeferKeys) {
+        // All keys are checked at the end of such a script. Otherwise, the authorizer gives the remedy.
+        *kind = if suspends_keys { Kind::Ignored } else { Kind::Other };
+    }
+    let run = |tx: &Connection| {
+        let mut has_keys = true;
+        let mut at = 0;
+        // The statements of a trigger's body stay together.
+        for group in kinds.chunk_by(|one, next| *one == Kind::Other && *next == Kind::Other) {
+            let first = at;
+            at += group.len();
+            match group[0] {
+                Kind::ForeignKeys(is_on) => has_keys = is_on,
+                Kind::Ignored | Kind::DeferKeys => {}
+                Kind::Other | Kind::Drop | Kind::Rename => {
+                    if suspends_keys {
+                        // Drizzle turns the keys on again after the first of several rebuilds.
+                        let is_rebuild = kinds[first..].starts_with(&[Kind::Drop, Kind::Rename]);
+                        tx.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, has_keys && !is_rebuild)?;
+                    }
+                    tx.execute_batch(span(script, &statements[first..at].concat()))?;
+                }
+            }
+        }
+        Ok(())
+    };
+    if suspends_keys { without_foreign_keys(tx, run) } else { run(tx) }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    ForeignKeys(bool),
+    DeferKeys,
+    /// It starts or commits a transaction, or sets what every node already has.
+    Ignored,
+    Drop,
+    Rename,
+    Other,
+}
+
+impl Kind {
+    fn of(statement: &[&str]) -> Self {
+        const WORDS_MAX: usize = 8;
+        let statement = statement.strip_suffix(&[";"]).unwrap_or(statement);
+        if WORDS_MAX < statement.len() {
+            return Self::Other;
+        }
+        let words: Vec<String> =
+            statement.iter().map(|token| unquoted(token).to_ascii_lowercase()).collect();
+        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        match words[..] {
+            ["pragma", "main", ".", ref setting @ ..] | ["pragma", ref setting @ ..] => {
+                Self::of_pragma(setting)
+            }
+            ["begin", "deferred" | "immediate" | "exclusive"]
+            | ["begin", "deferred" | "immediate" | "exclusive", "transaction"]
+            | ["begin" | "commit"]
+            | ["begin" | "commit" | "end", "transaction"] => Self::Ignored,
+            ["drop", "table", ..] => Self::Drop,
+            ["alter", "table", .., "rename", "to", _] => Self::Rename,
+            _ => Self::Other,
+        }
+    }
+
+    fn of_pragma(setting: &[&str]) -> Self {
+        let ([name, "=", value] | [name, "(", value, ")"]) = *setting else { return Self::Other };
+        let is_on = match value {
+            "on" | "1" | "true" | "yes" => true,
+            "off" | "0" | "false" | "no" => false,
+            "wal" if name == "journal_mode" => return Self::Ignored,
+            _ => return Self::Other,
+        };
+        match name {
+            "foreign_keys" => Self::ForeignKeys(is_on),
+            "defer_foreign_keys" if is_on => Self::DeferKeys,
+            "defer_foreign_keys" => Self::Ignored,
+            _ => Self::Other,
+        }
+    }
+}
+
+/// Settings that every node already has.
+const ALWAYS_SET: [&str; 3] =
+    ["pragma foreign_keys = on", "pragma foreign_keys = 1", "pragma journal_mode = wal"];
+
+/// Before the third rules, such statements can only be at the start and the end.
+fn execute_enclosed(tx: &Connection, script: &str) -> Result<(), Abort> {
+    let tokens = tokens(script);
+    let mut body = &tokens[..];
+    while strip(&mut body, &ALWAYS_SET, First) {}
+    let suspends_keys =
+        strip(&mut body, &["pragma foreign_keys = off", "pragma foreign_keys = 0"], First);
+    strip(&mut body, &ALWAYS_SET, Last);
+    if strip(&mut body, &["begin", "begin transaction", "begin immediate"], First) {
+        strip(&mut body, &["commit", "commit transaction"], Last);
+    }
+    let execute = |tx: &Connection| Ok(tx.execute_batch(span(script, body))?);
+    if suspends_keys { without_foreign_keys(tx, execute) } else { execute(tx) }
+}
+
+#[derive(Clone, Copy)]
+enum End {
+    First,
+    Last,
+}
+
+use End::{First, Last};
+
+/// Removes the first or the last statement if it is one of `forms`, and returns whether it was.
+fn strip(tokens: &mut &[&str], forms: &[&str], end: End) -> bool {
+    let mut statements = tokens.split_inclusive(|token| *token == ";");
+    let (statement, rest) = match end {
+        First => statements.next().map(|first| (first, &tokens[first.len()..])),
+        Last => statements.next_back().map(|last| (last, &tokens[..tokens.len() - last.len()])),
+    }
+    .unwrap_or_default();
+    let text = statement.strip_suffix(&[";"]).unwrap_or(statement).join(" ");
+    let is_listed = forms.iter().any(|form| form.eq_ignore_ascii_case(&text));
+    if is_listed {
+        *tokens = rest;
+    }
+    is_listed
+}

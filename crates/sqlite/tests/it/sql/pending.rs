@@ -1,0 +1,106 @@
+//! Statements that are sent while a migration is pending.
+
+use std::time::Duration;
+
+use kontiki_sqlite::{Db, sql::Batch};
+use tokio::time::timeout;
+
+use crate::{
+    app::{soon, until},
+    site::{Site, assert_fails, contents, single},
+};
+
+const FIRST: &str = r#"CREATE TABLE notes (id INTEGER PRIMARY KEY, title);
+    CREATE VIEW drafts AS SELECT * FROM notes WHERE title = "draft";
+    INSERT INTO notes (title) VALUES ('a'), ('b'), ('draft')"#;
+const SECOND: &str =
+    "ALTER TABLE notes ADD COLUMN Deleted_At; CREATE UNIQUE INDEX titles ON notes (title)";
+const PURGE: &str = r#"DELETE FROM "notes" WHERE "title" != "kept" AND "deleted_at" IS NOT NULL"#;
+
+async fn count(db: &Db) -> i64 {
+    db.query_one("SELECT count(*) FROM notes", ()).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_rolling_upgrade_takes_no_new_column_for_a_string() {
+    let site = Site::new(3);
+    let mut nodes = site.start(|node| node.migrations([FIRST])).await;
+    let upgrade = async |at: usize, old: Db| {
+        old.shutdown().await.unwrap();
+        site.node(at).migrations([FIRST, SECOND]).start().await.unwrap()
+    };
+    let db = upgrade(0, nodes.remove(0)).await;
+    let select = r#"SELECT DISTINCT "deleted_at" FROM notes"#;
+    assert_fails(db.query_stale::<String>(select, ()).await, "no such column: deleted_at");
+
+    let mut own_table = Batch::new();
+    own_table.push("CREATE TABLE tags (tag)", ()).push(r#"INSERT INTO tags VALUES ("new")"#, ());
+    let mut after_own_table = Batch::new();
+    after_own_table.push("CREATE TABLE other (a)", ()).push(PURGE, ());
+    let upsert = "INSERT INTO notes (title) VALUES ('a') ON CONFLICT (title) DO NOTHING";
+    let waiting = async {
+        tokio::join!(
+            db.execute(PURGE, ()),
+            db.batch(after_own_table),
+            db.execute(upsert, ()),
+            db.query::<Option<String>>(select, ()),
+        )
+    };
+    let others = async {
+        // These need nothing new, although they have strings in double quotes.
+        db.execute(r#"UPDATE notes SET title = "c" WHERE id IN (SELECT id FROM drafts)"#, ())
+            .await
+            .unwrap();
+        db.batch(own_table).await.unwrap();
+        assert_eq!((count(&db).await, db.raft().database_status().version), (3, 1));
+        let [second, third] = nodes.try_into().unwrap();
+        [upgrade(1, second).await, upgrade(2, third).await]
+    };
+    let ((purged, batch, upserted, selected), others) =
+        soon(async { tokio::join!(waiting, others) }).await;
+    assert_eq!(
+        [purged.unwrap().changes, batch.unwrap()[1].changes, upserted.unwrap().changes],
+        [0; 3]
+    );
+    assert_eq!(selected.unwrap(), [None]);
+    assert_eq!(count(&db).await, 3);
+    contents(&others).await;
+}
+
+#[tokio::test]
+async fn a_held_or_failed_migration_keeps_its_columns_from_statements() {
+    let (site, db) = single(FIRST).await;
+    db.shutdown().await.unwrap();
+    let db = site.node(0).migrations([FIRST, SECOND]).hold_version(1).start().await.unwrap();
+    assert!(timeout(Duration::from_millis(200), db.execute(PURGE, ())).await.is_err());
+    db.execute("INSERT INTO notes (title) VALUES ('a')", ()).await.unwrap();
+    assert_eq!(count(&db).await, 4);
+    db.shutdown().await.unwrap();
+
+    let db = site.node(0).migrations([FIRST, SECOND]).start().await.unwrap();
+    until(async || db.raft().database_status().migration_failure.is_some()).await;
+    assert_fails(db.execute(PURGE, ()).await, "version 2 failed: UNIQUE");
+    assert_eq!(count(&db).await, 4);
+}
+
+#[tokio::test]
+async fn a_mistake_in_a_later_migration_stops_only_a_new_cluster() {
+    let site = Site::new(1);
+    for _ in 0..2 {
+        let started =
+            site.node(0).migrations([FIRST, SECOND, "ALTER TABLE ntoes ADD a"]).start().await;
+        assert_fails(started, "version 3 failed: no such table: ntoes");
+    }
+
+    // This migration needs a table that a statement has created.
+    let site = Site::new(3);
+    let nodes = site.start(|node| node.migrations([FIRST])).await;
+    nodes[0].execute("CREATE TABLE later (a)", ()).await.unwrap();
+    crate::site::stop(nodes).await;
+    let scripts = [FIRST, "ALTER TABLE later ADD b"];
+    let mut nodes = site.start(|node| node.migrations(scripts)).await;
+    nodes.remove(0).shutdown().await.unwrap();
+    std::fs::remove_dir_all(site.path("0")).unwrap();
+    let replacement = soon(site.node(0).migrations(scripts).start()).await.unwrap();
+    replacement.execute("INSERT INTO later VALUES (1, 2)", ()).await.unwrap();
+}
