@@ -24,6 +24,18 @@ const FORBIDDEN: [(&str, &str); 4] = [
     ("PRAGMA foreign_keys = off", "without_foreign_keys"),
 ];
 
+/// Plain SQLite may plan other orders, so the tables with this prefix are only compared between nodes.
+const PLANNED: &str = "plan_";
+const PLANNED_TABLES: &str =
+    "CREATE TABLE plan_0 (n) | CREATE TABLE plan_1 (n) | CREATE TABLE plan_order (n)";
+
+/// These would overflow the stack of plain SQLite, or reach its limits.
+const EXTREME: [(&str, Option<i64>); 3] = [
+    ("SELECT printf('%.25000c', 'a') LIKE replace(printf('%.25000c', 'x'), 'x', '%a')", Some(1)),
+    ("SELECT 'a' LIKE printf('%.50001c', '%')", None),
+    ("INSERT INTO words VALUES (zeroblob(2e9))", None),
+];
+
 #[derive(Debug, Default)]
 struct Counts {
     accepted: u64,
@@ -55,6 +67,7 @@ async fn run(seed: u64, counts: &mut Counts) {
     plain.execute_batch(&release.migrations[0]).unwrap();
     world.heal();
     let client = world.client();
+    world.run(PLANNED_TABLES, client.execute(PLANNED_TABLES.into())).await.unwrap();
     for _ in 0..3 {
         let absent = world.any_node();
         for step in 0..30 {
@@ -62,6 +75,22 @@ async fn run(seed: u64, counts: &mut Counts) {
                 5 => world.stop(absent),
                 25 => world.heal(),
                 _ => {}
+            }
+            // A node that restarts, or returns from its absence, applies the entries in other batches.
+            if (step < 5 || 25 < step) && rng.percent(10) {
+                let id = world.any_node();
+                world.restart(id);
+            }
+            let sql = planned(&mut rng);
+            world.run(&sql, client.execute(sql.clone())).await.unwrap();
+            if rng.percent(3) {
+                let (sql, expected) = *rng.pick(&EXTREME);
+                let result = world.run(sql, client.execute(sql.into())).await;
+                assert!(
+                    matches!(result, Ok(_) | Err(ClientError::Aborted(_))),
+                    "{sql}: {result:?}"
+                );
+                assert_eq!(result.ok(), expected.map(Some), "{sql}");
             }
             if rng.percent(5) {
                 let (sql, reason) = *rng.pick(&FORBIDDEN);
@@ -96,9 +125,24 @@ async fn run(seed: u64, counts: &mut Counts) {
             release.migrations.pop();
             deploy(&mut world, &release);
         }
-        assert_eq!(world.converge().await, dump(&path));
+        let mut contents = world.converge().await;
+        contents.retain(|line| !line.contains(PLANNED));
+        assert_eq!(contents, dump(&path));
     }
     counts.snapshots += world.snapshots;
+}
+
+/// Returns a command that changes the statistics, or records the order that the planner chooses.
+fn planned(rng: &mut Draws) -> String {
+    let table = format!("{PLANNED}{}", rng.below(2));
+    let fill = format!("INSERT INTO {table} VALUES (1), (2)");
+    match rng.below(10) {
+        0 | 1 => "ANALYZE".to_owned(),
+        2 => format!("DELETE FROM {table}"),
+        3 => format!("DROP TABLE IF EXISTS plan_old | ALTER TABLE {table} RENAME TO plan_old | CREATE TABLE {table} (n) | {fill}"),
+        4 | 5 => fill,
+        _ => "INSERT INTO plan_order SELECT 10 * a.n + b.n FROM plan_0 a, plan_1 b WHERE a.n != b.n LIMIT 1".to_owned(),
+    }
 }
 
 pub(crate) fn transaction<T>(plain: &Connection, work: impl FnOnce() -> Result<T>) -> Result<T> {
@@ -181,7 +225,8 @@ pub(crate) fn create(rng: &mut Draws, table: u64, prefix: &str) -> String {
 }
 
 pub(crate) fn statement(rng: &mut Draws) -> String {
-    let table = format!("t{}", rng.below(TABLES));
+    let name = format!("t{}", rng.below(TABLES));
+    let table = if rng.percent(30) { format!("\"{name}\"") } else { name.clone() };
     let id = rng.below(8);
     let up = format!("nullif({}, 0)", rng.below(3));
     let value = rng.pick(&[
@@ -192,6 +237,7 @@ pub(crate) fn statement(rng: &mut Draws) -> String {
         "2.5",
         "'raft'",
         "'RAFT log'",
+        "\"quoted\"",
         "x'00ff'",
         "printf('%.5000c', 'z')",
     ]);
@@ -210,7 +256,7 @@ pub(crate) fn statement(rng: &mut Draws) -> String {
         14 => "SELECT count(*) FROM words WHERE words MATCH 'raft'".to_owned(),
         15 => format!("SELECT sum(id) FROM {table}"),
         16 => "ANALYZE".to_owned(),
-        _ => format!("CREATE INDEX {table}_b ON {table} (b, length(a))"),
+        _ => format!("CREATE INDEX {name}_b ON {table} (b, length(a))"),
     }
 }
 
