@@ -37,7 +37,7 @@ const PROBES_MAX: usize = 16;
 /// | --- | --- |
 /// | `GET /livez` | 200 while the node runs. Needs no authorization |
 /// | `GET /readyz` | 200 if it can serve a linearizable read. Needs no authorization |
-/// | `GET /metrics` | Prometheus gauges of its status |
+/// | `GET /metrics` | Prometheus gauges of its status, and of its database if it has one |
 /// | `GET /kontiki/overview` | The [`Overview`](kontiki::remote::Overview) |
 /// | `GET /kontiki/safe-to-stop` | 200 if the cluster keeps serving without this node |
 /// | `POST /kontiki/admin` | The response to a message of a `Client<Admin, _>` |
@@ -134,7 +134,10 @@ impl<S: StateMachine> Api<S> {
     async fn metrics(State(api): State<Arc<Self>>) -> Reply {
         let text = match &api.render {
             Some(render) => render(),
-            None => metrics::render(&api.raft.status().await.map_err(Refusal::unavailable)?),
+            None => {
+                let status = api.raft.status().await.map_err(Refusal::unavailable)?;
+                metrics::render(&status, api.raft.try_database_status().as_ref())
+            }
         };
         Ok(([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response())
     }

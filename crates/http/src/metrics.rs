@@ -1,12 +1,13 @@
 //! Renders a node's status as Prometheus gauges, under the names that the library gives a recorder.
 
-use kontiki::{Status, Tolerance};
+use std::collections::BTreeSet;
+
+use kontiki::{Status, Tolerance, db::DatabaseStatus};
 
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-pub(crate) fn render(status: &Status) -> String {
+pub(crate) fn render(status: &Status, database: Option<&DatabaseStatus>) -> String {
     let id = status.identity.id;
-    let flag = |is_set| u8::from(is_set).to_string();
     let tolerance = match status.health.as_ref().map(|health| health.tolerance) {
         Some(Tolerance::Failures(count)) => count.to_string(),
         Some(Tolerance::Unavailable) => "-1".to_owned(),
@@ -25,8 +26,40 @@ pub(crate) fn render(status: &Status) -> String {
         ("kontiki_has_disputed_peer", flag(status.disputed_peer.is_some())),
         ("kontiki_tolerated_failures", tolerance),
     ];
-    let node = id.get();
-    gauges
-        .map(|(name, value)| format!("# TYPE {name} gauge\n{name}{{node=\"{node}\"}} {value}\n"))
-        .concat()
+    let database = database.map(|database| render_database(id.get(), database));
+    render_gauges(id.get(), &gauges) + &database.unwrap_or_default()
+}
+
+fn render_database(node: u64, status: &DatabaseStatus) -> String {
+    const TABLE_DIFFERS: &str = "kontiki_database_table_differs";
+    let engines = || status.engine_versions.values();
+    let gauges = [
+        ("kontiki_database_version", status.version.to_string()),
+        ("kontiki_database_migration_failed", flag(status.migration_failure.is_some())),
+        ("kontiki_database_is_corrupt", flag(status.corruption.is_some())),
+        ("kontiki_database_engines_differ", flag(engines().min() != engines().max())),
+    ];
+    // A series may occur only once, even if a table differs in both its schema and its rows.
+    let tables: BTreeSet<_> =
+        status.differences.iter().map(|found| (found.node.get(), escape(&found.table))).collect();
+    let mut lines = vec![render_gauges(node, &gauges), format!("# TYPE {TABLE_DIFFERS} gauge\n")];
+    lines.extend(tables.iter().map(|(member, table)| {
+        format!("{TABLE_DIFFERS}{{node=\"{node}\",member=\"{member}\",table=\"{table}\"}} 1\n")
+    }));
+    lines.concat()
+}
+
+fn render_gauges(node: u64, gauges: &[(&str, String)]) -> String {
+    let render = |(name, value): &(&str, String)| {
+        format!("# TYPE {name} gauge\n{name}{{node=\"{node}\"}} {value}\n")
+    };
+    gauges.iter().map(render).collect()
+}
+
+fn flag(is_set: bool) -> String {
+    u8::from(is_set).to_string()
+}
+
+fn escape(label: &str) -> String {
+    label.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }

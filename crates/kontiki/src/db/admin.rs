@@ -10,8 +10,9 @@ use super::{
     digest::Scope,
 };
 use crate::{
-    ProposeError, Raft, ReadError, Retry,
+    ProposeError, Raft, ReadError, Retry, StateMachine,
     api::client_session::{DEFAULT_TIMEOUT, RETRY_BACKOFF, deadline_after},
+    typed::execute::Client,
 };
 
 /// The error returned when a comparison or a replacement of a database cannot complete.
@@ -30,6 +31,17 @@ pub enum MaintenanceError {
     /// The disk has no room for a second copy. This node's copy is unchanged.
     #[error("cannot replace the database: a second copy does not fit on the disk; free space")]
     NoSpace,
+}
+
+impl<S: StateMachine> Raft<S> {
+    /// Like [`database_status`](Self::database_status), for code that is generic over the state
+    /// machine. Returns `None` unless that is [`Persistent`].
+    #[must_use]
+    pub fn try_database_status(&self) -> Option<DatabaseStatus> {
+        let client = self.extension()?.downcast_ref::<Client>()?;
+        let database: &dyn Any = &**client.database.as_ref()?;
+        Some(database.downcast_ref::<Shared>()?.status.borrow().clone())
+    }
 }
 
 impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {

@@ -11,8 +11,12 @@ use kontiki::{
     db::Protocol,
     remote::{Admin, Client, ClientError, Connection, RequestOf, ResponseOf},
 };
+use kontiki_http::Access;
+use kontiki_sqlite::rusqlite;
+use kontiki_test_support::{free_ports, raw};
+use tokio::task::spawn_blocking;
 
-use crate::app::{Machine, Sql, cluster, count, insert, open, single};
+use crate::app::{Machine, Sql, cluster, count, insert, open, single, until};
 
 /// Passes requests through JSON, to one of a node's two endpoints.
 pub(crate) enum Link {
@@ -152,4 +156,70 @@ async fn an_endless_query_is_not_taken_for_an_unavailable_cluster() {
     let error = client.query(endless.to_owned()).await.unwrap_err();
     assert!(error.to_string().starts_with("the query did not finish within 4s"), "{error}");
     assert_eq!(client.query(count()).await, Ok(0));
+}
+
+/// Returns the samples of a node's default `/metrics` that describe its database.
+async fn database_metrics(raft: Raft<Machine>) -> Vec<String> {
+    let address = ("127.0.0.1", free_ports(1)[0]);
+    let router = kontiki_http::admin_router(raft, Access::anyone());
+    let text = tokio::select! {
+        biased; // the first poll binds the port
+        result = kontiki_http::serve(address, router) => panic!("{result:?}"),
+        text = async { spawn_blocking(move || raw::get(address, "/metrics")).await } => text.unwrap(),
+    };
+    let reference = include_str!("../../../../docs/reference/metrics.md");
+    for (name, _) in text.lines().filter_map(|line| line.split_once('{')) {
+        assert!(reference.contains(&format!("| `{name}` | gauge |")), "{name}");
+        assert_eq!(text.matches(&format!("# TYPE {name} gauge\n")).count(), 1, "{text}");
+    }
+    let samples = text.lines().filter_map(|line| line.strip_prefix("kontiki_database_"));
+    samples.map(str::to_owned).collect()
+}
+
+#[tokio::test]
+async fn the_default_metrics_report_tables_that_differ() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = cluster(dir.path(), 2).await;
+    let raft = cluster.node(2);
+    raft.execute("CREATE TABLE \"a\"\"\\\n\" (a) | UPDATE items SET size = 1".into())
+        .await
+        .unwrap();
+    let healthy = [
+        r#"version{node="2"} 2"#,
+        r#"migration_failed{node="2"} 0"#,
+        r#"is_corrupt{node="2"} 0"#,
+        r#"engines_differ{node="2"} 0"#,
+    ];
+    assert_eq!(database_metrics(raft.clone()).await, healthy);
+
+    let edit = "INSERT INTO \"a\"\"\\\n\" VALUES (1); INSERT INTO items (name) VALUES ('a')";
+    rusqlite::Connection::open(dir.path().join("2.db")).unwrap().execute_batch(edit).unwrap();
+    assert!(!raft.compare_databases().await.unwrap().is_equal());
+    let differences = [
+        r#"table_differs{node="2",member="2",table="a\"\\\n"} 1"#,
+        r#"table_differs{node="2",member="2",table="items"} 1"#,
+    ];
+    assert_eq!(database_metrics(raft).await, [&healthy[..], &differences].concat());
+}
+
+#[tokio::test]
+async fn the_default_metrics_report_a_failed_migration_and_corruption() {
+    let dir = tempfile::tempdir().unwrap();
+    let start =
+        |version| single(dir.path().join("log"), open(dir.path(), 1).hold_version(version)).start();
+    let raft = start(1).await.unwrap();
+    raft.execute(format!("{} | {}", insert("poison"), insert("balsa"))).await.unwrap();
+    raft.shutdown().await.unwrap();
+    let mut bytes = std::fs::read(dir.path().join("1.db")).unwrap();
+    let in_index = bytes.windows(5).rposition(|found| found == b"balsa").unwrap();
+    bytes[in_index] = b'c';
+    std::fs::write(dir.path().join("1.db"), bytes).unwrap();
+
+    let raft = start(2).await.unwrap();
+    until(async || raft.database_status().migration_failure.is_some()).await;
+    assert!(!raft.compare_databases().await.unwrap().is_equal());
+    let expected =
+        [r#"version{node="1"} 1"#, r#"migration_failed{node="1"} 1"#, r#"is_corrupt{node="1"} 1"#];
+    let samples = database_metrics(raft).await;
+    assert!(samples.starts_with(&expected.map(str::to_owned)), "{samples:?}");
 }
