@@ -29,6 +29,9 @@ pub struct Builder<S: StateMachine> {
     pub(crate) requires_two_copies: bool,
     pub(crate) yields_when_slow: bool,
     pub(crate) applies_early: bool,
+    pub(crate) apply_before: Option<u64>,
+    /// Whether the node reads `KONTIKI_APPLY_BEFORE`, and logs which entry it cannot apply.
+    pub(crate) is_database: bool,
     pub(crate) join: Option<Vec<String>>,
     pub(crate) seeds: Option<Vec<String>>,
     pub(crate) scope: Scope,
@@ -76,6 +79,8 @@ impl<S: StateMachine> Raft<S> {
             requires_two_copies: false,
             yields_when_slow: false,
             applies_early: false,
+            apply_before: None,
+            is_database: false,
             join: None,
             seeds: None,
             scope: Scope::default(),
@@ -578,6 +583,33 @@ impl<S: StateMachine> Builder<S> {
     /// recovery from this node lacks them.
     pub fn apply_early(mut self) -> Self {
         self.applies_early = true;
+        self
+    }
+
+    /// Applies only the entries below `index`, so that you can take a backup from before an entry that
+    /// hangs or stops every node. Follow the [procedure](crate::guides::recovery#an-entry-stops-every-node),
+    /// because a wrong index can lose acknowledged writes.
+    ///
+    /// The node votes and replicates as usual. While it runs, it installs no snapshot with entry `index`.
+    /// Once it has applied the entry before that:
+    ///
+    /// - Writes and linearizable reads time out. Stale reads work.
+    /// - [`Raft::health`] reports it as [stalled](crate::Problem::StateStalled).
+    /// - [`Raft::backup`] needs no read barrier. It fails if this node, or a member that it can reach,
+    ///   has applied entry `index`.
+    ///
+    /// The setting is not stored, and no entry is removed. After a restart without it, the node applies
+    /// the remaining entries, including those of the writes that have timed out.
+    ///
+    /// Without this call, the node of a database (`db::Persistent`) reads the index from the environment
+    /// variable `KONTIKI_APPLY_BEFORE`, unless that is empty. The variable affects every such node in
+    /// the process, and no other state machine. Neither affects a witness or a host's groups.
+    ///
+    /// [`start`](Self::start) fails if the index is not a positive integer, or if the node would restore
+    /// a backup.
+    #[doc(alias("KONTIKI_APPLY_BEFORE", "poison"))]
+    pub fn apply_before(mut self, index: u64) -> Self {
+        self.apply_before = Some(index);
         self
     }
 

@@ -8,7 +8,7 @@ use std::{
 use kontiki_raft::EntryId;
 
 use super::Rules;
-use crate::{Fault, machine::state_lost::StateLost};
+use crate::{Fault, error::ENTRY_PROCEDURE, machine::state_lost::StateLost};
 
 /// The reason that a database cannot be used. Its committed data is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -69,7 +69,10 @@ pub enum DatabaseError {
     )]
     Corrupt,
     /// The database's disk is full.
-    #[error("the database's disk is full; free space and restart this node")]
+    #[error(
+        "the database's disk is full; free space and restart this node. If one entry fills the disk \
+         of every member, see {ENTRY_PROCEDURE}"
+    )]
     Full(#[source] io::Error),
     /// The database has failed.
     #[error(
@@ -84,7 +87,8 @@ pub enum DatabaseError {
     /// The application has panicked. The cause may be local to this node, so the entry has no result.
     #[error(
         "the application panicked at entry {at}: {message}; restart this node. If it panics again, \
-         deploy a release that returns an `Abort` for this entry instead. No data is lost"
+         deploy a release that returns an `Abort` for this entry instead, or see \
+         {ENTRY_PROCEDURE}. No data is lost"
     )]
     Panicked {
         /// The entry of the command or the migration.

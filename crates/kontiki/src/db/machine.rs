@@ -439,6 +439,7 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
             },
         }));
         builder.extension = Some(Arc::new(client));
+        builder.is_database = true;
         builder.on_start = |raft| {
             tokio::spawn(task::run(raft.downgrade(), raft.shared(), raft.identity()));
         };

@@ -2,7 +2,7 @@
 
 use std::{error::Error, io, sync::Arc};
 
-use kontiki_raft::EntryId;
+use kontiki_raft::{EntryId, Index};
 
 use crate::{LogFailure, ReadError, SnapshotError, state_kind::StateKind, with_causes};
 
@@ -17,6 +17,19 @@ pub enum BackupError {
     /// The node could not write or read the snapshot that the backup copies.
     #[error("cannot create a backup: {0}")]
     Snapshot(SnapshotError),
+    /// This or another member has applied the entry that [`apply_before`](crate::Builder::apply_before)
+    /// excludes. A backup that ends below it could lack acknowledged writes. Nothing was written.
+    #[error(
+        "cannot create a backup before entry {limit}: a member has already applied the entries up \
+         to {applied}, and may have acknowledged them; restart every member with `apply_before` \
+         above {applied}, and take the backup on the member with the highest applied index"
+    )]
+    LimitExceeded {
+        /// The value of `apply_before`.
+        limit: Index,
+        /// The highest index that a member is known to have applied.
+        applied: Index,
+    },
     /// The writer failed. The node is unaffected.
     #[error("cannot write the backup: {}; discard the partial output", with_causes(.0))]
     Write(Arc<io::Error>),

@@ -15,6 +15,10 @@ use kontiki_raft::{EntryId, Index, NodeId, Rejection, RestoreError, StoreId};
 use self::{backup::BackupError, discover::DiscoverError, fence::Fence};
 use crate::HostId;
 
+/// Where an operator finds the steps to continue from before an entry that no node can apply.
+pub(crate) const ENTRY_PROCEDURE: &str =
+    "https://docs.rs/kontiki/latest/kontiki/guides/recovery/#an-entry-stops-every-node";
+
 /// An error from a log implementation. The default log returns [`kontiki_log::LogError`].
 pub type LogFailure = Box<dyn Error + Send + Sync>;
 
@@ -177,7 +181,7 @@ pub enum Fault {
     /// A shutdown interrupts a command's SQL, and waits ten seconds for the application's own code.
     #[error(
         "the node was shut down, but a command has not returned; exit the process, and deploy a \
-         release in which that command ends"
+         release in which that command ends, or see {ENTRY_PROCEDURE}"
     )]
     Stuck,
 }

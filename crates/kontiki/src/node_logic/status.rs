@@ -32,6 +32,11 @@ pub struct Status {
     pub commit_index: Index,
     /// The index of the last applied entry.
     pub applied_index: Index,
+    /// The first entry that this node does not apply, if [`apply_before`](crate::Builder::apply_before)
+    /// is set.
+    pub apply_before: Option<Index>,
+    /// The end of a received snapshot that `apply_before` excludes.
+    pub(crate) excluded_snapshot: Option<Index>,
     /// The index of the last entry that is durable on this node.
     pub durable_index: Index,
     /// The entry that precedes the first retained entry.
@@ -126,6 +131,8 @@ impl Status {
             voted_for: status.voted_for,
             commit_index: status.commit_index,
             applied_index: status.applied_index,
+            apply_before: None,
+            excluded_snapshot: None,
             durable_index: status.durable_index,
             log_start: status.log_start,
             last: status.last,

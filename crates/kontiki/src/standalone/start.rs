@@ -44,6 +44,7 @@ use crate::{
     },
     standalone::{
         apply_thread::{self, ApplyWorker, apply_thread},
+        entry_recovery::EntryRecovery,
         log_thread::{self, LogJobs, LogLoop, LogRunner, Space, run_stored_reads, run_upkeep},
         running::{Dedicated, Sources, Standalone, Threads},
         snapshot_thread::run_snapshots,
@@ -96,6 +97,7 @@ impl<S: StateMachine> Builder<S> {
         self.choose_snapshot_storage();
         let seeds = self.seed_settings()?;
         self.check_restore().await?;
+        let entry_recovery = self.entry_recovery()?;
         let keeps_identity = (self.join.is_some() || seeds.is_some()) && self.log_store.is_some();
         // A joining node adopts the policy recorded in the log.
         let session_policy = sessions.as_ref().map(|sessions| match self.join {
@@ -142,6 +144,7 @@ impl<S: StateMachine> Builder<S> {
             requires_two_copies: self.requires_two_copies,
             yields_when_slow: self.yields_when_slow,
             applies_early: self.applies_early,
+            entry_recovery,
             clock,
             listen,
             opened,
@@ -395,6 +398,7 @@ struct Ready<S: StateMachine> {
     requires_two_copies: bool,
     yields_when_slow: bool,
     applies_early: bool,
+    entry_recovery: EntryRecovery,
     clock: Arc<dyn Clock>,
     listen: String,
     opened: Opened<S>,
@@ -438,8 +442,9 @@ impl<S: StateMachine> Ready<S> {
             narrows_read_rounds: true,
             reporting: Reporting::Periodic,
         };
-        let OpenedNode { node, applier } =
+        let OpenedNode { mut node, applier } =
             stored.open(start, options, clock.now()).map_err(StartError::Restore)?;
+        self.entry_recovery.configure(&mut node);
         guard.publish(Summary::of(node.replica()));
         let links = transport
             .start(local, inbox.clone())

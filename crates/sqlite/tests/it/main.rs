@@ -5,6 +5,7 @@
 mod adapter;
 #[path = "../support/app.rs"]
 mod app;
+mod apply_before;
 mod cluster;
 mod limits;
 mod maintenance;

@@ -6,14 +6,16 @@ use std::{
     time::Duration,
 };
 
+use kontiki_raft::Index;
 use tokio::sync::oneshot;
 
 use super::Raft;
 use crate::{
-    SnapshotError, StateMachine,
+    ReadError, SnapshotError, StateMachine, Status,
     backup::{BackupError, BackupInfo, PreparedBackup, StateKind, space::SpaceGuard},
     machine::snapshots::is_no_space,
     runtime::request::Request,
+    targets,
 };
 
 /// Enough for a database to sync, and for the node to remove the snapshot that this supersedes.
@@ -51,6 +53,8 @@ impl<S: StateMachine> Raft<S> {
     /// MiB, the data that is written meanwhile, and the backup file if it is on the same disk.
     /// Deleted rows are not in the backup, but can remain in the live file, the log, cached
     /// responses and full-text indexes.
+    ///
+    /// With [`apply_before`](crate::Builder::apply_before), the backup ends below that entry.
     ///
     /// # Errors
     ///
@@ -93,18 +97,71 @@ impl<S: StateMachine> Raft<S> {
     /// Waits for a snapshot that contains every write acknowledged before this call.
     #[doc(hidden)] // public for the simulator
     pub async fn prepare_backup(&self) -> Result<PreparedBackup, BackupError> {
-        self.read_barrier().await.map_err(BackupError::Barrier)?;
+        match self.apply_before {
+            None => drop(self.read_barrier().await.map_err(BackupError::Barrier)?),
+            Some(limit) => Box::pin(self.wait_for_limit(limit)).await?,
+        }
         let (reply, response) = oneshot::channel();
         self.submit(Request::Backup(reply))
             .map_err(|refused| BackupError::Snapshot(self.snapshot_error(&refused)))?;
         let snapshot = response.await.unwrap_or_else(|_| Err(SnapshotError::Stopped(self.fault())));
         let snapshot = snapshot.map_err(BackupError::Snapshot)?;
+        // The node reuses its newest snapshot, which it may have received before its restart.
+        check_below(self.apply_before, snapshot.last.index)?;
         Ok(PreparedBackup {
             kind: StateKind::of(self.extension.is_some(), snapshot.is_persistent),
             snapshot,
             cluster: self.identity.cluster,
             application: Arc::clone(&self.application),
         })
+    }
+
+    /// Waits until the state has every acknowledged write below `limit`, and checks that no member is
+    /// known to have applied a later one.
+    async fn wait_for_limit(&self, limit: Index) -> Result<(), BackupError> {
+        let reached = async {
+            let mut statuses = self.watch_status().await?;
+            let is_decided = |status: &Status| {
+                limit <= status.applied_index.next() || status.excluded_snapshot.is_some()
+            };
+            let reached = statuses.wait_for(is_decided).await;
+            reached.map(drop).map_err(|_| ReadError::Stopped(self.fault()))
+        };
+        // The barrier succeeds only if the committed log ends below the limit. Otherwise, its timeout
+        // bounds the wait.
+        let waited = tokio::select! {
+            biased;
+            reached = reached => reached,
+            barrier = self.read_barrier() => barrier.map(drop),
+        };
+        let health = self.health().await.map_err(BackupError::Barrier)?;
+        let status = self.status().await.map_err(BackupError::Barrier)?;
+        let reported = health.members.iter().filter_map(|member| member.applied);
+        let highest =
+            reported.chain(status.excluded_snapshot).fold(status.applied_index, Index::max);
+        check_below(Some(limit), highest)?;
+        if status.applied_index.next() < limit {
+            return waited.map_err(BackupError::Barrier);
+        }
+        let is_unknown = |id| health.member(id).is_none_or(|member| member.applied.is_none());
+        for member in &status.membership.members {
+            if !member.is_witness() && is_unknown(member.id) {
+                tracing::warn!(
+                    target: targets::APPLY,
+                    member = %member.id, apply_before = %limit,
+                    "this member has not reported its applied index; if it has applied the excluded \
+                     entry, the backup may lack writes that it has acknowledged",
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+fn check_below(limit: Option<Index>, applied: Index) -> Result<(), BackupError> {
+    match limit {
+        Some(limit) if limit <= applied => Err(BackupError::LimitExceeded { limit, applied }),
+        _ => Ok(()),
     }
 }
 

@@ -5,6 +5,8 @@
 
 pub(super) mod comparison;
 pub(super) mod early;
+pub(super) mod limit;
+pub(super) mod replay;
 pub(super) mod stall;
 
 use std::{collections::VecDeque, fmt, io, ops::RangeInclusive, sync::Arc, time::Duration};

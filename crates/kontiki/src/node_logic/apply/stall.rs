@@ -17,6 +17,11 @@ pub(crate) struct ApplyStall {
 }
 
 impl ApplyStall {
+    /// Returns the result of the last [`observe`](Self::observe).
+    pub(crate) const fn is_stalled(&self) -> bool {
+        self.is_stalled
+    }
+
     /// Returns whether the state machine is stalled.
     pub(crate) fn observe(&mut self, now: Timestamp, applied: Index, has_work: bool) -> bool {
         self.waiting.take_if(|(index, _)| *index != applied || !has_work);
