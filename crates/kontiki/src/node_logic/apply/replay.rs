@@ -93,14 +93,14 @@ impl TracedReplay {
     pub(crate) fn report_suspects(&self, applied: Index, upto: Index) {
         let first = applied.next();
         if first <= self.last || first == upto {
-            tracing::error!(
+            tracing::warn!(
                 target: targets::APPLY,
                 index = %first,
                 "this entry has failed or has not finished; if it does so on every member, see \
                  {ENTRY_PROCEDURE}",
             );
         } else {
-            tracing::error!(
+            tracing::warn!(
                 target: targets::APPLY,
                 %first, last = %upto,
                 "one of these entries has failed or has not finished, and a restart logs which; if \
