@@ -6,6 +6,7 @@
 #[path = "../support/app.rs"]
 #[expect(dead_code, reason = "the `it` target uses the rest")]
 mod app;
+mod apply_before;
 mod limits;
 mod shell;
 mod simulated;
