@@ -2,23 +2,11 @@
 
 use rusqlite::Connection;
 
-use crate::{errors::is_deterministic, tokens::tokens};
-
-/// The functions that `guard::functions` rejects in every command.
-const REJECTED_FUNCTIONS: [&str; 8] = [
-    "changes",
-    "total_changes",
-    "sqlite_version",
-    "sqlite_source_id",
-    "fts5_source_id",
-    "sqlite_compileoption_get",
-    "sqlite_compileoption_used",
-    "sqlite_offset",
-];
-
-/// The functions that accept modifiers.
-const DATE_FUNCTIONS: [&str; 6] =
-    ["date", "time", "datetime", "julianday", "unixepoch", "strftime"];
+use crate::{
+    errors::is_deterministic,
+    guard::functions::{DATE_FUNCTIONS, NONDETERMINISTIC},
+    tokens::tokens,
+};
 
 /// A description and the SQL of each default and trigger.
 const DEFAULTS_AND_TRIGGERS: &str = "
@@ -66,16 +54,20 @@ fn definition_warnings(subject: &str, sql: &str) -> Vec<String> {
                 calls.push(name);
                 // A table can have the name of a function.
                 let is_table = ["into", "with", "recursive", "."].contains(&before(2));
-                (REJECTED_FUNCTIONS.contains(&name) && !is_table).then(|| {
-                    format!("{subject} calls {name}(), {EFFECT}; remove the call in a migration")
-                })
+                (NONDETERMINISTIC.iter().any(|(rejected, ..)| *rejected == name) && !is_table).then(
+                    || {
+                        format!(
+                            "{subject} calls {name}(), {EFFECT}; remove the call in a migration"
+                        )
+                    },
+                )
             }
             ")" => {
                 calls.pop();
                 None
             }
             "'localtime'" | "'utc'" | "\"localtime\"" | "\"utc\"" => {
-                let is_in_date = calls.last().is_some_and(|name| DATE_FUNCTIONS.contains(name));
+                let is_in_date = DATE_FUNCTIONS.iter().any(|(name, _)| calls.last() == Some(name));
                 (is_in_date && before(1) == ",").then(|| {
                     format!(
                         "{subject} uses the modifier {token}, {EFFECT}; remove the modifier in a \

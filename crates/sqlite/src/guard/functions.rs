@@ -25,7 +25,7 @@ const FLAGS: FunctionFlags = FunctionFlags::SQLITE_UTF8.union(FunctionFlags::SQL
 
 /// Functions whose result depends on the connection or the release, with their number of arguments and
 /// the remedy.
-const NONDETERMINISTIC: [(&str, i32, &str); 8] = [
+pub(crate) const NONDETERMINISTIC: [(&str, i32, &str); 8] = [
     ("changes", 0, "use the count that `execute` returns"),
     ("total_changes", 0, "use the count that `execute` returns"),
     ("sqlite_version", 0, USE_QUERY),

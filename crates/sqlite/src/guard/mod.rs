@@ -4,7 +4,7 @@ pub(crate) mod authorizer;
 pub(crate) mod clock;
 mod drops;
 pub(crate) mod foreign_keys;
-mod functions;
+pub(crate) mod functions;
 mod state;
 
 use std::{
