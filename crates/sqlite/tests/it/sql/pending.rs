@@ -57,7 +57,7 @@ async fn a_rolling_upgrade_takes_no_new_column_for_a_string() {
         [upgrade(1, second).await, upgrade(2, third).await]
     };
     let ((purged, batch, upserted, selected), others) =
-        soon(async { tokio::join!(waiting, others) }).await;
+        soon(Box::pin(async { tokio::join!(waiting, others) })).await;
     assert_eq!(
         [purged.unwrap().changes, batch.unwrap()[1].changes, upserted.unwrap().changes],
         [0; 3]
