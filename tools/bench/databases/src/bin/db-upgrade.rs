@@ -171,8 +171,13 @@ async fn upgrade(released: &str, current: &str, released_rules: u32) -> Outcome 
         // The rules have not changed, so the released library can still take over a node.
         nodes.insert(1, Killed(command(released, "3", 1).spawn()?));
         check_events(1, &expected).await?;
-    } else if !String::from_utf8(command(released, "3", 1).output()?.stderr)?.contains("Version") {
-        return Err("the released library does not ask for an upgrade".into());
+    } else {
+        // The first release with databases has no error of its own for newer rules.
+        let expected = if released_rules == 1 { "Version" } else { "Rules" };
+        let error = String::from_utf8(command(released, "3", 1).output()?.stderr)?;
+        if !error.contains(expected) {
+            return Err(format!("the released library does not ask for an upgrade: {error}").into());
+        }
     }
     println!("{} events are equal on four nodes", expected.len());
     Ok(())
