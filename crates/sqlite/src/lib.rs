@@ -228,6 +228,12 @@ impl Database for Sqlite {
         writer.guard().check(tx, error)
     }
 
+    /// Reading the schema again within the transaction would leave a stale instance of each virtual table
+    /// in it, which may write at the commit.
+    fn needs_commit(&self) -> bool {
+        self.writer.as_ref().is_ok_and(|writer| writer.guard().is_unsettled())
+    }
+
     fn classify(error: rusqlite::Error) -> ErrorClass {
         if is_deterministic(&error) {
             ErrorClass::Command(error.to_string())

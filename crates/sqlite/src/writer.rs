@@ -171,6 +171,10 @@ impl Writer {
 
     pub(crate) fn set_rules(&mut self, rules: Rules) {
         self.uses_third = Rules::THIRD <= rules;
+        // Its temporary triggers must not outlive a table that another connection drops.
+        if !self.uses_third {
+            self.third.take();
+        }
         let selected = if self.uses_third { self.third.get() } else { Some(&self.original) };
         if let Some(Guarded { connection, guard }) = selected {
             guard.set_rules(connection, rules);
@@ -280,6 +284,7 @@ impl Writer {
         if self.trusted(page_size)? != page_size(from).map_err(to_io)? {
             return Ok(false);
         }
+        self.third.take(); // as in `set_rules`
         copy_pages(from, &mut self.original.connection, || Ok(())).map(|()| true)
     }
 }

@@ -122,6 +122,12 @@ pub trait Database: Send + 'static {
         error.map_or(Ok(()), Err)
     }
 
+    /// Returns whether the transaction must be committed before the next command, as after a change of
+    /// the schema. Called after each accepted command. It must not affect any result.
+    fn needs_commit(&self) -> bool {
+        false
+    }
+
     /// Decides whether every node gets `error` for the same command. If in doubt, return
     /// [`ErrorClass::Node`].
     fn classify(error: Self::Error) -> ErrorClass;

@@ -87,6 +87,8 @@ pub(super) enum Effect<R> {
 enum End {
     Batch,
     Aborted,
+    /// The database has asked for a commit.
+    Early,
     /// The next entry needs the committed data as of its position.
     Control(EntryId, Control),
 }
@@ -131,7 +133,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         loop {
             match self.apply_transaction(source, upto)? {
                 End::Batch => return Ok(()),
-                End::Aborted => {}
+                End::Aborted | End::Early => {}
                 End::Control(at, control) => self.apply_control(at, control)?,
             }
         }
@@ -177,7 +179,13 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
                     Ok(Effect::Accepted(response)) => {
                         state.is_decided = true;
                         source.respond(&entry, TypedResponse(Outcome::Returned(response)));
+                        let index = entry.id.index;
                         accepted.push(entry);
+                        if database.needs_commit() {
+                            state.applied = index;
+                            end = End::Early;
+                            break;
+                        }
                     }
                     Ok(Effect::Aborted(outcome)) => failed = Some((entry, Ok(outcome))),
                     Err(error) => failed = Some((entry, Err(error))),

@@ -26,6 +26,9 @@ const ROWS_MAX: usize = 10_000;
 /// The function through which a trigger reports a row of a table without rowids.
 pub(super) const KEY_WRITTEN: &str = "_kontiki_written";
 
+/// Matches the names of those triggers.
+pub(super) const OWN_TRIGGERS: &str = "_kontiki *";
+
 const DEFINITIONS: &str = "SELECT tbl_name, type = 'index', sql FROM sqlite_schema
     WHERE type IN ('table', 'index') AND 0 < rootpage AND sql IS NOT NULL ORDER BY name";
 

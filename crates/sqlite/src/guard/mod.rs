@@ -24,7 +24,7 @@ use rusqlite::{
 
 use self::{
     authorizer::denial,
-    clock::Clock,
+    clock::{Clock, OWN_TRIGGERS},
     drops::Drops,
     foreign_keys::Cascade,
     functions::override_functions,
@@ -160,10 +160,16 @@ impl Guard {
         Ok(())
     }
 
+    /// Whether [`settle`](Self::settle) must run before the next command.
+    pub(crate) fn is_unsettled(&self) -> bool {
+        let observed = self.shared.observed();
+        observed.connection.is_unsettled && Rules::THIRD <= observed.rules
+    }
+
     /// Reads the schema and its statistics again after a command has changed them. What `ANALYZE` or
     /// `ALTER TABLE` leaves in memory differs from what a restarted node reads, and so would its plans.
     fn settle(&self, db: &Connection) -> rusqlite::Result<()> {
-        if !self.shared.observed().connection.is_unsettled {
+        if !self.is_unsettled() {
             return Ok(());
         }
         if !db.is_autocommit() {
@@ -171,7 +177,7 @@ impl Guard {
         }
         db.flush_prepared_statement_cache();
         db.execute_batch("PRAGMA writable_schema = reset")?;
-        drop_temporary_triggers(db)?;
+        drop_temporary_triggers(db, OWN_TRIGGERS)?;
         let schema = Schema::read(db)?;
         self.clock.forget_schema();
         self.clock.watch(db, &schema.rowless)?;
@@ -231,7 +237,7 @@ impl Guard {
             }
             // A rollback brings them back, so the flag stays set.
             if self.shared.observed().connection.has_temporary_triggers {
-                drop_temporary_triggers(tx)?;
+                drop_temporary_triggers(tx, "*")?;
             }
             if self.schema.borrow().is_none() {
                 self.schema.replace(Some(Schema::read(tx)?));
@@ -293,7 +299,9 @@ impl Guard {
         if findings.has_named_table && self.has_second_rules() {
             self.trusted(|| check_names(tx))?;
         }
-        let is_redefined = findings.has_changed_tables || findings.has_created_index;
+        let is_redefined = findings.has_changed_tables
+            || findings.has_created_index
+            || findings.has_unwatched_table;
         self.trusted(|| {
             let schema = self.schema.borrow();
             let rowless = schema.as_ref().map_or(&[][..], |schema| &schema.rowless);
@@ -374,10 +382,13 @@ pub(crate) fn check_names(db: &Connection) -> rusqlite::Result<()> {
     name.map_or(Ok(()), |name| Err(rejection(&format!("the name {name} is reserved; use another"))))
 }
 
-fn drop_temporary_triggers(tx: &Connection) -> rusqlite::Result<()> {
-    let mut select =
-        tx.prepare_cached("SELECT name FROM sqlite_temp_schema WHERE type = 'trigger'")?;
-    let names: Vec<String> = select.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
+/// `pattern` is a glob for their names.
+fn drop_temporary_triggers(tx: &Connection, pattern: &str) -> rusqlite::Result<()> {
+    let mut select = tx.prepare_cached(
+        "SELECT name FROM sqlite_temp_schema WHERE type = 'trigger' AND name GLOB ?",
+    )?;
+    let names: Vec<String> =
+        select.query_map([pattern], |row| row.get(0))?.collect::<Result<_, _>>()?;
     names
         .iter()
         .try_for_each(|name| tx.execute_batch(&format!("DROP TRIGGER temp.{}", quoted(name))))

@@ -27,6 +27,8 @@ pub(super) struct Findings {
     pub(super) has_changed_tables: bool,
     pub(super) has_created_index: bool,
     pub(super) has_named_table: bool,
+    /// Whether it may have dropped a trigger of the clock.
+    pub(super) has_unwatched_table: bool,
     pub(super) drops: Drops,
     pub(super) interrupt: Option<Interrupt>,
 }
@@ -73,6 +75,8 @@ impl Observed {
             matches!(action, AuthAction::CreateTable { .. } | AuthAction::AlterTable { .. });
         command.has_created_index |= matches!(action, AuthAction::CreateIndex { .. });
         command.has_named_table |= names_table(action);
+        command.has_unwatched_table |=
+            Rules::THIRD <= *rules && matches!(action, AuthAction::DropTempTrigger { .. });
         command.drops.on_action(context);
         connection.has_compiled_definition |= is_definition(action);
         connection.has_analyzed |= changes_statistics(action);

@@ -110,11 +110,15 @@ impl<E: Extension> Builder<E> {
     /// schema or a rowid that [`Sqlite`] does not allow. The indexes of the copy are rebuilt. Defaults,
     /// triggers and orphaned rows that would make later writes fail are logged as warnings.
     pub fn import(mut self, path: impl Into<PathBuf>, version: u32) -> Self {
-        self.settings.initial = Initial::Import(path.into(), version);
+        // A program keeps this call, and its backup is newer than the file.
+        if !matches!(self.settings.initial, Initial::Restore(_)) {
+            self.settings.initial = Initial::Import(path.into(), version);
+        }
         self
     }
 
-    /// Founds the cluster on the backup at `path`. It never replaces existing data. See
+    /// Founds the cluster on the backup at `path`, in place of any [`import`](Self::import). It never
+    /// replaces existing data. See
     /// [`kontiki::Builder::restore_file`].
     pub fn restore(mut self, path: impl Into<PathBuf>) -> Self {
         self.settings.initial = Initial::Restore(path.into());

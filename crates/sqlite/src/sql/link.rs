@@ -85,18 +85,21 @@ impl<E: Extension> Local<E> {
 
     /// During a rolling upgrade, only the statements that do not compile on the old schema wait.
     async fn check_schema(&self, statements: &[Statement]) -> Result<u32, Error> {
-        // A stale copy may lack a table that another statement has created.
-        if matches!(self.raft.read_stale(self.schema_check(statements)).await, Ok(Ok(())))
-            || matches!(self.raft.read(self.schema_check(statements)).await, Ok(Ok(())))
-        {
-            return Ok(0);
-        }
-        let held = after(&self.names, self.release);
-        match self.pending_version().transpose()? {
-            Some(version) if !statements.iter().any(|statement| held.is_quoted_in(statement)) => {
-                Ok(version)
+        let last = self.names.len().try_into().unwrap_or(u32::MAX);
+        loop {
+            let pending = self.pending_version();
+            // A stale copy may lack a table that another statement has created.
+            if matches!(self.raft.read_stale(self.schema_check(statements)).await, Ok(Ok(())))
+                || matches!(self.raft.read(self.schema_check(statements)).await, Ok(Ok(())))
+            {
+                return Ok(0);
             }
-            _ => Ok(self.names.len().try_into().unwrap_or(u32::MAX)),
+            let Some(version) = pending.transpose()?.filter(|version| *version < last) else {
+                return Ok(last);
+            };
+            // The migrations that are not held may suffice.
+            let statement = Statement::new("SELECT 1", &())?;
+            self.raft.query(SqlQuery::Sql { statement, version, unless: None }).await?;
         }
     }
 }

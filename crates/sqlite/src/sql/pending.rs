@@ -9,7 +9,16 @@ use std::collections::BTreeSet;
 use rusqlite::{Connection, ErrorCode, fallible_iterator::FallibleIterator as _};
 
 use super::Statement;
-use crate::tokens::{replaced, unquoted, whole_tokens};
+use crate::{
+    errors::rejection,
+    tokens::{replaced, unquoted, whole_tokens},
+};
+
+/// The usual words of a statement that a script shares with it, although they name nothing.
+const KEYWORDS: [&str; 22] = [
+    "and", "as", "by", "create", "delete", "from", "in", "index", "insert", "into", "is", "not",
+    "null", "on", "or", "order", "select", "set", "table", "update", "values", "where",
+];
 
 /// The words and quoted texts of a script, in lowercase.
 #[derive(Debug, Default)]
@@ -39,7 +48,7 @@ impl Pending<'_> {
         token.starts_with('"') && self.has(&name_of(token))
     }
 
-    pub(super) fn is_quoted_in(self, statement: &Statement) -> bool {
+    fn is_quoted_in(self, statement: &Statement) -> bool {
         whole_tokens(&statement.sql).into_iter().any(|token| self.is_quoted_name(token))
     }
 
@@ -48,6 +57,10 @@ impl Pending<'_> {
         // Once the batch itself changes the schema, these are the names of both.
         let mut known: Option<Names> = None;
         for statement in statements {
+            // SQLite resolves the names in their bodies only when they are used.
+            if defines_view_or_trigger(statement) && self.is_quoted_in(statement) {
+                return Err(rejection("the view or trigger has a name of a pending migration"));
+            }
             // Backticks never enclose a string.
             let strict = replaced(statement.text(), |token| {
                 self.is_quoted_name(token)
@@ -70,10 +83,20 @@ impl Pending<'_> {
         Ok(())
     }
 
-    /// Whether the statement has a name that is not `known`, but occurs in a script.
+    /// Whether a statement that cannot be compiled yet has a name from a script that is new, or that could
+    /// become a string. A quoted name may be `known` from another table.
     fn adds_to(self, known: &Names, statement: &Statement) -> bool {
-        Names::of(&statement.sql).0.difference(&known.0).any(|name| self.has(name))
+        let is_new = |name: &String| {
+            self.has(name) && !KEYWORDS.contains(&&**name) && name.parse::<u64>().is_err()
+        };
+        self.is_quoted_in(statement) || Names::of(&statement.sql).0.difference(&known.0).any(is_new)
     }
+}
+
+fn defines_view_or_trigger(statement: &Statement) -> bool {
+    let is_kind =
+        |token: &&str| ["view", "trigger"].iter().any(|kind| kind.eq_ignore_ascii_case(token));
+    statement.starts_with(&["create"]) && whole_tokens(statement.text()).get(1).is_some_and(is_kind)
 }
 
 fn schema_names(db: &Connection) -> rusqlite::Result<Names> {

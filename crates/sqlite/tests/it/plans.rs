@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
-use kontiki::db::Rules;
+use kontiki::db::{Database as _, Persistent, Rules};
 use kontiki_sim::{Dice, Draws, Stream};
+use kontiki_sqlite::Sqlite;
 
 use crate::{
     adapter::apply,
-    app::{Machine, open},
+    app::{Machine, Sql, count, insert, open},
     rules::switch_to,
 };
 
@@ -61,5 +62,59 @@ fn statistics_give_the_same_plans_in_one_batch_and_after_restarts() {
             let restarted = apply(&mut started(dir.path(), 3), &[sql]).unwrap().remove(0);
             assert_eq!([&alone, &restarted], [expected; 2], "seed {seed}: {sql}");
         }
+    }
+}
+
+#[test]
+fn a_full_text_index_can_be_dropped_in_the_batch_that_has_filled_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut machine = started(dir.path(), 1);
+    apply(
+        &mut machine,
+        &["CREATE VIRTUAL TABLE f USING fts4(t) | INSERT INTO f (f) VALUES ('automerge=2')"],
+    )
+    .unwrap();
+    let fill = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 4000)
+        INSERT INTO f SELECT hex(i * 7919) || 'abcdefghijklmnopqrstuvwxyz' FROM n";
+    let responses =
+        apply(&mut machine, &[fill, fill, fill, fill, "CREATE TABLE z (a)", "DROP TABLE f"]);
+    assert_eq!(responses.unwrap(), ["None"; 6]);
+}
+
+#[test]
+fn a_temporary_trigger_of_the_application_survives_a_change_of_the_schema() {
+    let dir = tempfile::tempdir().unwrap();
+    apply(&mut started(dir.path(), 1), &[&insert("a")]).unwrap();
+    let trigger = "CREATE TEMP TRIGGER own BEFORE INSERT ON items BEGIN SELECT RAISE(IGNORE); END";
+    let database = Sqlite::open_with(dir.path().join("1.db"), |db| db.execute_batch(trigger));
+    let mut machine: Machine = Persistent::new(Sql, database.unwrap()).unwrap();
+    assert_eq!(apply(&mut machine, &["ANALYZE", &insert("b"), &count()]).unwrap()[2], "Some(1)");
+}
+
+#[test]
+fn a_watched_table_can_disappear_in_a_snapshot_or_under_earlier_rules() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut snapshot = Vec::new();
+    Sqlite::export(started(dir.path(), 1).view().unwrap(), &mut snapshot).unwrap();
+    let run = |database: &Sqlite, sql: &str| {
+        let work = |tx: &rusqlite::Connection| {
+            tx.execute_batch(sql).unwrap();
+            Ok(Some(Vec::new()))
+        };
+        database.write(work).unwrap();
+    };
+    for is_imported in [true, false] {
+        let mut database = Sqlite::open(dir.path().join(is_imported.to_string())).unwrap();
+        run(&database, "CREATE TABLE w (k PRIMARY KEY, d CHECK (date(d))) WITHOUT ROWID");
+        database.set_rules(Rules::THIRD);
+        run(&database, "SELECT 1");
+        if is_imported {
+            database.import(&mut &snapshot[..], Vec::new()).unwrap();
+        } else {
+            database.set_rules(Rules::SECOND);
+            run(&database, "DROP TABLE w");
+        }
+        database.set_rules(Rules::THIRD);
+        run(&database, "CREATE TABLE other (a)");
     }
 }

@@ -11,10 +11,10 @@ use crate::{
 };
 
 const FIRST: &str = r#"CREATE TABLE notes (id INTEGER PRIMARY KEY, title);
+    CREATE TABLE users (deleted_at);
     CREATE VIEW drafts AS SELECT * FROM notes WHERE title = "draft";
     INSERT INTO notes (title) VALUES ('a'), ('b'), ('draft')"#;
-const SECOND: &str =
-    "ALTER TABLE notes ADD COLUMN Deleted_At; CREATE UNIQUE INDEX titles ON notes (title)";
+const SECOND: &str = "ALTER TABLE notes ADD COLUMN Deleted_At; INSERT INTO users VALUES (1); CREATE UNIQUE INDEX titles ON notes (title)";
 const PURGE: &str = r#"DELETE FROM "notes" WHERE "title" != "kept" AND "deleted_at" IS NOT NULL"#;
 
 async fn count(db: &Db) -> i64 {
@@ -73,6 +73,8 @@ async fn a_held_or_failed_migration_keeps_its_columns_from_statements() {
     db.shutdown().await.unwrap();
     let db = site.node(0).migrations([FIRST, SECOND]).hold_version(1).start().await.unwrap();
     assert!(timeout(Duration::from_millis(200), db.execute(PURGE, ())).await.is_err());
+    let view = r#"CREATE VIEW trash AS SELECT id FROM notes WHERE "deleted_at" IS NOT NULL"#;
+    assert!(timeout(Duration::from_millis(200), db.execute(view, ())).await.is_err());
     db.execute("INSERT INTO notes (title) VALUES ('a')", ()).await.unwrap();
     assert_eq!(count(&db).await, 4);
     db.shutdown().await.unwrap();
@@ -81,6 +83,20 @@ async fn a_held_or_failed_migration_keeps_its_columns_from_statements() {
     until(async || db.raft().database_status().migration_failure.is_some()).await;
     assert_fails(db.execute(PURGE, ()).await, "version 2 failed: UNIQUE");
     assert_eq!(count(&db).await, 4);
+}
+
+#[tokio::test]
+async fn a_statement_does_not_wait_for_a_held_migration_that_it_does_not_need() {
+    let site = Site::new(2);
+    let [first, second] = site.start(|node| node.migrations([FIRST])).await.try_into().unwrap();
+    let upgrade = async |at: usize, old: Db| {
+        old.shutdown().await.unwrap();
+        let scripts = [FIRST, SECOND, "ALTER TABLE notes ADD later"];
+        site.node(at).migrations(scripts).hold_version(2).start().await.unwrap()
+    };
+    let db = upgrade(0, first).await;
+    let (purged, _second) = tokio::join!(db.execute(PURGE, ()), upgrade(1, second));
+    assert_eq!(purged.unwrap().changes, 0);
 }
 
 #[tokio::test]

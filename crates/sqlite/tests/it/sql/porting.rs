@@ -181,6 +181,22 @@ async fn reading_the_time_evaluates_only_the_written_rows() {
             assert_fails(db.execute(sql, ()).await, "uses the current time");
         }
     }
+    let mut unwatched = Batch::new();
+    unwatched.push("DROP TRIGGER \"_kontiki INSERT days\"", ());
+    unwatched.push("INSERT INTO days VALUES (0, 'b', 'now')", ());
+    assert_fails(db.batch(unwatched).await, "uses the current time");
     db.execute("DROP TABLE days", ()).await.unwrap();
     assert_eq!(count_calls("INSERT INTO log VALUES (date('now'))").await, 0);
+}
+
+#[tokio::test]
+async fn a_backup_is_restored_although_the_program_still_imports() {
+    let (old, db) = single("CREATE TABLE t (a)").await;
+    db.export(old.path("plain")).await.unwrap();
+    db.execute("INSERT INTO t VALUES (1)", ()).await.unwrap();
+    db.raft().backup(std::fs::File::create(old.path("backup")).unwrap()).await.unwrap();
+    let site = Site::new(1);
+    let node = site.node(0).migrations(["CREATE TABLE t (a)"]).restore(old.path("backup"));
+    let restored = node.import(old.path("plain"), 1).start().await.unwrap();
+    assert_eq!(restored.query::<i64>("SELECT a FROM t", ()).await.unwrap(), [1]);
 }
