@@ -83,6 +83,9 @@ async fn run(seed: u64, counts: &mut Counts) {
             }
             let sql = planned(&mut rng);
             world.run(&sql, client.execute(sql.clone())).await.unwrap();
+            if sql == "ANALYZE" {
+                plain.execute_batch(&sql).unwrap(); // it creates the tables of the statistics
+            }
             if rng.percent(3) {
                 let (sql, expected) = *rng.pick(&EXTREME);
                 let result = world.run(sql, client.execute(sql.into())).await;
