@@ -205,16 +205,11 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
                 accepted.iter().try_for_each(|entry| Self::repeat(&runner, version, entry))
             };
             let rerun = |database: &D, tx: &D::Transaction| {
-                if repeat(database, tx).is_err() {
-                    return Ok(()); // that says nothing about this command
-                }
                 let runner = Runner { database, tx, rules, interrupt };
                 Self::run_command(&runner, version, &entry).map(drop)
             };
-            let blame =
-                |error| database.blame_command(&error, rerun).map(Outcome::Aborted).ok_or(error);
-            let outcome = outcome.or_else(blame)?.shortened_for(database.row_bytes_max());
-            source.respond(&entry, TypedResponse(outcome));
+            let outcome = outcome.or_else(|error| blame(database, error, repeat, rerun))?;
+            source.respond(&entry, TypedResponse(outcome.shortened_for(database.row_bytes_max())));
             *outcomes = outcomes.wrapping_add(mix(entry.id.index.get()));
             state = State { applied: entry.id.index, is_decided: true, ..state };
             end = End::Aborted;
@@ -256,6 +251,23 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
             _ => Err(DatabaseError::Nondeterministic { at: entry.id }.into()),
         }
     }
+}
+
+/// Returns an abort if the database proves that the command itself has caused the local `error`. `repeat`
+/// runs the earlier commands of its transaction, and `rerun` the command.
+fn blame<D: Database, R>(
+    database: &D,
+    error: io::Error,
+    repeat: impl FnOnce(&D, &D::Transaction) -> io::Result<()>,
+    rerun: impl FnOnce(&D, &D::Transaction) -> io::Result<()>,
+) -> io::Result<Outcome<R>> {
+    let both = |database: &D, tx: &D::Transaction| {
+        if repeat(database, tx).is_err() {
+            return Ok(()); // that says nothing about this command
+        }
+        rerun(database, tx)
+    };
+    database.blame_command(&error, both).map(Outcome::Aborted).ok_or(error)
 }
 
 fn rows<R>(source: &mut dyn Source<R>, state: State) -> RowChanges {
