@@ -2,15 +2,15 @@
 
 use kontiki::{
     db::{MigrationFailure, Rules},
-    remote::ClientError,
+    remote::{Client, ClientError},
 };
 use kontiki_sim::{Dice, Draws, Stream};
 use kontiki_sqlite::rusqlite::{Connection, Error, Result};
 
 use super::{
-    node::{Release, WITHOUT_KEYS},
+    node::{Release, Scripted, WITHOUT_KEYS},
     seeds, simulate,
-    world::World,
+    world::{Link, World},
 };
 use crate::{app::first, site::dump};
 
@@ -77,24 +77,11 @@ async fn run(seed: u64, counts: &mut Counts) {
                 _ => {}
             }
             // A node that restarts, or returns from its absence, applies the entries in other batches.
-            if (step < 5 || 25 < step) && rng.percent(10) {
+            if !(5..=25).contains(&step) && rng.percent(10) {
                 let id = world.any_node();
                 world.restart(id);
             }
-            let sql = planned(&mut rng);
-            world.run(&sql, client.execute(sql.clone())).await.unwrap();
-            if sql == "ANALYZE" {
-                plain.execute_batch(&sql).unwrap(); // it creates the tables of the statistics
-            }
-            if rng.percent(3) {
-                let (sql, expected) = *rng.pick(&EXTREME);
-                let result = world.run(sql, client.execute(sql.into())).await;
-                assert!(
-                    matches!(result, Ok(_) | Err(ClientError::Aborted(_))),
-                    "{sql}: {result:?}"
-                );
-                assert_eq!(result.ok(), expected.map(Some), "{sql}");
-            }
+            run_uncompared(&mut world, &client, &plain, &mut rng).await;
             if rng.percent(5) {
                 let (sql, reason) = *rng.pick(&FORBIDDEN);
                 let result = world.run(sql, client.execute(sql.into())).await;
@@ -133,6 +120,26 @@ async fn run(seed: u64, counts: &mut Counts) {
         assert_eq!(contents, dump(&path));
     }
     counts.snapshots += world.snapshots;
+}
+
+/// Runs the commands whose results plain SQLite cannot predict.
+async fn run_uncompared(
+    world: &mut World,
+    client: &Client<Scripted, Link>,
+    plain: &Connection,
+    rng: &mut Draws,
+) {
+    let sql = planned(rng);
+    world.run(&sql, client.execute(sql.clone())).await.unwrap();
+    if sql == "ANALYZE" {
+        plain.execute_batch(&sql).unwrap(); // it creates the tables of the statistics
+    }
+    if rng.percent(3) {
+        let (sql, expected) = *rng.pick(&EXTREME);
+        let result = world.run(sql, client.execute(sql.into())).await;
+        assert!(matches!(result, Ok(_) | Err(ClientError::Aborted(_))), "{sql}: {result:?}");
+        assert_eq!(result.ok(), expected.map(Some), "{sql}");
+    }
 }
 
 /// Returns a command that changes the statistics, or records the order that the planner chooses.
