@@ -28,7 +28,6 @@ mod migrations;
 mod query;
 mod query_slots;
 mod rows;
-mod rules;
 mod runner;
 mod snapshot;
 mod status;
@@ -46,14 +45,13 @@ pub use files::unpack_backup;
 pub use interrupt::Interrupt;
 pub use machine::Persistent;
 pub use migrations::Migrations;
-pub use rules::Rules;
 pub use snapshot::DatabaseSnapshot;
 pub use status::{Comparison, DatabaseStatus, Difference, MigrationFailure};
 
 use crate::Context;
 pub use crate::{
     backup::space::{SpaceProbe, space_to_keep},
-    typed::{Constraint, Never, Protocol, QueryError, Rng, TypedMachine},
+    typed::{Constraint, Never, Protocol, QueryError, Rng, TypedMachine, rules::Rules},
 };
 
 /// An application that keeps its state in a database of type `D`.

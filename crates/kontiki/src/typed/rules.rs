@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 #[doc(alias = "feature_level")]
-pub struct Rules(pub(super) u32);
+pub struct Rules(pub(crate) u32);
 
 impl Rules {
     /// The rules of Kontiki 0.1.3, with which every log starts.
