@@ -304,7 +304,8 @@ pub enum Rejection {
     /// The leader could not reach a quorum, or its response timed out. Also returned by a leader that
     /// [requires two copies](crate::RaftCore::require_two_copies) while it has only a witness, and
     /// for a membership change that would leave no voter with a usable copy of the data, or too
-    /// few working voters. [`RaftCore::health`](crate::RaftCore::health) names the members at fault.
+    /// few working voters. A typed request also gets it if the state machines are stuck in an
+    /// entry. [`RaftCore::health`](crate::RaftCore::health) names the members at fault.
     NoQuorum,
     /// This node has stopped.
     Stopped,
@@ -344,7 +345,7 @@ impl fmt::Display for Rejection {
             Self::NotReady => {
                 f.write_str("the leader has not yet committed an entry in its term; retry later")
             }
-            Self::NoQuorum => f.write_str("too few members are available: they are unreachable, cannot write or lack the data"),
+            Self::NoQuorum => f.write_str("too few members are available: they are unreachable, cannot write, lack the data or are stuck applying an entry"),
             Self::Stopped => f.write_str("this node has stopped"),
             Self::MembershipInProgress { at } => {
                 write!(f, "another membership change is in progress at entry {at}")
