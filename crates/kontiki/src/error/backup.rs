@@ -21,13 +21,14 @@ pub enum BackupError {
     /// excludes. A backup that ends below it could lack acknowledged writes. Nothing was written.
     #[error(
         "cannot create a backup before entry {limit}: a member has already applied the entries up \
-         to {applied}, and may have acknowledged them; restart every member with `apply_before` \
-         above {applied}, and take the backup on the member with the highest applied index"
+         to {applied}, and may have acknowledged them; restart that member without \
+         `apply_before`, and take the backup there"
     )]
     LimitExceeded {
         /// The value of `apply_before`.
         limit: Index,
-        /// The highest index that a member is known to have applied.
+        /// The highest index that a member is known to have applied. Do not derive a new limit from it:
+        /// a restart can undo the last entries that the member had applied and acknowledged.
         applied: Index,
     },
     /// The writer failed. The node is unaffected.

@@ -29,7 +29,7 @@ impl ApplyLimit {
                 target: targets::APPLY,
                 apply_before = %index, %applied,
                 "this node has already applied the entry that `apply_before` excludes; it applies no \
-                 further entries and creates no backups until you raise or remove the setting",
+                 further entries and creates no backups until you remove the setting",
             );
         }
         Self { index, exceeding_snapshot: None, is_reached: index <= applied }
