@@ -35,6 +35,8 @@ pub fn default_options(settings: NodeSettings, config: Config) -> OpenOptions {
         applies_early: false,
         narrows_read_rounds: true,
         reporting: Reporting::Periodic,
+        apply_before: None,
+        traces_replay: false,
     }
 }
 

@@ -5,26 +5,15 @@ use std::{env, num::NonZeroU64};
 use kontiki_raft::Index;
 
 use super::start::setting;
-use crate::{Builder, StartError, StateMachine, node_logic::Node};
+use crate::{Builder, StartError, StateMachine};
 
 /// The environment variable for [`Builder::apply_before`].
 const APPLY_BEFORE: &str = "KONTIKI_APPLY_BEFORE";
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EntryRecovery {
-    apply_before: Option<Index>,
-    traces_replay: bool,
-}
-
-impl EntryRecovery {
-    pub(super) fn configure<S: StateMachine, W>(self, node: &mut Node<S, W>) {
-        if let Some(index) = self.apply_before {
-            node.apply_before(index);
-        }
-        if self.traces_replay {
-            node.trace_replay();
-        }
-    }
+    pub(super) apply_before: Option<Index>,
+    pub(super) traces_replay: bool,
 }
 
 impl<S: StateMachine> Builder<S> {

@@ -441,10 +441,11 @@ impl<S: StateMachine> Ready<S> {
             applies_early: self.applies_early,
             narrows_read_rounds: true,
             reporting: Reporting::Periodic,
+            apply_before: self.entry_recovery.apply_before,
+            traces_replay: self.entry_recovery.traces_replay,
         };
-        let OpenedNode { mut node, applier } =
+        let OpenedNode { node, applier } =
             stored.open(start, options, clock.now()).map_err(StartError::Restore)?;
-        self.entry_recovery.configure(&mut node);
         guard.publish(Summary::of(node.replica()));
         let links = transport
             .start(local, inbox.clone())

@@ -215,6 +215,8 @@ impl<S: StateMachine> Kind for Machines<S> {
             applies_early: false, // its groups share a memory budget, which unsynced entries would fill
             narrows_read_rounds: false, // its groups share their wakeups, and would each need a timer
             reporting: Reporting::OnRequest,
+            apply_before: None,
+            traces_replay: false,
         };
         let OpenedNode { node, applier } =
             stored.open(start, options, clock.now()).map_err(StartError::Restore)?;

@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use kontiki_log::Snapshots;
-use kontiki_raft::{Config, NodeId, Recovered, Reporting, RestoreError, Timestamp};
+use kontiki_raft::{Config, Index, NodeId, Recovered, Reporting, RestoreError, Timestamp};
 
 use crate::{
     Compaction, DurableLog, LogReader, Replica, StartError, StateMachine,
@@ -54,6 +54,10 @@ pub struct OpenOptions {
     pub narrows_read_rounds: bool,
     /// When the node sends health reports.
     pub reporting: Reporting,
+    /// See [`Builder::apply_before`](crate::Builder::apply_before).
+    pub apply_before: Option<Index>,
+    /// Whether the log messages identify an entry that the state machine cannot apply.
+    pub traces_replay: bool,
 }
 
 /// A node that is ready to run. Its pending requests have waiters of type `W`.
@@ -95,6 +99,8 @@ impl<S: StateMachine> StoredNode<S> {
             applies_early,
             narrows_read_rounds,
             reporting,
+            apply_before,
+            traces_replay,
         } = options;
         config.keeps_sessions = sessions.is_some();
         log_corruption(id, &recovered);
@@ -122,6 +128,12 @@ impl<S: StateMachine> StoredNode<S> {
             if is_in_memory || machine.follow_log(durable_log.clone()) {
                 node.apply_early(durable_log);
             }
+        }
+        if let Some(index) = apply_before {
+            node.apply_before(index);
+        }
+        if traces_replay {
+            node.trace_replay();
         }
         let applier = ApplierParts { machine, position, log, sessions, snapshots };
         Ok(OpenedNode { node, applier })

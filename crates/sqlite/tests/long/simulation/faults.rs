@@ -137,7 +137,7 @@ async fn deploy(world: &mut World, release: &Release) {
 }
 
 /// Injects a fault at any stage of the work that has just started.
-async fn disturb(world: &mut World) {
+pub(super) async fn disturb(world: &mut World) {
     let delay = world.rng.millis(0..=800);
     world.run_for(delay).await;
     let id = world.any_node();

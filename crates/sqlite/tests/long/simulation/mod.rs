@@ -6,6 +6,7 @@
 pub(crate) mod differential;
 mod faults;
 pub(crate) mod node;
+mod stuck_entry;
 mod world;
 
 use std::{env, ops::Range};

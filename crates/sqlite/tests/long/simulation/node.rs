@@ -3,8 +3,8 @@
 use std::{cell::RefCell, io, path::Path, sync::Arc, task::Poll, time::Duration};
 
 use kontiki::{
-    AppliedHash, Compaction, Config, Context, Envelope, Extension, IdentityRequest, LogOptions,
-    Membership, MemoryDisk, NodeId, NodeIdentity, SnapshotTransfer, StoreId, Timestamp,
+    AppliedHash, Compaction, Config, Context, Envelope, Extension, IdentityRequest, Index,
+    LogOptions, Membership, MemoryDisk, NodeId, NodeIdentity, SnapshotTransfer, StoreId, Timestamp,
     db::{Persistent, Protocol, Rules, Transactional},
     host_parts::SteppedNode,
     node_logic::{
@@ -14,6 +14,7 @@ use kontiki::{
     with_causes,
 };
 use kontiki_log::{Log, Snapshots};
+use kontiki_raft::Apply;
 use kontiki_sim::stepped::{Output, SimNode, default_options};
 use kontiki_sqlite::{Abort, Sqlite, rusqlite::Connection, without_foreign_keys};
 
@@ -90,6 +91,7 @@ impl Process {
         disk: &MemoryDisk,
         path: &Path,
         release: &Release,
+        apply_before: Option<Index>,
         now: Timestamp,
     ) -> Self {
         let id = config.id;
@@ -122,7 +124,12 @@ impl Process {
         };
         let start = stored.recover().unwrap();
         let settings = node_settings(&config, None, Compaction::default(), true);
-        let options = OpenOptions { has_had_peers: 1 < size, ..default_options(settings, config) };
+        let options = OpenOptions {
+            has_had_peers: 1 < size,
+            apply_before,
+            traces_replay: true,
+            ..default_options(settings, config)
+        };
         let (driver, parts) =
             SteppedNode::open_typed(stored, start, options, identity, now).unwrap();
         let mut node =
@@ -136,8 +143,9 @@ impl Process {
         self.node.machine()
     }
 
-    /// Runs the node and its workers. The state machine falls behind unless it `applies`.
-    pub(super) fn turn(&mut self, now: Timestamp, applies: bool) {
+    /// Runs the node and its workers. The state machine falls behind unless it `applies`. It never
+    /// finishes the job that contains the entry `stuck_at`.
+    pub(super) fn turn(&mut self, now: Timestamp, applies: bool, stuck_at: Option<Index>) {
         let Self { node, snapshots, outbox, jobs, migrations } = self;
         let mut log_jobs = Vec::new();
         let mut reads = Vec::new();
@@ -173,10 +181,22 @@ impl Process {
                 frozen.write_to(&mut file).and_then(|()| Ok(file.finish()?));
             node.on_worker(now, written.map(|_| meta));
         }
-        if applies && !jobs.is_empty() {
+        let is_stuck = |job| stuck_at.is_some_and(|index| contains(job, index));
+        let runnable = jobs.iter().position(is_stuck).unwrap_or(jobs.len());
+        if applies && 0 < runnable {
             MIGRATIONS.set(migrations.clone());
-            node.workers.run_apply(now, jobs.drain(..));
+            node.workers.run_apply(now, jobs.drain(..runnable));
         }
         node.deliver_events(now);
+    }
+}
+
+fn contains(job: &ApplyJob<Machine>, index: Index) -> bool {
+    match job {
+        ApplyJob::Apply { what: Apply::Entries(entries), .. } => {
+            entries.iter().any(|entry| entry.id.index == index)
+        }
+        ApplyJob::Apply { what: Apply::Stored(range), .. } => range.contains(&index),
+        _ => false,
     }
 }

@@ -12,7 +12,7 @@ use std::{
 };
 
 use kontiki::{
-    Config, Event, MemoryDisk, NodeId, Raft, SnapshotTransfer, Timestamp,
+    Config, Event, Index, MemoryDisk, NodeId, Raft, SnapshotTransfer, Timestamp,
     db::Database as _,
     remote::{Client, Connection, RequestOf, ResponseOf},
 };
@@ -39,6 +39,10 @@ pub(super) struct World {
     pub(super) isolated: Option<u64>,
     /// The node whose state machine does not run.
     pub(super) stalled: Option<u64>,
+    /// The entry that each of these nodes cannot apply.
+    pub(super) stuck_at: BTreeMap<u64, Index>,
+    /// The limit with which nodes start.
+    pub(super) apply_before: Option<Index>,
     pub(super) loss_percent: u64,
     pub(super) snapshots: u64,
     pub(super) clients: Vec<Pin<Box<dyn Future<Output = ()>>>>,
@@ -85,6 +89,8 @@ impl World {
             releases: (1..=size).map(|id| (id, release.clone())).collect(),
             isolated: None,
             stalled: None,
+            stuck_at: BTreeMap::new(),
+            apply_before: None,
             loss_percent: 0,
             snapshots: 0,
             clients: Vec::new(),
@@ -135,6 +141,7 @@ impl World {
             &self.disks[&id],
             &self.path(id),
             &self.releases[&id],
+            self.apply_before,
             self.now,
         );
         self.processes.insert(id, process);
@@ -223,7 +230,8 @@ impl World {
             self.deliver(from, packet);
         }
         for (&id, process) in &mut self.processes {
-            process.turn(now, self.stalled != Some(id) && self.rng.percent(80));
+            let applies = self.stalled != Some(id) && self.rng.percent(80);
+            process.turn(now, applies, self.stuck_at.get(&id).copied());
             if self.rng.percent(2) {
                 drop(process.machine().sync()); // the next commit reports a failure
             }
