@@ -19,7 +19,7 @@ const FILES: [&str; 8] = [
     "election.proto",
 ];
 
-/// Kontiki's own unary methods, whose messages are declared in `src/proto.rs`.
+/// Kontiki's own unary methods, whose messages are declared in `src/proto/mod.rs`.
 const EXTENSIONS: [(&str, &str); 8] = [
     ("kontikipb.Cluster", "WitnessAdd"),
     ("kontikipb.Maintenance", "Redundancy"),

@@ -4,7 +4,7 @@
 //!   No proposal is committed twice.
 //! - A request is ordered after every request that completed before it was sent: a read sees all
 //!   such writes, and a write follows them in the log. Together with the value checks in
-//!   `model.rs`, this verifies linearizability one response at a time.
+//!   `check::model`, this verifies linearizability one response at a time.
 //! - A session's operation takes effect once, after it was first sent, however often it is retried.
 //! - Every request gets exactly one response, at most a grace period after its deadline.
 

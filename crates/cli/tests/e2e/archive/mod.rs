@@ -459,7 +459,7 @@ fn a_backup_with_history_restores_an_earlier_revision() {
 fn archives_of_format_1_are_restored() {
     let _shared = shared();
     run(async {
-        let source = crate::released::unpack(include_bytes!("../released/archive-1.tar.zst"));
+        let source = crate::released::unpack(include_bytes!("../../released/archive-1.tar.zst"));
         for (archive, revision) in [("plain", 4), ("encrypted --archive-key-file key", 7)] {
             let copy = restored(
                 &source,
@@ -477,7 +477,8 @@ fn archives_of_format_1_are_restored() {
 fn an_archive_of_the_last_release_is_restored_by_time() {
     let _shared = shared();
     run(async {
-        let mut servers = crate::released::unpack(include_bytes!("../released/archive-1.tar.zst"));
+        let mut servers =
+            crate::released::unpack(include_bytes!("../../released/archive-1.tar.zst"));
         let list = json(&servers, "archive list --archive-url plain --json --details").unwrap();
         assert_eq!((&list[0]["origin"], &list[0]["keys"]), (&Value::Null, &Value::Null));
         let last = &list[0]["ranges"][0]["last"];

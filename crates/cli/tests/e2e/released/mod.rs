@@ -59,27 +59,27 @@ fn rebuild_alone(servers: &mut Servers, index: usize) {
 
 #[test]
 fn server_data_of_033d645_opens_intact() {
-    assert_servers_open(include_bytes!("../released/033d645-servers.tar.zst"));
+    assert_servers_open(include_bytes!("../../released/033d645-servers.tar.zst"));
 }
 
 #[test]
 fn server_data_of_206c5d1_opens_intact() {
-    assert_servers_open(include_bytes!("../released/206c5d1-servers.tar.zst"));
+    assert_servers_open(include_bytes!("../../released/206c5d1-servers.tar.zst"));
 }
 
 #[test]
 fn server_data_of_462a811_opens_intact() {
-    assert_servers_open(include_bytes!("../released/462a811-servers.tar.zst"));
+    assert_servers_open(include_bytes!("../../released/462a811-servers.tar.zst"));
 }
 
 #[test]
 fn server_data_of_1cd2fe9_opens_intact() {
-    assert_servers_open(include_bytes!("../released/1cd2fe9-servers.tar.zst"));
+    assert_servers_open(include_bytes!("../../released/1cd2fe9-servers.tar.zst"));
 }
 
 #[test]
 fn server_data_of_6f7399b_opens_intact() {
-    assert_servers_open(include_bytes!("../released/6f7399b-servers.tar.zst"));
+    assert_servers_open(include_bytes!("../../released/6f7399b-servers.tar.zst"));
 }
 
 /// The archive holds three data directories, and in `seen` what their clients saw. The data

@@ -2,7 +2,7 @@
 //!
 //! The simulator sees every commit before any node applies it. It therefore knows the expected
 //! state after each entry, the result of every read, and where each operation took effect. Checking
-//! is complete and takes linear time. The rules for responses are in `requests.rs`.
+//! is complete and takes linear time. The rules for responses are in `check::requests`.
 
 #[cfg(feature = "store")]
 mod store;
