@@ -131,6 +131,8 @@ pub mod testing;
 pub mod transport;
 #[cfg(feature = "serde")]
 mod typed;
+#[doc(hidden)]
+pub mod unstable;
 
 pub use api::{builder::Builder, handle::Raft, leadership::Leadership, witness::Witness};
 pub use error::{
@@ -154,28 +156,13 @@ pub use {
     clock::*, groups::*, health::*, protocol::*, session::*, state::*, storage::*, transport::*,
 };
 
-/// The path of [`node_logic`] in earlier releases.
+/// An alias of [`unstable`].
 #[doc(hidden)]
+#[deprecated(since = "0.1.5", note = "use `kontiki::unstable`")]
 pub mod host {
     pub use crate::node_logic::*;
 }
 
-/// For the server's client port. It is not a stable API.
+/// An alias of [`unstable`].
 #[doc(hidden)]
-pub use transport::tcp::http_clients::HttpRejection;
-
-/// The parts of a node and of a [`Host`] that the simulator runs. They have no stability guarantee.
-#[doc(hidden)]
-pub mod host_parts {
-    #[cfg(feature = "serde")]
-    pub use crate::{db::control::poll_upgrade, typed::stamp::context_of};
-    pub use crate::{
-        multi::{Assembled, Executor, FrameSink, HostLane, Job, JobQueue, Network, Pool},
-        runtime::{
-            driver::{Resources, WorkerEvent},
-            event_loop::{Next, Runnable},
-            mailbox::defer_deliveries,
-        },
-        standalone::stepped::{Proposal, SteppedNode, SteppedWorkers},
-    };
-}
+pub use {unstable as host_parts, unstable::HttpRejection};

@@ -71,7 +71,7 @@ pub use config::{
 pub use error::{EtcdDataError, RecoverError, RepairError, ServerFault, ShutdownError, StartError};
 /// For `kontiki pod`, which must decide as the server does. It is not a stable API.
 #[doc(hidden)]
-pub use kontiki::node_logic::lifecycle::join;
+pub use kontiki::unstable::lifecycle::join;
 pub use kontiki::with_causes;
 pub use kontiki_tls as tls;
 /// For `kontiki serve`, which configures its allocator before it reads its flags. It is not a stable

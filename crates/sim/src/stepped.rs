@@ -11,10 +11,9 @@ use std::{
 
 use kontiki::{
     Answer, AppliedHash, Fault, LogWriter, SnapshotTransfer, StateMachine,
-    host_parts::{Resources, SteppedNode, SteppedWorkers},
-    node_logic::{
-        Applier, ApplyJob, LogJob, NodeAction, NodeSettings, StoredRead,
-        lifecycle::open::OpenOptions,
+    unstable::{
+        Applier, ApplyJob, LogJob, NodeAction, NodeSettings, Resources, SteppedNode,
+        SteppedWorkers, StoredRead, lifecycle::open::OpenOptions,
     },
 };
 use kontiki_log::{Log, LogReader, Snapshots};

@@ -2,7 +2,8 @@
 //!
 //! Workers take jobs and return events, without threads, clocks or sockets. The runtime drives them
 //! from threads and the simulator from its event queue, so both run the same code. This module is
-//! internal and has no stability guarantee.
+//! internal and has no stability guarantee. Other crates import it from
+//! [`unstable`](crate::unstable).
 
 mod apply;
 pub(crate) mod event;

@@ -5,7 +5,7 @@ use std::{ops::RangeInclusive, sync::Arc, sync::atomic::Ordering, time::Duration
 use kontiki::{
     Bytes, Entry, EntryId, Index, LogFailure, LogReader, Membership, NodeId, Payload, RealDisk,
     SnapshotMeta,
-    node_logic::{Applier, ApplierParts, ApplyEvent, ApplyJob, Position},
+    unstable::{Applier, ApplierParts, ApplyEvent, ApplyJob, Position},
 };
 use kontiki_log::Snapshots;
 use kontiki_raft::Apply;

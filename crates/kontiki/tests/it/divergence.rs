@@ -12,7 +12,7 @@ use std::{
 use kontiki::{
     AppliedHash, Bytes, Command, Entry, EntryId, Fault, Index, LogFailure, LogReader, MemberRole,
     Membership, NodeId, Payload, Promotion, Raft, StateHash, StateMachine,
-    node_logic::{Applier, ApplierParts, ApplyEvent, ApplyJob, Comparison, Finding, Position},
+    unstable::{Applier, ApplierParts, ApplyEvent, ApplyJob, Comparison, Finding, Position},
 };
 use kontiki_raft::Apply;
 

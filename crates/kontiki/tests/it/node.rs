@@ -6,8 +6,10 @@ use std::{io::ErrorKind, sync::Arc, sync::mpsc, time::Duration};
 use kontiki::{
     Answer, Config, EntryId, Event, Index, Membership, NodeId, ReadError, ReadMode, Recovered,
     Rejection, Replica, RequestId, Role, SnapshotMeta, Timestamp,
-    node_logic::{ApplyEvent, ApplyJob, LogEvent, LogJob, Node, NodeAction, NodeSettings},
-    node_logic::{Position, Reply, Start},
+    unstable::{
+        ApplyEvent, ApplyJob, LogEvent, LogJob, Node, NodeAction, NodeSettings, Position, Reply,
+        Start,
+    },
 };
 
 use crate::support::List;

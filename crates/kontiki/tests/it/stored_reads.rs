@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use kontiki::{
     Entry, EntryId, Envelope, Index, LogError, LogFailure, LogReader, Message, NodeId, Payload,
     Session, Term,
-    node_logic::{StoredEvent, StoredRead},
+    unstable::{StoredEvent, StoredRead},
 };
 use kontiki_raft::{AppendEntries, Body, Round, Unavailable};
 

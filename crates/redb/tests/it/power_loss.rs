@@ -9,7 +9,7 @@ use kontiki::{
     Context, Entry, EntryId, Index, LogFailure, LogReader, NodeId, Payload, RequestId,
     SessionCommand, SessionId, SnapshotWriter as _, StateMachine as _,
     db::{DatabaseError, Never, Persistent, Protocol, Transactional, TypedMachine as _},
-    node_logic::{
+    unstable::{
         Applier, ApplierParts, ApplyEvent, ApplyJob, Reply, SessionCodec, Sessions, recover,
     },
 };

@@ -15,7 +15,7 @@ use std::{
 use kontiki::{
     Bytes, Disk, EntryId, ForceReport, ForceRequest, Identity, LogError, LogOptions, RealDisk,
     force_single_member_with,
-    node_logic::{append_forced, last_entry},
+    unstable::{append_forced, last_entry},
 };
 
 use kontiki_store::{OpenError, Store, StoreOptions};

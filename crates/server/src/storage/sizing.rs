@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use kontiki::{Config, Disk, node_logic::lifecycle::space};
+use kontiki::{Config, Disk, unstable::lifecycle::space};
 use kontiki_store::StoreOptions;
 
 use crate::{

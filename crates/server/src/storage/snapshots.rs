@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use kontiki::{Disk, Index, node_logic::lifecycle::retention::is_superseded_at_startup};
+use kontiki::{Disk, Index, unstable::lifecycle::retention::is_superseded_at_startup};
 
 use crate::storage::data_dir::log_dir;
 

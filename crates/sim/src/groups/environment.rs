@@ -13,7 +13,7 @@ use std::{
 
 use kontiki::{
     BoxFuture, Clock, HostId, Timestamp,
-    host_parts::{Executor, HostLane, Job, Network, Pool},
+    unstable::{Executor, HostLane, Job, Network, Pool},
 };
 
 use crate::kernel::{Channel, Clock as Drift, Meter, Timers, Wakeups, lock};

@@ -7,7 +7,7 @@ use std::{
 
 use kontiki::{
     GroupId,
-    node_logic::{LogEvent, LogJob, Observation},
+    unstable::{LogEvent, LogJob, Observation},
 };
 use kontiki_raft::{
     Apply, EntryId, HardState, Index, LogWrite, MemberRole, Membership, NodeId, Payload, Recovered,

@@ -9,7 +9,7 @@ use std::{
 
 use kontiki::{
     Event, GroupId,
-    node_logic::{LogEvent, LogJob, Observation},
+    unstable::{LogEvent, LogJob, Observation},
 };
 use kontiki_raft::{Apply, Envelope, Index, NodeId, Recovered, SoftState, Status, WriteBatch};
 

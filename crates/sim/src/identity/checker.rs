@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki::{
     Local, NodeId,
-    node_logic::lifecycle::{lineage::SessionOrigin, record::Record},
+    unstable::lifecycle::{lineage::SessionOrigin, record::Record},
 };
 
 use super::world::{Checked, Host, Stage, Standing};

@@ -9,9 +9,8 @@ use std::{
 use kontiki::{
     Bytes, ChangeSet, Compaction, Config, Event, Fault, Health, KnownStores, Local, Membership,
     NodeId, NodeIdentity, ProposeError, StartError, Timestamp,
-    host_parts::SteppedNode,
-    node_logic::{
-        Applier, LogNext,
+    unstable::{
+        Applier, LogNext, SteppedNode,
         lifecycle::{
             dispute::Responses,
             history::Summary,

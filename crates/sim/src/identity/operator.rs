@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use kontiki::{
-    Bytes, Change, ChangeSet, Membership, NodeId, Role, node_logic::lifecycle::record::Scope,
+    Bytes, Change, ChangeSet, Membership, NodeId, Role, unstable::lifecycle::record::Scope,
 };
 
 use super::{

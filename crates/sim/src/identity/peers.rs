@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use kontiki::{
     DiscoverError, Discovered, Event, Extension, Message, NodeId, StoreCheck, StoreId,
-    node_logic::lifecycle::{
+    unstable::lifecycle::{
         admission::{Greeting, Reaction, Refusal},
         dispute::{Rejection, Verdict},
         enroll::{Enrollment, Grant, JoinRequest},

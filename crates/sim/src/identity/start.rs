@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use kontiki::{
     DiscoverError, Fence, Identity, IdentityRequest, KnownPeers, KnownStores, Membership, NodeId,
     StartError, StoreId,
-    node_logic::lifecycle::{
+    unstable::lifecycle::{
         fence::Place,
         join::{Listing, Policy, Response, Step, decide},
         lineage::{cluster_hash, hash},

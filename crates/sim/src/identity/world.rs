@@ -9,7 +9,7 @@ use std::{
 
 use kontiki::{
     Disk, Identity, LogOptions, Timestamp,
-    node_logic::lifecycle::{record::Scope, seeds::Search},
+    unstable::lifecycle::{record::Scope, seeds::Search},
 };
 
 use super::{checker::Checker, database::Database, member::Member};

@@ -12,7 +12,7 @@ use kontiki::{
     Application, Batch, Bytes, EntryId, Membership, NodeId, SessionResponse, SnapshotWriter as _,
     StateMachine, Timestamp, Typed, TypedResponse,
     db::{Database, Persistent, Protocol, Transactional, TypedMachine},
-    host_parts::poll_upgrade,
+    unstable::poll_upgrade,
     with_causes,
 };
 

@@ -2,7 +2,7 @@
 
 use std::{any::Any, cell::Cell, collections::BTreeMap, rc::Rc};
 
-use kontiki::{NodeId, Role, SessionLimits, Term, Timestamp, node_logic::SessionPolicy};
+use kontiki::{NodeId, Role, SessionLimits, Term, Timestamp, unstable::SessionPolicy};
 
 use super::{
     client::{Client, Connection},

@@ -9,7 +9,7 @@ use std::{
 
 use kontiki::{
     Event, RequestId,
-    node_logic::{ApplyJob, StoredRead},
+    unstable::{ApplyJob, StoredRead},
 };
 use kontiki_log::Snapshots;
 use kontiki_raft::{

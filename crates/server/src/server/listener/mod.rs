@@ -11,7 +11,7 @@ mod tests;
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use kontiki::HttpRejection;
+use kontiki::unstable::HttpRejection;
 use kontiki_tls::Stream;
 use tokio::{io::AsyncReadExt as _, net::TcpStream, sync::watch, task::JoinSet, time};
 

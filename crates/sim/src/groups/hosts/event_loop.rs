@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kontiki::{
     Fault, GroupError, HostId, Role, Timestamp,
-    host_parts::{Job, Next},
+    unstable::{Job, Next},
 };
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use kontiki::host_parts::HostLane;
+use kontiki::unstable::HostLane;
 
 use super::{Hosts, event_loop::Event};
 use crate::{groups::environment::Actor, kernel::lock};

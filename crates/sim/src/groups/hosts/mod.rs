@@ -16,7 +16,7 @@ use std::{
 
 use kontiki::{
     GroupId, Host, HostBuilder, LogOptions, StartError, Timestamp,
-    host_parts::{Assembled, HostLane, JobQueue},
+    unstable::{Assembled, HostLane, JobQueue},
     with_causes,
 };
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use kontiki::{
     GroupId,
-    host_parts::{Job, Next, Pool, defer_deliveries},
+    unstable::{Job, Next, Pool, defer_deliveries},
 };
 
 use super::{Hosts, event_loop::Event};

@@ -4,8 +4,7 @@ use std::{mem, ops::RangeInclusive, sync::Mutex};
 
 use kontiki::{
     Fault, LogFailure, LogReader, RequestId, StateMachine as _,
-    host_parts::WorkerEvent,
-    node_logic::{ApplyEvent, ApplyJob, Frozen},
+    unstable::{ApplyEvent, ApplyJob, Frozen, WorkerEvent},
     with_causes,
 };
 use kontiki_raft::{Apply, Entry, Index, NodeId, Payload, SnapshotMeta};

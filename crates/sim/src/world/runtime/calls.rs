@@ -6,7 +6,10 @@ use std::{
     task::{Poll, Waker},
 };
 
-use kontiki::{Applied, ProposeError, ReadError, host_parts::Proposal, node_logic::Reply};
+use kontiki::{
+    Applied, ProposeError, ReadError,
+    unstable::{Proposal, Reply},
+};
 use kontiki_raft::{EntryId, Index, Membership, NodeId, Rejection, Timestamp};
 
 use super::backups::BackupCall;

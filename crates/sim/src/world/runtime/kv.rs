@@ -5,7 +5,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use kontiki::node_logic::FULL_RETRY;
+use kontiki::unstable::FULL_RETRY;
 use kontiki_raft::{Index, NodeId};
 use kontiki_store::{Fatal, OpenError, StoreOptions};
 

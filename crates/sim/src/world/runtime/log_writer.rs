@@ -4,8 +4,9 @@ use std::{mem, time::Duration};
 
 use kontiki::{
     Event,
-    host_parts::WorkerEvent,
-    node_logic::{FULL_RETRY, LogEvent, LogJob, LogNext, StoredRead, UPKEEP_RETRY, UpkeepNext},
+    unstable::{
+        FULL_RETRY, LogEvent, LogJob, LogNext, StoredRead, UPKEEP_RETRY, UpkeepNext, WorkerEvent,
+    },
 };
 use kontiki_raft::{EntryId, NodeId};
 

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use kontiki::{
     Event, Fault,
-    node_logic::{ApplyJob, LogJob, remove_fallback, remove_snapshots_upto},
+    unstable::{ApplyJob, LogJob, remove_fallback, remove_snapshots_upto},
 };
 use kontiki_raft::{Body, Envelope, LogWrite, Message, NodeId, Role};
 

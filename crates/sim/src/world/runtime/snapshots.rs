@@ -8,7 +8,7 @@ use std::time::Duration;
 use kontiki::{
     Event, Reception, SnapshotSink, SnapshotSource, SnapshotStore, SnapshotTransfer,
     StateMachine as _,
-    node_logic::{
+    unstable::{
         DirSnapshots, Frozen,
         transfer::{
             IncomingTransfer, Offered, OutgoingTransfer, ReceiveSlot, Received, SinkJob, SlotEntry,

@@ -9,9 +9,8 @@ use std::{
 
 use kontiki::{
     Compaction, NodeIdentity, StartError, StateMachine as _,
-    host_parts::SteppedNode,
-    node_logic::{
-        Applier, ApplierParts, SessionCodec, Sessions,
+    unstable::{
+        Applier, ApplierParts, SessionCodec, Sessions, SteppedNode,
         lifecycle::open::{OpenOptions, StoredNode, node_settings},
     },
     with_causes,

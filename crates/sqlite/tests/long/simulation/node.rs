@@ -6,9 +6,8 @@ use kontiki::{
     AppliedHash, Compaction, Config, Context, Envelope, Extension, IdentityRequest, Index,
     LogOptions, Membership, MemoryDisk, NodeId, NodeIdentity, SnapshotTransfer, StoreId, Timestamp,
     db::{Persistent, Protocol, Rules, Transactional},
-    host_parts::SteppedNode,
-    node_logic::{
-        Applier, ApplyJob, LogNext, SessionCodec, Sessions,
+    unstable::{
+        Applier, ApplyJob, LogNext, SessionCodec, Sessions, SteppedNode,
         lifecycle::open::{OpenOptions, StoredNode, node_settings},
     },
     with_causes,
