@@ -66,40 +66,17 @@ pub struct Contradiction {
 }
 
 impl RaftCore {
-    /// Handles an append request of the current term. A term has at most one leader (§5.2), so a
-    /// request from a second sender is not applied (pitfall D15), but
-    /// [reported](Self::take_second_leader).
+    /// Handles an append request of the current term. `on_message` has rejected an earlier one, which
+    /// is step 1 in Figure 2.
     pub(super) fn on_append_entries(&mut self, from: NodeId, mut append: AppendEntries) {
-        if !is_well_formed(&append, self.node.term) {
+        if self.drops_append(from, &append) {
             return;
         }
-        if self.soft_state().leader.is_some_and(|leader| leader != from) {
-            self.second_leader = Some(from);
-            return;
-        }
-        if !witness::entries::can_store(&self.node, &append) {
-            return;
-        }
-        // A throttled node keeps one write in flight. The leader resends the dropped entries.
-        if self.node.is_throttled
-            && self.node.writes.oldest().is_some()
-            && !append.entries.is_empty()
-        {
-            return;
-        }
-        let has_leader = match &self.state {
-            State::Follower(following) => following.leader.is_some(),
-            State::PreCandidate(_) | State::Candidate(_) => false,
-            State::Leader(_) | State::Stopped => true,
-        };
-        if !has_leader {
+        // A candidate steps down when it hears from the leader of its term (§5.2).
+        if self.is_seeking_leader() {
             self.become_follower(self.node.term, Some(from));
         }
-        if let Some(meta) = append.witness_reset().filter(|_| self.follows(from)) {
-            append.prev = meta.last;
-            append.entries = Vec::new();
-            self.on_snapshot_received(from, meta);
-        }
+        self.maybe_reset_witness(from, &mut append);
         if let State::Follower(following) = &mut self.state
             && following.leader == Some(from)
         {
@@ -107,6 +84,41 @@ impl RaftCore {
             self.witness.end_leaderless_period();
             let contradiction = following.on_append_entries(&mut self.node, from, append);
             self.contradiction = contradiction.or(self.contradiction);
+        }
+    }
+
+    /// Returns whether a check that Figure 2 lacks drops the request without a reply.
+    #[inline]
+    fn drops_append(&mut self, from: NodeId, append: &AppendEntries) -> bool {
+        if !is_well_formed(append, self.node.term) {
+            return true;
+        }
+        // A term has at most one leader (§5.2), so a second sender is only reported (pitfall D15).
+        if self.soft_state().leader.is_some_and(|leader| leader != from) {
+            self.second_leader = Some(from);
+            return true;
+        }
+        // A throttled node keeps one write in flight. The leader resends the dropped entries.
+        let is_throttled = self.node.is_throttled && self.node.writes.oldest().is_some();
+        !witness::entries::can_store(&self.node, append)
+            || (is_throttled && !append.entries.is_empty())
+    }
+
+    fn is_seeking_leader(&self) -> bool {
+        match &self.state {
+            State::Follower(following) => following.leader.is_none(),
+            State::PreCandidate(_) | State::Candidate(_) => true,
+            State::Leader(_) | State::Stopped => false,
+        }
+    }
+
+    /// Executes a [reset](AppendEntries::witness_reset), and leaves a heartbeat in its place.
+    #[inline]
+    fn maybe_reset_witness(&mut self, from: NodeId, append: &mut AppendEntries) {
+        if let Some(meta) = append.witness_reset().filter(|_| self.follows(from)) {
+            append.prev = meta.last;
+            append.entries = Vec::new();
+            self.on_snapshot_received(from, meta);
         }
     }
 
@@ -128,37 +140,24 @@ impl RaftCore {
 }
 
 impl Following {
+    /// Runs steps 2 to 5 of Figure 2.
     fn on_append_entries(
         &mut self,
         node: &mut Node,
         from: NodeId,
         append: AppendEntries,
     ) -> Option<Contradiction> {
-        self.is_leader_unreachable = false;
-        if append.session < self.session {
-            return None; // from an earlier replication session
+        if !self.join_session(&append) {
+            return None;
         }
-        if self.session < append.session {
-            self.session = append.session;
-            self.round = Round::default();
-        }
-        self.round = self.round.max(append.round);
-
         if let Some(readmission) = append.readmission {
             rollback::on_notice(node, readmission, append.prev);
         }
-        let prev = append.prev;
+        let AppendEntries { prev, round, commit, held_by_all, .. } = append;
         let is_empty = append.entries.is_empty();
-        let is_answered = append.round != Round::UNANSWERED;
-        let AppendEntries { commit, held_by_all, .. } = append;
         match self.merge(node, append) {
             Merged::Agreed(upto) => {
-                // Entries that are not durable yet are acknowledged when their write completes.
-                let is_durable = upto <= node.writes.durable_index();
-                self.is_reply_due |= is_answered && (is_empty || is_durable);
-                self.unanswered +=
-                    usize::from(!is_empty && node.options.needs_durable_log.is_some());
-                self.is_reply_due |= early::is_receipt_due(node, self.unanswered);
+                self.schedule_reply(node, upto, round, is_empty);
                 self.on_agreed(node, upto, commit, held_by_all);
             }
             Merged::Conflict(hint) => self.reply(node, from, AppendResult::Conflict { prev, hint }),
@@ -167,6 +166,32 @@ impl Following {
             }
         }
         None
+    }
+
+    /// Records the session and the round that replies echo. Returns `false` if the request is from an
+    /// earlier replication session.
+    #[inline]
+    fn join_session(&mut self, append: &AppendEntries) -> bool {
+        self.is_leader_unreachable = false;
+        if append.session < self.session {
+            return false;
+        }
+        if self.session < append.session {
+            self.session = append.session;
+            self.round = Round::default();
+        }
+        self.round = self.round.max(append.round);
+        true
+    }
+
+    /// Decides whether the next poll replies to a request that matches the log up to `upto`.
+    #[inline]
+    fn schedule_reply(&mut self, node: &Node, upto: Index, round: Round, is_empty: bool) {
+        // Entries that are not durable yet are acknowledged when their write completes.
+        let is_durable = upto <= node.writes.durable_index();
+        self.is_reply_due |= round != Round::UNANSWERED && (is_empty || is_durable);
+        self.unanswered += usize::from(!is_empty && node.options.needs_durable_log.is_some());
+        self.is_reply_due |= early::is_receipt_due(node, self.unanswered);
     }
 
     /// Appends the new entries. Truncates the log only at the first conflicting entry, because a

@@ -86,35 +86,39 @@ impl RaftCore {
     }
 
     /// Grants at most one vote per term, and only to a candidate with an up-to-date log (§5.2,
-    /// §5.4.1). A node responds even if it does not consider itself a voter, because the candidate
-    /// may have a newer membership (pitfall B16).
+    /// §5.4.1). `on_message` has rejected an earlier term, and adopted a later one.
+    ///
+    /// A node responds even if it does not consider itself a voter, because the candidate may have a
+    /// newer membership (pitfall B16).
     pub(super) fn on_request_vote(&mut self, from: NodeId, request: RequestVote) {
+        let is_vote_free = self.node.is_vote_free(from, request);
         let is_up_to_date = request.last.is_up_to_date_with(self.node.log.last());
-        self.node.timer.has_rejected_log |= !is_up_to_date && self.node.is_learner();
-        // A node with a corrupt log may also have lost a vote, so it grants none.
-        let is_up_to_date = is_up_to_date && self.node.corruption.is_none();
-        let granted = match request.kind {
-            VoteKind::PreVote => {
-                self.node.term < request.for_term
-                    && is_up_to_date
-                    && self.yields_to(from, request.last)
-            }
-            VoteKind::Vote | VoteKind::Transfer => {
-                let is_vote_free = self.node.voted_for.is_none_or(|voted_for| voted_for == from);
-                request.for_term == self.node.term && is_vote_free && is_up_to_date
-            }
-        };
+        let granted = is_vote_free && is_up_to_date && !self.objects_to_vote(from, request);
         if granted && request.kind != VoteKind::PreVote {
-            if matches!(self.state, State::PreCandidate(_)) {
-                self.become_follower(self.node.term, None); // yield to the candidate
-            }
-            if self.node.voted_for.is_none() {
-                self.node.voted_for = Some(from);
-                self.node.writes.note_hard_state();
-            }
-            self.node.await_election_result(); // give the candidate time to win
+            self.vote_for(from);
+        }
+        if !is_up_to_date {
+            self.node.note_outdated_candidate();
         }
         self.node.reply_vote(from, request, granted);
+    }
+
+    /// Returns whether an extension withholds a vote that Figure 2 would grant.
+    fn objects_to_vote(&mut self, candidate: NodeId, request: RequestVote) -> bool {
+        // A node with a corrupt log may also have lost a vote, so it grants none.
+        self.node.corruption.is_some()
+            || (request.kind == VoteKind::PreVote && !self.yields_to(candidate, request.last))
+    }
+
+    fn vote_for(&mut self, candidate: NodeId) {
+        if matches!(self.state, State::PreCandidate(_)) {
+            self.become_follower(self.node.term, None); // yield to the candidate
+        }
+        if self.node.voted_for.is_none() {
+            self.node.voted_for = Some(candidate);
+            self.node.writes.note_hard_state();
+        }
+        self.node.await_election_result(); // give the candidate time to win
     }
 
     /// Counts a vote response, if this node is still a candidate or pre-candidate.
@@ -215,6 +219,23 @@ impl Election {
 }
 
 impl Node {
+    /// Returns whether this node has voted for no other candidate in the term of the request. A
+    /// pre-vote asks about a future term.
+    fn is_vote_free(&self, candidate: NodeId, request: RequestVote) -> bool {
+        match request.kind {
+            VoteKind::PreVote => self.term < request.for_term,
+            VoteKind::Vote | VoteKind::Transfer => {
+                request.for_term == self.term
+                    && self.voted_for.is_none_or(|voted_for| voted_for == candidate)
+            }
+        }
+    }
+
+    /// A learner whose log is ahead of a candidate's may be what keeps the cluster without a leader.
+    fn note_outdated_candidate(&mut self) {
+        self.timer.has_rejected_log |= self.is_learner();
+    }
+
     /// Rejects a vote request without comparing logs.
     pub(super) fn reject_vote(&mut self, from: NodeId, request: RequestVote) {
         self.reply_vote(from, request, false);

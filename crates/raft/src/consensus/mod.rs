@@ -1,11 +1,11 @@
-//! The Raft algorithm. Only this directory can write the term, the vote and the commit index of a
-//! running node. Log repair calls `complete_repair` for that.
+//! The Raft algorithm. Only this directory can write the term, the vote, the commit index, the log
+//! and the memberships of a running node. Log repair calls `complete_repair` for that.
 //!
 //! | Figure 2 | Code |
 //! | --- | --- |
 //! | State on all servers | `node::Node` |
 //! | Volatile state on leaders | `replicate::Replication`, with a `flow::progress::Progress` per follower |
-//! | `AppendEntries`, receiver | `append`: `merge` (steps 2 to 4) and `on_committed` (step 5) |
+//! | `AppendEntries`, receiver | `append`: `on_append_entries`, with `merge` (steps 2 to 4) and `on_committed` (step 5) |
 //! | `RequestVote`, receiver | `election`: `on_request_vote` |
 //! | All servers: adopt a higher term, reject a lower one | `core`: `on_message`, `become_follower` |
 //! | All servers: apply committed entries | `core`: `emit_apply` |
@@ -26,6 +26,7 @@ mod election;
 mod invariant;
 pub(crate) mod leader;
 pub(crate) mod node;
+mod read_only;
 pub(crate) mod replicate;
 mod snapshot;
 pub(crate) mod timer;

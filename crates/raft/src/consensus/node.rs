@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::timer::ElectionTimer;
+use super::{read_only::ReadOnly, timer::ElectionTimer};
 use crate::{
     Body, Config, Entry, EntryId, Envelope, Extension, HardState, Index, LogWrite, Message, NodeId,
     Options, Outbound, Payload, ProposalOutcome, Purpose, ReadOutcome, Recovered, Rejection,
@@ -24,8 +24,8 @@ pub(crate) struct Node {
     pub(super) commit_index: Index,
     /// The highest committed index known to be durable on every member.
     pub(super) held_by_all: Index,
-    pub(crate) log: LogView,
-    pub(crate) memberships: History,
+    pub(crate) log: ReadOnly<LogView>,
+    pub(crate) memberships: ReadOnly<History>,
     pub(crate) writes: Writes,
     pub(crate) applying: Applying,
     pub(crate) timer: ElectionTimer,
@@ -101,8 +101,8 @@ impl Node {
             voted_for: hard_state.voted_for,
             commit_index,
             held_by_all: log_start.index,
-            log: LogView::new(log_start, &term_runs, last, sizes),
-            memberships,
+            log: ReadOnly::new(LogView::new(log_start, &term_runs, last, sizes)),
+            memberships: ReadOnly::new(memberships),
             writes: Writes::new(last.index),
             applying: Applying::new(applied, log_start.index),
             timer,
@@ -140,16 +140,16 @@ impl Node {
         self.writes.note_entries(first.id.index);
         for entry in &entries {
             if let Payload::Membership(membership) = &entry.payload {
-                self.memberships.push(entry.id, Arc::clone(membership));
+                self.memberships.get_mut().push(entry.id, Arc::clone(membership));
             }
         }
-        self.log.append(entries);
+        self.log.get_mut().append(entries);
     }
 
     /// Truncates the log at `from`, inclusive, and reverts any membership in the removed entries.
     pub(super) fn truncate_log(&mut self, from: Index) {
-        self.log.truncate(from);
-        self.memberships.truncate(from);
+        self.log.get_mut().truncate(from);
+        self.memberships.get_mut().truncate(from);
     }
 
     pub(super) fn on_purged(&mut self, upto: EntryId) {
@@ -160,8 +160,17 @@ impl Node {
             upto.index <= self.applying.emitted() && self.log.id_at(upto.index) == Some(upto),
             "cannot purge up to {upto}: entry is not in the log or not yet dispatched for apply",
         );
-        self.log.purge(upto);
-        self.memberships.purge(upto.index);
+        self.log.get_mut().purge(upto);
+        self.memberships.get_mut().purge(upto.index);
+    }
+
+    /// Drops entries from memory, but not from the log. See [`LogView::evict`].
+    pub(crate) fn evict_entries(&mut self, bytes_max: usize, keep_after: Index) {
+        self.log.get_mut().evict(bytes_max, keep_after);
+    }
+
+    pub(crate) fn shrink_log_cache(&mut self) {
+        self.log.get_mut().shrink_to_fit();
     }
 
     /// Queues a message. It carries the current term, so it is withheld until the term and vote are

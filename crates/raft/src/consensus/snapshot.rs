@@ -72,10 +72,10 @@ impl Node {
     /// snapshot's last entry, or conflicts with that committed entry.
     fn reset_log(&mut self, meta: SnapshotMeta) {
         let committed = self.commit_index;
-        self.log.reset(meta.last);
+        self.log.get_mut().reset(meta.last);
         self.commit_index = meta.last.index;
         // The log is now empty, so the snapshot's membership is the current one (pitfall M4).
-        self.memberships.reset_to(&meta);
+        self.memberships.get_mut().reset_to(&meta);
         self.applying.install(&meta);
         self.writes.note_reset(committed, meta);
     }

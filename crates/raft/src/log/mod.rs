@@ -162,8 +162,8 @@ impl RaftCore {
         let node = &mut self.node;
         // A leader keeps its uncommitted entries, which it still has to send.
         let upto = self.state.leading().map_or(node.log.last().index, |_| node.commit_index());
-        node.log.evict(0, node.writes.durable_index().min(upto));
-        node.log.shrink_to_fit();
+        node.evict_entries(0, node.writes.durable_index().min(upto));
+        node.shrink_log_cache();
         node.outbox.shrink_to_fit();
         self.lead(|leading, _| leading.shrink_to_fit());
     }

@@ -115,10 +115,10 @@ pub(crate) fn size_limit_index(node: &Node) -> Index {
 pub(crate) fn evict_cache(node: &mut Node) {
     let keep_after = node.settled_index();
     let bytes_max = node.config.log_cache_bytes_max;
-    node.log.evict(bytes_max, keep_after);
+    node.evict_entries(bytes_max, keep_after);
     // Freeing unneeded entries early lets new ones reuse memory that is in the CPU cache.
     let unneeded = keep_after.min(node.held_by_all()).min(node.applying.emitted());
     let unneeded_max =
         if node.options.evicts_eagerly { 0 } else { bytes_max / UNNEEDED_CACHE_DIVISOR };
-    node.log.evict(unneeded_max, unneeded);
+    node.evict_entries(unneeded_max, unneeded);
 }

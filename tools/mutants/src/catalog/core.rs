@@ -44,14 +44,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[
             (
-                "on_request_vote",
-                "let is_vote_free = self.node.voted_for.is_none_or(|voted_for| voted_for == from);",
-                "let is_vote_free = true;",
+                "is_vote_free",
+                "&& self.voted_for.is_none_or(|voted_for| voted_for == candidate)",
+                "",
             ),
             (
-                "on_request_vote",
+                "vote_for",
                 "if self.node.voted_for.is_none() {",
-                "if self.node.voted_for != Some(from) {",
+                "if self.node.voted_for != Some(candidate) {",
             ),
         ],
     },
@@ -59,9 +59,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "do not persist the vote (pitfall B5)",
         krate: "raft",
         patches: &[(
-            "on_request_vote",
-            "self.node.voted_for = Some(from); self.node.writes.note_hard_state();",
-            "self.node.voted_for = Some(from);",
+            "vote_for",
+            "self.node.voted_for = Some(candidate); self.node.writes.note_hard_state();",
+            "self.node.voted_for = Some(candidate);",
         )],
     },
     Mutant {
@@ -518,8 +518,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "on_request_vote",
-            "node.await_election_result(); }",
-            "node.await_election_result(); } else { self.node.arm_election(); }",
+            "self.vote_for(from); }",
+            "self.vote_for(from); } else { self.node.arm_election(); }",
         )],
     },
 ];

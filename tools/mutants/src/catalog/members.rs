@@ -43,7 +43,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "keep a membership whose entry was truncated (thesis §4.1)",
         krate: "raft",
-        patches: &[("truncate_log", "self.memberships.truncate(from);", "drop(from);")],
+        patches: &[("truncate_log", "self.memberships.get_mut().truncate(from);", "drop(from);")],
     },
     Mutant {
         name: "change voters without joint consensus (§6)",

@@ -6,11 +6,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "vote with a corrupt log",
         krate: "raft",
-        patches: &[(
-            "on_request_vote",
-            "let is_up_to_date = is_up_to_date && self.node.corruption.is_none();",
-            "let is_up_to_date = is_up_to_date;",
-        )],
+        patches: &[("objects_to_vote", "self.node.corruption.is_some() ||", "")],
     },
     Mutant {
         name: "campaign with a corrupt log",
