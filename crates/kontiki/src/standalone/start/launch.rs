@@ -1,0 +1,129 @@
+//! Starts the transport, the threads and the event loop of a recovered node.
+
+use super::{disks::Opened, message_bytes_max, newest_membership, threads::Spawner};
+use std::sync::Arc;
+
+use kontiki_disk::Disk;
+
+use kontiki_raft::{Config, Reporting};
+
+use tokio::sync::mpsc;
+
+use tracing::{Instrument, Span};
+
+use crate::{
+    Clock, Inbox, Local, LogStore, NodeIdentity, Raft, StartError, StateMachine, Transport,
+    metrics::NodeMetrics,
+    node_logic::{
+        NodeSettings, SessionPolicy,
+        lifecycle::{
+            history::Summary,
+            open::{OpenOptions, OpenedNode},
+        },
+    },
+    runtime::{
+        driver::{Driver, DriverParts},
+        handle_parts::{Adapter, HandleParts},
+        queue_budget::QueueBudget,
+    },
+    standalone::{
+        entry_recovery::EntryRecovery,
+        running::{Dedicated, Sources, Standalone},
+    },
+    storage::snapshot_files::DirSnapshots,
+};
+
+/// A recovered and validated node that is not running yet.
+#[expect(clippy::struct_excessive_bools, reason = "the settings are independent")]
+pub(super) struct Ready<S: StateMachine> {
+    pub(super) config: Config,
+    pub(super) settings: NodeSettings,
+    pub(super) has_strict_log_limit: bool,
+    pub(super) has_disk_reserve: bool,
+    pub(super) requires_two_copies: bool,
+    pub(super) yields_when_slow: bool,
+    pub(super) applies_early: bool,
+    pub(super) entry_recovery: EntryRecovery,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) listen: String,
+    pub(super) opened: Opened<S>,
+    /// The policy proposed when opening a session. `None` if sessions are disabled.
+    pub(super) session_policy: Option<SessionPolicy>,
+    pub(super) group: Option<Arc<str>>,
+    pub(super) extension: Option<Arc<dyn Adapter>>,
+    pub(super) application: Arc<str>,
+    /// The group span for all of the node's log events.
+    pub(super) span: Span,
+}
+
+impl<S: StateMachine> Ready<S> {
+    pub(super) async fn start(self, transport: Box<dyn Transport>) -> Result<Raft<S>, StartError> {
+        let Self { config, settings, clock, listen, opened, group, span, .. } = self;
+        let Opened { identity, log, known_stores, guard, stored, start } = opened;
+        let snapshots = stored.snapshots.clone();
+        let identity =
+            NodeIdentity { id: identity.node, cluster: identity.cluster, store: identity.store };
+        let has_had_peers = !known_stores.is_empty();
+        let queue_budget = Arc::new(QueueBudget::new(config.uncommitted_bytes_max));
+        let (inbox, outlet) = Inbox::new();
+        let local = Local {
+            id: identity.id,
+            cluster: identity.cluster,
+            store: identity.store,
+            listen: listen.clone(),
+            membership: newest_membership(&stored.recovered)?,
+            known_stores: Arc::clone(&known_stores),
+            snapshots: snapshots.clone().map(|files| Arc::new(DirSnapshots(files)) as _),
+            message_bytes_max: message_bytes_max(&config),
+        };
+        let heartbeat_interval = config.heartbeat_interval;
+        let options = OpenOptions {
+            config,
+            settings,
+            has_had_peers,
+            requires_two_copies: self.requires_two_copies,
+            yields_when_slow: self.yields_when_slow,
+            applies_early: self.applies_early,
+            narrows_read_rounds: true,
+            reporting: Reporting::Periodic,
+            apply_before: self.entry_recovery.apply_before,
+            traces_replay: self.entry_recovery.traces_replay,
+        };
+        let OpenedNode { node, applier } =
+            stored.open(start, options, clock.now()).map_err(StartError::Restore)?;
+        guard.publish(Summary::of(node.replica()));
+        let links = transport
+            .start(local, inbox.clone())
+            .await
+            .map_err(|source| StartError::Listen { address: listen, source })?;
+
+        let (events, internal) = mpsc::unbounded_channel();
+        let starter = Spawner::new(identity, group.as_deref(), &span, &events);
+        let threads =
+            starter.start(applier, log, self.has_disk_reserve).map_err(StartError::System)?;
+        let meters = Some(NodeMetrics::new(identity.id, group.as_deref(), heartbeat_interval));
+        let (driver, handle) = Driver::new(DriverParts {
+            node,
+            identity,
+            clock: Arc::clone(&clock),
+            queue_budget,
+            meters,
+        });
+        let sources = Sources { internal, outlet, _keep: (events, inbox) };
+        let has_strict_log_limit = self.has_strict_log_limit;
+        let removals = tokio::task::JoinSet::new();
+        let resources = Dedicated {
+            links,
+            threads,
+            snapshots,
+            removals,
+            has_strict_log_limit,
+            has_new_members: false,
+        };
+        let record = Some(guard.subscribe());
+        let group = Standalone::new(driver, resources, sources, known_stores, guard);
+        tokio::spawn(group.run(clock).instrument(span));
+        let Self { session_policy, extension, application, .. } = self;
+        Ok(Raft::new(HandleParts { record, session_policy, extension, application, ..handle }))
+    }
+}
