@@ -6,9 +6,13 @@ use kontiki::{Disk as _, Raft, RealDisk};
 use tokio::{sync::watch, task::JoinSet, time};
 
 use super::{
-    Server, bootstrap, configure_node, directory, http_port, listen,
+    Server, bootstrap, directory, http_port,
     metrics_port::{self, responder},
-    peer_verification, run_blocking, with_settings,
+    peer_verification,
+    raft_node::configure_node,
+    run_blocking,
+    start::listen,
+    with_settings,
 };
 use crate::{
     ServerOptions, api,

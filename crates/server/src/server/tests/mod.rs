@@ -5,13 +5,28 @@ mod full_disk;
 mod full_memory;
 mod limited_disk;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::{
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
-use kontiki::{SnapshotWriter as _, StateMachine as _};
-use kontiki_store::{Bytes, PutRequest, Request};
+use kontiki::{RealDisk, SnapshotWriter as _, StateMachine as _};
+use kontiki_store::{Bytes, PutRequest, Request, Store, StoreOptions};
 use kontiki_test_support::{DiskHooks, HookedDisk};
+use tokio::time;
 
-use super::*;
+use super::{Server, running::recovery::store_failed};
+use crate::{
+    ServerConfig, ServerOptions,
+    config::settings::Settings,
+    environment::System,
+    state::{auth::Tokens, machine::KvMachine, members::MemberRegistry, readiness::Readiness},
+    storage::{data_dir::store_dir, repair, reserve::Reserve},
+};
 
 /// Flips a bit in every occurrence of `from` in the file.
 fn damage(path: &Path, from: &[u8]) {
