@@ -33,6 +33,7 @@ pub use log::{
         FULL_RETRY, LogEvent, LogJob, LogNext, LogWorker, UPKEEP_RETRY, UpkeepNext, upkeep_step,
     },
 };
+pub(crate) use node::Control;
 pub use node::{Node, NodeAction, NodeSettings};
 pub use observation::{Observation, Observer};
 pub use recovery::{Start, recover};

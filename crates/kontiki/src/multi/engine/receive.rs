@@ -155,7 +155,7 @@ impl Engine {
                 if group.committed.as_ref().is_some_and(|(_, it)| it.has_removed(from)) {
                     peers.send_control(host, group.route_to(from), GroupMessage::Removed);
                 } else if group.is_leader() {
-                    group.instance.core_mut().wake(now);
+                    group.instance.control().wake(now);
                 }
             }
             GroupMessage::Missing => {

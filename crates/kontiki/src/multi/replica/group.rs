@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, task::Waker, time::Duration};
 
 use kontiki_log::shared::{GroupId, HostId};
 use kontiki_raft::{
-    Body, Entry, EntryId, Envelope, Index, Input, Member, MemberRole, Membership, Message, NodeId,
+    Body, Entry, EntryId, Envelope, Index, Member, MemberRole, Membership, Message, NodeId,
     Payload, Proposal, Purpose, Role, StoreId, Term, Timestamp, VoteKind,
 };
 
@@ -145,8 +145,7 @@ impl Group {
             usage: Usage::default(),
             memory: Charge::default(),
         };
-        group.instance.core_mut().skip_redundant_heartbeats();
-        group.instance.core_mut().evict_eagerly();
+        group.instance.control().share_host();
         group.set_members(membership);
         group
     }
@@ -180,7 +179,7 @@ impl Group {
     /// Reports the exit of a member. This takes effect before the next poll, so that a pre-vote
     /// in the same turn is not rejected.
     pub(crate) fn on_member_exited(&mut self, now: Timestamp, id: NodeId) {
-        self.instance.core_mut().step(now, Input::PeerExited { id });
+        self.instance.control().note_peer_exited(now, id);
     }
 
     /// Whether the latest or the committed membership has a member on `host`.
@@ -308,9 +307,9 @@ impl Group {
             |it| Event::Message { from, message: Message { term, body: Body::Propose(it) } };
         self.instance.handle(now, event(proposals));
         if !rejected.is_empty() {
-            self.instance.core_mut().throttle(true);
+            self.instance.control().throttle(true);
             self.instance.handle(now, event(rejected));
-            self.instance.core_mut().throttle(false);
+            self.instance.control().throttle(false);
         }
     }
 
@@ -344,7 +343,7 @@ impl Group {
         }
         self.note_upgrades(&context.peers);
         self.instance.set_allowance(context.memory.allowance(&self.memory));
-        self.instance.core_mut().set_write_window(context.admission.write_window());
+        self.instance.control().set_write_window(context.admission.write_window());
         let is_full =
             context.is_full || context.admission.is_exhausted() || self.hold == Hold::Lasting;
         let now = self.instance.poll(waker, is_full, &mut context.outputs);
@@ -353,7 +352,7 @@ impl Group {
         self.report_leader(&mut context.subscribers);
         self.check_retirement();
         if context.is_stalled && self.is_leader() {
-            self.instance.core_mut().step_down(now);
+            self.instance.control().step_down(now);
         }
         self.update_quiescence(now, has_sent_append, context);
         // This may accept one more request, so it comes before the charge.
@@ -369,7 +368,7 @@ impl Group {
     fn note_upgrades(&mut self, peers: &Peers) {
         let is_upgraded = |_: &NodeId, host: &mut HostId| !peers.lacks_extensions(*host);
         for (id, _) in self.without_extensions.extract_if(.., is_upgraded) {
-            self.instance.core_mut().note_extension_supported(id);
+            self.instance.control().note_extension_supported(id);
         }
     }
 

@@ -15,8 +15,8 @@ use kontiki_log::{
     shared::{GroupId, GroupReader},
 };
 use kontiki_raft::{
-    Apply, Bytes, ChangeSet, Envelope, Extension, Index, Membership, NodeId, RaftCore, Session,
-    SoftState, Timestamp,
+    Apply, Bytes, ChangeSet, Envelope, Extension, Index, Membership, NodeId, Session, SoftState,
+    Timestamp,
 };
 use tokio::sync::watch;
 use tracing::Span;
@@ -30,8 +30,8 @@ use crate::{
     },
     multi::{Job, Pool, engine::Input},
     node_logic::{
-        Allowance, Applier, ApplyEvent, ApplyJob, LogEvent, LogJob, PurgeUrgency, StoredRead,
-        discard_diverged, remove_fallback, remove_snapshots_upto,
+        Allowance, Applier, ApplyEvent, ApplyJob, Control, LogEvent, LogJob, PurgeUrgency,
+        StoredRead, discard_diverged, remove_fallback, remove_snapshots_upto,
     },
     runtime::{
         driver::{Driver, Resources, Waiter, WorkerEvent},
@@ -134,7 +134,7 @@ pub(crate) trait Instance: Send {
     fn is_replaying(&self) -> bool;
     /// Whether the state machine is running while local callers are waiting.
     fn is_responding(&self) -> bool;
-    fn core_mut(&mut self) -> &mut RaftCore;
+    fn control(&mut self) -> Control<'_>;
     fn handle(&mut self, now: Timestamp, event: Event);
     /// Proposes a change whose outcome no caller waits for.
     fn change_membership(&mut self, now: Timestamp, change: ChangeSet);
@@ -383,8 +383,8 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
         self.machine.is_none() && self.has_requests()
     }
 
-    fn core_mut(&mut self) -> &mut RaftCore {
-        self.driver.node.core_mut()
+    fn control(&mut self) -> Control<'_> {
+        self.driver.node.control()
     }
 
     fn handle(&mut self, now: Timestamp, event: Event) {

@@ -103,7 +103,7 @@ impl Group {
 
     /// Suspends a replica that has just opened, so that the [`WakeQueue`] paces its first election.
     pub(crate) fn start_quiescent(&mut self) {
-        self.instance.core_mut().quiesce(Timestamp(0));
+        self.instance.control().quiesce(Timestamp(0));
         (self.quiescence.was_quiescent, self.quiescence.needs_wake) = (true, true);
     }
 
@@ -113,7 +113,7 @@ impl Group {
         let Some((leader, host, epoch)) = self.quiescence.leader else { return };
         match peers.seen_in(host, epoch) {
             _ if !self.is_quiescent() => self.quiescence.leader = None,
-            Some(seen) => self.instance.core_mut().quiesce(seen),
+            Some(seen) => self.instance.control().quiesce(seen),
             None => {
                 self.on_leader_gone(now, leader);
                 self.quiescence.must_wake_leader = self.is_witness();
@@ -141,7 +141,7 @@ impl Group {
             return;
         }
         if relies_on_leader {
-            self.instance.core_mut().quiesce(Timestamp(0));
+            self.instance.control().quiesce(Timestamp(0));
             self.refresh(now, peers);
         } else if let Some(host) = self.host_of(leader) {
             peers.send_control(host, self.route_to(leader), GroupMessage::Probe);
@@ -153,7 +153,7 @@ impl Group {
         self.on_leader_gone(now, from);
         if self.is_leader() {
             self.quiescence.offering = None;
-            self.instance.core_mut().wake(now);
+            self.instance.control().wake(now);
         }
     }
 
@@ -162,9 +162,8 @@ impl Group {
         self.quiescence.received.take_if(|(from, _)| *from == leader);
         let relied = self.quiescence.leader.take_if(|(id, ..)| *id == leader).is_some();
         if relied && self.is_quiescent() {
-            let core = self.instance.core_mut();
-            core.quiesce(Timestamp(0));
-            core.wake(now);
+            self.instance.control().quiesce(Timestamp(0));
+            self.instance.control().wake(now);
             self.instance.handle(now, Event::PeerUnreachable { id: leader });
         }
     }
@@ -248,7 +247,7 @@ impl Group {
         let Some(last) = idle_at.filter(|_| context.is_quiescence_enabled) else {
             self.quiescence.offering = None;
             if self.is_quiescent() {
-                self.instance.core_mut().wake(now);
+                self.instance.control().wake(now);
             }
             return;
         };
@@ -277,7 +276,7 @@ impl Group {
         }
         let acks = self.quiescence.offering.as_ref().map_or(&[][..], |it| &it.acks);
         if followers.iter().all(|&(id, _, epoch)| acks.contains(&(id, epoch))) {
-            self.instance.core_mut().quiesce(now);
+            self.instance.control().quiesce(now);
         }
     }
 
@@ -292,7 +291,7 @@ impl Group {
             && let Some(host) = self.host_of(from)
             && let Some(epoch) = context.peers.epoch(host)
         {
-            self.instance.core_mut().quiesce(now);
+            self.instance.control().quiesce(now);
             self.quiescence.leader = Some((from, host, epoch));
             self.quiescence.acknowledged = Some((from, offer.term));
             context.peers.cancel_wake(host, self.id);
@@ -309,7 +308,7 @@ impl Group {
         }
         let peers = &mut context.peers;
         if self.quiescence.has_probed && !self.has_quorum(peers) && !self.instance.has_requests() {
-            return self.instance.core_mut().quiesce(Timestamp(0));
+            return self.instance.control().quiesce(Timestamp(0));
         }
         (self.quiescence.contact_at, self.quiescence.has_probed) = (now, true);
         for host in peers.healthy() {
@@ -377,7 +376,7 @@ impl WakeQueue {
                 && let Some(group) = groups.schedule(id)
             {
                 group.refresh(now, &context.peers);
-                group.instance.core_mut().wake(now);
+                group.instance.control().wake(now);
                 self.in_flight.push_back((now, id));
             }
         }

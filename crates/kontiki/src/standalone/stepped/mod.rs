@@ -109,7 +109,7 @@ impl<S: StateMachine> SteppedNode<S> {
 
     /// Makes the node act like a release without fast failover.
     pub fn disable_fast_failover(&mut self) {
-        self.driver.node.core_mut().allow_fast_failover(false);
+        self.driver.node.control().allow_fast_failover(false);
     }
 
     /// Returns the node's identity.

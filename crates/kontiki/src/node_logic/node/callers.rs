@@ -1,0 +1,334 @@
+//! Accepts requests, and gives each caller one outcome.
+
+use super::{Node, NodeAction};
+use std::{sync::Arc, time::Duration};
+
+use kontiki_raft::{Bytes, ChangeSet, EntryId, ReadMode, Rejection, Role, Term, Timestamp};
+
+use crate::node_logic::{
+    ApplyJob, LogJob, ReadFn, Reply, WatchFn,
+    requests::{
+        Submission,
+        promotions::{Promoted, Promotions},
+        sequence_map::SequenceMap,
+        session_maintenance::SessionMaintenance,
+        surveys::Surveys,
+    },
+};
+
+use crate::{
+    Answer, Event, ReadError, RequestId, StateMachine, node_logic::requests::unclaimed::Unclaimed,
+};
+
+/// A survey ends after this time even with a longer election timeout, because its callers time out.
+const SURVEY_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// The requests whose callers wait for an outcome.
+pub(super) struct Callers<S: StateMachine, W> {
+    /// The pending requests.
+    waiters: SequenceMap<RequestId, Waiter<S, W>>,
+    next_request: u64,
+    /// Cached responses to entries that may belong to forwarded proposals.
+    unclaimed: Unclaimed<Reply<S::Response>>,
+    /// Responses that wait for a required second copy of their entries.
+    withheld: Vec<(RequestId, EntryId, Reply<S::Response>)>,
+    surveys: Surveys<W>,
+    promotions: Promotions,
+    session_maintenance: SessionMaintenance,
+    /// Counts the reads queued for the state machine. Each holds a clone.
+    queued_reads: Arc<()>,
+}
+
+/// The recipient of a request's outcome.
+enum Waiter<S, W> {
+    Driver(W),
+    Read(ReadFn<S>),
+    SessionMaintenance,
+}
+
+impl<S: StateMachine, W> Callers<S, W> {
+    pub(super) fn new() -> Self {
+        Self {
+            waiters: SequenceMap::default(),
+            next_request: 0,
+            unclaimed: Unclaimed::new(),
+            withheld: Vec::new(),
+            surveys: Surveys::new(),
+            promotions: Promotions::default(),
+            session_maintenance: SessionMaintenance::default(),
+            queued_reads: Arc::new(()),
+        }
+    }
+
+    pub(super) fn waiter(&self, id: RequestId) -> Option<&W> {
+        match self.waiters.get(id)? {
+            Waiter::Driver(waiter) => Some(waiter),
+            Waiter::Read(_) | Waiter::SessionMaintenance => None,
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Timestamp> {
+        self.promotions.next_deadline().into_iter().chain(self.surveys.next_deadline()).min()
+    }
+
+    pub(super) fn session_maintenance(&mut self) -> &mut SessionMaintenance {
+        &mut self.session_maintenance
+    }
+
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.waiters.shrink_to_fit();
+    }
+}
+
+impl<S: StateMachine, W> Node<S, W> {
+    /// Returns the reply handle of a pending request. Closure reads have none.
+    pub fn waiter(&self, id: RequestId) -> Option<&W> {
+        self.callers.waiter(id)
+    }
+
+    /// Returns whether the response to a request waits for a required second copy of its entry.
+    pub(crate) fn is_withheld(&self, id: RequestId) -> bool {
+        self.callers.withheld.iter().any(|(withheld, ..)| *withheld == id)
+    }
+
+    /// Returns the number of pending requests.
+    pub fn waiter_count(&self) -> usize {
+        self.callers.waiters.len()
+    }
+
+    /// Submits a request. `event` receives the assigned request ID and deadline.
+    #[doc(alias = "submit")]
+    pub fn ask(
+        &mut self,
+        now: Timestamp,
+        waiter: W,
+        event: impl FnOnce(RequestId, Timestamp) -> Event,
+    ) -> RequestId {
+        self.enter(now, Waiter::Driver(waiter), event)
+    }
+
+    /// Submits a command that this node may only append as the leader of `term`.
+    pub fn propose_in_term(
+        &mut self,
+        now: Timestamp,
+        waiter: W,
+        command: Bytes,
+        term: Term,
+    ) -> RequestId {
+        let deadline = now + self.settings.request_timeout;
+        let term = Some(term);
+        self.propose(waiter, |id| Submission { id, command, is_session: false, term, deadline })
+    }
+
+    /// Submits a command. `submission` receives the assigned request ID.
+    #[inline]
+    pub(crate) fn propose(
+        &mut self,
+        waiter: W,
+        submission: impl FnOnce(RequestId) -> Submission,
+    ) -> RequestId {
+        let id = self.register(Waiter::Driver(waiter));
+        self.is_poll_due = true;
+        self.replica.propose(submission(id));
+        id
+    }
+
+    /// Runs `watch` on the local state after each change, until it returns `true`.
+    pub fn watch(&mut self, watch: WatchFn<S>) {
+        self.is_poll_due = true;
+        self.actions.push(NodeAction::Apply(ApplyJob::Watch(watch)));
+    }
+
+    /// Submits a membership change that completes once the new members are promoted and the members
+    /// they replace are removed.
+    pub fn change_and_wait(
+        &mut self,
+        now: Timestamp,
+        waiter: W,
+        change: ChangeSet,
+        timeout: Duration,
+    ) -> RequestId {
+        let deadline = now + timeout;
+        let awaited = change.clone();
+        let id = self.ask(now, waiter, |id, _| Event::ChangeMembership { id, change, deadline });
+        self.callers.promotions.open(id, &awaited, deadline);
+        id
+    }
+
+    /// Submits a linearizable read.
+    pub fn read(&mut self, now: Timestamp, mode: ReadMode, serve: ReadFn<S>) {
+        self.enter(now, Waiter::Read(serve), |id, deadline| Event::Read { id, mode, deadline });
+    }
+
+    /// Submits a read of the local state, which may be stale.
+    pub fn read_stale(&mut self, now: Timestamp, serve: ReadFn<S>) {
+        self.is_poll_due = true;
+        match self.status().needs_snapshot {
+            _ if self.replica.is_witness() => self.read(now, ReadMode::ReadIndex, serve),
+            // Only a leader knows how much of the log to replay.
+            None if self.is_replaying() && self.scheduler.is_in_memory() => {
+                self.read(now, ReadMode::ReadIndex, serve);
+            }
+            None => self.submit_read(serve),
+            // The state machine is incomplete until a snapshot is installed.
+            Some(_) => serve(Err(ReadError::Rejected(Rejection::NoState))),
+        }
+    }
+
+    /// Requests new health reports from all members.
+    pub(crate) fn survey(&mut self, now: Timestamp, waiter: W) {
+        let request = self.core_mut().request_reports(now);
+        self.callers.surveys.open(
+            waiter,
+            request,
+            now + self.replica.election_timeout().min(SURVEY_TIME_MAX),
+        );
+    }
+
+    fn enter(
+        &mut self,
+        now: Timestamp,
+        waiter: Waiter<S, W>,
+        event: impl FnOnce(RequestId, Timestamp) -> Event,
+    ) -> RequestId {
+        let id = self.register(waiter);
+        self.handle(now, event(id, now + self.settings.request_timeout));
+        id
+    }
+
+    #[inline]
+    fn register(&mut self, waiter: Waiter<S, W>) -> RequestId {
+        let id = RequestId(self.callers.next_request);
+        self.callers.next_request += 1;
+        self.callers.waiters.insert(id, waiter);
+        id
+    }
+
+    pub(super) fn maintain_sessions(&mut self, now: Timestamp) {
+        if self.soft_state.role != Role::Leader || self.is_stopping() {
+            return;
+        }
+        for command in self.callers.session_maintenance.take() {
+            let id = self.register(Waiter::SessionMaintenance);
+            let deadline = now + self.settings.request_timeout;
+            self.replica.handle(now, Event::Propose { id, command, is_session: true, deadline });
+        }
+    }
+
+    /// Delivers the state machine's responses, and caches those that no request has claimed yet.
+    #[inline]
+    pub(super) fn on_responses(
+        &mut self,
+        now: Timestamp,
+        responses: Vec<(RequestId, EntryId, Reply<S::Response>)>,
+    ) {
+        for (id, at, reply) in responses {
+            if id == RequestId::UNCLAIMED {
+                self.callers.unclaimed.keep(now + self.settings.request_timeout, at, reply);
+            } else {
+                self.respond(id, at, reply);
+            }
+        }
+    }
+
+    /// Delivers the withheld responses whose entries now have their required copies.
+    pub(super) fn release_withheld(&mut self) {
+        for (id, at, reply) in std::mem::take(&mut self.callers.withheld) {
+            self.respond(id, at, reply);
+        }
+    }
+
+    pub(super) fn expire_unclaimed(&mut self, now: Timestamp) {
+        if !self.replica.has_forwarded() {
+            self.callers.unclaimed.clear();
+        }
+        self.callers.unclaimed.expire(now);
+    }
+
+    /// Sends the core's health reports and disk probes, and completes the surveys that are due.
+    pub(super) fn exchange_reports(&mut self, now: Timestamp) {
+        let core = self.replica.core_mut();
+        let extensions = core.take_extensions().into_iter();
+        self.actions.extend(extensions.map(|(to, it)| NodeAction::SendExtension(to, it)));
+        self.actions.extend(core.take_disk_probe().then_some(NodeAction::Log(LogJob::Probe)));
+        let completed = self.callers.surveys.take_completed(now, core).into_iter();
+        self.actions
+            .extend(completed.map(|(waiter, health)| NodeAction::Health { waiter, health }));
+    }
+
+    /// Delivers the state machine's response, unless the request has already timed out.
+    #[inline]
+    fn respond(&mut self, id: RequestId, at: EntryId, reply: Reply<S::Response>) {
+        if !self.replica.try_release(id) {
+            return self.callers.withheld.push((id, at, reply));
+        }
+        match self.callers.waiters.remove(id) {
+            Some(Waiter::Driver(waiter)) => {
+                self.actions.push(NodeAction::Respond { id, waiter, at, reply });
+            }
+            Some(Waiter::SessionMaintenance) => self.callers.session_maintenance.on_completed(),
+            Some(Waiter::Read(_)) | None => {}
+        }
+    }
+
+    pub(super) fn answer(&mut self, id: RequestId, answer: Answer) {
+        if let Answer::MembershipChanged { at, membership } = &answer
+            && self.callers.promotions.on_committed(id, *at, membership)
+        {
+            return;
+        }
+        self.callers.promotions.close(id);
+        if let Answer::Unknown { at: Some(at) } = answer
+            && let Some(reply) = self.callers.unclaimed.take(at)
+        {
+            return self.respond(id, at, reply);
+        }
+        match (self.callers.waiters.remove(id), answer) {
+            (None, _) => {}
+            (Some(Waiter::SessionMaintenance), _) => {
+                self.callers.session_maintenance.on_completed();
+            }
+            (Some(Waiter::Driver(waiter)), answer) => {
+                self.actions.push(NodeAction::Answer { id, waiter, answer });
+            }
+            (Some(Waiter::Read(serve)), Answer::ReadReady { .. }) => self.submit_read(serve),
+            (Some(Waiter::Read(serve)), Answer::Rejected(why)) => {
+                serve(Err(ReadError::Rejected(why)));
+            }
+            (Some(Waiter::Read(_)), answer) => {
+                unreachable!("a read completed with the outcome of a proposal: {answer:?}")
+            }
+        }
+    }
+
+    /// Completes the membership changes whose promotions have finished or timed out.
+    pub(super) fn settle_promotions(&mut self, now: Timestamp) {
+        if self.callers.promotions.is_empty() {
+            return;
+        }
+        let newest = self.replica.committed_membership();
+        for (id, promoted) in self.callers.promotions.settle(now, newest.as_ref()) {
+            let Some(Waiter::Driver(waiter)) = self.callers.waiters.remove(id) else { continue };
+            self.actions.push(match promoted {
+                Promoted::Done(at, membership) => {
+                    let answer = Answer::MembershipChanged { at, membership };
+                    NodeAction::Answer { id, waiter, answer }
+                }
+                Promoted::Unfinished(at) => NodeAction::Unfinished { id, waiter, at },
+            });
+        }
+    }
+
+    /// Queues a read for the state machine, or rejects it if the queue is full.
+    fn submit_read(&mut self, serve: ReadFn<S>) {
+        let waiting = Arc::strong_count(&self.callers.queued_reads) - 1;
+        if self.settings.reads_max <= waiting {
+            return serve(Err(ReadError::Rejected(Rejection::Busy)));
+        }
+        let permit = Arc::clone(&self.callers.queued_reads);
+        self.actions.push(NodeAction::Apply(ApplyJob::Read(Box::new(move |machine| {
+            serve(machine);
+            drop(permit);
+        }))));
+    }
+}

@@ -1,0 +1,69 @@
+//! Connects the [`SnapshotScheduler`](crate::node_logic::snapshots::scheduler::SnapshotScheduler) to the driver.
+
+use super::{Node, NodeAction};
+use std::io;
+
+use kontiki_raft::{Index, SnapshotMeta, Timestamp};
+
+use crate::node_logic::snapshots::scheduler::SnapshotOrder;
+
+use crate::{Event, SnapshotTransfer, StateMachine};
+
+impl<S: StateMachine, W> Node<S, W> {
+    /// Requests a snapshot of the current state.
+    #[doc(alias = "snapshot")]
+    pub fn save(&mut self, waiter: W) {
+        self.is_poll_due = true;
+        self.scheduler.request(waiter);
+    }
+
+    /// Repeats a request that was answered with the snapshot at `missing`, whose file is gone.
+    pub(crate) fn save_again(&mut self, waiter: W, missing: Index) {
+        self.scheduler.forget(missing);
+        self.save(waiter);
+    }
+
+    /// Fails a transfer whose snapshot no longer exists. The core retries it with a new snapshot.
+    pub(crate) fn on_snapshot_missing(&mut self, now: Timestamp, transfer: &SnapshotTransfer) {
+        let SnapshotTransfer { to, session, last, .. } = *transfer;
+        self.scheduler.forget(last.index);
+        self.handle(now, Event::SnapshotSent { to, session, sent: None });
+    }
+
+    /// Handles the result of writing a snapshot.
+    pub fn on_snapshot(&mut self, now: Timestamp, result: io::Result<SnapshotMeta>) {
+        self.scheduler.on_written(now, result);
+        self.maybe_remove_fallback(now);
+        self.report_space(now);
+        self.report_applied(now);
+    }
+
+    /// Allows the removal of snapshots that a received one has replaced.
+    pub(super) fn settle_snapshots(&mut self) {
+        if self.scheduler.has_unsettled() {
+            let upto = self.scheduler.settle(self.status().durable_index);
+            self.actions.push(NodeAction::SettleSnapshots(upto));
+        }
+    }
+
+    /// Translates the snapshot scheduler's pending orders into actions for the driver.
+    pub(super) fn take_orders(&mut self, now: Timestamp) {
+        for order in self.scheduler.take_orders() {
+            let action = match order {
+                SnapshotOrder::Take => self.order_freeze(),
+                SnapshotOrder::Send { to, session, last } => {
+                    let term = self.soft_state.term;
+                    NodeAction::SendSnapshot(SnapshotTransfer { to, session, term, last })
+                }
+                SnapshotOrder::NotSent { to, session } => {
+                    self.handle(now, Event::SnapshotSent { to, session, sent: None });
+                    continue;
+                }
+                SnapshotOrder::Answer { reply: waiter, result } => {
+                    NodeAction::SnapshotMade { waiter, result }
+                }
+            };
+            self.actions.push(action);
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Reads the entries that a follower needs, and that are no longer in memory.
+
+use super::{Node, NodeAction};
+
+use kontiki_raft::{NodeId, Timestamp, Unavailable};
+
+use crate::node_logic::{
+    StoredEvent, StoredRead, lifecycle::retention::PurgeUrgency, log::stored_read::ReadFailures,
+};
+
+use crate::{Event, StateMachine, targets};
+
+/// The maximum number of concurrent reads of uncached entries. Each follower needs only a few.
+/// Reads beyond the limit are retried later.
+const STORED_READS_MAX: usize = 64;
+
+#[derive(Debug, Default)]
+pub(super) struct StoredReads {
+    in_flight: usize,
+    failures: ReadFailures,
+}
+
+impl<S: StateMachine, W> Node<S, W> {
+    pub(super) fn read_stored(&mut self, now: Timestamp, read: StoredRead) {
+        if self.stored_reads.in_flight == STORED_READS_MAX {
+            let StoredRead { envelope, session, .. } = read;
+            let why = Unavailable::Retry;
+            return self.handle(now, Event::EntriesUnavailable { to: envelope.to, session, why });
+        }
+        self.stored_reads.in_flight += 1;
+        self.actions.push(NodeAction::ReadStored(read));
+    }
+
+    /// Handles the result of a stored read.
+    pub fn on_stored(&mut self, now: Timestamp, event: StoredEvent) {
+        self.stored_reads.in_flight = self.stored_reads.in_flight.saturating_sub(1);
+        match event {
+            StoredEvent::Send(envelope) => {
+                self.stored_reads.failures.on_success(envelope.to);
+                // Another leader may have replaced the entries before they were read.
+                if self.status().may_send_stored(&envelope.message) {
+                    self.core_mut().note_stored_sent(&envelope);
+                    self.actions.push(NodeAction::Send(envelope));
+                }
+            }
+            StoredEvent::Unavailable { to, session, why } => {
+                self.handle(now, Event::EntriesUnavailable { to, session, why });
+                self.maybe_skip_unreadable(now, to, why);
+            }
+        }
+    }
+
+    /// Purges the log if a follower needs entries that stay unreadable, so that it gets a snapshot.
+    fn maybe_skip_unreadable(&mut self, now: Timestamp, follower: NodeId, why: Unavailable) {
+        let is_unreadable =
+            self.stored_reads.failures.on_failure(&self.replica.status(), follower, why);
+        // Without snapshots, the purge would only destroy the entries that are still readable.
+        if is_unreadable && self.settings.can_save {
+            let upto = self.applying.applied_index();
+            tracing::warn!(
+                target: targets::STORED_READ,
+                %follower, %upto,
+                "old log entries are unreadable; purging the log and sending a snapshot instead",
+            );
+            self.compact(now, upto, PurgeUrgency::Overdue);
+        }
+    }
+}
