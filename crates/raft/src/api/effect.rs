@@ -293,7 +293,7 @@ pub enum Rejection {
     /// Too many requests are pending. Retry with backoff.
     #[doc(alias = "backpressure")]
     Busy,
-    /// The command exceeds the size limit.
+    /// The command, or the batch that contains it, exceeds the size limit.
     TooLarge {
         /// The limit in bytes.
         bytes_max: usize,
@@ -340,7 +340,7 @@ impl fmt::Display for Rejection {
             Self::Transferring { to } => write!(f, "leadership is being transferred to {to}"),
             Self::Busy => f.write_str("too many pending requests; retry later"),
             Self::TooLarge { bytes_max } => {
-                write!(f, "the command is larger than {bytes_max} bytes")
+                write!(f, "the command or batch is larger than {bytes_max} bytes")
             }
             Self::NotReady => {
                 f.write_str("the leader has not yet committed an entry in its term; retry later")

@@ -108,6 +108,9 @@ struct Admitted {
     /// Whether space is scarce, and a quorum may be full without having told this new leader. Commands
     /// that it cannot store would block the deletions behind them.
     is_space_unknown: bool,
+    /// Whether a proposal got [`Rejection::NotReady`]. Its node retries it, so no later one may overtake
+    /// it. The other rejections that a node retries apply to all proposals alike.
+    is_deferred: bool,
 }
 
 /// Proposals.
@@ -126,10 +129,12 @@ impl Leading {
             uncommitted_bytes: self.replication.uncommitted_bytes,
             has_space,
             is_space_unknown: has_space && is_new && node.disk.has_window(),
+            is_deferred: false,
         };
         for proposal in proposals {
             let id = proposal.id;
             let result = self.admit(node, &mut batch, proposal);
+            batch.is_deferred |= matches!(result, Err(Rejection::NotReady));
             report(node, id, result);
         }
         self.replication.append_entries(node, batch.entries);
@@ -161,8 +166,7 @@ impl Leading {
         }
         let bytes = proposal.command.len();
         node.check_size(bytes)?;
-        // Deletions wait too, or they would overtake the earlier commands of their batch.
-        if batch.is_space_unknown {
+        if batch.is_deferred || batch.is_space_unknown {
             return Err(Rejection::NotReady);
         }
         let uncommitted_bytes = batch.uncommitted_bytes;
