@@ -3,7 +3,7 @@
 use super::{raft_node::queue_sizing, run_blocking};
 use std::{path::Path, sync::Arc};
 
-use kontiki::{Disk, RealDisk, StateMachine, with_causes};
+use kontiki::{Disk, RealDisk, with_causes};
 
 use kontiki_store::{OpenError, Store, StoreOptions, Torn};
 

@@ -12,7 +12,7 @@ use kontiki_raft::{Member, Membership, NodeId, StoreId};
 use tokio::net::TcpListener;
 
 use crate::{
-    Builder, Discovered, LogStore, SessionLimits, StartError, StateMachine, Transport,
+    Builder, Discovered, SessionLimits, StartError, StateMachine, Transport,
     node_logic::lifecycle::{lineage::cluster_hash, seeds::Settings},
     targets,
     transport::tcp::{ConfiguredTcp, Hints},

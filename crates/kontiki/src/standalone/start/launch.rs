@@ -3,8 +3,6 @@
 use super::{disks::Opened, message_bytes_max, newest_membership, threads::Spawner};
 use std::sync::Arc;
 
-use kontiki_disk::Disk;
-
 use kontiki_raft::{Config, Reporting};
 
 use tokio::sync::mpsc;
@@ -12,7 +10,7 @@ use tokio::sync::mpsc;
 use tracing::{Instrument, Span};
 
 use crate::{
-    Clock, Inbox, Local, LogStore, NodeIdentity, Raft, StartError, StateMachine, Transport,
+    Clock, Inbox, Local, NodeIdentity, Raft, StartError, StateMachine, Transport,
     metrics::NodeMetrics,
     node_logic::{
         NodeSettings, SessionPolicy,

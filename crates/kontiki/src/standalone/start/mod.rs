@@ -7,13 +7,12 @@ mod threads;
 
 use std::{collections::BTreeSet, io, sync::Arc};
 
-use kontiki_disk::Disk;
 use kontiki_raft::{Config, Membership, Recovered, RestoreError};
 use tracing::{Instrument, Span};
 
 use self::{disks::Disks, identity::Network, launch::Ready};
 use crate::{
-    Builder, LogStore, MonotonicClock, Raft, StartError, StateMachine, Transport,
+    Builder, MonotonicClock, Raft, StartError, StateMachine, Transport,
     machine::snapshots::Sessions,
     node_logic::{
         SessionPolicy,

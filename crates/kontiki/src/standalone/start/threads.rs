@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tracing::Span;
 
 use crate::{
-    LogStore, MonotonicClock, NodeIdentity, StateMachine,
+    MonotonicClock, NodeIdentity, StateMachine,
     metrics::log_sync_seconds,
     node_logic::{Applier, ApplierParts},
     runtime::{driver::WorkerEvent, worker::Worker},
