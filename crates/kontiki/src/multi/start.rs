@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr, sync::Arc};
 
-use tokio::{net::TcpListener, task::spawn_blocking};
+use tokio::task::spawn_blocking;
 use tracing::Instrument;
 
 use super::{
@@ -14,6 +14,7 @@ use crate::{
     multi::net::tcp::{HostNetwork, NetworkSettings},
     runtime::{event_loop, handle_parts::Phase, worker::join_all},
     standalone::start::{message_bytes_max, random, setting},
+    transport::tcp::Listener,
 };
 
 impl HostBuilder {
@@ -85,7 +86,7 @@ impl HostBuilder {
     }
 
     /// Binds the listen address, and determines the advertised one.
-    async fn bind(&mut self) -> Result<TcpListener, StartError> {
+    async fn bind(&mut self) -> Result<Listener, StartError> {
         let others = self.peers.iter().filter(|(id, _)| **id != self.id).map(|(_, it)| it);
         if let Some(address) = others.chain(&self.advertise).find(|it| !is_connectable(it)) {
             return Err(setting(format!(
@@ -95,15 +96,13 @@ impl HostBuilder {
         let own = self.peers.get(&self.id);
         let address = self.listen.as_ref().or(own).cloned().unwrap_or_default();
         let listener = match self.socket.take() {
-            Some(socket) => {
-                socket.set_nonblocking(true).and_then(|()| TcpListener::from_std(socket))
-            }
+            Some(socket) => Listener::adopt(socket),
             None if address.is_empty() => {
                 return Err(setting(
                     "a host requires an address; set `listen`, or list it in `peers`",
                 ));
             }
-            None => TcpListener::bind(&address).await,
+            None => Listener::bind(&address).await,
         };
         let bound = listener.and_then(|listener| Ok((listener.local_addr()?, listener)));
         let (bound, listener): (SocketAddr, _) =

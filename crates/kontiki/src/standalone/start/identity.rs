@@ -9,13 +9,11 @@ use kontiki_log::{Identity, IdentityRequest};
 
 use kontiki_raft::{Member, Membership, NodeId, StoreId};
 
-use tokio::net::TcpListener;
-
 use crate::{
     Builder, Discovered, SessionLimits, StartError, StateMachine, Transport,
     node_logic::lifecycle::{lineage::cluster_hash, seeds::Settings},
     targets,
-    transport::tcp::{ConfiguredTcp, Hints},
+    transport::tcp::{ConfiguredTcp, Hints, Listener},
 };
 
 /// How long a joining node waits for an operator to add it.
@@ -97,14 +95,10 @@ impl<S: StateMachine> Builder<S> {
     ) -> Result<ConfiguredTcp, StartError> {
         let mut others = Vec::new();
         for address in std::mem::take(&mut self.also_listen) {
-            let bound = TcpListener::bind(&address).await;
+            let bound = Listener::bind(&address).await;
             others.push(bound.map_err(|source| StartError::Listen { address, source })?);
         }
-        let adopt = |socket: std::net::TcpListener| {
-            socket.set_nonblocking(true)?;
-            TcpListener::from_std(socket)
-        };
-        let socket = self.socket.take().map(adopt).transpose().map_err(|source| {
+        let socket = self.socket.take().map(Listener::adopt).transpose().map_err(|source| {
             StartError::Listen { address: self.listen.clone().unwrap_or_default(), source }
         })?;
         let hints = Hints {

@@ -17,7 +17,7 @@ use bytes::BytesMut;
 use kontiki_raft::NodeId;
 use tokio::{
     io::{self, AsyncRead, AsyncWriteExt as _},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     sync::{Mutex, Semaphore, oneshot},
     task::JoinSet,
     time::{sleep, timeout},
@@ -25,7 +25,7 @@ use tokio::{
 use tracing::Instrument;
 
 use super::{
-    Shared, bulk,
+    Listener, Shared, bulk,
     handshake::{self, Channel, HandshakeError, HandshakeRequest, Hello, Refusal, Reply, Welcome},
     http_clients::{HttpRejection, is_http},
     identity::Inquiry,
@@ -108,7 +108,7 @@ pub(super) enum End {
 }
 
 /// Accepts connections until it is cancelled.
-pub(super) async fn run(listener: TcpListener, shared: Arc<Shared>) {
+pub(super) async fn run(listener: Listener, shared: Arc<Shared>) {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut connections = JoinSet::new();
     loop {

@@ -18,6 +18,7 @@ pub(crate) mod http_clients;
 mod identity;
 pub(crate) mod keepalive;
 pub(crate) mod lane;
+mod listener;
 pub(crate) mod outage;
 mod peers;
 pub(crate) mod stream;
@@ -34,7 +35,7 @@ use std::{
 };
 
 use kontiki_raft::{Body, Bytes, Envelope, Extension, Membership, NodeId, Session, StoreId};
-use tokio::{net::TcpListener, sync::oneshot, task::JoinSet};
+use tokio::{sync::oneshot, task::JoinSet};
 use tracing::Instrument;
 
 use crate::{
@@ -52,6 +53,7 @@ use peers::Table;
 use traffic::Traffic;
 
 pub(crate) use handshake::ADDRESS_BYTES_MAX;
+pub(crate) use listener::Listener;
 pub(crate) use stream::Encryption;
 
 pub use discover::{Discovered, discover};
@@ -77,7 +79,7 @@ impl Transport for TcpTransport {
         inbox: Inbox,
     ) -> BoxFuture<'static, io::Result<Box<dyn Links>>> {
         Box::pin(async move {
-            let listener = TcpListener::bind(&local.listen).await?;
+            let listener = Listener::bind(&local.listen).await?;
             TcpLinks::run(listener, Vec::new(), local, inbox, Hints::default())
         })
     }
@@ -87,9 +89,9 @@ impl Transport for TcpTransport {
 #[derive(Debug)]
 pub(crate) struct ConfiguredTcp {
     /// A listener that is already bound.
-    pub(crate) socket: Option<TcpListener>,
+    pub(crate) socket: Option<Listener>,
     /// Listeners on further addresses.
-    pub(crate) others: Vec<TcpListener>,
+    pub(crate) others: Vec<Listener>,
     pub(crate) hints: Hints,
 }
 
@@ -112,7 +114,7 @@ impl ConfiguredTcp {
     /// Binds the socket, if it is not bound already.
     pub(crate) async fn bind(&mut self, address: &str) -> io::Result<()> {
         if self.socket.is_none() {
-            self.socket = Some(TcpListener::bind(address).await?);
+            self.socket = Some(Listener::bind(address).await?);
         }
         Ok(())
     }
@@ -320,8 +322,8 @@ impl fmt::Debug for TcpLinks {
 
 impl TcpLinks {
     fn run(
-        listener: TcpListener,
-        others: Vec<TcpListener>,
+        listener: Listener,
+        others: Vec<Listener>,
         local: Local,
         inbox: Inbox,
         hints: Hints,
@@ -335,7 +337,7 @@ impl TcpLinks {
     }
 
     fn start(
-        listener: TcpListener,
+        listener: Listener,
         local: Local,
         inbox: Inbox,
         incarnation: u64,

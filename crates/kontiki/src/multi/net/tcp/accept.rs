@@ -9,7 +9,7 @@ use std::{
 
 use bytes::BytesMut;
 use tokio::{
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     sync::{Mutex, Semaphore},
     task::{AbortHandle, JoinSet},
     time::{sleep, timeout},
@@ -26,6 +26,7 @@ use crate::{
     multi::FrameSink,
     targets,
     transport::tcp::{
+        Listener,
         keepalive::{Keepalive, PING, PING_INTERVAL},
         lane::tune,
         stream::{Reader, Stream, split},
@@ -44,7 +45,7 @@ const LANE_CONNECTIONS_MAX: usize = 4;
 
 const READ_BYTES: usize = 64 << 10;
 
-pub(super) async fn run(shared: Arc<Shared>, listener: TcpListener, sink: FrameSink) {
+pub(super) async fn run(shared: Arc<Shared>, listener: Listener, sink: FrameSink) {
     let (mut handshakes, mut readers) = (JoinSet::new(), JoinSet::new());
     let mut current: BTreeMap<(HostId, u8), VecDeque<AbortHandle>> = BTreeMap::new();
     let mut last_error = String::new();

@@ -13,7 +13,6 @@ use std::{
 };
 
 use tokio::{
-    net::TcpListener,
     sync::{Notify, mpsc, oneshot, watch},
     task::{JoinHandle, JoinSet},
 };
@@ -26,7 +25,7 @@ use self::{
 use crate::{
     HostId,
     multi::{FrameSink, HostLane, Network},
-    transport::tcp::Encryption,
+    transport::tcp::{Encryption, Listener},
 };
 
 /// Room for the windows of all concurrent snapshot transfers.
@@ -129,7 +128,7 @@ impl Network for HostNetwork {
 }
 
 impl Connections {
-    pub(crate) fn start(self, listener: TcpListener, sink: FrameSink) -> Running {
+    pub(crate) fn start(self, listener: Listener, sink: FrameSink) -> Running {
         let Self { shared, mut dialers } = self;
         let (stop, mut stopped) = oneshot::channel();
         let run = async move {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kontiki_raft::{Body, EntryId, Index, Membership, Message, Proposal, ProposalId, Term};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
+    net::{TcpListener, TcpStream},
     time::timeout,
 };
 
@@ -84,6 +84,7 @@ fn start_hinted(
     let (inbox, outlet) = Inbox::new();
     let incarnation = getrandom::u64().unwrap();
     let times = Timeouts { grace: Duration::from_millis(50), ..times };
+    let listener = Listener::adopt(listener.into_std().unwrap()).unwrap();
     let links =
         Box::new(TcpLinks::start(listener, local, inbox, incarnation, times, hints).unwrap());
     Subject { links, outlet, address }
