@@ -80,7 +80,8 @@ pub enum LogError {
     #[error("the log rejects writes after an earlier write or sync failure; restart this server")]
     Poisoned,
 
-    /// Another process is using the data directory.
+    /// Another process is using the data directory, or a node of this process whose threads have not
+    /// all ended.
     #[error("cannot lock {}: another process is using this data directory", path.display())]
     Locked {
         /// The path of the lock file.

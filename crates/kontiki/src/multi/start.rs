@@ -2,17 +2,21 @@
 
 use std::{io, net::SocketAddr, sync::Arc};
 
-use tokio::task::spawn_blocking;
+use tokio::{sync::watch, task::spawn_blocking};
 use tracing::Instrument;
 
 use super::{
-    Assembled, Host, HostBuilder,
+    Assembled, FrameSink, Host, HostBuilder,
     threads::{self, ThreadPools},
 };
 use crate::{
-    GroupError, StartError,
-    multi::net::tcp::{HostNetwork, NetworkSettings},
-    runtime::{event_loop, handle_parts::Phase, worker::join_all},
+    Clock, GroupError, StartError,
+    multi::net::tcp::{Connections, HostNetwork, NetworkSettings},
+    runtime::{
+        event_loop::{self, Runnable},
+        handle_parts::Phase,
+        worker::{Workers, WorkersBuilder},
+    },
     standalone::start::{message_bytes_max, random, setting},
     transport::tcp::Listener,
 };
@@ -22,6 +26,9 @@ impl HostBuilder {
     /// enabled. Returns once all stored replicas are open.
     ///
     /// A replica that cannot be opened does not fail the start. [`Host::group`] returns its error.
+    ///
+    /// Dropping the runtime stops the host, and waits up to three seconds for its threads. The data
+    /// directory stays locked until they have ended.
     ///
     /// # Errors
     ///
@@ -53,29 +60,22 @@ impl HostBuilder {
         let (network, connections) = HostNetwork::new(settings);
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let apply_threads = self.apply_threads.unwrap_or(cpus.clamp(4, 8));
-        let mut joins = Vec::new();
-        let pools = ThreadPools::start(id, apply_threads, &span, &mut joins);
+        let mut workers = WorkersBuilder::new(span.clone());
+        let pools = ThreadPools::start(id, apply_threads, &mut workers);
         let (pools, within) = (Box::new(pools.map_err(StartError::System)?), span.clone());
         // Recovery may block for a long time.
         let assemble = move || within.in_scope(|| self.assemble(seed, Box::new(network), pools));
         let assembled = spawn_blocking(assemble).await.map_err(io::Error::other);
-        let Assembled { host, frames, mut engine, log, preallocator, phase, .. } =
+        let Assembled { host, frames, engine, log, preallocator, phase, lock, .. } =
             assembled.map_err(StartError::System)??;
+        workers.directory().keep(lock.upgrade());
         for (part, runnable) in [("log", log), ("upkeep", preallocator)] {
             let clock = Arc::clone(&clock);
-            let join = threads::spawn(id, part, &span, move || threads::run(runnable, &*clock));
-            joins.push(join.map_err(StartError::System)?);
+            let run = move || threads::run(runnable, &*clock);
+            threads::spawn(&mut workers, id, part, run).map_err(StartError::System)?;
         }
-        let run = async move {
-            let connections = connections.start(listener, frames);
-            event_loop::run(&mut *engine, &*clock).await;
-            drop(engine); // stops the log and the pools
-            connections.close().await;
-            let fault = phase.borrow().fault();
-            let joined = spawn_blocking(|| join_all(joins, fault)).await;
-            phase.send_modify(|phase| *phase = Phase::Stopped(joined.unwrap_or(phase.fault())));
-        };
-        tokio::spawn(run.instrument(span));
+        let running = RunningHost { engine, workers: workers.build(), phase, clock };
+        tokio::spawn(running.run(connections, listener, frames).instrument(span));
         for group in host.groups() {
             if let Err(GroupError::HostStopped(fault)) = host.wait_until_open(group).await {
                 host.stopped().await;
@@ -114,6 +114,28 @@ impl HostBuilder {
             self.advertise = Some(bound.to_string());
         }
         Ok(listener)
+    }
+}
+
+/// If the runtime ends, the order of the fields stops the threads before it waits for them.
+struct RunningHost {
+    engine: Box<dyn Runnable + Send>,
+    workers: Workers,
+    phase: watch::Sender<Phase>,
+    clock: Arc<dyn Clock>,
+}
+
+impl RunningHost {
+    /// Runs until the host stops or fails, then releases its resources.
+    async fn run(mut self, connections: Connections, listener: Listener, frames: FrameSink) {
+        let connections = connections.start(listener, frames);
+        event_loop::run(&mut *self.engine, &*self.clock).await;
+        let Self { engine, workers, phase, .. } = self;
+        drop(engine); // stops the log and the pools
+        connections.close().await;
+        let fault = phase.borrow().fault();
+        let joined = spawn_blocking(|| workers.join(fault)).await;
+        phase.send_modify(|phase| *phase = Phase::Stopped(joined.unwrap_or(phase.fault())));
     }
 }
 

@@ -9,29 +9,24 @@ use std::{
 };
 
 use kontiki_log::shared::HostId;
-use tracing::Span;
 
 use super::{Executor, Job, JobQueue, Pool, job_queue::ThreadSet};
 use crate::{
     Clock,
     runtime::{
         event_loop::{Next, Runnable},
-        worker::Worker,
+        worker::WorkersBuilder,
     },
 };
 
-/// Spawns a thread that can use the current tokio runtime.
+/// Spawns one of a host's threads.
 pub(super) fn spawn(
+    workers: &mut WorkersBuilder,
     host: HostId,
     part: &str,
-    span: &Span,
     run: impl FnOnce() + Send + 'static,
-) -> io::Result<Worker> {
-    let (span, runtime) = (span.clone(), tokio::runtime::Handle::current());
-    Worker::spawn(format!("kontiki-{}-{part}", host.0), move || {
-        let _runtime = runtime.enter();
-        span.in_scope(run);
-    })
+) -> io::Result<()> {
+    workers.spawn(format!("kontiki-{}-{part}", host.0), run)
 }
 
 /// Runs a component on the current thread until it stops.
@@ -75,15 +70,14 @@ impl ThreadPools {
     pub(super) fn start(
         host: HostId,
         apply_threads: usize,
-        span: &Span,
-        joins: &mut Vec<Worker>,
+        workers: &mut WorkersBuilder,
     ) -> io::Result<Self> {
         let pools = Self { queues: JobQueue::new(apply_threads).sets.map(Queue::new) };
         for queue in &pools.queues {
             let ThreadSet { name, free_threads, .. } = queue.lock().set;
             for _ in 0..free_threads {
                 let queue = Arc::clone(queue);
-                joins.push(spawn(host, name, span, move || queue.work())?);
+                spawn(workers, host, name, move || queue.work())?;
             }
         }
         Ok(pools)

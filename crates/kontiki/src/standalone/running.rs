@@ -24,17 +24,20 @@ use crate::{
         event_loop::{self, Next, Runnable},
         handle_parts::Phase,
         scheduler::Scheduler,
-        worker::{Worker, join_all},
+        worker::{CancelOnDrop, Workers},
     },
     transport::{InboxReceiver, guard::Guard},
 };
 
 /// Job queues of the worker threads. Dropping them lets the threads drain and exit.
+///
+/// If the runtime ends, the order of the fields stops the threads before it waits for them.
 pub(crate) struct Threads<S: StateMachine> {
+    pub(crate) cancellation: CancelOnDrop,
     pub(crate) log: LogJobs<WorkerEvent<S::Response>>,
     pub(crate) apply: ApplyJobs<S>,
     pub(crate) stored: Sender<StoredRead>,
-    pub(crate) joins: Vec<Worker>,
+    pub(crate) workers: Workers,
 }
 
 /// The input queues.
@@ -186,13 +189,13 @@ impl<S: StateMachine> Standalone<S> {
         self.known_stores_at = Some(at);
         let (stores, own) = (Arc::clone(&self.known_stores), status.identity.id);
         let membership = status.membership.clone();
-        let follow = move || stores.follow(own, &membership);
+        let follow = self.resources.while_locked(move || stores.follow(own, &membership));
         self.stores_write = Some(tokio::task::spawn_blocking(follow));
     }
 
     /// Cancels a snapshot or restore, publishes the fault, closes the transport and joins the threads.
     async fn stop(self) {
-        self.resources.threads.apply.cancellation.cancel();
+        self.resources.threads.cancellation.0.cancel();
         let is_persistent = self.driver.node.is_persistent();
         let (fault, phase) = self.driver.stop();
         drop(self.sources);
@@ -207,14 +210,15 @@ impl<S: StateMachine> Standalone<S> {
             // A panic was printed, and nothing else depends on it.
             drop(stores_write.await);
         }
-        let Threads { log, apply, stored, joins } = threads;
-        drop((log, apply, stored)); // the threads drain their queues and exit
+        let Threads { log, apply, stored, workers, .. } = threads;
         let diverged = snapshots.filter(|_| matches!(fault, Fault::Diverged { .. }));
+        let diverged = diverged.map(|snapshots| (snapshots, workers.directory.upgrade()));
+        drop((log, apply, stored)); // the threads drain their queues and exit
         let cause = fault.clone();
         let joined = tokio::task::spawn_blocking(move || {
-            let fault = join_all(joins, cause);
-            if let Some(snapshots) = &diverged {
-                discard_diverged(snapshots, is_persistent);
+            let fault = workers.join(cause);
+            if let Some((snapshots, _directory)) = diverged {
+                discard_diverged(&snapshots, is_persistent);
             }
             fault
         });
@@ -237,7 +241,17 @@ impl<S: StateMachine> Dedicated<S> {
     fn spawn_removal(&mut self, remove: impl FnOnce(&Snapshots) + Send + 'static) {
         if let Some(files) = self.snapshots.clone() {
             while self.removals.try_join_next().is_some() {}
-            self.removals.spawn_blocking(move || remove(&files));
+            self.removals.spawn_blocking(self.while_locked(move || remove(&files)));
+        }
+    }
+
+    /// Wraps a blocking task that writes to the data directory. It can outlive the runtime.
+    fn while_locked<F: FnOnce()>(&self, write: F) -> impl FnOnce() + use<S, F> {
+        let directory = self.threads.workers.directory.clone();
+        move || {
+            if let Some(_directory) = directory.upgrade() {
+                write();
+            }
         }
     }
 }

@@ -93,7 +93,7 @@ pub struct SharedLog {
     quota: Quota,
     bytes_max: u64,
     is_poisoned: bool,
-    _lock: Box<dyn DiskLock>,
+    lock: Arc<dyn DiskLock>,
 }
 
 impl SharedLog {
@@ -172,7 +172,7 @@ impl SharedLog {
             registry,
             retiring: Vec::new(),
             is_poisoned: false,
-            _lock: lock,
+            lock: lock.into(),
         };
         Ok((log, SharedOpened { identity, peers, groups, corruption, damaged, files }))
     }
@@ -191,6 +191,12 @@ impl SharedLog {
     #[must_use]
     pub fn start_of(&self, group: GroupId) -> Option<EntryId> {
         self.index.lock().get(group).map(|log| log.start.at)
+    }
+
+    /// Returns the lock on the data directory. A clone keeps it locked after the log is dropped.
+    #[must_use]
+    pub fn directory_lock(&self) -> &Arc<dyn DiskLock> {
+        &self.lock
     }
 
     /// Returns the handle that preallocates segments from another thread.

@@ -7,13 +7,13 @@ use std::{
     net::TcpListener,
     path::PathBuf,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
-use kontiki_disk::{Disk, RealDisk};
+use kontiki_disk::{Disk, DiskLock, RealDisk};
 use kontiki_log::{
     LogError, LogOptions,
     shared::{GroupId, HostId, HostIdentity, SharedLog, SharedOpened},
@@ -84,6 +84,8 @@ pub struct Assembled {
     /// The preallocation thread's work.
     pub preallocator: Box<dyn Runnable + Send>,
     pub(crate) phase: watch::Sender<Phase>,
+    /// The lock on the data directory, which `log` holds.
+    pub(crate) lock: Weak<dyn DiskLock>,
     memory_bytes: Arc<AtomicUsize>,
 }
 
@@ -401,6 +403,7 @@ impl HostBuilder {
             request_timeout: settings.request_timeout,
             connected_at: self.clock.now() + self.config.heartbeat_interval * CONNECT_HEARTBEATS,
         }));
+        let lock = Arc::downgrade(log.directory_lock());
         let mailboxes = (requests.clone(), inbox.clone());
         let (writer, preallocator) =
             LogWriter::new(log, Arc::clone(&self.clock), mailboxes, log_sync_seconds(self.id));
@@ -432,6 +435,7 @@ impl HostBuilder {
             log: Box::new(writer),
             preallocator: Box::new(preallocator),
             phase,
+            lock,
             memory_bytes,
         })
     }

@@ -24,10 +24,7 @@ use tracing::Span;
 use super::snapshot_slots::SnapshotSlot;
 use crate::{
     AppliedHash, Clock, Event, Fault, NodeIdentity, Replica, SnapshotTransfer, StateMachine,
-    machine::{
-        cancellation::Cancellation,
-        snapshots::{self, Frozen},
-    },
+    machine::snapshots::{self, Frozen},
     multi::{Job, Pool, engine::Input},
     node_logic::{
         Allowance, Applier, ApplyEvent, ApplyJob, Control, LogEvent, LogJob, PurgeUrgency,
@@ -38,6 +35,7 @@ use crate::{
         event_loop::Next,
         handle_parts::{Phase, applying_for},
         mailbox::Mailbox,
+        worker::CancelOnDrop,
     },
     standalone::apply_thread,
     transport::Notice,
@@ -204,7 +202,7 @@ pub(crate) struct TypedInstance<S: StateMachine> {
     is_machine_full: bool,
     /// Whether the node was last told that the disk is full.
     is_reported_full: bool,
-    cancellation: Cancellation,
+    cancellation: CancelOnDrop,
     files: GroupFiles,
 }
 
@@ -215,7 +213,7 @@ impl<S: StateMachine> TypedInstance<S> {
         files: GroupFiles,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        let cancellation = applier.cancellation().clone();
+        let cancellation = CancelOnDrop(applier.cancellation().clone());
         let machine = Machine {
             applier,
             identity: driver.identity,
@@ -479,7 +477,7 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
     }
 
     fn stop(self: Box<Self>) -> (Fault, watch::Sender<Phase>, Job) {
-        self.cancellation.cancel();
+        self.cancellation.0.cancel();
         let Self { driver, machine, queue, returned, files, .. } = *self;
         let is_persistent = driver.node.is_persistent();
         let (fault, phase) = driver.stop();

@@ -4,7 +4,7 @@
 
 use std::{
     ops::RangeInclusive,
-    panic::{AssertUnwindSafe, catch_unwind},
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     sync::{
         Arc, Mutex, PoisonError,
         mpsc::{
@@ -27,6 +27,7 @@ use crate::{
         lifecycle::space::{LogSpace, REMINDER_INTERVAL},
         upkeep_step,
     },
+    runtime::worker::DirectoryGuard,
     targets,
 };
 
@@ -119,7 +120,7 @@ impl<E: From<LogEvent>, L: LogWriter> LogRunner<E, L> {
     }
 
     /// Runs until the channel closes or the log fails.
-    pub(crate) fn run(mut self) {
+    fn run(&mut self) {
         let mut measure_at = Instant::now();
         loop {
             let received = match self.next {
@@ -185,6 +186,18 @@ impl<E: From<LogEvent>, L: LogWriter> LogRunner<E, L> {
             }
         }
     }
+}
+
+/// The log thread. It waits for its runner, which never arrives if the log stays inline.
+pub(crate) fn run_log<E: From<LogEvent>>(
+    runner: &Receiver<LogRunner<E>>,
+    directory: &DirectoryGuard,
+) {
+    let Ok(mut runner) = runner.recv() else { return };
+    let result = catch_unwind(AssertUnwindSafe(|| runner.run()));
+    // The log holds the lock on the directory, to which other threads may still be writing.
+    directory.keep(runner.worker);
+    result.unwrap_or_else(|panic| resume_unwind(panic));
 }
 
 /// The event loop's handle for submitting jobs.

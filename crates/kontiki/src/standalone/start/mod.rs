@@ -26,6 +26,9 @@ impl<S: StateMachine> Builder<S> {
     /// Starts the node on the current tokio runtime, which must have its I/O and time drivers
     /// enabled.
     ///
+    /// Dropping that runtime stops the node, and waits up to three seconds for its threads. The data
+    /// directory stays locked until they have ended.
+    ///
     /// # Errors
     ///
     /// Fails if a setting is missing or invalid, the log cannot be opened, the state machine cannot

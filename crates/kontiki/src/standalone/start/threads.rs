@@ -14,10 +14,13 @@ use crate::{
     MonotonicClock, NodeIdentity, StateMachine,
     metrics::log_sync_seconds,
     node_logic::{Applier, ApplierParts},
-    runtime::{driver::WorkerEvent, worker::Worker},
+    runtime::{
+        driver::WorkerEvent,
+        worker::{CancelOnDrop, WorkersBuilder},
+    },
     standalone::{
         apply_thread::{self, ApplyWorker, apply_thread},
-        log_thread::{self, LogJobs, LogLoop, LogRunner, Space, run_stored_reads, run_upkeep},
+        log_thread::{self, LogJobs, LogLoop, Space, run_log, run_stored_reads, run_upkeep},
         running::Threads,
         snapshot_thread::run_snapshots,
     },
@@ -27,19 +30,18 @@ use crate::{
 pub(super) struct Spawner<'a, R> {
     identity: NodeIdentity,
     group: Option<&'a str>,
-    span: &'a Span,
     events: &'a mpsc::UnboundedSender<WorkerEvent<R>>,
-    joins: Vec<Worker>,
+    workers: WorkersBuilder,
 }
 
 impl<'a, R: Send + 'static> Spawner<'a, R> {
     pub(super) fn new(
         identity: NodeIdentity,
         group: Option<&'a str>,
-        span: &'a Span,
+        span: &Span,
         events: &'a mpsc::UnboundedSender<WorkerEvent<R>>,
     ) -> Self {
-        Self { identity, group, span, events, joins: Vec::new() }
+        Self { identity, group, events, workers: WorkersBuilder::new(span.clone()) }
     }
 
     pub(super) fn start<S: StateMachine<Response = R>>(
@@ -70,7 +72,8 @@ impl<'a, R: Send + 'static> Spawner<'a, R> {
         let of_machine = Arc::clone(&space);
         let log_loop = LogLoop { log: writer, jobs, events, space, upkeep: wake_upkeep, syncs };
         let (log_thread, runner) = std_mpsc::channel();
-        self.spawn(log_thread::PART, move || runner.into_iter().take(1).for_each(LogRunner::run))?;
+        let directory = self.workers.directory().clone();
+        self.spawn(log_thread::PART, move || run_log(&runner, &directory))?;
         let runner = log_loop.into_runner().with_reserve(has_reserve.then_some(S::needs_no_space));
         let log = LogJobs::new(runner, log, log_thread);
         let (tell, log_reader) = (self.events.clone(), Arc::clone(&parts.log));
@@ -96,19 +99,17 @@ impl<'a, R: Send + 'static> Spawner<'a, R> {
             inline_limit: apply_thread::InlineLimit::default(),
         });
         self.spawn(apply_thread::PART, move || thread.run())?;
-        Ok(Threads { log, apply, stored, joins: self.joins })
+        let cancellation = CancelOnDrop(apply.cancellation.clone());
+        Ok(Threads { cancellation, log, apply, stored, workers: self.workers.build() })
     }
 
     fn spawn(&mut self, part: &'static str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
         let alarm = PanicGuard { part, events: self.events.clone() };
         let name = format!("kontiki-{}-{part}", self.identity.id);
-        let (span, runtime) = (self.span.clone(), tokio::runtime::Handle::current());
-        self.joins.push(Worker::spawn(name, move || {
+        self.workers.spawn(name, move || {
             let _alarm = alarm;
-            let _runtime = runtime.enter(); // for state machines and logs with async clients
-            span.in_scope(run);
-        })?);
-        Ok(())
+            run();
+        })
     }
 }
 

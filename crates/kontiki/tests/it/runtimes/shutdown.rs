@@ -1,9 +1,16 @@
 //! A shutdown does not wait for a snapshot or a restore, and loses nothing by canceling them.
+//! Neither does the end of the tokio runtime.
 
-use kontiki::{Compaction, Index};
+use std::{path::Path, time::Duration};
 
-use super::{Cluster, Machine, Runtime, Setup, table};
-use crate::support::{eventually, runtimes::gates::Gate};
+use kontiki::{Compaction, Disk, Index};
+use tokio::time::timeout;
+
+use super::{ByteMap, Cluster, Machine, PersistentMap, Runtime, Setup, table};
+use crate::support::{
+    eventually,
+    runtimes::{DATA_DIR, gates::Gate},
+};
 
 const VALUES: u32 = 8;
 const VALUE_BYTES: usize = 512 << 10;
@@ -41,13 +48,17 @@ async fn a_shutdown_cancels_a_snapshot<M: Machine>(runtime: Runtime) {
     let (snapshot, ()) =
         tokio::join!(raft.snapshot_now(), shut_down_at(&mut cluster, 1, &gates.snapshot));
     snapshot.unwrap_err();
-    let mut files = cluster.disk(1).files();
-    files.retain(|path| path.to_string_lossy().contains("snapshot"));
-    assert!(files.is_empty(), "{files:?}");
+    assert_has_no_snapshot(&cluster);
 
     cluster.restart(1).await;
     assert_eq!(cluster.sizes(1).await, sizes);
     cluster.raft(1).snapshot_now().await.unwrap();
+}
+
+fn assert_has_no_snapshot<M: Machine>(cluster: &Cluster<M>) {
+    let mut files = cluster.disk(1).files();
+    files.retain(|path| path.to_string_lossy().contains("snapshot"));
+    assert!(files.is_empty(), "{files:?}");
 }
 
 async fn a_shutdown_cancels_a_restore<M: Machine>(runtime: Runtime) {
@@ -90,4 +101,66 @@ async fn purge_beyond<M: Machine>(cluster: &Cluster<M>, id: u64, index: Index) {
         (index < raft.status().await.unwrap().log_start.index).then_some(())
     })
     .await;
+}
+
+fn tokio_runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
+}
+
+async fn wait_until_unlocked<M: Machine>(cluster: &Cluster<M>) {
+    let path = Path::new(DATA_DIR).join("LOCK");
+    eventually("the directory is unlocked", || async { cluster.disk(1).lock(&path).ok() }).await;
+}
+
+#[test]
+fn a_node_keeps_its_directory_locked_while_a_snapshot_outlives_the_runtime() {
+    drop_the_runtime_during_a_snapshot(Runtime::Standalone);
+}
+
+#[test]
+fn a_host_keeps_its_directory_locked_while_a_snapshot_outlives_the_runtime() {
+    drop_the_runtime_during_a_snapshot(Runtime::Host);
+}
+
+fn drop_the_runtime_during_a_snapshot(runtime: Runtime) {
+    let (mut cluster, sizes) = tokio_runtime().block_on(async {
+        let cluster = Cluster::<ByteMap>::start(Setup::new(runtime)).await;
+        fill(&cluster).await;
+        let sizes = cluster.sizes(1).await;
+        cluster.gates(1).snapshot.close();
+        let raft = cluster.raft(1);
+        tokio::spawn(async move { raft.snapshot_now().await });
+        cluster.gates(1).snapshot.wait_for_arrival().await;
+        (cluster, sizes)
+    });
+    tokio_runtime().block_on(async {
+        let unlocked = timeout(Duration::from_millis(200), wait_until_unlocked(&cluster)).await;
+        assert!(unlocked.is_err(), "the directory was unlocked during a write");
+        let gate = &cluster.gates(1).snapshot;
+        gate.open();
+        wait_until_unlocked(&cluster).await;
+        assert!(gate.bytes() < CANCELED_BYTES_MAX, "{} bytes were written", gate.bytes());
+        assert_has_no_snapshot(&cluster);
+
+        drop(cluster.take(1));
+        cluster.restart(1).await;
+        assert_eq!(cluster.sizes(1).await, sizes);
+    });
+}
+
+#[test]
+fn a_member_restarts_immediately_after_its_runtime_was_dropped() {
+    for runtime in [Runtime::Standalone, Runtime::Host] {
+        let start = Cluster::<PersistentMap>::start(Setup::new(runtime));
+        let mut cluster = tokio_runtime().block_on(start);
+        for key in 0..VALUES {
+            drop(cluster.take(1));
+            tokio_runtime().block_on(async {
+                cluster.restart(1).await;
+                assert_eq!(cluster.sizes(1).await.len(), key as usize);
+                cluster.put(1, key, VALUE_BYTES).await.unwrap();
+                timeout(Duration::ZERO, cluster.raft(1).snapshot_now()).await.ok();
+            });
+        }
+    }
 }
