@@ -21,7 +21,7 @@ use kontiki_raft::{
 use tokio::sync::watch;
 use tracing::Span;
 
-use super::snapshot_slots::SnapshotSlot;
+use super::snapshot_slots::{Capture, CaptureStep, SnapshotSlot};
 use crate::{
     AppliedHash, Clock, Event, Fault, NodeIdentity, Replica, SnapshotTransfer, StateMachine,
     machine::snapshots::{self, Frozen},
@@ -180,15 +180,6 @@ enum Returned<S: StateMachine> {
     Machine(Box<Machine<S>>),
 }
 
-/// The progress of a snapshot that the node has requested, up to its capture.
-enum Capture {
-    NotDue,
-    /// No slot is requested until the state machine is idle, because it may be blocked.
-    Due,
-    Waiting,
-    Granted(SnapshotSlot),
-}
-
 pub(crate) struct TypedInstance<S: StateMachine> {
     driver: Driver<S>,
     /// `None` while a job has it.
@@ -228,7 +219,7 @@ impl<S: StateMachine> TypedInstance<S> {
             machine: Some(Box::new(machine)),
             job_submitted_at: Timestamp(0),
             queue: Vec::new(),
-            capture: Capture::NotDue,
+            capture: Capture::NOT_DUE,
             returned: Mailbox::default(),
             check_at: None,
             is_machine_full: false,
@@ -260,10 +251,19 @@ impl<S: StateMachine> TypedInstance<S> {
     /// Starts a job if the state machine is idle and has work.
     fn run_machine(&mut self, now: Timestamp, outputs: &mut Outputs) {
         let is_due = self.check_at.take_if(|at| *at <= now).is_some() || !self.queue.is_empty();
-        let Some(machine) = &self.machine else { return };
+        let Some(machine) = &self.machine else {
+            return self.capture.on_busy(now, self.job_submitted_at);
+        };
         let restores = |job: &_| matches!(job, ApplyJob::Apply { what: Apply::Snapshot(_), .. });
         let has_restore = self.queue.iter().any(restores);
-        let slot = self.capture.advance(!has_restore && machine.retry_at.is_none(), outputs);
+        let slot = match self.capture.on_idle(!has_restore && machine.retry_at.is_none()) {
+            CaptureStep::None => None,
+            CaptureStep::RequestSlot => {
+                outputs.needs_snapshot_slot = true;
+                None
+            }
+            CaptureStep::Capture(slot) => Some(slot),
+        };
         let pool = match slot {
             Some(_) => Pool::Snapshot,
             None if has_restore || machine.retry_at.is_some_and(|at| at <= now) => Pool::Restore,
@@ -272,7 +272,10 @@ impl<S: StateMachine> TypedInstance<S> {
         };
         let Some(mut machine) = self.machine.take_if(|_| is_due || slot.is_some()) else { return };
         self.job_submitted_at = now;
-        let (queue, returned) = (std::mem::take(&mut self.queue), self.returned.clone());
+        // The queued jobs could block with the slot, so they wait for the capture. Those that the
+        // snapshot must include were submitted when the slot was requested.
+        let queue = if slot.is_some() { Vec::new() } else { std::mem::take(&mut self.queue) };
+        let returned = self.returned.clone();
         let run = move |_: &GroupFiles| {
             if machine.applier.cancellation().is_canceled() {
                 return;
@@ -286,24 +289,6 @@ impl<S: StateMachine> TypedInstance<S> {
             }
         };
         outputs.jobs.push((pool, self.files.job(run)));
-    }
-}
-
-impl Capture {
-    /// Takes the next step while the state machine is idle. Returns the slot to capture it with.
-    ///
-    /// A capture is impossible before a restore, which may wait for disk space indefinitely.
-    fn advance(&mut self, is_possible: bool, outputs: &mut Outputs) -> Option<SnapshotSlot> {
-        *self = match std::mem::replace(self, Self::NotDue) {
-            Self::Granted(slot) if is_possible => return Some(slot),
-            Self::Granted(_) => Self::Due,
-            Self::Due if is_possible => {
-                outputs.needs_snapshot_slot = true;
-                Self::Waiting
-            }
-            unchanged => unchanged,
-        };
-        None
     }
 }
 
@@ -443,10 +428,7 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
     }
 
     fn on_snapshot_slot(&mut self, slot: SnapshotSlot) {
-        // An earlier incarnation of the replica may have requested the slot.
-        if matches!(self.capture, Capture::Waiting) {
-            self.capture = Capture::Granted(slot);
-        }
+        self.capture.on_slot(slot);
     }
 
     fn poll(&mut self, waker: &Waker, is_log_full: bool, outputs: &mut Outputs) -> Timestamp {
@@ -471,7 +453,10 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
 
     fn next(&mut self, waker: &Waker) -> Next {
         match self.driver.next(waker) {
-            Next::Wait(at) => Next::Wait(at.into_iter().chain(self.check_at).min()),
+            Next::Wait(at) => {
+                let slot_deadline = self.capture.deadline(self.job_submitted_at);
+                Next::Wait([at, self.check_at, slot_deadline].into_iter().flatten().min())
+            }
             next => next,
         }
     }
@@ -511,7 +496,7 @@ impl<S: StateMachine> Resources<S> for Shared<'_, S> {
 
     fn apply(&mut self, job: ApplyJob<S>) {
         match job {
-            ApplyJob::Freeze => *self.capture = Capture::Due,
+            ApplyJob::Freeze => *self.capture = Capture::DUE,
             job => self.queue.push(job),
         }
     }

@@ -1,4 +1,4 @@
-//! Slow snapshots and hung peers do not delay a host's other work.
+//! Slow snapshots, blocked state machines and hung peers do not delay a host's other work.
 
 use std::{
     collections::BTreeSet,
@@ -139,6 +139,131 @@ async fn a_shutdown_cancels_queued_and_running_snapshots() {
     shutdown.await.unwrap().unwrap();
     assert_eq!(snapshots.written.load(Ordering::SeqCst), 0);
     assert!(snapshots.writing.load(Ordering::SeqCst) <= 4);
+}
+
+/// A state machine that blocks in each command until it receives a message, or its sender is dropped.
+struct Stepped {
+    steps: mpsc::Receiver<()>,
+    progress: Arc<Progress>,
+}
+
+#[derive(Default)]
+struct Progress {
+    started_commands: AtomicUsize,
+    snapshots: AtomicUsize,
+}
+
+impl StateMachine for Stepped {
+    type Response = ();
+    type Snapshot = Vec<u8>;
+
+    fn apply(&mut self, _: Command<'_>) {
+        self.progress.started_commands.fetch_add(1, Ordering::SeqCst);
+        self.steps.recv().unwrap_or_default();
+    }
+
+    fn snapshot(&mut self) -> io::Result<Vec<u8>> {
+        self.progress.snapshots.fetch_add(1, Ordering::SeqCst);
+        Ok(Vec::new())
+    }
+
+    fn restore(&mut self, _: EntryId, _: &mut dyn io::Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Controls a [`Stepped`] state machine.
+struct SteppedGroup {
+    raft: Raft<Stepped>,
+    steps: mpsc::Sender<()>,
+    progress: Arc<Progress>,
+}
+
+impl SteppedGroup {
+    /// Starts a host with as many of these groups as it has snapshot slots.
+    async fn start_four(cluster: &Hosts) -> (Host, Vec<Self>) {
+        let (machines, unopened) = mpsc::channel();
+        let unopened = Mutex::new(unopened);
+        let open = move |_| Ok(unopened.lock().unwrap().recv().unwrap());
+        // Slow state machines may use half of the threads.
+        let builder = cluster.builder(1).apply_threads(8).machines::<Stepped>("stepped", open);
+        let host = builder.start().await.unwrap();
+        let mut groups = Vec::new();
+        for group in 1..=4 {
+            let (steps, receiver) = mpsc::channel();
+            let progress = Arc::default();
+            machines.send(Stepped { steps: receiver, progress: Arc::clone(&progress) }).unwrap();
+            let raft: Raft<Stepped> = host.create(group, "stepped", [1]).await.unwrap();
+            raft.read(|_| ()).await.unwrap();
+            groups.push(Self { raft, steps, progress });
+        }
+        (host, groups)
+    }
+
+    /// Commits a command without waiting for the state machine.
+    async fn commit(&self) {
+        let last = self.raft.status().await.unwrap().last.index;
+        let raft = self.raft.clone();
+        tokio::spawn(async move { raft.propose("command").await });
+        eventually("the command is committed", || async {
+            (last < self.raft.status().await.unwrap().commit_index).then_some(())
+        })
+        .await;
+    }
+
+    async fn wait_until_blocked_in(&self, command: usize) {
+        eventually("the command has started", || async {
+            (self.progress.started_commands.load(Ordering::SeqCst) == command).then_some(())
+        })
+        .await;
+    }
+
+    /// Blocks the state machine in its second command, just after it has requested a slot.
+    async fn block_with_slot(&self) {
+        self.commit().await;
+        self.wait_until_blocked_in(1).await;
+        timeout(Duration::ZERO, self.raft.snapshot_now()).await.unwrap_err();
+        self.commit().await;
+        self.steps.send(()).unwrap();
+        self.wait_until_blocked_in(2).await;
+    }
+}
+
+/// Takes a snapshot of a new group. Then unblocks `groups`, and waits for their own snapshots.
+async fn assert_snapshots_continue(host: &Host, groups: Vec<SteppedGroup>) {
+    let list: Raft<List> = host.create(9, "list", [1]).await.unwrap();
+    list.propose("item").await.unwrap();
+    timeout(WAIT_LIMIT, list.snapshot_now()).await.unwrap().unwrap();
+    for SteppedGroup { steps, progress, .. } in groups {
+        drop(steps);
+        eventually("the unblocked group takes its snapshot", || async {
+            (progress.snapshots.load(Ordering::SeqCst) == 1).then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn blocked_state_machines_give_up_their_snapshot_slots() {
+    let cluster = Hosts::new(1);
+    let (host, groups) = SteppedGroup::start_four(&cluster).await;
+    for group in &groups {
+        group.block_with_slot().await;
+    }
+    assert_snapshots_continue(&host, groups).await;
+}
+
+#[tokio::test]
+async fn commands_that_are_queued_when_a_snapshot_starts_do_not_hold_its_slot() {
+    let cluster = Hosts::new(1);
+    let (host, groups) = SteppedGroup::start_four(&cluster).await;
+    for group in &groups {
+        group.block_with_slot().await;
+        group.commit().await;
+        group.steps.send(()).unwrap();
+        group.wait_until_blocked_in(3).await;
+    }
+    assert_snapshots_continue(&host, groups).await;
 }
 
 /// Records the snapshot files that are opened, and can hang on them.
