@@ -12,7 +12,7 @@ use tracing::{Instrument, Span};
 
 use self::{disks::Disks, identity::Network, launch::Ready};
 use crate::{
-    Builder, MonotonicClock, Raft, StartError, StateMachine, Transport,
+    Builder, MonotonicClock, Raft, StartError, StateMachine,
     machine::snapshots::Sessions,
     node_logic::{
         SessionPolicy,
