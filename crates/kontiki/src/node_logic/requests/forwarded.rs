@@ -11,6 +11,9 @@
 //! | is missing | has no equal command | proposed again |
 //! | is missing | has an equal, [unique](crate::StateMachine::is_unique) command | its response |
 //! | is missing | has another equal command, or was not inspected | unknown |
+//!
+//! The first two rows also settle the proposals that a deposed leader has appended itself. It has not
+//! kept their commands, so those that the log lacks are superseded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -178,10 +181,10 @@ impl Requests {
                 self.close(id, Answer::Unknown { at: None }, answers);
             }
         }
-        // The new leader's log may not reach these indexes for a long time.
+        // Terms never decrease along the log, so these entries cannot commit, whichever node appended
+        // them. The new leader's log may not reach their indexes for a long time.
         let later = (self.forwarded.dispatched.next(), Term(0))..=(Index(u64::MAX), Term(u64::MAX));
-        let is_retained = |id| self.open.get(id).is_some_and(|it| it.retained.is_some());
-        let lost = self.appended.range(later).filter(|(at, id)| at.1 < term && is_retained(**id));
+        let lost = self.appended.range(later).filter(|((_, appended_in), _)| *appended_in < term);
         for ((index, term), id) in lost.map(|(at, id)| (at, *id)).collect::<Vec<_>>() {
             self.on_superseded(id, EntryId { index, term }, answers);
         }

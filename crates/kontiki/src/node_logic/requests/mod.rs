@@ -426,8 +426,8 @@ impl Requests {
         waiters
     }
 
-    /// Handles a snapshot that replaces the entries up to `last`. Only the last entry can still be
-    /// matched to a request.
+    /// Handles a snapshot that replaces the entries up to `last`. It shows only that no entry up to
+    /// there has a later term, and which term the last one has.
     pub(crate) fn skip(&mut self, last: EntryId, answers: &mut Answers) {
         self.expand_runs();
         let places = (Index::ZERO, Term(0))..=(last.index, Term(u64::MAX));
@@ -438,7 +438,7 @@ impl Requests {
                 continue; // already dispatched to the state machine
             }
             let at = EntryId { index, term };
-            let answer = if index == last.index && term != last.term {
+            let answer = if last.term < term || (index == last.index && term != last.term) {
                 Answer::Superseded { at }
             } else {
                 Answer::Unknown { at: Some(at) }
