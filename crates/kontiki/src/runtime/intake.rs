@@ -105,6 +105,11 @@ impl<T> Intake<T> {
         Ok(OpenBatch { intake: self, state })
     }
 
+    /// Returns the size above which [`reserve`](Self::reserve) always refuses.
+    pub(crate) fn bytes_max(&self) -> usize {
+        self.budget.bytes_max()
+    }
+
     /// Returns the time in which a proposal completes. A caller on another runtime has no such
     /// guarantee, because the node's runtime may be blocked while its own timers run.
     pub(crate) fn guaranteed_timeout(&self) -> Option<Duration> {

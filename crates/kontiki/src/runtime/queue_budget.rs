@@ -28,6 +28,11 @@ impl QueueBudget {
         Self { own: AtomicUsize::new(0), total, bytes_max, reserve: bytes_max }
     }
 
+    /// Returns the size above which a request fits into no queue, even if all are empty.
+    pub(crate) fn bytes_max(&self) -> usize {
+        self.bytes_max
+    }
+
     /// Adds a request if it fits into the limit, or if this queue stays within half of the unused
     /// reserve.
     #[inline]

@@ -3,8 +3,8 @@
 use std::{thread, time::Duration};
 
 use kontiki::{
-    Answer, Application, Context, EntryId, Index, MemoryLog, NodeId, Raft, Rejection, SessionError,
-    Typed,
+    Answer, Application, Context, EntryId, Index, MemoryLog, NodeId, ProposeError, Raft, Rejection,
+    SessionError, Typed,
 };
 use tokio::{runtime::Builder, time::timeout};
 
@@ -86,6 +86,54 @@ fn no_command_of_an_overwritten_batch_gets_the_response_to_another() {
         let outcome = harness.outcome(old, request);
         assert!(matches!(outcome, Outcome::Answer(Answer::Superseded { .. })), "{outcome:?}");
     }
+}
+
+/// The new leader's log ends before the last two commands, so no entry takes their place.
+#[test]
+fn a_later_term_settles_the_commands_beyond_the_new_leaders_log() {
+    for mut harness in [Harness::new(3), Harness::forgetful(3)] {
+        let old = harness.elect();
+        harness.partitioned.insert(NodeId(old));
+        let requests = ["a", "b", "c"].map(|command| harness.queue(old, command, LONG));
+        harness.poll(old);
+        harness.settle();
+        harness.elect();
+        harness.partitioned.clear();
+        harness.run_for(3 * ELECTION_TIMEOUT);
+        for request in requests {
+            let outcome = harness.outcome(old, request);
+            assert!(matches!(outcome, Outcome::Answer(Answer::Superseded { .. })), "{outcome:?}");
+        }
+    }
+}
+
+#[test]
+fn a_command_that_can_never_be_queued_is_too_large() {
+    let mut harness = Harness::tuned(1, |config| {
+        config.entry_bytes_max = 1_000;
+        config.uncommitted_bytes_max = 2_500;
+    });
+    harness.elect();
+    let request = harness.propose(1, vec![0; 3_000], LONG);
+    let too_large = Answer::Rejected(Rejection::TooLarge { bytes_max: 1_000 });
+    assert_eq!(harness.outcome(1, request), Outcome::Answer(too_large));
+}
+
+#[tokio::test]
+async fn a_batch_that_can_never_be_queued_is_too_large() {
+    let builder = Raft::builder(1, List::default()).log_store(MemoryLog::new()).tune(|config| {
+        config.entry_bytes_max = 1_000;
+        config.uncommitted_bytes_max = 4_500;
+    });
+    let raft = builder.bootstrap([(1, "127.0.0.1:0")]).start().await.unwrap();
+    let mut results = raft.propose_many(vec![vec![0; 1_000]; 5]).await;
+    results.push(raft.propose(vec![0; 5_000]).await);
+    assert_eq!(results.len(), 6);
+    for error in results.into_iter().map(Result::unwrap_err) {
+        let too_large = Rejection::TooLarge { bytes_max: 4_500 };
+        assert!(matches!(&error, ProposeError::Rejected(why) if *why == too_large), "{error}");
+    }
+    assert!(raft.propose_many(vec![vec![0; 1_000]; 4]).await.iter().all(Result::is_ok));
 }
 
 #[test]
