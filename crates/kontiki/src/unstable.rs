@@ -1,6 +1,9 @@
 //! The parts of a node and of a [`Host`](crate::Host) that the simulator and the server use. They have
 //! no stability guarantee.
 
+use crate::{
+    Applied, Bytes, ProposeError, Raft, StateMachine, Timestamp, runtime::request::Deadline,
+};
 #[cfg(feature = "serde")]
 pub use crate::{db::control::poll_upgrade, typed::stamp::context_of};
 pub use crate::{
@@ -14,3 +17,16 @@ pub use crate::{
     standalone::stepped::{Proposal, SteppedNode, SteppedWorkers},
     transport::tcp::http_clients::HttpRejection,
 };
+
+/// Like [`Raft::propose_until`], with a deadline on the node's clock.
+///
+/// # Errors
+///
+/// See [`Raft::propose_until`].
+pub async fn propose_until<S: StateMachine>(
+    raft: &Raft<S>,
+    command: Bytes,
+    deadline: Timestamp,
+) -> Result<Applied<S::Response>, ProposeError> {
+    raft.propose_with(command, None, Some(Deadline::Node(deadline))).await
+}

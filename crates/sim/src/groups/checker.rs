@@ -9,7 +9,7 @@ use kontiki::{EntryId, Fault, GroupId, Index, NodeId, Role, Term, unstable::Obse
 use kontiki_log::shared::ReplicaSpec;
 use kontiki_raft::Recovered;
 
-use super::{Costs, Coverage, replicas::Replicas};
+use super::{Costs, Coverage, batches::ProcessTime, replicas::Replicas};
 use crate::check::invariants::Violation;
 
 /// The state of a [`Ledger`](super::Ledger).
@@ -71,11 +71,14 @@ pub(super) struct Checker {
     /// The tokens of the snapshots that the running job has written.
     pub(super) written: Vec<Arc<()>>,
     workloads: BTreeMap<(u64, GroupId), Workload>,
+    /// The time of each host's latest process.
+    pub(super) times: BTreeMap<u64, ProcessTime>,
     /// The frozen snapshots on each host.
     frozen: BTreeMap<u64, Gauge>,
     groups: BTreeMap<GroupId, History>,
-    /// The commands that were applied, and those that a client was told would never be.
-    applied: BTreeSet<u64>,
+    /// The response to each applied command.
+    applied: BTreeMap<u64, u64>,
+    /// The commands that must never be applied.
     rejected: BTreeSet<u64>,
     /// The durable state of persistent replicas.
     pub(super) stored: BTreeMap<(u64, GroupId), State>,
@@ -122,9 +125,17 @@ impl Checker {
         history.acknowledged = history.acknowledged.max(count);
     }
 
+    /// A client has received `count` as the response to command `id`.
+    pub(super) fn on_acknowledged(&mut self, id: u64, count: u64) {
+        let own = self.applied.get(&id).copied();
+        self.require(own == Some(count), || format!("command {id} returned {count}, not {own:?}"));
+    }
+
     pub(super) fn on_rejected(&mut self, id: u64) {
         self.rejected.insert(id);
-        self.require(!self.applied.contains(&id), || format!("rejected command {id} was applied"));
+        self.require(!self.applied.contains_key(&id), || {
+            format!("rejected command {id} was applied")
+        });
     }
 
     pub(super) fn on_leader(&mut self, group: GroupId, term: Term, node: NodeId) {
@@ -217,7 +228,8 @@ impl Checker {
                 .require(is_same, || format!("{group} has diverged at {at} on host {host}"));
         }
         commands.push((at, state.hash));
-        let is_first = self.applied.insert(id) && !self.rejected.contains(&id);
+        let is_first =
+            self.applied.insert(id, state.count).is_none() && !self.rejected.contains(&id);
         self.require(is_first, || format!("command {id} was applied twice or after its rejection"));
     }
 }

@@ -13,6 +13,9 @@ use crate::{Dice, Draws, Stream};
 /// An upper estimate of the bytes per second that heartbeats and the quiet groups need.
 const BACKGROUND_RATE: u64 = 30_000;
 
+/// The RNG key of the batch clients, which leaves the other choices of a seed unchanged.
+const BATCHES: u64 = u64::MAX;
+
 const TRANSIENT: [Action; 16] = [
     Action::Kill,
     Action::Crash,
@@ -63,7 +66,9 @@ pub fn draw(seed: u64) -> Scenario {
     planner.idle_faults();
     planner.exit_evidence();
     planner.witnesses();
-    let Planner { settings, mut steps, .. } = planner;
+    let Planner { mut settings, mut steps, .. } = planner;
+    settings.batch_clients =
+        sometimes(&mut Draws::new(Dice::new(seed), Stream::Shape, BATCHES), 30, 1..=3);
     steps.sort_by_key(|step| (step.phase, step.at));
     Scenario { settings, steps }
 }

@@ -5,6 +5,7 @@
 //! and create, move and delete groups. It then checks progress and resource bounds under continuous
 //! load and permanent faults. [`Hosts`] runs scripted scenarios.
 
+mod batches;
 mod checker;
 mod draw;
 mod environment;

@@ -64,6 +64,8 @@ settings! {
     steady_micros: 0..=HOUR_MICROS,
     clients: 0..=100,
     operators: 0..=100,
+    /// The clients whose batches have deadlines and cancellations.
+    batch_clients: 0..=100,
     command_bytes: 8..=1 << 20,
     /// The bytes per second that are written to the busy group.
     busy_rate: 0..=1 << 24,

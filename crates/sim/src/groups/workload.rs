@@ -2,11 +2,13 @@
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
-use kontiki::{GroupError, GroupId, Host, ProposeError, Raft, ReadError, ReadMode, Timestamp};
+use kontiki::{
+    Applied, GroupError, GroupId, Host, ProposeError, Raft, ReadError, ReadMode, Timestamp,
+};
 
 use super::{
-    Hosts, IN_MEMORY, Ledger, PERSISTENT, checker::SharedChecker, environment::Environment,
-    hosts::Handles, scenario::Settings,
+    Hosts, IN_MEMORY, Ledger, PERSISTENT, batches, checker::SharedChecker,
+    environment::Environment, hosts::Handles, scenario::Settings,
 };
 use crate::{Dice, Draws, Stream, kernel::lock};
 
@@ -57,6 +59,10 @@ pub(super) fn spawn(hosts: &mut Hosts, settings: &Settings) -> Client {
             false => hosts.spawn(client.operate()),
         }
     }
+    for _ in 0..settings.batch_clients {
+        let client = Client { pause_millis_max: 1_500, ..template.fork() };
+        hosts.spawn(batches::run(client, settings.command_bytes));
+    }
     template
 }
 
@@ -81,7 +87,7 @@ impl Client {
     }
 
     /// Returns `false` once the workload has ended.
-    async fn pause(&mut self) -> bool {
+    pub(super) async fn pause(&mut self) -> bool {
         let pause = Duration::from_millis(self.draws.log_uniform(1..=self.pause_millis_max));
         self.environment.sleep(pause).await;
         self.environment.now() < self.until
@@ -91,13 +97,15 @@ impl Client {
         self.handles.borrow().get(&self.draws.within(1..=self.host_count)).cloned()
     }
 
-    fn any_replica(&mut self) -> Option<(Host, GroupId, Result<Raft<Ledger>, GroupError>)> {
+    pub(super) fn any_replica(
+        &mut self,
+    ) -> Option<(Host, GroupId, Result<Raft<Ledger>, GroupError>)> {
         let (host, group) = (self.any_host()?, GroupId(self.draws.within(0..=self.groups.get())));
         let raft = host.group(group);
         Some((host, group, raft))
     }
 
-    fn count(&self, event: &'static str, has_occurred: bool) {
+    pub(super) fn count(&self, event: &'static str, has_occurred: bool) {
         if has_occurred {
             lock(&self.checker).count(event);
         }
@@ -139,33 +147,51 @@ impl Client {
         sizes: &[u64],
     ) -> Option<ProposeError> {
         let floor = lock(&self.checker).acknowledged(group);
-        let first = self.last_command.replace(self.last_command.get() + sizes.len() as u64) + 1;
-        let commands: Vec<Vec<u8>> = (first..)
-            .zip(sizes)
-            .map(|(id, &size)| {
-                let mut command = id.to_le_bytes().to_vec();
-                // Zeros make the log mask its frames.
-                command.resize(usize::try_from(size).unwrap_or(8), 0);
-                command
-            })
-            .collect();
+        let (ids, commands): (Vec<_>, Vec<_>) =
+            sizes.iter().map(|&size| self.command(size)).unzip();
+        let results = raft.propose_many(commands).await;
+        let counts = results.iter().flatten().map(|applied| applied.response);
+        lock(&self.checker)
+            .require(counts.is_sorted(), || format!("{group} has reordered {ids:?}"));
         let mut last_error = None;
-        for (id, result) in (first..).zip(raft.propose_many(commands).await) {
-            let mut checker = lock(&self.checker);
-            match &result {
-                Ok(applied) => {
-                    checker.on_response(group, floor + 1, applied.response);
-                    checker.count("acknowledged writes");
-                }
-                Err(ProposeError::Rejected(_) | ProposeError::Superseded { .. }) => {
-                    checker.on_rejected(id);
-                    checker.count("rejected writes");
-                }
-                Err(_) => checker.count("writes with an unknown outcome"),
-            }
+        for (id, result) in ids.into_iter().zip(results) {
+            self.check_result(group, floor, id, &result);
             last_error = result.err().or(last_error);
         }
         last_error
+    }
+
+    /// Returns a new command and its ID.
+    pub(super) fn command(&self, size: u64) -> (u64, Vec<u8>) {
+        self.last_command.set(self.last_command.get() + 1);
+        let id = self.last_command.get();
+        let mut command = id.to_le_bytes().to_vec();
+        // Zeros make the log mask its frames.
+        command.resize(usize::try_from(size).unwrap_or(8), 0);
+        (id, command)
+    }
+
+    /// Checks the result of command `id`, which was proposed after `floor` was acknowledged.
+    pub(super) fn check_result(
+        &self,
+        group: GroupId,
+        floor: u64,
+        id: u64,
+        result: &Result<Applied<u64>, ProposeError>,
+    ) {
+        let mut checker = lock(&self.checker);
+        match result {
+            Ok(applied) => {
+                checker.on_acknowledged(id, applied.response);
+                checker.on_response(group, floor + 1, applied.response);
+                checker.count("acknowledged writes");
+            }
+            Err(ProposeError::Rejected(_) | ProposeError::Superseded { .. }) => {
+                checker.on_rejected(id);
+                checker.count("rejected writes");
+            }
+            Err(_) => checker.count("writes with an unknown outcome"),
+        }
     }
 
     async fn create_initial(mut self, count: u64) {

@@ -15,6 +15,18 @@ const fn core(name: &'static str, patches: &'static [Patch]) -> Mutant {
 }
 
 pub(super) const MUTANTS: &[Mutant] = &[
+    host(
+        "batches: keep a host's command beyond its deadline",
+        &[(
+            "propose_batch",
+            "let deadline = limit.map_or(",
+            "let deadline = limit.filter(|_| false).map_or(",
+        )],
+    ),
+    host(
+        "batches: submit a host's command that was canceled in the queue",
+        &[("collect_batch", "matches!(state.slots[slot.0], Slot::Waiting(_))", "true")],
+    ),
     log(
         "groups: forget that the latest section of a group is lost",
         &[("lose_section", "self.is_uncertain = true;", "")],

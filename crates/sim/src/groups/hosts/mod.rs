@@ -24,6 +24,7 @@ pub use self::links::Links;
 use self::{event_loop::Event, work::Work};
 use super::{
     Coverage, Ledger,
+    batches::ProcessTime,
     checker::SharedChecker,
     environment::{Actor, Environment, address_of},
 };
@@ -231,6 +232,8 @@ impl Hosts {
         let disk = Arc::new(MeteredDisk(machine.disk.clone(), meter.clone()));
         let rate = 1_000_000_u64.saturating_add_signed(machine.clock_drift_ppm.into()).max(1);
         let drift = Drift { started, offset: 0, rate, jumped: 0 };
+        let time = ProcessTime { drift, paused_until: machine.paused_until };
+        lock(&self.checker).times.insert(host, time);
         // Later hosts are known only to those that they contact.
         let peers =
             (1..=count.min(3)).chain((3 < host).then_some(host)).map(|id| (id, address_of(id)));
@@ -313,7 +316,11 @@ impl Hosts {
 
     /// Freezes a host's whole process.
     pub fn pause(&mut self, host: u64, duration: Duration) {
-        self.machine(host).paused_until = self.environment.now() + duration;
+        let until = self.environment.now() + duration;
+        self.machine(host).paused_until = until;
+        // A shorter pause does not reschedule the turns that wait for an earlier one.
+        let extend = |time: &mut ProcessTime| time.paused_until = time.paused_until.max(until);
+        lock(&self.checker).times.entry(host).and_modify(extend);
     }
 
     /// Makes a host's log hang.
