@@ -6,6 +6,7 @@ use axum::{Router, extract::ConnectInfo};
 use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kontiki::tls::{Stream, Tls};
+use socket2::SockRef;
 use tokio::{
     net::{TcpListener, TcpStream, ToSocketAddrs},
     sync::watch,
@@ -165,14 +166,26 @@ impl Connections {
     }
 }
 
-async fn bind(address: impl ToSocketAddrs + fmt::Debug) -> Result<TcpListener, ServeError> {
+/// A listening socket whose port is free as soon as it is dropped.
+struct Listener(TcpListener);
+
+/// Closing the socket is not enough while a child process that is starting shares its descriptor.
+impl Drop for Listener {
+    fn drop(&mut self) {
+        // On Linux, this stops all copies from listening. Other systems may return an error.
+        drop(SockRef::from(&self.0).shutdown(std::net::Shutdown::Both));
+    }
+}
+
+async fn bind(address: impl ToSocketAddrs + fmt::Debug) -> Result<Listener, ServeError> {
     let text = format!("{address:?}").replace('"', "");
-    TcpListener::bind(address).await.map_err(|source| ServeError::Bind { address: text, source })
+    let bound = TcpListener::bind(address).await;
+    bound.map(Listener).map_err(|source| ServeError::Bind { address: text, source })
 }
 
 /// Accepts connections until `signal` completes. Then closes the listener, and returns the open ones.
 async fn accept(
-    listener: TcpListener,
+    listener: Listener,
     router: Router,
     tls: Option<Tls>,
     signal: impl Future<Output = ()>,
@@ -188,7 +201,7 @@ async fn accept(
             biased;
             () = &mut signal => return Connections { tasks, is_draining },
             Some(_) = tasks.join_next() => continue,
-            accepted = listener.accept(), if tasks.len() < limit => accepted,
+            accepted = listener.0.accept(), if tasks.len() < limit => accepted,
         };
         match accepted {
             Ok((stream, caller)) => {
@@ -252,4 +265,18 @@ async fn serve_connection(
         () = draining => connection.as_mut().graceful_shutdown(),
     }
     connection.await.map_err(io::Error::other)
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_port_is_released_while_the_descriptor_is_shared() {
+        let address = format!("127.0.0.1:{}", kontiki_test_support::free_ports(1)[0]);
+        let listener = bind(&address).await.unwrap();
+        let _inherited = SockRef::from(&listener.0).try_clone().unwrap();
+        drop(listener);
+        bind(&address).await.unwrap();
+    }
 }

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     io,
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr},
     time::Duration,
 };
 
@@ -45,6 +45,16 @@ impl Listener {
         match self {
             Self::Tcp(listener) => listener.local_addr().ok(),
             Self::Unix(_) => None,
+        }
+    }
+}
+
+/// Closing the socket is not enough while a child process that is starting shares its descriptor.
+impl Drop for Listener {
+    fn drop(&mut self) {
+        if let Self::Tcp(listener) = self {
+            // On Linux, this stops all copies from listening. Other systems may return an error.
+            drop(SockRef::from(&*listener).shutdown(Shutdown::Both));
         }
     }
 }
@@ -222,6 +232,17 @@ mod tests {
         if std::net::TcpListener::bind("[::1]:0").is_ok() {
             assert!(Client::connect((Ipv6Addr::LOCALHOST, port)).is_ok());
         }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn a_port_is_released_while_its_descriptor_is_shared() {
+        let named = [format!("127.0.0.1:{}", free_port())];
+        let listeners = listen(&named).await.unwrap();
+        let Listener::Tcp(socket) = &listeners[0] else { panic!("{listeners:?}") };
+        let _inherited = SockRef::from(socket).try_clone().unwrap();
+        drop(listeners);
+        listen(&named).await.unwrap();
     }
 
     #[tokio::test]
