@@ -12,9 +12,9 @@ use std::{
     time::Duration,
 };
 
-use kontiki_disk::sim::SimDisk;
+use kontiki_disk::sim::{Habits, SimDisk};
 use kontiki_disk::{Disk, DiskFile};
-use kontiki_store::{Request, Store, StoreCommand, StoreOptions};
+use kontiki_store::{OpenError, Request, Store, StoreCommand, StoreOptions};
 use kontiki_test_support::{DiskHooks, HookedDisk};
 use parking_lot::Mutex;
 
@@ -370,4 +370,23 @@ fn opening_removes_a_previous_checkpoint_that_a_crash_left_behind() {
     assert_eq!(checkpoints().len(), 2);
     let _store = Store::open(dir.path(), quiet()).unwrap();
     assert_eq!(checkpoints(), newest);
+}
+
+#[test]
+fn the_error_of_a_restart_on_a_full_copy_on_write_disk_gives_the_remedy() {
+    let disk = SimDisk::new();
+    disk.set_habits(Habits { copies_on_write: true, ..Habits::default() });
+    let store = open_limited(&disk);
+    apply_put(&store, "key", "value");
+    store.flush().unwrap();
+    drop(store);
+
+    disk.set_capacity(disk.used());
+    let result = Store::open_on(Arc::new(disk.clone()), Path::new(DIR), quiet());
+    let Err(OpenError::Io { source, .. }) = result else { panic!("{result:?}") };
+    assert!(source.to_string().contains("delete other files"), "{source}");
+    assert_eq!(source.downcast_ref().map(io::Error::kind), Some(io::ErrorKind::StorageFull));
+
+    disk.set_capacity(disk.used() + (64 << 10));
+    assert_eq!(open_limited(&disk).key_count(), 1);
 }

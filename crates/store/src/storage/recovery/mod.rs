@@ -13,6 +13,7 @@ mod rebuild;
 
 use std::{
     collections::BTreeMap,
+    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -623,7 +624,7 @@ fn tail_after(
 /// Truncates the segment at `end`, and rewrites and syncs the range from `from`. After a failed
 /// sync in an earlier process, that range may exist only in the page cache.
 fn truncate_and_sync(segment: &Segment, from: u64, end: u64, files: &Files) -> Result<(), Fatal> {
-    let io = |error| Fatal::io("repair the tail of", error);
+    let io = |error| Fatal::io("repair the tail of", with_space_remedy(error, end - from));
     segment.file.set_len(end).map_err(io)?;
     let (mut at, mut buf) = (from, Vec::new());
     while at < end {
@@ -635,4 +636,17 @@ fn truncate_and_sync(segment: &Segment, from: u64, end: u64, files: &Files) -> R
     }
     segment.file.sync_data().map_err(io)?;
     files.sync_dir().map_err(io)
+}
+
+/// A copy-on-write file system needs free space even to overwrite `bytes` of a file.
+fn with_space_remedy(error: io::Error, bytes: u64) -> io::Error {
+    if !matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
+        return error;
+    }
+    let text = format!(
+        "{error}; recovery rewrites the last {bytes} bytes of this file, which needs free space on a \
+         copy-on-write file system such as btrfs or ZFS; delete other files from the disk or enlarge \
+         it, and start again"
+    );
+    io::Error::new(error.kind(), text)
 }
