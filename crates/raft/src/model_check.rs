@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use crate::{RaftCore, Timestamp, WriteTicket, rng::Rng};
+use crate::{
+    RaftCore, Timestamp, WriteTicket, consensus::core::State, flow::progress::Replies, rng::Rng,
+};
 
 impl RaftCore {
     /// Like [`normalize_for_model_checking`](Self::normalize_for_model_checking), but leader
@@ -34,6 +36,11 @@ impl RaftCore {
         node.rng = Rng::new(node.config.seed);
         node.outbox.normalize();
         self.placement.forget_tenures();
+        if let State::Leader(leading) = &mut self.state {
+            // They matter only if a disk is short of space, which is not modeled.
+            let followers = leading.replication.progress.values_mut();
+            followers.for_each(|progress| progress.replies = Replies::default());
+        }
     }
 }
 

@@ -299,7 +299,7 @@ pub enum Rejection {
         bytes_max: usize,
     },
     /// The leader has not yet committed an entry in its term (§8), or is waiting for the data node
-    /// that must store the second copy. Retry later.
+    /// that must store the second copy, or for a follower to report its disk space. Retry later.
     NotReady,
     /// The leader could not reach a quorum, or its response timed out. Also returned by a leader that
     /// [requires two copies](crate::RaftCore::require_two_copies) while it has only a witness, and
@@ -321,7 +321,8 @@ pub enum Rejection {
     },
     /// The change is invalid for the current membership.
     InvalidChange(ChangeError),
-    /// The disk is full on the leader or on too many followers. Reads are still served.
+    /// The disk is full on the leader, or on a follower without which too few others reply. Reads are
+    /// still served.
     NoSpace,
     /// The state machine on this node or on the leader has lost its state and is waiting for a
     /// snapshot. Retry later.

@@ -100,6 +100,7 @@ impl RaftCore {
         if !is_up_to_date {
             self.node.note_outdated_candidate();
         }
+        self.report_full_disk(from);
         self.node.reply_vote(from, request, granted);
     }
 

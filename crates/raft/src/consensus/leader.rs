@@ -51,6 +51,7 @@ impl RaftCore {
         );
         let mut leading = Box::new(Leading::new(node));
         leading.replication.classify_followers(node);
+        leading.replication.was_any_peer_full = self.reports.was_any_peer_full();
         if let Some(unblocking) = self.witness.end_leaderless_period() {
             leading.resume_after_unblocking(node, &unblocking);
         }
@@ -89,6 +90,7 @@ impl RaftCore {
         }
         if leading.heartbeat_due <= node.now {
             leading.heartbeat_due = node.now + node.config.heartbeat_interval;
+            leading.replication.count_heartbeat();
             leading.replication.retry_snapshots(node);
             if !leading.replication.can_skip_heartbeat(node) {
                 leading.broadcast_heartbeat(node);

@@ -34,6 +34,8 @@ pub(crate) struct Replication {
     /// The last time that an entry committed, replication made progress towards a commit, or there
     /// was nothing to commit.
     pub(crate) progressed_at: Timestamp,
+    /// Whether the health reports showed a full disk at the election. They may have been outdated.
+    pub(crate) was_any_peer_full: bool,
 }
 
 /// An entry that the leader has appended and not yet committed.
@@ -66,6 +68,7 @@ impl Replication {
             uncommitted_bytes: 0,
 
             progressed_at: node.now,
+            was_any_peer_full: false,
         }
     }
 

@@ -82,6 +82,13 @@ impl Replication {
         }
     }
 
+    /// Records the end of a heartbeat interval. A follower's next reply resets its count.
+    pub(crate) fn count_heartbeat(&mut self) {
+        for progress in self.progress.values_mut() {
+            progress.replies.missed = progress.replies.missed.saturating_add(1);
+        }
+    }
+
     /// Updates which followers are caught up: responsive, intact, and with all missing entries in
     /// flight. A witness is sent only the entries up to `released`.
     pub(crate) fn note_caught_up(&mut self, node: &Node, released: Index) {

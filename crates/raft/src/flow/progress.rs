@@ -57,6 +57,7 @@ pub(crate) struct Progress {
     pub(crate) acked_round: Round,
     /// When its latest reply arrived. On a congested link, that is long after the round.
     pub(crate) heard_at: Timestamp,
+    pub(crate) replies: Replies,
     /// Round-trip and delivery time estimates.
     link: Link,
     /// The last commit index sent, and the first round that carried it.
@@ -76,6 +77,15 @@ pub(crate) struct Progress {
     pub(crate) catch_up_after: Option<Index>,
     /// Set while the follower reports a corrupt log.
     pub(crate) corrupt: Option<CorruptFollower>,
+}
+
+/// Whether a follower replies. Unlike a time, this does not age while the leader is quiescent or paused.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Replies {
+    /// Whether it has replied to this leader at all. Until then, its report is a placeholder.
+    pub(crate) has_any: bool,
+    /// The number of heartbeat intervals that have ended since its last reply.
+    pub(crate) missed: u32,
 }
 
 /// The event that paused replication is waiting for.
@@ -135,6 +145,7 @@ impl Progress {
             is_empty_probe: false,
             acked_round: since,
             heard_at: Timestamp(since.get()),
+            replies: Replies::default(),
             link: Link::default(),
             sent_commit: (Index::ZERO, since),
             report: Report::default(),
@@ -178,6 +189,7 @@ impl Progress {
         if is_current {
             self.is_witness = Some(is_witness);
             self.is_presumed_down = false;
+            self.replies = Replies { has_any: true, missed: 0 };
         }
         is_current
     }
@@ -191,9 +203,10 @@ impl Progress {
     /// Resets the replication state, and returns the previous snapshot transfer state.
     pub(crate) fn reset_progress(&mut self, session: Session, last_index: Index) -> Sending {
         let sending = std::mem::take(&mut self.sending);
-        let Self { acked_round, link, leaves_at, is_unaware, is_witness, report, .. } = *self;
+        let Self { acked_round, link, leaves_at, is_unaware, is_witness, report, replies, .. } =
+            *self;
         let new = Self::new(session, last_index, acked_round);
-        *self = Self { link, leaves_at, is_unaware, is_witness, report, ..new };
+        *self = Self { link, leaves_at, is_unaware, is_witness, report, replies, ..new };
         sending
     }
 

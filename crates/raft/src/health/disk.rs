@@ -54,10 +54,6 @@ impl Disk {
         self.window_bytes = bytes;
     }
 
-    pub(crate) fn has_window(&self) -> bool {
-        self.window_bytes.is_some()
-    }
-
     /// Returns whether a command of `bytes` must wait for the `uncommitted` ones. A full disk admits
     /// only commands that free space, and the uncommitted ones may be waiting for those.
     pub(crate) fn exceeds_window(&self, uncommitted: usize, bytes: usize) -> bool {

@@ -7,6 +7,7 @@
 //! | [`is_responsive`], [`supports_quorum`] | 1 | the acknowledged round |
 //! | [`is_keeping_up`] | 1 | the sending of the oldest entries in flight |
 //! | [`is_heard`], [`may_supply_copy`] | 2 | the arrival of a reply |
+//! | [`has_stopped_replying`] | 2 | the arrival of a reply, in heartbeat intervals |
 //! | [`deserves_retention`] | 5 | the acknowledged round |
 //!
 //! A round is the send time of a request, so it includes the delay in both directions. The arrival of a
@@ -60,6 +61,13 @@ pub(crate) fn is_keeping_up(node: &Node, progress: &Progress) -> bool {
 /// Returns whether a follower's replies still arrive, however late.
 pub(crate) fn is_heard(node: &Node, progress: &Progress) -> bool {
     node.now < progress.heard_at + node.config.election_timeout * UNHEARD_TIMEOUTS
+}
+
+/// The opposite of [`is_heard`], but only the time in which the leader asks for replies counts. A group
+/// that is quiescent between its commands thus neither loses a follower nor keeps a failed one.
+pub(crate) fn has_stopped_replying(node: &Node, progress: &Progress) -> bool {
+    let silence = node.config.heartbeat_interval.saturating_mul(progress.replies.missed);
+    node.config.election_timeout * UNHEARD_TIMEOUTS <= silence
 }
 
 /// Returns whether a follower can be expected to persist new entries soon. The time before

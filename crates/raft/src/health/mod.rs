@@ -111,9 +111,6 @@ impl RaftCore {
     /// Rejects proposals as [`Busy`](crate::Rejection::Busy) while the uncommitted commands would
     /// exceed `bytes`, so that a burst cannot overrun a small disk. One command is always allowed.
     /// It also limits the entries that are [applied early](Self::apply_early).
-    ///
-    /// With a window, a new leader is [not ready](crate::Rejection::NotReady) for proposals until it has
-    /// committed an entry, because it does not know yet whether its followers have space.
     pub fn set_write_window(&mut self, bytes: Option<usize>) {
         self.node.disk.set_window(bytes);
     }

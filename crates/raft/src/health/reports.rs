@@ -104,6 +104,11 @@ impl Reports {
         self.is_changed = node.options.reporting.is_some();
     }
 
+    /// Sends a report to one member at the next poll.
+    pub(crate) fn send_to(&mut self, node: &Node, to: NodeId) {
+        self.recipients.extend(node.options.reporting.map(|_| to));
+    }
+
     /// Requests new reports now, and returns the round after which they count as new.
     pub(crate) fn request(&mut self, node: &Node) -> Round {
         self.keep_requesting(node);
@@ -240,6 +245,11 @@ impl Reports {
 
     pub(crate) fn does_any_peer_require_copies(&self) -> bool {
         self.peers.values().any(|peer| peer.health.requires_two_copies)
+    }
+
+    /// Returns whether the latest report of any peer shows a full disk, however old it is.
+    pub(crate) fn was_any_peer_full(&self) -> bool {
+        self.peers.values().any(|peer| peer.health.is_full)
     }
 
     /// Returns whether the peers have had time to report since reporting started.

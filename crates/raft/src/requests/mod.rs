@@ -12,12 +12,14 @@ mod narrow;
 mod overlap;
 pub(crate) mod read;
 pub(crate) mod seen;
+mod space;
 
+use self::space::Space;
 use crate::{
     Body, Bytes, Entry, EntryId, NodeId, Payload, Proposal, ProposalId, ProposalOutcome, RaftCore,
     ReadId, ReadMode, ReadOutcome, ReadRequest, Rejection, Timestamp,
     consensus::{core::State, leader::Leading, node::Node},
-    witness::{copies, withholding},
+    witness::copies,
 };
 
 impl RaftCore {
@@ -103,11 +105,8 @@ struct Admitted {
     entries: Vec<Entry>,
     /// Includes `entries`.
     uncommitted_bytes: usize,
-    /// Whether the disks have space for a command that may commit with a witness.
-    has_space: bool,
-    /// Whether space is scarce, and a quorum may be full without having told this new leader. Commands
-    /// that it cannot store would block the deletions behind them.
-    is_space_unknown: bool,
+    /// The space for a command that may commit with a witness.
+    space: Space,
     /// Whether a proposal got [`Rejection::NotReady`]. Its node retries it, so no later one may overtake
     /// it. The other rejections that a node retries apply to all proposals alike.
     is_deferred: bool,
@@ -122,13 +121,10 @@ impl Leading {
         proposals: Vec<Proposal>,
         mut report: impl FnMut(&mut Node, ProposalId, Result<EntryId, Rejection>),
     ) {
-        let has_space = self.has_space(node, false);
-        let is_new = node.commit_index() < self.replication.noop_index;
         let mut batch = Admitted {
             entries: Vec::with_capacity(proposals.len()),
             uncommitted_bytes: self.replication.uncommitted_bytes,
-            has_space,
-            is_space_unknown: has_space && is_new && node.disk.has_window(),
+            space: Space::of(node, &self.replication, false),
             is_deferred: false,
         };
         for proposal in proposals {
@@ -154,8 +150,12 @@ impl Leading {
         if needs_two_copies {
             self.copies.check_second_copy(node, &self.replication, &self.withholding)?;
         }
-        let has_space = if needs_two_copies { self.has_space(node, true) } else { batch.has_space };
-        if !has_space && !needs_no_space(node, &proposal) {
+        let mut space =
+            if needs_two_copies { Space::of(node, &self.replication, true) } else { batch.space };
+        if space != Space::Available && needs_no_space(node, &proposal) {
+            space = Space::Available;
+        }
+        if space == Space::Lacking {
             return Err(Rejection::NoSpace);
         }
         if node.applying.is_awaiting_snapshot() {
@@ -166,7 +166,7 @@ impl Leading {
         }
         let bytes = proposal.command.len();
         node.check_size(bytes)?;
-        if batch.is_deferred || batch.is_space_unknown {
+        if batch.is_deferred || space == Space::Unknown {
             return Err(Rejection::NotReady);
         }
         let uncommitted_bytes = batch.uncommitted_bytes;
@@ -190,20 +190,6 @@ impl Leading {
             self.copies.require_copies(at.index);
         }
         Ok(at)
-    }
-
-    /// Returns whether there is disk space for a proposal on the leader and on a quorum. Without a
-    /// quorum, the entry could not commit and would use up the remaining space.
-    fn has_space(&self, node: &Node, needs_two_copies: bool) -> bool {
-        let id = node.config.id;
-        // Otherwise, the other data node would run out of the space that it needs for deletions.
-        let needs_data_voters = needs_two_copies && withholding::can_commit_single_copy(node);
-        let has_space = |voter| match self.replication.progress.get(&voter) {
-            Some(progress) if progress.is_witness() && needs_data_voters => false,
-            Some(progress) => !progress.report.is_full,
-            None => voter == id,
-        };
-        !node.disk.is_full() && node.memberships.current().has_quorum(has_space)
     }
 
     /// Handles proposals forwarded by a follower, ignoring duplicates.

@@ -3,6 +3,7 @@
 mod distant;
 mod early_apply;
 mod failover;
+mod full_disks;
 mod harness;
 mod hostile;
 mod log_model;

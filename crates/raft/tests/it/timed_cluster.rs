@@ -7,8 +7,8 @@ use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc, time::Duration}
 
 use kontiki_raft::{
     Apply, Body, Config, Effects, Entry, EntryId, Envelope, Index, Input, Membership, NodeId,
-    Outbound, RaftCore, ReadId, ReadOutcome, Recovered, Role, SnapshotEffect, SnapshotMeta,
-    Timestamp,
+    Outbound, ProposalOutcome, RaftCore, ReadId, ReadOutcome, Recovered, Role, SnapshotEffect,
+    SnapshotMeta, Timestamp,
 };
 
 use crate::log_model::Image;
@@ -57,6 +57,8 @@ pub(crate) struct Node {
     pub(crate) sync_time: Duration,
     /// The read index and the completion time of each confirmed read.
     pub(crate) reads: BTreeMap<ReadId, (Index, Timestamp)>,
+    /// The outcomes that the latest input with any has produced.
+    pub(crate) proposals: Vec<ProposalOutcome>,
 }
 
 impl Node {
@@ -81,6 +83,7 @@ impl Node {
             purged: Index::ZERO,
             sync_time: Duration::ZERO,
             reads: BTreeMap::new(),
+            proposals: Vec::new(),
         }
     }
 
@@ -238,6 +241,9 @@ impl<N: Network> Cluster<N> {
             node.purged = effects.purge.map_or(node.purged, |upto| upto.index);
             if node.core.take_disk_probe() {
                 self.queue.push(now + node.sync_time, id, Input::DiskProbed);
+            }
+            if !effects.proposals.is_empty() {
+                node.proposals = effects.proposals;
             }
             for outcome in effects.reads {
                 if let ReadOutcome::Ready { id, index } = outcome {

@@ -270,28 +270,6 @@ fn a_slow_voter_is_removed_under_load_although_the_removal_needs_it() {
 }
 
 #[test]
-fn a_new_leader_with_a_small_disk_accepts_commands_only_after_its_first_commit() {
-    let small = Some(1 << 20);
-    for (window, command, expected) in [(None, "put", 1), (small, "put", 0), (small, "delete", 0)] {
-        let mut cluster = Setup { round_trip: millis(20), ..NEARBY }.start();
-        cluster.nodes.remove(&N1);
-        for node in cluster.nodes.values_mut() {
-            node.core.set_write_window(window);
-            node.core.take_without_space(|command| command == "delete");
-        }
-        let elected = (0..10_000).find_map(|_| {
-            cluster.run_for(millis(1));
-            cluster.leader()
-        });
-        let leader = elected.expect("a leader is elected");
-        let before = cluster.node(leader).core.status().last.index.get();
-        cluster.write_at(leader, Bytes::from(command));
-        assert_eq!(cluster.node(leader).core.status().last.index.get() - before, expected);
-        assert!(commits_within(&mut cluster, seconds(1)));
-    }
-}
-
-#[test]
 fn an_approved_stop_or_removal_leaves_a_cluster_that_serves() {
     let mut approved = 0;
     for seed in 0..300 {

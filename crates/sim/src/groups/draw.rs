@@ -16,6 +16,12 @@ const BACKGROUND_RATE: u64 = 30_000;
 /// The RNG key of the batch clients, which leaves the other choices of a seed unchanged.
 const BATCHES: u64 = u64::MAX;
 
+/// The RNG key of the runs with unequal disks, which leaves the other runs unchanged.
+const UNEQUAL_DISKS: u64 = 101;
+
+/// A leader relies on the space of a silent follower for less than this time.
+const SILENCE: Duration = Duration::from_secs(3);
+
 const TRANSIENT: [Action; 16] = [
     Action::Kill,
     Action::Crash,
@@ -66,6 +72,10 @@ pub fn draw(seed: u64) -> Scenario {
     planner.idle_faults();
     planner.exit_evidence();
     planner.witnesses();
+    planner.draws = Draws::new(Dice::new(seed), Stream::Shape, UNEQUAL_DISKS);
+    if scarcity == Scarcity::None && planner.draws.percent(10) {
+        planner.unequal_disks();
+    }
     let Planner { mut settings, mut steps, .. } = planner;
     settings.batch_clients =
         sometimes(&mut Draws::new(Dice::new(seed), Stream::Shape, BATCHES), 30, 1..=3);
@@ -309,6 +319,34 @@ impl Planner {
             }
         }
         self.add_steady(at, Action::Delete, [group, 0]);
+    }
+
+    /// Replaces the permanent faults. One of three hosts is down or silent, and the load fills the
+    /// smaller disk of another. The remaining two may restart, and the busy group is deleted.
+    fn unequal_disks(&mut self) {
+        self.steps.retain(|step| step.phase == Phase::Faults);
+        exhaust(Scarcity::Disk, &mut self.settings, &mut self.draws);
+        (self.settings.hosts, self.settings.disk_capacity) = (3, 0);
+        let faults_end = Duration::from_micros(self.settings.fault_micros);
+        self.steps.retain(|step| step.at < faults_end);
+        let silent = self.host();
+        let small = self.other_host(silent);
+        let faults = [Action::Kill, Action::Crash, Action::Isolate, Action::Mute, Action::Deafen];
+        let fault = *self.draws.pick(&faults);
+        let others = if matches!(fault, Action::Kill | Action::Crash) { 0 } else { 0b111 };
+        let mut at = self.add_steady(Duration::ZERO, fault, [silent, others]);
+        let free_bytes = self.draws.within(1 << 19..=1 << 20);
+        at = self.add_steady(at + SILENCE, Action::FillDisk, [small, free_bytes]);
+        // Otherwise, a snapshot would let it purge its log.
+        self.add(Phase::Steady, at, Action::GrowSnapshots, [2 << 20, 0]);
+        at = self.add_steady(at, Action::Overload, [200_000, 0]);
+        at += self.draws.millis(5_000..=20_000);
+        for host in (1..=3).filter(|&host| host != silent) {
+            if self.draws.percent(30) {
+                at = self.add_steady(at, Action::Restart, [host, 0]);
+            }
+        }
+        self.add_steady(at, Action::Delete, [BUSY_GROUP, 0]);
     }
 
     /// The hosts restart repeatedly on full disks, and each election needs space for its no-op entry.

@@ -28,6 +28,7 @@ pub(super) struct Impaired {
     /// The hosts whose snapshot threads hang.
     pub(super) snapshots: BTreeSet<u64>,
     pub(super) is_overloaded: bool,
+    /// Whether some groups may have no quorum with space.
     pub(super) are_disks_full: bool,
 }
 
@@ -174,6 +175,11 @@ fn of_disk(
             disk.set_capacity(disk.used() + second);
             impaired.hosts.insert(host);
             "full disks"
+        }
+        Action::FillDisk => {
+            disk.set_capacity(disk.used() + second);
+            impaired.are_disks_full = true;
+            "periods with one small disk"
         }
         Action::FillDisks => {
             let disks = hosts.ids().into_iter().map(|host| hosts.disk(host));

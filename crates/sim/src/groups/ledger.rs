@@ -8,8 +8,8 @@ use std::{
 };
 
 use kontiki::{
-    Batch, Command, EntryId, GroupId, HostBuilder, Index, Machines, SnapshotWriter, StateHash,
-    StateMachine, Witness,
+    Batch, Bytes, Command, EntryId, GroupId, HostBuilder, Index, Machines, SnapshotWriter,
+    StateHash, StateMachine, Witness,
 };
 
 use super::checker::{SharedChecker, State};
@@ -26,6 +26,9 @@ pub const IN_MEMORY: &str = "memory";
 
 /// The kind of a [`Ledger`] that makes each batch durable.
 pub const PERSISTENT: &str = "persistent";
+
+/// A command that ends with these bytes needs no space.
+pub const DELETION: &[u8] = b"deletion";
 
 /// Counts commands and hashes their order. A command starts with a unique 8-byte ID, and its
 /// response is the new count.
@@ -172,6 +175,10 @@ impl StateMachine for Ledger {
             self.meter.add_time(BLOCKED_TIME);
         }
         Ok(())
+    }
+
+    fn needs_no_space(command: &Bytes) -> bool {
+        command.ends_with(DELETION)
     }
 
     fn durable_applied(&self) -> Option<Index> {

@@ -32,7 +32,7 @@ use std::{
 
 pub use draw::draw;
 pub use hosts::{Hosts, Links};
-pub use ledger::{Costs, IN_MEMORY, Ledger, LedgerSnapshot, PERSISTENT};
+pub use ledger::{Costs, DELETION, IN_MEMORY, Ledger, LedgerSnapshot, PERSISTENT};
 pub use play::{play, play_traced};
 pub use scenario::Scenario;
 pub use shrink::shrink;

@@ -182,6 +182,8 @@ actions! {
     DiskFull "disk-full" 2,
     /// Limits every host's free space to a number of bytes.
     FillDisks "fill-disks" 1,
+    /// Like `DiskFull`, but the host must still serve reads and take part in deletions.
+    FillDisk "fill-disk" 2,
     /// Blocks a host's state machine of a group.
     Block "block" 2,
     /// Shuts down a host's replica of a group, and does not reopen it.

@@ -36,6 +36,7 @@ events! {
     RestrictedRead "reads rejected during an import",
     Upgrade "members upgraded",
     DiskRecovery "full disks recovered",
+    UnequalDisks "unequal disks recovered by a bare quorum",
     MemoryRecovery "blocked members resumed",
     RefusedDeletion "deletions refused for lack of memory",
     ResumedWatch "watches resumed in a surge",

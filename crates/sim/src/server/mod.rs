@@ -22,6 +22,7 @@ mod replication;
 mod resources;
 mod simulation;
 mod tolerance;
+mod unequal_disks;
 mod workload;
 
 use std::{
@@ -126,6 +127,9 @@ pub(crate) fn play(
     wait_for_clients(&mut play.world, &simulation)?;
     if let Some(limits) = memory {
         memory::outgrow_smallest(&mut play.world, &simulation, limits)?;
+    }
+    if parameters.scarcity.is_some() {
+        unequal_disks::fill_smallest(&mut play.world, &simulation)?;
     }
     let (seen, digest) = play.finish()?;
     Ok(Summary { seen, coverage: simulation.cluster.coverage(), digest })

@@ -21,7 +21,7 @@ use super::{
     bucket::Bucket,
     check::Model,
     client::Client,
-    cluster::{Cluster, Phase},
+    cluster::{Cluster, Load, Phase},
     coverage::Covered,
     draw::Parameters,
     executor::{Executor, Scheduler},
@@ -147,13 +147,24 @@ impl Simulation {
     fn start_heavy_clients(&self, watchers: u64) {
         self.spawn(workload::exhaust_and_recover);
         self.spawn(workload::list_lightly);
-        for number in 0..workload::WRITERS_MAX {
-            self.spawn(async move |client| workload::write_bulk(client, number).await);
-        }
+        self.start_bulk_writers();
         for number in 0..workload::READERS {
             self.spawn(async move |client| workload::read_bulk(client, number).await);
         }
         (0..watchers).for_each(|_| self.spawn(workload::resume_watch));
+    }
+
+    fn start_bulk_writers(&self) {
+        for number in 0..workload::WRITERS_MAX {
+            self.spawn(async move |client| workload::write_bulk(client, number).await);
+        }
+    }
+
+    /// Starts only the clients that fill the disks, and the operator who recovers them.
+    pub(super) fn start_filling(&self) {
+        self.cluster.load.send_replace(Load::default());
+        self.spawn(workload::exhaust_and_recover);
+        self.start_bulk_writers();
     }
 
     pub(super) fn stop_clients(&self) {

@@ -69,7 +69,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     core(
         "copies: count the space of the witness",
-        &[("Leading::has_space", "&& needs_data_voters", "&& false")],
+        &[("Space::of", "&& needs_data_voters", "&& false")],
     ),
     core("pacing: never delay an entry", &[("Pacer::pace", "if pacing.credit <= 0", "if false")]),
     core(

@@ -285,4 +285,19 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "groups: balance a leader to a corrupt replica (regression)",
         &[("successor_on", "&& !is_suspect", "&& (!is_suspect || true)")],
     ),
+    core(
+        "groups: count a silent follower as having space (regression)",
+        &[("Space::of", ".any(is_full_voter)", ".any(is_full_voter) && false")],
+    ),
+    core(
+        "groups: vote without reporting a full disk",
+        &[("report_full_disk", "if self.node.disk.is_full()", "if false")],
+    ),
+    host(
+        "groups: drop the entries before a deletion on a held replica",
+        &[
+            ("must_shrink_with", "|| append.commit <=", "|| false && append.commit <="),
+            ("must_shrink_with", "|| !self.membership", "|| false && !self.membership"),
+        ],
+    ),
 ];

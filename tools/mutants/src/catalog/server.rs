@@ -254,4 +254,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
             ),
         ],
     },
+    Mutant {
+        name: "count a silent follower as having space (regression)",
+        krate: "raft",
+        patches: &[("Space::of", ".any(is_full_voter)", ".any(is_full_voter) && false")],
+    },
 ];

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, sync::Arc, task::Waker, time::Duration};
 
 use kontiki_log::shared::{GroupId, HostId};
 use kontiki_raft::{
-    Body, Entry, EntryId, Envelope, Index, Member, MemberRole, Membership, Message, NodeId,
-    Payload, Proposal, Purpose, Role, StoreId, Term, Timestamp, VoteKind,
+    AppendEntries, Body, Entry, EntryId, Envelope, Index, Member, MemberRole, Membership, Message,
+    NodeId, Payload, Proposal, Purpose, Role, StoreId, Term, Timestamp, VoteKind,
 };
 
 use super::{
@@ -259,7 +259,7 @@ impl Group {
         context: &mut Context,
     ) {
         self.quiescence.on_message(now, &message.body);
-        let Some(account) = self.account_for(&message.body, &context.memory) else { return };
+        let Some(account) = self.account_for(&message.body, context) else { return };
         match message.body {
             Body::Propose(proposals) => {
                 self.on_proposals(now, (from, message.term), proposals, &context.memory);
@@ -273,23 +273,31 @@ impl Group {
     }
 
     /// Returns `None` for entries that must be dropped for lack of memory. The leader resends them.
-    fn account_for(&self, body: &Body, memory: &MemoryBudget) -> Option<Account> {
+    fn account_for(&self, body: &Body, context: &Context) -> Option<Account> {
         let Body::AppendEntries(append) = body else { return Some(Account::Shared) };
         // Elections and membership changes must not depend on memory.
         let is_command = |it: &Payload| matches!(it, Payload::Command(_) | Payload::Session(_));
         let commands = append.entries.iter().filter(|entry| is_command(&entry.payload));
         match commands.map(Entry::byte_len).sum() {
             0 => Some(Account::Shared),
-            _ if self.hold != Hold::None && !self.must_shrink_with(&append.entries) => None,
-            bytes => memory.admit_entries(&self.memory, bytes),
+            _ if self.hold != Hold::None && !self.must_shrink_with(append, &context.peers) => None,
+            bytes => context.memory.admit_entries(&self.memory, bytes),
         }
     }
 
     /// Whether a held replica needs these entries, because only a smaller state can be snapshotted.
-    fn must_shrink_with(&self, entries: &[Entry]) -> bool {
+    fn must_shrink_with(&self, append: &AppendEntries, peers: &Peers) -> bool {
+        if !self.instance.lacks_snapshot_space(Index(u64::MAX)) {
+            return false;
+        }
         let needs_no_space = self.instance.needs_no_space();
-        self.instance.lacks_snapshot_space(Index(u64::MAX))
-            && entries.iter().any(|entry| space::frees_space(&entry.payload, needs_no_space))
+        let frees_space = |entry: &Entry| space::frees_space(&entry.payload, needs_no_space);
+        // A deletion can be in a later message, which the leader sends only after this one. Entries
+        // wait for it in memory, so a replica accepts them only if the quorum may depend on it.
+        let is_other = |voter| voter != self.node && self.is_reachable(voter, peers);
+        append.entries.iter().any(frees_space)
+            || append.commit <= self.instance.replica().status().durable_index
+            || !self.membership.has_quorum(is_other)
     }
 
     /// Handles forwarded proposals. Those that exceed the allowance are rejected with `Busy`.

@@ -179,7 +179,7 @@ impl Group {
         must_wake
     }
 
-    fn is_reachable(&self, node: NodeId, peers: &Peers) -> bool {
+    pub(super) fn is_reachable(&self, node: NodeId, peers: &Peers) -> bool {
         node == self.node || self.host_of(node).is_some_and(|host| peers.is_healthy(host))
     }
 

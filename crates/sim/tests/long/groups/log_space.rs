@@ -3,7 +3,7 @@
 use std::{cell::Cell, rc::Rc};
 
 use kontiki::{Compaction, Disk, LogOptions, ProposeError, Rejection};
-use kontiki_sim::groups::{IN_MEMORY, Ledger, PERSISTENT};
+use kontiki_sim::groups::{DELETION, IN_MEMORY, Ledger, PERSISTENT};
 
 use super::{Cluster, after, command};
 
@@ -247,6 +247,36 @@ fn a_host_reports_a_full_disk_while_a_required_snapshot_does_not_fit() {
     cluster.run(15_000);
     assert!(!cluster.status(small).is_storage_full);
     assert_eq!(cluster.count(small, 1), 100);
+}
+
+/// The follower holds back entries until it has purged, and only a deletion can make its snapshot fit.
+#[test]
+fn a_deletion_reaches_a_held_replica_that_the_quorum_needs() {
+    let delete = |(fails_first, leader_disk): (bool, u64)| {
+        let mut cluster = cluster(IN_MEMORY, 1, MIB);
+        let leader = cluster.leader(1);
+        let small = after(leader);
+        cluster.hosts.disk(leader).set_capacity(leader_disk);
+        cluster.hosts.disk(small).set_capacity(4 * MIB);
+        cluster.hosts.set_costs(small, 1, |costs| costs.snapshot_bytes = 4 << 20);
+        if fails_first {
+            cluster.hosts.crash(after(small));
+        }
+        while cluster.write_bytes(leader, 1, COMMAND_BYTES).is_ok()
+            && cluster.count(leader, 1) < cluster.count(small, 1) + 5
+        {}
+        cluster.hosts.crash(after(small));
+        cluster.hosts.crash(leader);
+        cluster.hosts.start(leader);
+        cluster.run(5_000);
+
+        let raft = cluster.raft(leader, 1);
+        let deletion = [command(8).as_slice(), DELETION].concat();
+        let result = cluster.wait(async move { raft.propose(deletion).await.map(drop) });
+        result.map_err(|error| error.to_string())
+    };
+    let cases = [(true, u64::MAX), (true, 64 * MIB), (false, u64::MAX)];
+    assert_eq!(cases.map(delete), [Ok(()), Ok(()), Ok(())]);
 }
 
 #[test]

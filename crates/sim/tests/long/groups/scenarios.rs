@@ -300,6 +300,117 @@ fn a_larger_segment_does_not_take_the_space_of_accepted_entries() {
     groups::play(&SMALL_SEGMENTS.parse().unwrap()).unwrap();
 }
 
+/// One follower reports a full disk and commits the no-op entry before the other has replied.
+const LATE_REPORT: &str = "kontiki groups scenario 1
+set seed 77001492
+set focus 1
+set hosts 3
+set groups 3
+set fault-micros 2000000
+set steady-micros 9000000
+set clients 1
+set operators 2
+set command-bytes 366
+set busy-rate 158219
+set quiet-bytes 2000
+set snapshot-after-bytes 2941728
+set keep-bytes 1430
+set slow-follower-bytes 6604
+set purge-entries 36
+set log-bytes-max 16777216
+set memory-budget 3952783
+set cache-bytes 869197
+set queue-bytes 24784337
+set link-bandwidth 0
+set disk-bandwidth 0
+set disk-capacity 1198734
+set disk-quirks 0
+set apply-threads 5
+set job-micros 0
+set slow-apply-micros 106245
+set snapshot-bytes 1028
+set snapshot-micros 0
+set lease-reads 1
+set clock-drift-ppm 1597
+set exit-evidence 1
+set witness-percent 0
+at 102399 false-exit 3 4
+at 184734 false-exit 3 1
+at 423069 false-exit 2 2
+at 627270 false-exit 1 7
+at 1102154 false-exit 1 4
+at 1156282 false-exit 3 4
+at 1470801 false-exit 2 2
+at 1785997 false-exit 1 2
+at 1831042 false-exit 2 6
+at 1943396 false-exit 3 2
+steady 657000 fill-disks 29
+steady 1566000 overload 200000
+steady 3780000 restart 1
+steady 4539000 restart 2
+steady 4682000 restart 3
+steady 5987000 delete 1
+";
+
+/// The leader has a large disk, and is elected by its only follower while proposals are waiting.
+const FULL_VOTER: &str = "kontiki groups scenario 1
+set seed 814
+set focus 1
+set hosts 3
+set groups 3
+set fault-micros 2000000
+set steady-micros 9000000
+set clients 4
+set operators 1
+set command-bytes 330
+set busy-rate 158165
+set quiet-bytes 2000
+set snapshot-after-bytes 16777216
+set keep-bytes 5
+set slow-follower-bytes 799721
+set purge-entries 3
+set log-bytes-max 16777216
+set memory-budget 78931
+set cache-bytes 701615
+set queue-bytes 7346
+set link-bandwidth 0
+set disk-bandwidth 0
+set disk-capacity 0
+set disk-quirks 0
+set apply-threads 6
+set job-micros 102
+set slow-apply-micros 0
+set snapshot-bytes 584
+set snapshot-micros 0
+set lease-reads 1
+set clock-drift-ppm 0
+set exit-evidence 0
+set witness-percent 0
+at 22369 false-exit 2 14
+at 1214000 start 14
+at 1214000 deafen 3 14
+at 1359000 start 1
+at 1359000 heal
+steady 1222000 crash 1
+steady 4222000 grow-snapshots 1048576
+steady 5001000 fill-disk 3 64
+steady 5587000 fill-disk 3 5804
+steady 7075000 overload 200000
+steady 19949000 restart 2
+steady 20468000 restart 3
+steady 21324000 delete 1
+";
+
+#[test]
+fn a_new_leader_learns_of_a_full_disk_with_the_vote() {
+    groups::play(&FULL_VOTER.parse().unwrap()).unwrap();
+}
+
+#[test]
+fn a_new_leader_does_not_count_on_a_follower_that_has_not_replied() {
+    groups::play(&LATE_REPORT.parse().unwrap()).unwrap();
+}
+
 #[test]
 fn a_new_leader_does_not_overrun_its_full_followers() {
     groups::play(&FULL_FOLLOWERS.parse().unwrap()).unwrap();
