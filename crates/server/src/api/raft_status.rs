@@ -40,6 +40,14 @@ pub(super) fn status(registry: &MemberRegistry, status: &Status) -> pb::StatusRe
             registry.name_of(peer)
         ));
     }
+    if let Some(peer) = status.rejected_by {
+        errors.push(format!(
+            "kontiki: this member has no data and {} knows it with another data directory, so it does \
+             not vote or campaign; start it with its original directory, or rebuild the cluster from \
+             that member",
+            registry.name_of(peer)
+        ));
+    }
     errors.extend(redundancy_error(registry, &status.redundancy));
     pb::StatusResponse {
         header: Some(header(registry, status)),

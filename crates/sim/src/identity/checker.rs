@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki::{
-    Local, NodeId,
+    Index, Local, NodeId,
     unstable::lifecycle::{lineage::SessionOrigin, record::Record},
 };
+use kontiki_raft::{Body, Status};
 
 use super::world::{Checked, Host, Stage, Standing};
 
@@ -37,6 +38,47 @@ pub(super) struct Provenance {
     is_rolled_back: bool,
     /// The cluster ID and node ID that a wiped host has bootstrapped with.
     impostor: Option<(u64, NodeId)>,
+}
+
+/// The rejections that must keep one process out of elections.
+#[derive(Default)]
+pub(super) struct Rejections {
+    /// The founders that have rejected it while it was empty, and have not accepted it since.
+    founders: BTreeSet<NodeId>,
+    /// A leader has accepted it, or it has had a vote or an entry.
+    is_exempt: bool,
+}
+
+impl Rejections {
+    pub(super) fn on_rejected(&mut self, status: &Status<'_>, peer: NodeId) {
+        if !self.is_exempt && status.membership.member(peer).is_some() {
+            self.founders.insert(peer);
+        }
+    }
+
+    pub(super) fn on_accepted(&mut self, peer: NodeId) {
+        self.founders.remove(&peer);
+    }
+
+    pub(super) fn on_received(&mut self, body: &Body) {
+        // The sender has checked the store ID in its handshake.
+        if matches!(body, Body::AppendEntries(_)) {
+            *self = Self { founders: BTreeSet::new(), is_exempt: true };
+        }
+    }
+
+    pub(super) fn has_any(&self) -> bool {
+        !self.founders.is_empty()
+    }
+
+    /// Runs after each turn. A candidate has voted for itself.
+    pub(super) fn check(&mut self, status: &Status<'_>) -> Checked {
+        if let (Some(founder), Some(candidate)) = (self.founders.first(), status.voted_for) {
+            return Err(format!("has voted for {candidate} although {founder} had rejected it"));
+        }
+        self.is_exempt |= status.voted_for.is_some() || Index::ZERO < status.last.index;
+        Ok(())
+    }
 }
 
 impl Provenance {

@@ -1,6 +1,7 @@
 //! The events in the life of a site. Each starts and ends with a healthy cluster.
 //!
-//! They stay within the documented limits. For example, only one member loses its disk at a time.
+//! They stay within the documented limits. For example, a member that loses its disk together with
+//! another reaches the survivor before it reaches that other member.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -66,6 +67,10 @@ impl World {
                 (_, Kind::Grown) if host == hosts[0] => self.wipe_founder()?,
                 (_, Kind::Listed | Kind::Grown) => self.replace(host)?,
             }
+            self.settle(0)?;
+        }
+        if self.sites[0].kind == Kind::Listed && self.draws.percent(50) {
+            self.wipe_majority()?;
             self.settle(0)?;
         }
         self.settle(1)?;
@@ -300,7 +305,7 @@ impl World {
 
     /// Rebuilds the cluster from the disk of `survivor`, at the first host's address. The former
     /// peers keep calling that address for a while.
-    fn rebuild(&mut self, survivor: usize) -> Checked {
+    pub(super) fn rebuild(&mut self, survivor: usize) -> Checked {
         self.note(survivor, "cluster rebuilt", "");
         let hosts = self.sites[0].hosts.clone();
         self.disable(survivor);

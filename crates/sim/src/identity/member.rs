@@ -23,6 +23,7 @@ use kontiki::{
 use kontiki_log::{Log, Opened};
 
 use super::{
+    checker::Rejections,
     database::Database,
     network::Respond,
     peers::{Frame, Link},
@@ -53,6 +54,7 @@ pub(super) struct Member {
     /// The addresses at which peers have been reached.
     pub(super) confirmed: BTreeSet<(NodeId, Arc<str>)>,
     pub(super) responses: Responses,
+    pub(super) rejections: Rejections,
     /// The process that last sent something under each ID, and when it did.
     pub(super) senders: BTreeMap<NodeId, (u64, Timestamp)>,
     /// The pending writes by value. Each yields whether it was acknowledged.
@@ -122,6 +124,7 @@ impl Member {
             fallbacks: BTreeSet::new(),
             confirmed: BTreeSet::new(),
             responses: Responses::default(),
+            rejections: Rejections::default(),
             senders: BTreeMap::new(),
             writes: Tasks::default(),
             changes: Tasks::default(),
@@ -246,6 +249,9 @@ impl World {
                 return self.on_stop(host, &fault);
             }
             member.record.observe(member.node.replica());
+            if let Err(what) = member.rejections.check(&member.node.status()) {
+                return self.checker.fail(format!("{} {what}", self.hosts[host].address));
+            }
             let is_idle = !outputs.iter().any(has_effect);
             for output in outputs {
                 self.execute(host, output);

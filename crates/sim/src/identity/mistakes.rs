@@ -12,7 +12,7 @@ use super::{
 };
 
 /// How many seconds an alarm may outlast its cause.
-const ALARM_SECONDS: u64 = 15;
+pub(super) const ALARM_SECONDS: u64 = 15;
 
 impl World {
     /// The cluster is recreated while one member is off. That member then starts with its old disk.
@@ -215,7 +215,7 @@ impl World {
         self.hold_leader(0, 3)
     }
 
-    fn disputed_peer(&self, host: usize) -> Option<NodeId> {
+    pub(super) fn disputed_peer(&self, host: usize) -> Option<NodeId> {
         self.member(host)?.node.disputed_peer(self.now)
     }
 }

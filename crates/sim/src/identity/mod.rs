@@ -14,6 +14,7 @@ mod network;
 mod operator;
 mod peers;
 mod start;
+mod survivor;
 mod world;
 
 use crate::{

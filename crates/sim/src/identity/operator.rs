@@ -38,6 +38,7 @@ impl World {
             token,
             scope: Scope { current: Some(format!("site {site}")), previous: None },
             joins: false,
+            skips_discovery: false,
             is_outdated: false,
             is_cut_off: false,
             is_disk_hung: false,

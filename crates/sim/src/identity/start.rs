@@ -119,7 +119,7 @@ impl World {
         });
     }
 
-    /// Asks the peers as the server does, with the policy that follows from the settings.
+    /// Asks the peers as the server or the library does, with the policy that follows from the settings.
     fn discover(&mut self, pid: Pid, new_store: StoreId) {
         let host = &self.hosts[pid.host];
         let site = &self.sites[host.site];
@@ -134,6 +134,9 @@ impl World {
             _ => site.hosts.iter().map(|peer| self.hosts[*peer].address.to_string()).collect(),
         };
         peers.retain(|peer| **peer != *address);
+        if policy == Policy::Bootstrap && host.skips_discovery {
+            peers.clear();
+        }
         let cluster = cluster_hash(&voters, host.token);
         let serve = move |world: &Self, server| world.introduce(server, &address);
         self.call_all(pid, &peers, serve, move |world, answers| {

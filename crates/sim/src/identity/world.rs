@@ -71,6 +71,8 @@ pub(super) struct Host {
     pub(super) scope: Scope,
     /// The operator has configured it to join, whatever the kind of its site.
     pub(super) joins: bool,
+    /// It bootstraps without asking its peers first, as the library does.
+    pub(super) skips_discovery: bool,
     /// It runs a release without lineages, probes and claims.
     pub(super) is_outdated: bool,
     pub(super) is_cut_off: bool,

@@ -14,6 +14,8 @@ fn runs_pass_and_reach_the_guards() {
         "copy fenced",
         "rolled-back founder fenced",
         "leftover disk started",
+        "survivor silent",
+        "cluster bootstrapped without the survivor",
         "seeds cloned from an image",
         "address mistyped",
         "addresses swapped",

@@ -123,6 +123,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
         &[("Summary::of", "status.soft_state.leader.is_some()", "true")],
     ),
     identity(
+        "identity: elect a leader beside the survivor (regression)",
+        &[("Abstention::admits", "!is_electoral ||", "true || !is_electoral ||")],
+    ),
+    identity(
+        "identity: let a leftover node keep a member with data from voting",
+        &[("is_empty", "status.voted_for.is_none() && status.last.index == Index::ZERO", "true")],
+    ),
+    identity(
         "identity: raise no alarm",
         &[("Alarm::peer", "now < *until", "now < *until && false")],
     ),

@@ -2,7 +2,7 @@
 
 use std::{fs, process::Command};
 
-use crate::servers::{Servers, end_of, kontiki, run, shared};
+use crate::servers::{Servers, end_of, kontiki, run, shared, until};
 
 /// Starts a server that must exit with an error, and returns the last line of its log.
 async fn failure_of(servers: &mut Servers, index: usize) -> String {
@@ -48,6 +48,48 @@ fn a_wiped_founder_of_a_rebuilt_cluster_is_fenced() {
         let error = failure_of(&mut servers, 0).await;
         assert!(error.contains("this node is fenced, with"), "{error}");
     });
+}
+
+/// An empty server asks its peers before it bootstraps, so these two first start while no peer runs.
+#[test]
+fn two_wiped_founders_wait_beside_the_survivor() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::three().await;
+        for index in 0..3 {
+            servers.client(index).await.put("key", "value", None).await.unwrap();
+        }
+        (0..3).for_each(|index| servers.kill(index));
+        for index in 0..2 {
+            fs::remove_dir_all(servers.data_dir(index)).unwrap();
+            servers.start(index);
+            until_status(&servers, index, "no leader").await;
+            servers.kill(index);
+        }
+        servers.start(2);
+        until_status(&servers, 2, "no leader").await;
+        for index in 0..2 {
+            servers.start(index);
+            until_status(&servers, index, "n3 knows it with another data directory").await;
+        }
+        let put =
+            ["put", "key", "lost", "--command-timeout=3s", "--endpoints", &servers.endpoint(0)];
+        assert!(!kontiki(&put).status.success(), "an empty cluster accepts writes");
+        assert!(servers.log(0).contains("stop that peer and restart this node"));
+
+        (0..3).for_each(|index| servers.kill(index));
+        (0..2).for_each(|index| servers.start(index));
+        servers.until_ready(0).await;
+        assert_eq!(servers.client(0).await.get("key", None).await.unwrap().count(), 0);
+    });
+}
+
+async fn until_status(servers: &Servers, index: usize, part: &str) {
+    let status = ["endpoint", "status", "-w", "json", "--endpoints", &servers.endpoint(index)];
+    until(part, async || {
+        String::from_utf8_lossy(&kontiki(&status).stdout).contains(part).then_some(())
+    })
+    .await;
 }
 
 #[test]

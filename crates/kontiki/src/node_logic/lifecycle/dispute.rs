@@ -16,8 +16,7 @@
 //! | Anything else | A dispute |
 //!
 //! A leftover node that has a leader and has removed the IDs of a recreated cluster therefore stops
-//! those members. With a custom transport, removed founders that form a quorum of their own only
-//! report a dispute.
+//! those members. An empty node that does not stop also stays out of elections: see `abstention`.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,6 +1,7 @@
 //! The decisions at the edges of a node's life. Every runtime and the simulator call these, and
 //! only supply the I/O. Forced recovery is [`kontiki_raft::ForcePlan`], because the log needs it too.
 
+pub(crate) mod abstention;
 pub mod admission;
 pub mod dispute;
 pub mod enroll;

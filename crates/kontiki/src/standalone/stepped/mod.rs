@@ -210,7 +210,17 @@ impl<S: StateMachine> SteppedNode<S> {
 
     /// Returns [`Status::disputed_peer`](crate::Status::disputed_peer).
     pub fn disputed_peer(&self, now: Timestamp) -> Option<NodeId> {
-        self.driver.dispute.peer(now)
+        self.driver.disputed_peer(now)
+    }
+
+    /// Reports that `peer` has rejected this node's store ID.
+    pub fn on_rejected_by(&mut self, now: Timestamp, peer: NodeId) {
+        self.driver.on_notice(now, Notice::RejectedBy(peer));
+    }
+
+    /// Returns [`Status::rejected_by`](crate::Status::rejected_by).
+    pub fn rejected_by(&self) -> Option<NodeId> {
+        self.driver.rejected_by()
     }
 
     /// Returns the fault with which the node has stopped.

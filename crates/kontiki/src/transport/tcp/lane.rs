@@ -638,6 +638,10 @@ async fn dial_with(
             }
         };
         if let HandshakeError::Refused(refusal) = &error {
+            // An election would not wait for the other addresses, or for a probe of the peer.
+            if refusal.rejects_store_of(shared.local.id) {
+                shared.inbox.rejected_by(peer);
+            }
             addresses.refused(at);
             shared.redirect(&addresses, refusal);
             if channel == Channel::Messages(Lane::Control) {

@@ -14,15 +14,15 @@ use crate::{
 };
 
 /// Covers several attempts to connect. A slow machine can only hide a failure.
-const OBSERVATION: Duration = Duration::from_secs(2);
+pub(super) const OBSERVATION: Duration = Duration::from_secs(2);
 
-async fn until_disputed(node: &Node) -> NodeId {
+pub(super) async fn until_disputed(node: &Node) -> NodeId {
     eventually("a dispute is reported", || async { node.status().await.unwrap().disputed_peer })
         .await
 }
 
 /// Runs a cluster of three until all members have met, and stops it.
-async fn run_once(cluster: &Cluster) {
+pub(super) async fn run_once(cluster: &Cluster) {
     let nodes = start_all(cluster).await;
     for node in &nodes {
         node.execute(1).await.unwrap();
@@ -274,7 +274,7 @@ async fn remove(node: &Node, id: NodeId) {
 }
 
 /// Runs a cluster of three until each member has led, and so has met the others.
-async fn run_on(cluster: &Cluster, network: &ChannelTransport) -> Vec<Node> {
+pub(super) async fn run_on(cluster: &Cluster, network: &ChannelTransport) -> Vec<Node> {
     let mut nodes = Vec::new();
     for id in 1..=3 {
         nodes.push(founder(cluster, id).transport(network.clone()).start().await.unwrap());
@@ -305,16 +305,17 @@ async fn on_a_custom_transport_a_leftover_member_stops_nobody() {
     for node in run_on(&cluster, &network).await {
         node.shutdown().await.unwrap();
     }
-    let leftover = start(3).await.unwrap();
     let mut healthy = Vec::new();
     for id in [1, 2] {
         fs::remove_dir_all(cluster.data_dir(id)).unwrap();
         healthy.push(start(id).await.unwrap());
     }
+    healthy[0].execute(10).await.unwrap();
+    let leftover = start(3).await.unwrap();
     for node in healthy.iter().chain([&leftover]) {
         until_disputed(node).await;
     }
-    assert_eq!(healthy[0].execute(10).await.unwrap().0, 10);
+    assert_eq!(healthy[1].execute(1).await.unwrap().0, 11);
     assert_eq!(leftover.status().await.unwrap().soft_state.leader, None);
 }
 

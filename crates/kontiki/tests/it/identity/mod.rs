@@ -3,6 +3,7 @@
 mod forks;
 mod guards;
 mod seeds;
+mod survivors;
 
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
 

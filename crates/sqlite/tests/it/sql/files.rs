@@ -1,6 +1,6 @@
 //! Imports, exports and restores.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, time::Duration};
 
 use kontiki_sqlite::{
     ExportError, export_backup,
@@ -55,6 +55,33 @@ async fn an_import_founds_a_cluster_once_and_leaves_the_file_unchanged() {
     stop(nodes).await;
     fs::remove_file(&path).unwrap();
     assert_eq!(site.start(configure).await[0].query_one::<i64>(MATCHES, ()).await.unwrap(), 2);
+}
+
+#[tokio::test]
+async fn two_wiped_nodes_found_no_cluster_beside_the_survivor() {
+    let site = Site::new(3);
+    let path = site.path("app.db");
+    Connection::open(&path).unwrap().execute_batch(MIGRATIONS[0]).unwrap();
+    let importing = |node: Builder| node.migrations(MIGRATIONS).import(&path, 1);
+    let mut nodes = site.start(importing).await;
+    // The node that would found a new cluster is among those that are wiped.
+    let position = (0..3).max_by_key(|at| &site.seeds[*at]).unwrap();
+    let _survivor = nodes.remove(position);
+    stop(nodes).await;
+    let wiped = [1, 2].map(|offset| (position + offset) % 3);
+    for at in wiped {
+        fs::remove_dir_all(site.path(&at.to_string())).unwrap();
+    }
+    let [first, second] = wiped.map(|at| Box::pin(importing(site.node(at)).start()));
+    let either = async {
+        tokio::select! {
+            started = first => started,
+            started = second => started,
+        }
+    };
+    // This covers several rounds of probes. A node that is going to start does so in its second round.
+    let outcome = tokio::time::timeout(Duration::from_secs(2), either).await;
+    outcome.expect_err("a node has started without a quorum");
 }
 
 #[tokio::test]
