@@ -89,7 +89,7 @@ impl Replication {
     /// has not stored it. It cannot commit before then anyway.
     ///
     /// The learner could otherwise be elected, while that voter crashes and loses the entry. That is
-    /// safe, but cannot be distinguished from a rollback of the voter's disk, which must stop it.
+    /// safe, but resembles a rollback of the voter's disk, so a voter of an earlier release fences itself.
     pub(crate) fn unstored_promotion(&self, node: &Node, to: NodeId) -> Option<Index> {
         let [voter] = node.memberships.current().outgoing[..] else { return None };
         let at = node.memberships.current_at().index;

@@ -65,7 +65,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     library(
         "safeguards: follow a learner that has never been a voter (regression)",
-        &[("on_other_leader", "|| is_newcomer", "|| (is_newcomer && false)")],
+        &[("on_other_leader", "if is_newcomer ||", "if (is_newcomer && false) ||")],
+    ),
+    library(
+        "safeguards: fence a sole voter on a learner's late append (regression)",
+        &[("on_other_leader", "if is_unknown {", "if is_unknown || is_newcomer {")],
     ),
     library(
         "safeguards: return no history to a rolled-back peer",

@@ -8,6 +8,9 @@
 //! lists. With a custom transport, or if it lists all later voters and has purged its log, a
 //! conflicting entry can stop them before it is fenced. And if it grows a cluster of its own and
 //! then leaves, the members of that cluster can fence the sole voter that had replaced it.
+//!
+//! A peer on a custom transport, or of a release before level 6, sends no history. It fences the voter
+//! only if it leads under an ID that the voter does not know. Any other leader raises a dispute.
 
 use std::sync::Arc;
 
@@ -108,18 +111,19 @@ pub fn on_other_leader(status: &Status<'_>, leader: NodeId, term: Term) -> Compa
     }
     // The addition of a member is committed before that member can lead.
     let is_unknown = status.membership.next_id <= leader;
-    // A demoted voter is promoted only by hand, so such a learner has never been a voter. A sole
-    // voter stores a promotion before any learner receives it, so a crash cannot have lost one.
+    // A demoted voter is promoted only by hand, so no promotion of such a learner is committed in this
+    // log. Either the log was rolled back, or the message is late, and from a learner that was elected
+    // with a promotion that has since been overwritten.
     let is_newcomer = status.membership.member(leader).is_some_and(|member| {
         matches!(member.role, MemberRole::Learner { promotion } if promotion != Promotion::ByHand)
     });
     // Since this node became the only voter, nobody can have won without its vote.
     let lacks_vote =
         status.term() < term || (status.term() == term && status.voted_for != Some(leader));
-    if is_unknown || is_newcomer {
+    if is_unknown {
         Comparison::Stale(Fence::RolledBack { peer: leader })
-    } else if status.membership_at.term < term && lacks_vote {
-        // A former voter may be the one that was rolled back.
+    } else if is_newcomer || (status.membership_at.term < term && lacks_vote) {
+        // A former voter, too, proves nothing: it may be the one that was rolled back.
         Comparison::Conflict
     } else {
         Comparison::Compatible

@@ -201,8 +201,10 @@ async fn a_rolled_back_founder_does_not_follow_a_leader_that_it_knows_as_a_learn
     [2, 3].into_iter().for_each(|peer| network.block(1, peer));
 
     let stale = founder(&cluster, 1).transport(network).data_dir(&image).start().await.unwrap();
-    let fault = timeout(WAIT_LIMIT, stale.stopped()).await.expect("the founder keeps serving");
-    assert!(fault.to_string().contains("was rolled back"), "{fault}");
+    until_disputed(&stale).await;
+    // Without a history, the append could also be a late one.
+    assert_eq!(stale.execute(10).await.unwrap().0, 11);
+    assert_eq!(stale.watch().borrow().leader, Some(NodeId(1)));
     assert_eq!(nodes[0].execute(1).await.unwrap().0, 3);
 }
 
@@ -263,7 +265,7 @@ async fn a_rolled_back_founder_does_not_stop_the_sole_voter_that_has_replaced_it
     .await;
 }
 
-async fn remove(node: &Node, id: NodeId) {
+pub(super) async fn remove(node: &Node, id: NodeId) {
     eventually("the removal is committed", || async {
         drop(node.change_membership(ChangeSet::one(Change::Remove(id))).await);
         let status = node.status().await.unwrap();

@@ -2,6 +2,7 @@
 
 mod forks;
 mod guards;
+mod late_append;
 mod seeds;
 mod survivors;
 
