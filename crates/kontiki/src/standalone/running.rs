@@ -210,6 +210,7 @@ impl<S: StateMachine> Standalone<S> {
             // A panic was printed, and nothing else depends on it.
             drop(stores_write.await);
         }
+        drop(tokio::task::spawn_blocking(move || self.known_stores.close()).await);
         let Threads { log, apply, stored, workers, .. } = threads;
         let diverged = snapshots.filter(|_| matches!(fault, Fault::Diverged { .. }));
         let diverged = diverged.map(|snapshots| (snapshots, workers.directory.upgrade()));

@@ -303,6 +303,13 @@ impl KnownStores {
         }
     }
 
+    /// Waits for a write that is in flight, and prevents later ones. A handshake on the blocking pool
+    /// outlives its transport, and another node may own the directory by then.
+    pub(crate) fn close(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) =
+            Registry::Memory { stores: BTreeMap::new(), removed: BTreeMap::new() };
+    }
+
     /// Returns whether no peers are recorded.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -6,8 +6,10 @@ use std::{
 };
 
 use kontiki::{
-    Batch, Command, EntryId, Index, Raft, StartError, StateMachine, StoreId, with_causes,
+    Batch, BoxFuture, ChannelTransport, Command, EntryId, Inbox, Index, Links, Local, NodeId, Raft,
+    StartError, StateMachine, StoreId, Transport, with_causes,
 };
+use tokio::sync::oneshot;
 
 use super::{founder, joiner, rebuild, start_all};
 use crate::support::{Cluster, small_log};
@@ -26,6 +28,33 @@ async fn all_members_keep_one_lineage() {
         node.shutdown().await.unwrap();
     }
     assert_eq!(founder(&cluster, 2).start().await.unwrap().lineage(), lineage);
+}
+
+/// Passes on what the node gives to its transport.
+#[derive(Debug)]
+struct Revealing(oneshot::Sender<Local>);
+
+impl Transport for Revealing {
+    fn start(
+        self: Box<Self>,
+        local: Local,
+        inbox: Inbox,
+    ) -> BoxFuture<'static, io::Result<Box<dyn Links>>> {
+        self.0.send(local.clone()).unwrap();
+        Box::new(ChannelTransport::new()).start(local, inbox)
+    }
+}
+
+/// A transport checks peers on the blocking pool, and cannot cancel that when it closes.
+#[tokio::test]
+async fn a_handshake_that_outlives_its_node_does_not_write_to_the_directory() {
+    let cluster = Cluster::new(3);
+    let (sender, local) = oneshot::channel();
+    let node = founder(&cluster, 1).transport(Revealing(sender)).start().await.unwrap();
+    let local = local.await.unwrap();
+    node.shutdown().await.unwrap();
+    _ = local.check_peer(&local.membership, NodeId(2), StoreId(2));
+    assert!(!cluster.data_dir(1).join("peers").exists());
 }
 
 #[tokio::test]
