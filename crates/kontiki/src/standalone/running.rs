@@ -63,8 +63,9 @@ pub(crate) struct Dedicated<S: StateMachine> {
 /// The only group of a standalone node.
 pub(crate) struct Standalone<S: StateMachine> {
     driver: Driver<S>,
-    resources: Dedicated<S>,
+    /// Dropped before `resources` waits for the threads, which then skip their queued jobs.
     sources: Sources<S>,
+    resources: Dedicated<S>,
     known_stores: Arc<KnownStores>,
     guard: Arc<Guard>,
     is_lineage_pending: bool,
@@ -97,8 +98,8 @@ impl<S: StateMachine> Standalone<S> {
     ) -> Self {
         Self {
             driver,
-            resources,
             sources,
+            resources,
             known_stores,
             guard,
             is_lineage_pending: true,

@@ -1,9 +1,9 @@
 //! A shutdown does not wait for a snapshot or a restore, and loses nothing by canceling them.
 //! Neither does the end of the tokio runtime.
 
-use std::{path::Path, time::Duration};
+use std::{io, path::Path, time::Duration};
 
-use kontiki::{Compaction, Disk, Index};
+use kontiki::{Command, Compaction, Disk, EntryId, Index, Raft, StateMachine};
 use tokio::time::timeout;
 
 use super::{ByteMap, Cluster, Machine, PersistentMap, Runtime, Setup, table};
@@ -163,4 +163,46 @@ fn a_member_restarts_immediately_after_its_runtime_was_dropped() {
             });
         }
     }
+}
+
+/// Takes a while for each command, of which no two fit into one batch.
+struct Slow;
+
+impl StateMachine for Slow {
+    type Response = ();
+    type Snapshot = Vec<u8>;
+
+    fn apply(&mut self, _: Command<'_>) {
+        std::thread::sleep(Duration::from_millis(500));
+    }
+
+    fn snapshot(&mut self) -> io::Result<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn restore(&mut self, _: EntryId, _: &mut dyn io::Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn the_end_of_the_runtime_does_not_wait_for_queued_commands() {
+    let dir = tempfile::tempdir().unwrap();
+    let start =
+        || Raft::builder(1, Slow).data_dir(dir.path()).bootstrap([(1, "127.0.0.1:0")]).start();
+    let _raft = tokio_runtime().block_on(async {
+        let raft = start().await.unwrap();
+        raft.read_barrier().await.unwrap();
+        for _ in 0..16 {
+            let last = raft.status().await.unwrap().last.index;
+            let proposer = raft.clone();
+            tokio::spawn(async move { proposer.propose(vec![0; 1 << 20]).await });
+            eventually("the command is committed", || async {
+                (last < raft.status().await.unwrap().commit_index).then_some(())
+            })
+            .await;
+        }
+        raft
+    });
+    tokio_runtime().block_on(start()).unwrap();
 }
