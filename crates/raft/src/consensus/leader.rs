@@ -90,7 +90,7 @@ impl RaftCore {
         }
         if leading.heartbeat_due <= node.now {
             leading.heartbeat_due = node.now + node.config.heartbeat_interval;
-            leading.replication.count_heartbeat();
+            leading.replication.count_heartbeat(node);
             leading.replication.retry_snapshots(node);
             if !leading.replication.can_skip_heartbeat(node) {
                 leading.broadcast_heartbeat(node);

@@ -83,9 +83,13 @@ impl Replication {
     }
 
     /// Records the end of a heartbeat interval. A follower's next reply resets its count.
-    pub(crate) fn count_heartbeat(&mut self) {
+    pub(crate) fn count_heartbeat(&mut self, node: &Node) {
         for progress in self.progress.values_mut() {
-            progress.replies.missed = progress.replies.missed.saturating_add(1);
+            let (matched, replies) = (progress.match_index(), &mut progress.replies);
+            let is_fruitless = matched == replies.matched && matched < node.commit_index();
+            replies.missed = replies.missed.saturating_add(1);
+            replies.fruitless = if is_fruitless { replies.fruitless.saturating_add(1) } else { 0 };
+            replies.matched = matched;
         }
     }
 

@@ -86,6 +86,10 @@ pub(crate) struct Replies {
     pub(crate) has_any: bool,
     /// The number of heartbeat intervals that have ended since its last reply.
     pub(crate) missed: u32,
+    /// Its match index when the last interval ended.
+    pub(crate) matched: Index,
+    /// The number of intervals in a row in which it lacked committed entries, and stored none.
+    pub(crate) fruitless: u32,
 }
 
 /// The event that paused replication is waiting for.
@@ -189,7 +193,7 @@ impl Progress {
         if is_current {
             self.is_witness = Some(is_witness);
             self.is_presumed_down = false;
-            self.replies = Replies { has_any: true, missed: 0 };
+            self.replies = Replies { has_any: true, missed: 0, ..self.replies };
         }
         is_current
     }

@@ -8,6 +8,7 @@
 //! | [`is_keeping_up`] | 1 | the sending of the oldest entries in flight |
 //! | [`is_heard`], [`may_supply_copy`] | 2 | the arrival of a reply |
 //! | [`has_stopped_replying`] | 2 | the arrival of a reply, in heartbeat intervals |
+//! | [`has_stopped_storing`] | 2 | the last advance of a lagging follower, in heartbeat intervals |
 //! | [`deserves_retention`] | 5 | the acknowledged round |
 //!
 //! A round is the send time of a request, so it includes the delay in both directions. The arrival of a
@@ -68,6 +69,13 @@ pub(crate) fn is_heard(node: &Node, progress: &Progress) -> bool {
 pub(crate) fn has_stopped_replying(node: &Node, progress: &Progress) -> bool {
     let silence = node.config.heartbeat_interval.saturating_mul(progress.replies.missed);
     node.config.election_timeout * UNHEARD_TIMEOUTS <= silence
+}
+
+/// Like [`has_stopped_replying`], for a follower that may reply but does not store the committed entries,
+/// for example because its disk hangs.
+pub(crate) fn has_stopped_storing(node: &Node, progress: &Progress) -> bool {
+    let pause = node.config.heartbeat_interval.saturating_mul(progress.replies.fruitless);
+    node.config.election_timeout * UNHEARD_TIMEOUTS <= pause
 }
 
 /// Returns whether a follower can be expected to persist new entries soon. The time before

@@ -1,8 +1,8 @@
 //! Whether a quorum has the disk space for a proposal.
 //!
 //! An entry that no quorum can store uses up the reserve of a full follower, and blocks the deletions
-//! behind it. While a voter reports a full disk, only followers that reply therefore count. Otherwise,
-//! silence rejects nothing.
+//! behind it. While a voter reports a full disk, only followers that reply and store entries therefore
+//! count. Otherwise, silence rejects nothing.
 //!
 //! A new leader has no replies yet. A full voter therefore sends it a health report with its vote.
 
@@ -33,7 +33,9 @@ impl Space {
         // Otherwise, the other data node would run out of the space that it needs for deletions.
         let needs_data_voters = needs_two_copies && withholding::can_commit_single_copy(node);
         let may_have_space = |progress: &Progress| {
-            let is_gone = has_full_voter && liveness::has_stopped_replying(node, progress);
+            let is_gone = has_full_voter
+                && (liveness::has_stopped_replying(node, progress)
+                    || liveness::has_stopped_storing(node, progress));
             let is_excluded = progress.is_witness() && needs_data_voters;
             !progress.report.is_full && !is_gone && !is_excluded
         };

@@ -3,7 +3,7 @@
 use std::{convert::Infallible, path::PathBuf, time::Duration};
 
 use kontiki::{
-    Compaction, LogOptions, Raft, Rejection,
+    Compaction, LogOptions, NodeId, Raft, Rejection,
     remote::{Client, Connection, Request, Response},
 };
 use tokio::{
@@ -11,7 +11,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Cluster, Machine, Runtime, Setup, TypedMap, table};
+use super::{Cluster, Machine, PersistentMap, Runtime, Setup, TypedMap, table};
 use crate::support::{
     WAIT_LIMIT, concurrently, eventually,
     runtimes::machines::{Change, Map, WriteError},
@@ -255,6 +255,38 @@ async fn a_new_remote_client_frees_space_on_a_full_disk() {
             client.execute(Change::Delete(key)).await.unwrap();
         }
         client.execute(Change::put(0, 7)).await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_follower_whose_disk_hangs_does_not_stand_in_for_a_full_one() {
+    concurrently([Runtime::Standalone, Runtime::Host], async |runtime| {
+        let log = LogOptions { segment_bytes: 256 << 10, ..LogOptions::default() };
+        let setup = Setup { members: 3, log, ..Setup::new(runtime) };
+        let cluster = Cluster::<PersistentMap>::start(setup).await;
+        let raft = cluster.raft(1);
+        eventually("member 1 leads", || async {
+            for id in 2..=3 {
+                drop(cluster.raft(id).transfer_leadership(Some(NodeId(1))).await);
+            }
+            raft.status().await.unwrap().soft_state.leader.filter(|id| *id == NodeId(1))
+        })
+        .await;
+        cluster.disk(2).set_capacity(cluster.disk(2).used() + 4 * MIB);
+        cluster.gates(3).log.close();
+        cluster.put(1, 0, VALUE_BYTES).await.unwrap();
+        sleep(Duration::from_secs(3)).await; // six election timeouts
+        for key in 1.. {
+            match PersistentMap::write_once(&raft, Change::put(key, VALUE_BYTES)).await {
+                Ok(()) => {}
+                Err(WriteError::Rejected(Rejection::NoSpace)) => break,
+                Err(WriteError::Rejected(_)) => sleep(RETRY_AFTER).await,
+                Err(error) => panic!("no quorum can store put {key} on {runtime:?}: {error}"),
+            }
+        }
+        cluster.delete(1, 0).await.unwrap();
+        cluster.gates(3).log.open();
     })
     .await;
 }

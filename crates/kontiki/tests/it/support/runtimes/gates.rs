@@ -21,6 +21,8 @@ pub(crate) struct Gates {
     pub(crate) snapshot: Gate,
     /// Holds the reads from a complete snapshot.
     pub(crate) restore: Gate,
+    /// Holds the writes to all other files.
+    pub(crate) log: Gate,
 }
 
 #[derive(Debug, Default)]
@@ -78,6 +80,7 @@ pub(crate) struct GateHooks {
 enum Stage {
     Writing,
     Complete,
+    Other,
 }
 
 impl GateHooks {
@@ -94,7 +97,7 @@ impl DiskHooks for GateHooks {
         } else if name.ends_with(".snap") {
             Stage::Complete
         } else {
-            return None;
+            Stage::Other
         };
         Some(Arc::new(Self { gates: Arc::clone(&self.gates), stage: Some(stage) }))
     }
@@ -107,7 +110,9 @@ impl DiskHooks for GateHooks {
     }
 
     fn write_at(&self, file: &dyn DiskFile, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        if self.stage.is_some() {
+        if self.stage == Some(Stage::Other) {
+            self.gates.log.pass(bytes.len());
+        } else if self.stage.is_some() {
             self.gates.snapshot.pass(bytes.len());
         }
         file.write_at(offset, bytes)
