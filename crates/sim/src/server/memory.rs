@@ -28,9 +28,6 @@ pub(super) const MEMBERS: u64 = 3;
 /// The number of clients that fill the memory.
 const WRITERS: u64 = 8;
 
-/// Enough for heartbeats, but not for catching up.
-const LAGGING_BYTES_PER_SECOND: u64 = 10_000;
-
 /// Allows for a snapshot that turns out not to fit, and for the backoff after it.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -134,10 +131,8 @@ pub(super) fn outgrow_smallest(
             let mut others = world.node_ids().filter(|id| ![lagging, smallest].contains(id));
             others.all(|id| applied <= world.status(id).map(|status| status.last.index))
         })?;
-        for id in (1..=MEMBERS).map(NodeId).filter(|id| *id != lagging) {
-            world.cut(id, lagging);
-            world.cut(lagging, id);
-        }
+        // A partition would stop the writes, because only one reachable member would have space.
+        world.hold_apply(lagging, true);
     }
     wait_for_clients(world, simulation)?;
     if let Some(lagging) = lagging {
@@ -164,22 +159,17 @@ pub(super) fn outgrow_smallest(
     Ok(())
 }
 
-/// Deletes keys through a member that has missed them, and so overestimates the free memory.
+/// Deletes keys through a member that has not applied them, and so overestimates the free memory.
 fn delete_through(
     world: &mut World,
     simulation: &Simulation,
     lagging: NodeId,
     smallest: NodeId,
 ) -> Result<(), Failure> {
-    world.heal_all();
-    for id in (1..=MEMBERS).map(NodeId).filter(|id| *id != lagging) {
-        world.slow(id, lagging, LAGGING_BYTES_PER_SECOND);
-    }
-    world.run_for(Duration::from_secs(1))?; // it finds the leader
     simulation.spawn(async move |client| workload::delete_most(client, lagging).await);
     wait_for_clients(world, simulation)?;
-    world.heal_all();
     world.run_for(Duration::from_secs(2))?;
+    world.hold_apply(lagging, false);
     let mut others = world.node_ids().filter(|id| ![lagging, smallest].contains(id));
     match others.find(|id| simulation.with_machine(*id, Machine::is_out_of_memory)) {
         Some(id) => Err(world.failure(format!("a deletion has blocked {id}, which held all keys"))),

@@ -223,6 +223,12 @@ impl World {
         self.nodes[place(id)].extra_sync_time = nanos(time);
     }
 
+    /// Stops or resumes a node's state machine. The node still votes and stores entries.
+    #[cfg(feature = "server")]
+    pub(crate) fn hold_apply(&mut self, id: NodeId, is_held: bool) {
+        self.nodes[place(id)].is_apply_held = is_held;
+    }
+
     /// Ends a disk stall.
     pub fn end_stall(&mut self, id: NodeId) {
         self.nodes[place(id)].stalled_until = 0;

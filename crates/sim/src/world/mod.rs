@@ -331,6 +331,7 @@ impl World {
             process: None,
             genesis: None,
             has_had_peers: false,
+            is_apply_held: false,
             stalled_until: 0,
             sync_stalled_until: 0,
             syncs: 0,

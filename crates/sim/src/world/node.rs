@@ -57,6 +57,8 @@ pub(crate) struct Node {
     pub(crate) process: Option<Process>,
     /// The membership with which its data directory is initialized. `None` before it has joined.
     pub(crate) genesis: Option<Membership>,
+    /// Whether its state machine runs no jobs.
+    pub(crate) is_apply_held: bool,
     /// The end of the current disk stall.
     pub(crate) stalled_until: u64,
     /// The end of the stall that the latest sync has met. Ending a stall early does not advance it.

@@ -23,6 +23,9 @@ use crate::{
 /// The number of log bytes read at a time for applying.
 const APPLY_BYTES: usize = 64 * 1024;
 
+/// How often a held state machine checks whether it may continue.
+const HOLD_POLL_NANOS: u64 = 100_000_000;
+
 /// Reads the log for the state machine, and retains the entries for checking.
 #[derive(Debug)]
 pub(crate) struct WatchedReader {
@@ -112,6 +115,11 @@ impl World {
 
     /// Runs the next job, or all queued jobs.
     pub(super) fn on_applied(&mut self, id: NodeId) -> Checked {
+        if self.node(id).is_apply_held {
+            let incarnation = self.incarnation(id);
+            self.schedule(self.now + HOLD_POLL_NANOS, id, NodeEvent::Applied { incarnation });
+            return Ok(());
+        }
         #[cfg(feature = "store")]
         if self.wait_for_flush(id)? {
             self.process(id)?.node.workers.report_space();
