@@ -44,7 +44,7 @@ pub(super) fn status(registry: &MemberRegistry, status: &Status) -> pb::StatusRe
         errors.push(format!(
             "kontiki: this member has no data and {} knows it with another data directory, so it does \
              not vote or campaign; start it with its original directory, or rebuild the cluster from \
-             that member",
+             that member, unless it is left from an earlier cluster",
             registry.name_of(peer)
         ));
     }

@@ -6,8 +6,8 @@
 //!
 //! The wait ends when the peer or a leader accepts the node. Silence does not end it, because the survivor
 //! may only be restarting. It is not stored, so an operator who stops the peer and restarts the node can
-//! bootstrap a new cluster. A node with a vote or an entry never waits, so a leftover node cannot stop a
-//! cluster that has had a leader.
+//! bootstrap a new cluster. A node with a vote or an entry never waits, so a leftover node cannot stop the
+//! members that have had a leader. It can keep a founder that starts late from joining their quorum.
 //!
 //! The core is unaware of this. It receives no vote requests and no responses to its pre-votes, so it
 //! never becomes a candidate. Those pre-votes change no state, and reveal whether a peer accepts the node.
