@@ -261,7 +261,8 @@ async fn may_bootstrap<F: Future<Output = Result<bool, DiscoverError>>>(
                     why = with_causes(&why),
                     "the peers already belong to a cluster and this server has no data; waiting \
                      to be added or to replace a member. If all members are new, check that they \
-                     have the same --initial-cluster",
+                     have the same --initial-cluster. If a majority has lost its data, stop those \
+                     members, and rebuild the cluster from a survivor",
                 );
                 return Ok(false);
             }
