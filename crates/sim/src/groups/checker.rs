@@ -9,7 +9,7 @@ use kontiki::{EntryId, Fault, GroupId, Index, NodeId, Role, Term, unstable::Obse
 use kontiki_log::shared::ReplicaSpec;
 use kontiki_raft::Recovered;
 
-use super::{Costs, Coverage, batches::ProcessTime, replicas::Replicas};
+use super::{Costs, Coverage, batches::ProcessTime, overrun::Activity, replicas::Replicas};
 use crate::check::invariants::Violation;
 
 /// The state of a [`Ledger`](super::Ledger).
@@ -66,6 +66,7 @@ pub(super) struct Checker {
     /// assumptions, for example by wiping a disk.
     pub(super) is_strict: bool,
     pub(super) replicas: Replicas,
+    pub(super) busy_activity: Activity,
     /// The blocked state machine that the running job has called.
     pub(super) blocked_by: Option<GroupId>,
     /// The tokens of the snapshots that the running job has written.
@@ -161,6 +162,7 @@ impl Checker {
     }
 
     pub(super) fn observe(&mut self, replica: (u64, GroupId), node: NodeId, it: &Observation<'_>) {
+        self.busy_activity.observe(replica, it);
         let result = self.replicas.observe(replica, node, it);
         self.report(replica, result);
         match it {

@@ -18,6 +18,7 @@ use super::{
     faults::Impaired,
     hosts::SEGMENT_BYTES,
     load::{BUSY_GROUP, Load, Request},
+    overrun::Overrun,
     scenario::Settings,
 };
 use crate::{Failure, kernel::lock};
@@ -93,14 +94,15 @@ pub(super) struct Monitor {
     /// The commit indexes of the last four ticks. A replica at the oldest one has caught up.
     commits: BTreeMap<GroupId, [Index; 4]>,
     statuses: Rc<RefCell<BTreeMap<u64, HostStatus>>>,
+    overrun: Overrun,
     /// Without load, only leaders have obligations.
     pub(super) has_load: bool,
 }
 
 impl Monitor {
     pub(super) fn new(settings: Settings, load: Load) -> Self {
-        let (unmet, commits, statuses) = Default::default();
-        Self { settings, load, unmet, commits, statuses, has_load: true }
+        let (unmet, commits, statuses, overrun) = Default::default();
+        Self { settings, load, unmet, commits, statuses, overrun, has_load: true }
     }
 
     /// Runs the hosts until the virtual time `until`.
@@ -127,6 +129,11 @@ impl Monitor {
         hosts.run_for(TICK)?;
         let (now, mut unmet) = (hosts.now(), deposed_leaders(hosts));
         if self.has_load {
+            if self.overrun.check(hosts, &impaired) {
+                let what =
+                    "guarantee A: the busy group accepts writes that no quorum has space for";
+                return Err(hosts.failure(what.to_owned()));
+            }
             self.check_hosts(hosts, &impaired, &mut unmet);
             self.check_groups(hosts, &impaired, &mut unmet);
         }

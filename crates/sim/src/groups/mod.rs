@@ -15,6 +15,7 @@ mod hosts;
 mod ledger;
 mod load;
 mod outcome;
+mod overrun;
 mod play;
 mod replicas;
 mod scenario;
