@@ -41,6 +41,7 @@ const ABORT: &str = "INSERT INTO results VALUES (crash())";
 
 /// Makes the program a node. It holds the HTTP port, the peer port, and the ports of the seeds.
 const NODE_PORTS: &str = "KONTIKI_TEST_NODE_PORTS";
+const FAILED_STARTS_MAX: usize = 10;
 const TOKEN: &str = "secret";
 
 #[tokio::test]
@@ -102,7 +103,7 @@ async fn recover_from(statement: &'static str, running: usize) {
     clients.spawn(async move { drop(db.execute(statement, ()).await) });
     until(async || (0..running).any(|at| cluster.has_exited(at) || cluster.has_failed(at))).await;
 
-    // Step 1: restart the members until each has named the entry.
+    // Step 1: restart the members until each one that fails has named the entry.
     let limit = find_entry(&mut cluster, running).await;
 
     // Steps 2 to 4: set the limit, check the applied indexes, and take a backup.
@@ -148,18 +149,22 @@ async fn recover_from(statement: &'static str, running: usize) {
 async fn find_entry(cluster: &mut Cluster, running: usize) -> u64 {
     (0..running).for_each(|at| cluster.start(at, 3, None));
     let mut named = BTreeMap::new();
+    let mut failed_starts = 0;
     until(async || {
         for at in 0..running {
             let has_exited = cluster.has_exited(at);
-            named.extend(named_entry(&cluster.log(at), has_exited).map(|index| (at, index)));
+            let entry = named_entry(&cluster.log(at), has_exited);
+            named.extend(entry.map(|index| (at, index)));
             if has_exited {
+                failed_starts += usize::from(entry.is_some());
                 cluster.start(at, 3, None);
             }
         }
-        named.len() == running
+        // A member does not fail if its peers exit before it learns that the entry is committed.
+        named.len() == running || FAILED_STARTS_MAX <= failed_starts
     })
     .await;
-    let limit = named[&0];
+    let limit = *named.values().next().unwrap();
     assert!(named.values().all(|index| *index == limit), "{named:?}");
     limit
 }
