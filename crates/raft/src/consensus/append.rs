@@ -72,7 +72,7 @@ impl RaftCore {
         if self.drops_append(from, &append) {
             return;
         }
-        // A candidate steps down when it hears from the leader of its term (§5.2).
+        // A candidate steps down when it receives an append from the leader of its term (§5.2).
         if self.is_seeking_leader() {
             self.become_follower(self.node.term, Some(from));
         }
