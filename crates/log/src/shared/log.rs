@@ -248,10 +248,24 @@ impl SharedLog {
     ///
     /// See [`SharedLog`].
     pub fn write_reserved(&mut self, writes: &[GroupWrite<'_>]) -> Result<bool, LogError> {
+        self.write_leaving(writes, self.space().segment_bytes / 4)
+    }
+
+    /// Like [`write_reserved`](Self::write_reserved), but leaves only the space for votes. Use it
+    /// for the entries that delete a group.
+    ///
+    /// # Errors
+    ///
+    /// See [`SharedLog`].
+    pub fn write_deletions(&mut self, writes: &[GroupWrite<'_>]) -> Result<bool, LogError> {
+        self.write_leaving(writes, 0)
+    }
+
+    fn write_leaving(&mut self, writes: &[GroupWrite<'_>], margin: u64) -> Result<bool, LogError> {
         self.guarded(|log| {
             log.frames.finish()?;
             let (body, _) = log.encode(writes);
-            let has_capacity = log.frames.has_capacity_for(&body, log.space().segment_bytes / 4);
+            let has_capacity = log.frames.has_capacity_for(&body, margin);
             if has_capacity && !body.is_empty() {
                 log.frames.append(body, true)?;
             }

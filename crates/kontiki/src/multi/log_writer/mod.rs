@@ -225,6 +225,7 @@ impl LogWriter {
         }
         if !self.queued.is_empty() {
             self.attempt(now, |writer| writer.write_urgent(space))?;
+            self.attempt(now, |writer| writer.write_deletions(space))?;
             self.attempt(now, Self::write_essential)?;
         }
         if self.retry_at.is_none() && !self.creating.is_empty() {
@@ -382,6 +383,23 @@ impl LogWriter {
             }
             self.complete(groups);
         }
+    }
+
+    /// Writes the short queues that delete their groups. The no-op entries of the other groups may
+    /// have used up the part of the reserve that [`write_urgent`](Self::write_urgent) has.
+    fn write_deletions(&mut self, space: LogSpace) -> Result<(), LogError> {
+        let bytes_max = reserved_write_bytes(&space);
+        let is_due =
+            |(_, queued): &(_, &Queued)| queued.bytes() <= bytes_max && queued.deletes_group();
+        let groups: Vec<GroupId> = self.queued.iter().filter(is_due).map(|(id, _)| *id).collect();
+        for group in groups {
+            if !self.purges.is_held(group)
+                && self.write_whole(&[group], SharedLog::write_deletions)?
+            {
+                self.complete(vec![group]);
+            }
+        }
+        Ok(())
     }
 
     /// Chooses the groups of the next frame. Their entries fit into `space_bytes`, and only the last

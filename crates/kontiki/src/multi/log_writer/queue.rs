@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 
 use kontiki_log::shared::{GroupId, GroupWrite};
-use kontiki_raft::{Bytes, WriteBatch};
+use kontiki_raft::{Bytes, Payload, WriteBatch};
 
-use crate::node_logic::{
-    lifecycle::space,
-    log::queue::{Waiting, batch_bytes},
+use crate::{
+    multi::replica::placement::is_deleted,
+    node_logic::{
+        lifecycle::space,
+        log::queue::{Waiting, batch_bytes},
+    },
 };
 
 #[derive(Default)]
@@ -70,6 +73,11 @@ impl Queued {
             self.ordinary_count += 1;
         }
         false
+    }
+
+    pub(super) fn deletes_group(&self) -> bool {
+        let mut entries = self.jobs.batches.iter().flat_map(|batch| &batch.entries);
+        entries.any(|entry| matches!(&entry.payload, Payload::Membership(new) if is_deleted(new)))
     }
 }
 

@@ -163,6 +163,62 @@ at 24928000 stall 3 11400
 steady 1049000 deafen 1 31
 ";
 
+/// All hosts restart three times on full disks, and each election writes a no-op entry.
+const NO_OPS_IN_THE_RESERVE: &str = "kontiki groups scenario 1
+set seed 2701041303351
+set focus 7
+set hosts 3
+set groups 12
+set fault-micros 4000000
+set steady-micros 2000000
+set clients 5
+set operators 2
+set batch-clients 0
+set command-bytes 14
+set busy-rate 39878
+set quiet-bytes 2000
+set snapshot-after-bytes 16777216
+set keep-bytes 1
+set slow-follower-bytes 103964
+set purge-entries 3
+set log-bytes-max 16777216
+set memory-budget 3738417
+set cache-bytes 6
+set queue-bytes 1759809
+set link-bandwidth 0
+set disk-bandwidth 0
+set disk-capacity 0
+set disk-quirks 0
+set apply-threads 4
+set job-micros 0
+set slow-apply-micros 119605
+set snapshot-bytes 7623
+set snapshot-micros 0
+set lease-reads 1
+set clock-drift-ppm 0
+set exit-evidence 1
+set witness-percent 83
+at 3548000 slow-jobs 894
+steady 89064 false-exit 1 5
+steady 221096 false-exit 2 7
+steady 951000 grow-snapshots 1048576
+steady 951000 fill-disks 100
+steady 1228750 false-exit 2 7
+steady 1319240 false-exit 2 5
+steady 1653694 false-exit 2 4
+steady 2700000 fill-disks 1
+steady 2700000 restart 1
+steady 2700000 restart 2
+steady 2700000 restart 3
+steady 4264000 restart 1
+steady 4264000 restart 2
+steady 4264000 restart 3
+steady 6951000 restart 1
+steady 6951000 restart 2
+steady 6951000 restart 3
+steady 8000000 delete 7
+";
+
 /// The disks fill up while a paused host delays the creation of a group.
 const LATE_CREATION: &str = "kontiki groups scenario 1
 set seed 9000456
@@ -434,6 +490,11 @@ fn a_witness_receives_a_purged_first_entry() {
 #[test]
 fn a_purge_does_not_remove_the_snapshot_that_a_new_replica_waits_for() {
     groups::play(&STALE_SNAPSHOT.parse().unwrap()).unwrap();
+}
+
+#[test]
+fn the_no_op_entries_of_other_groups_leave_space_for_a_deletion() {
+    groups::play(&NO_OPS_IN_THE_RESERVE.parse().unwrap()).unwrap();
 }
 
 #[test]
