@@ -75,6 +75,7 @@ async fn back_up(world: &mut World, limit: Index) -> u64 {
     world.run_for(Duration::from_secs(5)).await; // the members reconnect
     let reached = (1..=world.size).filter(|id| has_reached(world, *id));
     let mut source = reached.min_by_key(|id| applied(world, *id)).unwrap();
+    let mut required = applied(world, source);
     let mut result = world.run("the backup", world.raft(source).prepare_backup()).await;
     if matches!(result, Err(BackupError::LimitExceeded { .. })) {
         source = (1..=world.size).max_by_key(|id| applied(world, *id)).unwrap();
@@ -82,10 +83,13 @@ async fn back_up(world: &mut World, limit: Index) -> u64 {
         world.apply_before = None;
         world.restart(source);
         world.run_for(Duration::from_secs(10)).await;
+        required = applied(world, source);
         result = world.run("the backup", world.raft(source).prepare_backup()).await;
     }
     let last = result.unwrap().write_to(&mut io::sink()).unwrap().last;
-    assert_eq!(last.index, applied(world, source));
+    assert!(required <= last.index, "{last} lacks entry {required}");
+    // Without the limit, the source continues to apply entries, which no client waits for.
+    assert!(world.apply_before.is_none() || last.index == applied(world, source));
     source
 }
 
