@@ -22,6 +22,8 @@ pub(crate) struct Applying {
     /// A snapshot to install before any further entry is applied. It is dispatched once the log
     /// reset is durable.
     install: Option<SnapshotMeta>,
+    /// The last index of the latest snapshot that was dispatched, until it is restored.
+    restoring: Option<Index>,
     /// The last index dispatched in an [`Apply::Stored`].
     stored_upto: Index,
     /// A deferred snapshot and its sender. It arrived while the state machine was reading from the
@@ -59,6 +61,7 @@ impl Applying {
             durable: Index::ZERO,
             is_awaiting_snapshot: applied < log_start,
             install: None,
+            restoring: None,
             stored_upto: Index::ZERO,
             held: None,
             outstanding: VecDeque::new(),
@@ -80,6 +83,7 @@ impl Applying {
     ) -> bool {
         if let Some(meta) = self.install.take_if(|meta| meta.last.index <= target) {
             self.on_emitted(meta.last.index, 0);
+            self.restoring = Some(meta.last.index);
             out.push(Apply::Snapshot(meta));
         }
         if self.install.is_some() || self.is_awaiting_snapshot {
@@ -135,6 +139,7 @@ impl Applying {
             self.emitted,
         );
         self.applied = self.applied.max(upto);
+        self.restoring.take_if(|last| *last <= upto);
         // A higher value refers to a snapshot that was received but not installed. The log may
         // never be reset to it, so the entries before it are still needed.
         if durable <= self.applied {
@@ -168,6 +173,7 @@ impl Applying {
     /// Dispatches no further entry until a snapshot is installed, unless one is about to be.
     pub(crate) fn await_snapshot(&mut self) {
         self.is_awaiting_snapshot |= self.install.is_none();
+        self.restoring = None;
     }
 
     /// Dispatches entries again, unless the next one was purged.
@@ -236,6 +242,12 @@ impl Applying {
     /// Returns the last entry of the snapshot that is waiting to be installed.
     pub(crate) fn installs(&self) -> Option<EntryId> {
         self.install.as_ref().map(|meta| meta.last)
+    }
+
+    /// Returns the last index of the snapshot that is being restored, unless the state machine may
+    /// still read earlier entries from the log.
+    pub(crate) fn restoring(&self) -> Option<Index> {
+        self.restoring.filter(|_| self.stored_upto <= self.applied)
     }
 
     pub(crate) fn durable(&self) -> Index {

@@ -82,7 +82,10 @@ impl Retention {
                 None => excess,
             });
         }
-        let wanted = self.purge_wanted.min(durable).min(node.settled_index());
+        // A received snapshot is durable, and its restore may need the space of the entries in it.
+        let restoring = node.applying.restoring().filter(|_| node.disk.is_full());
+        let wanted = self.purge_wanted.min(durable).max(restoring.unwrap_or_default());
+        let wanted = wanted.min(node.settled_index());
         if from < wanted {
             // The disk is short of space, so the snapshot that a follower would need may not fit anywhere.
             upto = upto.max(delivery_floor().map_or(wanted, |floor| wanted.min(floor)));

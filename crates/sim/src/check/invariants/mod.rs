@@ -312,6 +312,11 @@ impl InvariantChecker {
         self.history(id).durable.last()
     }
 
+    /// Whether this node's disk has acknowledged `entry`, and still has it.
+    pub(crate) fn is_durable(&self, id: NodeId, entry: EntryId) -> bool {
+        self.history(id).durable.holds(entry)
+    }
+
     fn known(&self, id: EntryId) -> Option<&Known> {
         self.entries.get(position(id.index)?)?.iter().find(|known| known.entry.id.term == id.term)
     }

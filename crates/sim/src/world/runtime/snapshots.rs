@@ -175,9 +175,13 @@ impl World {
     pub(super) fn survives_upto(&mut self, id: NodeId) -> Checked<Index> {
         let process = self.process(id)?;
         let saved = process.machine().durable_applied().unwrap_or(Index::ZERO);
-        let newest = process.snapshots.newest().map_or(Index::ZERO, |info| info.meta.last.index);
-        // A received snapshot counts only once it is restored.
-        Ok(saved.max(newest).min(process.applied()))
+        let newest = process.snapshots.newest().map_or(EntryId::ZERO, |info| info.meta.last);
+        let applied = process.applied();
+        // Until a received snapshot is restored, recovery keeps it only if the log has its last entry.
+        if applied < newest.index && self.invariants.is_durable(id, newest) {
+            return Ok(newest.index);
+        }
+        Ok(saved.max(newest.index).min(applied))
     }
 
     /// Writes a frozen state in the background.
