@@ -439,6 +439,7 @@ pub(crate) enum Notice {
     Enroll(Enrollment, oneshot::Sender<Result<Arc<Membership>, ProposeError>>),
     SnapshotReceived { from: NodeId, meta: SnapshotMeta },
     SnapshotSent { to: NodeId, session: Session, sent: Option<EntryId> },
+    SnapshotRefused(NodeId),
     PeerStore { id: NodeId, store: StoreId },
     Hashes { from: NodeId, hashes: Vec<AppliedHash> },
     Extension { from: NodeId, extension: Extension },
@@ -591,6 +592,13 @@ impl Inbox {
     pub fn snapshot_sent(&self, to: NodeId, session: Session, sent: Option<EntryId>) {
         // The node may have stopped.
         drop(self.notices.send(Notice::SnapshotSent { to, session, sent }));
+    }
+
+    /// Reports that `peer` cannot write the snapshot, before the end of its transfer is reported. The
+    /// node may then send a newer one, which is smaller if data has been deleted.
+    pub fn snapshot_refused(&self, peer: NodeId) {
+        // The node may have stopped.
+        drop(self.notices.send(Notice::SnapshotRefused(peer)));
     }
 
     /// Delivers the state hashes that a peer sent with [`Links::tell_hashes`].

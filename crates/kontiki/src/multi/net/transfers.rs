@@ -356,6 +356,9 @@ impl Transfers {
             let (group, error) = (route.group.0, with_causes(error));
             tracing::warn!(target: targets::HOST_TRANSFERS, group, peer = host.0, error, "snapshot transfer failed; will retry");
         }
+        if result.is_err_and(TransferError::is_refused_by_disk) {
+            self.notices.push((route.group, Notice::SnapshotRefused(order.to)));
+        }
         self.report_sent(route, order, result.is_ok());
     }
 

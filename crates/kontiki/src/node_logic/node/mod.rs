@@ -189,6 +189,9 @@ impl<S: StateMachine, W> Node<S, W> {
             self.scheduler.on_received(meta);
             self.check_received_snapshot(meta);
         }
+        if let Event::SnapshotSent { to, sent: Some(last), .. } = event {
+            self.scheduler.on_delivered(now, to, last.index);
+        }
         self.replica.handle(now, event);
     }
 
@@ -299,7 +302,7 @@ impl<S: StateMachine, W> Node<S, W> {
             Action::Purge { upto } => NodeAction::Log(LogJob::Purge(upto)),
             Action::Apply { what, waiters } => return self.dispatch(what, waiters),
             Action::SendSnapshot { to, session, at_least } => {
-                return self.scheduler.send(to, session, at_least);
+                return self.send_snapshot(now, to, session, at_least);
             }
             Action::CancelSnapshot { to, session } => {
                 if self.scheduler.cancel(to, session) {

@@ -3,7 +3,7 @@
 use super::{Node, NodeAction};
 use std::io;
 
-use kontiki_raft::{Index, SnapshotMeta, Timestamp};
+use kontiki_raft::{Index, NodeId, Session, SnapshotMeta, Timestamp};
 
 use crate::node_logic::snapshots::scheduler::SnapshotOrder;
 
@@ -21,6 +21,27 @@ impl<S: StateMachine, W> Node<S, W> {
     pub(crate) fn save_again(&mut self, waiter: W, missing: Index) {
         self.scheduler.forget(missing);
         self.save(waiter);
+    }
+
+    /// Handles a follower's need for a snapshot that covers `at_least`.
+    pub(super) fn send_snapshot(
+        &mut self,
+        now: Timestamp,
+        to: NodeId,
+        session: Session,
+        at_least: Index,
+    ) {
+        // A full leader needs its reserve for deletions.
+        let at_least = match self.purging.is_disk_full() {
+            true => at_least,
+            false => self.scheduler.avoid_tried(now, to, at_least),
+        };
+        self.scheduler.send(to, session, at_least);
+    }
+
+    /// Records that `follower` could not write the snapshot that was sent to it.
+    pub(crate) fn on_snapshot_refused(&mut self, follower: NodeId) {
+        self.scheduler.on_refused(follower);
     }
 
     /// Fails a transfer whose snapshot no longer exists. The core retries it with a new snapshot.

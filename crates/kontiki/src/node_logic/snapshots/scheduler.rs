@@ -13,6 +13,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use kontiki_raft::{EntryId, Index, NodeId, Session, SnapshotMeta, Timestamp};
 
+use super::refresh::Refresh;
 use crate::{SnapshotError, targets};
 
 /// An instruction from the scheduler:
@@ -63,6 +64,7 @@ pub(crate) struct SnapshotScheduler<R> {
     /// The snapshot beside which that attempt did not fit.
     in_the_way: Option<Index>,
     wanted: Vec<Wanted>,
+    refresh: Refresh,
     /// Pending manual requests, each with the index that its snapshot must cover.
     requests: Vec<(Index, R)>,
     orders: Vec<SnapshotOrder<R>>,
@@ -106,6 +108,7 @@ impl<R> SnapshotScheduler<R> {
             lacks_space: false,
             in_the_way: None,
             wanted: Vec::new(),
+            refresh: Refresh::default(),
             requests: Vec::new(),
             orders: Vec::new(),
             received: None,
@@ -179,6 +182,7 @@ impl<R> SnapshotScheduler<R> {
     fn keep(&mut self, meta: SnapshotMeta) {
         if self.durable_index() < meta.last.index {
             self.newest = Some(meta);
+            self.refresh.on_replaced();
         }
     }
 
@@ -213,6 +217,35 @@ impl<R> SnapshotScheduler<R> {
         let applied_index = self.applied_index;
         if let Some(meta) = self.received.take_if(|meta| meta.last.index <= applied_index) {
             self.keep(meta);
+        }
+    }
+
+    /// Records that `follower` could not write the snapshot.
+    pub(crate) fn on_refused(&mut self, follower: NodeId) {
+        self.refresh.on_refused(follower);
+    }
+
+    /// Records that `follower` has stored the snapshot that ends at `last`.
+    pub(crate) fn on_delivered(&mut self, now: Timestamp, follower: NodeId, last: Index) {
+        if last == self.durable_index() {
+            self.refresh.on_delivered(now, follower);
+        }
+    }
+
+    /// Raises `at_least` above the newest snapshot if that has not helped `follower`. If the next one
+    /// fails, the newest is sent again.
+    pub(crate) fn avoid_tried(
+        &mut self,
+        now: Timestamp,
+        follower: NodeId,
+        at_least: Index,
+    ) -> Index {
+        let newest = self.durable_index();
+        let is_replaceable = (at_least..self.applied_index).contains(&newest);
+        if is_replaceable && self.refresh.try_start(now, follower) {
+            newest.next()
+        } else {
+            at_least
         }
     }
 
@@ -294,6 +327,7 @@ impl<R> SnapshotScheduler<R> {
     /// Handles the result of writing a snapshot.
     pub(crate) fn on_written(&mut self, now: Timestamp, result: Result<SnapshotMeta, io::Error>) {
         self.is_writing = false;
+        self.refresh.on_written(now);
         self.lacks_space = result.as_ref().is_err_and(crate::machine::snapshots::is_no_space);
         self.in_the_way = self.lacks_space.then(|| self.durable_index());
         match result {
@@ -440,6 +474,31 @@ mod tests {
         assert!(answer.try_recv().is_err(), "the driver sends the reply");
         let sent = orders(&mut scheduler, |it| it.on_written(now, Ok(meta(8))));
         assert!(matches!(sent[..], [Order::Send { .. }]), "{sent:?}");
+    }
+
+    #[test]
+    fn a_snapshot_that_has_not_helped_is_replaced_at_intervals() {
+        let at = |seconds| Timestamp(0) + Duration::from_secs(seconds);
+        let mut scheduler = Scheduler::new(true, None, Some(meta(5)), Index(5));
+        let (to, _) = FOLLOWER;
+        let needed = |it: &mut Scheduler, seconds| it.avoid_tried(at(seconds), to, Index(3)).get();
+        scheduler.on_refused(NodeId(3));
+        scheduler.on_applied(at(0), Index(7), 0);
+        assert_eq!(needed(&mut scheduler, 0), 3, "an interrupted transfer resumes");
+        scheduler.on_refused(to);
+        assert_eq!(needed(&mut scheduler, 0), 6);
+        scheduler.on_written(at(4), Err(io::ErrorKind::StorageFull.into()));
+        assert_eq!(needed(&mut scheduler, 43), 3, "the stored one is better than none");
+        assert_eq!(needed(&mut scheduler, 44), 6);
+        scheduler.on_written(at(44), Ok(meta(7)));
+
+        scheduler.on_delivered(at(100), to, Index(7));
+        assert_eq!(needed(&mut scheduler, 200), 3, "the state has not changed");
+        scheduler.on_applied(at(200), Index(9), 0);
+        assert_eq!(needed(&mut scheduler, 200), 8);
+        scheduler.on_written(at(200), Ok(meta(8)));
+        scheduler.on_delivered(at(300), to, Index(8));
+        assert_eq!(needed(&mut scheduler, 301), 3, "the request may predate the delivery");
     }
 
     #[test]

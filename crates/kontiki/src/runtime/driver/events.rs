@@ -169,6 +169,7 @@ impl<S: StateMachine> Driver<S> {
                 return self.node.on_extension(now, from, extension);
             }
             Notice::ExtensionUnsupported(id) => return self.node.on_extension_unsupported(now, id),
+            Notice::SnapshotRefused(id) => return self.node.on_snapshot_refused(id),
             Notice::Exited(id) => return self.node.on_peer_exited(id),
             Notice::Unreachable(id) => Event::PeerUnreachable { id },
             Notice::NotSent(envelope) => Event::NotSent(envelope),

@@ -203,6 +203,11 @@ impl<S: StateMachine> SteppedNode<S> {
         self.driver.on_notice(now, Notice::Exited(id));
     }
 
+    /// Reports that `peer` cannot write the snapshot that was sent to it.
+    pub fn on_snapshot_refused(&mut self, now: Timestamp, peer: NodeId) {
+        self.driver.on_notice(now, Notice::SnapshotRefused(peer));
+    }
+
     /// Reports that `peer` has this cluster's ID but another history.
     pub fn on_dispute(&mut self, now: Timestamp, peer: NodeId) {
         self.driver.on_notice(now, Notice::Disputed(peer));

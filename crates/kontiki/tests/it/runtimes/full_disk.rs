@@ -204,6 +204,36 @@ async fn disks_that_another_program_has_filled_recover_after_restarts_and_deleti
     }
 }
 
+#[tokio::test]
+async fn a_follower_without_space_for_the_stored_snapshot_gets_a_newer_one() {
+    const KEYS: u32 = 64;
+    concurrently([Runtime::Standalone, Runtime::Host], async |runtime| {
+        let log = LogOptions { segment_bytes: 256 << 10, ..LogOptions::default() };
+        let compaction = Compaction {
+            keep_bytes: 64 << 10,
+            slow_follower_bytes_max: 256 << 10,
+            ..Compaction::default()
+        };
+        let setup = Setup { members: 3, log, compaction, ..Setup::new(runtime) };
+        let mut cluster = Cluster::<PersistentMap>::start(setup).await;
+        cluster.stop(3).await;
+        cluster.disk(3).set_capacity(cluster.disk(3).used() + 3 * MIB);
+        for key in 0..KEYS {
+            write(&cluster, || Change::put(key, 5 * VALUE_BYTES)).await;
+        }
+        for id in 1..=2 {
+            cluster.sizes(id).await;
+            cluster.raft(id).snapshot_now().await.unwrap();
+        }
+        for key in 1..KEYS {
+            write(&cluster, || Change::Delete(key)).await;
+        }
+        cluster.restart(3).await;
+        assert_eq!(cluster.sizes(3).await, [(0, 5 * VALUE_BYTES)].into());
+    })
+    .await;
+}
+
 /// The sizes are not scaled down here, and no command may fail.
 #[tokio::test]
 async fn a_typed_node_with_default_settings_writes_twice_a_disk_of_128_mib() {
@@ -276,7 +306,15 @@ async fn a_follower_whose_disk_hangs_does_not_stand_in_for_a_full_one() {
         cluster.disk(2).set_capacity(cluster.disk(2).used() + 4 * MIB);
         cluster.gates(3).log.close();
         cluster.put(1, 0, VALUE_BYTES).await.unwrap();
-        sleep(Duration::from_secs(3)).await; // six election timeouts
+        let replied_at = async || {
+            let progress = raft.status().await.unwrap().progress;
+            progress.iter().find(|follower| follower.id == NodeId(3)).unwrap().acked_at
+        };
+        let due = replied_at().await + Duration::from_secs(3);
+        eventually("member 3 has replied for six election timeouts", || async {
+            (due <= replied_at().await).then_some(())
+        })
+        .await;
         for key in 1.. {
             match PersistentMap::write_once(&raft, Change::put(key, VALUE_BYTES)).await {
                 Ok(()) => {}

@@ -285,6 +285,11 @@ impl World {
         let (to, session) = (outgoing.to, outgoing.session);
         self.send_bulk(id, to, number, BulkPart::Closed);
         self.snapshots.broken += 1;
+        if error.is_some_and(TransferError::is_refused_by_disk) {
+            let now = self.now;
+            let process = self.process(id)?;
+            process.node.on_snapshot_refused(process.clock.at(now), to);
+        }
         if outgoing.transfer.resumes_after(error) {
             return self.connect(id, outgoing);
         }

@@ -66,6 +66,14 @@ pub enum TransferError {
     Replaced,
 }
 
+impl TransferError {
+    /// Returns whether the receiver has reported that it cannot write the snapshot.
+    #[must_use]
+    pub const fn is_refused_by_disk(&self) -> bool {
+        matches!(self, Self::Refused(Refusal::Disk))
+    }
+}
+
 /// Removes the next complete frame from `received` and returns its payload.
 ///
 /// # Errors

@@ -81,6 +81,9 @@ async fn send_all(shared: &Shared, order: SnapshotTransfer, unsent: &Unsent) -> 
             Broken::Transfer(error) => Some(error),
             _ => None,
         };
+        if why.is_some_and(TransferError::is_refused_by_disk) {
+            shared.inbox.snapshot_refused(to);
+        }
         let resumes = sender.transfer.resumes_after(why);
         let error = with_causes(&error);
         if !resumes {
