@@ -9,13 +9,13 @@
 //! - Integers use Go's notation, and an empty path is the same as none.
 //! - etcdctl reads its flags from `ETCDCTL_*` variables.
 //!
-//! The flags of the server are handled in [`serve::Settings`].
+//! The flags of the server are handled in [`Settings`](crate::serve::Settings).
 
 use std::{collections::VecDeque, ffi::OsString};
 
 use clap::{Arg, Args as _, Command, Parser};
 
-use crate::{client::ClientArgs, program::Program, serve};
+use crate::{client::ClientArgs, go_literal, program::Program};
 
 /// The switches that clap adds to a command when it parses.
 const BUILTIN_SWITCHES: [&str; 4] = ["-h", "--help", "-V", "--version"];
@@ -166,7 +166,9 @@ fn with_canonical_values(program: Program, root: &Command, args: Vec<OsString>) 
         match find(&path, &word) {
             Some(flag) if is_switch(flag) => {
                 let assigned = word.split_once('=');
-                match assigned.and_then(|(name, value)| Some((name, serve::parse_bool(value)?))) {
+                match assigned
+                    .and_then(|(name, value)| Some((name, go_literal::parse_bool(value)?)))
+                {
                     Some((name, value)) if flag.is_require_equals_set() => {
                         rewritten.push((None, format!("{name}={value}").into()));
                     }
@@ -221,7 +223,7 @@ fn flag_and_value(
         (Some(value), _) if program == Program::Kontiki => variant(flag, value),
         (Some(""), "FILE" | "DIR") => return Vec::new(),
         (Some(value), "BYTES" | "COUNT" | "REVISION" | "SECONDS") => {
-            serve::parse_integer(value, true).map(|number| number.to_string())
+            go_literal::parse_integer(value, true).map(|number| number.to_string())
         }
         (Some(value), _) if value.starts_with('-') => Some(value.to_owned()),
         (Some(value), _) => variant(flag, value),
@@ -253,7 +255,7 @@ mod tests {
             _ => None,
         };
         let args = line.split(' ').map(OsString::from).collect();
-        normalized(program, &program.command(), args, &variable)
+        normalized(program, &crate::root::command(program), args, &variable)
             .join(OsStr::new(" "))
             .into_string()
             .unwrap()

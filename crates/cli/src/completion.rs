@@ -19,10 +19,13 @@ pub(crate) struct CompletionArgs {
     shell: Shell,
 }
 
-/// Writes the script for the name that the binary runs under.
-pub(crate) fn run(args: &CompletionArgs, stdout: &mut dyn io::Write) -> Result<(), Failure> {
+/// Writes the script for the name that the binary runs under, whose command line is `root`.
+pub(crate) fn run(
+    args: &CompletionArgs,
+    root: &Command,
+    stdout: &mut dyn io::Write,
+) -> Result<(), Failure> {
     let program = Program::current();
-    let root = program.command();
     // The generator would offer hidden commands.
     let commands = root.get_subcommands().filter(|command| !command.is_hide_set());
     let mut visible = Command::new(program.name())

@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn every_visible_command_is_in_one_group() {
-        for command in crate::Cli::command().get_subcommands() {
+        for command in crate::root::Cli::command().get_subcommands() {
             let name = command.get_name();
             let groups = GROUPS.iter().filter(|(_, names)| names.contains(&name)).count();
             assert_eq!(groups, usize::from(!command.is_hide_set()), "{name}");

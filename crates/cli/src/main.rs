@@ -1,5 +1,6 @@
 //! The `kontiki` binary: the server, the client commands, the benchmark and the simulator.
 
+mod archive_source;
 mod arguments;
 mod bench;
 mod client;
@@ -8,9 +9,11 @@ mod completion;
 mod dev;
 mod duration;
 mod failure;
+mod go_literal;
 mod health;
 mod help;
 mod job;
+mod key_range;
 mod migration;
 #[cfg(feature = "sim")]
 mod opener;
@@ -18,7 +21,9 @@ mod output;
 mod platform;
 mod pod;
 mod program;
+mod progress;
 mod rebuild;
+mod root;
 mod serve;
 mod shell;
 #[cfg(feature = "sim")]
@@ -36,77 +41,18 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{FromArgMatches as _, Parser, Subcommand};
+use clap::FromArgMatches as _;
 use mimalloc::MiMalloc;
 
-use commands::{ClientCommand, Etcdutl};
+use commands::Etcdutl;
 use failure::Failure;
-use program::Program;
+use program::{Program, VERSION};
+use root::{Cli, Command};
 #[cfg(feature = "sim")]
 use simulator::{labs, sim};
 
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
-
-/// The version, including the build commit if it is known.
-const VERSION: &str = env!("BUILD_VERSION");
-
-const SESSION: &str = "\
-Examples:
-  kontiki dev                                   # start a local three-node cluster
-  kontiki put hello world
-  kontiki get hello --endpoints 127.0.0.1:2389  # read from another member
-  kontiki status --cluster                      # show the leader and each member's status
-  etcdctl get hello                             # etcd tools and clients also work";
-
-/// A Raft-replicated key-value store compatible with the etcd v3 API
-#[derive(Debug, Parser)]
-#[command(name = "kontiki", version = VERSION, after_help = SESSION, subcommand_required = true)]
-#[command(arg_required_else_help = true, args_override_self = true, disable_help_subcommand = true)]
-struct Cli {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, Subcommand)]
-enum Command {
-    /// Run a local development cluster
-    Dev(dev::DevArgs),
-    /// Run a server
-    Serve(Box<serve::ServeArgs>),
-    /// List the settings of an etcd member that would be rejected or behave differently
-    Preflight(serve::PreflightArgs),
-    /// Check that the local server is alive, through its health socket
-    Health(health::HealthArgs),
-    /// Benchmark a Kontiki or etcd cluster
-    Bench(Box<bench::BenchArgs>),
-    /// Run the lab scenarios of the Raft course in the deterministic simulator
-    #[cfg(feature = "sim")]
-    Labs(labs::LabsArgs),
-    /// Run randomized simulations with fault injection
-    #[cfg(feature = "sim")]
-    Sim(sim::SimArgs),
-    /// Force a new cluster from one surviving member after quorum loss (may lose data)
-    Rebuild(rebuild::RebuildArgs),
-    /// List, verify, restore or manage a continuous backup
-    Archive(Box<commands::archive::ArchiveArgs>),
-    /// Print a shell completion script
-    Completion(completion::CompletionArgs),
-    /// Print the version and build commit
-    Version,
-    #[command(name = job::launcher::SUBCOMMAND, hide = true)]
-    Launcher(job::launcher::LauncherArgs),
-    #[command(name = job::watchdog::SUBCOMMAND, hide = true)]
-    Watchdog,
-    /// Manage the member of a pod of the Helm chart
-    #[command(hide = true)]
-    Pod(Box<pod::PodArgs>),
-    /// Label the running pods of the Helm chart before an upgrade
-    #[command(hide = true)]
-    LabelPods(pod::label::LabelArgs),
-    #[command(flatten)]
-    Client(Box<ClientCommand>),
-}
 
 fn main() -> ExitCode {
     match parse_and_run() {
@@ -123,10 +69,10 @@ fn main() -> ExitCode {
 fn parse_and_run() -> Result<(), Failure> {
     let program = Program::current();
     let given = Program::arguments();
-    let mut root = program.command();
+    let mut root = root::command(program);
     let mut args = arguments::normalized(program, &root, given, &|name| env::var_os(name));
     let mut stdout = io::stdout();
-    if let Some(text) = program.builtin(&args)? {
+    if let Some(text) = root::builtin(program, &args)? {
         return Ok(stdout.write_all(text.as_bytes())?);
     }
     let mut settings = None;
@@ -183,7 +129,9 @@ fn run(command: Command) -> Result<(), Failure> {
         }
         Command::Launcher(args) => job::launcher::run(&args),
         Command::Watchdog => one_thread()?.block_on(job::watchdog::run()),
-        Command::Completion(args) => completion::run(&args, &mut stdout),
+        Command::Completion(args) => {
+            completion::run(&args, &root::command(Program::current()), &mut stdout)
+        }
         Command::Pod(args) => one_thread()?.block_on(pod::run(*args)),
         Command::LabelPods(args) => one_thread()?.block_on(pod::label::run(args)),
         Command::Version => {

@@ -12,7 +12,7 @@ use kontiki_server::{
 };
 
 use crate::{
-    commands::archive::{Location, warn_of_unreadable},
+    archive_source::{Location, warn_of_unreadable},
     failure::{Failure, with_causes},
 };
 

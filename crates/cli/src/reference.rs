@@ -6,7 +6,7 @@ use std::{env, fs, path::Path};
 
 use clap::{Arg, Args as _, Command, CommandFactory as _};
 
-use crate::{Cli, client::ClientArgs};
+use crate::{client::ClientArgs, root::Cli};
 
 const MARKER: &str =
     "<!-- Generated below this line: UPDATE_GOLDENFILES=1 cargo test --bin kontiki reference -->\n";

@@ -9,6 +9,7 @@
 //! Long-running commands instead [`retry`] their idempotent requests.
 
 mod connection;
+pub(crate) mod lease;
 pub(crate) mod login;
 pub(crate) mod metric;
 pub(crate) mod retry;

@@ -9,13 +9,13 @@ use kontiki_server::proto::{
 };
 use tonic::Status;
 
-use super::kv::prefix_end;
 use crate::{
     client::{
         ClientArgs, Connection,
         login::{prompt_password, read_line},
     },
     failure::Failure,
+    key_range::prefix_end,
     output::{Answer, OnePermission, quoted, visible},
     program::Program,
 };

@@ -11,10 +11,11 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::{endpoint::defragment, kv::prefix_end};
+use super::endpoint::defragment;
 use crate::{
     client::{ClientArgs, Connection, describe, metric::metric, retry::is_transient},
     failure::Failure,
+    key_range::prefix_end,
 };
 
 pub(super) const EXAMPLES: &str = "\

@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf, time::Duration};
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 
 use super::snapshot::{HashArgs, Offline};
 use crate::{
@@ -50,7 +50,7 @@ impl Etcdutl {
         let output = Output { stdout, format: self.write_out, hex: false };
         match self.command {
             Command::Snapshot(command) => command.run(output),
-            Command::Completion(args) => completion::run(&args, output.stdout),
+            Command::Completion(args) => completion::run(&args, &Self::command(), output.stdout),
             Command::Hashkv(args) => Offline::Hashkv(args).run(output),
             Command::Defrag { data_dir } if data_dir.join("member/store").is_dir() => Ok(()),
             Command::Defrag { data_dir } => Err(Failure::new(format!(

@@ -8,7 +8,7 @@ use tokio::time::{self, Instant};
 
 use super::kv::parse_lease;
 use crate::{
-    client::{ClientArgs, Connection, retry::RETRY_BACKOFF},
+    client::{ClientArgs, Connection, lease::renewal_interval, retry::RETRY_BACKOFF},
     failure::Failure,
     output::Answer,
 };
@@ -155,11 +155,6 @@ pub(super) async fn renew(
         .message()
         .await?
         .ok_or_else(|| tonic::Status::unavailable("the server closed the stream"))
-}
-
-/// The lease survives two lost renewals.
-pub(crate) fn renewal_interval(ttl: i64) -> Duration {
-    Duration::from_secs(u64::try_from(ttl).unwrap_or_default()) / 3
 }
 
 #[cfg(test)]

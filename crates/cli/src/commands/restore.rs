@@ -10,11 +10,8 @@ use std::{
 use clap::Args;
 use kontiki_server::{Restore, Restored, ServerConfig, archive::DEFAULT_BUMP};
 
-use super::{
-    archive::{highest_archived_revision, warn},
-    snapshot::to_failure,
-};
-use crate::{failure::Failure, migration::copy::Progress, program::Program};
+use super::{archive::highest_archived_revision, snapshot::to_failure};
+use crate::{archive_source::warn, failure::Failure, program::Program, progress::Progress};
 
 #[derive(Args, Debug)]
 pub(super) struct RestoreArgs {

@@ -15,7 +15,7 @@ use kontiki_server::proto::etcdserverpb::{
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::{kv, txn_text::words};
+use super::txn_text::words;
 use crate::{
     arguments,
     client::{
@@ -23,6 +23,7 @@ use crate::{
         retry::{Endpoints, Transient, classify, retry},
     },
     failure::Failure,
+    key_range,
     output::{Format, event_variables},
     program::Program,
 };
@@ -100,7 +101,7 @@ impl WatchArgs {
 
     fn request(&self, watch_id: i64, start_revision: i64) -> pb::WatchRequest {
         let key = self.key.as_deref().unwrap_or(OsStr::new(""));
-        let (key, range_end) = kv::range(key, self.end.as_deref(), self.prefix, false);
+        let (key, range_end) = key_range::range(key, self.end.as_deref(), self.prefix, false);
         let filters = [(self.no_put, FilterType::Noput), (self.no_delete, FilterType::Nodelete)];
         let filters = filters.into_iter().filter(|(is_set, _)| *is_set);
         let create = pb::WatchCreateRequest {

@@ -10,10 +10,11 @@ use tokio::{
     time,
 };
 
-use super::copy::{Copy, Follower, OPS_MAX, Progress, Scope, Side, Stop, Task, Writer, below};
+use super::copy::{Copy, Follower, OPS_MAX, Scope, Side, Stop, Task, Writer, below};
 use crate::{
     client::{ClientArgs, TlsArgs},
     failure::Failure,
+    progress::Progress,
 };
 
 pub(crate) const EXAMPLES: &str = "\

@@ -28,7 +28,7 @@ pub(super) fn read(text: &str) -> Result<Vec<(&'static str, &'static str)>, Stri
                 .split_once('=')
                 .ok_or_else(|| format!("{gate:?}: expected NAME=true or NAME=false"))?;
             let (name, value) = (name.trim(), value.trim());
-            if super::values::parse_bool(value).is_none() {
+            if crate::go_literal::parse_bool(value).is_none() {
                 return Err(format!("{name}={value}: the value must be true or false"));
             }
             GATES.iter().find(|(known, _)| *known == name).copied().ok_or_else(|| {

@@ -47,7 +47,6 @@ pub(crate) use check::check_if_requested;
 pub(crate) use free_memory::shorten_retention;
 pub(crate) use preflight::{PreflightArgs, preflight};
 pub(crate) use settings::{Settings, environment};
-pub(crate) use values::{parse_bool, parse_integer};
 
 /// Runs a server until it shuts down gracefully or fails.
 pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
@@ -84,7 +83,7 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
         let mut stop = Stop::new(parent).map_err(Failure::new)?;
         reloader.on_sighup().map_err(Failure::new)?;
         tracing::info!(
-            version = crate::VERSION,
+            version = crate::program::VERSION,
             name = config.name,
             data_dir = %config.data_dir.display(),
             listen_client_urls = config.listen_client_urls.join(","),

@@ -18,9 +18,10 @@ use super::Undo;
 use crate::{
     client::Connection,
     client::retry::is_transient,
-    commands::kv,
     failure::Failure,
-    migration::copy::{Pages, Progress, Spool, is_compacted},
+    key_range,
+    migration::copy::{Pages, Spool, is_compacted},
+    progress::Progress,
 };
 
 /// A server ignores a progress request until the watcher has caught up, so it is repeated.
@@ -182,7 +183,7 @@ impl Undo<'_> {
     }
 
     fn range(&self) -> (Vec<u8>, Vec<u8>) {
-        kv::range(&self.args.prefix, None, true, false)
+        key_range::range(&self.args.prefix, None, true, false)
     }
 
     /// Returns the keys that were deleted after the mistake, up to revision `last`. A deleted key has

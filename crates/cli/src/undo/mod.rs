@@ -18,11 +18,8 @@ use std::{
 use clap::Args;
 use tokio::task::LocalSet;
 
-use super::{
-    commands::archive::Source,
-    migration::copy::{Progress, Side},
-};
-use crate::{client::ClientArgs, failure::Failure, output::Format};
+use super::{archive_source::Source, migration::copy::Side};
+use crate::{client::ClientArgs, failure::Failure, output::Format, progress::Progress};
 use plan::Action;
 
 pub(crate) const EXAMPLES: &str = "\

@@ -55,6 +55,41 @@ const LIBRARY_LAYERS: &[&str] = &[
     "targets",
 ];
 
+const CLI_LAYERS: &[&str] = &[
+    "root",
+    "dev",
+    "serve",
+    "pod",
+    "rebuild",
+    "bench",
+    "simulator",
+    "health",
+    "commands",
+    "undo",
+    "migration",
+    "stop_check",
+    "job",
+    "completion",
+    "help",
+    "arguments",
+    "archive_source",
+    "client",
+    "output",
+    "progress",
+    "key_range",
+    "go_literal",
+    "supervisor",
+    "opener",
+    "text_file",
+    "shell",
+    "time",
+    "duration",
+    "size",
+    "platform",
+    "program",
+    "failure",
+];
+
 const SRC: &str = "crates/server/src";
 
 fn violations(src: &str, layers: &[&str], files: &[File]) -> Vec<String> {
@@ -79,14 +114,11 @@ fn library_layers_import_only_lower_layers() {
     assert_eq!(found, ["machine imports api"], "imports must follow {LIBRARY_LAYERS:?}");
 }
 
-/// Every command may use `client`, so it must not depend on any of them.
 #[test]
-fn the_cli_client_imports_no_command() {
-    const ALLOWED: &[&str] = &["duration", "failure", "output", "program"];
+fn cli_layers_import_only_lower_layers() {
     let src = "crates/cli/src";
-    let mut found = imports(src, &files(src, "rs"));
-    found.retain(|import| import.from[0] == "client" && !ALLOWED.contains(&import.to.as_str()));
-    assert!(found.is_empty(), "`client` may import only {ALLOWED:?}:\n{found:#?}");
+    let found = violations(src, CLI_LAYERS, &files(src, "rs"));
+    assert!(found.is_empty(), "imports must follow {CLI_LAYERS:?}:\n{}", found.join("\n"));
 }
 
 /// Checks a small crate in which `code` is the module `state::auth`.

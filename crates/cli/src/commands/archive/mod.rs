@@ -5,15 +5,13 @@ mod report;
 mod snapshot;
 
 use std::{
-    env, fs, io,
+    fs, io,
     path::{self, Path, PathBuf},
     thread,
 };
 
 use clap::{Args, Subcommand};
-use kontiki_server::archive::{
-    Archive, ArchiveError, RestorePoint, Selection, Target, Timeline, bump_above,
-};
+use kontiki_server::archive::{Archive, RestorePoint, Selection, Target, Timeline, bump_above};
 use tokio::runtime::Builder;
 
 use super::{
@@ -21,9 +19,10 @@ use super::{
     snapshot::{create_exclusive, output_paths, to_failure},
 };
 use crate::{
-    failure::{Failure, with_causes},
-    migration::copy::Progress,
+    archive_source::{Location, Source, warn, warn_of_unreadable},
+    failure::Failure,
     platform,
+    progress::Progress,
     time::{self, Time},
 };
 
@@ -47,63 +46,6 @@ pub(crate) struct ArchiveArgs {
     action: Action,
     #[command(flatten)]
     source: Source,
-}
-
-/// The flags that select a timeline.
-#[derive(Args, Debug)]
-pub(crate) struct Source {
-    #[command(flatten)]
-    pub(crate) location: Location,
-
-    /// Timeline to use; required if several contain the point
-    #[arg(long, global = true, value_name = "NAME")]
-    pub(crate) timeline: Option<String>,
-}
-
-/// The flags that select an archive.
-#[derive(Args, Debug)]
-pub(crate) struct Location {
-    /// Directory or bucket of the archive, such as `s3://BUCKET/PREFIX`
-    #[arg(
-        long,
-        global = true,
-        value_name = "URL",
-        env = "KONTIKI_ARCHIVE_URL",
-        hide_env_values = true
-    )]
-    archive_url: Option<String>,
-
-    /// Key file of an encrypted archive
-    #[arg(
-        long,
-        global = true,
-        value_name = "FILE",
-        env = "KONTIKI_ARCHIVE_KEY_FILE",
-        hide_env_values = true
-    )]
-    archive_key_file: Option<std::ffi::OsString>,
-}
-
-impl Location {
-    /// As for the server, an empty setting is the same as none.
-    pub(crate) fn open(&self) -> Result<Option<Archive>, Failure> {
-        let key_file = self.archive_key_file.as_ref().filter(|it| !it.is_empty()).map(Path::new);
-        let archive = self
-            .archive_url
-            .as_ref()
-            .filter(|it| !it.is_empty())
-            .map(|url| Archive::open(url, key_file));
-        Ok(archive.transpose()?)
-    }
-}
-
-impl From<ArchiveError> for Failure {
-    fn from(error: ArchiveError) -> Self {
-        match error {
-            ArchiveError::Url(_) | ArchiveError::Key { .. } => Self::usage(with_causes(&error)),
-            _ => Self::new(with_causes(&error)),
-        }
-    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -171,28 +113,9 @@ impl ArchiveArgs {
     }
 }
 
-pub(super) fn warn(text: &str) {
-    Progress::new().print_line(&format!("Warning: {text}"));
-}
-
-/// Warns about the timelines that a revision bump cannot take into account.
-pub(crate) fn warn_of_unreadable(timelines: &[Timeline]) {
-    for timeline in timelines.iter().filter(|it| it.highest_revision().is_none()) {
-        if let Some(damage) = timeline.damage.first() {
-            warn(&format!(
-                "timeline {} is unreadable, so its revisions are unknown and may be reused: {damage}",
-                timeline.name
-            ));
-        }
-    }
-}
-
 /// Returns the highest revision in the archive that the environment names, if that can be read.
 pub(super) fn highest_archived_revision() -> Option<i64> {
-    let archive_url = env::var("KONTIKI_ARCHIVE_URL").ok();
-    let location =
-        Location { archive_url, archive_key_file: env::var_os("KONTIKI_ARCHIVE_KEY_FILE") };
-    let archive = location.open().ok()??;
+    let archive = Location::from_environment().open().ok()??;
     // The caller may or may not be within a runtime.
     let list =
         move || Builder::new_current_thread().build().ok()?.block_on(archive.timelines(None)).ok();

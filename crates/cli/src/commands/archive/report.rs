@@ -10,7 +10,7 @@ use clap::Args;
 use kontiki_server::archive::{Archive, DamageKind, Point, Timeline};
 use serde_json::{Value, json};
 
-use crate::{duration, failure::Failure, migration::copy::Progress};
+use crate::{duration, failure::Failure, progress::Progress};
 
 #[derive(Args, Debug)]
 pub(super) struct Report {

@@ -14,7 +14,10 @@ use tokio::{
 use tonic::Status;
 
 use super::side::Side;
-use crate::{client::Connection, commands::lease::renewal_interval, failure::Failure};
+use crate::{
+    client::{Connection, lease::renewal_interval},
+    failure::Failure,
+};
 
 /// The TTL in seconds. Renewals are frequent enough that an observer sees the remaining whole
 /// seconds increase.

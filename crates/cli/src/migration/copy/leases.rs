@@ -27,7 +27,7 @@ use tokio::{
 use tonic::{Code, Status};
 
 use super::side::Side;
-use crate::{commands::lease::renewal_interval, failure::Failure};
+use crate::{client::lease::renewal_interval, failure::Failure};
 
 /// Interval between checks for due renewals. No server grants a TTL below one second.
 const TICK: Duration = Duration::from_millis(200);

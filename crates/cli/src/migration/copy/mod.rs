@@ -20,7 +20,6 @@ mod leases;
 mod ordered;
 mod pages;
 mod pass;
-mod progress;
 mod protection;
 mod side;
 mod spool;
@@ -34,7 +33,7 @@ use bytes::Bytes;
 use kontiki_server::proto::mvccpb::KeyValue;
 use tonic::Status;
 
-use crate::failure::Failure;
+use crate::{failure::Failure, progress::Progress};
 use writer::Change;
 
 pub(crate) use batch::{BYTES_MAX, OPS_MAX};
@@ -42,7 +41,6 @@ pub(crate) use heartbeat::{Heartbeat, is_alive};
 pub(crate) use leases::Leases;
 pub(crate) use pages::Pages;
 pub(crate) use pass::{Compared, Task};
-pub(crate) use progress::Progress;
 pub(crate) use protection::Protection;
 pub(crate) use side::{Side, is_compacted};
 pub(crate) use spool::Spool;

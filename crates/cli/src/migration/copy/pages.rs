@@ -7,7 +7,7 @@ use tokio::{sync::mpsc, task, time::Instant};
 use tonic::{Code, Status};
 
 use super::side::Side;
-use crate::{client::retry::is_transient, commands::kv::prefix_end};
+use crate::{client::retry::is_transient, key_range::prefix_end};
 
 /// The target size of a page.
 const PAGE_BYTES: usize = 4 << 20;

@@ -13,13 +13,13 @@ use tokio::{
 };
 use tonic::Status;
 
-use super::Progress;
 use crate::{
     client::{
         ClientArgs, Connection, describe,
         retry::{self, Failover, RETRY_BACKOFF},
     },
     failure::Failure,
+    progress::Progress,
 };
 
 /// The retry timeout, long enough for an election or a restart.

@@ -21,7 +21,7 @@ use super::{
     history::Recorder,
     writer::Change,
 };
-use crate::{client::retry::is_transient, commands::kv::prefix_end};
+use crate::{client::retry::is_transient, key_range::prefix_end};
 
 /// Interval for polling the source's leases and verifying the history.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

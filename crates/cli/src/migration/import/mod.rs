@@ -13,13 +13,14 @@ use tokio::{
 };
 
 use super::copy::{
-    Compared, Copied, Copy, FENCE, Follower, Heartbeat, Leases, OPS_MAX, Progress, Protection,
-    Stop, Task, UserCopier, Users, below,
+    Compared, Copied, Copy, FENCE, Follower, Heartbeat, Leases, OPS_MAX, Protection, Stop, Task,
+    UserCopier, Users, below,
 };
 use crate::{
     client::{ClientArgs, TlsArgs},
     failure::Failure,
     output::{Answer, visible},
+    progress::Progress,
 };
 
 pub(crate) const EXAMPLES: &str = "\

@@ -12,14 +12,14 @@ use tonic::Code;
 use super::{Import, ImportArgs};
 use crate::{
     client::ClientArgs,
-    commands::kv::prefix_end,
     failure::Failure,
+    key_range::prefix_end,
     migration::copy::{
-        Copied, Copy, FENCE, Heartbeat, Leases, Progress, Protection, Scope, Side, UserCopier,
-        Writer, below,
+        Copied, Copy, FENCE, Heartbeat, Leases, Protection, Scope, Side, UserCopier, Writer, below,
         exact::{self, Importer},
         is_alive,
     },
+    progress::Progress,
 };
 
 /// The destination's import state, or the reason why revisions cannot be preserved.

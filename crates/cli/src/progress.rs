@@ -80,7 +80,7 @@ impl Progress {
     }
 
     /// Shows the status of an open-ended phase on a terminal.
-    pub(super) fn show(&self, text: String) {
+    pub(crate) fn show(&self, text: String) {
         if self.bar.is_hidden() {
             return;
         }
