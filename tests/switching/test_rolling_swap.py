@@ -75,6 +75,22 @@ def test_the_first_member_of_a_grown_cluster_waits(lab: Lab, scheme: str) -> Non
     assert first.comes_up()
 
 
+@pytest.mark.parametrize("is_listed", [True, False], ids=["founder", "first"])
+def test_a_certificate_that_etcd_rejects_is_reported(lab: Lab, is_listed: bool) -> None:
+    """The first member of a grown cluster lists no peer, and sees only etcd's own connections."""
+    first, second = lab.member("first"), lab.member("second")
+    trusted, other = Authority(lab), Authority(lab)
+    for member in first, second:
+        member.listen_scheme, member.peer_url = "https", member.peer_url.replace("http", "https")
+        member.extra = [*trusted.trust_flags, *trusted.certificate_flags, "--peer-client-cert-auth"]
+    start_all(introduce([first, second]), etcd())
+    first.stop()
+    first.data = lab.path("empty")
+    first.extra = [*trusted.trust_flags, *other.certificate_flags]
+    first.cluster = first.cluster if is_listed else ""
+    first.spawn(kontiki("serve")).wait_for_log("cannot check whether a peer runs etcd")
+
+
 def test_the_root_password_covers_initial_members_that_join(lab: Lab) -> None:
     members = lab.three()
     for member, state in zip(members, ["new", "existing", "existing"], strict=True):

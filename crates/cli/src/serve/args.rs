@@ -424,6 +424,10 @@ pub(crate) struct ServeArgs {
     /// Warnings about how the settings were given.
     #[arg(skip)]
     pub(crate) warnings: Vec<String>,
+
+    /// Whether the image's default has set --listen-client-urls.
+    #[arg(skip)]
+    pub(crate) has_image_listener: bool,
 }
 
 /// etcd's log levels.

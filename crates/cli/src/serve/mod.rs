@@ -11,6 +11,7 @@ mod default_dir;
 mod etcd_args;
 mod feature_gates;
 mod free_memory;
+mod image;
 mod log;
 mod log_outputs;
 mod memory_lock;
@@ -60,6 +61,13 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
     let _lines = args.log(reloader.log_files.clone()).map_err(Failure::new)?;
     args.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     args.ignored().iter().for_each(|ignored| tracing::info!("{ignored}"));
+    if options.adopts_etcd && !config.has_data() {
+        tracing::warn!(
+            data_dir = %config.data_dir.display(),
+            "--adopt-etcd has found no data, so this member starts without etcd's keys and users; \
+             unless it is new, stop it and check --data-dir and its volume",
+        );
+    }
     options.member_names = Some(log::MEMBER_NAMES.clone());
     options.root_password = match root_password::read(&environment()) {
         // A setting that has no effect must not stop a member.
@@ -98,7 +106,7 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
         }
         let starting = Box::pin(Server::start_with(config.clone(), options));
         let Some(server) = start(starting, &mut stop).await? else { return Ok(()) };
-        Box::pin(until_stopped(server, stop)).await
+        Box::pin(until_stopped(server, stop, args.has_image_listener)).await
     });
     // A hung task must not keep a stopped server's process alive.
     runtime.shutdown_background();
@@ -141,11 +149,21 @@ async fn until_witness_stopped(witness: RunningWitness, mut stop: Stop) -> Resul
 /// Signals within this interval count as one request to stop.
 const SAME_SIGNAL: Duration = Duration::from_secs(1);
 
-async fn until_stopped(mut server: RunningServer, mut stop: Stop) -> Result<(), Failure> {
+/// `may_be_open` is set if the operator may not know that the member listens on all addresses.
+async fn until_stopped(
+    mut server: RunningServer,
+    mut stop: Stop,
+    mut may_be_open: bool,
+) -> Result<(), Failure> {
     let reason = loop {
         let fault = tokio::select! {
             fault = server.failed() => fault,
             reason = stop.requested() => break reason,
+            true = server.ready(), if may_be_open => {
+                may_be_open = false;
+                warn_if_open(&server);
+                continue;
+            }
         };
         if matches!(fault, ServerFault::Removed) {
             // Bitnami's start script waits for this text of etcd's.
@@ -173,6 +191,16 @@ async fn until_stopped(mut server: RunningServer, mut stop: Stop) -> Result<(), 
     };
     tracing::info!(reason, "stopping");
     shut_down(server.shutdown(), stop).await
+}
+
+fn warn_if_open(server: &RunningServer) {
+    if !server.is_auth_enabled() {
+        tracing::warn!(
+            "the image listens on all addresses, and authentication is disabled, so any host that \
+             reaches port 2379 can read and write all keys; {}",
+            image::OPEN_PORT_ADVICE,
+        );
+    }
 }
 
 fn stopped_by(fault: &ServerFault) -> Failure {

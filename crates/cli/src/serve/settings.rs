@@ -9,7 +9,7 @@ use std::{
     env,
     ffi::{OsStr, OsString},
     os::unix::ffi::OsStrExt as _,
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use clap::{
@@ -21,6 +21,7 @@ use kontiki_server::EtcdDirectory;
 use super::{
     ServeArgs, config_file,
     default_dir::{self, DefaultDirs},
+    image::{self, Container},
     root_password,
     values::{self, Parsed, Syntax},
 };
@@ -60,6 +61,11 @@ impl Setting {
         argument.extend(self.value.iter().flat_map(|value| [OsStr::new("="), value]));
         argument
     }
+
+    /// Whether it is the default that the image sets with this variable.
+    fn is_from(&self, (variable, value): (&str, &str)) -> bool {
+        self.written == variable && self.value.as_ref().is_some_and(|set| set == value)
+    }
 }
 
 /// The settings of a server, before validation.
@@ -69,6 +75,8 @@ pub(crate) struct Settings {
     /// The arguments that are not flags of the server, such as `--help`.
     pub(super) unknown: Vec<OsString>,
     pub(crate) warnings: Vec<String>,
+    /// Whether the image's default makes the member listen on all addresses.
+    pub(crate) has_image_listener: bool,
     file: Option<PathBuf>,
 }
 
@@ -88,7 +96,7 @@ impl Settings {
         let file = settings.value("config-file").filter(|path| !path.is_empty());
         if let Some(path) = file.map(PathBuf::from) {
             settings.known.retain(|setting| OF_SUPERVISOR.contains(&setting.flag.as_str()));
-            settings.unknown.retain(|arg| arg == "--help" || arg == "-h");
+            settings.unknown.retain(|arg| is_help(arg));
             settings.warnings.clear();
             for (name, value) in config_file::read(&path, &|it| find(&command, it).is_some())? {
                 match find(&command, &name).filter(|_| name != "config-file") {
@@ -101,7 +109,15 @@ impl Settings {
             settings.file = Some(path);
         }
         settings.canonicalize(&command, program);
-        settings.find_data_dir(program, variables)?;
+        let container = Container::detect(variables);
+        if !settings.unknown.iter().any(|arg| is_help(arg)) {
+            settings.find_data_dir(program, container.as_ref())?;
+        }
+        if let Some(container) = &container {
+            settings.find_wal_dir(container);
+        }
+        settings.has_image_listener = container.is_some()
+            && settings.known.iter().any(|setting| setting.is_from(image::CLIENT_URLS));
         if settings.is_set("enable-v2") && settings.would_adopt(program) {
             let why = "--adopt-etcd drops the keys of the v2 API; remove enable-v2 once no client needs them";
             return Err(why.to_owned());
@@ -250,24 +266,41 @@ impl Settings {
         });
     }
 
-    /// Selects existing data in another default directory, unless the user has chosen one.
-    fn find_data_dir(&mut self, program: Program, variables: &Variables) -> Result<(), String> {
-        const VARIABLE: &str = "ETCD_DATA_DIR";
-        let is_image = variables.get(VARIABLE).is_some_and(|dir| dir == default_dir::OF_IMAGE);
-        let given = self.known.iter().find(|setting| setting.flag == "data-dir");
-        if given.is_some_and(|setting| !is_image || setting.written != VARIABLE) {
-            return Ok(());
-        }
+    /// Selects existing data or a volume in another directory, unless the user has chosen one.
+    fn find_data_dir(
+        &mut self,
+        program: Program,
+        container: Option<&Container>,
+    ) -> Result<(), String> {
         let name = self.value("name").map_or("default".into(), OsStr::to_string_lossy);
         let own = self.value("data-dir").map_or_else(|| program.data_dir(&name), PathBuf::from);
-        if let Some(dir) = DefaultDirs::new(own, &name, is_image)
-            .choose(self.is_set("adopt-etcd"), &mut self.warnings)?
-        {
-            self.known.retain(|setting| setting.flag != "data-dir");
-            let written = "--data-dir".to_owned();
-            self.known.push(Setting { flag: "data-dir".into(), value: Some(dir.into()), written });
+        let given = self.known.iter().find(|setting| setting.flag == "data-dir");
+        let is_default = given.is_none_or(|setting| setting.is_from(image::DATA_DIR));
+        let dirs = match container {
+            _ if is_default => DefaultDirs::of_default(own, &name, container),
+            Some(container) if own.is_relative() && self.value("data-dir").is_some() => {
+                DefaultDirs::of_relative(own, container)
+            }
+            _ => return Ok(()),
+        };
+        if let Some(dir) = dirs.choose(self.is_set("adopt-etcd"), &mut self.warnings)? {
+            self.replace("data-dir", dir);
         }
         Ok(())
+    }
+
+    fn find_wal_dir(&mut self, container: &Container) {
+        let given = self.value("wal-dir").filter(|dir| !dir.is_empty()).map(Path::new);
+        let relative = given.filter(|dir| dir.is_relative());
+        if let Some(dir) = relative.and_then(|dir| default_dir::wal_dir_of_etcd(dir, container)) {
+            self.replace("wal-dir", dir);
+        }
+    }
+
+    fn replace(&mut self, flag: &str, dir: PathBuf) {
+        self.known.retain(|setting| setting.flag != flag);
+        let written = format!("--{flag}");
+        self.known.push(Setting { flag: flag.to_owned(), value: Some(dir.into()), written });
     }
 
     fn would_adopt(&self, program: Program) -> bool {
@@ -306,6 +339,10 @@ fn find<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
         flag.get_long() == Some(name)
             || flag.get_all_aliases().is_some_and(|all| all.contains(&name))
     })
+}
+
+fn is_help(arg: &OsStr) -> bool {
+    arg == "--help" || arg == "-h"
 }
 
 #[cfg(test)]

@@ -200,6 +200,41 @@ fn every_directory_gets_the_guard_and_a_visit_by_etcd_is_reported() {
 }
 
 #[test]
+fn empty_directories_of_etcd_are_no_data() {
+    on_host(async |host| {
+        host.shell("mkdir -p new/member/wal new/member/snap");
+        for _ in 0..2 {
+            host.serve("serve --data-dir new").await;
+            assert!(!host.log().contains("etcd has run"), "{}", host.log());
+            host.shell("test -f new/member/snap");
+        }
+    });
+}
+
+#[test]
+fn an_adoption_without_data_is_reported() {
+    on_host(async |host| {
+        let named = format!("{}, and contains no data", host.path("typo").display());
+        host.expect("preflight -- --data-dir typo", true, &named);
+        host.expect("preflight -- --data-dir typo --adopt-etcd", false, "would start empty");
+        host.expect("preflight -- --data-dir 3.7 --adopt-etcd", true, "contains etcd's data");
+        for is_new in [true, false] {
+            host.serve("serve --data-dir typo --adopt-etcd").await;
+            assert_eq!(host.log().contains("has found no data"), is_new, "{}", host.log());
+        }
+        host.expect("preflight -- --data-dir typo --adopt-etcd", true, "contains Kontiki's data");
+    });
+}
+
+#[test]
+fn preflight_points_out_the_images_open_port() {
+    let mut host = Host::new();
+    assert!(!host.expect("preflight", true, "").contains("all addresses"));
+    host.variables = vec![("ETCD_LISTEN_CLIENT_URLS", "")];
+    host.expect("preflight", true, "all addresses");
+}
+
+#[test]
 fn a_backup_is_verified_against_a_stopped_member() {
     let host = Host::new();
     host.expect("snapshot verify three-current.db --etcd-data-dir three", true, "No write");

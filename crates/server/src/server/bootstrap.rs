@@ -419,6 +419,7 @@ mod tests {
     async fn an_etcd_data_directory_is_rejected_and_left_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("member/snap")).unwrap();
+        fs::write(dir.path().join("member/snap/db"), "").unwrap();
         let error = Server::start(fresh(dir.path())).await.unwrap_err().to_string();
         assert!(error.contains("is an etcd data directory"), "{error}");
         assert_eq!(

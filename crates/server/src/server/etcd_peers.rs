@@ -2,7 +2,12 @@
 //!
 //! Kontiki cannot join etcd, so members that replace etcd's one at a time receive no data.
 
-use std::time::Duration;
+use std::{
+    collections::BTreeSet,
+    io,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
 
 use futures_util::{StreamExt as _, future::join_all, stream};
 use kontiki::{DiscoverError, RealDisk, SmallFile};
@@ -50,6 +55,8 @@ pub(super) struct EtcdPeers<'a> {
     record: SmallFile,
     settings: Vec<u8>,
     warned: Option<(Obstacle, Instant)>,
+    /// The peers whose failed TLS handshakes have been logged.
+    unchecked: Mutex<BTreeSet<String>>,
 }
 
 impl<'a> EtcdPeers<'a> {
@@ -70,6 +77,7 @@ impl<'a> EtcdPeers<'a> {
             record: SmallFile::new(member_dir(&config.data_dir).join("etcd-peers"), *b"KTKETCDP"),
             settings: format!("{} {:?}", config.initial_cluster_token, checked.members).into(),
             warned: None,
+            unchecked: Mutex::default(),
         }
     }
 
@@ -99,7 +107,7 @@ impl<'a> EtcdPeers<'a> {
             let is_recorded =
                 record.read(&RealDisk).map_or(true, |stored| stored.as_ref() == Some(&settings));
             if is_replacement && !is_recorded {
-                record.replace(&RealDisk, &settings).map_err(std::io::Error::other)?;
+                record.replace(&RealDisk, &settings).map_err(io::Error::other)?;
             }
             Ok(is_recorded)
         });
@@ -125,8 +133,26 @@ impl<'a> EtcdPeers<'a> {
         let mut callers = stream::select_all(accepted)
             .map(move |stream| read_caller(stream, tls.clone()))
             .buffer_unordered(CONNECTIONS_MAX)
-            .filter_map(std::future::ready);
+            .filter_map(|caller| {
+                let caller = caller.inspect_err(|error| self.warn_if_unchecked("a caller", error));
+                std::future::ready(caller.ok().flatten())
+            });
         time::timeout(LISTEN_TIME, callers.next()).await.ok()?
+    }
+
+    /// Reports a failed TLS handshake once. It is no reason to wait, because the peer may be a new
+    /// member with a wrong certificate, and the others can form a cluster without it.
+    fn warn_if_unchecked(&self, peer: &str, error: &io::Error) {
+        let mut unchecked = self.unchecked.lock().unwrap_or_else(PoisonError::into_inner);
+        if error.kind() == io::ErrorKind::InvalidData && unchecked.insert(peer.to_owned()) {
+            tracing::warn!(
+                peer,
+                %error,
+                "cannot check whether a peer runs etcd, because the TLS handshake has failed. If it \
+                 does, stop this member and delete its data directory, or it can form an empty \
+                 cluster; see docs/operations/migrating-from-etcd.md",
+            );
+        }
     }
 
     /// A lone etcd that does not know this member may only occupy a peer's address by accident.
@@ -171,7 +197,13 @@ impl<'a> EtcdPeers<'a> {
         let tls = self.tls.filter(|_| is_https(url));
         let mut response = Vec::new();
         // The headers are proof enough, even if the body does not follow.
-        drop(time::timeout(PROBE_TIMEOUT, request_members(address, tls, &mut response)).await);
+        let result =
+            time::timeout(PROBE_TIMEOUT, request_members(address, tls, &mut response)).await;
+        if let Ok(Err(error)) = result
+            && response.is_empty()
+        {
+            self.warn_if_unchecked(url, &error);
+        }
         members_in(&response)
     }
 
@@ -193,14 +225,14 @@ fn members_in(response: &[u8]) -> Option<Vec<Member>> {
 }
 
 /// Returns the caller's peer URLs if it requests one of etcd's Raft streams.
-async fn read_caller(stream: TcpStream, tls: Option<Tls>) -> Option<String> {
+async fn read_caller(stream: TcpStream, tls: Option<Tls>) -> io::Result<Option<String>> {
     let stream = match tls {
-        Some(tls) => tls.accept(stream).await.ok()?,
+        Some(tls) => tls.accept(stream).await?,
         None => Stream::Left(stream),
     };
     let mut stream = stream.take(REQUEST_BYTES_MAX);
     let mut request = Vec::new();
-    while stream.read_buf(&mut request).await.ok()? != 0 {
+    while stream.read_buf(&mut request).await? != 0 {
         let text = String::from_utf8_lossy(&request).to_ascii_lowercase();
         // A Kontiki peer retries once its connection is closed.
         if !text.starts_with("get /raft/") && !"get /raft/".starts_with(&text) {
@@ -208,18 +240,18 @@ async fn read_caller(stream: TcpStream, tls: Option<Tls>) -> Option<String> {
         }
         if let Some((head, _)) = text.split_once("\r\n\r\n") {
             let header = |name| head.lines().find_map(|line| line.strip_prefix(name));
-            header("x-etcd-cluster-id:")?;
-            return Some(header("x-peerurls:").unwrap_or_default().trim().to_owned());
+            let urls = header("x-peerurls:").unwrap_or_default().trim().to_owned();
+            return Ok(header("x-etcd-cluster-id:").map(|_| urls));
         }
     }
-    None
+    Ok(None)
 }
 
 async fn request_members(
     address: String,
     tls: Option<&Tls>,
     response: &mut Vec<u8>,
-) -> std::io::Result<()> {
+) -> io::Result<()> {
     // With HTTP/1.0, the response is not chunked.
     let request = format!("GET /members HTTP/1.0\r\nHost: {address}\r\n\r\n");
     let stream = TcpStream::connect(&address).await?;
@@ -227,8 +259,10 @@ async fn request_members(
         Some(tls) => tls.connect_to(stream, &[address]).await?,
         None => Stream::Left(stream),
     };
-    stream.write_all(request.as_bytes()).await?;
-    stream.flush().await?;
+    // With TLS 1.3, a rejection of the certificate follows the handshake. Only a read reports it.
+    if stream.write_all(request.as_bytes()).await.is_ok() {
+        drop(stream.flush().await);
+    }
     // etcd may keep the connection open for seconds after its response.
     let mut stream = stream.take(RESPONSE_BYTES_MAX);
     while stream.read_buf(response).await? != 0

@@ -473,14 +473,21 @@ mod tests {
 
     #[test]
     fn another_programs_directory_is_rejected_and_identified() {
-        for (made, expected) in
-            [("member/snap", "an etcd data"), ("member/wal", "an etcd data"), ("other", "")]
-        {
+        for (made, expected) in [
+            ("member/snap/db", "an etcd data"),
+            ("member/wal/0.wal", "an etcd data"),
+            ("member/snap", ""),
+            ("member/wal", ""),
+            ("other", ""),
+        ] {
             let dir = tempfile::tempdir().unwrap();
             fs::create_dir_all(dir.path().join(made)).unwrap();
             match identity(dir.path()) {
                 Ok(None) => assert_eq!(expected, "", "{made}"),
-                Err(error) => assert!(error.to_string().contains(expected), "{made}: {error}"),
+                Err(error) => assert!(
+                    !expected.is_empty() && error.to_string().contains(expected),
+                    "{made}: {error}"
+                ),
                 Ok(found) => panic!("{found:?}"),
             }
         }

@@ -7,7 +7,7 @@ mod manifest;
 use std::{
     ffi::{OsStr, OsString},
     fs, io,
-    path::{Path, PathBuf},
+    path::{self, Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
 };
 
@@ -16,7 +16,7 @@ use kontiki_server::{EtcdDataError, EtcdDirectory, Server, ServerConfig, ServerO
 use tracing::Level;
 
 use super::{
-    ServeArgs, config_file,
+    ServeArgs, config_file, image,
     settings::{Setting, Settings, Variables, environment},
 };
 use crate::{
@@ -27,8 +27,9 @@ use crate::{
 
 const EXAMPLES: &str = "\
 Run it on the member's host, because it reads the certificates and keys. ETCD_* variables in the
-environment are included. The exit code is 1 if any setting would be rejected. If the data
-directory is etcd's, it also reports whether --adopt-etcd would succeed.
+environment are included. It reports which data directory would be used, what that contains, and
+whether --adopt-etcd would succeed. The exit code is 1 if any setting would be rejected, or if
+--adopt-etcd would find no data. Run it in the container to check the paths of the image.
 
 A StatefulSet is checked as its first Pod. A setting that depends on a value known only at run time,
 such as $(POD_IP), is skipped with a warning unless the environment or --env-file sets the variable.
@@ -183,6 +184,10 @@ fn check(mut settings: Settings) -> Report {
         let error = match validate(&settings.known) {
             Ok((args, config, options)) => {
                 check_files(&config, &options, &mut report);
+                // Otherwise, it was rejected or has an unresolved variable.
+                if settings.value("data-dir").is_some() {
+                    describe_data(&config, &options, &mut report);
+                }
                 check_data(&config, &options, &mut report);
                 report.differences.extend(args.ignored());
                 report.differences.extend(general_differences(&settings, &options));
@@ -241,6 +246,28 @@ fn check_files(config: &ServerConfig, options: &ServerOptions, report: &mut Repo
         .extend(String::from_utf8_lossy(&log).lines().map(|line| line.trim().to_owned()));
 }
 
+/// Names the data directory and its contents.
+fn describe_data(config: &ServerConfig, options: &ServerOptions, report: &mut Report) {
+    let dir = path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
+    let contents = if EtcdDirectory::new(&dir, None).awaits_adoption() {
+        "etcd's data"
+    } else if !config.has_data() {
+        "no data"
+    } else if Server::check_data_dir(&dir).is_ok() {
+        "Kontiki's data"
+    } else {
+        "files that cannot be used"
+    };
+    let dir = dir.display();
+    report.data.push(format!("the data directory is {dir}, and contains {contents}"));
+    if options.adopts_etcd && !config.has_data() {
+        report.rejected.push(format!(
+            "--adopt-etcd: {dir} has no data, so the member would start empty; check --data-dir and \
+             its volume"
+        ));
+    }
+}
+
 /// Checks the data directory, and whether etcd's data in it can be adopted.
 fn check_data(config: &ServerConfig, options: &ServerOptions, report: &mut Report) {
     let etcd = EtcdDirectory::new(&config.data_dir, options.wal_dir.as_deref());
@@ -274,7 +301,15 @@ fn check_data(config: &ServerConfig, options: &ServerOptions, report: &mut Repor
 
 /// The differences that follow from defaults, or from a feature that the configuration uses.
 fn general_differences(settings: &Settings, options: &ServerOptions) -> Vec<String> {
+    // A configuration file replaces the image's variable.
+    let is_listener_unset =
+        ["listen-client-urls", "config-file"].iter().all(|flag| settings.value(flag).is_none());
+    let open_port = format!(
+        "--listen-client-urls: the image's default is all addresses instead of localhost; {}",
+        image::OPEN_PORT_ADVICE
+    );
     let all = [
+        (is_listener_unset || settings.has_image_listener, open_port.as_str()),
         (
             options.quota_bytes.is_none(),
             "--quota-backend-bytes: the default is no quota instead of 2 GiB; a disk reserve applies",

@@ -262,7 +262,9 @@ impl Hosts {
         // these all connect from 127.0.0.1, so n2 and n3 could not reach each other.
         let config = format!("{config}ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION=true\n");
         fs::write(self.path(host, "/etc/default/etcd"), config).unwrap();
-        create_dir(&self.create_state_dir(host, "etcd").join("member/snap"), 0o700);
+        let snap_dir = self.create_state_dir(host, "etcd").join("member/snap");
+        create_dir(&snap_dir, 0o700);
+        fs::write(snap_dir.join("db"), "").unwrap();
     }
 
     fn start_etcd(&mut self, host: usize) {

@@ -155,6 +155,12 @@ impl RunningServer {
         self.service.soft_state().role == kontiki::Role::Leader
     }
 
+    /// Returns whether authentication is enabled, as far as this member has applied the log.
+    #[must_use]
+    pub fn is_auth_enabled(&self) -> bool {
+        self.service.auth.is_enabled()
+    }
+
     /// Drains in-flight requests, transfers leadership if possible, and flushes all data to disk.
     ///
     /// # Errors

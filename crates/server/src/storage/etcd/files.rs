@@ -43,7 +43,7 @@ impl EtcdFiles {
 
     /// Whether etcd has run here, and can do so again.
     pub(crate) fn is_live(&self) -> bool {
-        self.live.is_dir()
+        has_files(&self.live)
     }
 
     pub(crate) fn is_sealed(&self) -> bool {
@@ -54,7 +54,7 @@ impl EtcdFiles {
         let wal_dir = self.default_wal_dir();
         // `--wal-dir` can put Kontiki's log there, which has a lock file.
         let is_own = ["LOCK", WAL_NOTE].iter().any(|name| wal_dir.join(name).exists());
-        self.is_live() || self.is_sealed() || (wal_dir.is_dir() && !is_own)
+        self.is_live() || self.is_sealed() || (has_files(&wal_dir) && !is_own)
     }
 
     /// Whether someone has moved the files of a finished adoption back to where etcd opens them.
@@ -90,6 +90,9 @@ impl EtcdFiles {
         if self.live.is_file() {
             return Ok(());
         }
+        if self.live.is_dir() {
+            fs::remove_dir(&self.live)?; // only if it is empty
+        }
         create_note(&self.live, GUARD_TEXT)?;
         RealDisk.sync_dir(&self.member_dir)
     }
@@ -118,7 +121,7 @@ impl EtcdFiles {
             tracing::warn!(%file, %error, "cannot create the file that keeps etcd from starting here");
         }
         drop(self.create_wal_placeholder()); // the next start tries again
-        for dir in [&ignored, &self.live].into_iter().filter(|dir| dir.is_dir()) {
+        for dir in [&ignored, &self.live].into_iter().filter(|dir| has_files(dir)) {
             tracing::error!(
                 dir = %dir.display(),
                 "etcd has run in this data directory, and this member lacks any writes that etcd \
@@ -135,6 +138,11 @@ impl EtcdFiles {
         }
         fs::rename(&self.live, target)
     }
+}
+
+/// Whether `dir` is a directory that is not known to be empty. Some deployments create empty ones.
+fn has_files(dir: &Path) -> bool {
+    dir.is_dir() && fs::read_dir(dir).map_or(true, |mut entries| entries.next().is_some())
 }
 
 /// Creates a file whose presence matters. Its text is for people, and may not fit on a full disk.
