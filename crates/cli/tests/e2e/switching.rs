@@ -129,6 +129,36 @@ fn an_adoption_keeps_keys_revisions_leases_users_and_ids() {
 }
 
 #[test]
+fn an_adoption_keeps_the_history_unless_that_is_too_large() {
+    on_host(async |host| {
+        for version in ["3.5", "3.6", "3.7"] {
+            host.shell(&format!("rm -rf copy; cp -a {version} copy"));
+            let server = host.serve(&format!("serve --adopt-etcd --data-dir {version}")).await;
+            host.expect("get a --rev 2 --user root:pw", true, "a\n1");
+            host.expect("get c --rev 5 --user root:pw", true, "c\n1");
+            drop(server);
+            let _server =
+                host.serve("serve --adopt-etcd --data-dir copy --quota-backend-bytes 600").await;
+            host.until_logged("more than half of --quota-backend-bytes").await;
+            host.expect("get a --rev 2 --user root:pw", false, "has been compacted");
+        }
+    });
+}
+
+#[test]
+fn an_adopted_or_restored_sole_voter_leads_at_once() {
+    on_host(async |host| {
+        host.expect("snapshot restore three-old.db --data-dir copy", true, "Restored");
+        for dir in ["restored", "copy"] {
+            let _server = host
+                .spawn(&format!("serve --adopt-etcd --data-dir {dir} --election-timeout 50000"));
+            host.until_logged("started the member").await;
+            host.expect("put a 3 --command-timeout 20s", true, "OK");
+        }
+    });
+}
+
+#[test]
 fn a_refusal_changes_nothing() {
     on_host(async |host| {
         let running = File::open(host.path("3.7/member/snap/db")).unwrap();

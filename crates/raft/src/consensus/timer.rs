@@ -8,8 +8,9 @@
 //! depend on it for safety (see `requests::lease`). A higher term in any other message is still adopted.
 //!
 //! - Stickiness is not persisted, so a restarted node observes it for one election timeout. The
-//!   wait is skipped only if no leader can be relying on it: on a new node, or on an intact node
-//!   that was the only voter before its current term and voted for itself in it.
+//!   wait is skipped only if no leader can be relying on it: on a new node, on a sole founder with
+//!   an unused log, or on an intact node that was the only voter before its current term and voted
+//!   for itself in it.
 //! - A [`VoteKind::Transfer`] election skips the pre-vote and overrides stickiness, because the
 //!   leader itself initiates it: to transfer leadership (see `leadership::transfer`), or to skip terms for
 //!   corruption repair. The leader serves no lease reads in either case.
@@ -20,7 +21,9 @@
 use std::time::Duration;
 
 use super::node::Node;
-use crate::{Config, NodeId, Recovered, Term, Timestamp, VoteKind, leadership::failover::Failover};
+use crate::{
+    Config, Index, NodeId, Recovered, Term, Timestamp, VoteKind, leadership::failover::Failover,
+};
 
 /// The number of election timeouts that a learner waits after leader stickiness has ended.
 const LEARNER_DELAY_TIMEOUTS: u32 = 2;
@@ -149,15 +152,21 @@ impl ElectionTimer {
 /// - This node has sent nothing in a later term, because messages are withheld until their term is
 ///   durable.
 ///
-/// A corrupt log may have lost a membership, a term or a vote, so the argument does not hold for
-/// it.
+/// A restored cluster starts after entry 1, which is never a membership change. If its only voter has
+/// never voted and has no later entry, the cluster has never had a leader.
+///
+/// A corrupt log may have lost a membership, a term or a vote, so neither argument holds for it.
 fn can_skip_stickiness(id: NodeId, recovered: &Recovered) -> bool {
-    let Recovered { hard_state, memberships, damaged, is_pristine, .. } = recovered;
+    let Recovered { hard_state, memberships, last, damaged, is_pristine, .. } = recovered;
     let is_alone = memberships.last().is_some_and(|(_, newest)| newest.is_lone_voter(id));
     let before = memberships.iter().rev().find(|(at, _)| at.term < hard_state.term);
     let was_alone = before.is_some_and(|(_, membership)| membership.is_lone_voter(id));
     let is_vote_ours = hard_state.voted_for == Some(id);
-    *is_pristine || (is_alone && was_alone && is_vote_ours && damaged.is_none())
+    let is_unused = last.index <= Index(1)
+        && last.term == hard_state.term
+        && memberships.len() == 1
+        && hard_state.voted_for.is_none();
+    *is_pristine || (is_alone && ((was_alone && is_vote_ours) || is_unused) && damaged.is_none())
 }
 
 impl Node {

@@ -39,6 +39,27 @@ fn valid_recovered_state_is_restored() {
     assert_eq!(status.durable_index, Index(3));
 }
 
+#[test]
+fn only_an_unused_sole_founder_campaigns_at_once_without_a_vote() {
+    let deadline = |voters: &[u64], index, term| {
+        let start_id = EntryId::new(index, 3);
+        let membership = Membership::of_voters(voters.iter().map(|id| (NodeId(*id), "")));
+        let recovered = Recovered {
+            hard_state: HardState { term: Term(term), voted_for: None, commit: Index(index) },
+            log_start: start_id,
+            last: start_id,
+            memberships: vec![(start_id, Arc::new(membership))],
+            applied: Index(index),
+            ..Recovered::default()
+        };
+        start(recovered).unwrap().next_deadline()
+    };
+    assert_eq!(deadline(&[1], 1, 3), Some(NOW));
+    for (voters, index, term) in [(&[1, 2][..], 1, 3), (&[1], 9, 3), (&[1], 1, 4)] {
+        assert_ne!(deadline(voters, index, term), Some(NOW), "{voters:?} {index} {term}");
+    }
+}
+
 /// The commit index on disk is a hint that may lag behind what the state machine has applied.
 #[test]
 fn the_commit_index_is_at_least_the_applied_index() {

@@ -137,7 +137,8 @@ impl Restoring {
         Ok(restoring)
     }
 
-    fn clear(&self) -> io::Result<()> {
+    /// Deletes the log and the store, and keeps the marker.
+    pub(crate) fn clear(&self) -> io::Result<()> {
         for dir in [log_dir(&self.data_dir), store_dir(&self.data_dir)] {
             if is_empty(&dir)? {
                 continue;

@@ -25,6 +25,7 @@ use crate::{
 pub struct StoreLoader {
     store: Store,
     revision: i64,
+    compact_revision: i64,
     /// The log index and term of the finished state.
     applied: (u64, u64),
     compresses: bool,
@@ -32,6 +33,7 @@ pub struct StoreLoader {
     /// The events of the next frame, with the lengths of their keys and values in `bytes`.
     events: Vec<(Event<'static>, usize, usize)>,
     bytes: Vec<u8>,
+    memory_bytes: u64,
 }
 
 impl StoreLoader {
@@ -61,7 +63,17 @@ impl StoreLoader {
         }
         check_size("the lease table", state.tables.listing_bytes()).map_err(RestoreError::Read)?;
         let (last, events, bytes) = Default::default();
-        Ok(Self { store, revision, applied: BEGIN, compresses: false, last, events, bytes })
+        Ok(Self {
+            store,
+            revision,
+            compact_revision: revision,
+            applied: BEGIN,
+            compresses: false,
+            last,
+            events,
+            bytes,
+            memory_bytes: 0,
+        })
     }
 
     /// Compresses large values. Replicas must store the same bytes, so their
@@ -77,6 +89,21 @@ impl StoreLoader {
         Self { applied: (BEGIN.0, term.max(BEGIN.1)), ..self }
     }
 
+    /// Keeps the history from `compact_revision` on, or all of it for -1. [`put`](Self::put) must then
+    /// receive every event that a compaction at that revision retains, and may receive older ones.
+    #[must_use]
+    pub fn with_history(self, compact_revision: i64) -> Self {
+        Self { compact_revision: compact_revision.clamp(-1, self.revision), ..self }
+    }
+
+    /// Returns the [`Store::memory_bytes`] of the loaded events, plus what it takes to store the most
+    /// recent ones. Those can be many, because a revision is stored at once.
+    #[must_use]
+    pub fn memory_bytes(&self) -> u64 {
+        let buffered = size_of_val(&self.events[..]) + self.bytes.len();
+        self.memory_bytes + 2 * buffered as u64 // storing copies the buffers
+    }
+
     /// Adds a key, as [`SnapshotBuilder::put`](crate::SnapshotBuilder::put) does.
     ///
     /// # Errors
@@ -86,6 +113,12 @@ impl StoreLoader {
         let event = event.at(sub_revision);
         check_event(&event, self.last, self.revision)?;
         check_size("a key-value pair", event.encoded_len() as u64).map_err(RestoreError::Read)?;
+        // As in a store that has applied them, the events that a watch delivers together share a frame.
+        let main = event.version.at.main;
+        let is_boundary = self.last.main < main || main <= self.compact_revision;
+        if is_boundary && FRAME_BYTES / 4 <= self.bytes.len() {
+            self.end_frame()?;
+        }
         self.last = event.version.at;
         let compressed =
             self.compresses.then(|| compression::compress(event.key, event.value)).flatten();
@@ -95,9 +128,6 @@ impl StoreLoader {
         let header =
             Event { is_compressed: compressed.is_some(), ..Event::plain(event.version, &[], &[]) };
         self.events.push((header, event.key.len(), value.len()));
-        if FRAME_BYTES / 4 <= self.bytes.len() {
-            self.end_frame()?;
-        }
         Ok(())
     }
 
@@ -111,7 +141,8 @@ impl StoreLoader {
         let shared = self.store.shared();
         let mut state = shared.write_state()?;
         (state.position.applied_index, state.position.applied_term) = self.applied;
-        (state.position.revision, state.position.compact_revision) = (self.revision, self.revision);
+        state.position.revision = self.revision;
+        state.position.compact_revision = self.compact_revision;
         let digest = state.tail.changes();
         drop(state);
         self.store.finish()?;
@@ -137,6 +168,7 @@ impl StoreLoader {
         self.bytes.clear();
         state.position.revision = state.position.revision.max(self.last.main);
         state.end_frame();
+        self.memory_bytes = state.memory_bytes();
         let pending = state.tail.bytes();
         drop(state);
         shared.wake_writer(pending);

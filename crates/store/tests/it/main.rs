@@ -18,6 +18,7 @@ mod full_disk;
 mod golden;
 mod import;
 mod large_batches;
+mod loader;
 mod log_limit;
 mod memory;
 mod metadata;

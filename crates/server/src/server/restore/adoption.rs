@@ -12,13 +12,16 @@ use std::{
 };
 
 use kontiki::{Disk as _, Identity, Membership, NodeId, RealDisk};
+use kontiki_store::Loaded;
 use rustix::fs::{Access, access};
 
-use super::{BackupError, Contents, Meter, Restore, open, open_with};
+use super::{
+    BackupError, Contents, Extent, Meter, Restore, contents::KEY_OVERHEAD_BYTES, open, open_with,
+};
 use crate::{
     ServerConfig, ServerOptions, StartError,
     archive::origin::{Kind, Origin},
-    config::{Checked, features, raft_address},
+    config::{Checked, features, raft_address, settings::Settings},
     error::EtcdDataError,
     server::recovery_record,
     state::members,
@@ -35,8 +38,8 @@ use crate::{
     },
 };
 
-/// An upper estimate of what the store adds to each key and value.
-const KEY_OVERHEAD_BYTES: u64 = 64;
+/// A store with etcd's history may take this fraction of the memory budget, the quota and the disk.
+const HISTORY_DIVISOR: u64 = 2;
 
 /// The data directory of an etcd member. All methods perform blocking I/O, and change nothing.
 #[derive(Clone, Debug)]
@@ -72,10 +75,11 @@ impl EtcdDirectory {
         member.check_adoptable()?;
         let mut meter = Meter { done: 0, all: 0, on_progress: &mut |_, _| {} };
         let mut bytes = 0;
-        let counted = self.scan(&mut meter)?.for_each(&mut meter, &mut |event, _| {
-            bytes += (event.key.len() + event.value.len()) as u64 + KEY_OVERHEAD_BYTES;
-            Ok(())
-        });
+        let counted =
+            self.scan(&mut meter)?.for_each(Extent::Latest, &mut meter, &mut |event, _, _| {
+                bytes += (event.key.len() + event.value.len()) as u64 + KEY_OVERHEAD_BYTES;
+                Ok(())
+            });
         counted.map_err(EtcdDataError::access(&self.files.database()))?;
         self.check_space(bytes, options)
     }
@@ -221,17 +225,14 @@ impl Adoption {
         genesis: Membership,
         term: u64,
     ) -> Result<Identity, EtcdDataError> {
-        let EtcdDirectory { data_dir, wal_dir, files } = &self.directory;
+        let EtcdDirectory { data_dir, files, .. } = &self.directory;
         let restore =
             Restore { bump_revision: 0, ..Restore::new(files.database(), config.clone()) };
         let mut meter = Meter { done: 0, all: 0, on_progress: &mut log_progress() };
         meter.reach(0);
         let contents = self.directory.scan(&mut meter)?;
         meter.reach(contents.length);
-        let wal_dir = wal_dir.as_ref().map(|dir| dir.join(links::ADOPTED_LOG));
-        data_dir::prepare(data_dir, wal_dir.as_deref()).map_err(failed)?;
-        links::claim(data_dir);
-        let (loaded, keys) = restore.fill_store(&contents, term, &mut meter).map_err(failed)?;
+        let (loaded, keys) = self.load(&restore, &contents, options, term, &mut meter)?;
         // Two adoptions of one directory diverge, so they must never be taken for one cluster.
         let cluster = RandomState::new().hash_one(loaded.digest);
         let identity = restore.begin_log(cluster, NodeId(1), genesis, &loaded).map_err(failed)?;
@@ -249,6 +250,50 @@ impl Adoption {
         let leases = contents.leases.len();
         tracing::info!(keys, leases, revision = contents.revision, "converted etcd's database");
         Ok(identity)
+    }
+
+    /// Writes the store. It keeps the history if that is safe, so that connected watchers can resume.
+    fn load(
+        &self,
+        restore: &Restore,
+        contents: &Contents<'_>,
+        options: &ServerOptions,
+        term: u64,
+        meter: &mut Meter<'_>,
+    ) -> Result<(Loaded, u64), EtcdDataError> {
+        let EtcdDirectory { data_dir, wal_dir, .. } = &self.directory;
+        let mut fill = |extent| {
+            let wal_dir = wal_dir.as_ref().map(|dir| dir.join(links::ADOPTED_LOG));
+            data_dir::prepare(data_dir, wal_dir.as_deref())?;
+            links::claim(data_dir);
+            restore.fill_store(contents, extent, term, meter)
+        };
+        if contents.compact_revision == contents.revision {
+            return fill(Extent::Latest).map_err(failed);
+        }
+        let needed_bytes = contents.history_bytes.saturating_mul(HISTORY_DIVISOR);
+        let limit = if options.quota_bytes.is_some_and(|quota| quota < needed_bytes) {
+            "--quota-backend-bytes"
+        } else if self.directory.check_space(needed_bytes, options).is_err() {
+            "the free disk space"
+        } else {
+            let memory = Settings::new(&restore.config, options).memory.capacity();
+            match fill(Extent::History { memory_bytes_max: memory.bytes / HISTORY_DIVISOR }) {
+                Err(BackupError::Read { source, .. })
+                    if source.kind() == io::ErrorKind::OutOfMemory =>
+                {
+                    self.restoring.clear().map_err(EtcdDataError::access(data_dir))?;
+                    "the memory budget"
+                }
+                result => return result.map_err(failed),
+            }
+        };
+        tracing::warn!(
+            revision = contents.revision,
+            "compacting etcd's history, because it would take more than half of {limit}; watchers \
+             from before this revision must list their keys again",
+        );
+        fill(Extent::Latest).map_err(failed)
     }
 
     /// Gives the disk space back to etcd.

@@ -1,4 +1,4 @@
-//! Selects the current keys, leases and users from a backup file or a restore point.
+//! Selects the keys, leases and users from a backup file or a restore point.
 
 use std::{collections::BTreeMap, io, ops::RangeInclusive};
 
@@ -17,6 +17,18 @@ use crate::{
     storage::bolt::BoltReader,
 };
 
+/// An upper estimate of what the store adds to each key and value.
+pub(super) const KEY_OVERHEAD_BYTES: u64 = 64;
+
+/// The events that a new store receives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Extent {
+    /// The latest event of each key.
+    Latest,
+    /// All events of a file. Loading fails with [`io::ErrorKind::OutOfMemory`] beyond the limit.
+    History { memory_bytes_max: u64 },
+}
+
 /// A backup that has been scanned.
 pub(super) struct Contents<'a> {
     events: Events<'a>,
@@ -25,6 +37,10 @@ pub(super) struct Contents<'a> {
     /// The revisions that can be restored.
     pub(super) history: RangeInclusive<i64>,
     pub(super) revision: i64,
+    /// The revision of the last compaction, or -1.
+    pub(super) compact_revision: i64,
+    /// An upper estimate of a store with all events.
+    pub(super) history_bytes: u64,
     /// The TTL of each lease.
     pub(super) leases: BTreeMap<i64, i64>,
     auth: AuthTable,
@@ -44,6 +60,8 @@ impl<'a> Contents<'a> {
             length: point.bytes(),
             history: revision..=revision,
             revision,
+            compact_revision: revision,
+            history_bytes: point.bytes(),
             leases,
             auth,
         })
@@ -66,9 +84,13 @@ impl<'a> Contents<'a> {
         at: Option<i64>,
         meter: &mut Meter<'_>,
     ) -> io::Result<Self> {
-        let (mut oldest, mut newest) = (1, 1);
+        let mut compact_revision = -1;
+        let mut newest = 1;
+        let mut history_bytes = 0;
         let latest = LatestEvents::find(length, |each_key| {
+            history_bytes = 0;
             reader.bucket("key", &mut |key, value| {
+                history_bytes += value.len() as u64 + KEY_OVERHEAD_BYTES;
                 if meter.done < length {
                     meter.add(key.len() + value.len());
                 }
@@ -83,7 +105,7 @@ impl<'a> Contents<'a> {
             // After `compact 0`, etcd records revision 0, which no key can have.
             let is_compaction = key == b"finishedCompactRev" || key == b"scheduledCompactRev";
             if is_compaction && !value.starts_with(&[0; 8]) {
-                oldest = oldest.max(revision(value)?.0);
+                compact_revision = compact_revision.max(revision(value)?.0);
             }
             Ok(())
         })?;
@@ -98,6 +120,7 @@ impl<'a> Contents<'a> {
         for bucket in ["auth", "authUsers", "authRoles"] {
             reader.bucket(bucket, &mut |key, value| auth.read(bucket, key, value))?;
         }
+        let oldest = compact_revision.max(1);
         let history = oldest..=newest.max(oldest);
         let revision = at.unwrap_or(*history.end());
         if revision < *history.end() {
@@ -112,26 +135,38 @@ impl<'a> Contents<'a> {
                 Ok(())
             })?;
         }
-        Ok(Self { events: Events::File(reader, latest), length, history, revision, leases, auth })
+        let events = Events::File(reader, latest);
+        Ok(Self {
+            events,
+            length,
+            history,
+            revision,
+            compact_revision,
+            history_bytes,
+            leases,
+            auth,
+        })
     }
 
-    /// Visits the latest event of each key, with its sub revision.
+    /// Visits the events of `extent`, with their sub revisions and whether each is the latest of its key.
     pub(super) fn for_each(
         &self,
+        extent: Extent,
         meter: &mut Meter<'_>,
-        each: &mut dyn FnMut(StoredEvent<'_>, u32) -> io::Result<()>,
+        each: &mut dyn FnMut(StoredEvent<'_>, u32, bool) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut count = 0;
         match &self.events {
             Events::Point(point) => point.for_each_event(&mut |kv, sub| {
                 meter.add(kv.key.len() + kv.value.len());
-                each(borrowed(&kv), sub)
+                each(borrowed(&kv), sub, true)
             }),
             Events::File(reader, latest) => reader.bucket("key", &mut |key, value| {
                 meter.add(key.len() + value.len());
                 let (main, sub, is_deletion) = revision(key)?;
                 count += 1;
-                if !latest.contains(count - 1) {
+                let is_latest = latest.contains(count - 1);
+                if !is_latest && extent == Extent::Latest {
                     return Ok(());
                 }
                 let mut kv = key_value::decode(value)?;
@@ -146,30 +181,39 @@ impl<'a> Contents<'a> {
                         kv
                     },
                     sub,
+                    is_latest,
                 )
             }),
         }
     }
 
-    /// Loads the live keys into a store at revision `upto`, and returns their number. A watch can
-    /// start at that revision, so its deletions are included.
+    /// Loads a store at revision `upto`, and returns the number of live keys. A watch can start at
+    /// that revision, so its deletions are always included.
     pub(super) fn load(
         &self,
         loader: &mut StoreLoader,
+        extent: Extent,
         upto: i64,
         meter: &mut Meter<'_>,
     ) -> Result<u64, RestoreError> {
         let (mut keys, mut last) = (0, (0, 0));
-        let loaded = self.for_each(meter, &mut |event, sub| {
+        let loaded = self.for_each(extent, meter, &mut |event, sub, is_latest| {
+            let is_old_deletion = event.version == 0 && event.mod_revision != upto;
             // The empty key only records the revision.
-            if event.key.is_empty() || (event.version == 0 && event.mod_revision != upto) {
+            if event.key.is_empty() || (is_old_deletion && extent == Extent::Latest) {
                 return Ok(());
             }
-            keys += u64::from(event.version != 0);
+            keys += u64::from(is_latest && event.version != 0);
             last = (event.mod_revision, sub);
-            let event =
-                if self.leases.contains_key(&event.lease) { event } else { event.with_lease(0) };
-            loader.put(event, sub).map_err(io::Error::other)
+            let is_orphan = is_latest && !self.leases.contains_key(&event.lease);
+            let event = if is_orphan { event.with_lease(0) } else { event };
+            loader.put(event, sub).map_err(io::Error::other)?;
+            if let Extent::History { memory_bytes_max } = extent
+                && memory_bytes_max < loader.memory_bytes()
+            {
+                return Err(io::ErrorKind::OutOfMemory.into());
+            }
+            Ok(())
         });
         loaded.map_err(|error| error.downcast().unwrap_or_else(RestoreError::Read))?;
         if self.auth != AuthTable::default() {

@@ -46,7 +46,7 @@ use crate::{
         sizing::Sizing,
     },
 };
-use contents::Contents;
+use contents::{Contents, Extent};
 
 use super::recovery_record;
 
@@ -489,7 +489,7 @@ impl Restore {
         let data_dir = &self.config.data_dir;
         data_dir::prepare(data_dir, self.wal_dir.as_deref())?;
         links::claim(data_dir);
-        let (loaded, keys) = self.fill_store(contents, 1, meter)?;
+        let (loaded, keys) = self.fill_store(contents, Extent::Latest, 1, meter)?;
         let Loaded { digest, quota_usage_bytes: bytes, .. } = loaded;
         let genesis =
             Membership::of_voters(voters.iter().map(|(id, at)| (NodeId(*id), at.as_str())));
@@ -538,6 +538,7 @@ impl Restore {
     fn fill_store(
         &self,
         contents: &Contents<'_>,
+        extent: Extent,
         term: u64,
         meter: &mut Meter<'_>,
     ) -> Result<(Loaded, u64), BackupError> {
@@ -550,7 +551,10 @@ impl Restore {
         let loaded =
             StoreLoader::new(store, revision, contents.leases.clone()).and_then(|loader| {
                 let mut loader = loader.with_compression(self.compresses_values).with_term(term);
-                let keys = contents.load(&mut loader, revision, meter)?;
+                if extent != Extent::Latest {
+                    loader = loader.with_history(contents.compact_revision);
+                }
+                let keys = contents.load(&mut loader, extent, revision, meter)?;
                 Ok((loader.finish()?, keys))
             });
         loaded.map_err(|error| match error {
