@@ -59,6 +59,32 @@ fn etcds_procedure_enables_peer_tls_while_all_members_serve() {
 }
 
 #[test]
+fn members_serve_between_an_update_and_their_restart() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::three().await;
+        servers.kill(2);
+        let command = |servers: &Servers, index, line: &str| {
+            let line =
+                format!("{line} --command-timeout 30s --endpoints {}", servers.endpoint(index));
+            let output = kontiki(&Vec::from_iter(line.split(' ')));
+            assert!(output.status.success(), "{line}: {output:?}");
+        };
+        until("a leader", async || servers.command("put k v").ok()).await;
+        for index in [0, 1] {
+            servers.move_peer(index);
+            let (name, url) = (servers.name(index), servers.peer_url(index));
+            command(&servers, index, &format!("members update {name} --peer-urls {url}"));
+            command(&servers, 1 - index, "put k v");
+        }
+        servers.start(2);
+        for index in [0, 1] {
+            restart(&mut servers, index).await;
+        }
+    });
+}
+
+#[test]
 fn unusable_peer_certificates_do_not_separate_members_with_plaintext_urls() {
     let _shared = shared();
     run(async {

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use kontiki::{Change, ChangeSet, ProposeError, Rejection};
+use kontiki::{Change, ChangeError, ChangeSet, ProposeError, Rejection};
 
 use crate::{
     api::{
@@ -254,6 +254,9 @@ async fn commit_plan(
             Ok(membership) => {
                 service.registry.follow_change(&status.membership, &membership);
                 return Ok(service.registry.read(&membership));
+            }
+            Err(ProposeError::Rejected(Rejection::InvalidChange(ChangeError::Empty))) => {
+                return Ok(members);
             }
             // The membership changed concurrently, so replan.
             Err(ProposeError::Rejected(Rejection::MembershipChanged { .. }))

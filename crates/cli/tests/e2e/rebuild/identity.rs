@@ -75,7 +75,9 @@ fn old_flags_do_not_revert_an_updated_address() {
         let mut client = servers.client(0).await;
         let list = client.member_list().await.unwrap();
         let member = list.members().iter().find(|member| member.name() == "n3").unwrap().id();
-        client.member_update(member, [url.clone()]).await.unwrap();
+        for _ in 0..2 {
+            client.member_update(member, [url.clone()]).await.unwrap(); // idempotent, as in etcd
+        }
         servers.stop(2).await;
         servers.start(2);
         servers.until_ready(2).await;

@@ -18,6 +18,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before the next address is tried concurrently.
 const STAGGER: Duration = Duration::from_millis(250);
+/// How many earlier addresses of a member stay candidates. An operator may need several attempts to
+/// correct an address.
+const FORMER_MAX: usize = 8;
 
 /// The alternatives in a member's address, which is a comma-separated list.
 pub(super) fn alternatives(address: &str) -> impl Iterator<Item = &str> {
@@ -38,6 +41,8 @@ struct Known {
     recorded: usize,
     /// The address that the peer advertises, if different.
     advertised: Option<Name>,
+    /// Where the peer was before its address was updated. It may run there until it restarts.
+    former: Vec<Name>,
     /// The address of the last successful connection.
     last: Option<SocketAddr>,
     /// Whether a connection to the membership address has ever succeeded.
@@ -66,17 +71,26 @@ impl Known {
     /// The first address that has not been tried.
     fn next(&self, tried: &[SocketAddr]) -> Option<SocketAddr> {
         let (first, others) = self.names.split_at(1.min(self.names.len()));
-        let names = first.iter().chain(&self.advertised).chain(others);
+        let names = first.iter().chain(&self.advertised).chain(others).chain(&self.former);
         let named = names.flat_map(|name| alternating(&name.resolved));
         self.last.into_iter().chain(named).find(|at| !tried.contains(at))
     }
 
+    /// A former name may no longer exist, so no attempt waits for its lookup.
     fn is_resolving(&self) -> bool {
         self.names.iter().chain(&self.advertised).any(|name| name.is_resolving)
     }
 
     fn all(&mut self) -> impl Iterator<Item = &mut Name> {
-        self.names.iter_mut().chain(&mut self.advertised)
+        self.names.iter_mut().chain(&mut self.advertised).chain(&mut self.former)
+    }
+
+    fn is_recorded(&self, at: SocketAddr) -> bool {
+        self.names.iter().take(self.recorded).any(|name| name.resolved.contains(&at))
+    }
+
+    fn is_former(&self, at: SocketAddr) -> bool {
+        !self.is_recorded(at) && self.former.iter().any(|name| name.resolved.contains(&at))
     }
 }
 
@@ -115,6 +129,51 @@ impl PeerAddresses {
         known.names.iter().chain(&known.advertised).map(|name| name.text.clone()).collect()
     }
 
+    /// The addresses that decide how the node at `at` is verified.
+    pub(super) fn texts_at(&self, at: SocketAddr) -> Vec<String> {
+        if !self.is_former(at) {
+            return self.texts();
+        }
+        self.known.borrow().former.iter().map(|name| name.text.clone()).collect()
+    }
+
+    /// Keeps the addresses of `earlier` as candidates, until the peer is found at the recorded one.
+    pub(super) fn inherit(&self, earlier: &Self) {
+        let earlier = earlier.known.borrow();
+        let recorded = earlier.names.iter().take(earlier.recorded);
+        // The oldest are the most likely to have worked.
+        let names = earlier.former.iter().chain(&earlier.advertised).chain(recorded);
+        self.known.send_modify(|known| {
+            for Name { text, resolved, .. } in names {
+                if known.former.len() < FORMER_MAX
+                    && known.former.iter().all(|name| name.text != *text)
+                {
+                    known.former.push(Name { resolved: resolved.clone(), ..Name::new(text) });
+                }
+            }
+        });
+    }
+
+    /// Stops dialing the former addresses for which `is_taken` holds.
+    pub(super) fn forget_former(&self, is_taken: impl Fn(&str) -> bool) {
+        self.known.send_if_modified(|known| {
+            for name in known.former.extract_if(.., |name| is_taken(&name.text)) {
+                known.last.take_if(|at| name.resolved.contains(at));
+            }
+            false
+        });
+    }
+
+    /// Whether `at` is the address that the membership has.
+    pub(super) fn is_recorded(&self, at: SocketAddr) -> bool {
+        self.known.borrow().is_recorded(at)
+    }
+
+    /// Whether `at` is only an address that the membership used to have.
+    pub(super) fn is_former(&self, at: SocketAddr) -> bool {
+        self.known.borrow().is_former(at)
+    }
+
     /// Replaces the peer's advertised address. Only its first alternative is used.
     pub(super) fn set_advertised(&self, address: &str) {
         let address = alternatives(address).next().unwrap_or_default();
@@ -146,8 +205,10 @@ impl PeerAddresses {
     pub(super) fn found(&self, at: SocketAddr) {
         self.known.send_if_modified(|known| {
             known.last = Some(at);
-            let mut recorded = known.names.iter().take(known.recorded);
-            known.is_confirmed |= recorded.any(|name| name.resolved.contains(&at));
+            if known.is_recorded(at) {
+                known.is_confirmed = true;
+                known.former.clear();
+            }
             false
         });
     }
@@ -167,8 +228,10 @@ impl PeerAddresses {
 
     /// The candidates of the node that last refused a handshake. The names serve its certificate check.
     pub(super) fn of_refuser(&self) -> Arc<Self> {
-        let names = self.texts().iter().map(|text| Name::new(text)).collect();
-        let known = Known { names, last: self.known.borrow().refuser, ..Known::default() };
+        let refuser = self.known.borrow().refuser;
+        let texts = refuser.map_or_else(|| self.texts(), |at| self.texts_at(at));
+        let names = texts.iter().map(|text| Name::new(text)).collect();
+        let known = Known { names, last: refuser, ..Known::default() };
         Arc::new(Self { known: watch::Sender::new(known) })
     }
 

@@ -167,8 +167,8 @@ pub(crate) enum HandshakeError {
 }
 
 impl HandshakeError {
-    /// Whether the error is expected while a member is replaced at the same address.
-    pub(crate) fn is_transient(&self) -> bool {
+    /// Whether another member of the same cluster has responded.
+    pub(crate) fn is_wrong_node(&self) -> bool {
         matches!(self, Self::Refused(Refusal::WrongNode { .. }))
     }
 

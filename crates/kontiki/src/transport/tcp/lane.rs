@@ -465,7 +465,7 @@ impl LaneTask {
         }
         let text = crate::error::with_causes(error);
         let (address, lane) = (&self.address, self.lane);
-        if text == self.last_error {
+        if text == self.last_error || self.shared.is_replacement(error) {
             tracing::debug!(
                 target: targets::TCP_LANE,
                 %peer, %address, %lane, error = text, "cannot connect to peer",
@@ -475,10 +475,10 @@ impl LaneTask {
                 target: targets::TCP_LANE,
                 %peer, %address, %lane, error = text, "cannot connect to peer; retrying",
             );
-        } else if error.is_transient() {
+        } else if error.is_wrong_node() {
             tracing::warn!(
                 target: targets::TCP_LANE,
-                %peer, %address, %lane, error = text, "peer handshake failed temporarily; retrying",
+                %peer, %address, %lane, error = text, "the address leads to another member; retrying",
             );
         } else {
             tracing::error!(
@@ -617,7 +617,7 @@ async fn dial_with(
         tune(&stream)?;
         let mut received = BytesMut::new();
         let greeted = timeout(HANDSHAKE_TIMEOUT, async {
-            let mut stream = shared.encryption.connect(stream, &addresses.texts()).await?;
+            let mut stream = shared.encryption.connect(stream, &addresses.texts_at(at)).await?;
             let welcome = handshake::greet(&mut stream, &hello, &mut received).await?;
             Ok((stream, welcome))
         });
@@ -638,6 +638,10 @@ async fn dial_with(
             }
         };
         if let HandshakeError::Refused(refusal) = &error {
+            // Anyone may use an address that the cluster has given up.
+            if addresses.is_former(at) && refusal.reveals_stranger(peer) {
+                continue;
+            }
             // An election would not wait for the other addresses, or for a probe of the peer.
             if refusal.rejects_store_of(shared.local.id) {
                 shared.inbox.rejected_by(peer);
@@ -646,6 +650,10 @@ async fn dial_with(
             shared.redirect(&addresses, refusal);
             if channel == Channel::Messages(Lane::Control) {
                 shared.claim(peer, &addresses, refusal).await;
+            }
+            // A fallback address is only a guess, and often leads to another member.
+            if error.is_wrong_node() && !addresses.is_recorded(at) {
+                continue;
             }
         }
         // Try the other addresses. If all fail, a rejection is the most informative error.

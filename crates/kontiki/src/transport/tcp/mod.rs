@@ -275,7 +275,8 @@ impl Shared {
         if REFUSED_MAX <= refused.len() {
             refused.clear();
         }
-        if !refused.insert((address, text.clone())) {
+        // Only the dialer knows whether it had a reason to expect another member here.
+        if error.is_wrong_node() || !refused.insert((address, text.clone())) {
             tracing::debug!(
                 target: targets::TCP, %address, error = text,
                 "rejected peer connection"
@@ -284,11 +285,6 @@ impl Shared {
             tracing::info!(
                 target: targets::TCP,
                 %address, error = text, "connection closed during the peer handshake",
-            );
-        } else if error.is_transient() {
-            tracing::warn!(
-                target: targets::TCP,
-                %address, error = text, "temporarily rejected peer connection",
             );
         } else {
             tracing::error!(

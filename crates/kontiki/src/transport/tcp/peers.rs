@@ -17,7 +17,7 @@ use super::{
     Shared,
     accept::Incoming,
     addresses::PeerAddresses,
-    handshake::{Channel, Hello, Introduction, Refusal},
+    handshake::{Channel, HandshakeError, Hello, Introduction, Refusal},
     lane::{LaneSender, ReversePath},
 };
 use crate::{
@@ -171,6 +171,9 @@ impl Shared {
                 self.set_peer(&mut table, member.id, &member.address, PeerState::Member);
             }
         }
+        for peer in table.peers.values() {
+            peer.addresses.forget_former(|place| self.is_taken(membership, place));
+        }
         let replicas = membership.replicas();
         let mut leaving = Vec::new();
         let Table { peers, next_leave, .. } = &mut *table;
@@ -256,6 +259,26 @@ impl Shared {
         }
     }
 
+    /// Whether `place` is the address of a member, or of this node.
+    fn is_taken(&self, membership: &Membership, place: &str) -> bool {
+        self.advertised.as_deref() == Some(place)
+            || membership.members.iter().any(|member| overlap(&member.address, place))
+    }
+
+    /// Whether `error` only shows that a replacement runs at the address of its predecessor.
+    pub(super) fn is_replacement(&self, error: &HandshakeError) -> bool {
+        let HandshakeError::Refused(Refusal::WrongNode { wanted, found }) = *error else {
+            return false;
+        };
+        let own = (found == self.local.id).then(|| self.own_address());
+        let table = self.table();
+        let address = |id| table.membership.member(id).map(|member| Arc::clone(&member.address));
+        address(wanted)
+            .zip(own.or_else(|| address(found)))
+            .is_some_and(|(old, new)| overlap(&old, &new))
+            || table.membership.has_removed(wanted)
+    }
+
     fn set_peer(
         self: &Arc<Self>,
         table: &mut Table,
@@ -269,15 +292,14 @@ impl Shared {
             peer.standing = standing;
             return;
         }
-        let is_free = |place: &&str| {
-            let members = &table.membership.members;
-            let is_own = self.advertised.as_deref() == Some(*place);
-            !is_own
-                && !overlap(place, address)
-                && !members.iter().any(|member| overlap(&member.address, place))
-        };
+        let is_free =
+            |place: &&str| !overlap(place, address) && !self.is_taken(&table.membership, place);
         let others = self.others.iter().map(String::as_str);
         let addresses = PeerAddresses::new(address, others.filter(is_free));
+        // An operator may update the address first, and restart the member later.
+        if let Some(earlier) = table.peers.get(&id) {
+            addresses.inherit(&earlier.addresses);
+        }
         let lanes = Lane::ALL.map(|lane| {
             let (sender, task) = LaneSender::new(self, id, (address, &addresses), lane);
             self.spawn(task.run());

@@ -182,6 +182,55 @@ async fn a_moved_member_is_dialed_at_its_new_address() {
     assert_eq!(receive(&mut subject, &mut stream, &message(2)).await, message(2));
 }
 
+#[tokio::test]
+async fn an_updated_member_is_dialed_at_its_former_address_until_it_moves() {
+    let (old, old_address) = Peer::new().await;
+    let mut subject = subject(&old_address).await;
+    let at = subject.address.clone();
+    for mistyped in ["127.0.0.1:1", "127.0.0.1:2"] {
+        subject.links.set_members(&membership(&[(1, &at), (2, mistyped)]));
+    }
+    let addresses = |subject: &Subject| subject.links.shared.table().addresses(NodeId(2)).unwrap();
+    let former = old_address.parse().unwrap();
+    while subject.links.shared.table().is_connected(NodeId(2)) != Some(true) {
+        let _stream = old.accept(Lane::Control, &WELCOME).await;
+        let is_connected = || subject.links.shared.table().is_connected(NodeId(2)) == Some(true);
+        // The connection may be that of an earlier lane.
+        drop(timeout(Duration::from_millis(200), wait_for(is_connected)).await);
+    }
+
+    let (new, new_address) = Peer::new().await;
+    subject.links.set_members(&membership(&[(1, &at), (2, &new_address)]));
+    assert!(addresses(&subject).is_former(former));
+    let _stream = new.accept(Lane::Control, &WELCOME).await;
+    wait_for(|| !addresses(&subject).is_former(former)).await;
+
+    subject.links.set_members(&membership(&[(1, &at), (2, &old_address)]));
+    assert!(addresses(&subject).is_former(new_address.parse().unwrap()));
+    subject.links.set_members(&membership(&[(1, &at), (2, &old_address), (3, &new_address)]));
+    assert!(!addresses(&subject).is_former(new_address.parse().unwrap()));
+}
+
+#[tokio::test]
+async fn a_stranger_at_a_former_address_receives_no_claim() {
+    let (stranger, address) = Peer::new().await;
+    let mut subject = subject(&address).await;
+    subject.links.set_members(&membership(&[(1, &subject.address.clone()), (2, "127.0.0.1:1")]));
+    let refusal = Refusal::WrongNode { wanted: NodeId(2), found: NodeId(7) };
+    let mut claims = 0;
+    for _ in 0..12 {
+        let (mut stream, _) = timeout(WAIT_LIMIT, stranger.0.accept()).await.unwrap().unwrap();
+        match handshake::listen(&mut stream, &mut bytes::BytesMut::new()).await {
+            Ok(HandshakeRequest::Hello(_)) => {
+                let reply = handshake::Reply::Refused(refusal.clone());
+                drop(handshake::answer(&mut stream, &reply).await);
+            }
+            _ => claims += 1,
+        }
+    }
+    assert!(claims <= 1, "only the last attempt of the replaced lane may send one");
+}
+
 /// Pitfall M7: the store ID in the membership takes precedence over any that was seen earlier.
 #[tokio::test]
 async fn a_store_id_that_differs_from_the_membership_is_rejected() {
