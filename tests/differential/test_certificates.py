@@ -29,12 +29,12 @@ class Pki:
     def openssl(self, line):
         subprocess.run(["openssl", *line.split()], cwd=self.dir, check=True, capture_output=True)
 
-    def issue(self, name, issuer, extensions=LEAF, key="p256", digest="sha256", traditional=False):
+    def issue(self, name, issuer, extensions=LEAF, key="p256", digest="sha256", traditional=False, subject=None):
         self.openssl(f"genpkey -algorithm {KEYS[key]} -out {name}.key")
         if traditional:
             self.openssl(f"pkey -in {name}.key -traditional -out converted")
             (self.dir / "converted").rename(self.dir / f"{name}.key")
-        self.openssl(f"req -new -key {name}.key -subj /CN={name} -out request")
+        self.openssl(f"req -new -key {name}.key -subj {subject or f'/CN={name}'} -out request")
         (self.dir / "extensions").write_text(extensions)
         signer = f"-signkey {name}.key" if name == issuer else f"-CA {issuer}.crt -CAkey {issuer}.key -CAcreateserial"
         options = "-extfile extensions" if extensions else ""
@@ -168,6 +168,22 @@ def test_common_name_is_a_user_only_on_request(pki, setting):
             for command in ("user add root:pw", "auth enable"):
                 member.ok(*pki.flags("root"), *command.split())
             assert (member.ctl(*pki.flags("root"), "put", "a", "b").returncode == 0) == bool(setting)
+
+
+@pytest.mark.parametrize("subject", ["/O=probe", "/CN=probe"])
+def test_a_certificate_without_a_user_passes_only_the_health_check(pki, subject):
+    pki.issue("probe", "ca", subject=subject)
+    for tools in (THEIRS, OURS):
+        with Member(tools, pki.settings() | {"client-cert-auth": "true"}, scheme="https") as member:
+            assert member.start()
+            for command in ("user add root:pw", "auth enable"):
+                member.ok(*pki.flags(), *command.split())
+            for client in (THEIRS, OURS):
+                member.ok(*pki.flags("probe"), "endpoint", "health", tools=client)
+            for command in ("get a", "put a b", "del a"):
+                assert b"permission denied" in member.ctl(*pki.flags("probe"), *command.split()).stderr
+            for command in ("user list", "auth disable"):
+                assert member.ctl(*pki.flags("probe"), *command.split()).returncode != 0
 
 
 @pytest.mark.parametrize(

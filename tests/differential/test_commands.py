@@ -92,3 +92,9 @@ def test_hashkv(tmp_path):
         (tmp_path / "copy").write_bytes((tmp_path / "db").read_bytes())
         ours, theirs = (run(tools / "etcdutl", "hashkv", tmp_path / "copy", *options.split()) for tools in (OURS, THEIRS))
         assert (ours.returncode == 0, ours.stdout) == (theirs.returncode == 0, theirs.stdout), options
+
+
+@pytest.mark.parametrize("prefix", [":", "http://:"])
+def test_an_endpoint_without_a_host(etcd, prefix):
+    theirs, ours = (run(tools / "etcdctl", f"--endpoints={prefix}{etcd.port}", "get", "a") for tools in (THEIRS, OURS))
+    assert (ours.returncode, ours.stdout) == (theirs.returncode, theirs.stdout) == (0, b"a\n1\n")

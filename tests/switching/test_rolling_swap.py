@@ -1,5 +1,7 @@
 """Replacing etcd's members one at a time never forms an empty cluster, and the backup procedure works instead."""
 
+from urllib.request import urlopen
+
 import pytest
 
 from checks import check_waiting, populate
@@ -134,3 +136,12 @@ def test_a_verified_backup_moves_three_members(lab: Lab, version: str) -> None:
     state = start_all(members, kontiki("serve")).state()
     for part in "keys", "leases", "users", "roles":
         assert state[part] == expected[part]
+
+
+def test_a_v2_health_check_is_no_write(lab: Lab) -> None:
+    member = lab.member()
+    member.start(etcd("3.5"), "--enable-v2").put("a")
+    backup = member.backup()
+    urlopen(f"{member.client_url}/v2/keys/?quorum=true", timeout=10).close()
+    member.stop()
+    run(*kontiki("snapshot", "verify", backup, "--etcd-data-dir", member.data))

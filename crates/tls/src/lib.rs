@@ -400,6 +400,12 @@ pub fn common_name(stream: &Stream) -> Option<String> {
     verify::common_name(stream.peer_certificates()?.first()?)
 }
 
+/// Returns whether the remote host has presented a certificate.
+#[must_use]
+pub fn has_certificate(stream: &Stream) -> bool {
+    matches!(stream, Stream::Right(stream) if stream.peer_certificates().is_some())
+}
+
 /// Removes the brackets from an IPv6 address.
 fn strip_brackets(host: &str) -> &str {
     host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)

@@ -246,7 +246,9 @@ pub(super) fn locate(endpoint: &str, tls: &TlsArgs) -> Result<Uri, Failure> {
         Failure::usage(format!("--endpoints {endpoint}: expected HOST:PORT ({error})"))
     };
     let parse = |text: String| text.parse::<Uri>().map_err(|error| bad(&error));
-    let uri = parse(format!("{scheme}://{address}"))?;
+    // As in Go, a port without a host means this machine.
+    let host = if address.starts_with(':') { "localhost" } else { "" };
+    let uri = parse(format!("{scheme}://{host}{address}"))?;
     let authority = uri.authority().map_or("", Authority::as_str);
     match uri.port() {
         None if uri.host() != Some(authority) => Err(bad(&"invalid port")),

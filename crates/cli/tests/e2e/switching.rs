@@ -444,6 +444,14 @@ fn the_log_identifies_the_member_and_a_new_cluster() {
 }
 
 #[test]
+fn an_endpoint_may_omit_its_host() {
+    on_host(async |host| {
+        let _server = host.serve("serve").await;
+        host.expect(&format!("endpoint health --endpoints :{}", host.ports[0]), true, "is healthy");
+    });
+}
+
+#[test]
 fn help_and_errors_point_to_the_next_step() {
     on_host(async |host| {
         host.expect("migrate", false, "--adopt-etcd");

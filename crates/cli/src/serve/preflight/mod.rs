@@ -326,10 +326,6 @@ fn general_differences(settings: &Settings, options: &ServerOptions) -> Vec<Stri
             options.forces_new_cluster,
             "--force-new-cluster: takes effect only once, and changes the cluster ID",
         ),
-        (
-            options.client_tls.trusted_ca_file.is_some() && !options.ignores_client_common_name,
-            "--client-cert-auth: with authentication enabled, even a health check needs a user with its certificate's CN",
-        ),
         (options.jwt.is_some(), "--auth-token: a JWT stays valid when roles or other users change"),
         (
             options.client_auto_tls || options.peer_auto_tls,

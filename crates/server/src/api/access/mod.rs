@@ -42,14 +42,16 @@ pub(crate) struct Caller {
     pub(crate) token: Option<Arc<str>>,
     /// From the client certificate. Used only if there is no token.
     pub(crate) common_name: Option<Arc<str>>,
+    /// Whether a client certificate without a common name is used in the same way.
+    pub(crate) has_nameless_certificate: bool,
     /// The same name where it identifies no user, for the audit log.
     pub(crate) unused_name: Option<Arc<str>>,
     pub(crate) address: Option<SocketAddr>,
 }
 
-/// The common name of a connection's client certificate.
+/// The common name of a connection's client certificate, if that has one.
 #[derive(Clone, Debug)]
-pub(crate) struct CommonName(pub(crate) String);
+pub(crate) struct CommonName(pub(crate) Option<String>);
 
 impl Caller {
     /// As in etcd, a certificate identifies a user only for gRPC requests.
@@ -57,9 +59,15 @@ impl Caller {
         let names = [&TOKEN, &http::header::AUTHORIZATION];
         let token = names.iter().find_map(|name| headers.get(*name)?.to_str().ok());
         let token = token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token).into());
-        let name = certificate.map(|CommonName(name)| name.as_str().into());
+        let name = certificate.and_then(|CommonName(name)| name.as_deref().map(Into::into));
+        let has_nameless_certificate = is_grpc && certificate.is_some() && name.is_none();
         let (common_name, unused_name) = if is_grpc { (name, None) } else { (None, name) };
-        Self { token, common_name, unused_name, address: trace::client() }
+        Self { token, common_name, has_nameless_certificate, unused_name, address: trace::client() }
+    }
+
+    /// Whether its only credential is a trusted certificate, whose name may not be a user.
+    fn has_only_certificate(&self) -> bool {
+        self.token.is_none() && (self.common_name.is_some() || self.has_nameless_certificate)
     }
 
     fn authenticate(&self, service: &Service, state: &AuthState) -> Result<Identity, Failure> {
@@ -231,6 +239,22 @@ impl Permit {
         if !state.table.is_enabled || self.needs.access == Access::Public {
             return Ok(None);
         }
+        match self.check_user(service, state) {
+            Ok(grants) => Ok(Some(grants)),
+            // `endpoint health` reads a key, accepts a denial, and lists the alarms.
+            Err(_) if self.caller.has_only_certificate() && self.needs.is_health_check => Ok(None),
+            Err(_) if self.caller.has_only_certificate() && self.needs.has_keys() => {
+                Err(Refusal::PermissionDenied.into())
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+
+    fn check_user<'a>(
+        &self,
+        service: &Service,
+        state: &'a AuthState,
+    ) -> Result<&'a Grants, Failure> {
         let identity = match self.identity.get() {
             Some(identity) => identity,
             None => {
@@ -238,7 +262,7 @@ impl Permit {
                 self.identity.get_or_init(|| identity)
             }
         };
-        Ok(Some(state.authorize(&service.store, identity, self.needs.all.iter())?))
+        Ok(state.authorize(&service.store, identity, self.needs.all.iter())?)
     }
 
     /// Authorizes the request against the current state. Call it between reading data and sending it.

@@ -25,6 +25,15 @@ pub(crate) struct Needs {
     pub(super) all: Vec<Need>,
     /// Whether the response claims to have the current keys, which an unfinished import lacks.
     pub(super) needs_all_keys: bool,
+    /// Whether it reveals no more than `/health`, so that any trusted certificate is enough.
+    pub(super) is_health_check: bool,
+}
+
+impl Needs {
+    /// Whether the request reads or writes keys.
+    pub(super) fn has_keys(&self) -> bool {
+        self.all.iter().any(|need| matches!(need, Need::Read(_) | Need::Write(_)))
+    }
 }
 
 impl Access {
@@ -32,7 +41,7 @@ impl Access {
         let all: Vec<Need> = all.into_iter().collect();
         let needs_all_keys =
             self == Linearizable && all.iter().any(|need| matches!(need, Need::Read(_)));
-        Needs { access: self, all, needs_all_keys }
+        Needs { access: self, all, needs_all_keys, is_health_check: false }
     }
 }
 
@@ -230,7 +239,7 @@ impl Guarded for pb::MemberListRequest {
 impl Guarded for pb::AlarmRequest {
     fn needs(&self) -> Needs {
         if self.action == i32::from(AlarmAction::Get) {
-            Linearizable.needs([])
+            Needs { is_health_check: true, ..Linearizable.needs([]) }
         } else {
             Change.needs([Need::admin()])
         }

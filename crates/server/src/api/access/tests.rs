@@ -207,7 +207,15 @@ async fn each_method_requires_its_permission() {
     }
     paths.retain(|(path, _)| !path.ends_with("/AuthDisable"));
     paths.push(("/etcdserverpb.Auth/AuthDisable".to_owned(), Root)); // must run last
+    let nameless = Caller { has_nameless_certificate: true, ..Caller::default() };
+    let unknown = Caller { common_name: Some("nobody".into()), ..Caller::default() };
     for (path, required) in paths {
+        // A certificate without a user adds only the list of alarms.
+        for caller in [&nameless, &unknown] {
+            let is_refused = matches!(call(&server, caller, &path).await, Some(Err(Failure(status)))
+                if status.code() == Code::PermissionDenied || status.message().ends_with("name is empty"));
+            assert_eq!(!is_refused, required == Everybody || path.ends_with("/Alarm"), "{path}");
+        }
         for (caller, who) in
             [(Caller::default(), Everybody), (user.clone(), Users), (root.clone(), Root)]
         {

@@ -149,7 +149,8 @@ async fn serve_connection(
     };
     let Some(stream) = accepted else { return };
     let is_trusted = service.settings.auth.trusts_common_name;
-    let common_name = kontiki_tls::common_name(&stream).filter(|_| is_trusted).map(CommonName);
+    let common_name = (is_trusted && kontiki_tls::has_certificate(&stream))
+        .then(|| CommonName(kontiki_tls::common_name(&stream)));
     let protocols = manner.protocols;
     let handler = Handler { service, share, client, address, common_name, protocols };
     drive(stream, &handler, manner.http2, is_stopping).await;

@@ -88,6 +88,24 @@ impl ConfState {
     }
 }
 
+/// A request of the v2 API. etcd 3.4 and 3.5 log it either bare or in an `InternalRaftRequest`.
+#[derive(prost::Message)]
+struct V2Request {
+    #[prost(string, tag = "2")]
+    method: String,
+    #[prost(string, tag = "3")]
+    path: String,
+}
+
+impl V2Request {
+    /// Whether it is the read of a health check, or has the client URLs of a member that starts.
+    fn is_harmless(&self) -> bool {
+        let is_attributes =
+            self.path.starts_with("/0/members/") && self.path.ends_with("/attributes");
+        self.method == "QGET" || (self.method == "PUT" && is_attributes)
+    }
+}
+
 /// What is lost if an entry is dropped, in ascending order of severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Effect {
@@ -101,6 +119,9 @@ impl Effect {
     fn of(entry: &Entry) -> Self {
         if entry.kind != 0 {
             return Self::Write;
+        }
+        if V2Request::decode(entry.data.clone()).is_ok_and(|request| request.is_harmless()) {
+            return Self::Nothing;
         }
         Self::of_request(&entry.data).unwrap_or(Self::Write)
     }
@@ -116,6 +137,7 @@ impl Effect {
                 1 | 3 | 7 | 11 | 100 => Self::Nothing,
                 // A login, reads of users and roles, and the client URLs of a member that starts.
                 1012 | 1013 | 1102 | 1106 | 1107 | 1202 | 1301 => Self::Nothing,
+                2 if V2Request::decode_length_delimited(request)?.is_harmless() => Self::Nothing,
                 9 => Self::EndsLease,
                 // Health checks list the alarms.
                 10 if AlarmRequest::decode_length_delimited(request)?.action
@@ -386,6 +408,11 @@ mod tests {
             (&b"\xa2\x06\x00\xa2\x3f\x00"[..], Effect::Nothing), // a header and a login
             (b"\x52\x00", Effect::Nothing),                      // list the alarms
             (b"\x52\x02\x08\x01", Effect::Write),                // raise an alarm
+            (b"\x08\x01\x12\x04QGET\x1a\x00\x22\x00\x28\x00", Effect::Nothing), // a bare v2 read
+            (b"\x12\x06\x12\x04QGET", Effect::Nothing),
+            (b"\x12\x03PUT\x1a\x17/0/members/a/attributes", Effect::Nothing),
+            (b"\x12\x03PUT\x1a\x17/1/members/a/attributes", Effect::Write),
+            (b"\x12\x08\x12\x06DELETE", Effect::Write),
             (b"\x4a\x00", Effect::EndsLease),
             (b"\x42\x00", Effect::Write), // grant a lease
             (b"\x62\x00", Effect::Write), // an unknown field
