@@ -77,6 +77,7 @@ fn parse_and_run() -> Result<(), Failure> {
     }
     let mut settings = None;
     if args.first().is_some_and(|command| command == "serve") {
+        platform::disable_huge_pages();
         serve::shorten_retention(|| {
             serve::Settings::preview(program, &args[1..], &serve::environment())
         });

@@ -27,6 +27,14 @@ pub(crate) fn lower_thread_priority(increment: i32) {
     }
 }
 
+/// Turns transparent huge pages off for this process. With them, a few live bytes keep 2 MiB resident,
+/// which the memory budget cannot foresee.
+pub(crate) fn disable_huge_pages() {
+    // A sandbox may lack the call. The budget then measures what the process takes.
+    #[cfg(target_os = "linux")]
+    rustix::thread::disable_transparent_huge_pages(true).unwrap_or_default();
+}
+
 /// Locks all current and future memory.
 #[cfg(target_os = "linux")]
 pub(crate) fn lock_memory() -> io::Result<()> {

@@ -451,6 +451,16 @@ fn an_endpoint_may_omit_its_host() {
     });
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn a_server_uses_no_huge_pages() {
+    on_host(async |host| {
+        let server = host.serve("serve").await;
+        let status = fs::read_to_string(format!("/proc/{}/status", server.id())).unwrap();
+        assert!(status.contains("THP_enabled:\t0"), "{status}");
+    });
+}
+
 #[test]
 fn help_and_errors_point_to_the_next_step() {
     on_host(async |host| {

@@ -83,6 +83,27 @@ pub fn detected_hard_limit() -> Option<u64> {
     Available::detect().map(|available| available.hard_bytes)
 }
 
+/// Warns if the cgroup throttles the process before the budget of `limit_bytes` rejects anything. Blocks.
+pub(crate) fn warn_if_throttled(limit_bytes: Option<u64>) {
+    if let Some(memory_high_bytes) =
+        throttled_below(limit_bytes, |path| fs::read_to_string(path).ok())
+    {
+        tracing::warn!(
+            memory_limit_bytes = limit_bytes,
+            memory_high_bytes,
+            "the cgroup's memory.high is below the memory limit, so this member can stall before \
+             it rejects writes; set --memory-limit-bytes to memory.high",
+        );
+    }
+}
+
+fn throttled_below(limit_bytes: Option<u64>, read: impl Fn(&str) -> Option<String>) -> Option<u64> {
+    let dirs = cgroup_dirs(&read("/proc/self/cgroup").unwrap_or_default());
+    let high =
+        dirs.iter().filter_map(|dir| number(&read(&format!("{dir}/memory.high"))?, "")).min();
+    high.filter(|high| Some(*high) < limit_bytes)
+}
+
 /// The number in the first line that starts with `field`. An unlimited cgroup reports `max`, or a very
 /// large number.
 fn number(text: &str, field: &str) -> Option<u64> {
@@ -149,6 +170,19 @@ mod tests {
         assert_eq!(limit(&[machine, max, total]), Some(700));
         let no_swap = ("/sys/fs/cgroup/memory/memory.swappiness", "0\n");
         assert_eq!(limit(&[machine, max, total, no_swap]), Some(500));
+    }
+
+    #[test]
+    fn throttling_is_reported_only_below_the_limit() {
+        let files = [
+            ("/proc/self/cgroup", "0::/a/b\n"),
+            ("/sys/fs/cgroup/a/b/memory.high", "max\n"),
+            ("/sys/fs/cgroup/a/memory.high", "500\n"),
+        ];
+        let found =
+            [None, Some(500), Some(501)].map(|limit| throttled_below(limit, reader(&files)));
+        assert_eq!(found, [None, None, Some(500)]);
+        assert_eq!(throttled_below(Some(501), reader(&files[..2])), None);
     }
 
     #[test]

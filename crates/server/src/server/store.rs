@@ -10,6 +10,7 @@ use kontiki_store::{OpenError, Store, StoreOptions, Torn};
 use crate::{
     config::{ServerConfig, settings::Settings},
     error::{RepairError, StartError},
+    memory::detection::warn_if_throttled,
     state::readiness::Readiness,
     storage::{
         data_dir::{self, store_dir},
@@ -41,6 +42,7 @@ pub(super) async fn open_store(
              can be killed before it rejects writes; lower or remove the flag",
         );
     }
+    warn_if_throttled(memory_limit_bytes);
     let options =
         queue_sizing(settings).limit_store(Sizing::of_store(&*disk, config).store_options());
     let options = StoreOptions { value_cache_bytes, ..options };

@@ -171,6 +171,7 @@ fn read_limit(Service { memory, store, settings, signals, .. }: &Service) {
     let limits = Limits::new(None, settings.cache_bytes, Available::detect_again());
     if limits.limit_bytes.is_some() && limits != memory.ledger().limits {
         limits.log("the memory limit has changed");
+        crate::memory::detection::warn_if_throttled(limits.limit_bytes);
         memory.set_limits(limits, store);
         store.limit_watch_memory(event_bytes_max(memory));
         signals.announce.notify_one();
