@@ -78,6 +78,13 @@ pub(crate) fn with_common_flags(serve: Command) -> Command {
     serve.after_help("`kontiki serve --help` lists all flags, their variables and an example.")
 }
 
+/// Hides the client options of `snapshot verify`, which reads only files.
+pub(crate) fn with_offline_verify(snapshot: Command) -> Command {
+    let inherited = snapshot.get_arguments().filter(|flag| flag.is_global_set());
+    let hidden = Vec::from_iter(inherited.map(|flag| flag.clone().hide(true)));
+    snapshot.mut_subcommand("verify", |verify| verify.args(hidden))
+}
+
 /// What to run instead of a command that users expect.
 pub(crate) fn misnamed_command(word: &str) -> Option<&'static str> {
     match word {

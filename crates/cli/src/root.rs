@@ -93,7 +93,7 @@ pub(crate) enum Command {
 /// The commands, flags and help under the name of `program`.
 pub(crate) fn command(program: Program) -> clap::Command {
     let root = if program == Program::Etcdutl { Etcdutl::command() } else { Cli::command() };
-    let root = root.bin_name(program.name());
+    let root = root.bin_name(program.name()).mut_subcommand("snapshot", help::with_offline_verify);
     match program {
         Program::Etcd => {
             root.mut_subcommand("serve", |serve| serve.override_usage("etcd [OPTIONS]"))

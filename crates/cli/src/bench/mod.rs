@@ -59,6 +59,9 @@ write) and their leases (lease grant), and the client's own lag behind its sched
 /// The backoff after a failure, which avoids flooding an unavailable server.
 const BACK_OFF: Duration = Duration::from_millis(10);
 
+/// A run with `--total` ends if nothing has succeeded within this many request timeouts.
+const TIMEOUTS_WITHOUT_SUCCESS: u32 = 6;
+
 /// The refresh interval of the progress bar.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -347,6 +350,7 @@ async fn measure(args: &BenchArgs, start: impl FnOnce(&Recorder, &LocalSet)) -> 
                     let bar = progress(&title, total);
                     tokio::select! {
                         () = is_complete.notified() => {}
+                        () = nothing_succeeds(args, &tally) => {}
                         () = show(&bar, &tally, None) => {}
                     }
                     bar.finish_and_clear();
@@ -367,6 +371,14 @@ async fn measure(args: &BenchArgs, start: impl FnOnce(&Recorder, &LocalSet)) -> 
     // Dropping the set cancels the clients. Operations in flight are not counted.
     drop(clients);
     Rc::try_unwrap(tally).map_or_else(|shared| shared.borrow().clone(), RefCell::into_inner)
+}
+
+/// Completes if operations have only failed for a long time, so that `--total` may never be reached.
+async fn nothing_succeeds(args: &BenchArgs, tally: &RefCell<Tally>) {
+    time::sleep(args.warmup + args.timeout.saturating_mul(TIMEOUTS_WITHOUT_SUCCESS)).await;
+    if 0 < tally.borrow().measured() {
+        std::future::pending::<()>().await;
+    }
 }
 
 /// Updates the progress bar until cancelled. It shows the time since `since`, or else the number of

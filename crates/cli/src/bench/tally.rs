@@ -54,12 +54,11 @@ impl Tally {
         }
     }
 
-    /// The most frequent error, if every operation failed.
+    /// The most frequent error, if no operation has succeeded since the warm-up.
     pub(super) fn why_nothing_succeeded(&self) -> Option<&str> {
-        if self.done != 0 {
-            return None;
-        }
-        self.errors.iter().max_by_key(|(_, count)| **count).map(|(error, _)| error.as_str())
+        let error = self.errors.iter().max_by_key(|(_, count)| **count);
+        let error = error.map_or("none ended within --duration", |(error, _)| error.as_str());
+        (self.measured() == 0).then_some(error)
     }
 
     /// Records an operation. Returns `true` when the requested number of operations is reached.

@@ -117,10 +117,11 @@ impl ClientArgs {
 /// Warns if `ETCDCTL_ENDPOINTS` names other servers than those that a command uses by default.
 /// Only `etcdctl` reads that variable, so the command may reach another cluster than intended.
 pub(crate) fn warn_of_unused_endpoints(root: &ArgMatches) {
-    let Some((_, matches)) = root.subcommand() else { return };
+    let Some((command, matches)) = root.subcommand() else { return };
     let Ok(Some(used)) = matches.try_get_many::<String>("endpoints") else { return };
     let used = used.map(String::as_str).collect::<Vec<_>>().join(",");
-    let is_offline = matches!(matches.subcommand_name(), Some("restore" | "hashkv"));
+    let is_offline = command == "snapshot"
+        && matches!(matches.subcommand_name(), Some("restore" | "hashkv" | "status" | "verify"));
     if !is_offline
         && matches.value_source("endpoints") != Some(ValueSource::CommandLine)
         && env::var("ETCDCTL_ENDPOINTS").is_ok_and(|set| !set.is_empty() && set != used)

@@ -138,7 +138,46 @@ pub(super) async fn members(
     client: &ClientArgs,
     stdout: &mut dyn io::Write,
 ) -> Result<(), Failure> {
-    let mut server = client.connect().await?;
+    let server = client.connect().await?;
+    match run(args, server.clone(), client, stdout).await {
+        // Scripts compare the output of etcdctl.
+        Err(failure)
+            if failure.to_string() == Refusal::Unhealthy.message()
+                && Program::current() != Program::Etcdctl =>
+        {
+            Err(explain_unhealthy(server, client).await.unwrap_or(failure))
+        }
+        result => result,
+    }
+}
+
+/// Adds the cause to etcd's error for a change that would endanger the quorum. etcd reports none.
+async fn explain_unhealthy(mut server: Connection, client: &ClientArgs) -> Option<Failure> {
+    let health = client.ask_with_timeout(server.health(StatusRequest {})).await.ok()?;
+    let voters = health.members.iter().filter(|member| member.is_voter);
+    let problems = Vec::from_iter(voters.filter_map(|voter| {
+        let name = member_name(&voter.name, voter.id);
+        Some(format!("{name} {}", voter.problems.first()?.description))
+    }));
+    let cause = if problems.is_empty() {
+        "a member has only just started or failed; retry in a few seconds, or check \
+         --membership-change-delay"
+            .to_owned()
+    } else {
+        format!(
+            "{}, so too few voters would work after the change; start or replace the failed members first",
+            problems.join(", ")
+        )
+    };
+    Some(Failure::new(format!("{}: {cause}", Refusal::Unhealthy.message())))
+}
+
+async fn run(
+    args: MembersArgs,
+    mut server: Connection,
+    client: &ClientArgs,
+    stdout: &mut dyn io::Write,
+) -> Result<(), Failure> {
     let is_etcdctl = Program::current() == Program::Etcdctl;
     let action = args.action.unwrap_or(Action::List { consistency: None });
     let linearizable = matches!(&action, Action::List { consistency }

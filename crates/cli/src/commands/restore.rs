@@ -50,7 +50,8 @@ pub(super) struct NewCluster {
     #[arg(long, default_value = "default")]
     name: String,
 
-    /// Data directory to create (default: NAME.kontiki, or the current directory with --all)
+    /// Data directory to create (default: NAME.kontiki, NAME.etcd as etcdutl or etcdctl, or the current
+    /// directory with --all)
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 

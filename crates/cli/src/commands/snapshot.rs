@@ -92,11 +92,11 @@ pub(super) struct VerifyArgs {
     /// Path of the backup file
     file: PathBuf,
 
-    /// Data directory of the etcd member
+    /// Data directory of the etcd member, which contains `member`
     #[arg(long, value_name = "DIR")]
     etcd_data_dir: PathBuf,
 
-    /// Its --wal-dir, if it has one
+    /// Its --wal-dir (default: member/wal in the data directory)
     #[arg(long, value_name = "DIR")]
     etcd_wal_dir: Option<PathBuf>,
 
@@ -110,7 +110,9 @@ impl VerifyArgs {
     fn run(&self, stdout: &mut dyn io::Write) -> Result<(), Failure> {
         let member = EtcdDirectory::new(&self.etcd_data_dir, self.etcd_wal_dir.as_deref());
         let verified = member.verify_backup(&self.file);
-        let ended = verified.map_err(|error| Failure::new(with_causes(&error)))?;
+        // The errors name the server's flag.
+        let describe = |error| with_causes(&error).replace("--wal-dir", "--etcd-wal-dir");
+        let ended = verified.map_err(|error| Failure::new(describe(error)))?;
         if ended != 0 {
             let finding = format!("leases that expired or were revoked after the backup: {ended}");
             if !self.allow_ended_leases {

@@ -60,7 +60,8 @@ pub(crate) struct ServeArgs {
     #[arg(long, default_value = "default", help_heading = MEMBER)]
     name: String,
 
-    /// Data directory (default: NAME.kontiki, or NAME.etcd if only that has data)
+    /// Data directory (default: NAME.kontiki, or NAME.etcd when run as `etcd`; the image uses its
+    /// volume, and existing data in another default directory takes precedence)
     #[arg(long, value_name = "DIR", help_heading = MEMBER)]
     data_dir: Option<PathBuf>,
 
@@ -273,8 +274,9 @@ pub(crate) struct ServeArgs {
     web_page: WebPage,
 
     /// Detail of /metrics: `extensive` adds the histogram of RPC latencies, and any other level
-    /// omits it. The default under the name etcd is `basic`
-    #[arg(long, value_name = "LEVEL", default_value = "extensive", help_heading = HTTP)]
+    /// omits it (default: extensive, or basic when run as `etcd`)
+    #[arg(long, value_name = "LEVEL", default_value = "extensive", hide_default_value = true)]
+    #[arg(help_heading = HTTP)]
     metrics: String,
 
     /// Whether --auto-compaction-retention is a duration or a number of revisions

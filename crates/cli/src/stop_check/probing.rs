@@ -127,7 +127,9 @@ async fn own_faults(id: u64, servers: &[Server], timeout: Duration) -> Vec<Fault
         return vec![Fault::new(FaultKind::Unprobed, "does not respond to this client")];
     };
     let faults = server.status.errors.iter().filter_map(|error| match StatusError::parse(error) {
-        StatusError::DiskFull => Some(Fault::new(FaultKind::Full, "has a full disk")),
+        StatusError::DiskFull => {
+            Some(Fault::new(FaultKind::Full, "has a full disk or has reached its quota"))
+        }
         StatusError::LogCorrupt => Some(Fault::new(FaultKind::Unusable, "has a corrupt log")),
         StatusError::StoreLost => Some(Fault::new(FaultKind::Unusable, "needs a snapshot")),
         StatusError::Alarm { member, name: "CORRUPT" } if member == id => {

@@ -41,6 +41,7 @@ mod import;
 mod load;
 mod lock_signals;
 mod maintenance;
+mod messages;
 mod operation;
 mod peer_port;
 #[cfg(target_os = "linux")]

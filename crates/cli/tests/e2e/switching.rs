@@ -274,6 +274,12 @@ fn a_backup_is_verified_against_a_stopped_member() {
         "writes have followed",
     );
     host.expect("snapshot verify three-old.db --etcd-data-dir 3.7", false, "not of this member's");
+    host.shell("mv three/member/wal elsewhere");
+    host.expect(
+        "snapshot verify three-current.db --etcd-data-dir three",
+        false,
+        "with --etcd-wal-dir",
+    );
 }
 
 #[test]

@@ -201,7 +201,13 @@ impl LogStore for FileLog {
         let report = &opened.report;
         tracing::info!(
             target: targets::LOG_STORE,
-            dir = %self.dir.display(), ?report, "opened the log",
+            dir = %self.dir.display(),
+            is_new = report.is_new,
+            segments = report.segments,
+            entries = report.entries,
+            bytes = report.bytes,
+            discarded_torn_write = report.torn_tail.as_ref().map(|_| true),
+            "opened the log",
         );
         if let Some(DamageReport { path, offset, what, entries, set_aside, .. }) = &report.damage {
             tracing::error!(

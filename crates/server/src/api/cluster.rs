@@ -91,7 +91,7 @@ async fn add(
         })
     })
     .await?;
-    tracing::info!(id = %format_args!("{:x}", newcomer.id), peer_urls = ?newcomer.peer_urls,
+    tracing::info!(id = %format_args!("{:x}", newcomer.id), peer_urls = newcomer.peer_urls.join(","),
         "added member as a learner");
     let mut response = added(service, &newcomer, &members);
     // The response reports the requested role. etcdctl prints it, and scripts match that output.

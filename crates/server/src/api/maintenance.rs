@@ -65,8 +65,13 @@ pub(crate) async fn status(
         errors.push("kontiki: the store was lost; waiting for a snapshot from a peer".to_owned());
     }
     if service.is_disk_full(&status) {
-        let what = "disk full or quota exceeded; delete keys and compact, or free disk space";
-        errors.push(format!("kontiki: {what}"));
+        // Released clients recognize the first words.
+        let what = if service.is_at_quota() {
+            service.space_shortage()
+        } else {
+            "delete keys and compact, or free disk space"
+        };
+        errors.push(format!("kontiki: disk full or quota exceeded; {what}"));
     }
     if service.restrictions.borrow().is_importing() {
         errors.push(

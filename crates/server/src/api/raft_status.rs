@@ -189,6 +189,11 @@ pub(super) fn problem(registry: &MemberRegistry, of: NodeId, problem: Problem) -
         Problem::DiskFull if memory.is_full => {
             HealthProblem { name, description: "has no memory for more data".to_owned(), peer: 0 }
         }
+        Problem::DiskFull if registry.is_at_quota(of) => HealthProblem {
+            name,
+            description: "has reached --quota-backend-bytes".to_owned(),
+            peer: 0,
+        },
         // The library's text has the node ID, which looks like the name of another member.
         Problem::NoLink(peer) => HealthProblem {
             name,

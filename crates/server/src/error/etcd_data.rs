@@ -26,7 +26,7 @@ pub enum EtcdDataError {
     #[error("etcd is still running; stop its clients, and stop it with SIGTERM")]
     Running,
     /// The write-ahead log is missing.
-    #[error("etcd's write-ahead log is not in {}; specify etcd's --wal-dir", dir.display())]
+    #[error("etcd's write-ahead log is not in {}; specify its directory with --wal-dir", dir.display())]
     NoLog {
         /// The directory that was searched.
         dir: PathBuf,

@@ -104,7 +104,7 @@ pub(crate) fn adopt_identity(
     check_owner(config, published.as_ref(), found)?;
     registry.recall(found.node, &found.genesis);
     if let Some(urls) = moved_to(config, published.as_ref(), found) {
-        tracing::info!(?urls, "peer URL changed; announcing it to the cluster");
+        tracing::info!(urls = urls.join(","), "peer URL changed; announcing it to the cluster");
         registry.move_to(&urls);
     }
     Ok(())

@@ -34,6 +34,9 @@ const UNEXPLAINED_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The backoff between the attempts of such a write.
 const UNEXPLAINED_BACKOFF: Duration = Duration::from_millis(50);
 
+const AT_QUOTA: &str =
+    "the data has reached --quota-backend-bytes; delete keys and compact, or raise it";
+
 /// The alarms of one member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Alarms {
@@ -79,6 +82,22 @@ impl Service {
         quota.is_some_and(|quota| quota <= self.store.quota_usage_bytes())
     }
 
+    /// Whether the quota rejects writes. It does until the store is somewhat smaller again.
+    pub(crate) fn is_at_quota(&self) -> bool {
+        self.reserve.is_at_quota(&self.store)
+    }
+
+    /// Explains why this member lacks space.
+    pub(crate) fn space_shortage(&self) -> &'static str {
+        if self.is_at_quota() {
+            AT_QUOTA
+        } else if self.memory.is_full() || self.readiness.is_out_of_memory() {
+            "the memory is full; delete keys and compact, or raise --memory-limit-bytes"
+        } else {
+            "a disk is full; delete keys and compact, or free disk space"
+        }
+    }
+
     /// Whether a disk or the quota makes this member reject writes. Raft does not tell them from a lack
     /// of memory.
     pub(crate) fn is_disk_full(&self, status: &kontiki::Status) -> bool {
@@ -89,7 +108,8 @@ impl Service {
 
     /// Raises the NOSPACE alarm, and returns the error for a write that exceeds the quota.
     pub(crate) async fn reject_for_quota(&self) -> Failure {
-        self.raise_no_space().await;
+        // The writes in flight count too, so the store may still be below the quota.
+        self.raise_no_space(AT_QUOTA).await;
         Refusal::NoSpace.into()
     }
 
@@ -106,7 +126,7 @@ impl Service {
             }
         }
         if self.is_out_of_space().await {
-            self.raise_no_space().await;
+            self.raise_no_space(self.space_shortage()).await;
             return false;
         }
         self.env.sleep(UNEXPLAINED_BACKOFF).await;
@@ -145,7 +165,7 @@ impl Service {
     }
 
     /// Raises this member's NOSPACE alarm, and waits briefly until the announcement is committed.
-    async fn raise_no_space(&self) {
+    async fn raise_no_space(&self, cause: &str) {
         let raise = async {
             // Concurrent rejections wait for the announcement of the first.
             let _turn = self.signals.raising_alarm.lock().await;
@@ -154,7 +174,10 @@ impl Service {
                 alarms.no_space = true;
             });
             if is_news {
-                tracing::warn!("rejected a write for lack of space; raising the NOSPACE alarm");
+                tracing::warn!(
+                    cause,
+                    "rejected a write for lack of space; raising the NOSPACE alarm"
+                );
                 // The background task retries if this request is canceled.
                 self.signals.announce.notify_one();
             }

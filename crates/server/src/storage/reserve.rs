@@ -156,6 +156,12 @@ impl Reserve {
         usage.is_full
     }
 
+    /// Whether the quota is a reason to reject writes. Does not block.
+    pub(crate) fn is_at_quota(&self, store: &Store) -> bool {
+        let in_use = store.quota_usage_bytes();
+        is_over_quota(in_use, self.quota, self.usage().is_full)
+    }
+
     /// Whether less than twice the reserve remains, so that deleted files should not be kept open.
     pub(crate) fn needs_space(&self, store: &Store) -> bool {
         let sample = self.usage().sample;

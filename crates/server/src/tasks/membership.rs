@@ -72,7 +72,7 @@ pub(super) async fn publish(
 async fn remember_address(service: &Service, published: &mut Option<(PathBuf, PublishedIdentity)>) {
     if let Some(urls) = service.registry.settle() {
         tracing::warn!(
-            ?urls,
+            urls = urls.join(","),
             "cannot announce the new peer URLs: another member already uses one of them, or the \
              feature level is too low for more than one",
         );

@@ -85,6 +85,7 @@ pub(crate) fn essential(
 /// Updates this member's alarms and announces changes.
 async fn follow_alarms(service: Arc<Service>) {
     let mut disarmed = None;
+    let mut was_at_quota = false;
     loop {
         service.env.sleep(ALARM_CHECK_INTERVAL).await;
         let Ok(status) = service.raft.status().await else { continue };
@@ -101,7 +102,17 @@ async fn follow_alarms(service: Arc<Service>) {
         });
         if is_news {
             let alarms = service.registry.own_alarms();
-            tracing::info!(?alarms, "local alarms changed");
+            let names = Vec::from_iter(alarms.kinds().map(|kind| kind.as_str_name())).join(",");
+            let cause = alarms.no_space.then(|| service.space_shortage());
+            if names.is_empty() {
+                tracing::info!("local alarms cleared");
+            } else {
+                tracing::info!(alarms = names, cause, "local alarms changed");
+            }
+        }
+        // The announcement also has the cause, which can change while the alarm stays.
+        let is_at_quota = service.is_at_quota();
+        if std::mem::replace(&mut was_at_quota, is_at_quota) != is_at_quota || is_news {
             service.signals.announce.notify_one();
         }
     }

@@ -48,7 +48,7 @@ impl<S: StateMachine> Driver<S> {
             LogEvent::Space { is_full: false } => {
                 tracing::info!(
                     target: targets::NODE_EVENTS,
-                    %id, "disk space is available again",
+                    %id, "space is available again",
                 );
             }
             _ => {}
@@ -68,7 +68,7 @@ impl<S: StateMachine> Driver<S> {
             ApplyEvent::Restored { meta, .. } => {
                 tracing::info!(
                     target: targets::NODE_EVENTS,
-                    id = %self.identity.id, at = %meta.last, "snapshot installed",
+                    id = %self.identity.id, index = %meta.last.index, "snapshot installed",
                 );
                 self.record(|meters| meters.on_restored());
             }
@@ -90,7 +90,7 @@ impl<S: StateMachine> Driver<S> {
         match result {
             Ok(meta) => tracing::info!(
                 target: targets::NODE_EVENTS,
-                %id, at = %meta.last, "snapshot created",
+                %id, index = %meta.last.index, "snapshot created",
             ),
             Err(error) => {
                 tracing::error!(
@@ -177,7 +177,7 @@ impl<S: StateMachine> Driver<S> {
                 let id = self.identity.id;
                 tracing::info!(
                     target: targets::NODE_EVENTS,
-                    %id, %from, at = %meta.last, "snapshot received",
+                    %id, %from, index = %meta.last.index, "snapshot received",
                 );
                 self.record(|meters| meters.on_snapshot_received(from));
                 Event::SnapshotReceived { from, meta }

@@ -132,7 +132,7 @@ impl<S: StateMachine> Builder<S> {
         let Discovered { cluster, id, membership } = found.await.map_err(StartError::Join)?;
         tracing::info!(
             target: targets::START,
-            %id, cluster = format!("{cluster:016x}"), "joining cluster",
+            %id, raft_cluster_id = format!("{cluster:016x}"), "joining cluster",
         );
         let genesis = Membership::clone(&membership);
         Ok((IdentityRequest { cluster, node: id, genesis, new_store }, listen))

@@ -26,8 +26,11 @@ use tracing::Instrument;
 
 use super::{
     Listener, Shared, bulk,
-    handshake::{self, Channel, HandshakeError, HandshakeRequest, Hello, Refusal, Reply, Welcome},
-    http_clients::{HttpRejection, is_http},
+    handshake::{
+        self, Channel, HandshakeError, HandshakeRequest, Hello, Introduction, Refusal, Reply,
+        Welcome,
+    },
+    http_clients::{HttpRejection, is_from_etcd, is_http},
     identity::Inquiry,
     keepalive::Keepalive,
     lane::{LinkFrame, ReversePath, put_history, tune},
@@ -164,17 +167,15 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
     let welcome = async {
         tune(&stream)?;
         // A plaintext client would not get past the TLS handshake.
-        let mut start = [0; 4];
+        let mut start = [0; 32];
         let count = stream.peek(&mut start).await?;
         if is_http(&start[..count]) {
             received.extend_from_slice(&start[..count]);
-            return Ok((Stream::Left(stream), Handshake::Stray(HandshakeError::HttpClient)));
+            return Ok((Stream::Left(stream), Handshake::Stray(http_error(&received))));
         }
         let mut stream = shared.encryption.accept(stream).await?;
         match welcome(&mut stream, address, &mut received, shared).await {
-            Err(_) if is_http(&received) => {
-                Ok((stream, Handshake::Stray(HandshakeError::HttpClient)))
-            }
+            Err(_) if is_http(&received) => Ok((stream, Handshake::Stray(http_error(&received)))),
             // From a plaintext response, a TLS client concludes that this port does not use TLS.
             Err(error) if received.starts_with(&TLS_RECORD) => {
                 Ok((stream, Handshake::Stray(error)))
@@ -198,6 +199,10 @@ async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
             shared.report_refused(address.ip(), &error.into());
         }
     }
+}
+
+fn http_error(request: &[u8]) -> HandshakeError {
+    if is_from_etcd(request) { HandshakeError::EtcdPeer } else { HandshakeError::HttpClient }
 }
 
 /// Receives from an accepted peer until its connection ends.
@@ -335,9 +340,14 @@ async fn welcome(
         HandshakeRequest::Inquiry(inquiry) => return Ok(Handshake::Inquiry(inquiry)),
         HandshakeRequest::WhoAmI { address } => {
             let introduction = shared.table().introduce(&shared.local, &address);
+            let result = match introduction {
+                Introduction::Member { .. } => "it is a new member",
+                Introduction::Unknown { .. } => "no member has that address",
+                Introduction::Bound { .. } => "the member at that address already has data",
+            };
             tracing::info!(
                 target: targets::TCP_ACCEPT,
-                %address, ?introduction, "received a discovery request",
+                %address, result, "a node without data has asked for its identity",
             );
             handshake::introduce(stream, &introduction).await?;
             return Ok(Handshake::Served);

@@ -154,6 +154,11 @@ pub(crate) enum HandshakeError {
          which must connect to the client port"
     )]
     HttpClient,
+    #[error(
+        "the remote endpoint does not use the Kontiki peer protocol; it is probably an etcd member \
+         that still has this address, and must be stopped"
+    )]
+    EtcdPeer,
     #[error("peer protocol version mismatch: the peer uses {theirs}, this node uses {VERSION}")]
     Version { theirs: u8 },
     #[error("the remote endpoint does not use the Kontiki peer protocol")]

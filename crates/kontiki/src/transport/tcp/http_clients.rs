@@ -10,6 +10,13 @@ pub(super) fn is_http(received: &[u8]) -> bool {
     received.first_chunk::<2>().is_some_and(|start| start.iter().all(u8::is_ascii_uppercase))
 }
 
+/// Whether an HTTP `request` is one that the members of an etcd cluster send to each other.
+pub(super) fn is_from_etcd(request: &[u8]) -> bool {
+    let path = request.split(|byte| *byte == b' ').nth(1).unwrap_or_default();
+    let prefixes = ["/raft", "/members", "/version", "/downgrade/", "/leases"];
+    prefixes.iter().any(|prefix| path.starts_with(prefix.as_bytes()))
+}
+
 /// Why a client is rejected, for each version of HTTP.
 #[derive(Clone, Copy, Debug)]
 pub struct HttpRejection {

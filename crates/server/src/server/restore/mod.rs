@@ -66,7 +66,7 @@ pub enum BackupError {
     },
     /// The file is corrupt or truncated.
     #[doc(alias = "checksum")]
-    #[error("{} is corrupt or truncated: checksum mismatch; use another backup, or pass \
+    #[error("{} is corrupt or truncated: checksum mismatch; use another backup, or restore with \
          --skip-hash-check if `etcdutl hashkv` has modified it", path.display())]
     Sum {
         /// The file.
@@ -74,7 +74,7 @@ pub enum BackupError {
     },
     /// The file has no trailing checksum.
     #[error(
-        "{} has no checksum; if it was copied from an etcd data directory, pass --skip-hash-check",
+        "{} has no checksum; if it was copied from an etcd data directory, restore with --skip-hash-check",
         path.display()
     )]
     NoSum {

@@ -115,6 +115,9 @@ pub(crate) struct Announcement {
     /// It only affects proposals and the sender's own recovery.
     #[prost(message, optional, tag = "20")]
     pub(crate) memory: Option<MemoryReport>,
+    /// It only affects the description of the sender's problem.
+    #[prost(bool, tag = "21")]
+    pub(crate) is_at_quota: bool,
 }
 
 impl LogCommand {
@@ -256,6 +259,7 @@ pub(crate) fn announcement(service: &Service, is_question: bool) -> Vec<u8> {
         answers: level.answers.get(),
         write_window: windows.min().unwrap_or(0),
         memory: Some(service.memory_report()).filter(|it| *it != MemoryReport::default()),
+        is_at_quota: alarms.no_space && service.is_at_quota(),
     };
     encode(kind, &announced)
 }

@@ -436,13 +436,14 @@ impl KvMachine {
         let Ok(announced) = Announcement::decode(content) else { return };
         let level =
             LevelStatement::new(announced.feature_level, Index(announced.answers), is_question);
-        let Announcement { id, name, client_urls, .. } = announced;
+        let Announcement { id, name, client_urls, is_at_quota, .. } = announced;
         let alarms = Alarms::from_numbers(&announced.alarms);
         if id != self.registry.me().id {
             self.reserve.set_peer_window(id, announced.write_window);
         }
         let memory = announced.memory.unwrap_or_default();
-        let info = MemberInfo { name, client_urls, alarms, memory, answers: level.answers };
+        let info =
+            MemberInfo { name, client_urls, alarms, memory, is_at_quota, answers: level.answers };
         self.registry.on_announcement(at, id, info, level);
         self.note_capacities();
         self.note_levels();

@@ -14,6 +14,8 @@ pub(crate) struct MemberInfo {
     pub(crate) client_urls: Vec<String>,
     pub(crate) alarms: Alarms,
     pub(crate) memory: MemoryReport,
+    /// Whether its `NOSPACE` alarm is due to `--quota-backend-bytes`.
+    pub(crate) is_at_quota: bool,
     /// The latest question that the member had applied.
     pub(crate) answers: Index,
 }
@@ -107,6 +109,12 @@ impl MemberRegistry {
         let inner = self.inner();
         let report = |id| inner.announced.get(&id).map(|info| info.memory).unwrap_or_default();
         inner.members.iter().map(|member| (member.clone(), report(member.id))).collect()
+    }
+
+    /// Whether `node` has announced that it has reached its quota.
+    pub(crate) fn is_at_quota(&self, node: kontiki::NodeId) -> bool {
+        let id = self.id_of(Some(node));
+        self.inner().announced.get(&id).is_some_and(|info| info.is_at_quota)
     }
 
     /// Returns the largest size among the most recent answers of the other voters.

@@ -68,11 +68,11 @@ async fn run_connection(
     shared: &Shared,
 ) -> Result<SnapshotMeta, Broken> {
     let first = read_message(reader, received, shared.times.idle).await?;
-    let Offered { session, term, offer } = Offered::decode(first)?;
+    let Offered { term, offer, .. } = Offered::decode(first)?;
     let (meta, chunk_count) = (offer.meta.clone(), offer.chunk_count);
     tracing::info!(
         target: targets::TCP_BULK_RECEIVE,
-        peer = %from, last = %meta.last, %term, ?session, "received a snapshot offer",
+        peer = %from, index = %meta.last.index, %term, "received a snapshot offer",
     );
     let refused = TransferError::Refused;
     let store = shared.local.snapshots.clone().ok_or(refused(Refusal::Unsupported))?;
