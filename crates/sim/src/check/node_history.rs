@@ -65,7 +65,7 @@ pub(crate) struct Incarnation {
     pub(crate) applied: Index,
     /// The last index submitted to the state machine.
     pub(crate) dispatched: Index,
-    /// The snapshot that replaced the log, until it is applied.
+    /// The snapshot that replaced the log or is being restored, until it is applied.
     pub(crate) installs: Option<EntryId>,
     pub(crate) is_stopped: bool,
     /// Its log starts after its applied index, so it must install a snapshot first.

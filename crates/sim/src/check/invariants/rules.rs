@@ -77,6 +77,9 @@ impl InvariantChecker {
         }
         let incarnation = &mut self.history_mut(id).incarnation;
         incarnation.dispatched = last.index;
+        // The log may already have been reset to a later one.
+        incarnation.installs =
+            incarnation.installs.filter(|it| last.index < it.index).or(Some(last));
         incarnation.has_requested_snapshot = false;
         Ok(())
     }
@@ -263,7 +266,7 @@ impl InvariantChecker {
         if (status.commit_index < status.applied_index && !is_damaged)
             || status.last.index < status.commit_index
             || (status.applied_index < status.log_start.index
-                && incarnation.installs.is_none()
+                && incarnation.installs.is_none_or(|last| last.index < status.log_start.index)
                 && !incarnation.needs_snapshot)
         {
             return Err(format!(
