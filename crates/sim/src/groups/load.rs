@@ -291,11 +291,13 @@ impl Load {
         let pick = |count: usize| usize::try_from(choice).ok()?.checked_rem(count);
         let is_moving = self.pending().values().any(|it| (it.0, it.1) == (Request::Move, group))
             || self.shared.starting_moves.borrow().contains(&group);
-        let (Some(from), Some(to), false) = (pick(members.len()), pick(targets.len()), is_moving)
+        // An operator's move can outlast the faults, and a replica can leave only once.
+        let sources = Vec::from_iter(members.iter().filter(|member| !member.is_leaving));
+        let (Some(from), Some(to), false) = (pick(sources.len()), pick(targets.len()), is_moving)
         else {
             return "moves without a target";
         };
-        let (mut load, from, to) = (self.fork(), members[from].host, targets[to]);
+        let (mut load, from, to) = (self.fork(), sources[from].host, targets[to]);
         self.shared.starting_moves.borrow_mut().insert(group);
         hosts.spawn(async move {
             load.shared.starting_moves.borrow_mut().remove(&group);

@@ -40,6 +40,8 @@ pub(super) struct Member {
     pub(super) node: NodeId,
     pub(super) host: u64,
     pub(super) is_learner: bool,
+    /// Whether a learner is about to replace it.
+    pub(super) is_leaving: bool,
 }
 
 #[derive(Debug, Default)]
@@ -73,11 +75,14 @@ impl Replicas {
 
     pub(super) fn members(&self, group: GroupId) -> Vec<Member> {
         let Some(group) = self.groups.get(&group) else { return Vec::new() };
+        let members = &group.invariants.committed_membership().1.members;
         let member = |it: &kontiki_raft::Member| {
+            let replacing = MemberRole::Learner { promotion: kontiki::Promotion::Replacing(it.id) };
+            let is_leaving = members.iter().any(|other| other.role == replacing);
             let is_learner = matches!(it.role, MemberRole::Learner { .. });
-            Some(Member { node: it.id, host: it.address.parse().ok()?, is_learner })
+            Some(Member { node: it.id, host: it.address.parse().ok()?, is_learner, is_leaving })
         };
-        group.invariants.committed_membership().1.members.iter().filter_map(member).collect()
+        members.iter().filter_map(member).collect()
     }
 
     /// Returns one line for each running replica whose host and group are selected.

@@ -23,6 +23,33 @@ steady 200000 kill 2
 steady 21000000 heal
 ";
 
+/// An operator's move is still running when the load chooses a replica to move.
+const LATE_MOVE: &str = "kontiki groups scenario 1
+set seed 2701042207233
+set focus 1
+set hosts 5
+set groups 2
+set fault-micros 8000000
+set steady-micros 4000000
+set clients 1
+set operators 3
+set batch-clients 3
+set command-bytes 141
+set quiet-bytes 778
+set snapshot-after-bytes 14778
+set keep-bytes 1740
+set slow-follower-bytes 5554
+set purge-entries 5
+set log-bytes-max 7059678
+set memory-budget 468060
+set cache-bytes 10
+set queue-bytes 3350935
+set apply-threads 7
+at 5168000 corrupt 4 812906322
+at 7679000 pause 2 2296
+steady 684000 move 1 9
+";
+
 /// Two moves of one group have the same target, so only one of them can succeed.
 const SIMULTANEOUS_MOVES: &str = "kontiki groups scenario 1
 set seed 3562
@@ -538,4 +565,9 @@ fn a_failing_run_is_minimized_and_traced() {
     {
         assert!(trace.contains(&format!("\"event\":\"{event}\"")), "no {event} event");
     }
+}
+
+#[test]
+fn the_load_does_not_move_a_replica_that_is_leaving() {
+    groups::play(&LATE_MOVE.parse().unwrap()).unwrap();
 }
