@@ -35,7 +35,7 @@ pub struct Effects {
     /// The new role, term and leader, if any of them changed.
     pub soft_state: Option<SoftState>,
     /// The log may be compacted up to and including this entry. The state machine has durably
-    /// applied it.
+    /// applied it, or will skip it through a snapshot.
     pub purge: Option<EntryId>,
     /// Snapshot transfers to start or cancel.
     pub snapshots: Vec<SnapshotEffect>,

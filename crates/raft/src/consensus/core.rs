@@ -264,6 +264,9 @@ impl RaftCore {
         effects.reads.append(&mut node.outbox.reads);
         let delivery_floor = || state.leading()?.replication.delivery_floor(node);
         effects.purge = self.retention.maybe_purge(node, catch_up_floor, delivery_floor);
+        if let Some(upto) = effects.purge {
+            node.applying.on_purge(upto.index);
+        }
         effects.snapshots.append(&mut node.outbox.snapshots);
         if !matches!(state, State::Stopped) {
             self.emit_reports();

@@ -157,7 +157,7 @@ impl Node {
             return;
         }
         assert!(
-            upto.index <= self.applying.emitted() && self.log.id_at(upto.index) == Some(upto),
+            self.applying.is_purgeable(upto.index) && self.log.id_at(upto.index) == Some(upto),
             "cannot purge up to {upto}: entry is not in the log or not yet dispatched for apply",
         );
         self.log.get_mut().purge(upto);
@@ -285,8 +285,7 @@ impl Node {
 
     /// Returns the minimum snapshot index, if the state machine cannot continue without a snapshot.
     pub(crate) fn needs_snapshot(&self) -> Option<Index> {
-        // A snapshot cannot be installed in place of entries that were already dispatched.
-        let first = || self.log.start().index.max(self.applying.emitted().next());
+        let first = || self.log.start().index.max(self.applying.snapshot_index_min());
         self.applying.is_awaiting_snapshot().then(first)
     }
 

@@ -24,6 +24,8 @@ pub(crate) struct Applying {
     install: Option<SnapshotMeta>,
     /// The last index of the latest snapshot that was dispatched, until it is restored.
     restoring: Option<Index>,
+    /// The last index that the driver was told to purge. No earlier snapshot can continue the log.
+    purged: Index,
     /// The last index dispatched in an [`Apply::Stored`].
     stored_upto: Index,
     /// A deferred snapshot and its sender. It arrived while the state machine was reading from the
@@ -62,6 +64,7 @@ impl Applying {
             is_awaiting_snapshot: applied < log_start,
             install: None,
             restoring: None,
+            purged: Index::ZERO,
             stored_upto: Index::ZERO,
             held: None,
             outstanding: VecDeque::new(),
@@ -162,12 +165,16 @@ impl Applying {
         }
     }
 
-    /// Schedules the installation of a snapshot, unless its last entry was already dispatched.
+    /// Schedules the installation of a snapshot, unless it ends too early.
     pub(crate) fn install(&mut self, meta: &SnapshotMeta) {
-        if self.emitted < meta.last.index {
+        if self.snapshot_index_min() <= meta.last.index {
             self.install = Some(meta.clone());
             self.is_awaiting_snapshot = false;
         }
+    }
+
+    pub(crate) fn on_purge(&mut self, upto: Index) {
+        self.purged = upto;
     }
 
     /// Dispatches no further entry until a snapshot is installed, unless one is about to be.
@@ -237,6 +244,16 @@ impl Applying {
     /// Returns whether the state machine needs entries that were purged, or has requested a snapshot.
     pub(crate) fn is_awaiting_snapshot(&self) -> bool {
         self.is_awaiting_snapshot
+    }
+
+    /// Whether the entries up to `index` were dispatched, or will be skipped through a snapshot.
+    pub(crate) fn is_purgeable(&self, index: Index) -> bool {
+        index <= self.emitted.max(self.purged)
+    }
+
+    /// A snapshot cannot replace entries that were already dispatched, or end before a purge.
+    pub(crate) fn snapshot_index_min(&self) -> Index {
+        self.emitted.next().max(self.purged)
     }
 
     /// Returns the last entry of the snapshot that is waiting to be installed.

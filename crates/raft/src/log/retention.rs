@@ -74,7 +74,7 @@ impl Retention {
         // A corrupt state cannot supply a snapshot, so a follower can catch up only from the log.
         let is_only_source = node.applying.is_corrupt() && !node.disk.is_full();
         if config.log_bytes_max < sizes.total() && !is_only_source {
-            let excess = size_limit_index(node).min(durable);
+            let excess = size_limit_index(node).min(durable.max(expendable_without_state(node)));
             upto = upto.max(match catch_up_floor.filter(|&floor| floor < excess) {
                 Some(floor) if !self.can_retain_after(node, floor) => excess,
                 Some(floor) if floor < enough => Index::ZERO,
@@ -111,6 +111,18 @@ impl Retention {
 pub(crate) fn size_limit_index(node: &Node) -> Index {
     let bytes = node.config.log_keep_bytes.max(node.config.log_bytes_max / 8 * 7);
     node.log.sizes().before_newest(bytes, node.log.last().index)
+}
+
+/// A node that has lost its state applies nothing, so its log can take the space that its snapshot
+/// needs. On a full disk, it may drop the entries that every other member has stored too.
+fn expendable_without_state(node: &Node) -> Index {
+    let has_no_state =
+        node.applying.is_awaiting_snapshot() && node.applying.emitted() < node.log.start().index;
+    if has_no_state && node.disk.is_full() {
+        node.held_by_all().min(node.settled_index())
+    } else {
+        Index::ZERO
+    }
 }
 
 /// Evicts old entries from the cache. Entries that are uncommitted or not yet durable always

@@ -312,6 +312,11 @@ impl InvariantChecker {
         self.history(id).durable.last()
     }
 
+    /// The entry that precedes the log on this node's disk.
+    pub(crate) fn durable_start(&self, id: NodeId) -> EntryId {
+        self.history(id).durable.start()
+    }
+
     /// Whether this node's disk has acknowledged `entry`, and still has it.
     pub(crate) fn is_durable(&self, id: NodeId, entry: EntryId) -> bool {
         self.history(id).durable.holds(entry)

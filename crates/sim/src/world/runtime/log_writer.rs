@@ -86,7 +86,9 @@ impl World {
             Done::Purged(upto, start) => {
                 self.invariants.on_purge(id, upto)?;
                 let is_needed = !self.is_witness(id) && self.node(id).abandoned < upto.index;
-                if is_needed && self.survives_upto(id)? < upto.index {
+                // A state that was lost cannot be rebuilt from the rest of a purged log.
+                let needed = self.invariants.durable_start(id).index..upto.index;
+                if is_needed && needed.contains(&self.survives_upto(id)?) {
                     return Err(format!("{id} purged up to {upto}, beyond its durable state"));
                 }
                 let Some(start) = start.filter(|&start| start != EntryId::ZERO) else {
