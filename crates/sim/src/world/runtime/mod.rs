@@ -23,7 +23,7 @@ use kontiki::{
     Event, Fault,
     unstable::{ApplyJob, LogJob, remove_fallback, remove_snapshots_upto},
 };
-use kontiki_raft::{Body, Envelope, LogWrite, Message, NodeId, Role};
+use kontiki_raft::{Body, Envelope, LogWrite, Message, NodeId, Purpose, Role};
 
 use crate::{
     check::model::command_of,
@@ -176,13 +176,16 @@ impl World {
     }
 
     /// Checks that a node adopts a higher term (§5.1). Only vote requests may be ignored, under
-    /// leader stickiness (thesis §4.2.3).
+    /// leader stickiness (thesis §4.2.3), and the requests that a non-member forwards.
     fn handle_message(&mut self, id: NodeId, from: NodeId, message: Message) -> Checked {
         let term = message.term;
         let is_vote = matches!(message.body, Body::RequestVote(_));
+        let is_forwarded = matches!(message.body.purpose(), Purpose::Propose | Purpose::Ask);
+        let is_foreign =
+            is_forwarded && self.process(id)?.node.status().membership.member(from).is_none();
         self.handle(id, Event::Message { from, message })?;
         let state = self.process(id)?.node.status().soft_state;
-        if !is_vote && state.term < term && state.role != Role::Stopped {
+        if !is_vote && !is_foreign && state.term < term && state.role != Role::Stopped {
             return Err(format!(
                 "{id} stayed in term {} after a message from term {term}",
                 state.term
