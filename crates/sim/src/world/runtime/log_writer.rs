@@ -86,9 +86,7 @@ impl World {
             Done::Purged(upto, start) => {
                 self.invariants.on_purge(id, upto)?;
                 let is_needed = !self.is_witness(id) && self.node(id).abandoned < upto.index;
-                // A state that was lost cannot be rebuilt from the rest of a purged log.
-                let needed = self.invariants.durable_start(id).index..upto.index;
-                if is_needed && needed.contains(&self.survives_upto(id)?) {
+                if is_needed && !self.may_skip(id, upto)? && self.survives_upto(id)? < upto.index {
                     return Err(format!("{id} purged up to {upto}, beyond its durable state"));
                 }
                 let Some(start) = start.filter(|&start| start != EntryId::ZERO) else {

@@ -184,6 +184,15 @@ impl World {
         Ok(saved.max(newest.index).min(applied))
     }
 
+    /// Whether a node has no state, and will not restore a snapshot that ends before `upto`.
+    pub(super) fn may_skip(&mut self, id: NodeId, upto: EntryId) -> Checked<bool> {
+        let start = self.invariants.durable_start(id).index;
+        let process = self.process(id)?;
+        let received = process.snapshots.newest().map(|info| info.meta.last.index);
+        let next = process.node.status().needs_snapshot.or(received);
+        Ok(process.applied() < start && next.is_some_and(|at_least| upto.index <= at_least))
+    }
+
     /// Writes a frozen state in the background.
     pub(super) fn write_snapshot(
         &mut self,
