@@ -68,7 +68,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "cancel a watch with an expired token on any auth change (regression)",
         krate: "server",
         patches: &[(
-            "Permit::check",
+            "Permit::check_user",
             "match self.identity.get()",
             "match self.identity.get().filter(|_| !matches!(self.needs.access, Access::Watch {..}))",
         )],
