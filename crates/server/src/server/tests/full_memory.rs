@@ -355,12 +355,12 @@ async fn a_blocked_member_does_not_replay_the_peak_from_its_log() {
         commit(&servers[0].service, &keys(number, 0)).await;
     }
     until("the member is blocked", async || small.service.readiness.is_out_of_memory()).await;
+    assert_eq!(small.service.raft.status().await.unwrap().log_start.index.get(), 0);
     clear(&servers[0].service, 70).await;
     let fault = time::timeout(TIMEOUT, small.failed()).await.unwrap();
     assert!(repair::needs_store_space(&fault), "the store must outlast the transfer: {fault}");
     servers.push(small.recover(fault).await.unwrap());
     assert_converges(&servers).await;
-    assert_eq!(servers[2].service.raft.status().await.unwrap().log_start.index.get(), 0);
 }
 
 #[tokio::test]
