@@ -67,7 +67,7 @@ impl Reading {
 /// The other members' part in a decision.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Poll<'a> {
-    /// Whether any member was asked.
+    /// Whether the cluster has another member with a clock.
     pub(crate) has_peers: bool,
     pub(crate) opinions: &'a [Opinion],
 }

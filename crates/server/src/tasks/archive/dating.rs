@@ -70,12 +70,16 @@ impl Uploader {
         }
     }
 
+    /// The number of other members that have a clock to compare.
+    fn other_count(&self) -> usize {
+        let members = self.service.registry.members();
+        members.iter().filter(|it| !it.is_witness).count().saturating_sub(1)
+    }
+
     /// The number of members that can answer a poll.
     fn peer_count(&self) -> usize {
-        let registry = &self.service.registry;
-        let others =
-            registry.members().iter().filter(|it| !it.is_witness).count().saturating_sub(1);
-        if registry.has_level(features::ARCHIVE_TIMES) { others } else { 0 }
+        let can_ask = self.service.registry.has_level(features::ARCHIVE_TIMES);
+        if can_ask { self.other_count() } else { 0 }
     }
 
     /// Keeps the clock decided while this member is the leader.
@@ -88,7 +92,8 @@ impl Uploader {
             if 0 < peers {
                 env.timeout(POLL_TIMEOUT, self.collect_opinions(peers, &mut opinions)).await;
             }
-            let poll = Poll { has_peers: 0 < peers, opinions: &opinions };
+            // Members that cannot be asked yet confirm this clock no more than silent ones do.
+            let poll = Poll { has_peers: 0 < self.other_count(), opinions: &opinions };
             let clock = {
                 let mut clock = self.tracker.clock();
                 clock.decide(poll, env.now(), self.random());
