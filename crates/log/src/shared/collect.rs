@@ -282,15 +282,15 @@ impl Collector {
         free.saturating_add(frames.maker.spares.bytes()) < needed
     }
 
-    /// Returns the next segments to merge while space is scarce. Only the oldest segment can be
+    /// Returns the next segments to merge while the disk is full. Only the oldest segment can be
     /// deleted, so entries move into later, sparse segments. Each source is deleted or shrunk before
     /// the next merge, which therefore needs space for only one copy.
-    fn next_scarce_merge(
+    fn next_merge_on_full_disk(
         &self,
         frames: &FrameWriter,
         pressure: Pressure,
     ) -> Option<RangeInclusive<u32>> {
-        let free = pressure.free_bytes.filter(|_| self.is_scarce(frames, pressure))?;
+        let free = pressure.free_bytes.filter(|_| pressure.is_disk_full)?;
         let maker = &frames.maker;
         let spare_bytes = maker.spares.bytes() / maker.spares.count().max(1) as u64;
         // Shrinking a source needs a file too.
@@ -327,7 +327,7 @@ impl Collector {
     /// Nearly empty segments accumulate behind one that stays pinned. This moves the entries of the
     /// rewritten segments into the newest of them, so that the others can be deleted.
     fn merge(&mut self, frames: &mut FrameWriter, pressure: Pressure) -> Result<bool, LogError> {
-        if let Some(sources) = self.next_scarce_merge(frames, pressure) {
+        if let Some(sources) = self.next_merge_on_full_disk(frames, pressure) {
             return self.begin_rewrite(sources, frames, pressure);
         }
         let (index, segment_bytes) = (self.index.lock(), frames.maker.size_limit);

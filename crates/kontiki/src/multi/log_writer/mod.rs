@@ -299,9 +299,8 @@ impl LogWriter {
                 LogReport::Compact(group, upto, urgency)
             },
         ));
-        // On a full disk, a group may need its next entries to free the space for its snapshot.
-        let pending = if is_full { Vec::new() } else { self.log.pending_purges() };
-        let is_released = self.purges.update(&pending, is_due, &mut self.reports);
+        let pending = self.log.pending_purges();
+        let is_released = self.purges.update(&pending, (is_due, is_full), &mut self.reports);
         if is_due {
             self.remind_at = (is_full || !pending.is_empty()).then(|| now + REMINDER_INTERVAL);
         }
@@ -393,7 +392,7 @@ impl LogWriter {
             |(_, queued): &(_, &Queued)| queued.bytes() <= bytes_max && queued.deletes_group();
         let groups: Vec<GroupId> = self.queued.iter().filter(is_due).map(|(id, _)| *id).collect();
         for group in groups {
-            if !self.purges.is_held(group)
+            if !self.purges.holds_urgent(group)
                 && self.write_whole(&[group], SharedLog::write_deletions)?
             {
                 self.complete(vec![group]);
@@ -408,7 +407,7 @@ impl LogWriter {
         let mut candidates: Vec<(u64, GroupId)> = Vec::new();
         for (&group, queued) in &mut self.queued {
             let is_held = self.purges.is_held(group);
-            if is_held && !self.purges.is_oversized(group) {
+            if self.purges.holds_urgent(group) {
                 continue;
             }
             let is_ready = !(must_be_urgent || is_held)

@@ -29,6 +29,7 @@ pub(super) struct Purges {
     held: BTreeSet<GroupId>,
     /// The held groups whose snapshot does not fit on the disk.
     oversized: BTreeSet<GroupId>,
+    is_disk_full: bool,
     /// The purges that were pending at the last interval, and the number of their reminders.
     reminders: BTreeMap<(GroupId, Index), u32>,
 }
@@ -38,9 +39,9 @@ impl Purges {
         self.held.contains(&group)
     }
 
-    /// Whether the group's urgent entries are written although it is held.
-    pub(super) fn is_oversized(&self, group: GroupId) -> bool {
-        self.oversized.contains(&group)
+    /// Whether even the group's urgent entries wait. They do not if they may free needed space.
+    pub(super) fn holds_urgent(&self, group: GroupId) -> bool {
+        self.is_held(group) && !self.oversized.contains(&group) && !self.is_disk_full
     }
 
     pub(super) fn on_oversized(&mut self, group: GroupId) {
@@ -52,13 +53,14 @@ impl Purges {
     pub(super) fn update(
         &mut self,
         pending: &[PendingPurge],
-        is_due: bool,
+        (is_due, is_disk_full): (bool, bool),
         reports: &mut Vec<LogReport>,
     ) -> bool {
         let held = pending.iter().filter(|it| it.is_held).map(|it| it.group).collect();
         let before = std::mem::replace(&mut self.held, held);
         self.oversized.retain(|group| self.held.contains(group));
-        let is_released = !before.is_subset(&self.held);
+        let has_filled = !std::mem::replace(&mut self.is_disk_full, is_disk_full) && is_disk_full;
+        let is_released = !before.is_subset(&self.held) || (has_filled && !self.held.is_empty());
         reports.extend(before.difference(&self.held).map(|&it| LogReport::Held(it, Hold::None)));
         reports.extend(self.held.difference(&before).map(|&it| LogReport::Held(it, Hold::Brief)));
         if is_due {

@@ -378,6 +378,91 @@ steady 1010000 overload 200000
 steady 3375000 restart 1
 ";
 
+/// The disk is briefly full when the entries of a blocked state machine begin to be held.
+const BLOCKED_ON_A_SMALL_DISK: &str = "kontiki groups scenario 1
+set seed 2701042701136
+set focus 1
+set hosts 3
+set groups 4
+set fault-micros 1000000
+set steady-micros 9000000
+set clients 0
+set operators 0
+set batch-clients 0
+set command-bytes 2042
+set busy-rate 139773
+set quiet-bytes 2000
+set snapshot-after-bytes 1769207
+set keep-bytes 234
+set slow-follower-bytes 16777216
+set purge-entries 22
+set log-bytes-max 16777216
+set memory-budget 15581881
+set cache-bytes 509750
+set queue-bytes 193280
+set link-bandwidth 0
+set disk-bandwidth 0
+set disk-capacity 1050145
+set disk-quirks 0
+set apply-threads 6
+set job-micros 0
+set slow-apply-micros 0
+set snapshot-bytes 100
+set snapshot-micros 0
+set lease-reads 1
+set clock-drift-ppm 0
+set exit-evidence 1
+set witness-percent 30
+steady 215000 block 1 1
+";
+
+/// Nearly empty segments accumulate behind those of a blocked state machine.
+const SPARSE_SEGMENTS: &str = "kontiki groups scenario 1
+set seed 2701042702775
+set focus 1
+set hosts 4
+set groups 3
+set fault-micros 4000000
+set steady-micros 9000000
+set clients 2
+set operators 1
+set batch-clients 2
+set command-bytes 1931
+set busy-rate 157699
+set quiet-bytes 2000
+set snapshot-after-bytes 2423859
+set keep-bytes 911
+set slow-follower-bytes 3938
+set purge-entries 5
+set log-bytes-max 16777216
+set memory-budget 3194042
+set cache-bytes 16250
+set queue-bytes 13209603
+set link-bandwidth 0
+set disk-bandwidth 0
+set disk-capacity 1190329
+set disk-quirks 0
+set apply-threads 3
+set job-micros 15
+set slow-apply-micros 0
+set snapshot-bytes 3627
+set snapshot-micros 0
+set lease-reads 0
+set clock-drift-ppm 0
+set exit-evidence 1
+set witness-percent 67
+at 1830000 crash-all
+at 3266000 start 9
+at 3266000 loss 40
+at 3454000 start 12
+at 3454000 disk-full 3 18
+at 3764000 start 6
+at 3767000 loss 2
+steady 482000 block 3 2
+steady 2539536 false-exit 2 4
+steady 8801343 false-exit 4 3
+";
+
 #[test]
 fn a_larger_segment_does_not_take_the_space_of_accepted_entries() {
     groups::play(&SMALL_SEGMENTS.parse().unwrap()).unwrap();
@@ -570,4 +655,11 @@ fn a_failing_run_is_minimized_and_traced() {
 #[test]
 fn the_load_does_not_move_a_replica_that_is_leaving() {
     groups::play(&LATE_MOVE.parse().unwrap()).unwrap();
+}
+
+#[test]
+fn a_blocked_state_machine_does_not_keep_a_small_disk_full() {
+    for scenario in [BLOCKED_ON_A_SMALL_DISK, SPARSE_SEGMENTS] {
+        groups::play(&scenario.parse().unwrap()).unwrap();
+    }
 }
