@@ -161,7 +161,13 @@ async fn wait_for_slow_members<M: Machine>(cluster: &Cluster<M>) {
     let deadline = Instant::now() + WAIT_LIMIT;
     let committed = cluster.raft(1).status().await.unwrap().commit_index.get();
     for id in 1..=cluster.setup.members {
-        while cluster.raft(id).status().await.unwrap().durable_index.get() + LAG_MAX < committed {
+        loop {
+            // A leader that is short of space retains nothing for a member that is merely slow.
+            let status = cluster.raft(id).status().await.unwrap();
+            let lag_max = if status.is_storage_full { LAG_MAX } else { 0 };
+            if committed <= status.durable_index.get() + lag_max {
+                break;
+            }
             assert!(Instant::now() < deadline, "member {id} lags{}", cluster.describe().await);
             sleep(RETRY_AFTER).await;
         }
