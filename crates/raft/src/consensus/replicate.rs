@@ -186,7 +186,8 @@ impl Replication {
     }
 
     /// Sends a commit index update to a follower, because its clients may be waiting for it. While
-    /// appends follow each other closely, the follower learns the commit index from the next one.
+    /// appends follow each other closely, the follower learns the commit index from the next one,
+    /// unless a command that it has forwarded has committed.
     ///
     /// If the update is lost, the next heartbeat carries the commit index.
     ///
@@ -197,6 +198,7 @@ impl Replication {
         let is_due = progress.state() == ProgressState::Replicate
             && progress.sent_commit() < node.commit_index
             && (progress.is_idle()
+                || progress.is_commit_awaited(node.commit_index)
                 || progress.is_commit_overdue(node.now)
                 || early::does_peer_apply_early(node, reports, to));
         if is_due {

@@ -62,6 +62,8 @@ pub(crate) struct Progress {
     link: Link,
     /// The last commit index sent, and the first round that carried it.
     sent_commit: (Index, Round),
+    /// The first and the last entry that the follower has forwarded, unless `sent_commit` covers them.
+    forwarded: Option<(Index, Index)>,
     /// The follower's latest status report.
     pub(crate) report: Report,
     /// The time since which all entries that the follower lacks have been in flight.
@@ -152,6 +154,7 @@ impl Progress {
             replies: Replies::default(),
             link: Link::default(),
             sent_commit: (Index::ZERO, since),
+            forwarded: None,
             report: Report::default(),
             caught_up_since: None,
             leaves_at: None,
@@ -238,7 +241,19 @@ impl Progress {
     pub(crate) fn note_commit_sent(&mut self, commit: Index, round: Round) {
         if self.sent_commit.0 < commit {
             self.sent_commit = (commit, round);
+            let rest = self.forwarded.filter(|(_, last)| commit < *last);
+            self.forwarded = rest.map(|(first, last)| (first.max(commit.next()), last));
         }
+    }
+
+    /// Records that callers on the follower wait for the entries from `first` to `last`.
+    pub(crate) fn note_forwarded(&mut self, first: Index, last: Index) {
+        self.forwarded = Some((self.forwarded.map_or(first, |(earlier, _)| earlier), last));
+    }
+
+    /// Returns whether `commit` may be news to a caller on the follower.
+    pub(crate) fn is_commit_awaited(&self, commit: Index) -> bool {
+        self.forwarded.is_some_and(|(first, _)| first <= commit)
     }
 
     /// Returns whether the follower has the entry at `index` and knows that it is committed.

@@ -202,7 +202,12 @@ impl Leading {
         let seen = self.seen.entry(from).or_default();
         proposals.retain(|proposal| seen.insert(proposal.id));
         let mut results = Vec::with_capacity(proposals.len());
+        let first = node.log.last().index.next();
         self.append_proposals(node, proposals, |_, number, result| results.push((number, result)));
+        let last = node.log.last().index;
+        if let Some(progress) = self.replication.progress.get_mut(&from).filter(|_| first <= last) {
+            progress.note_forwarded(first, last);
+        }
         if !results.is_empty() {
             node.send(from, Body::ProposeReply(results));
         }
