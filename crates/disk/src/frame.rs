@@ -124,11 +124,11 @@ pub fn unmask(salt: u32, mask: u8, bytes: &mut [u8]) {
     if pattern == 0 {
         return;
     }
-    for word in bytes.chunks_mut(WORD) {
-        for (byte, key) in word.iter_mut().zip(pattern.to_le_bytes()) {
-            *byte ^= key;
-        }
+    let (words, rest) = bytes.as_chunks_mut::<WORD>();
+    for word in words {
+        *word = (u64::from_le_bytes(*word) ^ pattern).to_le_bytes();
     }
+    rest.iter_mut().zip(pattern.to_le_bytes()).for_each(|(byte, key)| *byte ^= key);
 }
 
 /// The value that is XORed with each payload word. Mask 0 leaves the payload unchanged.

@@ -32,6 +32,9 @@ const HAS_HARD_STATE: u8 = 1;
 /// The size of the header that precedes an entry's data.
 pub(crate) const ENTRY_HEADER_BYTES: usize = 24;
 
+/// The part of that header before its checksum.
+const COVERED_BYTES: usize = ENTRY_HEADER_BYTES - 4;
+
 const NOOP: u8 = 1;
 const COMMAND: u8 = 2;
 const MEMBERSHIP: u8 = 3;
@@ -219,20 +222,26 @@ pub(crate) fn encode_entry(entry: &Entry, buf: &mut Vec<u8>) -> usize {
     let len = buf.len() - start - ENTRY_HEADER_BYTES;
     buf.resize(buf.len().next_multiple_of(8), 0);
 
-    let mut header = Vec::with_capacity(ENTRY_HEADER_BYTES);
-    put_len(&mut header, len);
-    put_u32(&mut header, checksum);
-    put_u64(&mut header, entry.id.term.get());
-    header.extend_from_slice(&[kind, 0, 0, 0]);
-    let check = header_check(entry.id.index, &header);
-    put_u32(&mut header, check);
-    buf[start..start + ENTRY_HEADER_BYTES].copy_from_slice(&header);
+    let mut fields = [0; COVERED_BYTES];
+    fields[..4].copy_from_slice(&u32::try_from(len).expect("an entry fits in u32").to_le_bytes());
+    fields[4..8].copy_from_slice(&checksum.to_le_bytes());
+    fields[8..16].copy_from_slice(&entry.id.term.get().to_le_bytes());
+    fields[16] = kind;
+    let (covered, check) = buf[start..start + ENTRY_HEADER_BYTES].split_at_mut(COVERED_BYTES);
+    covered.copy_from_slice(&fields);
+    check.copy_from_slice(&header_check(entry.id.index, &fields).to_le_bytes());
     len
 }
 
 /// Returns the checksum of an entry's header, which also covers its index.
-fn header_check(index: Index, header: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&index.get().to_le_bytes()), header)
+fn header_check(index: Index, fields: &[u8; COVERED_BYTES]) -> u32 {
+    /// The checksum processes unaligned bytes one by one.
+    #[repr(align(8))]
+    struct Aligned([u8; 8 + COVERED_BYTES]);
+    let mut bytes = Aligned([0; _]);
+    bytes.0[..8].copy_from_slice(&index.get().to_le_bytes());
+    bytes.0[8..].copy_from_slice(fields);
+    crc32c::crc32c(&bytes.0)
 }
 
 /// An entry in its stored form.
@@ -248,8 +257,8 @@ impl<'a> StoredEntry<'a> {
     /// Decodes the next entry. Returns `None` if it is malformed or its index is not `index`.
     pub(crate) fn decode(index: Index, reader: &mut ByteReader<'a>) -> Option<Self> {
         let header = reader.bytes(ENTRY_HEADER_BYTES)?;
-        let (covered, check) = header.split_last_chunk::<4>()?;
-        if u32::from_le_bytes(*check) != header_check(index, covered) {
+        let (covered, check) = header.split_first_chunk()?;
+        if check != header_check(index, covered).to_le_bytes() {
             return None;
         }
         let mut fields = ByteReader::new(covered);

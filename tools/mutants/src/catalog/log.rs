@@ -182,8 +182,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "log",
         patches: &[(
             "header_check",
-            "crc32c::crc32c_append(crc32c::crc32c(&index.get().to_le_bytes()), header)",
-            "crc32c::crc32c_append(crc32c::crc32c(&(index.get() & 0).to_le_bytes()), header)",
+            "&index.get().to_le_bytes()",
+            "&(index.get() & 0).to_le_bytes()",
         )],
     },
 ];
