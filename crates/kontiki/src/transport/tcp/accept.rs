@@ -40,7 +40,7 @@ use crate::{
     Lane,
     codec::{
         self, DecodeError,
-        frame::{FrameError, take_frame},
+        frame::{FrameError, missing_bytes, take_frame},
     },
     error::with_causes,
     node_logic::lifecycle::lineage::Conflict,
@@ -80,6 +80,10 @@ const CONNECTIONS_MAX: usize = 256;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Read buffer size, large enough to receive many messages per system call.
 const READ_BYTES: usize = 64 << 10;
+/// With less room, a read gets a new buffer.
+const READ_BYTES_MIN: usize = 4 << 10;
+/// The most that is reserved for the rest of a frame. Appends have at most about this size.
+const RESERVED_BYTES_MAX: usize = 1 << 20;
 
 /// The start of a TLS handshake record.
 const TLS_RECORD: [u8; 2] = [0x16, 3];
@@ -433,14 +437,29 @@ async fn receive_all<R: AsyncRead + Unpin>(
             let message = codec::decode(payload)?;
             shared.inbox.deliver(from, message).await.map_err(|_| End::Closed)?;
         }
-        // Grow incrementally, because the frame length is untrusted.
-        received.reserve(READ_BYTES);
+        make_room(received);
         match keepalive.read(stream, received).await? {
             0 => return Ok(End::Eof),
             bytes => counts.received(bytes),
         }
         last_active_ms.store(shared.uptime_ms(), Ordering::Relaxed);
     }
+}
+
+/// Makes room for the rest of a frame at once, so that its start is moved only once.
+fn make_room(received: &mut BytesMut) {
+    // Beyond that, grow incrementally, because the frame length is untrusted.
+    let missing = missing_bytes(received).map(|bytes| bytes.min(RESERVED_BYTES_MAX));
+    let wanted = missing.unwrap_or(READ_BYTES_MIN);
+    if received.capacity() - received.len() >= wanted || received.try_reclaim(wanted) {
+        return;
+    }
+    if RESERVED_BYTES_MAX < received.len() {
+        return received.reserve(wanted);
+    }
+    let mut larger = BytesMut::with_capacity(received.len() + missing.unwrap_or(0) + READ_BYTES);
+    larger.extend_from_slice(received);
+    *received = larger;
 }
 
 impl Incoming {
@@ -491,6 +510,19 @@ impl Incoming {
 mod tests {
     use super::*;
     use kontiki_raft::StoreId;
+
+    #[test]
+    fn room_is_made_for_the_rest_of_a_frame_up_to_a_limit() {
+        let room = |length: u32| {
+            let mut received = BytesMut::from(&[length.to_le_bytes(), [0; 4], [7; 4]].concat()[..]);
+            let before = received.clone();
+            make_room(&mut received);
+            assert_eq!(received, before);
+            received.capacity() - received.len()
+        };
+        assert!(500_000 <= room(500_000));
+        assert!(room(u32::MAX) <= RESERVED_BYTES_MAX + READ_BYTES);
+    }
 
     fn hello(incarnation: u64, lane: Lane) -> Hello {
         Hello {

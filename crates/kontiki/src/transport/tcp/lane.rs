@@ -137,6 +137,8 @@ const FRAMES_MAX: usize = 32;
 const QUEUE_BYTES_MAX: usize = 32 << 20;
 /// Flush threshold, about the size of a socket buffer.
 const WRITE_BYTES: usize = 256 << 10;
+/// The capacity that the write buffer keeps. It holds the largest usual message.
+const KEPT_BYTES: usize = 2 << 20;
 /// Time limit for the handshake reply.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The initial backoff. It doubles up to [`BACKOFF_MAX`].
@@ -412,7 +414,7 @@ impl LaneTask {
             writer.flush().await?;
             self.counts.sent(self.out.len());
             self.out.clear();
-            self.out.shrink_to(2 * WRITE_BYTES);
+            self.out.shrink_to(KEPT_BYTES);
         }
     }
 
