@@ -58,6 +58,8 @@ const LIMIT_REACHED: &str = "a table has reached the largest rowid, or a full-te
 pub(crate) struct Guard {
     shared: Arc<Shared>,
     pub(crate) clock: Clock,
+    /// A copy of [`Observed::rules`] that needs no lock.
+    rules: Cell<Rules>,
     step: Cell<Step>,
     transaction: Cell<Transaction>,
     /// As of the start of the command. `None` after a change, and under the first rules.
@@ -88,6 +90,7 @@ impl Guard {
         let guard = Self {
             shared: Arc::default(),
             clock: clock.clone(),
+            rules: Cell::default(),
             step: Cell::new(Step::Command),
             transaction: Cell::default(),
             schema: RefCell::default(),
@@ -110,6 +113,9 @@ impl Guard {
         connection.commit_hook(Some(move || !shared.is_trusted.load(Relaxed)))?;
         let shared = Arc::clone(&guard.shared);
         connection.update_hook(Some(move |action, _: &str, table: &str, rowid| {
+            if shared.is_trusted.load(Relaxed) && table == RESET_TABLE {
+                return;
+            }
             let findings = &mut shared.observed().command;
             findings.has_last_rowid |= rowid == i64::MAX && action != Action::SQLITE_DELETE;
             findings.drops.on_row_change(table);
@@ -189,6 +195,7 @@ impl Guard {
     }
 
     pub(crate) fn set_rules(&self, connection: &Connection, rules: Rules) {
+        self.rules.set(rules);
         self.shared.observed().rules = rules;
         // A cached statement is not authorized again.
         connection.flush_prepared_statement_cache();
@@ -205,7 +212,7 @@ impl Guard {
     }
 
     pub(crate) fn rules(&self) -> Rules {
-        self.shared.observed().rules
+        self.rules.get()
     }
 
     fn has_second_rules(&self) -> bool {
@@ -224,19 +231,23 @@ impl Guard {
         interrupt: &Interrupt,
     ) -> rusqlite::Result<()> {
         self.step.set(step);
-        self.shared.observed().command.interrupt = Some(interrupt.clone());
         let rules = self.rules();
+        let mut observed = self.shared.observed();
+        observed.command.interrupt = Some(interrupt.clone());
         if rules < Rules::SECOND {
             return Ok(());
         }
+        let Residue { is_unsettled, has_temporary_triggers, .. } = observed.connection;
+        let has_definition = std::mem::take(&mut observed.connection.has_compiled_definition);
+        drop(observed);
         tx.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
         self.trusted(|| {
-            self.forget_unrepeatable_statements(tx)?;
-            if Rules::THIRD <= rules {
+            self.forget_unrepeatable_statements(tx, has_definition)?;
+            if is_unsettled {
                 self.settle(tx)?;
             }
             // A rollback brings them back, so the flag stays set.
-            if self.shared.observed().connection.has_temporary_triggers {
+            if has_temporary_triggers {
                 drop_temporary_triggers(tx, "*")?;
             }
             if self.schema.borrow().is_none() {
@@ -256,11 +267,13 @@ impl Guard {
         })
     }
 
-    /// Empties the statement cache if compiling a statement again could give another result.
-    fn forget_unrepeatable_statements(&self, tx: &Connection) -> rusqlite::Result<()> {
-        // The authorizer sees a statement only while it is compiled.
-        let has_definition =
-            std::mem::take(&mut self.shared.observed().connection.has_compiled_definition);
+    /// Empties the statement cache if compiling a statement again could give another result, or if it
+    /// `has_definition`, which the authorizer sees only while it is compiled.
+    fn forget_unrepeatable_statements(
+        &self,
+        tx: &Connection,
+        has_definition: bool,
+    ) -> rusqlite::Result<()> {
         // With these statistics, the planner evaluates date functions to choose an index.
         let has_dated_plan = self.clock.take_may_have_shaped_plan()
             && tx.table_exists(Some("main"), "sqlite_stat4")?;
