@@ -10,7 +10,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::BackgroundSync;
+use crate::{BackgroundSync, HeldFile};
 
 /// The file system operations that Kontiki uses. All methods block.
 ///
@@ -63,6 +63,16 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     ///
     /// Returns any I/O error from the file system.
     fn remove(&self, path: &Path) -> io::Result<()>;
+
+    /// Opens a file that a [`FileRemoval`](crate::FileRemoval) is about to remove, so that its space can be
+    /// freed in steps. A wrapper should forward this method.
+    ///
+    /// With `None`, the removal frees the space at once, which can delay the syncs of other files. The
+    /// default implementation returns that, as does [`RealDisk`](crate::RealDisk) except on Linux.
+    fn hold(&self, path: &Path) -> Option<HeldFile> {
+        let _ = path;
+        None
+    }
 
     /// Removes an empty directory. The default implementation leaves it in place.
     ///

@@ -24,8 +24,6 @@
 
 mod background_sync;
 mod bytes;
-#[cfg(target_os = "linux")]
-mod closer;
 mod disk;
 mod error;
 mod frame;
@@ -33,6 +31,7 @@ mod growth;
 mod memory;
 mod platform;
 mod real;
+mod reclaim;
 mod retry;
 mod salvage;
 mod scan;
@@ -53,6 +52,7 @@ pub use frame::{
 pub use growth::first_segment_bytes;
 pub use memory::{Call, MemoryDisk};
 pub use real::RealDisk;
+pub use reclaim::{FileRemoval, HeldFile};
 pub use retry::{spawn_thread, wait_out};
 pub use salvage::{Salvage, SalvagedFrame};
 pub use scan::{Scan, Tail, read_around};

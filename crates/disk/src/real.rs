@@ -59,13 +59,12 @@ impl Disk for RealDisk {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let file = open(path, OpenOptions::new().read(true).write(true))?;
-        Ok(Arc::new(RealFile { file }))
+        Ok(Arc::new(RealFile::open(|| open(path, OpenOptions::new().read(true).write(true)))?))
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let file = open(path, OpenOptions::new().read(true).write(true).create_new(true))?;
-        Ok(Arc::new(RealFile { file }))
+        let create = || open(path, OpenOptions::new().read(true).write(true).create_new(true));
+        Ok(Arc::new(RealFile::open(create)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -76,6 +75,11 @@ impl Disk for RealDisk {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         wait_out(format_args!("remove {}", path.display()), || fs::remove_file(path))
+    }
+
+    #[cfg(target_os = "linux")]
+    fn hold(&self, path: &Path) -> Option<crate::HeldFile> {
+        crate::reclaim::background::hold(path)
     }
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
@@ -144,6 +148,21 @@ fn is_inaccessible(error: &io::Error) -> bool {
 #[derive(Debug)]
 struct RealFile {
     file: File,
+    #[cfg(target_os = "linux")]
+    _counted: crate::reclaim::handles::Counted,
+}
+
+impl RealFile {
+    #[cfg(target_os = "linux")]
+    fn open(open: impl FnOnce() -> io::Result<File>) -> io::Result<Self> {
+        let (file, counted) = crate::reclaim::handles::Counted::open(open)?;
+        Ok(Self { file, _counted: counted })
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn open(open: impl FnOnce() -> io::Result<File>) -> io::Result<Self> {
+        Ok(Self { file: open()? })
+    }
 }
 
 impl DiskFile for RealFile {
@@ -162,8 +181,8 @@ impl DiskFile for RealFile {
 
     fn start_sync(&self) -> io::Result<BackgroundSync> {
         let spawned = self.file.try_clone().and_then(|file| {
-            let file = Self { file };
-            thread::Builder::new().name("kontiki-sync".into()).spawn(move || file.sync_data())
+            let sync = move || platform::sync_data(&file);
+            thread::Builder::new().name("kontiki-sync".into()).spawn(sync)
         });
         match spawned {
             Ok(thread) => Ok(BackgroundSync::running_on(thread)),
@@ -188,13 +207,6 @@ impl DiskFile for RealFile {
     #[cfg(target_os = "linux")]
     fn try_uncache(&self, offset: u64, len: u64) -> io::Result<()> {
         platform::uncache(&self.file, offset, len)
-    }
-}
-
-#[cfg(target_os = "linux")]
-impl Drop for RealFile {
-    fn drop(&mut self) {
-        crate::closer::defer_close(&self.file);
     }
 }
 

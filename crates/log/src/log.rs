@@ -17,8 +17,8 @@ use std::{
 };
 
 use kontiki_disk::{
-    Disk, DiskError, DiskLock, FRAME_ALIGN, FrameSpec, SEGMENT_HEADER_BYTES, SegmentHeader, Spare,
-    SparePool, Tail, ZeroFill, encode_frame,
+    Disk, DiskError, DiskLock, FRAME_ALIGN, FileRemoval, FrameSpec, SEGMENT_HEADER_BYTES,
+    SegmentHeader, Spare, SparePool, Tail, ZeroFill, encode_frame,
 };
 use kontiki_raft::{EntryId, HardState, Index, Recovered, StoreId, WriteBatch};
 
@@ -553,13 +553,14 @@ impl Log {
     fn remove_segments_before(&self, kept: u32) -> Result<(), LogError> {
         let segments: Vec<_> =
             self.entries().segments.range(..kept).map(|(_, segment)| Arc::clone(segment)).collect();
+        let mut removal = FileRemoval::new(&*self.disk, &self.dir);
         for segment in segments {
             // Remove in ascending order, so that a crash leaves no gap. Readers may still have the
             // file open.
-            self.disk.remove(&segment.path).map_err(DiskError::making("remove", &segment.path))?;
+            removal.remove(&segment.path).map_err(DiskError::making("remove", &segment.path))?;
             self.entries().segments.remove(&segment.number);
         }
-        self.disk.sync_dir(&self.dir).map_err(LogError::io("sync", &self.dir))
+        removal.sync().map_err(LogError::io("sync", &self.dir))
     }
 
     /// Returns a reader that other threads can use concurrently with the writer.

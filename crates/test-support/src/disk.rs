@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use kontiki_disk::{Disk, DiskFile, DiskLock, DiskSpace};
+use kontiki_disk::{Disk, DiskFile, DiskLock, DiskSpace, HeldFile};
 
 /// The operations of a [`HookedDisk`] that a test can intercept. Most pass through by default.
 ///
@@ -139,6 +139,10 @@ impl Disk for HookedDisk {
     fn remove(&self, path: &Path) -> io::Result<()> {
         self.hooks.before_remove(path)?;
         self.disk.remove(path)
+    }
+
+    fn hold(&self, path: &Path) -> Option<HeldFile> {
+        self.disk.hold(path)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

@@ -27,7 +27,10 @@ use std::{
 };
 
 use self::state::{DirOp, InodeId, State};
-use crate::{Disk, DiskFile, DiskLock, DiskSpace};
+use crate::{
+    Disk, DiskFile, DiskLock, DiskSpace, HeldFile,
+    reclaim::{Backlog, Held, Next, Usage},
+};
 
 /// The sector size.
 pub const SECTOR_BYTES: usize = 512;
@@ -283,14 +286,14 @@ impl Disk for SimDisk {
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state();
         let inode = *state.names.get(path).ok_or(io::ErrorKind::NotFound)?;
-        Ok(self.file(&mut state, inode))
+        Ok(Arc::new(self.file(&mut state, inode)))
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state();
         state.begin_op()?.map_or(Ok(()), Err)?;
         let inode = state.create(path)?;
-        Ok(self.file(&mut state, inode))
+        Ok(Arc::new(self.file(&mut state, inode)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -314,6 +317,12 @@ impl Disk for SimDisk {
         }
         state.name(DirOp::Removed { path: path.to_owned() });
         Ok(())
+    }
+
+    fn hold(&self, path: &Path) -> Option<HeldFile> {
+        let mut state = self.state();
+        let inode = *state.names.get(path)?;
+        Some(HeldFile(Box::new(self.file(&mut state, inode))))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
@@ -340,9 +349,9 @@ impl Disk for SimDisk {
 }
 
 impl SimDisk {
-    fn file(&self, state: &mut State, inode: InodeId) -> Arc<dyn DiskFile> {
+    fn file(&self, state: &mut State, inode: InodeId) -> SimFile {
         state.inode(inode).handles += 1;
-        Arc::new(SimFile { disk: self.clone(), inode, epoch: state.epoch })
+        SimFile { disk: self.clone(), inode, epoch: state.epoch }
     }
 }
 
@@ -408,6 +417,29 @@ impl DiskFile for SimFile {
     /// Reads always see injected corruption, so there is nothing to evict.
     fn try_uncache(&self, _offset: u64, _len: u64) -> io::Result<()> {
         Ok(())
+    }
+}
+
+impl Held for SimFile {
+    fn usage(&self) -> io::Result<Usage> {
+        let mut state = self.state()?;
+        let is_linked = state.names.values().any(|inode| *inode == self.inode);
+        let free_bytes = state.capacity.saturating_sub(state.used());
+        let inode = state.inode(self.inode);
+        let len = inode.volatile.len() as u64;
+        Ok(Usage { len, is_linked, is_open: 1 < inode.handles, free_bytes })
+    }
+
+    /// This is not counted as an operation, because its caller ignores a failure.
+    fn truncate(&self, len: u64) -> io::Result<()> {
+        self.state()?.set_len(self.inode, len)
+    }
+
+    /// Takes the steps at once, which keeps the disk deterministic.
+    fn start_freeing(self: Box<Self>) {
+        let mut backlog = Backlog::default();
+        backlog.push(self);
+        while backlog.step() == Next::Step {}
     }
 }
 

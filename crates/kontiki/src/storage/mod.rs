@@ -10,7 +10,8 @@ pub(crate) mod snapshot_files;
 pub(crate) mod snapshot_store;
 
 pub use kontiki_disk::{
-    Disk, DiskError, DiskFile, DiskLock, DiskSpace, MemoryDisk, RealDisk, SmallFile,
+    Disk, DiskError, DiskFile, DiskLock, DiskSpace, FileRemoval, HeldFile, MemoryDisk, RealDisk,
+    SmallFile,
 };
 pub use kontiki_log::{
     ForceReport, ForceRequest, Identity, IdentityRequest, KnownPeers, LogError, LogOptions,

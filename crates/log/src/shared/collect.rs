@@ -8,6 +8,7 @@
 
 use std::ops::RangeInclusive;
 
+use kontiki_disk::FileRemoval;
 use kontiki_raft::Entry;
 
 use super::{
@@ -195,10 +196,12 @@ impl Collector {
         };
         let (segment, _) = oldest.remove();
         drop(index);
-        let (disk, dir) = (&frames.maker.disk, &frames.maker.dir);
-        disk.remove(&segment.path).map_err(LogError::io("remove", &segment.path))?;
+        let dir = &frames.maker.dir;
+        let mut removal = FileRemoval::new(&*frames.maker.disk, dir);
+        removal.remove(&segment.path).map_err(LogError::io("remove", &segment.path))?;
+        drop(segment);
         // A later segment must not disappear before this one.
-        disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;
+        removal.sync().map_err(LogError::io("sync", dir))?;
         Ok(true)
     }
 

@@ -17,7 +17,7 @@ use std::{
     sync::Arc,
 };
 
-use kontiki_disk::{DiskError, DiskFile, SegmentHeader};
+use kontiki_disk::{DiskError, DiskFile, FileRemoval, SegmentHeader};
 use kontiki_raft::{Entry, Index};
 
 use super::{
@@ -156,9 +156,11 @@ impl Rewrite {
         let (disk, dir, temporary) = (&maker.disk, &maker.dir, temporary_path(&maker.dir));
         segment.file.set_len(bytes).map_err(DiskError::making("truncate", &temporary))?;
         write_durably(&segment, 0, &SegmentHeader { bytes, ..header }.encode())?;
-        disk.rename(&temporary, &segment.path).map_err(DiskError::making("rename", &temporary))?;
+        let mut removal = FileRemoval::new(&**disk, dir);
+        let renamed = removal.replace(&temporary, &segment.path);
+        renamed.map_err(DiskError::making("rename", &temporary))?;
         // A later segment must not be replaced before this one.
-        disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;
+        removal.sync().map_err(LogError::io("sync", dir))?;
         let (mut guard, number) = (index.lock(), segment.number);
         for group in guard.pinning(number).map(|(group, _)| group).collect::<Vec<_>>() {
             let runs = copies.remove(&group).unwrap_or_default();

@@ -26,7 +26,7 @@ use std::{
     },
 };
 
-use kontiki_disk::{BackgroundSync, Disk, DiskError, DiskFile};
+use kontiki_disk::{BackgroundSync, Disk, DiskError, DiskFile, FileRemoval};
 use kontiki_raft::{EntryId, Index, SnapshotMeta, Term};
 
 use crate::LogError;
@@ -38,9 +38,6 @@ pub use writer::SnapshotFileWriter;
 
 /// A new file is synced after this many chunks (8 MiB). A larger sync would delay the log's syncs.
 const SYNC_CHUNKS: u64 = 8;
-
-/// A large file is freed in steps of this size. Freeing it at once would delay the log's syncs.
-const FREE_BYTES: u64 = 8 << 20;
 
 /// The number of snapshots to retain among those that the log has reached: the latest two.
 const KEPT: usize = 2;
@@ -111,8 +108,6 @@ struct State {
     files: BTreeMap<(Index, Term), SnapshotInfo>,
     /// The entries of `files` that have a [view](SnapshotView) instead of a file.
     views: BTreeMap<(Index, Term), SnapshotSource>,
-    /// Each open source of a snapshot holds a clone.
-    readers: BTreeMap<(Index, Term), Arc<()>>,
     damaged: Vec<DamagedSnapshot>,
     /// Received snapshots that the log may not have been durably reset to yet.
     unsettled: BTreeSet<(Index, Term)>,
@@ -367,17 +362,15 @@ impl Snapshots {
     }
 
     fn source_with(&self, last: EntryId, open: OpenFn) -> Result<SnapshotSource, LogError> {
-        let mut state = self.state();
+        let state = self.state();
         if !state.files.contains_key(&key(last)) {
             return Err(LogError::NoSnapshot { last });
         }
         if let Some(source) = state.views.get(&key(last)) {
             return Ok(source.clone());
         }
-        state.readers.retain(|_, readers| 1 < Arc::strong_count(readers));
-        let reader = Arc::clone(state.readers.entry(key(last)).or_default());
         drop(state);
-        Ok(open(self.disk(), self.path(last))?.counted_by(reader))
+        open(self.disk(), self.path(last))
     }
 
     /// Starts receiving the offered snapshot, or resumes an earlier transfer of the same snapshot,
@@ -437,8 +430,9 @@ impl Snapshots {
         }
         drop(state);
         let path = self.path(last);
-        self.disk().remove(&path).map_err(LogError::io("remove", &path))?;
-        self.disk().sync_dir(&self.shared.dir).map_err(LogError::io("sync", &self.shared.dir))
+        let mut removal = FileRemoval::new(self.disk(), &self.shared.dir);
+        removal.remove(&path).map_err(LogError::io("remove", &path))?;
+        removal.sync().map_err(LogError::io("sync", &self.shared.dir))
     }
 
     /// Stops listing a snapshot whose contents are in doubt. Like a corrupt file, it is kept under
@@ -466,21 +460,6 @@ impl Snapshots {
         true
     }
 
-    /// Like [`remove`](Self::remove), but frees a large file in steps unless it is being read.
-    fn remove_gradually(&self, info: &SnapshotInfo) -> Result<(), LogError> {
-        let (last, path) = (info.meta.last, self.path(info.meta.last));
-        let file = (FREE_BYTES < info.bytes).then(|| self.disk().open(&path).ok()).flatten();
-        self.remove(last)?;
-        let is_read =
-            self.state().readers.get(&key(last)).is_some_and(|it| 1 < Arc::strong_count(it));
-        let Some(file) = file.filter(|_| !is_read) else { return Ok(()) };
-        for steps in (1..=info.bytes / FREE_BYTES).rev() {
-            let freed = file.set_len(steps * FREE_BYTES).and_then(|()| file.sync_data());
-            freed.map_err(LogError::io("truncate", &path))?;
-        }
-        Ok(())
-    }
-
     /// Reports that the log is durable up to `durable`, which allows old snapshots to be removed.
     ///
     /// Until the log durably reaches a received snapshot, a crash can leave either the old log or a
@@ -492,7 +471,7 @@ impl Snapshots {
         state.base = settled.or(state.base);
         drop(state);
         if settled.is_some() {
-            self.remove_old(Origin::Received);
+            self.remove_old();
         }
     }
 
@@ -508,7 +487,7 @@ impl Snapshots {
         state.views.insert(key, source);
         state.base = state.base.max(Some(key));
         drop(state);
-        self.remove_old(Origin::Own);
+        self.remove_old();
         info
     }
 
@@ -544,23 +523,20 @@ impl Snapshots {
             state.base = state.base.max(Some(key(info.meta.last)));
         }
         drop(state);
-        self.remove_old(origin);
+        self.remove_old();
         Ok(())
     }
 
     /// Removes obsolete and quarantined snapshots. Failures are ignored, and retried after the next
-    /// snapshot. `origin` is that of the new snapshot: only an own one is written in the background.
-    fn remove_old(&self, origin: Origin) {
+    /// snapshot.
+    fn remove_old(&self) {
         let mut settled = self.list();
         let unsettled = self.state().unsettled.clone();
         settled.retain(|info| !unsettled.contains(&key(info.meta.last)));
         let old = settled.len().saturating_sub(KEPT);
         let base = self.state().base;
         for info in settled[..old].iter().filter(|info| base != Some(key(info.meta.last))) {
-            drop(match origin {
-                Origin::Own => self.remove_gradually(info),
-                Origin::Received => self.remove(info.meta.last),
-            });
+            drop(self.remove(info.meta.last));
         }
         for name in self.disk().list(&self.shared.dir).unwrap_or_default() {
             if name.extension().is_some_and(|extension| extension == DAMAGED) {

@@ -30,8 +30,6 @@ pub struct SnapshotSource {
     content: Content,
     header: Header,
     info: SnapshotInfo,
-    /// Keeps the file from being truncated after its removal.
-    _reader: Option<Arc<()>>,
 }
 
 impl SnapshotSource {
@@ -50,7 +48,7 @@ impl SnapshotSource {
     pub(super) fn of_file(file: Arc<dyn DiskFile>, path: PathBuf) -> Result<Self, LogError> {
         let header = Header::read(&*file, &path)?;
         let info = header.read_trailer(&*file, &path)?;
-        Ok(Self { path, content: Content::File(file), header, info, _reader: None })
+        Ok(Self { path, content: Content::File(file), header, info })
     }
 
     /// `path` only names the snapshot in errors.
@@ -60,11 +58,7 @@ impl SnapshotSource {
         header: Header,
         info: SnapshotInfo,
     ) -> Self {
-        Self { path, content: Content::View(Arc::new(view)), header, info, _reader: None }
-    }
-
-    pub(super) fn counted_by(self, reader: Arc<()>) -> Self {
-        Self { _reader: Some(reader), ..self }
+        Self { path, content: Content::View(Arc::new(view)), header, info }
     }
 
     /// Returns the snapshot's metadata.

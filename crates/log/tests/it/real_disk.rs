@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use kontiki_disk::RealDisk;
+use kontiki_disk::{Disk as _, RealDisk};
 use kontiki_log::{
     IdentityRequest, KnownPeers, Log, LogError, LogOptions, Opened, PeerError, Snapshots,
 };
@@ -247,6 +247,50 @@ fn only_the_removed_peers_with_the_lowest_ids_are_remembered() {
     assert_eq!(stores, [Some(StoreId(2)), Some(StoreId(257)), None]);
 }
 
+/// Waits until the background thread has emptied a removed file. The observer does not count as a
+/// reader, because it was not opened through the disk.
+fn assert_freed_in_steps(observer: &std::fs::File, dir: &Path) {
+    // Other platforms and nearly full disks free a file when it is closed.
+    if cfg!(not(target_os = "linux")) || RealDisk.space(dir).unwrap().free < 5 << 30 {
+        return;
+    }
+    let started = std::time::Instant::now();
+    while observer.metadata().unwrap().len() != 0 {
+        assert!(started.elapsed().as_secs() < 30, "the file is not freed");
+        std::thread::yield_now();
+    }
+}
+
+#[test]
+fn a_purged_segment_is_freed_in_steps_unless_it_is_read_or_linked() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = LogOptions { segment_bytes: 2 << 20, ..options() };
+    let (mut log, _) = Log::open(Arc::new(RealDisk), dir.path(), &request(), options).unwrap();
+    for index in 1..=100 {
+        let hard_state = Some(vote(1, 1));
+        log.write(vec![WriteBatch { hard_state, ..batch([entry(index, 1, 100_000)]) }]).unwrap();
+        log.sync().unwrap();
+    }
+    let wal = dir.path().join("wal");
+    let paths = Vec::from_iter(RealDisk.list(&wal).unwrap().iter().map(|name| wal.join(name)));
+    let large = Vec::from_iter(paths.iter().filter(|it| it.metadata().unwrap().len() == 2 << 20));
+    let [read, linked, unused] = [large[0], large[1], large[2]];
+    let contents = [read, linked].map(|path| std::fs::read(path).unwrap());
+    let (reader, link) = (RealDisk.open(read).unwrap(), dir.path().join("link"));
+    std::fs::hard_link(linked, &link).unwrap();
+    let observers = [read, unused].map(|path| std::fs::File::open(path).unwrap());
+
+    log.purge(EntryId::new(100, 1)).unwrap();
+    log.sync().unwrap();
+    assert!(!unused.exists());
+    assert_freed_in_steps(&observers[1], dir.path());
+    let mut bytes = vec![0; 2 << 20];
+    reader.read_at(0, &mut bytes).unwrap();
+    assert!([bytes, std::fs::read(link).unwrap()] == contents);
+    drop(reader);
+    assert_freed_in_steps(&observers[0], dir.path());
+}
+
 #[test]
 fn a_large_snapshot_is_freed_in_steps_unless_it_is_being_read() {
     const BYTES: u64 = 9 << 20;
@@ -265,6 +309,6 @@ fn a_large_snapshot_is_freed_in_steps_unless_it_is_being_read() {
     let mut reader = snapshots.reader(write(2, BYTES)).unwrap();
     let newest = [write(3, 1), write(4, 1)];
     assert_eq!(Vec::from_iter(snapshots.list().iter().map(|it| it.meta.last)), newest);
-    assert_eq!(unread.metadata().unwrap().len(), 8 << 20);
+    assert_freed_in_steps(&unread, dir.path());
     assert_eq!(io::copy(&mut reader, &mut io::sink()).unwrap(), BYTES);
 }

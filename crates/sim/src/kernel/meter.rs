@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki_disk::{Disk, DiskFile, DiskLock, DiskSpace};
+use kontiki_disk::{Disk, DiskFile, DiskLock, DiskSpace, HeldFile};
 
 use super::lock;
 
@@ -90,6 +90,10 @@ impl<D: Disk> Disk for MeteredDisk<D> {
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
         self.for_metadata().remove_dir(dir)
+    }
+
+    fn hold(&self, path: &Path) -> Option<HeldFile> {
+        self.0.hold(path)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

@@ -1,8 +1,11 @@
 //! Exports and imports pass through a temporary copy of the database, which is verified.
 
-use std::{fs::File, io};
+use std::{fs::File, io, path::Path};
 
-use kontiki::db::{RowChanges, space_to_keep};
+use kontiki::{
+    FileRemoval, RealDisk,
+    db::{RowChanges, space_to_keep},
+};
 use rusqlite::{
     Connection, OpenFlags,
     backup::{Backup, StepResult},
@@ -70,11 +73,22 @@ pub(crate) fn export(view: View, to: &mut dyn io::Write) -> io::Result<()> {
     let is_verified = with_large_stack(|| verify(&copy.connection))?;
     let pages = is_verified.then(|| Pages::list(&copy.connection)).transpose()?;
     let closed = copy.close()?;
-    let mut file = File::open(closed.path())?;
+    let file = File::open(closed.path())?;
     match pages {
-        Some(pages) => pages.copy_erased(file, to),
-        None => io::copy(&mut file, to).map(drop),
+        Some(pages) => pages.copy_erased(file, to)?,
+        None => drop(io::copy(&mut { file }, to)?),
     }
+    // After a failure, dropping the copy or the next start removes it.
+    drop(remove_in_steps(closed));
+    Ok(())
+}
+
+fn remove_in_steps(copy: NamedTempFile) -> io::Result<()> {
+    let path = copy.into_temp_path();
+    let dir = path.parent().map(Path::to_owned).unwrap_or_default();
+    let mut removal = FileRemoval::new(&RealDisk, &dir);
+    removal.remove(&path)?;
+    removal.sync()
 }
 
 /// Replaces the contents of `to` in one transaction, unless `check` fails on the way.

@@ -515,10 +515,7 @@ impl Rewrite {
     fn clean_up(&mut self, shared: &Shared) -> Result<(), Fatal> {
         let sources = self.sources.iter().map(|(number, _)| *number);
         shared.state.write().segments.replace(sources, self.number);
-        for (_, source) in &self.sources {
-            let path = shared.files.segment_path(&source.header);
-            shared.files.remove(&path).map_err(|error| Fatal::io("compact", error))?;
-        }
-        Ok(())
+        let paths = self.sources.iter().map(|(_, it)| shared.files.segment_path(&it.header));
+        shared.files.retire(paths).map_err(|error| Fatal::io("compact", error))
     }
 }

@@ -19,7 +19,7 @@ use std::{
     sync::Arc,
 };
 
-use kontiki_disk::{ByteReader, Disk, DiskError, DiskLock, SmallFile};
+use kontiki_disk::{ByteReader, Disk, DiskError, DiskLock, FileRemoval, SmallFile};
 
 use crate::{
     error::{Fatal, OpenError},
@@ -207,8 +207,16 @@ impl Files {
 
     /// Removes a file if it exists.
     pub(crate) fn remove(&self, path: &Path) -> io::Result<()> {
-        match self.disk.remove(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        ignore_missing(self.disk.remove(path))
+    }
+
+    /// Durably removes those of `paths` that exist, and frees their space in steps.
+    pub(crate) fn retire(&self, paths: impl IntoIterator<Item = PathBuf>) -> io::Result<()> {
+        let mut removal = FileRemoval::new(&*self.disk, &self.dir);
+        paths.into_iter().try_for_each(|path| ignore_missing(removal.remove(&path)))?;
+        match removal.sync() {
+            // If the files return after a crash, the next start removes them.
+            Err(error) if crate::maintenance::writer::is_no_space(&error) => Ok(()),
             result => result,
         }
     }
@@ -216,12 +224,9 @@ impl Files {
     /// Removes all files of this epoch.
     pub(crate) fn remove_all(&self) -> io::Result<()> {
         let prefix = format!("{:08x}-", self.epoch);
-        for name in self.disk.list(&self.dir)? {
-            if name.to_str().is_some_and(|name| name.starts_with(&prefix)) {
-                self.remove(&self.dir.join(&name))?;
-            }
-        }
-        Ok(())
+        let mut names = self.disk.list(&self.dir)?;
+        names.retain(|name| name.to_str().is_some_and(|name| name.starts_with(&prefix)));
+        self.retire(names.iter().map(|name| self.dir.join(name)))
     }
 
     /// Durably makes this the current epoch, and records its durable position. Returns `false` if
@@ -258,6 +263,13 @@ impl Found {
             _ => {} // not a store file
         }
         Ok(())
+    }
+}
+
+fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
     }
 }
 

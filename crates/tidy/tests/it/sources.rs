@@ -68,9 +68,12 @@ fn logic_tests_do_not_sleep() {
     for file in sources() {
         let is_measured = file.path.contains("/benches/");
         let is_logic = logic.iter().any(|dir| file.path.starts_with(&format!("crates/{dir}/")));
-        let waits_for_system =
-            ["crates/disk/src/closer.rs", "crates/disk/src/retry.rs", "crates/sim/src/user/run.rs"]
-                .contains(&&*file.path);
+        let waits_for_system = [
+            "crates/disk/src/reclaim/background.rs",
+            "crates/disk/src/retry.rs",
+            "crates/sim/src/user/run.rs",
+        ]
+        .contains(&&*file.path);
         if is_measured || !is_logic || waits_for_system {
             continue;
         }

@@ -229,11 +229,9 @@ impl Shared {
         let renamed = files.disk.rename(&Files::temporary(&run.path), &run.path);
         let renamed = renamed.and_then(|()| files.sync_dir());
         let Some(()) = full(renamed, "checkpoint")? else { return Ok(Step::NoSpace) };
-        for path in files.checkpoints().map_err(|error| Fatal::io("checkpoint", error))? {
-            if path != run.path {
-                files.remove(&path).map_err(|error| Fatal::io("checkpoint", error))?;
-            }
-        }
+        let mut older = files.checkpoints().map_err(|error| Fatal::io("checkpoint", error))?;
+        older.retain(|path| *path != run.path);
+        files.retire(older).map_err(|error| Fatal::io("checkpoint", error))?;
         self.persist_mark(&mut self.flushed.lock())?;
         Ok(Step::Done)
     }
