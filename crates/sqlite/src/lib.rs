@@ -302,6 +302,7 @@ impl Database for Sqlite {
     }
 
     fn digest(view: &View, digest: &mut Digest) -> io::Result<()> {
+        let _scan = view.begin_scan();
         with_large_stack(|| digest::digest(view, digest))
     }
 

@@ -39,6 +39,13 @@ const READABLE_PRAGMAS: [&str; 5] =
 pub(crate) struct Pool {
     file: Arc<DatabaseFile>,
     idle: Mutex<Vec<Reader>>,
+    /// Each [`Scan`] holds a clone.
+    scans: Arc<()>,
+}
+
+/// Tells the writer not to wait for the end of a view, because it reads the whole database.
+pub(crate) struct Scan {
+    _count: Arc<()>,
 }
 
 struct Reader {
@@ -56,7 +63,11 @@ pub struct View {
 
 impl Pool {
     pub(crate) fn new(file: Arc<DatabaseFile>) -> Self {
-        Self { file, idle: Mutex::default() }
+        Self { file, idle: Mutex::default(), scans: Arc::default() }
+    }
+
+    pub(crate) fn is_scanned(&self) -> bool {
+        1 < Arc::strong_count(&self.scans)
     }
 
     pub(crate) fn view(self: &Arc<Self>) -> rusqlite::Result<View> {
@@ -125,6 +136,10 @@ impl View {
         if let Some(reader) = &mut self.reader {
             set_interrupt(&mut reader.connection, Some(interrupt));
         }
+    }
+
+    pub(crate) fn begin_scan(&self) -> Scan {
+        Scan { _count: Arc::clone(&self.pool.scans) }
     }
 
     pub(crate) fn file(&self) -> &DatabaseFile {

@@ -96,9 +96,13 @@ impl Wal {
         }
     }
 
-    /// Views are created on the writer's thread, so the existing ones end while it waits here.
-    pub(crate) fn after_commit(&self, writer: &Connection) {
+    /// Views are created on the writer's thread, so the existing ones end while it waits here. One
+    /// that `is_scanning` the database would outlast the usual timeout.
+    pub(crate) fn after_commit(&self, writer: &Connection, is_scanning: bool) {
         let timeout = self.restart_timeout.swap(0, Relaxed);
+        if is_scanning && timeout < URGENT_VIEW_TIMEOUT {
+            return;
+        }
         if 0 < timeout && writer.busy_timeout(Duration::from_millis(timeout)).is_ok() {
             // The next commit truncates the file, which takes long if it frees much at once.
             let bytes = self.file.metadata().map_or(0, |file| file.len());
@@ -139,4 +143,35 @@ fn checkpoint(connection: &Connection, mode: &str) -> rusqlite::Result<Checkpoin
     connection.query_one(&format!("PRAGMA main.wal_checkpoint({mode})"), [], |row| {
         Ok(Checkpoint { length: row.get(1)?, copied: row.get(2)? })
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::writer::Writer;
+
+    #[test]
+    fn the_writer_does_not_wait_for_a_scan() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = DatabaseFile::new(&dir.path().join("db"), Box::new(|_| Ok(()))).unwrap();
+        let writer = Writer::open(&Arc::new(file)).unwrap();
+        // A restart sets this limit before it waits.
+        let attempts_restart = || {
+            writer.trusted(|db| db.pragma_update(None, "journal_size_limit", 1)).unwrap();
+            let rows = vec![(vec![1], Some(vec![0; 17 << 20]))];
+            writer.write(|_| Ok(Some(rows))).unwrap();
+            writer.syncer()().unwrap();
+            writer.write(|_| Ok(Some(vec![(vec![1], None)]))).unwrap();
+            let limit = |db: &Connection| {
+                db.pragma_query_value(None, "journal_size_limit", |row| row.get::<_, i64>(0))
+            };
+            writer.trusted(limit).unwrap() != 1
+        };
+        let scan = writer.view().unwrap().begin_scan();
+        assert!(!attempts_restart());
+        drop(scan);
+        assert!(attempts_restart());
+    }
 }

@@ -215,7 +215,7 @@ impl Writer {
             let Some(changes) = changes else { return Ok(()) };
             self.trusted(|db| store_rows(db, changes))?;
             self.execute(COMMIT)?;
-            guard.trusted(|| wal.after_commit(connection));
+            guard.trusted(|| wal.after_commit(connection, self.views.is_scanned()));
             Ok(())
         });
         // SQLite itself rolls back after some errors.

@@ -59,6 +59,7 @@ impl TemporaryCopy {
 
 /// The export is a database file. `VACUUM INTO` would be smaller, but may renumber rowids.
 pub(crate) fn export(view: View, to: &mut dyn io::Write) -> io::Result<()> {
+    let scan = view.begin_scan();
     let database = view.file();
     let free_min = database.space().map_or(0, space_to_keep);
     let mut copy = TemporaryCopy::open(database, database.new_copy()?)?;
@@ -69,7 +70,7 @@ pub(crate) fn export(view: View, to: &mut dyn io::Write) -> io::Result<()> {
         }
         Ok(())
     })?;
-    drop(view); // the write-ahead log can shrink again
+    drop((view, scan)); // the write-ahead log can shrink again
     let is_verified = with_large_stack(|| verify(&copy.connection))?;
     let pages = is_verified.then(|| Pages::list(&copy.connection)).transpose()?;
     let closed = copy.close()?;
