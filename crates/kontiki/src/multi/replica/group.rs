@@ -280,21 +280,22 @@ impl Group {
         let commands = append.entries.iter().filter(|entry| is_command(&entry.payload));
         match commands.map(Entry::byte_len).sum() {
             0 => Some(Account::Shared),
-            _ if self.hold != Hold::None && !self.must_shrink_with(append, &context.peers) => None,
+            _ if self.hold != Hold::None && !self.must_shrink_with(append, context) => None,
             bytes => context.memory.admit_entries(&self.memory, bytes),
         }
     }
 
-    /// Whether a held replica needs these entries, because only a smaller state can be snapshotted.
-    fn must_shrink_with(&self, append: &AppendEntries, peers: &Peers) -> bool {
-        if !self.instance.lacks_snapshot_space(Index(u64::MAX)) {
+    /// Whether a held replica needs these entries, because only a smaller state can be snapshotted,
+    /// or because a deletion must free space on the disk.
+    fn must_shrink_with(&self, append: &AppendEntries, context: &Context) -> bool {
+        if !context.is_full && !self.instance.lacks_snapshot_space(Index(u64::MAX)) {
             return false;
         }
         let needs_no_space = self.instance.needs_no_space();
         let frees_space = |entry: &Entry| space::frees_space(&entry.payload, needs_no_space);
         // A deletion can be in a later message, which the leader sends only after this one. Entries
         // wait for it in memory, so a replica accepts them only if the quorum may depend on it.
-        let is_other = |voter| voter != self.node && self.is_reachable(voter, peers);
+        let is_other = |voter| voter != self.node && self.is_reachable(voter, &context.peers);
         append.entries.iter().any(frees_space)
             || append.commit <= self.instance.replica().status().durable_index
             || !self.membership.has_quorum(is_other)

@@ -280,6 +280,24 @@ fn a_deletion_reaches_a_held_replica_that_the_quorum_needs() {
 }
 
 #[test]
+fn a_deletion_reaches_a_blocked_replica_on_a_full_disk() {
+    let mut cluster = cluster(IN_MEMORY, 1, MIB);
+    let leader = cluster.leader(1);
+    let blocked = after(leader);
+    cluster.hosts.block(blocked, 1);
+    cluster.hosts.crash(after(blocked));
+    while cluster.write_bytes(leader, 1, COMMAND_BYTES).is_ok() {}
+    let disk = cluster.hosts.disk(blocked);
+    disk.set_capacity(disk.used() + MIB / 16);
+    cluster.run(5_000);
+    assert!(cluster.status(blocked).is_storage_full);
+
+    let raft = cluster.raft(leader, 1);
+    let deletion = [command(8).as_slice(), DELETION].concat();
+    cluster.wait(async move { raft.propose(deletion).await.map(drop) }).unwrap();
+}
+
+#[test]
 fn a_host_reports_a_full_disk_while_an_incoming_snapshot_does_not_fit() {
     let mut cluster = cluster(IN_MEMORY, 1, MIB);
     let leader = cluster.leader(1);
