@@ -82,8 +82,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 const READ_BYTES: usize = 64 << 10;
 /// With less room, a read gets a new buffer.
 const READ_BYTES_MIN: usize = 4 << 10;
-/// The most that is reserved for the rest of a frame. Appends have at most about this size.
-const RESERVED_BYTES_MAX: usize = 1 << 20;
+/// The largest frame whose space is reserved at once. Appends usually have about half of this.
+const RESERVED_BYTES_MAX: usize = 2 << 20;
 
 /// The start of a TLS handshake record.
 const TLS_RECORD: [u8; 2] = [0x16, 3];
@@ -448,14 +448,14 @@ async fn receive_all<R: AsyncRead + Unpin>(
 
 /// Makes room for the rest of a frame at once, so that its start is moved only once.
 fn make_room(received: &mut BytesMut) {
-    // Beyond that, grow incrementally, because the frame length is untrusted.
-    let missing = missing_bytes(received).map(|bytes| bytes.min(RESERVED_BYTES_MAX));
-    let wanted = missing.unwrap_or(READ_BYTES_MIN);
-    if received.capacity() - received.len() >= wanted || received.try_reclaim(wanted) {
-        return;
+    let missing = missing_bytes(received);
+    // The frame length is untrusted, so a larger frame grows as it arrives.
+    if missing.is_some_and(|bytes| RESERVED_BYTES_MAX < received.len().saturating_add(bytes)) {
+        return received.reserve(READ_BYTES);
     }
-    if RESERVED_BYTES_MAX < received.len() {
-        return received.reserve(wanted);
+    let wanted = missing.unwrap_or(READ_BYTES_MIN);
+    if wanted <= received.capacity() - received.len() || received.try_reclaim(wanted) {
+        return;
     }
     let mut larger = BytesMut::with_capacity(received.len() + missing.unwrap_or(0) + READ_BYTES);
     larger.extend_from_slice(received);
@@ -521,7 +521,7 @@ mod tests {
             received.capacity() - received.len()
         };
         assert!(500_000 <= room(500_000));
-        assert!(room(u32::MAX) <= RESERVED_BYTES_MAX + READ_BYTES);
+        assert!(room(u32::MAX) <= 2 * READ_BYTES);
     }
 
     fn hello(incarnation: u64, lane: Lane) -> Hello {
