@@ -59,12 +59,11 @@ impl Disk for RealDisk {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(RealFile::open(|| open(path, OpenOptions::new().read(true).write(true)))?))
+        RealFile::open(path, OpenOptions::new().read(true).write(true))
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let create = || open(path, OpenOptions::new().read(true).write(true).create_new(true));
-        Ok(Arc::new(RealFile::open(create)?))
+        RealFile::open(path, OpenOptions::new().read(true).write(true).create_new(true))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -153,15 +152,20 @@ struct RealFile {
 }
 
 impl RealFile {
+    fn open(path: &Path, options: &OpenOptions) -> io::Result<Arc<dyn DiskFile>> {
+        let attempt = || Self::try_open(path, options);
+        Ok(Arc::new(wait_out(format_args!("open {}", path.display()), attempt)?))
+    }
+
     #[cfg(target_os = "linux")]
-    fn open(open: impl FnOnce() -> io::Result<File>) -> io::Result<Self> {
-        let (file, counted) = crate::reclaim::handles::Counted::open(open)?;
+    fn try_open(path: &Path, options: &OpenOptions) -> io::Result<Self> {
+        let (file, counted) = crate::reclaim::handles::Counted::open(|| options.open(path))?;
         Ok(Self { file, _counted: counted })
     }
 
     #[cfg(not(target_os = "linux"))]
-    fn open(open: impl FnOnce() -> io::Result<File>) -> io::Result<Self> {
-        Ok(Self { file: open()? })
+    fn try_open(path: &Path, options: &OpenOptions) -> io::Result<Self> {
+        Ok(Self { file: options.open(path)? })
     }
 }
 

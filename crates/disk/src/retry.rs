@@ -43,7 +43,12 @@ pub(crate) fn retry<T>(
     in_use: &[i32],
     attempt: impl FnMut() -> io::Result<T>,
 ) -> io::Result<T> {
-    retry_with(thread::sleep, what, in_use, attempt)
+    let wait = |backoff| {
+        #[cfg(target_os = "linux")]
+        crate::reclaim::background::close_held_files();
+        thread::sleep(backoff);
+    };
+    retry_with(wait, what, in_use, attempt)
 }
 
 fn retry_with<T>(

@@ -6,8 +6,7 @@ use std::{
     os::unix::fs::MetadataExt as _,
     path::Path,
     sync::{
-        LazyLock,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak,
         mpsc::{self, Receiver, Sender},
     },
     thread,
@@ -25,7 +24,25 @@ const PAUSE: Duration = Duration::from_millis(2);
 /// The interval for checking files that are being read.
 const READER_PAUSE: Duration = Duration::from_millis(20);
 
-static HELD: AtomicUsize = AtomicUsize::new(0);
+/// The handle of a held file, until [`close_held_files`] takes it.
+type Slot = Mutex<Option<(File, Counted)>>;
+
+static HELD: Mutex<Vec<Weak<Slot>>> = Mutex::new(Vec::new());
+
+fn held_files() -> MutexGuard<'static, Vec<Weak<Slot>>> {
+    let mut held = HELD.lock().unwrap_or_else(PoisonError::into_inner);
+    held.retain(|slot| 0 < slot.strong_count());
+    held
+}
+
+/// Frees the held files at once, because the process is short of descriptors. It skips a file that
+/// is in the middle of a step.
+pub(crate) fn close_held_files() {
+    let slots: Vec<Arc<Slot>> = held_files().iter().filter_map(Weak::upgrade).collect();
+    for slot in slots {
+        drop(slot.try_lock().map(|mut handle| handle.take()));
+    }
+}
 
 static QUEUE: LazyLock<Sender<Box<dyn Held>>> = LazyLock::new(|| {
     let (sender, files) = mpsc::channel();
@@ -55,46 +72,46 @@ pub(crate) fn hold(path: &Path) -> Option<HeldFile> {
     path.symlink_metadata().ok().filter(|it| it.is_file() && STEP_BYTES < it.len())?;
     let held = RealHeld::open(path).ok()?;
     let has_space = held.usage().is_ok_and(|usage| FREE_BYTES_MIN <= usage.free_bytes);
-    (has_space && HELD.load(Relaxed) <= HELD_MAX).then(|| HeldFile(Box::new(held)))
+    (has_space && held_files().len() <= HELD_MAX).then(|| HeldFile(Box::new(held)))
 }
 
 #[derive(Debug)]
-pub(super) struct RealHeld {
-    file: File,
-    counted: Counted,
-}
+pub(super) struct RealHeld(Arc<Slot>);
 
 impl RealHeld {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        let (file, counted) = Counted::open(|| OpenOptions::new().write(true).open(path))?;
-        HELD.fetch_add(1, Relaxed);
-        Ok(Self { file, counted })
+        let handle = Counted::open(|| OpenOptions::new().write(true).open(path))?;
+        let slot = Arc::new(Mutex::new(Some(handle)));
+        held_files().push(Arc::downgrade(&slot));
+        Ok(Self(slot))
+    }
+
+    fn with_file<T>(&self, run: impl FnOnce(&File, &Counted) -> io::Result<T>) -> io::Result<T> {
+        let handle = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (file, counted) = handle.as_ref().ok_or(io::ErrorKind::NotFound)?;
+        run(file, counted)
     }
 }
 
 impl Held for RealHeld {
     fn usage(&self) -> io::Result<Usage> {
-        let (metadata, space) = (self.file.metadata()?, rustix::fs::fstatvfs(&self.file)?);
-        Ok(Usage {
-            len: metadata.len(),
-            is_linked: metadata.nlink() != 0,
-            // Once the file has no name, it gets no new handles, so this comes last.
-            is_open: self.counted.may_be_shared(),
-            free_bytes: space.f_bavail.saturating_mul(space.f_frsize),
+        self.with_file(|file, counted| {
+            let (metadata, space) = (file.metadata()?, rustix::fs::fstatvfs(file)?);
+            Ok(Usage {
+                len: metadata.len(),
+                is_linked: metadata.nlink() != 0,
+                // Once the file has no name, it gets no new handles, so this comes last.
+                is_open: counted.may_be_shared(),
+                free_bytes: space.f_bavail.saturating_mul(space.f_frsize),
+            })
         })
     }
 
     fn truncate(&self, len: u64) -> io::Result<()> {
-        self.file.set_len(len)
+        self.with_file(|file, _| file.set_len(len))
     }
 
     fn start_freeing(self: Box<Self>) {
         drop(QUEUE.send(self));
-    }
-}
-
-impl Drop for RealHeld {
-    fn drop(&mut self) {
-        HELD.fetch_sub(1, Relaxed);
     }
 }
