@@ -144,8 +144,10 @@ fn finish_load(
 ) -> Result<(), Failure> {
     simulation.set_healthy(world, connected);
     let cluster = &simulation.cluster;
-    cluster.stable_since.set(Some(world.now()));
-    let deadline = world.now() + LOAD_TIMEOUT;
+    // A throttled link's fault lasts until its backlog has arrived.
+    let stable_from = |world: &World| world.now().max(world.network.drained_at);
+    cluster.stable_since.set(Some(stable_from(world)));
+    let deadline = stable_from(world) + LOAD_TIMEOUT;
     let (mut lagging_for, mut is_reconnected) = (Duration::ZERO, false);
     let (mut overrun_for, mut reachable) = (Duration::ZERO, connected.to_vec());
     let mut membership_at = world.committed_membership().0;
@@ -171,7 +173,7 @@ fn finish_load(
                 world.discard_state(id)?;
                 world.start(id)?;
             }
-            cluster.stable_since.set(Some(world.now()));
+            cluster.stable_since.set(Some(stable_from(world)));
         }
         let is_lagging =
             needs_snapshot(world, &connected) || connected.iter().any(|&id| is_overrun(world, id));
@@ -184,7 +186,7 @@ fn finish_load(
             world.heal_all();
             world.start_all()?;
             reachable = world.node_ids().collect();
-            cluster.stable_since.set(Some(world.now()));
+            cluster.stable_since.set(Some(stable_from(world)));
         }
         // The tombstones at the compact revision can leave the leader no space for a snapshot. The
         // manual compacts again.

@@ -73,6 +73,8 @@ pub(crate) struct Network {
     /// The latest arrival time on each snapshot connection, by sender and connection number.
     last_bulk: BTreeMap<(NodeId, u64), u64>,
     pub(crate) connections: Connections,
+    /// When the restored links have sent what they had queued, which leaves at the throttled rate.
+    pub(crate) drained_at: Duration,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -118,6 +120,7 @@ impl Network {
             links: Vec::new(),
             last_bulk: BTreeMap::new(),
             connections: Connections::default(),
+            drained_at: Duration::ZERO,
         }
     }
 
@@ -154,7 +157,12 @@ impl Network {
     /// Limits one direction, in bytes per second. Zero removes its own limit.
     pub(crate) fn set_rate(&mut self, from: NodeId, to: NodeId, rate: u64) -> bool {
         let link = self.link(from, to);
-        std::mem::replace(&mut link.rate, rate) != rate
+        let has_changed = std::mem::replace(&mut link.rate, rate) != rate;
+        if has_changed && rate == 0 {
+            let ends = link.queues[..SNAPSHOTS].iter().map(|queue| queue.backlog(Timestamp(0)));
+            self.drained_at = ends.max().unwrap_or_default().max(self.drained_at);
+        }
+        has_changed
     }
 
     pub(crate) fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
