@@ -5,6 +5,7 @@
 use std::{ops::RangeInclusive, time::Duration};
 
 use super::{
+    guarantees::LOG_LIMIT_MIN,
     load::{BUSY_GROUP, LARGE_COMMAND_RATE_MAX, LARGE_GROUPS},
     scenario::{Action, Phase, Scenario, Settings, Step},
 };
@@ -182,6 +183,11 @@ fn exhaust(scarcity: Scarcity, settings: &mut Settings, draws: &mut Draws) {
             settings.snapshot_after_bytes = draws.log_uniform(20_000..=200_000);
             settings.purge_entries = draws.within(1..=5);
         }
+    }
+    if matches!(scarcity, Scarcity::Log | Scarcity::Disk) {
+        // As above, the log holds twice the bytes that are written while a snapshot is taken and restored.
+        let micros_max = LOG_LIMIT_MIN * 1_000_000 / (4 * settings.busy_rate);
+        settings.snapshot_micros = settings.snapshot_micros.min(micros_max);
     }
 }
 

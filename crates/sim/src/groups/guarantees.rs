@@ -35,7 +35,7 @@ const STEP_DOWN_LIMIT: Duration = Duration::from_secs(10);
 const ACCEPT_LIMIT: Duration = Duration::from_secs(10);
 
 /// A lower limit of the shared log has no effect.
-const LOG_LIMIT_MIN: u64 = 8 * SEGMENT_BYTES;
+pub(super) const LOG_LIMIT_MIN: u64 = 8 * SEGMENT_BYTES;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Obligation {
