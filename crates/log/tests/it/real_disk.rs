@@ -251,11 +251,11 @@ fn only_the_removed_peers_with_the_lowest_ids_are_remembered() {
 /// reader, because it was not opened through the disk.
 fn assert_freed_in_steps(observer: &std::fs::File, dir: &Path) {
     // Other platforms and nearly full disks free a file when it is closed.
-    if cfg!(not(target_os = "linux")) || RealDisk.space(dir).unwrap().free < 5 << 30 {
+    if cfg!(not(target_os = "linux")) || RealDisk.space(dir).expect("a mounted directory").free < 5 << 30 {
         return;
     }
     let started = std::time::Instant::now();
-    while observer.metadata().unwrap().len() != 0 {
+    while observer.metadata().expect("an open file").len() != 0 {
         assert!(started.elapsed().as_secs() < 30, "the file is not freed");
         std::thread::yield_now();
     }
