@@ -378,7 +378,13 @@ impl Collector {
         let bytes = live + REWRITE_OVERHEAD_BYTES;
         let lacks_space = pressure.free_bytes.map_or(pressure.is_disk_full, |free| free < bytes);
         let uses_spare = lacks_space && 0 < frames.maker.spares.count();
-        let result = self.reappend_metadata(*sources.end(), frames).and_then(|has_capacity| {
+        // A copy that may not fit is tried first, or its metadata could use up the reserve in vain.
+        let has_capacity = if lacks_space && !uses_spare {
+            Ok(true)
+        } else {
+            self.reappend_metadata(*sources.end(), frames)
+        };
+        let result = has_capacity.and_then(|has_capacity| {
             if has_capacity {
                 let index = self.index.clone();
                 self.rewrite = Some(Rewrite::begin(index, &frames.maker, sources, uses_spare)?);
