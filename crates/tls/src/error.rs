@@ -106,7 +106,7 @@ pub(crate) fn rejection(why: String) -> CertificateError {
     CertificateError::Other(OtherError(Box::<dyn Error + Send + Sync>::from(why).into()))
 }
 
-fn as_rustls(error: &io::Error) -> Option<&rustls::Error> {
+pub(crate) fn as_rustls(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }
 
@@ -220,6 +220,9 @@ pub(crate) fn explain(error: io::Error, options: &TlsOptions) -> io::Error {
             | PeerIncompatible::Tls12NotOffered
             | PeerIncompatible::Tls13RequiredForQuic,
         ) => "no TLS version in common with the remote host".to_owned(),
+        Incompatible(PeerIncompatible::IncorrectCertificateTypeExtension) => {
+            "the remote host presents no certificate; it probably uses a shared secret".to_owned()
+        }
         other => other.to_string(),
     };
     io::Error::new(error.kind(), text)

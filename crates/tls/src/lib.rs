@@ -3,6 +3,8 @@
 //! A [`Tls`] endpoint accepts connections, opens them, or both. It reloads changed files, so
 //! certificates, CAs and revocation lists can be rotated without a restart. A [`TlsError`] names
 //! the invalid file. Handshake errors describe the likely cause.
+//!
+//! A [`Secret`] authenticates and encrypts connections without certificates.
 
 mod adapted;
 mod address;
@@ -19,13 +21,15 @@ mod platform;
 mod policies;
 mod protected;
 mod revocation;
+mod secret;
 mod self_made;
+mod streams;
 mod trust;
 mod verify;
 
 use std::{
     fmt, io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     panic::RefUnwindSafe,
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -34,7 +38,7 @@ use std::{
 
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::{AsyncRead, AsyncWrite},
     net::TcpStream,
     time::{self, Instant},
 };
@@ -44,10 +48,12 @@ use tokio_util::either::Either;
 pub use error::TlsError;
 pub use migration::MigrationRole;
 pub use protected::Protected;
+pub use secret::{Secret, SecretError};
 pub use self_made::{SelfMade, make_certificates};
 
-use error::explain;
+use error::{explain, explain_alert};
 use files::{Loaded, Stamp};
+use streams::{BoxStream, Opening, buffered, close_after_alert};
 use verify::ServerVerifier;
 
 /// A plaintext or TLS connection.
@@ -58,9 +64,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval between warnings about the same expiring certificate.
 const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// How long a rejected client has to read the alert and close the connection.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The TLS configuration. Certificates and keys are in PEM format. Start from the default and
 /// override fields.
@@ -232,6 +235,18 @@ impl Tls {
         self.0.options.allows_plain_text
     }
 
+    /// Returns whether every connection uses TLS, and both of its sides verify each other against the
+    /// configured CA file.
+    #[must_use]
+    pub fn is_mutual(&self) -> bool {
+        let options = &self.0.options;
+        options.cert_file.is_some()
+            && options.trusted_ca_file.is_some()
+            && !options.allows_plain_text
+            && (!options.skips_verification || options.has_allowlist())
+            && self.1.is_none()
+    }
+
     /// Performs the server side of the handshake.
     ///
     /// # Errors
@@ -241,33 +256,60 @@ impl Tls {
         if self.allows_plain_text() && !starts_with_tls(&stream).await? {
             return Ok(Either::Left(stream));
         }
+        let client = stream.peer_addr().map(|address| address.ip());
+        self.accept_with_tls(stream, client).await.map(Either::Right)
+    }
+
+    /// Like [`accept`](Self::accept), on any byte stream. `client` is the address that it comes from.
+    ///
+    /// # Errors
+    ///
+    /// Also fails without `client` if [`verifies_client_address`](TlsOptions::verifies_client_address)
+    /// is set.
+    pub async fn accept_stream<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
+        &self,
+        stream: S,
+        client: Option<IpAddr>,
+    ) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<S>> {
+        let stream = match Opening::read(Box::new(stream), self.allows_plain_text()).await? {
+            Opening::PlainText(stream) => return Ok(stream),
+            Opening::Tls(stream) => stream,
+        };
+        let client = client.ok_or_else(|| {
+            let why = "the client's address must be verified, but the stream has none";
+            io::Error::new(io::ErrorKind::PermissionDenied, why)
+        });
+        Ok(self.accept_with_tls(stream, client).await? as BoxStream)
+    }
+
+    async fn accept_with_tls<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
+        &self,
+        stream: S,
+        client: io::Result<IpAddr>,
+    ) -> io::Result<Box<Protected<S>>> {
         let loaded = self.loaded().await;
         let missing = || io::Error::other("no server certificate is configured");
         let config = Arc::clone(loaded.acceptor.as_ref().ok_or_else(missing)?);
-        let address = self.0.options.verifies_client_address.then(|| stream.peer_addr());
-        let address = address.transpose()?;
+        let client = self.0.options.verifies_client_address.then_some(client).transpose()?;
         let handshake = match self.0.options.migration_role() {
             Some(role) => role.begin_handshake(stream, config).await?,
             None => TlsAcceptor::from(config).accept(stream),
         };
         match handshake.into_fallible().await {
             Ok(stream) => {
-                let stream = Protected::new(stream);
-                if self.0.options.has_allowlist() && stream.peer_certificates().is_none() {
+                let stream = Box::new(Protected::new(stream, explain_alert));
+                let leaf = stream.peer_certificates().and_then(<[_]>::first).cloned();
+                if self.0.options.has_allowlist() && leaf.is_none() {
                     let why = "the client must present a certificate with an allowed name";
                     return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
                 }
-                let stream = Box::new(stream);
-                let leaf = stream.peer_certificates().and_then(<[_]>::first).cloned();
-                if let Some((leaf, address)) = leaf.zip(address) {
-                    address::verify(leaf, address.ip()).await?;
+                if let Some((leaf, client)) = leaf.zip(client) {
+                    address::verify(leaf, client).await?;
                 }
-                Ok(Either::Right(stream))
+                Ok(stream)
             }
             Err((error, stream)) => {
-                if error::has_sent_alert(&error) {
-                    tokio::spawn(time::timeout(DRAIN_TIMEOUT, close_after_alert(stream)));
-                }
+                close_after_alert(stream, &error);
                 Err(explain(error, &self.0.options))
             }
         }
@@ -281,13 +323,13 @@ impl Tls {
     /// Fails if the server does not use TLS or its certificate fails verification.
     pub async fn connect(&self, stream: TcpStream, hosts: &[String]) -> io::Result<Stream> {
         let address = stream.peer_addr();
-        match self.connect_with_tls(stream, hosts).await {
-            Err(error) if self.allows_plain_text() && error::is_no_tls(&error) => {
-                // The server has received a TLS record, so plaintext needs a new connection.
-                Ok(Either::Left(reconnect(address?).await?))
-            }
-            Err(error) => Err(explain(error, &self.0.options)),
-            Ok(stream) => Ok(Either::Right(stream)),
+        let mut names = server_names(hosts.iter().map(String::as_str));
+        if names.is_empty() {
+            names.push(ServerName::from(stream.peer_addr()?.ip()));
+        }
+        match self.connect_with_tls(stream, names).await? {
+            Some(stream) => Ok(Either::Right(stream)),
+            None => Ok(Either::Left(reconnect(address?).await?)),
         }
     }
 
@@ -298,29 +340,57 @@ impl Tls {
     ///
     /// Fails like [`connect`](Self::connect).
     pub async fn connect_to(&self, stream: TcpStream, addresses: &[String]) -> io::Result<Stream> {
-        let selected = match &self.1 {
-            Some(connectors) => connectors.select(addresses),
-            None => Some(self.clone()),
-        };
-        let Some(tls) = selected else { return Ok(Either::Left(stream)) };
-        let host =
-            |text: &String| text.rsplit_once(':').map_or(&**text, |(host, _)| host).to_owned();
-        let mut hosts: Vec<String> = addresses.iter().map(host).collect();
+        let Some(tls) = self.select(addresses) else { return Ok(Either::Left(stream)) };
+        let mut hosts: Vec<String> = hosts_of(addresses).map(str::to_owned).collect();
         hosts.push(stream.peer_addr()?.ip().to_string());
         tls.connect(stream, &hosts).await
     }
 
-    async fn connect_with_tls(
+    /// Like [`connect_to`](Self::connect_to), on any byte stream. The certificate must be valid for
+    /// the host of one of `addresses`. `reconnect` is awaited only for the fallback to plaintext.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if none of the hosts is a DNS name or an IP address.
+    pub async fn connect_stream<S, F>(
         &self,
-        stream: TcpStream,
-        hosts: &[String],
-    ) -> io::Result<Box<Protected>> {
-        let loaded = self.loaded().await;
-        let name = |host: &String| ServerName::try_from(strip_brackets(host).to_owned()).ok();
-        let mut names: Vec<ServerName<'static>> = hosts.iter().filter_map(name).collect();
-        if names.is_empty() {
-            names.push(ServerName::from(stream.peer_addr()?.ip()));
+        stream: S,
+        addresses: &[String],
+        reconnect: F,
+    ) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<S, F>>
+    where
+        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        F: Future<Output = io::Result<S>>,
+    {
+        let stream: BoxStream = Box::new(stream);
+        let Some(tls) = self.select(addresses) else { return Ok(stream) };
+        match tls.connect_with_tls(buffered(stream), server_names(hosts_of(addresses))).await? {
+            Some(stream) => Ok(stream as BoxStream),
+            None => Ok(Box::new(reconnect.await?) as BoxStream),
         }
+    }
+
+    /// Returns the endpoint that connects to `addresses`, or `None` for plaintext.
+    fn select(&self, addresses: &[String]) -> Option<Self> {
+        match &self.1 {
+            Some(connectors) => connectors.select(addresses),
+            None => Some(self.clone()),
+        }
+    }
+
+    /// Returns `None` to fall back to plaintext. The server has received a TLS record, so that needs
+    /// a new connection.
+    async fn connect_with_tls<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+        mut names: Vec<ServerName<'static>>,
+    ) -> io::Result<Option<Box<Protected<S>>>> {
+        if names.is_empty() {
+            let why =
+                "cannot verify the certificate, because the address has no DNS name or IP address";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+        }
+        let loaded = self.loaded().await;
         let first = names.remove(0);
         let mut config = ClientConfig::clone(&loaded.connector);
         config
@@ -328,8 +398,11 @@ impl Tls {
             .extend(self.0.options.migration_role().map(|it| it.protocol().to_vec()));
         let verifier = ServerVerifier { policy: loaded.server_policy.clone(), other_names: names };
         config.dangerous().set_certificate_verifier(Arc::new(verifier));
-        let connector = TlsConnector::from(Arc::new(config));
-        Ok(Box::new(Protected::new(connector.connect(first, stream).await?)))
+        match TlsConnector::from(Arc::new(config)).connect(first, stream).await {
+            Ok(stream) => Ok(Some(Box::new(Protected::new(stream, explain_alert)))),
+            Err(error) if self.allows_plain_text() && error::is_no_tls(&error) => Ok(None),
+            Err(error) => Err(explain(error, &self.0.options)),
+        }
     }
 
     /// Returns the loaded configuration, after reloading changed files if a check is due.
@@ -406,20 +479,28 @@ pub fn has_certificate(stream: &Stream) -> bool {
     matches!(stream, Stream::Right(stream) if stream.peer_certificates().is_some())
 }
 
+fn hosts_of(addresses: &[String]) -> impl Iterator<Item = &str> {
+    addresses.iter().map(|text| text.rsplit_once(':').map_or(&**text, |(host, _)| host))
+}
+
+/// Skips the hosts that no certificate can name.
+fn server_names<'a>(hosts: impl Iterator<Item = &'a str>) -> Vec<ServerName<'static>> {
+    hosts.filter_map(|host| ServerName::try_from(strip_brackets(host).to_owned()).ok()).collect()
+}
+
 /// Removes the brackets from an IPv6 address.
 fn strip_brackets(host: &str) -> &str {
     host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
 }
 
-/// Returns whether the client starts with a TLS handshake record. A plaintext peer message starts
-/// with its length, whose second byte is never 3.
+/// Returns whether the client starts with a TLS handshake record.
 async fn starts_with_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0; 2];
     loop {
         match stream.peek(&mut first).await? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            1 if first[0] == 0x16 => time::sleep(Duration::from_millis(1)).await,
-            count => return Ok(count == 2 && first == [0x16, 3]),
+            1 if first[0] == streams::TLS_RECORD[0] => time::sleep(Duration::from_millis(1)).await,
+            count => return Ok(count == 2 && first == streams::TLS_RECORD),
         }
     }
 }
@@ -428,13 +509,4 @@ async fn reconnect(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
-}
-
-/// Closes a connection after sending an alert, and drains its input. Closing with unread input
-/// would reset the connection, and the client could lose the alert.
-async fn close_after_alert(mut stream: TcpStream) -> io::Result<()> {
-    stream.shutdown().await?;
-    let mut rest = [0; 1024];
-    while stream.read(&mut rest).await? != 0 {}
-    Ok(())
 }

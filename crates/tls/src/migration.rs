@@ -6,7 +6,7 @@
 use std::{io, sync::Arc};
 
 use rustls::{ServerConfig, server::Acceptor};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{Accept, LazyConfigAcceptor};
 
 /// Why an endpoint allows plaintext. Endpoints with different roles use plaintext with each other.
@@ -36,11 +36,11 @@ impl MigrationRole {
     }
 
     /// Reads the client's first message. Fails if the client has the other role.
-    pub(crate) async fn begin_handshake(
+    pub(crate) async fn begin_handshake<S: AsyncRead + AsyncWrite + Unpin>(
         self,
-        stream: TcpStream,
+        stream: S,
         config: Arc<ServerConfig>,
-    ) -> io::Result<Accept<TcpStream>> {
+    ) -> io::Result<Accept<S>> {
         let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         if start.client_hello().alpn().into_iter().flatten().any(|it| it == self.other().protocol())
         {

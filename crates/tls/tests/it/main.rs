@@ -4,3 +4,5 @@ mod common;
 mod connections;
 mod rejections;
 mod resumption;
+mod secrets;
+mod streams;
