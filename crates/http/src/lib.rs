@@ -4,6 +4,7 @@
 //! - [`admin_router`] serves health checks, metrics, administration and backups.
 //! - [`serve`] and [`serve_tls`] listen for either. You can also merge them into your own router.
 //! - [`serve_with_shutdown`] and [`serve_tls_with_shutdown`] also shut down gracefully.
+//! - [`Peers`] carries the Raft traffic over the same port.
 //! - [`connect`] creates a client that executes each command exactly once, on any server.
 //!
 //! ```
@@ -26,6 +27,7 @@ mod client;
 mod connector;
 mod limits;
 mod metrics;
+mod peers;
 mod platform;
 mod server;
 mod wire;
@@ -35,9 +37,18 @@ pub use admin::{admin_router, admin_router_with_metrics};
 pub use application::{Servable, router, router_with_queries};
 pub use axum;
 pub use client::{BuildError, CallError, ClientBuilder, Http, connect};
+pub use peers::{Peers, PeersError, SharedPort};
 pub use server::{ServeError, serve, serve_tls, serve_tls_with_shutdown, serve_with_shutdown};
 
 /// Runs the code blocks of the guide.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/library/http-api.md")]
 struct Guide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/library/peer-connections.md")]
+struct PeerGuide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/library/switching-from-openraft.md")]
+struct OpenraftGuide;

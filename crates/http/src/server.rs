@@ -23,6 +23,10 @@ use crate::{
 /// The buffer of a connection, which also limits a request's headers.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(250);
+/// How many connections a full shared port still accepts, to find those of peers.
+const OVERFLOW_MAX: usize = 32;
+/// How long such a connection may stay open without an upgrade.
+const OVERFLOW_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The error returned by [`serve`] and its variants.
 #[derive(Debug, thiserror::Error)]
@@ -127,7 +131,10 @@ pub async fn serve_with_shutdown(
     signal: impl Future<Output = ()>,
     grace_period: Duration,
 ) -> Result<(), ServeError> {
-    accept(bind(address).await?, router, None, signal).await.drain(grace_period).await;
+    accept(bind(address).await?, Service::new(router, None), signal)
+        .await
+        .drain(grace_period)
+        .await;
     Ok(())
 }
 
@@ -143,19 +150,38 @@ pub async fn serve_tls_with_shutdown(
     signal: impl Future<Output = ()>,
     grace_period: Duration,
 ) -> Result<(), ServeError> {
-    accept(bind(address).await?, router, Some(tls), signal).await.drain(grace_period).await;
+    accept(bind(address).await?, Service::new(router, Some(tls)), signal)
+        .await
+        .drain(grace_period)
+        .await;
     Ok(())
 }
 
+/// What a listener serves.
+pub(crate) struct Service {
+    pub(crate) router: Router,
+    pub(crate) tls: Option<Tls>,
+    /// The maximum number of connections. Upgraded ones do not count.
+    pub(crate) limit: usize,
+    /// Briefly serves connections beyond the limit. Without it, they wait in the kernel's backlog.
+    pub(crate) overflow: Option<Router>,
+}
+
+impl Service {
+    pub(crate) fn new(router: Router, tls: Option<Tls>) -> Self {
+        Self { router, tls, limit: connections_max(), overflow: None }
+    }
+}
+
 /// The connections of one listener. Dropping this closes them.
-struct Connections {
+pub(crate) struct Connections {
     tasks: JoinSet<()>,
     is_draining: watch::Sender<bool>,
 }
 
 impl Connections {
     /// Closes each connection after its current request, and all of them after `grace_period`.
-    async fn drain(mut self, grace_period: Duration) {
+    pub(crate) async fn drain(mut self, grace_period: Duration) {
         self.is_draining.send_replace(true);
         let finished = async { while self.tasks.join_next().await.is_some() {} };
         if timeout(grace_period, finished).await.is_err() {
@@ -167,7 +193,7 @@ impl Connections {
 }
 
 /// A listening socket whose port is free as soon as it is dropped.
-struct Listener(TcpListener);
+pub(crate) struct Listener(TcpListener);
 
 /// Closing the socket is not enough while a child process that is starting shares its descriptor.
 impl Drop for Listener {
@@ -177,46 +203,53 @@ impl Drop for Listener {
     }
 }
 
-async fn bind(address: impl ToSocketAddrs + fmt::Debug) -> Result<Listener, ServeError> {
+pub(crate) async fn bind(address: impl ToSocketAddrs + fmt::Debug) -> Result<Listener, ServeError> {
     let text = format!("{address:?}").replace('"', "");
     let bound = TcpListener::bind(address).await;
     bound.map(Listener).map_err(|source| ServeError::Bind { address: text, source })
 }
 
 /// Accepts connections until `signal` completes. Then closes the listener, and returns the open ones.
-async fn accept(
+pub(crate) async fn accept(
     listener: Listener,
-    router: Router,
-    tls: Option<Tls>,
+    service: Service,
     signal: impl Future<Output = ()>,
 ) -> Connections {
+    let Service { router, tls, limit, overflow } = service;
     let router = router.with_state(()); // builds the routes once, instead of for each request
-    let limit = connections_max();
     let mut signal = pin!(signal);
     let mut tasks = JoinSet::new();
+    let mut extra = JoinSet::new();
     let is_draining = watch::Sender::new(false);
     loop {
-        // At the limit, new connections wait in the kernel's backlog.
+        let is_full = limit <= tasks.len();
+        let overflow = overflow.as_ref().filter(|_| is_full && extra.len() < OVERFLOW_MAX);
         let accepted = tokio::select! {
             biased;
             () = &mut signal => return Connections { tasks, is_draining },
             Some(_) = tasks.join_next() => continue,
-            accepted = listener.0.accept(), if tasks.len() < limit => accepted,
+            Some(_) = extra.join_next() => continue,
+            accepted = listener.0.accept(), if !is_full || overflow.is_some() => accepted,
         };
         match accepted {
             Ok((stream, caller)) => {
                 let connection = serve_connection(
                     stream,
                     caller,
-                    router.clone(),
+                    overflow.unwrap_or(&router).clone(),
                     tls.clone(),
                     is_draining.subscribe(),
                 );
-                tasks.spawn(async move {
+                let connection = async move {
                     if let Err(error) = connection.await {
                         tracing::debug!(%caller, %error, "an HTTP connection failed");
                     }
-                });
+                };
+                if is_full {
+                    extra.spawn(timeout(OVERFLOW_TIMEOUT, connection));
+                } else {
+                    tasks.spawn(connection);
+                }
             }
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Err(error) => {

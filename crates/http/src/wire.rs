@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 pub(crate) const CALL_PATH: &str = "/kontiki/call";
 pub(crate) const ADMIN_PATH: &str = "/kontiki/admin";
+pub(crate) const PEER_PATH: &str = "/kontiki/peer";
+/// The protocol to which a peer upgrades its connection.
+pub(crate) const PEER_PROTOCOL: &str = "kontiki-peer";
 pub(crate) const JSON: &str = "application/json";
 
 /// The failures of [`kontiki::remote::Response`] that this crate creates, in their released format.

@@ -21,6 +21,8 @@ guides! {
     membership: "membership.md",
     monitoring: "monitoring.md",
     multiple_groups: "multiple-groups.md",
+    #[cfg(not(doctest))] // needs `kontiki-http`, which runs its doctests
+    peer_connections: "peer-connections.md",
     reads_and_writes: "reads-and-writes.md",
     recovery: "recovery.md",
     remote_clients: "remote-clients.md",
@@ -28,6 +30,8 @@ guides! {
     sql: "sql.md",
     state_machines: "state-machines.md",
     storage_and_transports: "storage-and-transports.md",
+    #[cfg(not(doctest))] // needs `kontiki-http`, which runs its doctests
+    switching_from_openraft: "switching-from-openraft.md",
     #[cfg(not(doctest))] // needs `kontiki-sim`, which runs its doctests
     testing: "testing.md",
     typed_applications: "typed-applications.md",

@@ -17,6 +17,8 @@
 //! - **To shard data over many Raft groups**, start a [`Host`]. Its groups share one log, one port
 //!   and a few threads ([guide](guides::multiple_groups)).
 //! - **To serve clients in other processes**, add `kontiki-http` ([guide](guides::http_api)).
+//! - **To move a service from openraft**, with its data and its port, follow the
+//!   [guide](guides::switching_from_openraft).
 //! - **To test your application under injected faults**, add `kontiki-sim`
 //!   ([guide](guides::testing)).
 //!
@@ -77,8 +79,9 @@
 //! - `serde`: typed applications, in memory or on a database, and remote clients.
 //! - `testing`: [`testing::Cluster`], which runs real nodes in one process, and conformance suites
 //!   for logs, transports and databases.
-//! - `tls`: mutual TLS between peers, with `Builder::tls`. **Without it, peer traffic is neither
-//!   encrypted nor authenticated**, so keep the peer port on a private network.
+//! - `tls`: `Builder::secret` and `Builder::tls`, which secure [peer connections](guides::peer_connections).
+//!   **Without either, peer traffic is neither encrypted nor authenticated**, so keep the peer port on a
+//!   private network.
 //!
 //! # Architecture
 //!

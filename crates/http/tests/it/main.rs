@@ -8,5 +8,6 @@ mod client;
 mod common;
 mod example;
 mod limits;
+mod peers;
 mod shutdown;
 mod tls;

@@ -4,13 +4,19 @@ use std::{fmt, io, net::TcpListener, path::PathBuf, sync::Arc, time::Duration};
 
 use kontiki_disk::{Disk, RealDisk};
 use kontiki_log::LogOptions;
-use kontiki_raft::{Config, NodeId};
+use kontiki_raft::{Bytes, Config, NodeId};
 
+#[cfg(feature = "tls")]
+use crate::transport::tcp::Security;
 use crate::{
     Clock, Compaction, Isolation, LogStore, Raft, SessionLimits, SessionResponse, StateMachine,
-    Transport, backup::Source, clock::lease_drift, machine::snapshots::SessionCodec,
-    node_logic::lifecycle::record::Scope, runtime::handle_parts::Adapter,
-    transport::tcp::Encryption,
+    Streams, Transport,
+    backup::{Source, StateKind, import},
+    clock::lease_drift,
+    machine::snapshots::SessionCodec,
+    node_logic::lifecycle::record::Scope,
+    runtime::handle_parts::Adapter,
+    transport::tcp::Connector,
 };
 
 type FoundingCheck = Box<dyn FnOnce() -> Result<(), String> + Send + Sync>;
@@ -36,6 +42,7 @@ pub struct Builder<S: StateMachine> {
     pub(crate) seeds: Option<Vec<String>>,
     pub(crate) scope: Scope,
     pub(crate) advertise: Option<String>,
+    pub(crate) context: Option<Bytes>,
     pub(crate) cluster_token: String,
     pub(crate) request_timeout: Option<Duration>,
     pub(crate) disk: Arc<dyn Disk>,
@@ -44,7 +51,7 @@ pub struct Builder<S: StateMachine> {
     /// `None` selects the TCP transport.
     pub(crate) transport: Option<Box<dyn Transport>>,
     pub(crate) socket: Option<TcpListener>,
-    pub(crate) encryption: Encryption,
+    pub(crate) connector: Connector,
     pub(crate) isolation: Option<Isolation>,
     pub(crate) clock: Option<Arc<dyn Clock>>,
     pub(crate) compaction: Compaction,
@@ -85,6 +92,7 @@ impl<S: StateMachine> Raft<S> {
             seeds: None,
             scope: Scope::default(),
             advertise: None,
+            context: None,
             cluster_token: String::new(),
             request_timeout: None,
             disk: Arc::new(RealDisk),
@@ -92,7 +100,7 @@ impl<S: StateMachine> Raft<S> {
             log_store: None,
             transport: None,
             socket: None,
-            encryption: Encryption::default(),
+            connector: Connector::default(),
             isolation: None,
             clock: None,
             compaction: Compaction::default(),
@@ -190,7 +198,7 @@ impl<S: StateMachine> Builder<S> {
     /// be listed as it [advertises](Self::advertise) itself.
     ///
     /// Any node that reaches the peer port and has the [token](Self::cluster_token) can join. Use
-    /// TLS or a private network. Seeds require the default transport.
+    /// a secret, TLS or a private network. Seeds require the default transport.
     ///
     /// ```
     /// use kontiki::{Raft, StartError, StateMachine};
@@ -354,6 +362,26 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
+    /// Bootstraps a new cluster on an existing state, unless the cluster exists. The file at `path`
+    /// holds the bytes that [`StateMachine::restore`] reads. Use this to move from another Raft library.
+    ///
+    /// The rules of [`restore_file`](Self::restore_file) apply, and a persistent state machine must be
+    /// empty. The file has no checksum, so `restore` should detect that it is truncated. The first seed
+    /// needs disk space for two more copies of it.
+    ///
+    /// `start` fails for a typed application, whose snapshots have the library's own format. A database
+    /// has `import` instead.
+    #[doc(alias("migrate", "install_snapshot"))]
+    pub fn import_snapshot(mut self, path: impl Into<PathBuf>) -> Self {
+        let path = path.into();
+        let kind =
+            StateKind::of(self.extension.is_some(), self.machine.durable_applied().is_some());
+        self.backup = Some(Source::Lazy(Box::new(move |dir, application| {
+            import::of_snapshot(&path, kind, dir, application)
+        })));
+        self
+    }
+
     /// Names the application in this node's backups. [`restore`](Self::restore) rejects a backup
     /// with another name, even if the state machine could decode it. The default is empty.
     pub fn application_name(mut self, name: impl Into<Arc<str>>) -> Self {
@@ -373,6 +401,21 @@ impl<S: StateMachine> Builder<S> {
     /// have exchanged their addresses, first update one of them to an unused address.
     pub fn advertise(mut self, address: impl Into<String>) -> Self {
         self.advertise = Some(address.into());
+        self
+    }
+
+    /// Sets this member's [context](crate::Member::metadata), such as the application's own ID for the
+    /// node, or its client address. Every member can read it in [`Status::membership`](crate::Status).
+    ///
+    /// The node proposes it as a membership change, whenever the membership has another one. That needs a
+    /// quorum, and [`start`](Self::start) does not wait for it. Until then, the context is empty, or that
+    /// of the member that this one replaces. Without this call, the node leaves its context alone.
+    ///
+    /// The context may have up to 4 KiB. The library does not check that it is unique. A witness
+    /// rejects this setting, so set its context with [`Change::Update`](crate::Change::Update).
+    #[doc(alias("metadata", "node_info"))]
+    pub fn context(mut self, context: impl Into<Bytes>) -> Self {
+        self.context = Some(context.into());
         self
     }
 
@@ -649,6 +692,17 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
+    /// Runs the default transport over the application's own streams, such as those of a shared port.
+    /// Seeds, identity checks, secrets and TLS work as they do over TCP.
+    ///
+    /// The node binds no port, except for [`also_listen`](Self::also_listen). Its address is still the
+    /// `host:port` that peers pass to their hook. Set it with [`advertise`](Self::advertise),
+    /// [`listen`](Self::listen) or [`bootstrap`](Self::bootstrap).
+    pub fn streams(mut self, streams: Streams) -> Self {
+        self.connector.set_streams(streams);
+        self
+    }
+
     /// Installs a switch that partitions this node from its peers, for demonstrations and tests.
     pub fn isolation(mut self, isolation: &Isolation) -> Self {
         self.isolation = Some(isolation.clone());
@@ -659,7 +713,18 @@ impl<S: StateMachine> Builder<S> {
     /// Requires the `tls` feature.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: kontiki_tls::Tls) -> Self {
-        self.encryption.tls = Some(tls);
+        self.connector.set_security(Security::Tls(tls));
+        self
+    }
+
+    /// Authenticates and encrypts peer connections with a shared secret instead of certificates. A node
+    /// without it can neither join, vote nor read. Requires the `tls` feature and the default transport.
+    ///
+    /// The [guide](crate::guides::peer_connections) explains how to enable and rotate it in a running
+    /// cluster.
+    #[cfg(feature = "tls")]
+    pub fn secret(mut self, secret: kontiki_tls::Secret) -> Self {
+        self.connector.set_security(Security::Secret(secret));
         self
     }
 

@@ -26,6 +26,7 @@
 //! ```
 
 pub(crate) mod format;
+pub(crate) mod import;
 mod marker;
 mod restore;
 mod source;

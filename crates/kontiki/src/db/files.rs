@@ -1,22 +1,20 @@
 //! Converts between backups and the files that a database has without the library.
 
 use std::{
-    fs::{self, File},
-    io::{self, Read, Seek as _},
+    fs::File,
+    io::{self, Read},
     path::{Path, PathBuf},
 };
-
-use kontiki_raft::EntryId;
 
 use super::{Database, DatabaseError, Persistent, Rules, Transactional, rows::State, snapshot};
 use crate::{
     Builder,
-    backup::{BackupError, BackupInfo, Source, StateKind, format},
+    backup::{
+        BackupError, Source, StateKind, format,
+        import::{IMPORTED_AT, NO_SESSIONS, of_state},
+    },
     typed::FIRST_VERSION,
 };
-
-/// The length of an empty session table, with which the payload of a backup starts.
-const NO_SESSIONS: [u8; 8] = [0; 8];
 
 impl<A: Transactional<D>, D: Database> Builder<Persistent<A, D>> {
     /// Founds the cluster on a copy of the database at `path`, whose schema is that of `version`. Only
@@ -51,20 +49,10 @@ fn to_backup<D: Database>(
     dir: &Path,
     application: &str,
 ) -> io::Result<File> {
-    let last = EntryId::new(1, 1);
-    let state = State { applied: last.index, version, is_decided: true, rules: Rules::SECOND };
-    let header = [&NO_SESSIONS[..], &snapshot::header::<D>(state)?].concat();
-    let application = application.to_owned();
-    let info = BackupInfo { cluster: 0, last, kind: StateKind::Database, application };
-    fs::create_dir_all(dir)?;
-    let path = dir.join("import");
-    let mut file =
-        File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
-    fs::remove_file(path)?;
-    let written = format::write(&info, &mut header.chain(export), &mut file);
-    written.map_err(|error| io::Error::other(crate::with_causes(&error)))?;
-    file.rewind()?;
-    Ok(file)
+    let state =
+        State { applied: IMPORTED_AT.index, version, is_decided: true, rules: Rules::SECOND };
+    let header = snapshot::header::<D>(state)?;
+    of_state(header.chain(export), StateKind::Database, dir, application)
 }
 
 /// Verifies a backup, and copies the [export](Database::export) in it to `to`. Returns the version of

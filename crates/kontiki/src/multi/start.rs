@@ -44,6 +44,7 @@ impl HostBuilder {
     /// Dropping the future aborts the startup and stops the host.
     pub async fn start(mut self) -> Result<Host, StartError> {
         self.validate()?;
+        self.connector.check(self.socket.is_some(), false).map_err(setting)?;
         if self.log_options.seed == 0 {
             self.log_options.seed = random()?;
         }
@@ -53,7 +54,7 @@ impl HostBuilder {
         let settings = NetworkSettings {
             host: id,
             cluster: self.cluster(),
-            encryption: self.encryption.clone(),
+            connector: self.connector.clone(),
             frame_bytes_max: message_bytes_max(&self.config) + (1 << 20),
             queue_bytes_max: (self.memory_budget / 16).clamp(4 << 20, 64 << 20),
         };
@@ -94,7 +95,9 @@ impl HostBuilder {
             )));
         }
         let own = self.peers.get(&self.id);
-        let address = self.listen.as_ref().or(own).cloned().unwrap_or_default();
+        // Nothing is bound for streams, so any of the host's addresses will do.
+        let advertised = self.advertise.as_ref().filter(|_| self.connector.has_streams());
+        let address = self.listen.as_ref().or(own).or(advertised).cloned().unwrap_or_default();
         let listener = match self.socket.take() {
             Some(socket) => Listener::adopt(socket),
             None if address.is_empty() => {
@@ -102,16 +105,15 @@ impl HostBuilder {
                     "a host requires an address; set `listen`, or list it in `peers`",
                 ));
             }
-            None => Listener::bind(&address).await,
+            None => self.connector.listen(&address).await,
         };
-        let bound = listener.and_then(|listener| Ok((listener.local_addr()?, listener)));
-        let (bound, listener): (SocketAddr, _) =
-            bound.map_err(|source| StartError::Listen { address, source })?;
+        let bound = listener.and_then(|listener| Ok((listener.address()?, listener)));
+        let (bound, listener) = bound.map_err(|source| StartError::Listen { address, source })?;
         if self.advertise.is_none() && own.is_none_or(|address| !is_connectable(address)) {
-            if bound.ip().is_unspecified() {
+            if !is_connectable(&bound) {
                 return Err(setting(format!("peers cannot connect to {bound}; set `advertise`")));
             }
-            self.advertise = Some(bound.to_string());
+            self.advertise = Some(bound);
         }
         Ok(listener)
     }

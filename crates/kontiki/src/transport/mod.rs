@@ -1,7 +1,8 @@
 //! The network between the nodes.
 //!
-//! A node uses a [`TcpTransport`] unless you pass another [`Transport`]. See the
-//! [guide](crate::guides::storage_and_transports).
+//! A node uses a [`TcpTransport`] unless you pass another [`Transport`]. The default transport also runs
+//! over your own [`Streams`]. See the guides to [peer connections](crate::guides::peer_connections) and
+//! [custom transports](crate::guides::storage_and_transports).
 //!
 //! Messages may be lost, delayed, duplicated or reordered. They must not be altered or delivered to
 //! the wrong node.
@@ -29,7 +30,7 @@ pub(crate) mod tcp;
 pub use self::{
     channel::ChannelTransport,
     isolation::Isolation,
-    tcp::{Discovered, TcpTransport, discover},
+    tcp::{AcceptError, Discovered, Streams, TcpTransport, discover},
 };
 use crate::{
     AppliedHash, BoxFuture, Fault, Fence, ProposeError, SnapshotStore, SnapshotTransfer,

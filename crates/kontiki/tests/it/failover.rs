@@ -104,3 +104,7 @@ async fn closed_connections_replace_a_leader_without_an_election_timeout() {
     nodes[0].propose("after").await.unwrap();
     assert_eq!(nodes[1].read(|list| list.0.len()).await.unwrap(), 4);
 }
+
+crate::support::wiring::also_rewired! {
+    closed_connections_replace_a_leader_without_an_election_timeout,
+}

@@ -22,8 +22,10 @@ use kontiki_raft::{Config, Membership, NodeId, RestoreError, StoreId};
 use tokio::sync::watch;
 
 use super::handle::Shared;
+#[cfg(feature = "tls")]
+use crate::transport::tcp::Security;
 use crate::{
-    Clock, Compaction, MonotonicClock, StartError, StateMachine, Witness,
+    Clock, Compaction, MonotonicClock, StartError, StateMachine, Streams, Witness,
     clock::lease_drift,
     multi::{
         Executor, FrameSink, Host, Machines, Network,
@@ -36,7 +38,7 @@ use crate::{
     runtime::{event_loop::Runnable, handle_parts::Phase, mailbox::Mailbox},
     standalone::start::setting,
     targets,
-    transport::tcp::Encryption,
+    transport::tcp::Connector,
 };
 
 /// Hosts exchange addresses at every tenth heartbeat, so a new host knows its peers after this many.
@@ -68,7 +70,7 @@ pub struct HostBuilder {
     requires_two_copies: bool,
     disk: Arc<dyn Disk>,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) encryption: Encryption,
+    pub(crate) connector: Connector,
 }
 
 /// A host whose components are not running yet.
@@ -124,7 +126,7 @@ impl Host {
             requires_two_copies: false,
             disk: Arc::new(RealDisk),
             clock: Arc::new(MonotonicClock::new()),
-            encryption: Encryption::default(),
+            connector: Connector::default(),
         }
         .witnesses_with(Machines::new(|_| Ok(Witness)))
     }
@@ -352,7 +354,22 @@ impl HostBuilder {
     /// Enables mutual TLS between hosts. Requires the `tls` feature.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: kontiki_tls::Tls) -> Self {
-        self.encryption.tls = Some(tls);
+        self.connector.set_security(Security::Tls(tls));
+        self
+    }
+
+    /// Authenticates and encrypts the connections between hosts with a shared secret. See
+    /// [`Builder::secret`](crate::Builder::secret). Requires the `tls` feature.
+    #[cfg(feature = "tls")]
+    pub fn secret(mut self, secret: kontiki_tls::Secret) -> Self {
+        self.connector.set_security(Security::Secret(secret));
+        self
+    }
+
+    /// Connects to other hosts over the application's own streams, and binds no port. See
+    /// [`Builder::streams`](crate::Builder::streams).
+    pub fn streams(mut self, streams: Streams) -> Self {
+        self.connector.set_streams(streams);
         self
     }
 

@@ -1,4 +1,4 @@
-//! How a member adds a node that has asked to join, and records its own move.
+//! How a member adds a node that has asked to join, and records its own address and context.
 //!
 //! Every request creates a new member, so no node ID is ever given to two data directories. The
 //! member reads its membership, then probes the address, and changes the membership only if it is
@@ -152,6 +152,15 @@ impl Enrollment {
     pub fn of_move(base: Arc<Membership>, id: NodeId, address: &str) -> Option<Self> {
         let member = base.member(id).filter(|member| !overlap(&member.address, address))?;
         let update = Change::Update { id, address: address.into(), context: member.metadata() };
+        Some(Self { base, changes: vec![update] })
+    }
+
+    /// Plans the change that records the `context` of the member `id`, if it has another one.
+    #[must_use]
+    pub fn of_context(base: Arc<Membership>, id: NodeId, context: &Bytes) -> Option<Self> {
+        let member = base.member(id).filter(|member| member.metadata() != context)?;
+        let update =
+            Change::Update { id, address: Arc::clone(&member.address), context: context.clone() };
         Some(Self { base, changes: vec![update] })
     }
 

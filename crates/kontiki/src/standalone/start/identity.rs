@@ -104,7 +104,7 @@ impl<S: StateMachine> Builder<S> {
         let hints = Hints {
             advertised: seeds.map(|it| it.address.to_string()).or_else(|| self.advertise.clone()),
             others: self.join.clone().or_else(|| self.seeds.clone()).unwrap_or_default(),
-            encryption: std::mem::take(&mut self.encryption),
+            connector: std::mem::take(&mut self.connector),
             ..Hints::default()
         };
         Ok(ConfiguredTcp { socket, others, hints })

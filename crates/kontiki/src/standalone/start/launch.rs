@@ -1,6 +1,8 @@
 //! Starts the transport, the threads and the event loop of a recovered node.
 
-use super::{disks::Opened, message_bytes_max, newest_membership, threads::Spawner};
+use super::{
+    context::OwnContext, disks::Opened, message_bytes_max, newest_membership, threads::Spawner,
+};
 use std::sync::Arc;
 
 use kontiki_raft::{Config, Reporting};
@@ -50,6 +52,7 @@ pub(super) struct Ready<S: StateMachine> {
     pub(super) group: Option<Arc<str>>,
     pub(super) extension: Option<Arc<dyn Adapter>>,
     pub(super) application: Arc<str>,
+    pub(super) context: Option<OwnContext>,
     /// The group span for all of the node's log events.
     pub(super) span: Span,
 }
@@ -107,7 +110,7 @@ impl<S: StateMachine> Ready<S> {
             queue_budget,
             meters,
         });
-        let sources = Sources { internal, outlet, _keep: (events, inbox) };
+        let sources = Sources { internal, outlet, _keep: (events, inbox.clone()) };
         let has_strict_log_limit = self.has_strict_log_limit;
         let removals = tokio::task::JoinSet::new();
         let resources = Dedicated {
@@ -120,8 +123,16 @@ impl<S: StateMachine> Ready<S> {
         };
         let record = Some(guard.subscribe());
         let group = Standalone::new(driver, resources, sources, known_stores, guard);
-        tokio::spawn(group.run(clock).instrument(span));
-        let Self { session_policy, extension, application, .. } = self;
-        Ok(Raft::new(HandleParts { record, session_policy, extension, application, ..handle }))
+        tokio::spawn(group.run(clock).instrument(span.clone()));
+        let Self { session_policy, extension, application, context, .. } = self;
+        let raft =
+            Raft::new(HandleParts { record, session_policy, extension, application, ..handle });
+        // A node that has already stopped reports its fault through the handle.
+        if let Some(context) = context
+            && let Ok(statuses) = raft.watch_status().await
+        {
+            tokio::spawn(context.keep_recorded(identity.id, statuses, inbox).instrument(span));
+        }
+        Ok(raft)
     }
 }

@@ -1,5 +1,6 @@
 //! Node startup: recovers the log and the state machine, then starts the threads.
 
+mod context;
 mod disks;
 mod identity;
 mod launch;
@@ -10,7 +11,7 @@ use std::{collections::BTreeSet, io, sync::Arc};
 use kontiki_raft::{Config, Membership, Recovered, RestoreError};
 use tracing::{Instrument, Span};
 
-use self::{disks::Disks, identity::Network, launch::Ready};
+use self::{context::OwnContext, disks::Disks, identity::Network, launch::Ready};
 use crate::{
     Builder, MonotonicClock, Raft, StartError, StateMachine,
     machine::snapshots::Sessions,
@@ -61,6 +62,9 @@ impl<S: StateMachine> Builder<S> {
         }
         let sessions = self.sessions.map(Sessions::new);
         self.choose_snapshot_storage();
+        self.check_connections()?;
+        let context =
+            self.context.take().map(|it| OwnContext::new(it, self.is_witness)).transpose()?;
         let seeds = self.seed_settings()?;
         self.check_restore().await?;
         let entry_recovery = self.entry_recovery()?;
@@ -118,9 +122,19 @@ impl<S: StateMachine> Builder<S> {
             group: self.group,
             extension: self.extension,
             application: self.application,
+            context,
             span,
         };
         ready.start(transport).await
+    }
+
+    fn check_connections(&mut self) -> Result<(), StartError> {
+        self.connector.check(self.socket.is_some(), self.transport.is_some()).map_err(setting)?;
+        // Nothing is bound for streams, so the advertised address will do.
+        if self.connector.has_streams() && self.listen.is_none() {
+            self.listen.clone_from(&self.advertise);
+        }
+        Ok(())
     }
 
     /// Uses the disk of a custom log in place of a missing data directory.

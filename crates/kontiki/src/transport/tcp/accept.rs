@@ -5,7 +5,6 @@
 
 use std::{
     collections::BTreeMap,
-    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -17,7 +16,6 @@ use bytes::BytesMut;
 use kontiki_raft::NodeId;
 use tokio::{
     io::{self, AsyncRead, AsyncWriteExt as _},
-    net::TcpStream,
     sync::{Mutex, Semaphore, oneshot},
     task::JoinSet,
     time::{sleep, timeout},
@@ -25,7 +23,7 @@ use tokio::{
 use tracing::Instrument;
 
 use super::{
-    Listener, Shared, bulk,
+    Arrival, Listener, Shared, bulk,
     handshake::{
         self, Channel, HandshakeError, HandshakeRequest, Hello, Introduction, Refusal, Reply,
         Welcome,
@@ -33,7 +31,8 @@ use super::{
     http_clients::{HttpRejection, is_from_etcd, is_http},
     identity::Inquiry,
     keepalive::Keepalive,
-    lane::{LinkFrame, ReversePath, put_history, tune},
+    lane::{LinkFrame, ReversePath, put_history},
+    listener::Origin,
     stream::{Reader, Stream, Writer, split},
 };
 use crate::{
@@ -122,10 +121,10 @@ pub(super) async fn run(listener: Listener, shared: Arc<Shared>) {
         while connections.try_join_next().is_some() {} // reap finished tasks
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         match listener.accept().await {
-            Ok((stream, address)) => {
+            Ok(arrival) => {
                 let shared = Arc::clone(&shared);
                 let connection = async move {
-                    serve(stream, address, &shared).await;
+                    serve(arrival, &shared).await;
                     drop(permit);
                 };
                 connections.spawn(connection.instrument(current_group()));
@@ -151,7 +150,7 @@ impl AcceptedPeer {
     fn enter(
         shared: &Arc<Shared>,
         hello: Hello,
-        address: SocketAddr,
+        address: Origin,
     ) -> Result<(Self, Registration), Refusal> {
         let registration = shared.table().incoming.register(&hello, shared.uptime_ms())?;
         let accepted = Self { shared: Arc::clone(shared), hello, serial: registration.serial };
@@ -166,23 +165,27 @@ impl Drop for AcceptedPeer {
     }
 }
 
-async fn serve(stream: TcpStream, address: SocketAddr, shared: &Arc<Shared>) {
+async fn serve(arrival: Arrival, shared: &Arc<Shared>) {
+    let address = arrival.origin;
     let mut received = BytesMut::new();
     let welcome = async {
-        tune(&stream)?;
+        arrival.tune()?;
+        let stream = arrival.stream;
         // A plaintext client would not get past the TLS handshake.
-        let mut start = [0; 32];
-        let count = stream.peek(&mut start).await?;
-        if is_http(&start[..count]) {
-            received.extend_from_slice(&start[..count]);
-            return Ok((Stream::Left(stream), Handshake::Stray(http_error(&received))));
+        if let Stream::Left(socket) = &stream {
+            let mut start = [0; 32];
+            let count = socket.peek(&mut start).await?;
+            if is_http(&start[..count]) {
+                received.extend_from_slice(&start[..count]);
+                return Ok((stream, Handshake::Stray(http_error(&received))));
+            }
         }
-        let mut stream = shared.encryption.accept(stream).await?;
+        let mut stream = shared.connector.accept(stream, address.ip()).await?;
         match welcome(&mut stream, address, &mut received, shared).await {
             Err(_) if is_http(&received) => Ok((stream, Handshake::Stray(http_error(&received)))),
             // From a plaintext response, a TLS client concludes that this port does not use TLS.
-            Err(error) if received.starts_with(&TLS_RECORD) => {
-                Ok((stream, Handshake::Stray(error)))
+            Err(_) if received.starts_with(&TLS_RECORD) => {
+                Ok((stream, Handshake::Stray(HandshakeError::Encrypted)))
             }
             accepted => accepted.map(|accepted| (stream, accepted)),
         }
@@ -215,7 +218,7 @@ async fn run_channel(
     received: BytesMut,
     accepted: AcceptedPeer,
     registration: Registration,
-    address: SocketAddr,
+    address: Origin,
 ) {
     let shared = &Arc::clone(&accepted.shared);
     let (from, channel) = (accepted.hello.from, accepted.hello.channel);
@@ -335,7 +338,7 @@ async fn respond(mut stream: Stream, inquiry: Inquiry, shared: &Shared) {
 /// Performs the handshake.
 async fn welcome(
     stream: &mut Stream,
-    address: SocketAddr,
+    address: Origin,
     received: &mut BytesMut,
     shared: &Arc<Shared>,
 ) -> Result<Handshake, HandshakeError> {

@@ -1,21 +1,22 @@
 //! Resolves and dials a peer's addresses, from both the membership and its handshake.
 //!
 //! DNS lookups run in the background, and their results are cached for later attempts. Connection
-//! attempts are staggered as in RFC 8305. The first that completes the handshake wins.
+//! attempts are staggered as in RFC 8305. The first that completes the handshake wins. With supplied
+//! streams, the application's hook resolves each name instead.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::{
-    net::{TcpStream, lookup_host},
+    net::lookup_host,
     sync::watch,
     task::JoinSet,
     time::{Instant, sleep_until, timeout},
 };
 
+use super::{Connector, Endpoint, stream::Stream};
+
 /// By default, a resolver waits ten seconds before it tries the next name server.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Connect timeout per address. A lost SYN is retransmitted after one second.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before the next address is tried concurrently.
 const STAGGER: Duration = Duration::from_millis(250);
 /// How many earlier addresses of a member stay candidates. An operator may need several attempts to
@@ -30,6 +31,7 @@ pub(super) fn alternatives(address: &str) -> impl Iterator<Item = &str> {
 /// The candidate addresses of one peer.
 #[derive(Debug)]
 pub(super) struct PeerAddresses {
+    connector: Connector,
     known: watch::Sender<Known>,
 }
 
@@ -44,36 +46,40 @@ struct Known {
     /// Where the peer was before its address was updated. It may run there until it restarts.
     former: Vec<Name>,
     /// The address of the last successful connection.
-    last: Option<SocketAddr>,
+    last: Option<Endpoint>,
     /// Whether a connection to the membership address has ever succeeded.
     is_confirmed: bool,
     /// The address of the last refused handshake.
-    refuser: Option<SocketAddr>,
+    refuser: Option<Endpoint>,
 }
 
 #[derive(Debug)]
 struct Name {
     text: String,
     /// The result of the last successful lookup.
-    resolved: Vec<SocketAddr>,
+    resolved: Vec<Endpoint>,
     is_resolving: bool,
     error: Option<io::Error>,
 }
 
 impl Name {
-    fn new(text: &str) -> Self {
-        let resolved = text.parse().into_iter().collect();
+    fn new(connector: &Connector, text: &str) -> Self {
+        let resolved = if connector.has_streams() {
+            vec![Endpoint::Name(text.into())]
+        } else {
+            text.parse().into_iter().map(Endpoint::Socket).collect()
+        };
         Self { text: text.to_owned(), resolved, is_resolving: false, error: None }
     }
 }
 
 impl Known {
     /// The first address that has not been tried.
-    fn next(&self, tried: &[SocketAddr]) -> Option<SocketAddr> {
+    fn next(&self, tried: &[Endpoint]) -> Option<Endpoint> {
         let (first, others) = self.names.split_at(1.min(self.names.len()));
         let names = first.iter().chain(&self.advertised).chain(others).chain(&self.former);
         let named = names.flat_map(|name| alternating(&name.resolved));
-        self.last.into_iter().chain(named).find(|at| !tried.contains(at))
+        self.last.clone().into_iter().chain(named).find(|at| !tried.contains(at))
     }
 
     /// A former name may no longer exist, so no attempt waits for its lookup.
@@ -85,22 +91,23 @@ impl Known {
         self.names.iter_mut().chain(&mut self.advertised).chain(&mut self.former)
     }
 
-    fn is_recorded(&self, at: SocketAddr) -> bool {
-        self.names.iter().take(self.recorded).any(|name| name.resolved.contains(&at))
+    fn is_recorded(&self, at: &Endpoint) -> bool {
+        self.names.iter().take(self.recorded).any(|name| name.resolved.contains(at))
     }
 
-    fn is_former(&self, at: SocketAddr) -> bool {
-        !self.is_recorded(at) && self.former.iter().any(|name| name.resolved.contains(&at))
+    fn is_former(&self, at: &Endpoint) -> bool {
+        !self.is_recorded(at) && self.former.iter().any(|name| name.resolved.contains(at))
     }
 }
 
 /// Interleaves IPv4 and IPv6, so that a broken family does not delay the other.
-fn alternating(resolved: &[SocketAddr]) -> impl Iterator<Item = SocketAddr> {
+fn alternating(resolved: &[Endpoint]) -> impl Iterator<Item = Endpoint> {
+    let is_ipv6 = |at: &Endpoint| matches!(at, Endpoint::Socket(SocketAddr::V6(_)));
     let mut addresses: Vec<_> = resolved.to_vec();
-    let starts_with_v6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
+    let starts_with_v6 = addresses.first().is_some_and(is_ipv6);
     let mut counts = [0, 0];
     addresses.sort_by_cached_key(|at| {
-        let is_second = at.is_ipv6() != starts_with_v6;
+        let is_second = is_ipv6(at) != starts_with_v6;
         let count = &mut counts[usize::from(is_second)];
         *count += 1;
         (*count, is_second)
@@ -111,16 +118,28 @@ fn alternating(resolved: &[SocketAddr]) -> impl Iterator<Item = SocketAddr> {
 impl PeerAddresses {
     /// `address` comes from the membership. `others` are configured fallback addresses that belong
     /// to no known member.
-    pub(super) fn new<'a>(address: &'a str, others: impl Iterator<Item = &'a str>) -> Arc<Self> {
+    pub(super) fn new<'a>(
+        connector: &Connector,
+        address: &'a str,
+        others: impl Iterator<Item = &'a str>,
+    ) -> Arc<Self> {
         let names = std::iter::once(address).chain(others).flat_map(alternatives);
-        let names = names.map(Name::new).collect();
+        let names = names.map(|text| Name::new(connector, text)).collect();
         let known = Known { names, recorded: alternatives(address).count(), ..Known::default() };
-        Arc::new(Self { known: watch::Sender::new(known) })
+        Arc::new(Self { connector: connector.clone(), known: watch::Sender::new(known) })
     }
 
     /// The candidates of a node that has no fallback addresses.
-    pub(super) fn of(address: &str) -> Arc<Self> {
-        Self::new(address, std::iter::empty())
+    pub(super) fn of(connector: &Connector, address: &str) -> Arc<Self> {
+        Self::new(connector, address, std::iter::empty())
+    }
+
+    pub(super) fn connector(&self) -> &Connector {
+        &self.connector
+    }
+
+    fn name(&self, text: &str) -> Name {
+        Name::new(&self.connector, text)
     }
 
     /// The addresses under which the peer is known.
@@ -130,7 +149,7 @@ impl PeerAddresses {
     }
 
     /// The addresses that decide how the node at `at` is verified.
-    pub(super) fn texts_at(&self, at: SocketAddr) -> Vec<String> {
+    pub(super) fn texts_at(&self, at: &Endpoint) -> Vec<String> {
         if !self.is_former(at) {
             return self.texts();
         }
@@ -148,7 +167,7 @@ impl PeerAddresses {
                 if known.former.len() < FORMER_MAX
                     && known.former.iter().all(|name| name.text != *text)
                 {
-                    known.former.push(Name { resolved: resolved.clone(), ..Name::new(text) });
+                    known.former.push(Name { resolved: resolved.clone(), ..self.name(text) });
                 }
             }
         });
@@ -165,12 +184,12 @@ impl PeerAddresses {
     }
 
     /// Whether `at` is the address that the membership has.
-    pub(super) fn is_recorded(&self, at: SocketAddr) -> bool {
+    pub(super) fn is_recorded(&self, at: &Endpoint) -> bool {
         self.known.borrow().is_recorded(at)
     }
 
     /// Whether `at` is only an address that the membership used to have.
-    pub(super) fn is_former(&self, at: SocketAddr) -> bool {
+    pub(super) fn is_former(&self, at: &Endpoint) -> bool {
         self.known.borrow().is_former(at)
     }
 
@@ -182,7 +201,7 @@ impl PeerAddresses {
                 return false;
             }
             let is_news = known.names.iter().all(|name| name.text != address);
-            known.advertised = is_news.then(|| Name::new(address));
+            known.advertised = is_news.then(|| self.name(address));
             is_news
         });
     }
@@ -202,13 +221,13 @@ impl PeerAddresses {
     }
 
     /// Records a successful connection to `at`.
-    pub(super) fn found(&self, at: SocketAddr) {
+    pub(super) fn found(&self, at: Endpoint) {
         self.known.send_if_modified(|known| {
-            known.last = Some(at);
-            if known.is_recorded(at) {
+            if known.is_recorded(&at) {
                 known.is_confirmed = true;
                 known.former.clear();
             }
+            known.last = Some(at);
             false
         });
     }
@@ -219,20 +238,20 @@ impl PeerAddresses {
     }
 
     /// Records that the node at `at` has refused a handshake, or has failed it.
-    pub(super) fn refused(&self, at: SocketAddr) {
+    pub(super) fn refused(&self, at: &Endpoint) {
         self.known.send_if_modified(|known| {
-            known.refuser = Some(at);
+            known.refuser = Some(at.clone());
             false
         });
     }
 
     /// The candidates of the node that last refused a handshake. The names serve its certificate check.
     pub(super) fn of_refuser(&self) -> Arc<Self> {
-        let refuser = self.known.borrow().refuser;
-        let texts = refuser.map_or_else(|| self.texts(), |at| self.texts_at(at));
-        let names = texts.iter().map(|text| Name::new(text)).collect();
+        let refuser = self.known.borrow().refuser.clone();
+        let texts = refuser.as_ref().map_or_else(|| self.texts(), |at| self.texts_at(at));
+        let names = texts.iter().map(|text| self.name(text)).collect();
         let known = Known { names, last: refuser, ..Known::default() };
-        Arc::new(Self { known: watch::Sender::new(known) })
+        Arc::new(Self { connector: self.connector.clone(), known: watch::Sender::new(known) })
     }
 
     /// Adds a fallback address, also to the attempts in flight.
@@ -241,7 +260,7 @@ impl PeerAddresses {
             let count = known.names.len();
             for text in alternatives(address) {
                 if known.names.iter().all(|name| name.text != text) {
-                    known.names.push(Name::new(text));
+                    known.names.push(self.name(text));
                 }
             }
             count < known.names.len()
@@ -254,6 +273,9 @@ impl PeerAddresses {
     /// Starts a lookup for each name that has none in flight. Lookups cannot be cancelled, so they
     /// outlive the caller and serve the next attempt.
     fn look_up(self: &Arc<Self>) {
+        if self.connector.has_streams() {
+            return;
+        }
         let mut due = Vec::new();
         self.known.send_if_modified(|known| {
             for name in known.all() {
@@ -269,7 +291,7 @@ impl PeerAddresses {
             tokio::spawn(async move {
                 let found = timeout(LOOKUP_TIMEOUT, lookup_host(&text)).await;
                 let found = found.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-                let found = found.map(Iterator::collect);
+                let found = found.map(|found| found.map(Endpoint::Socket).collect());
                 addresses.known.send_modify(|known| {
                     let is_due = |name: &&mut Name| name.text == text && name.is_resolving;
                     let Some(name) = known.all().find(is_due) else {
@@ -292,13 +314,13 @@ impl PeerAddresses {
 pub(super) struct Race {
     addresses: Arc<PeerAddresses>,
     known: watch::Receiver<Known>,
-    tried: Vec<SocketAddr>,
-    attempts: JoinSet<(SocketAddr, io::Result<TcpStream>)>,
+    tried: Vec<Endpoint>,
+    attempts: JoinSet<(Endpoint, io::Result<Stream>)>,
     /// When to start the next attempt if none fails earlier.
     next_at: Instant,
     error: Option<io::Error>,
     /// The address whose refusal ends the race.
-    decisive: Option<SocketAddr>,
+    decisive: Option<Endpoint>,
 }
 
 impl Race {
@@ -309,11 +331,11 @@ impl Race {
     /// Ends the race as soon as the address of the last connection refuses this one. That suggests
     /// that the peer has exited, and a failover must not wait for addresses that never worked.
     pub(super) fn stop_at_last_address(&mut self) {
-        self.decisive = self.known.borrow().last;
+        self.decisive = self.known.borrow().last.clone();
     }
 
-    pub(super) fn stops_at(&self, at: SocketAddr) -> bool {
-        self.decisive == Some(at)
+    pub(super) fn stops_at(&self, at: &Endpoint) -> bool {
+        self.decisive.as_ref() == Some(at)
     }
 
     /// The next connection.
@@ -321,18 +343,23 @@ impl Race {
     /// # Errors
     ///
     /// Returns the last connect or lookup error once all addresses are exhausted.
-    pub(super) async fn next(&mut self) -> io::Result<(SocketAddr, TcpStream)> {
+    pub(super) async fn next(&mut self) -> io::Result<(Endpoint, Stream)> {
         loop {
             let (next, is_resolving) = {
                 let known = self.known.borrow_and_update();
                 (known.next(&self.tried), known.is_resolving())
             };
-            if let Some(at) = next
+            if let Some(at) = &next
                 && (self.attempts.is_empty() || self.next_at <= Instant::now())
             {
-                self.tried.push(at);
+                self.tried.push(at.clone());
                 self.next_at = Instant::now() + STAGGER;
-                self.attempts.spawn(async move { (at, connect(at).await) });
+                let at = at.clone();
+                let connector = self.addresses.connector.clone();
+                self.attempts.spawn(async move {
+                    let connected = connector.dial(&at).await;
+                    (at, connected)
+                });
                 continue;
             }
             if next.is_none() && self.attempts.is_empty() && !is_resolving {
@@ -341,7 +368,7 @@ impl Race {
             tokio::select! {
                 Some(attempt) = self.attempts.join_next() => match attempt {
                     Ok((at, Ok(stream))) => return Ok((at, stream)),
-                    Ok((at, Err(error))) if self.stops_at(at) && is_closed(&error) => {
+                    Ok((at, Err(error))) if self.stops_at(&at) && is_closed(&error) => {
                         return Err(error);
                     }
                     Ok((_, Err(error))) => self.error = Some(error),
@@ -367,11 +394,6 @@ impl Race {
     }
 }
 
-async fn connect(at: SocketAddr) -> io::Result<TcpStream> {
-    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(at)).await;
-    connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
-}
-
 /// Whether the error shows that the port is closed, or has just been closed.
 fn is_closed(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset)
@@ -382,7 +404,7 @@ pub(super) mod tests {
     use socket2::{Domain, Socket, Type};
     use tokio::net::TcpListener;
 
-    use super::*;
+    use super::{super::connector::CONNECT_TIMEOUT, *};
 
     /// An address that neither accepts nor rejects connections, as if a firewall dropped the
     /// packets.
@@ -408,40 +430,42 @@ pub(super) mod tests {
         }
     }
 
-    async fn listener() -> (TcpListener, SocketAddr) {
+    async fn listener() -> (TcpListener, Endpoint) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let at = listener.local_addr().unwrap();
+        let at = Endpoint::Socket(listener.local_addr().unwrap());
         (listener, at)
     }
 
     /// Returns a name with a DNS lookup in flight.
-    fn sought(resolved: Vec<SocketAddr>) -> Arc<PeerAddresses> {
-        let name = Name { resolved, is_resolving: true, ..Name::new("peer.test:1") };
+    fn sought(resolved: Vec<Endpoint>) -> Arc<PeerAddresses> {
+        let connector = Connector::default();
+        let name = Name { resolved, is_resolving: true, ..Name::new(&connector, "peer.test:1") };
         Arc::new(PeerAddresses {
+            connector,
             known: watch::Sender::new(Known { names: vec![name], ..Known::default() }),
         })
     }
 
-    fn answer(addresses: &PeerAddresses, resolved: Vec<SocketAddr>) {
+    fn answer(addresses: &PeerAddresses, resolved: Vec<Endpoint>) {
         addresses.known.send_modify(|known| {
             known.names[0].resolved = resolved;
             known.names[0].is_resolving = false;
         });
     }
 
-    async fn next(race: &mut Race) -> io::Result<SocketAddr> {
+    async fn next(race: &mut Race) -> io::Result<Endpoint> {
         timeout(Duration::from_secs(10), race.next()).await.unwrap().map(|(at, _)| at)
     }
 
     #[tokio::test]
     async fn an_unresponsive_address_does_not_block_the_next_one() {
         let ((_listener, good), silent) = (listener().await, Silent::new());
-        let addresses = sought(vec![silent.at, good]);
+        let addresses = sought(vec![Endpoint::Socket(silent.at), good.clone()]);
         let began = Instant::now();
         assert_eq!(next(&mut addresses.race()).await.unwrap(), good);
         assert!(began.elapsed() < CONNECT_TIMEOUT);
         // Later attempts try this address first.
-        addresses.found(good);
+        addresses.found(good.clone());
         assert_eq!(addresses.known.borrow().next(&[]), Some(good));
     }
 
@@ -453,7 +477,7 @@ pub(super) mod tests {
         let waits = timeout(Duration::from_millis(10), race.next()).await;
         assert!(waits.is_err(), "the lookup has not returned an address yet");
         drop(race);
-        answer(&addresses, vec![good]);
+        answer(&addresses, vec![good.clone()]);
         let mut race = addresses.race();
         assert_eq!(next(&mut race).await.unwrap(), good, "the resolved address is cached");
     }
@@ -462,8 +486,8 @@ pub(super) mod tests {
     #[tokio::test]
     async fn the_next_address_is_tried_after_reaching_the_wrong_peer() {
         let ((_other, stale), (_listener, good)) = (listener().await, listener().await);
-        let addresses = sought(vec![good]);
-        addresses.found(stale);
+        let addresses = sought(vec![good.clone()]);
+        addresses.found(stale.clone());
         let mut race = addresses.race();
         assert_eq!(next(&mut race).await.unwrap(), stale);
         assert_eq!(next(&mut race).await.unwrap(), good);
@@ -484,9 +508,9 @@ pub(super) mod tests {
 
     #[test]
     fn ipv4_and_ipv6_addresses_are_interleaved() {
-        let at = |text: &str| text.parse().unwrap();
-        let [a, b, c, d] = ["[::1]:1", "[::2]:1", "[::3]:1", "127.0.0.1:1"].map(at);
-        assert_eq!(alternating(&[a, b, c, d]).collect::<Vec<_>>(), [a, d, b, c]);
-        assert_eq!(alternating(&[d, a, b]).collect::<Vec<_>>(), [d, a, b]);
+        let at = |text: &str| Endpoint::Socket(text.parse().unwrap());
+        let [a, b, c, d] = ["[::1]:1", "[::2]:1", "[::3]:1", "127.0.0.1:1"];
+        assert_eq!(alternating(&[a, b, c, d].map(at)).collect::<Vec<_>>(), [a, d, b, c].map(at));
+        assert_eq!(alternating(&[d, a, b].map(at)).collect::<Vec<_>>(), [d, a, b].map(at));
     }
 }

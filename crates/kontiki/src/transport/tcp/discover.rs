@@ -9,9 +9,9 @@ use tokio::{
 };
 
 use super::{
+    Connector,
     addresses::PeerAddresses,
     handshake::{self, HandshakeError, Introduction},
-    stream::Encryption,
 };
 use crate::{
     DiscoverError,
@@ -74,7 +74,7 @@ impl Discovered {
         own_addresses: &[String],
         patience: Duration,
     ) -> Result<(Self, String), DiscoverError> {
-        discover_any(peers, own_addresses, patience, &Encryption::default()).await
+        discover_any(peers, own_addresses, patience, &Connector::default()).await
     }
 
     /// Like [`by_any`](Self::by_any), over TLS.
@@ -93,8 +93,8 @@ impl Discovered {
         patience: Duration,
         tls: &kontiki_tls::Tls,
     ) -> Result<(Self, String), DiscoverError> {
-        let encryption = Encryption { tls: Some(tls.clone()) };
-        discover_any(peers, own_addresses, patience, &encryption).await
+        let connector = Connector::with_tls(Some(tls));
+        discover_any(peers, own_addresses, patience, &connector).await
     }
 
     /// Asks `peers` once whether the node may start as `founder` among the initial `voters`.
@@ -108,8 +108,8 @@ impl Discovered {
         voters: &Membership,
         tls: Option<&kontiki_tls::Tls>,
     ) -> Result<bool, DiscoverError> {
-        let encryption = Encryption { tls: tls.cloned() };
-        let round = Round::run(peers, &candidates(peers), own_addresses, &encryption).await;
+        let connector = Connector::with_tls(tls);
+        let round = Round::run(peers, &candidates(&connector, peers), own_addresses).await;
         let responses = round.responses(|id, found| Listing::awaited(found, id, founder, voters));
         match decide(Policy::Bootstrap, &responses) {
             Step::Bootstrap => Ok(true),
@@ -142,7 +142,7 @@ pub async fn discover(
     patience: Duration,
 ) -> Result<Discovered, DiscoverError> {
     let own = [own_address.to_owned()];
-    let found = discover_any(peers, &own, patience, &Encryption::default()).await;
+    let found = discover_any(peers, &own, patience, &Connector::default()).await;
     found.map(|(discovered, _)| discovered)
 }
 
@@ -150,14 +150,14 @@ pub(super) async fn discover_any(
     peers: &[String],
     own_addresses: &[String],
     patience: Duration,
-    encryption: &Encryption,
+    connector: &Connector,
 ) -> Result<(Discovered, String), DiscoverError> {
     let end = Instant::now() + patience;
     // Reused across rounds, because a DNS lookup may outlast a round.
-    let addresses = candidates(peers);
+    let addresses = candidates(connector, peers);
     let mut last_logged = String::new();
     loop {
-        let round = Round::run(peers, &addresses, own_addresses, encryption).await;
+        let round = Round::run(peers, &addresses, own_addresses).await;
         let responses =
             round.responses(|id, _| Listing::Awaited { id: id.get(), is_initial: false });
         let error = match round.conclude(decide(Policy::Join, &responses)) {
@@ -180,8 +180,8 @@ pub(super) async fn discover_any(
     }
 }
 
-fn candidates(peers: &[String]) -> Vec<Arc<PeerAddresses>> {
-    peers.iter().map(|peer| PeerAddresses::of(peer)).collect()
+fn candidates(connector: &Connector, peers: &[String]) -> Vec<Arc<PeerAddresses>> {
+    peers.iter().map(|peer| PeerAddresses::of(connector, peer)).collect()
 }
 
 /// The results of asking all peers once.
@@ -199,7 +199,6 @@ impl<'a> Round<'a> {
         peers: &'a [String],
         addresses: &[Arc<PeerAddresses>],
         own_addresses: &'a [String],
-        encryption: &Encryption,
     ) -> Self {
         let mut questions = JoinSet::new();
         for (addresses, address) in
@@ -207,10 +206,9 @@ impl<'a> Round<'a> {
         {
             let addresses = Arc::clone(addresses);
             let address = address.clone();
-            let encryption = encryption.clone();
             questions.spawn(async move {
                 let request = handshake::who_am_i(&address);
-                let asked = exchange(&addresses, &encryption, &request, ROUND_TIMEOUT).await;
+                let asked = exchange(&addresses, &request, ROUND_TIMEOUT).await;
                 (address, asked.and_then(|reader| Ok(Introduction::decode(reader)?)))
             });
         }
@@ -275,7 +273,6 @@ impl<'a> Round<'a> {
 /// Sends one handshake request on a new connection, and returns the response.
 pub(super) async fn exchange(
     addresses: &Arc<PeerAddresses>,
-    encryption: &Encryption,
     request: &[u8],
     time_limit: Duration,
 ) -> Result<Reader, HandshakeError> {
@@ -288,7 +285,8 @@ pub(super) async fn exchange(
                 Err(error) => return Err(refused.unwrap_or(HandshakeError::Io(error))),
             };
             let asked = async {
-                let mut stream = encryption.connect(stream, &addresses.texts()).await?;
+                let mut stream =
+                    addresses.connector().connect(stream, &at, &addresses.texts()).await?;
                 handshake::ask(&mut stream, request).await
             };
             match asked.await {

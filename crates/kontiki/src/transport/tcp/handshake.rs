@@ -159,6 +159,11 @@ pub(crate) enum HandshakeError {
          that still has this address, and must be stopped"
     )]
     EtcdPeer,
+    #[error(
+        "the remote endpoint does not use the Kontiki peer protocol; it uses TLS or a secret, and \
+         this node does not"
+    )]
+    Encrypted,
     #[error("peer protocol version mismatch: the peer uses {theirs}, this node uses {VERSION}")]
     Version { theirs: u8 },
     #[error("the remote endpoint does not use the Kontiki peer protocol")]

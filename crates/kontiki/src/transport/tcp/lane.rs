@@ -16,7 +16,6 @@ use bytes::BytesMut;
 use kontiki_raft::{Bytes, Message, NodeId};
 use tokio::{
     io::AsyncWriteExt,
-    net::TcpStream,
     sync::{
         Notify, mpsc,
         oneshot::{self, error::TryRecvError},
@@ -42,7 +41,7 @@ use crate::{
     codec::{self, frame},
     message_bytes,
     node_logic::lifecycle::{history::History, lineage::Lineage},
-    platform, targets,
+    targets,
 };
 
 /// The event loop's end of a lane's queue.
@@ -144,8 +143,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The initial backoff. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// How long a peer's kernel may stay silent before the connection is suspect.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 impl LaneSender {
     pub(super) fn new(
@@ -472,7 +469,9 @@ impl LaneTask {
                 target: targets::TCP_LANE,
                 %peer, %address, %lane, error = text, "cannot connect to peer",
             );
-        } else if let HandshakeError::Io(_) = error {
+        } else if let HandshakeError::Io(error) = error
+            && error.kind() != io::ErrorKind::PermissionDenied
+        {
             tracing::info!(
                 target: targets::TCP_LANE,
                 %peer, %address, %lane, error = text, "cannot connect to peer; retrying",
@@ -616,10 +615,10 @@ async fn dial_with(
             Ok(connected) => connected,
             Err(error) => return Err(refused.unwrap_or(HandshakeError::Io(error))),
         };
-        tune(&stream)?;
         let mut received = BytesMut::new();
         let greeted = timeout(HANDSHAKE_TIMEOUT, async {
-            let mut stream = shared.encryption.connect(stream, &addresses.texts_at(at)).await?;
+            let mut stream =
+                shared.connector.connect(stream, &at, &addresses.texts_at(&at)).await?;
             let welcome = handshake::greet(&mut stream, &hello, &mut received).await?;
             Ok((stream, welcome))
         });
@@ -632,7 +631,7 @@ async fn dial_with(
                 Err(error) => error,
             },
             // The kernel resets the connections that an exiting process has not accepted yet.
-            Ok(Err(error @ HandshakeError::Io(_))) if race.stops_at(at) => return Err(error),
+            Ok(Err(error @ HandshakeError::Io(_))) if race.stops_at(&at) => return Err(error),
             Ok(Err(error)) => error,
             Err(_) => {
                 refused = refused.or(Some(io::Error::from(io::ErrorKind::TimedOut).into()));
@@ -641,20 +640,20 @@ async fn dial_with(
         };
         if let HandshakeError::Refused(refusal) = &error {
             // Anyone may use an address that the cluster has given up.
-            if addresses.is_former(at) && refusal.reveals_stranger(peer) {
+            if addresses.is_former(&at) && refusal.reveals_stranger(peer) {
                 continue;
             }
             // An election would not wait for the other addresses, or for a probe of the peer.
             if refusal.rejects_store_of(shared.local.id) {
                 shared.inbox.rejected_by(peer);
             }
-            addresses.refused(at);
+            addresses.refused(&at);
             shared.redirect(&addresses, refusal);
             if channel == Channel::Messages(Lane::Control) {
                 shared.claim(peer, &addresses, refusal).await;
             }
             // A fallback address is only a guess, and often leads to another member.
-            if error.is_wrong_node() && !addresses.is_recorded(at) {
+            if error.is_wrong_node() && !addresses.is_recorded(&at) {
                 continue;
             }
         }
@@ -675,10 +674,4 @@ async fn verify(shared: &Shared, peer: NodeId, welcome: Welcome) -> Result<(), H
     table.set_level(peer, level);
     table.set_store(peer, store);
     Ok(())
-}
-
-/// Disables Nagle's algorithm and enables dead peer detection.
-pub(crate) fn tune(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    platform::detect_dead_peer(&stream.into(), SILENCE_MAX)
 }

@@ -6,12 +6,14 @@
 //! connectivity, a node sends on its inbound connections and asks the peer to fetch snapshots.
 //! `docs/internals/peer-protocol.md` specifies the wire format.
 //!
-//! Without `Builder::tls`, traffic is neither encrypted nor authenticated, so the peer port must be
-//! on a private network.
+//! The connections are sockets, or [`Streams`] that the application supplies. Without a secret or
+//! certificates, traffic is neither encrypted nor authenticated, so the peer port must be on a private
+//! network.
 
 mod accept;
 mod addresses;
 mod bulk;
+mod connector;
 mod discover;
 pub(crate) mod handshake;
 pub(crate) mod http_clients;
@@ -22,6 +24,7 @@ mod listener;
 pub(crate) mod outage;
 mod peers;
 pub(crate) mod stream;
+mod supplied;
 #[cfg(test)]
 mod tests;
 mod traffic;
@@ -52,11 +55,14 @@ use lane::NotQueued;
 use peers::Table;
 use traffic::Traffic;
 
+#[cfg(feature = "tls")]
+pub(crate) use connector::Security;
+pub(crate) use connector::{Connector, Endpoint};
 pub(crate) use handshake::ADDRESS_BYTES_MAX;
-pub(crate) use listener::Listener;
-pub(crate) use stream::Encryption;
+pub(crate) use listener::{Arrival, Listener};
 
 pub use discover::{Discovered, discover};
+pub use supplied::{AcceptError, Streams};
 
 /// The default transport: framed messages over TCP.
 #[derive(Clone, Copy, Debug, Default)]
@@ -102,7 +108,7 @@ pub(crate) struct Hints {
     pub(crate) advertised: Option<String>,
     /// Fallback addresses for peers that may have moved.
     pub(crate) others: Vec<String>,
-    pub(crate) encryption: Encryption,
+    pub(crate) connector: Connector,
     pub(crate) guard: Arc<Guard>,
     /// The membership with which the node first started.
     pub(crate) initial: Arc<Membership>,
@@ -111,10 +117,10 @@ pub(crate) struct Hints {
 }
 
 impl ConfiguredTcp {
-    /// Binds the socket, if it is not bound already.
+    /// Starts listening, if it has not done so already.
     pub(crate) async fn bind(&mut self, address: &str) -> io::Result<()> {
         if self.socket.is_none() {
-            self.socket = Some(Listener::bind(address).await?);
+            self.socket = Some(self.hints.connector.listen(address).await?);
         }
         Ok(())
     }
@@ -141,8 +147,8 @@ impl Transport for ConfiguredTcp {
     ) -> BoxFuture<'a, Result<Discovered, DiscoverError>> {
         let own = [address.to_owned()];
         Box::pin(async move {
-            let encryption = &self.hints.encryption;
-            let found = discover::discover_any(peers, &own, patience, encryption).await;
+            let connector = &self.hints.connector;
+            let found = discover::discover_any(peers, &own, patience, connector).await;
             found.map(|(discovered, _)| discovered)
         })
     }
@@ -157,7 +163,7 @@ struct Shared {
     advertised: Option<Arc<str>>,
     /// See [`Hints`].
     others: Vec<String>,
-    encryption: Encryption,
+    connector: Connector,
     guard: Arc<Guard>,
     initial: Arc<Membership>,
     token_to_join: Option<u64>,
@@ -175,7 +181,7 @@ struct Shared {
     /// All tasks but those of incoming connections. `None` when the transport is closed.
     tasks: Mutex<Option<JoinSet<()>>>,
     /// Rejections that have been logged.
-    refused: Mutex<BTreeSet<(IpAddr, String)>>,
+    refused: Mutex<BTreeSet<(Option<IpAddr>, String)>>,
 }
 
 /// Timeouts and intervals.
@@ -267,28 +273,29 @@ impl Shared {
     }
 
     /// Logs a rejection once per address and reason, because rejected peers retry every second.
-    fn report_refused(&self, address: IpAddr, error: &HandshakeError) {
+    fn report_refused(&self, from: Option<IpAddr>, error: &HandshakeError) {
         /// Number of logged rejections to remember. The set is cleared when full.
         const REFUSED_MAX: usize = 64;
         let text = with_causes(error);
+        let address = from.map(tracing::field::display);
         let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
         if REFUSED_MAX <= refused.len() {
             refused.clear();
         }
         // Only the dialer knows whether it had a reason to expect another member here.
-        if error.is_wrong_node() || !refused.insert((address, text.clone())) {
+        if error.is_wrong_node() || !refused.insert((from, text.clone())) {
             tracing::debug!(
-                target: targets::TCP, %address, error = text,
+                target: targets::TCP, address, error = text,
                 "rejected peer connection"
             );
         } else if error.is_disconnect() {
             tracing::info!(
                 target: targets::TCP,
-                %address, error = text, "connection closed during the peer handshake",
+                address, error = text, "connection closed during the peer handshake",
             );
         } else {
             tracing::error!(
-                target: targets::TCP, %address, error = text,
+                target: targets::TCP, address, error = text,
                 "rejected peer connection"
             );
         }
@@ -346,12 +353,12 @@ impl TcpLinks {
             inbox,
             advertised: hints.advertised.map(Into::into),
             others: hints.others,
-            encryption: hints.encryption,
+            connector: hints.connector,
             guard: hints.guard,
             initial: hints.initial,
             token_to_join: hints.token_to_join,
             responses: Mutex::default(),
-            bound: listener.local_addr()?.to_string(),
+            bound: listener.address()?,
             incarnation,
             started_at: Instant::now(),
             times,

@@ -210,7 +210,11 @@ impl Shared {
     }
 
     /// Ensures that there are lanes to an accepted peer.
-    pub(super) fn meet(self: &Arc<Self>, hello: &Hello, from: IpAddr) -> Result<(), Refusal> {
+    pub(super) fn meet(
+        self: &Arc<Self>,
+        hello: &Hello,
+        from: Option<IpAddr>,
+    ) -> Result<(), Refusal> {
         let mut table = self.table();
         let id = hello.from;
         let advertised = answer_address(&hello.listen, from);
@@ -295,7 +299,7 @@ impl Shared {
         let is_free =
             |place: &&str| !overlap(place, address) && !self.is_taken(&table.membership, place);
         let others = self.others.iter().map(String::as_str);
-        let addresses = PeerAddresses::new(address, others.filter(is_free));
+        let addresses = PeerAddresses::new(&self.connector, address, others.filter(is_free));
         // An operator may update the address first, and restart the member later.
         if let Some(earlier) = table.peers.get(&id) {
             addresses.inherit(&earlier.addresses);
@@ -315,12 +319,12 @@ impl Shared {
 }
 
 /// The address to dial for a node that advertises `listen` and connects from `from`.
-fn answer_address(listen: &str, from: IpAddr) -> Option<String> {
+fn answer_address(listen: &str, from: Option<IpAddr>) -> Option<String> {
     match listen.parse::<SocketAddr>() {
         Ok(address) if address.port() == 0 => None,
         // For a wildcard listener, use the connection's source address.
         Ok(address) if address.ip().is_unspecified() => {
-            Some(SocketAddr::new(from, address.port()).to_string())
+            Some(SocketAddr::new(from?, address.port()).to_string())
         }
         Ok(address) => Some(address.to_string()),
         Err(_) => (!listen.is_empty()).then(|| listen.to_owned()),
@@ -334,11 +338,12 @@ mod tests {
     #[test]
     fn a_non_member_is_dialed_at_its_listen_address() {
         let from = IpAddr::from([10, 0, 0, 7]);
-        let advertised = |listen| answer_address(listen, from);
+        let advertised = |listen| answer_address(listen, Some(from));
         assert_eq!(advertised("10.0.0.9:7001").as_deref(), Some("10.0.0.9:7001"));
         assert_eq!(advertised("n7.example:7001").as_deref(), Some("n7.example:7001"));
         assert_eq!(advertised("0.0.0.0:7001").as_deref(), Some("10.0.0.7:7001"));
         assert_eq!(advertised("[::]:7001").as_deref(), Some("10.0.0.7:7001"));
+        assert_eq!(answer_address("0.0.0.0:7001", None), None);
         assert_eq!(advertised(""), None);
         assert_eq!(advertised("10.0.0.9:0"), None);
     }

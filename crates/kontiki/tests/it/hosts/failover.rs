@@ -15,7 +15,8 @@ async fn closed_connections_elect_a_leader_with_a_witness_that_knows_no_kinds() 
         builder.request_timeout(WAIT_LIMIT).start().await.unwrap()
     };
     let (first, second) = (start(cluster.builder(1)).await, start(cluster.builder(2)).await);
-    let third = Host::builder(3).data_dir(cluster.dir.path().join("3")).log_options(small_log());
+    let third = crate::support::wiring::host(Host::builder(3));
+    let third = third.data_dir(cluster.dir.path().join("3")).log_options(small_log());
     let third = start(third.peers((1..=3).zip(&cluster.addresses)).tune(quick)).await;
     for host in [&first, &second, &third] {
         eventually("the hosts are connected", || async {
@@ -40,4 +41,8 @@ async fn closed_connections_elect_a_leader_with_a_witness_that_knows_no_kinds() 
     .await;
     assert_eq!(survivor.execute(2).await.unwrap(), 3);
     assert_eq!(second.status().await.unwrap().degraded_groups, 1);
+}
+
+crate::support::wiring::also_rewired! {
+    closed_connections_elect_a_leader_with_a_witness_that_knows_no_kinds,
 }

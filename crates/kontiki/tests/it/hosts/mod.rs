@@ -19,7 +19,7 @@ use kontiki::{
 use tempfile::TempDir;
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 
-use crate::support::{List, eventually, free_address, quick, small_log};
+use crate::support::{List, eventually, free_address, quick, small_log, wiring};
 
 pub(crate) struct Hosts {
     pub(crate) dir: TempDir,
@@ -34,7 +34,7 @@ impl Hosts {
 
     /// Each host knows only those with lower IDs.
     pub(crate) fn builder(&self, id: u64) -> HostBuilder {
-        Host::builder(id)
+        wiring::host(Host::builder(id))
             .data_dir(self.dir.path().join(id.to_string()))
             .peers((1..=id).zip(&self.addresses))
             .log_options(small_log())
@@ -314,4 +314,8 @@ async fn hosts_that_change_their_addresses_together_find_each_other() {
             host.shutdown().await.unwrap();
         }
     }
+}
+
+crate::support::wiring::also_rewired! {
+    typed_groups_replicate_and_reopen_after_a_restart,
 }

@@ -409,3 +409,10 @@ async fn members_that_have_exchanged_their_addresses_reach_each_other() {
     })
     .await;
 }
+
+crate::support::wiring::also_rewired! {
+    a_leftover_member_and_a_recreated_cluster_report_each_other_and_keep_running,
+    a_founder_that_was_rolled_back_to_before_its_cluster_grew_is_fenced,
+    a_mistyped_address_does_not_fence_an_unrelated_cluster,
+    members_that_have_exchanged_their_addresses_reach_each_other,
+}

@@ -20,13 +20,14 @@ use crate::{
     session_upgrades::Sum,
     support::{
         Cluster, WAIT_LIMIT, concurrently, eventually, free_address, leader, quick, small_log,
+        wiring,
     },
 };
 
 type Node = Raft<Typed<Sum>>;
 
 fn configured(builder: Builder<Typed<Sum>>, dir: &Path) -> Builder<Typed<Sum>> {
-    builder.data_dir(dir).log_options(small_log()).tune(quick)
+    wiring::node(builder).data_dir(dir).log_options(small_log()).tune(quick)
 }
 
 fn founder(cluster: &Cluster, id: u64) -> Builder<Typed<Sum>> {
@@ -268,4 +269,11 @@ async fn a_copy_is_fenced_while_its_original_runs_but_a_move_is_not() {
     original.shutdown().await.unwrap();
     assert_eq!(with_causes(&moved(4).start().await.unwrap_err()), error);
     assert_eq!(moved(3).start().await.unwrap().execute(1).await.unwrap().0, 3);
+}
+
+crate::support::wiring::also_rewired! {
+    a_wiped_sole_founder_is_fenced_by_its_former_peers,
+    a_wiped_founder_is_fenced_after_its_address_was_removed_and_added_again,
+    removed_founders_that_return_without_data_are_rejected,
+    a_copy_is_fenced_while_its_original_runs_but_a_move_is_not,
 }

@@ -181,6 +181,7 @@ async fn a_witness_joins_and_replaces_itself() {
     let (first, _second) = tokio::try_join!(start(0), start(1)).unwrap();
     for expected in [3, 4] {
         let builder = Raft::witness().data_dir(cluster.data_dir(3)).listen(&cluster.members[2].1);
+        let builder = crate::support::wiring::node(builder);
         let witness = builder.seeds(seeds(&cluster, 2)).tune(quick).start().await.unwrap();
         let id = witness.identity().id;
         assert!(expected <= id.get());
@@ -231,4 +232,14 @@ async fn invalid_settings_are_rejected_before_anything_is_written() {
         }
         assert!(!cluster.data_dir(1).exists());
     }
+}
+
+crate::support::wiring::also_rewired! {
+    no_second_cluster_is_bootstrapped_while_a_seed_has_its_data,
+    a_node_that_is_reimaged_from_a_started_image_returns_as_a_new_member,
+    members_that_share_a_store_id_start_and_may_exchange_their_addresses,
+    a_node_joins_only_a_cluster_that_has_seeds_and_its_token,
+    a_moved_member_records_its_address_and_outlives_the_reuse_of_the_old_one,
+    a_node_completes_the_replacement_that_an_operator_has_registered,
+    a_witness_joins_and_replaces_itself,
 }

@@ -8,6 +8,7 @@ pub(crate) mod harness;
 #[path = "../../../../raft/tests/it/log_model.rs"]
 mod log_model;
 pub(crate) mod runtimes;
+pub(crate) mod wiring;
 
 use std::{io, path::PathBuf, time::Duration};
 
@@ -75,7 +76,7 @@ impl Cluster {
     }
 
     pub(crate) fn builder(&self, id: u64) -> Builder<List> {
-        Raft::builder(id, List::default())
+        wiring::node(Raft::builder(id, List::default()))
             .data_dir(self.data_dir(id))
             .bootstrap(self.members.clone())
             .log_options(small_log())

@@ -9,7 +9,6 @@ use std::{
 
 use bytes::BytesMut;
 use tokio::{
-    net::TcpStream,
     sync::{Mutex, Semaphore},
     task::{AbortHandle, JoinSet},
     time::{sleep, timeout},
@@ -26,9 +25,8 @@ use crate::{
     multi::FrameSink,
     targets,
     transport::tcp::{
-        Listener,
+        Arrival, Listener,
         keepalive::{Keepalive, PING, PING_INTERVAL},
-        lane::tune,
         stream::{Reader, Stream, split},
     },
 };
@@ -52,8 +50,8 @@ pub(super) async fn run(shared: Arc<Shared>, listener: Listener, sink: FrameSink
     loop {
         let error = tokio::select! {
             accepted = listener.accept(), if handshakes.len() < HANDSHAKES_MAX => match accepted {
-                Ok((stream, _)) => {
-                    handshakes.spawn(handshake(Arc::clone(&shared), stream));
+                Ok(arrival) => {
+                    handshakes.spawn(handshake(Arc::clone(&shared), arrival));
                     continue;
                 }
                 Err(error) => {
@@ -85,10 +83,11 @@ pub(super) async fn run(shared: Arc<Shared>, listener: Listener, sink: FrameSink
     }
 }
 
-async fn handshake(shared: Arc<Shared>, stream: TcpStream) -> io::Result<(Accepted, Stream)> {
+async fn handshake(shared: Arc<Shared>, arrival: Arrival) -> io::Result<(Accepted, Stream)> {
     let greet = async {
-        tune(&stream)?;
-        let mut stream = shared.settings.encryption.accept(stream).await?;
+        arrival.tune()?;
+        let mut stream =
+            shared.settings.connector.accept(arrival.stream, arrival.origin.ip()).await?;
         Ok((hello::receive(&mut stream, &shared.settings).await?, stream))
     };
     timeout(hello::TIMEOUT, greet).await?

@@ -12,7 +12,6 @@ use std::{
 use bytes::BytesMut;
 use tokio::{
     io::AsyncWriteExt,
-    net::TcpStream,
     sync::{mpsc, watch},
     time::{Instant, sleep, timeout},
 };
@@ -27,8 +26,8 @@ use crate::{
     multi::{FrameSink, HostLane},
     targets,
     transport::tcp::{
+        Endpoint,
         keepalive::{self, Keepalive, PING_INTERVAL},
-        lane::tune,
         outage::Outage,
         stream::{Reader, Stream, Writer, split},
     },
@@ -110,9 +109,11 @@ impl Dialer {
     }
 
     async fn connect_with(&self, address: &String, version: Version) -> io::Result<Stream> {
-        let (stream, settings) = (TcpStream::connect(address).await?, &self.shared.settings);
-        tune(&stream)?;
-        let mut stream = settings.encryption.connect(stream, std::slice::from_ref(address)).await?;
+        let settings = &self.shared.settings;
+        let at = Endpoint::Name(address.as_str().into());
+        let stream = settings.connector.dial(&at).await?;
+        let mut stream =
+            settings.connector.connect(stream, &at, std::slice::from_ref(address)).await?;
         hello::send(&mut stream, settings, self.host, self.lane, version).await?;
         Ok(stream)
     }
@@ -186,13 +187,16 @@ async fn write_frames(
 
 #[cfg(test)]
 mod tests {
-    use tokio::{io::AsyncReadExt, net::TcpListener};
+    use tokio::{
+        io::AsyncReadExt,
+        net::{TcpListener, TcpStream},
+    };
 
     use super::{
         super::{HostNetwork, NetworkSettings},
         *,
     };
-    use crate::{multi::Network, transport::tcp::Encryption};
+    use crate::{multi::Network, transport::tcp::Connector};
 
     /// Answers greetings like a host of version 0.1.2, until it accepts one.
     async fn accept_plain(listener: &TcpListener) -> TcpStream {
@@ -215,7 +219,7 @@ mod tests {
         let (mut network, mut connections) = HostNetwork::new(NetworkSettings {
             host: HostId(1),
             cluster: 7,
-            encryption: Encryption::default(),
+            connector: Connector::default(),
             frame_bytes_max: 1024,
             queue_bytes_max: 1024,
         });

@@ -25,7 +25,7 @@ use self::{
 use crate::{
     HostId,
     multi::{FrameSink, HostLane, Network},
-    transport::tcp::{Encryption, Listener},
+    transport::tcp::{Connector, Listener},
 };
 
 /// Room for the windows of all concurrent snapshot transfers.
@@ -35,7 +35,7 @@ const SNAPSHOT_QUEUE_BYTES: usize = 32 << 20;
 pub(crate) struct NetworkSettings {
     pub(crate) host: HostId,
     pub(crate) cluster: u64,
-    pub(crate) encryption: Encryption,
+    pub(crate) connector: Connector,
     pub(crate) frame_bytes_max: usize,
     /// The limit of each connection's send queue, and of its frames that wait for the engine.
     pub(crate) queue_bytes_max: usize,

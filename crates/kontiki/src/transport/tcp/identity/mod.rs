@@ -18,7 +18,6 @@ use super::{
     addresses::PeerAddresses,
     discover::exchange,
     handshake::{HandshakeError, LINEAGE_LEVEL, Refusal},
-    stream::Encryption,
 };
 use crate::{
     Fence,
@@ -41,11 +40,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a member with seeds checks that the membership has its address.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-async fn probe(
-    addresses: &Arc<PeerAddresses>,
-    encryption: &Encryption,
-) -> Result<Report, HandshakeError> {
-    let response = exchange(addresses, encryption, &Inquiry::Probe.encode(), PROBE_TIMEOUT).await?;
+async fn probe(addresses: &Arc<PeerAddresses>) -> Result<Report, HandshakeError> {
+    let response = exchange(addresses, &Inquiry::Probe.encode(), PROBE_TIMEOUT).await?;
     Ok(decode_report(response)?)
 }
 
@@ -101,7 +97,7 @@ impl Shared {
             .check(self.local.cluster, self.token_to_join)
             .map_err(|denial| denial.to_string())?;
         let base = self.membership();
-        let report = probe(&PeerAddresses::of(&request.address), &self.encryption).await;
+        let report = probe(&PeerAddresses::of(&self.connector, &request.address)).await;
         let enrollment =
             request.plan(base, report.as_ref().ok()).map_err(|denial| denial.to_string())?;
         let membership =
@@ -200,7 +196,7 @@ impl Shared {
         let Some(claim) = claim else { return };
         let request = Inquiry::Claim(claim).encode();
         let refuser = addresses.of_refuser();
-        if let Err(error) = exchange(&refuser, &self.encryption, &request, PROBE_TIMEOUT).await {
+        if let Err(error) = exchange(&refuser, &request, PROBE_TIMEOUT).await {
             let error = with_causes(&error);
             tracing::debug!(target: targets::TCP_LANE, %peer, error, "cannot deliver a claim");
         }
@@ -219,7 +215,7 @@ impl Shared {
         // A non-member may have disconnected.
         let addresses = self.table().addresses(peer);
         let report = match addresses {
-            Some(addresses) => probe(&addresses.of_refuser(), &self.encryption).await.ok(),
+            Some(addresses) => probe(&addresses.of_refuser()).await.ok(),
             None => None,
         };
         let recorded = self.membership().member(peer).and_then(|member| member.store);
@@ -238,9 +234,10 @@ impl Shared {
     }
 
     async fn check_own_address(self: Arc<Self>) {
-        let recorded = self.consult(|_, place| place.recorded().map(PeerAddresses::of));
+        let recorded =
+            self.consult(|_, place| Some(PeerAddresses::of(&self.connector, place.recorded()?)));
         let Some(recorded) = recorded else { return };
-        let Ok(report) = probe(&recorded, &self.encryption).await else { return };
+        let Ok(report) = probe(&recorded).await else { return };
         let fence = self.guard.record().on_own_address(self.local.id, self.incarnation, &report);
         if let Some(cause) = fence {
             self.fence(cause);

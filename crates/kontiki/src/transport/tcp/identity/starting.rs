@@ -8,7 +8,6 @@ use std::{
 use bytes::BytesMut;
 use kontiki_log::IdentityRequest;
 use tokio::{
-    net::TcpStream,
     sync::watch,
     task::JoinSet,
     time::{sleep, timeout},
@@ -29,7 +28,7 @@ use crate::{
     },
     targets,
     transport::tcp::{
-        ConfiguredTcp, Encryption,
+        Arrival, ConfiguredTcp, Connector,
         addresses::PeerAddresses,
         discover::exchange,
         handshake::{self, HandshakeError, HandshakeRequest},
@@ -55,7 +54,8 @@ impl ConfiguredTcp {
         let report = watch::Sender::new(search.report());
         let seeds: Vec<String> = search.peers().cloned().collect();
         // Reused across rounds, because a DNS lookup may outlast a round.
-        let peers: Vec<_> = seeds.iter().map(|seed| PeerAddresses::of(seed)).collect();
+        let peers: Vec<_> =
+            seeds.iter().map(|seed| PeerAddresses::of(&self.hints.connector, seed)).collect();
         let rounds = async {
             let mut last_logged = String::new();
             loop {
@@ -83,7 +83,7 @@ impl ConfiguredTcp {
 
     /// Fences a member that is about to move, if its directory is in use at its recorded address.
     pub(crate) async fn check_move(&self, place: Place<'_>, incarnation: u64) -> Option<Fence> {
-        let recorded = PeerAddresses::of(place.moves_from()?);
+        let recorded = PeerAddresses::of(&self.hints.connector, place.moves_from()?);
         let guard = &self.hints.guard;
         let record = guard.record().clone();
         // The recorded address may be another name of this node.
@@ -94,8 +94,7 @@ impl ConfiguredTcp {
             state: State::Member { cluster: record.cluster, invitation: None },
             details: Some(Details { id: place.id, active: None }),
         });
-        let report =
-            self.responding(own.subscribe(), probe(&recorded, &self.hints.encryption)).await;
+        let report = self.responding(own.subscribe(), probe(&recorded)).await;
         let cause = record.on_own_address(place.id, incarnation, &report.ok()?)?;
         guard.update(|record| record.fence = Some(cause));
         guard.save().await;
@@ -105,8 +104,7 @@ impl ConfiguredTcp {
     async fn probe_all(&self, peers: &[Arc<PeerAddresses>]) -> Vec<Probed> {
         let mut probes = JoinSet::new();
         for (position, peer) in peers.iter().cloned().enumerate() {
-            let encryption = self.hints.encryption.clone();
-            probes.spawn(async move { (position, probe(&peer, &encryption).await) });
+            probes.spawn(async move { (position, probe(&peer).await) });
         }
         let mut results = probes.join_all().await;
         results.sort_by_key(|(position, _)| *position);
@@ -119,7 +117,7 @@ impl ConfiguredTcp {
         request: JoinRequest,
     ) -> Result<IdentityRequest, String> {
         let encoded = Inquiry::Join(request.clone()).encode();
-        let response = exchange(peer, &self.hints.encryption, &encoded, JOIN_TIMEOUT).await;
+        let response = exchange(peer, &encoded, JOIN_TIMEOUT).await;
         let response = response.and_then(|reader| Ok(decode_grant(reader)?));
         let grant = response.map_err(|error| match error {
             // The seed has just responded to a probe, so it is waiting for a leader.
@@ -156,8 +154,8 @@ impl ConfiguredTcp {
                 polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
             });
             match accepted.await {
-                Ok((stream, _)) => {
-                    let response = respond(stream, self.hints.encryption.clone(), report.clone());
+                Ok(arrival) => {
+                    let response = respond(arrival, self.hints.connector.clone(), report.clone());
                     connections.spawn(timeout(PROBE_TIMEOUT, response));
                 }
                 // Most likely out of file descriptors. Back off until some are released.
@@ -169,11 +167,11 @@ impl ConfiguredTcp {
 
 /// Closes any connection other than a probe. Its sender retries.
 async fn respond(
-    stream: TcpStream,
-    encryption: Encryption,
+    arrival: Arrival,
+    connector: Connector,
     report: watch::Receiver<Report>,
 ) -> Result<(), HandshakeError> {
-    let mut stream = encryption.accept(stream).await?;
+    let mut stream = connector.accept(arrival.stream, arrival.origin.ip()).await?;
     let request = handshake::listen(&mut stream, &mut BytesMut::new()).await?;
     if request == HandshakeRequest::Inquiry(Inquiry::Probe) {
         let response = encode_report(&report.borrow());

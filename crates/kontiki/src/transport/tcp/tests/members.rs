@@ -191,7 +191,7 @@ async fn an_updated_member_is_dialed_at_its_former_address_until_it_moves() {
         subject.links.set_members(&membership(&[(1, &at), (2, mistyped)]));
     }
     let addresses = |subject: &Subject| subject.links.shared.table().addresses(NodeId(2)).unwrap();
-    let former = old_address.parse().unwrap();
+    let former = &Endpoint::Socket(old_address.parse().unwrap());
     while subject.links.shared.table().is_connected(NodeId(2)) != Some(true) {
         let _stream = old.accept(Lane::Control, &WELCOME).await;
         let is_connected = || subject.links.shared.table().is_connected(NodeId(2)) == Some(true);
@@ -206,9 +206,9 @@ async fn an_updated_member_is_dialed_at_its_former_address_until_it_moves() {
     wait_for(|| !addresses(&subject).is_former(former)).await;
 
     subject.links.set_members(&membership(&[(1, &at), (2, &old_address)]));
-    assert!(addresses(&subject).is_former(new_address.parse().unwrap()));
+    assert!(addresses(&subject).is_former(&Endpoint::Socket(new_address.parse().unwrap())));
     subject.links.set_members(&membership(&[(1, &at), (2, &old_address), (3, &new_address)]));
-    assert!(!addresses(&subject).is_former(new_address.parse().unwrap()));
+    assert!(!addresses(&subject).is_former(&Endpoint::Socket(new_address.parse().unwrap())));
 }
 
 #[tokio::test]

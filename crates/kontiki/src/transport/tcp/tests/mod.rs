@@ -18,6 +18,8 @@ use crate::{
     transport::{InboxReceiver, Notice},
 };
 
+#[cfg(feature = "tls")]
+mod conformance;
 mod lineage;
 mod liveness;
 mod members;

@@ -1,0 +1,93 @@
+//! Connects to a peer's HTTP port, and upgrades the connection.
+
+use std::{error::Error, io, time::Duration};
+
+use axum::{
+    body::Body,
+    http::{Request, StatusCode, Uri, header},
+};
+use hyper::{client::conn::http1, upgrade::Upgraded};
+use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
+use kontiki::tls::{Stream, Tls};
+use tower_service::Service as _;
+
+use super::resolver::Resolver;
+use crate::{
+    platform,
+    wire::{PEER_PATH, PEER_PROTOCOL},
+};
+
+/// It is divided among a name's addresses, so that a dead one leaves time for a probe of the next.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a peer's kernel may stay silent, as on the default transport's own sockets.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Clone)]
+pub(super) struct Dialer {
+    tcp: HttpConnector<Resolver>,
+    https: Option<Tls>,
+}
+
+impl Dialer {
+    pub(super) fn new(https: Option<Tls>) -> Self {
+        let mut tcp = HttpConnector::new_with_resolver(Resolver::default());
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        Self { tcp, https }
+    }
+
+    /// Only the socket can report a refused connection. No response is evidence of an exit.
+    pub(super) async fn dial(mut self, address: String) -> io::Result<TokioIo<Upgraded>> {
+        let url: Uri = format!("http://{address}/").parse().map_err(io::Error::other)?;
+        let socket = self.tcp.call(url).await.map_err(cause_of)?.into_inner();
+        platform::detect_dead_peer(&socket, SILENCE_MAX)?;
+        let stream = match &self.https {
+            Some(tls) => Box::pin(tls.connect_to(socket, std::slice::from_ref(&address))).await?,
+            None => Stream::Left(socket),
+        };
+        let request = Request::get(PEER_PATH)
+            .header(header::HOST, address)
+            .header(header::CONNECTION, "upgrade")
+            .header(header::UPGRADE, PEER_PROTOCOL)
+            .body(Body::empty())
+            .map_err(io::Error::other)?;
+        let (mut sender, connection) =
+            http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
+        let upgrade = async {
+            let response = sender.send_request(request).await.map_err(failed)?;
+            if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                return Err(not_upgraded(response.status()));
+            }
+            hyper::upgrade::on(response).await.map_err(failed)
+        };
+        let drive = async { connection.with_upgrades().await.map_err(failed) };
+        let (upgraded, ()) = tokio::try_join!(upgrade, drive)?;
+        Ok(TokioIo::new(upgraded))
+    }
+}
+
+/// Keeps the kind of the socket's error, which the connector wraps.
+fn cause_of(error: impl Error + Send + Sync + 'static) -> io::Error {
+    let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
+    match cause {
+        Some(cause) => io::Error::new(cause.kind(), cause.to_string()),
+        None => io::Error::other(error),
+    }
+}
+
+fn failed(error: hyper::Error) -> io::Error {
+    let error = kontiki::with_causes(&error);
+    io::Error::other(format!("the HTTP upgrade failed, or only one side uses HTTPS: {error}"))
+}
+
+fn not_upgraded(status: StatusCode) -> io::Error {
+    let advice = match status.as_u16() {
+        400 => "the peer may not use `Peers` on this port",
+        401 | 403 => "serve `Peers::router` outside the port's own authentication",
+        404 => "the peer must serve `Peers::router` at the root of this port",
+        426 => "a proxy must pass upgrades on",
+        _ => "its node is probably not running",
+    };
+    io::Error::other(format!("the peer's HTTP port responded with {status}; {advice}"))
+}
