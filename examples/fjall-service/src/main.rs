@@ -1,0 +1,71 @@
+//! One node of the service. Its settings come from the environment.
+
+use std::{env, error::Error, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
+
+use fjall_service::{backups, routes, store::Store};
+use kontiki::{Raft, tls::Secret};
+use kontiki_http::Peers;
+use tokio::{net::TcpListener, sync::OnceCell};
+
+const USAGE: &str = "\
+    NAME                 the service's own ID for this node
+    ADDRESS              this node's HTTP address, as HOST:PORT
+    SEEDS                the addresses of the first nodes, separated by commas
+    DATA_DIR             where the node keeps its files
+    SECRET_FILE          the output of `openssl rand -hex 32`, the same on every node
+    OTHER_SECRET_FILE    optional: another secret to accept, during a rotation
+    IMPORT_FILE          optional: the old service's snapshot, to found the cluster on
+    RESTORE_FILE         optional: a backup, to found the cluster on
+    BACKUP_SECONDS       optional: the interval between backups";
+
+fn required(name: &str) -> Result<String, String> {
+    env::var(name).map_err(|_| format!("{name} is not set. The settings are:\n    {USAGE}"))
+}
+
+async fn run() -> Result<(), Box<dyn Error>> {
+    let address = required("ADDRESS")?;
+    let dir = PathBuf::from(required("DATA_DIR")?);
+    let backup_interval = match env::var("BACKUP_SECONDS") {
+        Ok(text) => Duration::from_secs(text.parse::<u64>()?.max(1)),
+        Err(_) => Duration::from_secs(3_600),
+    };
+    let mut secret = Secret::from_file(required("SECRET_FILE")?)?;
+    if let Ok(path) = env::var("OTHER_SECRET_FILE") {
+        secret = secret.also_accept(&Secret::from_file(path)?);
+    }
+    let peers = Peers::with_secret(secret)?;
+
+    // The server starts first, because a new node needs its peers in order to start.
+    let node = Arc::new(OnceCell::new());
+    let app = routes::router(Arc::clone(&node)).merge(peers.router());
+    let listener = TcpListener::bind(&address).await?;
+    tokio::spawn(axum::serve(listener, app).into_future());
+
+    let builder = Raft::joiner(Store::open(&dir.join("state"))?)
+        .data_dir(dir.join("raft"))
+        .application_name("fjall-service")
+        .advertise(address)
+        .seeds(required("SEEDS")?.split(','))
+        .context(required("NAME")?)
+        .streams(peers.streams());
+    let builder = match (env::var("RESTORE_FILE"), env::var("IMPORT_FILE")) {
+        (Ok(backup), _) => builder.restore_file(backup),
+        (_, Ok(snapshot)) => builder.import_snapshot(snapshot),
+        _ => builder,
+    };
+    let raft = node.get_or_try_init(|| builder.start()).await?;
+
+    tokio::select! {
+        fault = raft.stopped() => Err(fault.into()),
+        never = backups::run(raft, dir.join("backups"), backup_interval) => match never {},
+        _ = tokio::signal::ctrl_c() => Ok(raft.clone().shutdown().await?),
+    }
+}
+
+#[tokio::main]
+async fn main() -> ExitCode {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let Err(error) = run().await else { return ExitCode::SUCCESS };
+    eprintln!("{}", kontiki::with_causes(&*error));
+    ExitCode::FAILURE
+}
