@@ -61,6 +61,10 @@ struct Args {
 #[derive(Clone, Copy, PartialEq, ValueEnum, Serialize, Deserialize)]
 enum Library {
     Kontiki,
+    /// Kontiki with a shared secret
+    KontikiSecret,
+    /// Kontiki with a shared secret, on an HTTP port
+    KontikiSharedPort,
     Openraft,
     RaftRs,
 }
@@ -69,6 +73,8 @@ impl Library {
     fn name(self) -> &'static str {
         match self {
             Self::Kontiki => "kontiki",
+            Self::KontikiSecret => "kontiki-secret",
+            Self::KontikiSharedPort => "kontiki-shared-port",
             Self::Openraft => "openraft",
             Self::RaftRs => "raft-rs",
         }
@@ -112,7 +118,9 @@ fn compare_at(args: &Args, delay_ms: u16, workload: Workload) -> Outcome {
             );
         }
     }
-    let peers = results.iter().filter(|(library, _)| *library != Library::Kontiki);
+    let peers = results
+        .iter()
+        .filter(|(library, _)| matches!(library, Library::Openraft | Library::RaftRs));
     let baseline = peers.map(|(_, runs)| median(runs, |run| run.rate)).fold(f64::NAN, f64::max);
     for (library, runs) in results {
         let rates = || runs.iter().map(|run| run.rate);

@@ -51,7 +51,7 @@ pub fn run(dir: &Path) -> Outcome {
     let setup: Setup = receive(io::stdin())?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         match setup.library {
-            Library::Kontiki => {
+            Library::Kontiki | Library::KontikiSecret | Library::KontikiSharedPort => {
                 serve(with_kontiki::start(&setup, dir, listener).await?, &setup).await
             }
             Library::Openraft => {

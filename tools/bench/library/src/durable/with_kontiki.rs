@@ -2,10 +2,11 @@
 
 use std::{net::TcpListener, path::Path};
 
-use kontiki::{Application, Compaction, Context, NodeId, Raft, Typed};
+use kontiki::{Application, Compaction, Context, NodeId, Raft, Typed, tls::Secret};
+use kontiki_http::{Peers, axum::Router};
 
 use crate::{
-    Outcome, SNAPSHOT_BYTES,
+    Library, Outcome, SNAPSHOT_BYTES,
     node::{Node, Setup},
     state::{Put, State},
 };
@@ -42,7 +43,18 @@ pub async fn start(setup: &Setup, dir: &Path, listener: TcpListener) -> Outcome<
     let builder = Raft::builder(setup.id, Typed::new(State::default()))
         .data_dir(dir)
         .bootstrap((1..).zip(setup.addresses.iter().map(ToString::to_string)))
-        .listener(listener)
         .compaction(compaction);
+    let secret = Secret::new("0123456789abcdef0123456789abcdef")?;
+    let builder = match setup.library {
+        Library::KontikiSecret => builder.listener(listener).secret(secret),
+        Library::KontikiSharedPort => {
+            let peers = Peers::with_secret(secret)?;
+            let address = listener.local_addr()?;
+            drop(listener);
+            tokio::spawn(peers.listen(address).await?.serve(Router::new()));
+            builder.streams(peers.streams())
+        }
+        _ => builder.listener(listener),
+    };
     Ok(builder.start().await?)
 }
