@@ -1,7 +1,7 @@
 //! The real file system, through `std::fs`.
 
 use std::{
-    fs::{self, File, OpenOptions, TryLockError},
+    fs::{self, File, OpenOptions},
     io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -100,11 +100,8 @@ impl Disk for RealDisk {
         // files with the same name.
         let mut options = OpenOptions::new();
         let file = open(path, options.read(true).write(true).create(true).truncate(false))?;
-        match file.try_lock() {
-            Ok(()) => Ok(Box::new(RealLock { file })),
-            Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
-            Err(TryLockError::Error(error)) => Err(error),
-        }
+        platform::try_lock(&file)?;
+        Ok(Box::new(RealLock { file }))
     }
 
     fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
@@ -225,7 +222,7 @@ impl DiskLock for RealLock {}
 /// Closing the file is not enough while a child process that is starting shares its descriptor.
 impl Drop for RealLock {
     fn drop(&mut self) {
-        drop(self.file.unlock());
+        drop(platform::unlock(&self.file));
     }
 }
 
@@ -238,7 +235,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("LOCK");
         let file = File::create(&path).unwrap();
-        file.try_lock().unwrap();
+        platform::try_lock(&file).unwrap();
         let _inherited = file.try_clone().unwrap();
         drop(RealLock { file });
         RealDisk.lock(&path).unwrap();

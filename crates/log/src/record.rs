@@ -238,7 +238,7 @@ fn header_check(index: Index, fields: &[u8; COVERED_BYTES]) -> u32 {
     /// The checksum processes unaligned bytes one by one.
     #[repr(align(8))]
     struct Aligned([u8; 8 + COVERED_BYTES]);
-    let mut bytes = Aligned([0; _]);
+    let mut bytes = Aligned([0; 8 + COVERED_BYTES]);
     bytes.0[..8].copy_from_slice(&index.get().to_le_bytes());
     bytes.0[8..].copy_from_slice(fields);
     crc32c::crc32c(&bytes.0)

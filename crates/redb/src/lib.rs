@@ -420,7 +420,7 @@ impl Database for Redb {
     /// redb cannot continue after a failed write, so the import fills another file.
     fn import(&mut self, from: &mut dyn io::Read, changes: RowChanges) -> io::Result<()> {
         // Nothing shows that an unreadable file was this node's own.
-        let old_name = self.corruption.as_ref().map(|_| self.path.with_added_extension("corrupt"));
+        let old_name = self.corruption.as_ref().map(|_| store::with_suffix(&self.path, ".corrupt"));
         let store = Store::create(&self.path, &self.options, old_name, |tx| {
             export::read(from, &self.catalog, tx)?;
             store_rows(tx, changes).map_err(to_io)

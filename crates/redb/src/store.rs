@@ -159,7 +159,14 @@ fn commit_durably(mut tx: WriteTransaction) -> io::Result<()> {
 }
 
 pub(crate) fn staging_path(path: &Path) -> PathBuf {
-    path.with_added_extension("kontiki-import")
+    with_suffix(path, ".kontiki-import")
+}
+
+/// `Path::with_added_extension` needs Rust 1.91.
+pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.file_name().unwrap_or_default().to_owned();
+    name.push(suffix);
+    path.with_file_name(name)
 }
 
 pub(crate) fn remove_if_present(disk: &dyn Disk, path: &Path) -> io::Result<()> {

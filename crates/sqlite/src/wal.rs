@@ -38,7 +38,7 @@ const VIEW_TIMEOUT: u64 = 100;
 const URGENT_VIEW_TIMEOUT: u64 = 4_000;
 
 /// How long the writer waits for the background connection otherwise.
-pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_mins(1);
+pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Wal {
     /// SQLite has no locks on this file, so closing it releases none.

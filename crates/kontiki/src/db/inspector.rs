@@ -20,7 +20,7 @@ use super::{
 use crate::with_causes;
 
 /// A query that keeps failing for another reason causes at most one verification in this time.
-const VERIFY_INTERVAL: Duration = Duration::from_mins(1);
+const VERIFY_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct Inspector {
     shared: Arc<Shared>,

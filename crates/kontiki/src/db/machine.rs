@@ -27,7 +27,7 @@ use crate::{
 /// Identifies the hash of the commands' outcomes.
 const HASH_SCHEME: u32 = u32::from_le_bytes(*b"KDB1");
 
-const MIGRATION_TIMEOUT: Duration = Duration::from_mins(10);
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Adapts a [`Transactional`] application on the database `D` to [`StateMachine`].
 ///

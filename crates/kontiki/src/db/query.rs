@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// How long a remote query may run on a node that has free slots.
-const REMOTE_TIME_MAX: Duration = Duration::from_mins(10);
+const REMOTE_TIME_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// How long a remote query waits for a slot before its client tries another server.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -8,7 +8,9 @@ use std::{
 
 use kontiki_disk::{Disk, MemoryDisk};
 use kontiki_log::{Identity, IdentityRequest};
-use kontiki_raft::{Entry, EntryId, HardState, Index, Payload, SnapshotMeta, WriteBatch};
+use kontiki_raft::{
+    Entry, EntryId, HardState, Index, Payload, SnapshotMeta, WriteBatch, compat::TakeIf as _,
+};
 
 use crate::{LogFailure, LogReader, LogStore, LogWriter, OpenedLog, RecoveredBuilder};
 
@@ -128,7 +130,7 @@ impl LogWriter for MemoryLog {
 
     fn purge(&mut self, upto: EntryId) -> Result<EntryId, LogFailure> {
         self.with(|Contents { start, entries, .. }| {
-            while let Some(entry) = entries.pop_front_if(|entry| entry.id.index <= upto.index) {
+            while let Some(entry) = entries.take_front_if(|entry| entry.id.index <= upto.index) {
                 start.last = entry.id;
                 if let Payload::Membership(membership) = entry.payload {
                     start.membership = membership;

@@ -467,7 +467,8 @@ impl Snapshots {
     /// are therefore retained until this call.
     pub fn settle(&self, durable: Index) {
         let mut state = self.state();
-        let settled = state.unsettled.extract_if(.., |(last, _)| *last <= durable).max();
+        let settled = state.unsettled.iter().copied().rfind(|(last, _)| *last <= durable);
+        state.unsettled.retain(|(last, _)| durable < *last);
         state.base = settled.or(state.base);
         drop(state);
         if settled.is_some() {

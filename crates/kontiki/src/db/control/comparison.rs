@@ -16,10 +16,10 @@ use crate::db::{
     digest::{Scope, Tables},
 };
 
-const DEFAULT_INTERVAL: Duration = Duration::from_hours(1);
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// A cluster that is restarted often must still be compared.
-const FIRST_INTERVAL: Duration = Duration::from_mins(10);
+const FIRST_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// The interval is at least this multiple of a scan's duration, which bounds its share of the time.
 const INTERVAL_PER_SCAN: u32 = 100;
@@ -76,7 +76,7 @@ impl Comparisons {
     }
 
     pub(in crate::db) fn set_interval(&mut self, interval: Option<Duration>) {
-        const YEAR: Duration = Duration::from_hours(365 * 24);
+        const YEAR: Duration = Duration::from_secs(365 * 24 * 3_600);
         self.interval = interval.map(|interval| interval.clamp(Duration::from_secs(1), YEAR));
     }
 

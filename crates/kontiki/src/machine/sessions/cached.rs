@@ -19,7 +19,7 @@ impl Cached {
         let Ok(length @ ..=INLINE_BYTES) = u8::try_from(response.len()) else {
             return Self::Shared(Bytes::copy_from_slice(response));
         };
-        let mut bytes = [0; _];
+        let mut bytes = [0; INLINE_BYTES as usize];
         bytes[..response.len()].copy_from_slice(response);
         Self::Inline { length, bytes }
     }

@@ -375,10 +375,13 @@ impl Group {
 
     /// Resumes extensions to members whose hosts have been upgraded. No periodic report reveals that.
     fn note_upgrades(&mut self, peers: &Peers) {
-        let is_upgraded = |_: &NodeId, host: &mut HostId| !peers.lacks_extensions(*host);
-        for (id, _) in self.without_extensions.extract_if(.., is_upgraded) {
-            self.instance.control().note_extension_supported(id);
-        }
+        self.without_extensions.retain(|id, host| {
+            let is_upgraded = !peers.lacks_extensions(*host);
+            if is_upgraded {
+                self.instance.control().note_extension_supported(*id);
+            }
+            !is_upgraded
+        });
     }
 
     /// Passes the outputs to the shared resources. Returns whether they include an append request.

@@ -98,9 +98,13 @@ impl CommitDelay {
 
     /// Ends a turn, and sends the updates that are due.
     pub(super) fn flush(&mut self, now: Timestamp, mut send: impl FnMut(Envelope)) {
-        let is_expired = |follower: &Follower| follower.due.is_some_and(|due| due <= now);
-        let expired = self.followers.extract_if(.., |_, follower| is_expired(follower));
-        expired.filter_map(|(_, follower)| follower.delayed).for_each(&mut send);
+        self.followers.retain(|_, follower| {
+            let is_expired = follower.due.is_some_and(|due| due <= now);
+            if is_expired && let Some(update) = follower.delayed.take() {
+                send(update);
+            }
+            !is_expired
+        });
         let mut held = self.followers.values_mut().filter(|follower| follower.is_held());
         self.lone_write = match self.lone_write {
             LoneWrite::Answered => {

@@ -84,7 +84,8 @@ async fn run_connection(
             Ok(Reception::Wanted(sink)) => Ok(Some(File { sink, _lock: lock })),
             Err(error) => Err(error),
         });
-        match opened.await.map_err(io::Error::other).flatten().map_err(TransferError::Sink)? {
+        let opened = opened.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        match opened.map_err(TransferError::Sink)? {
             None => Ok(()),
             Some(file) => {
                 let transfer = IncomingTransfer::new(file.sink.next_chunk(), chunk_count);
