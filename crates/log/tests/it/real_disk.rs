@@ -251,7 +251,9 @@ fn only_the_removed_peers_with_the_lowest_ids_are_remembered() {
 /// reader, because it was not opened through the disk.
 fn assert_freed_in_steps(observer: &std::fs::File, dir: &Path) {
     // Other platforms and nearly full disks free a file when it is closed.
-    if cfg!(not(target_os = "linux")) || RealDisk.space(dir).expect("a mounted directory").free < 5 << 30 {
+    if cfg!(not(target_os = "linux"))
+        || RealDisk.space(dir).expect("a mounted directory").free < 5 << 30
+    {
         return;
     }
     let started = std::time::Instant::now();
