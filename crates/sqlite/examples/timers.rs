@@ -133,7 +133,7 @@ async fn main() -> Outcome<()> {
     cluster.stop(leader).await;
     let survivor = cluster.node(leader % 3 + 1);
     let fired =
-        tokio::time::timeout(Duration::from_mins(1), survivor.query(Query::FiredOnceAllAreDone));
+        tokio::time::timeout(Duration::from_secs(60), survivor.query(Query::FiredOnceAllAreDone));
     assert_eq!(fired.await??, 4);
     println!("each timer has fired once");
     Ok(())

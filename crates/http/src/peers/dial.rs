@@ -53,15 +53,15 @@ impl Dialer {
             .body(Body::empty())
             .map_err(io::Error::other)?;
         let (mut sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
+            http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
         let upgrade = async {
-            let response = sender.send_request(request).await.map_err(failed)?;
+            let response = sender.send_request(request).await.map_err(|error| failed(&error))?;
             if response.status() != StatusCode::SWITCHING_PROTOCOLS {
                 return Err(not_upgraded(response.status()));
             }
-            hyper::upgrade::on(response).await.map_err(failed)
+            hyper::upgrade::on(response).await.map_err(|error| failed(&error))
         };
-        let drive = async { connection.with_upgrades().await.map_err(failed) };
+        let drive = async { connection.with_upgrades().await.map_err(|error| failed(&error)) };
         let (upgraded, ()) = tokio::try_join!(upgrade, drive)?;
         Ok(TokioIo::new(upgraded))
     }
@@ -76,8 +76,8 @@ fn cause_of(error: impl Error + Send + Sync + 'static) -> io::Error {
     }
 }
 
-fn failed(error: hyper::Error) -> io::Error {
-    let error = kontiki::with_causes(&error);
+fn failed(error: &hyper::Error) -> io::Error {
+    let error = kontiki::with_causes(error);
     io::Error::other(format!("the HTTP upgrade failed, or only one side uses HTTPS: {error}"))
 }
 

@@ -239,7 +239,7 @@ impl Cluster {
     /// Takes a backup through the admin route.
     fn download(&self, at: usize) -> Vec<u8> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.ports[at])).unwrap();
-        stream.set_read_timeout(Some(Duration::from_mins(2))).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(2 * 60))).unwrap();
         let headers = format!("Host: localhost\r\nAuthorization: Bearer {TOKEN}");
         write!(stream, "POST /kontiki/backup HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
         let mut response = BufReader::new(stream);

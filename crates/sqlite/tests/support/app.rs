@@ -22,7 +22,7 @@ use kontiki_sqlite::{
 use kontiki_test_support::eventually;
 use tokio::time::timeout;
 
-const WAIT_LIMIT: Duration = Duration::from_mins(2);
+const WAIT_LIMIT: Duration = Duration::from_secs(120);
 
 /// Version 2 adds a column, and fails if a name is "poison".
 pub(crate) struct Sql<const VERSION: u32>;

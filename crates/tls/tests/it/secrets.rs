@@ -1,6 +1,8 @@
 //! Handshakes with a shared secret.
 
-use std::{fs, io};
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
+
+use std::{fs, future::poll_fn, io};
 
 use kontiki_tls::{Secret, SecretError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
@@ -13,8 +15,8 @@ fn secret(text: &str) -> Secret {
     Secret::new(text).unwrap()
 }
 
-async fn no_reconnect() -> io::Result<DuplexStream> {
-    panic!("the client has fallen back to plaintext")
+fn no_reconnect() -> impl Future<Output = io::Result<DuplexStream>> {
+    poll_fn(|_| panic!("the client has fallen back to plaintext"))
 }
 
 /// Sends a request and its echo. Returns the errors of the client and the server.

@@ -1,6 +1,13 @@
 //! Handshakes with certificates on streams that are not sockets.
 
-use std::{io, net::IpAddr, path::Path};
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
+
+use std::{
+    future::{Ready, ready},
+    io,
+    net::IpAddr,
+    path::Path,
+};
 
 use kontiki_tls::{Secret, Tls, TlsOptions, make_certificates};
 use tokio::io::{DuplexStream, duplex};
@@ -14,8 +21,8 @@ fn options(dir: &Path) -> TlsOptions {
     options
 }
 
-async fn no_reconnect() -> io::Result<DuplexStream> {
-    Err(io::ErrorKind::Unsupported.into())
+fn no_reconnect() -> Ready<io::Result<DuplexStream>> {
+    ready(Err(io::ErrorKind::Unsupported.into()))
 }
 
 /// Returns whether the client and the server complete the handshake.

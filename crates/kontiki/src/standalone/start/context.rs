@@ -4,9 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use kontiki_raft::{Bytes, Member, NodeId};
 use tokio::sync::watch;
+use tracing::{Instrument as _, Span};
 
 use super::setting;
-use crate::{Inbox, StartError, Status, node_logic::lifecycle::enroll::Enrollment, targets};
+use crate::{
+    Inbox, Raft, StartError, StateMachine, Status, node_logic::lifecycle::enroll::Enrollment,
+    targets,
+};
 
 /// Every membership entry and every response to a probe contains all contexts.
 const BYTES_MAX: usize = 4 << 10;
@@ -37,13 +41,25 @@ impl OwnContext {
         Ok(Self(context))
     }
 
-    /// Runs until the node stops. It holds no handle, which would keep the node running.
-    pub(super) async fn keep_recorded(
-        self,
-        id: NodeId,
-        mut statuses: watch::Receiver<Status>,
+    /// Starts recording `context`, if there is one.
+    pub(super) async fn spawn<S: StateMachine>(
+        context: Option<Self>,
+        raft: &Raft<S>,
         inbox: Inbox,
+        span: Span,
     ) {
+        // A node that has already stopped reports its fault through the handle.
+        if let Some(context) = context
+            && let Ok(statuses) = raft.watch_status().await
+        {
+            tokio::spawn(
+                context.keep_recorded(raft.identity().id, statuses, inbox).instrument(span),
+            );
+        }
+    }
+
+    /// Runs until the node stops. It holds no handle, which would keep the node running.
+    async fn keep_recorded(self, id: NodeId, mut statuses: watch::Receiver<Status>, inbox: Inbox) {
         let mut failures = 0_u32;
         while statuses.has_changed().is_ok() {
             let membership = Arc::new(statuses.borrow_and_update().membership.clone());

@@ -112,12 +112,11 @@ impl<S: StateMachine> Ready<S> {
         });
         let sources = Sources { internal, outlet, _keep: (events, inbox.clone()) };
         let has_strict_log_limit = self.has_strict_log_limit;
-        let removals = tokio::task::JoinSet::new();
         let resources = Dedicated {
             links,
             threads,
             snapshots,
-            removals,
+            removals: tokio::task::JoinSet::new(),
             has_strict_log_limit,
             has_new_members: false,
         };
@@ -127,12 +126,7 @@ impl<S: StateMachine> Ready<S> {
         let Self { session_policy, extension, application, context, .. } = self;
         let raft =
             Raft::new(HandleParts { record, session_policy, extension, application, ..handle });
-        // A node that has already stopped reports its fault through the handle.
-        if let Some(context) = context
-            && let Ok(statuses) = raft.watch_status().await
-        {
-            tokio::spawn(context.keep_recorded(identity.id, statuses, inbox).instrument(span));
-        }
+        OwnContext::spawn(context, &raft, inbox, span).await;
         Ok(raft)
     }
 }

@@ -27,7 +27,7 @@ use super::node::{Machine, Packet, Process, Release, Scripted};
 const TICK: Duration = Duration::from_millis(10);
 
 /// Anything that takes longer has stopped making progress.
-const TIME_LIMIT: Duration = Duration::from_mins(5);
+const TIME_LIMIT: Duration = Duration::from_secs(5 * 60);
 
 pub(super) struct World {
     pub(super) rng: Draws,

@@ -238,9 +238,10 @@ impl Files {
     /// Writes the outdated files, and then the position.
     fn flush(&mut self, map: &Map, applied: EntryId) -> io::Result<()> {
         // Deletions come first, because the other changes may need their space.
-        for key in self.dirty.extract_if(.., |key| !map.0.contains_key(key)) {
+        for &key in self.dirty.iter().filter(|key| !map.0.contains_key(key)) {
             drop(self.disk.remove(&value_path(self.generation, key))); // it may never have existed
         }
+        self.dirty.retain(|key| map.0.contains_key(key));
         while let Some(&key) = self.dirty.first() {
             replace(&self.disk, &value_path(self.generation, key), map.0[&key].as_bytes())?;
             self.dirty.remove(&key);
