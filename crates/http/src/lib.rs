@@ -27,6 +27,7 @@ mod client;
 mod connector;
 mod limits;
 mod metrics;
+mod overflow;
 mod peers;
 mod platform;
 mod server;

@@ -17,16 +17,13 @@ use tower_service::Service as _;
 
 use crate::{
     limits::{HEADER_TIMEOUT, STALL_TIMEOUT, connections_max},
+    overflow::Overflow,
     platform,
 };
 
 /// The buffer of a connection, which also limits a request's headers.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(250);
-/// How many connections a full shared port still accepts, to find those of peers.
-const OVERFLOW_MAX: usize = 32;
-/// How long such a connection may stay open without an upgrade.
-const OVERFLOW_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The error returned by [`serve`] and its variants.
 #[derive(Debug, thiserror::Error)]
@@ -219,16 +216,16 @@ pub(crate) async fn accept(
     let router = router.with_state(()); // builds the routes once, instead of for each request
     let mut signal = pin!(signal);
     let mut tasks = JoinSet::new();
-    let mut extra = JoinSet::new();
+    let mut extra = Overflow::default();
     let is_draining = watch::Sender::new(false);
     loop {
         let is_full = limit <= tasks.len();
-        let overflow = overflow.as_ref().filter(|_| is_full && extra.len() < OVERFLOW_MAX);
+        let overflow = overflow.as_ref().filter(|_| is_full && extra.has_room());
         let accepted = tokio::select! {
             biased;
             () = &mut signal => return Connections { tasks, is_draining },
             Some(_) = tasks.join_next() => continue,
-            Some(_) = extra.join_next() => continue,
+            () = extra.next_closed() => continue,
             accepted = listener.0.accept(), if !is_full || overflow.is_some() => accepted,
         };
         match accepted {
@@ -246,7 +243,7 @@ pub(crate) async fn accept(
                     }
                 };
                 if is_full {
-                    extra.spawn(timeout(OVERFLOW_TIMEOUT, connection));
+                    extra.spawn(connection);
                 } else {
                     tasks.spawn(connection);
                 }

@@ -167,8 +167,13 @@ impl Peers {
 
     /// Returns the route `/kontiki/peer`, for your own HTTP/1.1 server.
     ///
-    /// Serve it before the node starts, and outside your own authentication. If your server limits its
-    /// connections, clients can keep peers from connecting. [`listen`](Self::listen) prevents that.
+    /// Serve it before the node starts, and outside your own authentication. Unlike with
+    /// [`listen`](Self::listen), the rest is up to your server:
+    ///
+    /// - Without a limit on its connections, clients can exhaust the node's file descriptors. With one,
+    ///   they can keep peers from connecting.
+    /// - It should set `TCP_NODELAY`.
+    /// - It must provide `ConnectInfo<SocketAddr>` for the node to log or verify a peer's address.
     pub fn router<S: Clone + Send + Sync + 'static>(&self) -> Router<S> {
         Router::new().route(PEER_PATH, get(upgrade)).with_state(self.streams())
     }
