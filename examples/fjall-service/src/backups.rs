@@ -14,6 +14,7 @@ use kontiki::{Raft, Role};
 use crate::store::Store;
 
 const KEPT: usize = 3;
+const UNFINISHED: &str = "unfinished";
 
 pub async fn run(raft: &Raft<Store>, dir: PathBuf, interval: Duration) -> Infallible {
     loop {
@@ -25,7 +26,8 @@ pub async fn run(raft: &Raft<Store>, dir: PathBuf, interval: Duration) -> Infall
         match back_up(raft, &dir).await {
             Ok(path) => tracing::info!(path = %path.display(), "saved a backup"),
             Err(error) => {
-                tracing::error!(error = kontiki::with_causes(&*error), "cannot save a backup")
+                tracing::error!(error = kontiki::with_causes(&*error), "cannot save a backup");
+                fs::remove_file(dir.join(UNFINISHED)).ok(); // it may have filled the disk
             }
         }
     }
@@ -33,7 +35,7 @@ pub async fn run(raft: &Raft<Store>, dir: PathBuf, interval: Duration) -> Infall
 
 async fn back_up(raft: &Raft<Store>, dir: &Path) -> Result<PathBuf, Box<dyn Error>> {
     fs::create_dir_all(dir)?;
-    let unfinished = dir.join("unfinished");
+    let unfinished = dir.join(UNFINISHED);
     let (file, _) = raft.backup(File::create(&unfinished)?).await?;
     let seconds = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
     let dir = dir.to_owned();

@@ -1,11 +1,10 @@
 //! One node of the service. Its settings come from the environment.
 
-use std::{env, error::Error, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
+use std::{env, error::Error, path::PathBuf, process::ExitCode, time::Duration};
 
 use fjall_service::{backups, routes, store::Store};
 use kontiki::{Raft, tls::Secret};
 use kontiki_http::Peers;
-use tokio::{net::TcpListener, sync::OnceCell};
 
 const USAGE: &str = "\
     NAME                 the service's own ID for this node
@@ -14,9 +13,11 @@ const USAGE: &str = "\
     DATA_DIR             where the node keeps its files
     SECRET_FILE          the output of `openssl rand -hex 32`, the same on every node
     OTHER_SECRET_FILE    optional: another secret to accept, during a rotation
-    IMPORT_FILE          optional: the old service's snapshot, to found the cluster on
-    RESTORE_FILE         optional: a backup, to found the cluster on
-    BACKUP_SECONDS       optional: the interval between backups";
+    IMPORT_FILE          optional: the old service's snapshot, to bootstrap the cluster from
+    RESTORE_FILE         optional: a backup, to bootstrap the cluster from
+    BACKUP_SECONDS       optional: the interval between backups
+
+Set IMPORT_FILE or RESTORE_FILE on every node. Only the first seed reads the file.";
 
 fn required(name: &str) -> Result<String, String> {
     env::var(name).map_err(|_| format!("{name} is not set. The settings are:\n    {USAGE}"))
@@ -35,11 +36,8 @@ async fn run() -> Result<(), Box<dyn Error>> {
     }
     let peers = Peers::with_secret(secret)?;
 
-    // The server starts first, because a new node needs its peers in order to start.
-    let node = Arc::new(OnceCell::new());
-    let app = routes::router(Arc::clone(&node)).merge(peers.router());
-    let listener = TcpListener::bind(&address).await?;
-    tokio::spawn(axum::serve(listener, app).into_future());
+    // The port opens first, because a new node needs its peers in order to start.
+    let port = peers.listen(&address).await?;
 
     let builder = Raft::joiner(Store::open(&dir.join("state"))?)
         .data_dir(dir.join("raft"))
@@ -53,11 +51,12 @@ async fn run() -> Result<(), Box<dyn Error>> {
         (_, Ok(snapshot)) => builder.import_snapshot(snapshot),
         _ => builder,
     };
-    let raft = node.get_or_try_init(|| builder.start()).await?;
+    let raft = builder.start().await?;
 
     tokio::select! {
+        () = port.serve(routes::router(raft.clone())) => Ok(()),
         fault = raft.stopped() => Err(fault.into()),
-        never = backups::run(raft, dir.join("backups"), backup_interval) => match never {},
+        never = backups::run(&raft, dir.join("backups"), backup_interval) => match never {},
         _ = tokio::signal::ctrl_c() => Ok(raft.clone().shutdown().await?),
     }
 }

@@ -1,6 +1,6 @@
 //! The service's own HTTP API. Any node serves any request.
 
-use std::{collections::BTreeMap, fmt::Display, sync::Arc};
+use std::{collections::BTreeMap, fmt::Display};
 
 use axum::{
     Json, Router,
@@ -9,16 +9,13 @@ use axum::{
     routing::get,
 };
 use kontiki::{ProposeError, Raft, Retry, Tolerance};
-use tokio::sync::OnceCell;
 
 use crate::store::{Store, Write};
 
-/// Empty until the node has started.
-pub type Node = Arc<OnceCell<Raft<Store>>>;
-
+type Node = Raft<Store>;
 type Failure = (StatusCode, String);
 
-pub fn router(node: Node) -> Router {
+pub fn router(node: Raft<Store>) -> Router {
     Router::new()
         .route("/keys/{key}", get(read).put(put).delete(delete))
         .route("/health", get(health))
@@ -30,12 +27,8 @@ fn unavailable(reason: impl Display) -> Failure {
     (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"))
 }
 
-fn started(node: &Node) -> Result<&Raft<Store>, Failure> {
-    node.get().ok_or_else(|| unavailable("the node is starting"))
-}
-
 async fn read(State(node): State<Node>, Path(key): Path<String>) -> Result<String, Failure> {
-    let value = started(&node)?.read(move |store| store.get(&key)).await.map_err(unavailable)?;
+    let value = node.read(move |store| store.get(&key)).await.map_err(unavailable)?;
     value.map_err(unavailable)?.ok_or((StatusCode::NOT_FOUND, "no such key\n".to_owned()))
 }
 
@@ -52,7 +45,7 @@ async fn delete(State(node): State<Node>, Path(key): Path<String>) -> Result<(),
 }
 
 async fn propose(node: &Node, write: &Write) -> Result<(), Failure> {
-    started(node)?.propose(write.encode()).await.map(drop).map_err(|error: ProposeError| {
+    node.propose(write.encode()).await.map(drop).map_err(|error: ProposeError| {
         let status = match error.retry() {
             Retry::Safe | Retry::Elsewhere => StatusCode::SERVICE_UNAVAILABLE,
             Retry::No => StatusCode::BAD_REQUEST,
@@ -64,7 +57,7 @@ async fn propose(node: &Node, write: &Write) -> Result<(), Failure> {
 
 /// Succeeds if every member is a healthy voter. Wait for this between the restarts of two nodes.
 async fn health(State(node): State<Node>) -> Result<(), Failure> {
-    let health = started(&node)?.health().await.map_err(unavailable)?;
+    let health = node.health().await.map_err(unavailable)?;
     // A node that has lost its disk is a learner at first, and its old member is still a voter.
     let is_complete = health.tolerance == Tolerance::Failures(health.full_tolerance)
         && health.members.iter().all(|member| member.is_voter && member.is_serving);
@@ -73,7 +66,7 @@ async fn health(State(node): State<Node>) -> Result<(), Failure> {
 
 /// Maps the service's own node IDs to their addresses.
 async fn voters(State(node): State<Node>) -> Result<Json<BTreeMap<String, String>>, Failure> {
-    let membership = started(&node)?.status().await.map_err(unavailable)?.membership;
+    let membership = node.status().await.map_err(unavailable)?.membership;
     let voters = membership.voters().filter_map(|id| membership.member(id)).map(|member| {
         (String::from_utf8_lossy(&member.metadata()).into_owned(), member.address.to_string())
     });
