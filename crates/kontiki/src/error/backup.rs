@@ -96,8 +96,8 @@ pub enum BackupError {
     /// The backup is intact, but [`StateMachine::restore`](crate::StateMachine::restore) failed, or
     /// the backup contains client sessions and they are disabled.
     #[error(
-        "the state machine cannot restore the backup: {}; check its storage, and that this or an \
-         earlier version of this application wrote the backup",
+        "the state machine cannot restore the backup or import: {}; check its storage, that the file is \
+         complete, and that this or an earlier version of this application wrote it",
         with_causes(.0)
     )]
     Rejected(Arc<io::Error>),
@@ -112,9 +112,9 @@ pub enum BackupError {
     },
     /// An earlier restore was interrupted, and this start does not repeat it.
     #[error(
-        "the restore of the backup at {last} of cluster {cluster:016x} was interrupted; repeat it \
-         with the same backup and settings, or start over with an empty data directory, log and \
-         state machine"
+        "{} was interrupted; repeat it with the same file and settings, or start over with an empty \
+         data directory, log and state machine",
+        describe_restore(*cluster, *last)
     )]
     Unfinished {
         /// The [cluster](crate::backup::BackupInfo::cluster) of that backup.
@@ -125,6 +125,14 @@ pub enum BackupError {
     /// The data directory, the log or the state machine's disk failed or is full.
     #[error("cannot store the restored state: {}; fix the cause, then retry", with_causes(&**.0))]
     Storage(Arc<dyn Error + Send + Sync>),
+}
+
+/// An import comes from no cluster.
+fn describe_restore(cluster: u64, last: EntryId) -> String {
+    match cluster {
+        0 => "the import".to_owned(),
+        _ => format!("the restore of the backup at {last} of cluster {cluster:016x}"),
+    }
 }
 
 impl BackupError {

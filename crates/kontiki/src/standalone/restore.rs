@@ -71,7 +71,17 @@ impl<S: StateMachine> Builder<S> {
             Some(Source::Lazy(open)) => {
                 let dir = self.data_dir.clone().expect("the settings were validated");
                 let name = Arc::clone(&application);
-                let file = blocking(move || open(&dir, &name)).await?.map_err(BackupError::read)?;
+                let file = match blocking(move || open(&dir, &name)).await? {
+                    Err(error)
+                        if error.kind() == io::ErrorKind::NotFound && self.seeds.is_some() =>
+                    {
+                        let why =
+                            format!("{error}; this node is the first seed, so it needs the file");
+                        Err(io::Error::new(error.kind(), why))
+                    }
+                    opened => opened,
+                };
+                let file = file.map_err(BackupError::read)?;
                 Box::new(io::BufReader::new(file))
             }
         };

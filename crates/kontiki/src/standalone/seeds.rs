@@ -46,7 +46,9 @@ impl<S: StateMachine> Builder<S> {
             return Err(setting("a node with seeds requires a data directory; set `data_dir`"));
         }
         let Some(listen) = &self.listen else {
-            return Err(setting("a node with seeds requires a listen address; set `listen`"));
+            return Err(setting(
+                "a node with seeds requires a listen address; set `listen`, or `streams` and `advertise`",
+            ));
         };
         let address = self.advertise.as_ref().unwrap_or(listen);
         if !is_dialable(address) {
@@ -127,7 +129,8 @@ impl<S: StateMachine> Builder<S> {
         if self.machine.durable_applied().is_some_and(|applied| applied != Index::ZERO) {
             return Err(setting(
                 "the state machine has data, but the data directory has no log; start the node with \
-                 its original directory, or move the state away to let it rejoin its cluster",
+                 its original directory, or move the state away to let it rejoin its cluster, or \
+                 start from a backup or an import",
             ));
         }
         let disk = Arc::clone(&self.disk);

@@ -47,6 +47,11 @@ async fn an_unusable_import_founds_nothing() {
     let error = with_causes(&cluster.builder(1).import_snapshot(&path).start().await.unwrap_err());
     assert!(error.contains(&format!("cannot import {}", path.display())), "{error}");
 
+    let own = &cluster.members[0].1;
+    let seed = Raft::joiner(List::default()).data_dir(cluster.data_dir(2)).listen(own).seeds([own]);
+    let error = with_causes(&seed.import_snapshot(&path).start().await.unwrap_err());
+    assert!(error.contains("this node is the first seed"), "{error}");
+
     fs::write(&path, List(vec![b"old".to_vec()]).snapshot().unwrap()).unwrap();
     let typed = Raft::builder(1, Typed::new(Sum::default())).data_dir(cluster.data_dir(1));
     let typed = typed.bootstrap(cluster.members.clone()).import_snapshot(&path);

@@ -10,4 +10,5 @@ mod pending;
 mod porting;
 mod processes;
 mod rows;
+mod shared_port;
 mod statements;
