@@ -271,3 +271,25 @@ fn explain(error: io::Error) -> io::Error {
     };
     io::Error::new(io::ErrorKind::PermissionDenied, why)
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::duplex;
+
+    use super::*;
+
+    /// Every client receives the server's public key.
+    #[tokio::test]
+    async fn the_public_key_alone_is_rejected_on_both_sides() {
+        let secret = Secret::new("0123456789abcdef0123456789abcdef").unwrap();
+        let other = key::derive(b"fedcba9876543210fedcba9876543210").unwrap();
+        let own = Arc::new(CertifiedKey::new(secret.own.cert.clone(), other.key));
+        let without_key = Secret { own: Arc::new(AssertUnwindSafe(own)), ..secret.clone() };
+        for (client, server) in [(&without_key, &secret), (&secret, &without_key)] {
+            let (near, far) = duplex(1 << 16);
+            let (_, accepted) =
+                tokio::join!(client.connect_boxed(Box::new(near)), server.accept(far));
+            assert!(accepted.is_err());
+        }
+    }
+}
