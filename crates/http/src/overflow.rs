@@ -43,7 +43,7 @@ impl Overflow {
                 sleep_until(*since + LIFETIME_MIN).await;
                 task.abort();
             }
-            pending().await
+            pending::<()>().await;
         };
         tokio::select! {
             biased;
