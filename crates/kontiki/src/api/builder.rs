@@ -362,7 +362,7 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// Bootstraps a new cluster on an existing state, unless the cluster exists. The file at `path`
+    /// Bootstraps a new cluster from an existing state, unless the cluster exists. The file at `path`
     /// holds the bytes that [`StateMachine::restore`] reads. Use this to move from another Raft library.
     ///
     /// The rules of [`restore_file`](Self::restore_file) apply, and a persistent state machine must be

@@ -127,8 +127,8 @@ impl Streams {
         Self(Arc::new(Inner { hook, security: Security::None, attached: Mutex::default() }))
     }
 
-    /// Like [`new`](Self::new), but the node always uses `secret` on these streams. Use this if whoever
-    /// exposes the streams does not configure the node. Requires the `tls` feature.
+    /// Like [`new`](Self::new), but the node always uses `secret` on these streams, so its builder
+    /// cannot leave them unauthenticated. Requires the `tls` feature.
     #[cfg(feature = "tls")]
     pub fn with_secret<F, S>(
         secret: kontiki_tls::Secret,
