@@ -69,3 +69,25 @@ check_binary() {
     grep -q 'panicked at .*\.rs:[0-9]' "$scratch/panic.txt" || fail "a panic names no file and line"
     grep -q ' kontiki::' "$scratch/panic.txt" || fail "a backtrace names no function"
 }
+
+# need_namespaces PROGRAM...: reports a skip unless namespaces can be created, and these programs exist.
+need_namespaces() {
+    local program
+    for program in unshare ip "$@"; do
+        command -v "$program" >/dev/null || { skip "$program is not installed"; return 1; }
+    done
+    unshare --net --pid --mount-proc --kill-child true 2>/dev/null && return
+    skip "creating namespaces requires root"
+    return 1
+}
+
+# listed_names FILE...: prints one word per line, without the comment lines.
+listed_names() { sed '/^#/d' "$@" | xargs --no-run-if-empty --max-args 1; }
+
+# summarize FILE: counts the lines that start with PASS and FAIL. Running no test is a failure.
+summarize() {
+    local passed failed
+    passed="$(grep -c ^PASS "$1" || true)" failed="$(grep -c ^FAIL "$1" || true)"
+    say "$passed passed, $failed failed"
+    ((passed > 0 && failed == 0))
+}

@@ -1,0 +1,105 @@
+package history
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/anishathalye/porcupine"
+)
+
+var (
+	ErrNotLinearizable = errors.New("the history is not linearizable")
+	ErrUndecided       = errors.New("the checker has timed out")
+)
+
+// register is the sequential specification of one key. The operation is its own input and output.
+var register = porcupine.Model{
+	Init: func() any { return "" },
+	Step: func(state, input, _ any) (bool, any) {
+		operation := input.(Operation)
+		isWritten := operation.Kind == Write || operation.Kind == CompareAndSwap && state == operation.Expect
+		next := state
+		if isWritten {
+			next = operation.Value
+		}
+		if operation.Outcome == Unknown {
+			return isWritten, next // see byKey
+		}
+		return state == operation.Seen, next
+	},
+	DescribeOperation: func(input, _ any) string {
+		operation := input.(Operation)
+		arguments, result := operation.Value, fmt.Sprintf("%q", operation.Seen)
+		if operation.Kind == CompareAndSwap {
+			arguments = fmt.Sprintf("%s, %s", operation.Expect, operation.Value)
+		}
+		if operation.Outcome == Unknown {
+			result = "unknown"
+		}
+		return fmt.Sprintf("%s(%s) at %s -> %s", operation.Kind, arguments, operation.Node, result)
+	},
+}
+
+// Check returns nil if Porcupine finds a linearization of each key within the time limit.
+// Otherwise, it writes Porcupine's visualization of the first failed key to the file `picture`.
+func (h *History) Check(limit time.Duration, picture string) error {
+	keys := h.byKey()
+	for _, key := range slices.Sorted(maps.Keys(keys)) {
+		var verdict error
+		switch porcupine.CheckOperationsTimeout(register, keys[key], limit) {
+		case porcupine.Ok:
+			continue
+		case porcupine.Illegal:
+			verdict = ErrNotLinearizable
+		default:
+			verdict = ErrUndecided
+		}
+		return errors.Join(fmt.Errorf("key %d: %w", key, verdict), h.visualize(keys[key], limit, picture))
+	}
+	return nil
+}
+
+// byKey returns the operations that a linearization must contain.
+//
+// An unknown write is among them if any client has seen its value, and then it must succeed. The
+// others are assumed to have had no effect. That only removes choices, so it cannot hide a violation.
+// It causes no false alarm either, because every operation reveals the value that it has replaced.
+func (h *History) byKey() map[int][]porcupine.Operation {
+	isSeen := map[string]bool{}
+	var end time.Duration
+	var nextLane int
+	for _, operation := range h.operations {
+		if operation.Outcome == Answered {
+			isSeen[operation.Seen] = true
+		}
+		end, nextLane = max(end, operation.Return+1), max(nextLane, operation.Client+1)
+	}
+	keys, openEnded := map[int][]porcupine.Operation{}, map[int]int{}
+	for _, operation := range h.operations {
+		lane, returned := operation.Client, operation.Return
+		if operation.Outcome != Answered {
+			if operation.Outcome == Rejected || operation.Kind == Read || !isSeen[operation.Value] {
+				continue
+			}
+			lane, returned = nextLane+openEnded[operation.Key], end
+			openEnded[operation.Key]++
+		}
+		keys[operation.Key] = append(keys[operation.Key], porcupine.Operation{
+			ClientId: lane, Input: operation, Call: int64(operation.Call), Return: int64(returned),
+		})
+	}
+	return keys
+}
+
+func (h *History) visualize(operations []porcupine.Operation, limit time.Duration, picture string) error {
+	_, info := porcupine.CheckOperationsVerbose(register, operations, limit)
+	var annotations []porcupine.Annotation
+	for _, event := range h.events {
+		annotations = append(annotations, porcupine.Annotation{Tag: "Driver", Start: int64(event.At), Description: event.Text})
+	}
+	info.AddAnnotations(annotations)
+	return porcupine.VisualizePath(register, info, picture)
+}

@@ -1,0 +1,133 @@
+// Command porcupine records histories of real clusters under faults, and has Porcupine check them.
+// The script `run` builds it and supplies the programs.
+package main
+
+import (
+	"errors"
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"regexp"
+	"slices"
+	"time"
+
+	"kontiki/tests/porcupine/history"
+	"kontiki/tests/porcupine/machine"
+)
+
+var (
+	serverProgram = flag.String("kontiki", "", "the `binary` of the server")
+	nodeProgram   = flag.String("node", "", "the `binary` that is built from the directory node")
+	noSync        = flag.String("no-sync", "", "the `library` that is built from preload/no_sync.c")
+	out           = flag.String("out", "", "the `directory` for disk images, and for the files of failed rounds")
+
+	minutes = flag.Uint("minutes", 0, "repeat the rounds for this long, instead of running each once")
+	only    = flag.String("only", "", "run only the rounds and controls whose name matches this `regexp`")
+	seed    = flag.Uint64("seed", 0, "the seed of the first round, which selects faults but not their timing (default random)")
+)
+
+func main() {
+	flag.Parse()
+	if err := run(); err != nil {
+		fmt.Fprintln(os.Stderr, "FAILED:", err)
+		os.Exit(1)
+	}
+}
+
+func run() error {
+	if flag.NArg() > 0 || slices.Contains([]string{*serverProgram, *nodeProgram, *noSync, *out}, "") {
+		return errors.New("usage: tests/porcupine/run KONTIKI [--minutes N] [--only REGEXP] [--seed N]")
+	}
+	real, planted, err := selectRounds()
+	if err != nil {
+		return err
+	}
+	if err := machine.EnterSandbox(); err != nil {
+		return err
+	}
+	if *seed == 0 {
+		*seed = rand.Uint64N(1e12)
+	}
+	var failures int
+	for _, r := range planted {
+		if _, isPassed := play(r); !isPassed {
+			failures++
+		}
+	}
+	var total tally
+	end := time.Now().Add(time.Duration(*minutes) * time.Minute)
+	for i := 0; i < len(real) || len(real) > 0 && time.Now().Before(end); i++ {
+		covered, isPassed := play(real[i%len(real)])
+		total.add(covered)
+		if !isPassed {
+			failures++
+		}
+	}
+	fmt.Printf("\n%d controls, and %d rounds with %v\n", len(planted), total.rounds, total)
+	fmt.Printf("%d of these power losses were in a migration, %d at a checkpoint and %d in a snapshot's installation; %d more were in an import\n",
+		total.inMigration, total.atCheckpoint, total.inInstallation, total.inImport)
+	if failures > 0 {
+		return fmt.Errorf("%d rounds or controls did not pass", failures)
+	}
+	return total.checkCampaign(int(*minutes))
+}
+
+// selectRounds returns the real rounds and the controls that match --only.
+func selectRounds() (real, planted []round, err error) {
+	plain, leased := library{*nodeProgram, false}, library{*nodeProgram, true}
+	real = []round{
+		{name: "typed", newSystem: func() system { return typed{seeded: seeded{plain}} }},
+		{name: "sql", newSystem: func() system { return newSQL(plain) }},
+		{name: "host", newSystem: func() system { return host{library: plain} }},
+		{name: "server", newSystem: func() system { return server{*serverProgram} }},
+	}
+	for _, r := range real {
+		for _, c := range controls(*noSync) {
+			planted = append(planted, round{"control-" + r.name + "-" + c.name, r.newSystem, &c})
+		}
+	}
+	real = append(real,
+		round{name: "typed-leases", newSystem: func() system { return typed{seeded: seeded{leased}} }},
+		round{name: "host-leases", newSystem: func() system { return host{library: leased} }},
+	)
+	pattern, err := regexp.Compile(*only)
+	if err != nil {
+		return nil, nil, fmt.Errorf("--only: %w", err)
+	}
+	isExcluded := func(r round) bool { return !pattern.MatchString(r.name) }
+	real, planted = slices.DeleteFunc(real, isExcluded), slices.DeleteFunc(planted, isExcluded)
+	if len(real)+len(planted) == 0 {
+		return nil, nil, errors.New("--only matches nothing; try typed, sql, host, server, leases or control")
+	}
+	return real, planted, nil
+}
+
+// play runs a round with the next seed, and prints its result. Only a failure keeps its files.
+func play(r round) (covered tally, isPassed bool) {
+	fmt.Printf("%s, seed %d: ", r.name, *seed)
+	start := time.Now()
+	result := r.run(*out, *seed)
+	*seed++
+	summary, err := result.tally.String(), errors.Join(result.verdict, result.problem)
+	if r.control != nil {
+		summary, err = fmt.Sprint("detected: ", result.verdict), result.checkControl()
+	}
+	if err != nil {
+		fmt.Printf("FAILED\n%v\nsee %s\n", err, result.dir)
+		return result.tally, false
+	}
+	fmt.Printf("%s (%.0f s)\n", summary, time.Since(start).Seconds())
+	if err := os.RemoveAll(result.dir); err != nil {
+		fmt.Fprintln(os.Stderr, err)
+	}
+	return result.tally, true
+}
+
+// checkControl accepts only a proof of the violation, and not a timeout or a failed node.
+func (o outcome) checkControl() error {
+	if !errors.Is(o.verdict, history.ErrNotLinearizable) {
+		return errors.Join(errors.New("the control was not detected"), o.verdict, o.problem)
+	}
+	return nil
+}
