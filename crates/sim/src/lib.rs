@@ -4,7 +4,8 @@
 //! simulated network, disks and clocks. The same seed always produces the same run. After every
 //! event, the Raft invariants are checked against each node's state and durable storage.
 //!
-//! - [`check()`], [`check_db`] and [`check_machine`] simulate your own state machine. Start here.
+//! - [`check()`], [`check_db`], [`check_machine`] and [`check_persistent`] simulate your own state
+//!   machine. Start here.
 //! - [`swarm`] runs randomized fault schedules, and [`scenario`] saves them as text for replay.
 //! - [`groups`] runs hosts with many Raft groups.
 //! - [`identity`] runs two clusters with stale names, wiped disks and copies.
@@ -48,7 +49,9 @@ pub use report::trace::{
     Event, Failure, JsonTrace, Listener, Listeners, Recorder, RunName, SHIVIZ_EXPRESSION,
     ShivizLog, TextTrace, fail_on_panic,
 };
-pub use user::{Check, CheckFailure, CheckSummary, check, check_db, check_machine};
+pub use user::{
+    Check, CheckFailure, CheckSummary, check, check_db, check_machine, check_persistent,
+};
 pub use workload::command::{Action, Stamp, number};
 pub use world::disk;
 pub use world::disk::SimDisk;

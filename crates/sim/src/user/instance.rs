@@ -4,13 +4,14 @@ use std::{
     any::{Any, type_name},
     fmt, io,
     panic::{AssertUnwindSafe, catch_unwind},
+    path::Path,
     sync::Arc,
     time::{Duration, UNIX_EPOCH},
 };
 
 use kontiki::{
-    Application, Batch, Bytes, EntryId, Membership, NodeId, SessionResponse, SnapshotWriter as _,
-    StateMachine, Timestamp, Typed, TypedResponse,
+    Application, Batch, Bytes, Disk, EntryId, Index, Membership, NodeId, SessionResponse,
+    SnapshotWriter as _, StateMachine, Timestamp, Typed, TypedResponse,
     db::{Database, Persistent, Protocol, Transactional, TypedMachine},
     unstable::poll_upgrade,
     with_causes,
@@ -21,7 +22,10 @@ use super::{
     diff::{shown, truncated},
     unencoded::Unencoded,
 };
-use crate::{Draws, world::Checked};
+use crate::{Draws, SimDisk, world::Checked};
+
+/// The directory of a persistent state machine on its simulated disk.
+const STATE_DIR: &str = "/state";
 
 /// A value that can be compared with another of the same type.
 pub(super) trait Value: Any + fmt::Debug + Send {
@@ -37,6 +41,9 @@ impl<T: Any + PartialEq + fmt::Debug + Send> Value for T {
 /// One release of the user's program.
 pub(super) trait Program: Send + Sync {
     fn create(self: Arc<Self>) -> Box<dyn Instance>;
+
+    /// Returns `None` unless the state machine keeps its state on a simulated disk.
+    fn open(self: Arc<Self>, disk: &SimDisk) -> Option<Checked<Box<dyn Instance>>>;
 
     /// Returns `None` if commands are bytes, which need no encoding.
     fn create_unencoded(&self) -> Option<Box<dyn Unencoded>>;
@@ -93,6 +100,8 @@ pub(super) trait Instance: Send {
 
     fn restore(&mut self, at: EntryId, snapshot: &[u8]) -> Checked;
 
+    fn durable_applied(&self) -> Checked<Option<Index>>;
+
     fn membership_changed(&mut self, at: EntryId, membership: &Membership);
 
     fn check_invariants(&self) -> Checked;
@@ -113,6 +122,7 @@ pub(super) trait Instance: Send {
 
 type Generator<S, C> = Box<dyn Fn(&S, &mut Draws) -> C + Send + Sync>;
 type Invariant<S> = Box<dyn Fn(&S) -> bool + Send + Sync>;
+type OpenOnDisk<M> = Arc<dyn Fn(&SimDisk) -> Checked<M> + Send + Sync>;
 type Negotiate<M> = fn(&M, NodeId, Timestamp, Option<u64>) -> Option<(Bytes, u64)>;
 type Finish<S, C> = Box<dyn FnOnce(Hooks<S, C>) -> Arc<dyn Program> + Send + Sync>;
 
@@ -143,6 +153,7 @@ impl<S: ?Sized, C> Release<S, C> {
 /// Connects the hooks to state machine `M`.
 struct Adapter<M, S: ?Sized, C> {
     initial: Box<dyn Fn() -> M + Send + Sync>,
+    open: Option<OpenOnDisk<M>>,
     unencoded: Box<dyn Fn() -> Option<Box<dyn Unencoded>> + Send + Sync>,
     hooks: Hooks<S, C>,
     /// `None` if a database did not open, which its first batch reports.
@@ -166,6 +177,7 @@ where
         let unencoded = Arc::clone(&initial);
         Arc::new(Adapter {
             initial: Box::new(move || Typed::new(initial())),
+            open: None,
             unencoded: Box::new(move || Some(Box::new(unencoded()))),
             hooks,
             state: |machine| Some(&**machine),
@@ -214,6 +226,7 @@ where
         let perturbed = Arc::clone(&open);
         Arc::new(Adapter {
             initial: Box::new(move || OnDatabase::new(application, Arc::clone(&open))),
+            open: None,
             unencoded: Box::new(move || {
                 Some(Box::new(Perturbed::new(application, Arc::clone(&perturbed))))
             }),
@@ -236,7 +249,26 @@ where
     Release { generate: None, invariants: Vec::new(), codec, has_logged_evictions: true, finish }
 }
 
-pub(super) fn untyped<S>(initial: impl Fn() -> S + Send + Sync + 'static) -> Release<S, Bytes>
+pub(super) fn persistent<S>(
+    open: impl Fn(Arc<dyn Disk>, &Path) -> io::Result<S> + Send + Sync + 'static,
+) -> Release<S, Bytes>
+where
+    S: StateMachine + PartialEq + fmt::Debug,
+    S::Response: PartialEq + fmt::Debug,
+{
+    let open: OpenOnDisk<S> = Arc::new(move |disk| {
+        disk.make_dirs(Path::new(STATE_DIR));
+        guarded("open", || open(Arc::new(disk.clone()), Path::new(STATE_DIR)))
+    });
+    let on_empty_disk = Arc::clone(&open);
+    let initial = move || on_empty_disk(&SimDisk::new()).unwrap_or_else(|why| panic!("{why}"));
+    untyped(initial, Some(open))
+}
+
+pub(super) fn untyped<S>(
+    initial: impl Fn() -> S + Send + Sync + 'static,
+    open: Option<OpenOnDisk<S>>,
+) -> Release<S, Bytes>
 where
     S: StateMachine + PartialEq + fmt::Debug,
     S::Response: PartialEq + fmt::Debug,
@@ -244,6 +276,7 @@ where
     let finish = |hooks| -> Arc<dyn Program> {
         Arc::new(Adapter {
             initial: Box::new(initial),
+            open,
             unencoded: Box::new(|| None),
             hooks,
             state: |machine| Some(machine),
@@ -271,6 +304,11 @@ where
 {
     fn create(self: Arc<Self>) -> Box<dyn Instance> {
         Box::new(Adapted { machine: (self.initial)(), adapter: self })
+    }
+
+    fn open(self: Arc<Self>, disk: &SimDisk) -> Option<Checked<Box<dyn Instance>>> {
+        let opened = self.open.as_ref()?(disk);
+        Some(opened.map(|machine| Box::new(Adapted { machine, adapter: self }) as _))
     }
 
     fn create_unencoded(&self) -> Option<Box<dyn Unencoded>> {
@@ -318,6 +356,10 @@ where
 
     fn restore(&mut self, at: EntryId, mut snapshot: &[u8]) -> Checked {
         guarded("restore", || self.machine.restore(at, &mut snapshot))
+    }
+
+    fn durable_applied(&self) -> Checked<Option<Index>> {
+        guarded("durable_applied", || Ok(self.machine.durable_applied()))
     }
 
     fn membership_changed(&mut self, at: EntryId, membership: &Membership) {

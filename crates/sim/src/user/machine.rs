@@ -11,6 +11,7 @@ use std::{
 use kontiki::{Bytes, EntryId, Membership, NodeId, StateHash};
 
 use super::{
+    durability::Durability,
     instance::Program,
     replay::{NONDETERMINISTIC, Replay, reply_difference},
     sessions::{Logged, Reply, SessionMachine},
@@ -33,6 +34,7 @@ pub(super) struct Shared {
     /// See `Plan::diagnoses`.
     pub(super) diagnoses: bool,
     pub(super) restores: u64,
+    pub(super) power_losses: u64,
     pub(super) version: u32,
 }
 
@@ -41,6 +43,7 @@ pub(super) struct UserMachine {
     id: NodeId,
     pub(super) machine: SessionMachine,
     replay: Replay,
+    durability: Option<Durability>,
     shared: Arc<Mutex<Shared>>,
     rng: Draws,
     has_restored: bool,
@@ -62,6 +65,7 @@ impl UserMachine {
             id,
             machine,
             replay,
+            durability: Durability::new(program),
             shared,
             rng,
             has_restored: false,
@@ -83,6 +87,7 @@ impl UserMachine {
                 shared.violation = Some(format!("{violation}\n  node: {}", self.id));
             }
         }
+        shared.power_losses += self.durability.as_mut().map_or(0, Durability::take_power_losses);
         shared.version = shared.version.max(self.machine.instance.version());
     }
 
@@ -104,7 +109,7 @@ impl UserMachine {
                 return Err(format!("{what}\n  after {last}{found}"));
             }
         }
-        Ok(())
+        self.durability.as_mut().map_or(Ok(()), |it| it.apply(&shared.log, upto, &mut self.rng))
     }
 
     fn restore_snapshot(&mut self, at: EntryId, bytes: &[u8], shared: &Shared) -> Checked {
@@ -115,6 +120,9 @@ impl UserMachine {
             return if self.may_refuse_snapshots { Ok(()) } else { Err(why) };
         }
         self.check_state(shared)?;
+        if let Some(durability) = &mut self.durability {
+            durability.restore(&shared.log, at, bytes, &mut self.rng)?;
+        }
         let log = &shared.log[..self.replay.applied];
         let (found, expected) = (self.machine.retry_all(log)?, self.replay.machine.retry_all(log)?);
         let mut pairs = found.iter().zip(&expected);

@@ -7,6 +7,7 @@
 mod client;
 mod database;
 mod diff;
+mod durability;
 mod failure;
 mod instance;
 mod machine;
@@ -27,7 +28,7 @@ use std::{
 };
 
 use kontiki::{
-    Bytes, SessionLimits, SessionResponse, StateMachine,
+    Bytes, Disk, SessionLimits, SessionResponse, StateMachine,
     db::{Database, Transactional},
 };
 
@@ -89,18 +90,118 @@ where
 /// Like [`check`], for a [`StateMachine`] with byte commands.
 ///
 /// `initial` must return an empty state machine that shares nothing with earlier ones. Every start
-/// restores it from a snapshot and the log, so the simulator does not exercise
-/// [`durable_applied`](StateMachine::durable_applied), and injects no faults into its own files.
+/// restores it from a snapshot and the log. To test
+/// [`durable_applied`](StateMachine::durable_applied), use [`check_persistent`].
 pub fn check_machine<S>(initial: impl Fn() -> S + Send + Sync + 'static) -> Check<S, Bytes>
 where
     S: StateMachine + PartialEq + fmt::Debug,
     S::Response: PartialEq + fmt::Debug,
 {
-    Check::new(instance::untyped(initial))
+    Check::new(instance::untyped(initial, None))
+}
+
+/// Like [`check_machine`], for a state machine that keeps its state on disk. `open` opens it in an
+/// existing directory of a simulated disk, as the program does at startup. The program passes
+/// [`RealDisk`](kontiki::RealDisk) instead. Files that bypass the disk are not tested, and must not
+/// be shared between instances.
+///
+/// The simulator also cuts the power during and after `apply_batch` and `restore`, and during `open`.
+/// That loses or [tears](kontiki_disk::sim) unsynced writes. It then calls `open` again, and requires:
+///
+/// - that [`durable_applied`](StateMachine::durable_applied) is at least what it has returned before;
+/// - that the state is exactly that of this index;
+/// - that applying the later entries leads to the right state.
+///
+/// `PartialEq` must compare only the replicated state, and not the applied index. Return disk errors
+/// instead of panicking, to keep the output readable. `load_sessions`, `apply_with_sessions`,
+/// `load_owner`, `store_owner` and `follow_log` are not called.
+///
+/// ```
+/// use std::{io, path::Path, sync::Arc};
+///
+/// use kontiki::{Batch, Command, Disk, EntryId, Index, SmallFile, StateMachine};
+///
+/// #[derive(Debug)]
+/// struct Length {
+///     bytes: u64,
+///     durable: Index,
+///     disk: Arc<dyn Disk>,
+///     file: SmallFile,
+/// }
+///
+/// impl Length {
+///     fn open(disk: Arc<dyn Disk>, dir: &Path) -> io::Result<Self> {
+///         let file = SmallFile::new(dir.join("length"), *b"LENGTH01");
+///         let (durable, bytes) = match file.read(&*disk).map_err(io::Error::other)? {
+///             Some(stored) => serde_json::from_slice(&stored)?,
+///             None => (0, 0),
+///         };
+///         Ok(Self { bytes, durable: Index(durable), disk, file })
+///     }
+///
+///     fn store(&mut self, index: Index) -> io::Result<()> {
+///         let stored = serde_json::to_vec(&(index.get(), self.bytes))?;
+///         self.file.replace(&*self.disk, &stored).map_err(io::Error::other)?;
+///         self.durable = index;
+///         Ok(())
+///     }
+/// }
+///
+/// impl PartialEq for Length {
+///     fn eq(&self, other: &Self) -> bool {
+///         self.bytes == other.bytes
+///     }
+/// }
+///
+/// impl StateMachine for Length {
+///     type Response = ();
+///     type Snapshot = Vec<u8>;
+///
+///     fn apply(&mut self, command: Command<'_>) {
+///         self.bytes += command.data.len() as u64;
+///     }
+///
+///     fn apply_batch(&mut self, batch: Batch<'_>, respond: &mut dyn FnMut(())) -> io::Result<()> {
+///         batch.commands.iter().for_each(|&command| respond(self.apply(command)));
+///         self.store(batch.upto.index)
+///     }
+///
+///     fn snapshot(&mut self) -> io::Result<Vec<u8>> {
+///         Ok(serde_json::to_vec(&self.bytes)?)
+///     }
+///
+///     fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()> {
+///         self.bytes = serde_json::from_reader(from)?;
+///         self.store(at.index)
+///     }
+///
+///     fn durable_applied(&self) -> Option<Index> {
+///         Some(self.durable)
+///     }
+/// }
+///
+/// let summary = kontiki_sim::check_persistent(Length::open)
+///     .commands(|rng| rng.below(1_000).to_string().into())
+///     .seeds(0..2)
+///     .run();
+/// assert!(summary.power_losses > 0);
+/// ```
+///
+/// # Panics
+///
+/// The simulation panics if `open` fails on an empty disk.
+pub fn check_persistent<S>(
+    open: impl Fn(Arc<dyn Disk>, &Path) -> io::Result<S> + Send + Sync + 'static,
+) -> Check<S, Bytes>
+where
+    S: StateMachine + PartialEq + fmt::Debug,
+    S::Response: PartialEq + fmt::Debug,
+{
+    Check::new(instance::persistent(open))
 }
 
 /// A simulation of a state machine with state `S` and commands `C`. Created by [`check`],
-/// [`check_db`] or [`check_machine`].
+/// [`check_db`], [`check_machine`] or [`check_persistent`].
 #[must_use = "call `run` to start the simulation"]
 pub struct Check<S: ?Sized, C> {
     release: Release<S, C>,
@@ -125,6 +226,8 @@ pub struct CheckSummary {
     pub evictions: u64,
     /// The number of snapshots that nodes restored.
     pub restores: u64,
+    /// The number of power losses of a state machine's disk. See [`check_persistent`].
+    pub power_losses: u64,
     /// The number of nodes that were upgraded.
     pub upgrades: u64,
     /// The highest application version that a cluster reached.
@@ -272,6 +375,7 @@ impl<S: ?Sized + 'static, C: 'static> Check<S, C> {
                 retries: total.retries + summary.retries,
                 evictions: total.evictions + summary.evictions,
                 restores: total.restores + summary.restores,
+                power_losses: total.power_losses + summary.power_losses,
                 upgrades: total.upgrades + summary.upgrades,
                 version: total.version.max(summary.version),
             };

@@ -184,10 +184,10 @@ impl Run {
             checked = checked.and_then(|()| check_clock(&self.plan.current, &shared.log));
         }
         checked.map_err(|violation| play.world.failure(violation))?;
-        let Shared { restores, version, .. } = *shared;
+        let Shared { restores, power_losses, version, .. } = *shared;
         drop(shared);
         play.finish()?;
-        Ok(CheckSummary { runs: 1, restores, version, ..summary })
+        Ok(CheckSummary { runs: 1, restores, power_losses, version, ..summary })
     }
 
     /// Appends a proposal to the shared log, and runs it on the reference.

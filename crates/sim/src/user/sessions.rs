@@ -86,8 +86,12 @@ pub(super) struct SessionMachine {
 
 impl SessionMachine {
     pub(super) fn new(program: &Arc<dyn Program>) -> Self {
+        Self::with_instance(program, Arc::clone(program).create())
+    }
+
+    pub(super) fn with_instance(program: &Arc<dyn Program>, instance: Box<dyn Instance>) -> Self {
         let table = SessionTable::new(SessionLimits::default());
-        Self { program: Arc::clone(program), instance: Arc::clone(program).create(), table }
+        Self { program: Arc::clone(program), instance, table }
     }
 
     pub(super) fn codec(&self) -> Codec {

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
+mod durability;
 mod encodings;
 
 use std::{collections::BTreeMap, fs, io};
