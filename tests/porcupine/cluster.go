@@ -34,6 +34,7 @@ type cluster struct {
 	dir         string
 	environment []string
 	rng         *rand.Rand
+	events      *os.File
 	// The members may have no data yet, and may bootstrap a cluster.
 	isNew bool
 	tally tally
@@ -84,14 +85,18 @@ func (c *cluster) abortIfReported() {
 }
 
 func (c *cluster) note(format string, arguments ...any) {
-	c.history.Note(fmt.Sprintf(format, arguments...))
+	text := fmt.Sprintf(format, arguments...)
+	c.history.Note(text)
+	fmt.Fprintf(c.events, "%.3f %s\n", c.history.Now().Seconds(), text)
 }
 
 // newMember returns a member on an empty machine: the given one, or else a new one.
 func (c *cluster) newMember(on *machine.Machine) *member {
 	m := &member{Machine: on, id: len(c.all) + 1}
+	file, err := os.Create(filepath.Join(c.dir, m.name()+".log"))
+	must(err)
+	m.log = &memberLog{file: file}
 	if on == nil {
-		var err error
 		m.Machine, err = machine.New(m.id, c.dir)
 		must(err)
 	}
@@ -110,8 +115,8 @@ func (c *cluster) except(excluded *member) []*member {
 
 func (c *cluster) start(m *member) {
 	c.note("start %v", m)
-	fmt.Fprintf(&m.log, "--- started at %v\n", c.history.Now())
-	must(m.Start(c.system.command(c, m), c.environment, &m.log, func(err error) {
+	fmt.Fprintf(m.log, "--- started at %v\n", c.history.Now())
+	must(m.Start(c.system.command(c, m), c.environment, m.log, func(err error) {
 		if !m.mayExit.Load() {
 			c.report(fmt.Errorf("%v has exited by itself: %v", m, err))
 		}
@@ -156,11 +161,7 @@ func (c *cluster) kill(members ...*member) {
 // switchOff is a power loss that does not count, because no client is running.
 func (c *cluster) switchOff(members ...*member) {
 	c.note("power loss of %v", members)
-	var machines []*machine.Machine
-	for _, m := range members {
-		machines = append(machines, m.Machine)
-	}
-	must(machine.CutPower(machines...))
+	must(machine.CutPower(machinesOf(members)...))
 }
 
 func (c *cluster) cutPower(members ...*member) {
@@ -169,6 +170,22 @@ func (c *cluster) cutPower(members ...*member) {
 	if len(members) == len(c.members) {
 		c.tally.ofAllMembers++
 	}
+}
+
+// pause freezes members while `during` runs.
+func (c *cluster) pause(members []*member, during func()) {
+	c.note("pause %v", members)
+	machine.Pause(machinesOf(members)...)
+	during()
+	c.note("resume %v", members)
+	for _, m := range members {
+		m.Resume()
+	}
+}
+
+func (c *cluster) setSlowDisks(isSlow bool) {
+	c.note("slow disks: %v", isSlow)
+	must(machine.SetSlowDisks(isSlow))
 }
 
 func (c *cluster) isolate(m *member) {
@@ -202,7 +219,7 @@ func (c *cluster) watch(hasHappened func() bool) bool {
 
 // retry aborts the round unless `try` succeeds within livenessLimit.
 func (c *cluster) retry(what string, try func(context.Context) error) {
-	for end := time.Now().Add(livenessLimit); ; time.Sleep(50 * time.Millisecond) {
+	for start := time.Now(); ; time.Sleep(50 * time.Millisecond) {
 		c.abortIfReported()
 		ctx, cancel := context.WithTimeout(context.Background(), attemptLimit)
 		err := try(ctx)
@@ -210,7 +227,10 @@ func (c *cluster) retry(what string, try func(context.Context) error) {
 		if err == nil {
 			return
 		}
-		if errors.Is(err, errUnexpected) || time.Now().After(end) {
+		if time.Since(start) > attemptLimit {
+			must(checkLogs(c.all)) // the round has failed anyway, so do not wait for the limit
+		}
+		if errors.Is(err, errUnexpected) || time.Since(start) > livenessLimit {
 			abort(fmt.Errorf("cannot %s: %w", what, err))
 		}
 	}
@@ -240,9 +260,11 @@ func (c *cluster) status(m *member, group int) (result status) {
 
 func (c *cluster) anyGroup() int { return 1 + c.rng.IntN(c.system.groups()) }
 
-func (c *cluster) leaderOf(group int) (leader *member) {
+func (c *cluster) leaderOf(group int) *member { return c.leaderAmong(c.members, group) }
+
+func (c *cluster) leaderAmong(members []*member, group int) (leader *member) {
 	c.retry("find a leader", func(ctx context.Context) error {
-		leader = pick(c.rng, c.members)
+		leader = pick(c.rng, members)
 		status, err := c.system.status(ctx, leader, group)
 		if err == nil && !status.isLeader {
 			err = fmt.Errorf("%v does not lead group %d", leader, group)
@@ -273,14 +295,16 @@ func (c *cluster) awaitHealthy() {
 	}
 }
 
-// close stops all processes, and saves their logs.
+// close stops all processes.
 func (c *cluster) close() (err error) {
 	isClosed := map[*machine.Machine]bool{}
 	for _, m := range c.all {
 		if !isClosed[m.Machine] {
 			err, isClosed[m.Machine] = errors.Join(err, m.Close()), true
 		}
-		err = errors.Join(err, os.WriteFile(filepath.Join(c.dir, m.name()+".log"), m.log.bytes(), 0o644))
 	}
-	return err
+	for _, m := range c.all {
+		err = errors.Join(err, m.log.file.Close())
+	}
+	return errors.Join(err, c.events.Close(), machine.SetSlowDisks(false))
 }

@@ -1,30 +1,56 @@
 package main
 
-// control plants a mistake outside the product. It passes only if Porcupine rejects the history.
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"kontiki/tests/porcupine/history"
+)
+
+// control plants a mistake outside the product, and passes only if that is detected.
 type control struct {
-	name        string
-	mistakes    mistakes
-	environment []string
-	faults      []fault
+	name     string
+	mistakes mistakes
+	syncBug  string // see preload/syncs.c
+	fault    fault
+	// One of these errors must result. A timeout or a failed node is no proof.
+	evidence []error
 }
 
-// controls returns all controls. `noSync` is the library that is built from preload/no_sync.c.
-func controls(noSync string) []control {
-	return []control{
-		{name: "stale-reads", mistakes: mistakes{readsStale: true}, faults: []fault{{"isolate the leader", isolateLeader}}},
-		{name: "retry-without-session", mistakes: mistakes{retriesWithoutSession: true}, faults: []fault{{"stall the leader", stallLeader}}},
-		{name: "no-sync", environment: []string{"LD_PRELOAD=" + noSync}, faults: []fault{{"power loss of all members", cutAllUnsynced}}},
+var (
+	byPorcupine = []error{history.ErrNotLinearizable}
+	byLogs      = []error{errLogged}
+	// A member may notice the gap in its log, and then refuse to serve.
+	byEither = slices.Concat(byPorcupine, byLogs)
+)
+
+// controls run against each system.
+var controls = []control{
+	{"stale-reads", mistakes{readsStale: true}, "", fault{"isolate the leader", isolateLeader}, byPorcupine},
+	{"retry-without-session", mistakes{retriesWithoutSession: true}, "", fault{"stall the leader", stallLeader}, byPorcupine},
+	{"no-sync", mistakes{}, "all", fault{"power loss of all members", cutAllUnsynced}, byPorcupine},
+	{"early-sync", mistakes{}, "early", fault{"power losses of all members", cutAllRepeatedly}, byEither},
+}
+
+// repairControl loses data that the other members still have, so only checkLogs can notice it.
+var repairControl = control{"unsynced-snapshots", mistakes{}, "snapshots", fault{"power losses after a snapshot", cutUntilLogged}, byLogs}
+
+// check returns what has detected the control.
+func (c *control) check(result outcome) (string, error) {
+	found := errors.Join(result.verdict, result.problem)
+	for _, evidence := range c.evidence {
+		if errors.Is(found, evidence) {
+			return fmt.Sprint("detected: ", evidence), nil
+		}
 	}
+	return "", errors.Join(errors.New("the control was not detected"), found)
 }
 
 // stallLeader lets requests time out that the leader still executes afterwards.
 func stallLeader(c *cluster) {
 	for range 10 {
-		leader := c.leader()
-		c.note("stall %v", leader)
-		leader.Pause()
-		c.wait(200, 350)
-		leader.Resume()
+		c.pause([]*member{c.leader()}, func() { c.wait(200, 350) })
 		c.wait(100, 200)
 	}
 }
@@ -34,4 +60,20 @@ func cutAllUnsynced(c *cluster) {
 	c.isNew = true
 	cutAll(c)
 	c.system.bootstrap(c)
+}
+
+func cutAllRepeatedly(c *cluster) {
+	for range 5 {
+		cutAll(c)
+		c.setSlowDisks(false)
+	}
+}
+
+func cutUntilLogged(c *cluster) {
+	for range 5 {
+		cutCatchUp(c, snapshotInstalled)
+		c.startAll()
+		c.awaitHealthy()
+		must(checkLogs(c.members))
+	}
 }

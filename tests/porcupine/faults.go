@@ -2,16 +2,14 @@ package main
 
 import (
 	"context"
+	"fmt"
 	"net"
 	"time"
 )
 
-const bootstrapCutsMax = 12
-
-// These are lines of the nodes' logs.
 const (
-	snapshotReceived  = "snapshot received"
-	snapshotInstalled = "snapshot installed"
+	bootstrapCutsMax = 12
+	aimsMax          = 15
 )
 
 // fault disturbs a cluster. Afterwards, all members are running and connected, but may not have
@@ -34,7 +32,22 @@ var commonFaults = []fault{
 	{"power loss of a quorum", cutQuorum},
 	{"power loss of all members", cutAll},
 	{"power loss after a restart", cutAfterRestart},
-	{"power loss in a snapshot's installation", cutInstallation},
+	{"power loss in a snapshot's installation", untilCounted(cutInstallation, func(t tally) int { return t.inInstallation })},
+}
+
+var leaseFault = fault{"pause the followers", untilCounted(pauseFollowers, func(t tally) int { return t.leaseReads })}
+
+// untilCounted repeats a fault that aims at a short event, until it has hit one.
+func untilCounted(inject func(*cluster), count func(tally) int) func(*cluster) {
+	return func(c *cluster) {
+		for range aimsMax {
+			if inject(c); count(c.tally) > 0 {
+				return
+			}
+			c.setSlowDisks(true) // this lengthens the events
+		}
+		abort(fmt.Errorf("a fault has missed its event %d times", aimsMax))
+	}
 }
 
 func (c *cluster) outlastElection() { c.wait(1200, 2000) }
@@ -50,19 +63,36 @@ func killAll(c *cluster) {
 	c.startAll()
 }
 
+// pauseLeader and isolateLeader wait for a successor, which proves that the fault has taken effect.
 func pauseLeader(c *cluster) {
-	leader := c.leader()
-	c.note("pause %v", leader)
-	leader.Pause()
-	c.outlastElection()
-	c.note("resume %v", leader)
-	leader.Resume()
+	group := c.anyGroup()
+	leader := c.leaderOf(group)
+	c.pause([]*member{leader}, func() {
+		c.leaderAmong(c.except(leader), group)
+		c.wait(300, 1200)
+	})
 }
 
 func isolateLeader(c *cluster) {
-	c.isolate(c.leader())
-	c.outlastElection()
+	group := c.anyGroup()
+	leader := c.leaderOf(group)
+	c.isolate(leader)
+	c.leaderAmong(c.except(leader), group)
+	c.wait(300, 1200)
 	c.heal()
+}
+
+// pauseFollowers proves that leases are in use: only with one can the leader still serve a read.
+func pauseFollowers(c *cluster) {
+	c.awaitHealthy()
+	leader := c.leaderOf(groupOf(c.system, 0))
+	c.pause(c.except(leader), func() {
+		ctx, cancel := context.WithTimeout(context.Background(), 200*time.Millisecond)
+		defer cancel()
+		if _, err := c.system.read(ctx, leader, 0, false); err == nil {
+			c.tally.leaseReads++
+		}
+	})
 }
 
 func blockLink(c *cluster) {
@@ -129,6 +159,7 @@ func cutLeader(c *cluster) {
 
 // cutQuorum leaves one disk with the only available copy of the latest acknowledged writes.
 func cutQuorum(c *cluster) {
+	c.setSlowDisks(true)
 	behind := c.follower()
 	quorum := c.except(behind)
 	c.isolate(behind)
@@ -142,6 +173,7 @@ func cutQuorum(c *cluster) {
 
 func cutAll(c *cluster) {
 	c.awaitHealthy()
+	c.setSlowDisks(true)
 	c.wait(200, 1200)
 	c.cutPower(c.members...)
 	c.startAll()
@@ -155,22 +187,29 @@ func cutAfterRestart(c *cluster) {
 	c.startAll()
 }
 
-// cutInstallation isolates a follower until the leader has purged the entries that it needs.
 func cutInstallation(c *cluster) {
+	if marks := cutCatchUp(c, snapshotReceived); marks.count(snapshotReceived) > marks.count(snapshotInstalled) {
+		c.tally.inInstallation++
+	}
+	c.startAll()
+}
+
+// cutCatchUp isolates a follower until the leader has purged the entries that it needs. It then cuts
+// the follower's power as soon as that logs `step`, and returns the start of what it has logged.
+func cutCatchUp(c *cluster, step string) logMarks {
 	c.awaitHealthy()
+	c.setSlowDisks(false) // more writes
 	behind := c.follower()
 	c.isolate(behind)
 	c.wait(2500, 3000)
 	marks := markLogs(behind)
+	c.setSlowDisks(true)
 	c.heal()
-	if c.watch(func() bool { return marks.count(snapshotReceived) > 0 }) {
-		c.wait(0, 5)
+	if c.watch(func() bool { return marks.count(step) > 0 }) {
+		c.wait(0, 30)
 	}
 	c.cutPower(behind)
-	if marks.count(snapshotReceived) > marks.count(snapshotInstalled) {
-		c.tally.inInstallation++
-	}
-	c.startAll()
+	return marks
 }
 
 // cutBootstrap interrupts the first start at later and later times, until the first member serves.

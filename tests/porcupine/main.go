@@ -8,23 +8,24 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"time"
 
-	"kontiki/tests/porcupine/history"
 	"kontiki/tests/porcupine/machine"
 )
 
 var (
 	serverProgram = flag.String("kontiki", "", "the `binary` of the server")
 	nodeProgram   = flag.String("node", "", "the `binary` that is built from the directory node")
-	noSync        = flag.String("no-sync", "", "the `library` that is built from preload/no_sync.c")
+	preload       = flag.String("preload", "", "the `library` that is built from preload/syncs.c")
 	out           = flag.String("out", "", "the `directory` for disk images, and for the files of failed rounds")
 
 	minutes = flag.Uint("minutes", 0, "repeat the rounds for this long, instead of running each once")
 	only    = flag.String("only", "", "run only the rounds and controls whose name matches this `regexp`")
 	seed    = flag.Uint64("seed", 0, "the seed of the first round, which selects faults but not their timing (default random)")
+	keep    = flag.Bool("keep", false, "also keep the files of the rounds and controls that pass")
 )
 
 func main() {
@@ -36,8 +37,8 @@ func main() {
 }
 
 func run() error {
-	if flag.NArg() > 0 || slices.Contains([]string{*serverProgram, *nodeProgram, *noSync, *out}, "") {
-		return errors.New("usage: tests/porcupine/run KONTIKI [--minutes N] [--only REGEXP] [--seed N]")
+	if flag.NArg() > 0 || slices.Contains([]string{*serverProgram, *nodeProgram, *preload, *out}, "") {
+		return errors.New("usage: tests/porcupine/run KONTIKI [--minutes N] [--only REGEXP] [--seed N] [--keep]")
 	}
 	real, planted, err := selectRounds()
 	if err != nil {
@@ -65,7 +66,7 @@ func run() error {
 		}
 	}
 	fmt.Printf("\n%d controls, and %d rounds with %v\n", len(planted), total.rounds, total)
-	fmt.Printf("%d of these power losses were in a migration, %d at a checkpoint and %d in a snapshot's installation; %d more were in an import\n",
+	fmt.Printf("%d of these power losses were in a migration, %d at a checkpoint and %d in a snapshot's installation; %d more preceded the end of an import\n",
 		total.inMigration, total.atCheckpoint, total.inInstallation, total.inImport)
 	if failures > 0 {
 		return fmt.Errorf("%d rounds or controls did not pass", failures)
@@ -83,13 +84,14 @@ func selectRounds() (real, planted []round, err error) {
 		{name: "server", newSystem: func() system { return server{*serverProgram} }},
 	}
 	for _, r := range real {
-		for _, c := range controls(*noSync) {
-			planted = append(planted, round{"control-" + r.name + "-" + c.name, r.newSystem, &c})
+		for _, c := range controls {
+			planted = append(planted, round{name: "control-" + r.name + "-" + c.name, newSystem: r.newSystem, control: &c})
 		}
 	}
+	planted = append(planted, round{name: "control-typed-" + repairControl.name, newSystem: real[0].newSystem, control: &repairControl})
 	real = append(real,
-		round{name: "typed-leases", newSystem: func() system { return typed{seeded: seeded{leased}} }},
-		round{name: "host-leases", newSystem: func() system { return host{library: leased} }},
+		round{name: "typed-leases", hasLeases: true, newSystem: func() system { return typed{seeded: seeded{leased}} }},
+		round{name: "host-leases", hasLeases: true, newSystem: func() system { return host{library: leased} }},
 	)
 	pattern, err := regexp.Compile(*only)
 	if err != nil {
@@ -103,31 +105,32 @@ func selectRounds() (real, planted []round, err error) {
 	return real, planted, nil
 }
 
-// play runs a round with the next seed, and prints its result. Only a failure keeps its files.
+// play runs a round with the next seed, and prints its result. A failure keeps its files.
 func play(r round) (covered tally, isPassed bool) {
 	fmt.Printf("%s, seed %d: ", r.name, *seed)
 	start := time.Now()
-	result := r.run(*out, *seed)
+	result, err := r.run(*out, *preload, *seed)
 	*seed++
+	if err != nil {
+		fmt.Printf("FAILED\n%v\n", err)
+		return tally{}, false
+	}
 	summary, err := result.tally.String(), errors.Join(result.verdict, result.problem)
 	if r.control != nil {
-		summary, err = fmt.Sprint("detected: ", result.verdict), result.checkControl()
+		summary, err = r.control.check(result)
 	}
 	if err != nil {
-		fmt.Printf("FAILED\n%v\nsee %s\n", err, result.dir)
+		fmt.Printf("FAILED\n%v\nsee %s\n", errors.Join(err, result.history.Save(filepath.Join(result.dir, "history.jsonl"))), result.dir)
 		return result.tally, false
 	}
 	fmt.Printf("%s (%.0f s)\n", summary, time.Since(start).Seconds())
-	if err := os.RemoveAll(result.dir); err != nil {
+	if *keep {
+		err = result.history.Save(filepath.Join(result.dir, "history.jsonl"))
+	} else {
+		err = os.RemoveAll(result.dir)
+	}
+	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 	}
 	return result.tally, true
-}
-
-// checkControl accepts only a proof of the violation, and not a timeout or a failed node.
-func (o outcome) checkControl() error {
-	if !errors.Is(o.verdict, history.ErrNotLinearizable) {
-		return errors.Join(errors.New("the control was not detected"), o.verdict, o.problem)
-	}
-	return nil
 }

@@ -21,6 +21,7 @@ const checkLimit = time.Minute
 type round struct {
 	name      string
 	newSystem func() system
+	hasLeases bool
 	control   *control // nil for a real run
 }
 
@@ -28,18 +29,26 @@ type round struct {
 type outcome struct {
 	tally
 	dir     string
+	history *history.History
 	verdict error // Porcupine's
 	problem error // anything else, such as a node that exited or a cluster that did not recover
 }
 
-func (r round) run(out string, seed uint64) (result outcome) {
-	dir := filepath.Join(out, fmt.Sprint(r.name, "-", seed))
-	if err := errors.Join(os.RemoveAll(dir), os.MkdirAll(dir, 0o755)); err != nil {
-		return outcome{problem: err}
+func (r round) run(out, preload string, seed uint64) (outcome, error) {
+	if err := os.MkdirAll(out, 0o755); err != nil {
+		return outcome{}, err
+	}
+	dir, err := os.MkdirTemp(out, fmt.Sprint(r.name, "-", seed, "-"))
+	if err != nil {
+		return outcome{}, err
 	}
 	c := &cluster{system: r.newSystem(), history: history.New(), dir: dir, rng: rand.New(rand.NewPCG(seed, 0))}
+	c.environment = []string{"LD_PRELOAD=" + preload}
+	if c.events, err = os.Create(filepath.Join(dir, "faults.log")); err != nil {
+		return outcome{}, err
+	}
 	problem := attempt(func() { r.drive(c) })
-	result = outcome{tally: c.tally, dir: dir, problem: errors.Join(problem, c.close())}
+	result := outcome{tally: c.tally, dir: dir, history: c.history, problem: errors.Join(problem, c.close(), checkLogs(c.all))}
 	result.verdict = c.history.Check(checkLimit, filepath.Join(dir, "porcupine.html"))
 	result.rounds, result.operations = 1, c.history.Counts()
 	for _, m := range c.all {
@@ -48,19 +57,20 @@ func (r round) run(out string, seed uint64) (result outcome) {
 	if result.problem == nil && r.control == nil {
 		result.problem = result.checkRound()
 	}
-	if result.problem != nil || result.verdict != nil {
-		result.problem = errors.Join(result.problem, c.history.Save(dir))
-	}
-	return result
+	return result, nil
 }
 
 func (r round) drive(c *cluster) {
 	faults, planted := commonFaults, mistakes{}
 	database, isDatabase := c.system.(*sql)
-	if r.control != nil {
-		faults, planted, c.environment = r.control.faults, r.control.mistakes, r.control.environment
-	} else if isDatabase {
+	switch {
+	case r.control != nil:
+		faults, planted = []fault{r.control.fault}, r.control.mistakes
+		c.environment = append(c.environment, "SYNC_BUG="+r.control.syncBug)
+	case isDatabase:
 		faults = slices.Concat(faults, database.faults())
+	case r.hasLeases:
+		faults = slices.Concat(faults, []fault{leaseFault})
 	}
 
 	c.isNew = true
@@ -71,6 +81,7 @@ func (r round) drive(c *cluster) {
 	if r.control == nil {
 		if cuts := cutBootstrap(c); isDatabase {
 			c.tally.inImport = cuts
+			must(atLeast(1, cuts, "power losses before the end of the import"))
 		}
 	}
 	c.system.bootstrap(c)
@@ -79,12 +90,14 @@ func (r round) drive(c *cluster) {
 
 	withClients(c, planted, func() {
 		for _, i := range c.rng.Perm(len(faults)) {
+			c.setSlowDisks(r.control == nil && c.rng.IntN(3) == 0)
 			c.wait(300, 1500)
 			c.abortIfReported()
 			c.note("fault: %s", faults[i].name)
 			faults[i].inject(c)
 			c.tally.faults++
 		}
+		c.setSlowDisks(false)
 		c.awaitHealthy()
 		c.wait(300, 600)
 	})

@@ -131,7 +131,10 @@ func (s *sql) audit(c *cluster) {
 
 // faults returns the power losses that only a database has.
 func (s *sql) faults() []fault {
-	return []fault{{"power loss in a migration", s.cutMigration}, {"power loss in a checkpoint", cutCheckpoint}}
+	return []fault{
+		{"power loss in a migration", untilCounted(s.cutMigration, func(t tally) int { return t.inMigration })},
+		{"power loss in a checkpoint", untilCounted(cutCheckpoint, func(t tally) int { return t.atCheckpoint })},
+	}
 }
 
 // cutMigration deploys a release with one more migration. The members try it before they apply it.
@@ -145,7 +148,7 @@ func (s *sql) cutMigration(c *cluster) {
 	}
 	starts := 1 + c.rng.IntN(2*clusterSize)
 	if c.watch(func() bool { return marks.count(migrationStarts) >= starts }) {
-		c.wait(0, 30)
+		c.wait(0, 20)
 	}
 	c.cutPower(c.members...)
 	if marks.count(migrationStarts) > marks.count(migrationEnds) {

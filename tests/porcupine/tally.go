@@ -17,6 +17,8 @@ type tally struct {
 	ofAllMembers, inInstallation, inMigration, atCheckpoint int
 	// Further power losses, before the clients start.
 	inImport int
+	// Reads that a leader has served without its followers.
+	leaseReads int
 }
 
 func (t *tally) add(other tally) {
@@ -27,6 +29,7 @@ func (t *tally) add(other tally) {
 	t.powerLosses += other.powerLosses
 	t.ofAllMembers += other.ofAllMembers
 	t.inInstallation += other.inInstallation
+	t.leaseReads += other.leaseReads
 	t.inImport += other.inImport
 	t.inMigration += other.inMigration
 	t.atCheckpoint += other.atCheckpoint
@@ -44,7 +47,7 @@ func atLeast(minimum, count int, what string) error {
 	return nil
 }
 
-// checkRound fails a round that has tested too little.
+// checkRound fails a round that has tested too little. The aimed faults check their own counts.
 func (t tally) checkRound() error {
 	return errors.Join(
 		atLeast(500, t.operations.Reads, "reads"),

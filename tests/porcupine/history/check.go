@@ -44,20 +44,25 @@ var register = porcupine.Model{
 }
 
 // Check returns nil if Porcupine finds a linearization of each key within the time limit.
-// Otherwise, it writes Porcupine's visualization of the first failed key to the file `picture`.
+// Otherwise, it writes Porcupine's visualization of one failed key to the file `picture`. A key with a
+// violation takes precedence over an undecided one.
 func (h *History) Check(limit time.Duration, picture string) error {
 	keys := h.byKey()
+	fail := func(key int, verdict error) error {
+		return errors.Join(fmt.Errorf("key %d: %w", key, verdict), h.visualize(keys[key], limit, picture))
+	}
+	var undecided []int
 	for _, key := range slices.Sorted(maps.Keys(keys)) {
-		var verdict error
 		switch porcupine.CheckOperationsTimeout(register, keys[key], limit) {
 		case porcupine.Ok:
-			continue
 		case porcupine.Illegal:
-			verdict = ErrNotLinearizable
+			return fail(key, ErrNotLinearizable)
 		default:
-			verdict = ErrUndecided
+			undecided = append(undecided, key)
 		}
-		return errors.Join(fmt.Errorf("key %d: %w", key, verdict), h.visualize(keys[key], limit, picture))
+	}
+	if len(undecided) > 0 {
+		return fail(undecided[0], ErrUndecided)
 	}
 	return nil
 }
@@ -98,7 +103,7 @@ func (h *History) visualize(operations []porcupine.Operation, limit time.Duratio
 	_, info := porcupine.CheckOperationsVerbose(register, operations, limit)
 	var annotations []porcupine.Annotation
 	for _, event := range h.events {
-		annotations = append(annotations, porcupine.Annotation{Tag: "Driver", Start: int64(event.At), Description: event.Text})
+		annotations = append(annotations, porcupine.Annotation{Tag: "Driver", Start: int64(event.at), Description: event.text})
 	}
 	info.AddAnnotations(annotations)
 	return porcupine.VisualizePath(register, info, picture)

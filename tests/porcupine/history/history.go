@@ -3,9 +3,7 @@ package history
 
 import (
 	"encoding/json"
-	"errors"
 	"os"
-	"path/filepath"
 	"sync"
 	"time"
 )
@@ -47,10 +45,10 @@ type Operation struct {
 	Error   string        `json:"error,omitempty"`
 }
 
-// Event is a step of the driver, such as a fault. It does not affect the verdict.
-type Event struct {
-	At   time.Duration `json:"at"`
-	Text string        `json:"event"`
+// event is a step of the driver, such as a fault. It does not affect the verdict.
+type event struct {
+	at   time.Duration
+	text string
 }
 
 // History is safe for concurrent recording. Its other methods need the recording to have ended.
@@ -58,7 +56,7 @@ type History struct {
 	start      time.Time
 	mutex      sync.Mutex
 	operations []Operation
-	events     []Event
+	events     []event
 }
 
 func New() *History { return &History{start: time.Now()} }
@@ -75,7 +73,7 @@ func (h *History) Record(operation Operation) {
 func (h *History) Note(text string) {
 	h.mutex.Lock()
 	defer h.mutex.Unlock()
-	h.events = append(h.events, Event{h.Now(), text})
+	h.events = append(h.events, event{h.Now(), text})
 }
 
 // Counts has the number of operations of each sort. Only the last two include unanswered ones.
@@ -118,18 +116,11 @@ func (h *History) Counts() (counts Counts) {
 	return counts
 }
 
-// Save writes history.jsonl and events.jsonl. Times are in nanoseconds since the start.
-func (h *History) Save(dir string) error {
-	return errors.Join(
-		saveLines(filepath.Join(dir, "history.jsonl"), h.operations),
-		saveLines(filepath.Join(dir, "events.jsonl"), h.events),
-	)
-}
-
-func saveLines[T any](path string, values []T) error {
+// Save writes one operation per line, as JSON. Times are in nanoseconds since the start.
+func (h *History) Save(path string) error {
 	var text []byte
-	for _, value := range values {
-		line, err := json.Marshal(value)
+	for _, operation := range h.operations {
+		line, err := json.Marshal(operation)
 		if err != nil {
 			return err
 		}

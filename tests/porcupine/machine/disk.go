@@ -79,19 +79,26 @@ func (d *disk) mount() error {
 
 func (d *disk) unmount() error { return os.NewSyscallError("umount", unix.Unmount(d.mountPoint, 0)) }
 
-// cutPower stops all writes to the device. Whatever is only in the page cache or in an uncommitted
-// journal transaction is lost. The file system is unusable until it is mounted again.
-func (d *disk) cutPower() error {
+// powerSwitch is a descriptor that was verified to be on one of this package's disks. On any other
+// file system, `flip` would take down the real machine.
+type powerSwitch struct{ root *os.File }
+
+func (d *disk) openSwitch() (powerSwitch, error) {
 	root, err := os.Open(d.mountPoint)
 	if err != nil {
-		return err
+		return powerSwitch{}, err
 	}
-	defer root.Close()
-	// On any other file system, this call would take down the real machine.
 	if err := d.verifyContains(root); err != nil {
-		return err
+		return powerSwitch{}, errors.Join(err, root.Close())
 	}
-	return os.NewSyscallError("EXT4_IOC_SHUTDOWN", unix.IoctlSetPointerInt(int(root.Fd()), ext4Shutdown, withoutLogFlush))
+	return powerSwitch{root}, nil
+}
+
+// flip stops all writes to the device. Whatever is only in the page cache or in an uncommitted
+// journal transaction is lost. The file system is unusable until it is mounted again.
+func (s powerSwitch) flip() error {
+	err := unix.IoctlSetPointerInt(int(s.root.Fd()), ext4Shutdown, withoutLogFlush)
+	return errors.Join(os.NewSyscallError("EXT4_IOC_SHUTDOWN", err), s.root.Close())
 }
 
 // verifyContains succeeds if the descriptor is on this disk's device, and the device on its image.

@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"sync"
 	"syscall"
 )
 
@@ -62,7 +63,16 @@ func (m *Machine) Kill() {
 	}
 }
 
-func (m *Machine) Pause()  { m.process.signal(syscall.SIGSTOP) }
+// Pause returns once the programs of the machines are frozen.
+func Pause(machines ...*Machine) {
+	for _, m := range machines {
+		m.process.signal(syscall.SIGSTOP)
+	}
+	for _, m := range machines {
+		m.process.awaitFrozen()
+	}
+}
+
 func (m *Machine) Resume() { m.process.signal(syscall.SIGCONT) }
 
 // Block drops the packets from this machine to another, until Heal or a power loss.
@@ -82,18 +92,36 @@ func (m *Machine) Heal() error {
 
 // CutPower switches running machines off at the same time. They lose their unsynced writes, and
 // their connections become silent.
-func CutPower(machines ...*Machine) (err error) {
+func CutPower(machines ...*Machine) error {
+	var switches []powerSwitch
 	for _, m := range machines {
-		m.Pause()
+		verified, err := m.disk.openSwitch()
+		if err != nil {
+			return err
+		}
+		switches = append(switches, verified)
 	}
+	Pause(machines...)
+	// A shutdown takes milliseconds, in which the syncs on the other disks must not complete.
+	results := make([]error, len(machines))
+	var flipping sync.WaitGroup
+	for i, verified := range switches {
+		flipping.Go(func() { results[i] = verified.flip() })
+	}
+	flipping.Wait()
 	for _, m := range machines {
-		m.process.awaitFrozen()
-		err = errors.Join(err, m.disk.cutPower())
+		results = append(results, m.switchOff())
 	}
-	for _, m := range machines {
-		err = errors.Join(err, m.switchOff())
+	return errors.Join(results...)
+}
+
+// SetSlowDisks delays the syncs of all programs that preload ../preload/syncs.c.
+func SetSlowDisks(isSlow bool) error {
+	const flag = "/run/slow-disks"
+	if isSlow {
+		return os.WriteFile(flag, nil, 0o600)
 	}
-	return err
+	return os.RemoveAll(flag)
 }
 
 func (m *Machine) switchOff() error {
@@ -107,9 +135,13 @@ func (m *Machine) switchOff() error {
 }
 
 // Wipe switches the machine off, and replaces its disk with an empty one.
-func (m *Machine) Wipe() (err error) {
-	if err = errors.Join(m.Close(), os.Remove(m.disk.image)); err == nil {
-		m.disk, err = createDisk(m.disk.image, m.disk.mountPoint)
+func (m *Machine) Wipe() error {
+	if err := errors.Join(m.Close(), os.Remove(m.disk.image)); err != nil {
+		return err
+	}
+	empty, err := createDisk(m.disk.image, m.disk.mountPoint)
+	if err == nil {
+		m.disk = empty
 	}
 	return err
 }

@@ -6,7 +6,6 @@ import (
 	"io"
 	"log"
 	"os"
-	"path/filepath"
 	"testing"
 )
 
@@ -53,7 +52,6 @@ func TestOnlyAPowerLossDiscardsUnsyncedWrites(t *testing.T) {
 	execute(t, m, "test ! -e file")
 }
 
-// Every file system in this test is its own, so a broken guard does no harm.
 func TestPowerIsOnlyCutOnTheDisksOwnDevice(t *testing.T) {
 	m, other := newMachine(t, 1), newMachine(t, 2)
 	execute(t, other, "true")
@@ -62,9 +60,8 @@ func TestPowerIsOnlyCutOnTheDisksOwnDevice(t *testing.T) {
 		"another disk is mounted":      {m.disk.image, m.disk.device, other.Dir()},
 		"the device has another image": {m.disk.image, other.disk.device, other.Dir()},
 	} {
-		if err := wrong.cutPower(); !errors.Is(err, errForeignDevice) {
+		if _, err := wrong.openSwitch(); !errors.Is(err, errForeignDevice) {
 			t.Errorf("%s: got %v", name, err)
 		}
 	}
-	must(t, os.WriteFile(filepath.Join(other.Dir(), "file"), nil, 0o600))
 }
