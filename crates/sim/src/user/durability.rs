@@ -3,7 +3,7 @@
 //! Each node has a second instance for this, which gets the same batches and snapshots as the first.
 //! An interrupted batch has no responses, so that instance could not serve the node's clients.
 
-use std::sync::Arc;
+use std::{ops::RangeInclusive, sync::Arc};
 
 use kontiki::{EntryId, Index};
 
@@ -14,15 +14,21 @@ use super::{
 };
 use crate::{Draws, SimDisk, world::Checked};
 
-const PERCENT_OF_BATCHES: u64 = 10;
+/// The share of batches that lose power varies between instances. A low one lets a state machine reach
+/// its rare checkpoints.
+const BATCH_PERCENTS: RangeInclusive<u64> = 1..=50;
 
-/// Snapshots are much rarer than batches.
-const PERCENT_OF_RESTORES: u64 = 50;
+/// The share of restores and snapshots that lose power. They are much rarer than batches.
+const RARE_CALL_PERCENT: u64 = 50;
 
-const PERCENT_OF_RECOVERIES: u64 = 25;
+/// The share of batches after which a snapshot is taken.
+const SNAPSHOT_PERCENT: u64 = 5;
 
-/// The power fails after at most this many disk operations of a call, or when the call returns.
-const OPERATIONS_MAX: u64 = 32;
+/// The share of power losses that follow a kill and a restart.
+const KILL_PERCENT: u64 = 50;
+
+/// The share of recoveries that another power loss interrupts.
+const INTERRUPTION_PERCENT: u64 = 25;
 
 /// A persistent state machine on its own disk.
 pub(super) struct Durability {
@@ -32,17 +38,28 @@ pub(super) struct Durability {
     applied: EntryId,
     /// Its highest `durable_applied`. A node may have purged the log up to there.
     reported: Index,
+    batch_percent: u64,
+    /// The most disk operations that one call has made.
+    operations_max: u64,
     power_losses: u64,
 }
 
 impl Durability {
     /// Returns `None` unless the program is simulated with power losses.
-    pub(super) fn new(program: &Arc<dyn Program>) -> Option<Self> {
+    pub(super) fn new(program: &Arc<dyn Program>, rng: &mut Draws) -> Option<Self> {
         let disk = SimDisk::new();
         // An instance on an empty disk has opened before, when the run created its reference.
         let instance = Arc::clone(program).open(&disk)?.unwrap_or_else(|why| panic!("{why}"));
         let machine = SessionMachine::with_instance(program, instance);
-        Some(Self { machine, disk, applied: EntryId::ZERO, reported: Index::ZERO, power_losses: 0 })
+        Some(Self {
+            machine,
+            operations_max: disk.ops(),
+            disk,
+            applied: EntryId::ZERO,
+            reported: Index::ZERO,
+            batch_percent: rng.log_uniform(BATCH_PERCENTS),
+            power_losses: 0,
+        })
     }
 
     /// Returns the number of power losses since the previous call.
@@ -53,7 +70,11 @@ impl Durability {
     pub(super) fn apply(&mut self, log: &[Logged], upto: EntryId, rng: &mut Draws) -> Checked {
         let entries = between(log, self.applied.index, upto.index);
         self.applied = upto;
-        self.call(log, PERCENT_OF_BATCHES, rng, |machine| machine.apply(entries, upto).map(drop))
+        self.call(log, self.batch_percent, rng, |machine| machine.apply(entries, upto).map(drop))?;
+        if rng.percent(SNAPSHOT_PERCENT) {
+            self.call(log, RARE_CALL_PERCENT, rng, |machine| machine.snapshot().map(drop))?;
+        }
+        Ok(())
     }
 
     pub(super) fn restore(
@@ -64,7 +85,7 @@ impl Durability {
         rng: &mut Draws,
     ) -> Checked {
         self.applied = at;
-        self.call(log, PERCENT_OF_RESTORES, rng, |machine| {
+        self.call(log, RARE_CALL_PERCENT, rng, |machine| {
             machine.restore(at, snapshot)?;
             match durable_applied(&*machine.instance)? {
                 durable if durable == at.index => Ok(()),
@@ -86,9 +107,12 @@ impl Durability {
     ) -> Checked {
         let loses_power = rng.percent(percent);
         if loses_power {
-            schedule_halt(&self.disk, rng);
+            self.schedule_halt(rng);
         }
-        match call(&mut self.machine) {
+        let before = self.disk.ops();
+        let result = call(&mut self.machine);
+        self.operations_max = self.operations_max.max(self.disk.ops() - before);
+        match result {
             Ok(()) => self.record_report()?,
             Err(_) if loses_power && self.disk.is_halted() => {}
             Err(why) => return Err(why),
@@ -110,19 +134,21 @@ impl Durability {
 
     /// Restarts as a node does: opens the state machine, and applies the entries that it lacks.
     fn recover(&mut self, log: &[Logged], rng: &mut Draws) -> Checked {
-        let program = Arc::clone(&self.machine.program);
-        let open = |disk: &SimDisk| Arc::clone(&program).open(disk).expect("it is persistent");
+        if rng.percent(KILL_PERCENT) {
+            // After a kill, `open` reads the writes that were not synced, and must not report them.
+            self.disk = self.disk.fork();
+            self.disk.kill();
+            self.reopen("a kill")?;
+            self.record_report()?;
+        }
         self.cut_power(rng);
-        if rng.percent(PERCENT_OF_RECOVERIES) {
-            schedule_halt(&self.disk, rng);
-            let interrupted = open(&self.disk);
+        if rng.percent(INTERRUPTION_PERCENT) {
+            self.schedule_halt(rng);
+            let interrupted = self.open();
             self.cut_power(rng);
             discard(interrupted);
         }
-        let reopened = open(&self.disk).map_err(|why| {
-            format!("the state machine does not open after a power loss\n  {why}")
-        })?;
-        discard(std::mem::replace(&mut self.machine.instance, reopened));
+        self.reopen("a power loss")?;
 
         let (recovered, reported) = (durable_applied(&*self.machine.instance)?, self.reported);
         if recovered < reported {
@@ -132,7 +158,7 @@ impl Durability {
             ));
         }
         self.record_report()?;
-        let mut replay = Replay::new(&program);
+        let mut replay = Replay::new(&self.machine.program);
         replay.advance(log, recovered)?;
         self.machine.table = replay.machine.table.clone();
         self.compare(&replay, "after a power loss, the state is not that of `durable_applied`")?;
@@ -142,6 +168,23 @@ impl Durability {
             self.compare(&replay, "after a power loss, replaying the log gives another state")?;
         }
         self.record_report()
+    }
+
+    /// Fails the disk within the next call, unless that is shorter. The limit grows with each call that
+    /// reaches it.
+    fn schedule_halt(&self, rng: &mut Draws) {
+        self.disk.halt_after(self.disk.ops() + rng.within(0..=self.operations_max + 1));
+    }
+
+    fn open(&self) -> Checked<Box<dyn Instance>> {
+        Arc::clone(&self.machine.program).open(&self.disk).expect("the program is persistent")
+    }
+
+    fn reopen(&mut self, after: &str) -> Checked {
+        let explain = |why| format!("the state machine does not open after {after}\n  {why}");
+        let reopened = self.open().map_err(explain)?;
+        discard(std::mem::replace(&mut self.machine.instance, reopened));
+        Ok(())
     }
 
     /// Continues on a copy of the disk, which the running instance cannot change when it is dropped.
@@ -161,10 +204,6 @@ impl Durability {
 fn durable_applied(instance: &dyn Instance) -> Checked<Index> {
     let missing = "`durable_applied` returned `None`; on an empty disk, return `Some(Index::ZERO)`";
     instance.durable_applied()?.ok_or_else(|| missing.to_owned())
-}
-
-fn schedule_halt(disk: &SimDisk, rng: &mut Draws) {
-    disk.halt_after(disk.ops() + rng.log_uniform(1..=OPERATIONS_MAX) - 1);
 }
 
 /// No destructor runs in a real power loss, so one may panic at its failed disk.

@@ -24,8 +24,9 @@ use super::{
 };
 use crate::{Draws, SimDisk, world::Checked};
 
-/// The directory of a persistent state machine on its simulated disk.
-const STATE_DIR: &str = "/state";
+/// The directory of a persistent state machine on its simulated disk. It cannot be created on a real
+/// one, so a state machine that bypasses the disk fails instead of writing there.
+const STATE_DIR: &str = "/dev/null/simulated-disk";
 
 /// A value that can be compared with another of the same type.
 pub(super) trait Value: Any + fmt::Debug + Send {

@@ -58,14 +58,14 @@ impl UserMachine {
         id: NodeId,
         program: &Arc<dyn Program>,
         shared: Arc<Mutex<Shared>>,
-        rng: Draws,
+        mut rng: Draws,
     ) -> Self {
         let (machine, replay) = (SessionMachine::new(program), Replay::new(program));
         Self {
             id,
             machine,
             replay,
-            durability: Durability::new(program),
+            durability: Durability::new(program, &mut rng),
             shared,
             rng,
             has_restored: false,

@@ -102,11 +102,13 @@ where
 
 /// Like [`check_machine`], for a state machine that keeps its state on disk. `open` opens it in an
 /// existing directory of a simulated disk, as the program does at startup. The program passes
-/// [`RealDisk`](kontiki::RealDisk) instead. Files that bypass the disk are not tested, and must not
-/// be shared between instances.
+/// [`RealDisk`](kontiki::RealDisk) instead. That directory exists only on the simulated disk, so an
+/// engine that opens its own files cannot be tested.
 ///
-/// The simulator also cuts the power during and after `apply_batch` and `restore`, and during `open`.
-/// That loses or [tears](kontiki_disk::sim) unsynced writes. It then calls `open` again, and requires:
+/// The simulator also cuts the power during and after `apply_batch`, `snapshot`, `restore` and
+/// `open`. That loses or [tears](kontiki_disk::sim) unsynced writes. Sometimes it first kills the
+/// process, which keeps them readable, so `open` must sync what it reports. After a power loss, it
+/// calls `open` again, and requires:
 ///
 /// - that [`durable_applied`](StateMachine::durable_applied) is at least what it has returned before;
 /// - that the state is exactly that of this index;
@@ -131,6 +133,7 @@ where
 ///
 /// impl Length {
 ///     fn open(disk: Arc<dyn Disk>, dir: &Path) -> io::Result<Self> {
+///         disk.sync_dir(dir)?; // a killed process may have renamed the file without this
 ///         let file = SmallFile::new(dir.join("length"), *b"LENGTH01");
 ///         let (durable, bytes) = match file.read(&*disk).map_err(io::Error::other)? {
 ///             Some(stored) => serde_json::from_slice(&stored)?,

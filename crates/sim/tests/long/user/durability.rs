@@ -16,7 +16,9 @@ enum Bug {
     ReportsNextIndex,
     ReportsNothing,
     SkipsDirectorySync,
-    SkipsFileSync,
+    RejectsLeftoverFile,
+    SkipsSyncWhenOpened,
+    ReportsSnapshots,
     StoresIndexSeparately,
     RestoresInMemory,
     ForgetsCountWhenOpened,
@@ -36,6 +38,12 @@ struct Sum {
 
 impl Sum {
     fn open(bug: Bug, disk: Arc<dyn Disk>, dir: &Path) -> io::Result<Self> {
+        if bug != Bug::SkipsSyncWhenOpened {
+            disk.sync_dir(dir)?;
+        }
+        if bug == Bug::RejectsLeftoverFile && disk.open(&dir.join("temporary")).is_ok() {
+            return Err(io::Error::other("unexpected file"));
+        }
         let load = |name: &str| -> io::Result<[u64; 3]> {
             let mut words = [[0; 8]; 3];
             match disk.open(&dir.join(name)) {
@@ -68,9 +76,7 @@ impl Sum {
         let file = self.disk.create(&temporary)?;
         let words = [self.applied.get(), self.sum, self.count].map(u64::to_le_bytes);
         file.write_at(0, words.as_flattened())?;
-        if self.bug != Bug::SkipsFileSync {
-            file.sync_data()?;
-        }
+        file.sync_data()?;
         self.disk.rename(&temporary, &self.dir.join(name))?;
         if self.bug == Bug::SkipsDirectorySync { Ok(()) } else { self.disk.sync_dir(&self.dir) }
     }
@@ -106,6 +112,9 @@ impl StateMachine for Sum {
     }
 
     fn snapshot(&mut self) -> io::Result<Vec<u8>> {
+        if self.bug == Bug::ReportsSnapshots {
+            self.durable = self.applied;
+        }
         Ok([self.sum, self.count].map(u64::to_le_bytes).concat())
     }
 
@@ -158,9 +167,23 @@ fn reporting_the_applied_index_before_its_checkpoint_is_found() {
 }
 
 #[test]
+fn reporting_an_index_because_of_a_snapshot_is_found() {
+    assert_found(Bug::ReportsSnapshots, LOST);
+}
+
+#[test]
+fn reporting_what_a_killed_process_has_not_synced_is_found() {
+    assert_found(Bug::SkipsSyncWhenOpened, LOST);
+}
+
+#[test]
 fn a_missing_sync_is_found() {
     assert_found(Bug::SkipsDirectorySync, LOST);
-    assert_found(Bug::SkipsFileSync, "does not open after a power loss");
+}
+
+#[test]
+fn a_failure_to_recover_from_an_interrupted_checkpoint_is_found() {
+    assert_found(Bug::RejectsLeftoverFile, "the state machine does not open after");
 }
 
 #[test]
