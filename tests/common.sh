@@ -81,8 +81,15 @@ need_namespaces() {
     return 1
 }
 
-# listed_names FILE...: prints one word per line, without the comment lines.
-listed_names() { sed '/^#/d' "$@" | xargs --no-run-if-empty --max-args 1; }
+# summarize_suite SUITE RESULTS LOGS: RESULTS has lines of the form `PASS SUITE TEST`, and LOGS is the
+# output of Go's tests. An empty suite is a failure, unless ONLY has selected the tests.
+summarize_suite() {
+    local passed count skipped
+    passed="$(grep -c "^PASS $1 " "$2" || true)" count="$(grep -c " $1 " "$2" || true)"
+    skipped="$({ grep -rah '^ \+--- SKIP' "$3" || true; } | wc -l)"
+    say "$1: $passed of $count passed; $skipped subtests skipped themselves"
+    ((count > 0)) || [[ -n "${ONLY:-}" ]] || echo "FAIL $1 has no tests" >>"$2"
+}
 
 # summarize FILE: counts the lines that start with PASS and FAIL. Running no test is a failure.
 summarize() {

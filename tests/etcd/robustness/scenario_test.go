@@ -9,6 +9,7 @@ package robustness
 
 import (
 	"context"
+	"errors"
 	"flag"
 	"fmt"
 	"math/rand"
@@ -77,7 +78,13 @@ func TestFaults(t *testing.T) {
 					}
 				})
 				t.Logf("STATS %s snapshots=%d", h.stats(), c.snapshotsInstalled())
-				require.NoError(t, h.judge(c.lg))
+				if err := h.judge(c.lg); err != nil {
+					dir := os.Getenv("REPORT_DIR")
+					require.NoError(t, errors.Join(err, h.save(c.lg, dir)), "the history is in %s", dir)
+				}
+				if f.name == "snapshot" {
+					require.Positive(t, c.snapshotsInstalled(), "no member has installed a snapshot")
+				}
 				c.compareWithWAL(h)
 			})
 		}
