@@ -70,9 +70,13 @@ impl Durability {
     pub(super) fn apply(&mut self, log: &[Logged], upto: EntryId, rng: &mut Draws) -> Checked {
         let entries = between(log, self.applied.index, upto.index);
         self.applied = upto;
-        self.call(log, self.batch_percent, rng, |machine| machine.apply(entries, upto).map(drop))?;
+        self.call("apply_batch", log, self.batch_percent, rng, |machine| {
+            machine.apply(entries, upto).map(drop)
+        })?;
         if rng.percent(SNAPSHOT_PERCENT) {
-            self.call(log, RARE_CALL_PERCENT, rng, |machine| machine.snapshot().map(drop))?;
+            self.call("snapshot", log, RARE_CALL_PERCENT, rng, |machine| {
+                machine.snapshot().map(drop)
+            })?;
         }
         Ok(())
     }
@@ -85,7 +89,7 @@ impl Durability {
         rng: &mut Draws,
     ) -> Checked {
         self.applied = at;
-        self.call(log, RARE_CALL_PERCENT, rng, |machine| {
+        self.call("restore", log, RARE_CALL_PERCENT, rng, |machine| {
             machine.restore(at, snapshot)?;
             match durable_applied(&*machine.instance)? {
                 durable if durable == at.index => Ok(()),
@@ -100,6 +104,7 @@ impl Durability {
     /// Calls the state machine. In `percent` of the calls, the power fails during or after it.
     fn call(
         &mut self,
+        name: &str,
         log: &[Logged],
         percent: u64,
         rng: &mut Draws,
@@ -117,7 +122,11 @@ impl Durability {
             Err(_) if loses_power && self.disk.is_halted() => {}
             Err(why) => return Err(why),
         }
-        if loses_power { self.recover(log, rng) } else { Ok(()) }
+        if !loses_power {
+            return Ok(());
+        }
+        let at = self.applied;
+        self.recover(log, rng).map_err(|why| format!("{why}\n  last call: `{name}` at {at}"))
     }
 
     fn record_report(&mut self) -> Checked {
@@ -134,6 +143,7 @@ impl Durability {
 
     /// Restarts as a node does: opens the state machine, and applies the entries that it lacks.
     fn recover(&mut self, log: &[Logged], rng: &mut Draws) -> Checked {
+        let before_kill = self.reported;
         if rng.percent(KILL_PERCENT) {
             // After a kill, `open` reads the writes that were not synced, and must not report them.
             self.disk = self.disk.fork();
@@ -141,6 +151,7 @@ impl Durability {
             self.reopen("a kill")?;
             self.record_report()?;
         }
+        let is_from_open = before_kill < self.reported;
         self.cut_power(rng);
         if rng.percent(INTERRUPTION_PERCENT) {
             self.schedule_halt(rng);
@@ -152,9 +163,10 @@ impl Durability {
 
         let (recovered, reported) = (durable_applied(&*self.machine.instance)?, self.reported);
         if recovered < reported {
+            let when = if is_from_open { ", by `open` after a kill" } else { "" };
             return Err(format!(
                 "`durable_applied` returned an index that did not survive a power loss\n  \
-                 reported: {reported}\n  recovered: {recovered}"
+                 reported: {reported}{when}\n  recovered: {recovered}"
             ));
         }
         self.record_report()?;

@@ -173,7 +173,7 @@ fn reporting_an_index_because_of_a_snapshot_is_found() {
 
 #[test]
 fn reporting_what_a_killed_process_has_not_synced_is_found() {
-    assert_found(Bug::SkipsSyncWhenOpened, LOST);
+    assert_found(Bug::SkipsSyncWhenOpened, "by `open` after a kill");
 }
 
 #[test]
