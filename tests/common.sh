@@ -70,6 +70,15 @@ check_binary() {
     grep -q ' kontiki::' "$scratch/panic.txt" || fail "a backtrace names no function"
 }
 
+# check_server_argument ARGUMENT...: the first must be a program. The usage is the script's header.
+check_server_argument() {
+    if [[ $# == 0 || " $* " == *" --help "* ]]; then
+        sed -n '2,/^set/s/^# \?//p' "$0" >&2
+        exit 2
+    fi
+    [[ -f "$1" && -x "$1" ]] || fail "$1 is not an executable file; pass the path of the server's binary"
+}
+
 # need_namespaces PROGRAM...: reports a skip unless namespaces can be created, and these programs exist.
 need_namespaces() {
     local program
