@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -116,9 +117,10 @@ func (c *cluster) except(excluded *member) []*member {
 func (c *cluster) start(m *member) {
 	c.note("start %v", m)
 	fmt.Fprintf(m.log, "--- started at %v\n", c.history.Now())
-	must(m.Start(c.system.command(c, m), c.environment, m.log, func(err error) {
+	command := c.system.command(c, m)
+	must(m.Start(command, c.environment, m.log, func(err error) {
 		if !m.mayExit.Load() {
-			c.report(fmt.Errorf("%v has exited by itself: %v", m, err))
+			c.report(fmt.Errorf("%v has exited by itself (%v); it ran %s", m, cmp.Or(err, errors.New("exit status 0")), command[0]))
 		}
 	}))
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -41,10 +42,10 @@ func (c *control) check(result outcome) (string, error) {
 	found := errors.Join(result.verdict, result.problem)
 	for _, evidence := range c.evidence {
 		if errors.Is(found, evidence) {
-			return fmt.Sprint("detected: ", evidence), nil
+			return fmt.Sprint("detected: ", cmp.Or(result.verdict, evidence)), nil
 		}
 	}
-	return "", errors.Join(errors.New("the control was not detected"), found)
+	return "", errors.Join(found, errors.New("the control was not detected"))
 }
 
 // stallLeader lets requests time out that the leader still executes afterwards.

@@ -28,7 +28,10 @@ var (
 	keep    = flag.Bool("keep", false, "also keep the files of the rounds and controls that pass")
 )
 
+const usage = "usage: tests/porcupine/run KONTIKI [--minutes N] [--only REGEXP] [--seed N] [--keep]"
+
 func main() {
+	flag.Usage = func() { fmt.Fprintln(os.Stderr, usage) }
 	flag.Parse()
 	if err := run(); err != nil {
 		fmt.Fprintln(os.Stderr, "FAILED:", err)
@@ -38,7 +41,7 @@ func main() {
 
 func run() error {
 	if flag.NArg() > 0 || slices.Contains([]string{*serverProgram, *nodeProgram, *preload, *out}, "") {
-		return errors.New("usage: tests/porcupine/run KONTIKI [--minutes N] [--only REGEXP] [--seed N] [--keep]")
+		return errors.New(usage)
 	}
 	real, planted, err := selectRounds()
 	if err != nil {
@@ -65,11 +68,14 @@ func run() error {
 			failures++
 		}
 	}
-	fmt.Printf("\n%d controls, and %d rounds with %v\n", len(planted), total.rounds, total)
-	fmt.Printf("%d of these power losses were in a migration, %d at a checkpoint and %d in a snapshot's installation; %d more preceded the end of an import\n",
-		total.inMigration, total.atCheckpoint, total.inInstallation, total.inImport)
+	fmt.Printf("\ncontrols: %d; rounds: %d; failures: %d\n", len(planted), total.rounds, failures)
+	if total.rounds > 0 {
+		fmt.Println(total)
+		fmt.Printf("%d of these power losses were in a migration, %d at a checkpoint and %d in a snapshot's installation; %d more preceded the end of an import\n",
+			total.inMigration, total.atCheckpoint, total.inInstallation, total.inImport)
+	}
 	if failures > 0 {
-		return fmt.Errorf("%d rounds or controls did not pass", failures)
+		return errors.New("not every round and control has passed")
 	}
 	return total.checkCampaign(int(*minutes))
 }
@@ -125,6 +131,7 @@ func play(r round) (covered tally, isPassed bool) {
 	}
 	fmt.Printf("%s (%.0f s)\n", summary, time.Since(start).Seconds())
 	if *keep {
+		fmt.Println("kept in", result.dir)
 		err = result.history.Save(filepath.Join(result.dir, "history.jsonl"))
 	} else {
 		err = os.RemoveAll(result.dir)

@@ -39,7 +39,7 @@ var register = porcupine.Model{
 		if operation.Outcome == Unknown {
 			result = "unknown"
 		}
-		return fmt.Sprintf("%s(%s) at %s -> %s", operation.Kind, arguments, operation.Node, result)
+		return fmt.Sprintf("key %d: %s(%s) at %s -> %s", operation.Key, operation.Kind, arguments, operation.Node, result)
 	},
 }
 
