@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use crate::{
     hosts::{Hosts, replica},
     support::{
-        Cluster, List, concurrently, free_address, leader, until_applied,
+        Cluster, List, concurrently, eventually, free_address, leader, until_applied,
         wiring::{Network, secret},
     },
 };
@@ -113,6 +113,13 @@ async fn hosts_enable_a_secret_and_reject_another() {
 
     let first = cluster.builder(1).secret(secret(1)).start().await.unwrap();
     let _outsider = cluster.builder(3).secret(secret(2)).start().await.unwrap();
+    // A forwarded read fails after one election timeout, which the handshakes can outlast.
+    for host in [&first, &second] {
+        eventually("the hosts are connected", || async {
+            host.status().await.unwrap().peers.iter().find(|peer| peer.is_healthy).cloned()
+        })
+        .await;
+    }
     assert_eq!(replica::<List>(&first, 1).await.read(|list| list.0.len()).await.unwrap(), 1);
     assert_eq!(first.status().await.unwrap().peers.len(), 1);
 }

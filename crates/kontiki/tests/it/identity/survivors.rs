@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use kontiki::{Builder, ChannelTransport, NodeId, Term, Typed};
+use kontiki::{Builder, ChannelTransport, Index, NodeId, Typed};
 use tokio::time::timeout;
 
 use super::{
@@ -61,7 +61,8 @@ async fn assert_waiting(nodes: &[Node], peer: NodeId) {
     timeout(OBSERVATION, nodes[0].execute(1)).await.expect_err("an empty cluster serves");
     for node in nodes {
         let status = node.status().await.unwrap();
-        assert_eq!((status.soft_state.term, status.voted_for), (Term(0), None));
+        // It may have adopted the survivor's term before the rejection arrived.
+        assert_eq!((status.last.index, status.voted_for), (Index::ZERO, None));
         assert_eq!(status.rejected_by, Some(peer));
     }
 }
