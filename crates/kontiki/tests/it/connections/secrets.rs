@@ -113,14 +113,10 @@ async fn hosts_enable_a_secret_and_reject_another() {
 
     let first = cluster.builder(1).secret(secret(1)).start().await.unwrap();
     let _outsider = cluster.builder(3).secret(secret(2)).start().await.unwrap();
-    // A forwarded read fails after one election timeout, which the handshakes can outlast.
-    for host in [&first, &second] {
-        eventually("the hosts are connected", || async {
-            host.status().await.unwrap().peers.iter().find(|peer| peer.is_healthy).cloned()
-        })
-        .await;
-    }
-    assert_eq!(replica::<List>(&first, 1).await.read(|list| list.0.len()).await.unwrap(), 1);
+    // The leader steps down if the restart is slow, and a read that was forwarded to it then fails.
+    let list = replica::<List>(&first, 1).await;
+    let read = || async { list.read(|list| list.0.len()).await.ok() };
+    assert_eq!(eventually("the group has recovered", read).await, 1);
     assert_eq!(first.status().await.unwrap().peers.len(), 1);
 }
 
