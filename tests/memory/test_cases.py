@@ -2,6 +2,8 @@
 
 import contextlib
 import os
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -170,6 +172,27 @@ def test_reads_do_not_count_as_data(flags: list[str]) -> None:
         data.create(1)
         data.compact()
         member.until("the memory is returned", lambda: member.cgroup.anonymous_bytes() < 96 * MIB, 10)
+
+
+@pytest.fixture
+def busy_cpus() -> Iterator[None]:
+    spin = [sys.executable, "-c", "import os, sys\nwhile os.getppid() == int(sys.argv[1]): pass", str(os.getpid())]
+    spinners = [subprocess.Popen(spin) for _ in range(2 * len(os.sched_getaffinity(0)))]
+    yield
+    for spinner in spinners:
+        spinner.kill()
+        spinner.wait()
+
+
+def test_streamed_reads_fit_on_a_busy_cpu(busy_cpus: None) -> None:
+    """Each thread that reads a page retains memory, and slow threads must not be joined by ever more."""
+    with Member(256, mode=Mode.FLAG) as member:
+        member.start()
+        data = Data(member)
+        first = data.create(60_000, 2_000)
+        request = kv.RangeRequest(**between(first, first + data.create(20_000, value=os.urandom(3_000))))
+        with ThreadPoolExecutor(6) as pool:
+            assert list(pool.map(lambda _: len(member.call(request).kvs), range(24))) == [20_000] * 24
 
 
 def test_sessions_stay_connected_while_a_third_of_the_memory_is_free(member: Member) -> None:

@@ -13,7 +13,7 @@ use kontiki::{Clock as _, MonotonicClock, Timestamp};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::{runtime::Handle, task, time};
 
-use super::{BoxFuture, Completion, Env, Environment};
+use super::{BoxFuture, Completion, Env, Environment, blocking::BlockingPool};
 
 /// A tenth of the time for which mimalloc retains freed memory.
 const ALLOCATOR_WAIT: Duration = Duration::from_millis(100);
@@ -25,6 +25,7 @@ const STATUS_BYTES_MAX: usize = 8 << 10;
 pub(crate) struct System {
     clock: MonotonicClock,
     runtime: Handle,
+    blocking: Arc<BlockingPool>,
     /// Kept open, so that the process can be measured when no file descriptor is left.
     status: Option<fs::File>,
 }
@@ -33,7 +34,12 @@ impl System {
     /// An environment on the current tokio runtime.
     pub(crate) fn current() -> Env {
         let status = fs::File::open("/proc/self/status").ok();
-        Arc::new(Self { clock: MonotonicClock::new(), runtime: Handle::current(), status })
+        Arc::new(Self {
+            clock: MonotonicClock::new(),
+            runtime: Handle::current(),
+            blocking: Arc::default(),
+            status,
+        })
     }
 }
 
@@ -59,7 +65,7 @@ impl Environment for System {
     }
 
     fn spawn_blocking(&self, work: Box<dyn FnOnce() -> Completion + Send>) {
-        self.runtime.spawn_blocking(move || work()());
+        self.blocking.spawn(&self.runtime, work);
     }
 
     fn parallelism(&self) -> usize {
