@@ -5,7 +5,7 @@
 //! retains about two pages of a streamed response for each of them, which no budget counts.
 //!
 //! Here, a thread is available as soon as its work ends, and there are never more workers than there
-//! were concurrent jobs. No job waits for another job's work.
+//! were concurrent jobs. While threads can be created, a job waits only for another job's completion.
 
 use std::{
     collections::VecDeque,
@@ -22,6 +22,10 @@ use super::Completion;
 /// After this long, a worker without a job returns its thread to tokio. Other users of the runtime may
 /// need it, and a shutdown waits for it.
 const WORKER_LIFETIME: Duration = Duration::from_millis(50);
+
+/// A worker that is never idle queues behind tokio's other jobs after this long, in case threads are
+/// scarce. This can start a thread, so it must be rare.
+const BUSY_TIME_MAX: Duration = Duration::from_millis(250);
 
 type Job = Box<dyn FnOnce() -> Completion + Send>;
 
@@ -42,7 +46,7 @@ struct State {
 }
 
 impl BlockingPool {
-    /// Runs `job` and then its completion. Drops it if `runtime` has shut down.
+    /// Runs `job` and then its completion. Drops it if `runtime` has shut down and no worker is left.
     pub(super) fn spawn(self: &Arc<Self>, runtime: &Handle, job: Job) {
         let mut state = self.state();
         state.queue.push_back(job);
@@ -76,12 +80,15 @@ struct Worker {
 
 impl Worker {
     fn run(mut self) {
-        let deadline = Instant::now() + WORKER_LIFETIME;
-        while let Some(job) = self.next_job(deadline) {
+        let started = Instant::now();
+        while let Some(job) = self.next_job(started + WORKER_LIFETIME) {
             // As in tokio, a panic affects only its own job.
             let completion = panic::catch_unwind(AssertUnwindSafe(job));
             self.pool.state().jobs -= 1;
             drop(completion.and_then(|complete| panic::catch_unwind(AssertUnwindSafe(complete))));
+            if BUSY_TIME_MAX <= started.elapsed() && !self.pool.state().queue.is_empty() {
+                return drop(Handle::current().spawn_blocking(move || self.run()));
+            }
         }
     }
 
@@ -120,7 +127,7 @@ impl Drop for Worker {
 mod tests {
     use std::{
         collections::HashSet,
-        sync::{Barrier, mpsc},
+        sync::{Barrier, Weak, mpsc},
         thread::{self, ThreadId},
     };
 
@@ -187,10 +194,32 @@ mod tests {
         let (done, threads) = mpsc::channel();
         pool.spawn(runtime.handle(), job(&done, || panic!("a bug")));
         pool.spawn(runtime.handle(), job(&done, || {}));
+        let last = job(&done, || {});
         runtime.spawn_blocking(move || done.send(thread::current().id()));
         let finished = (0..2).map_while(|_| threads.recv_timeout(TIMEOUT).ok()).count();
+        pool.spawn(runtime.handle(), last);
+        let has_restarted = threads.recv_timeout(TIMEOUT).is_ok();
         runtime.shutdown_background();
-        assert_eq!((finished, pool.state().jobs), (2, 0));
+        assert_eq!((finished, has_restarted, pool.state().jobs), (2, true, 0));
+    }
+
+    #[test]
+    fn a_worker_that_is_never_idle_shares_its_thread() {
+        fn repeat(pool: &Arc<BlockingPool>, runtime: &Handle, is_wanted: Weak<()>) {
+            let same = Arc::clone(pool);
+            let again = move || {
+                if 0 < is_wanted.strong_count() {
+                    repeat(&same, &Handle::current(), is_wanted);
+                }
+            };
+            pool.spawn(runtime, Box::new(move || Box::new(again)));
+        }
+
+        let (runtime, wanted) = (runtime(1), Arc::new(()));
+        repeat(&Arc::default(), runtime.handle(), Arc::downgrade(&wanted));
+        let (done, ran) = mpsc::channel();
+        runtime.spawn_blocking(move || done.send(()));
+        assert_eq!(ran.recv_timeout(TIMEOUT), Ok(()));
     }
 
     #[test]

@@ -19,7 +19,7 @@ pub(crate) use system::System;
 /// A boxed future that can move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Publishes the result of blocking work and releases what the work held.
+/// Publishes the result of blocking work and releases what the work held. It must be brief.
 pub type Completion = Box<dyn FnOnce() + Send>;
 
 pub(crate) type Env = Arc<dyn Environment>;
