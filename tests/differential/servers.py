@@ -86,7 +86,7 @@ class Servers:
 
     def discard_log(self) -> None:
         """Deletes long keys that do not exist until the leader has discarded its current entries."""
-        applied = metric(self.first, "kontiki_applied_index")
+        applied = metric(self.first, "etcd_server_proposals_applied_total")
 
         def is_discarded() -> bool:
             self.leader.ok(kv.DeleteRangeRequest(key=os.urandom(MIB)))

@@ -183,7 +183,8 @@ class Member:
         return next((float(value) for found, value in samples if found.split("{")[0] == name), 0)
 
     def applied_index(self) -> int:
-        return int(self.metric("kontiki_applied_index"))
+        # `kontiki_applied_index` can be a second old.
+        return int(self.metric("etcd_server_proposals_applied_total"))
 
     def count(self, prefix: bytes) -> int:
         return int(self.call(kv.RangeRequest(**span(prefix), serializable=True, count_only=True)).count)
