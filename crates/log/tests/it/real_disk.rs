@@ -284,13 +284,16 @@ fn a_purged_segment_is_freed_in_steps_unless_it_is_read_or_linked() {
 
     log.purge(EntryId::new(100, 1)).unwrap();
     log.sync().unwrap();
-    assert!(!unused.exists());
+    // Windows can keep the name of a removed file until its observer is closed.
+    assert!(cfg!(windows) || !unused.exists());
     assert_freed_in_steps(&observers[1], dir.path());
     let mut bytes = vec![0; 2 << 20];
     reader.read_at(0, &mut bytes).unwrap();
     assert!([bytes, std::fs::read(link).unwrap()] == contents);
     drop(reader);
     assert_freed_in_steps(&observers[0], dir.path());
+    drop(observers);
+    assert!(!unused.exists() && !read.exists());
 }
 
 #[test]
