@@ -95,7 +95,9 @@ async fn a_secret_is_enabled_and_rotated_by_rolling_restarts() {
         for (written, (id, secret)) in restarts.enumerate() {
             nodes.remove(0).shutdown().await.unwrap();
             nodes.push(start(id, Some(secret)).await.unwrap());
-            nodes[1].read_barrier().await.unwrap();
+            // The leader steps down if the restart is slow, and a read that was forwarded to it then fails.
+            let read = || async { nodes[1].read_barrier().await.ok() };
+            eventually("the cluster has recovered", read).await;
             assert_eq!(nodes[1].propose("write").await.unwrap().response, written + 1);
             until_applied(&nodes[0], written + 1).await;
         }
