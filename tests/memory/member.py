@@ -157,6 +157,24 @@ class Member:
         """Counts the installs beside the old store, and those that had to delete it first."""
         return self.log().count("snapshot installed") + self.log().count("restored from a snapshot")
 
+    def growth_mib_until(self, message: str) -> int:
+        """The largest rise of the memory from now until `message` is logged."""
+        lowest = self.cgroup.anonymous_bytes()
+        growth = 0
+
+        def is_logged() -> bool:
+            nonlocal lowest, growth
+            used = self.cgroup.anonymous_bytes()
+            if message in self.log():
+                return True
+            lowest = min(lowest, used)
+            growth = max(growth, used - lowest)
+            return False
+
+        self.until(f"it logs {message!r}", is_logged)
+        print(f"{self.name} grew by {growth // MIB} MiB")
+        return growth // MIB
+
     def until(self, what: str, condition: Callable[[], bool], seconds: int = TIMEOUT_SECONDS) -> None:
         def holds() -> bool:
             assert self.process and self.process.is_running(), f"{self.name} has exited before {what}"

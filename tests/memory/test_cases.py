@@ -260,6 +260,9 @@ def test_a_follower_with_gaps_resumes_from_a_snapshot() -> None:
         follower.join(leader)
         data = Data(leader)
         count = leave_gaps(data) // 10 + data.create(12_000, 10_000)
+        follower.until("it is blocked", lambda: "stops applying entries" in follower.log())
+        # The outdated store still fills the memory, so the transfer must take little.
+        assert follower.growth_mib_until("snapshot received") <= 10
         follower.until("it has a fresh store", lambda: follower.snapshot_installs() > 0)
         follower.catch_up(leader)
         assert follower.count(PREFIX) == count

@@ -52,6 +52,7 @@ pub struct Builder<S: StateMachine> {
     pub(crate) transport: Option<Box<dyn Transport>>,
     pub(crate) socket: Option<TcpListener>,
     pub(crate) connector: Connector,
+    pub(crate) snapshot_buffer_bytes: Option<usize>,
     pub(crate) isolation: Option<Isolation>,
     pub(crate) clock: Option<Arc<dyn Clock>>,
     pub(crate) compaction: Compaction,
@@ -101,6 +102,7 @@ impl<S: StateMachine> Raft<S> {
             transport: None,
             socket: None,
             connector: Connector::default(),
+            snapshot_buffer_bytes: None,
             isolation: None,
             clock: None,
             compaction: Compaction::default(),
@@ -493,6 +495,16 @@ impl<S: StateMachine> Builder<S> {
     /// MiB. On a disk below 32 MiB, lower the segment size with [`log_options`](Self::log_options).
     pub fn without_disk_reserve(mut self) -> Self {
         self.has_disk_reserve = false;
+        self
+    }
+
+    /// Limits the memory for the parts of an incoming snapshot that are not on disk yet. A transfer
+    /// delivers at most this much per round trip. Default: 16 MiB.
+    ///
+    /// The value is rounded down to whole MiB, and clamped to between 4 and 16 MiB. It is ignored
+    /// with a custom [`transport`](Self::transport).
+    pub fn snapshot_buffer_bytes(mut self, bytes: usize) -> Self {
+        self.snapshot_buffer_bytes = Some(bytes);
         self
     }
 

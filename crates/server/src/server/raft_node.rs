@@ -74,6 +74,7 @@ pub(super) fn configure_node<S: StateMachine>(
         .previous_scope(options.previous_scope.clone().unwrap_or_default())
         .request_timeout(config.request_timeout())
         .lease_reads(config.lease_reads_drift_ppm)
+        .snapshot_buffer_bytes(queue_sizing(settings).snapshot_buffer_bytes())
         .tune(|tuned| {
             tuned.heartbeat_interval = config.heartbeat_interval;
             tuned.election_timeout = config.election_timeout;

@@ -113,6 +113,10 @@ impl QueueSizing {
         options
     }
 
+    pub(crate) fn snapshot_buffer_bytes(self) -> usize {
+        self.bytes
+    }
+
     pub(crate) fn audit_bytes(self) -> usize {
         self.bytes / 4
     }

@@ -3,10 +3,10 @@
 //! Every transfer has a small window of its own, so a stalled one cannot block the others. They share
 //! further chunks, with which a single transfer is as fast as that of a standalone node.
 
-use crate::node_logic::transfer::WINDOW;
+use crate::node_logic::transfer::{WINDOW, WINDOW_MIN};
 
 /// The window that every transfer has.
-const OWN_CHUNKS: u64 = 4;
+const OWN_CHUNKS: u64 = WINDOW_MIN;
 
 /// Each shared chunk of 1 MiB requires this much memory budget.
 const BUDGET_BYTES_PER_CHUNK: u64 = 16 << 20;

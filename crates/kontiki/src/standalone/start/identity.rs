@@ -105,6 +105,7 @@ impl<S: StateMachine> Builder<S> {
             advertised: seeds.map(|it| it.address.to_string()).or_else(|| self.advertise.clone()),
             others: self.join.clone().or_else(|| self.seeds.clone()).unwrap_or_default(),
             connector: std::mem::take(&mut self.connector),
+            snapshot_buffer_bytes: self.snapshot_buffer_bytes,
             ..Hints::default()
         };
         Ok(ConfiguredTcp { socket, others, hints })

@@ -114,6 +114,7 @@ pub(crate) struct Hints {
     pub(crate) initial: Arc<Membership>,
     /// The hash of the cluster token, if nodes may ask to join.
     pub(crate) token_to_join: Option<u64>,
+    pub(crate) snapshot_buffer_bytes: Option<usize>,
 }
 
 impl ConfiguredTcp {
@@ -364,7 +365,7 @@ impl TcpLinks {
             times,
             table: Mutex::new(Table::new(Arc::clone(&membership))),
             traffic: Traffic::default(),
-            receiving: bulk::Receiving::default(),
+            receiving: bulk::Receiving::new(hints.snapshot_buffer_bytes),
             invited: bulk::Invited::default(),
             tasks: Mutex::new(Some(JoinSet::new())),
             refused: Mutex::default(),

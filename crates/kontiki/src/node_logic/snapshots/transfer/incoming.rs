@@ -61,7 +61,7 @@ impl IncomingTransfer {
         Self::with_window(next_chunk, chunk_count, WINDOW)
     }
 
-    /// Like [`new`](Self::new), but for one of the many transfers that share a host's memory.
+    /// Like [`new`](Self::new), but requests at most `window` chunks ahead.
     pub(crate) fn with_window(next_chunk: u64, chunk_count: u64, window: u64) -> Self {
         let next = next_chunk.min(chunk_count);
         Self {

@@ -34,6 +34,9 @@ use crate::{
 
 /// The maximum number of chunks that are in flight or not written yet.
 pub(crate) const WINDOW: u64 = 16;
+
+/// The smallest window, with which the network and the disk still work in parallel.
+pub(crate) const WINDOW_MIN: u64 = 4;
 /// The maximum number of retransmissions of one corrupted chunk.
 const RETRANSMISSIONS_MAX: u32 = 3;
 /// The maximum size of a message, which is either a chunk or an offer with its membership.

@@ -26,7 +26,9 @@ use tokio::{
 use crate::{
     Bytes,
     codec::frame::missing_bytes,
-    node_logic::transfer::{ReceiveSlot, Refusal, SlotEntry, TransferError, take_message},
+    node_logic::transfer::{
+        ReceiveSlot, Refusal, SlotEntry, TransferError, WINDOW, WINDOW_MIN, take_message,
+    },
 };
 pub(super) use invite::{Invited, start_fetch};
 pub(super) use receive::receive;
@@ -34,6 +36,9 @@ pub(super) use send::{Unsent, send};
 
 /// The read size while the length of the next message is unknown.
 const READ_BYTES: usize = 4 << 10;
+
+/// The data in a full chunk.
+const CHUNK_BYTES: u64 = 1 << 20;
 
 /// Why a connection has ended early.
 #[derive(Debug, thiserror::Error)]
@@ -51,8 +56,10 @@ enum Broken {
 }
 
 /// The slot for the snapshot that is received, and the lock on its files.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Receiving {
+    /// The most chunks that are requested and not written yet.
+    window: u64,
     slot: Mutex<Slot>,
     /// Held while a transfer may still have disk I/O in flight.
     files: Arc<tokio::sync::Mutex<()>>,
@@ -79,6 +86,16 @@ struct Occupied<'a> {
 struct FileLock(#[expect(dead_code, reason = "held")] OwnedMutexGuard<()>);
 
 impl Receiving {
+    /// See [`Builder::snapshot_buffer_bytes`](crate::Builder::snapshot_buffer_bytes).
+    pub(super) fn new(buffer_bytes: Option<usize>) -> Self {
+        let chunks = buffer_bytes.map_or(WINDOW, |bytes| bytes as u64 / CHUNK_BYTES);
+        Self {
+            window: chunks.clamp(WINDOW_MIN, WINDOW),
+            slot: Mutex::default(),
+            files: Arc::default(),
+        }
+    }
+
     fn enter(&self, from: NodeId, term: Term) -> Result<Occupied<'_>, Refusal> {
         let mut slot = self.slot.lock().unwrap_or_else(PoisonError::into_inner);
         let entry = slot.slot.enter(from, term)?;

@@ -88,7 +88,8 @@ async fn run_connection(
         match opened.map_err(TransferError::Sink)? {
             None => Ok(()),
             Some(file) => {
-                let transfer = IncomingTransfer::new(file.sink.next_chunk(), chunk_count);
+                let (next, window) = (file.sink.next_chunk(), shared.receiving.window);
+                let transfer = IncomingTransfer::with_window(next, chunk_count, window);
                 let receiver = Receiver { transfer, file: Some(file), writing: None };
                 receiver.run((reader, writer), received, from, shared).await
             }

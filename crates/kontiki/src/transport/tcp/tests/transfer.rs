@@ -1,12 +1,16 @@
 //! Tests of snapshot transfers between two transports, through a faulty proxy.
 
+use bytes::BytesMut;
 use kontiki_raft::{EntryId, Session};
 
 use super::{
     store::{CHUNK_BYTES, Memory, Proxy, snapshot, snapshot_in_chunks},
     *,
 };
-use crate::{SnapshotOffer, SnapshotTransfer};
+use crate::{
+    SnapshotOffer, SnapshotTransfer,
+    node_logic::transfer::{OutgoingTransfer, take_message},
+};
 
 /// The sender `n1` and the receiver `n2`, connected through a proxy.
 struct Pair {
@@ -403,4 +407,35 @@ async fn a_sender_that_violates_the_protocol_is_disconnected() {
         assert!(is_closed(&mut stream).await, "{bytes:?}");
     }
     assert_eq!(pair.received.put_count(), 0);
+}
+
+#[tokio::test]
+async fn a_receiver_requests_no_more_chunks_than_its_buffer_holds() {
+    let buffers = [None, Some(0), Some((9 << 20) - 1), Some(usize::MAX)];
+    for (snapshot_buffer_bytes, chunks) in buffers.into_iter().zip([16, 4, 8, 16]) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let membership = Arc::new(Membership::of_voters([(NodeId(2), "unused")]));
+        let hints = Hints { snapshot_buffer_bytes, ..Hints::default() };
+        let receiver =
+            start_hinted(listener, 2, &membership, Some(Memory::default()), TIMEOUTS, hints);
+        let to = Hello { from: NodeId(3), to: NodeId(2), channel: Channel::Snapshot, ..hello() };
+        let mut stream = greet(&receiver, &to).await.unwrap();
+
+        let mut transfer = OutgoingTransfer::new(snapshot(9, &membership, &content()));
+        stream.write_all(&transfer.connect(Session(1), Term(1))).await.unwrap();
+        let mut received = BytesMut::new();
+        let want = loop {
+            if let Some(message) = take_message(&mut received).unwrap() {
+                break message;
+            }
+            assert_ne!(stream.read_buf(&mut received).await.unwrap(), 0);
+        };
+        transfer.on_message(want).unwrap();
+        let mut requested = 0;
+        while transfer.next_read().is_some() {
+            transfer.on_read(Ok(Vec::new())).unwrap();
+            requested += 1;
+        }
+        assert_eq!(requested, chunks, "{snapshot_buffer_bytes:?}");
+    }
 }
