@@ -130,3 +130,22 @@ class Data:
             return self.create(1) == 1
 
         self.member.until("it accepts writes again", is_writable)
+
+
+class PacedData(Data):
+    """Waits for a follower, so that it needs no snapshot before it is blocked."""
+
+    # Together, this many calls are much smaller than the leader's log.
+    CALLS_AHEAD_MAX = 8
+
+    def __init__(self, leader: Member, follower: Member) -> None:
+        super().__init__(leader)
+        self.follower = follower
+        self.calls = 0
+
+    def call(self, request: Message) -> Any:
+        self.calls += 1
+        if self.calls % self.CALLS_AHEAD_MAX == 0:
+            follower, wanted = self.follower, self.member.applied_index()
+            follower.until("it has caught up or is blocked", lambda: follower.was_blocked() or follower.applied_index() >= wanted)
+        return super().call(request)

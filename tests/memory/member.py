@@ -157,8 +157,12 @@ class Member:
         """Counts the installs beside the old store, and those that had to delete it first."""
         return self.log().count("snapshot installed") + self.log().count("restored from a snapshot")
 
+    def was_blocked(self) -> bool:
+        return "stops applying entries" in self.log()
+
     def growth_mib_until(self, message: str) -> int:
         """The largest rise of the memory from now until `message` is logged."""
+        assert message not in self.log(), f"{self.name} has logged {message!r} already"
         lowest = self.cgroup.anonymous_bytes()
         growth = 0
 

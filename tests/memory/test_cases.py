@@ -12,7 +12,7 @@ import pytest
 
 from client import Client, Refused
 from crowd import Crowd
-from data import NO_SPACE, PREFIX, Data, between, key
+from data import NO_SPACE, PREFIX, Data, PacedData, between, key
 from member import MIB, Member, Mode
 from messages import latest, put, span, txn, watch_with_previous_values
 from support.protos import kv, lease
@@ -258,11 +258,14 @@ def test_a_follower_with_gaps_resumes_from_a_snapshot() -> None:
     with Member(1024) as leader, Member(256, "second") as follower:
         leader.start()
         follower.join(leader)
-        data = Data(leader)
-        count = leave_gaps(data) // 10 + data.create(12_000, 10_000)
-        follower.until("it is blocked", lambda: "stops applying entries" in follower.log())
-        # The outdated store still fills the memory, so the transfer must take little.
-        assert follower.growth_mib_until("snapshot received") <= 10
+        data = PacedData(leader, follower)
+        count = leave_gaps(data) // 10
+        with ThreadPoolExecutor(1) as pool:
+            created = pool.submit(data.create, 12_000, 10_000)
+            follower.until("it is blocked", follower.was_blocked)
+            # The outdated store still fills the memory, so the transfer must take little.
+            assert follower.growth_mib_until("snapshot received") <= 10
+            count += created.result()
         follower.until("it has a fresh store", lambda: follower.snapshot_installs() > 0)
         follower.catch_up(leader)
         assert follower.count(PREFIX) == count

@@ -501,8 +501,8 @@ impl<S: StateMachine> Builder<S> {
     /// Limits the memory for the parts of an incoming snapshot that are not on disk yet. A transfer
     /// delivers at most this much per round trip. Default: 16 MiB.
     ///
-    /// The value is rounded down to whole MiB, and clamped to between 4 and 16 MiB. It is ignored
-    /// with a custom [`transport`](Self::transport).
+    /// The value is rounded down to whole MiB, and clamped to between 4 and 16 MiB. It has no
+    /// effect on a host's groups, or with a custom [`transport`](Self::transport).
     pub fn snapshot_buffer_bytes(mut self, bytes: usize) -> Self {
         self.snapshot_buffer_bytes = Some(bytes);
         self
