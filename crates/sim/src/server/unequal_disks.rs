@@ -22,6 +22,10 @@ pub(super) fn fill_smallest(world: &mut World, simulation: &Simulation) -> Resul
     if !has_other_voters || !world.is_quorum(&quorum) {
         return Ok(());
     }
+    // The quorum may now need a link that is still sending the backlog of its throttling.
+    if world.now() < world.network.drained_at {
+        world.run_for(world.network.drained_at.saturating_sub(world.now()))?;
+    }
     for id in world.node_ids().filter(|id| !quorum.contains(id)) {
         silence(world, id, &mut rng);
     }
