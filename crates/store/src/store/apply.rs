@@ -120,7 +120,10 @@ impl Store {
         apply: impl Fn(&mut State, u64, &C) -> Result<Outcome, StoreError>,
     ) -> Result<Vec<Result<Outcome, StoreError>>, Fatal> {
         let shared = self.shared();
-        let frame_bytes = FRAME_BYTES.min(shared.options.pending_bytes_max) as u64;
+        // A frame is flushed as a whole, and only then can the log return the space of its entries.
+        // A small disk has small segments, and reserves space for little more than one.
+        let frame_bytes = (FRAME_BYTES.min(shared.options.pending_bytes_max) as u64)
+            .min(shared.options.segment_bytes);
         let mut responses = Vec::with_capacity(batch.len());
         let mut state = shared.begin_frame()?;
         for (index, term, command) in batch {

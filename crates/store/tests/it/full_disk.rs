@@ -338,6 +338,19 @@ fn a_large_segment_of_tombstones_does_not_block_compaction() {
     assert!(store.wait_compacted(revision, Duration::ZERO));
 }
 
+/// The log holds the batch too, and frees only what the store has made durable.
+#[test]
+fn a_batch_that_exceeds_the_free_space_is_flushed_in_part() {
+    let disk = SimDisk::new();
+    let store = open_limited(&disk);
+    disk.set_capacity(disk.used() + 20_000);
+    let keys: Vec<_> = (0..1_000).map(|n| format!("k{n:0100}")).collect();
+    apply_batch(&store, &|key| Request::Put(put(key, "v")), &keys);
+    store.flush().unwrap();
+    assert!(store.is_full());
+    assert!((50..1_000).contains(&store.durable_applied()), "{}", store.durable_applied());
+}
+
 #[test]
 fn the_checkpoint_is_removed_to_make_space_for_a_flush() {
     let disk = SimDisk::new();
