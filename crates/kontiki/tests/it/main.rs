@@ -34,6 +34,7 @@ mod released;
 mod remote;
 mod replica;
 mod replica_members;
+mod reported_flushes;
 mod runtimes;
 mod session_upgrades;
 mod sessions;

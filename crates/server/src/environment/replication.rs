@@ -47,6 +47,13 @@ pub trait Replication<R>: NodeInfo {
     /// Fails if the node has stopped or is overloaded.
     fn set_state_corrupt(&self, is_corrupt: bool) -> Result<(), ReadError>;
 
+    /// See [`Raft::report_durable`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node has stopped or is overloaded.
+    fn report_durable(&self, upto: Index) -> Result<(), ReadError>;
+
     /// See [`Raft::abandon_state`].
     ///
     /// # Errors
@@ -118,6 +125,10 @@ impl<S: StateMachine> Replication<S::Response> for Raft<S> {
 
     fn set_state_corrupt(&self, is_corrupt: bool) -> Result<(), ReadError> {
         Self::set_state_corrupt(self, is_corrupt)
+    }
+
+    fn report_durable(&self, upto: Index) -> Result<(), ReadError> {
+        Self::report_durable(self, upto)
     }
 
     fn abandon_state(&self, upto: Index) -> Result<(), ReadError> {

@@ -188,6 +188,10 @@ impl Member {
                     world.accept_calls(self.id)?;
                     continue;
                 }
+                NodeRequest::ReportDurable(upto) => {
+                    self.report_durable(world, upto)?;
+                    continue;
+                }
                 NodeRequest::AbandonState(upto) => {
                     self.abandon_state(world, upto)?;
                     continue;
@@ -292,6 +296,11 @@ impl Member {
         }
         model.coverage.count(Covered::TwoCopies);
         Ok(())
+    }
+
+    fn report_durable(&self, world: &mut World, upto: Index) -> Result<(), Failure> {
+        drop(process(world, self.id).node.raft().report_durable(upto));
+        world.accept_calls(self.id)
     }
 
     fn abandon_state(&self, world: &mut World, upto: Index) -> Result<(), Failure> {

@@ -26,6 +26,7 @@ pub(super) enum NodeRequest {
     Status(oneshot::Sender<Status>),
     Health(oneshot::Sender<Result<Health, ReadError>>),
     SetStateCorrupt(bool),
+    ReportDurable(Index),
     AbandonState(Index),
     RequestSnapshot,
     Propose {
@@ -89,6 +90,11 @@ impl Replication<Reply> for RaftHandle {
 
     fn set_state_corrupt(&self, is_corrupt: bool) -> Result<(), ReadError> {
         lock(&self.inbox).push((None, NodeRequest::SetStateCorrupt(is_corrupt)));
+        Ok(())
+    }
+
+    fn report_durable(&self, upto: Index) -> Result<(), ReadError> {
+        lock(&self.inbox).push((None, NodeRequest::ReportDurable(upto)));
         Ok(())
     }
 

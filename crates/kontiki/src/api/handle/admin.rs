@@ -149,6 +149,20 @@ impl<S: StateMachine> Raft<S> {
         }
     }
 
+    /// Reports that a persistent state machine has made the entries up to `upto` durable, so that
+    /// the log can be purged. A higher index than [`StateMachine::durable_applied`] can lose data.
+    ///
+    /// The node reads that method only between batches. A state machine that blocks in a batch until
+    /// the disk has space must therefore report its progress from another task, because the space
+    /// may have to come from the log. The call has no effect on an in-memory state machine.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node has stopped or is overloaded.
+    pub fn report_durable(&self, upto: Index) -> Result<(), ReadError> {
+        self.submit(Request::ReportDurable(upto)).map_err(|refused| self.read_error(&refused))
+    }
+
     /// Lets the log be purged up to `upto`, although the state machine has not made these entries
     /// durable. After a restart, the node then needs a snapshot from a peer.
     ///

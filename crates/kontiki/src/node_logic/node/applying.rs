@@ -106,6 +106,15 @@ impl<S: StateMachine, W> Node<S, W> {
         self.report_applied(now);
     }
 
+    /// See [`Raft::report_durable`](crate::Raft::report_durable).
+    pub(crate) fn report_durable(&mut self, now: Timestamp, upto: Index) {
+        let Applying { applied_index, machine_durable, .. } = self.applying;
+        let durable = upto.min(applied_index).min(self.status().durable_index);
+        if machine_durable < durable && !self.scheduler.is_in_memory() {
+            self.note_applied(now, applied_index, durable);
+        }
+    }
+
     /// Handles the result of a state machine job.
     pub fn on_apply(&mut self, now: Timestamp, event: ApplyEvent<S::Response>) {
         match event {
