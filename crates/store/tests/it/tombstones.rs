@@ -24,6 +24,13 @@ fn fill(key: &str) -> Request {
     Request::Put(put(key, &"v".repeat(70)))
 }
 
+/// Writes ten keys in one command, which is never split. Deleting two of them causes no rewrite.
+fn fill_first_segment(store: &Store) {
+    let puts = some("a", 0, 10).into_iter().map(|key| RequestOp::Put(put(&key, &"v".repeat(70))));
+    apply_txn(store, &txn(puts.collect())).unwrap();
+    store.flush().unwrap();
+}
+
 fn delete_one(key: &str) -> Request {
     Request::DeleteRange(delete(key, ""))
 }
@@ -32,13 +39,14 @@ fn delete_one(key: &str) -> Request {
 /// were in the second segment, which was mostly garbage and has been rewritten.
 fn compacted(disk: &SimDisk) -> Store {
     let store = open(disk).unwrap();
-    apply_batch(&store, &fill, &some("a", 0, 10));
+    fill_first_segment(&store);
     apply_batch(&store, &delete_one, &some("a", 0, 2));
     apply_batch(&store, &fill, &some("b", 0, 5));
     apply_batch(&store, &delete_one, &some("b", 0, 5));
     apply_batch(&store, &fill, &["a1".to_owned()]);
     apply_compact(&store, store.revision() - 1).unwrap();
     compact_fully(&store);
+    assert!(!is_copy(&files(disk, "seg")[0]), "{:?}", disk.files());
     store
 }
 
@@ -79,7 +87,7 @@ fn deleted_keys_stay_deleted_in_a_snapshot() {
 fn deleted_keys_stay_deleted_with_an_older_checkpoint() {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
-    apply_batch(&store, &fill, &some("a", 0, 10));
+    fill_first_segment(&store);
     store.close().unwrap();
     let store = open(&disk).unwrap();
     apply_batch(&store, &delete_one, &some("a", 0, 2));
@@ -98,7 +106,7 @@ fn deleted_keys_stay_deleted_with_an_older_checkpoint() {
 fn a_tombstone_is_kept_while_an_older_segment_may_need_it() {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
-    apply_batch(&store, &fill, &some("a", 0, 10));
+    fill_first_segment(&store);
     apply_batch(&store, &fill, &some("b", 0, 5));
     apply_batch(&store, &fill, &some("c", 0, 5));
     apply_batch(&store, &delete_one, &some("a", 0, 2));
