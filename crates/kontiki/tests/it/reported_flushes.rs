@@ -21,6 +21,24 @@ struct Blocking {
     release: Mutex<mpsc::Receiver<()>>,
 }
 
+struct Control {
+    durable: Arc<AtomicU64>,
+    has_blocked: Arc<Notify>,
+    /// Dropped to unblock the state machine for good.
+    release: mpsc::Sender<()>,
+}
+
+fn blocking() -> (Blocking, Control) {
+    let (durable, has_blocked) = (Arc::new(AtomicU64::new(0)), Arc::new(Notify::new()));
+    let (release, released) = mpsc::channel();
+    let machine = Blocking {
+        durable: Arc::clone(&durable),
+        has_blocked: Arc::clone(&has_blocked),
+        release: Mutex::new(released),
+    };
+    (machine, Control { durable, has_blocked, release })
+}
+
 impl StateMachine for Blocking {
     type Response = ();
     type Snapshot = Vec<u8>;
@@ -52,6 +70,7 @@ async fn start<S: StateMachine>(cluster: &Cluster, machine: S) -> Raft<S> {
         .log_options(small_log())
         .tune(quick)
         .tune(|config| (config.purge_entries_min, config.log_keep_bytes) = (10, 0))
+        .tune(|config| config.unapplied_bytes_max = 1 << 20)
         .start()
         .await
         .unwrap()
@@ -61,37 +80,49 @@ async fn start<S: StateMachine>(cluster: &Cluster, machine: S) -> Raft<S> {
 async fn fill<S: StateMachine>(node: &Raft<S>) -> Index {
     let mut last = Index::ZERO;
     for _ in 0..100 {
-        last = node.propose(vec![0; 4000]).await.unwrap().at.index;
+        last = node.propose(vec![0; 64 << 10]).await.unwrap().at.index;
     }
     last
+}
+
+/// Makes the entries up to `last` durable once the machine has blocked, and waits for a purge.
+async fn flush_while_blocked(node: &Raft<Blocking>, control: Control, last: Index) {
+    control.has_blocked.notified().await;
+    assert_eq!(node.status().await.unwrap().log_start.index, Index::ZERO);
+    control.durable.store(last.get(), Ordering::Relaxed);
+    eventually("the log is purged", || async {
+        node.report_durable(last).unwrap();
+        (Index(50) < node.status().await.unwrap().log_start.index).then_some(())
+    })
+    .await;
+    drop(control.release);
 }
 
 #[tokio::test]
 async fn the_log_is_purged_while_the_state_machine_is_blocked() {
     let cluster = Cluster::new(1);
-    let (durable, has_blocked) = (Arc::new(AtomicU64::new(0)), Arc::new(Notify::new()));
-    let (release, released) = mpsc::channel();
-    let machine = Blocking {
-        durable: Arc::clone(&durable),
-        has_blocked: Arc::clone(&has_blocked),
-        release: Mutex::new(released),
-    };
+    let (machine, control) = blocking();
     let node = start(&cluster, machine).await;
     let last = fill(&node).await;
-
-    let flush = async {
-        has_blocked.notified().await;
-        assert_eq!(node.status().await.unwrap().log_start.index, Index::ZERO);
-        durable.store(last.get(), Ordering::Relaxed);
-        node.report_durable(last).unwrap();
-        eventually("the log is purged", || async {
-            (Index(50) < node.status().await.unwrap().log_start.index).then_some(())
-        })
-        .await;
-        drop(release);
-    };
-    let (blocked, ()) = tokio::join!(node.propose(""), flush);
+    let (blocked, ()) = tokio::join!(node.propose(""), flush_while_blocked(&node, control, last));
     blocked.unwrap();
+    node.shutdown().await.unwrap();
+}
+
+/// The entries are not in the cache, so the state machine gets them as ranges of the log.
+#[tokio::test]
+async fn the_log_is_purged_while_the_state_machine_is_blocked_in_a_backlog() {
+    let cluster = Cluster::new(1);
+    let (machine, control) = blocking();
+    drop(control);
+    let node = start(&cluster, machine).await;
+    let last = fill(&node).await;
+    node.propose("").await.unwrap();
+    node.shutdown().await.unwrap();
+
+    let (machine, control) = blocking();
+    let node = start(&cluster, machine).await;
+    flush_while_blocked(&node, control, last).await;
     node.shutdown().await.unwrap();
 }
 

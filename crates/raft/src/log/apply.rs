@@ -50,9 +50,21 @@ pub(crate) struct QueueLimit {
     pub(crate) is_throttled: bool,
 }
 
-/// The maximum number of entries in one [`Apply::Stored`]. Their size is unknown here, but this
-/// many typical commands fit in one message.
+/// The maximum number of entries in one [`Apply::Stored`], and their approximate maximum size. A
+/// driver reports a range as a whole, so none of it can be purged while the state machine works on it.
 const STORED_ENTRIES_MAX: u64 = 1024;
+const STORED_BYTES_MAX: usize = 4 << 20;
+
+/// Returns the end of the next range to read from the log. It has at least one entry.
+fn stored_range_end(log: &LogView, first: Index, target: Index, limit: QueueLimit) -> Index {
+    let bytes_max = limit.bytes_max.min(STORED_BYTES_MAX) as u64;
+    let mut upto =
+        Index(first.get() + STORED_ENTRIES_MAX - 1).min(target).min(log.cache_start().prev());
+    while first < upto && bytes_max < log.sizes().between(first.prev(), upto, log.last().index) {
+        upto = Index(first.get().midpoint(upto.get()));
+    }
+    upto
+}
 
 impl Applying {
     pub(crate) fn new(applied: Index, log_start: Index) -> Self {
@@ -100,9 +112,7 @@ impl Applying {
                 self.on_emitted(last.id.index, bytes);
                 out.push(Apply::Entries(entries));
             } else if self.outstanding.is_empty() {
-                let upto = Index(first.get() + STORED_ENTRIES_MAX - 1)
-                    .min(target)
-                    .min(log.cache_start().prev());
+                let upto = stored_range_end(log, first, target, limit);
                 self.on_emitted(upto, 0);
                 self.stored_upto = upto;
                 out.push(Apply::Stored(first..=upto));

@@ -150,11 +150,13 @@ impl<S: StateMachine> Raft<S> {
     }
 
     /// Reports that a persistent state machine has made the entries up to `upto` durable, so that
-    /// the log can be purged. A higher index than [`StateMachine::durable_applied`] can lose data.
+    /// the log can be purged. `upto` must not exceed [`StateMachine::durable_applied`]. Otherwise,
+    /// the node may purge entries that it needs after a crash.
     ///
-    /// The node reads that method only between batches. A state machine that blocks in a batch until
-    /// the disk has space must therefore report its progress from another task, because the space
-    /// may have to come from the log. The call has no effect on an in-memory state machine.
+    /// The node calls `durable_applied` only between batches. If a batch blocks until the disk has
+    /// space, call this method periodically, because that space may have to come from the log.
+    /// The entries of the current batches are not purged, and neither are those of an in-memory
+    /// state machine.
     ///
     /// # Errors
     ///
