@@ -25,7 +25,9 @@ fn a_replacement_is_logged_without_puzzles_and_a_refused_removal_has_a_cause() {
         servers.kill(2);
         until("a leader", async || servers.command("put k v").ok()).await;
         let refusal = servers.command("members remove n2").unwrap_err();
-        assert!(refusal.contains("etcdserver: unhealthy cluster: n3 "), "{refusal}");
+        let (_, problems) = refusal.split_once("etcdserver: unhealthy cluster: ").expect(&refusal);
+        // n2 may already have reported that it cannot reach n3.
+        assert!(problems.split(", ").any(|problem| problem.starts_with("n3 ")), "{refusal}");
 
         servers.command("members replace n3").unwrap();
         std::fs::remove_dir_all(servers.data_dir(2)).unwrap();
