@@ -11,8 +11,8 @@ use std::{
 };
 
 use kontiki::{
-    Applied, Bytes, EntryId, Index, NodeId, NodeIdentity, ProposeError, ReadError, Rejection,
-    Status, Timestamp,
+    Applied, Bytes, EntryId, Health, Index, NodeId, NodeIdentity, ProposeError, ReadError,
+    Rejection, Status, Timestamp,
 };
 use kontiki_server::simulation::{GUARDS_LEVEL, Handlers, Machine};
 
@@ -175,11 +175,7 @@ impl Member {
                     continue;
                 }
                 NodeRequest::Health(reply) => {
-                    let raft = process(world, self.id).node.raft().clone();
-                    self.surveys
-                        .push(Box::pin(async move { drop(reply.send(raft.health().await)) }));
-                    self.poll_surveys();
-                    world.accept_calls(self.id)?;
+                    self.start_survey(world, reply)?;
                     continue;
                 }
                 NodeRequest::SetStateCorrupt(is_corrupt) => {
@@ -221,6 +217,17 @@ impl Member {
             self.pending.insert(number, request);
         }
         Ok(true)
+    }
+
+    fn start_survey(
+        &mut self,
+        world: &mut World,
+        reply: tokio::sync::oneshot::Sender<Result<Health, ReadError>>,
+    ) -> Result<(), Failure> {
+        let raft = process(world, self.id).node.raft().clone();
+        self.surveys.push(Box::pin(async move { drop(reply.send(raft.health().await)) }));
+        self.poll_surveys();
+        world.accept_calls(self.id)
     }
 
     fn poll_surveys(&mut self) {
