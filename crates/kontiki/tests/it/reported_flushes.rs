@@ -70,7 +70,7 @@ async fn start<S: StateMachine>(cluster: &Cluster, machine: S) -> Raft<S> {
         .log_options(small_log())
         .tune(quick)
         .tune(|config| (config.purge_entries_min, config.log_keep_bytes) = (10, 0))
-        .tune(|config| config.unapplied_bytes_max = 1 << 20)
+        .tune(|config| (config.unapplied_bytes_max, config.log_cache_bytes_max) = (1 << 20, 0))
         .start()
         .await
         .unwrap()
@@ -118,6 +118,7 @@ async fn the_log_is_purged_while_the_state_machine_is_blocked_in_a_backlog() {
     let node = start(&cluster, machine).await;
     let last = fill(&node).await;
     node.propose("").await.unwrap();
+    fill(&node).await; // the last entries may get a range of their own
     node.shutdown().await.unwrap();
 
     let (machine, control) = blocking();
