@@ -17,7 +17,7 @@ use std::{
 
 use crate::{
     proto::etcdserverpb::{AlarmMember, AlarmType},
-    state::{machine::command, service::Service},
+    state::service::Service,
     status::{Failure, Refusal},
 };
 
@@ -166,25 +166,21 @@ impl Service {
 
     /// Raises this member's NOSPACE alarm, and waits briefly until the announcement is committed.
     async fn raise_no_space(&self, cause: &str) {
+        let is_news = self.registry.change_own_alarms(|alarms| {
+            self.signals.muted_checks.store(0, Ordering::Relaxed);
+            alarms.no_space = true;
+        });
+        if is_news {
+            tracing::warn!(cause, "rejected a write for lack of space; raising the NOSPACE alarm");
+            // The background task retries if this request is canceled.
+            self.signals.announce.notify_one();
+        }
         let raise = async {
-            // Concurrent rejections wait for the announcement of the first.
-            let _turn = self.signals.raising_alarm.lock().await;
-            let is_news = self.registry.change_own_alarms(|alarms| {
-                self.signals.muted_checks.store(0, Ordering::Relaxed);
-                alarms.no_space = true;
-            });
-            if is_news {
-                tracing::warn!(
-                    cause,
-                    "rejected a write for lack of space; raising the NOSPACE alarm"
-                );
-                // The background task retries if this request is canceled.
-                self.signals.announce.notify_one();
-            }
+            let announcer = self.announcer().await;
             // The periodic check may have raised the alarm without announcing it yet. A proposal
             // can also fail, because a full leader transfers its leadership.
             while !self.registry.announced_alarms().no_space
-                && self.raft.propose(command::announcement(self, false).into()).await.is_err()
+                && announcer.announce(false).await.is_err()
             {
                 self.env.sleep(UNEXPLAINED_BACKOFF).await;
             }

@@ -1,6 +1,7 @@
 //! The replicated state of a member, and the in-memory views derived from it.
 
 pub(crate) mod alarms;
+pub(crate) mod announcer;
 pub(crate) mod archive;
 pub(crate) mod auth;
 pub(crate) mod backup;

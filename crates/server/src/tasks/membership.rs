@@ -8,7 +8,7 @@ use super::RETRY_INTERVAL;
 use crate::{
     api::cluster,
     config::features,
-    state::{machine::command::announcement, members::MemberRegistry, service::Service},
+    state::{members::MemberRegistry, service::Service},
     status::{Failure, Refusal},
     storage::data_dir::PublishedIdentity,
 };
@@ -18,10 +18,7 @@ use crate::{
 pub(super) async fn announce(service: Arc<Service>) {
     let (signals, mut is_question) = (Arc::clone(&service.signals), true);
     loop {
-        let alarms = service.registry.own_alarms();
-        match service.raft.propose(announcement(&service, is_question).into()).await {
-            // After a leader change, this entry may follow a newer announcement by a rejected write.
-            Ok(_) if alarms != service.registry.own_alarms() => is_question = false,
+        match service.announce(is_question).await {
             Ok(_) => {
                 is_question = tokio::select! {
                     biased;

@@ -17,7 +17,7 @@ use kontiki_store::Fatal;
 
 use super::repair::{Search, search_other_members};
 use crate::{
-    state::{machine::command::announcement, service::Service},
+    state::service::Service,
     storage::repair::{NeedsFreshSnapshot, Repair, Source},
 };
 
@@ -58,7 +58,7 @@ impl Resumption {
         self.has_logged_wait = false;
         // This is also the entry that a requested snapshot needs in an idle cluster.
         let has_asked_for_turn = service.signals.wants_turn.load(Ordering::Relaxed);
-        let question = service.raft.propose(announcement(service, true).into());
+        let question = service.announce(true);
         let timeout = 2 * service.settings.timing.election_timeout;
         let Some(Ok(asked)) = service.env.timeout(timeout, question).await else { return Ok(None) };
         let first_question = *self.first_question.get_or_insert(asked.at.index);

@@ -11,10 +11,7 @@ use tokio::time;
 
 use crate::{
     error::{RecoverError, ServerFault, StartError},
-    state::{
-        machine::{Signals, command::announcement},
-        service::Service,
-    },
+    state::{machine::Signals, service::Service},
     storage::repair::{self, Repair, Source},
 };
 
@@ -148,7 +145,7 @@ impl RunningServer {
         let service = &self.service;
         service.readiness.begin_repair();
         service.registry.change_own_alarms(|alarms| alarms.corrupt = true);
-        let proposed = self.raft.propose(announcement(service, false));
+        let proposed = service.announce(false);
         let timeout = service.settings.timing.election_timeout;
         if !matches!(time::timeout(timeout, proposed).await, Ok(Ok(_))) {
             tracing::warn!("cannot announce the CORRUPT alarm; retrying after the restart");

@@ -17,10 +17,7 @@ use crate::{
     memory::Limits,
     proto::etcdserverpb::{AlarmMember, AlarmType},
     server::{RunningServer, Server},
-    state::{
-        machine::{command::announcement, restrictions},
-        service::Service,
-    },
+    state::{machine::restrictions, service::Service},
     status::{Failure, Refusal},
     storage::repair,
 };
@@ -451,7 +448,7 @@ async fn an_exhausted_quorum_refuses_only_growth_and_raises_no_alarm() {
     let set_exhausted = async |index: usize, is_exhausted| {
         let peer = &servers[index].service;
         peer.signals.is_exhausted.store(is_exhausted, Ordering::Relaxed);
-        let announce = async || peer.raft.propose(announcement(peer, false).into()).await.is_ok();
+        let announce = async || peer.announce(false).await.is_ok();
         until("the announcement", announce).await;
         commit(service, &delete("k/")).await;
     };

@@ -1,5 +1,6 @@
 //! Tests of running servers that need access to their internals.
 
+mod alarms;
 mod fixture;
 mod full_disk;
 mod full_memory;

@@ -243,7 +243,7 @@ fn encode(kind: u8, content: &impl Message) -> Vec<u8> {
 }
 
 /// The command with which this server announces itself.
-pub(crate) fn announcement(service: &Service, is_question: bool) -> Vec<u8> {
+pub(in crate::state) fn announcement(service: &Service, is_question: bool) -> Vec<u8> {
     let registry = &service.registry;
     let kind = if is_question { ANNOUNCE_AND_QUERY } else { ANNOUNCE };
     let level = registry.level_statement(is_question);

@@ -110,8 +110,8 @@ pub(crate) struct Signals {
     /// For how many more checks this member's disarmed NOSPACE alarm stays cleared. It changes only
     /// together with the member's alarms, under their lock.
     pub(crate) muted_checks: AtomicU32,
-    /// Held while a rejected write announces the NOSPACE alarm.
-    pub(crate) raising_alarm: Mutex<()>,
+    /// Held by the [`Announcer`](super::announcer::Announcer).
+    pub(crate) announcing: Mutex<()>,
     /// The Raft node has started, so a failure of the state machine leads to a recovery.
     pub(crate) is_started: AtomicBool,
     /// A store failure that has not stopped Raft.
