@@ -108,6 +108,7 @@ impl Service {
 
     /// Raises the NOSPACE alarm, and returns the error for a write that exceeds the quota.
     pub(crate) async fn reject_for_quota(&self) -> Failure {
+        self.sync_alarms().await; // a disarm through another member would clear it afterwards
         // The writes in flight count too, so the store may still be below the quota.
         self.raise_no_space(AT_QUOTA).await;
         Refusal::NoSpace.into()
