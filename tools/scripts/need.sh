@@ -20,7 +20,7 @@ need() {
         actionlint) from_conda_forge "$dir" "$tool" actionlint=1.7.12 ;;
         cargo-deny) from_conda_forge "$dir" "$tool" cargo-deny=0.19.0 ;;
         helm) from_conda_forge "$dir" "$tool" kubernetes-helm ;;
-        shellcheck) from_conda_forge "$dir" "$tool" shellcheck ;;
+        shellcheck) from_conda_forge "$dir" "$tool" shellcheck=0.11.0 ;;
         syft) from_conda_forge "$dir" "$tool" syft=1.44.0 ;;
         cargo-zigbuild)
             make_venv "$dir/zig" cargo-zigbuild==0.24.1 ziglang==0.17.1
