@@ -41,35 +41,53 @@ id!(
     /// assert_eq!(id.get(), 2);
     /// assert_eq!(id.to_string(), "n2");
     /// ```
-    NodeId, "n");
+    NodeId,
+    "n"
+);
 id!(
     /// A Raft term, which has at most one leader (§5.1). Term 0 precedes the first election.
-    Term, "");
+    Term,
+    ""
+);
 id!(
     /// A log index. The first entry has index 1.
-    Index, "");
+    Index,
+    ""
+);
 id!(
     /// The leader's send time for a request, in nanoseconds. Rounds are strictly increasing. Every
     /// reply echoes one, which supports check-quorum, ReadIndex and leases (thesis §6.2, §6.4).
-    Round, "r");
+    Round,
+    "r"
+);
 id!(
     /// The ID of a replication session between a leader and one follower. Replies from earlier
     /// sessions are ignored. Unrelated to client sessions. A codec must preserve all 64 bits.
-    Session, "s");
+    Session,
+    "s"
+);
 id!(
     /// A random ID generated when a data directory is created. It distinguishes a wiped disk from a
     /// restart.
-    StoreId, "");
+    StoreId,
+    ""
+);
 id!(
     /// A driver-assigned proposal ID. Must be unique for the lifetime of the process.
-    ProposalId, "p");
+    ProposalId,
+    "p"
+);
 id!(
     /// A driver-assigned ID for a linearizable read. Must be unique for the lifetime of the
     /// process.
-    ReadId, "q");
+    ReadId,
+    "q"
+);
 id!(
     /// Nanoseconds on a monotonic clock chosen by the driver. Do not use wall-clock time.
-    Timestamp, "");
+    Timestamp,
+    ""
+);
 
 /// An upper bound on terms and indexes that no real cluster reaches. External values at or above it
 /// are rejected, so that incrementing a term or index never overflows.
