@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v6
-      - run: rustup toolchain install 1.95 && rustup default 1.95
+      - run: rustup toolchain install 1.100 && rustup default 1.100
       - run: cargo install --locked mdbook --version 0.5.4
       - run: cargo run --locked -p kontiki-sim --example book
       - run: mdbook build docs/book

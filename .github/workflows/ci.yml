@@ -19,7 +19,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - uses: mamba-org/setup-micromamba@v3
-      - run: rustup toolchain install 1.95 --component clippy,rustfmt && rustup default 1.95
+      - run: rustup toolchain install 1.100 --component clippy,rustfmt && rustup default 1.100
       - run: .ci/run default doc dependencies workflows
         env:
           KONTIKI_CI_STRICT: "1"
@@ -43,7 +43,7 @@ jobs:
       # Golden files have LF line endings, and the licenses are symbolic links.
       - run: git config --global core.autocrlf false && git config --global core.symlinks true
       - uses: actions/checkout@v6
-      - run: rustup toolchain install 1.95 && rustup default 1.95
+      - run: rustup toolchain install 1.100 && rustup default 1.100
       - run: |
           library=(--locked -p kontiki -p kontiki-raft -p kontiki-disk -p kontiki-log -p kontiki-tls
             --features "kontiki/serde,kontiki/testing,kontiki/tls")

@@ -36,7 +36,7 @@ jobs:
         with:
           fetch-depth: 0 # earlier releases are built from the history
       - uses: ./.github/actions/linux
-      - run: rustup toolchain install 1.95 --component clippy,rustfmt && rustup default 1.95
+      - run: rustup toolchain install 1.100 --component clippy,rustfmt && rustup default 1.100
       # Several suites mount disks or create namespaces, which requires root.
       - run: |
           git config --global --add safe.directory '*'

@@ -5,6 +5,8 @@
 
 use std::{env, fs, process::Command};
 
+use memchr as _; // Cargo.toml depends on it only to select its features
+
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     let version = env::var("CARGO_PKG_VERSION").unwrap_or_default();

@@ -100,7 +100,7 @@ impl Disk for RealDisk {
         // files with the same name.
         let mut options = OpenOptions::new();
         let file = open(path, options.read(true).write(true).create(true).truncate(false))?;
-        platform::try_lock(&file)?;
+        file.try_lock()?;
         Ok(Box::new(RealLock { file }))
     }
 
@@ -222,7 +222,7 @@ impl DiskLock for RealLock {}
 /// Closing the file is not enough while a child process that is starting shares its descriptor.
 impl Drop for RealLock {
     fn drop(&mut self) {
-        drop(platform::unlock(&self.file));
+        drop(self.file.unlock());
     }
 }
 
@@ -235,7 +235,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("LOCK");
         let file = File::create(&path).unwrap();
-        platform::try_lock(&file).unwrap();
+        file.try_lock().unwrap();
         let _inherited = file.try_clone().unwrap();
         drop(RealLock { file });
         RealDisk.lock(&path).unwrap();

@@ -235,8 +235,9 @@ impl<'a> Scan<'a> {
 /// at least `first_seq`. `bytes` must start at a multiple of [`FRAME_ALIGN`].
 fn find_header(bytes: &[u8], salt: u32, first_seq: u64, skip_first: bool) -> Option<(usize, u64)> {
     let plausible = first_seq..first_seq.saturating_add(SEQ_AHEAD_MAX);
-    bytes
-        .chunks_exact(FRAME_ALIGN)
+    let (chunks, _) = bytes.as_chunks::<FRAME_ALIGN>();
+    chunks
+        .iter()
         .enumerate()
         .skip(usize::from(skip_first))
         .filter_map(|(at, chunk)| Some((at * FRAME_ALIGN, chunk.first_chunk()?)))

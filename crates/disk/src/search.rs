@@ -70,7 +70,8 @@ pub fn find_survivors(
 impl Survivors {
     fn search(&mut self, bytes: &[u8], at: u64, salt: u32, seq: u64) {
         let plausible = seq + 1..seq.saturating_add(SEQ_AHEAD_MAX);
-        for (offset, chunk) in (at..).step_by(FRAME_ALIGN).zip(bytes.chunks_exact(FRAME_ALIGN)) {
+        let (chunks, _) = bytes.as_chunks::<FRAME_ALIGN>();
+        for (offset, chunk) in (at..).step_by(FRAME_ALIGN).zip(chunks) {
             let header = chunk.first_chunk().and_then(|chunk| FrameHeader::decode(chunk, salt));
             if let Some(header) = header.filter(|header| plausible.contains(&header.spec.seq)) {
                 self.frames.push(header.spec);

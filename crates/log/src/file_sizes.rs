@@ -5,8 +5,6 @@ use std::{
     sync::Arc,
 };
 
-use kontiki_raft::compat::TakeIf as _;
-
 use crate::segment::Segment;
 
 /// The sizes of the segment files. Each file is examined once, because its size never changes.
@@ -23,7 +21,7 @@ impl FileSizes {
         &mut self,
         segments: &BTreeMap<u32, Arc<Segment>>,
     ) -> Vec<Arc<Segment>> {
-        while let Some((_, bytes)) = self.sizes.take_front_if(|it| !segments.contains_key(&it.0)) {
+        while let Some((_, bytes)) = self.sizes.pop_front_if(|it| !segments.contains_key(&it.0)) {
             self.total -= bytes;
         }
         let first_new = self.sizes.back().map_or(0, |(number, _)| number.saturating_add(1));

@@ -58,8 +58,6 @@
 #![warn(clippy::wildcard_enum_match_arm)]
 
 mod api;
-#[doc(hidden)]
-pub mod compat;
 mod consensus;
 mod flow;
 mod health;

@@ -2,10 +2,7 @@
 
 use std::{fs::File, io, os::unix::fs::FileExt as _, path::Path};
 
-use rustix::{
-    fs::{FlockOperation, flock},
-    io::Errno,
-};
+use rustix::io::Errno;
 
 use crate::DiskSpace;
 
@@ -58,15 +55,6 @@ fn or_plain_fsync(file: &File, synced: io::Result<()>) -> io::Result<()> {
         }
         _ => synced,
     }
-}
-
-/// Fails with `WouldBlock` if the file is locked. `File::try_lock` needs Rust 1.89.
-pub(crate) fn try_lock(file: &File) -> io::Result<()> {
-    Ok(flock(file, FlockOperation::NonBlockingLockExclusive)?)
-}
-
-pub(crate) fn unlock(file: &File) -> io::Result<()> {
-    Ok(flock(file, FlockOperation::Unlock)?)
 }
 
 pub(crate) fn space(dir: &Path) -> io::Result<DiskSpace> {

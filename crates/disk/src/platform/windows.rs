@@ -100,15 +100,6 @@ pub(crate) fn sync_all(file: &File) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Fails with `WouldBlock` if the file is locked. `File::try_lock` needs Rust 1.89.
-pub(crate) fn try_lock(file: &File) -> io::Result<()> {
-    Ok(fs4::FileExt::try_lock(file)?)
-}
-
-pub(crate) fn unlock(file: &File) -> io::Result<()> {
-    fs4::FileExt::unlock(file)
-}
-
 pub(crate) fn space(dir: &Path) -> io::Result<DiskSpace> {
     // The query succeeds for a missing directory, and would not follow a link to another volume.
     let found = fs4::statvfs(dir.canonicalize()?)?;

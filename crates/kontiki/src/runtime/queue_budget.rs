@@ -43,7 +43,7 @@ impl QueueBudget {
             let total = total.checked_add(bytes)?;
             (bytes == 0 || total <= self.bytes_max || own <= unused / 2).then_some(total)
         };
-        let fits = self.total.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
+        let fits = self.total.try_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
         if fits {
             self.own.fetch_add(bytes, Ordering::Relaxed);
         }

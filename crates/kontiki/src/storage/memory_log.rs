@@ -8,9 +8,7 @@ use std::{
 
 use kontiki_disk::{Disk, MemoryDisk};
 use kontiki_log::{Identity, IdentityRequest};
-use kontiki_raft::{
-    Entry, EntryId, HardState, Index, Payload, SnapshotMeta, WriteBatch, compat::TakeIf as _,
-};
+use kontiki_raft::{Entry, EntryId, HardState, Index, Payload, SnapshotMeta, WriteBatch};
 
 use crate::{LogFailure, LogReader, LogStore, LogWriter, OpenedLog, RecoveredBuilder};
 
@@ -130,7 +128,7 @@ impl LogWriter for MemoryLog {
 
     fn purge(&mut self, upto: EntryId) -> Result<EntryId, LogFailure> {
         self.with(|Contents { start, entries, .. }| {
-            while let Some(entry) = entries.take_front_if(|entry| entry.id.index <= upto.index) {
+            while let Some(entry) = entries.pop_front_if(|entry| entry.id.index <= upto.index) {
                 start.last = entry.id;
                 if let Payload::Membership(membership) = entry.payload {
                     start.membership = membership;

@@ -144,6 +144,7 @@ fn hashes(applied: u64, machine: Length, batches: &[RangeInclusive<u64>]) -> Vec
 }
 
 #[test]
+#[expect(clippy::single_range_in_vec_init, reason = "each range is one batch")]
 fn hashes_do_not_depend_on_batching() {
     let all = hashes(0, Length::default(), &[1..=10]);
     assert_eq!(all.iter().map(|hash| hash.at.get()).collect::<Vec<_>>(), [4, 8, 10]);

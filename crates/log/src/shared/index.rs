@@ -6,9 +6,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use kontiki_raft::{
-    Entry, EntryId, HardState, Index, Membership, NodeId, Payload, Recovered, compat::TakeIf as _,
-};
+use kontiki_raft::{Entry, EntryId, HardState, Index, Membership, NodeId, Payload, Recovered};
 
 use super::{
     GroupId, ReplicaSpec,
@@ -241,8 +239,7 @@ impl GroupLog {
         }
         self.memberships.extend(memberships);
         if let Some(start) = head.start {
-            while let Some(run) = self.runs.take_front_if(|run| run.end() <= start.at.index.next())
-            {
+            while let Some(run) = self.runs.pop_front_if(|run| run.end() <= start.at.index.next()) {
                 self.bytes -= u64::from(run.len);
             }
             self.runs.shrink_to(2 * self.runs.len());
@@ -298,7 +295,7 @@ impl GroupLog {
 
     /// Removes the entries from `from` on.
     fn truncate(&mut self, from: Index) {
-        while let Some(run) = self.runs.take_back_if(|run| from <= run.first) {
+        while let Some(run) = self.runs.pop_back_if(|run| from <= run.first) {
             self.bytes -= u64::from(run.len);
         }
         if let Some(run) = self.runs.back_mut() {

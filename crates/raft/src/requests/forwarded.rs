@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use super::outcome_of;
 use crate::{
     Body, ChangeSet, Config, EntryId, NodeId, Proposal, ProposalId, ProposalOutcome, Rejection,
-    Timestamp, compat::TakeIf as _, consensus::node::Node,
+    Timestamp, consensus::node::Node,
 };
 
 /// The capacity that an idle follower retains.
@@ -90,7 +90,7 @@ impl Forwarded {
     fn close(&mut self, number: u64) -> Option<ProposalId> {
         let slot = usize::try_from(number.checked_sub(self.first_number())?).ok()?;
         let open = self.open.get_mut(slot)?.take()?;
-        while self.open.take_front_if(|slot| slot.is_none()).is_some() {}
+        while self.open.pop_front_if(|slot| slot.is_none()).is_some() {}
         if self.open.is_empty() {
             self.open.shrink_to(IDLE_CAPACITY);
         }

@@ -16,7 +16,6 @@ use super::{
 };
 use crate::{
     Body, Index, NodeId, ReadId, ReadOutcome, Rejection, Round, Timestamp,
-    compat::TakeIf as _,
     consensus::{node::Node, replicate::Replication},
 };
 
@@ -102,7 +101,7 @@ impl Reads {
         }
         let confirmed = replication.quorum_round(node);
 
-        while let Some(round) = self.open.take_front_if(|round| round.before < confirmed) {
+        while let Some(round) = self.open.pop_front_if(|round| round.before < confirmed) {
             self.overlap.on_completed(node.now - round.since);
         }
         let mut answers = Vec::new();

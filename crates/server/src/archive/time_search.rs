@@ -268,7 +268,7 @@ mod tests {
             let [not_before, time] = [lower, upper].map(|it| it.parse::<u64>().unwrap() * 1000);
             let era = u64::from(word.ends_with('!'));
             let dating = Dating { not_before, is_disputed: word.ends_with('?'), era };
-            let dating = Some(dating).filter(|_| !word.ends_with('*'));
+            let dating = (!word.ends_with('*')).then_some(dating);
             revision += 1;
             search.on_item(&Item::Time(Label { time, dating }));
             let event = KeyValue { mod_revision: revision, ..KeyValue::default() };

@@ -276,7 +276,7 @@ impl MemoryBudget {
     /// Changes a client's charge, unless the total would then exceed `total_max`.
     fn try_recharge(&self, from: u64, to: u64, is_reserved: bool, total_max: u64) -> bool {
         let recharge = |total: u64| Some(total - from + to).filter(|sum| *sum <= total_max);
-        let Ok(before) = self.shared.clients.fetch_update(Relaxed, Relaxed, recharge) else {
+        let Ok(before) = self.shared.clients.try_update(Relaxed, Relaxed, recharge) else {
             return false;
         };
         if is_reserved {

@@ -168,8 +168,7 @@ fn reported_name(kind: TopKind, name: &[u8]) -> Vec<u8> {
 /// The end offset of a key's prefix at each depth. The separator is `/`, falling back to `:` and
 /// then `.`. Without one, the prefix ends before the first digit, which groups numbered keys.
 fn prefixes(key: &[u8]) -> [usize; DEPTHS] {
-    let separator =
-        [b'/', b':', b'.'].into_iter().find(|it| key.iter().skip(1).any(|byte| byte == it));
+    let separator = (*b"/:.").into_iter().find(|it| key.iter().skip(1).any(|byte| byte == it));
     let Some(separator) = separator else {
         let name = key.iter().take_while(|byte| !byte.is_ascii_digit()).count();
         return [if name == 0 { key.len() } else { name }; DEPTHS];

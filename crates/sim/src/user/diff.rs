@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use similar::{ChangeTag, TextDiff};
+use similar::{Algorithm, ChangeTag, utils::diff_lines};
 
 /// Longer values are truncated in messages.
 const SHOWN_CHARS_MAX: usize = 2_000;
@@ -52,8 +52,7 @@ pub(super) fn diff(expected: &dyn fmt::Debug, found: &dyn fmt::Debug) -> String 
 /// Equal hash maps are printed in different orders, so a line that has only moved is not a change,
 /// unless there is no other.
 fn changes<'a>(expected: &'a str, found: &'a str) -> Vec<(ChangeTag, &'a str)> {
-    let diff = TextDiff::from_lines(expected, found);
-    let mut lines: Vec<_> = diff.iter_all_changes().map(|it| (it.tag(), it.value())).collect();
+    let mut lines = diff_lines(Algorithm::Myers, expected, found);
     let mut surplus = BTreeMap::<&str, i64>::new();
     for &(tag, line) in &lines {
         *surplus.entry(line).or_default() +=

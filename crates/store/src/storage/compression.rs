@@ -68,5 +68,5 @@ fn split(stored: &[u8]) -> Option<(usize, &[u8])> {
     let len = usize::try_from(reader.u32()?).ok()?;
     let block_len = usize::try_from(reader.u32()?).ok()?;
     let is_possible = stored.len() <= len && len.div_ceil(RATIO_MAX) <= stored.len();
-    Some((len, reader.bytes(block_len)?)).filter(|_| is_possible)
+    is_possible.then_some((len, reader.bytes(block_len)?))
 }

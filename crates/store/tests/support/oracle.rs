@@ -11,7 +11,8 @@ use std::{borrow::Cow, io, sync::Arc};
 use kontiki_store::{Bytes, KeyValue, Request, Response};
 use parking_lot::Mutex;
 use redb::{
-    Database, Durability, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition,
+    BackendError, Database, Durability, ReadableDatabase, ReadableTable, StorageBackend,
+    TableDefinition,
 };
 
 use super::model::{Keys, Past, Rejection, apply};
@@ -221,26 +222,26 @@ impl File {
 }
 
 impl StorageBackend for File {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         let bytes = self.0.lock();
-        u64::try_from(bytes.len()).map_err(io::Error::other)
+        Ok(u64::try_from(bytes.len()).map_err(io::Error::other)?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.with(offset, out.len(), |bytes| out.copy_from_slice(bytes))
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.with(offset, out.len(), |bytes| out.copy_from_slice(bytes))?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut bytes = self.0.lock();
         bytes.resize(usize::try_from(len).map_err(io::Error::other)?, 0);
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.with(offset, data.len(), |bytes| bytes.copy_from_slice(data))
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.with(offset, data.len(), |bytes| bytes.copy_from_slice(data))?)
     }
 }

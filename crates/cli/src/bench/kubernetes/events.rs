@@ -57,7 +57,7 @@ pub(super) async fn run(pool: Rc<Pool>, metrics: Rc<Metrics>, rate: u32, ttl: Du
     let (run_id, lease) = (fastrand::u32(..), Mutex::new(None));
     let writer = Rc::new(Writer { pool, metrics, ttl, run_id, lease });
     let start = Instant::now();
-    for number in 0_usize.. {
+    for number in 0..usize::MAX {
         let due = start + Duration::from_secs(number as u64) / rate;
         time::sleep_until(due.into()).await;
         task::spawn_local(Rc::clone(&writer).write(number, due));

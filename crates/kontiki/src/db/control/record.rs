@@ -11,7 +11,7 @@
 //! therefore a command that nothing can decode: it starts a string that is longer than the entry.
 
 use kontiki_disk::ByteReader;
-use kontiki_raft::{Bytes, Index, compat::floor_char_boundary};
+use kontiki_raft::{Bytes, Index};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -189,7 +189,7 @@ impl Switch {
 
 /// Shortens the text of an error for a note.
 pub(in crate::db) fn reason(mut text: String) -> String {
-    text.truncate(floor_char_boundary(&text, REASON_BYTES_MAX));
+    text.truncate(text.floor_char_boundary(REASON_BYTES_MAX));
     text
 }
 

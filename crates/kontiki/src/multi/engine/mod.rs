@@ -31,7 +31,7 @@ use std::{
 use kontiki_log::shared::{
     GroupId, HostId, HostIdentity, RegistryRecord, ReplicaFiles, SharedOpened,
 };
-use kontiki_raft::{Bytes, Config, Timestamp, compat::TakeIf as _};
+use kontiki_raft::{Bytes, Config, Timestamp};
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
 pub(super) use self::recovery::Survivor;
@@ -407,7 +407,7 @@ impl Engine {
             LogReport::Recorded(RegistryRecord::Replica(_)) => {} // reported as `Loaded`
             LogReport::Progress { mark, is_full, admission_limit, usage } => {
                 self.context.admission.set_limit(admission_limit);
-                while self.marks.take_front_if(|(sent, _)| *sent <= mark).is_some() {}
+                while self.marks.pop_front_if(|(sent, _)| *sent <= mark).is_some() {}
                 self.log_bytes = usage.segment_bytes;
                 match (std::mem::replace(&mut self.context.is_full, is_full), is_full) {
                     (false, true) => tracing::error!(

@@ -14,7 +14,6 @@ use std::{collections::VecDeque, fmt, io, ops::RangeInclusive, sync::Arc, time::
 use kontiki_log::{SnapshotSource, Snapshots};
 use kontiki_raft::{
     Apply, Bytes, Entry, EntryId, Index, Membership, Payload, Rejection, SnapshotMeta, Term,
-    compat::TakeIf as _,
 };
 
 use crate::{
@@ -559,8 +558,8 @@ impl<S: StateMachine> Applier<S> {
     /// Passes `reply` to the local request that waits for entry `at`, if any.
     #[inline]
     fn reply(&mut self, at: EntryId, reply: Reply<S::Response>) {
-        while self.waiters.take_front_if(|(index, _)| *index < at.index).is_some() {}
-        if let Some((_, id)) = self.waiters.take_front_if(|(index, _)| *index == at.index) {
+        while self.waiters.pop_front_if(|(index, _)| *index < at.index).is_some() {}
+        if let Some((_, id)) = self.waiters.pop_front_if(|(index, _)| *index == at.index) {
             self.responses.push((id, at, reply));
         }
     }

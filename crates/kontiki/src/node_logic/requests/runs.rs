@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use kontiki_raft::{Bytes, EntryId, Index, Term, Timestamp, compat::TakeIf as _};
+use kontiki_raft::{Bytes, EntryId, Index, Term, Timestamp};
 
 use super::{Operation, Request, Requests, Stage};
 use crate::RequestId;
@@ -67,22 +67,22 @@ impl Runs {
     #[inline]
     pub(super) fn on_appended(&mut self, id: RequestId, at: EntryId) -> Option<usize> {
         let Submission { command, deadline, .. } =
-            self.submitted.take_front_if(|oldest| oldest.id == id)?;
+            self.submitted.pop_front_if(|oldest| oldest.id == id)?;
         match self.appended.back_mut() {
             Some(run) if run.nth(run.count) == (id, at) && run.deadline == deadline => {
                 run.count += 1;
             }
             _ => self.appended.push_back(Run { id, at, count: 1, deadline }),
         }
-        while self.deadlines.take_back_if(|(former, _)| deadline <= *former).is_some() {}
+        while self.deadlines.pop_back_if(|(former, _)| deadline <= *former).is_some() {}
         self.deadlines.push_back((deadline, at.index));
         Some(command.len())
     }
 
     /// Forgets the proposals up to `index`, whose responses the driver delivers.
     pub(super) fn remove_upto(&mut self, index: Index) {
-        while self.appended.take_front_if(|run| run.count_upto(index) == run.count).is_some() {}
-        while self.deadlines.take_front_if(|(_, last)| *last <= index).is_some() {}
+        while self.appended.pop_front_if(|run| run.count_upto(index) == run.count).is_some() {}
+        while self.deadlines.pop_front_if(|(_, last)| *last <= index).is_some() {}
         if let Some(run) = self.appended.front_mut() {
             let count = run.count_upto(index);
             (run.id, run.at) = run.nth(count);

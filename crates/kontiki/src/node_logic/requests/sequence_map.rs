@@ -6,7 +6,7 @@
 
 use std::{collections::VecDeque, ops::RangeInclusive};
 
-use kontiki_raft::{Index, Term, Timestamp, compat::TakeIf as _};
+use kontiki_raft::{Index, Term, Timestamp};
 
 use crate::RequestId;
 
@@ -120,7 +120,7 @@ impl<K: Sequenced, V> SequenceMap<K, V> {
         // Usually no slot is vacant and the oldest key is removed, which needs no cleanup.
         if 1 < self.len
             && self.len == self.slots.len()
-            && let Some((_, value)) = self.slots.take_front_if(|(first, _)| *first == key)
+            && let Some((_, value)) = self.slots.pop_front_if(|(first, _)| *first == key)
         {
             self.len -= 1;
             return value;
@@ -132,7 +132,7 @@ impl<K: Sequenced, V> SequenceMap<K, V> {
         let at = self.search(key).ok()?;
         let value = self.slots[at].1.take()?;
         self.len -= 1;
-        while self.slots.take_front_if(|(_, value)| value.is_none()).is_some() {}
+        while self.slots.pop_front_if(|(_, value)| value.is_none()).is_some() {}
         if self.len == 0 {
             self.slots.shrink_to(IDLE_CAPACITY);
         } else if 2 * self.len + REMOVED_SLACK < self.slots.len() {

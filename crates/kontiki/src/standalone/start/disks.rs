@@ -117,7 +117,7 @@ impl Disks {
                 .map_err(|source| failed(dir.clone())(source.into()))?;
             known_stores = KnownStores::in_file(peers);
             let files = Snapshots::open(self.disk, &dir).map_err(|e| StartError::Log(e.into()))?;
-            snapshots = Some(files).filter(|_| !self.is_witness);
+            snapshots = (!self.is_witness).then_some(files);
         } else if self.scope.current.is_some() {
             return Err(setting("a scope requires a data directory; set `data_dir`"));
         }

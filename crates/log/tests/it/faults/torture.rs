@@ -170,8 +170,7 @@ impl Torture {
         let term = self.term;
         let hard_state = self.percent(30).then(|| HardState {
             term,
-            voted_for: Some(NodeId(1 + self.rng.u64(..3)))
-                .filter(|_| !term.get().is_multiple_of(3)),
+            voted_for: (!term.get().is_multiple_of(3)).then_some(NodeId(1 + self.rng.u64(..3))),
             commit: self.commit,
         });
         let mut first = last + 1;

@@ -304,7 +304,7 @@ mod tests {
                 ((at * 10_u64).saturating_sub(draws.below(80)), at * 10 + draws.below(80));
             if draws.percent(50) {
                 register = Some(at);
-                history.push(write(at, start, Some(end).filter(|_| at % 50 != 0)));
+                history.push(write(at, start, (at % 50 != 0).then_some(end)));
             } else {
                 history.push(read(register, start, end));
             }

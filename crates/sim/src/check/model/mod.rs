@@ -95,7 +95,7 @@ impl ReferenceModel {
             | Action::Append { key, .. }
             | Action::Delete { key }
             | Action::PutWithLease { key, .. }
-            | Action::Lock { key, .. } => Some(key).filter(|_| effect == Effect::Done),
+            | Action::Lock { key, .. } => (effect == Effect::Done).then_some(key),
             #[cfg(feature = "store")]
             Action::Lease(LeaseCommand::Revoke { .. }) => {
                 self.revoked_leases += u64::from(effect == Effect::Done);

@@ -589,7 +589,7 @@ fn is_unwritten(offset: u64, bytes: &[u8]) -> bool {
         SECTOR - usize::try_from(offset % SECTOR as u64).expect("a sector offset fits in usize");
     let (first, rest) = bytes.split_at(first.min(bytes.len()));
     let is_zero = |sector: &[u8]| !sector.is_empty() && sector.iter().all(|&byte| byte == 0);
-    is_zero(first) || rest.chunks_exact(SECTOR).any(is_zero)
+    is_zero(first) || rest.as_chunks::<SECTOR>().0.iter().any(|sector| is_zero(sector))
 }
 
 /// Removes an obsolete file.

@@ -425,7 +425,7 @@ impl Conn {
     }
 
     fn on_settings(&mut self, body: &[u8]) -> Result<(), ProtocolError> {
-        for e in body.chunks_exact(6) {
+        for e in body.as_chunks::<6>().0 {
             let v = be32(&e[2..]);
             match u16::from_be_bytes([e[0], e[1]]) {
                 1 if !self.ready => self.enc.set_limit(v as usize),
