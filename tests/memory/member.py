@@ -122,7 +122,7 @@ class Member:
         self.kill()
         self.start()
 
-    def join(self, leader: "Member") -> None:
+    def join(self, leader: Member) -> None:
         """Starts as a learner, so that the leader does not depend on it."""
         leader.call(cluster.MemberAddRequest(peerURLs=[self.peer_url], isLearner=True))
         peers = f"{leader.name}={leader.peer_url},{self.name}={self.peer_url}"
@@ -131,11 +131,11 @@ class Member:
         self.start()
         self.catch_up(leader)
 
-    def catch_up(self, leader: "Member") -> None:
+    def catch_up(self, leader: Member) -> None:
         wanted = leader.applied_index()
         self.until("it has caught up", lambda: self.applied_index() >= wanted)
 
-    def install_snapshot(self, leader: "Member") -> None:
+    def install_snapshot(self, leader: Member) -> None:
         """Stays down until the leader has discarded the entries that this member needs."""
         self.kill()
         needed = leader.applied_index() + 1

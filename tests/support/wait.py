@@ -3,12 +3,9 @@
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def until(
+def until[T](
     condition: Callable[[], T],
     seconds: float = 20,
     *,

@@ -20,7 +20,7 @@ class Expected:
     term: int
 
     @staticmethod
-    def read(client: Client) -> "Expected":
+    def read(client: Client) -> Expected:
         return Expected(client.state(), client.header()["raft_term"])
 
     def check(self, client: Client) -> Client:

@@ -43,7 +43,7 @@ class Client:
             raise RequestError(f"{method}: {body.decode()}")
         return dict(json.loads(body))
 
-    def login(self, name: str = "root") -> "Client":
+    def login(self, name: str = "root") -> Client:
         return Client(self.port, self.timeout, self.call("auth/authenticate", name=name, password="pw")["token"])
 
     def put(self, key: str, value: str | bytes = "1", lease: int = 0) -> int:
@@ -62,7 +62,7 @@ class Client:
         self.call("auth/role/add", name=name)
         self.call("auth/user/grant", user=name, role=name)
 
-    def enable_auth(self) -> "Client":
+    def enable_auth(self) -> Client:
         self.add_user("root")
         self.call("auth/enable")
         return self.login()

@@ -47,7 +47,7 @@ def wait_until(condition: Callable[[], object], what: str, timeout: float = 20) 
 
 @dataclass
 class Member:
-    lab: "Lab"
+    lab: Lab
     name: str
     data: Path
     client_port: int
@@ -128,7 +128,7 @@ class Member:
     def wait_for_log(self, text: str) -> None:
         wait_until(lambda: text in self.log(), f"{self.name} to log {text!r}")
 
-    def copy(self) -> "Member":
+    def copy(self) -> Member:
         """The same member on a copy of the data directory. A WAL directory outside of it is shared."""
         data = self.lab.path("copy")
         run("cp", "-a", self.data, data)

@@ -13,7 +13,7 @@ need() {
     for tool; do
         ! command -v "$tool" >/dev/null || continue
         case "$tool" in
-        cargo-auditable) from_crates_io "$dir" cargo-auditable@0.7.7 ;;
+        cargo-auditable) from_crates_io "$dir" cargo-auditable@0.7.8 ;;
         cargo-bundle-licenses) from_crates_io "$dir" cargo-bundle-licenses@5.0.0 ;;
         cargo-deb) from_crates_io "$dir" cargo-deb@3.8.0 ;;
         cargo-semver-checks) from_crates_io "$dir" cargo-semver-checks@0.51.0 ;;
@@ -23,7 +23,7 @@ need() {
         shellcheck) from_conda_forge "$dir" "$tool" shellcheck=0.11.0 ;;
         syft) from_conda_forge "$dir" "$tool" syft=1.44.0 ;;
         cargo-zigbuild)
-            make_venv "$dir/zig" cargo-zigbuild==0.24.1 ziglang==0.17.1
+            make_venv "$dir/zig" cargo-zigbuild==0.25.1 ziglang==0.17.1
             ln -sf "$dir/zig/bin/cargo-zigbuild" "$dir"/zig/lib/python*/site-packages/ziglang/zig "$dir/bin"
             ;;
         *)

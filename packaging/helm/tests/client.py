@@ -30,7 +30,7 @@ class Client:
         self.connection: http.client.HTTPConnection | None = None
         self.token = ""
 
-    def copy(self) -> "Client":
+    def copy(self) -> Client:
         return type(self)(self.plane, self.service, self.tls, self.password)
 
     def endpoints(self, condition: str = "ready") -> list[Json]:

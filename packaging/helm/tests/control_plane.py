@@ -53,7 +53,7 @@ def run(*command: str | Path, stdin: str = "") -> str:
     return done.stdout
 
 
-def spawn(*command: str) -> "subprocess.Popen[bytes]":
+def spawn(*command: str) -> subprocess.Popen[bytes]:
     with (WORK / f"{Path(command[0]).name}.log").open("ab") as log:
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
@@ -171,7 +171,7 @@ class ControlPlane:
             "--pvclaimbinder-sync-period=2s",
         )
 
-    def add_namespace(self, name: str) -> "ControlPlane":
+    def add_namespace(self, name: str) -> ControlPlane:
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}
         self.call("POST", "/api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
         view = copy.copy(self)

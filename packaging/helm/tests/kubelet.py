@@ -65,7 +65,7 @@ def image_config(bundle: Path) -> Json:
 
 
 class Container:
-    def __init__(self, pod: "Pod", spec: Json) -> None:
+    def __init__(self, pod: Pod, spec: Json) -> None:
         self.pod, self.spec = pod, spec
         self.root = pod.dir / spec["name"]
         self.log = WORK / f"{pod.name}.{pod.number}.{spec['name']}.log"
@@ -117,7 +117,7 @@ class Container:
         context = self.pod.spec["securityContext"]
         return [f"--setuid={context['runAsUser']}", f"--setgid={context['runAsGroup']}"]
 
-    def spawn(self, command: Sequence[str]) -> "subprocess.Popen[bytes]":
+    def spawn(self, command: Sequence[str]) -> subprocess.Popen[bytes]:
         with self.log.open("ab") as log:
             return subprocess.Popen(command, env=self.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
@@ -228,7 +228,7 @@ class Container:
 
 
 class Pod:
-    def __init__(self, kubelet: "Kubelet", pod: Json, number: int) -> None:
+    def __init__(self, kubelet: Kubelet, pod: Json, number: int) -> None:
         self.kubelet, self.plane, self.number = kubelet, kubelet.plane, number
         self.metadata, self.spec = pod["metadata"], pod["spec"]
         self.name: str = self.metadata["name"]
