@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v6
-      - uses: mamba-org/setup-micromamba@v3
+      - uses: ./.github/actions/toolchains
       - run: rustup toolchain install 1.100 --component clippy,rustfmt && rustup default 1.100
       - run: .ci/run default doc dependencies workflows
         env:

@@ -1,4 +1,4 @@
-// Elects one active worker, with automatic failover. Usage: `node main.js ENDPOINTS NAME`.
+// Elects one active worker, with automatic failover. Usage: `node main.ts ENDPOINTS NAME`.
 import { type Campaign, Etcd3 } from "etcd3";
 
 const [endpoints, name] = process.argv.slice(2);

@@ -3,11 +3,11 @@ description: Installs the programs that the suites, campaigns and releases need.
 runs:
   using: composite
   steps:
-    - uses: mamba-org/setup-micromamba@v3
+    - uses: ./.github/actions/toolchains
     - shell: bash
       run: |
         sudo apt-get update
-        sudo apt-get install --yes jq python3-venv umoci valgrind
+        sudo apt-get install --yes jq umoci valgrind
         # Docker's containerd.io provides runc, and conflicts with that package.
         command -v runc || sudo apt-get install --yes runc
         # Patroni runs from the checkout as an unprivileged user.

@@ -285,7 +285,7 @@ function content(value, form) {
   const part = form === 'Hex' ? value.slice(0, SHOWN_MAX) : truncate(value, SHOWN_MAX);
   const isWhole = part.length === value.length;
   /** @type {string | null} */
-  let text = null;
+  let text;
   if (form === 'Hex') text = asHex(part);
   else if (form === 'JSON') text = asJson(value);
   else text = asText(value) === null ? null : asText(part);

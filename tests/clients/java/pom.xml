@@ -3,6 +3,12 @@
   <groupId>kontiki</groupId>
   <artifactId>clients</artifactId>
   <version>1</version>
+  <prerequisites>
+    <maven>3.10</maven>
+  </prerequisites>
+  <properties>
+    <maven.compiler.release>25</maven.compiler.release>
+  </properties>
   <dependencies>
     <dependency>
       <groupId>io.etcd</groupId>

@@ -1,7 +1,7 @@
 // Speaks to servers as programs do that use the package etcd3.
 import { deepStrictEqual as check } from "node:assert";
 import { Etcd3 } from "etcd3";
-import { version } from "etcd3/package.json";
+import manifest from "etcd3/package.json" with { type: "json" };
 
 async function main(endpoints: string[]): Promise<void> {
   const client = new Etcd3({ hosts: endpoints });
@@ -20,7 +20,7 @@ async function main(endpoints: string[]): Promise<void> {
   check((await client.delete().prefix("node/")).deleted, "3", "delete");
   check(await client.get("node/a"), null, "get what is deleted");
   client.close();
-  console.log(`etcd3 (Node) ${version}: ok`);
+  console.log(`etcd3 (Node) ${manifest.version}: ok`);
 }
 
 main(process.argv[2].split(",")).catch((error: unknown) => {
