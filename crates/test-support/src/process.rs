@@ -110,7 +110,10 @@ impl Worker {
 
 /// The directory of the running test's profile, such as `target/debug`.
 pub(crate) fn profile_dir() -> PathBuf {
-    env::current_exe().unwrap().ancestors().nth(2).unwrap().to_owned()
+    // The depth of a test's executable below it depends on Cargo's version.
+    let test = env::current_exe().unwrap();
+    let found = test.ancestors().find(|dir| dir.join(".cargo-lock").exists());
+    found.expect("the test runs in Cargo's target directory").to_owned()
 }
 
 /// Returns a command that runs an example. Cargo builds the examples together with the tests.

@@ -37,18 +37,11 @@ const UNMAP_VARIABLE: &str = "MIMALLOC_DISALLOW_ARENA_ALLOC";
 /// These settings apply below this memory limit. They cost page faults.
 const SMALL_LIMIT_BYTES: u64 = 2 << 30;
 
-/// Applies the delay to all memory. By default, mimalloc retains whole pages four times as long, and
-/// the server would mistake them for memory that is in use.
-fn use_one_delay() {
-    mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_mult, 1);
-}
-
-/// Makes the allocator return freed memory promptly, most of all if the process has little of it.
+/// Makes the allocator return freed memory promptly if the process has little of it.
 ///
-/// mimalloc allocates before `main`, with the options from the environment. The process therefore
+/// mimalloc reads its options before `main`, and its setters are unsafe. The process therefore
 /// executes itself again, so call this before reading any input.
 pub(crate) fn shorten_retention(preview: impl FnOnce() -> Settings) {
-    use_one_delay();
     let mut args = env::args_os();
     let Some(name) = args.next() else { return };
     match env::var_os(DELAY_VARIABLE) {
@@ -115,16 +108,6 @@ mod tests {
     fn resident_pages() -> u64 {
         let sizes = fs::read_to_string("/proc/self/statm").unwrap();
         sizes.split(' ').nth(1).unwrap().parse().unwrap()
-    }
-
-    /// The server's waits for the allocator assume this time, whatever mimalloc's defaults are.
-    #[test]
-    fn freed_pages_are_retained_for_one_second() {
-        use mimalloc::{option_get, sys};
-
-        use_one_delay();
-        let delay = option_get(sys::mi_option_purge_delay);
-        assert_eq!(delay * option_get(sys::mi_option_arena_purge_mult), 1_000);
     }
 
     #[test]
