@@ -186,7 +186,7 @@ fn a_live_cluster_is_imported_and_kept_in_sync() {
         let owner = Running::start(&["lease", "keep-alive", &id, "--endpoints", &at]);
         let mut writer = from.client().await;
         let writing = tokio::task::spawn_local(async move {
-            for round in 0.. {
+            for round in 0..usize::MAX {
                 let key = |at: usize| format!("old/{:06}", (round * 7 + at) % 5000);
                 let replace = TxnOp::put(key(0), format!("new {round}"), None);
                 let add = TxnOp::put(format!("new/{round}"), "v", None);

@@ -126,11 +126,11 @@ fn upgrade_from(release: Release<'_>) {
             load.until_progress().await;
         }
 
-        for index in 0..3 {
+        for (index, client) in root.clients.iter().enumerate() {
             load.assert_writes_exist(index).await;
             assert_auth_intact(&servers.endpoint(index));
             for key in [&b"app/leased"[..], &lock_key] {
-                let found = root.clients[index].clone().get(key, None).await.unwrap();
+                let found = client.clone().get(key, None).await.unwrap();
                 assert_eq!(found.kvs().first().map(|pair| pair.lease()), Some(lease));
             }
         }

@@ -233,7 +233,7 @@ async fn read(client: Client<Scripted, Link>, history: Shared) {
 
 async fn follow(client: Client<Scripted, Link>, history: Shared) {
     let mut feed = client.feed(None);
-    for id in 1.. {
+    for id in 1..u64::MAX {
         let tag = feed.next(format!("SELECT tag FROM events WHERE id = {id}")).await.unwrap();
         history.borrow_mut().fed.push(tag);
     }
