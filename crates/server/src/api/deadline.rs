@@ -105,7 +105,7 @@ mod tests {
         let read = |text: &str| {
             timeout(&HeaderMap::from_iter([(
                 "grpc-timeout".parse().unwrap(),
-                text.parse().unwrap(),
+                http::HeaderValue::from_bytes(text.as_bytes()).unwrap(),
             )]))
         };
         assert_eq!(read("100m"), Some(Duration::from_millis(100)));
