@@ -135,7 +135,7 @@ fn redact(url: &str) -> String {
 }
 
 fn authorization(token: &str) -> Result<HeaderValue, BuildError> {
-    let value = HeaderValue::try_from(format!("Bearer {token}")).ok();
+    let value = HeaderValue::from_bytes(format!("Bearer {token}").as_bytes()).ok();
     let mut value = value.filter(|_| !token.is_empty()).ok_or(BuildError::InvalidToken)?;
     value.set_sensitive(true);
     Ok(value)

@@ -41,6 +41,14 @@ async fn each_route_requires_the_token_of_its_router() {
 }
 
 #[tokio::test]
+async fn a_token_may_contain_other_characters_than_ascii() {
+    let cluster = cluster(1).await;
+    let server = Server::new(router_with_queries(cluster.node(1), Access::bearer("clé")));
+    let client = server.connect().bearer("clé").build::<Machine>().unwrap();
+    client.execute(serde_json::json!(0)).await.unwrap();
+}
+
+#[tokio::test]
 async fn an_empty_token_matches_nothing() {
     let cluster = cluster(1).await;
     let server = Server::new(admin_router(cluster.node(1), Access::bearer("\n")));
