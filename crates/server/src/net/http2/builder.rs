@@ -15,8 +15,8 @@
 //! | `data_frame_budget` | half the connection window | no limit | no limit |
 //! | `max_local_error_reset_streams` | 1,024 per connection | no limit; pauses reading | the same as grpc-go |
 //! | `max_pending_accept_reset_streams` | 20 | no limit | [`PENDING_RESETS_MAX`] |
-//! | `max_concurrent_reset_streams` | 50 | ignores frames of any closed stream | [`RECENT_RESETS_MAX`] |
-//! | `reset_stream_duration` | 1 s | as above | default, which covers a round trip |
+//! | `max_concurrent_reset_streams` | 8,192 without a stream limit | ignores frames of any closed stream | [`RECENT_RESETS_MAX`] |
+//! | `reset_stream_duration` | 5 s | as above | default, which covers a round trip |
 //! | `max_send_buffer_size` | 400 KiB | 64 KiB | default; a large response stays charged while it is queued |
 //! | `enable_connect_protocol` | off | off | default; WebSockets use HTTP/1.1 |
 //!
