@@ -5,6 +5,7 @@ go 1.27.0
 require (
 	github.com/anishathalye/porcupine v1.3.1 // the type of recorded operations
 	github.com/stretchr/testify v1.12.1 // assertions, as in etcd's framework
+	go.etcd.io/etcd/api/v3 v3.7.5 // response headers
 	go.etcd.io/etcd/client/v3 v3.7.5 // requests that are not recorded
 	go.etcd.io/etcd/tests/v3 v3.7.5 // the suites, the traffic and the validators
 	go.uber.org/zap v1.28.0 // the logger that etcd's functions take
@@ -56,7 +57,6 @@ require (
 	github.com/tmc/grpc-websocket-proxy v0.0.0-20220101234140-673ab2c3ae75 // indirect
 	github.com/xiang90/probing v0.0.0-20221125231312-a49e3df8f510 // indirect
 	go.etcd.io/bbolt v1.5.1 // indirect
-	go.etcd.io/etcd/api/v3 v3.7.5 // indirect
 	go.etcd.io/etcd/client/pkg/v3 v3.7.5 // indirect
 	go.etcd.io/etcd/etcdctl/v3 v3.7.5 // indirect
 	go.etcd.io/etcd/pkg/v3 v3.7.5 // indirect

@@ -54,7 +54,7 @@ var workloads = []workload{
 func TestMain(m *testing.M) {
 	e2e.InitFlags()
 	if *list {
-		fmt.Println("TestControlStaleReads\nTestControlForgedHistories")
+		fmt.Println("TestControlStaleReads\nTestControlForgedHistories\nTestUnseenRevision")
 		for _, w := range workloads {
 			for _, f := range faults {
 				fmt.Printf("TestFaults/%s_%s\n", f.name, w.name)
