@@ -42,7 +42,11 @@ def assemble(programs: Iterable[Path], image: Path) -> None:
     commands = {f"/usr/local/bin/{program.name}": program for program in programs}
     # The shell adds the dynamic loader, which ldd omits for a program without libraries.
     ldd = subprocess.run(["ldd", "/bin/sh", *commands.values()], capture_output=True, text=True, check=False).stdout
-    libraries = {path: Path(path) for path in re.findall(r"(/\S+) \(0x", ldd)}
+    # Without ld.so.cache, the loader finds a library only in a default directory.
+    libraries = {
+        path if path.startswith(("/lib", "/usr/lib")) else f"/usr/lib/{Path(path).name}": Path(path)
+        for path in re.findall(r"(/\S+) \(0x", ldd)
+    }
     for path, source in (commands | libraries).items():
         subprocess.run(["install", "-D", source, f"{image}/rootfs{path}"], check=True)
     config = {"Env": ["PATH=/usr/local/bin"], "Cmd": list(commands)[:1], "User": "0:0"}
