@@ -1,7 +1,7 @@
 //! Compares the fault tolerance that members report with the actual state of the cluster.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -44,6 +44,8 @@ pub(super) struct ToleranceMonitor {
     outages: BTreeMap<Outage, Duration>,
     /// Each voter's numbers of starts and syncs, and the end of its latest pause, at the last sample.
     activity: BTreeMap<NodeId, (u64, u64, Duration)>,
+    /// The voters that reported a full disk at the last sample.
+    full: BTreeSet<NodeId>,
     /// Whether the cluster was healthy at the last sample, and all voters reported that.
     pub(super) is_confirmed: bool,
 }
@@ -70,11 +72,15 @@ impl ToleranceMonitor {
             return Ok(());
         }
         // A member that has run between two samples may have sent a report, so its outage is new.
-        // So is the stall of a disk that has completed a sync.
+        // So is the stall of a disk that has completed a sync, or that was full until now: a write
+        // may wait for space for any time, so a member can only time it from then on.
         for id in membership.voters() {
             let node = world.node(id);
             let activity = (node.incarnations, node.syncs, node.resumed);
-            if self.activity.insert(id, activity) != Some(activity) {
+            let was_full = self.full.remove(&id);
+            let is_full = node.process.as_ref().is_some_and(|it| it.node.status().is_storage_full);
+            self.full.extend(is_full.then_some(id));
+            if self.activity.insert(id, activity) != Some(activity) || (was_full && !is_full) {
                 self.outages.remove(&Outage::Node(id));
             }
         }
