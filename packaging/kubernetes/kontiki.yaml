@@ -99,7 +99,7 @@ spec:
       containers:
         - name: kontiki
           # Replace the registry with yours. This reserved name never resolves.
-          image: registry.invalid/kontiki:0.1.5
+          image: registry.invalid/kontiki:0.2.0
           args: [serve]
           env:
             - name: POD_NAME
