@@ -197,11 +197,66 @@ fn a_waiter_that_disconnects_leaves_the_queue() {
     });
 }
 
+/// Gives an observer of the election `a` its first message, before which it has no HTTP status.
+async fn elect_a_leader(to: SocketAddr) {
+    assert_eq!(post(to, "/v3/lease/grant", json!({"ID": 1, "TTL": 600})).await.0, 200);
+    assert_eq!(post(to, "/v3/election/campaign", json!({"name": "YQ==", "lease": 1})).await.0, 200);
+}
+
+#[test]
+fn a_stream_that_fails_before_its_first_message_has_the_status_of_the_error() {
+    runtime().block_on(async {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = ServerOptions::default();
+        options.bcrypt_cost = Some(4);
+        let server = Server::start_with(crate::harness::alone(&dir), options).await.unwrap();
+        assert!(server.ready().await);
+        let to = server.client_addresses()[0];
+        elect_a_leader(to).await;
+        for (path, request) in [
+            ("/v3/auth/user/add", json!({"name": "root", "password": "pw"})),
+            ("/v3/auth/user/add", json!({"name": "app", "password": "pw"})),
+            ("/v3/auth/role/add", json!({"name": "root"})),
+            ("/v3/auth/user/grant", json!({"user": "root", "role": "root"})),
+            ("/v3/auth/enable", json!({})),
+        ] {
+            assert_eq!(post(to, path, request).await.0, 200, "{path}");
+        }
+        let login = async |name| {
+            let credentials = json!({"name": name, "password": "pw"});
+            let (_, answer) = post(to, "/v3/auth/authenticate", credentials).await;
+            answer["token"].as_str().unwrap().to_owned()
+        };
+        let root = login("root").await;
+        let app = login("app").await;
+        let requests = tokio::task::spawn_blocking(move || {
+            for (path, body, token, expected) in [
+                ("/v3/maintenance/snapshot", "{}", &*app, (403, r#"{"error":{"code":7,"#)),
+                ("/v3/maintenance/snapshot", "{}", &root, (200, r#"{"result":"#)),
+                ("/v3/lease/keepalive", r#"{"ID":1}"#, "ended.1", (401, r#"{"error":{"code":16,"#)),
+                ("/v3/lease/keepalive", r#"{"ID":1}"#, &root, (200, r#"{"result":"#)),
+                ("/v3/election/observe", r#"{"name":"YQ=="}"#, &app, (403, r#"{"error":"#)),
+            ] {
+                let (status, answer) = begin(to, path, &format!("Authorization: {token}"), body);
+                let text = std::io::read_to_string(answer).unwrap();
+                assert!(
+                    status == expected.0 && text.contains(expected.1),
+                    "{path}: {status} {text}"
+                );
+                assert!(text.ends_with("\r\n0\r\n\r\n"), "{path} is incomplete");
+            }
+        });
+        requests.await.unwrap();
+        server.shutdown().await.unwrap();
+    });
+}
+
 #[test]
 fn an_idle_stream_ends_when_its_client_disconnects() {
     runtime().block_on(async {
         let cluster = Cluster::start(1).await;
         let to = cluster.server(0).client_addresses()[0];
+        elect_a_leader(to).await;
         let hang_up = move || {
             for (path, body) in [
                 ("/v3/watch", r#"{"create_request": {"key": "YQ=="}}"#),
@@ -222,10 +277,12 @@ fn the_error_that_ends_a_stream_has_its_code() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(1).await;
         let to = cluster.server(0).client_addresses()[0];
+        elect_a_leader(to).await;
         let observe = move || begin(to, "/v3/election/observe", "", r#"{"name": "YQ=="}"#);
         let (_, answer) = tokio::task::spawn_blocking(observe).await.unwrap();
         cluster.stop(0).await;
-        let line = answer.lines().map_while(Result::ok).find(|line| line.starts_with('{')).unwrap();
+        let line =
+            answer.lines().map_while(Result::ok).find(|line| line.contains("error")).unwrap();
         let error = &serde_json::from_str::<Value>(&line).unwrap()["error"];
         assert_eq!((&error["code"], &error["grpc_code"]), (&json!(14), &json!(14)));
     });

@@ -6,6 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use http::StatusCode;
 use http_body::Frame;
 use prost_reflect::MessageDescriptor;
 use serde_json::json;
@@ -15,7 +16,7 @@ use super::{
     http_status,
     json::{Json, translate},
 };
-use crate::net::grpc::{self, ResponseReceiver};
+use crate::net::grpc::{self, Body, ResponseReceiver};
 
 /// Some clients expect complete lines in each HTTP chunk. Only larger messages than this are translated
 /// incrementally, because they would block the network thread.
@@ -24,6 +25,12 @@ const UNCHUNKED_BYTES_MAX: usize = 4 << 20;
 pub(super) struct Lines {
     /// `None` after an error.
     responses: Option<ResponseReceiver>,
+    /// The first response, if it was received ahead of the body.
+    first: Option<Result<Bytes, Status>>,
+    /// Whether an error after the first message also aborts the HTTP response.
+    pub(super) aborts_on_error: bool,
+    /// The error that aborts the response, once its line has been sent.
+    abort: Option<Status>,
     kind: MessageDescriptor,
     /// Received gRPC frames that are not translated yet.
     frames: Bytes,
@@ -36,11 +43,28 @@ impl Lines {
     pub(super) fn new(responses: ResponseReceiver, kind: MessageDescriptor) -> Self {
         Self {
             responses: Some(responses),
+            first: None,
+            aborts_on_error: false,
+            abort: None,
             kind,
             frames: Bytes::new(),
             partial: None,
             must_yield: false,
         }
+    }
+
+    /// Waits for the first response. As in etcd, it determines the HTTP status.
+    pub(super) async fn wait_for_status(&mut self) -> StatusCode {
+        if let Some(responses) = &mut self.responses {
+            self.first = responses.recv().await;
+        }
+        let Some(Err(status)) = &self.first else { return StatusCode::OK };
+        self.aborts_on_error = false;
+        http_status(status.code())
+    }
+
+    pub(super) fn into_body(self) -> Body {
+        Body::Stream(tonic::body::Body::new(self))
     }
 
     /// Translates the pending small messages, or a piece of a large one.
@@ -80,19 +104,27 @@ impl http_body::Body for Lines {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
-        let Some(responses) = &mut this.responses else { return Poll::Ready(None) };
         if std::mem::take(&mut this.must_yield) {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+        let Some(responses) = &mut this.responses else {
+            return Poll::Ready(this.abort.take().map(Err));
+        };
         let mut received = Ok(());
-        if this.partial.is_none() && this.frames.is_empty() {
+        if let Some(response) = this.first.take() {
+            received = response.map(|frames| this.frames = frames);
+        } else if this.partial.is_none() && this.frames.is_empty() {
             let Some(response) = ready!(responses.poll_recv(cx)) else { return Poll::Ready(None) };
             received = response.map(|frames| this.frames = frames);
         }
         let text = received.and_then(|()| this.translate()).unwrap_or_else(|status| {
             this.responses = None;
-            error_line(&status)
+            let line = error_line(&status);
+            // Yielding lets the connection send the line before it is aborted.
+            this.must_yield = this.aborts_on_error;
+            this.abort = this.aborts_on_error.then_some(status);
+            line
         });
         Poll::Ready(Some(Ok(Frame::data(text.into()))))
     }
@@ -121,6 +153,35 @@ mod tests {
         api::http::gateway::method_at,
         proto::{etcdserverpb as pb, mvccpb},
     };
+
+    #[tokio::test]
+    async fn an_error_sets_the_status_or_aborts_a_backup_that_has_begun() {
+        let message = Ok(grpc::encode_response(&pb::SnapshotResponse::default()).unwrap());
+        let error = Err(Status::unavailable("stopped"));
+        for (responses, status, frames) in [
+            (vec![error.clone()], 503, &["error"][..]),
+            (vec![message.clone(), error], 200, &["result", "error", "abort"]),
+            (vec![message], 200, &["result"]),
+            (vec![], 200, &[]),
+        ] {
+            let (sender, receiver) = tokio::sync::mpsc::channel(2);
+            responses.into_iter().for_each(|response| sender.try_send(response).unwrap());
+            drop(sender);
+            let mut body =
+                Lines::new(receiver, method_at("/maintenance/snapshot").unwrap().output());
+            body.aborts_on_error = true;
+            assert_eq!(body.wait_for_status().await, status);
+            let mut kinds = Vec::new();
+            while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+                kinds.push(match frame.map(|frame| frame.into_data().unwrap()) {
+                    Ok(line) if line.starts_with(b"{\"error\"") => "error",
+                    Ok(_) => "result",
+                    Err(_) => "abort",
+                });
+            }
+            assert_eq!(kinds, frames);
+        }
+    }
 
     #[tokio::test]
     async fn a_large_message_is_one_line_in_many_chunks() {

@@ -204,8 +204,11 @@ async fn serve(
         return websocket::accept(invocation, call);
     }
     let messages = request::read(service, share, &invocation.method, call).await?;
-    if invocation.is_streaming() {
-        return Ok(respond(StatusCode::OK, invocation.run(Call::Messages(messages)).await?));
+    if let Some(rpc) = StreamingRpc::from_path(&invocation.path) {
+        let mut lines = invocation.stream(rpc, Call::Messages(messages));
+        // A backup that ends normally after an error would look complete to `curl -f`.
+        lines.aborts_on_error = matches!(rpc, StreamingRpc::Snapshot);
+        return Ok(respond(lines.wait_for_status().await, lines.into_body()));
     }
     if messages.len() != 1 {
         return Err(Status::invalid_argument("request body contains multiple requests").into());
@@ -242,15 +245,24 @@ impl Invocation {
         self.method.is_server_streaming()
     }
 
+    /// Starts a streaming method. Dropping the result cancels it.
+    fn stream(&self, rpc: StreamingRpc, call: Call) -> Lines {
+        let client = routes::Client {
+            service: Arc::clone(&self.service),
+            caller: self.caller.clone(),
+            share: Arc::clone(&self.share),
+            needs_leader: self.needs_leader,
+        };
+        let (answers, answered) = grpc::answers();
+        tokio::spawn(client.stream_until(self.deadline, rpc, self.path.clone(), call, answers));
+        Lines::new(answered, self.method.output())
+    }
+
     /// Calls the method, and returns its JSON response.
     async fn run(&self, call: Call) -> Result<Body, Failure> {
         let Self { service, share, caller, method, path, .. } = self;
         if let Some(rpc) = StreamingRpc::from_path(path) {
-            let (answers, answered) = grpc::answers();
-            let (service, share, caller) = (Arc::clone(service), Arc::clone(share), caller.clone());
-            let client = routes::Client { service, caller, share, needs_leader: self.needs_leader };
-            tokio::spawn(client.stream_until(self.deadline, rpc, path.clone(), call, answers));
-            return Ok(Body::Stream(tonic::body::Body::new(Lines::new(answered, method.output()))));
+            return Ok(self.stream(rpc, call).into_body());
         }
         let handler = pin!(routes::unary(service, caller, share, routes::unary_rpc(path)?, call));
         let answer = self.deadline.run(&service.env, handler).await?;
