@@ -14,12 +14,12 @@ use std::{
 };
 
 use http::{
-    HeaderMap, HeaderValue, Method, Request, Response, StatusCode,
-    header::{CONTENT_TYPE, HOST, ORIGIN},
+    HeaderValue, Method, Request, Response, StatusCode,
+    header::{CONTENT_TYPE, ORIGIN},
 };
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use kontiki_server::page::{page_file, page_headers, policy};
+use kontiki_server::page::{authority, page_file, page_headers, policy};
 use tokio::{net::TcpListener, time};
 
 use super::{
@@ -95,7 +95,7 @@ async fn respond(
 ) -> Response<String> {
     let path = request.uri().path().strip_prefix('/').and_then(|path| path.split_once('/'));
     let path = path.filter(|(token, _)| *token == address.token).map(|(_, path)| path);
-    let (Some(path), true) = (path, is_for(address, request.headers())) else {
+    let (Some(path), true) = (path, is_for(address, request)) else {
         let text = "not found; open the full URL that `kontiki dev` printed, including its token\n";
         return text_of(StatusCode::NOT_FOUND, text);
     };
@@ -121,10 +121,10 @@ async fn respond(
     forward(data_dir, &order).await
 }
 
-/// Whether the `Host` header matches this address, which prevents DNS rebinding.
-fn is_for(address: &Address, headers: &HeaderMap) -> bool {
-    let host = headers.get(HOST).and_then(|host| host.to_str().ok());
-    host.is_some_and(|host| address.origin().strip_prefix("http://") == Some(host))
+/// Whether the request names this address, which prevents DNS rebinding. Unlike a member, this
+/// rejects `localhost`, because the members allow only one origin.
+fn is_for(address: &Address, request: &Request<Incoming>) -> bool {
+    address.origin().strip_prefix("http://") == Some(authority(request))
 }
 
 /// Parses a path such as `kill/n1`.

@@ -257,7 +257,8 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = HTTP)]
     enable_grpc_gateway: bool,
 
-    /// Origins allowed to use the JSON gateway from a browser (CORS); `*` allows all
+    /// Origins allowed to use the JSON gateway from a browser (CORS), or to serve the web UI under a
+    /// name that is not advertised; `*` allows all
     #[arg(long, value_name = "ORIGINS", value_delimiter = ',', value_parser = origin)]
     #[arg(help_heading = HTTP)]
     cors: Vec<String>,

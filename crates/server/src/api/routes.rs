@@ -18,7 +18,7 @@ use crate::{
         deadline::{self, Deadline, Retry},
         downgrade, gzip,
         health::Health,
-        http::{self, debug_vars, gateway, page},
+        http::{self, debug_vars, gateway, host, page},
         import, kv, leases, locks, maintenance, range_stream, streams, watch,
     },
     memory::clients::Share,
@@ -101,7 +101,8 @@ fn boxed<F: Future>(create: impl FnOnce() -> F) -> Pin<Box<F>> {
 }
 
 async fn serve_http(service: &Arc<Service>, share: &Arc<Share>, call: Request) -> Response {
-    if let Some(refused) = http::check_host(&service.settings.http.hosts, &call) {
+    let refused = host::check_whitelist(&service.settings.http.hosts, &call);
+    if let Some(refused) = refused.or_else(|| host::check_rebinding(service, &call)) {
         return refused;
     }
     if gateway::is_for(call.uri().path()) {
@@ -124,7 +125,7 @@ async fn serve_http(service: &Arc<Service>, share: &Arc<Share>, call: Request) -
 
 /// Whether a request is gRPC, by the rules of grpc-go.
 ///
-/// gRPC is exempt from `--host-whitelist` because browsers use HTTP/2 only with TLS, where DNS
+/// gRPC is exempt from the checks of the host because browsers use HTTP/2 only with TLS, where DNS
 /// rebinding fails certificate verification. They can send any content type over HTTP/1.1.
 pub(crate) fn is_grpc(call: &Request) -> bool {
     let kind = call.headers().get(CONTENT_TYPE);

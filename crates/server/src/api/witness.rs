@@ -18,7 +18,7 @@ pub(crate) async fn answer(service: &WitnessService, request: Request) -> Respon
     if routes::is_grpc(&request) {
         return serve_grpc(service, request).await.unwrap_or_else(|Failure(it)| grpc::refuse(&it));
     }
-    match http::check_host(&service.settings.http.hosts, &request) {
+    match http::host::check_whitelist(&service.settings.http.hosts, &request) {
         Some(rejection) => rejection,
         None => http::witness::answer(service, request).await,
     }

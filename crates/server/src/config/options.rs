@@ -51,7 +51,8 @@ pub struct ServerOptions {
     /// browser.
     pub cors: Vec<String>,
     /// `--host-whitelist`: the allowed hosts for HTTP requests other than gRPC. An empty list or
-    /// `*` allows all hosts.
+    /// `*` allows all hosts. Without TLS and authentication, browsers are still limited to IP
+    /// addresses, `localhost`, and the hosts in this list, in `cors` and in the client URLs.
     pub host_whitelist: Vec<String>,
     /// `--disk-reserve-bytes`: the disk space reserved for deletes and compaction. Defaults to 256
     /// MiB, or an eighth of a small disk.

@@ -69,6 +69,8 @@ pub(crate) struct Http {
     pub(crate) cors: Vec<String>,
     /// Accepted `Host` headers. Empty accepts all.
     pub(crate) hosts: Vec<String>,
+    /// The client URLs of this member, whose hosts browsers may use.
+    pub(crate) own_urls: Vec<String>,
     pub(crate) has_no_gateway: bool,
     pub(crate) has_basic_metrics: bool,
     pub(crate) web_page: WebPage,
@@ -140,6 +142,12 @@ impl Settings {
             http: Http {
                 cors: options.cors.clone(),
                 hosts: options.host_whitelist.clone(),
+                own_urls: [
+                    &config.advertise_client_urls[..],
+                    &config.listen_client_urls,
+                    &options.listen_client_http_urls,
+                ]
+                .concat(),
                 has_no_gateway: options.has_no_gateway,
                 has_basic_metrics: options.has_basic_metrics,
                 web_page: options.web_page,

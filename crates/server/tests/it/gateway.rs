@@ -133,6 +133,76 @@ fn a_cross_origin_request_is_rejected() {
     });
 }
 
+/// The statuses of a browser's requests for the keys, a watch, the status stream and the web UI.
+fn statuses_in_browser(to: SocketAddr, host: &str) -> [u16; 4] {
+    let origin = format!("Origin: http://{host}");
+    let handshake = format!("{origin}\r\nUser-Agent: Mozilla/5.0\r\n{HANDSHAKE}");
+    [
+        ("POST /v3/kv/range", &*origin),
+        ("GET /v3/watch", &handshake),
+        ("GET /page/status", "User-Agent: set by the page"),
+        ("GET /", "User-Agent: Mozilla/5.0"),
+    ]
+    .map(|(line, headers)| status_for_host(to, line, host, headers))
+}
+
+const HANDSHAKE: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+                         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==";
+
+fn status_for_host(to: SocketAddr, line: &str, host: &str, headers: &str) -> u16 {
+    let head = format!("{line} HTTP/1.1\r\nHost: {host}\r\n{headers}");
+    let body: &[u8] = if line.starts_with("POST") { br#"{"key": "YQ=="}"# } else { b"" };
+    let mut answer = BufReader::new(raw::send(to, &head, body).unwrap()).lines();
+    answer.next().unwrap().unwrap().split(' ').nth(1).unwrap().parse().unwrap()
+}
+
+/// After DNS rebinding, a website's requests are same-origin, and name the website as their host.
+#[test]
+fn a_browser_may_use_only_known_host_names_until_authentication_is_enabled() {
+    runtime().block_on(async {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = crate::harness::alone(&dir);
+        config.advertise_client_urls = vec!["http://advertised.test:2379".into()];
+        let mut options = ServerOptions::default();
+        options.cors = vec!["https://proxy.test".into()];
+        options.host_whitelist = vec!["*".into(), "listed.test".into()];
+        options.bcrypt_cost = Some(4);
+        let server = Server::start_with(config, options).await.unwrap();
+        assert!(server.ready().await);
+        let to = server.client_addresses()[0];
+        let requests = tokio::task::spawn_blocking(move || {
+            for host in ["rebound.test:2379", "localhost.rebound.test", "127.0.0.1.rebound.test"] {
+                assert_eq!(statuses_in_browser(to, host), [421; 4], "{host}");
+            }
+            let known = "127.0.0.1:2379 [::1]:1 [::1] localhost:8080 db.localhost Advertised.test \
+                         proxy.test listed.test:2379";
+            for host in known.split(' ') {
+                assert_eq!(statuses_in_browser(to, host), [200, 101, 200, 200], "{host}");
+            }
+            let of_library = format!("Origin: http://other.test\r\n{HANDSHAKE}");
+            for (line, headers, expected) in [
+                ("POST /v3/kv/range", "User-Agent: curl/8", 200),
+                ("POST /v3/kv/range", "User-Agent: Mozilla/5.0 PowerShell/7", 200),
+                ("POST /v3/kv/range", "Origin: https://proxy.test", 200),
+                ("GET /health", "User-Agent: Mozilla/5.0 (compatible; monitor)", 200),
+                ("GET /", "User-Agent: balancer", 200),
+                ("GET /v3/watch", &of_library, 101),
+            ] {
+                assert_eq!(status_for_host(to, line, "other.test", headers), expected, "{headers}");
+            }
+        });
+        requests.await.unwrap();
+
+        post(to, "/v3/auth/user/add", json!({"name": "root", "password": "pw"})).await;
+        post(to, "/v3/auth/role/add", json!({"name": "root"})).await;
+        post(to, "/v3/auth/user/grant", json!({"user": "root", "role": "root"})).await;
+        assert_eq!(post(to, "/v3/auth/enable", json!({})).await.0, 200);
+        let request = tokio::task::spawn_blocking(move || statuses_in_browser(to, "other.test"));
+        assert_eq!(request.await.unwrap(), [400, 101, 400, 200], "only a login is missing");
+        server.shutdown().await.unwrap();
+    });
+}
+
 /// Returns the response headers in lowercase.
 fn head_of(to: SocketAddr, method: &str, origin: &str) -> String {
     let head = format!("{method} /v3/kv/range HTTP/1.1\r\nHost: {to}\r\nOrigin: {origin}");

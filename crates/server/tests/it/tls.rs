@@ -80,6 +80,10 @@ fn clients_and_peers_connect_over_mutual_tls() {
         );
         let answer = ask(&of(&made), to, &put).await.unwrap();
         assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
+        // The certificate prevents DNS rebinding, so a browser may use any name.
+        let of_browser = put.replace("localhost", "db.test\r\norigin: https://db.test");
+        let answer = ask(&of(&made), to, &of_browser).await.unwrap();
+        assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
         let list = put.replace("/v3/kv/put", "/v3/cluster/member/list");
         let answer = ask(&of(&made), to, &list).await.unwrap();
         assert_eq!(answer.matches("\"peerURLs\":[\"https://127.0.0.1:").count(), 3, "{answer}");

@@ -5,6 +5,7 @@
 
 pub(crate) mod debug_vars;
 pub(crate) mod gateway;
+pub(crate) mod host;
 mod metrics;
 pub mod page;
 mod peer_metrics;
@@ -15,7 +16,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use bytes::Bytes;
 use http::{
     HeaderValue, Method, StatusCode,
-    header::{ALLOW, CONTENT_TYPE, HOST},
+    header::{ALLOW, CONTENT_TYPE},
 };
 use kontiki_store::RangeRequest;
 use tokio::time::{self, Instant};
@@ -61,35 +62,12 @@ pub(crate) async fn answer(service: &Arc<Service>, request: grpc::Request) -> Re
     answer
 }
 
-/// Rejects hosts that are not in `--host-whitelist`. This prevents DNS rebinding from bypassing the
-/// origin check.
-pub(crate) fn check_host(allowed: &[String], request: &grpc::Request) -> Option<Response> {
-    let (named, host) = (request.uri().host(), request.headers().get(HOST));
-    let host = named.or_else(|| host.and_then(|host| host.to_str().ok())).unwrap_or_default();
-    if is_allowed(allowed, host) {
-        return None;
-    }
-    let body = format!("host {host:?} is not allowed; add it to --host-whitelist\n");
-    Some(text(StatusCode::MISDIRECTED_REQUEST, body))
-}
-
 /// The response to plain HTTP on a gRPC-only port.
 pub(crate) fn elsewhere() -> Response {
     text(
         StatusCode::NOT_FOUND,
         "this port serves only gRPC; send HTTP requests to --listen-client-http-urls\n",
     )
-}
-
-fn is_allowed(allowed: &[String], host: &str) -> bool {
-    // IPv6 literals contain colons and are enclosed in brackets.
-    let name = match host.rsplit_once(':') {
-        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
-        _ => host,
-    };
-    let bare = name.trim_start_matches('[').trim_end_matches(']');
-    allowed.is_empty()
-        || allowed.iter().any(|it| it == "*" || it.eq_ignore_ascii_case(name) || it == bare)
 }
 
 /// Adds the CORS headers that allow `origin` to read the response.

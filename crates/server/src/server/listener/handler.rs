@@ -61,6 +61,7 @@ pub(super) struct Handler {
     pub(super) client: Connection,
     pub(super) address: SocketAddr,
     pub(super) common_name: Option<CommonName>,
+    pub(super) has_tls: bool,
     pub(super) protocols: Protocols,
 }
 
@@ -71,6 +72,9 @@ impl Handler {
     ) -> impl Future<Output = hyper::Response<TrackedBody>> {
         if let Some(name) = &self.common_name {
             request.extensions_mut().insert(name.clone());
+        }
+        if self.has_tls && !routes::is_grpc(&request) {
+            request.extensions_mut().insert(http::host::OverTls);
         }
         let open = self.client.begin_call();
         let memory = charges::try_charge_request(&self.share, &request);

@@ -151,8 +151,9 @@ async fn serve_connection(
     let is_trusted = service.settings.auth.trusts_common_name;
     let common_name = (is_trusted && kontiki_tls::has_certificate(&stream))
         .then(|| CommonName(kontiki_tls::common_name(&stream)));
+    let has_tls = matches!(stream, Stream::Right(_));
     let protocols = manner.protocols;
-    let handler = Handler { service, share, client, address, common_name, protocols };
+    let handler = Handler { service, share, client, address, common_name, has_tls, protocols };
     drive(stream, &handler, manner.http2, is_stopping).await;
 }
 

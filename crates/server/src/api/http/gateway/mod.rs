@@ -19,7 +19,7 @@ use std::{
 
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, StatusCode,
-    header::{CONTENT_TYPE, HOST, ORIGIN},
+    header::{CONTENT_TYPE, ORIGIN},
 };
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use serde_json::json;
@@ -29,6 +29,7 @@ use crate::{
     api::{
         access::Caller,
         deadline::{self, Deadline},
+        http::host,
         routes,
     },
     memory::clients::Share,
@@ -298,13 +299,8 @@ fn check_origin(service: &Service, call: &Request) -> Result<(), Status> {
 
 /// Whether a request is same-origin.
 pub(crate) fn is_own(origin: &HeaderValue, call: &Request) -> bool {
-    // HTTP/2 has the host in the URI, and HTTP/1.1 in a header.
-    let host = match call.uri().authority() {
-        Some(authority) => Some(authority.as_str().as_bytes()),
-        None => call.headers().get(HOST).map(HeaderValue::as_bytes),
-    };
     let origin = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-    origin.is_some_and(|(_, own)| host == Some(own.as_bytes()))
+    origin.is_some_and(|(_, own)| own == host::authority(call))
 }
 
 fn respond(status: StatusCode, body: Body) -> Response {

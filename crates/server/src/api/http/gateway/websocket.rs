@@ -90,7 +90,7 @@ impl SessionSlot {
 }
 
 /// Whether a request asks for an upgrade to WebSocket.
-pub(super) fn is_upgrade(request: &Request) -> bool {
+pub(crate) fn is_upgrade(request: &Request) -> bool {
     request.version() == Version::HTTP_11 && lists(request.headers(), header::UPGRADE, "websocket")
 }
 

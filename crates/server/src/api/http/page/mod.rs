@@ -19,6 +19,7 @@ use crate::{
     state::service::Service,
 };
 
+pub use super::host::authority;
 pub use crate::config::options::WebPage;
 pub use files::{PageFile, page_file};
 
