@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import pytest
 
 from compose import Project
-from hosts import Boot, Host
+from hosts import Boot, CommandError, Host
 from manual import settings
 
 IMAGE = settings("Adopt one member")["image"]
@@ -106,14 +106,31 @@ def test_an_unusable_choice_is_refused(boot: Boot, volumes: list[str], user: str
 
 @pytest.mark.parametrize(
     ("command", "variables", "is_open"),
-    [(["etcd"], {}, True), (["etcd"], {"ETCD_ROOT_PASSWORD": "secret"}, False), (["etcd", "--listen-client-urls=http://0.0.0.0:2379"], {}, False)],
-    ids=["default", "password", "flag"],
+    [
+        ([], {}, False),
+        (["etcd"], {}, False),
+        ([], {"ALLOW_NONE_AUTHENTICATION": "yes"}, True),
+        (["etcd", "--listen-client-urls=http://0.0.0.0:2379"], {}, True),
+    ],
+    ids=["default", "etcd", "bitnami", "flag"],
 )
-def test_a_port_that_only_the_image_opens_is_reported(
+def test_the_image_listens_on_localhost_by_default(
     boot: Boot, command: list[str], variables: dict[str, str], is_open: bool
 ) -> None:
     [host] = boot(1)
     Project(host).up(image=IMAGE, command=command, volumes=[], environment=variables)
-    host.retry("grep -q 'ready to serve' /run/services/etcd1.log")
-    host.run("docker compose stop --timeout 60 etcd1")
-    assert ("the image listens on all addresses" in host.log("etcd1")) == is_open
+    host.retry("docker compose exec etcd1 kontiki put a b")
+    assert host.run("curl -so /dev/null -w '%{http_code}' http://etcd1:2379/health || :").strip() == ("200" if is_open else "000")
+
+
+def test_a_root_password_does_not_open_an_existing_cluster_without_authentication(boot: Boot) -> None:
+    host, project = new_project(boot, [f"{VOLUME}:/var/lib/kontiki"])
+    project.services["etcd1"]["environment"] = {}
+    project.up(image=IMAGE, command=[], user="0:0")
+    host.retry("docker compose exec etcd1 kontiki put a b")
+    project.up(environment={"ETCD_ROOT_PASSWORD": "unused"})
+    host.retry("docker compose exec etcd1 kontiki put a c")
+    with pytest.raises(CommandError, match="remote clients are rejected"):
+        host.run("etcdctl get a")
+    host.run("docker compose exec etcd1 kontiki user add root:secret; docker compose exec etcd1 kontiki auth enable")
+    assert host.run("etcdctl --user root:secret get a --print-value-only").strip() == "c"

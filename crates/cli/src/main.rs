@@ -103,7 +103,7 @@ fn parse_and_run() -> Result<(), Failure> {
     let mut command = Cli::from_arg_matches(&matches).map_err(explain)?.command;
     if let (Command::Serve(args), Some(settings)) = (&mut command, settings) {
         args.warnings = settings.warnings;
-        args.has_image_listener = settings.has_image_listener;
+        args.exposure = settings.exposure;
     }
     if let Command::Client(command) = &mut command {
         command.note_given_flags(&matches);

@@ -321,6 +321,14 @@ pub(crate) fn importing() -> Status {
     )
 }
 
+/// The port is open only because of a root password, which has not enabled authentication.
+pub(crate) fn only_local() -> Status {
+    Status::permission_denied(
+        "etcdserver: remote clients are rejected while authentication is disabled; run `kontiki user \
+         add root` and `kontiki auth enable` on the member, or set its --listen-client-urls",
+    )
+}
+
 pub(crate) fn no_archive() -> Status {
     Status::failed_precondition("etcdserver: this member has no --archive-url")
 }

@@ -15,6 +15,7 @@ use super::{
     auto_compaction,
     etcd_args::EtcdArgs,
     feature_gates,
+    image::Exposure,
     log::{self, LogFormat},
     log_outputs::{Outputs, ReopenRequest, Rotation},
     tls::TlsArgs,
@@ -428,9 +429,9 @@ pub(crate) struct ServeArgs {
     #[arg(skip)]
     pub(crate) warnings: Vec<String>,
 
-    /// Whether the image's default has set --listen-client-urls.
+    /// How the container's variables have set --listen-client-urls.
     #[arg(skip)]
-    pub(crate) has_image_listener: bool,
+    pub(crate) exposure: Exposure,
 }
 
 /// etcd's log levels.
@@ -513,6 +514,7 @@ impl ServeArgs {
         options.auth_token_ttl = Some(Duration::from_secs(self.auth_token_ttl));
         options.bcrypt_cost = Some(self.bcrypt_cost);
         options.allows_passwordless_root = self.allow_passwordless_root;
+        options.requires_auth_for_remote_clients = self.exposure == Exposure::Authenticated;
         options.wal_dir.clone_from(&self.wal_dir);
         options.adopts_etcd = self.adopt_etcd;
         options.scope.clone_from(&self.scope);

@@ -1,23 +1,49 @@
 //! Recognizes the container image and its volumes. The values are those of `packaging/Containerfile`.
 
 use std::{
+    ffi::OsString,
     fs,
     path::{self, Path, PathBuf},
 };
 
-use super::settings::Variables;
+use super::{root_password, settings::Variables};
 
 /// The variables that the image sets, with their values.
 pub(super) const DATA_DIR: (&str, &str) = ("ETCD_DATA_DIR", "/var/lib/kontiki/data");
-pub(super) const CLIENT_URLS: (&str, &str) = ("ETCD_LISTEN_CLIENT_URLS", "http://0.0.0.0:2379");
 const HEALTH_SOCKET: (&str, &str) = ("KONTIKI_HEALTH_SOCKET", "/dev/shm/kontiki-health.sock");
 
 /// The working directory of etcd's image. Ours is `/`.
 pub(super) const ETCD_WORKING_DIR: &str = "/var/lib/etcd";
 
-/// How to close the port that [`CLIENT_URLS`] opens.
-pub(super) const OPEN_PORT_ADVICE: &str = "enable authentication, or set \
-                                           ETCD_LISTEN_CLIENT_URLS=http://localhost:2379 as in etcd";
+/// Who may use the client port of a container that sets no `--listen-client-urls`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Exposure {
+    /// It listens only on localhost, as in etcd's image.
+    #[default]
+    Localhost,
+    /// It listens on all addresses because of a root password. That password has no effect on an
+    /// existing cluster, so remote clients are served only while authentication is enabled.
+    Authenticated,
+    /// It listens on all addresses, and the operator has accepted anonymous access.
+    Open,
+}
+
+impl Exposure {
+    /// Bitnami's image listens on all addresses, and does not start without one of these variables.
+    pub(super) fn of(variables: &Variables) -> Self {
+        let is_yes = |value: &OsString| {
+            ["yes", "true", "1"].iter().any(|yes| value.eq_ignore_ascii_case(yes))
+        };
+        let is_set = |name: &&str| variables.get(*name).is_some_and(|value| !value.is_empty());
+        if variables.get("ALLOW_NONE_AUTHENTICATION").is_some_and(is_yes) {
+            Self::Open
+        } else if root_password::VARIABLES.iter().any(is_set) {
+            Self::Authenticated
+        } else {
+            Self::Localhost
+        }
+    }
+}
 
 /// The container that this process runs in.
 #[derive(Debug)]
@@ -68,8 +94,16 @@ mod tests {
     fn the_image_sets_these_variables() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/Containerfile");
         let file = fs::read_to_string(path).unwrap();
-        for (name, value) in [DATA_DIR, CLIENT_URLS, HEALTH_SOCKET] {
-            assert!(file.contains(&format!(" {name}={value} ")), "{name}");
+        for (name, value) in [DATA_DIR, HEALTH_SOCKET] {
+            assert!(
+                file.split_whitespace().any(|word| word == format!("{name}={value}")),
+                "{name}"
+            );
         }
+        let mut instructions = file.lines().filter(|line| !line.starts_with('#'));
+        assert!(
+            !instructions.any(|line| line.contains("_URLS=")),
+            "the image must not open a port"
+        );
     }
 }

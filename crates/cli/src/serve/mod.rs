@@ -106,7 +106,7 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
         }
         let starting = Box::pin(Server::start_with(config.clone(), options));
         let Some(server) = start(starting, &mut stop).await? else { return Ok(()) };
-        Box::pin(until_stopped(server, stop, args.has_image_listener)).await
+        Box::pin(until_stopped(server, stop)).await
     });
     // A hung task must not keep a stopped server's process alive.
     runtime.shutdown_background();
@@ -149,21 +149,11 @@ async fn until_witness_stopped(witness: RunningWitness, mut stop: Stop) -> Resul
 /// Signals within this interval count as one request to stop.
 const SAME_SIGNAL: Duration = Duration::from_secs(1);
 
-/// `may_be_open` is set if the operator may not know that the member listens on all addresses.
-async fn until_stopped(
-    mut server: RunningServer,
-    mut stop: Stop,
-    mut may_be_open: bool,
-) -> Result<(), Failure> {
+async fn until_stopped(mut server: RunningServer, mut stop: Stop) -> Result<(), Failure> {
     let reason = loop {
         let fault = tokio::select! {
             fault = server.failed() => fault,
             reason = stop.requested() => break reason,
-            true = server.ready(), if may_be_open => {
-                may_be_open = false;
-                warn_if_open(&server);
-                continue;
-            }
         };
         if matches!(fault, ServerFault::Removed) {
             // Bitnami's start script waits for this text of etcd's.
@@ -191,16 +181,6 @@ async fn until_stopped(
     };
     tracing::info!(reason, "stopping");
     shut_down(server.shutdown(), stop).await
-}
-
-fn warn_if_open(server: &RunningServer) {
-    if !server.is_auth_enabled() {
-        tracing::warn!(
-            "the image listens on all addresses, and authentication is disabled, so any host that \
-             reaches port 2379 can read and write all keys; {}",
-            image::OPEN_PORT_ADVICE,
-        );
-    }
 }
 
 fn stopped_by(fault: &ServerFault) -> Failure {

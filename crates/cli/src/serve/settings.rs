@@ -21,7 +21,7 @@ use kontiki_server::EtcdDirectory;
 use super::{
     ServeArgs, config_file,
     default_dir::{self, DefaultDirs},
-    image::{self, Container},
+    image::{self, Container, Exposure},
     root_password,
     values::{self, Parsed, Syntax},
 };
@@ -75,8 +75,7 @@ pub(crate) struct Settings {
     /// The arguments that are not flags of the server, such as `--help`.
     pub(super) unknown: Vec<OsString>,
     pub(crate) warnings: Vec<String>,
-    /// Whether the image's default makes the member listen on all addresses.
-    pub(crate) has_image_listener: bool,
+    pub(crate) exposure: Exposure,
     file: Option<PathBuf>,
 }
 
@@ -115,9 +114,8 @@ impl Settings {
         }
         if let Some(container) = &container {
             settings.find_wal_dir(container);
+            settings.expose(Exposure::of(variables));
         }
-        settings.has_image_listener = container.is_some()
-            && settings.known.iter().any(|setting| setting.is_from(image::CLIENT_URLS));
         if settings.is_set("enable-v2") && settings.would_adopt(program) {
             let why = "--adopt-etcd drops the keys of the v2 API; remove enable-v2 once no client needs them";
             return Err(why.to_owned());
@@ -297,6 +295,23 @@ impl Settings {
         }
     }
 
+    /// Listens on all addresses if `exposure` selects that, unless the user has chosen the URLs.
+    fn expose(&mut self, exposure: Exposure) {
+        let is_chosen = self.file.is_some() || self.value("listen-client-urls").is_some();
+        if exposure != Exposure::Localhost && !is_chosen {
+            self.exposure = exposure;
+            self.add_default("listen-client-urls", "http://0.0.0.0:2379".into());
+            self.add_default("advertise-client-urls", "http://localhost:2379".into());
+        }
+    }
+
+    fn add_default(&mut self, flag: &str, value: OsString) {
+        if self.known.iter().all(|setting| setting.flag != flag) {
+            let written = format!("--{flag}");
+            self.known.push(Setting { flag: flag.to_owned(), value: Some(value), written });
+        }
+    }
+
     fn replace(&mut self, flag: &str, dir: PathBuf) {
         self.known.retain(|setting| setting.flag != flag);
         let written = format!("--{flag}");
@@ -325,10 +340,7 @@ impl Settings {
             ("metrics", "basic".into()),
             ("peer-skip-client-san-verification", "false".into()),
         ] {
-            if self.known.iter().all(|setting| setting.flag != flag) {
-                let (flag, written) = (flag.to_owned(), format!("--{flag}"));
-                self.known.push(Setting { flag, value: Some(value), written });
-            }
+            self.add_default(flag, value);
         }
     }
 }
@@ -351,10 +363,14 @@ mod tests {
 
     use super::*;
 
-    fn gather(program: Program, line: &str, variables: &[(&str, &str)]) -> (String, Vec<String>) {
+    fn settings(program: Program, line: &str, variables: &[(&str, &str)]) -> Settings {
         let args: Vec<OsString> = line.split_whitespace().map(OsString::from).collect();
         let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), value.into()));
-        let settings = Settings::gather(program, &args, &variables.collect()).unwrap();
+        Settings::gather(program, &args, &variables.collect()).unwrap()
+    }
+
+    fn gather(program: Program, line: &str, variables: &[(&str, &str)]) -> (String, Vec<String>) {
+        let settings = settings(program, line, variables);
         (settings.arguments().join(OsStr::new(" ")).into_string().unwrap(), settings.warnings)
     }
 
@@ -417,6 +433,29 @@ mod tests {
             "ETCD_BCRYPT_COST 99 is out of range; using 10",
         ];
         assert_eq!(warnings, expected);
+    }
+
+    #[test]
+    fn only_bitnamis_variables_make_the_image_listen_on_all_addresses() {
+        let password = ("ETCD_ROOT_PASSWORD", "secret");
+        let open = ("ALLOW_NONE_AUTHENTICATION", "Yes");
+        let chosen = ("ETCD_LISTEN_CLIENT_URLS", "http://10.0.0.1:1");
+        let all = Some("http://0.0.0.0:2379");
+        for (variables, exposure, urls) in [
+            (&[][..], Exposure::Localhost, None),
+            (&[(open.0, "no"), (password.0, "")], Exposure::Localhost, None),
+            (&[password], Exposure::Authenticated, all),
+            (&[("ETCD_ROOT_PASSWORD_FILE", "f"), (chosen.0, "")], Exposure::Authenticated, all),
+            (&[open], Exposure::Open, all),
+            (&[open, password], Exposure::Open, all),
+            (&[password, chosen], Exposure::Localhost, Some(chosen.1)),
+        ] {
+            let in_image = [variables, &[image::DATA_DIR]].concat();
+            let settings = settings(Program::Kontiki, "--data-dir=/d", &in_image);
+            assert_eq!(settings.exposure, exposure, "{variables:?}");
+            assert_eq!(settings.value("listen-client-urls"), urls.map(OsStr::new), "{variables:?}");
+        }
+        assert_eq!(gather(Program::Kontiki, "", &[open, password]).0, "", "outside the image");
     }
 
     #[test]

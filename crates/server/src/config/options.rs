@@ -132,6 +132,9 @@ pub struct ServerOptions {
     /// `ETCD_ROOT_PASSWORD`: a new, empty cluster enables authentication with this password for
     /// `root` before it serves. It has no effect on an existing, restored or adopted cluster.
     pub root_password: Option<Password>,
+    /// Rejects clients that do not connect from a loopback address while authentication is disabled.
+    /// Health checks and metrics stay available.
+    pub requires_auth_for_remote_clients: bool,
     /// Receives the names of the members, for use in the log.
     pub member_names: Option<MemberNames>,
 }

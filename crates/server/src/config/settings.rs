@@ -109,6 +109,8 @@ pub(crate) struct Auth {
     pub(crate) trusts_common_name: bool,
     /// Users can authenticate with a certificate or an externally issued token, now or later.
     pub(crate) needs_no_password: bool,
+    /// Only clients on loopback are served while authentication is disabled.
+    pub(crate) is_required_remotely: bool,
 }
 
 impl Limits {
@@ -155,6 +157,7 @@ impl Settings {
             },
             auth: Auth {
                 trusts_common_name,
+                is_required_remotely: options.requires_auth_for_remote_clients,
                 bcrypt_cost: options.bcrypt_cost.unwrap_or(BCRYPT_COST),
                 needs_no_password: trusts_common_name
                     || options.jwt.is_some()

@@ -16,7 +16,7 @@ use kontiki_server::{EtcdDataError, EtcdDirectory, Server, ServerConfig, ServerO
 use tracing::Level;
 
 use super::{
-    ServeArgs, config_file, image,
+    ServeArgs, config_file,
     settings::{Setting, Settings, Variables, environment},
 };
 use crate::{
@@ -301,15 +301,7 @@ fn check_data(config: &ServerConfig, options: &ServerOptions, report: &mut Repor
 
 /// The differences that follow from defaults, or from a feature that the configuration uses.
 fn general_differences(settings: &Settings, options: &ServerOptions) -> Vec<String> {
-    // A configuration file replaces the image's variable.
-    let is_listener_unset =
-        ["listen-client-urls", "config-file"].iter().all(|flag| settings.value(flag).is_none());
-    let open_port = format!(
-        "--listen-client-urls: the image's default is all addresses instead of localhost; {}",
-        image::OPEN_PORT_ADVICE
-    );
     let all = [
-        (is_listener_unset || settings.has_image_listener, open_port.as_str()),
         (
             options.quota_bytes.is_none(),
             "--quota-backend-bytes: the default is no quota instead of 2 GiB; a disk reserve applies",

@@ -65,6 +65,10 @@ impl Caller {
         Self { token, common_name, has_nameless_certificate, unused_name, address: trace::client() }
     }
 
+    fn is_remote(&self) -> bool {
+        self.address.is_some_and(|address| !address.ip().to_canonical().is_loopback())
+    }
+
     /// Whether its only credential is a trusted certificate, whose name may not be a user.
     fn has_only_certificate(&self) -> bool {
         self.token.is_none() && (self.common_name.is_some() || self.has_nameless_certificate)
@@ -236,8 +240,12 @@ impl Permit {
         service: &Service,
         state: &'a AuthState,
     ) -> Result<Option<&'a Grants>, Failure> {
-        if !state.table.is_enabled || self.needs.access == Access::Public {
+        if self.needs.access == Access::Public {
             return Ok(None);
+        }
+        if !state.table.is_enabled {
+            let is_rejected = service.settings.auth.is_required_remotely && self.caller.is_remote();
+            return if is_rejected { Err(status::only_local().into()) } else { Ok(None) };
         }
         match self.check_user(service, state) {
             Ok(grants) => Ok(Some(grants)),

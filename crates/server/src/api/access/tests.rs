@@ -12,7 +12,7 @@ use tonic::Code;
 
 use super::*;
 use crate::{
-    RunningServer, Server, ServerConfig,
+    RunningServer, Server, ServerConfig, ServerOptions,
     api::{
         auth::{change, hash},
         http::gateway,
@@ -157,6 +157,13 @@ async fn add_user(server: &RunningServer, name: &str, roles: &[&str]) -> Caller 
 
 /// Starts a server with authentication enabled and two users: root, and ann without roles.
 async fn start(dir: &tempfile::TempDir) -> (RunningServer, Caller, Caller) {
+    start_with(dir, ServerOptions::default()).await
+}
+
+async fn start_with(
+    dir: &tempfile::TempDir,
+    options: ServerOptions,
+) -> (RunningServer, Caller, Caller) {
     let config = ServerConfig {
         data_dir: dir.path().to_owned(),
         listen_client_urls: vec!["http://127.0.0.1:0".into()],
@@ -165,7 +172,7 @@ async fn start(dir: &tempfile::TempDir) -> (RunningServer, Caller, Caller) {
         election_timeout: Duration::from_millis(50),
         ..ServerConfig::default()
     };
-    let server = Server::start(config).await.unwrap();
+    let server = Server::start_with(config, options).await.unwrap();
     assert!(server.ready().await);
     let root = add_user(&server, "root", &["root"]).await;
     let user = add_user(&server, "ann", &[]).await;
@@ -233,6 +240,30 @@ async fn each_method_requires_its_permission() {
         }
     }
     server.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn remote_clients_can_be_rejected_while_authentication_is_disabled() {
+    for is_required in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let options =
+            ServerOptions { requires_auth_for_remote_clients: is_required, ..Default::default() };
+        let (server, root, _) = start_with(&dir, options).await;
+        let is_served = async |address: &str| {
+            let caller = Caller { address: Some(address.parse().unwrap()), ..root.clone() };
+            let read = admit(&server.service, &caller, &pb::RangeRequest::default()).await;
+            let write = admit(&server.service, &caller, &pb::PutRequest::default()).await;
+            assert_eq!(read.is_ok(), write.is_ok());
+            read.is_ok()
+        };
+        assert!(server.is_auth_enabled() && is_served("192.0.2.1:1").await);
+        call(&server, &root, "/etcdserverpb.Auth/AuthDisable").await.unwrap().unwrap();
+        assert_eq!(is_served("192.0.2.1:1").await, !is_required);
+        for local in ["127.0.0.1:1", "[::1]:1", "[::ffff:127.0.0.1]:1"] {
+            assert!(is_served(local).await, "{local}");
+        }
+        server.shutdown().await.unwrap();
+    }
 }
 
 /// Returns the HTTP response received before a timeout, since some paths stream or block.
