@@ -4,8 +4,8 @@
 #   kubectl apply --filename packaging/kubernetes/kontiki.yaml
 #   kubectl exec kontiki-0 -- kontiki status --cluster
 #
-# Clients in this namespace connect to kontiki:2379. See docs/operations/kubernetes.md to replace
-# a member, scale the cluster or enable TLS.
+# Pods in this namespace with the label kontiki-client=true can connect to kontiki:2379. See
+# docs/operations/kubernetes.md to replace a member, scale the cluster or enable TLS.
 
 apiVersion: v1
 kind: Service
@@ -43,7 +43,8 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: kontiki}
 ---
-# Without TLS, anyone who can reach the peer port can impersonate a member.
+# Without authentication, anyone who can reach the client port has full access. Without TLS, anyone
+# who can reach the peer port can impersonate a member.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -56,7 +57,11 @@ spec:
   ingress:
     - ports:
         - {port: client}
+      from:
+        - podSelector:
+            matchLabels: {kontiki-client: "true"}
     - ports:
+        - {port: client}
         - {port: peer}
       from:
         - podSelector:

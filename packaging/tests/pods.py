@@ -40,6 +40,7 @@ assert selects(budget["selector"]["matchLabels"], labels) and budget["maxUnavail
 mounted = [volume["name"] for volume in container["volumeMounts"]]
 assert mounted == [claim["metadata"]["name"] for claim in pods["volumeClaimTemplates"]]
 assert container["image"].startswith("registry.invalid/"), "someone else could publish the default image"
+assert all(rule.get("from") for rule in the("NetworkPolicy", "kontiki")["spec"]["ingress"]), "a port is open to every pod"
 
 
 def here(text):
