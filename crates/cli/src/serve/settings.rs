@@ -338,7 +338,6 @@ impl Settings {
             ("client-cert-auth", "false".into()),
             ("etcd-member-ids", "true".into()),
             ("metrics", "basic".into()),
-            ("peer-skip-client-san-verification", "false".into()),
         ] {
             self.add_default(flag, value);
         }
@@ -402,8 +401,7 @@ mod tests {
             gather(Program::Etcd, "--name=a --cors=x --cors=y --heartbeat-interval=010", &[]).0,
             "--name=a --cors=y --heartbeat-interval=8 --data-dir=a.etcd \
              --allow-passwordless-root=true --client-cert-auth=false --etcd-member-ids=true \
-             --metrics=basic \
-             --peer-skip-client-san-verification=false"
+             --metrics=basic"
         );
     }
 

@@ -81,10 +81,10 @@ pub(super) struct TlsArgs {
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     peer_cert_allowed_hostname: Vec<String>,
 
-    /// Do not check that a peer connects from an address in its certificate (default: true, or false
-    /// when run as `etcd`)
+    /// Do not check that a peer connects from an address in its certificate; needed behind NAT or a
+    /// proxy
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
-    #[arg(default_value = "true", default_missing_value = "true", hide_default_value = true)]
+    #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
     #[arg(alias = "experimental-peer-skip-client-san-verification")]
     peer_skip_client_san_verification: bool,
 

@@ -1,6 +1,10 @@
 //! A server with TLS, and the commands that connect to it.
 
-use std::{fs, path::Path, process::Command};
+use std::{
+    fs::{self, File},
+    path::Path,
+    process::Command,
+};
 
 use kontiki_server::tls::{SelfMade, make_certificates};
 
@@ -234,6 +238,53 @@ fn a_server_reports_certificate_errors() {
         let told = String::from_utf8(output.stderr).unwrap();
         assert!(told.contains(why), "{args:?}: {told}");
         assert_eq!(output.status.code(), Some(2), "{args:?}");
+    }
+}
+
+/// Both members connect from 127.0.0.1, with the certificate of another address.
+#[test]
+fn a_peer_with_the_certificate_of_another_machine_is_rejected() {
+    let _shared = shared();
+    for skips_check in [false, true] {
+        let dir = directory();
+        let dir = dir.path();
+        let [own, other] = [("own", "127.0.0.1"), ("other", "127.0.0.9")].map(|(name, address)| {
+            let made = make_certificates(&dir.join(name), vec![address.into()]).unwrap();
+            fs::read_to_string(made.ca_file).unwrap()
+        });
+        fs::write(dir.join("ca.crt"), own + &other).unwrap();
+        let ports = free_ports(4);
+        let peer = |member: usize| format!("https://127.0.0.1:{}", ports[member]);
+        let client = |member: usize| format!("http://127.0.0.1:{}", ports[2 + member]);
+        let _members = [0, 1].map(|member| {
+            let mut line = format!(
+                "serve --name n{member} --listen-client-urls {} --listen-peer-urls {} \
+                 --initial-cluster n0={},n1={} --peer-trusted-ca-file ca.crt \
+                 --peer-cert-file own/server.crt --peer-key-file own/server.key \
+                 --peer-client-cert-file other/server.crt --peer-client-key-file other/server.key",
+                client(member),
+                peer(member),
+                peer(0),
+                peer(1),
+            );
+            if skips_check {
+                line += " --peer-skip-client-san-verification";
+            }
+            let log = File::create(dir.join(format!("{member}.log"))).unwrap();
+            Process::start(shell(dir, &line).stderr(log))
+        });
+        let is_served = run(until("a write or a rejection", async || {
+            let logs = ["0.log", "1.log"].map(|name| fs::read_to_string(dir.join(name)).unwrap());
+            if logs
+                .concat()
+                .contains("from 127.0.0.1, but the certificate is valid only for 127.0.0.9")
+            {
+                return Some(false);
+            }
+            let put = ["put", "k", "v", "--endpoints", &client(0), "--command-timeout=1s"];
+            kontiki(&put).status.success().then_some(true)
+        }));
+        assert_eq!(is_served, skips_check);
     }
 }
 

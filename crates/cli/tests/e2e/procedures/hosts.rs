@@ -175,6 +175,9 @@ impl Hosts {
         // Nothing listens on the fourth port. It overrides the client's default endpoint.
         let endpoint = format!("127.0.0.1:{}", self.ports[3]);
         command.env_clear().env("PATH", bin).env("KONTIKI_ENDPOINTS", endpoint);
+        // A peer must connect from an address in its certificate. Unlike real hosts, these all
+        // connect from 127.0.0.1, so n2 and n3 could not reach each other.
+        command.env("ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION", "true");
         command
     }
 
@@ -258,9 +261,6 @@ impl Hosts {
             config.replace("KONTIKI_", "ETCD_").replace("/var/lib/kontiki", "/var/lib/etcd");
         let client_urls = config.lines().find_map(|it| it.strip_prefix("ETCD_LISTEN_CLIENT_URLS="));
         let config = format!("{config}ETCD_ADVERTISE_CLIENT_URLS={}\n", client_urls.unwrap());
-        // etcd requires a peer to connect from an address in its certificate. Unlike real hosts,
-        // these all connect from 127.0.0.1, so n2 and n3 could not reach each other.
-        let config = format!("{config}ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION=true\n");
         fs::write(self.path(host, "/etc/default/etcd"), config).unwrap();
         let snap_dir = self.create_state_dir(host, "etcd").join("member/snap");
         create_dir(&snap_dir, 0o700);
