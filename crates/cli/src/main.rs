@@ -102,6 +102,7 @@ fn parse_and_run() -> Result<(), Failure> {
     client::warn_of_unused_endpoints(&matches);
     let mut command = Cli::from_arg_matches(&matches).map_err(explain)?.command;
     if let (Command::Serve(args), Some(settings)) = (&mut command, settings) {
+        settings.check().map_err(Failure::usage)?;
         args.warnings = settings.warnings;
         args.exposure = settings.exposure;
     }

@@ -23,6 +23,7 @@ pub(crate) fn check_if_requested() -> Result<(), Failure> {
     // `kontiki pod start` passes a scope, which `previous-scope` requires.
     let settings = Settings::gather(Program::Kontiki, &["--scope=check".into()], &environment());
     let settings = settings.map_err(Failure::usage)?;
+    settings.check().map_err(Failure::usage)?;
     for warning in &settings.warnings {
         writeln!(io::stderr(), "Warning: {warning}")?;
     }

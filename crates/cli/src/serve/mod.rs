@@ -20,6 +20,7 @@ mod reload;
 mod root_password;
 mod runtime;
 mod settings;
+mod spelling;
 mod tls;
 mod values;
 

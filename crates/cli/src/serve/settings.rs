@@ -22,13 +22,13 @@ use super::{
     ServeArgs, config_file,
     default_dir::{self, DefaultDirs},
     image::{self, Container, Exposure},
-    root_password,
+    root_password, spelling,
     values::{self, Parsed, Syntax},
 };
 use crate::program::Program;
 
 /// The prefixes of the variables, in order of precedence.
-const PREFIXES: [&str; 2] = ["KONTIKI_", "ETCD_"];
+pub(super) const PREFIXES: [&str; 2] = ["KONTIKI_", "ETCD_"];
 
 /// The variables of other commands.
 const OF_CLIENTS: [&str; 4] =
@@ -36,6 +36,9 @@ const OF_CLIENTS: [&str; 4] =
 
 /// The flags that a supervisor sets, which a configuration file does not replace.
 const OF_SUPERVISOR: [&str; 4] = ["adopt-etcd", "config-file", "health-socket", "stop-with-stdin"];
+
+/// The flags with the URLs that serve the API.
+const CLIENT_LISTENERS: [&str; 2] = ["listen-client-urls", "listen-client-http-urls"];
 
 pub(crate) type Variables = BTreeMap<String, OsString>;
 
@@ -75,6 +78,8 @@ pub(crate) struct Settings {
     /// The arguments that are not flags of the server, such as `--help`.
     pub(super) unknown: Vec<OsString>,
     pub(crate) warnings: Vec<String>,
+    /// The mistakes that must stop a server, but not `--help` or a preflight check.
+    pub(super) rejections: Vec<String>,
     pub(crate) exposure: Exposure,
     file: Option<PathBuf>,
 }
@@ -97,12 +102,16 @@ impl Settings {
             settings.known.retain(|setting| OF_SUPERVISOR.contains(&setting.flag.as_str()));
             settings.unknown.retain(|arg| is_help(arg));
             settings.warnings.clear();
+            settings.rejections.clear();
             for (name, value) in config_file::read(&path, &|it| find(&command, it).is_some())? {
                 match find(&command, &name).filter(|_| name != "config-file") {
                     Some(flag) => {
                         settings.add(flag, &name, format!("--{name}"), Some(value.into()));
                     }
-                    None => settings.warnings.push(format!("ignoring unknown setting {name}")),
+                    None => {
+                        let intended = spelling::intended_key(&command, &name);
+                        settings.note_unknown(&name, intended);
+                    }
                 }
             }
             settings.file = Some(path);
@@ -122,8 +131,16 @@ impl Settings {
         }
         if program == Program::Etcd {
             settings.add_etcd_defaults();
+        } else {
+            // etcd starts with these settings, and its templates rely on that.
+            settings.check_client_certificates();
         }
         Ok(settings)
+    }
+
+    /// Fails if a setting is misspelled, or would silently leave the server open.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        if self.rejections.is_empty() { Ok(()) } else { Err(self.rejections.join("\n")) }
     }
 
     /// Like [`gather`](Self::gather), but returns no settings instead of failing, or of reading a
@@ -220,17 +237,15 @@ impl Settings {
 
     /// As in etcd, an empty variable is not set.
     fn read_variables(&mut self, command: &Command, variables: &Variables) {
+        let variables = || variables.iter().filter(|(_, value)| !value.is_empty());
+        for (variable, _) in variables() {
+            self.check_variable(command, variable);
+        }
         for prefix in PREFIXES {
             let mut found = Vec::new();
-            for (variable, value) in variables.iter().filter(|(_, value)| !value.is_empty()) {
-                let Some(rest) = variable.strip_prefix(prefix) else { continue };
-                let name = rest.replace('_', "-").to_lowercase();
-                match find(command, &name).filter(|flag| flag.get_action().takes_values()) {
-                    Some(flag) => found.push((flag, name, variable, value)),
-                    None if root_password::VARIABLES.contains(&variable.as_str()) => {}
-                    None if OF_CLIENTS.contains(&variable.as_str()) => {}
-                    None => self.warnings.push(format!("ignoring unknown setting {variable}")),
-                }
+            for (variable, value) in variables().filter(|(name, _)| name.starts_with(prefix)) {
+                let known = flag_of(command, variable);
+                found.extend(known.map(|(flag, name)| (flag, name, variable, value)));
             }
             // The current name of a flag overrides its former one.
             found.sort_by_key(|(flag, name, ..)| flag.get_long() != Some(name));
@@ -242,6 +257,56 @@ impl Settings {
                     self.add(flag, &name, variable.clone(), Some(value.clone()));
                 }
             }
+        }
+    }
+
+    /// Reports a variable that looks like a setting, but is none. Only flags have been read so far.
+    fn check_variable(&mut self, command: &Command, variable: &str) {
+        if flag_of(command, variable).is_some()
+            || root_password::VARIABLES.contains(&variable)
+            || OF_CLIENTS.contains(&variable)
+        {
+            return;
+        }
+        // A flag would override the intended variable too. A script may have derived it from this one.
+        let is_overridden = |intended: &String| {
+            let flag = flag_of(command, intended).and_then(|(flag, _)| flag.get_long());
+            flag.and_then(|flag| self.value(flag)).is_some_and(|value| !value.is_empty())
+        };
+        let intended = spelling::intended_variable(command, variable);
+        let intended = intended.filter(|intended| !is_overridden(intended));
+        if intended.is_some() || PREFIXES.iter().any(|prefix| variable.starts_with(prefix)) {
+            self.note_unknown(variable, intended.as_deref());
+        }
+    }
+
+    fn note_unknown(&mut self, name: &str, intended: Option<&str>) {
+        match intended {
+            Some(intended) => self.rejections.push(format!(
+                "unknown setting {name} looks like a misspelling of {intended}; correct or remove it"
+            )),
+            None => self.warnings.push(format!("ignoring unknown setting {name}")),
+        }
+    }
+
+    /// `--trusted-ca-file` implies `--client-cert-auth`, which only a TLS listener can enforce.
+    fn check_client_certificates(&mut self) {
+        let is_requested = self.value("trusted-ca-file").is_some()
+            && self.value("client-cert-auth").is_none_or(|value| value == "true");
+        let has_tls = self
+            .known
+            .iter()
+            .filter(|setting| CLIENT_LISTENERS.contains(&setting.flag.as_str()))
+            .filter_map(|setting| setting.value.as_ref()?.to_str())
+            .flat_map(|urls| urls.split(','))
+            .any(|url| matches!(url.trim().split_once("://"), Some(("https" | "unixs", _))));
+        if is_requested && !has_tls {
+            self.rejections.push(
+                "--client-cert-auth, which --trusted-ca-file implies, requires an https:// URL in \
+                 --listen-client-urls; change the URL, or pass --client-cert-auth=false to serve \
+                 clients without certificates"
+                    .to_owned(),
+            );
         }
     }
 
@@ -352,6 +417,14 @@ fn find<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
     })
 }
 
+/// Returns the flag that a variable sets, and the name under which it does.
+fn flag_of<'a>(command: &'a Command, variable: &str) -> Option<(&'a Arg, String)> {
+    let rest = PREFIXES.iter().find_map(|prefix| variable.strip_prefix(prefix))?;
+    let name = rest.replace('_', "-").to_lowercase();
+    let flag = find(command, &name).filter(|flag| flag.get_action().takes_values())?;
+    Some((flag, name))
+}
+
 fn is_help(arg: &OsStr) -> bool {
     arg == "--help" || arg == "-h"
 }
@@ -454,6 +527,43 @@ mod tests {
             assert_eq!(settings.value("listen-client-urls"), urls.map(OsStr::new), "{variables:?}");
         }
         assert_eq!(gather(Program::Kontiki, "", &[open, password]).0, "", "outside the image");
+    }
+
+    #[test]
+    fn a_misspelled_variable_is_rejected_unless_it_could_have_no_effect() {
+        for (line, value, is_rejected) in [
+            ("", "/d", true),
+            ("--data-dir=", "/d", true),
+            ("--data-dir=/d", "/d", false),
+            ("--config-file=/dev/null", "/d", false),
+            ("", "", false),
+        ] {
+            let variables = [("ETCD_DATA_DIR", "/default"), ("ETCD_DATADIR", value)];
+            let checked = settings(Program::Kontiki, line, &variables).check();
+            assert_eq!(checked.is_err(), is_rejected, "{line} {value}");
+        }
+    }
+
+    #[test]
+    fn client_certificates_require_a_tls_listener_except_under_the_name_etcd() {
+        for (flags, is_rejected) in [
+            ("", true),
+            ("--client-cert-auth", true),
+            ("--listen-peer-urls=https://a:1 --listen-metrics-urls=https://a:2", true),
+            ("--advertise-client-urls=https://a:1", true),
+            ("--client-cert-auth=false", false),
+            ("--listen-client-urls=http://a:1,https://a:2", false),
+            ("--listen-client-urls=unixs://a --listen-client-urls=http://a:1", false),
+            ("--listen-client-http-urls=https://a:1", false),
+        ] {
+            let line = format!("--trusted-ca-file=ca.crt {flags}");
+            assert_eq!(
+                settings(Program::Kontiki, &line, &[]).check().is_err(),
+                is_rejected,
+                "{line}"
+            );
+            assert_eq!(settings(Program::Etcd, &line, &[]).check(), Ok(()), "{line}");
+        }
     }
 
     #[test]

@@ -218,12 +218,50 @@ fn etcd_flags_without_effect_are_accepted() {
 fn an_unknown_kontiki_variable_is_reported() {
     let output = Command::new(binary())
         .args(["serve", "--data-dir", "/dev/null/nowhere"])
-        .env("KONTIKI_ELECTION_TIMOUT", "2000")
+        .envs([("KONTIKI_NO_SUCH_THING", "1"), ("ETCD_CONF_FILE", "f"), ("KONTIKI_PORT", "1")])
         .stdin(Stdio::null())
         .output()
         .unwrap();
     let told = String::from_utf8(output.stderr).unwrap();
-    assert!(told.contains("ignoring unknown setting KONTIKI_ELECTION_TIMOUT"), "{told}");
+    assert!(told.contains("ignoring unknown setting KONTIKI_NO_SUCH_THING"), "{told}");
+    assert_eq!(output.status.code(), Some(1), "only the directory is invalid: {told}");
+}
+
+/// The data directory is invalid, so that a server that accepts the settings exits with code 1.
+#[test]
+fn a_misspelled_setting_is_rejected_with_the_intended_name() {
+    let typo = [("KONTIKI_TRUSTED_CA_FLIE", "ca.crt")];
+    let expected = "KONTIKI_TRUSTED_CA_FLIE looks like a misspelling of KONTIKI_TRUSTED_CA_FILE";
+    for command in ["serve", "etcd"] {
+        let told = refused(&[command, "--data-dir=/dev/null/nowhere"], &typo);
+        assert!(told.contains(expected), "{told}");
+    }
+    let run = |args: &[&str]| Command::new(binary()).args(args).envs(typo).output().unwrap();
+    assert!(run(&["serve", "--help"]).status.success());
+    let report = String::from_utf8(run(&["preflight"]).stdout).unwrap();
+    assert!(report.contains(&format!("rejected: unknown setting {expected}")), "{report}");
+    let mut hook = Command::new(binary());
+    hook.arg("version").envs(typo).env("CHECK_KONTIKI_SETTINGS", "true");
+    assert_eq!(hook.output().unwrap().status.code(), Some(2));
+
+    let dir = directory();
+    let path = dir.path().join("etcd.yml");
+    for (text, intended) in [
+        ("client-transport-security: {trusted-ca-flie: ca.crt}", "trusted-ca-file"),
+        ("client-transport-securty: {trusted-ca-file: ca.crt}", "client-transport-security"),
+    ] {
+        std::fs::write(&path, format!("data-dir: /dev/null/nowhere\n{text}\n")).unwrap();
+        let told = refused(&["serve", "--config-file", path.to_str().unwrap()], &[]);
+        assert!(told.contains(&format!("misspelling of {intended};")), "{told}");
+    }
+}
+
+#[test]
+fn client_certificates_without_an_https_url_are_rejected() {
+    let args =
+        ["serve", "--data-dir=/dev/null/nowhere", "--client-cert-auth", "--trusted-ca-file=ca"];
+    let told = refused(&args, &[]);
+    assert!(told.contains("requires an https:// URL in --listen-client-urls"), "{told}");
 }
 
 #[test]

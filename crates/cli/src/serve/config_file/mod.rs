@@ -29,6 +29,11 @@ const RENAMED: [(&str, &str); 4] = [
     ("peer-allowed-hostname", "peer-cert-allowed-hostname"),
 ];
 
+/// The names in the file that are not those of flags.
+pub(super) fn own_keys<'a>() -> impl Iterator<Item = &'a str> {
+    GROUPS.into_iter().chain(RENAMED).map(|(key, _)| key)
+}
+
 /// Reads all settings of the file that have a value. `is_flag` tells whether a name is known.
 pub(super) fn read(path: &Path, is_flag: &dyn Fn(&str) -> bool) -> Result<Settings, String> {
     let wrong = |why: String| format!("--config-file {}: {why}", path.display());

@@ -174,6 +174,7 @@ fn check(mut settings: Settings) -> Report {
             format!("{}: unknown flag or argument", arg.split('=').next().unwrap_or_default())
         })
         .collect();
+    report.rejected.append(&mut settings.rejections);
     settings.known.retain(|setting| {
         let error = parse(std::slice::from_ref(setting)).err();
         report.rejected.extend(error.clone());
