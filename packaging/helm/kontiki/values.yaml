@@ -67,6 +67,11 @@ extraVolumeMounts: []
 tmpVolume:
   enabled: true
 
+# The chart renders only with authentication (auth.enabled or tls.client.requireCertificate) and
+# networkPolicy.clientsFrom. Set this to accept that one of them is missing. Without both, every
+# pod in every namespace can read and write all keys. It lifts no restriction that you have set.
+allowOpenAccess: false
+
 tls:
   # Encrypts client and peer traffic. Fixed at installation. cert-manager issues each certificate
   # that has no existingSecret. An existing Secret needs the keys tls.crt, tls.key and ca.crt.
@@ -178,11 +183,13 @@ labelHook:
 podDisruptionBudget:
   enabled: true
 
-# Restricts the peer port to the members.
+# Restricts the peer port to the members, and the client port to them and clientsFrom.
 networkPolicy:
   enabled: true
-  # NetworkPolicy peers that may reach the client port and the metrics port. Empty allows all.
+  # The NetworkPolicy peers that may reach the client port, such as [{podSelector: {}}] for all pods
+  # of this namespace. Empty allows all, and needs allowOpenAccess.
   clientsFrom: []
+  # The peers that may reach the metrics port, which serves no keys. Empty allows all.
   metricsFrom: []
 
 # These need the Prometheus Operator. Set the labels that your Prometheus selects. The job is

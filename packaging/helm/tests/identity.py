@@ -8,14 +8,17 @@ import threading
 from pathlib import Path
 
 from addons import RESOLVER
-from client import Client, Load
+from client import Client
 from control_plane import WORK, Json, in_background, run, until
 from kubelet import Kubelet
 from release import (
     AUTH,
     CHART,
+    CLIENTS_FROM,
     IMAGE,
+    OPEN,
     PASSWORD,
+    REPOSITORY,
     Release,
     WitnessRelease,
     create_claim,
@@ -140,7 +143,7 @@ def move(production: Release) -> None:
     moved.load.start()
     moved.settle(3)
     until("the new peer URLs", lambda: peer_namespaces(moved) == {"moved"})
-    moved.plane.helm("upgrade", moved.name, CHART, "--reset-values", IMAGE)
+    moved.plane.helm("upgrade", moved.name, CHART, "--reset-values", IMAGE, "--set", OPEN)
     moved.settle(3)
     assert moved.ids() == ids
     moved.uninstall()
@@ -153,13 +156,6 @@ def copied(kubelet: Kubelet) -> None:
     move(production)
 
 
-class OwnPodsClient(Client):
-    """Skips the pods of another alias, to which the Service of the released chart also routes."""
-
-    def endpoints(self, condition: str = "ready") -> list[Json]:
-        return [each for each in super().endpoints(condition) if each["targetRef"]["name"].startswith(self.service)]
-
-
 def parent_chart(name: str, chart: Path) -> Path:
     """Includes `chart` twice: under its own name, and under an alias with a witness."""
     parent = WORK / name
@@ -168,8 +164,7 @@ def parent_chart(name: str, chart: Path) -> Path:
     dependencies = [dependency, dependency | {"alias": "events"}]
     description = {"apiVersion": "v2", "name": "app", "version": "1.0.0", "dependencies": dependencies}
     (parent / "Chart.yaml").write_text(json.dumps(description))
-    # The released chart needs a node for each pod of both clusters.
-    shared = {"antiAffinity": {"mode": "preferred"}}
+    shared = {"image": {"repository": REPOSITORY}}
     values = {
         "kontiki": shared | {"auth": {"enabled": True, "existingSecret": "root"}},
         "events": shared | {"fullnameOverride": "events", "replicas": 2, "witness": {"enabled": True}},
@@ -203,9 +198,7 @@ def aliases(kubelet: Kubelet) -> None:
     first = Release(kubelet, "app-kontiki")
     releases = [first, WitnessRelease(kubelet, "events")]
     for release, password in zip(releases, (PASSWORD, None), strict=True):
-        release.client = OwnPodsClient(plane, release.name, None, password)
-        release.load = Load(release.client.copy())
-        release.load.start()
+        release.start_load(None, password)
     for release in releases:
         release.settle(3)
 
@@ -222,7 +215,8 @@ def aliases(kubelet: Kubelet) -> None:
     watcher = in_background(watch_services)
     old = first.pod(2)
     stop_rollout_at(2)
-    plane.helm("upgrade", "app", parent_chart("parent", CHART), "--timeout=10m")
+    access = f"--set=kontiki.{CLIENTS_FROM},events.{OPEN}"
+    plane.helm("upgrade", "app", parent_chart("parent", CHART), "--reuse-values", access, "--timeout=10m")
     until("the first new pod", lambda: first.pod(2) is not old and first.pod(2).is_serving())
     ids = first.ids()
     first.lose_volumes(2)

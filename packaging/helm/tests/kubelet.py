@@ -36,7 +36,7 @@ from control_plane import (
 # The runtime bundles that `run` has unpacked.
 IMAGE = WORK / "image"
 RELEASED_IMAGE = WORK / "released-image"
-RELEASED_TAG = "0.1.2"
+RELEASED_TAG = "0.1.5"
 # An image with this tag cannot be pulled.
 MISSING_TAG = "missing"
 # The stand-in has no cgroups. It treats a container with this memory limit as killed at each start.

@@ -21,8 +21,11 @@ from control_plane import (
 )
 from kubelet import RELEASED_TAG, Kubelet
 from release import (
-    AUTH,
+    IMAGE,
     MANUAL,
+    OPEN,
+    REPOSITORY,
+    RESTRICTED,
     ROLLOUT_TIMEOUT,
     Release,
     client_tls,
@@ -66,7 +69,7 @@ def security(kubelet: Kubelet) -> None:
     say("the released chart with TLS and no other security setting")
     release, plane = Release(kubelet, "secure-kontiki"), kubelet.plane
     values = f"tls.enabled=true,networkPolicy.enabled=false,image.tag={RELEASED_TAG}"
-    plane.helm("install", release.name, released_chart(), "--set", values)
+    plane.helm("install", release.name, released_chart(), IMAGE, "--set", values)
     ca = issue_ca("company-clients")
     tls = client_tls(plane, f"{release.name}-client-tls")
     tls.load_verify_locations(cadata=ca[0])
@@ -74,12 +77,10 @@ def security(kubelet: Kubelet) -> None:
     release.start_load(tls, None)
     release.settle(3)
     ids = release.ids()
-    release.expect_rejection("without tls.client.requireCertificate first", REQUIRE_CERTIFICATE)
-    release.expect_rejection("without changing replicas first", "replicas=1")
 
-    roll(release, "image.tag=next,networkPolicy.enabled=true")
+    roll(release, f"{OPEN},image.tag=next,networkPolicy.enabled=true")
     release.settle(3)
-    assert release.pod(0).spec["containers"][0]["image"] == "kontiki:next"
+    assert release.pod(0).spec["containers"][0]["image"] == f"{REPOSITORY}:next"
     assert plane.find(f"networkpolicies/{release.name}", "networking.k8s.io")
 
     names = [f"*.{release.name}-peers.{NAMESPACE}.svc", f"{release.name}.{NAMESPACE}.svc"]
@@ -92,7 +93,7 @@ def security(kubelet: Kubelet) -> None:
         raise AssertionError("a client without a certificate was served")
 
     change_peer_ca(release, names)
-    roll(release, AUTH)
+    roll(release, f"{RESTRICTED},allowOpenAccess=false")
     release.log_in_from_now_on()
     release.settle(3)
     assert release.ids() == ids

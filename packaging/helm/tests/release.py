@@ -27,12 +27,15 @@ from kubelet import Kubelet, Pod
 
 CHART = Path(os.environ["CHART"])
 MANUAL = (ROOT / "docs/operations/helm.md").read_text()
-# The commit of release 0.1.2.
-RELEASED_COMMIT = "bf7de4f"
+# The commit of release 0.1.5.
+RELEASED_COMMIT = "c922dd5"
 REPOSITORY = "registry.test:5000/kontiki"
 IMAGE = f"--set=image.repository={REPOSITORY}"
 PASSWORD = "correct horse"
 AUTH = "auth.enabled=true,auth.existingSecret=root"
+CLIENTS_FROM = "networkPolicy.clientsFrom[0].podSelector.matchLabels.role=application"
+RESTRICTED = f"{AUTH},{CLIENTS_FROM}"
+OPEN = "allowOpenAccess=true"
 MONITORING = "serviceMonitor.enabled=true,prometheusRule.enabled=true"
 WITNESS = "replicas=2,witness.enabled=true"
 NO_QUORUM = "the existing cluster has no reachable quorum"
@@ -88,7 +91,9 @@ class Release:
         self.load.start()
 
     def install(self, values: str, *flags: str) -> None:
-        self.plane.helm("install", self.name, CHART, IMAGE, "--set", values, *flags)
+        """Restricts the clients' network if `values` enable authentication, and else accepts open access."""
+        access = CLIENTS_FROM if AUTH in values else OPEN
+        self.plane.helm("install", self.name, CHART, IMAGE, "--set", f"{access},{values}", *flags)
 
     def upgrade(self, values: str, *flags: str) -> None:
         self.plane.helm("upgrade", self.name, CHART, "--reuse-values", "--set", values, *flags)

@@ -11,6 +11,7 @@ from release import (
     CHART,
     IMAGE,
     MANUAL,
+    OPEN,
     ROLLOUT_TIMEOUT,
     WITNESS,
     Release,
@@ -50,7 +51,7 @@ def last_check(release: Release) -> Pod:
 def bad_installs(kubelet: Kubelet) -> None:
     say("an installation with a value that the server rejects")
     release = Release(kubelet, "typo-kontiki")
-    expect_failure("pre-install", "helm", "install", release.name, str(CHART), IMAGE, "--set", BAD_VALUE)
+    expect_failure("pre-install", "helm", "install", release.name, str(CHART), IMAGE, "--set", f"{OPEN},{BAD_VALUE}")
     assert "--election-timeout" in last_check(release).output()
     assert not release.plane.find(f"statefulsets/{release.name}", "apps")
     release.upgrade(GOOD_VALUE, *WAIT)

@@ -5,10 +5,12 @@ import http.client
 import json
 import os
 import re
+import secrets
 import subprocess
 import sys
 
 import addons
+from access import access
 from client import Client, Unavailable, encode
 from control_plane import (
     NAMESPACE,
@@ -29,8 +31,10 @@ from release import (
     CHART,
     IMAGE,
     MONITORING,
+    OPEN,
     PASSWORD,
     REPOSITORY,
+    RESTRICTED,
     WITNESS,
     Release,
     WitnessRelease,
@@ -57,12 +61,12 @@ GAP_MAX = 2.0
 
 def rendering(kubelet: Kubelet) -> None:
     say("lints, the schema, and validation by the API server")
-    run("helm", "lint", "--strict", CHART)
+    run("helm", "lint", "--strict", CHART, "--set", RESTRICTED)
     version = re.findall(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[0]
     assert f"appVersion: {version}\n" in (CHART / "Chart.yaml").read_text(), "appVersion is outdated"
     source = (ROOT / "packaging/helm/kontiki/values.yaml").read_text()
     assert '\n  repository: ""\n' in source, "the chart has a default image, or the release script cannot set one"
-    expect_failure("set image.repository", "helm", "install", "new", str(CHART), "--set=image.repository=")
+    expect_failure("set image.repository", "helm", "install", "new", str(CHART), f"--set={OPEN},image.repository=")
     for values, message in {
         "replicas=4": "replicas",
         "replicas=2": "replicas",
@@ -79,7 +83,7 @@ def rendering(kubelet: Kubelet) -> None:
         "tls.peer.existingSecret=peers": "tls.enabled=true",
         "prometheusRule.enabled=true": "serviceMonitor.enabled=true",
     }.items():
-        expect_failure(message, "helm", "template", str(CHART), IMAGE, "--set", values)
+        expect_failure(message, "helm", "template", str(CHART), IMAGE, "--set", f"{OPEN},{values}")
 
     run("helm", "package", CHART, "--destination", WORK / "package")
     (package,) = (WORK / "package").iterdir()
@@ -97,7 +101,7 @@ def rendering(kubelet: Kubelet) -> None:
     for rule in rules:
         assert set(re.findall(r'job="(.*?)"', rule["expr"])) == {job}, rule
 
-    run("helm", "template", CHART, IMAGE, "--set", "witness=null")
+    run("helm", "template", CHART, IMAGE, "--set", f"{OPEN},witness=null,tls.enabled=true")
     values = f"{WITNESS},witness.nodeSelector.site=third,fullnameOverride={'a' * 44}"
     manifests = run("helm", "template", package, IMAGE, "--values", every_option, "--set", values)
     items = json.loads(run(*apply, "--filename=-", stdin=manifests))["items"]
@@ -112,7 +116,7 @@ def hooks(kubelet: Kubelet) -> None:
     terms = [{"matchExpressions": [{"key": "disk", "operator": "Exists"}]}]
     affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}
     labels = selector | {"team": "platform", "sidecar.istio.io/inject": "true"}
-    values = affinity | {"podLabels": labels, "image": {"repository": REPOSITORY}}
+    values = affinity | {"allowOpenAccess": True, "podLabels": labels, "image": {"repository": REPOSITORY}}
     parent = parent_chart("hooks-parent", CHART)
     manifests = run("helm", "template", "app", parent, "--values=-", stdin=json.dumps({"kontiki": values, "events": values}))
     applied = kubelet.plane.kubectl("apply", "--dry-run=server", "--output=json", "--filename=-", stdin=manifests)
@@ -263,7 +267,7 @@ def lose_quorum(release: Release) -> None:
 
 def restore_command(manual: str) -> str:
     (command,) = re.findall(r"```text\n(snapshot restore .*?)```", manual, re.DOTALL)
-    return str(command).replace("NAMESPACE", NAMESPACE)
+    return str(command).replace("NAMESPACE", NAMESPACE).replace("TOKEN", secrets.token_hex(8))
 
 
 def lose_everything(release: Release) -> None:
@@ -338,7 +342,7 @@ def templated(kubelet: Kubelet) -> None:
     spec["dnsNames"] = [f"*.{release.name}-peers.{NAMESPACE}.svc", f"{release.name}.{NAMESPACE}.svc"]
     addons.create_secret(plane, "clients", addons.leaf(spec, client_ca))
     addons.create_secret(plane, "peers", addons.leaf(spec, issue_ca("peers")))
-    values = f"replicas=5,tls.enabled=true,tls.peer.existingSecret=peers,tls.client.existingSecret=clients,{AUTH}"
+    values = f"replicas=5,tls.enabled=true,tls.peer.existingSecret=peers,tls.client.existingSecret=clients,{RESTRICTED}"
     manifests = run("helm", "template", "argo", CHART, IMAGE, "--set", f"{values},tls.client.requireCertificate=true")
     assert "cert-manager" not in manifests
     run("kubectl", "apply", "--filename=-", stdin=manifests)
@@ -366,15 +370,15 @@ def templated(kubelet: Kubelet) -> None:
 
 
 def defaults(kubelet: Kubelet) -> None:
-    say("installation with the default values")
+    say("installation with open access and otherwise default values")
     release = Release(kubelet, "plain-kontiki")
-    run("helm", "install", "plain", CHART, IMAGE, "--wait", "--timeout=10m")
+    run("helm", "install", "plain", CHART, IMAGE, "--set", OPEN, "--wait", "--timeout=10m")
     release.start_load(None, None)
     release.settle(3)
 
-    say("enabling authentication, in an upgrade that names no image")
+    say("restricting access, in an upgrade that names no image")
     with release.keeping(2):
-        run("helm", "upgrade", "plain", CHART, "--set", f"{AUTH},image.repository=")
+        run("helm", "upgrade", "plain", CHART, "--set", f"{RESTRICTED},image.repository=")
         until("the rollout", lambda: release.is_rolled_out(3), 600)
     assert {each["image"].rpartition(":")[0] for each in release.pod(0).spec["containers"]} == {REPOSITORY}
     release.log_in_from_now_on()
@@ -452,7 +456,7 @@ def witness(kubelet: Kubelet) -> None:
 
 
 def main() -> None:
-    every = [rendering, hooks, lifecycle, templated, defaults, witness, neighbors, copied, aliases]
+    every = [rendering, hooks, access, lifecycle, templated, defaults, witness, neighbors, copied, aliases]
     every += [bad_installs, bad_upgrades, slow_pull, gated_rollback, gated_witness, rescaled]
     every += [dead_node, security, single, extras]
     tests = {test.__name__: test for test in every}

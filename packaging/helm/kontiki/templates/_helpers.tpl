@@ -135,6 +135,12 @@ securityContext:
 - {name: KONTIKI_PEER_CERT_FILE, value: /etc/kontiki/peer/tls.crt}
 - {name: KONTIKI_PEER_KEY_FILE, value: /etc/kontiki/peer/tls.key}
 - {name: KONTIKI_PEER_TRUSTED_CA_FILE, value: /etc/kontiki/peer/ca.crt}
+{{- /* All members share one certificate, which cannot list the pods' changing addresses. The
+operator's own setting wins, under any of its names. */}}
+{{- $ownSettings := list .Values.config (ternary .Values.witness .Values $isWitness).extraEnv | toJson | upper | replace "-" "_" }}
+{{- if not (contains "PEER_SKIP_CLIENT_SAN_VERIFICATION" $ownSettings) }}
+- {name: KONTIKI_PEER_SKIP_CLIENT_SAN_VERIFICATION, value: "true"}
+{{- end }}
 {{- end }}
 {{- if or $archive.url $archive.existingClaim }}
 - {name: KONTIKI_ARCHIVE_URL, value: {{ $archive.url | default "/mnt/kontiki-archive" | quote }}}
