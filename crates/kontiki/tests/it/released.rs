@@ -1,7 +1,6 @@
 //! Tests that data written by a released version of the library opens intact in every later one.
 //!
-//! `tests/released/program.rs` is the program that wrote it. `.ci/run` compiles it, unchanged,
-//! against the current library.
+//! `tests/released/program.rs` is the program that wrote it.
 
 #[path = "../released/shop.rs"]
 mod shop;
@@ -85,6 +84,11 @@ async fn data_of_6f7399b_opens_intact() {
     check_fixture(include_bytes!("../released/6f7399b-library.tar.zst")).await;
 }
 
+#[tokio::test]
+async fn data_of_c922dd5_opens_intact() {
+    check_fixture(include_bytes!("../released/c922dd5-library.tar.zst")).await;
+}
+
 /// Each fixture holds a snapshot, later log entries, client sessions, and an applied command
 /// whose response was never delivered.
 async fn check_fixture(archive: &[u8]) {
@@ -145,6 +149,11 @@ async fn typed_applications_and_hosts_of_462a811_open_intact() {
 }
 
 #[tokio::test]
+async fn typed_applications_and_hosts_of_bf7de4f_open_intact() {
+    check_groups_fixture(include_bytes!("../released/bf7de4f-groups.tar.zst")).await;
+}
+
+#[tokio::test]
 async fn typed_applications_and_hosts_of_1cd2fe9_open_intact() {
     check_groups_fixture(include_bytes!("../released/1cd2fe9-groups.tar.zst")).await;
 }
@@ -152,6 +161,11 @@ async fn typed_applications_and_hosts_of_1cd2fe9_open_intact() {
 #[tokio::test]
 async fn typed_applications_and_hosts_of_6f7399b_open_intact() {
     check_groups_fixture(include_bytes!("../released/6f7399b-groups.tar.zst")).await;
+}
+
+#[tokio::test]
+async fn typed_applications_and_hosts_of_c922dd5_open_intact() {
+    check_groups_fixture(include_bytes!("../released/c922dd5-groups.tar.zst")).await;
 }
 
 /// The fixture holds a typed standalone node, and three hosts with groups 1 to 12. Even groups have

@@ -1,5 +1,5 @@
 //! What a program stored through the library opens in every later version: `make` fills a
-//! directory, `check` opens it. Written against commit 033d645, and compiles against all later ones.
+//! directory, `check` opens it. It wrote the `*-library` fixtures, as an example of each release.
 use std::{collections::BTreeMap, env, error::Error, fs, io, time::Duration};
 
 use kontiki::{Command, Compaction, EntryId, LogOptions, NumberedCommand, Raft, StateMachine};

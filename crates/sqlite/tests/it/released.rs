@@ -10,6 +10,7 @@ use kontiki_sqlite::{Abort, Sqlite, rusqlite::Connection};
 
 const OF_1CD2FE9: &[u8] = include_bytes!("../released/1cd2fe9-databases.tar.zst");
 const OF_6F7399B: &[u8] = include_bytes!("../released/6f7399b-databases.tar.zst");
+const OF_C922DD5: &[u8] = include_bytes!("../released/c922dd5-databases.tar.zst");
 
 const WRITES: i64 = 40;
 const BALANCES: TableDefinition<'_, &str, i64> = TableDefinition::new("balances");
@@ -125,6 +126,11 @@ async fn the_sqlite_data_of_6f7399b_opens_intact() {
 }
 
 #[tokio::test]
+async fn the_sqlite_data_of_c922dd5_opens_intact() {
+    check(OF_C922DD5, |path| Sqlite::open(path), 12_951).await;
+}
+
+#[tokio::test]
 async fn the_redb_data_of_1cd2fe9_opens_intact() {
     check(OF_1CD2FE9, |path| Redb::open(path, &[&BALANCES]), 12_953).await;
 }
@@ -132,4 +138,9 @@ async fn the_redb_data_of_1cd2fe9_opens_intact() {
 #[tokio::test]
 async fn the_redb_data_of_6f7399b_opens_intact() {
     check(OF_6F7399B, |path| Redb::open(path, &[&BALANCES]), 12_953).await;
+}
+
+#[tokio::test]
+async fn the_redb_data_of_c922dd5_opens_intact() {
+    check(OF_C922DD5, |path| Redb::open(path, &[&BALANCES]), 12_953).await;
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::{rebuild_alone, unpack};
+use super::unpack;
 use crate::servers::{Servers, kontiki, run, shared, until};
 
 /// The directory `n1` of a killed server, its `backup.db`, and in `seen` what its clients saw. The
@@ -12,6 +12,7 @@ const OF_462A811: &[u8] = include_bytes!("../../released/462a811-auth-leases.tar
 const OF_BF7DE4F: &[u8] = include_bytes!("../../released/bf7de4f-auth-leases.tar.zst");
 const OF_1CD2FE9: &[u8] = include_bytes!("../../released/1cd2fe9-auth-leases.tar.zst");
 const OF_6F7399B: &[u8] = include_bytes!("../../released/6f7399b-auth-leases.tar.zst");
+const OF_C922DD5: &[u8] = include_bytes!("../../released/c922dd5-auth-leases.tar.zst");
 
 #[test]
 fn the_data_directory_of_206c5d1_opens() {
@@ -38,11 +39,22 @@ fn the_data_directory_of_6f7399b_opens() {
     assert_directory_opens(OF_6F7399B);
 }
 
+#[test]
+fn the_data_directory_of_c922dd5_opens() {
+    assert_directory_opens(OF_C922DD5);
+}
+
 fn assert_directory_opens(fixture: &[u8]) {
     let _shared = shared();
-    let mut servers = unpack(fixture);
-    rebuild_alone(&mut servers, 0);
-    run(assert_intact(&mut servers));
+    for keeps_store in [true, false] {
+        let mut servers = unpack(fixture);
+        (1..3).for_each(|index| servers.mark_removed(index));
+        if !keeps_store {
+            // The member then replays all of the release's log entries.
+            fs::remove_dir_all(servers.data_dir(0).join("member/store")).unwrap();
+        }
+        run(assert_intact(&mut servers));
+    }
 }
 
 #[test]
@@ -68,6 +80,11 @@ fn the_backup_of_1cd2fe9_restores() {
 #[test]
 fn the_backup_of_6f7399b_restores() {
     assert_backup_restores(OF_6F7399B);
+}
+
+#[test]
+fn the_backup_of_c922dd5_restores() {
+    assert_backup_restores(OF_C922DD5);
 }
 
 fn assert_backup_restores(fixture: &[u8]) {

@@ -3,6 +3,7 @@
 mod auth_leases;
 mod founding;
 mod rolling;
+mod servers;
 
 use std::{fs, path::Path, time::Instant};
 
@@ -45,73 +46,6 @@ pub(crate) fn unpack(archive: &[u8]) -> Servers {
     let decoder = ruzstd::decoding::StreamingDecoder::new(archive).unwrap();
     tar::Archive::new(decoder).unpack(servers.dir.path()).unwrap();
     servers
-}
-
-/// Rebuilds a stored member as a single-member cluster, because its recorded ports may be in use.
-fn rebuild_alone(servers: &mut Servers, index: usize) {
-    let (dir, url) = (servers.data_dir(index), servers.peer_url(index));
-    let dir = dir.to_str().unwrap();
-    let rebuilt =
-        kontiki(&["rebuild", "--data-dir", dir, "--peer-url", &url, "--i-accept-data-loss"]);
-    assert!(rebuilt.status.success(), "{rebuilt:?}");
-    servers.become_joiner(index); // its address differs from that of the founding member
-}
-
-#[test]
-fn server_data_of_033d645_opens_intact() {
-    assert_servers_open(include_bytes!("../../released/033d645-servers.tar.zst"));
-}
-
-#[test]
-fn server_data_of_206c5d1_opens_intact() {
-    assert_servers_open(include_bytes!("../../released/206c5d1-servers.tar.zst"));
-}
-
-#[test]
-fn server_data_of_462a811_opens_intact() {
-    assert_servers_open(include_bytes!("../../released/462a811-servers.tar.zst"));
-}
-
-#[test]
-fn server_data_of_1cd2fe9_opens_intact() {
-    assert_servers_open(include_bytes!("../../released/1cd2fe9-servers.tar.zst"));
-}
-
-#[test]
-fn server_data_of_6f7399b_opens_intact() {
-    assert_servers_open(include_bytes!("../../released/6f7399b-servers.tar.zst"));
-}
-
-/// The archive holds three data directories, and in `seen` what their clients saw. The data
-/// includes history, deletions, a compaction, and large and unusual keys. The third server had
-/// replaced another. The first was shut down cleanly, and the others were killed.
-fn assert_servers_open(archive: &[u8]) {
-    let _shared = shared();
-    run(async {
-        let mut servers = unpack(archive);
-        servers.set_flag("--initial-cluster-token=formats");
-        let read = |name: &str| fs::read_to_string(servers.dir.path().join(name)).unwrap();
-        let (seen, old, compacted) = (read("seen"), read("old"), read("compacted"));
-        let forgotten = compacted.trim().parse::<u64>().unwrap() - 1;
-        let [now, then, refusal] = seen.lines().take(3).collect::<Vec<_>>()[..] else {
-            panic!("three responses");
-        };
-
-        for index in 0..3 {
-            rebuild_alone(&mut servers, index);
-            servers.start(index);
-            servers.until_ready(index).await;
-
-            let at = servers.endpoint(index);
-            let all = ["get", "--prefix", "", "-w", "json"];
-            let at_revision = |revision: &str| ask(&at, &[&all[..], &["--rev", revision]].concat());
-            assert!(ask(&at, &all) == now, "n{}: the keys differ", index + 1);
-            assert!(at_revision(old.trim()) == then, "n{}: the history differs", index + 1);
-            let refused = at_revision(&forgotten.to_string());
-            assert!(refused.contains(refusal), "n{}: {refused}", index + 1);
-            servers.stop(index).await;
-        }
-    });
 }
 
 /// The first two servers are upgraded and rolled back, and then all three are upgraded. In between,
