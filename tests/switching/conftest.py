@@ -35,7 +35,7 @@ def member(lab: Lab) -> Member:
 
 @pytest.fixture
 def released() -> Command:
-    """The last release without the guard, relative log links or verification of proxies."""
+    """The latest release. `old_data` has the directories of an earlier one."""
     if not (binary := os.environ.get("KONTIKI_RELEASED")):
         pytest.skip("upgrades in tests/switching: KONTIKI_RELEASED is not set")
     return [binary, "serve"]

@@ -8,6 +8,7 @@ import pytest
 
 from checks import fingerprint
 from members import VERSIONS, Member, adopting, etcd, kontiki, run
+from old_data import unpack_member
 from support.process import Command
 
 
@@ -18,16 +19,16 @@ def guarded(member: Member, request: pytest.FixtureRequest) -> Member:
     if origin == "wal-dir":
         member.wal = member.lab.path("wal")
     if origin == "existing":
-        member.start(request.getfixturevalue("released"))
+        unpack_member(member)
+        member.start(kontiki("serve"))
     else:
-        member.start(etcd() if origin in ("restored", "adopted") else kontiki("serve"))
-    member.client.put("a")
+        member.start(etcd() if origin in ("restored", "adopted") else kontiki("serve")).put("a")
     if origin == "restored":
         member.data = member.lab.path("restored")
         member.restore(kontiki(), member.backup())
     member.stop()
-    if origin in ("existing", "adopted"):
-        member.start(adopting() if origin == "adopted" else kontiki("serve"))
+    if origin == "adopted":
+        member.start(adopting())
         member.stop()
     return member
 
@@ -56,10 +57,10 @@ def test_the_release_starts_in_a_guarded_directory(member: Member, released: Com
     check_intact(member)
 
 
-def test_earlier_writes_of_etcd_are_reported(member: Member, released: Command) -> None:
-    for program, key in (released, "a"), (etcd(), "ignored"):
-        member.start(program).put(key)
-        member.stop()
+def test_earlier_writes_of_etcd_are_reported(member: Member) -> None:
+    unpack_member(member)
+    member.start(etcd()).put("ignored")
+    member.stop()
     assert "both" in member.refusal(adopting())
     for _ in range(2):
         assert member.start(kontiki("serve")).values() == {"a": "1"}

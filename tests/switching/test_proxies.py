@@ -7,6 +7,7 @@ import pytest
 
 from checks import check_waiting
 from members import Lab, Member, introduce, kontiki, start_all, wait_until
+from old_data import unpack_proxied
 from support.process import Command
 from tls import Authority, Proxy
 
@@ -76,12 +77,12 @@ def test_a_restored_cluster_rejects_a_certificate_for_another_host(lab: Lab, mem
 
 
 @pytest.mark.parametrize("fault", ["foreign-ca", "plaintext"])
-def test_the_rolling_procedure(lab: Lab, cluster: Cluster, released: Command, fault: str) -> None:
+def test_the_rolling_procedure(lab: Lab, cluster: Cluster, fault: str) -> None:
     broken = Authority(lab) if fault == "foreign-ca" else None
     flags = cluster.authority.certificate_flags if broken else []
     cluster.restart_proxies(broken)
-    start_all(cluster.members, released, *flags).put("a")
-    cluster.roll(kontiki("serve"), *flags)
+    unpack_proxied(cluster.members)
+    start_all(cluster.members, kontiki("serve"), *flags)
     cluster.roll(kontiki("serve"), *flags, *cluster.authority.trust_flags)
     for member in cluster.members:
         member.wait_for_log("peer fails TLS verification")
@@ -102,20 +103,26 @@ def test_the_rolling_procedure(lab: Lab, cluster: Cluster, released: Command, fa
     check_waiting(cluster.members)
 
 
+def test_a_correct_old_cluster_enforces_tls(cluster: Cluster) -> None:
+    flags = cluster.authority.trust_flags + cluster.authority.certificate_flags
+    unpack_proxied(cluster.members)
+    start_all(cluster.members, kontiki("serve"), *flags)
+    for member in cluster.members:
+        member.wait_for_log("enforcing TLS")
+
+
 def test_a_correct_cluster_upgrades_and_downgrades(cluster: Cluster, released: Command) -> None:
     flags = cluster.authority.trust_flags + cluster.authority.certificate_flags
     start_all(cluster.members, released, *flags)
     cluster.roll(kontiki("serve"), *flags)
-    for member in cluster.members:
-        member.wait_for_log("enforcing TLS")
     cluster.roll(released, *flags)
 
 
-def test_a_member_joins_a_plaintext_cluster_only_with_the_flag(cluster: Cluster, released: Command) -> None:
+def test_a_member_joins_a_plaintext_cluster_only_with_the_flag(cluster: Cluster) -> None:
     cluster.restart_proxies(None)
     *old, new = cluster.members
-    client = start_all(introduce(old), released)
-    client.put("a")
+    unpack_proxied(old)
+    client = start_all(introduce(old), kontiki("serve"))
     wait_until(lambda: client.call("cluster/member/add", peerURLs=[new.peer_url]), "the member to be added")
     new.extra = ["--initial-cluster-state=existing"]
     check_waiting([new.spawn(kontiki("serve"))])

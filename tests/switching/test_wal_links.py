@@ -6,23 +6,24 @@ import pytest
 
 from checks import fingerprint
 from members import Member, adopting, etcd, kontiki, run
+from old_data import unpack_member
 from support.process import Command
 
 
-@pytest.fixture(params=["new", "released", "upgraded", "adopted"])
-def history(request: pytest.FixtureRequest) -> list[Command]:
-    """The programs that have run in the directory."""
-    if request.param == "new":
-        return [kontiki("serve")]
-    if request.param == "adopted":
-        return [etcd(), adopting()]
-    released = request.getfixturevalue("released")
-    return [released] if request.param == "released" else [released, kontiki("serve")]
+@pytest.fixture(params=["new", "old", "upgraded", "adopted"])
+def history(request: pytest.FixtureRequest) -> str:
+    """How the directory came about. Only release 0.1.3 has run in an old one."""
+    return str(request.param)
 
 
-def write(member: Member, history: list[Command]) -> None:
-    for program in history:
-        member.start(program).put("a")
+def write(member: Member, history: str) -> None:
+    if history in ("old", "upgraded"):
+        unpack_member(member)
+    if history == "adopted":
+        member.start(etcd()).put("a")
+        member.stop()
+    if history != "old":
+        member.start(adopting() if history == "adopted" else kontiki("serve")).put("a")
         member.stop()
 
 
@@ -31,7 +32,7 @@ def check_intact(member: Member) -> None:
 
 
 @pytest.mark.parametrize("has_flag", [True, False], ids=["flag", "no-flag"])
-def test_a_copy_with_the_log_inside(member: Member, history: list[Command], has_flag: bool) -> None:
+def test_a_copy_with_the_log_inside(member: Member, history: str, has_flag: bool) -> None:
     member.wal = member.data / "wal"
     write(member, history)
     before = fingerprint(member.data)
@@ -48,9 +49,9 @@ def test_a_copy_with_the_log_inside(member: Member, history: list[Command], has_
     check_intact(member)
 
 
-# A log that only the release has used does not record its data directory.
+# A log that only release 0.1.3 has used does not record its data directory.
 @pytest.mark.parametrize("history", ["new", "upgraded", "adopted"], indirect=True)
-def test_a_copy_with_the_log_outside(member: Member, history: list[Command]) -> None:
+def test_a_copy_with_the_log_outside(member: Member, history: str) -> None:
     member.wal = member.lab.path("wal")
     write(member, history)
     before = fingerprint(member.data, member.wal)
@@ -67,7 +68,7 @@ def test_a_copy_with_the_log_outside(member: Member, history: list[Command]) -> 
     check_intact(member)
 
 
-def test_a_move_with_the_log_inside(member: Member, history: list[Command]) -> None:
+def test_a_move_with_the_log_inside(member: Member, history: str) -> None:
     member.wal = member.data / "wal"
     write(member, history)
     member.data = member.data.rename(member.lab.path("moved"))
@@ -75,7 +76,7 @@ def test_a_move_with_the_log_inside(member: Member, history: list[Command]) -> N
     check_intact(member)
 
 
-def test_moves_with_the_log_outside(member: Member, history: list[Command]) -> None:
+def test_moves_with_the_log_outside(member: Member, history: str) -> None:
     member.wal = member.lab.path("wal")
     write(member, history)
     member.data = member.data.rename(member.lab.path("moved"))
@@ -91,7 +92,7 @@ def test_the_log_of_another_member_does_not_replace_a_missing_one(member: Member
     other = lab.member()
     member.wal, other.wal = lab.path("wal"), lab.path("other-wal")
     for each in member, other:
-        write(each, [kontiki("serve")])
+        write(each, "new")
     member.wal = member.wal.rename(lab.path("moved-wal"))
     replace(member, wal=other.wal).refusal(kontiki("serve"))
     check_intact(other)
@@ -101,5 +102,5 @@ def test_the_log_of_another_member_does_not_replace_a_missing_one(member: Member
 @pytest.mark.parametrize("is_inside", [True, False], ids=["inside", "outside"])
 def test_a_downgrade_keeps_the_link(member: Member, released: Command, is_inside: bool) -> None:
     member.wal = member.data / "wal" if is_inside else member.lab.path("wal")
-    write(member, [released, kontiki("serve")])
+    write(member, "upgraded")
     assert member.start(released).values() == {"a": "1"}
