@@ -16,7 +16,6 @@ need() {
         cargo-auditable) from_crates_io "$dir" cargo-auditable@0.7.8 ;;
         cargo-bundle-licenses) from_crates_io "$dir" cargo-bundle-licenses@5.0.0 ;;
         cargo-deb) from_crates_io "$dir" cargo-deb@3.8.0 ;;
-        cargo-semver-checks) from_crates_io "$dir" cargo-semver-checks@0.51.0 ;;
         actionlint) from_conda_forge "$dir" "$tool" actionlint=1.7.12 ;;
         cargo-deny) from_conda_forge "$dir" "$tool" cargo-deny=0.19.0 ;;
         helm) from_conda_forge "$dir" "$tool" kubernetes-helm ;;

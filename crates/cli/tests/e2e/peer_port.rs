@@ -168,24 +168,3 @@ fn a_tls_client_learns_that_a_peer_port_uses_plaintext() {
         assert!(stderr.contains("the remote host is not using TLS"), "{stderr}");
     });
 }
-
-/// The release announces no migration role, and closes a connection that it cannot decode.
-#[cfg(feature = "release-tests")]
-#[test]
-fn peer_tls_is_enabled_while_one_member_runs_the_released_version() {
-    let _shared = shared();
-    run(async {
-        let mut servers = Servers::unstarted();
-        servers.set_program(0, &crate::released::released_binary("bf7de4f"));
-        let made = certificates(&servers, "peers");
-        set_certificates(&mut servers, &made);
-        servers.start_all().await;
-        for allows_plain_text in [true, false] {
-            servers.set_flag(&format!("--peer-allow-plain-text={allows_plain_text}"));
-            for index in [1, 0, 2] {
-                servers.set_flag(&format!("--listen-peer-urls={}", https_url(&servers, index)));
-                restart(&mut servers, index).await;
-            }
-        }
-    });
-}

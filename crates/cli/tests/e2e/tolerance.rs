@@ -335,10 +335,14 @@ fn the_status_reports_a_leftover_member_while_the_cluster_stays_healthy() {
         let mut servers = Servers::three().await;
         until_result(&servers.endpoint(2), "safe-to-stop", SAFE, "").await;
         (0..3).for_each(|index| servers.kill(index));
-        for index in 0..2 {
-            std::fs::remove_dir_all(servers.data_dir(index)).unwrap();
-            servers.start(index);
-        }
+        // The cluster is recreated, and then n3 returns with its directory from the earlier one.
+        let leftover = servers.dir.path().join("leftover");
+        std::fs::rename(servers.data_dir(2), &leftover).unwrap();
+        (0..2).for_each(|index| std::fs::remove_dir_all(servers.data_dir(index)).unwrap());
+        servers.start_all().await;
+        servers.stop(2).await;
+        std::fs::remove_dir_all(servers.data_dir(2)).unwrap();
+        std::fs::rename(&leftover, servers.data_dir(2)).unwrap();
         let endpoint = servers.endpoint(0);
         until_result(&endpoint, "put key value", 0, "OK").await;
         servers.start(2);
@@ -356,7 +360,7 @@ fn the_answer_is_sound_at_each_step_of_a_rolling_restart() {
 #[cfg(feature = "release-tests")]
 #[test]
 fn the_answer_is_sound_at_each_step_of_an_upgrade_from_the_released_version() {
-    assert_sound_during_upgrade_from(&crate::released::released_binary("bf7de4f"));
+    assert_sound_during_upgrade_from(&crate::released::released_binary());
 }
 
 #[cfg(feature = "slow-tests")]

@@ -9,7 +9,6 @@ mod labs;
 mod linear;
 mod picture;
 mod reads;
-mod released;
 #[cfg(feature = "server")]
 mod server;
 mod swarm;

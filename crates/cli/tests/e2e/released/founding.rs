@@ -1,28 +1,17 @@
-//! New and restored clusters in which one founder starts late or supports only feature level 3.
+//! Restored clusters in which one founder starts late or is limited to a low feature level.
 //!
-//! With the `release-tests` feature, that founder runs the binary of 206c5d1.
-
-use std::path::Path;
+//! Only a restored cluster elects its first leader without all founders.
 
 use super::{CURRENT_LEVEL, ask, feature_level, until_level};
-use crate::servers::{Servers, binary, kontiki, run, shared, until};
+use crate::servers::{Servers, kontiki, run, shared, until};
 
-const RELEASED_LEVEL: u64 = 3;
+/// The level of a cluster in which a founder has not reported.
+const FOUNDING_LEVEL: u64 = 3;
 
 const ROOT: &str = "--user=root:secret";
 
 fn limit_level(servers: &mut Servers, index: usize, level: u64) {
     servers.set_env(index, "KONTIKI_FEATURE_LEVEL_MAX", level.to_string());
-}
-
-#[cfg(feature = "release-tests")]
-fn use_level_3(servers: &mut Servers, index: usize) {
-    servers.set_program(index, &super::released_binary("206c5d1"));
-}
-
-#[cfg(not(feature = "release-tests"))]
-fn use_level_3(servers: &mut Servers, index: usize) {
-    limit_level(servers, index, RELEASED_LEVEL);
 }
 
 async fn start(servers: &mut Servers, indexes: &[usize]) {
@@ -49,6 +38,18 @@ fn restore(servers: &Servers, index: usize, backup: &str) {
     assert!(restored.status.success(), "{restored:?}");
 }
 
+/// Returns three unstarted members, restored from the backup of an empty store.
+async fn restored_founders() -> Servers {
+    let mut source = Servers::unstarted_with(1);
+    source.start_all().await;
+    let backup = source.dir.path().join("backup.db");
+    let backup = backup.to_str().unwrap();
+    client_command(&source, 0, &["snapshot", "save", backup]);
+    let servers = Servers::unstarted();
+    (0..3).for_each(|index| restore(&servers, index, backup));
+    servers
+}
+
 async fn grant(servers: &Servers) -> String {
     format!("{:x}", servers.client(0).await.lease_grant(600, None).await.unwrap().id())
 }
@@ -57,12 +58,12 @@ async fn grant(servers: &Servers) -> String {
 fn two_founders_serve_leases_and_accept_a_late_founder_at_level_3() {
     let _shared = shared();
     run(async {
-        let mut servers = Servers::unstarted();
+        let mut servers = restored_founders().await;
         start(&mut servers, &[0, 1]).await;
         let lease = grant(&servers).await;
-        assert_eq!(feature_level(&servers, 0), Some(RELEASED_LEVEL));
+        assert_eq!(feature_level(&servers, 0), Some(FOUNDING_LEVEL));
 
-        use_level_3(&mut servers, 2);
+        limit_level(&mut servers, 2, FOUNDING_LEVEL);
         start(&mut servers, &[2]).await;
         for index in 0..3 {
             let renewed =
@@ -72,7 +73,6 @@ fn two_founders_serve_leases_and_accept_a_late_founder_at_level_3() {
         client_command(&servers, 0, &["downgrade", "validate", "3.5"]);
 
         servers.stop(2).await;
-        servers.set_program(2, Path::new(binary()));
         limit_level(&mut servers, 2, CURRENT_LEVEL);
         start(&mut servers, &[2]).await;
         until_level(&servers, CURRENT_LEVEL).await;
@@ -85,12 +85,12 @@ fn two_founders_serve_leases_and_accept_a_late_founder_at_level_3() {
 fn a_quorum_that_includes_a_founder_at_level_3_serves_leases() {
     let _shared = shared();
     run(async {
-        let mut servers = Servers::unstarted();
-        use_level_3(&mut servers, 1);
+        let mut servers = restored_founders().await;
+        limit_level(&mut servers, 1, FOUNDING_LEVEL);
         start(&mut servers, &[0, 1]).await;
         grant(&servers).await;
         start(&mut servers, &[2]).await;
-        until_level(&servers, RELEASED_LEVEL).await;
+        until_level(&servers, FOUNDING_LEVEL).await;
     });
 }
 
@@ -98,7 +98,7 @@ fn a_quorum_that_includes_a_founder_at_level_3_serves_leases() {
 fn a_cluster_bootstrapped_at_level_one_waits_for_all_members() {
     let _shared = shared();
     run(async {
-        let mut servers = Servers::unstarted();
+        let mut servers = restored_founders().await;
         servers.start(0);
         for limit in [1, CURRENT_LEVEL] {
             limit_level(&mut servers, 1, limit);

@@ -1,4 +1,4 @@
-//! Upgrades from a released version: opening its stored data, and rolling restarts under load.
+//! Opens the stored data of every release, and tests rolling upgrades from the latest one.
 
 mod auth_leases;
 mod founding;
@@ -21,12 +21,11 @@ const CURRENT_LEVEL: u64 = 6;
 /// Longer than all servers together take to restart.
 const LEASE_SECONDS: i64 = 60;
 
-/// The binary of a release, which `RELEASE_<commit>` must name.
+/// The binary of the latest release, which `KONTIKI_RELEASED` must name.
 #[cfg(feature = "release-tests")]
-pub(crate) fn released_binary(commit: &str) -> std::path::PathBuf {
-    let variable = format!("RELEASE_{commit}");
-    let path = std::env::var_os(&variable);
-    path.unwrap_or_else(|| panic!("set {variable}, as `.ci/run upgrade` does")).into()
+pub(crate) fn released_binary() -> std::path::PathBuf {
+    let path = std::env::var_os("KONTIKI_RELEASED");
+    path.expect("set KONTIKI_RELEASED, as `.ci/run upgrade` does").into()
 }
 
 /// Runs a client command, and returns its output without the header, which names the server.
@@ -50,7 +49,7 @@ pub(crate) fn unpack(archive: &[u8]) -> Servers {
 
 /// The first two servers are upgraded and rolled back, and then all three are upgraded. In between,
 /// each server becomes the leader, and one that restarts without its store resynchronizes from a
-/// server of the other version. The feature level rises only after the last upgrade.
+/// server of the other version.
 fn upgrade_and_downgrade_under_load(old: &Path) {
     let _shared = shared();
     let new = Path::new(binary());
@@ -67,7 +66,6 @@ fn upgrade_and_downgrade_under_load(old: &Path) {
             client.put(format!("filler{number}"), incompressible(8000), None).await.unwrap();
         }
         let load = Load::start(&servers, CLIENTS).await;
-        let mut is_new = [false; 3];
         for (index, program, keeps_store) in [
             (0, new, true),
             (1, new, false),
@@ -87,14 +85,6 @@ fn upgrade_and_downgrade_under_load(old: &Path) {
             Box::pin(lead(&servers, index)).await;
             let gap = load.resumed_after(Instant::now()).await;
             assert_within(GAP_MAX, gap, &format!("the first write through n{}", index + 1));
-            is_new[index] = program == new;
-            if is_new[index] && is_new.contains(&false) && old != new {
-                assert_eq!(feature_level(&servers, index), Some(1));
-                // The old server could not apply it.
-                let refused = servers.client(index).await.lease_grant(60, None).await;
-                let refused = refused.unwrap_err().to_string();
-                assert!(refused.contains("feature level 3"), "{refused}");
-            }
         }
         until_level(&servers, CURRENT_LEVEL).await;
         let writes = load.finish().await;
@@ -243,6 +233,6 @@ fn rolling_restarts_succeed_under_load() {
 
 #[cfg(feature = "release-tests")]
 #[test]
-fn an_upgrade_from_033d645_and_a_downgrade_succeed_under_load() {
-    upgrade_and_downgrade_under_load(&released_binary("033d645"));
+fn an_upgrade_from_the_release_and_a_downgrade_succeed_under_load() {
+    upgrade_and_downgrade_under_load(&released_binary());
 }

@@ -51,32 +51,8 @@ fn raising_the_feature_level_from_5_keeps_writes_permissions_leases_and_locks() 
 
 #[cfg(feature = "release-tests")]
 #[test]
-fn an_upgrade_from_206c5d1_keeps_writes_permissions_leases_and_locks() {
-    upgrade_from(Release { program: &super::released_binary("206c5d1"), level: 3 });
-}
-
-#[cfg(feature = "release-tests")]
-#[test]
-fn an_upgrade_from_462a811_keeps_writes_permissions_leases_and_locks() {
-    upgrade_from(Release { program: &super::released_binary("462a811"), level: 4 });
-}
-
-#[cfg(feature = "release-tests")]
-#[test]
-fn an_upgrade_from_bf7de4f_keeps_writes_permissions_leases_and_locks() {
-    upgrade_from(Release { program: &super::released_binary("bf7de4f"), level: 5 });
-}
-
-#[cfg(feature = "release-tests")]
-#[test]
-fn an_upgrade_from_1cd2fe9_keeps_writes_permissions_leases_and_locks() {
-    upgrade_from(Release { program: &super::released_binary("1cd2fe9"), level: 6 });
-}
-
-#[cfg(feature = "release-tests")]
-#[test]
-fn an_upgrade_from_6f7399b_keeps_writes_permissions_leases_and_locks() {
-    upgrade_from(Release { program: &super::released_binary("6f7399b"), level: 6 });
+fn an_upgrade_from_the_release_keeps_writes_permissions_leases_and_locks() {
+    upgrade_from(Release { program: &super::released_binary(), level: 6 });
 }
 
 fn upgrade_from(release: Release<'_>) {
@@ -266,7 +242,7 @@ impl Workload {
         }
     }
 
-    /// Each attempt has its own lease: on 206c5d1, retrying with the same lease is unsafe.
+    /// Each attempt has its own lease: below feature level 4, retrying with the same lease is unsafe.
     async fn contend(self: Rc<Self>) {
         while !self.is_stopping.get() {
             let grant =

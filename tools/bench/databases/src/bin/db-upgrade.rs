@@ -36,7 +36,7 @@ const PEER_PORT: u64 = 19_220;
 const CLIENT_PORT: u64 = 19_230;
 const TIME_LIMIT: Duration = Duration::from_mins(5);
 
-/// `Rules::LATEST` of this tree. The file also compiles against releases, which have other values.
+/// `Rules::LATEST` of this tree. The file also compiles against the release, which may have older rules.
 const CURRENT_RULES: u32 = 3;
 
 /// The first rules abort the first of these and accept the second, and later rules do the opposite.
@@ -139,7 +139,7 @@ async fn upgrade(released: &str, current: &str, released_rules: u32) -> Outcome 
     let client = connect(&[1, 2, 3]);
     client.query("SELECT name FROM sqlite_schema WHERE name = 'names'".into()).await?;
     let is_done = Arc::new(AtomicBool::new(false));
-    let writer = tokio::spawn(write(Arc::clone(&is_done), released_rules));
+    let writer = tokio::spawn(write(Arc::clone(&is_done)));
     let feed = tokio::spawn(async {
         connect(&[3, 2, 1]).feed(None).next("SELECT '' FROM events WHERE version = 3".into()).await
     });
@@ -172,10 +172,8 @@ async fn upgrade(released: &str, current: &str, released_rules: u32) -> Outcome 
         nodes.insert(1, Killed(command(released, "3", 1).spawn()?));
         check_events(1, &expected).await?;
     } else {
-        // The first release with databases has no error of its own for newer rules.
-        let expected = if released_rules == 1 { "Version" } else { "Rules" };
         let error = String::from_utf8(command(released, "3", 1).output()?.stderr)?;
-        if !error.contains(expected) {
+        if !error.contains("Rules") {
             return Err(format!("the released library does not ask for an upgrade: {error}").into());
         }
     }
@@ -192,9 +190,7 @@ async fn check_events(id: u64, expected: &[String]) -> Outcome {
 }
 
 /// Returns the tag and the version of each accepted command.
-async fn write(is_done: Arc<AtomicBool>, released_rules: u32) -> Outcome<Vec<String>> {
-    // The index of the disputed command that each version must abort.
-    let aborted_at = |version: u32| usize::from(version == 3 || released_rules != 1);
+async fn write(is_done: Arc<AtomicBool>) -> Outcome<Vec<String>> {
     let client = connect(&[1, 2, 3]);
     let mut accepted = Vec::new();
     for tag in (0..).take_while(|_| !is_done.load(Relaxed)) {
@@ -203,7 +199,7 @@ async fn write(is_done: Arc<AtomicBool>, released_rules: u32) -> Outcome<Vec<Str
             .execute(format!("INSERT INTO events VALUES (NULL, {tag}, $version); {disputed}"))
             .await
         {
-            Ok(version) if tag % 3 == aborted_at(version) => {
+            Ok(_) if tag % 3 == 1 => {
                 return Err(format!("the command {tag} ran under the wrong rules").into());
             }
             Ok(version) => accepted.push(format!("{tag}@{version}")),
