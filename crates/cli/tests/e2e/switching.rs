@@ -242,17 +242,61 @@ fn empty_directories_of_etcd_are_no_data() {
 }
 
 #[test]
-fn an_adoption_without_data_is_reported() {
+fn an_adoption_without_data_founds_no_cluster() {
     on_host(async |host| {
         let named = format!("{}, and contains no data", host.path("typo").display());
         host.expect("preflight -- --data-dir typo", true, &named);
-        host.expect("preflight -- --data-dir typo --adopt-etcd", false, "would start empty");
+        host.expect("preflight -- --data-dir typo --adopt-etcd", false, "has no data");
         host.expect("preflight -- --data-dir 3.7 --adopt-etcd", true, "contains etcd's data");
-        for is_new in [true, false] {
-            host.serve("serve --data-dir typo --adopt-etcd").await;
-            assert_eq!(host.log().contains("has found no data"), is_new, "{}", host.log());
+
+        let alone = format!("--initial-cluster default=http://127.0.0.1:{}", host.ports[1]);
+        let with_peer = format!("{alone},b=http://127.0.0.1:{}", free_ports(1)[0]);
+        let error = format!("{}: the directory has no data", host.path("typo").display());
+        for line in ["serve", "etcd", "serve --force-new-cluster", &format!("serve {alone}")] {
+            host.refuses(&format!("{line} --data-dir typo --adopt-etcd"), &error).await;
+            assert!(!host.path("typo").exists(), "{line}");
         }
+        // The first refusal must leave nothing that counts as data.
+        for _ in 0..2 {
+            host.refuses(&format!("serve {with_peer} --data-dir typo --adopt-etcd"), &error).await;
+            assert!(!host.log().contains("creating a new"), "{}", host.log());
+        }
+        host.serve("serve --data-dir typo").await;
+        host.serve("serve --data-dir typo --adopt-etcd").await;
         host.expect("preflight -- --data-dir typo --adopt-etcd", true, "contains Kontiki's data");
+    });
+}
+
+#[test]
+fn an_adoption_without_data_joins_only_as_an_added_member() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::unstarted_with(2);
+        let adopt = |servers: &mut Servers, index, value: &str| {
+            servers.set_env(index, "KONTIKI_ADOPT_ETCD", value.to_owned());
+        };
+        servers.start(0);
+        until("the founder starts", async || {
+            servers.log(0).contains("started the member").then_some(())
+        })
+        .await;
+        // Its vote would complete the empty cluster of its peer.
+        adopt(&mut servers, 1, "true");
+        servers.become_joiner(1);
+        servers.start(1);
+        assert!(!end_of(servers.child(1), "the refusal").await.success());
+        assert!(servers.log(1).contains("the directory has no data"), "{}", servers.log(1));
+        servers.kill(1);
+
+        adopt(&mut servers, 1, "false");
+        servers.start(1);
+        servers.until_ready(1).await;
+        servers.client(1).await.put("a", "1", None).await.unwrap();
+        let added = servers.make_joiner();
+        adopt(&mut servers, added, "true");
+        servers.add_member(added).await;
+        servers.until_ready(added).await;
+        assert_eq!(servers.client(added).await.get("a", None).await.unwrap().count(), 1);
     });
 }
 

@@ -22,6 +22,13 @@ pub enum EtcdDataError {
         /// The underlying I/O error.
         source: io::Error,
     },
+    /// The directory is missing or unused, and the member would bootstrap a cluster.
+    #[error(
+        "the directory has no data, and this member would create an empty cluster; check \
+         --data-dir and its volume. Only to create an empty cluster, remove KONTIKI_ADOPT_ETCD or \
+         --adopt-etcd"
+    )]
+    NoData,
     /// etcd holds the lock of its database.
     #[error("etcd is still running; stop its clients, and stop it with SIGTERM")]
     Running,

@@ -200,12 +200,6 @@ pub(crate) async fn resolve_mode(
             }
             if others.is_empty() || may_bootstrap(ask, &mut etcd).await? {
                 registry.note_names(&voters);
-                let unless = ", unless the other initial members have already created it";
-                tracing::info!(
-                    members = voters.members.len(),
-                    "the data directory has no data; creating a new, empty cluster{}",
-                    if others.is_empty() { "" } else { unless },
-                );
                 return Ok(Resolved { mode, advertised, is_founding: true });
             }
             (others, "")

@@ -1,5 +1,7 @@
 //! The steps of a start that inspect and mark the data directory. All of them block.
 
+use std::path;
+
 use kontiki::Identity;
 
 use super::{
@@ -9,6 +11,7 @@ use super::{
 use crate::{
     Server, ServerConfig, ServerOptions, StartError,
     config::{BootstrapMode, ConfigError, options::Password},
+    error::EtcdDataError,
     storage::{
         data_dir::{self, Marker},
         etcd::files::EtcdFiles,
@@ -29,7 +32,22 @@ pub(super) fn open(
         let (adoption, identity) = Adoption::prepare(etcd, config, options)?;
         return Ok((Some(identity), Some(adoption)));
     }
-    Ok((identity(config, options)?, None))
+    let found = identity(config, options)?;
+    // A sole founder has no peer to join, so it is rejected before it creates any file.
+    if options.adopts_etcd
+        && found.is_none()
+        && let BootstrapMode::Founder { voters, .. } = config.check(false)?.bootstrap_mode
+        && voters.len() == 1
+    {
+        return Err(nothing_to_adopt(config));
+    }
+    Ok((found, None))
+}
+
+/// `--adopt-etcd` states that data exists, so an empty cluster would hide a wrong `--data-dir`.
+fn nothing_to_adopt(config: &ServerConfig) -> StartError {
+    let dir = path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
+    StartError::Adoption { dir, source: EtcdDataError::NoData }
 }
 
 pub(super) fn identity(
@@ -49,11 +67,25 @@ fn check_links(config: &ServerConfig, options: &ServerOptions) -> Result<(), Sta
 
 /// Marks the directory of a member that has data or is about to write some. Until then, etcd may
 /// still take the directory back.
+///
+/// With `--adopt-etcd`, only a member that was added to a running cluster may start without data. An
+/// initial member would create an empty cluster, or give its vote to a peer that does.
 pub(super) fn occupy(
     config: &ServerConfig,
     options: &ServerOptions,
     resolved: &Resolved,
 ) -> Result<(), StartError> {
+    if options.adopts_etcd && resolved.is_founding {
+        return Err(nothing_to_adopt(config));
+    }
+    if let BootstrapMode::Founder { voters, .. } = &resolved.mode {
+        let unless = ", unless the other initial members have already created it";
+        tracing::info!(
+            members = voters.len(),
+            "the data directory has no data; creating a new, empty cluster{}",
+            if voters.len() == 1 { "" } else { unless },
+        );
+    }
     let dir = &config.data_dir;
     EtcdFiles::of(dir).guard_and_report();
     let root_pending = Marker::root_pending(dir);
