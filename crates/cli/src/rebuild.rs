@@ -25,13 +25,16 @@ Rebuilding can change the data in two ways:
   - Acknowledged writes that this member had not stored are lost.
   - Unacknowledged writes in this member's log become committed.
 
+The revision rises and the history is discarded, so that watchers reload their state instead of
+missing writes.
+
 Choose the survivor with the most up-to-date log, using each survivor's /metrics. Compare
 kontiki_log_last_term first. If the terms are equal, compare the larger of kontiki_log_last_index
 and kontiki_applied_index. Stop that member, and rebuild only that one. Then add the other servers
 as new members with empty data directories, using `kontiki members add`.
 
 Example:
-  kontiki rebuild --data-dir /var/lib/kontiki --bump-revision
+  kontiki rebuild --data-dir /var/lib/kontiki
   kontiki serve --name n1 --data-dir /var/lib/kontiki …    # with the same flags as before";
 
 /// The text that the user must type to confirm.
@@ -56,8 +59,8 @@ pub(crate) struct RebuildArgs {
     #[arg(long)]
     i_accept_data_loss: bool,
 
-    /// Raise the revision and discard the history, so that no lost revision is reused. COUNT
-    /// defaults to 1000000000, or a multiple that exceeds every timeline of the archive
+    /// Amount to add to the revision, so that no lost revision is reused; 0 keeps the history and
+    /// reuses them (default: 1000000000, or a multiple that exceeds every timeline of the archive)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(i64).range(0..=1 << 58))]
     #[expect(
         clippy::option_option,
@@ -105,19 +108,18 @@ async fn plan_bump(
             )?;
         }
     }
-    let bump =
-        args.bump_revision.map_or(0, |it| it.unwrap_or_else(|| bump_above(&timelines, revision)));
+    let bump = args.bump_revision.flatten().unwrap_or_else(|| bump_above(&timelines, revision));
     if bump == 0 {
         writeln!(
             stdout,
-            "Warning: without --bump-revision, the revisions of lost writes are reused. Watchers can then\n\
+            "Warning: with --bump-revision 0, the revisions of lost writes are reused. Watchers can then\n\
              miss events, and fencing tokens can repeat."
         )?;
     } else {
         writeln!(
             stdout,
             "The revision rises by {bump}, and all history is discarded. The feature level rises to 6, so\n\
-             every member needs this version, and a lower --feature-level-max must be removed."
+             a lower --feature-level-max must be removed."
         )?;
     }
     Ok(bump)

@@ -5,13 +5,21 @@
 
 use std::path::Path;
 
-use crate::{Rebuild, StartError, storage::data_dir::Marker};
+use crate::{
+    Rebuild, ServerOptions, StartError,
+    config::{ConfigError, features},
+    storage::data_dir::Marker,
+};
 
-/// Rebuilds the cluster if `is_requested` is new since the last start. Performs blocking I/O.
-pub(super) fn apply(data_dir: &Path, is_requested: bool, has_data: bool) -> Result<(), StartError> {
+/// Rebuilds the cluster if the flag is new since the last start. Performs blocking I/O.
+pub(super) fn apply(
+    data_dir: &Path,
+    options: &ServerOptions,
+    has_data: bool,
+) -> Result<(), StartError> {
     let marker = Marker::force_disabled(data_dir);
     let failed = |source| StartError::DataDir { path: marker.path().to_owned(), source };
-    if !is_requested {
+    if !options.forces_new_cluster {
         return Ok(());
     }
     if marker.is_set().map_err(failed)? {
@@ -23,15 +31,25 @@ pub(super) fn apply(data_dir: &Path, is_requested: bool, has_data: bool) -> Resu
         return Ok(());
     }
     if has_data {
-        // If the process ends before the marker is set, the next start repeats this harmlessly.
+        // The rebuilt member could not start with this limit.
+        if options.feature_level_max.is_some_and(|level| level < features::REVISION_BUMP) {
+            let why = format!(
+                "raises the revision, which needs feature level {}; remove --feature-level-max, or \
+                 run `kontiki rebuild --bump-revision 0`",
+                features::REVISION_BUMP
+            );
+            return Err(ConfigError::new("force-new-cluster", why).into());
+        }
+        // If the process ends before the marker is set, the next start repeats this, which only
+        // raises the revision further.
         let report = Rebuild::new(data_dir.to_owned()).run();
         let report = report.map_err(|error| StartError::Rebuild(error.into()))?;
         tracing::warn!(
             %report,
             "forced a new single-member cluster; remove --force-new-cluster, and add the other \
              servers as new members with empty data directories. If the cluster had a witness, \
-             acknowledged writes that only another data node stored are discarded. Their revisions \
-             are reused; `kontiki rebuild --bump-revision` prevents that"
+             acknowledged writes that only another data node stored are discarded. The revision has \
+             risen and the history is compacted, so that watchers reload their state"
         );
     } else {
         tracing::warn!("ignoring --force-new-cluster, because the server has no data");

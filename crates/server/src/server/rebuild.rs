@@ -23,7 +23,10 @@ use kontiki_store::{OpenError, Store, StoreOptions};
 use super::recovery_record;
 use crate::{
     StartError,
-    archive::origin::{Kind, Origin},
+    archive::{
+        DEFAULT_BUMP,
+        origin::{Kind, Origin},
+    },
     config::{features, host_and_port, raft_address},
     state::{machine::command, members},
     storage::{
@@ -42,7 +45,7 @@ const BUMP_MAX: i64 = 1 << 58;
 /// This is an offline operation and a last resort. The member keeps its ID, name and data. All
 /// other members are removed, and must rejoin with empty data directories.
 #[doc(alias("force_new_cluster", "disaster_recovery"))]
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Rebuild {
     /// The server's `--data-dir`.
@@ -51,8 +54,9 @@ pub struct Rebuild {
     pub peer_url: Option<String>,
     /// Whether to continue if log entries were lost to corruption.
     pub accept_damage: bool,
-    /// The amount to add to the revision. This prevents the reuse of revisions that this member has
-    /// not received. Unless it is 0, all history is compacted, and the feature level rises to 6.
+    /// The amount to add to the revision, by default [`DEFAULT_BUMP`]. This prevents the reuse of
+    /// revisions that this member has not received. Unless it is 0, all history is compacted, and
+    /// the feature level rises to 6.
     pub bump_revision: i64,
 }
 
@@ -136,7 +140,7 @@ impl Rebuild {
     /// Creates a rebuild request for `data_dir`.
     #[must_use]
     pub fn new(data_dir: PathBuf) -> Self {
-        Self { data_dir, ..Self::default() }
+        Self { data_dir, peer_url: None, accept_damage: false, bump_revision: DEFAULT_BUMP }
     }
 
     /// Reads the identity of the member without modifying the directory.

@@ -204,8 +204,10 @@ async fn identify(
     }
     // This rejects the directory of another member, so it must precede a rebuild.
     found.map_or(Ok(()), |found| bootstrap::adopt_identity(config, found, &registry))?;
-    let (data_dir, is_forced) = (config.data_dir.clone(), options.forces_new_cluster);
-    run_blocking(move || force_new_cluster::apply(&data_dir, is_forced, has_data)).await?;
+    with_settings(config, options, move |config, options| {
+        force_new_cluster::apply(&config.data_dir, options, has_data)
+    })
+    .await?;
     Ok(registry)
 }
 

@@ -77,7 +77,7 @@ fn a_second_restore_continues_above_the_first() {
 }
 
 #[test]
-fn a_rebuild_from_a_stale_member_can_continue_above_the_lost_revisions() {
+fn a_rebuild_from_a_stale_member_continues_above_the_lost_revisions() {
     let _shared = shared();
     run(async {
         let mut servers = archiving_cluster(3, &[]);
@@ -95,13 +95,15 @@ fn a_rebuild_from_a_stale_member_can_continue_above_the_lost_revisions() {
         (1..3).for_each(|index| servers.kill(index));
 
         fs::write(servers.dir.path().join("key"), "k".repeat(64)).unwrap();
-        assert!(rebuild(&servers, "--archive-key-file key").contains("is unreadable"));
-        let output = rebuild(&servers, "");
         assert!(
-            output.contains("the archive is newer") && output.contains("without --bump-revision"),
+            rebuild(&servers, "--bump-revision 0 --archive-key-file key").contains("is unreadable")
+        );
+        let output = rebuild(&servers, "--bump-revision 0");
+        assert!(
+            output.contains("the archive is newer") && output.contains("are reused"),
             "{output}"
         );
-        rebuild(&servers, "--bump-revision");
+        rebuild(&servers, "");
         (1..3).for_each(|index| servers.mark_removed(index));
         servers.start(0);
         servers.until_ready(0).await;

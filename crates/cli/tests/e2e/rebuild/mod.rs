@@ -3,7 +3,9 @@
 mod identity;
 mod impostors;
 
-use crate::servers::{Servers, kontiki, run, shared, until};
+use etcd_client::WatchOptions;
+
+use crate::servers::{Servers, end_of, kontiki, run, shared, until};
 
 /// Waits until the server responds, and returns its cluster ID.
 async fn cluster_id(servers: &Servers, index: usize) -> u64 {
@@ -12,6 +14,17 @@ async fn cluster_id(servers: &Servers, index: usize) -> u64 {
         Some(status.header()?.cluster_id())
     })
     .await
+}
+
+/// Checks that a client cannot resume a watch after `seen`, which may be the revision of a lost write.
+async fn assert_watch_is_canceled(servers: &Servers, seen: i64) {
+    let mut client = servers.client(0).await;
+    let revision = client.put("next", "1", None).await.unwrap().header().unwrap().revision();
+    assert!(seen < revision, "revision {revision} is reused");
+    let options = WatchOptions::new().with_start_revision(seen + 1);
+    let mut watch = client.watch("next", Some(options)).await.unwrap();
+    assert!(watch.message().await.unwrap().unwrap().created());
+    assert!(seen < watch.message().await.unwrap().unwrap().compact_revision());
 }
 
 #[test]
@@ -50,6 +63,7 @@ fn a_survivor_is_rebuilt_as_a_single_member_cluster() {
         assert_eq!(got.kvs()[0].value_str().unwrap(), "world");
         client.put("alone", "yes", None).await.unwrap();
         assert_eq!(client.member_list().await.unwrap().members().len(), 1);
+        assert_watch_is_canceled(&servers, 100).await;
         let new_id = cluster_id(&servers, 0).await;
         assert_ne!(new_id, old_id, "the rebuilt cluster has a new ID");
 
@@ -84,7 +98,14 @@ fn force_new_cluster_takes_effect_once() {
             client.member_list().await.unwrap().members().len()
         };
         servers.set_flag("--force-new-cluster=true");
+        servers.set_flag("--feature-level-max=5");
+        servers.start(0);
+        assert!(!end_of(servers.child(0), "the refusal").await.success());
+        assert!(servers.log(0).contains("remove --feature-level-max"), "{}", servers.log(0));
+        servers.kill(0);
+        servers.set_flag("--feature-level-max=6");
         assert_eq!(restart(&mut servers).await, 1);
+        assert_watch_is_canceled(&servers, 100).await;
 
         // The flag stays set, also on a member that joins.
         servers.mark_removed(1);
