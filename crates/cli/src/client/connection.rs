@@ -214,8 +214,9 @@ methods! {
 
 streams! {
     range_stream(pb::RangeRequest) -> pb::RangeStreamResponse, "/etcdserverpb.KV/RangeStream";
-    snapshot(pb::SnapshotRequest) -> pb::SnapshotResponse, "/etcdserverpb.Maintenance/Snapshot";
-    snapshot_with_history(pb::SnapshotRequest) -> pb::SnapshotResponse,
+    snapshot(kontikipb::SnapshotRequest) -> pb::SnapshotResponse,
+        "/etcdserverpb.Maintenance/Snapshot";
+    snapshot_with_history(kontikipb::SnapshotRequest) -> pb::SnapshotResponse,
         "/kontikipb.Maintenance/SnapshotWithHistory";
     watch(pb::WatchRequest) -> pb::WatchResponse, "/etcdserverpb.Watch/Watch";
     lease_keep_alive(pb::LeaseKeepAliveRequest) -> pb::LeaseKeepAliveResponse,

@@ -6,6 +6,7 @@ pub(crate) mod auth;
 mod backup_file;
 mod check;
 mod downgrade;
+mod download;
 mod endpoint;
 mod etcdutl;
 mod kv;

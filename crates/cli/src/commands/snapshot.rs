@@ -2,27 +2,21 @@
 
 use std::{
     fs::{self, File, TryLockError},
-    io::{self, IsTerminal as _, Write as _},
+    io::{self, IsTerminal as _},
     os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use clap::{Args, Subcommand};
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use kontiki_server::{
-    BackupError, BackupHash, BackupSummary, EtcdDirectory,
-    proto::etcdserverpb::{RangeRequest, SnapshotRequest, SnapshotResponse},
-};
-use tokio::time;
-use tonic::{Code, Status, Streaming};
+use kontiki_server::{BackupError, BackupHash, BackupSummary, EtcdDirectory};
 
 use super::{
     backup_file::{BackupFile, Checksum},
+    download::{Download, DownloadArgs},
     restore::{RestoreArgs, restore},
 };
 use crate::{
-    client::{ClientArgs, Connection, describe},
+    client::ClientArgs,
     failure::{Failure, with_causes},
     output::Output,
     program::Program,
@@ -38,12 +32,6 @@ Examples:
   kontiki snapshot restore backup.db --all --data-dir restored \\
     --initial-cluster n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380";
 
-const NO_HISTORY: &str =
-    "--history needs a newer Kontiki server; omit it for etcd, which always includes history";
-
-/// How long `save` waits for the member to confirm that it is up to date.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
-
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct SnapshotArgs {
@@ -54,14 +42,13 @@ pub(crate) struct SnapshotArgs {
 #[derive(Debug, Subcommand)]
 #[command(disable_help_subcommand = true)]
 enum Action {
-    /// Write a backup of a running cluster to a file
+    /// Write a backup with all acknowledged writes of a running cluster to a file
     Save {
         /// Path of the backup file to write, or - for standard output
         file: PathBuf,
 
-        /// Include all revisions since the last compaction, as etcd does
-        #[arg(long)]
-        history: bool,
+        #[command(flatten)]
+        download: DownloadArgs,
     },
     #[command(flatten)]
     Offline(Offline),
@@ -143,10 +130,10 @@ pub(super) async fn snapshot(
     stdout: &mut dyn io::Write,
 ) -> Result<(), Failure> {
     match args.action {
-        Action::Save { file, history } if file.as_os_str() == "-" => {
-            save_to_stdout(history, client, stdout).await
+        Action::Save { file, download } if file.as_os_str() == "-" => {
+            save_to_stdout(download, client, stdout).await
         }
-        Action::Save { file, history } => save(&file, history, client, stdout).await,
+        Action::Save { file, download } => save(&file, download, client, stdout).await,
         Action::Offline(command) => command.run(client.output(stdout)),
     }
 }
@@ -254,74 +241,9 @@ pub(super) fn create_exclusive(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Whether the member has all acknowledged writes. Kontiki and etcd both back up their local state
-/// without a quorum, and the response does not say so. A linearizable read proves it.
-async fn is_up_to_date(server: &mut Connection) -> bool {
-    let read = RangeRequest { key: "health".into(), count_only: true, ..RangeRequest::default() };
-    matches!(time::timeout(QUORUM_TIMEOUT, server.range(read)).await, Ok(Ok(_)))
-}
-
-/// A backup that the server has started to send.
-struct Download {
-    responses: Streaming<SnapshotResponse>,
-    is_current: bool,
-}
-
-impl Download {
-    async fn start(client: &ClientArgs, has_history: bool) -> Result<Self, Failure> {
-        let mut server = client.connect().await?;
-        let is_current = is_up_to_date(&mut server).await;
-        let started = client.with_timeout(async {
-            if !has_history {
-                return server.snapshot(SnapshotRequest {}).await;
-            }
-            server.snapshot_with_history(SnapshotRequest {}).await.map_err(|status| {
-                match status.code() {
-                    Code::Unimplemented => Status::failed_precondition(NO_HISTORY),
-                    _ => status,
-                }
-            })
-        });
-        Ok(Self { responses: started.await?, is_current })
-    }
-
-    /// Passes each chunk to `write`. Returns the server's version, which is empty before etcd 3.6.
-    async fn receive(
-        &mut self,
-        mut write: impl FnMut(&[u8]) -> Result<(), Failure>,
-    ) -> Result<String, Failure> {
-        let bar = ProgressBar::no_length().with_finish(ProgressFinish::AndClear);
-        let template = "{bar:40} {bytes} of {total_bytes}, {eta} left";
-        if let Ok(style) = ProgressStyle::with_template(template) {
-            bar.set_style(style);
-        }
-        let mut version = String::new();
-        while let Some(response) =
-            self.responses.message().await.map_err(|status| Failure::new(describe(&status)))?
-        {
-            write(&response.blob)?;
-            bar.inc(response.blob.len() as u64);
-            bar.set_length(bar.position() + response.remaining_bytes);
-            version = response.version;
-        }
-        Ok(version)
-    }
-
-    fn warn_if_stale(&self) -> io::Result<()> {
-        if self.is_current {
-            return Ok(());
-        }
-        writeln!(
-            io::stderr(),
-            "Warning: the member did not reach a quorum, so the backup may lack recent writes; if \
-             other members are available, save another backup from one of them"
-        )
-    }
-}
-
 /// Writes only the backup. Its checksum comes last, so only the exit code can report a mismatch.
 async fn save_to_stdout(
-    has_history: bool,
+    args: DownloadArgs,
     client: &ClientArgs,
     stdout: &mut dyn io::Write,
 ) -> Result<(), Failure> {
@@ -332,7 +254,7 @@ async fn save_to_stdout(
              -t to kubectl or docker",
         ));
     }
-    let mut download = Download::start(client, has_history).await?;
+    let mut download = Download::start(args, client).await?;
     let mut checksum = Checksum::new();
     let received = download.receive(|bytes| {
         checksum.update(bytes);
@@ -346,13 +268,13 @@ async fn save_to_stdout(
 /// Writes a temporary file, and renames it once it is complete and verified.
 async fn save(
     path: &Path,
-    has_history: bool,
+    args: DownloadArgs,
     client: &ClientArgs,
     stdout: &mut dyn io::Write,
 ) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::new(format!("{}: {error}", path.display()));
     let (file, part) = output_paths(path)?;
-    let mut download = Download::start(client, has_history).await?;
+    let mut download = Download::start(args, client).await?;
     let locked = create_exclusive(&part).map_err(failed)?;
     let received = async {
         let mut out = BackupFile::new(&locked).map_err(failed)?;

@@ -11,7 +11,7 @@ use crate::{
         clients::{Clients, Kept},
     },
     net::grpc::{self, Requests, ResponseSender},
-    proto::{API_VERSION, etcdserverpb as pb},
+    proto::{API_VERSION, etcdserverpb as pb, kontikipb},
     state::{
         backup::Backup,
         lanes::{Lane, NO_CONNECTION},
@@ -35,15 +35,23 @@ pub(crate) async fn snapshot(
     service: Arc<Service>,
     caller: Caller,
     has_history: bool,
-    mut requests: Requests<pb::SnapshotRequest>,
+    mut requests: Requests<kontikipb::SnapshotRequest>,
     responses: ResponseSender,
 ) {
     let sent = async {
         let request = requests.next().await?.unwrap_or_default();
-        let wait = QUORUM_TIMEOUTS * service.settings.timing.election_timeout;
-        let barrier = service.env.timeout(wait, service.read_barrier()).await;
-        let permit = access::admit(&service, &caller, &request).await?;
-        if !matches!(barrier, Some(Ok(()))) {
+        let barrier = if request.requires_quorum {
+            service.read_barrier().await
+        } else {
+            let wait = QUORUM_TIMEOUTS * service.settings.timing.election_timeout;
+            let barrier = service.env.timeout(wait, service.read_barrier()).await;
+            barrier.unwrap_or_else(|| Err(Refusal::TimedOut.into()))
+        };
+        let permit = access::admit(&service, &caller, &pb::SnapshotRequest {}).await?;
+        if let Err(failure) = barrier {
+            if request.requires_quorum {
+                return Err(failure);
+            }
             // This member may have missed `auth enable`, and a backup contains password hashes.
             let auth = service.auth.state();
             if !auth.table.is_enabled && !auth.table.users.is_empty() {

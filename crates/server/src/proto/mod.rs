@@ -107,6 +107,24 @@ pub mod kontikipb {
         pub lacks_access: bool,
     }
 
+    /// etcd's empty `SnapshotRequest`, with a field that etcd and releases before 0.2.0 ignore.
+    #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+    #[non_exhaustive]
+    pub struct SnapshotRequest {
+        /// Whether a member without a quorum fails instead of backing up its local state.
+        // The tag leaves room for fields that etcd may add.
+        #[prost(bool, tag = "1000")]
+        pub requires_quorum: bool,
+    }
+
+    impl SnapshotRequest {
+        /// Creates a request for a backup with all acknowledged writes.
+        #[must_use]
+        pub const fn requiring_quorum() -> Self {
+            Self { requires_quorum: true }
+        }
+    }
+
     /// Asks the leader to upload a snapshot to its archive. The response is a `TimelineResponse`. The
     /// snapshot is complete when [`ArchiveHealth::verified_snapshot`] exceeds its `sequence`.
     #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]

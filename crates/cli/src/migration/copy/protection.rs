@@ -1,5 +1,5 @@
 //! Enables authentication at the destination of an exact import, before any key of a source with
-//! authentication arrives there.
+//! authentication arrives there. It stays enabled after the import.
 //!
 //! The import then needs credentials of its own, also when it is resumed. It creates a temporary
 //! user with the root role, whose password it derives from the credentials for the source.
@@ -93,27 +93,11 @@ impl Protection {
         if let Err(status) = enabled
             && !is_enabled(to).await?
         {
-            // Otherwise a rerun would disable the authentication that the operator enables next.
+            // Otherwise it would become a second root when the operator enables authentication.
             Self::delete_user(to).await?;
             return Err(status);
         }
         to.log_in(USER, password).await
-    }
-
-    /// Deletes the temporary user. If the import runs as that user, also disables authentication,
-    /// unless `keeps_auth` is set. Returns whether it did that.
-    pub(crate) async fn end(&self, keeps_auth: bool) -> Result<bool, Status> {
-        let to = &self.to;
-        let users = call!(to, user_list, pb::AuthUserListRequest {})?.users;
-        if !users.iter().any(|name| name == USER) {
-            return Ok(false);
-        }
-        // The operator may have enabled authentication after an import was killed.
-        let keeps_auth = keeps_auth || !to.has_logged_in();
-        if !keeps_auth {
-            call!(to, auth_disable, pb::AuthDisableRequest {})?;
-        }
-        Self::delete_user(to).await.map(|()| !keeps_auth)
     }
 
     /// Deletes the temporary user, if it exists.

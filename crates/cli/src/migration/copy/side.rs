@@ -96,11 +96,6 @@ impl Side {
         Ok(())
     }
 
-    /// Whether [`log_in`](Self::log_in) has replaced the operator's credentials.
-    pub(crate) fn has_logged_in(&self) -> bool {
-        self.logged_in.borrow().is_some()
-    }
-
     /// Records whether the cluster rejects linearizable reads because of an exact import.
     pub(crate) fn set_importing(&self, is_importing: bool) {
         self.is_importing.set(is_importing);

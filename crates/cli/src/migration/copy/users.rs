@@ -15,7 +15,7 @@ use base64::{
 use kontiki_server::proto::{
     authpb::{Permission, User},
     etcdserverpb as pb,
-    kontikipb::ImportAction,
+    kontikipb::{ImportAction, SnapshotRequest},
 };
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Deserialize, Serialize};
@@ -59,6 +59,8 @@ pub(crate) struct Users {
     pub(crate) is_without_root: bool,
     /// Whether authentication is enabled at the source but not at the destination.
     pub(crate) needs_auth_enabled: bool,
+    /// Whether authentication is enabled at the destination.
+    pub(crate) is_auth_enabled: bool,
 }
 
 /// Synchronizes users and roles. Those that were never at the source are kept.
@@ -143,6 +145,7 @@ impl UserCopier {
             without_password: self.without_password.clone(),
             is_without_root: wanted.users.contains_key(ROOT) && !has_root,
             needs_auth_enabled: wanted.is_enabled && !had.is_enabled,
+            is_auth_enabled: had.is_enabled,
         }))
     }
 
@@ -326,7 +329,7 @@ async fn download_users(from: &Side) -> Result<BTreeMap<String, User>, Failure> 
             Ok(file) => file,
             Err(error) => return Ok(Err(error)),
         };
-        let mut chunks = server.snapshot(pb::SnapshotRequest {}).await?;
+        let mut chunks = server.snapshot(SnapshotRequest::requiring_quorum()).await?;
         while let Some(chunk) = chunks.message().await? {
             if let Err(error) = file.write_all(&chunk.blob) {
                 return Ok(Err(error));

@@ -30,8 +30,8 @@ every key. You can then point the clients at the new cluster.
 
 A full import into an empty Kontiki cluster preserves all revisions, and verifies the history too.
 Until it ends, that cluster is not ready: it rejects other writes, watches, linearizable reads and
-backups, and requires authentication if the source does. Any other import assigns new revisions in
-the original order of creation.
+backups. If the source requires authentication, the import enables it there for good. Any other
+import assigns new revisions in the original order of creation.
 
 To resume an interrupted import, rerun the same command.
 
@@ -68,12 +68,12 @@ pub(crate) struct ImportArgs {
     #[arg(long, conflicts_with = "prefix")]
     require_revisions: bool,
 
-    /// If the import has enabled authentication at the destination, leave it enabled at the end
-    #[arg(long, conflicts_with = "prefix")]
+    /// Has no effect, because an import never disables authentication
+    #[arg(long, hide = true)]
     keep_auth: bool,
 
     /// End an unfinished import, so that the destination accepts writes with its incomplete data
-    #[arg(long, conflicts_with_all = ["from", "prefix", "once", "overwrite", "require_revisions", "keep_auth"])]
+    #[arg(long, conflicts_with_all = ["from", "prefix", "once", "overwrite", "require_revisions"])]
     abort: bool,
 }
 
@@ -144,7 +144,8 @@ pub(crate) async fn import(
         let (import, users) = Box::pin(Import::begin(args, client, Rc::clone(&progress))).await?;
         let done = Box::pin(import.run(users, interrupts)).await;
         import.heartbeat.end().await;
-        import.end_protection(done?).await
+        let done = done?;
+        import.end_protection().await.map(|()| done)
     });
     let done = LocalSet::new().run_until(work).await;
     progress.end();
@@ -174,11 +175,15 @@ pub(crate) async fn import(
     Ok(client.output(stdout).answer(&answer)?)
 }
 
-/// The manual steps that remain before authentication can be enabled at the destination.
+/// The state of authentication at the destination, and the manual steps that remain.
 /// The commands name the destination, because the default endpoints may be those of the source.
 fn remaining_auth_steps(users: &Users, destination: &ClientArgs) -> String {
-    let at = format!("--endpoints {}", destination.endpoints.join(","));
+    let mut at = format!("--endpoints {}", destination.endpoints.join(","));
     let mut words = String::new();
+    if users.is_auth_enabled {
+        at += " --user root";
+        words += "\nAuthentication is enabled at the destination.";
+    }
     if !users.without_password.is_empty() {
         words += &format!(
             "\n\
@@ -279,16 +284,13 @@ impl Import {
         Ok(())
     }
 
-    /// Without `--keep-auth`, the destination ends as scripts for earlier releases expect it: they
-    /// add root and enable authentication without credentials.
-    async fn end_protection(&self, mut done: Done) -> Result<Done, Failure> {
-        if self.copy.importer.is_some() {
-            let ended = self.protection.end(self.args.keep_auth).await;
-            if ended.map_err(|status| self.copy.to.failure(&status))? {
-                done.users.get_or_insert_default().needs_auth_enabled = true;
-            }
+    /// Deletes the import's own user, so this must be the last request.
+    async fn end_protection(&self) -> Result<(), Failure> {
+        let Copy { to, importer, .. } = &self.copy;
+        if importer.is_some() {
+            Protection::delete_user(to).await.map_err(|status| to.failure(&status))?;
         }
-        Ok(done)
+        Ok(())
     }
 
     /// Synchronizes the destination with one revision of the source, and returns a follower that

@@ -99,7 +99,8 @@ fn a_member_that_has_not_caught_up_rejects_a_backup() {
         let dir = directory();
         let file = dir.path().join("backup.db");
         until("the backup is rejected", async || {
-            let output = save(&servers, &file);
+            let line = format!("snapshot save {} --allow-stale", file.display());
+            let output = says(&servers.endpoint(0), &format!("{line} --command-timeout 1s"));
             assert!(!file.exists(), "{output}");
             output.contains("etcdserver: this member").then_some(())
         })
@@ -183,26 +184,6 @@ fn restore_and_rebuild_keep_the_owner_of_the_data_directory() {
         assert!(rebuilt.status.success(), "{rebuilt:?}");
         assert_eq!(foreign_files(), "");
         assert_eq!(fs::metadata(&file).unwrap().uid(), me, "a link was followed");
-    });
-}
-
-#[test]
-fn a_backup_without_a_quorum_warns_the_operator() {
-    let _shared = shared();
-    run(async {
-        let mut servers = cluster_with_one_key().await;
-        let dir = directory();
-        let file = dir.path().join("backup.db");
-        let save = |servers: &Servers| {
-            let endpoint = format!("--endpoints={}", servers.endpoint(0));
-            let output = kontiki(&["snapshot", "save", file.to_str().unwrap(), &endpoint]);
-            assert!(output.status.success(), "{output:?}");
-            String::from_utf8(output.stderr).unwrap()
-        };
-        assert_eq!(save(&servers), "");
-        servers.kill(1);
-        servers.kill(2);
-        assert!(save(&servers).contains("the backup may lack recent writes"));
     });
 }
 

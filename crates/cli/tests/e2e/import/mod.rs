@@ -356,9 +356,11 @@ fn an_import_supports_tls_and_authentication() {
         assert!(nobody.contains("the source: ") && nobody.contains("pass --from-user"), "{nobody}");
         let nobody = to.says(&format!("{flags} --from-user root:r"));
         assert!(nobody.contains("the destination: ") && nobody.contains("pass --user"), "{nobody}");
-        let told = to.says(&format!("{flags} --from-user root:r --user root:r"));
+        // Scripts for earlier releases pass --keep-auth.
+        let told = to.says(&format!("{flags} --from-user root:r --user root:r --keep-auth"));
         assert!(told.contains("The clusters match: 1 keys"), "{told}");
         assert_eq!(to.says("get a --user root:r"), "a\n1\n");
+        assert!(to.says("get a").contains("pass --user"));
     });
 }
 
@@ -412,10 +414,15 @@ fn an_import_from_an_older_source_supports_authentication() {
         let status = end_of(&mut import.child, "the end of the import").await;
         assert!(status.success(), "{}", import.read("err"));
         let told = import.read("out");
-        assert!(told.contains(&format!("`kontiki auth enable --endpoints {at}`")), "{told}");
+        assert!(told.contains("Authentication is enabled at the destination"), "{told}");
 
-        // The imported root user does not prevent the released procedure, which adds its own.
-        for line in ["user add root:new", "auth enable", "auth disable --user root:new"] {
+        // Without authentication, the imported root user can be replaced once.
+        for line in [
+            "auth disable --user root:r",
+            "user add root:new",
+            "auth enable",
+            "auth disable --user root:new",
+        ] {
             let told = to.says(line);
             assert!(!told.contains("Error"), "{line}: {told}");
         }

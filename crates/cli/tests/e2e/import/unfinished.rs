@@ -49,7 +49,7 @@ fn an_unfinished_import_serves_no_current_data() {
 }
 
 #[test]
-fn an_unfinished_import_requires_authentication_if_its_source_does() {
+fn the_destination_requires_authentication_during_and_after_an_import() {
     let _shared = shared();
     run(async {
         let dir = directory();
@@ -61,7 +61,7 @@ fn an_unfinished_import_requires_authentication_if_its_source_does() {
             from.says(line);
         }
         from.says("auth enable");
-        let flags = ["--from-user=ops:o", "--keep-auth"];
+        let flags = ["--from-user=ops:o"];
         Running::import(&from, &to, &flags).until_following().await;
         for line in ["get secret --consistency=s", "import --abort"] {
             let output = to.says(line);
