@@ -72,7 +72,7 @@ pub(super) struct NewCluster {
     #[arg(long, value_name = "NAME=URL,…", default_value = "", hide_default_value = true)]
     initial_cluster: String,
 
-    /// Token that distinguishes clusters restored from the same backup with the same URLs
+    /// Token from which the cluster and member IDs derive; choose a new one for each restore
     #[arg(long, value_name = "TOKEN", default_value = "etcd-cluster")]
     initial_cluster_token: String,
 

@@ -1,5 +1,6 @@
 //! Backing up a cluster, and restoring new clusters from the backup.
 
+mod ids;
 mod quorum;
 mod recovery;
 

@@ -35,7 +35,7 @@ use crate::{
     state::{
         backup::{CHECKSUM_BYTES, checksum_of},
         machine::{is_no_space, restore_failed},
-        members::hash_of,
+        members::{MemberRegistry, hash_of},
     },
     storage::{
         bolt::BoltReader,
@@ -257,7 +257,8 @@ pub(super) fn revision(key: &[u8]) -> io::Result<(i64, u32, bool)> {
 pub struct Restore {
     /// The backup.
     pub path: PathBuf,
-    /// The configuration that the server will be started with.
+    /// The configuration of the new member. Its token and peer URLs determine the member and cluster
+    /// IDs, even if the server is started with another token.
     pub config: ServerConfig,
     /// The amount to add to the backup's revision. This prevents the reuse of revisions that
     /// clients observed after the backup was taken.
@@ -491,7 +492,7 @@ impl Restore {
         links::claim(data_dir);
         let (loaded, keys) = self.fill_store(contents, Extent::Latest, 1, meter)?;
         let Loaded { digest, quota_usage_bytes: bytes, .. } = loaded;
-        let genesis =
+        let mut genesis =
             Membership::of_voters(voters.iter().map(|(id, at)| (NodeId(*id), at.as_str())));
         // The cluster ID is the same for all members restored from this file, and differs from the
         // original cluster's.
@@ -509,6 +510,8 @@ impl Restore {
             bump => bump.unsigned_abs(),
         };
         let cluster = hash_of(format!("{known:?}").as_bytes()) ^ stored ^ raised;
+        let ServerConfig { name, initial_cluster_token: token, .. } = &self.config;
+        MemberRegistry::new(&self.config.members()?, token, name, true).pin_ids(&mut genesis);
         self.begin_log(cluster, NodeId(me), genesis, &loaded)?;
         recovery_record::write(data_dir, &self.origin(contents, voters, cluster))
             .map_err(|source| self.in_data_dir(source))?;

@@ -5,8 +5,8 @@
 //! next number. A [rebuilt](crate::Rebuild) cluster gets a new ID, so that it rejects members of
 //! the old one.
 //!
-//! Clients see a cluster ID that derives from the server's `--initial-cluster-token` at its first
-//! start, even after a restore with another token. After a rebuild, it equals the Raft cluster ID.
+//! Clients see IDs that derive from the `--initial-cluster-token` of the first start, or of the
+//! restore. After a rebuild, the cluster ID equals the Raft cluster ID.
 
 use std::sync::Arc;
 

@@ -54,7 +54,7 @@ pub(crate) struct Member {
     pub(crate) waits: bool,
     /// The member that this one replaces once it has caught up.
     pub(crate) replaces: Option<NodeId>,
-    /// Whether the membership holds a record for this member.
+    /// Whether the membership holds a record for this member, other than a provisional one.
     pub(crate) is_recorded: bool,
     /// The client URLs in the record.
     pub(crate) client_urls: Vec<String>,

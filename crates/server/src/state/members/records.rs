@@ -1,7 +1,7 @@
 //! Member records: the durable metadata stored with each member of the Raft membership.
 //!
 //! Founders start without records. Until those are written, they are derived from the flags, which
-//! are the same on all founders.
+//! are the same on all founders. A restore has flags of its own, and stores provisional records.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use prost::Message as _;
 
 use super::{
     Member, MemberRegistry, data_nodes,
-    ids::{address, founder_id, member_id, urls_of, with_scheme},
+    ids::{address, cluster_id, founder_id, member_id, urls_of, with_scheme},
     levels::ClusterLevel,
 };
 use crate::config::{alternatives, features};
@@ -39,6 +39,10 @@ struct Record {
     /// Stored in all records, because version 0.1.0 drops it from those that it rewrites.
     #[prost(string, tag = "8")]
     downgrade_target: String,
+    /// Set by a restore. The cluster is still [new](super::founding), and rewrites the record. This
+    /// needs no feature level, because any rewrite drops it.
+    #[prost(bool, tag = "9")]
+    is_provisional: bool,
 }
 
 impl MemberRegistry {
@@ -58,7 +62,7 @@ impl MemberRegistry {
             MemberRole::Learner { promotion } => Some(promotion),
             _ => return None,
         };
-        let is_recorded = record.is_some();
+        let is_recorded = record.as_ref().is_some_and(|record| !record.is_provisional);
         // A rebuild changes the Raft address but not the record.
         let has_moved = |record: &Record| {
             address(&record.peer_urls) != member.address && !member.address.is_empty()
@@ -112,9 +116,29 @@ impl MemberRegistry {
             feature_version: member.cluster_level.version.clone(),
             client_urls: member.client_urls.clone(),
             downgrade_target: member.downgrade_target.clone(),
+            is_provisional: false,
         };
         let record = record.encode_to_vec();
         if member.is_witness { kontiki::Member::witness_context(&record) } else { record.into() }
+    }
+
+    /// Stores the IDs that this registry derives in the `genesis` of a restored cluster, so that
+    /// they do not depend on the flags with which its members start.
+    pub(crate) fn pin_ids(&self, genesis: &mut Membership) {
+        let members = self.read(genesis);
+        let cluster_id = cluster_id(members.iter().map(|member| member.id).collect());
+        for (founder, member) in genesis.members.iter_mut().zip(members) {
+            let Member { id, name, peer_urls, .. } = member;
+            let record = Record {
+                id,
+                name,
+                peer_urls,
+                cluster_id,
+                is_provisional: true,
+                ..Record::default()
+            };
+            founder.context = record.encode_to_vec().into();
+        }
     }
 
     /// Returns the changes that add the missing records.

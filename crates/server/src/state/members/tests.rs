@@ -115,6 +115,23 @@ fn records_identify_all_members_to_a_new_member() {
     assert!(!newcomer.has_applied_removal(), "the server has not been added yet");
 }
 
+#[test]
+fn a_restored_cluster_has_the_ids_of_its_restore_and_is_still_new() {
+    let (registry, mut genesis) = founded();
+    let restore = MemberRegistry::new(&[member("a"), member("b")], "restored", "a", true);
+    restore.pin_ids(&mut genesis);
+    registry.recall(NodeId(1), &genesis);
+    registry.follow(AT, &genesis);
+    assert_eq!(registry.members(), restore.members());
+    assert_eq!(registry.ids(), restore.ids());
+    assert!(registry.is_founding());
+
+    change(&mut genesis, registry.unrecorded(&registry.members()));
+    registry.follow(AT, &genesis);
+    assert!(registry.unrecorded(&registry.members()).is_empty());
+    assert_eq!(registry.ids(), restore.ids());
+}
+
 /// The log of a rebuilt cluster starts with the membership of the original one.
 #[test]
 fn a_rebuilt_cluster_keeps_its_new_id() {
