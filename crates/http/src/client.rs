@@ -1,6 +1,6 @@
 //! Builds clients, and carries their requests over HTTP.
 
-use std::{any::TypeId, fmt};
+use std::{any::TypeId, fmt, net::IpAddr};
 
 use axum::{
     BoxError,
@@ -28,11 +28,11 @@ use crate::{
 
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
-/// Starts building a client for the servers at `urls`, such as `http://10.0.0.1:8001`. If the router
+/// Starts building a client for the servers at `urls`, such as `https://db1.internal:8001`. If the router
 /// is nested, append its prefix.
 pub fn connect(urls: impl IntoIterator<Item = impl AsRef<str>>) -> ClientBuilder {
     let urls = urls.into_iter().map(|url| url.as_ref().to_owned()).collect();
-    ClientBuilder { urls, token: None, tls: None }
+    ClientBuilder { urls, token: None, tls: None, trusts_network: false }
 }
 
 /// The settings of a client. Created by [`connect`].
@@ -42,6 +42,7 @@ pub struct ClientBuilder {
     urls: Vec<String>,
     token: Option<String>,
     tls: Option<Tls>,
+    trusts_network: bool,
 }
 
 /// An invalid setting of a [`ClientBuilder`].
@@ -57,6 +58,12 @@ pub enum BuildError {
     /// TLS is configured, but this URL would not use it.
     #[error("TLS is configured, but `{0}` is a plaintext URL; use `https://`")]
     PlaintextUrl(String),
+    /// The token would be sent in plaintext to a host other than `localhost` or a loopback address.
+    #[error(
+        "cannot send the bearer token to `{0}`, because it would be readable on the network; use \
+         `https://`, or call `trust_network`"
+    )]
+    PlaintextToken(String),
     /// The token cannot be sent in a header.
     #[error("the bearer token is empty or contains a control character")]
     InvalidToken,
@@ -66,9 +73,17 @@ pub enum BuildError {
 }
 
 impl ClientBuilder {
-    /// Sends the token of [`Access::bearer`](crate::Access::bearer) with each request.
+    /// Sends the token of [`Access::bearer`](crate::Access::bearer) with each request. Beyond loopback,
+    /// that needs `https://` or [`trust_network`](Self::trust_network).
     pub fn bearer(mut self, token: impl AsRef<str>) -> Self {
         self.token = Some(token.as_ref().trim_ascii().to_owned());
+        self
+    }
+
+    /// Allows sending the token to `http://` URLs other than `localhost` and loopback addresses.
+    /// **Anyone on the network path can then read and use it.**
+    pub fn trust_network(mut self) -> Self {
+        self.trusts_network = true;
         self
     }
 
@@ -106,6 +121,9 @@ impl ClientBuilder {
             (false, Some(_)) => return Err(BuildError::PlaintextUrl(base.to_owned())),
             (_, tls) => tls.clone(),
         };
+        if self.token.is_some() && tls.is_none() && !self.trusts_network && !is_loopback(&url) {
+            return Err(BuildError::PlaintextToken(base.to_owned()));
+        }
         let pool = legacy::Client::builder(TokioExecutor::new())
             .retry_canceled_requests(false)
             // A request that crosses the server's idle timeout would have an unknown outcome.
@@ -127,6 +145,13 @@ fn endpoint(base: &str, path: &str) -> Option<Uri> {
         && is_port_valid
         && !base.contains(['@', '?', '#']);
     is_valid.then_some(url)
+}
+
+/// Other names are not resolved, because they may have another address by the time of a request.
+fn is_loopback(url: &Uri) -> bool {
+    let host = url.host().unwrap_or_default();
+    let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host.eq_ignore_ascii_case("localhost") || ip.is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
 /// Keeps a password out of error messages.

@@ -3,6 +3,7 @@
 //! - [`router`] serves commands, queries and feeds.
 //! - [`admin_router`] serves health checks, metrics, administration and backups.
 //! - [`serve`] and [`serve_tls`] listen for either. You can also merge them into your own router.
+//! - [`trust_network`] allows plaintext beyond loopback.
 //! - [`serve_with_shutdown`] and [`serve_tls_with_shutdown`] also shut down gracefully.
 //! - [`Peers`] carries the Raft traffic over the same port.
 //! - [`connect`] creates a client that executes each command exactly once, on any server.
@@ -20,6 +21,7 @@
 //! secure and operate it.
 
 mod access;
+mod address;
 mod admin;
 mod application;
 mod backup;
@@ -34,6 +36,7 @@ mod server;
 mod wire;
 
 pub use access::Access;
+pub use address::{PlaintextAddress, trust_network};
 pub use admin::{admin_router, admin_router_with_metrics};
 pub use application::{Servable, router, router_with_queries};
 pub use axum;

@@ -8,7 +8,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use kontiki::tls::{Stream, Tls};
 use socket2::SockRef;
 use tokio::{
-    net::{TcpListener, TcpStream, ToSocketAddrs},
+    net::{TcpListener, TcpStream, ToSocketAddrs, lookup_host},
     sync::watch,
     task::JoinSet,
     time::{sleep, timeout},
@@ -16,6 +16,7 @@ use tokio::{
 use tower_service::Service as _;
 
 use crate::{
+    PlaintextAddress,
     limits::{HEADER_TIMEOUT, STALL_TIMEOUT, connections_max},
     overflow::Overflow,
     platform,
@@ -38,6 +39,17 @@ pub enum ServeError {
         /// The cause.
         source: io::Error,
     },
+    /// The address is not on loopback, and neither TLS nor [`trust_network`](crate::trust_network) is used.
+    #[error(
+        "cannot serve plaintext HTTP on {address}: it is not a loopback address, so tokens and data \
+         would be readable on the network; use `serve_tls` or `listen_tls`, or wrap the address in \
+         `trust_network`"
+    )]
+    #[non_exhaustive]
+    Plaintext {
+        /// The requested address.
+        address: String,
+    },
 }
 
 /// Serves `router` in plaintext until the future is dropped, which closes its connections. To let
@@ -53,9 +65,10 @@ pub enum ServeError {
 ///
 /// # Errors
 ///
-/// Fails if it cannot listen on `address`.
-pub async fn serve(
-    address: impl ToSocketAddrs + fmt::Debug,
+/// Fails if it cannot listen on `address`, or if that is beyond loopback without
+/// [`trust_network`](crate::trust_network).
+pub async fn serve<A: ToSocketAddrs + fmt::Debug>(
+    address: impl Into<PlaintextAddress<A>>,
     router: Router,
 ) -> Result<(), ServeError> {
     serve_with_shutdown(address, router, pending(), Duration::ZERO).await
@@ -120,15 +133,15 @@ pub async fn serve_tls(
 ///
 /// # Errors
 ///
-/// Fails if it cannot listen on `address`.
+/// Fails like [`serve`].
 #[doc(alias = "with_graceful_shutdown")]
-pub async fn serve_with_shutdown(
-    address: impl ToSocketAddrs + fmt::Debug,
+pub async fn serve_with_shutdown<A: ToSocketAddrs + fmt::Debug>(
+    address: impl Into<PlaintextAddress<A>>,
     router: Router,
     signal: impl Future<Output = ()>,
     grace_period: Duration,
 ) -> Result<(), ServeError> {
-    accept(bind(address).await?, Service::new(router, None), signal)
+    accept(bind_plaintext(address.into()).await?, Service::new(router, None), signal)
         .await
         .drain(grace_period)
         .await;
@@ -201,9 +214,26 @@ impl Drop for Listener {
 }
 
 pub(crate) async fn bind(address: impl ToSocketAddrs + fmt::Debug) -> Result<Listener, ServeError> {
-    let text = format!("{address:?}").replace('"', "");
+    let text = describe(&address);
     let bound = TcpListener::bind(address).await;
     bound.map(Listener).map_err(|source| ServeError::Bind { address: text, source })
+}
+
+/// Like [`bind`], but rejects an address beyond loopback unless its network is trusted.
+pub(crate) async fn bind_plaintext(
+    PlaintextAddress { address, trusts_network }: PlaintextAddress<impl ToSocketAddrs + fmt::Debug>,
+) -> Result<Listener, ServeError> {
+    let text = describe(&address);
+    let failed = |source| ServeError::Bind { address: text.clone(), source };
+    let resolved: Vec<SocketAddr> = lookup_host(address).await.map_err(failed)?.collect();
+    if !trusts_network && !resolved.iter().all(|at| at.ip().to_canonical().is_loopback()) {
+        return Err(ServeError::Plaintext { address: text });
+    }
+    TcpListener::bind(&resolved[..]).await.map(Listener).map_err(failed)
+}
+
+fn describe(address: &impl fmt::Debug) -> String {
+    format!("{address:?}").replace('"', "")
 }
 
 /// Accepts connections until `signal` completes. Then closes the listener, and returns the open ones.

@@ -4,7 +4,7 @@ use std::{env, error::Error, path::PathBuf, process::ExitCode, time::Duration};
 
 use fjall_service::{backups, routes, store::Store};
 use kontiki::{Raft, tls::Secret};
-use kontiki_http::Peers;
+use kontiki_http::{Peers, trust_network};
 
 const USAGE: &str = "\
     NAME                 the service's own ID for this node
@@ -12,12 +12,13 @@ const USAGE: &str = "\
     SEEDS                the addresses of the first nodes, separated by commas
     DATA_DIR             where the node keeps its files
     SECRET_FILE          the output of `openssl rand -hex 32`, the same on every node
+    TRUST_NETWORK        1 to serve clients beyond loopback; they use plaintext HTTP and no token
     OTHER_SECRET_FILE    optional: another secret to accept, during a rotation
     IMPORT_FILE          optional: the old service's snapshot, to bootstrap the cluster from
     RESTORE_FILE         optional: a backup, to bootstrap the cluster from
     BACKUP_SECONDS       optional: the interval between backups
 
-Set IMPORT_FILE or RESTORE_FILE on every node. Only the first seed reads the file.";
+Set IMPORT_FILE or RESTORE_FILE on every node, and copy the file to every seed.";
 
 fn required(name: &str) -> Result<String, String> {
     env::var(name).map_err(|_| format!("{name} is not set. The settings are:\n    {USAGE}"))
@@ -37,7 +38,10 @@ async fn run() -> Result<(), Box<dyn Error>> {
     let peers = Peers::with_secret(secret)?;
 
     // The port opens first, because a new node needs its peers in order to start.
-    let port = peers.listen(&address).await?;
+    let port = match env::var("TRUST_NETWORK").as_deref() {
+        Ok("1") => peers.listen(trust_network(&address)).await?,
+        _ => peers.listen(&address).await?,
+    };
 
     let builder = Raft::joiner(Store::open(&dir.join("state"))?)
         .data_dir(dir.join("raft"))

@@ -24,9 +24,9 @@ use tokio::{net::ToSocketAddrs, time::timeout};
 use self::dial::Dialer;
 pub use self::port::SharedPort;
 use crate::{
-    ServeError,
+    PlaintextAddress, ServeError,
     limits::HEADER_TIMEOUT,
-    server::Service,
+    server::{Service, bind, bind_plaintext},
     wire::{PEER_PATH, PEER_PROTOCOL, Refusal, Reply},
 };
 
@@ -40,11 +40,11 @@ use crate::{
 /// use std::error::Error;
 ///
 /// use kontiki::{Application, Builder, Typed, tls::Secret};
-/// use kontiki_http::{Access, Peers};
+/// use kontiki_http::{Access, Peers, trust_network};
 ///
 /// async fn run<A: Application>(node: Builder<Typed<A>>, token: &str) -> Result<(), Box<dyn Error>> {
 ///     let peers = Peers::with_secret(Secret::from_file("cluster.secret")?)?;
-///     let port = peers.listen("0.0.0.0:8001").await?;
+///     let port = peers.listen(trust_network("0.0.0.0:8001")).await?; // or `listen_tls`
 ///     let raft = node.advertise("10.0.0.1:8001").streams(peers.streams()).start().await?;
 ///     port.serve(kontiki_http::router(raft, Access::bearer(token))).await;
 ///     Ok(())
@@ -143,12 +143,14 @@ impl Peers {
     ///
     /// # Errors
     ///
-    /// Fails if it cannot listen on `address`.
-    pub async fn listen(
+    /// Fails if it cannot listen on `address`. Clients use the port in plaintext, so an address beyond
+    /// loopback also needs [`trust_network`](crate::trust_network). Peers still need their credentials.
+    pub async fn listen<A: ToSocketAddrs + fmt::Debug>(
         &self,
-        address: impl ToSocketAddrs + fmt::Debug,
+        address: impl Into<PlaintextAddress<A>>,
     ) -> Result<SharedPort, ServeError> {
-        SharedPort::bind(address, Service::new(self.router(), None)).await
+        let listener = bind_plaintext(address.into()).await?;
+        Ok(SharedPort::start(listener, Service::new(self.router(), None)))
     }
 
     /// Like [`listen`](Self::listen), with the TLS of [`serve_tls`](crate::serve_tls). The members must
@@ -162,7 +164,7 @@ impl Peers {
         address: impl ToSocketAddrs + fmt::Debug,
         tls: Tls,
     ) -> Result<SharedPort, ServeError> {
-        SharedPort::bind(address, Service::new(self.router(), Some(tls))).await
+        Ok(SharedPort::start(bind(address).await?, Service::new(self.router(), Some(tls))))
     }
 
     /// Returns the route `/kontiki/peer`, for your own HTTP/1.1 server.

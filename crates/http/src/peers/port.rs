@@ -8,12 +8,11 @@ use std::{
 };
 
 use axum::{Router, extract::Request, response::IntoResponse as _};
-use tokio::{net::ToSocketAddrs, sync::oneshot, task::JoinSet};
+use tokio::{sync::oneshot, task::JoinSet};
 use tower_service::Service as _;
 
 use crate::{
-    ServeError,
-    server::{self, Service},
+    server::{self, Listener, Service},
     wire::Refusal,
 };
 
@@ -31,11 +30,7 @@ pub struct SharedPort {
 }
 
 impl SharedPort {
-    pub(super) async fn bind(
-        address: impl ToSocketAddrs + fmt::Debug,
-        peers: Service,
-    ) -> Result<Self, ServeError> {
-        let listener = server::bind(address).await?;
+    pub(super) fn start(listener: Listener, peers: Service) -> Self {
         let clients = Arc::new(OnceLock::<Router>::new());
         let routes = Arc::clone(&clients);
         let router = peers.router.clone().fallback(move |request: Request| async move {
@@ -56,7 +51,7 @@ impl SharedPort {
             let open = server::accept(listener, service, signal).await;
             open.drain(grace_period).await;
         });
-        Ok(Self { clients, stop, task })
+        Self { clients, stop, task }
     }
 
     /// Serves `router` to clients until the future is dropped. It keeps running after a node has
@@ -124,7 +119,7 @@ mod tests {
         let peers =
             Peers::with_secret(Secret::new("0123456789abcdef0123456789abcdef").unwrap()).unwrap();
         let service = Service { limit: 2, ..Service::new(peers.router(), None) };
-        let port = SharedPort::bind(&address, service).await.unwrap();
+        let port = SharedPort::start(server::bind(&address).await.unwrap(), service);
         port.clients.set(Router::new().route("/", get(async || ()))).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let node = Raft::builder(1, Typed::new(Idle)).data_dir(dir.path());

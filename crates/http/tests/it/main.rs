@@ -9,5 +9,6 @@ mod common;
 mod example;
 mod limits;
 mod peers;
+mod plaintext;
 mod shutdown;
 mod tls;

@@ -56,7 +56,7 @@ use crate::Abort;
 ///     let clients = router(db.raft().clone(), Access::bearer("secret"));
 ///     let operators = admin_router(db.raft().clone(), Access::bearer("other"));
 ///     tokio::select! {
-///         result = kontiki_http::serve("0.0.0.0:8001", clients.merge(operators)) => Ok(result?),
+///         result = kontiki_http::serve("127.0.0.1:8001", clients.merge(operators)) => Ok(result?),
 ///         error = db.stopped() => Err(error.into()),
 ///     }
 /// }

@@ -12,7 +12,7 @@ use std::{error::Error, fmt::Display};
 
 use axum::{Router, http::StatusCode};
 use kontiki::{Fault, Raft};
-use kontiki_http::{Access, Servable};
+use kontiki_http::{Access, Servable, trust_network};
 
 use settings::{Kind, Settings};
 
@@ -37,7 +37,7 @@ async fn serve(
     stopped: impl Future<Output = Fault>,
 ) -> Result<(), Failure> {
     tokio::select! {
-        result = kontiki_http::serve(&settings.http, routes) => Ok(result?),
+        result = kontiki_http::serve(trust_network(&settings.http), routes) => Ok(result?),
         fault = stopped => Err(fault.into()),
     }
 }
