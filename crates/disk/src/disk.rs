@@ -84,6 +84,15 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Revokes the access of other users to the entries `names` of `dir`, and to everything below them.
+    /// If any was accessible and `dir` has no other entries, it does the same for `dir`.
+    ///
+    /// Missing entries and symbolic links are skipped, and failures are only logged. The default
+    /// implementation does nothing, so a wrapper should forward this method.
+    fn make_private(&self, dir: &Path, names: &[&str]) {
+        let _ = (dir, names);
+    }
+
     /// Makes the entries of a directory durable. Does nothing if the file system does not support
     /// `fsync` on directories.
     ///

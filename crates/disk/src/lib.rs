@@ -29,6 +29,7 @@ mod error;
 mod frame;
 mod growth;
 mod memory;
+mod permissions;
 mod platform;
 mod real;
 mod reclaim;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::{
-    BackgroundSync, Disk, DiskFile, DiskLock, DiskSpace, platform,
+    BackgroundSync, Disk, DiskFile, DiskLock, DiskSpace, permissions, platform,
     retry::{has_code, retry},
     wait_out,
 };
@@ -21,6 +21,9 @@ use crate::{
 ///
 /// A sync flushes the drive's cache: it is `fdatasync` on Linux, `F_FULLFSYNC` on macOS and
 /// `FlushFileBuffers` on Windows. On Windows, only NTFS makes directory entries durable on request.
+///
+/// On Unix, new directories get the mode 0700, and new files 0600. On Windows, they inherit the access
+/// control list of their parent.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
@@ -29,7 +32,7 @@ impl Disk for RealDisk {
         for (holder, dir) in ancestors_with_parents(dir) {
             let is_here = dir.is_dir();
             if !is_here {
-                match fs::create_dir(dir) {
+                match platform::create_private_dir(dir) {
                     Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => {}
                     result => result?,
                 }
@@ -63,7 +66,7 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        RealFile::open(path, OpenOptions::new().read(true).write(true).create_new(true))
+        RealFile::open(path, platform::private_file().read(true).write(true).create_new(true))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -85,6 +88,10 @@ impl Disk for RealDisk {
         wait_out(format_args!("remove {}", dir.display()), || fs::remove_dir(dir))
     }
 
+    fn make_private(&self, dir: &Path, names: &[&str]) {
+        permissions::make_private(dir, names);
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let dir = wait_out(format_args!("open {}", dir.display()), || platform::open_dir(dir))?;
         match platform::sync_all(&dir) {
@@ -98,7 +105,7 @@ impl Disk for RealDisk {
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
         // The file is kept after unlocking. Removing it would allow two processes to lock different
         // files with the same name.
-        let mut options = OpenOptions::new();
+        let mut options = platform::private_file();
         let file = open(path, options.read(true).write(true).create(true).truncate(false))?;
         file.try_lock()?;
         Ok(Box::new(RealLock { file }))

@@ -86,7 +86,7 @@ async fn back_up_and_lose_all_nodes(path: &Path) -> Fallible<Vec<(u64, String)>>
     }
 
     // Any node can write the backup. The clients continue meanwhile.
-    let (file, info) = nodes[2].backup(File::create(path)?).await?;
+    let (file, info) = nodes[2].backup(kontiki::backup::create_file(path)?).await?;
     file.sync_all()?;
     println!(
         "backed up cluster {:016x} at {}, while {} more orders were acknowledged",

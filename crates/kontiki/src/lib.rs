@@ -66,11 +66,11 @@
 //! replace their lost data, as needed. Programs in other processes use a [`remote::Client`].
 //!
 //! ```
-//! use kontiki::{Raft, StartError, StateMachine};
+//! use kontiki::{Raft, StartError, StateMachine, tls::Secret};
 //!
-//! async fn start<S: StateMachine>(machine: S, address: &str) -> Result<Raft<S>, StartError> {
+//! async fn start<S: StateMachine>(machine: S, address: &str, secret: Secret) -> Result<Raft<S>, StartError> {
 //!     let seeds = ["10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"];
-//!     Raft::joiner(machine).data_dir("data").listen(address).seeds(seeds).start().await
+//!     Raft::joiner(machine).data_dir("data").listen(address).seeds(seeds).secret(secret).start().await
 //! }
 //! ```
 //!
@@ -79,9 +79,8 @@
 //! - `serde`: typed applications, in memory or on a database, and remote clients.
 //! - `testing`: [`testing::Cluster`], which runs real nodes in one process, and conformance suites
 //!   for logs, transports and databases.
-//! - `tls`: `Builder::secret` and `Builder::tls`, which secure [peer connections](guides::peer_connections).
-//!   **Without either, peer traffic is neither encrypted nor authenticated**, so keep the peer port on a
-//!   private network.
+//! - `tls` (default): [`Builder::secret`] and [`Builder::tls`], which secure
+//!   [peer connections](guides::peer_connections). It needs a C compiler.
 //!
 //! # Architecture
 //!
@@ -98,7 +97,7 @@
 //! the other platforms, and `docs/reference/metrics.md` lists the metrics.
 
 #![cfg_attr(
-    not(all(feature = "serde", feature = "testing")),
+    not(all(feature = "serde", feature = "testing", feature = "tls")),
     expect(rustdoc::broken_intra_doc_links, reason = "the front page links to optional items")
 )]
 

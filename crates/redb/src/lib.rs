@@ -231,8 +231,15 @@ impl Redb {
         drop(view);
         if tables.is_empty() || tables.iter().any(|table| table.codec().name == ROWS.name()) {
             self.claim()?;
+            self.make_private();
         }
         Ok(())
+    }
+
+    /// Releases up to 0.1.5 created the files readable by every local user.
+    fn make_private(&self) {
+        let name = self.path.file_name().unwrap_or_default().to_string_lossy();
+        self.options.disk().make_private(dir_of(&self.path), &[&name, &format!("{name}.corrupt")]);
     }
 
     /// Opens the file for writing, unless that was done before.

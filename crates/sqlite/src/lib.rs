@@ -28,6 +28,8 @@ mod writer;
 use std::{error::Error, fmt, io, path::Path, sync::Arc};
 
 pub use kontiki;
+#[cfg(feature = "tls")]
+pub use kontiki::tls::Secret;
 use kontiki::{
     Context, Disk as _, DiskSpace, RealDisk,
     db::{

@@ -77,12 +77,15 @@ impl Guarded {
 
 impl Writer {
     pub(crate) fn open(file: &Arc<DatabaseFile>) -> io::Result<Self> {
+        file.create()?;
         let had_wal = file.sibling("-wal").exists();
         let mut connection = file.connect_writer(OpenFlags::SQLITE_OPEN_CREATE).map_err(to_io)?;
         connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, had_wal).map_err(to_io)?;
         let guard = Guard::install(&mut connection, Rules::FIRST).map_err(to_io)?;
         let writer = Self::new(Guarded { connection, guard }, file, Arc::default());
         if !writer.has_data()? || writer.trusted(|db| db.table_exists(Some("main"), ROWS))? {
+            // The file of another program keeps its permissions.
+            file.make_private();
             writer.claim()?;
         }
         Ok(writer)

@@ -7,6 +7,8 @@ mod disk;
 pub mod golden;
 #[cfg(feature = "grpc")]
 pub mod grpc;
+#[cfg(unix)]
+pub mod permissions;
 mod ports;
 mod process;
 pub mod procfs;

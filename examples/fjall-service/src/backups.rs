@@ -9,7 +9,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use kontiki::{Raft, Role};
+use kontiki::{Raft, Role, backup};
 
 use crate::store::Store;
 
@@ -36,7 +36,7 @@ pub async fn run(raft: &Raft<Store>, dir: PathBuf, interval: Duration) -> Infall
 async fn back_up(raft: &Raft<Store>, dir: &Path) -> Result<PathBuf, Box<dyn Error>> {
     fs::create_dir_all(dir)?;
     let unfinished = dir.join(UNFINISHED);
-    let (file, _) = raft.backup(File::create(&unfinished)?).await?;
+    let (file, _) = raft.backup(backup::create_file(&unfinished)?).await?;
     let seconds = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
     let dir = dir.to_owned();
     let finish = move || {

@@ -6,6 +6,7 @@
 //! | Sync a directory | `fsync` | `F_FULLFSYNC` | `FlushFileBuffers` |
 //! | Preallocate a log segment | `fallocate` | Writes zeros | Writes zeros |
 //! | Lock the data directory | `flock` | `flock` | `LockFileEx` |
+//! | Keep other users out | Modes 0700 and 0600 | Modes 0700 and 0600 | Inherits the ACL |
 //! | Query free space | `statvfs` | `statfs` | `GetDiskFreeSpaceExW` |
 //! | Bypass the page cache | `posix_fadvise` | Not supported | Not supported |
 

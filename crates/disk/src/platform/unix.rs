@@ -1,6 +1,11 @@
 //! Linux, macOS and other Unix systems.
 
-use std::{fs::File, io, os::unix::fs::FileExt as _, path::Path};
+use std::{
+    fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions},
+    io,
+    os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _},
+    path::Path,
+};
 
 use rustix::io::Errno;
 
@@ -23,6 +28,30 @@ pub(crate) const SYNC_UNSUPPORTED: &[i32] = &[
     Errno::OPNOTSUPP.raw_os_error(),
     Errno::NOTTY.raw_os_error(),
 ];
+
+/// The permissions of the group and of others.
+const SHARED_MODE: u32 = 0o077;
+
+pub(crate) fn create_private_dir(dir: &Path) -> io::Result<()> {
+    DirBuilder::new().mode(0o700).create(dir)
+}
+
+/// Options with which a new file is accessible only to its owner.
+pub(crate) fn private_file() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.mode(0o600);
+    options
+}
+
+pub(crate) fn is_exposed(metadata: &Metadata) -> bool {
+    metadata.permissions().mode() & SHARED_MODE != 0
+}
+
+/// Does not open the file, because closing it would release SQLite's locks.
+pub(crate) fn make_private(path: &Path) -> io::Result<()> {
+    let mode = fs::metadata(path)?.permissions().mode();
+    fs::set_permissions(path, Permissions::from_mode(mode & !SHARED_MODE))
+}
 
 pub(crate) fn read_exact_at(file: &File, buf: &mut [u8], offset: u64) -> io::Result<()> {
     file.read_exact_at(buf, offset)

@@ -3,7 +3,7 @@
 //! std opens files with all sharing modes, so an open file can be renamed, replaced and removed.
 
 use std::{
-    fs::{File, OpenOptions},
+    fs::{File, Metadata, OpenOptions},
     io,
     os::windows::fs::{FileExt as _, OpenOptionsExt as _},
     path::Path,
@@ -44,6 +44,25 @@ pub(crate) const RENAME_IN_USE: &[i32] =
 /// The file system cannot flush a directory.
 pub(crate) const SYNC_UNSUPPORTED: &[i32] =
     &[ERROR_INVALID_FUNCTION, ERROR_NOT_SUPPORTED, ERROR_INVALID_PARAMETER];
+
+/// The directory inherits the access control list of its parent.
+pub(crate) fn create_private_dir(dir: &Path) -> io::Result<()> {
+    std::fs::create_dir(dir)
+}
+
+/// A new file inherits the access control list of its directory.
+pub(crate) fn private_file() -> OpenOptions {
+    OpenOptions::new()
+}
+
+/// Access control lists are left to the administrator.
+pub(crate) fn is_exposed(_: &Metadata) -> bool {
+    false
+}
+
+pub(crate) fn make_private(_: &Path) -> io::Result<()> {
+    Ok(())
+}
 
 /// Each call names its offset, so it does not matter that it also moves the shared cursor.
 pub(crate) fn read_exact_at(file: &File, mut buf: &mut [u8], mut offset: u64) -> io::Result<()> {

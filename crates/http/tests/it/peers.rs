@@ -126,8 +126,10 @@ async fn an_upgrade_without_the_secret_is_closed() {
         }
         Ok(stream)
     });
-    let builder =
-        Raft::builder(2, Machine::default()).data_dir(dir.path().join("2")).streams(streams);
+    let builder = Raft::builder(2, Machine::default())
+        .data_dir(dir.path().join("2"))
+        .streams(streams)
+        .trust_network();
     let outsider = builder.bootstrap((1..).zip(&addresses)).start().await.unwrap();
     outsider.campaign().unwrap();
     // A slow machine can only hide a failure.

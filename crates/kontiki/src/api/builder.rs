@@ -1,6 +1,12 @@
 //! Node configuration, including pluggable storage, transport and clock.
 
-use std::{fmt, io, net::TcpListener, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    fmt, io,
+    net::TcpListener,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use kontiki_disk::{Disk, RealDisk};
 use kontiki_log::LogOptions;
@@ -139,6 +145,9 @@ impl<S: StateMachine> Builder<S> {
 
     /// Sets the listen address for peer connections. Defaults to this node's address in
     /// [`bootstrap`](Self::bootstrap).
+    ///
+    /// Unless every address of the node resolves to loopback, it needs a [`secret`](Self::secret),
+    /// [`tls`](Self::tls) or [`trust_network`](Self::trust_network).
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.listen = Some(address.into());
         self
@@ -199,15 +208,16 @@ impl<S: StateMachine> Builder<S> {
     /// cluster is bootstrapped while any seed has its data, so list at least three seeds. Each must
     /// be listed as it [advertises](Self::advertise) itself.
     ///
-    /// Any node that reaches the peer port and has the [token](Self::cluster_token) can join. Use
-    /// a secret, TLS or a private network. Seeds require the default transport.
+    /// Any node that has the [secret](Self::secret) and the [token](Self::cluster_token) can join.
+    /// Seeds require the default transport.
     ///
     /// ```
-    /// use kontiki::{Raft, StartError, StateMachine};
+    /// use kontiki::{Raft, StartError, StateMachine, tls::Secret};
     ///
-    /// async fn start<S: StateMachine>(machine: S, address: &str) -> Result<Raft<S>, StartError> {
+    /// async fn start<S: StateMachine>(machine: S, address: &str, secret: Secret) -> Result<Raft<S>, StartError> {
     ///     let seeds = ["10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"];
-    ///     Raft::joiner(machine).data_dir("/var/lib/myapp").listen(address).seeds(seeds).start().await
+    ///     let node = Raft::joiner(machine).data_dir("/var/lib/myapp").secret(secret);
+    ///     node.listen(address).seeds(seeds).start().await
     /// }
     /// ```
     ///
@@ -324,7 +334,7 @@ impl<S: StateMachine> Builder<S> {
     /// use kontiki::{Raft, StateMachine};
     ///
     /// async fn restore<S: StateMachine>(machine: S) -> Result<Raft<S>, Box<dyn std::error::Error>> {
-    ///     let builder = Raft::builder(1, machine).data_dir("data").bootstrap([(1, "n1:7001")]);
+    ///     let builder = Raft::builder(1, machine).data_dir("data").bootstrap([(1, "127.0.0.1:7001")]);
     ///     Ok(builder.restore(File::open("1042.backup")?).start().await?)
     /// }
     /// ```
@@ -347,20 +357,25 @@ impl<S: StateMachine> Builder<S> {
     /// [`restore`](Self::restore).
     ///
     /// With [`seeds`](Self::seeds), use this setting on every node. If all seeds are empty, the first in
-    /// sorted order reads the file, and the others receive its data. [`start`](Self::start) returns once
-    /// a majority of them has it. A node that has data, or finds a cluster, does not open the file, so
-    /// the setting can stay.
+    /// sorted order restores the file, and the others receive its data. [`start`](Self::start) returns
+    /// once a majority of them has it. An empty node that finds a cluster joins it instead.
+    ///
+    /// A node that has data fails to start with [`BackupError::OtherOrigin`](crate::backup::BackupError::OtherOrigin),
+    /// unless it had a file with the same contents when it was empty. Give every seed the file, so that
+    /// none serves the data of a rehearsal. Each start reads the whole file for this check. It is skipped
+    /// if the file is missing, or if version 0.1.5 or earlier has created the data directory. The setting
+    /// can therefore stay.
     ///
     /// Remove it before you change the seeds. With this setting, every start waits until the
     /// cluster has as many voters as a majority of the listed seeds.
     pub fn restore_file(mut self, path: impl Into<PathBuf>) -> Self {
-        let path = path.into();
-        self.backup = Some(Source::Lazy(Box::new(move |_, _| {
+        let open = Box::new(|path: &Path, _: &Path, _: &str| {
             let named = |error: io::Error| {
                 io::Error::new(error.kind(), format!("{}: {error}", path.display()))
             };
-            std::fs::File::open(&path).map_err(named)
-        })));
+            std::fs::File::open(path).map_err(named)
+        });
+        self.backup = Some(Source::File { path: path.into(), has_wal: false, open });
         self
     }
 
@@ -375,12 +390,12 @@ impl<S: StateMachine> Builder<S> {
     /// has `import` instead.
     #[doc(alias("migrate", "install_snapshot"))]
     pub fn import_snapshot(mut self, path: impl Into<PathBuf>) -> Self {
-        let path = path.into();
         let kind =
             StateKind::of(self.extension.is_some(), self.machine.durable_applied().is_some());
-        self.backup = Some(Source::Lazy(Box::new(move |dir, application| {
-            import::of_snapshot(&path, kind, dir, application)
-        })));
+        let open = Box::new(move |path: &Path, dir: &Path, application: &str| {
+            import::of_snapshot(path, kind, dir, application)
+        });
+        self.backup = Some(Source::File { path: path.into(), has_wal: false, open });
         self
     }
 
@@ -698,14 +713,16 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// Replaces the default TCP transport with a custom implementation.
+    /// Replaces the default TCP transport with a custom implementation, which must authenticate its
+    /// peers itself.
     pub fn transport(mut self, transport: impl Transport) -> Self {
         self.transport = Some(Box::new(transport));
         self
     }
 
     /// Runs the default transport over the application's own streams, such as those of a shared port.
-    /// Seeds, identity checks, secrets and TLS work as they do over TCP.
+    /// Seeds, identity checks, secrets and TLS work as they do over TCP. Without a secret or TLS, the
+    /// node needs [`trust_network`](Self::trust_network), because it cannot see who can connect.
     ///
     /// The node binds no port, except for [`also_listen`](Self::also_listen). Its address is still the
     /// `host:port` that peers pass to their hook. Set it with [`advertise`](Self::advertise),
@@ -737,6 +754,18 @@ impl<S: StateMachine> Builder<S> {
     #[cfg(feature = "tls")]
     pub fn secret(mut self, secret: kontiki_tls::Secret) -> Self {
         self.connector.set_security(Security::Secret(secret));
+        self
+    }
+
+    /// Accepts unauthenticated peers from beyond loopback. **Anyone who can connect can then read all
+    /// data and act as a member.** Use it only if a firewall, a VPN or a service mesh keeps everyone
+    /// else out.
+    ///
+    /// Without it, such a node fails to start unless it has a [`secret`](Self::secret) or mutual
+    /// [`tls`](Self::tls). It does not disable either of them.
+    #[doc(alias("insecure", "plaintext"))]
+    pub fn trust_network(mut self) -> Self {
+        self.connector.trust_network();
         self
     }
 

@@ -6,9 +6,10 @@ use std::{
     path::Path,
 };
 
+use kontiki_disk::{Disk as _, RealDisk};
 use kontiki_raft::EntryId;
 
-use super::{BackupInfo, StateKind, format};
+use super::{BackupInfo, StateKind, create_file, format};
 
 /// The position of an imported state.
 pub(crate) const IMPORTED_AT: EntryId = EntryId::new(1, 1);
@@ -25,10 +26,9 @@ pub(crate) fn of_state(
 ) -> io::Result<File> {
     let application = application.to_owned();
     let info = BackupInfo { cluster: 0, last: IMPORTED_AT, kind, application };
-    fs::create_dir_all(dir)?;
+    RealDisk.create_dir_all(dir)?;
     let path = dir.join("import");
-    let mut file =
-        File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
+    let mut file = create_file(&path)?;
     fs::remove_file(path)?;
     let written = format::write(&info, &mut NO_SESSIONS.chain(state), &mut file);
     written.map_err(|error| io::Error::other(crate::with_causes(&error)))?;

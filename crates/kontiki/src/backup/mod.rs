@@ -17,7 +17,7 @@
 //!     let mut builder = Raft::builder(1, machine)
 //!         .application_name("orders")
 //!         .data_dir("/var/lib/orders")
-//!         .bootstrap([(1, "10.0.0.1:7000")]);
+//!         .bootstrap([(1, "127.0.0.1:7000")]);
 //!     if let Some(path) = backup {
 //!         builder = builder.restore(File::open(path)?);
 //!     }
@@ -28,15 +28,21 @@
 pub(crate) mod format;
 pub(crate) mod import;
 mod marker;
+pub(crate) mod origin;
 mod restore;
 mod source;
 pub(crate) mod space;
 
-use std::io::Read;
+use std::{
+    fs::File,
+    io::{self, Read},
+    path::Path,
+};
 
+use kontiki_disk::{Disk as _, RealDisk};
 use kontiki_raft::EntryId;
 
-pub(crate) use restore::{ReadSeek, Source, is_interrupted};
+pub(crate) use restore::{ReadSeek, Source, has_failed, is_complete, is_interrupted};
 #[doc(hidden)] // public for the simulator
 pub use restore::{Restore, Target};
 pub(crate) use source::HeldSnapshot;
@@ -75,6 +81,23 @@ impl BackupInfo {
         }
         Ok(())
     }
+}
+
+/// Creates a file for a backup, in place of any existing one. Unlike [`File::create`], it makes the file
+/// accessible only to its owner. On Windows, it inherits the access control list of its directory.
+///
+/// # Errors
+///
+/// Fails if the file cannot be replaced or created.
+pub fn create_file(path: impl AsRef<Path>) -> io::Result<File> {
+    let path = path.as_ref();
+    // Another user may have an existing file open.
+    match RealDisk.remove(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        removed => removed?,
+    }
+    RealDisk.create(path)?;
+    File::options().read(true).write(true).open(path)
 }
 
 /// Reads a whole backup, verifies its checksums, and returns its description. This blocks, and

@@ -7,7 +7,7 @@
 use std::{
     fmt,
     io::{self, Read, Seek, SeekFrom},
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
@@ -19,6 +19,7 @@ use super::{
     BackupError, BackupInfo, StateKind,
     format::BackupReader,
     marker::{Marker, Stage},
+    origin::Origin,
 };
 use crate::{
     LogStore, OpenedLog, RecoveredBuilder, StartError, StateMachine,
@@ -37,16 +38,36 @@ impl<T: Read + Seek + Send> ReadSeek for T {}
 /// Where a builder gets its backup.
 pub(crate) enum Source {
     Open(Box<dyn ReadSeek>),
-    /// Called only on the node that restores it, with the data directory and the application's name.
-    Lazy(Opener),
+    File {
+        path: PathBuf,
+        /// Whether a write-ahead log next to the file is part of its contents.
+        has_wal: bool,
+        /// Called only on the node that restores it.
+        open: Opener,
+    },
 }
 
-type Opener = Box<dyn FnOnce(&Path, &str) -> io::Result<std::fs::File> + Send>;
+/// Returns a backup, given the file's path, the data directory and the application's name.
+type Opener = Box<dyn FnOnce(&Path, &Path, &str) -> io::Result<std::fs::File> + Send>;
 
 /// Whether a restore into `dir` has started and not ended.
 pub(crate) fn is_interrupted(disk: &dyn Disk, dir: &Path) -> Result<bool, StartError> {
-    let marker = Marker::read(disk, dir).map_err(|error| StartError::Log(error.into()))?;
-    Ok(marker.is_some_and(|marker| marker.stage == Stage::Started))
+    Ok(marker(disk, dir)?.is_some_and(|marker| marker.stage == Stage::Started))
+}
+
+/// Whether a restore has created the node in `dir`.
+pub(crate) fn is_complete(disk: &dyn Disk, dir: &Path) -> Result<bool, StartError> {
+    Ok(marker(disk, dir)?.is_some_and(|marker| marker.stage == Stage::Complete))
+}
+
+/// Whether a log with the ID `cluster` is only what a failed restore into `dir` has left.
+pub(crate) fn has_failed(disk: &dyn Disk, dir: &Path, cluster: u64) -> Result<bool, StartError> {
+    let marker = marker(disk, dir)?;
+    Ok(marker.is_some_and(|marker| marker.stage == Stage::Failed && marker.cluster == cluster))
+}
+
+fn marker(disk: &dyn Disk, dir: &Path) -> Result<Option<Marker>, StartError> {
+    Marker::read(disk, dir).map_err(|error| StartError::Log(error.into()))
 }
 
 /// A backup to restore.
@@ -56,6 +77,8 @@ pub struct Restore {
     pub(crate) new_cluster: u64,
     pub(crate) kind: StateKind,
     pub(crate) application: Arc<str>,
+    /// What to record as the directory's origin.
+    pub(crate) origin: Option<Origin>,
 }
 
 /// The storage of a node that is starting.
@@ -101,7 +124,7 @@ impl Target<'_> {
     }
 
     fn marker(&self) -> Result<Option<Marker>, StartError> {
-        Marker::read(&**self.disk, self.dir).map_err(|error| StartError::Log(error.into()))
+        marker(&**self.disk, self.dir)
     }
 
     /// Checks that the directory and the log hold nothing but the remains of the restore that wrote
@@ -128,7 +151,13 @@ impl Restore {
         new_cluster: u64,
         kind: StateKind,
     ) -> Self {
-        Self { backup: Box::new(backup), new_cluster, kind, application: Arc::default() }
+        Self {
+            backup: Box::new(backup),
+            new_cluster,
+            kind,
+            application: Arc::default(),
+            origin: None,
+        }
     }
 
     /// Restores the backup into `target` and `machine`, and returns the log. If that was done
@@ -194,7 +223,8 @@ impl Restore {
             Some(_) => input.pass(|_| Ok(()))?,
         }
         let install = applied.is_some().then_some(install);
-        let log = Attempt { input, marker, meta, found }.run(target, install)?;
+        let origin = self.origin.take();
+        let log = Attempt { input, marker, meta, found, origin }.run(target, install)?;
         tracing::info!(
             target: targets::START,
             %last, source = format!("{source:016x}"), cluster = format!("{cluster:016x}"),
@@ -221,6 +251,7 @@ struct Attempt<'a> {
     meta: SnapshotMeta,
     /// The marker of an earlier attempt.
     found: Option<Marker>,
+    origin: Option<Origin>,
 }
 
 impl Attempt<'_> {
@@ -238,6 +269,9 @@ impl Attempt<'_> {
             return Err(DIR_NOT_EMPTY);
         }
         target.check_empty(self.found)?;
+        if let Some(origin) = &self.origin {
+            origin.write(&**disk, dir).map_err(BackupError::storage)?;
+        }
         self.marker.write(Stage::Started, &**disk, dir)?;
         // The default log is created only once the state machine has accepted the state. A custom
         // log is opened first, because that may be the only way to learn that it is in use.

@@ -21,13 +21,13 @@ impl<A: Transactional<D>, D: Database> Builder<Persistent<A, D>> {
     /// the later migrations run. The file is not changed. Stop the program that writes to it first.
     ///
     /// The rules of [`restore_file`](Self::restore_file) apply: all seeds use the same setting, only
-    /// the first reads the file, and existing data is never replaced.
+    /// the first imports the file, and a node whose data did not begin with it fails to start.
     #[doc(alias("adopt", "existing"))]
     pub fn import(mut self, path: impl Into<PathBuf>, version: u32) -> Self {
         let path = path.into();
         let export = self.machine.database.importer(&path);
         let release = self.machine.release;
-        self.backup = Some(Source::Lazy(Box::new(move |dir, application| {
+        let open = Box::new(move |path: &Path, dir: &Path, application: &str| {
             let converted = if (FIRST_VERSION..=release).contains(&version) {
                 export().and_then(|export| to_backup::<D>(export, version, dir, application))
             } else {
@@ -37,7 +37,8 @@ impl<A: Transactional<D>, D: Database> Builder<Persistent<A, D>> {
             converted.map_err(|error| {
                 io::Error::new(error.kind(), format!("cannot import {}: {error}", path.display()))
             })
-        })));
+        });
+        self.backup = Some(Source::File { path, has_wal: true, open });
         self
     }
 }

@@ -1,6 +1,6 @@
 //! The errors of backups and restores.
 
-use std::{error::Error, io, sync::Arc};
+use std::{error::Error, io, path::PathBuf, sync::Arc};
 
 use kontiki_raft::{EntryId, Index};
 
@@ -109,6 +109,20 @@ pub enum BackupError {
     NotEmpty {
         /// The storage that contains data.
         what: &'static str,
+    },
+    /// The node has data that did not begin with the file to restore or import. Nothing was modified.
+    #[error(
+        "cannot restore or import {input}: {} already has data that did not begin with these \
+         contents. To use them, stop all nodes and move their data directories and databases away; \
+         to keep the existing data, move the file away or remove the setting",
+        dir.display()
+    )]
+    #[non_exhaustive]
+    OtherOrigin {
+        /// The path of the file, or a description of the reader.
+        input: String,
+        /// The data directory.
+        dir: PathBuf,
     },
     /// An earlier restore was interrupted, and this start does not repeat it.
     #[error(

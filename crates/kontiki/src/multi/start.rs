@@ -98,8 +98,13 @@ impl HostBuilder {
         // Nothing is bound for streams, so any of the host's addresses will do.
         let advertised = self.advertise.as_ref().filter(|_| self.connector.has_streams());
         let address = self.listen.as_ref().or(own).or(advertised).cloned().unwrap_or_default();
+        let exposed = match &self.socket {
+            Some(socket) => socket.local_addr().map(|at| at.to_string()).unwrap_or_default(),
+            None => address.clone(),
+        };
+        self.connector.check_exposure(&[exposed]).await.map_err(setting)?;
         let listener = match self.socket.take() {
-            Some(socket) => Listener::adopt(socket),
+            Some(socket) => self.connector.adopt(socket),
             None if address.is_empty() => {
                 return Err(setting(
                     "a host requires an address; set `listen`, or list it in `peers`",

@@ -1,14 +1,15 @@
-//! Decides whether a starting node restores its configured backup.
+//! Decides whether a starting node restores its configured backup, ignores it, or fails.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, path::Path, sync::Arc, time::Duration};
 
-use kontiki_log::IdentityRequest;
+use kontiki_disk::Disk;
+use kontiki_log::{Identity, IdentityRequest, is_unused_dir, lock_dir};
 use kontiki_raft::{Membership, NodeId};
 
 use super::start::{blocking, random, setting};
 use crate::{
-    Builder, Raft, StartError, StateMachine,
-    backup::{self, BackupError, ReadSeek, Restore, Source, StateKind},
+    Builder, LogFailure, Raft, StartError, StateMachine,
+    backup::{self, BackupError, ReadSeek, Restore, Source, StateKind, origin::Origin},
     node_logic::lifecycle::lineage::cluster_hash,
     targets,
 };
@@ -30,27 +31,100 @@ impl<S: StateMachine> Builder<S> {
             return Err(setting("a restore requires a data directory; set `data_dir`"));
         }
         // With `bootstrap`, `restore` checks that the data comes from its backup.
-        let is_optional = self.seeds.is_some() || matches!(source, Source::Lazy(_));
-        if is_optional && !self.is_restoring().await? && self.stored_identity().await?.is_some() {
-            self.skip_restore();
+        let is_optional = self.seeds.is_some() || matches!(source, Source::File { .. });
+        if !is_optional || self.is_restoring().await? {
+            return Ok(());
+        }
+        // A custom log may not report its identity.
+        let has_identity = self.stored_identity().await?.is_some();
+        if has_identity || self.in_data_dir(backup::is_complete).await? {
+            self.check_origin().await?;
+        }
+        if has_identity {
+            self.backup = None;
+            log_skipped();
         }
         Ok(())
     }
 
-    pub(super) fn skip_restore(&mut self) {
-        if self.backup.take().is_some() {
-            tracing::info!(
-                target: targets::START,
-                "the cluster already exists, so this node ignores the file to restore or import",
-            );
+    /// Fails unless the data directory began with the configured file, so that the operator does not
+    /// take the data of a rehearsal for that of the file.
+    async fn check_origin(&mut self) -> Result<(), StartError> {
+        let recorded = self.in_data_dir(|disk, dir| Ok(Origin::read(disk, dir))).await?;
+        let Some(recorded) = recorded.transpose() else { return Ok(()) };
+        let Some(found) = self.origin_of_backup().await? else { return Ok(()) };
+        // An unreadable record matters only while the file exists.
+        if recorded.map_err(|error| StartError::Log(error.into()))? == found {
+            return Ok(());
         }
+        let input = match &self.backup {
+            Some(Source::File { path, .. }) => path.display().to_string(),
+            _ => "the backup".to_owned(),
+        };
+        let dir = self.data_dir.clone().expect("the settings were validated");
+        Err(BackupError::OtherOrigin { input, dir }.into())
     }
 
-    /// Whether a restore into the data directory was interrupted.
+    /// Returns `None` without a backup, or if its file is missing.
+    async fn origin_of_backup(&mut self) -> Result<Option<Origin>, StartError> {
+        let Some(mut source) = self.backup.take() else { return Ok(None) };
+        let (origin, source) = blocking(move || (Origin::of(&mut source), source)).await?;
+        self.backup = Some(source);
+        Ok(origin.map_err(BackupError::read)?)
+    }
+
+    /// Records the origin of a new node that does not restore a backup itself. It then receives its data
+    /// from the cluster, and must still restart with the same settings and file.
+    async fn record_origin(&mut self) -> Result<(), StartError> {
+        if self.data_dir.is_none() || self.stored_identity().await?.is_some() {
+            return Ok(());
+        }
+        let origin = self.origin_of_backup().await?.unwrap_or_default();
+        if self.backup.take().is_some() {
+            log_skipped();
+        }
+        self.in_data_dir(move |disk, dir| {
+            // The directory may have lost its identity file, or its custom log may not report one.
+            if backup::is_complete(disk, dir)? || backup::is_interrupted(disk, dir)? {
+                return Ok(());
+            }
+            let write = || -> Result<(), LogFailure> {
+                let _lock = lock_dir(disk, dir)?;
+                if is_unused_dir(disk, dir)? {
+                    origin.write(disk, dir)?;
+                }
+                Ok(())
+            };
+            write().map_err(StartError::Log)
+        })
+        .await
+    }
+
+    /// Whether an earlier restore into the data directory must be repeated.
     pub(super) async fn is_restoring(&mut self) -> Result<bool, StartError> {
-        let Some(dir) = self.data_dir.clone() else { return Ok(false) };
+        if self.data_dir.is_none() {
+            return Ok(false);
+        }
+        if self.in_data_dir(backup::is_interrupted).await? {
+            return Ok(true);
+        }
+        // A custom log gets its identity before the state machine can reject the state.
+        if self.backup.is_some()
+            && let Some(Identity { cluster, .. }) = self.stored_identity().await?
+        {
+            return self.in_data_dir(move |disk, dir| backup::has_failed(disk, dir, cluster)).await;
+        }
+        Ok(false)
+    }
+
+    /// Runs `work` on the blocking pool. The node must have a data directory.
+    async fn in_data_dir<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce(&dyn Disk, &Path) -> Result<T, StartError> + Send + 'static,
+    ) -> Result<T, StartError> {
+        let dir = self.data_dir.clone().expect("the settings were validated");
         let disk = Arc::clone(&self.disk);
-        blocking(move || backup::is_interrupted(&*disk, &dir)).await?
+        blocking(move || work(&*disk, &dir)).await?
     }
 
     /// The identity of a seed that restores a backup. Seeds with empty logs could elect one of
@@ -62,16 +136,22 @@ impl<S: StateMachine> Builder<S> {
         Ok(IdentityRequest { cluster, node: NodeId(1), genesis, new_store })
     }
 
-    /// Opens the backup, if this node restores one.
-    pub(super) async fn take_restore(&mut self) -> Result<Option<Restore>, StartError> {
+    /// Opens the backup, if this node restores one. Otherwise, records the origin of a new node.
+    pub(super) async fn take_restore(&mut self, id: NodeId) -> Result<Option<Restore>, StartError> {
+        // With seeds, every other node, including a replacement of the first seed, gets a higher ID.
+        if self.backup.is_none() || (self.seeds.is_some() && id != NodeId(1)) {
+            self.record_origin().await?;
+            return Ok(None);
+        }
+        let origin = Some(self.origin_of_backup().await?.unwrap_or_default());
         let application = Arc::clone(&self.application);
         let backup: Box<dyn ReadSeek> = match self.backup.take() {
             None => return Ok(None),
             Some(Source::Open(backup)) => backup,
-            Some(Source::Lazy(open)) => {
+            Some(Source::File { path, open, .. }) => {
                 let dir = self.data_dir.clone().expect("the settings were validated");
                 let name = Arc::clone(&application);
-                let file = match blocking(move || open(&dir, &name)).await? {
+                let file = match blocking(move || open(&path, &dir, &name)).await? {
                     Err(error)
                         if error.kind() == io::ErrorKind::NotFound && self.seeds.is_some() =>
                     {
@@ -87,8 +167,15 @@ impl<S: StateMachine> Builder<S> {
         };
         let is_persistent = self.machine.durable_applied().is_some();
         let kind = StateKind::of(self.extension.is_some(), is_persistent);
-        Ok(Some(Restore { backup, new_cluster: random()?, kind, application }))
+        Ok(Some(Restore { backup, new_cluster: random()?, kind, application, origin }))
     }
+}
+
+fn log_skipped() {
+    tracing::info!(
+        target: targets::START,
+        "the cluster already exists, so this node ignores the file to restore or import",
+    );
 }
 
 /// Waits until a restored cluster has a majority of its `seeds` as voters, or the node stops. Until

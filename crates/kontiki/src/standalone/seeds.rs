@@ -110,7 +110,6 @@ impl<S: StateMachine> Builder<S> {
                     if let Some(check) = self.founding_check.take_if(|_| found.node == NodeId(1)) {
                         blocking(check).await?.map_err(setting)?;
                     }
-                    self.skip_restore();
                     found
                 }
             }

@@ -8,6 +8,7 @@ use kontiki_log::{
 };
 use kontiki_raft::{Entry, EntryId, HardState, Index, Recovered, WriteBatch};
 
+use super::permissions;
 use crate::{LogFailure, targets};
 
 /// Pluggable storage for the Raft log. See [`Builder::log_store`](crate::Builder::log_store).
@@ -197,6 +198,7 @@ impl FileLog {
 
 impl LogStore for FileLog {
     fn open(self: Box<Self>, request: &IdentityRequest) -> Result<OpenedLog, LogFailure> {
+        permissions::restrict_node(&*self.disk, &self.dir);
         let (log, opened) = Log::open(self.disk, &self.dir, request, self.options)?;
         let report = &opened.report;
         tracing::info!(

@@ -5,6 +5,7 @@
 
 pub(crate) mod log_store;
 pub(crate) mod memory_log;
+pub(crate) mod permissions;
 pub(crate) mod recovered;
 pub(crate) mod snapshot_files;
 pub(crate) mod snapshot_store;

@@ -558,3 +558,21 @@ async fn a_node_without_a_quorum_writes_no_backup() {
     let error = builder.start().await.unwrap().backup(Vec::new()).await.unwrap_err();
     assert!(matches!(error, BackupError::Barrier(_)), "{error}");
 }
+
+#[tokio::test]
+async fn a_rejected_import_into_a_custom_log_is_repeated() {
+    let cluster = Cluster::new(1);
+    let path = cluster.dir.path().join("export");
+    let log = MemoryLog::new();
+    let database = Database::default();
+    let start = || {
+        let builder = first(&cluster, database.clone()).sessions().log_store(log.clone());
+        builder.import_snapshot(&path).start()
+    };
+    fs::write(&path, "invalid").unwrap();
+    start().await.unwrap_err();
+    let tables = Tables { count: 5, applied: 1, ..Tables::default() };
+    fs::write(&path, rmp_serde::to_vec(&tables).unwrap()).unwrap();
+    start().await.unwrap();
+    assert_eq!(database.tables().count, 5);
+}

@@ -1,8 +1,11 @@
 //! A cluster is founded on a snapshot that another library has written.
 
-use std::fs;
+use std::{fs, io::Cursor, sync::Arc};
 
-use kontiki::{Raft, StateMachine as _, Typed, with_causes};
+use kontiki::{
+    Builder, MemoryDisk, Raft, StartError, StateMachine as _, Typed, backup::BackupError,
+    with_causes,
+};
 
 use crate::{
     session_upgrades::Sum,
@@ -60,4 +63,113 @@ async fn an_unusable_import_founds_nothing() {
 
     let node = cluster.builder(1).import_snapshot(&path).start().await.unwrap();
     assert_eq!(node.read(|list| list.0.len()).await.unwrap(), 1);
+}
+
+fn write_export(cluster: &Cluster, item: &str) {
+    let bytes = List(vec![item.into()]).snapshot().unwrap();
+    fs::write(cluster.dir.path().join("export"), bytes).unwrap();
+}
+
+#[track_caller]
+fn assert_other_origin<T: std::fmt::Debug>(started: Result<T, StartError>) {
+    let error = started.unwrap_err();
+    assert!(matches!(error, StartError::Backup(BackupError::OtherOrigin { .. })), "{error}");
+}
+
+/// Returns the items with which the node starts.
+async fn run(builder: Builder<List>) -> Result<Vec<Vec<u8>>, StartError> {
+    let node = builder.start().await?;
+    let items = node.read(|list| list.0.clone()).await.unwrap();
+    node.shutdown().await.unwrap();
+    Ok(items)
+}
+
+#[tokio::test]
+async fn an_import_fails_on_a_directory_that_began_otherwise() {
+    for began_empty in [true, false] {
+        let cluster = Cluster::new(1);
+        let path = cluster.dir.path().join("export");
+        let importing = || cluster.builder(1).import_snapshot(&path);
+        write_export(&cluster, "test");
+        let before = run(if began_empty { cluster.builder(1) } else { importing() }).await.unwrap();
+        write_export(&cluster, "real");
+        assert_other_origin(run(importing()).await);
+
+        // A corrupt record stops only a node that has the file.
+        let origin = cluster.data_dir(1).join("origin");
+        fs::write(&origin, "corrupt").unwrap();
+        run(importing()).await.unwrap_err();
+        fs::remove_file(&path).unwrap();
+        assert_eq!(run(importing()).await.unwrap(), before);
+
+        // An earlier release has no record, and a restart must not add one.
+        fs::remove_file(&origin).unwrap();
+        write_export(&cluster, "real");
+        assert_eq!(run(cluster.builder(1)).await.unwrap(), before);
+        assert_eq!(run(importing()).await.unwrap(), before);
+
+        fs::remove_dir_all(cluster.data_dir(1)).unwrap();
+        for _ in 0..2 {
+            assert_eq!(run(importing()).await.unwrap(), [b"real"]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_typed_application_restores_only_the_backup_that_it_began_with() {
+    let cluster = Cluster::new(1);
+    let own = &cluster.members[0].1;
+    let seed = |number| {
+        let builder = Raft::joiner(Typed::new(Sum::default())).data_dir(cluster.data_dir(number));
+        builder.log_options(small_log()).tune(quick).listen(own).seeds([own])
+    };
+    let original = seed(1).start().await.unwrap();
+    let mut backups = Vec::new();
+    for _ in 0..2 {
+        original.execute(1).await.unwrap();
+        backups.push(original.backup(Vec::new()).await.unwrap().0);
+    }
+    original.shutdown().await.unwrap();
+
+    let path = cluster.dir.path().join("backup");
+    fs::write(&path, &backups[0]).unwrap();
+    assert_other_origin(seed(1).restore_file(&path).start().await);
+    for builder in [seed(2).restore_file(&path), seed(2).restore(Cursor::new(backups[0].clone()))] {
+        builder.start().await.unwrap().shutdown().await.unwrap();
+    }
+    fs::write(&path, &backups[1]).unwrap();
+    assert_other_origin(seed(2).restore_file(&path).start().await);
+    assert_other_origin(seed(2).restore(Cursor::new(backups[1].clone())).start().await);
+}
+
+#[tokio::test]
+async fn a_power_failure_at_any_write_leaves_the_origin_correct() {
+    let cluster = Cluster::new(0);
+    let path = cluster.dir.path().join("export");
+    let node = |disk: &MemoryDisk| {
+        let builder = Raft::builder(1, List::default()).bootstrap([(1, "127.0.0.1:0")]).tune(quick);
+        builder.disk(Arc::new(disk.clone())).data_dir(cluster.data_dir(1)).log_options(small_log())
+    };
+    write_export(&cluster, "real");
+    for is_importing in [true, false] {
+        for calls in 0.. {
+            let disk = MemoryDisk::default();
+            disk.fail_after(calls);
+            let first = if is_importing { node(&disk).import_snapshot(&path) } else { node(&disk) };
+            if first.start().await.is_ok() {
+                break;
+            }
+            let disk = disk.crash(|_, sector| sector % 2 == 0);
+            for _ in 0..2 {
+                match run(node(&disk).import_snapshot(&path)).await {
+                    Ok(items) => assert_eq!(items, [b"real"], "after {calls} calls"),
+                    // The empty cluster exists, or its log was partly created.
+                    Err(StartError::Backup(
+                        BackupError::OtherOrigin { .. } | BackupError::NotEmpty { .. },
+                    )) if !is_importing => {}
+                    Err(error) => panic!("after {calls} calls: {error}"),
+                }
+            }
+        }
+    }
 }

@@ -103,3 +103,17 @@ fn a_file_in_use_or_of_another_format_is_not_opened() {
     Numbers::open(dir.path()).unwrap_err();
     assert_eq!(std::fs::read(dir.path().join("db")).unwrap(), b"some notes");
 }
+
+#[cfg(unix)]
+#[test]
+fn the_file_is_private_also_after_an_upgrade() {
+    use kontiki_test_support::permissions::{expose, exposed};
+
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path().join("new");
+    Numbers::open(&dir).unwrap();
+    assert_eq!(exposed(&dir), [""; 0]);
+    expose(&dir, &["db"]);
+    Numbers::open(&dir).unwrap();
+    assert_eq!(exposed(&dir), [""; 0]);
+}

@@ -66,6 +66,8 @@ pub(super) fn configure_node<S: StateMachine>(
     let builder = builder.listen(listen.next().unwrap_or_default());
     listen
         .fold(builder, Builder::also_listen)
+        // As in etcd, the peer URLs and the TLS flags decide how peers are authenticated.
+        .trust_network()
         .data_dir(log_dir(&config.data_dir))
         // The server has its own reserve, which also counts the store's tombstones.
         .without_disk_reserve()

@@ -17,6 +17,16 @@ const CACHED_STATEMENTS: usize = 128;
 /// The suffix of a complete copy that is about to become the database.
 const REPLACEMENT: &str = "-kontiki-next";
 
+/// The suffixes of the files that belong to a database.
+const SUFFIXES: [&str; 6] = ["", "-wal", "-shm", "-journal", ".corrupt", ".corrupt-wal"];
+
+/// Makes the files of the database `name` in `dir` private, and the entries `others`.
+pub(crate) fn make_private(dir: &Path, name: &str, others: &[&str]) {
+    let own = SUFFIXES.map(|suffix| format!("{name}{suffix}"));
+    let names: Vec<&str> = own.iter().map(String::as_str).chain(others.iter().copied()).collect();
+    RealDisk.make_private(dir, &names);
+}
+
 pub(crate) type Setup = dyn Fn(&Connection) -> rusqlite::Result<()> + Send + Sync;
 
 /// The location of a database, and how to connect to it.
@@ -48,6 +58,19 @@ impl DatabaseFile {
 
     pub(crate) fn space(&self) -> Option<DiskSpace> {
         RealDisk.space(self.dir()).ok()
+    }
+
+    /// Creates an empty database, unless it exists. SQLite would make it readable by everyone, and
+    /// gives its other files the same mode.
+    pub(crate) fn create(&self) -> io::Result<()> {
+        match RealDisk.create(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            created => created.map(drop),
+        }
+    }
+
+    pub(crate) fn make_private(&self) {
+        make_private(self.dir(), &self.path.file_name().unwrap_or_default().to_string_lossy(), &[]);
     }
 
     pub(crate) fn connect(&self, flags: OpenFlags) -> rusqlite::Result<Connection> {
@@ -118,7 +141,6 @@ impl DatabaseFile {
     /// Durably decides that `copy` replaces the database. The database and its write-ahead log cannot
     /// be replaced in one step, so [`finish_replacement`](Self::finish_replacement) also runs at startup.
     pub(crate) fn begin_replacement(&self, copy: NamedTempFile) -> io::Result<()> {
-        copy.as_file().set_permissions(fs::metadata(&self.path)?.permissions())?;
         RealDisk.open(copy.path())?.sync_data()?;
         copy.persist(self.sibling(REPLACEMENT))?;
         RealDisk.sync_dir(self.dir()).map_err(io::Error::other)

@@ -8,7 +8,7 @@ use std::{
 
 use kontiki::{
     Raft, ReadError,
-    backup::BackupError,
+    backup::{BackupError, create_file},
     db::{Persistent, Transactional, unpack_backup},
 };
 use rusqlite::{Connection, OpenFlags, ffi};
@@ -193,7 +193,7 @@ fn copy_of(database: &DatabaseFile, path: &Path) -> io::Result<TemporaryCopy> {
         // Its writer has crashed. Only the copy is rolled back.
         Err(error) if extended_code(&error) == Some(ffi::SQLITE_READONLY_ROLLBACK) => {
             io::copy(&mut File::open(&path)?, &mut file)?;
-            let mut journal = File::create(sibling(file.path(), "-journal"))?;
+            let mut journal = create_file(sibling(file.path(), "-journal"))?;
             io::copy(&mut File::open(sibling(&path, "-journal"))?, &mut journal)?;
             Connection::open(file.path()).and_then(|copy| begin(&copy)).map_err(to_io)?;
             return TemporaryCopy::open(database, file);

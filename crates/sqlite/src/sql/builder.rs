@@ -19,7 +19,11 @@ use super::{
     Error, Extension, Local, Sql,
     migrations::{self, Scripts},
 };
-use crate::{Abort, Db, Sqlite, errors::rejection, files::location::Setup};
+use crate::{
+    Abort, Db, Sqlite,
+    errors::rejection,
+    files::location::{Setup, make_private},
+};
 
 /// One expression such as `zeroblob(1e9)` must not exhaust the memory of every node. Old entries depend
 /// on this limit.
@@ -28,6 +32,9 @@ const VALUE_BYTES_MAX: i32 = 64 << 20;
 /// How long `start` waits for the cluster to migrate. In a rolling upgrade, only the last node sees that.
 const MIGRATION_WAIT: Duration = Duration::from_secs(5);
 const MIGRATION_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+const RAFT_DIR: &str = "raft";
+const DATABASE_FILE: &str = "data.sqlite";
 
 type Machine<E> = Persistent<Sql<E>, Sqlite>;
 
@@ -47,6 +54,9 @@ struct Settings {
     initial: Initial,
     setup: Arc<Setup>,
     held_version: u32,
+    #[cfg(feature = "tls")]
+    secret: Option<crate::Secret>,
+    trusts_network: bool,
 }
 
 /// The data of a new cluster.
@@ -64,6 +74,8 @@ impl Db {
     /// Give every node the same `seeds`, which are the addresses of the first nodes. They found the cluster
     /// once all of them run. Any other node joins it, and one that has lost its directory rejoins. See
     /// [`kontiki::Builder::seeds`].
+    ///
+    /// Unless `address` is on loopback, also set a [`secret`](Builder::secret).
     pub fn builder<S: Into<String>>(
         dir: impl Into<PathBuf>,
         address: impl Into<String>,
@@ -77,12 +89,30 @@ impl Db {
             initial: Initial::Empty,
             setup: Arc::new(|_| Ok(())),
             held_version: u32::MAX,
+            #[cfg(feature = "tls")]
+            secret: None,
+            trusts_network: false,
         };
         Builder { settings, extension: PhantomData }
     }
 }
 
 impl<E: Extension> Builder<E> {
+    /// Authenticates and encrypts the connections between the nodes. Give all of them the same secret.
+    /// See [`kontiki::Builder::secret`].
+    #[cfg(feature = "tls")]
+    pub fn secret(mut self, secret: crate::Secret) -> Self {
+        self.settings.secret = Some(secret);
+        self
+    }
+
+    /// Lets the node listen beyond loopback without a secret or TLS. **Anyone who can connect can then
+    /// read and change all data.** See [`kontiki::Builder::trust_network`].
+    pub fn trust_network(mut self) -> Self {
+        self.settings.trusts_network = true;
+        self
+    }
+
     /// Appends SQL scripts that each lead to the next version of the schema. The cluster runs each once,
     /// when all of its members have it. Never edit or remove one that has run.
     ///
@@ -103,7 +133,8 @@ impl<E: Extension> Builder<E> {
     }
 
     /// Founds the cluster on a copy of the SQLite file at `path`, which already has the first `version`
-    /// migrations. It never replaces existing data. See [`kontiki::Builder::import`].
+    /// migrations. It never replaces existing data: `start` fails if the node has data that did not begin
+    /// with this file. See [`kontiki::Builder::import`].
     ///
     /// `version` is at least 1. The file and its `-wal` file stay unchanged, but SQLite may create
     /// or rewrite the `-shm` file. A file is rejected if it is corrupt, uses UTF-16, or has a
@@ -118,7 +149,7 @@ impl<E: Extension> Builder<E> {
     }
 
     /// Founds the cluster on the backup at `path`, in place of any [`import`](Self::import). It never
-    /// replaces existing data. See
+    /// replaces existing data: `start` fails if the node has data that did not begin with this file. See
     /// [`kontiki::Builder::restore_file`].
     pub fn restore(mut self, path: impl Into<PathBuf>) -> Self {
         self.settings.initial = Initial::Restore(path.into());
@@ -172,16 +203,15 @@ impl<E: Extension> Builder<E> {
             kontiki::Builder<Persistent<Sql<E>, Sqlite>>,
         ) -> kontiki::Builder<Persistent<Sql<E>, Sqlite>>,
     ) -> Result<Db<E>, Error> {
-        let Settings { dir, address, seeds, scripts, initial, held_version, .. } =
-            self.settings.clone();
+        let Settings { scripts, initial, held_version, .. } = self.settings.clone();
         let release = scripts.version().min(held_version);
         let is_imported = matches!(initial, Initial::Import(..));
         let failure = Arc::new(OnceLock::new());
         let check = self.settings.clone().founding_check(release, Arc::clone(&failure));
-        let opened = tokio::task::spawn_blocking(move || self.settings.open()).await;
+        let settings = self.settings.clone();
+        let opened = tokio::task::spawn_blocking(move || settings.open()).await;
         let machine = opened.map_err(|panic| DatabaseError::Io(io::Error::other(panic)))??;
-        let node = Raft::joiner(machine).data_dir(dir.join("raft")).seeds(seeds);
-        let node = node.listen(&address).advertise(address);
+        let node = self.settings.node(machine);
         let node = match initial {
             Initial::Empty => node.before_founding(check),
             Initial::Import(path, version) => node.import(path, version),
@@ -246,9 +276,18 @@ impl From<Failure> for Error {
 }
 
 impl Settings {
+    fn node<E: Extension>(self, machine: Machine<E>) -> kontiki::Builder<Machine<E>> {
+        let node = Raft::joiner(machine).data_dir(self.dir.join(RAFT_DIR)).seeds(self.seeds);
+        let node = node.listen(&self.address).advertise(self.address);
+        #[cfg(feature = "tls")]
+        let node = self.secret.into_iter().fold(node, kontiki::Builder::secret);
+        if self.trusts_network { node.trust_network() } else { node }
+    }
+
     fn open<E: Extension>(&self) -> Result<Machine<E>, Error> {
+        make_private(&self.dir, DATABASE_FILE, &[RAFT_DIR]);
         let database =
-            self.open_database(self.dir.join("data.sqlite")).map_err(DatabaseError::from)?;
+            self.open_database(self.dir.join(DATABASE_FILE)).map_err(DatabaseError::from)?;
         let machine =
             Persistent::with_migrations(Sql(PhantomData), database, self.scripts.to_migrations())?;
         check_unedited(&machine, &self.scripts)?;

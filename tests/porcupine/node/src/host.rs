@@ -28,6 +28,7 @@ pub async fn run(
     let host = Host::builder(id)
         .data_dir(&settings.dir)
         .peers(peers.clone())
+        .trust_network()
         .machines(KIND, |_| Ok(Typed::new(Registers::default())))
         .tune(tune)
         .compaction(COMPACTION)

@@ -45,7 +45,8 @@ pub struct Database {
 
 impl Settings {
     pub fn configure<S: StateMachine>(&self, node: Builder<S>) -> Builder<S> {
-        let node = node.tune(tune).compaction(COMPACTION).log_options(log_options());
+        let node =
+            node.trust_network().tune(tune).compaction(COMPACTION).log_options(log_options());
         if self.leases { node.lease_reads(DRIFT_PPM_MAX) } else { node }
     }
 }

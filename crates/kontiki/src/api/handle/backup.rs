@@ -32,12 +32,12 @@ impl<S: StateMachine> Raft<S> {
     /// The writer may therefore block or fail without affecting the node.
     ///
     /// ```
-    /// use std::fs::{self, File};
+    /// use std::fs;
     ///
-    /// use kontiki::{Raft, StateMachine};
+    /// use kontiki::{Raft, StateMachine, backup};
     ///
     /// async fn back_up<S: StateMachine>(raft: &Raft<S>) -> Result<(), Box<dyn std::error::Error>> {
-    ///     let (file, info) = raft.backup(File::create("backup.tmp")?).await?;
+    ///     let (file, info) = raft.backup(backup::create_file("backup.tmp")?).await?;
     ///     file.sync_all()?;
     ///     fs::rename("backup.tmp", format!("{}.backup", info.last.index))?;
     ///     Ok(())

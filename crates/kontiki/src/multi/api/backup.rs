@@ -40,13 +40,13 @@ impl Host {
     /// [`Builder::application_name`](crate::Builder::application_name).
     ///
     /// ```rust
-    /// use std::{error::Error, fs::{self, File}};
+    /// use std::{error::Error, fs};
     ///
-    /// use kontiki::{GroupError, Host};
+    /// use kontiki::{GroupError, Host, backup};
     ///
     /// async fn back_up_all(host: &Host) -> Result<(), Box<dyn Error>> {
     ///     for group in host.groups() {
-    ///         let file = match host.backup(group, File::create("backup.tmp")?).await {
+    ///         let file = match host.backup(group, backup::create_file("backup.tmp")?).await {
     ///             Ok((file, _info)) => file,
     ///             // A witness has no data. Back up its group on another host.
     ///             Err(GroupError::Witness(_)) => continue,

@@ -37,6 +37,7 @@ use crate::{
     node_logic::lifecycle::{lineage::cluster_hash, open::node_settings},
     runtime::{event_loop::Runnable, handle_parts::Phase, mailbox::Mailbox},
     standalone::start::setting,
+    storage::permissions,
     targets,
     transport::tcp::Connector,
 };
@@ -373,6 +374,13 @@ impl HostBuilder {
         self
     }
 
+    /// Accepts unauthenticated hosts from beyond loopback. Without it, such a host needs a secret or TLS.
+    /// See [`Builder::trust_network`](crate::Builder::trust_network).
+    pub fn trust_network(mut self) -> Self {
+        self.connector.trust_network();
+        self
+    }
+
     pub(crate) fn cluster(&self) -> u64 {
         cluster_hash(&Membership::default(), &self.cluster_token)
     }
@@ -462,6 +470,7 @@ impl HostBuilder {
         let store = StoreId(mix(seed));
         let identity = HostIdentity { cluster: self.cluster(), host: self.id, store };
         let disk = Arc::clone(&self.disk);
+        permissions::restrict_host(&*disk, &dir);
         let (log, opened) =
             SharedLog::open(disk, &dir, identity, &self.log_options, self.log_bytes_max)
                 .map_err(|error| StartError::Log(error.into()))?;

@@ -13,7 +13,7 @@ use crate::{
     Builder, Discovered, SessionLimits, StartError, StateMachine, Transport,
     node_logic::lifecycle::{lineage::cluster_hash, seeds::Settings},
     targets,
-    transport::tcp::{ConfiguredTcp, Hints, Listener},
+    transport::tcp::{ConfiguredTcp, Hints},
 };
 
 /// How long a joining node waits for an operator to add it.
@@ -95,11 +95,13 @@ impl<S: StateMachine> Builder<S> {
     ) -> Result<ConfiguredTcp, StartError> {
         let mut others = Vec::new();
         for address in std::mem::take(&mut self.also_listen) {
-            let bound = Listener::bind(&address).await;
+            let bound = self.connector.bind(&address).await;
             others.push(bound.map_err(|source| StartError::Listen { address, source })?);
         }
-        let socket = self.socket.take().map(Listener::adopt).transpose().map_err(|source| {
-            StartError::Listen { address: self.listen.clone().unwrap_or_default(), source }
+        let socket = self.socket.take().map(|socket| self.connector.adopt(socket));
+        let socket = socket.transpose().map_err(|source| StartError::Listen {
+            address: self.listen.clone().unwrap_or_default(),
+            source,
         })?;
         let hints = Hints {
             advertised: seeds.map(|it| it.address.to_string()).or_else(|| self.advertise.clone()),

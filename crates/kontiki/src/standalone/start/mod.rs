@@ -2,6 +2,7 @@
 
 mod context;
 mod disks;
+mod exposure;
 mod identity;
 mod launch;
 mod threads;
@@ -66,6 +67,7 @@ impl<S: StateMachine> Builder<S> {
         let context =
             self.context.take().map(|it| OwnContext::new(it, self.is_witness)).transpose()?;
         let seeds = self.seed_settings()?;
+        self.limit_exposure().await?;
         self.check_restore().await?;
         let entry_recovery = self.entry_recovery()?;
         let keeps_identity = (self.join.is_some() || seeds.is_some()) && self.log_store.is_some();
@@ -78,7 +80,7 @@ impl<S: StateMachine> Builder<S> {
         let listed = seeds.as_ref().map_or(self.bootstrap.len(), |it| it.seeds.len());
         let token_to_join = seeds.as_ref().map(|_| token);
         let (mut network, request, listen) = self.find_identity(seeds).await?;
-        let restore = self.take_restore().await?;
+        let restore = self.take_restore(request.node).await?;
         self.config.id = request.node;
         let clock = self.clock.take().unwrap_or_else(|| Arc::new(MonotonicClock::new()));
         let can_save = self.data_dir.is_some();

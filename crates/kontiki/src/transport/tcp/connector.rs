@@ -9,7 +9,10 @@ use std::{
 
 #[cfg(feature = "tls")]
 use kontiki_tls::{Secret, Tls};
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{
+    net::{TcpStream, lookup_host},
+    time::timeout,
+};
 
 #[cfg(feature = "tls")]
 use super::stream::boxed;
@@ -36,6 +39,24 @@ impl Security {
     fn is_none(&self) -> bool {
         matches!(self, Self::None)
     }
+
+    /// Why anyone could act as a member. `None` if no one can, or if the application has explicitly
+    /// allowed plaintext for a rolling change.
+    fn weakness(&self) -> Option<&'static str> {
+        match self {
+            Self::None => Some(
+                "anyone who can connect could read all data and act as a member; set `secret` or \
+                 `tls`, or call `trust_network` if only trusted programs can connect",
+            ),
+            #[cfg(feature = "tls")]
+            Self::Tls(tls) if !tls.is_mutual() && !tls.allows_plain_text() => Some(
+                "`tls` does not verify both sides, so anyone could act as a member; set `cert_file` \
+                 and `trusted_ca_file` and verify servers, or call `trust_network`",
+            ),
+            #[cfg(feature = "tls")]
+            Self::Tls(_) | Self::Secret(_) => None,
+        }
+    }
 }
 
 /// One place at which a peer may be.
@@ -46,7 +67,7 @@ pub(crate) enum Endpoint {
     Name(Arc<str>),
 }
 
-/// The connection settings of a node or a host. The default is plain TCP.
+/// The connection settings of a node or a host. The default is plain TCP, on loopback only.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Connector {
     streams: Option<Streams>,
@@ -54,6 +75,8 @@ pub(crate) struct Connector {
     security: Security,
     /// Whether the builder was given both certificates and a secret.
     is_ambiguous: bool,
+    /// Whether unauthenticated peers may connect from beyond loopback.
+    trusts_network: bool,
 }
 
 impl Connector {
@@ -74,6 +97,10 @@ impl Connector {
         self.security = security;
     }
 
+    pub(crate) fn trust_network(&mut self) {
+        self.trusts_network = true;
+    }
+
     pub(crate) fn has_streams(&self) -> bool {
         self.streams.is_some()
     }
@@ -83,10 +110,18 @@ impl Connector {
         own.filter(|security| !security.is_none()).unwrap_or(&self.security)
     }
 
+    /// Why this connector must not accept connections from beyond loopback, if so.
+    fn weakness(&self) -> Option<&'static str> {
+        self.security().weakness().filter(|_| !self.trusts_network)
+    }
+
     /// Rejects settings of which one would be ignored, and logs a secret that protects nothing yet.
     pub(crate) fn check(&self, has_socket: bool, has_transport: bool) -> Result<(), &'static str> {
         if self.is_ambiguous {
             return Err("`tls` and `secret` are mutually exclusive");
+        }
+        if has_transport && !self.security.is_none() {
+            return Err("`secret` and `tls` require the default transport");
         }
         if let Some(streams) = &self.streams {
             if has_socket || has_transport {
@@ -97,27 +132,61 @@ impl Connector {
             }
         }
         #[cfg(feature = "tls")]
-        if let Security::Secret(secret) = self.security() {
-            if has_transport {
-                return Err("`secret` requires the default transport");
-            }
-            if secret.allows_plain_text() {
-                tracing::warn!(
-                    target: crate::targets::TCP,
-                    "peers without the secret can connect in plaintext; remove `allow_plain_text` \
-                     once every member has the secret",
-                );
+        if matches!(self.security(), Security::Secret(secret) if secret.allows_plain_text()) {
+            tracing::warn!(
+                target: crate::targets::TCP,
+                "peers without the secret can connect in plaintext; remove `allow_plain_text` once \
+                 every member has the secret",
+            );
+        }
+        Ok(())
+    }
+
+    /// Rejects supplied streams, or one of the listen `addresses`, that would admit strangers.
+    ///
+    /// Listening repeats the check. This one lets a node fail before it contacts peers or opens its data.
+    pub(crate) async fn check_exposure(&self, addresses: &[String]) -> Result<(), String> {
+        let Some(weakness) = self.weakness() else { return Ok(()) };
+        // Nothing shows where the application accepts its streams.
+        if self.has_streams() {
+            return Err(format!("cannot accept peers over `streams`: {weakness}"));
+        }
+        for address in addresses {
+            // Listening reports an address that cannot be resolved.
+            let Ok(mut resolved) = lookup_host(address).await else { continue };
+            if let Err(error) = resolved.try_for_each(|at| self.permit(at)) {
+                return Err(format!("cannot listen for peers on {address}: {error}"));
             }
         }
         Ok(())
+    }
+
+    fn permit(&self, at: SocketAddr) -> io::Result<()> {
+        let ip = at.ip().to_canonical();
+        let Some(weakness) = self.weakness().filter(|_| !ip.is_loopback()) else { return Ok(()) };
+        let why = format!("{ip} is not a loopback address, and {weakness}");
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, why))
     }
 
     /// Binds `address`, or attaches to the supplied streams under that address.
     pub(crate) async fn listen(&self, address: &str) -> io::Result<Listener> {
         match &self.streams {
             Some(streams) => streams.attach(address).map(Listener::Streams),
-            None => Listener::bind(address).await,
+            None => self.bind(address).await,
         }
+    }
+
+    /// Binds `address`, unless that would admit strangers.
+    pub(crate) async fn bind(&self, address: &str) -> io::Result<Listener> {
+        let resolved: Vec<SocketAddr> = lookup_host(address).await?.collect();
+        resolved.iter().try_for_each(|at| self.permit(*at))?;
+        Listener::bind(&resolved[..]).await
+    }
+
+    /// Takes a socket from the application, unless that would admit strangers.
+    pub(crate) fn adopt(&self, socket: std::net::TcpListener) -> io::Result<Listener> {
+        self.permit(socket.local_addr()?)?;
+        Listener::adopt(socket)
     }
 
     /// Opens a connection, without securing it.

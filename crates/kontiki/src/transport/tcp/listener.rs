@@ -9,7 +9,7 @@ use std::{
 };
 
 use socket2::SockRef;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, ToSocketAddrs};
 
 use super::{connector::tune, stream::Stream, supplied::Backlog};
 
@@ -59,12 +59,12 @@ impl Arrival {
 }
 
 impl Listener {
-    pub(crate) async fn bind(address: &str) -> io::Result<Self> {
+    pub(super) async fn bind(address: impl ToSocketAddrs) -> io::Result<Self> {
         TcpListener::bind(address).await.map(Self::Bound)
     }
 
     /// Takes a socket from the application.
-    pub(crate) fn adopt(socket: std::net::TcpListener) -> io::Result<Self> {
+    pub(super) fn adopt(socket: std::net::TcpListener) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
         TcpListener::from_std(socket).map(Self::Adopted)
     }

@@ -7,8 +7,8 @@
 //! `docs/internals/peer-protocol.md` specifies the wire format.
 //!
 //! The connections are sockets, or [`Streams`] that the application supplies. Without a secret or
-//! certificates, traffic is neither encrypted nor authenticated, so the peer port must be on a private
-//! network.
+//! certificates, traffic is neither encrypted nor authenticated, so the node listens only on loopback
+//! unless the application trusts its network.
 
 mod accept;
 mod addresses;
@@ -65,16 +65,26 @@ pub use discover::{Discovered, discover};
 pub use supplied::{AcceptError, Streams};
 
 /// The default transport: framed messages over TCP.
+///
+/// As a value, for wrapping it in another transport, it has no secret or TLS. It therefore listens
+/// only on loopback, unless you call its [`trust_network`](Self::trust_network).
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
-pub struct TcpTransport;
+pub struct TcpTransport {
+    trusts_network: bool,
+}
 
 impl TcpTransport {
     /// Creates a transport that listens on the builder's address and connects to the addresses in
     /// the membership.
     #[must_use]
     pub fn new() -> Self {
-        Self
+        Self::default()
+    }
+
+    /// See [`Builder::trust_network`](crate::Builder::trust_network), which does not affect this value.
+    #[must_use]
+    pub fn trust_network(self) -> Self {
+        Self { trusts_network: true }
     }
 }
 
@@ -85,7 +95,11 @@ impl Transport for TcpTransport {
         inbox: Inbox,
     ) -> BoxFuture<'static, io::Result<Box<dyn Links>>> {
         Box::pin(async move {
-            let listener = Listener::bind(&local.listen).await?;
+            let mut connector = Connector::default();
+            if self.trusts_network {
+                connector.trust_network();
+            }
+            let listener = connector.bind(&local.listen).await?;
             TcpLinks::run(listener, Vec::new(), local, inbox, Hints::default())
         })
     }

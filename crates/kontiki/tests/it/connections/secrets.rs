@@ -87,7 +87,9 @@ async fn a_secret_is_enabled_and_rotated_by_rolling_restarts() {
             let builder = secured(cluster.builder(id), secret);
             network
                 .iter()
-                .fold(builder, |builder, network| builder.streams(network.streams()))
+                .fold(builder, |builder, network| {
+                    builder.streams(network.streams()).trust_network()
+                })
                 .start()
         };
         let mut nodes = vec![start(1, None).await.unwrap(), start(2, None).await.unwrap()];
@@ -140,7 +142,7 @@ async fn certificates_and_their_fallback_use_the_hook() {
         let cluster = Cluster::new(2);
         let network = Network::default();
         let tls = certificates(&cluster, |options| options.allows_plain_text = true);
-        let first = cluster.builder(1).streams(network.streams());
+        let first = cluster.builder(1).streams(network.streams()).trust_network();
         let first = if has_certificate { first.tls(tls.clone()) } else { first };
         let _first = first.start().await.unwrap();
         let streams = Streams::new(move |address| ready(network.connect(&address)));
@@ -158,10 +160,28 @@ async fn a_secret_is_never_ignored_or_overridden() {
         Streams::with_secret(secret(1), |address| ready(Network::default().connect(&address)));
     for builder in [
         cluster.builder(1).secret(secret(1)).tls(tls.clone()),
-        cluster.builder(1).tls(tls).secret(secret(1)),
+        cluster.builder(1).tls(tls.clone()).secret(secret(1)),
+        cluster.builder(1).tls(tls).transport(ChannelTransport::new()),
         cluster.builder(1).secret(secret(1)).transport(ChannelTransport::new()),
         cluster.builder(1).streams(secured).secret(secret(1).allow_plain_text()),
     ] {
         assert!(matches!(builder.start().await, Err(StartError::Setting { .. })));
     }
+}
+
+#[tokio::test]
+async fn a_secret_or_mutual_tls_allows_listening_beyond_loopback() {
+    let cluster = Cluster::new(1);
+    let node = || cluster.builder(1).listen("0.0.0.0:0");
+    let one_way = certificates(&cluster, |options| options.trusted_ca_file = None);
+    let error = node().tls(one_way).start().await.unwrap_err().to_string();
+    assert!(error.contains("`tls` does not verify both sides"), "{error}");
+    for builder in [
+        node().secret(secret(1)),
+        node().secret(secret(1).allow_plain_text()),
+        node().tls(certificates(&cluster, |_| {})),
+    ] {
+        builder.start().await.unwrap().shutdown().await.unwrap();
+    }
+    Hosts::new(1).builder(1).listen("0.0.0.0:0").secret(secret(1)).start().await.unwrap();
 }

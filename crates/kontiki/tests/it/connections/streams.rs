@@ -65,9 +65,9 @@ async fn a_failing_hook_harms_only_its_connection() {
             }
         }
     });
-    let first = cluster.builder(1).streams(streams).start().await.unwrap();
+    let first = cluster.builder(1).trust_network().streams(streams).start().await.unwrap();
     let never_leads = |id| {
-        let builder = cluster.builder(id).streams(network.streams());
+        let builder = cluster.builder(id).trust_network().streams(network.streams());
         builder.tune(|config| config.election_timeout = Duration::from_secs(3_600)).start()
     };
     let (second, _third) = tokio::try_join!(never_leads(2), never_leads(3)).unwrap();
@@ -86,7 +86,8 @@ async fn only_a_refused_connection_is_evidence_of_an_exit() {
             let peers = network.clone();
             let dial =
                 move |address: String| ready(peers.connect(&address).map_err(|_| kind.into()));
-            let builder = cluster.builder(id).streams(network.add(Streams::new(dial)));
+            let builder =
+                cluster.builder(id).trust_network().streams(network.add(Streams::new(dial)));
             let builder =
                 builder.tune(|config| config.election_timeout = Duration::from_secs(600_000));
             nodes.push(builder.request_timeout(WAIT_LIMIT).start().await.unwrap());
@@ -117,7 +118,7 @@ async fn a_new_member_receives_a_snapshot_and_needs_only_an_advertised_address()
             Raft::joiner(List::default()).data_dir(cluster.data_dir(id)).compaction(compaction);
         let builder = builder.tune(|config| config.purge_entries_min = 1);
         let builder = builder.log_options(crate::support::small_log()).seeds(["node-1:1"]);
-        builder.advertise(format!("node-{id}:1")).streams(network.streams()).start()
+        builder.advertise(format!("node-{id}:1")).trust_network().streams(network.streams()).start()
     };
     let first = start(1).await.unwrap();
     for _ in 0..8 {
@@ -137,8 +138,9 @@ async fn streams_serve_one_running_node_and_limit_their_backlog() {
     let accept = || streams.accept(duplex(1).0, None);
     assert_eq!(accept(), Err(AcceptError::NotListening));
     for _ in 0..2 {
-        let node = cluster.builder(1).streams(streams.clone()).start().await.unwrap();
-        let second = cluster.builder(2).streams(streams.clone()).start().await;
+        let node =
+            cluster.builder(1).trust_network().streams(streams.clone()).start().await.unwrap();
+        let second = cluster.builder(2).trust_network().streams(streams.clone()).start().await;
         assert!(matches!(second, Err(StartError::Listen { .. })));
         // The node cannot take any of these before this task yields.
         assert_eq!(

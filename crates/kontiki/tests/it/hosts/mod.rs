@@ -257,8 +257,14 @@ async fn invalid_settings_and_foreign_directories_are_rejected() {
     let cases = [
         (Host::builder(2).listen("127.0.0.1:0"), "requires a data directory"),
         (Host::builder(2).data_dir(dir.join("2")), "requires an address"),
-        (Host::builder(2).data_dir(dir.join("2")).listen("0.0.0.0:0"), "set `advertise`"),
-        (Host::builder(2).data_dir(dir.join("2")).peers([(2, wildcard)]), "set `advertise`"),
+        (
+            Host::builder(2).data_dir(dir.join("2")).trust_network().listen("0.0.0.0:0"),
+            "set `advertise`",
+        ),
+        (
+            Host::builder(2).data_dir(dir.join("2")).trust_network().peers([(2, wildcard)]),
+            "set `advertise`",
+        ),
         (cluster.builder(2).peers([(3, "127.0.0.1")]), "use HOST:PORT"),
         (cluster.builder(2).advertise("0.0.0.0:7001"), "use HOST:PORT"),
         (cluster.builder(2).peers([(1, "a:1")]), "contains host 1 twice"),

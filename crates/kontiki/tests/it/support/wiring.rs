@@ -67,7 +67,7 @@ pub(crate) fn secret(number: u8) -> kontiki::tls::Secret {
 pub(crate) fn node<S: StateMachine>(builder: Builder<S>) -> Builder<S> {
     match WIRING.with_borrow(Wiring::clone) {
         Wiring::Tcp => builder,
-        Wiring::Streams(network) => builder.streams(network.streams()),
+        Wiring::Streams(network) => builder.streams(network.streams()).trust_network(),
         #[cfg(feature = "tls")]
         Wiring::Secret => builder.secret(secret(1)),
     }
@@ -76,7 +76,7 @@ pub(crate) fn node<S: StateMachine>(builder: Builder<S>) -> Builder<S> {
 pub(crate) fn host(builder: HostBuilder) -> HostBuilder {
     match WIRING.with_borrow(Wiring::clone) {
         Wiring::Tcp => builder,
-        Wiring::Streams(network) => builder.streams(network.streams()),
+        Wiring::Streams(network) => builder.streams(network.streams()).trust_network(),
         #[cfg(feature = "tls")]
         Wiring::Secret => builder.secret(secret(1)),
     }

@@ -53,6 +53,13 @@ async fn an_import_founds_a_cluster_once_and_leaves_the_file_unchanged() {
     assert_eq!(contents(&nodes).await, expected);
 
     stop(nodes).await;
+    stop(site.start(configure).await).await;
+    // This changes only the write-ahead log.
+    original.execute_batch(INSERT).unwrap();
+    assert_eq!(files()[0], before[0]);
+    for at in 0..3 {
+        assert_fails(configure(site.node(at)).start().await, "did not begin with");
+    }
     fs::remove_file(&path).unwrap();
     assert_eq!(site.start(configure).await[0].query_one::<i64>(MATCHES, ()).await.unwrap(), 2);
 }
@@ -316,4 +323,56 @@ async fn an_import_keeps_an_index_whose_function_or_collation_is_not_registered(
         let db = node.start().await.unwrap();
         assert_eq!(db.query_one::<String>("PRAGMA integrity_check", ()).await.unwrap(), "ok");
     }
+}
+
+#[tokio::test]
+async fn an_import_or_a_restore_fails_on_the_directory_of_a_rehearsal() {
+    let (site, db) = single(MIGRATIONS[0]).await;
+    let [backup, plain] = ["backup", "plain"].map(|name| site.path(name));
+    db.raft().backup(fs::File::create(&backup).unwrap()).await.unwrap();
+    db.export(&plain).await.unwrap();
+    db.shutdown().await.unwrap();
+    let node = || site.node(0).migrations([MIGRATIONS[0]]);
+    assert_fails(node().import(&plain, 1).start().await, "did not begin with");
+    assert_fails(node().restore(&backup).start().await, "did not begin with");
+    node().start().await.unwrap();
+}
+
+#[cfg(feature = "tls")]
+#[tokio::test]
+async fn a_node_beyond_loopback_needs_a_secret_or_a_trusted_network() {
+    let site = Site::new(1);
+    let start = |node: Builder| node.start_with(|node| node.listen("0.0.0.0:0"));
+    assert_fails(start(site.node(0)).await, "not a loopback address");
+    let secret = kontiki_sqlite::Secret::new("0123456789abcdef0123456789abcdef").unwrap();
+    for node in [site.node(0).secret(secret), site.node(0).trust_network()] {
+        start(node).await.unwrap().shutdown().await.unwrap();
+    }
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn the_files_are_private_also_after_an_upgrade() {
+    use kontiki_test_support::permissions::{expose, exposed};
+
+    let (site, db) = single(MIGRATIONS[0]).await;
+    let dir = site.path("0");
+    db.execute(INSERT, ()).await.unwrap();
+    assert!(dir.join("data.sqlite-wal").exists());
+    assert_eq!(exposed(&dir), [""; 0]);
+    db.shutdown().await.unwrap();
+
+    expose(&dir, &[""]);
+    let db = site.start(|node| node.migrations([MIGRATIONS[0]])).await.remove(0);
+    assert_eq!(exposed(&dir), [""; 0]);
+    db.export(dir.join("export")).await.unwrap();
+    assert_eq!(exposed(&dir), [""; 0]);
+    db.shutdown().await.unwrap();
+
+    // An export is not the library's file, and the directory is now shared with it.
+    expose(&dir, &["export", "data.sqlite"]);
+    for name in ["export", "data.sqlite"] {
+        kontiki_sqlite::Sqlite::open(dir.join(name)).unwrap();
+    }
+    assert_eq!(exposed(&dir), ["", "export"]);
 }

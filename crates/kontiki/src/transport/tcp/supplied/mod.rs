@@ -79,7 +79,8 @@ type Hook = dyn Fn(String) -> BoxFuture<'static, io::Result<Stream>> + Send + Sy
 ///
 /// They must be reliable and ordered. On a TCP socket, set `TCP_NODELAY`. The node sends its own
 /// keepalives, and secures the streams with its secret or certificates. Without either, it trusts
-/// every stream that you accept.
+/// every stream that you accept, so it starts only with
+/// [`trust_network`](crate::Builder::trust_network).
 #[doc(alias("StreamLayer", "dialer", "multiplex"))]
 #[derive(Clone)]
 pub struct Streams(Arc<Inner>);

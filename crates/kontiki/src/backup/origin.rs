@@ -1,0 +1,94 @@
+//! The `origin` file, which records the backup or import that a data directory began with.
+//!
+//! Layout: `docs/internals/library-formats.md#origin`.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read, SeekFrom},
+    path::Path,
+};
+
+use kontiki_disk::{Disk, DiskError, SmallFile};
+use sha2::{Digest as _, Sha256};
+
+use super::Source;
+
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// Identifies the contents of a node's backup or import. Empty for a node that had none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Origin(Vec<u8>);
+
+impl Origin {
+    /// Reads all of `source`. Returns `None` if its file is missing.
+    pub(crate) fn of(source: &mut Source) -> io::Result<Option<Self>> {
+        match source {
+            Source::Open(backup) => {
+                let start = backup.stream_position()?;
+                let digest = digest(&mut *backup)?;
+                backup.seek(SeekFrom::Start(start))?;
+                Ok(Some(Self(digest)))
+            }
+            Source::File { path, has_wal, .. } => Self::of_file(path, *has_wal).map_err(|error| {
+                io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+            }),
+        }
+    }
+
+    fn of_file(path: &Path, has_wal: bool) -> io::Result<Option<Self>> {
+        if length(path)?.is_none() {
+            return Ok(None);
+        }
+        let mut digests = digest(File::open(path)?)?;
+        if has_wal {
+            // SQLite keeps it next to the target of a link. A reader may leave an empty one.
+            let mut wal = fs::canonicalize(path)?.into_os_string();
+            wal.push("-wal");
+            if length(wal.as_ref())?.is_some_and(|bytes| 0 < bytes) {
+                digests.extend(digest(File::open(wal)?)?);
+            }
+        }
+        Ok(Some(Self(digests)))
+    }
+
+    /// Returns `None` for a directory that was created by release 0.1.5 or earlier.
+    pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, DiskError> {
+        Ok(file(dir).read(disk)?.map(Self))
+    }
+
+    /// The caller must hold the directory's lock, and must not have created its log yet.
+    pub(crate) fn write(&self, disk: &dyn Disk, dir: &Path) -> Result<(), DiskError> {
+        file(dir).replace(disk, &self.0)
+    }
+}
+
+/// Only a regular file counts. A pipe cannot be read twice, and Docker mounts a directory in place of
+/// a missing file.
+fn length(path: &Path) -> io::Result<Option<u64>> {
+    match fs::metadata(path) {
+        Ok(found) => Ok(found.is_file().then_some(found.len())),
+        Err(error)
+            if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
+        {
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+fn digest(mut input: impl Read) -> io::Result<Vec<u8>> {
+    let mut hasher = Sha256::new();
+    let mut buffer = vec![0; BUFFER_BYTES];
+    loop {
+        match input.read(&mut buffer) {
+            Ok(0) => return Ok(hasher.finalize().to_vec()),
+            Ok(count) => hasher.update(&buffer[..count]),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+fn file(dir: &Path) -> SmallFile {
+    SmallFile::new(dir.join("origin"), *b"KTKORIGN")
+}
