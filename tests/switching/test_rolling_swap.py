@@ -78,7 +78,7 @@ def test_the_first_member_of_a_grown_cluster_waits(lab: Lab, scheme: str) -> Non
 
 
 @pytest.mark.parametrize("is_listed", [True, False], ids=["founder", "first"])
-def test_a_certificate_that_etcd_rejects_is_reported(lab: Lab, is_listed: bool) -> None:
+def test_a_certificate_that_etcd_rejects_founds_no_cluster(lab: Lab, is_listed: bool) -> None:
     """The first member of a grown cluster lists no peer, and sees only etcd's own connections."""
     first, second = lab.member("first"), lab.member("second")
     trusted, other = Authority(lab), Authority(lab)
@@ -90,7 +90,8 @@ def test_a_certificate_that_etcd_rejects_is_reported(lab: Lab, is_listed: bool) 
     first.data = lab.path("empty")
     first.extra = [*trusted.trust_flags, *other.certificate_flags]
     first.cluster = first.cluster if is_listed else ""
-    first.spawn(kontiki("serve")).wait_for_log("cannot check whether a peer runs etcd")
+    reason = "a new cluster needs all of its initial members" if is_listed else "a caller fails its TLS handshake"
+    first.spawn(kontiki("serve")).wait_for_log(reason)
 
 
 def test_the_root_password_covers_initial_members_that_join(lab: Lab) -> None:

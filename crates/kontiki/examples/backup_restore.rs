@@ -33,10 +33,11 @@ async fn main() -> Fallible<()> {
     let path = dir.path().join("orders.backup");
     let acknowledged = back_up_and_lose_all_nodes(&path).await?;
 
-    // One node bootstraps the new cluster. Its later starts do not need `restore`.
+    // One node bootstraps the new cluster. Its later starts use `join` instead of these settings.
     let (socket, address) = bind()?;
     let founder = configure(Raft::builder(1, Typed::default()), &dir.path().join("new-1"))
         .bootstrap([(1, &address)])
+        .bootstrap_once()
         .listener(socket)
         .restore(File::open(&path)?)
         .start()

@@ -36,6 +36,7 @@ impl RaftCore {
         node.rng = Rng::new(node.config.seed);
         node.outbox.normalize();
         self.placement.forget_tenures();
+        self.missing_votes.clear(); // they are only reported
         if let State::Leader(leading) = &mut self.state {
             // They matter only if a disk is short of space, which is not modeled.
             let followers = leading.replication.progress.values_mut();

@@ -270,6 +270,7 @@ const FIELDS: &[Field] = &[
         |s| s.setup.config.clock_drift_ppm_max.into(),
         |s, value| s.setup.config.clock_drift_ppm_max = u32::try_from(value).unwrap_or(0),
     ),
+    field!("awaits-all-founders", setup.config.awaits_all_founders),
     field!("priorities", setup.has_priorities),
     field!("versions", setup.has_versions),
     field!("watchers", setup.watchers),

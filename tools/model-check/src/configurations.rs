@@ -47,7 +47,9 @@ const PLAIN: Setup = Setup {
     learner: None,
     requires_two_copies: false,
     has_extensions: false,
+    awaits_all_founders: false,
 };
+const UNANIMOUS: Setup = Setup { awaits_all_founders: true, ..PLAIN };
 const STICKY: Setup = Setup { is_sticky: true, ..PLAIN };
 const LEASES: Setup = Setup { lease_reader: Some(N1), ..STICKY };
 const WITNESS: Setup = Setup { witness: Some(N3), ..PLAIN };
@@ -171,7 +173,39 @@ pub(crate) const SHORT: &[Configuration] = &[
         deferred_sync: &[],
         term_max: 2,
         appends_max: 2,
+        goals: &[Goal::TwoLeaders, Goal::Commit, Goal::FounderOutvoted],
+        ..BASE
+    },
+    Configuration {
+        name: "founding",
+        setup: UNANIMOUS,
+        prefix: &[],
+        budgets: &[(2, Timeout, ALL)],
+        appends_max: 2,
         goals: &[Goal::TwoLeaders, Goal::Commit],
+        never: &[Goal::FounderOutvoted],
+        ..BASE
+    },
+    Configuration {
+        name: "founding-crash",
+        setup: UNANIMOUS,
+        prefix: &[],
+        budgets: &[(1, Timeout, &[N1]), (1, Timeout, &[N3]), (1, Crash, ALL)],
+        deferred_sync: ALL,
+        term_max: 1,
+        appends_max: 2,
+        goals: &[Goal::Commit, Goal::UnsyncedEntry],
+        never: &[Goal::FounderOutvoted],
+        ..BASE
+    },
+    Configuration {
+        name: "founding-witness",
+        setup: Setup { witness: Some(N3), ..UNANIMOUS },
+        prefix: &[],
+        budgets: &[(2, Timeout, ALL)],
+        appends_max: 2,
+        goals: &[Goal::Commit],
+        never: &[Goal::FounderOutvoted],
         ..BASE
     },
     Configuration {

@@ -40,6 +40,8 @@ pub(crate) struct Setup {
     pub(crate) requires_two_copies: bool,
     /// Whether followers send their read requests as extensions. Health reports are always lost.
     pub(crate) has_extensions: bool,
+    /// Whether the first election is unanimous. The prefixes elect a leader with a bare quorum.
+    pub(crate) awaits_all_founders: bool,
 }
 
 impl Setup {
@@ -190,6 +192,7 @@ impl Node {
         let mut config = Config { append_bytes_max: 1, ..Config::new(id, id.get()) };
         // Duplicates of a follower's request would otherwise queue up without bound.
         config.pending_reads_max = 1;
+        config.awaits_all_founders = setup.awaits_all_founders;
         config.clock_drift_ppm_max = u32::from(setup.lease_reader == Some(id));
         let start =
             if setup.witness == Some(id) { RaftCore::restore_witness } else { RaftCore::new };

@@ -327,6 +327,8 @@ pub(crate) enum Goal {
     TwoLeaders,
     /// A leader is quiescent while a later leader has committed an entry.
     QuiescentLeaderReplaced,
+    /// A node has won an election with an empty log, although a voter has not reached its term.
+    FounderOutvoted,
     /// Some entry is committed.
     Commit,
     /// Every node has applied a command.
@@ -373,6 +375,10 @@ impl Goal {
             Self::TwoLeaders => 1 < leaders.count(),
             Self::QuiescentLeaderReplaced => leaders.any(|leader| {
                 leader.is_quiescent && committed.clone().any(|(_, term)| leader.term < *term)
+            }),
+            Self::FounderOutvoted => leaders.any(|leader| {
+                leader.log.first().is_none_or(|first| first.term == leader.term)
+                    && nodes.iter().any(|node| node.is_voter && node.term < leader.term)
             }),
             Self::Commit => committed.next().is_some(),
             Self::CommandApplied => nodes.iter().all(|node| {

@@ -37,6 +37,7 @@ pub struct Builder<S: StateMachine> {
     pub(crate) also_listen: Vec<String>,
     pub(crate) bootstrap: Vec<(u64, String)>,
     pub(crate) bootstrap_witness: Option<u64>,
+    pub(crate) bootstraps_once: bool,
     pub(crate) is_witness: bool,
     pub(crate) requires_two_copies: bool,
     pub(crate) yields_when_slow: bool,
@@ -89,6 +90,7 @@ impl<S: StateMachine> Raft<S> {
             also_listen: Vec::new(),
             bootstrap: Vec::new(),
             bootstrap_witness: None,
+            bootstraps_once: false,
             is_witness: false,
             requires_two_copies: false,
             yields_when_slow: false,
@@ -225,8 +227,8 @@ impl<S: StateMachine> Builder<S> {
     /// `bootstrap`, restored or rebuilt can switch to seeds at any restart.
     ///
     /// If all seeds lose their data, they bootstrap a new cluster, even if other members still have
-    /// theirs. A single seed does so whenever it is empty, until a former peer
-    /// [fences](crate::Fence) it.
+    /// theirs. A single seed does so whenever it is empty, so it
+    /// [adds no member](crate::guides::membership#grow-from-one-node).
     ///
     /// You can take a machine image of a node that has waited for its seeds, provided that it never
     /// becomes a member.
@@ -262,9 +264,9 @@ impl<S: StateMachine> Builder<S> {
     /// The list must be identical on all of these nodes and on every start. The cluster ID is
     /// derived from it, and nodes with different cluster IDs reject each other.
     ///
-    /// A node that lists only itself bootstraps a new cluster whenever its data is lost, and serves
-    /// until a former peer [fences](crate::Fence) it. Prefer [`seeds`](Self::seeds) for a cluster that
-    /// may grow.
+    /// A new cluster elects no leader until all of these nodes run. A node that lists only itself
+    /// bootstraps a new cluster whenever its data is lost, so it
+    /// [adds no member](crate::guides::membership#grow-from-one-node).
     ///
     /// With the TCP transport, an address can list alternatives, as in `a:7001,b:7001`. Peers use
     /// whichever they can reach. Such a node must call [`listen`](Self::listen), and its peers must
@@ -275,6 +277,18 @@ impl<S: StateMachine> Builder<S> {
         voters: impl IntoIterator<Item = (u64, A)>,
     ) -> Self {
         self.bootstrap = voters.into_iter().map(|(id, address)| (id, address.into())).collect();
+        self
+    }
+
+    /// Declares that only this start may bootstrap a cluster, so that a node that lists only itself in
+    /// [`bootstrap`](Self::bootstrap) or [`seeds`](Self::seeds) can add members.
+    ///
+    /// Call it from a command that an operator runs once, such as `myapp init`, and use
+    /// [`join`](Self::join) or three seeds for every other start. **If a supervisor repeats this start
+    /// after a loss of the disk, the node acknowledges writes in a second, empty cluster.**
+    #[doc(alias("init", "initialize"))]
+    pub fn bootstrap_once(mut self) -> Self {
+        self.bootstraps_once = true;
         self
     }
 
@@ -319,14 +333,13 @@ impl<S: StateMachine> Builder<S> {
     /// verifies the whole backup before it writes anything.
     ///
     /// With [`seeds`](Self::seeds), it works like [`restore_file`](Self::restore_file). Otherwise,
-    /// [`bootstrap`](Self::bootstrap) must list only this node. Add the other nodes as new members
-    /// that [`join`](Self::join); they receive the state by snapshot. The cluster gets a random ID,
-    /// so it rejects the members and the numbered commands of every other cluster.
+    /// [`bootstrap`](Self::bootstrap) must list only this node. Restart it with [`join`](Self::join)
+    /// instead of both settings, and add the other nodes; they receive the state by snapshot. The cluster
+    /// gets a random ID, so it rejects the members and the numbered commands of every other cluster.
     ///
     /// The data directory, the log and a persistent state machine must be empty. If they were
     /// restored from this backup before, the node starts with its current data. If a restore is
-    /// interrupted, repeat it. Remove this call afterwards: with it, a node that has lost its disk
-    /// restores the backup again, as a separate cluster that its former peers cannot fence.
+    /// interrupted, repeat it.
     ///
     /// ```
     /// use std::fs::File;

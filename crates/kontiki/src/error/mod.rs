@@ -255,6 +255,14 @@ pub enum ProposeError {
     /// [`StateMachine::validate`](crate::StateMachine::validate) failed. Nothing was proposed.
     #[error("invalid command: {0}")]
     Invalid(Arc<io::Error>),
+    /// The change would [grow a cluster](crate::guides::membership#grow-from-one-node) through a node
+    /// whose settings list only itself. Nothing was proposed.
+    #[error(
+        "cannot add a member: the existing node lists only itself in `seeds` or `bootstrap`, so it \
+         would bootstrap a second cluster after a loss of its disk. Restart it with three seeds, or \
+         with `join` instead of `bootstrap`"
+    )]
+    SoleFounder,
 }
 
 /// The message of the `InApply` variants.
@@ -321,7 +329,9 @@ impl ProposeError {
             Self::Rejected(why) => retry_rejected(why),
             Self::Superseded { .. } => Retry::Safe,
             Self::Unknown { .. } | Self::Stopped(_) => Retry::AtRisk,
-            Self::Unfinished { .. } | Self::InApply | Self::Invalid(_) => Retry::No,
+            Self::Unfinished { .. } | Self::InApply | Self::Invalid(_) | Self::SoleFounder => {
+                Retry::No
+            }
         }
     }
 }

@@ -99,14 +99,13 @@ pub struct Status {
     #[doc(alias = "divergence")]
     pub conflict: Option<Index>,
     /// A peer that has this cluster's ID but another history, and was in contact within the last 10
-    /// seconds or is [`rejected_by`](Self::rejected_by). Neither node is provably stale, so both keep
-    /// running, and an operator must
+    /// seconds. Neither node is provably stale, so both keep running, and an operator must
     /// [decide](crate::guides::identity#disputes).
     #[doc(alias("fork", "split_brain"))]
     pub disputed_peer: Option<NodeId>,
-    /// An initial member that knows this empty node with another data directory. The node neither votes nor
-    /// campaigns [until that peer or a leader accepts it](crate::guides::identity#rejected-store-ids).
-    pub rejected_by: Option<NodeId>,
+    /// The initial members that keep this empty node from bootstrapping its cluster, because they are
+    /// unreachable or reject it. A new cluster [needs all of them](crate::guides::identity#empty-nodes).
+    pub awaited_founders: Vec<NodeId>,
     /// Whether the log disk or the state machine disk is full. A leader with a full disk rejects
     /// proposals that need space.
     pub is_storage_full: bool,
@@ -152,7 +151,7 @@ impl Status {
             agreed_index: Index::ZERO,
             conflict: None,
             disputed_peer: None,
-            rejected_by: None,
+            awaited_founders: Vec::new(),
             is_storage_full: status.is_storage_full,
             oldest_write: status.oldest_write,
             is_disk_hung: false,

@@ -68,7 +68,10 @@ impl<S: StateMachine> AnyRelease for Release<S> {
         let Environment { id, initial_size, log, network } = node;
         let machine = (self.machine)(id);
         let builder = if id <= initial_size {
-            Raft::builder(id, machine).bootstrap((1..=initial_size).map(|id| (id, address(id))))
+            let voters = (1..=initial_size).map(|id| (id, address(id)));
+            // A node of a test cluster never loses its log, and a test may stop one at once.
+            let founder = Raft::builder(id, machine).bootstrap(voters).bootstrap_once();
+            founder.tune(|config| config.awaits_all_founders = false)
         } else {
             Raft::joiner(machine).listen(address(id)).join((1..id).map(address))
         };

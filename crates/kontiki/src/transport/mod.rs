@@ -434,7 +434,6 @@ pub(crate) enum Notice {
     NotSent(Envelope),
     Fault(Fault),
     Refused(Fault),
-    RejectedBy(NodeId),
     Fenced(Fence),
     Disputed(NodeId),
     Enroll(Enrollment, oneshot::Sender<Result<Arc<Membership>, ProposeError>>),
@@ -540,17 +539,10 @@ impl Inbox {
     ///
     /// The peer may be the one that is in the wrong cluster. [`Fault::StoreChanged`] therefore stops the
     /// node only on further evidence, and otherwise sets
-    /// [`Status::disputed_peer`](crate::Status::disputed_peer). An empty node also
-    /// [stays out of elections](crate::Status::rejected_by). Any other fault stops the node at once.
+    /// [`Status::disputed_peer`](crate::Status::disputed_peer). Any other fault stops the node at once.
     pub fn refused(&self, fault: Fault) {
         // The node may have stopped already.
         drop(self.notices.send(Notice::Refused(fault)));
-    }
-
-    /// Reports that `peer` has rejected this node's store ID, before the transport weighs that.
-    pub(crate) fn rejected_by(&self, peer: NodeId) {
-        // The node may have stopped.
-        drop(self.notices.send(Notice::RejectedBy(peer)));
     }
 
     /// Stops the node on evidence that the transport has weighed.

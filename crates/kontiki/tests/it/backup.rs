@@ -102,6 +102,7 @@ fn first<S: StateMachine>(cluster: &Cluster, machine: S) -> Builder<S> {
     Raft::builder(1, machine)
         .data_dir(cluster.data_dir(1))
         .bootstrap(cluster.members.clone())
+        .bootstrap_once()
         .log_options(small_log())
         .tune(quick)
 }

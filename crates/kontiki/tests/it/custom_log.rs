@@ -26,7 +26,7 @@ fn alone() -> Builder<List> {
 async fn joins_and_restarts(with_storage: impl Fn(Builder<List>) -> Builder<List>) {
     let network = ChannelTransport::new();
     let founder = alone().log_store(MemoryLog::new()).transport(network.clone()).tune(quick);
-    let founder = founder.start().await.unwrap();
+    let founder = founder.bootstrap_once().start().await.unwrap();
     let add =
         Change::AddLearner { address: "n2".into(), context: Bytes::new(), auto_promote: false };
     founder.change_membership(ChangeSet::one(add)).await.unwrap();

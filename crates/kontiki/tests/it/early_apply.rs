@@ -7,7 +7,7 @@ use kontiki_test_support::HookedDisk;
 
 use crate::{
     health::Stall,
-    support::{Cluster, leader},
+    support::{Cluster, by_majority, leader},
 };
 
 #[tokio::test]
@@ -18,7 +18,11 @@ async fn a_node_whose_disk_hangs_serves_writes_and_reads() {
     // A leader change would make the third node wait for its disk.
     let builder = |id| {
         let timeout = std::time::Duration::from_secs(3);
-        cluster.builder(id).apply_early().tune(move |config| config.election_timeout = timeout)
+        cluster
+            .builder(id)
+            .apply_early()
+            .tune(by_majority)
+            .tune(move |config| config.election_timeout = timeout)
     };
     let others = [builder(1).start().await.unwrap(), builder(2).start().await.unwrap()];
     leader(&others).await;

@@ -15,7 +15,10 @@ use kontiki::{
 
 use crate::{
     faults::Durable,
-    support::{Cluster, List, WAIT_LIMIT, eventually, free_address, leader, quick, until_applied},
+    support::{
+        Cluster, List, WAIT_LIMIT, by_majority, eventually, free_address, leader, quick,
+        until_applied,
+    },
 };
 
 fn with_sessions(cluster: &Cluster, id: u64) -> Builder<List> {
@@ -199,7 +202,7 @@ async fn a_leader_without_sessions_rejects_forwarded_session_commands() {
     let cluster = Cluster::new(3);
     let mut nodes = Vec::new();
     for id in 1..=2 {
-        nodes.push(cluster.start(id).await);
+        nodes.push(cluster.builder(id).tune(by_majority).start().await.unwrap());
     }
     leader(&nodes).await;
     let odd = with_sessions(&cluster, 3).start().await.unwrap();

@@ -9,7 +9,7 @@ use kontiki::{
 
 use crate::{
     hosts::{Hosts, replica},
-    support::{Cluster, List, eventually, leader},
+    support::{Cluster, List, by_majority, eventually, leader},
 };
 
 /// The request timeout of a node that must not reach its peers. A slow machine can only hide a failure.
@@ -52,7 +52,9 @@ async fn a_node_that_is_not_on_the_allowlist_is_not_dialed() {
         cluster.builder(3).tls(excluded).request_timeout(OBSERVATION).start().await.unwrap();
     let mut nodes = Vec::new();
     for id in 1..=2 {
-        nodes.push(cluster.builder(id).tls(allowed.clone()).start().await.unwrap());
+        nodes.push(
+            cluster.builder(id).tune(by_majority).tls(allowed.clone()).start().await.unwrap(),
+        );
     }
     nodes[leader(&nodes).await].propose("secret").await.unwrap();
     let proposed = third.propose("from outside").await;
@@ -91,7 +93,7 @@ async fn nodes_with_certificates_replicate_and_others_are_rejected() {
     let tls = certificates(cluster.dir.path());
     let mut nodes = Vec::new();
     for id in 1..=2 {
-        nodes.push(cluster.builder(id).tls(tls.clone()).start().await.unwrap());
+        nodes.push(cluster.builder(id).tune(by_majority).tls(tls.clone()).start().await.unwrap());
     }
     // The third node has no certificate, so only the first two participate.
     nodes.push(cluster.builder(3).request_timeout(OBSERVATION).start().await.unwrap());

@@ -69,6 +69,16 @@ pub struct Config {
     /// commands while it is the leader, because they would stop every node without session support.
     /// Default: true.
     pub keeps_sessions: bool,
+    /// Whether a candidate with an empty log needs the votes of all voters, so that a new cluster waits
+    /// for all of its initial members. Default: true.
+    ///
+    /// **Without this, a majority that has lost its disks elects a leader that has no data.** Disable it
+    /// only if a node that has lost its log can never start with an empty one.
+    #[doc(alias("unanimous", "bootstrap_expect"))]
+    pub awaits_all_founders: bool,
+    /// How long a sole voter with an empty log waits before it campaigns. If it has lost its disk, the
+    /// transport can stop it in that time, once a former peer connects. Default: zero.
+    pub sole_founder_delay: Duration,
 }
 
 impl Config {
@@ -96,6 +106,8 @@ impl Config {
             log_bytes_max: 1 << 30,
             purge_entries_min: 1_024,
             keeps_sessions: true,
+            awaits_all_founders: true,
+            sole_founder_delay: Duration::ZERO,
         }
     }
 

@@ -61,6 +61,8 @@ pub struct RaftCore {
     pub(crate) state: State,
     pub(super) contradiction: Option<Contradiction>,
     pub(super) second_leader: Option<NodeId>,
+    /// The voters that the last failed election of an empty log lacked.
+    pub(crate) missing_votes: Vec<NodeId>,
     reported: Option<SoftState>,
     /// The entry of the membership last reported to the driver.
     reported_membership: Option<EntryId>,
@@ -90,6 +92,14 @@ impl State {
     /// Returns the leader state, if this node is the leader.
     pub(crate) fn leading(&self) -> Option<&Leading> {
         if let Self::Leader(leading) = self { Some(leading) } else { None }
+    }
+
+    /// Returns the election, if this node is a candidate or a pre-candidate.
+    pub(super) fn election(&self) -> Option<&Election> {
+        match self {
+            Self::PreCandidate(election) | Self::Candidate(election) => Some(election),
+            Self::Follower(_) | Self::Leader(_) | Self::Stopped => None,
+        }
     }
 }
 
@@ -147,6 +157,7 @@ impl RaftCore {
             state: State::Follower(Following::default()),
             contradiction: None,
             second_leader: None,
+            missing_votes: Vec::new(),
             reported: None,
             reported_membership: None,
             forwarded,

@@ -33,6 +33,7 @@ pub(crate) struct Election {
 impl RaftCore {
     pub(crate) fn on_election_timeout(&mut self) {
         self.node.timer.note_timeout();
+        self.note_missing_votes();
         // Reset the timer first, so that another election follows if this one fails.
         self.node.arm_election();
         if self.node.can_campaign() {
@@ -143,10 +144,12 @@ impl RaftCore {
     /// Re-evaluates the election, which may have been waiting for this node's own vote to be
     /// durable.
     pub(super) fn maybe_win(&mut self) {
-        if let State::PreCandidate(election) | State::Candidate(election) = &self.state {
-            let next = election.result(&self.node);
-            self.enter(next);
+        let Some(election) = self.state.election() else { return };
+        let next = election.result(&self.node);
+        if next == Next::Follower {
+            self.note_missing_votes();
         }
+        self.enter(next);
     }
 }
 
@@ -158,6 +161,15 @@ impl Election {
     /// Returns whether the election suggests that the former leader `id` has failed.
     pub(super) fn has_replaced(&self, id: NodeId) -> bool {
         self.kind == VoteKind::Vote && !self.votes.contains_key(&id)
+    }
+
+    /// Returns the voters that have not responded, or have rejected the pre-vote. A rejected vote
+    /// shows only that another node campaigns too.
+    pub(super) fn missing_votes(&self, node: &Node) -> Vec<NodeId> {
+        let is_pre_vote = self.kind == VoteKind::PreVote;
+        let mut voters = node.other_voters();
+        voters.retain(|voter| self.votes.get(voter).is_none_or(|granted| is_pre_vote && !granted));
+        voters
     }
 
     /// Sends the vote request to every voter that has not responded.
@@ -197,15 +209,18 @@ impl Election {
     }
 
     /// Returns the transition that the votes so far justify. The election succeeds as soon as a
-    /// quorum grants it. It fails when a quorum rejects it, and is retried at the next timeout.
+    /// quorum grants it, or all voters in the first one (see `founding`). It fails when a quorum rejects
+    /// it, and is retried at the next timeout.
     fn result(&self, node: &Node) -> Next {
         let id = node.config.id;
         let is_pre_vote = self.kind == VoteKind::PreVote;
         // A candidate cannot win until its own vote is durable, even if it is no longer a voter.
         let is_ours_cast = is_pre_vote || node.writes.is_hard_state_durable();
         let membership = node.memberships.current();
+        let has_granted = |voter| voter == id || self.votes.get(&voter) == Some(&true);
         let has_won = is_ours_cast
-            && membership.has_quorum(|voter| voter == id || self.votes.get(&voter) == Some(&true));
+            && membership.has_quorum(has_granted)
+            && (!node.needs_every_vote() || membership.voters().all(has_granted));
         let has_lost = membership.has_quorum(|voter| self.votes.get(&voter) == Some(&false));
         if has_won && is_pre_vote {
             Next::Candidate(VoteKind::Vote, node.term.next())

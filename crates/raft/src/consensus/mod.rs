@@ -23,6 +23,7 @@
 pub(crate) mod append;
 pub(crate) mod core;
 mod election;
+mod founding;
 mod invariant;
 pub(crate) mod leader;
 pub(crate) mod node;

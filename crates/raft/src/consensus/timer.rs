@@ -213,8 +213,12 @@ impl Node {
         let earliest = self.timer.sticky_until.max(self.now) + self.election_penalty();
         let is_alone = self.memberships.current().is_lone_voter(self.config.id);
         let half = self.jitter_max(self.config.election_timeout / 2);
-        let spread = if is_alone { Duration::ZERO } else { self.random_delay(half) };
-        self.timer.deadline = earliest + spread;
+        let delay = match is_alone {
+            true if self.has_empty_log() => self.config.sole_founder_delay,
+            true => Duration::ZERO,
+            false => self.random_delay(half),
+        };
+        self.timer.deadline = earliest + delay;
     }
 
     /// Extends leader stickiness to one election timeout after `at`, and resets the election timer.

@@ -10,7 +10,9 @@ pub(crate) mod reports;
 mod tolerance;
 
 use self::{assessment::Assessment, reports::Reports};
-use crate::{Extension, ExtensionItem, Health, NodeId, RaftCore, Reporting, Round, Timestamp};
+use crate::{
+    Extension, ExtensionItem, Health, NodeId, RaftCore, Reporting, Round, Timestamp, Tolerance,
+};
 
 impl RaftCore {
     /// Makes this node exchange health reports with the other members. The driver must then send
@@ -38,7 +40,13 @@ impl RaftCore {
     #[must_use]
     pub fn health_after(&self, request: Round) -> Health {
         let behind_witness = self.state.leading().map(|leading| leading.behind_witness(&self.node));
-        self.assess().after(request).health(&self.observations, behind_witness)
+        let mut health = self.assess().after(request).health(&self.observations, behind_witness);
+        // A quorum of working voters cannot elect the first leader.
+        if !self.awaited_founders().is_empty() {
+            health.tolerance = Tolerance::Unavailable;
+            health.members.iter_mut().for_each(|member| member.is_safe_to_stop &= !member.is_voter);
+        }
+        health
     }
 
     /// Requests new reports from all members, for one election timeout. Pass the result to

@@ -40,12 +40,13 @@ pub(super) fn status(registry: &MemberRegistry, status: &Status) -> pb::StatusRe
             registry.name_of(peer)
         ));
     }
-    if let Some(peer) = status.rejected_by {
+    if !status.awaited_founders.is_empty() {
+        let names: Vec<_> =
+            status.awaited_founders.iter().map(|&id| registry.name_of(id)).collect();
         errors.push(format!(
-            "kontiki: this member has no data and {} knows it with another data directory, so it does \
-             not vote or campaign; start it with its original directory, or rebuild the cluster from \
-             that member, unless it is left from an earlier cluster",
-            registry.name_of(peer)
+            "kontiki: waiting for {}: this member has no data, and a new cluster needs all of its \
+             initial members; start them, or rebuild the cluster from one that has data",
+            names.join(" and ")
         ));
     }
     errors.extend(redundancy_error(registry, &status.redundancy));

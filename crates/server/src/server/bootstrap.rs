@@ -69,8 +69,8 @@ pub(super) fn warn_if_outgrown(config: &ServerConfig, membership: &Membership) {
     if is_listed_alone && config.initial_cluster_state == "new" && 1 < membership.members.len() {
         tracing::warn!(
             "--initial-cluster lists only this member, but the cluster has grown. After a loss of its \
-             disk, it would bootstrap a new cluster and accept writes until a peer fences it; list \
-             all members, or set --initial-cluster-state existing"
+             disk, it would bootstrap a new cluster unless a peer reaches it within two seconds; \
+             list all members, or set --initial-cluster-state existing"
         );
     }
 }
@@ -213,7 +213,7 @@ pub(crate) async fn resolve_mode(
                         continue;
                     }
                     Some(Obstacle::Replaced) => advice = RESTORE_ADVICE,
-                    None => {}
+                    Some(Obstacle::Unidentified(_)) | None => {}
                 }
                 tracing::warn!(why = with_causes(&why), "waiting to join the cluster{advice}");
                 break;

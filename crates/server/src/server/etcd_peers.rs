@@ -2,12 +2,7 @@
 //!
 //! Kontiki cannot join etcd, so members that replace etcd's one at a time receive no data.
 
-use std::{
-    collections::BTreeSet,
-    io,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{io, time::Duration};
 
 use futures_util::{StreamExt as _, future::join_all, stream};
 use kontiki::{DiscoverError, RealDisk, SmallFile};
@@ -42,6 +37,8 @@ pub(super) enum Obstacle {
     Running(String),
     /// The initial cluster is that of an etcd cluster, which has stopped since.
     Replaced,
+    /// A caller has failed its TLS handshake with this error, and may be a former peer.
+    Unidentified(String),
 }
 
 /// What a member without data knows about etcd among its initial peers.
@@ -55,8 +52,6 @@ pub(super) struct EtcdPeers<'a> {
     record: SmallFile,
     settings: Vec<u8>,
     warned: Option<(Obstacle, Instant)>,
-    /// The peers whose failed TLS handshakes have been logged.
-    unchecked: Mutex<BTreeSet<String>>,
 }
 
 impl<'a> EtcdPeers<'a> {
@@ -77,7 +72,6 @@ impl<'a> EtcdPeers<'a> {
             record: SmallFile::new(member_dir(&config.data_dir).join("etcd-peers"), *b"KTKETCDP"),
             settings: format!("{} {:?}", config.initial_cluster_token, checked.members).into(),
             warned: None,
-            unchecked: Mutex::default(),
         }
     }
 
@@ -85,7 +79,10 @@ impl<'a> EtcdPeers<'a> {
     pub(super) async fn obstacle(&self) -> Result<Option<Obstacle>, StartError> {
         let probes = self.urls.iter().map(async |url| Some((*url, self.probe(url).await?)));
         let found: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
-        let caller = self.await_caller().await;
+        let caller = match self.await_caller().await.transpose() {
+            Ok(caller) => caller,
+            Err(error) => return Ok(Some(Obstacle::Unidentified(error.to_string()))),
+        };
         let is_replacement =
             caller.is_some() || found.iter().any(|(_, members)| self.replaces_one_of(members));
         let is_recorded = self.update_record(is_replacement).await?;
@@ -117,7 +114,8 @@ impl<'a> EtcdPeers<'a> {
     }
 
     /// Listens briefly, and returns the peer URLs of an etcd member that takes this one for its peer.
-    async fn await_caller(&self) -> Option<String> {
+    /// Returns an error if a caller fails its TLS handshake.
+    async fn await_caller(&self) -> Option<io::Result<String>> {
         if self.listen.iter().all(|address| address.ends_with(":0")) {
             return None;
         }
@@ -134,25 +132,13 @@ impl<'a> EtcdPeers<'a> {
             .map(move |stream| read_caller(stream, tls.clone()))
             .buffer_unordered(CONNECTIONS_MAX)
             .filter_map(|caller| {
-                let caller = caller.inspect_err(|error| self.warn_if_unchecked("a caller", error));
-                std::future::ready(caller.ok().flatten())
+                std::future::ready(match caller {
+                    // A load balancer's check only connects and closes.
+                    Err(error) if error.kind() != io::ErrorKind::InvalidData => None,
+                    caller => caller.transpose(),
+                })
             });
         time::timeout(LISTEN_TIME, callers.next()).await.ok()?
-    }
-
-    /// Reports a failed TLS handshake once. It is no reason to wait, because the peer may be a new
-    /// member with a wrong certificate, and the others can form a cluster without it.
-    fn warn_if_unchecked(&self, peer: &str, error: &io::Error) {
-        let mut unchecked = self.unchecked.lock().unwrap_or_else(PoisonError::into_inner);
-        if error.kind() == io::ErrorKind::InvalidData && unchecked.insert(peer.to_owned()) {
-            tracing::warn!(
-                peer,
-                %error,
-                "cannot check whether a peer runs etcd, because the TLS handshake has failed. If it \
-                 does, stop this member and delete its data directory, or it can form an empty \
-                 cluster; see docs/operations/migrating-from-etcd.md",
-            );
-        }
     }
 
     /// A lone etcd that does not know this member may only occupy a peer's address by accident.
@@ -180,6 +166,12 @@ impl<'a> EtcdPeers<'a> {
                      docs/operations/migrating-from-etcd.md. Only to create an empty cluster, \
                      delete `file` on each member that has it",
                 ),
+                Obstacle::Unidentified(error) => tracing::warn!(
+                    error,
+                    "a caller fails its TLS handshake on the peer port, and this member has no data; \
+                     waiting, because that may be a member of an existing cluster. Correct the peer \
+                     certificates, or stop the caller",
+                ),
             }
             self.warned = Some((obstacle, Instant::now()));
         }
@@ -197,13 +189,7 @@ impl<'a> EtcdPeers<'a> {
         let tls = self.tls.filter(|_| is_https(url));
         let mut response = Vec::new();
         // The headers are proof enough, even if the body does not follow.
-        let result =
-            time::timeout(PROBE_TIMEOUT, request_members(address, tls, &mut response)).await;
-        if let Ok(Err(error)) = result
-            && response.is_empty()
-        {
-            self.warn_if_unchecked(url, &error);
-        }
+        drop(time::timeout(PROBE_TIMEOUT, request_members(address, tls, &mut response)).await);
         members_in(&response)
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kontiki::{Builder, Disk, LogOptions, Raft, StateMachine};
+use kontiki::{Builder, Disk, LogOptions, Raft, StateMachine, unstable::lifecycle::sole_founder};
 
 use crate::{
     ServerOptions,
@@ -25,7 +25,10 @@ pub(super) fn data_node(
 ) -> Builder<KvMachine> {
     let sizing = Sizing::of_log(&**disk, config);
     let builder = match bootstrap_mode {
-        BootstrapMode::Founder { me, voters } => Raft::builder(me, machine).bootstrap(voters),
+        // kubeadm's first member lists only itself for life, and its cluster must grow.
+        BootstrapMode::Founder { me, voters } => {
+            Raft::builder(me, machine).bootstrap(voters).bootstrap_once()
+        }
         BootstrapMode::Joiner { others } | BootstrapMode::Known { others } => {
             Raft::joiner(machine).join(others)
         }
@@ -44,6 +47,10 @@ pub(super) fn data_node(
             tuned.log_keep_bytes = config.log_keep_bytes;
             tuned.log_bytes_max = sizing.log_bytes_max;
             tuned.purge_entries_min = sizing.purge_entries_min;
+            // A server without this flag is rarely a member of a larger cluster, and should start fast.
+            if !config.initial_cluster.is_empty() {
+                tuned.sole_founder_delay = sole_founder::CAMPAIGN_DELAY;
+            }
         })
 }
 

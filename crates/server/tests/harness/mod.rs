@@ -37,7 +37,7 @@ impl Cluster {
     /// Starts `count` servers, and waits until all of them can serve.
     pub(crate) async fn start(count: usize) -> Self {
         let mut cluster = Self::configured(count, |config| {
-            // A server that lists only itself first listens for etcd peers, which delays its start.
+            // A server that lists only itself first listens for former peers, which delays its start.
             if count == 1 {
                 config.initial_cluster.clear();
             }

@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki::{
-    Index, Local, NodeId,
+    Local, NodeId,
     unstable::lifecycle::{lineage::SessionOrigin, record::Record},
 };
-use kontiki_raft::{Body, Status};
 
 use super::world::{Checked, Host, Stage, Standing};
 
@@ -16,6 +15,8 @@ pub(super) struct Checker {
     pub(super) violation: Option<String>,
     /// The acknowledged values of each family, in order.
     pub(super) acknowledged: BTreeMap<u64, Vec<u64>>,
+    /// The families of wiped founders, which must never serve.
+    pub(super) empty_families: BTreeSet<u64>,
     /// The volume that has run under each family, cluster ID and node ID.
     volumes: BTreeMap<(u64, u64, NodeId), u64>,
     sessions: BTreeSet<Session>,
@@ -38,47 +39,6 @@ pub(super) struct Provenance {
     is_rolled_back: bool,
     /// The cluster ID and node ID that a wiped host has bootstrapped with.
     impostor: Option<(u64, NodeId)>,
-}
-
-/// The rejections that must keep one process out of elections.
-#[derive(Default)]
-pub(super) struct Rejections {
-    /// The founders that have rejected it while it was empty, and have not accepted it since.
-    founders: BTreeSet<NodeId>,
-    /// A leader has accepted it, or it has had a vote or an entry.
-    is_exempt: bool,
-}
-
-impl Rejections {
-    pub(super) fn on_rejected(&mut self, status: &Status<'_>, peer: NodeId) {
-        if !self.is_exempt && status.membership.member(peer).is_some() {
-            self.founders.insert(peer);
-        }
-    }
-
-    pub(super) fn on_accepted(&mut self, peer: NodeId) {
-        self.founders.remove(&peer);
-    }
-
-    pub(super) fn on_received(&mut self, body: &Body) {
-        // The sender has checked the store ID in its handshake.
-        if matches!(body, Body::AppendEntries(_)) {
-            *self = Self { founders: BTreeSet::new(), is_exempt: true };
-        }
-    }
-
-    pub(super) fn has_any(&self) -> bool {
-        !self.founders.is_empty()
-    }
-
-    /// Runs after each turn. A candidate has voted for itself.
-    pub(super) fn check(&mut self, status: &Status<'_>) -> Checked {
-        if let (Some(founder), Some(candidate)) = (self.founders.first(), status.voted_for) {
-            return Err(format!("has voted for {candidate} although {founder} had rejected it"));
-        }
-        self.is_exempt |= status.voted_for.is_some() || Index::ZERO < status.last.index;
-        Ok(())
-    }
 }
 
 impl Provenance {
@@ -161,6 +121,9 @@ impl Checker {
     }
 
     pub(super) fn on_acknowledged(&mut self, host: &Host, value: u64) {
+        if self.empty_families.contains(&host.volume.family) {
+            self.fail(format!("{} has acknowledged a write on an empty state", host.address));
+        }
         if host.volume.standing != Standing::RolledBack {
             self.acknowledged.entry(host.volume.family).or_default().push(value);
         }

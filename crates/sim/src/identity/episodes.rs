@@ -1,7 +1,4 @@
 //! The events in the life of a site. Each starts and ends with a healthy cluster.
-//!
-//! They stay within the documented limits. For example, a member that loses its disk together with
-//! another reaches the survivor before it reaches that other member.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -69,8 +66,12 @@ impl World {
             }
             self.settle(0)?;
         }
-        if self.sites[0].kind == Kind::Listed && self.draws.percent(50) {
-            self.wipe_majority()?;
+        if self.draws.percent(50) {
+            match self.sites[0].kind {
+                Kind::Seeds | Kind::Listed => self.wipe_founders()?,
+                Kind::Grown if self.draws.percent(50) => self.wipe_founder_beside_peers()?,
+                Kind::Grown => self.grow_library_founder()?,
+            }
             self.settle(0)?;
         }
         self.settle(1)?;
@@ -170,7 +171,7 @@ impl World {
 
     /// Restarts a host on an empty disk with its original settings. Whatever it bootstraps is a
     /// cluster of its own.
-    fn restart_wiped(&mut self, host: usize, standing: Standing) {
+    pub(super) fn restart_wiped(&mut self, host: usize, standing: Standing) {
         self.wipe(host);
         self.hosts[host].joins = false;
         self.hosts[host].volume.family = self.next_serial();
@@ -369,10 +370,13 @@ impl World {
         self.bootstrap(0)
     }
 
-    /// Starts two of three initial members, and waits until both have stored their lineage.
-    fn run_pair(&mut self, one: usize, other: usize) -> Checked {
-        self.enable(one);
-        self.enable(other);
+    /// Bootstraps a cluster from two of three initial members, and waits until both have stored their
+    /// lineage.
+    pub(super) fn run_pair(&mut self, one: usize, other: usize) -> Checked {
+        for host in [one, other] {
+            self.hosts[host].founds_by_majority = true;
+            self.enable(host);
+        }
         self.run_until(RECOVERY_SECONDS, |world| {
             let has_lineage =
                 |host| world.member(host).is_some_and(|it| it.saved.lineage.id.is_some());
@@ -381,6 +385,9 @@ impl World {
             } else {
                 Err("two founders have no lineage".to_owned())
             }
-        })
+        })?;
+        self.hosts[one].founds_by_majority = false;
+        self.hosts[other].founds_by_majority = false;
+        Ok(())
     }
 }

@@ -16,6 +16,7 @@ use kontiki::{
             history::Summary,
             open::{OpenOptions, StoredNode, node_settings},
             record::Record,
+            sole_founder,
         },
     },
     with_causes,
@@ -23,7 +24,6 @@ use kontiki::{
 use kontiki_log::{Log, Opened};
 
 use super::{
-    checker::Rejections,
     database::Database,
     network::Respond,
     peers::{Frame, Link},
@@ -54,7 +54,6 @@ pub(super) struct Member {
     /// The addresses at which peers have been reached.
     pub(super) confirmed: BTreeSet<(NodeId, Arc<str>)>,
     pub(super) responses: Responses,
-    pub(super) rejections: Rejections,
     /// The process that last sent something under each ID, and when it did.
     pub(super) senders: BTreeMap<NodeId, (u64, Timestamp)>,
     /// The pending writes by value. Each yields whether it was acknowledged.
@@ -76,7 +75,12 @@ pub(super) struct Stored {
 }
 
 impl Member {
-    pub(super) fn open(stored: Stored, seed: u64, now: Timestamp) -> Result<Self, StartError> {
+    pub(super) fn open(
+        stored: Stored,
+        host: &Host,
+        seed: u64,
+        now: Timestamp,
+    ) -> Result<Self, StartError> {
         let Stored { log, opened, record, known_stores, database } = stored;
         let Opened { identity, recovered, .. } = opened;
         let (_, membership) =
@@ -92,8 +96,16 @@ impl Member {
             snapshots: None,
         };
         let start = stored.recover()?;
-        let config =
-            Config { heartbeat_interval: Duration::from_millis(250), ..Config::new(id, seed) };
+        let config = Config {
+            heartbeat_interval: Duration::from_millis(250),
+            awaits_all_founders: !host.founds_by_majority,
+            sole_founder_delay: if host.is_library {
+                Duration::ZERO
+            } else {
+                sole_founder::CAMPAIGN_DELAY
+            },
+            ..Config::new(id, seed)
+        };
         let settings = node_settings(&config, Some(REQUEST_TIMEOUT), Compaction::default(), false);
         let options = OpenOptions {
             has_had_peers: !known_stores.is_empty(),
@@ -102,8 +114,11 @@ impl Member {
             ..default_options(settings, config)
         };
         let ids = NodeIdentity { id, cluster: identity.cluster, store: identity.store };
-        let (node, parts) =
+        let (mut node, parts) =
             SteppedNode::open(stored, start, options, ids, now).map_err(StartError::Restore)?;
+        if host.is_library && !host.joins && identity.genesis.members.len() == 1 {
+            node.set_sole_founder();
+        }
         Ok(Self {
             node: SimNode::new(node, Applier::new(parts), log, usize::MAX, None),
             local: Local {
@@ -124,7 +139,6 @@ impl Member {
             fallbacks: BTreeSet::new(),
             confirmed: BTreeSet::new(),
             responses: Responses::default(),
-            rejections: Rejections::default(),
             senders: BTreeMap::new(),
             writes: Tasks::default(),
             changes: Tasks::default(),
@@ -249,9 +263,6 @@ impl World {
                 return self.on_stop(host, &fault);
             }
             member.record.observe(member.node.replica());
-            if let Err(what) = member.rejections.check(&member.node.status()) {
-                return self.checker.fail(format!("{} {what}", self.hosts[host].address));
-            }
             let is_idle = !outputs.iter().any(has_effect);
             for output in outputs {
                 self.execute(host, output);

@@ -12,7 +12,7 @@ use super::{
 };
 
 /// How many seconds an alarm may outlast its cause.
-pub(super) const ALARM_SECONDS: u64 = 15;
+const ALARM_SECONDS: u64 = 15;
 
 impl World {
     /// The cluster is recreated while one member is off. That member then starts with its old disk.
@@ -35,7 +35,7 @@ impl World {
             self.disable(host);
         } else {
             self.reset(0);
-            hosts.iter().for_each(|healthy| self.enable(*healthy));
+            self.run_pair(hosts[0], hosts[1])?;
         }
         self.await_write(0)?;
         self.run_for(Duration::from_secs(3))?;

@@ -7,6 +7,7 @@
 mod checker;
 mod database;
 mod episodes;
+mod founders;
 mod maintenance;
 mod member;
 mod mistakes;
@@ -14,7 +15,6 @@ mod network;
 mod operator;
 mod peers;
 mod start;
-mod survivor;
 mod world;
 
 use crate::{

@@ -206,20 +206,12 @@ impl World {
             Some(())
         });
         if let Some(member) = self.member_mut(pid.host) {
-            member.rejections.on_accepted(peer);
             member.links.insert(peer, Link::Connected(server));
             member.confirmed.insert((peer, Arc::clone(address)));
         }
     }
 
     fn on_refusal(&mut self, pid: Pid, peer: NodeId, address: &str, refusal: &Refusal) {
-        let now = self.now;
-        let is_outdated = self.hosts[pid.host].is_outdated;
-        let member = self.member_mut(pid.host).expect("the member is serving");
-        if !is_outdated && refusal.rejects_store_of(member.local.id) {
-            member.rejections.on_rejected(&member.node.status(), peer);
-            member.node.on_rejected_by(now, peer);
-        }
         self.claim(pid, peer, address, refusal);
         let reaction = self.consult(pid.host, |member, place| {
             member.fallbacks.extend(refusal.next_address(place).map(|next| (peer, next.into())));
@@ -311,7 +303,6 @@ impl World {
                 member.senders.insert(from, (sender.incarnation, now));
                 match frame {
                     Frame::Message(message) => {
-                        member.rejections.on_received(&message.body);
                         member.node.handle(now, Event::Message { from, message });
                     }
                     Frame::Extension(extension) => member.node.on_extension(now, from, extension),

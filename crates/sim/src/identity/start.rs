@@ -134,7 +134,7 @@ impl World {
             _ => site.hosts.iter().map(|peer| self.hosts[*peer].address.to_string()).collect(),
         };
         peers.retain(|peer| **peer != *address);
-        if policy == Policy::Bootstrap && host.skips_discovery {
+        if policy == Policy::Bootstrap && host.is_library {
             peers.clear();
         }
         let cluster = cluster_hash(&voters, host.token);
@@ -230,7 +230,7 @@ impl World {
             KnownPeers::open(disk, data_dir()).map_err(|error| StartError::Log(error.into()))?;
         let known_stores = KnownStores::in_file(peers);
         let database = host.volume.database.clone();
-        Member::open(Stored { log, opened, record, known_stores, database }, seed, self.now)
+        Member::open(Stored { log, opened, record, known_stores, database }, host, seed, self.now)
     }
 
     fn fail_start(&mut self, host: usize, error: &StartError) {

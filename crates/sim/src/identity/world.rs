@@ -71,8 +71,11 @@ pub(super) struct Host {
     pub(super) scope: Scope,
     /// The operator has configured it to join, whatever the kind of its site.
     pub(super) joins: bool,
-    /// It bootstraps without asking its peers first, as the library does.
-    pub(super) skips_discovery: bool,
+    /// It bootstraps as the library does: without asking its peers first, and without a delay. If it
+    /// lists only itself, it adds no member.
+    pub(super) is_library: bool,
+    /// It lets a majority elect the first leader. Clusters of earlier releases were bootstrapped so.
+    pub(super) founds_by_majority: bool,
     /// It runs a release without lineages, probes and claims.
     pub(super) is_outdated: bool,
     pub(super) is_cut_off: bool,

@@ -255,6 +255,17 @@ impl Lab {
         Err(self.failure("expected one leader, got none"))
     }
 
+    /// Like [`check_one_leader`](Self::check_one_leader), but also waits for the first commit. Until
+    /// then, an election needs all nodes.
+    pub(crate) fn check_first_leader(&mut self) -> Done<NodeId> {
+        self.check_one_leader()?;
+        if !self.world.run_until(2 * ELECTION_TIMEOUT, |world| !world.needs_all_founders())? {
+            return Err(self.failure("the first leader has committed no entry"));
+        }
+        let leader = self.world.node_ids().filter_map(|id| Some((self.leads(id)?, id))).max();
+        leader.map(|(_, id)| id).ok_or_else(|| self.failure("the first leader has stepped down"))
+    }
+
     pub(crate) fn check_no_leader(&self) -> Done {
         let leader =
             self.world.node_ids().find(|&id| self.is_connected(id) && self.leads(id).is_some());

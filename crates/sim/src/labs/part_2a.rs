@@ -28,7 +28,7 @@ pub(super) fn initial_election(lab: &mut Lab) -> Done {
 /// leader without a quorum.
 pub(super) fn reelection(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
-    let first = lab.check_one_leader()?;
+    let first = lab.check_first_leader()?;
     lab.cut(first);
     lab.check_one_leader()?;
     lab.heal(first);
@@ -50,7 +50,7 @@ pub(super) fn reelection(lab: &mut Lab) -> Done {
 /// Disconnects up to three random nodes out of seven, ten times. The rest always have a leader.
 pub(super) fn many_election(lab: &mut Lab) -> Done {
     lab.world.start_all()?;
-    lab.check_one_leader()?;
+    lab.check_first_leader()?;
     for _ in 0..10 {
         let cut = [lab.any_node(), lab.any_node(), lab.any_node()];
         for id in cut {

@@ -108,7 +108,12 @@ impl World {
     /// a data voter for which a witness can vote.
     pub(crate) fn can_lose(&self, id: NodeId) -> bool {
         let mut memberships = self.possible_memberships().into_iter();
-        memberships.all(|m| self.can_elect_without(&m, id))
+        !self.needs_all_founders() && memberships.all(|m| self.can_elect_without(&m, id))
+    }
+
+    /// Whether the next election may have to be unanimous, because no entry is committed yet.
+    pub(crate) fn needs_all_founders(&self) -> bool {
+        self.setup.config.awaits_all_founders && self.committed_index().get() == 0
     }
 
     fn can_elect_without(&self, membership: &Membership, id: NodeId) -> bool {
@@ -226,7 +231,7 @@ impl World {
             memberships.iter().all(|m| m.has_quorum(counts))
         };
         for id in nodes {
-            if is_all || !has_quorum(&core) {
+            if is_all || self.needs_all_founders() || !has_quorum(&core) {
                 core.push(id);
             }
         }

@@ -295,10 +295,13 @@ impl Servers {
             format!("--data-dir={}", self.data_dir(index).display()),
             format!("--listen-peer-urls=http://127.0.0.1:{}", node.peer_port),
             format!("--initial-advertise-peer-urls=http://127.0.0.1:{}", node.advertised_port),
-            format!("--initial-cluster={}", members.join(",")),
             format!("--initial-cluster-state={state}"),
             "--stop-with-stdin".to_owned(),
         ];
+        // A server that lists only itself delays its first election.
+        if 1 < self.nodes.len() {
+            flags.push(format!("--initial-cluster={}", members.join(",")));
+        }
         // Every fault test covers both kinds of runtime, whatever the machine's default is.
         if self.varies_threads {
             flags.push(format!("--threads={}", 1 + index % 3));

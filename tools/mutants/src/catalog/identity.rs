@@ -122,13 +122,25 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "identity: obey the removal that a leftover node has recorded",
         &[("Summary::of", "status.soft_state.leader.is_some()", "true")],
     ),
-    identity(
-        "identity: elect a leader beside the survivor (regression)",
-        &[("Abstention::admits", "!is_electoral ||", "true || !is_electoral ||")],
+    core(
+        "identity: elect the first leader by a majority (regression)",
+        &[("Election::result", "!node.needs_every_vote() ||", "true ||")],
+    ),
+    core(
+        "identity: need every vote in later elections",
+        &[("needs_every_vote", "&& self.has_empty_log()", "")],
+    ),
+    core(
+        "identity: let a sole founder campaign at once (regression)",
+        &[("arm_first_election", "true if self.has_empty_log()", "true if false")],
     ),
     identity(
-        "identity: let a leftover node keep a member with data from voting",
-        &[("is_empty", "status.voted_for.is_none() && status.last.index == Index::ZERO", "true")],
+        "identity: wait for the vote of a wiped seed",
+        &[("is_founded_by_seeds", "member.store.is_some()", "member.store.is_some() && false")],
+    ),
+    identity(
+        "identity: let a sole founder add members (regression)",
+        &[("grows", "0 < growth.sum::<i64>()", "0 < growth.sum::<i64>() && false")],
     ),
     identity(
         "identity: raise no alarm",

@@ -50,9 +50,29 @@ fn a_wiped_founder_of_a_rebuilt_cluster_is_fenced() {
     });
 }
 
-/// An empty server asks its peers before it bootstraps, so these two first start while no peer runs.
+/// kubeadm's first member lists only itself for life.
 #[test]
-fn two_wiped_founders_wait_beside_the_survivor() {
+fn a_wiped_first_member_is_fenced_before_it_acknowledges_a_write() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::unstarted_with(1);
+        written(&mut servers, 1).await;
+        for _ in 0..2 {
+            let new = servers.make_joiner();
+            servers.add_member(new).await;
+        }
+        servers.client(2).await.put("key", "value", None).await.unwrap();
+        for _ in 0..3 {
+            servers.kill(0);
+            fs::remove_dir_all(servers.data_dir(0)).unwrap();
+            let error = failure_of(&mut servers, 0).await;
+            assert!(error.contains("fenced after committing 0 log entries"), "{error}");
+        }
+    });
+}
+
+#[test]
+fn two_wiped_founders_wait_for_the_survivor() {
     let _shared = shared();
     run(async {
         let mut servers = Servers::three().await;
@@ -63,24 +83,27 @@ fn two_wiped_founders_wait_beside_the_survivor() {
         for index in 0..2 {
             fs::remove_dir_all(servers.data_dir(index)).unwrap();
             servers.start(index);
-            until_status(&servers, index, "no leader").await;
-            servers.kill(index);
         }
-        servers.start(2);
-        until_status(&servers, 2, "no leader").await;
-        for index in 0..2 {
-            servers.start(index);
-            until_status(&servers, index, "n3 knows it with another data directory").await;
-        }
-        let put =
-            ["put", "key", "lost", "--command-timeout=3s", "--endpoints", &servers.endpoint(0)];
+        let endpoint = servers.endpoint(0);
+        let put = ["put", "key", "lost", "--command-timeout=3s", "--endpoints", &endpoint];
         assert!(!kontiki(&put).status.success(), "an empty cluster accepts writes");
-        assert!(servers.log(0).contains("stop that peer and restart this node"));
+        until_status(&servers, 0, "waiting for n3: this member has no data").await;
+        until("the warning", async || {
+            servers.log(0).contains("a new cluster needs all of its initial members").then_some(())
+        })
+        .await;
+
+        servers.start(2);
+        until_status(&servers, 0, "another history").await;
+        assert!(!kontiki(&put).status.success(), "the survivor has voted for an empty member");
 
         (0..3).for_each(|index| servers.kill(index));
-        (0..2).for_each(|index| servers.start(index));
-        servers.until_ready(0).await;
-        assert_eq!(servers.client(0).await.get("key", None).await.unwrap().count(), 0);
+        let dir = servers.data_dir(2);
+        let rebuild = ["rebuild", "--data-dir", dir.to_str().unwrap(), "--i-accept-data-loss"];
+        assert!(kontiki(&rebuild).status.success());
+        servers.start(2);
+        servers.until_ready(2).await;
+        assert_eq!(servers.client(2).await.get("key", None).await.unwrap().kvs()[0].version(), 3);
     });
 }
 

@@ -43,6 +43,8 @@ impl<S: StateMachine> Raft<S> {
     /// - [`Rejection::NoQuorum`](crate::Rejection::NoQuorum) if the remaining voters could not serve.
     ///   [`health`](Self::health) names the members at fault.
     ///
+    /// A node whose settings list only itself adds no member, and returns [`ProposeError::SoleFounder`].
+    ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the change may or may not take effect.

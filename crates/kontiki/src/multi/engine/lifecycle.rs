@@ -297,7 +297,8 @@ impl Engine {
         let parts = OpenParts {
             spec: entry.spec.clone(),
             identity: NodeIdentity { id, cluster: entry.cluster, store: identity.store },
-            config: Config { id, seed, ..setup.config.clone() },
+            // A replica exists only by invitation, so a wiped host never starts one with an empty log.
+            config: Config { id, seed, awaits_all_founders: false, ..setup.config.clone() },
             settings: setup.settings,
             recovered: Recovered { is_pristine, ..recovered },
             reader,

@@ -122,12 +122,6 @@ impl Refusal {
         }
     }
 
-    /// Returns whether the store ID of the node `dialer` was rejected.
-    #[must_use]
-    pub fn rejects_store_of(&self, dialer: NodeId) -> bool {
-        matches!(self, Self::StoreChanged { id, .. } if *id == dialer)
-    }
-
     /// Returns another address at which to look for the peer that was dialed. A member that is found
     /// in its place may have exchanged addresses with it. Repeating this follows a longer cycle.
     #[must_use]

@@ -16,7 +16,7 @@
 //! | Anything else | A dispute |
 //!
 //! A leftover node that has a leader and has removed the IDs of a recreated cluster therefore stops
-//! those members. An empty node that does not stop also stays out of elections: see `abstention`.
+//! those members.
 
 use std::{collections::BTreeMap, time::Duration};
 

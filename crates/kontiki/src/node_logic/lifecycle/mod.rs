@@ -1,7 +1,6 @@
 //! The decisions at the edges of a node's life. Every runtime and the simulator call these, and
 //! only supply the I/O. Forced recovery is [`kontiki_raft::ForcePlan`], because the log needs it too.
 
-pub(crate) mod abstention;
 pub mod admission;
 pub mod dispute;
 pub mod enroll;
@@ -15,6 +14,7 @@ pub mod record;
 pub mod report;
 pub mod reservation;
 pub mod seeds;
+pub mod sole_founder;
 
 pub mod retention;
 

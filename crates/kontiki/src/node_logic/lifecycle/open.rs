@@ -103,6 +103,7 @@ impl<S: StateMachine> StoredNode<S> {
             traces_replay,
         } = options;
         config.keeps_sessions = sessions.is_some();
+        config.awaits_all_founders &= !is_founded_by_seeds(&recovered);
         log_corruption(id, &recovered);
         log_needs_snapshot(id, &recovered);
         let mut replica = if is_witness {
@@ -156,6 +157,15 @@ pub fn node_settings(
         can_save,
         snapshot_after_bytes: compaction.snapshot_after_bytes,
     }
+}
+
+/// Whether the initial membership names the store ID of every founder. Seeds have then proved that all
+/// of them were empty, and one that loses its disk returns as a new member. That needs a leader, so
+/// waiting for its vote would never end.
+fn is_founded_by_seeds(recovered: &Recovered) -> bool {
+    let initial = recovered.memberships.first();
+    initial
+        .is_some_and(|(_, founders)| founders.members.iter().all(|member| member.store.is_some()))
 }
 
 fn log_corruption(id: NodeId, recovered: &Recovered) {

@@ -301,6 +301,11 @@ fn misnamed(seed: &str, report: &Report) -> String {
 }
 
 impl Settings {
+    /// Returns whether the node bootstraps a cluster without asking any peer.
+    pub(crate) fn lists_only_itself(&self) -> bool {
+        self.seeds.iter().all(|seed| overlap(seed, &self.address))
+    }
+
     fn digest(&self) -> u64 {
         let seeds = self.seeds.iter().flat_map(|seed| seed.bytes().chain([0]));
         hash(seeds.chain(self.token.to_le_bytes()).chain(self.limits.to_le_bytes()))

@@ -109,11 +109,6 @@ impl<S: StateMachine> Driver<S> {
             Comparison::Stale(cause) => return self.fence(cause),
             Comparison::Conflict => return self.dispute.raise(now, from),
         }
-        if self.abstention.has_rejections()
-            && !self.abstention.admits(&self.node.status(), from, &message.body)
-        {
-            return;
-        }
         self.commit_delay.on_message(now, from, &message);
         self.node.handle(now, Event::Message { from, message });
     }
@@ -140,7 +135,6 @@ impl<S: StateMachine> Driver<S> {
         if let Fault::StoreChanged { peer, .. } = fault
             && !self.responses.is_conclusive(now, &self.node.status(), peer)
         {
-            self.abstention.on_rejected(&self.node.status(), peer);
             return self.dispute.raise(now, peer);
         }
         self.node.fail(fault);
@@ -150,9 +144,6 @@ impl<S: StateMachine> Driver<S> {
         let event = match notice {
             Notice::Fault(fault) => return self.node.fail(fault),
             Notice::Refused(fault) => return self.on_refused(now, fault),
-            Notice::RejectedBy(peer) => {
-                return self.abstention.on_rejected(&self.node.status(), peer);
-            }
             Notice::Fenced(cause) => return self.fence(cause),
             Notice::Disputed(peer) => return self.dispute.raise(now, peer),
             Notice::Enroll(enrollment, reply) => {

@@ -43,6 +43,7 @@ pub(super) struct Ready<S: StateMachine> {
     pub(super) requires_two_copies: bool,
     pub(super) yields_when_slow: bool,
     pub(super) applies_early: bool,
+    pub(super) is_sole_founder: bool,
     pub(super) entry_recovery: EntryRecovery,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) listen: String,
@@ -103,13 +104,14 @@ impl<S: StateMachine> Ready<S> {
         let threads =
             starter.start(applier, log, self.has_disk_reserve).map_err(StartError::System)?;
         let meters = Some(NodeMetrics::new(identity.id, group.as_deref(), heartbeat_interval));
-        let (driver, handle) = Driver::new(DriverParts {
+        let (mut driver, handle) = Driver::new(DriverParts {
             node,
             identity,
             clock: Arc::clone(&clock),
             queue_budget,
             meters,
         });
+        driver.is_sole_founder = self.is_sole_founder;
         let sources = Sources { internal, outlet, _keep: (events, inbox.clone()) };
         let has_strict_log_limit = self.has_strict_log_limit;
         let resources = Dedicated {

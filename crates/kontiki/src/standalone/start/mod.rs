@@ -18,7 +18,7 @@ use crate::{
     machine::snapshots::Sessions,
     node_logic::{
         SessionPolicy,
-        lifecycle::{lineage::hash, open::node_settings, reservation::twins},
+        lifecycle::{lineage::hash, open::node_settings, reservation::twins, seeds::Settings},
     },
     targets,
     transport::{group_span, isolation::with_isolation},
@@ -77,7 +77,9 @@ impl<S: StateMachine> Builder<S> {
             None => sessions.policy(self.session_limits),
         });
         let token = hash(self.cluster_token.bytes());
-        let listed = seeds.as_ref().map_or(self.bootstrap.len(), |it| it.seeds.len());
+        let lists_only_itself =
+            seeds.as_ref().map_or(self.bootstrap.len() == 1, Settings::lists_only_itself);
+        let is_sole_founder = lists_only_itself && !self.bootstraps_once;
         let token_to_join = seeds.as_ref().map(|_| token);
         let (mut network, request, listen) = self.find_identity(seeds).await?;
         let restore = self.take_restore(request.node).await?;
@@ -102,7 +104,7 @@ impl<S: StateMachine> Builder<S> {
         let open = move || within.in_scope(|| disks.open(&request, machine, sessions));
         let opened = blocking(open).await??;
         let membership = newest_membership(&opened.stored.recovered)?;
-        warn_if_outgrown(listed, &membership);
+        warn_if_outgrown(is_sole_founder, &membership);
         warn_of_twins(&membership);
         if let Network::Tcp(tcp) = &mut network {
             opened.check_place(tcp, token_to_join).await?;
@@ -116,6 +118,7 @@ impl<S: StateMachine> Builder<S> {
             requires_two_copies: self.requires_two_copies,
             yields_when_slow: self.yields_when_slow,
             applies_early: self.applies_early,
+            is_sole_founder,
             entry_recovery,
             clock,
             listen,
@@ -153,13 +156,14 @@ impl<S: StateMachine> Builder<S> {
     }
 }
 
-fn warn_if_outgrown(listed: usize, membership: &Membership) {
-    if listed == 1 && 1 < membership.members.len() {
+/// The settings may have been changed back, or the cluster may have grown under an earlier release.
+fn warn_if_outgrown(is_sole_founder: bool, membership: &Membership) {
+    if is_sole_founder && 1 < membership.members.len() {
         tracing::warn!(
             target: targets::START,
-            "`bootstrap` or `seeds` lists only one node, but the cluster has grown. After a loss of its \
-             disk, that node would bootstrap a new cluster and accept writes until a peer fences it; \
-             list three seeds instead",
+            "`bootstrap` or `seeds` lists only this node, but the cluster has grown. After a loss of its \
+             disk, it would bootstrap a new cluster and accept writes until a peer fences it; \
+             list three seeds instead, or use `join`",
         );
     }
 }

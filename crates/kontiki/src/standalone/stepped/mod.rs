@@ -218,14 +218,14 @@ impl<S: StateMachine> SteppedNode<S> {
         self.driver.disputed_peer(now)
     }
 
-    /// Reports that `peer` has rejected this node's store ID.
-    pub fn on_rejected_by(&mut self, now: Timestamp, peer: NodeId) {
-        self.driver.on_notice(now, Notice::RejectedBy(peer));
+    /// Returns [`Status::awaited_founders`](crate::Status::awaited_founders).
+    pub fn awaited_founders(&self) -> &[NodeId] {
+        self.driver.node.replica().core().awaited_founders()
     }
 
-    /// Returns [`Status::rejected_by`](crate::Status::rejected_by).
-    pub fn rejected_by(&self) -> Option<NodeId> {
-        self.driver.rejected_by()
+    /// Makes the node act as if its settings listed only itself.
+    pub fn set_sole_founder(&mut self) {
+        self.driver.is_sole_founder = true;
     }
 
     /// Returns the fault with which the node has stopped.

@@ -643,10 +643,6 @@ async fn dial_with(
             if addresses.is_former(&at) && refusal.reveals_stranger(peer) {
                 continue;
             }
-            // An election would not wait for the other addresses, or for a probe of the peer.
-            if refusal.rejects_store_of(shared.local.id) {
-                shared.inbox.rejected_by(peer);
-            }
             addresses.refused(&at);
             shared.redirect(&addresses, refusal);
             if channel == Channel::Messages(Lane::Control) {

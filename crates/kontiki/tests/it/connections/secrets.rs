@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use crate::{
     hosts::{Hosts, replica},
     support::{
-        Cluster, List, concurrently, eventually, free_address, leader, until_applied,
+        Cluster, List, by_majority, concurrently, eventually, free_address, leader, until_applied,
         wiring::{Network, secret},
     },
 };
@@ -34,8 +34,11 @@ fn outsiders() -> [Option<Secret>; 3] {
 async fn a_member_without_the_secret_can_neither_vote_nor_read() {
     concurrently(outsiders(), async |wrong| {
         let cluster = Cluster::new(3);
-        let start =
-            |id, secret| secured(cluster.builder(id), secret).request_timeout(OBSERVATION).start();
+        let start = |id, secret| {
+            secured(cluster.builder(id).tune(by_majority), secret)
+                .request_timeout(OBSERVATION)
+                .start()
+        };
         let first = start(1, Some(secret(1))).await.unwrap();
         let outsider = start(3, wrong).await.unwrap();
         // Together, they would be a quorum.
@@ -56,7 +59,7 @@ async fn a_node_without_the_secret_cannot_join() {
         let seed = &cluster.members[0].1;
         let start = |number, address: String, secret| {
             let builder = Raft::joiner(List::default()).data_dir(cluster.data_dir(number));
-            secured(builder, secret).listen(address).seeds([seed]).start()
+            secured(builder, secret).listen(address).seeds([seed]).bootstrap_once().start()
         };
         let first = start(1, seed.clone(), Some(secret(1))).await.unwrap();
         timeout(OBSERVATION, start(2, free_address(), wrong)).await.expect_err("it has joined");

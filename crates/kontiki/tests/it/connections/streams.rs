@@ -117,7 +117,8 @@ async fn a_new_member_receives_a_snapshot_and_needs_only_an_advertised_address()
         let builder =
             Raft::joiner(List::default()).data_dir(cluster.data_dir(id)).compaction(compaction);
         let builder = builder.tune(|config| config.purge_entries_min = 1);
-        let builder = builder.log_options(crate::support::small_log()).seeds(["node-1:1"]);
+        let builder =
+            builder.log_options(crate::support::small_log()).seeds(["node-1:1"]).bootstrap_once();
         builder.advertise(format!("node-{id}:1")).trust_network().streams(network.streams()).start()
     };
     let first = start(1).await.unwrap();

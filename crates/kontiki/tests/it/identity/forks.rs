@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::{Node, copy_dir, founder, grow, grow_with, joiner, rebuild, start_all};
 use crate::{
     session_upgrades::Sum,
-    support::{Cluster, WAIT_LIMIT, concurrently, eventually, free_address, leader},
+    support::{Cluster, WAIT_LIMIT, by_majority, concurrently, eventually, free_address, leader},
 };
 
 /// Covers several attempts to connect. A slow machine can only hide a failure.
@@ -48,7 +48,7 @@ async fn a_leftover_member_and_a_recreated_cluster_report_each_other_and_keep_ru
         fs::remove_dir_all(cluster.data_dir(id)).unwrap();
     }
     for id in [1, 2] {
-        healthy.push(founder(&cluster, id).start().await.unwrap());
+        healthy.push(founder(&cluster, id).tune(by_majority).start().await.unwrap());
     }
     healthy[0].execute(10).await.unwrap();
 
@@ -310,7 +310,8 @@ async fn on_a_custom_transport_a_leftover_member_stops_nobody() {
     let mut healthy = Vec::new();
     for id in [1, 2] {
         fs::remove_dir_all(cluster.data_dir(id)).unwrap();
-        healthy.push(start(id).await.unwrap());
+        let builder = founder(&cluster, id).transport(network.clone()).tune(by_majority);
+        healthy.push(builder.start().await.unwrap());
     }
     healthy[0].execute(10).await.unwrap();
     let leftover = start(3).await.unwrap();

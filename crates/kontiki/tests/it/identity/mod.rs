@@ -4,6 +4,7 @@ mod forks;
 mod guards;
 mod late_append;
 mod seeds;
+mod sole_founder;
 mod survivors;
 
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
@@ -30,7 +31,12 @@ fn configured(builder: Builder<Typed<Sum>>, dir: &Path) -> Builder<Typed<Sum>> {
     wiring::node(builder).data_dir(dir).log_options(small_log()).tune(quick)
 }
 
+/// It may add members although it lists only itself.
 fn founder(cluster: &Cluster, id: u64) -> Builder<Typed<Sum>> {
+    listed(cluster, id).bootstrap_once()
+}
+
+fn listed(cluster: &Cluster, id: u64) -> Builder<Typed<Sum>> {
     configured(Raft::builder(id, Typed::default()), &cluster.data_dir(id))
         .bootstrap(cluster.members.clone())
 }

@@ -132,7 +132,7 @@ async fn a_node_joins_only_a_cluster_that_has_seeds_and_its_token() {
     closed.shutdown().await.unwrap();
 
     // An existing cluster can switch to seeds.
-    let open = node(&first, 0, 1).start().await.unwrap();
+    let open = node(&first, 0, 1).bootstrap_once().start().await.unwrap();
     timeout(OBSERVATION, node(&cluster, 1, 1).cluster_token("other").start()).await.unwrap_err();
     assert_eq!(open.status().await.unwrap().membership.members.len(), 1);
     let joined = node(&cluster, 1, 1).start().await.unwrap();

@@ -79,6 +79,7 @@ impl Cluster {
         wiring::node(Raft::builder(id, List::default()))
             .data_dir(self.data_dir(id))
             .bootstrap(self.members.clone())
+            .bootstrap_once()
             .log_options(small_log())
             .tune(quick)
     }
@@ -110,6 +111,11 @@ impl Cluster {
 pub(crate) fn quick(config: &mut Config) {
     config.heartbeat_interval = Duration::from_millis(25);
     config.election_timeout = Duration::from_millis(500);
+}
+
+/// Lets a cluster form without one of its founders.
+pub(crate) fn by_majority(config: &mut Config) {
+    config.awaits_all_founders = false;
 }
 
 /// Small files, so that tests do not fill the disk.

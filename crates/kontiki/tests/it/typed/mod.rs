@@ -16,7 +16,7 @@ use kontiki::{
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use crate::support::quick;
+use crate::support::{by_majority, quick};
 
 #[derive(Default, Serialize, Deserialize)]
 struct Old {
@@ -93,6 +93,7 @@ impl Mixed {
             .log_store(self.logs[id - 1].clone())
             .transport(self.network.clone())
             .tune(quick)
+            .tune(by_majority)
     }
 
     async fn start<A: Application + Default>(&self, id: usize) -> Raft<Typed<A>> {

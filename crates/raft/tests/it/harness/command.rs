@@ -70,6 +70,11 @@ pub(crate) enum Command {
         /// The voters and spare nodes that run as witnesses.
         #[arg(key, optional)]
         witnesses: Names,
+        /// Whether a candidate with an empty log needs all voters.
+        #[arg(key, optional)]
+        unanimous: bool,
+        #[arg(key)]
+        sole_founder_delay: Option<Span>,
         #[arg(key, optional)]
         fast_failover: bool,
         /// Whether leaders reject commands that would have a single copy.

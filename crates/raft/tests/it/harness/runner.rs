@@ -120,6 +120,8 @@ fn start(command: &Command) -> Result<Cluster> {
         spare,
         priorities,
         witnesses,
+        unanimous,
+        sole_founder_delay,
         fast_failover,
         two_copies,
         without_two_copies,
@@ -146,6 +148,8 @@ fn start(command: &Command) -> Result<Cluster> {
         config.priority = priority.unwrap_or_default();
         config.purge_entries_min = purge_min.unwrap_or(config.purge_entries_min);
         config.clock_drift_ppm_max = *drift;
+        config.awaits_all_founders = *unanimous;
+        config.sole_founder_delay = sole_founder_delay.map(|span| span.0).unwrap_or_default();
         // Retain nothing by default, because no script's log reaches the production default.
         config.log_keep_bytes = keep_bytes.unwrap_or_default();
         config.log_bytes_max = log_bytes_max.unwrap_or(config.log_bytes_max);
@@ -499,6 +503,9 @@ fn show_status(cluster: &mut Cluster, id: NodeId) -> Result<()> {
         let matches: Vec<String> =
             status.progress.iter().map(|p| format!("{}={}", p.id, p.match_index)).collect();
         line = format!("{line}  match: {}", matches.join(" "));
+    }
+    for founder in core.awaited_founders() {
+        line = format!("{line}  awaits {founder}");
     }
     if core.is_stuck() {
         line = format!("{line}  stuck");

@@ -48,7 +48,8 @@ pub(super) async fn start_cluster(
             name: format!("n{index}"),
             listen_peer_urls: vec![url(index)],
             initial_advertise_peer_urls: vec![url(index)],
-            initial_cluster: peers.join(","),
+            // A server that lists only itself delays its first election.
+            initial_cluster: if count == 1 { String::new() } else { peers.join(",") },
             ..ServerConfig::on_free_ports(&dir.path().join("data"))
         };
         let disk = LimitedDisk::new(1 << 40);
