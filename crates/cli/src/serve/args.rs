@@ -71,8 +71,8 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "DIR", help_heading = MEMBER)]
     wal_dir: Option<PathBuf>,
 
-    /// Convert the data directory of a single member of etcd 3.5 to 3.7 at startup; it has no effect
-    /// afterwards, and also applies with --config-file
+    /// Convert the data directory of a single member of etcd 3.5 to 3.7 at startup. Without data,
+    /// the member may join a cluster, but never creates one. Also applies with --config-file
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
     #[arg(help_heading = MEMBER)]

@@ -62,13 +62,6 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
     let _lines = args.log(reloader.log_files.clone()).map_err(Failure::new)?;
     args.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     args.ignored().iter().for_each(|ignored| tracing::info!("{ignored}"));
-    if options.adopts_etcd && !config.has_data() {
-        tracing::warn!(
-            data_dir = %config.data_dir.display(),
-            "--adopt-etcd has found no data, so this member starts without etcd's keys and users; \
-             unless it is new, stop it and check --data-dir and its volume",
-        );
-    }
     options.member_names = Some(log::MEMBER_NAMES.clone());
     options.root_password = match root_password::read(&environment()) {
         // A setting that has no effect must not stop a member.

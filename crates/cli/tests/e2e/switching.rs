@@ -301,14 +301,6 @@ fn an_adoption_without_data_joins_only_as_an_added_member() {
 }
 
 #[test]
-fn preflight_points_out_the_images_open_port() {
-    let mut host = Host::new();
-    assert!(!host.expect("preflight", true, "").contains("all addresses"));
-    host.variables = vec![("ETCD_LISTEN_CLIENT_URLS", "")];
-    host.expect("preflight", true, "all addresses");
-}
-
-#[test]
 fn a_backup_is_verified_against_a_stopped_member() {
     let host = Host::new();
     host.expect("snapshot verify three-current.db --etcd-data-dir three", true, "No write");

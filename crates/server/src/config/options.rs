@@ -126,8 +126,8 @@ pub struct ServerOptions {
     pub certificate_reloader: Option<CertificateReloader>,
     /// Fault injection controls, for demos and tests.
     pub faults: Option<Faults>,
-    /// `--adopt-etcd`: converts the data directory of a single etcd member at startup. It has no
-    /// effect on other directories.
+    /// `--adopt-etcd`: converts the data directory of a single etcd member at startup. Without
+    /// data, the server may join a cluster to which it was added, but never bootstraps one.
     pub adopts_etcd: bool,
     /// `ETCD_ROOT_PASSWORD`: a new, empty cluster enables authentication with this password for
     /// `root` before it serves. It has no effect on an existing, restored or adopted cluster.

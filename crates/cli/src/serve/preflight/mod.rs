@@ -263,7 +263,7 @@ fn describe_data(config: &ServerConfig, options: &ServerOptions, report: &mut Re
     report.data.push(format!("the data directory is {dir}, and contains {contents}"));
     if options.adopts_etcd && !config.has_data() {
         report.rejected.push(format!(
-            "--adopt-etcd: {dir} has no data, so the member would start empty; check --data-dir and \
+            "--adopt-etcd: {dir} has no data, so there is nothing to adopt; check --data-dir and \
              its volume"
         ));
     }
@@ -317,7 +317,7 @@ fn general_differences(settings: &Settings, options: &ServerOptions) -> Vec<Stri
         ),
         (
             options.forces_new_cluster,
-            "--force-new-cluster: takes effect only once, and changes the cluster ID",
+            "--force-new-cluster: takes effect only once, changes the cluster ID, and raises the revision",
         ),
         (options.jwt.is_some(), "--auth-token: a JWT stays valid when roles or other users change"),
         (

@@ -189,6 +189,11 @@ fn a_timeline_of_6f7399b_is_continued_and_stays_restorable() {
     assert_timeline_is_continued(include_bytes!("../../released/6f7399b-archive.tar.zst"));
 }
 
+#[test]
+fn a_timeline_of_c922dd5_is_continued_and_stays_restorable() {
+    assert_timeline_is_continued(include_bytes!("../../released/c922dd5-archive.tar.zst"));
+}
+
 /// The fixture has two data nodes, their witness, their encrypted archive, and in `old` and
 /// `old-time` a point at which the keys below `lost/` existed.
 fn assert_timeline_is_continued(fixture: &[u8]) {
