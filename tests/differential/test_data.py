@@ -68,7 +68,7 @@ def test_import_there_and_back():
             etcd.ok(*line.split())
         done = run(KONTIKI, "import", "--once", f"--from={etcd.url}", "--from-user=root:pw", f"--endpoints={kontiki.url}", "--require-revisions")
         assert done.returncode == 0, done.stderr
-        assert "user name is empty" in kontiki.ctl("get", "z").stderr
+        assert b"user name is empty" in kontiki.ctl("get", "z").stderr
         assert content(kontiki, "--user=u:p") == content(etcd, root)
 
         done = run(KONTIKI, "import", "--once", f"--from={kontiki.url}", "--from-user=root:pw", f"--endpoints={back.url}")
