@@ -153,10 +153,10 @@ impl SparePool {
         let mut ready = Vec::new();
         let mut next_name = 0;
         for name in disk.list(dir).map_err(DiskError::io("list", dir))? {
-            let Some(number) = name.to_str().and_then(|name| name.strip_prefix(PREFIX)) else {
-                continue;
-            };
-            next_name = next_name.max(number.parse::<u64>().map_or(0, |number| number + 1));
+            // Other files share the prefix, such as the end marker of a log.
+            let number = name.to_str().and_then(|name| name.strip_prefix(PREFIX)?.parse().ok());
+            let Some(number) = number else { continue };
+            next_name = next_name.max(u64::saturating_add(number, 1));
             let path = dir.join(&name);
             let file = disk.open(&path).map_err(DiskError::io("open", &path))?;
             let bytes = file.len().map_err(DiskError::io("stat", &path))?;

@@ -32,7 +32,7 @@ pub fn begin_after(
         reset_to: Some(SnapshotMeta { last: at, membership }),
         ..WriteBatch::default()
     }])?;
-    log.sync().map(drop)
+    log.close()
 }
 
 /// Returns whether `dir` is missing or holds no data of a node or a host. Files of the application

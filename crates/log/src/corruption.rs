@@ -24,6 +24,7 @@ use kontiki_raft::{EntryId, HardState, Index, Membership, StoreId};
 use crate::{
     Identity, LogError, LogOptions, Snapshots,
     codec::{put_u32, put_u64},
+    end::EndMarker,
     loss_scan::scan_loss,
     record::{self, Start, put_hard_state, read_hard_state},
     recover::DamageReport,
@@ -151,6 +152,7 @@ impl CorruptLog<'_> {
 
     /// Executes the plan, and returns the quarantined files. Idempotent, so a crash is safe.
     fn execute(&self, plan: &Plan) -> Result<Vec<PathBuf>, LogError> {
+        EndMarker::remove(&**self.disk, self.segments_dir)?;
         let numbers = segment::numbers(&self.names()?);
         match &plan.kind {
             PlanKind::Cut { at, first } => {
@@ -320,6 +322,7 @@ pub(crate) fn replace_lost(
     let start = corrupt.newest_start()?;
     let first = start.at.index.next();
     write_marker(&**disk, dir, first..=applied.max(first))?;
+    EndMarker::remove(&**disk, segments_dir)?;
     corrupt.create_first_segment(1, &start, HardState::default())
 }
 

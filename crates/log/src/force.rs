@@ -195,7 +195,7 @@ pub fn force_single_member_with(
     identity::replace(&**disk, dir, &new)?;
     peers::forget(&**disk, dir)?;
     log.write(vec![plan.write(new.node, membership)])?;
-    log.sync()?;
+    log.close()?;
     Ok(report)
 }
 
@@ -224,7 +224,7 @@ pub fn append_forced(
         is_repaired: false,
         reset_to: None,
     }])?;
-    log.sync().map(drop)
+    log.close()
 }
 
 /// Returns the last entry in the log of a stopped node.

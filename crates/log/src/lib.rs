@@ -49,6 +49,7 @@
 mod bootstrap;
 mod codec;
 mod corruption;
+mod end;
 mod entries;
 mod error;
 mod file_sizes;

@@ -25,6 +25,7 @@ use kontiki_raft::{EntryId, HardState, Index, Recovered, StoreId, WriteBatch};
 use crate::{
     Identity, IdentityRequest, LogError, LogReader, RecoveryReport,
     corruption::{self, CorruptLog},
+    end::{EndMarker, LogEnd, ignore_full_disk},
     entries::Entries,
     file_sizes::FileSizes,
     identity,
@@ -143,6 +144,7 @@ pub struct Log {
     is_repaired: bool,
     is_poisoned: bool,
     buf: Vec<u8>,
+    end_marker: EndMarker,
     _lock: Box<dyn DiskLock>,
 }
 
@@ -215,6 +217,7 @@ impl Log {
         let is_new = known.is_none();
         if is_new {
             identity::remove_unfinished(&*disk, dir, &segments_dir)?;
+            EndMarker::remove(&*disk, &segments_dir)?;
         }
         let spares = SparePool::open(Arc::clone(&disk), &segments_dir, segment_bytes, spares)?;
         let store = known.as_ref().map_or(identity.new_store, |known| known.store);
@@ -247,6 +250,8 @@ impl Log {
         spares.set_current(recovery.current.number.into(), recovery.current_bytes);
         let is_damaged = damage.is_some();
         let opened = opened(identity, &recovery, damage);
+        let end = log_end(store, &recovery.current, &recovery.tail, opened.recovered.last);
+        let end_marker = EndMarker::open(Arc::clone(&disk), &segments_dir, end)?;
         let log = Self {
             disk,
             root: dir.to_owned(),
@@ -270,6 +275,7 @@ impl Log {
             is_repaired: false,
             is_poisoned: false,
             buf: Vec::new(),
+            end_marker,
             _lock: lock,
         };
         Ok((log, opened))
@@ -358,6 +364,32 @@ impl Log {
         let read = file.read_at(offset, &mut bytes).map_err(LogError::io("read", path));
         let result = read.and_then(|()| write_durably(&self.current, offset, &bytes));
         self.or_poison(result)
+    }
+
+    /// Records how far the log is durable, so that recovery treats a shorter log as corrupt. Without
+    /// this, the loss of the last block looks like a torn write. Call it when the log is idle, and
+    /// after the last write.
+    ///
+    /// Does nothing if the end is already recorded. It does not wait for a sync; dropping the log
+    /// does.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log has failed earlier, or the marker cannot be written. The latter does not
+    /// affect the log, and the next call retries.
+    pub fn record_end(&mut self) -> Result<(), LogError> {
+        self.check_not_poisoned()?;
+        let mut end = log_end(self.store, &self.current, &self.tail, self.last());
+        if let Some(unsynced) = self.unsynced {
+            end = LogEnd { offset: unsynced.offset, seq: end.seq - 1, ..end };
+        }
+        self.end_marker.record(end)
+    }
+
+    /// Makes all writes durable, and records the end if possible.
+    pub(crate) fn close(mut self) -> Result<(), LogError> {
+        self.sync()?;
+        ignore_full_disk(self.record_end())
     }
 
     /// Durably records that previously durable entries are missing although no file is corrupt.
@@ -766,6 +798,10 @@ impl Log {
 
 /// The space reserved for the seal at the end of every segment.
 const SEAL_BYTES: u64 = FRAME_ALIGN as u64;
+
+fn log_end(store: StoreId, segment: &Segment, tail: &Tail, last: EntryId) -> LogEnd {
+    LogEnd { store, segment: segment.number, offset: tail.offset, seq: tail.seq, last: last.index }
+}
 
 fn reserve_bytes(segment_bytes: u64) -> u64 {
     (segment_bytes / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX).next_multiple_of(FRAME_ALIGN as u64)

@@ -12,6 +12,7 @@ use kontiki_raft::{HardState, Index};
 use crate::{
     LogError,
     corruption::CorruptLog,
+    end::LogEnd,
     record::{CUT, ENTRIES, Head, RESET, SEAL},
     replay::{RecordBoundary, Replay},
     segment::{self, MAGIC, SegmentStart},
@@ -22,7 +23,7 @@ use crate::{
 pub(crate) struct Loss {
     /// The first entry that is lost or cannot be trusted.
     pub(crate) first: Index,
-    /// The highest index that any surviving header mentions.
+    /// The highest index that any surviving header or the end marker mentions.
     pub(crate) last: Index,
     /// The newest term and vote, and the highest commit index.
     pub(crate) hard_state: HardState,
@@ -50,6 +51,13 @@ pub(crate) fn scan_loss(
     }
     // A seal proves that a segment followed.
     scan_loss.is_complete &= !scan_loss.is_sealed;
+    // Records that have left no trace may have overwritten entries too.
+    if let Some(recorded) = LogEnd::read(&**corrupt.disk, corrupt.segments_dir, corrupt.store)
+        && scan_loss.next_seq <= recorded.seq
+    {
+        scan_loss.is_complete = false;
+        scan_loss.last = scan_loss.last.max(recorded.last);
+    }
     let start = before.entries.start().index;
     let committed = before.hard_state.commit.max(start).next();
     let first =

@@ -17,6 +17,7 @@ use kontiki_raft::{HardState, Index, Membership, StoreId};
 
 use crate::{
     LogError,
+    end::LogEnd,
     entries::Entries,
     record,
     replay::Replay,
@@ -169,6 +170,16 @@ fn read(
     }
     if last.is_sealed {
         let what = "segment is sealed, but the next segment is missing";
+        let next = replay.entries.last().index.next();
+        return Err(LogError::damaged(&last.segment.path, last.tail.offset, what).at(next));
+    }
+    if let Some(recorded) = LogEnd::read(disk, dir, store)
+        && last.tail.seq < recorded.seq
+    {
+        let what = format!(
+            "the log ends at record {}, but it was durable up to record {}",
+            last.tail.seq, recorded.seq
+        );
         let next = replay.entries.last().index.next();
         return Err(LogError::damaged(&last.segment.path, last.tail.offset, what).at(next));
     }

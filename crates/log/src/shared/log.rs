@@ -1,20 +1,15 @@
 //! The single writer of a shared log.
 
-use std::{
-    collections::BTreeMap,
-    ops::RangeInclusive,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, ops::RangeInclusive, path::Path, sync::Arc};
 
 use kontiki_disk::{Disk, DiskLock, FRAME_ALIGN, SparePool};
-use kontiki_raft::{EntryId, HardState, Index, Recovered, SnapshotMeta, WriteBatch};
+use kontiki_raft::{EntryId, HardState, Index, Recovered, SnapshotMeta, StoreId, WriteBatch};
 
 use super::{
     GroupId, GroupReader, HostId, HostIdentity, LogSpace, PeerRecord, PendingPurge, PurgeRequest,
     Registration, RegistryRecord, ReplicaFiles, ReplicaSpec, ReplicaState,
     collect::{Collector, Pressure},
-    frames::{Body, FrameWriter, SEGMENT_BYTES_MIN, SegmentMaker},
+    frames::{Body, FrameWriter, Position, SEGMENT_BYTES_MIN, SegmentMaker},
     index::{GroupLog, SharedIndex, union},
     layout::{Marker, ignore_missing, segments_dir},
     quota::Quota,
@@ -22,11 +17,11 @@ use super::{
     registry::{Contents, Registry},
     rewrite,
     section::Head,
-    shutdown::Shutdown,
     space,
 };
 use crate::{
     LogError, LogOptions, OnDamage, SpareMaker,
+    end::{EndMarker, LogEnd},
     log::lock,
     record::{Merged, Start},
     reserve::SEGMENTS_PER_LIMIT,
@@ -83,7 +78,6 @@ pub struct SharedLogUsage {
 /// call can be retried. After any other error, the log rejects all writes.
 #[derive(Debug)]
 pub struct SharedLog {
-    root: PathBuf,
     index: SharedIndex,
     frames: FrameWriter,
     registry: Registry,
@@ -93,6 +87,7 @@ pub struct SharedLog {
     quota: Quota,
     bytes_max: u64,
     is_poisoned: bool,
+    end_marker: EndMarker,
     lock: Arc<dyn DiskLock>,
 }
 
@@ -129,9 +124,12 @@ impl SharedLog {
         let mut guard = index.lock();
         let live = groups.values().filter(|it| it.state == ReplicaState::Live);
         live.for_each(|registration| guard.insert(&registration.spec));
-        let (shutdown, corruption) = (Shutdown::read(&*disk, root), Vec::new());
-        let mut recovery =
-            Recovery { index: &mut guard, registrations: &groups, shutdown, corruption };
+        let mut recovery = Recovery {
+            index: &mut guard,
+            registrations: &groups,
+            recorded_end: LogEnd::read(&*disk, &dir, identity.store),
+            corruption: Vec::new(),
+        };
         let end = match numbers[..] {
             [] if groups.is_empty() => End::Closed(1, 0),
             [] => return Err(LogError::damaged(&dir, 0, "all log segments are missing")),
@@ -159,11 +157,14 @@ impl SharedLog {
             End::Open(position) => position,
             End::Closed(number, seq) => maker.create((number, seq), 0, true, &index)?,
         };
-        if shutdown.is_some() {
-            Shutdown::remove(&*maker.disk, root)?;
+        // Earlier releases leave this file, and would trust it after a rollback.
+        let outdated = root.join("clean-shutdown");
+        if maker.disk.open(&outdated).is_ok() {
+            drop(maker.disk.remove(&outdated).and_then(|()| maker.disk.sync_dir(root)));
         }
+        let end = log_end(store, &position);
+        let end_marker = EndMarker::open(Arc::clone(&maker.disk), &maker.dir, end)?;
         let log = Self {
-            root: root.to_owned(),
             frames: FrameWriter::new(maker, position, index.clone()),
             collector: Collector::new(index.clone()),
             quota: Quota::default(),
@@ -172,6 +173,7 @@ impl SharedLog {
             registry,
             retiring: Vec::new(),
             is_poisoned: false,
+            end_marker,
             lock: lock.into(),
         };
         Ok((log, SharedOpened { identity, peers, groups, corruption, damaged, files }))
@@ -357,17 +359,27 @@ impl SharedLog {
         self.guarded(|log| log.frames.repeat_manifests())
     }
 
-    /// Records where the log ends, so that corruption of its last block can be attributed to groups.
-    /// Call this after the last write.
+    /// Pads the log to a block boundary. Once that end is [recorded](Self::record_end), corruption of
+    /// the last block can be attributed to groups. Call this after the last write.
     ///
     /// # Errors
     ///
     /// See [`SharedLog`].
-    pub fn record_shutdown(&mut self) -> Result<(), LogError> {
-        self.guarded(|log| {
-            log.frames.pad_to_block()?;
-            Shutdown::write(&*log.frames.maker.disk, &log.root, &log.frames.position)
-        })
+    pub fn pad_to_block(&mut self) -> Result<(), LogError> {
+        self.guarded(|log| log.frames.pad_to_block())
+    }
+
+    /// Records how far the log is durable, like [`Log::record_end`](crate::Log::record_end).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log has failed earlier, or the marker cannot be written. The latter does not
+    /// affect the log, and the next call retries.
+    pub fn record_end(&mut self) -> Result<(), LogError> {
+        if self.is_poisoned {
+            return Err(LogError::Poisoned);
+        }
+        self.end_marker.record(log_end(self.frames.maker.store, &self.frames.position))
     }
 
     /// Like [`collect_garbage`](Self::collect_garbage), followed by
@@ -456,6 +468,12 @@ impl SharedLog {
         self.is_poisoned = !matches!(result, Ok(_) | Err(LogError::NoSpace { .. }));
         result
     }
+}
+
+/// Frames without sections do not count, because their loss is harmless.
+fn log_end(store: StoreId, position: &Position) -> LogEnd {
+    let Position { ref segment, offset, data_seq, .. } = *position;
+    LogEnd { store, segment: segment.number, offset, seq: data_seq, last: Index::ZERO }
 }
 
 /// The size that segments grow to.

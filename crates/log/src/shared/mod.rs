@@ -22,7 +22,6 @@ mod recover;
 mod registry;
 mod rewrite;
 mod section;
-mod shutdown;
 mod space;
 
 use std::fmt;

@@ -14,15 +14,15 @@ use kontiki_raft::{StoreId, Term};
 
 use super::{
     GroupId, Registration,
-    directory::{self, Listing, Manifest},
+    directory::{self, BLOCK_BYTES, Listing, Manifest},
     frames::{MAGIC, Position, SEAL},
     index::{GroupLog, LogIndex},
     rewrite::is_rewritten,
     section::{PayloadLocation, Section},
-    shutdown::Shutdown,
 };
 use crate::{
     LogError,
+    end::LogEnd,
     recover::{wipe, write_durably},
     segment::{self, Segment},
 };
@@ -47,7 +47,7 @@ struct Opened {
 pub(super) struct Recovery<'a> {
     pub(super) index: &'a mut LogIndex,
     pub(super) registrations: &'a BTreeMap<GroupId, Registration>,
-    pub(super) shutdown: Option<Shutdown>,
+    pub(super) recorded_end: Option<LogEnd>,
     /// The corruption that was found.
     pub(super) corruption: Vec<LogError>,
 }
@@ -81,7 +81,8 @@ impl Recovery<'_> {
             self.index.rewritten_upto = last.segment.number;
             (replayed.is_sealed, replayed.seq) = (true, 0);
         }
-        if replayed.is_sealed {
+        let has_successor = self.recorded_end.is_some_and(|end| last.segment.number < end.segment);
+        if replayed.is_sealed || has_successor {
             self.lose_all(&last.segment.path, "the next segment is missing");
             // The gap in the numbers lets later recoveries find the same loss.
             replayed.end = End::Closed(last.segment.number + 1, replayed.seq + 1);
@@ -184,8 +185,9 @@ impl Recovery<'_> {
             (last_frame, is_sealed) = (Some((frame.offset, len)), frame.spec.kind == SEAL);
             position.advance(len, frame.crc, manifest);
         };
+        let required = end.max(self.recorded_end_in(segment).map(|recorded| recorded.seq));
         match scanned {
-            Ok(tail) if end.is_none_or(|end| end <= tail.seq) => {
+            Ok(tail) if required.is_none_or(|required| required <= tail.seq) => {
                 let (seq, end, tail) = (position.seq, End::Open(position), Some(tail));
                 return Ok(Replayed { end, seq, is_sealed, last_frame, tail });
             }
@@ -198,6 +200,10 @@ impl Recovery<'_> {
         self.salvage(segment, Some(position.seq), end)
     }
 
+    fn recorded_end_in(&self, segment: &Segment) -> Option<LogEnd> {
+        self.recorded_end.filter(|recorded| recorded.segment == segment.number)
+    }
+
     /// Salvages the intact sections of the frames after number `done`.
     fn salvage(
         &mut self,
@@ -206,8 +212,10 @@ impl Recovery<'_> {
         end: Option<u64>,
     ) -> Result<Replayed, LogError> {
         let mut salvage = Salvage::read(&*segment.file, &segment.path, segment.salt)?;
-        let shutdown = self.shutdown.filter(|_| done.is_some_and(|done| !is_rewritten(done)));
-        let end = end.or_else(|| shutdown?.last_data_frame(segment, &salvage.bytes));
+        let recorded =
+            self.recorded_end_in(segment).filter(|_| done.is_some_and(|done| !is_rewritten(done)));
+        let exact = recorded.filter(|recorded| is_unwritten_from(recorded.offset, &salvage.bytes));
+        let end = end.or(exact.map(|recorded| recorded.seq));
         let mut manifests = BTreeMap::new();
         for frame in &salvage.frames {
             let found = read_directory(&salvage, segment, frame).unwrap_or_default();
@@ -226,7 +234,7 @@ impl Recovery<'_> {
         } else if salvage.frames.last().is_some_and(is_torn) {
             last_seq = salvage.frames.pop().map(|frame| frame.spec.seq.saturating_sub(1));
         }
-        let end = end.or(last_seq).or(done).unwrap_or(0);
+        let end = end.or(last_seq).or(done).max(recorded.map(|recorded| recorded.seq)).unwrap_or(0);
         if done.is_none() && (salvage.is_tail_corrupt || !manifests.is_empty()) {
             self.lose_all(&segment.path, "the start of the segment is corrupt");
         }
@@ -301,6 +309,14 @@ impl Replayed {
         }
         self.tail.as_ref().map_or(Ok(()), |tail| wipe(segment, tail))
     }
+}
+
+/// Whether no frame starts at `offset` of a segment's `bytes`, or later. Zeros prove that only from
+/// the start of a block, because the earlier part of the block may be the corrupt one.
+fn is_unwritten_from(offset: u64, bytes: &[u8]) -> bool {
+    let rest = usize::try_from(offset).ok().and_then(|offset| bytes.get(offset..));
+    offset.is_multiple_of(BLOCK_BYTES)
+        && rest.is_some_and(|rest| FRAME_ALIGN <= rest.len() && rest.iter().all(|&byte| byte == 0))
 }
 
 fn unmasked(salvage: &Salvage, salt: u32, mask: u8, at: usize, len: usize) -> Option<Vec<u8>> {

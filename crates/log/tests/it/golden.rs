@@ -51,6 +51,16 @@ const RECORD: [Field; 14] = [
     ("header crc, seeded with the salt", 4, Hex),
 ];
 
+const END_MARKER: [Field; 7] = [
+    ("magic", 8, Text),
+    ("store", 8, Hex),
+    ("segment number", 4, Number),
+    ("offset of the next record", 8, Number),
+    ("seq of the last record", 8, Number),
+    ("index of the last entry", 8, Number),
+    CRC,
+];
+
 const ENTRY: [Field; 6] = [
     ("entry: data length", 4, Number),
     ("entry: data crc", 4, Hex),
@@ -165,6 +175,7 @@ fn write(dir: &Path) -> [Vec<u8>; 2] {
         ..WriteBatch::default()
     };
     write_batch(&mut log, reset);
+    log.record_end().expect("no I/O error");
 
     let mut peers = KnownPeers::open(Arc::new(RealDisk), dir).expect("open an empty directory");
     peers.check_or_remember(NodeId(2), StoreId(0x5702)).expect("no I/O error");
@@ -204,6 +215,7 @@ fn examples() -> Vec<(&'static str, String)> {
     ));
     let peer = [("node", 8, Number), ("store", 8, Hex)];
     examples.push(("peers", render(&read("peers"), &[&SMALL_FILE[..], &peer, &[CRC]].concat())));
+    examples.push(("end-marker", render(&read("wal/spare-end"), &END_MARKER)));
     let chunk = |len| [CHUNK[0], CHUNK[1], ("chunk: data", len, Text)];
     let chunks = [chunk(8), chunk(3)].concat();
     examples.push((

@@ -40,11 +40,11 @@ fn append(log: &mut Log, len: usize) -> Result<(), LogError> {
     log.sync()
 }
 
-/// The sizes in KiB of the files whose names contain `part`, in name order.
+/// The sizes in KiB of the segments and spares whose names contain `part`, in name order.
 fn sizes(disk: &MemoryDisk, part: &str) -> Vec<u64> {
     let names = disk.list(Path::new(WAL)).unwrap().into_iter();
     names
-        .filter(|name| name.to_str().unwrap().contains(part))
+        .filter(|name| name.to_str().unwrap().contains(part) && !name.ends_with("spare-end"))
         .map(|name| disk.open(&Path::new(WAL).join(name)).unwrap().len().unwrap() >> 10)
         .collect()
 }

@@ -105,7 +105,7 @@ fn a_log_restarted_from_a_snapshot_keeps_its_term() {
     for segment in std::fs::read_dir(dir.path().join("wal")).unwrap() {
         let path = segment.unwrap().path();
         let mut bytes = std::fs::read(&path).unwrap();
-        bytes[4096..].fill(0xA5);
+        bytes.iter_mut().skip(4096).for_each(|byte| *byte = 0xA5);
         std::fs::write(&path, bytes).unwrap();
     }
 

@@ -239,6 +239,7 @@ impl World {
         let disk = &self.nodes[place(id)].disk;
         let has_content = |path: &PathBuf| {
             ["wal", "snapshot", "store"].iter().any(|dir| is_in(path, dir))
+                && !is_end_marker(path)
                 && disk.content(path).iter().any(|&byte| byte != 0)
         };
         let files: Vec<PathBuf> = disk.files().into_iter().filter(has_content).collect();
@@ -262,7 +263,10 @@ impl World {
         let disk = &self.nodes[place(id)].disk;
         let used = |path: &PathBuf| {
             let content = disk.content(path);
-            content.iter().rposition(|&byte| byte != 0).filter(|_| is_in(path, "wal"))
+            content
+                .iter()
+                .rposition(|&byte| byte != 0)
+                .filter(|_| is_in(path, "wal") && !is_end_marker(path))
         };
         let newest =
             disk.files().into_iter().filter_map(|path| Some((used(&path)?, path))).next_back();
@@ -310,6 +314,11 @@ impl World {
 pub(super) fn lose_power(disk: &crate::SimDisk, seed: u64) {
     disk.crash(seed);
     disk.files().iter().filter(|it| is_in(it, "store")).for_each(|it| disk.limit_torn(it));
+}
+
+/// Corruption of this file loses no data.
+fn is_end_marker(path: &Path) -> bool {
+    path.ends_with("spare-end")
 }
 
 fn is_in(path: &Path, dir: &str) -> bool {

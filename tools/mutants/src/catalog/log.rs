@@ -13,6 +13,34 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
+        name: "accept a log that ends before its end marker (regression)",
+        krate: "log",
+        patches: &[("read", "last.tail.seq < recorded.seq", "recorded.seq == u64::MAX")],
+    },
+    Mutant {
+        name: "accept a shared log that ends before its end marker (regression)",
+        krate: "log",
+        patches: &[(
+            "Recovery::replay",
+            "required <= tail.seq",
+            "required <= tail.seq || end.is_none()",
+        )],
+    },
+    Mutant {
+        name: "include an unsynced record in the end marker",
+        krate: "log",
+        patches: &[("Log::record_end", "seq: end.seq - 1", "seq: end.seq")],
+    },
+    Mutant {
+        name: "keep the end marker of a quarantined log",
+        krate: "log",
+        patches: &[(
+            "CorruptLog::execute",
+            "EndMarker::remove(&**self.disk, self.segments_dir)?;",
+            "",
+        )],
+    },
+    Mutant {
         name: "skip the sync after a log write (pitfall D3)",
         krate: "log",
         patches: &[(

@@ -11,7 +11,7 @@ mod recovery;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, sync::Arc, task::Waker, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, task::Waker};
 
 use kontiki_log::{
     LogError, SpareMaker,
@@ -31,7 +31,10 @@ use crate::{
     node_logic::{
         FULL_RETRY, LogEvent, LogJob, PurgeUrgency, UpkeepNext,
         lifecycle::space::{CATCH_UP_AFTER, REMINDER_INTERVAL, reserved_write_bytes},
-        log::{queue::Waiting, worker::WRITE_BYTES_MAX},
+        log::{
+            queue::Waiting,
+            worker::{IDLE_AFTER, WRITE_BYTES_MAX, warn_end_not_recorded},
+        },
         upkeep_step,
     },
     runtime::{
@@ -39,9 +42,6 @@ use crate::{
         mailbox::Mailbox,
     },
 };
-
-/// The log repeats its latest manifests after this long without a write.
-const IDLE_AFTER: Duration = Duration::from_secs(1);
 
 /// A frame takes at most half of a segment, but may always have this size.
 const FRAME_BYTES_MIN: u64 = 32 << 10;
@@ -243,12 +243,18 @@ impl LogWriter {
         if !self.loading.is_empty() {
             self.attempt(now, Self::load)?;
         }
-        if self.is_stopping || self.idle_at.take_if(|at| *at <= now).is_some() {
+        let is_idle = self.idle_at.take_if(|at| *at <= now).is_some();
+        if self.is_stopping || is_idle {
             self.attempt(now, |writer| writer.log.repeat_manifests())?;
         }
         let has_more = self.free_space(now)?;
         if self.is_stopping {
-            self.attempt(now, |writer| writer.log.record_shutdown())?;
+            self.attempt(now, |writer| writer.log.pad_to_block())?;
+        }
+        if (self.is_stopping || is_idle)
+            && let Err(error) = self.log.record_end()
+        {
+            warn_end_not_recorded(&error);
         }
         Ok(has_more)
     }

@@ -1,8 +1,8 @@
 //! The cooperation between the writer and the preallocator.
 
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
-use kontiki_disk::MemoryDisk;
+use kontiki_disk::{Call, MemoryDisk};
 use kontiki_log::{
     LogOptions,
     shared::{HostId, HostIdentity},
@@ -36,6 +36,31 @@ fn append_and_purge(log: &mut SharedLog, index: u64) {
     let purge = (1 < index).then(|| EntryId::new(index - 1, 1));
     log.write(&[GroupWrite { group: GROUP, batches: &[batch], lost: None, purge }]).unwrap();
     while log.collect_garbage(false, &mut Vec::new()).unwrap() {}
+}
+
+#[test]
+fn an_idle_writer_records_the_end_once() {
+    let disk = MemoryDisk::volatile();
+    let mailboxes = (Mailbox::default(), Mailbox::default());
+    let clock = Arc::new(MonotonicClock::new());
+    let (mut writer, _) = LogWriter::new(open(&disk), clock, mailboxes, Histogram::noop());
+    let marker = || disk.content(Path::new("/d/shared-wal/spare-end")).unwrap();
+    while writer.step(Timestamp(0)).unwrap() {}
+    append_and_purge(&mut writer.log, 1);
+    let before = marker();
+    writer.note_write();
+    let idle_at = writer.idle_at.unwrap();
+    writer.step(Timestamp(idle_at.get() - 1)).unwrap();
+    assert_eq!(marker(), before);
+    writer.step(idle_at).unwrap();
+    assert_ne!(marker(), before);
+    assert_eq!(writer.idle_at, None);
+
+    disk.fail_when(|_, call| {
+        assert!(!matches!(call, Call::Write { .. }), "an idle log has written");
+        None
+    });
+    writer.step(idle_at + Duration::from_secs(60)).unwrap();
 }
 
 /// A new segment can replace a purged one between two reports, so that the log keeps its size.

@@ -85,6 +85,9 @@ pub enum LogNext {
 /// The retry interval for writes to a full disk.
 pub const FULL_RETRY: Duration = Duration::from_millis(200);
 
+/// A log records its end after this long without a write.
+pub(crate) const IDLE_AFTER: Duration = Duration::from_secs(1);
+
 /// The maximum size of the entries in one write. The rest waits for the next write, which keeps
 /// each sync to a few milliseconds on a typical disk.
 pub(crate) const WRITE_BYTES_MAX: usize = 8 << 20;
@@ -389,6 +392,13 @@ pub fn upkeep_step(upkeep: &mut dyn Upkeep) -> UpkeepNext {
             if is_full { UpkeepNext::Retry } else { UpkeepNext::Wait }
         }
     }
+}
+
+/// Logs a failure to record the end of a log. The log works without that record, and tries again
+/// after its next write.
+pub(crate) fn warn_end_not_recorded(error: &(dyn Error + 'static)) {
+    let error = crate::with_causes(error);
+    tracing::warn!(target: targets::LOG_WORKER, error, "cannot record the end of the log");
 }
 
 /// Whether the error was caused by a full disk, so that a retry may succeed.

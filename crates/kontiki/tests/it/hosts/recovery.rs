@@ -8,12 +8,12 @@ use super::{Hosts, Sum, replica};
 use crate::support::{List, eventually, small_log};
 
 /// Overwrites the last written block of a host's log.
-fn corrupt_last_block(data_dir: &Path) {
+fn corrupt_last_block(data_dir: &Path, fill: u8) {
     let files = fs::read_dir(data_dir.join("shared-wal")).unwrap().map(|it| it.unwrap().path());
     let path = files.filter(|path| path.extension().is_some_and(|it| it == "wal")).max().unwrap();
     let mut bytes = fs::read(&path).unwrap();
     let start = bytes.iter().rposition(|&byte| byte != 0).unwrap() / 4096 * 4096;
-    bytes[start..start + 4096].fill(0x5A);
+    bytes[start..start + 4096].fill(fill);
     fs::write(path, bytes).unwrap();
 }
 
@@ -35,7 +35,7 @@ async fn write_single_replica_groups(cluster: &Hosts) {
 async fn a_bad_last_block_after_a_shutdown_disables_no_other_groups() {
     let cluster = Hosts::new(1);
     write_single_replica_groups(&cluster).await;
-    corrupt_last_block(&cluster.dir.path().join("1"));
+    corrupt_last_block(&cluster.dir.path().join("1"), 0x5A);
     let host = cluster.builder(1).start().await.unwrap();
     for group in 1..=3 {
         let list = replica::<List>(&host, group).await;
@@ -48,8 +48,8 @@ async fn a_bad_last_block_after_a_shutdown_disables_no_other_groups() {
 async fn single_replica_groups_are_recovered_from_a_bad_last_block_after_a_crash() {
     let cluster = Hosts::new(1);
     write_single_replica_groups(&cluster).await;
-    fs::remove_file(cluster.dir.path().join("1/clean-shutdown")).unwrap();
-    corrupt_last_block(&cluster.dir.path().join("1"));
+    fs::remove_file(cluster.dir.path().join("1/shared-wal/spare-end")).unwrap();
+    corrupt_last_block(&cluster.dir.path().join("1"), 0x5A);
     let host = cluster.builder(1).start().await.unwrap();
     for group in 1..=3 {
         assert!(replica::<List>(&host, group).await.status().await.unwrap().damaged.is_some());
@@ -57,6 +57,19 @@ async fn single_replica_groups_are_recovered_from_a_bad_last_block_after_a_crash
         assert!(report.to_string().contains("the log was corrupt"), "{report}");
         let list = host.group::<List>(group).unwrap();
         assert_eq!(list.propose("third").await.unwrap().response, 3, "an intact write is lost");
+    }
+}
+
+#[tokio::test]
+async fn a_zeroed_last_block_after_a_shutdown_marks_only_its_group_as_corrupt() {
+    let cluster = Hosts::new(1);
+    write_single_replica_groups(&cluster).await;
+    // The filler's entry ends in one of the last two blocks, and starts before them.
+    (0..2).for_each(|_| corrupt_last_block(&cluster.dir.path().join("1"), 0));
+    let host = cluster.builder(1).start().await.unwrap();
+    for group in [1, 2, 3, 9] {
+        let status = replica::<List>(&host, group).await.status().await.unwrap();
+        assert_eq!(status.damaged.is_some(), group == 9, "group {group}");
     }
 }
 

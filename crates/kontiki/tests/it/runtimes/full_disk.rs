@@ -124,8 +124,11 @@ async fn filled<M: Machine>(runtime: Runtime, members: u64) -> (Cluster<M>, u32)
     for id in 1..=members {
         // The preallocated segments are all the space that the member has left.
         eventually("two segments are preallocated", || async {
-            let is_spare =
-                |it: &(PathBuf, u64)| it.0.to_string_lossy().contains("spare") && 0 < it.1;
+            let is_spare = |(path, bytes): &(PathBuf, u64)| {
+                path.to_string_lossy().contains("spare")
+                    && !path.ends_with("spare-end")
+                    && 0 < *bytes
+            };
             (cluster.files(id).into_iter().filter(is_spare).count() == 2).then_some(())
         })
         .await;

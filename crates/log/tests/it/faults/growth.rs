@@ -48,7 +48,8 @@ fn work(log: &mut Log, expected: &mut Expected) -> Result<(), LogError> {
 fn assert_grows_to_the_configured_size(disk: &SimDisk, mut log: Log, model: Model) {
     work(&mut log, &mut Expected::new(model)).expect("the disk works");
     while log.spares().fill().expect("the disk works") {}
-    let is_spare = |path: &Path| path.to_string_lossy().contains("spare-");
+    let is_spare =
+        |path: &Path| path.to_string_lossy().contains("spare-") && !path.ends_with("spare-end");
     let spares = disk.files().into_iter().filter(|path| is_spare(path));
     let sizes: Vec<_> = spares.map(|path| disk.content(&path).len()).collect();
     assert_eq!(sizes, [SEGMENT_BYTES; 2]);

@@ -3,6 +3,7 @@
 mod bit_flips;
 mod corruption;
 mod crash_points;
+mod end;
 mod force;
 mod growth;
 mod model;

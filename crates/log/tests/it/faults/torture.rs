@@ -103,7 +103,8 @@ impl Torture {
     pub(crate) fn step(&mut self) {
         self.steps += 1;
         match self.rng.u64(..100) {
-            0..=57 => self.write_and_maybe_sync(),
+            0..=52 => self.write_and_maybe_sync(),
+            53..=57 => drop(self.log().record_end()), // may run into a scheduled fault
             58..=63 => self.sync(),
             64..=69 => self.purge(),
             70..=75 => drop(self.log().spares().fill().expect("space is available")),

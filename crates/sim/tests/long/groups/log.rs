@@ -143,6 +143,7 @@ impl Script {
         self.write(&[1, 2, 3, 4, 5, 6, 7, 8], 200, false)?;
         for _ in 0..60 {
             self.write(&[1, 2], 12_000, true)?;
+            self.log.record_end()?;
             while self.log.collect(false, &mut Vec::new())? {}
         }
         Ok(())
@@ -368,7 +369,8 @@ fn after_a_clean_shutdown_a_bad_last_block_affects_only_the_groups_with_data_in_
         let disk = SimDisk::new();
         let mut script = Script::new(&disk, count);
         (0..count).for_each(|_| script.write(&[1], 9_000, false).unwrap());
-        script.log.record_shutdown().unwrap();
+        script.log.pad_to_block().unwrap();
+        script.log.record_end().unwrap();
         disk.kill();
         let path = segments(&disk).pop().unwrap();
         let used = disk.content(&path).iter().rposition(|&byte| byte != 0).unwrap() as u64;
@@ -380,20 +382,108 @@ fn after_a_clean_shutdown_a_bad_last_block_affects_only_the_groups_with_data_in_
     }
 }
 
-/// An earlier release leaves the record in place when it appends to the log.
 #[test]
-fn an_outdated_shutdown_record_hides_no_loss() {
-    let (disk, record) = (SimDisk::new(), Path::new("data/clean-shutdown"));
+fn an_outdated_end_marker_hides_no_loss() {
+    let disk = SimDisk::new();
     let mut script = Script::new(&disk, 3);
-    script.log.record_shutdown().unwrap();
+    script.log.pad_to_block().unwrap();
+    script.log.record_end().unwrap();
     script.write(&[2], 16, false).unwrap();
     disk.kill();
-    assert!(disk.files().iter().any(|path| path == record));
     let path = segments(&disk).pop().unwrap();
     let used = disk.content(&path).iter().rposition(|&byte| byte != 0).unwrap() as u64;
     disk.overwrite(&path, used - used % 4096, &[0x5A; 4096]);
     assert!(check_recovery(&disk, &script.durable, "outdated record").contains(&GroupId(2)));
-    assert!(disk.files().iter().all(|path| path != record));
+}
+
+/// Zeroes the last `count` written blocks of the last segment, except its header.
+fn zero_last_blocks(disk: &SimDisk, count: usize) {
+    let path = segments(disk).pop().unwrap();
+    let used = disk.content(&path).iter().rposition(|&byte| byte != 0).unwrap() + 1;
+    let start = used.next_multiple_of(4096).saturating_sub(count * 4096).max(4096);
+    disk.overwrite(&path, start as u64, &vec![0; used.saturating_sub(start)]);
+}
+
+#[test]
+fn zeroed_last_blocks_are_detected_once_the_end_is_recorded() {
+    let mut damaged_count = 0;
+    for (count, is_shutdown) in (1..=20).flat_map(|count| [(count, false), (count, true)]) {
+        let disk = SimDisk::new();
+        let mut script = Script::new(&disk, count);
+        (0..count).for_each(|_| script.write(&[1], 9_000, false).unwrap());
+        script.log.repeat_manifests().unwrap();
+        if is_shutdown {
+            script.log.pad_to_block().unwrap();
+        }
+        script.log.record_end().unwrap();
+        disk.crash(count);
+        for blocks in 0..=3 {
+            let disk = disk.fork();
+            zero_last_blocks(&disk, blocks);
+            let context = format!("{count} writes, {blocks} blocks");
+            let damaged = check_recovery(&disk, &script.durable, &context);
+            assert_eq!(check_recovery(&disk, &script.durable, &context), damaged);
+            match blocks {
+                0 => assert!(damaged.is_empty(), "{context}"),
+                1 => assert!(damaged.iter().all(|group| group.0 == 1), "{context}: {damaged:?}"),
+                _ => damaged_count += damaged.len(),
+            }
+        }
+    }
+    assert!(0 < damaged_count);
+}
+
+#[test]
+fn a_power_failure_while_zeroed_blocks_are_recovered_hides_no_loss() {
+    let lost = SimDisk::new();
+    let mut script = Script::new(&lost, 3);
+    script.write(&[1], 16, false).unwrap();
+    script.log.record_end().unwrap();
+    lost.kill();
+    zero_last_blocks(&lost, 1);
+    let complete = lost.fork();
+    open(&complete).unwrap();
+    for operations in lost.ops()..=complete.ops() {
+        let disk = lost.fork();
+        disk.halt_after(operations);
+        drop(open(&disk));
+        disk.crash(operations);
+        assert!(check_recovery(&disk, &script.durable, "recovery").contains(&GroupId(1)));
+    }
+}
+
+/// The lost padding moves the end of the log backwards, so the old marker would hide later frames.
+#[test]
+fn the_end_marker_does_not_outlive_the_padding_that_it_follows() {
+    let disk = SimDisk::new();
+    let mut script = Script::new(&disk, 3);
+    script.log.pad_to_block().unwrap();
+    script.log.record_end().unwrap();
+    disk.kill();
+    zero_last_blocks(&disk, 1);
+    script.log = open(&disk).unwrap().0;
+    script.write(&[2], 16, false).unwrap();
+    disk.kill();
+    let path = segments(&disk).pop().unwrap();
+    let used = disk.content(&path).iter().rposition(|&byte| byte != 0).unwrap() as u64;
+    disk.overwrite(&path, used - used % 4096, &[0x5A; 4096]);
+    assert!(check_recovery(&disk, &script.durable, "padding").contains(&GroupId(2)));
+}
+
+#[test]
+fn a_missing_last_segment_is_detected_without_the_seal_before_it() {
+    let disk = SimDisk::new();
+    let mut script = Script::new(&disk, 3);
+    while segments(&disk).len() < 2 {
+        script.write(&[1], 9_000, false).unwrap();
+    }
+    script.log.record_end().unwrap();
+    disk.kill();
+    disk.lose(&segments(&disk)[1]);
+    zero_last_blocks(&disk, 1);
+    for _ in 0..2 {
+        assert!(check_recovery(&disk, &script.durable, "no seal").contains(&GroupId(1)));
+    }
 }
 
 #[test]

@@ -96,7 +96,9 @@ fn a_segment_without_garbage_does_not_block_the_rewrite_of_later_ones() {
 fn a_lost_spare_is_replaced_before_other_files_take_its_space() {
     let disk = SimDisk::new();
     collect(&mut pinned_log(&disk, 0));
-    let spares = || disk.files().into_iter().filter(|it| it.to_string_lossy().contains("spare"));
+    let is_spare =
+        |path: &Path| path.to_string_lossy().contains("spare") && !path.ends_with("spare-end");
+    let spares = || disk.files().into_iter().filter(|path| is_spare(path));
     spares().for_each(|path| disk.remove(&path).unwrap());
     disk.set_capacity(disk.used());
     let (mut log, _) = open(&disk).unwrap();
