@@ -35,12 +35,12 @@ thread_local! {
 #[derive(Clone, Default)]
 pub(crate) struct DirectoryGuard(Arc<LockOwner>);
 
-type LockOwner = Mutex<Option<Box<dyn Send>>>;
+type LockOwner = Mutex<Vec<Box<dyn Send>>>;
 
 impl DirectoryGuard {
-    /// Takes over the lock, or the log that holds it.
+    /// Takes over a lock, or the log that holds it.
     pub(crate) fn keep(&self, owner: impl Send + 'static) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(owner));
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(owner));
     }
 }
 

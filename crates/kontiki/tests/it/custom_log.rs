@@ -92,3 +92,15 @@ async fn a_log_without_snapshot_storage_causes_a_warning() {
     let output = String::from_utf8(output.0.lock().unwrap().clone()).unwrap();
     assert!(output.contains("WARN") && output.contains("grow without bound"), "{output}");
 }
+
+#[tokio::test]
+async fn two_nodes_cannot_share_a_data_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = MemoryLog::new();
+    let start = |log| alone().log_store(MinimalLog(log)).data_dir(dir.path()).start();
+    let first = start(log.clone()).await.unwrap();
+    let error = kontiki::with_causes(&start(MemoryLog::new()).await.unwrap_err());
+    assert!(error.contains("another process is using this data directory"), "{error}");
+    first.shutdown().await.unwrap();
+    start(log).await.unwrap().propose("restarted").await.unwrap();
+}

@@ -3,9 +3,9 @@
 use super::{newest_membership, random, setting};
 use std::{path::PathBuf, sync::Arc};
 
-use kontiki_disk::Disk;
+use kontiki_disk::{Disk, DiskLock};
 
-use kontiki_log::{Identity, IdentityRequest, KnownPeers, LogOptions, Snapshots};
+use kontiki_log::{Identity, IdentityRequest, KnownPeers, LogOptions, Snapshots, lock_dir};
 
 use kontiki_raft::Index;
 
@@ -26,6 +26,7 @@ use crate::{
 };
 
 /// The storage configuration of a node.
+#[expect(clippy::struct_excessive_bools, reason = "the settings are independent")]
 pub(super) struct Disks {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) dir: Option<PathBuf>,
@@ -33,6 +34,8 @@ pub(super) struct Disks {
     pub(super) log_options: LogOptions,
     /// Whether the data directory needs a copy of a custom log's identity.
     pub(super) keeps_identity: bool,
+    /// Whether the data directory belongs to a custom log's node. The default log locks its own.
+    pub(super) needs_lock: bool,
     pub(super) is_witness: bool,
     pub(super) restore: Option<Restore>,
     /// Whether the transport can exchange the lineage.
@@ -56,6 +59,8 @@ pub(super) struct Opened<S: StateMachine> {
 pub(super) struct LogHandles {
     pub(super) writer: Box<dyn crate::LogWriter>,
     pub(super) upkeep: Option<Box<dyn crate::Upkeep>>,
+    /// Guards the data directory beside a custom log.
+    pub(super) lock: Option<Box<dyn DiskLock>>,
 }
 
 impl Disks {
@@ -83,6 +88,10 @@ impl Disks {
         let is_custom_log = self.log_store.is_some();
         let is_filled = self.restore.is_some() && machine.durable_applied() == Some(Index::ZERO);
         let store = self.take_log_store()?;
+        // A custom log may wrap the default one, which takes the lock of the directory itself.
+        let locked = self.dir.as_ref().filter(|_| self.needs_lock).map(|dir| dir.join("in-use"));
+        let lock = locked.map(|dir| lock_dir(&*self.disk, &dir)).transpose();
+        let lock = lock.map_err(|error| StartError::Log(error.into()))?;
         let log = match &self.dir {
             None => store.open(request).map_err(StartError::Log)?,
             Some(dir) => {
@@ -137,7 +146,7 @@ impl Disks {
             snapshots,
         };
         let start = stored.recover()?;
-        let log = LogHandles { writer, upkeep };
+        let log = LogHandles { writer, upkeep, lock };
         Ok(Opened {
             identity,
             log,

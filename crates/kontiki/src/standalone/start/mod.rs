@@ -62,6 +62,7 @@ impl<S: StateMachine> Builder<S> {
             self.log_options.seed = random()?;
         }
         let sessions = self.sessions.map(Sessions::new);
+        let needs_lock = self.log_store.is_some() && self.data_dir.is_some();
         self.choose_snapshot_storage();
         self.check_connections()?;
         let context =
@@ -93,6 +94,7 @@ impl<S: StateMachine> Builder<S> {
             log_store: self.log_store,
             log_options: self.log_options,
             keeps_identity,
+            needs_lock,
             is_witness: self.is_witness,
             restore,
             shares_lineage: matches!(network, Network::Tcp(_)),

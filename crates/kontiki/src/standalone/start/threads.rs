@@ -50,7 +50,8 @@ impl<'a, R: Send + 'static> Spawner<'a, R> {
         log_ends: LogHandles,
         has_reserve: bool,
     ) -> io::Result<Threads<S>> {
-        let LogHandles { mut writer, upkeep } = log_ends;
+        let LogHandles { mut writer, upkeep, lock } = log_ends;
+        self.workers.directory().keep(lock);
         if has_reserve {
             writer.adapt_to_disk(false); // before preallocation takes the space of a snapshot
         }
