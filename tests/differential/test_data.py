@@ -71,7 +71,7 @@ def test_import_there_and_back():
         assert b"user name is empty" in kontiki.ctl("get", "z").stderr
         assert content(kontiki, "--user=u:p") == content(etcd, root)
 
-        done = run(KONTIKI, "import", "--once", f"--from={kontiki.url}", "--from-user=root:pw", f"--endpoints={back.url}")
+        done = run(KONTIKI, "import", "--once", f"--from={kontiki.url}", "--from-user=root:pw", f"--endpoints={back.url}", "--allow-open-destination")
         assert done.returncode == 0, done.stderr
         for line in ("user add root:other", "user grant-role root root", "auth enable"):
             back.ok(*line.split())

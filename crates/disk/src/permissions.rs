@@ -60,7 +60,8 @@ fn log_failure(path: &Path, result: io::Result<()>) {
     }
 }
 
-#[cfg(all(test, unix))]
+#[cfg(test)]
+#[cfg(unix)]
 mod tests {
     use std::os::unix::fs::{PermissionsExt as _, symlink};
 

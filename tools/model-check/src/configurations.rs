@@ -196,7 +196,6 @@ pub(crate) const SHORT: &[Configuration] = &[
         appends_max: 2,
         goals: &[Goal::Commit, Goal::UnsyncedEntry],
         never: &[Goal::FounderOutvoted],
-        ..BASE
     },
     Configuration {
         name: "founding-witness",

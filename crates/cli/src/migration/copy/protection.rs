@@ -9,7 +9,7 @@ use std::{fs, path::Path, rc::Rc};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE};
 use kontiki_server::proto::etcdserverpb as pb;
 use ring::hmac;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{
     side::Side,
@@ -53,6 +53,11 @@ impl Protection {
             drop(to.log_in(USER, password).await);
         }
         Ok(Self { to, password })
+    }
+
+    /// Returns whether only the source requires authentication.
+    pub(crate) async fn would_expose(from: &Side, to: &Side) -> Result<bool, Failure> {
+        Ok(requires_auth(from).await? && !requires_auth(to).await?)
     }
 
     /// Enables authentication, unless it is enabled already. Returns whether it did.
@@ -108,4 +113,13 @@ impl Protection {
 
 async fn is_enabled(side: &Side) -> Result<bool, Status> {
     Ok(call!(side, auth_status, pb::AuthStatusRequest {})?.enabled)
+}
+
+/// Like [`is_enabled`], also for a user without the root role, and for etcd 3.4.
+async fn requires_auth(side: &Side) -> Result<bool, Failure> {
+    match is_enabled(side).await {
+        Err(status) if status.code() == Code::PermissionDenied => Ok(true),
+        Err(status) if status.code() == Code::Unimplemented => Ok(side.server().0.is_logged_in()),
+        enabled => enabled.map_err(|status| side.failure(&status)),
+    }
 }

@@ -68,6 +68,10 @@ pub(crate) struct ImportArgs {
     #[arg(long, conflicts_with = "prefix")]
     require_revisions: bool,
 
+    /// Copy keys that require authentication even if the destination does not, and the import cannot enable it
+    #[arg(long)]
+    allow_open_destination: bool,
+
     /// Has no effect, because an import never disables authentication
     #[arg(long, hide = true)]
     keep_auth: bool,

@@ -87,6 +87,14 @@ impl Import {
                 "cannot preserve revisions, so nothing was changed: {reason}"
             )));
         }
+        // Other clients may be using this destination, so the import must not enable it.
+        if !self.args.allow_open_destination && Protection::would_expose(from, to).await? {
+            return Err(Failure::new(
+                "the source requires authentication, but any client of the destination could read \
+                 its keys, so nothing was changed; enable authentication at the destination and pass \
+                 --user, or pass --allow-open-destination",
+            ));
+        }
         progress.print_line(&format!("The keys get new revisions: {reason}"));
         self.save(copied).await
     }

@@ -364,6 +364,33 @@ fn an_import_supports_tls_and_authentication() {
     });
 }
 
+#[test]
+fn a_partial_import_does_not_expose_protected_keys() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let from = Server::start(dir.path().join("from"), &[]).await;
+        let to = Server::start(dir.path().join("to"), &[]).await;
+        for line in ["put a/secret 1", "put b/secret 2", "user add root:r", "auth enable"] {
+            from.says(line);
+        }
+        let import = |flags| {
+            to.says(&format!("import --once --from {} --from-user root:r {flags}", from.endpoint()))
+        };
+        let refused = import("--prefix a/");
+        assert!(refused.contains("enable authentication at the destination"), "{refused}");
+        assert_eq!(to.says("get --prefix a/"), "");
+
+        let allowed = import("--prefix b/ --allow-open-destination");
+        assert!(allowed.contains("The clusters match: 1 keys"), "{allowed}");
+        for line in ["user add root:t", "auth enable"] {
+            to.says(line);
+        }
+        let protected = import("--prefix a/ --user root:t");
+        assert!(protected.contains("The clusters match: 1 keys"), "{protected}");
+    });
+}
+
 /// Proxies requests to the server at `behind`, except for one method that it reports as unknown, as
 /// etcd 3.4 does for `AuthStatus`. Returns the proxy's port.
 async fn without(method: &'static str, behind: u16) -> u16 {
