@@ -133,6 +133,17 @@ pub trait LogWriter: fmt::Debug + Send + 'static {
         Ok(())
     }
 
+    /// Records how far the log is durable, so that the next start can detect the loss of its last
+    /// writes. The node calls this after a second without writes, and at shutdown, unless the log is
+    /// [nonblocking](Self::is_nonblocking). The default implementation records nothing.
+    ///
+    /// # Errors
+    ///
+    /// The node logs an error and continues.
+    fn record_end(&mut self) -> Result<(), LogFailure> {
+        Ok(())
+    }
+
     /// Returns whether no method ever waits for I/O, as in an in-memory log. The node then calls
     /// them on its async task, which saves two thread wakeups per write. It checks this once, at
     /// startup. The default is `false`.
@@ -254,6 +265,10 @@ impl LogWriter for Log {
 
     fn probe(&mut self) -> Result<(), LogFailure> {
         Ok(Self::probe(self)?)
+    }
+
+    fn record_end(&mut self) -> Result<(), LogFailure> {
+        Ok(Self::record_end(self)?)
     }
 
     fn note_lost(&mut self, entries: RangeInclusive<Index>) -> Result<(), LogFailure> {

@@ -29,6 +29,60 @@ pub(crate) fn flip(cluster: &Cluster, id: u64, needle: &[u8]) {
     panic!("no segment contains the needle");
 }
 
+/// Zeroes the last written block of a stopped node's log.
+fn zero_last_block(cluster: &Cluster, id: u64) {
+    let files = fs::read_dir(cluster.data_dir(id).join("wal")).unwrap();
+    let paths = files.map(|file| file.unwrap().path());
+    let path = paths.filter(|path| path.extension().is_some_and(|end| end == "wal")).max().unwrap();
+    let mut bytes = fs::read(&path).unwrap();
+    let last = bytes.iter().rposition(|&byte| byte != 0).unwrap();
+    bytes[last - last % 4096..].fill(0);
+    fs::write(path, bytes).unwrap();
+}
+
+async fn count_to(node: &Raft<List>, count: usize) {
+    for expected in 1..=count {
+        assert_eq!(node.propose("one more").await.unwrap().response, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_sole_member_refuses_a_log_whose_last_block_was_zeroed_after_a_shutdown() {
+    let cluster = Cluster::new(1);
+    let node = cluster.start(1).await;
+    count_to(&node, 50).await;
+    node.shutdown().await.unwrap();
+    let node = cluster.start(1).await;
+    assert_eq!(node.propose("one more").await.unwrap().response, 51);
+    node.shutdown().await.unwrap();
+
+    zero_last_block(&cluster, 1);
+    for _ in 0..2 {
+        match cluster.builder(1).start().await {
+            Ok(node) => panic!("the count is {}", node.propose("").await.unwrap().response - 1),
+            Err(StartError::Restore(RestoreError::DamagedAlone { .. })) => {}
+            Err(error) => panic!("{error}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_zeroed_last_block_is_repaired_from_the_peers() {
+    let cluster = Cluster::new(3);
+    let nodes = cluster.start_all().await;
+    leader(&nodes).await;
+    count_to(&nodes[0], 5).await;
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+    zero_last_block(&cluster, 1);
+    let first = cluster.start(1).await;
+    assert!(first.status().await.unwrap().damaged.is_some());
+    let _peers = [cluster.start(2).await, cluster.start(3).await];
+    is_repaired(&first).await;
+    assert_eq!(first.propose("one more").await.unwrap().response, 6);
+}
+
 /// All peers were removed, so none can restore the lost entries. The node reports an error instead
 /// of waiting for them.
 #[tokio::test]

@@ -87,6 +87,10 @@ impl LogWriter for WatchedLog {
         Ok(self.log.probe()?)
     }
 
+    fn record_end(&mut self) -> Result<(), LogFailure> {
+        Ok(self.log.record_end()?)
+    }
+
     fn note_lost(&mut self, entries: RangeInclusive<Index>) -> Result<(), LogFailure> {
         LogWriter::note_lost(&mut self.log, entries)?;
         self.done.push(Done::Lost);

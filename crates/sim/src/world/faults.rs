@@ -278,6 +278,17 @@ impl World {
         true
     }
 
+    /// Zeroes the last written block of a stopped node's log. The node can detect this only if it was
+    /// idle before it stopped.
+    pub fn zero_last_log_block(&mut self, id: NodeId) {
+        let disk = &self.nodes[place(id)].disk;
+        let is_segment = |path: &PathBuf| path.extension().is_some_and(|ending| ending == "wal");
+        let Some(path) = disk.files().into_iter().rfind(is_segment) else { return };
+        let Some(last) = disk.content(&path).iter().rposition(|&byte| byte != 0) else { return };
+        disk.overwrite(&path, (last - last % 4096) as u64, &vec![0; last % 4096 + 1]);
+        self.note_corruption(id, &path);
+    }
+
     /// Makes the sectors torn by the last power loss unreadable. Returns whether synced data may be
     /// lost.
     pub(crate) fn lose_torn(&mut self, id: NodeId) -> bool {

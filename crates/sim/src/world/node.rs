@@ -131,6 +131,8 @@ pub(crate) struct Process {
     pub(crate) is_retrying: bool,
     /// A retry of a log write is scheduled.
     pub(crate) is_retrying_write: bool,
+    /// A check whether the log is idle is scheduled.
+    pub(crate) awaits_idle_log: bool,
     /// The simulation time at which its timer fires.
     pub(crate) timer: Option<u64>,
     /// The ID of its data directory.
@@ -247,6 +249,10 @@ pub(crate) enum NodeEvent {
     RetryWrite {
         incarnation: u64,
     },
+    /// Records the end of the log if it is idle.
+    IdleLog {
+        incarnation: u64,
+    },
     /// Flushes the store.
     #[cfg_attr(not(feature = "store"), expect(dead_code, reason = "only a store schedules it"))]
     StoreFlush {
@@ -305,6 +311,7 @@ impl NodeEvent {
             | Self::BulkSilence { incarnation, .. }
             | Self::BulkWritten { incarnation, .. }
             | Self::RetryWrite { incarnation }
+            | Self::IdleLog { incarnation }
             | Self::StoreFlush { incarnation }
             | Self::RetryRestore { incarnation }
             | Self::ExpiryCheck { incarnation } => Some(*incarnation),

@@ -7,6 +7,7 @@ mod identity;
 mod lab_check;
 mod labs;
 mod linear;
+mod log_end;
 mod picture;
 mod reads;
 #[cfg(feature = "server")]

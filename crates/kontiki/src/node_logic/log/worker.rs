@@ -9,7 +9,7 @@
 use std::{error::Error, ops::RangeInclusive, time::Duration};
 
 use kontiki_log::LogError;
-use kontiki_raft::{Bytes, EntryId, Index, LogWrite, WriteTicket};
+use kontiki_raft::{Bytes, EntryId, Index, LogWrite, Timestamp, WriteTicket};
 
 use super::{
     queue::Waiting,
@@ -112,6 +112,10 @@ pub struct LogWorker<L> {
     has_failed: bool,
     /// The bytes written since log maintenance was last requested.
     bytes_since_maintenance: usize,
+    /// Whether the log has grown since `idle_at` was set.
+    has_grown: bool,
+    /// When to record the end of the log, unless it grows first.
+    idle_at: Option<Timestamp>,
 }
 
 #[derive(Debug)]
@@ -138,6 +142,8 @@ impl<L: LogWriter> LogWorker<L> {
             failed_purge: None,
             has_failed: false,
             bytes_since_maintenance: 0,
+            has_grown: false,
+            idle_at: None,
         }
     }
 
@@ -199,6 +205,26 @@ impl<L: LogWriter> LogWorker<L> {
         is_due
     }
 
+    /// Records the end of the log once it has stopped growing. Call this before waiting for a job,
+    /// and again at the returned time.
+    pub fn record_end_if_idle(&mut self, now: Timestamp) -> Option<Timestamp> {
+        if std::mem::take(&mut self.has_grown) {
+            self.idle_at = Some(now + IDLE_AFTER);
+        } else if self.idle_at.take_if(|at| *at <= now).is_some() {
+            self.record_end();
+        }
+        self.idle_at
+    }
+
+    /// Records the end of the log. Call this at shutdown.
+    pub fn record_end(&mut self) {
+        if !self.has_failed
+            && let Err(error) = self.log.record_end()
+        {
+            warn_end_not_recorded(&*error);
+        }
+    }
+
     /// Performs one blocking operation: syncs written data if there is any, or writes all queued
     /// batches. Also runs pending purges.
     pub fn step(&mut self, events: &mut Vec<LogEvent>) -> LogNext {
@@ -222,7 +248,10 @@ impl<L: LogWriter> LogWorker<L> {
         let has_synced = self.unsynced.is_some();
         if let Some(Unsynced { ticket, last }) = self.unsynced.take() {
             match self.log.sync() {
-                Ok(()) => events.push(LogEvent::Persisted { ticket, last }),
+                Ok(()) => {
+                    self.has_grown = true;
+                    events.push(LogEvent::Persisted { ticket, last });
+                }
                 // Some file systems report a full disk only at sync time. Retry the sync later.
                 Err(error) if is_no_space(&*error) => {
                     self.unsynced = Some(Unsynced { ticket, last });
@@ -322,7 +351,9 @@ impl<L: LogWriter> LogWorker<L> {
         let Some(newest) = self.waiting.hard_state() else { return Ok(()) };
         match self.log.write_hard_state(newest) {
             Ok(true) => {
-                self.waiting.voted = self.waiting.unwritten_vote().or(self.waiting.voted);
+                let vote = self.waiting.unwritten_vote();
+                self.has_grown |= vote.is_some(); // retries repeat the stored vote
+                self.waiting.voted = vote.or(self.waiting.voted);
                 let ticket = ticket.hard_state_only();
                 events.push(LogEvent::Persisted { ticket, last: None });
                 Ok(())
@@ -344,6 +375,7 @@ impl<L: LogWriter> LogWorker<L> {
     fn purge(&mut self, upto: EntryId, events: &mut Vec<LogEvent>) -> Result<(), Failed> {
         match self.log.purge(upto) {
             Ok(upto) => {
+                self.has_grown = true;
                 events.push(LogEvent::Purged { upto });
                 self.measure(false, events);
             }

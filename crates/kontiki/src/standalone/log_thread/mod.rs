@@ -15,12 +15,12 @@ use std::{
     time::Instant,
 };
 
-use kontiki_raft::{Bytes, EntryId, HardState, Index, WriteBatch};
+use kontiki_raft::{Bytes, EntryId, HardState, Index, Timestamp, WriteBatch};
 use metrics::Histogram;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::{
-    LogFailure, LogReader, LogWriter, Upkeep,
+    Clock, LogFailure, LogReader, LogWriter, MonotonicClock, Upkeep,
     node_logic::{
         FULL_RETRY, LogEvent, LogJob, LogNext, LogWorker, SpaceSource, SpaceSources, StoredEvent,
         StoredRead, UPKEEP_RETRY, UpkeepNext,
@@ -121,26 +121,30 @@ impl<E: From<LogEvent>, L: LogWriter> LogRunner<E, L> {
 
     /// Runs until the channel closes or the log fails.
     fn run(&mut self) {
-        let mut measure_at = Instant::now();
+        let clock = MonotonicClock::new();
+        let mut measure_at = clock.now();
         loop {
             let received = match self.next {
-                LogNext::Wait | LogNext::Retry => self.receive(&mut measure_at),
+                LogNext::Wait | LogNext::Retry => self.receive(clock.now(), &mut measure_at),
                 LogNext::Sync => Err(RecvTimeoutError::Timeout),
                 LogNext::Stop => return,
             };
             // Shutting down. Writes that wait for space were never acknowledged.
             if matches!(received, Err(RecvTimeoutError::Disconnected)) {
-                return;
+                return self.worker.record_end();
             }
             self.turn(received.ok());
         }
     }
 
-    /// Waits for a job, until a retry or the next periodic measurement is due.
-    fn receive(&mut self, measure_at: &mut Instant) -> Result<LogJob, RecvTimeoutError> {
+    /// Waits for a job, until a retry, the next periodic measurement or the end marker is due.
+    fn receive(
+        &mut self,
+        now: Timestamp,
+        measure_at: &mut Timestamp,
+    ) -> Result<LogJob, RecvTimeoutError> {
         let mut timeout = (self.next == LogNext::Retry).then_some(FULL_RETRY);
         if self.worker.has_reserve() {
-            let now = Instant::now();
             if *measure_at <= now {
                 *measure_at = now + REMINDER_INTERVAL;
                 self.worker.on_interval(self.space.is_upkeep_full(), &mut self.reports);
@@ -150,7 +154,8 @@ impl<E: From<LogEvent>, L: LogWriter> LogRunner<E, L> {
             }
             timeout = timeout.or(Some(*measure_at - now));
         }
-        match timeout {
+        let until_idle = self.worker.record_end_if_idle(now).map(|idle_at| idle_at - now);
+        match timeout.into_iter().chain(until_idle).min() {
             Some(timeout) => self.jobs.recv_timeout(timeout),
             None => self.jobs.recv().map_err(|RecvError| RecvTimeoutError::Disconnected),
         }
@@ -293,6 +298,10 @@ impl LogWriter for TimedLog {
 
     fn probe(&mut self) -> Result<(), LogFailure> {
         self.log.probe()
+    }
+
+    fn record_end(&mut self) -> Result<(), LogFailure> {
+        self.log.record_end()
     }
 
     fn adapt_to_disk(&mut self, was_full: bool) -> Option<LogSpace> {

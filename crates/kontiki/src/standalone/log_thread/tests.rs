@@ -19,6 +19,8 @@ struct Counts {
     counts: Arc<Mutex<(usize, usize)>>,
     fails_at: Option<usize>,
     purges_needed: usize,
+    /// The number of syncs before each attempt to record the end. These attempts always fail.
+    ends: Arc<Mutex<Vec<usize>>>,
 }
 
 impl Counts {
@@ -46,6 +48,11 @@ impl LogWriter for Counts {
     fn purge(&mut self, upto: EntryId) -> Result<EntryId, LogFailure> {
         self.purges_needed = self.purges_needed.saturating_sub(1);
         Ok(upto)
+    }
+
+    fn record_end(&mut self) -> Result<(), LogFailure> {
+        self.ends.lock().unwrap().push(self.get().1);
+        Err("input/output error".into())
     }
 }
 
@@ -117,6 +124,35 @@ fn run(log: &Counts, jobs: impl IntoIterator<Item = LogJob>) -> Vec<LogEvent> {
     let (events, mut received) = unbounded_channel();
     log_loop(log, jobs_of_log, events).into_runner().run();
     std::iter::from_fn(|| received.try_recv().ok()).collect()
+}
+
+#[test]
+fn the_end_is_recorded_at_shutdown_after_the_last_sync() {
+    let log = Counts::default();
+    run(&log, writes(3).1.into_iter().map(LogJob::Write));
+    assert_eq!(*log.ends.lock().unwrap(), [1]);
+}
+
+#[test]
+fn the_end_is_recorded_once_after_an_idle_second() {
+    let log = Counts::default();
+    let mut worker = LogWorker::new(log.clone());
+    let at = |millis: u64| Timestamp(0) + std::time::Duration::from_millis(millis);
+    let mut run = |job: Option<LogJob>, millis| {
+        job.into_iter().for_each(|job| worker.add(job));
+        while worker.step(&mut Vec::new()) == LogNext::Sync {}
+        assert!(!worker.has_failed());
+        worker.record_end_if_idle(at(millis))
+    };
+    let mut writes = writes(3).1.into_iter().map(LogJob::Write);
+    assert_eq!(run(None, 0), None);
+    assert_eq!(run(writes.next(), 0), Some(at(1000)));
+    assert_eq!(run(writes.next(), 999), Some(at(1999)), "a busy log does not record its end");
+    assert_eq!(run(Some(LogJob::Probe), 1500), Some(at(1999)));
+    assert_eq!(run(None, 1999), None);
+    assert_eq!(run(Some(LogJob::Probe), 9000), None);
+    assert_eq!(run(writes.next(), 9000), Some(at(10_000)));
+    assert_eq!(*log.ends.lock().unwrap(), [2]);
 }
 
 #[test]

@@ -85,6 +85,12 @@ impl<S: StateMachine, L: LogWriter> SteppedWorkers<S, L> {
         next
     }
 
+    /// Records the end of an idle log. Call this while the log worker waits, and again at the returned
+    /// time.
+    pub fn record_log_end_if_idle(&mut self, now: Timestamp) -> Option<Timestamp> {
+        self.log.worker.record_end_if_idle(now)
+    }
+
     /// Returns whether the log has failed.
     pub fn has_log_failed(&self) -> bool {
         self.log.worker.has_failed()

@@ -8,7 +8,7 @@ use kontiki::{
         FULL_RETRY, LogEvent, LogJob, LogNext, StoredRead, UPKEEP_RETRY, UpkeepNext, WorkerEvent,
     },
 };
-use kontiki_raft::{EntryId, NodeId};
+use kontiki_raft::{EntryId, NodeId, Timestamp};
 
 use crate::{
     check::watched_log::Done,
@@ -64,9 +64,24 @@ impl World {
                 }
             }
         }
+        self.maybe_record_log_end(id)?;
         if self.process(id)?.node.workers.take_upkeep_wakeup() {
             let delay = self.small_delay(id, Stream::Housekeeping);
             return self.maybe_fill_spare(id, delay);
+        }
+        Ok(())
+    }
+
+    /// Lets a waiting log worker record the end of its log, and schedules its next check.
+    pub(super) fn maybe_record_log_end(&mut self, id: NodeId) -> Checked {
+        let now = Timestamp(self.now);
+        let process = self.process(id)?;
+        if !process.is_syncing
+            && let Some(at) = process.node.workers.record_log_end_if_idle(now)
+            && !mem::replace(&mut process.awaits_idle_log, true)
+        {
+            let incarnation = process.incarnation;
+            self.schedule(at.get(), id, NodeEvent::IdleLog { incarnation });
         }
         Ok(())
     }

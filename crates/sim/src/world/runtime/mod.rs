@@ -156,6 +156,10 @@ impl World {
                 self.process(id)?.is_retrying_write = false;
                 self.maybe_step_log(id)
             }
+            NodeEvent::IdleLog { .. } => {
+                self.process(id)?.awaits_idle_log = false;
+                self.maybe_record_log_end(id)
+            }
             NodeEvent::StoreFlush { .. } => self.on_store_flush(id),
             NodeEvent::RetryRestore { .. } => self.on_retry_restore(id),
             NodeEvent::ExpiryCheck { .. } => self.on_expiry_check(id),

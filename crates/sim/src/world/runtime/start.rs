@@ -74,6 +74,7 @@ impl Found {
             dispatched: Vec::new(),
             is_retrying: false,
             is_retrying_write: false,
+            awaits_idle_log: false,
             timer: None,
             store,
             membership,
