@@ -207,11 +207,7 @@ impl Log {
         options: &LogOptions,
     ) -> Result<(Self, Opened), LogError> {
         let &LogOptions { segment_bytes, spares, seed, on_damage } = options;
-        assert!(
-            (5 << 10..=2 << 30).contains(&segment_bytes),
-            "segment_bytes must be between 5 KiB and 2 GiB, got {segment_bytes}"
-        );
-        let segment_bytes = segment_bytes - segment_bytes % FRAME_ALIGN as u64;
+        let segment_bytes = aligned_segment_bytes(segment_bytes);
         let segments_dir = dir.join("wal");
         disk.create_dir_all(&segments_dir).map_err(LogError::io("create", &segments_dir))?;
         let is_new = known.is_none();
@@ -866,6 +862,14 @@ pub(crate) fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DiskLock>, Log
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(LogError::Locked { path }),
         result => result.map_err(LogError::io("lock", &path)),
     }
+}
+
+fn aligned_segment_bytes(requested: u64) -> u64 {
+    assert!(
+        (5 << 10..=2 << 30).contains(&requested),
+        "segment_bytes must be between 5 KiB and 2 GiB, got {requested}"
+    );
+    requested - requested % FRAME_ALIGN as u64
 }
 
 /// Recovers the log. If it is corrupt and `on_damage` allows it, quarantines the corrupt part and

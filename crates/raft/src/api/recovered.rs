@@ -210,7 +210,8 @@ impl fmt::Display for RestoreError {
             Self::DamagedAlone { damaged } => write!(
                 f,
                 "log entries {} to {} are corrupt, and this node has never had a peer to recover \
-                 them from",
+                 them from; restore a backup, or rebuild the cluster from this node and accept the \
+                 loss",
                 damaged.start(),
                 damaged.end(),
             ),

@@ -168,7 +168,7 @@ impl World {
         let check = move |world: &mut Self, result: Option<Changed>| match result {
             Some(Err(ProposeError::SoleFounder)) => world.note(founder, "growth refused", ""),
             other => {
-                world.checker.fail(format!("a sole founder has not refused to grow: {other:?}"))
+                world.checker.fail(format!("a sole founder has not refused to grow: {other:?}"));
             }
         };
         self.change_membership(founder, ChangeSet::one(add), Box::new(check));

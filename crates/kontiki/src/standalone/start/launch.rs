@@ -113,13 +113,12 @@ impl<S: StateMachine> Ready<S> {
         });
         driver.is_sole_founder = self.is_sole_founder;
         let sources = Sources { internal, outlet, _keep: (events, inbox.clone()) };
-        let has_strict_log_limit = self.has_strict_log_limit;
         let resources = Dedicated {
             links,
             threads,
             snapshots,
             removals: tokio::task::JoinSet::new(),
-            has_strict_log_limit,
+            has_strict_log_limit: self.has_strict_log_limit,
             has_new_members: false,
         };
         let record = Some(guard.subscribe());

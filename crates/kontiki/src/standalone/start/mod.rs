@@ -57,10 +57,7 @@ impl<S: StateMachine> Builder<S> {
     }
 
     async fn start_in(mut self, span: Span) -> Result<Raft<S>, StartError> {
-        self.config.seed = random()?;
-        if self.log_options.seed == 0 {
-            self.log_options.seed = random()?;
-        }
+        self.seed_generators()?;
         let sessions = self.sessions.map(Sessions::new);
         let needs_lock = self.log_store.is_some() && self.data_dir.is_some();
         self.choose_snapshot_storage();
@@ -78,9 +75,7 @@ impl<S: StateMachine> Builder<S> {
             None => sessions.policy(self.session_limits),
         });
         let token = hash(self.cluster_token.bytes());
-        let lists_only_itself =
-            seeds.as_ref().map_or(self.bootstrap.len() == 1, Settings::lists_only_itself);
-        let is_sole_founder = lists_only_itself && !self.bootstraps_once;
+        let is_sole_founder = self.is_sole_founder(seeds.as_ref());
         let token_to_join = seeds.as_ref().map(|_| token);
         let (mut network, request, listen) = self.find_identity(seeds).await?;
         let restore = self.take_restore(request.node).await?;
@@ -111,7 +106,6 @@ impl<S: StateMachine> Builder<S> {
         if let Network::Tcp(tcp) = &mut network {
             opened.check_place(tcp, token_to_join).await?;
         }
-        let transport = with_isolation(network.into_transport(), self.isolation);
         let ready = Ready {
             config: self.config,
             settings,
@@ -132,7 +126,21 @@ impl<S: StateMachine> Builder<S> {
             context,
             span,
         };
-        ready.start(transport).await
+        ready.start(with_isolation(network.into_transport(), self.isolation)).await
+    }
+
+    fn seed_generators(&mut self) -> Result<(), StartError> {
+        self.config.seed = random()?;
+        if self.log_options.seed == 0 {
+            self.log_options.seed = random()?;
+        }
+        Ok(())
+    }
+
+    /// Whether these settings would bootstrap a cluster alone after a loss of the disk.
+    fn is_sole_founder(&self, seeds: Option<&Settings>) -> bool {
+        let is_alone = seeds.map_or(self.bootstrap.len() == 1, Settings::lists_only_itself);
+        is_alone && !self.bootstraps_once
     }
 
     fn check_connections(&mut self) -> Result<(), StartError> {

@@ -34,17 +34,17 @@ fn quarantine(disk: &SimDisk) -> Result<(Log, Opened), LogError> {
 /// Writes each entry as a record of 256 bytes that commits the previous entry.
 fn append(log: &mut Log, indexes: impl IntoIterator<Item = u64>) {
     for index in indexes {
-        log.write([committed(1, index - 1, [command(index, 1, 150)])]).unwrap();
-        log.sync().unwrap();
+        log.write([committed(1, index - 1, [command(index, 1, 150)])]).expect("the disk works");
+        log.sync().expect("the disk works");
     }
 }
 
 /// Returns the disk of a log that has recorded its end and stopped.
 fn stopped(count: u64) -> SimDisk {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk).unwrap();
+    let (mut log, _) = open(&disk).expect("the disk works");
     append(&mut log, 1..=count);
-    log.record_end().unwrap();
+    log.record_end().expect("the disk works");
     drop(log);
     disk.crash(count);
     disk
@@ -52,8 +52,8 @@ fn stopped(count: u64) -> SimDisk {
 
 /// Zeroes the last `bytes` of the records.
 fn zero_tail(disk: &SimDisk, bytes: usize) {
-    let path = segments(disk).pop().unwrap();
-    let end = disk.content(&path).iter().rposition(|&byte| byte != 0).unwrap() + 1;
+    let path = segments(disk).pop().expect("a log has a segment");
+    let end = disk.content(&path).iter().rposition(|&byte| byte != 0).expect("it has a header") + 1;
     let start = end.saturating_sub(bytes).max(4096);
     disk.overwrite(&path, start as u64, &vec![0; end - start]);
 }
