@@ -42,7 +42,7 @@ pub(super) struct DownloadArgs {
     #[arg(long)]
     history: bool,
 
-    /// If no endpoint reaches a quorum, save the first reachable member's state, which may lack
+    /// If no endpoint reaches a quorum, save the state of the first one that has data, which may lack
     /// recent writes; always in effect as etcdctl
     #[arg(long)]
     allow_stale: bool,
@@ -69,25 +69,32 @@ impl Download {
             let download = Self::request(args, client, server, SnapshotRequest::default()).await?;
             return Ok(Self { is_current, ..download });
         }
-        match Box::pin(Self::start_current(args, client)).await {
+        match Box::pin(Self::start_at_any(args, client, true)).await {
             Err(failure) if args.allow_stale && !failure.is_usage() => {
-                let server = client.connect().await?;
-                Self::request(args, client, server, SnapshotRequest::default()).await
+                Box::pin(Self::start_at_any(args, client, false)).await
             }
             result => result,
         }
     }
 
     /// Tries each endpoint once.
-    async fn start_current(args: DownloadArgs, client: &ClientArgs) -> Result<Self, Failure> {
+    async fn start_at_any(
+        args: DownloadArgs,
+        client: &ClientArgs,
+        requires_quorum: bool,
+    ) -> Result<Self, Failure> {
         let timeout = client.command_timeout;
         let mut lines = Vec::new();
         let mut lacks_quorum = false;
         for endpoint in &client.endpoints {
             let attempt = async {
                 let mut server = client.dial(endpoint).await.map_err(Unconfirmed::Failed)?;
-                confirm_quorum(&mut server, timeout).await?;
-                let request = SnapshotRequest::requiring_quorum();
+                let request = if requires_quorum {
+                    confirm_quorum(&mut server, timeout).await?;
+                    SnapshotRequest::requiring_quorum()
+                } else {
+                    SnapshotRequest::default()
+                };
                 Self::request(args, client, server, request).await.map_err(Unconfirmed::Failed)
             };
             let cause = match attempt.await {

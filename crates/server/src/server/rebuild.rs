@@ -70,6 +70,16 @@ pub enum RebuildError {
         /// The directory.
         dir: PathBuf,
     },
+    /// The member has never received an entry, for example because its disk was replaced.
+    #[error(
+        "{} has no data, because this member has never been part of a running cluster; choose a \
+         member that has data, or delete the directory to create an empty cluster",
+        dir.display()
+    )]
+    Empty {
+        /// The directory.
+        dir: PathBuf,
+    },
     /// The peer URL is invalid.
     #[error("{url:?} {why}")]
     Url {
@@ -224,6 +234,13 @@ impl Rebuild {
         // `RandomState` is randomly seeded, so this is a random ID.
         let cluster = RandomState::new().hash_one(&self.data_dir);
         let stored = self.stored()?;
+        let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+        // Wiped members wait beside the survivor with such directories.
+        if stored.is_none_or(|(applied, _)| applied == EntryId::ZERO)
+            && last_entry(&disk, &self.log_dir()).is_ok_and(|last| last == EntryId::ZERO)
+        {
+            return Err(RebuildError::Empty { dir: self.data_dir.clone() });
+        }
         let request = ForceRequest {
             cluster,
             address,
@@ -231,7 +248,6 @@ impl Rebuild {
             applied: stored.map(|(applied, _)| applied),
             log: LogOptions::default(),
         };
-        let disk: Arc<dyn Disk> = Arc::new(RealDisk);
         let context = |context: &Bytes| {
             let context = members::of_cluster(context, cluster);
             if self.bump_revision == 0 {

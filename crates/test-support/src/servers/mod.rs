@@ -279,8 +279,8 @@ impl Servers {
         self.nodes[index].program.clone()
     }
 
-    /// Returns a server's command-line arguments.
-    pub fn flags(&self, index: usize) -> Vec<String> {
+    /// Returns the `--initial-cluster` flag of a server.
+    pub fn initial_cluster(&self, index: usize) -> String {
         let node = &self.nodes[index];
         let members: Vec<String> = self
             .nodes
@@ -288,6 +288,12 @@ impl Servers {
             .filter(|other| !other.is_removed && (node.is_joiner || !other.is_joiner))
             .map(|node| format!("{}=http://127.0.0.1:{}", node.name, node.advertised_port))
             .collect();
+        format!("--initial-cluster={}", members.join(","))
+    }
+
+    /// Returns a server's command-line arguments.
+    pub fn flags(&self, index: usize) -> Vec<String> {
+        let node = &self.nodes[index];
         let state = if node.is_joiner { "existing" } else { "new" };
         let mut flags = vec![
             "serve".to_owned(),
@@ -300,7 +306,7 @@ impl Servers {
         ];
         // A server that lists only itself delays its first election.
         if 1 < self.nodes.len() {
-            flags.push(format!("--initial-cluster={}", members.join(",")));
+            flags.push(self.initial_cluster(index));
         }
         // Every fault test covers both kinds of runtime, whatever the machine's default is.
         if self.varies_threads {

@@ -3,8 +3,8 @@
 use std::{fs, process::Command};
 
 use super::{
-    archiving_cluster, archiving_server, assert_fails, initial_cluster, objects, run_all, s3::S3,
-    timelines, until_archived,
+    archiving_cluster, archiving_server, assert_fails, objects, run_all, s3::S3, timelines,
+    until_archived,
 };
 use crate::{
     raw::{metric, try_metric},
@@ -206,7 +206,7 @@ fn a_restored_majority_uploads_and_its_last_member_can_follow() {
                 (servers.name(index), servers.peer_url(index), servers.data_dir(index));
             servers.transcript(&format!(
                 "archive restore --timeline {timeline} --name {name} --initial-advertise-peer-urls {url} {} --data-dir '{}'",
-                initial_cluster(servers),
+                servers.initial_cluster(0),
                 dir.display()
             ))
         };

@@ -114,13 +114,9 @@ fn restore_into(source: &Servers, target: &Servers, command: &str) {
 fn for_all_of(target: &Servers, command: &str) -> String {
     format!(
         "{command} --all {} --data-dir '{}'",
-        initial_cluster(target),
+        target.initial_cluster(0),
         target.dir.path().display()
     )
-}
-
-fn initial_cluster(servers: &Servers) -> String {
-    servers.flags(0).into_iter().find(|it| it.starts_with("--initial-cluster=")).unwrap()
 }
 
 fn objects(servers: &Servers, dir: &str) -> Vec<PathBuf> {

@@ -36,10 +36,9 @@ fn the_ids_derive_from_the_token_of_the_restore() {
         servers.transcript("snapshot save backup.db");
         wipe(&mut servers);
 
-        let members = servers.flags(0).into_iter().find(|it| it.starts_with("--initial-cluster="));
+        let members = servers.initial_cluster(0);
         servers.transcript(&format!(
-            "snapshot restore backup.db --all --data-dir . {} --initial-cluster-token restored",
-            members.unwrap()
+            "snapshot restore backup.db --all --data-dir . {members} --initial-cluster-token restored"
         ));
         servers.set_flag("--initial-cluster-token=original");
         servers.start_all().await;

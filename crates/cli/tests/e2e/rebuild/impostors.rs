@@ -97,10 +97,21 @@ fn two_wiped_founders_wait_for_the_survivor() {
         until_status(&servers, 0, "another history").await;
         assert!(!kontiki(&put).status.success(), "the survivor has voted for an empty member");
 
+        let all = (0..3).map(|index| servers.endpoint(index)).collect::<Vec<_>>().join(",");
+        let file = servers.dir.path().join("stale.db");
+        let save = ["snapshot", "save", file.to_str().unwrap(), "--allow-stale"];
+        let saved = kontiki(&[&save[..], &["--command-timeout=1s", "--endpoints", &all]].concat());
+        assert!(saved.status.success(), "{saved:?}");
+        assert_eq!(kontiki_server::BackupSummary::of(&file).unwrap().total_keys, 1);
+
         (0..3).for_each(|index| servers.kill(index));
-        let dir = servers.data_dir(2);
-        let rebuild = ["rebuild", "--data-dir", dir.to_str().unwrap(), "--i-accept-data-loss"];
-        assert!(kontiki(&rebuild).status.success());
+        let rebuild = |index| {
+            let dir = servers.data_dir(index);
+            kontiki(&["rebuild", "--data-dir", dir.to_str().unwrap(), "--i-accept-data-loss"])
+        };
+        let refused = rebuild(0);
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("has no data"), "{refused:?}");
+        assert!(rebuild(2).status.success());
         servers.start(2);
         servers.until_ready(2).await;
         assert_eq!(servers.client(2).await.get("key", None).await.unwrap().kvs()[0].version(), 3);
