@@ -13,7 +13,7 @@ use std::{fmt, ops::RangeInclusive, path::Path, sync::Arc};
 use kontiki_disk::Disk;
 use kontiki_raft::{
     Bytes, Entry, EntryId, ForcePlan, HardState, Index, Member, MemberRole, Membership, NodeId,
-    Payload, WriteBatch,
+    Payload,
 };
 
 use crate::{
@@ -139,11 +139,14 @@ pub fn force_single_member(
     dir: &Path,
     request: &ForceRequest,
 ) -> Result<ForceReport, LogError> {
-    force_single_member_with(disk, dir, request, &Bytes::clone)
+    force_single_member_with(disk, dir, request, &Bytes::clone, None)
 }
 
 /// Like [`force_single_member`], but also replaces the member's [context](Member::context). The
 /// `context` callback receives the old value and returns the new one.
+///
+/// The same write commits `command`. The node applies it after all entries that were kept, and before
+/// any new one.
 ///
 /// # Errors
 ///
@@ -153,6 +156,7 @@ pub fn force_single_member_with(
     dir: &Path,
     request: &ForceRequest,
     context: &dyn Fn(&Bytes) -> Bytes,
+    command: Option<Bytes>,
 ) -> Result<ForceReport, LogError> {
     let identity = read_identity(&**disk, dir)?;
     if identity.genesis.is_witness(identity.node) {
@@ -194,37 +198,15 @@ pub fn force_single_member_with(
     let new = Identity { cluster: request.cluster, ..identity };
     identity::replace(&**disk, dir, &new)?;
     peers::forget(&**disk, dir)?;
-    log.write(vec![plan.write(new.node, membership)])?;
+    let mut batch = plan.write(new.node, membership);
+    if let Some(command) = command {
+        let at = EntryId { index: plan.membership_at.index.next(), ..plan.membership_at };
+        batch.hard_state = batch.hard_state.map(|state| HardState { commit: at.index, ..state });
+        batch.entries.push(Entry::new(at, Payload::Command(command)));
+    }
+    log.write(vec![batch])?;
     log.close()?;
     Ok(report)
-}
-
-/// Appends a committed command after [`force_single_member`], before the node starts. The node applies
-/// it after all entries that were kept, and before any new one.
-///
-/// # Errors
-///
-/// Returns the errors of [`Log::open`] and [`Log::write`].
-///
-/// # Panics
-///
-/// Panics if the log has changed since `report`.
-pub fn append_forced(
-    disk: &Arc<dyn Disk>,
-    dir: &Path,
-    report: &ForceReport,
-    command: Bytes,
-) -> Result<(), LogError> {
-    let (mut log, opened) = open_intact(disk, dir)?;
-    assert_eq!(opened.recovered.last, report.membership, "the node must not have started");
-    let at = EntryId { index: report.membership.index.next(), ..report.membership };
-    log.write(vec![WriteBatch {
-        hard_state: Some(HardState { commit: at.index, ..opened.recovered.hard_state }),
-        entries: vec![Entry::new(at, Payload::Command(command))],
-        is_repaired: false,
-        reset_to: None,
-    }])?;
-    log.close()
 }
 
 /// Returns the last entry in the log of a stopped node.
@@ -233,10 +215,6 @@ pub fn append_forced(
 ///
 /// Returns the errors of [`Log::open`]. A corrupt log is one of them.
 pub fn last_entry(disk: &Arc<dyn Disk>, dir: &Path) -> Result<EntryId, LogError> {
-    Ok(open_intact(disk, dir)?.1.recovered.last)
-}
-
-fn open_intact(disk: &Arc<dyn Disk>, dir: &Path) -> Result<(Log, Opened), LogError> {
     let identity = read_identity(&**disk, dir)?;
     let log = LogOptions::default();
     let request = ForceRequest {
@@ -246,7 +224,7 @@ fn open_intact(disk: &Arc<dyn Disk>, dir: &Path) -> Result<(Log, Opened), LogErr
         applied: None,
         log,
     };
-    open(disk, dir, &identity, &request)
+    Ok(open(disk, dir, &identity, &request)?.1.recovered.last)
 }
 
 fn read_identity(disk: &dyn Disk, dir: &Path) -> Result<Identity, LogError> {

@@ -71,8 +71,7 @@ pub use bootstrap::{begin_after, is_unused_dir, lock_dir};
 pub use codec::{decode_membership, encode_membership};
 pub use error::LogError;
 pub use force::{
-    ForceReport, ForceRequest, append_forced, force_single_member, force_single_member_with,
-    last_entry,
+    ForceReport, ForceRequest, force_single_member, force_single_member_with, last_entry,
 };
 pub use identity::{Identity, IdentityRequest};
 pub use log::{Log, LogOptions, OnDamage, Opened, SpareMaker};

@@ -46,4 +46,4 @@ pub use crate::machine::{
     snapshots::{Frozen, Reply, SessionCodec, Sessions},
 };
 pub use crate::storage::snapshot_files::DirSnapshots;
-pub use kontiki_log::{append_forced, last_entry};
+pub use kontiki_log::last_entry;

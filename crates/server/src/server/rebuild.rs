@@ -14,8 +14,7 @@ use std::{
 
 use kontiki::{
     Bytes, Disk, EntryId, ForceReport, ForceRequest, Identity, LogError, LogOptions, RealDisk,
-    force_single_member_with,
-    unstable::{append_forced, last_entry},
+    force_single_member_with, unstable::last_entry,
 };
 
 use kontiki_store::{OpenError, Store, StoreOptions};
@@ -255,16 +254,13 @@ impl Rebuild {
             }
             members::with_level(&context, features::REVISION_BUMP)
         };
-        let report = force_single_member_with(&disk, &self.log_dir(), &request, &context);
+        // As a command, the bump follows the unapplied entries, and reaches members that join later.
+        let bump = (self.bump_revision != 0).then(|| command::bump(self.bump_revision).into());
+        let report = force_single_member_with(&disk, &self.log_dir(), &request, &context, bump);
         let report = report.map_err(|error| match error {
             LogError::Damaged { .. } if !self.accept_damage => RebuildError::Damaged(error),
             error => RebuildError::Log(error),
         })?;
-        if self.bump_revision != 0 {
-            // As a command, the bump follows the unapplied entries, and reaches members that join later.
-            let command = command::bump(self.bump_revision).into();
-            append_forced(&disk, &self.log_dir(), &report, command).map_err(RebuildError::Log)?;
-        }
         // If the log was lost, the one that has just adopted the store's position is a new one.
         let path = store_dir(&self.data_dir);
         let cleared = StoreOwner::new(disk, &path).clear();

@@ -26,7 +26,7 @@ impl World {
         let disk: Arc<dyn Disk> = self.disk(id).clone();
         let log = self.setup.log.clone();
         let request = ForceRequest { cluster, address: None, accept_loss: false, applied, log };
-        force_single_member_with(&disk, &data_dir(id), &request, context)
+        force_single_member_with(&disk, &data_dir(id), &request, context, None)
             .map_err(|error| format!("cannot rebuild the cluster from {id}: {error}"))?;
         self.cluster = cluster;
         self.node_mut(id).has_had_peers = false;

@@ -6,9 +6,9 @@ use kontiki_disk::Disk;
 use kontiki_disk::sim::{Fault, SimDisk};
 use kontiki_log::{
     ForceReport, ForceRequest, Identity, IdentityRequest, KnownPeers, Log, LogError, LogOptions,
-    OnDamage, Opened, force_single_member,
+    OnDamage, Opened, force_single_member, force_single_member_with,
 };
-use kontiki_raft::{EntryId, Index, NodeId, StoreId, Term};
+use kontiki_raft::{Bytes, EntryId, Index, NodeId, StoreId, Term};
 
 use super::{
     model::{DIR, options, request},
@@ -88,6 +88,35 @@ fn forcing_creates_a_single_member_cluster() {
     assert!(matches!(force(&disk, false), Err(LogError::Locked { .. })), "the log is open");
     drop(log);
     assert!(matches!(force(&SimDisk::new(), false), Err(LogError::NoIdentity { .. })));
+}
+
+#[test]
+fn no_crash_separates_the_new_membership_from_its_command() {
+    for halt_after in 0.. {
+        let disk = surviving_node();
+        disk.halt_after(disk.ops() + halt_after);
+        let request = ForceRequest {
+            cluster: NEW,
+            address: None,
+            accept_loss: false,
+            applied: None,
+            log: options(),
+        };
+        let shared: Arc<dyn Disk> = Arc::new(disk.clone());
+        let command = Some(Bytes::from_static(b"bump"));
+        let result =
+            force_single_member_with(&shared, Path::new(DIR), &request, &Bytes::clone, command);
+        disk.crash(halt_after);
+        let (_, Opened { recovered, .. }) =
+            open(&disk, NEW).or_else(|_| open(&disk, 0xC1)).unwrap();
+        let is_forced = recovered.memberships.last().unwrap().1.is_lone_voter(NodeId(1));
+        let expected = if is_forced { (Index(8), Index(8)) } else { (Index(6), Index(4)) };
+        assert_eq!((recovered.last.index, recovered.hard_state.commit), expected, "{halt_after}");
+        if result.is_ok() {
+            assert!(is_forced);
+            return;
+        }
+    }
 }
 
 /// A persistent state machine that is ahead of the log takes precedence over it.
