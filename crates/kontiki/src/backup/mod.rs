@@ -32,6 +32,7 @@ pub(crate) mod origin;
 mod restore;
 mod source;
 pub(crate) mod space;
+mod sqlite_wal;
 
 use std::{
     fs::File,

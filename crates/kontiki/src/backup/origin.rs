@@ -11,7 +11,7 @@ use std::{
 use kontiki_disk::{Disk, DiskError, SmallFile};
 use sha2::{Digest as _, Sha256};
 
-use super::Source;
+use super::{Source, sqlite_wal::Wal};
 
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -39,16 +39,20 @@ impl Origin {
         if length(path)?.is_none() {
             return Ok(None);
         }
-        let mut digests = digest(File::open(path)?)?;
+        let file = File::open(path)?;
         if has_wal {
-            // SQLite keeps it next to the target of a link. A reader may leave an empty one.
+            // SQLite keeps it next to the target of a link.
             let mut wal = fs::canonicalize(path)?.into_os_string();
             wal.push("-wal");
-            if length(wal.as_ref())?.is_some_and(|bytes| 0 < bytes) {
-                digests.extend(digest(File::open(wal)?)?);
+            if length(wal.as_ref())?.is_some()
+                && let Some(wal) = Wal::read(File::open(wal)?)?
+            {
+                let mut hasher = Sha256::new();
+                wal.checkpoint(file, |page| hasher.update(page))?;
+                return Ok(Some(Self(hasher.finalize().to_vec())));
             }
         }
-        Ok(Some(Self(digests)))
+        Ok(Some(Self(digest(file)?)))
     }
 
     /// Returns `None` for a directory that was created by release 0.1.5 or earlier.

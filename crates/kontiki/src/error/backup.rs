@@ -113,8 +113,8 @@ pub enum BackupError {
     /// The node has data that did not begin with the file to restore or import. Nothing was modified.
     #[error(
         "cannot restore or import {input}: {} already has data that did not begin with these \
-         contents. To use them, stop all nodes and move their data directories and databases away; \
-         to keep the existing data, move the file away or remove the setting",
+         contents. To keep the existing data, move the file away or remove the setting; to replace \
+         it, stop all nodes and move their data directories and databases away",
         dir.display()
     )]
     #[non_exhaustive]

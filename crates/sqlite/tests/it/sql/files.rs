@@ -326,6 +326,32 @@ async fn an_import_keeps_an_index_whose_function_or_collation_is_not_registered(
 }
 
 #[tokio::test]
+async fn a_checkpoint_of_the_imported_file_does_not_prevent_a_restart() {
+    let site = Site::new(1);
+    let path = site.path("app.db");
+    let original = Connection::open(&path).unwrap();
+    // The write-ahead log keeps frames from before its restart, and the database then shrinks.
+    for sql in [
+        "PRAGMA journal_mode = wal",
+        MIGRATIONS[0],
+        "INSERT INTO posts (body) VALUES (zeroblob(200000))",
+        "PRAGMA wal_checkpoint(RESTART)",
+        "DELETE FROM posts",
+        "VACUUM",
+        INSERT,
+    ] {
+        original.execute_batch(sql).unwrap();
+    }
+    let configure = |node: Builder| node.migrations([MIGRATIONS[0]]).import(&path, 1);
+    stop(site.start(configure).await).await;
+    let before = fs::read(&path).unwrap();
+    drop(original);
+    assert_ne!(fs::read(&path).unwrap(), before);
+    let db = site.start(configure).await.remove(0);
+    assert_eq!(db.query_one::<String>("SELECT body FROM posts", ()).await.unwrap(), "a raft");
+}
+
+#[tokio::test]
 async fn an_import_or_a_restore_fails_on_the_directory_of_a_rehearsal() {
     let (site, db) = single(MIGRATIONS[0]).await;
     let [backup, plain] = ["backup", "plain"].map(|name| site.path(name));
