@@ -61,12 +61,16 @@ impl Protection {
     }
 
     /// Enables authentication, unless it is enabled already. Returns whether it did.
-    pub(crate) async fn enable(&self) -> Result<bool, Failure> {
+    pub(crate) async fn enable(&self, has_passwordless_root: bool) -> Result<bool, Failure> {
         let to = &self.to;
         if is_enabled(to).await.map_err(|status| to.failure(&status))? {
             return Ok(false);
         }
         let enabled = match &self.password {
+            // Under the name `etcd`, the server would allow this lockout.
+            _ if has_passwordless_root && !to.has_certificate() => Err(Failure::new(
+                "its root user has no password, so no client could log in as root",
+            )),
             Some(password) => self.enable_with(password).await.map_err(|it| to.failure(&it)),
             None => Err(Failure::new("the import has no password or key for the source")),
         };

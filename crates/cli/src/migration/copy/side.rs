@@ -78,6 +78,11 @@ impl Side {
         self.client.user_name()
     }
 
+    /// Whether the operator has given a client certificate for this side.
+    pub(super) fn has_certificate(&self) -> bool {
+        self.client.tls.cert.is_some()
+    }
+
     /// The password of that user.
     pub(crate) fn password(&self) -> Option<&str> {
         self.client.known_password()

@@ -51,6 +51,7 @@ pub(crate) struct Copied {
 }
 
 /// What remains for the operator to do.
+#[expect(clippy::struct_excessive_bools, reason = "the findings are independent")]
 #[derive(Debug, Default)]
 pub(crate) struct Users {
     /// The users that need a password.
@@ -59,6 +60,8 @@ pub(crate) struct Users {
     pub(crate) is_without_root: bool,
     /// Whether authentication is enabled at the source but not at the destination.
     pub(crate) needs_auth_enabled: bool,
+    /// Whether the destination's root user was copied from the source, and has no password.
+    pub(crate) has_passwordless_root: bool,
     /// Whether authentication is enabled at the destination.
     pub(crate) is_auth_enabled: bool,
 }
@@ -145,6 +148,7 @@ impl UserCopier {
             without_password: self.without_password.clone(),
             is_without_root: wanted.users.contains_key(ROOT) && !has_root,
             needs_auth_enabled: wanted.is_enabled && !had.is_enabled,
+            has_passwordless_root: self.copied.has_root && self.copied.no_password.contains(ROOT),
             is_auth_enabled: had.is_enabled,
         }))
     }

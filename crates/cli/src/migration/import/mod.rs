@@ -276,7 +276,11 @@ impl Import {
     /// `users` is `None` if the source has denied access to them, or only a prefix is copied.
     async fn protect(&self, users: Option<&Users>) -> Result<(), Failure> {
         let needs_auth = users.map_or(self.args.prefix.is_empty(), |it| it.needs_auth_enabled);
-        if needs_auth && self.copy.importer.is_some() && self.protection.enable().await? {
+        let has_passwordless_root = users.is_some_and(|users| users.has_passwordless_root);
+        if needs_auth
+            && self.copy.importer.is_some()
+            && self.protection.enable(has_passwordless_root).await?
+        {
             self.copy.progress.print_line("Enabled authentication at the destination.");
         } else if users.is_some_and(|users| users.needs_auth_enabled) {
             // Other clients may be using this destination, and must not be locked out.

@@ -83,6 +83,39 @@ fn the_destination_requires_authentication_during_and_after_an_import() {
     });
 }
 
+#[test]
+fn an_import_does_not_lock_the_operator_out_with_a_passwordless_root() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let flags = &["--allow-passwordless-root"];
+        let from = Server::start(dir.path().join("from"), flags).await;
+        let to = Server::start(dir.path().join("to"), flags).await;
+        for line in [
+            "put secret 1",
+            "user add root --no-password",
+            "user add ops:o",
+            "user grant-role ops root",
+            "auth enable",
+        ] {
+            from.says(line);
+        }
+        let import = format!("import --once --from {} --from-user=ops:o", from.endpoint());
+        let refused = to.says(&import);
+        assert!(refused.contains("root user has no password"), "{refused}");
+        assert_eq!(to.says("get secret --consistency=s"), "");
+
+        // The advice of that error.
+        for line in ["user add root:new", "auth enable"] {
+            let told = to.says(line);
+            assert!(!told.contains("Error"), "{line}: {told}");
+        }
+        let told = to.says(&format!("{import} --user root:new"));
+        assert!(told.contains("The clusters match: 1 keys"), "{told}");
+        assert_eq!(to.says("get secret --user root:new"), "secret\n1\n");
+    });
+}
+
 /// The temporary user remains if an import is killed before it enables authentication.
 #[test]
 fn an_import_keeps_the_authentication_that_the_operator_enabled() {
