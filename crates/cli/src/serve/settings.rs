@@ -103,6 +103,7 @@ impl Settings {
             settings.unknown.retain(|arg| is_help(arg));
             settings.warnings.clear();
             settings.rejections.clear();
+            settings.check_variables_beside_file(&command, variables);
             for (name, value) in config_file::read(&path, &|it| find(&command, it).is_some())? {
                 match find(&command, &name).filter(|_| name != "config-file") {
                     Some(flag) => {
@@ -277,6 +278,20 @@ impl Settings {
         let intended = intended.filter(|intended| !is_overridden(intended));
         if intended.is_some() || PREFIXES.iter().any(|prefix| variable.starts_with(prefix)) {
             self.note_unknown(variable, intended.as_deref());
+        }
+    }
+
+    /// Rejects misspellings of the few variables that a configuration file does not replace.
+    fn check_variables_beside_file(&mut self, command: &Command, variables: &Variables) {
+        let applies = |name: &str| {
+            let flag = flag_of(command, name).and_then(|(flag, _)| flag.get_long());
+            root_password::VARIABLES.contains(&name)
+                || flag.is_some_and(|flag| OF_SUPERVISOR.contains(&flag))
+        };
+        for (variable, _) in variables.iter().filter(|(_, value)| !value.is_empty()) {
+            if spelling::intended_variable(command, variable).is_some_and(|name| applies(&name)) {
+                self.check_variable(command, variable);
+            }
         }
     }
 
@@ -541,6 +556,20 @@ mod tests {
             let variables = [("ETCD_DATA_DIR", "/default"), ("ETCD_DATADIR", value)];
             let checked = settings(Program::Kontiki, line, &variables).check();
             assert_eq!(checked.is_err(), is_rejected, "{line} {value}");
+        }
+    }
+
+    #[test]
+    fn a_file_does_not_hide_the_misspelling_of_a_variable_that_still_applies() {
+        for (variable, is_rejected) in [
+            ("ETCD_ROOT_PASWORD", true),
+            ("KONTIKI_ADOPT_ETDC", true),
+            ("ETCD_ROOT_PASSWORD", false),
+            ("KONTIKI_ADOPT_ETCD", false),
+        ] {
+            let found =
+                settings(Program::Kontiki, "--config-file=/dev/null", &[(variable, "true")]);
+            assert_eq!(found.check().is_err(), is_rejected, "{variable}");
         }
     }
 

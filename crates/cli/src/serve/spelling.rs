@@ -25,7 +25,17 @@ pub(super) fn intended_variable(command: &Command, variable: &str) -> Option<Str
     let passwords = root_password::VARIABLES
         .map(|variable| variable.trim_start_matches("ETCD_").replace('_', "-").to_lowercase());
     let names = flags(command).chain(passwords.iter().map(String::as_str));
-    let intended = nearest(&name, names).or_else(|| intended_ca(prefix, &name))?;
+    let nearest_name = nearest(&name, names);
+    // `client-ca-file` is nearest to `client-crl-file`, which is not what its author wants.
+    let names_ca = name.ends_with("ca-file") || name.ends_with("cacert-file");
+    // etcd's images and scripts still set `ETCD_CA_FILE`, which resembles no flag.
+    let is_ca = name.contains("trusted-ca")
+        || (names_ca && (prefix == "KONTIKI" || nearest_name.is_some()));
+    let intended = match is_ca {
+        true if name.contains("peer") => "peer-trusted-ca-file",
+        true => "trusted-ca-file",
+        false => nearest_name?,
+    };
     let prefixes = PREFIXES.map(|prefix| prefix.trim_end_matches('_'));
     let intended_prefix = nearest(prefix, prefixes.into_iter())?;
     // A name with two mistakes, or with a number as in `ETCD1_NAME`, belongs to another program.
@@ -36,12 +46,6 @@ pub(super) fn intended_variable(command: &Command, variable: &str) -> Option<Str
     let is_password = passwords.iter().any(|password| password == intended);
     let intended_prefix = if is_password { "ETCD" } else { intended_prefix };
     Some(format!("{intended_prefix}_{}", intended.replace('-', "_").to_uppercase()))
-}
-
-/// Recognizes a guessed name for a trusted CA. etcd's images and scripts still set `ETCD_CA_FILE`.
-fn intended_ca(prefix: &str, name: &str) -> Option<&'static str> {
-    let is_ca = name.contains("trusted-ca") || (prefix == "KONTIKI" && name.ends_with("ca-file"));
-    is_ca.then_some(if name.contains("peer") { "peer-trusted-ca-file" } else { "trusted-ca-file" })
 }
 
 /// Returns the key that an unknown one in the configuration file is probably meant to be.
@@ -91,6 +95,8 @@ mod tests {
         for (given, intended) in [
             ("KONTIKI_TRUSTED_CA_FLIE", "KONTIKI_TRUSTED_CA_FILE"),
             ("ETCD_PEER_TRUST_CA_FILE", "ETCD_PEER_TRUSTED_CA_FILE"),
+            ("ETCD_CLIENT_CA_FILE", "ETCD_TRUSTED_CA_FILE"),
+            ("ETCD_CACERT_FILE", "ETCD_TRUSTED_CA_FILE"),
             ("ETCD_TRUSTED_CA", "ETCD_TRUSTED_CA_FILE"),
             ("KONTIKI_CLIENT_TRUSTED_CA_FILE", "KONTIKI_TRUSTED_CA_FILE"),
             ("KONTIKI_PEER_CA_FILE", "KONTIKI_PEER_TRUSTED_CA_FILE"),
