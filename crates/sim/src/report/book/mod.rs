@@ -148,6 +148,8 @@ impl Chapter {
 
 fn play(story: &Story, seed: u64, recorder: Recorder) -> ScriptResult {
     let mut setup = Setup::new(seed, story.nodes);
+    // The book explains the paper's algorithm, in which a majority also elects the first leader.
+    setup.config.awaits_all_founders = false;
     if story.is_stepwise {
         setup.config.append_bytes_max = 1;
         setup.config.inflight_messages_max = 1;

@@ -23,7 +23,7 @@ use kontiki::{
     Event, Fault,
     unstable::{ApplyJob, LogJob, remove_fallback, remove_snapshots_upto},
 };
-use kontiki_raft::{Body, Envelope, LogWrite, Message, NodeId, Purpose, Role};
+use kontiki_raft::{Body, Bytes, Envelope, LogWrite, Message, NodeId, Purpose, Role};
 
 use crate::{
     check::model::command_of,
@@ -120,25 +120,7 @@ impl World {
                     self.note_undelivered(from, id, number, Undelivered::Stranger);
                     return Ok(());
                 }
-                self.recorder.borrow_mut().bytes(&bytes);
-                if let Ok(hashes) = kontiki::codec::decode_hashes(bytes.clone()) {
-                    let now = self.now;
-                    let process = self.process(id)?;
-                    process.node.on_hashes(process.clock.at(now), from, hashes);
-                    return Ok(());
-                }
-                if let Ok(extension) = kontiki::codec::decode_extension(bytes.clone()) {
-                    let now = self.now;
-                    let process = self.process(id)?;
-                    process.node.on_extension(process.clock.at(now), from, extension);
-                    return Ok(());
-                }
-                let message = kontiki::codec::decode(bytes).map_err(|error| {
-                    format!("{id} cannot decode a message from {from}: {error}")
-                })?;
-                let envelope = Envelope { to: id, message };
-                self.note(Note::Delivered(Summary::new(number, from, &envelope)));
-                self.handle_message(id, from, envelope.message)
+                self.deliver(id, from, number, bytes)
             }
             NodeEvent::Event { event, .. } => self.handle(id, event),
             NodeEvent::PeerExited { peer, .. } => self.on_peer_exited(id, peer),
@@ -170,6 +152,28 @@ impl World {
             NodeEvent::BulkWritten { connection, .. } => self.on_bulk_written(id, connection),
             NodeEvent::Bulk { from, bulk } => self.on_bulk(id, from, *bulk),
         }
+    }
+
+    /// Decodes a frame that has reached `id`, and passes it to the node.
+    fn deliver(&mut self, id: NodeId, from: NodeId, number: u64, bytes: Bytes) -> Checked {
+        self.recorder.borrow_mut().bytes(&bytes);
+        if let Ok(hashes) = kontiki::codec::decode_hashes(bytes.clone()) {
+            let now = self.now;
+            let process = self.process(id)?;
+            process.node.on_hashes(process.clock.at(now), from, hashes);
+            return Ok(());
+        }
+        if let Ok(extension) = kontiki::codec::decode_extension(bytes.clone()) {
+            let now = self.now;
+            let process = self.process(id)?;
+            process.node.on_extension(process.clock.at(now), from, extension);
+            return Ok(());
+        }
+        let message = kontiki::codec::decode(bytes)
+            .map_err(|error| format!("{id} cannot decode a message from {from}: {error}"))?;
+        let envelope = Envelope { to: id, message };
+        self.note(Note::Delivered(Summary::new(number, from, &envelope)));
+        self.handle_message(id, from, envelope.message)
     }
 
     pub(crate) fn handle(&mut self, id: NodeId, event: Event) -> Checked {
