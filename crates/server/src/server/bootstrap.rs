@@ -68,9 +68,9 @@ pub(super) fn warn_if_outgrown(config: &ServerConfig, membership: &Membership) {
     let is_listed_alone = config.members().is_ok_and(|members| members.len() == 1);
     if is_listed_alone && config.initial_cluster_state == "new" && 1 < membership.members.len() {
         tracing::warn!(
-            "--initial-cluster lists only this member, but the cluster has grown. After a loss of its \
-             disk, it would bootstrap a new cluster unless a peer reaches it within two seconds; \
-             list all members, or set --initial-cluster-state existing"
+            "--initial-cluster lists only this member or is unset, but the cluster has grown. After a \
+             loss of its disk, it could bootstrap a new cluster and accept writes until a peer fences \
+             it; list all members, or set --initial-cluster-state existing"
         );
     }
 }
