@@ -21,7 +21,7 @@ fn a_learner_keeps_dialing_a_leader_that_is_missing_from_its_membership() {
 
 #[test]
 fn a_removal_with_an_unknown_outcome_may_take_effect_once_the_disks_work() {
-    assert_passes_with(1_251, "removal undecided");
+    assert_passes_with(5_692, "removal undecided");
 }
 
 #[test]
