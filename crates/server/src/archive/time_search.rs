@@ -8,6 +8,7 @@
 //!
 //! - at which the clocks disagreed, or that a correction of the clocks has skipped or repeated,
 //! - at which continuous backup was turned off,
+//! - among coarsely dated changes, while only some of them are uploaded,
 //! - at which the cluster had been down for several seconds, if it went down within half a second
 //!   of a write, or if the next leader crashed within half a second of its first write, or
 //! - in an outage of the destination that ended with a restart below feature level 6, or that had
@@ -60,8 +61,8 @@ struct Place {
 struct Crossing {
     first: Place,
     last: Place,
-    /// The clock has skipped the time, or was set back across it.
-    is_jump: bool,
+    /// The clock has skipped the time or was set back across it, or the archive ends too early.
+    is_uncertain: bool,
     /// The first time after the requested one.
     by: u64,
 }
@@ -128,11 +129,12 @@ impl Search {
             if (previous.time..label.time).contains(&self.time) {
                 // The changes since a reversal may be as late as the clock's return.
                 let rewound = self.rewound.filter(|(_, from)| *from <= self.time);
-                let is_jump =
+                let is_uncertain =
                     rewound.is_some() || (label.era() != 0 && label.era() != previous.era());
                 let start = rewound.map_or(first, |(place, _)| place);
                 self.close();
-                self.open = Some(Crossing { first: start, last: first, is_jump, by: label.time });
+                self.open =
+                    Some(Crossing { first: start, last: first, is_uncertain, by: label.time });
                 // The lower bound from before any disputed changes may already suffice.
                 self.close_if_proven();
             }
@@ -150,12 +152,12 @@ impl Search {
     fn on_reversal(&mut self, first: Place, from: u64, to: u64) {
         self.rewound.get_or_insert((first, from));
         if (to..from).contains(&self.time) {
-            self.crossings.push(Crossing { first, last: self.here, is_jump: true, by: from });
+            self.crossings.push(Crossing { first, last: self.here, is_uncertain: true, by: from });
         }
         // The clock was ahead when it passed the requested time, so that may have come later.
         let undone = self.crossings.iter_mut().chain(&mut self.open);
         for crossing in undone.filter(|it| (self.time..it.by).contains(&to)) {
-            (crossing.last, crossing.is_jump) = (self.here, true);
+            (crossing.last, crossing.is_uncertain) = (self.here, true);
         }
     }
 
@@ -176,9 +178,11 @@ impl Search {
         if let Some(open) = &mut self.open {
             open.last =
                 Place { revision: self.here.revision.max(open.first.revision), ..self.here };
+            // Changes that are not uploaded yet may be much older than the requested time too.
+            open.is_uncertain = true;
         } else if self.previous.is_some_and(|it| it.time == self.time) {
             let first = self.disputed_from.unwrap_or(self.here);
-            self.open = Some(Crossing { first, last: first, is_jump: false, by: self.time });
+            self.open = Some(Crossing { first, last: first, is_uncertain: false, by: self.time });
         } else if self.disputed_from.is_some() && self.here.time == self.time {
             self.guesses.push(self.here);
         }
@@ -188,7 +192,7 @@ impl Search {
 
     /// Returns the only possible cut. Otherwise returns the candidates, of which there may be none.
     fn finish(self) -> Result<Cut, Vec<Point>> {
-        if let [Crossing { first, last, is_jump: false, .. }] = self.crossings[..]
+        if let [Crossing { first, last, is_uncertain: false, .. }] = self.crossings[..]
             && first.revision == last.revision
         {
             return Ok(Cut { may_lack_auth: first.auth_changes < last.auth_changes, ..first.cut });
@@ -296,6 +300,20 @@ mod tests {
         assert_eq!(search(times, 18), Err(vec![1, 4]));
         assert_eq!(search(times, 60), Err(vec![3, 4]));
         assert_eq!(search(times, 61), Ok(4));
+    }
+
+    #[test]
+    fn an_archive_that_ends_among_coarsely_dated_changes_proves_no_place() {
+        for (not_before, is_certain) in [(0, false), (29_000, true)] {
+            let mut search = Search { time: 22_000, ..Search::default() };
+            for time in [21_000, 29_000] {
+                let dating =
+                    Dating { not_before: not_before.min(time), is_disputed: false, era: 0 };
+                search.on_item(&Item::Time(Label { time, dating: Some(dating) }));
+            }
+            search.end_range(1);
+            assert_eq!(search.finish().is_ok(), is_certain, "{not_before}");
+        }
     }
 
     #[test]
