@@ -20,7 +20,9 @@ use tokio::{
 };
 use tokio_util::either::Either;
 
-use crate::support::{Cluster, List, WAIT_LIMIT, eventually, until_applied, wiring::Network};
+use crate::support::{
+    Cluster, List, WAIT_LIMIT, by_majority, eventually, until_applied, wiring::Network,
+};
 
 struct Panicking;
 
@@ -65,7 +67,9 @@ async fn a_failing_hook_harms_only_its_connection() {
             }
         }
     });
-    let first = cluster.builder(1).trust_network().streams(streams).start().await.unwrap();
+    // Node 1 must lead while it cannot reach node 2.
+    let first = cluster.builder(1).tune(by_majority).trust_network().streams(streams);
+    let first = first.start().await.unwrap();
     let never_leads = |id| {
         let builder = cluster.builder(id).trust_network().streams(network.streams());
         builder.tune(|config| config.election_timeout = Duration::from_secs(3_600)).start()
