@@ -48,10 +48,10 @@ const PERTURB: &str = "PRAGMA reverse_unordered_selects = on";
 
 pub(crate) struct Writer {
     original: Guarded,
-    /// The third rules need other functions, and thus their own connection. It is opened at its first use.
+    /// The third and later rules need other functions, and thus their own connection. It is opened at its first use.
     /// The original one stays open, so that returning to it after a failed migration cannot fail.
     third: OnceCell<Guarded>,
-    uses_third: bool,
+    rules: Rules,
     is_perturbed: bool,
     file: Arc<DatabaseFile>,
     views: Arc<Pool>,
@@ -95,7 +95,7 @@ impl Writer {
         Self {
             original,
             third: OnceCell::new(),
-            uses_third: false,
+            rules: Rules::FIRST,
             is_perturbed: false,
             file: Arc::clone(file),
             views: Arc::new(Pool::new(Arc::clone(file))),
@@ -103,17 +103,21 @@ impl Writer {
         }
     }
 
+    fn uses_third(&self) -> bool {
+        Rules::THIRD <= self.rules
+    }
+
     fn current(&self) -> &Guarded {
-        self.third.get().filter(|_| self.uses_third).unwrap_or(&self.original)
+        self.third.get().filter(|_| self.uses_third()).unwrap_or(&self.original)
     }
 
     fn connect_third(&self) -> rusqlite::Result<()> {
-        if self.uses_third && self.third.get().is_none() {
+        if self.uses_third() && self.third.get().is_none() {
             let connection = self.file.connect_writer(OpenFlags::empty())?;
             if self.is_perturbed {
                 connection.execute_batch(PERTURB)?;
             }
-            let third = Guarded::new(connection, Rules::THIRD)?;
+            let third = Guarded::new(connection, self.rules)?;
             self.third.get_or_init(|| third);
             // The idle connection needs no cache.
             self.original.connection.release_memory()?;
@@ -173,12 +177,12 @@ impl Writer {
     }
 
     pub(crate) fn set_rules(&mut self, rules: Rules) {
-        self.uses_third = Rules::THIRD <= rules;
+        self.rules = rules;
         // Its temporary triggers must not outlive a table that another connection drops.
-        if !self.uses_third {
+        if !self.uses_third() {
             self.third.take();
         }
-        let selected = if self.uses_third { self.third.get() } else { Some(&self.original) };
+        let selected = if self.uses_third() { self.third.get() } else { Some(&self.original) };
         if let Some(Guarded { connection, guard }) = selected {
             guard.set_rules(connection, rules);
         }

@@ -16,6 +16,8 @@ pub struct DatabaseStatus {
     pub rules: Rules,
     /// Why the latest attempt to migrate has failed. `None` once the cluster has migrated.
     pub migration_failure: Option<MigrationFailure>,
+    /// The members that a pending migration of this node waits for, because they lack it or hold it back.
+    pub migration_waits_for: Vec<NodeId>,
     /// The differences that comparisons have found since this node started, and that no later one has
     /// disproved.
     pub differences: Vec<Difference>,

@@ -28,8 +28,12 @@ impl Rules {
     /// that overflows a full-text index, and accepts more functions and migration scripts.
     pub const THIRD: Self = Self(3);
 
+    /// The rules of Kontiki 0.2.0. A `Db` applies transactions, and never takes a name in double quotes
+    /// for a string. A panic in a SQL function or a collation counts as a panic of its command.
+    pub const FOURTH: Self = Self(4);
+
     /// The newest rules that this release supports.
-    pub const LATEST: Self = Self::THIRD;
+    pub const LATEST: Self = Self::FOURTH;
 }
 
 impl Default for Rules {

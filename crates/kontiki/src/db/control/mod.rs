@@ -54,6 +54,7 @@ impl Coordinator {
             version: self.upgrade.version(),
             rules: self.upgrade.rules(),
             migration_failure: self.upgrade.failure().cloned(),
+            migration_waits_for: self.upgrade.awaited_members(),
             differences: self.comparisons.differences(),
             comparison: self.comparisons.latest().cloned(),
             corruption: self.repair.corruption().map(str::to_owned),

@@ -134,6 +134,15 @@ impl Upgrade {
         self.fingerprints = fingerprints;
     }
 
+    /// Returns the members that have not offered this node's version.
+    pub(super) fn awaited_members(&self) -> Vec<NodeId> {
+        let lacks = |member: &&u64| {
+            self.round.offers.get(member).is_none_or(|it| it.version < self.offer.release)
+        };
+        let is_pending = self.state.version < self.offer.release;
+        self.members.iter().filter(|_| is_pending).filter(lacks).copied().map(NodeId).collect()
+    }
+
     /// Identifies this node's migrations from the current version to `version`.
     pub(in crate::db) fn fingerprint(&self, version: u32) -> Option<u64> {
         self.fingerprints.between(self.state.version, version)

@@ -37,7 +37,7 @@ const CLIENT_PORT: u64 = 19_230;
 const TIME_LIMIT: Duration = Duration::from_mins(5);
 
 /// `Rules::LATEST` of this tree. The file also compiles against the release, which may have older rules.
-const CURRENT_RULES: u32 = 3;
+const CURRENT_RULES: u32 = 4;
 
 /// The first rules abort the first of these and accept the second, and later rules do the opposite.
 const DISPUTED: [&str; 2] = [
