@@ -5,7 +5,7 @@ use std::{fmt, marker::PhantomData, path::PathBuf, slice, sync::Arc};
 use kontiki::{
     Raft,
     db::{Persistent, QueryError},
-    remote::{self, Client, Connection},
+    remote::{Client, Connection},
 };
 use serde::de::DeserializeOwned;
 
@@ -23,7 +23,7 @@ use crate::{ExportError, Sqlite};
 /// Requests work on any node, and are retried across leader changes for up to 30 seconds. If the future of
 /// a write is dropped, it is applied at most once. Queries are cancel safe.
 pub struct Db<E = (), L = Local<E>> {
-    link: L,
+    pub(super) link: L,
     /// The migration that statements wait for.
     version: u32,
     extension: PhantomData<fn() -> E>,
@@ -225,12 +225,6 @@ impl<E: Extension, C: Connection<Sql<E>>> Db<E, Remote<E, C>> {
     pub fn remote(client: impl Into<Arc<Client<Sql<E>, C>>>) -> Self {
         Self::new(Remote(client.into()))
     }
-
-    /// Starts a change feed. To resume one, pass the [`origin`](Feed::origin) that you stored with its
-    /// cursor. See [`Client::feed`].
-    pub fn feed(&self, origin: Option<u64>) -> Feed<'_, E, C> {
-        Feed(self.link.0.feed(origin))
-    }
 }
 
 fn output_of<A>(answer: SqlAnswer<A>) -> Result<(Output, String), Error> {
@@ -238,7 +232,7 @@ fn output_of<A>(answer: SqlAnswer<A>) -> Result<(Output, String), Error> {
     Ok((Output { columns, rows, ..Output::default() }, tag))
 }
 
-fn answer_of<E: Extension, Q: QueryOf<E>>(
+pub(super) fn answer_of<E: Extension, Q: QueryOf<E>>(
     answer: SqlAnswer<E::Answer>,
 ) -> Result<Q::Answer, Error> {
     let SqlAnswer::Rust(answer) = answer else { return Err(Error::Unexpected) };
@@ -280,26 +274,5 @@ impl<E: Extension, L: Link<E>> Watch<E, L> {
         let (output, tag) = self.db.select(self.statement.clone(), self.tag.clone()).await?;
         self.tag = Some(tag);
         output.all()
-    }
-}
-
-/// Queries in Rust that continue each other, and must come from one cluster. Created by [`Db::feed`].
-#[derive(Debug)]
-pub struct Feed<'a, E, C>(remote::Feed<'a, Sql<E>, C>);
-
-impl<E: Extension, C: Connection<Sql<E>>> Feed<'_, E, C> {
-    /// Like [`Db::ask`], in the cluster that the feed has reached first.
-    ///
-    /// # Errors
-    ///
-    /// See [`remote::Feed::next`].
-    pub async fn next<Q: QueryOf<E>>(&mut self, query: Q) -> Result<Q::Answer, Error> {
-        answer_of::<E, Q>(self.0.next(SqlQuery::Rust(query.wrap())).await?)
-    }
-
-    /// Identifies the cluster of the answers. Returns `None` until a new feed has reached a server.
-    #[must_use]
-    pub fn origin(&self) -> Option<u64> {
-        self.0.origin()
     }
 }
