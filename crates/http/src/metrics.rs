@@ -32,6 +32,7 @@ pub(crate) fn render(status: &Status, database: Option<&DatabaseStatus>) -> Stri
 
 fn render_database(node: u64, status: &DatabaseStatus) -> String {
     const TABLE_DIFFERS: &str = "kontiki_database_table_differs";
+    const WAITS_FOR: &str = "kontiki_database_migration_waits_for";
     let engines = || status.engine_versions.values();
     let gauges = [
         ("kontiki_database_version", status.version.to_string()),
@@ -46,6 +47,12 @@ fn render_database(node: u64, status: &DatabaseStatus) -> String {
     lines.extend(tables.iter().map(|(member, table)| {
         format!("{TABLE_DIFFERS}{{node=\"{node}\",member=\"{member}\",table=\"{table}\"}} 1\n")
     }));
+    lines.push(format!("# TYPE {WAITS_FOR} gauge\n"));
+    lines.extend(
+        status.migration_waits_for.iter().map(|member| {
+            format!("{WAITS_FOR}{{node=\"{node}\",member=\"{}\"}} 1\n", member.get())
+        }),
+    );
     lines.concat()
 }
 
@@ -62,4 +69,19 @@ fn flag(is_set: bool) -> String {
 
 fn escape(label: &str) -> String {
     label.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn each_member_that_a_migration_waits_for_has_a_series() {
+        let mut status = DatabaseStatus::default();
+        status.migration_waits_for = vec![NodeId(3)];
+        let series = "kontiki_database_migration_waits_for{node=\"1\",member=\"3\"} 1\n";
+        assert!(render_database(1, &status).ends_with(series));
+    }
 }

@@ -27,6 +27,7 @@ mod migrate;
 mod migrations;
 mod query;
 mod query_slots;
+mod retry;
 mod rows;
 mod runner;
 mod snapshot;
@@ -64,6 +65,9 @@ pub trait Transactional<D: Database>: Protocol {
     /// Every member first tries it and rolls it back. It is then committed at the same log position on
     /// every node. It must be deterministic, and must have no effects outside of `tx`. Never change a
     /// migration that a cluster has committed. No commands or queries start meanwhile.
+    ///
+    /// The first node that has it also tries it alone, so that a failure is reported before the others
+    /// are upgraded. That node serves no requests meanwhile.
     ///
     /// Keep the earlier migrations, because a new node runs them all. The trial fails if its result
     /// does not fit on the disk.

@@ -14,9 +14,11 @@ pub struct DatabaseStatus {
     pub version: u32,
     /// The cluster's rules.
     pub rules: Rules,
-    /// Why the latest attempt to migrate has failed. `None` once the cluster has migrated.
+    /// Why the latest attempt to migrate has failed. While other members lack the migration, that is
+    /// this node's own trial. `None` once that passes, or the cluster has migrated.
     pub migration_failure: Option<MigrationFailure>,
-    /// The members that a pending migration of this node waits for, because they lack it or hold it back.
+    /// The members that this node's next migration waits for, because they lack it, hold it back or do not
+    /// respond. A node that holds it back lists only itself.
     pub migration_waits_for: Vec<NodeId>,
     /// The differences that comparisons have found since this node started, and that no later one has
     /// disproved.

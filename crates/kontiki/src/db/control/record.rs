@@ -73,7 +73,8 @@ pub(crate) enum Note {
         #[serde(default)]
         engine: Option<String>,
     },
-    /// Only extends the log, because a snapshot must end after the entries that its receiver has applied.
+    /// Only extends the log. A snapshot must end after the entries that its receiver has applied, and a
+    /// node tries a migration early while it applies an entry.
     Padding,
 }
 
@@ -89,6 +90,9 @@ pub(crate) struct Offer {
     /// Identifies the member's first migration, if the application has given a definition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::db) first_migration: Option<u64>,
+    /// Identifies the pending migrations, once they have passed an early trial.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::db) passed_migrations: Option<u64>,
 }
 
 /// The result of trying a migration on the data as of the index `at`.

@@ -16,6 +16,10 @@ impl Reporter {
             "kontiki_database_migration_failed",
             "Whether the latest attempt to migrate has failed."
         );
+        describe_gauge!(
+            "kontiki_database_migration_waits_for",
+            "Whether this node's next migration waits for this member."
+        );
         describe_gauge!("kontiki_database_is_corrupt", "Whether this node's copy is corrupt.");
         describe_gauge!(
             "kontiki_database_table_differs",
@@ -49,6 +53,22 @@ impl Reporter {
                 %id, version = failure.version, member = failure.node.map(tracing::field::display),
                 reason = failure.reason,
                 "cannot migrate; the cluster stays at its version, and will try again",
+            );
+        }
+        if before.migration_failure.is_some()
+            && status.migration_failure.is_none()
+            && before.version == status.version
+        {
+            tracing::info!(%id, "the migration no longer fails on this node");
+        }
+        if before.migration_waits_for != status.migration_waits_for
+            && !status.migration_waits_for.is_empty()
+        {
+            let members: Vec<_> =
+                status.migration_waits_for.iter().map(ToString::to_string).collect();
+            tracing::info!(
+                %id, version = status.version, members = members.join(", "),
+                "a migration waits for members that lack it, hold it back or do not respond",
             );
         }
         for difference in
@@ -93,6 +113,12 @@ impl Reporter {
             .set(u8::from(status.corruption.is_some()));
         gauge!("kontiki_database_engines_differ", labels.iter())
             .set(u8::from(has_mixed_engines(status)));
+        for member in self.reported.migration_waits_for.iter().chain(&status.migration_waits_for) {
+            let mut labels = labels.to_vec();
+            labels.push(Label::new("member", member.get().to_string()));
+            gauge!("kontiki_database_migration_waits_for", labels)
+                .set(u8::from(status.migration_waits_for.contains(member)));
+        }
         let ended =
             self.reported.differences.iter().filter(|old| !status.differences.contains(old));
         let current = status.differences.iter().map(|difference| (difference, 1));

@@ -41,6 +41,7 @@ async fn coordinate<S: StateMachine>(raft: &WeakRaft<S>, shared: &Shared, identi
     let seed = mix(identity.cluster ^ identity.id.get());
     let mut reporter = Reporter::new(identity);
     let mut proposed_in = None;
+    let mut announced_failure = None;
     // Timeouts must release held commands even while a proposal waits for a leader.
     let mut in_flight: Option<Pin<Box<_>>> = None;
     loop {
@@ -57,8 +58,13 @@ async fn coordinate<S: StateMachine>(raft: &WeakRaft<S>, shared: &Shared, identi
                 };
                 in_flight = proposal.map(|proposal| Box::pin(propose(raft, shared, proposal)));
             }
-            comparisons.deadlines().chain(upgrade.deadline()).filter(|at| now < *at).min()
+            comparisons.deadlines().chain(upgrade.deadlines()).filter(|at| now < *at).min()
         });
+        // A retry that fails for the same reason leaves the status unchanged.
+        let failed_at = shared.with(|coordinator| coordinator.upgrade.failed_at());
+        if std::mem::replace(&mut announced_failure, failed_at) != failed_at {
+            shared.status.send_modify(|_| {});
+        }
         let status = shared.status.borrow().clone();
         reporter.report(status);
         tokio::select! {

@@ -1,7 +1,7 @@
 //! Failed and corrected migrations, corrupt files, remote queries and feeds under faults.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::BTreeMap,
     fs,
     io::{Seek as _, SeekFrom, Write as _},
@@ -10,11 +10,11 @@ use std::{
 };
 
 use kontiki::{
-    Timestamp,
+    NodeId, Timestamp,
     db::Rules,
     remote::{Client, ClientError},
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{
     node::{Release, Scripted},
@@ -57,6 +57,16 @@ fn clusters_survive_failed_migrations_and_corrupt_files() {
 #[test]
 fn a_seed_determines_its_run() {
     assert_eq!(simulate(1, run), simulate(1, run));
+}
+
+#[test]
+fn a_request_gets_no_failure_from_before_the_correction() {
+    seeds(4).for_each(|seed| simulate(seed, retry_on_request));
+}
+
+#[test]
+fn requests_for_retries_leave_most_of_the_time_to_writes() {
+    seeds(2).for_each(|seed| simulate(seed, request_retries_constantly));
 }
 
 fn release(migrations: &[&str], rules: Rules) -> Release {
@@ -125,6 +135,86 @@ async fn run(seed: u64) -> Summary {
     let rows = world.converge().await;
     assert_eq!(rows.iter().filter(|row| row.starts_with("events:")).count(), expected.len());
     Summary { end: world.now, rows, snapshots: world.snapshots }
+}
+
+/// Founds a cluster of three, and gives the careless migration to the first `upgraded` nodes.
+async fn fail_migration(seed: u64, upgraded: u64) -> World {
+    let mut world = World::new(seed, 3, &release(&[SCHEMA], Rules::LATEST));
+    world.heal();
+    world.converge().await;
+    for id in 1..=upgraded {
+        world.releases.insert(id, release(&[SCHEMA, CARELESS], Rules::LATEST));
+        world.restart(id);
+    }
+    let failure = world.run("the failure", world.raft(1).failed_migration()).await;
+    assert!(failure.reason.contains("UNIQUE"), "{failure:?}");
+    let awaited: Vec<_> = (upgraded + 1..=3).map(NodeId).collect();
+    let has_named = |world: &World| world.raft(1).database_status().migration_waits_for == awaited;
+    world.run_until("the awaited members", has_named).await;
+    world
+}
+
+async fn retry_on_request(seed: u64) {
+    const PROMPT: Duration = Duration::from_secs(3);
+    let upgraded = if seed.is_multiple_of(2) { 3 } else { 1 };
+    let mut world = fail_migration(seed, upgraded).await;
+    // The backoff grows far beyond `PROMPT`.
+    world.run_for(Duration::from_secs(20)).await;
+    let raft = world.raft(1);
+    let other = world.raft(2);
+    let last = |world: &World| world.processes[&1].node.status().last.index.get();
+
+    let unrelated = "INSERT INTO names VALUES ('b') | DELETE FROM names WHERE name = 'b'";
+    world.run("a write", other.execute(unrelated.into())).await.unwrap();
+    let before = last(&world);
+    let answered = Rc::new(Cell::new(0));
+    for _ in 0..100 {
+        let raft = raft.clone();
+        let answered = Rc::clone(&answered);
+        world.clients.push(Box::pin(async move {
+            timeout(PROMPT, raft.failed_migration()).await.unwrap();
+            answered.update(|count| count + 1);
+        }));
+    }
+    world.run_until("the retry", |_| answered.get() == 100).await;
+    // A round has ten entries, and a comparison four.
+    assert!((1..30).contains(&(last(&world) - before)));
+
+    world.run("the correction", other.execute(DEDUPLICATE.into())).await.unwrap();
+    let failure = world.run("the last retry", timeout(PROMPT, raft.failed_migration())).await;
+    assert!(failure.is_err(), "{failure:?}");
+    let status = raft.database_status();
+    assert_eq!(status.migration_failure, None);
+    assert_eq!(status.version, if upgraded == 3 { 2 } else { 1 });
+}
+
+async fn request_retries_constantly(seed: u64) {
+    let mut world = fail_migration(seed, 3).await;
+    let writes = Rc::new(Cell::new(0));
+    let counter = Rc::clone(&writes);
+    let writer = world.raft(2);
+    world.clients.push(Box::pin(async move {
+        loop {
+            writer.execute("INSERT INTO events (tag) VALUES (1)".into()).await.unwrap();
+            counter.update(|count| count + 1);
+        }
+    }));
+    world.run_for(Duration::from_secs(10)).await;
+    let undisturbed = writes.take();
+    let answers = Rc::new(Cell::new(0));
+    for id in 1..=3 {
+        let raft = world.raft(id);
+        let answers = Rc::clone(&answers);
+        world.clients.push(Box::pin(async move {
+            loop {
+                raft.failed_migration().await;
+                answers.update(|count| count + 1);
+            }
+        }));
+    }
+    world.run_for(Duration::from_secs(10)).await;
+    assert!(undisturbed < 2 * writes.get(), "{writes:?} of {undisturbed}");
+    assert!(15 < answers.get(), "{answers:?}");
 }
 
 async fn deploy(world: &mut World, release: &Release) {

@@ -9,6 +9,9 @@
 //! Safety rests on [`Switch::only_at`]. Holding commands merely lets an attempt succeed, so a node may
 //! release them at any time. A restart or a membership change starts a new round.
 
+mod early_trial;
+mod retries;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -16,6 +19,10 @@ use std::{
 
 use kontiki_raft::{Bytes, Index, NodeId, Timestamp};
 
+use self::{
+    early_trial::EarlyTrial,
+    retries::{Retries, Retry},
+};
 use super::record::{Basis, Note, Offer, Switch, Verdict};
 use crate::{
     db::{MigrationFailure, Rules, migrations::Fingerprints, rows::State},
@@ -30,12 +37,10 @@ use crate::{
 /// with each attempt that exceeds it.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The delay after a failed attempt. It doubles with each further one.
-const BACKOFF: Duration = Duration::from_secs(1);
 const DOUBLINGS_MAX: u32 = 6;
 
-/// The delay is also at least this multiple of the time for which the attempt has held commands.
-const BACKOFF_PER_HOLD: u32 = 10;
+/// A member that has made no offer after this long is reported as lacking the migration.
+const OFFER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Reads the clock and the random source. `None` if that fails, which postpones the migration.
 type Stamper<'a> = &'a dyn Fn() -> Option<Stamp>;
@@ -57,7 +62,10 @@ pub(in crate::db) struct Upgrade {
     /// Whether a member has run Kontiki 0.1.3 or held its rules, so that a silent one may still do so.
     has_legacy_member: bool,
     failure: Option<MigrationFailure>,
-    failures: u32,
+    pub(in crate::db) retries: Retries,
+    /// The members that keep this node's next migration from starting.
+    awaited: BTreeSet<u64>,
+    early_trial: EarlyTrial,
     timeouts: u32,
     /// The first version whose migration needs a stamp.
     stamped_since: Option<u32>,
@@ -68,6 +76,8 @@ pub(in crate::db) struct Upgrade {
 struct Round {
     id: u64,
     offers: BTreeMap<u64, Offer>,
+    /// Set once this node's own offer is applied.
+    offers_due_at: Option<Timestamp>,
     is_closed: bool,
     ready: BTreeSet<u64>,
     basis: Basis,
@@ -91,9 +101,7 @@ enum Phase {
     Trying {
         since: Timestamp,
     },
-    Failed {
-        retry_at: Timestamp,
-    },
+    Failed(Retry),
 }
 
 impl Upgrade {
@@ -107,6 +115,7 @@ impl Upgrade {
                 release,
                 is_new,
                 first_migration: None,
+                passed_migrations: None,
             },
             state,
             changed_at: state.applied,
@@ -117,7 +126,9 @@ impl Upgrade {
             has_released: false,
             has_legacy_member: false,
             failure: None,
-            failures: 0,
+            retries: Retries::default(),
+            awaited: BTreeSet::new(),
+            early_trial: EarlyTrial::Due,
             timeouts: 0,
             stamped_since: None,
             fingerprints: Fingerprints::default(),
@@ -134,13 +145,8 @@ impl Upgrade {
         self.fingerprints = fingerprints;
     }
 
-    /// Returns the members that have not offered this node's version.
     pub(super) fn awaited_members(&self) -> Vec<NodeId> {
-        let lacks = |member: &&u64| {
-            self.round.offers.get(member).is_none_or(|it| it.version < self.offer.release)
-        };
-        let is_pending = self.state.version < self.offer.release;
-        self.members.iter().filter(|_| is_pending).filter(lacks).copied().map(NodeId).collect()
+        self.awaited.iter().copied().map(NodeId).collect()
     }
 
     /// Identifies this node's migrations from the current version to `version`.
@@ -183,6 +189,31 @@ impl Upgrade {
         self.failure.as_ref().filter(|failure| self.state.version < failure.version)
     }
 
+    /// Returns the position of the data that the latest attempt has failed on, unless another one has begun.
+    pub(in crate::db) fn failed_at(&self) -> Option<Index> {
+        self.retry()?.failed_at
+    }
+
+    /// The failure that [`failed_at`](Self::failed_at) describes, if its data includes the entry `required`.
+    pub(in crate::db) fn failure_since(&self, required: Index) -> Option<&MigrationFailure> {
+        let is_recent = self.failed_at().is_some_and(|at| required <= at);
+        self.failure().filter(|failure| is_recent && failure.node.is_some())
+    }
+
+    /// Asks for an attempt on the data that this node has now, and returns its position. Withdraw the
+    /// request from [`retries`](Self::retries).
+    pub(in crate::db) fn request_retry(&mut self) -> Index {
+        self.retries.request(self.changed_at);
+        self.changed_at
+    }
+
+    fn retry(&self) -> Option<Retry> {
+        match self.round.phase {
+            Phase::Failed(retry) => Some(retry),
+            _ => self.early_trial.retry().filter(|_| !self.awaited.is_empty()),
+        }
+    }
+
     pub(in crate::db) fn epoch(&self) -> u64 {
         self.epoch
     }
@@ -199,12 +230,14 @@ impl Upgrade {
         }
     }
 
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
-        match self.round.phase {
-            Phase::Idle | Phase::Trying { .. } => None,
+    /// Some of these may have passed.
+    pub(super) fn deadlines(&self) -> impl Iterator<Item = Timestamp> {
+        let timeout = match self.round.phase {
+            Phase::Idle | Phase::Trying { .. } | Phase::Failed(_) => None,
             Phase::AwaitingFounders { until } | Phase::Holding { until, .. } => Some(until),
-            Phase::Failed { retry_at } => Some(retry_at),
-        }
+        };
+        let retry_at = self.retry().map(|retry| self.retries.due_at(retry));
+        [timeout, retry_at, self.round.offers_due_at].into_iter().flatten()
     }
 
     /// Records a transaction. Returns whether that can affect the next [`poll`](Self::poll).
@@ -215,8 +248,10 @@ impl Upgrade {
         }
         let has_switched = State { applied: state.applied, ..before } != state;
         if has_switched && state.is_decided {
-            self.failures = 0;
+            self.retries.reset_backoff();
             self.timeouts = 0;
+            self.early_trial = EarlyTrial::Due;
+            self.offer.passed_migrations = None;
             self.restart();
         }
         has_switched || matches!(self.round.phase, Phase::Holding { .. })
@@ -234,6 +269,7 @@ impl Upgrade {
         self.has_released |= self.is_current && self.state.is_decided;
         self.is_current = false;
         self.epoch += 1;
+        self.awaited.clear();
         self.round = Round::default();
     }
 
@@ -276,19 +312,23 @@ impl Upgrade {
                 }
                 if is_last && let Phase::Holding { since, .. } = current.phase {
                     current.phase = Phase::Trying { since };
+                    self.early_trial = EarlyTrial::Superseded;
                     return self.target();
                 }
             }
             Note::Tried { round, from, verdict } if round == current.id => {
                 current.verdicts.insert(from, verdict);
             }
+            Note::Padding if !self.awaited.is_empty() => return self.early_trial.target(),
             _ => {}
         }
         None
     }
 
     pub(in crate::db) fn on_tried(&mut self, verdict: Verdict) {
-        self.round.own_verdict = Some(verdict);
+        if let Some(verdict) = self.early_trial.on_tried(verdict) {
+            self.round.own_verdict = Some(verdict);
+        }
     }
 
     /// Returns the entry that node `me` must propose. `proposed_in` is the [epoch](Self::epoch) of its
@@ -300,7 +340,87 @@ impl Upgrade {
         proposed_in: Option<u64>,
         stamper: Stamper<'_>,
     ) -> Option<Bytes> {
-        let from = me.get();
+        self.early_trial.conclude(me, now, &mut self.retries, &mut self.failure);
+        if matches!(self.early_trial, EarlyTrial::Passed) {
+            self.offer.passed_migrations = Some(self.pending_migrations());
+        }
+        let entry = self.take_part(me.get(), now, proposed_in, stamper);
+        self.update_awaited(me.get(), now);
+        entry.or_else(|| self.request_early_trial(now, stamper))
+    }
+
+    /// Whether a member with this offer keeps the cluster at its version.
+    fn holds_back(&self, offer: &Offer) -> bool {
+        offer.version <= self.version() || offer.rules.max(self.rules()) == Rules::FIRST
+    }
+
+    fn are_offers_due(&self, now: Timestamp) -> bool {
+        self.round.offers_due_at.is_some_and(|at| at <= now)
+    }
+
+    fn update_awaited(&mut self, me: u64, now: Timestamp) {
+        if self.offer.release <= self.version() || !self.members.contains(&me) {
+            return self.awaited.clear();
+        }
+        // Such a node may start no round, so it knows nothing about the others.
+        if self.holds_back(&self.offer) {
+            self.awaited = [me].into();
+            return;
+        }
+        if self.is_current && self.round.offers.contains_key(&me) {
+            self.round.offers_due_at.get_or_insert(now + OFFER_TIMEOUT);
+        }
+        // A member without an upgrade makes no offer.
+        let lacks = |member: &u64| {
+            let offer = self.round.offers.get(member);
+            offer.map_or(!self.round.is_closed, |offer| self.holds_back(offer))
+        };
+        // Each round starts without offers, which says nothing about their members.
+        let is_known = |member: &u64| self.are_offers_due(now) || self.awaited.contains(member);
+        self.awaited = self.members.iter().copied().filter(lacks).filter(is_known).collect();
+    }
+
+    /// Identifies the migrations that this node offers.
+    fn pending_migrations(&self) -> u64 {
+        self.fingerprint(self.offer.version).unwrap_or(self.offer.version.into())
+    }
+
+    fn request_early_trial(&mut self, now: Timestamp, stamper: Stamper<'_>) -> Option<Bytes> {
+        let is_waiting = self.state.is_decided
+            && !self.holds_back(&self.offer)
+            && !self.awaited.is_empty()
+            && self.are_offers_due(now);
+        if !is_waiting {
+            if self.early_trial.target().is_some() {
+                self.early_trial = EarlyTrial::Due;
+            }
+            return None;
+        }
+        if self.early_trial.is_due(now, &self.retries) {
+            let Offer { version, rules, .. } = self.offer;
+            let pending = Some(self.pending_migrations());
+            // A node applies nothing during its trial, so one that has passed must suffice.
+            if self.failure.is_none()
+                && self.round.offers.values().any(|offer| offer.passed_migrations == pending)
+            {
+                self.early_trial = EarlyTrial::Passed;
+                return None;
+            }
+            let basis = self.basis(version, stamper)?;
+            let target = Switch { basis, ..Switch::new(version, rules) };
+            self.early_trial = EarlyTrial::Requested { since: now, target };
+        }
+        self.early_trial.target().map(|_| Note::Padding.encode())
+    }
+
+    /// Returns this node's next entry in the round.
+    fn take_part(
+        &mut self,
+        from: u64,
+        now: Timestamp,
+        proposed_in: Option<u64>,
+        stamper: Stamper<'_>,
+    ) -> Option<Bytes> {
         let has_upgrade = self.version() < self.offer.version || self.rules() < self.offer.rules;
         if !has_upgrade && Rules::FIRST < self.rules() {
             return None;
@@ -411,12 +531,12 @@ impl Upgrade {
         self.advance_phase(from, now, target.version);
         let Round { id: round, ref offers, ref ready, ref verdicts, .. } = self.round;
         match self.round.phase {
-            Phase::Failed { retry_at } if retry_at <= now => Some(self.start(from)),
+            Phase::Failed(retry) if self.retries.due_at(retry) <= now => Some(self.start(from)),
             // A new cluster starts at the first version instead.
-            Phase::Failed { .. } if self.rejection().is_some() => {
+            Phase::Failed(_) if self.rejection().is_some() => {
                 self.switch_rules(target.rules, stamper)
             }
-            Phase::Failed { .. } => None,
+            Phase::Failed(_) => None,
             _ if !ready.contains(&from) => Some(
                 Note::Ready { round, from, basis: self.basis(target.version, stamper)? }.encode(),
             ),
@@ -444,7 +564,8 @@ impl Upgrade {
         };
         let Phase::Holding { since, until } = self.round.phase else { return };
         let is_outdated = |verdict: &Verdict| verdict.at < self.changed_at.get();
-        let (node, reason) = if let Some((node, reason)) = self.rejection() {
+        let failed_at = self.rejection().map(|(_, at, _)| at);
+        let (node, reason) = if let Some((node, _, reason)) = self.rejection() {
             (Some(node), reason.to_owned())
         } else if self.round.verdicts.values().any(is_outdated) {
             (None, "a command changed the data during the attempt".to_owned())
@@ -456,16 +577,17 @@ impl Upgrade {
         };
         // A cluster that is still being founded has no commands to make room for.
         let held = if self.state.is_decided { now - since } else { Duration::ZERO };
-        let backoff = doubled(BACKOFF, self.failures).max(held * BACKOFF_PER_HOLD);
-        self.round.phase = Phase::Failed { retry_at: now + backoff + BACKOFF * self.rank(me) };
-        self.failures += 1;
+        let rank = self.rank(me);
+        self.round.phase = Phase::Failed(self.retries.on_failure(now, held, rank, failed_at));
         self.failure = Some(MigrationFailure { version, node, reason });
     }
 
-    /// Returns a member on which the migration has failed in this round, and the cause.
-    fn rejection(&self) -> Option<(NodeId, &str)> {
-        let mut verdicts = self.round.verdicts.iter();
-        verdicts.find_map(|(id, verdict)| Some((NodeId(*id), verdict.failure.as_deref()?)))
+    /// Returns a member on which the migration has failed in this round, the position of its data, and
+    /// the cause.
+    fn rejection(&self) -> Option<(NodeId, Index, &str)> {
+        self.round.verdicts.iter().find_map(|(id, verdict)| {
+            Some((NodeId(*id), Index(verdict.at), verdict.failure.as_deref()?))
+        })
     }
 
     fn rank(&self, id: u64) -> u32 {
