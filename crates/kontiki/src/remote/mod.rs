@@ -52,6 +52,7 @@ mod admin;
 mod client;
 mod error;
 mod feed;
+mod local_feed;
 mod messages;
 mod server;
 
@@ -59,6 +60,7 @@ pub use admin::{Admin, MemberOverview, Overview};
 pub use client::{Client, Connection};
 pub use error::ClientError;
 pub use feed::Feed;
+pub use local_feed::LocalFeed;
 pub use messages::{Request, RequestOf, Response, ResponseOf};
 
 pub use crate::typed::Queryable;

@@ -116,6 +116,16 @@ pub enum QueryError {
     /// This node cannot read its database.
     #[error("cannot read the database: {}", with_causes(&**.0))]
     Database(Arc<io::Error>),
+    /// The cluster was restored or rebuilt since the start of a [feed](crate::remote::LocalFeed). It may
+    /// have lost events, and reused their cursors.
+    #[error("the cluster was restored or rebuilt; read its state again, and start a new feed")]
+    Restored,
+    /// The origin of a feed is neither this node's cluster nor one of its predecessors.
+    #[error(
+        "the feed belongs to another cluster; if the cluster was recreated on purpose, read its \
+         state again, and start a new feed"
+    )]
+    OtherCluster,
 }
 
 impl QueryError {
@@ -125,8 +135,8 @@ impl QueryError {
         match self {
             Self::Read(error) => error.retry(),
             Self::Version(_) => Retry::Safe,
-            Self::Aborted(_) => Retry::No,
-            Self::Database(_) => Retry::Elsewhere,
+            Self::Aborted(_) | Self::Restored => Retry::No,
+            Self::Database(_) | Self::OtherCluster => Retry::Elsewhere,
         }
     }
 }

@@ -23,7 +23,7 @@ pub use builder::Builder;
 pub use decode::DecodeError;
 pub use error::Error;
 pub use extension::{Command, CommandOf, Extension, Query, QueryOf};
-pub use feed::Feed;
+pub use feed::{Feed, LocalFeed};
 pub use handle::Watch;
 pub use link::{Link, Local, Remote};
 pub use statement::{Batch, Output, Params, Statement};

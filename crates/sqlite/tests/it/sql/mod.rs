@@ -3,6 +3,7 @@
 #[path = "../../../examples/bank/logic.rs"]
 mod bank;
 mod extremes;
+mod feed;
 mod files;
 mod history;
 mod migrations;
