@@ -19,6 +19,7 @@ use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 use crate::{
     Access,
     limits::{BodyReader, Budget, REQUEST_BYTES_MAX, connections_max},
+    size,
     wire::{self, CALL_PATH, Failure, Refusal, Reply},
 };
 
@@ -66,7 +67,8 @@ impl<A: Transactional<D>, D: Database> Servable for Persistent<A, D> {
 /// and has no maps with struct or tuple keys.
 ///
 /// A body must be `application/json` in UTF-8, with or without a byte order mark.
-/// It may have up to 32 MiB, and must arrive within 30 seconds.
+/// It may have up to 32 MiB, and must arrive within 30 seconds. Its values must fit in
+/// [`Raft::request_bytes_max`], which is checked before they are decoded.
 /// The router buffers up to 128 MiB of arriving bodies. It runs as many commands at once as
 /// [`serve`](crate::serve) accepts connections, with up to 128 MiB in total. It runs half as many
 /// queries, with up to 32 MiB. Further requests get 503.
@@ -114,6 +116,7 @@ fn routes<S: TypedMachine, P: Protocol>(
 impl<S: TypedMachine, P: Protocol> Api<S, P> {
     async fn call(State(api): State<Arc<Self>>, request: Request) -> Reply {
         let body = api.bodies.read(request).await?;
+        size::check(&body, api.raft.request_bytes_max())?;
         let request: RequestOf<P> = serde_json::from_slice(&body)
             .map_err(|error| undecodable(&body, &error, P::VERSION))?;
         let is_query = request.query().is_some();
@@ -143,6 +146,7 @@ impl<S: TypedMachine, P: Protocol> Api<S, P> {
     ) -> Result<(T, OwnedSemaphorePermit), Refusal> {
         let body = self.bodies.read(request).await?;
         let reserved = budget.reserve(body.len())?;
+        size::check(&body, self.raft.request_bytes_max())?;
         Ok((serde_json::from_slice(&body).map_err(Refusal::invalid)?, reserved))
     }
 }

@@ -33,6 +33,7 @@ mod overflow;
 mod peers;
 mod platform;
 mod server;
+mod size;
 mod wire;
 
 pub use access::Access;

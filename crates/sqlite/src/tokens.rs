@@ -1,12 +1,17 @@
 //! Splits the SQL of a schema into tokens, so that comments and strings are not taken for keywords.
 
 /// Returns the words, quoted texts and other characters of `sql`, without comments and white space.
-pub(crate) fn tokens(mut sql: &str) -> Vec<&str> {
+pub(crate) fn tokens(sql: &str) -> Vec<&str> {
+    lazy_tokens(sql).collect()
+}
+
+/// Like [`tokens`], in constant memory.
+pub(crate) fn lazy_tokens(mut sql: &str) -> impl Iterator<Item = &str> {
     let is_word = |character: char| {
         character.is_alphanumeric() || !character.is_ascii() || "_$".contains(character)
     };
-    let mut tokens = Vec::new();
-    while let Some(first) = sql.chars().next() {
+    let next = move || loop {
+        let first = sql.chars().next()?;
         let through = |start: usize, end: &str| {
             sql[start..].find(end).map_or(sql.len(), |at| start + at + end.len())
         };
@@ -21,10 +26,12 @@ pub(crate) fn tokens(mut sql: &str) -> Vec<&str> {
             _ => (1, !first.is_ascii_whitespace()),
         };
         let (token, rest) = sql.split_at(length);
-        tokens.extend(is_token.then_some(token));
         sql = rest;
-    }
-    tokens
+        if is_token {
+            return Some(token);
+        }
+    };
+    std::iter::from_fn(next)
 }
 
 /// Returns the text of `sql` from the first to the last of `tokens`, which must be some of its own.
@@ -42,7 +49,7 @@ fn offset(sql: &str, token: &str) -> usize {
 /// Like [`tokens`], with one token for a text that contains doubled quotes, and for each parameter.
 pub(crate) fn whole_tokens(sql: &str) -> Vec<&str> {
     let mut whole: Vec<&str> = Vec::new();
-    for token in tokens(sql) {
+    for token in lazy_tokens(sql) {
         let continues = |last: &str| match last.as_bytes()[0] {
             _ if offset(sql, last) + last.len() != offset(sql, token) => false,
             quote @ (b'\'' | b'"' | b'`') => token.as_bytes()[0] == quote,

@@ -57,3 +57,17 @@ async fn an_address_in_use_is_named() {
     let error = kontiki_http::serve(&server.address, Router::new()).await.unwrap_err();
     assert!(error.to_string().ends_with(&server.address), "{error}");
 }
+
+#[tokio::test]
+async fn a_body_that_cannot_fit_in_an_entry_is_not_decoded() {
+    let cluster = cluster(1).await;
+    let server = Server::new(routes(cluster.node(1)));
+    let text = format!("\"{}\"", "a".repeat(12 << 20));
+    for route in ["POST /kontiki/execute", "POST /kontiki/query", "POST /kontiki/call"] {
+        let response = server.request(route, USER, &text).await;
+        assert!(response.starts_with("413") && response.contains("8388608"), "{response:.200}");
+    }
+    // Only the contents count.
+    let escaped = format!("\"{}\"", "\\u0061".repeat(2 << 20));
+    assert_eq!(server.request("POST /kontiki/execute", USER, &escaped).await, "200 1");
+}

@@ -66,6 +66,7 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
     ///
     /// See [`query`](Self::query).
     pub async fn query_stale(&self, query: A::Query) -> Result<A::Answer, QueryError> {
+        self.check_query_size(&query)?;
         let query = Arc::new(query);
         let slots = &self.shared().slots;
         self.until_stopped(async {

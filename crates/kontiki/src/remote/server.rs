@@ -96,6 +96,9 @@ impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
         let ready_by = deadline_after(READY_TIMEOUT);
         Response(match request.operation {
             Operation::Query { origin, version, query } => {
+                if let Err(QueryError::Aborted(reason)) = self.check_query_size(&query) {
+                    return Response(Outcome::Aborted(reason));
+                }
                 let key = QueryKey::of(&query);
                 let answer = poll(query, deadline_after(WAIT_TIMEOUT));
                 let outcome =

@@ -7,6 +7,7 @@
 use std::{
     collections::VecDeque,
     mem,
+    panic::AssertUnwindSafe,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -19,8 +20,9 @@ use tokio::runtime::{Handle, Id};
 
 use super::{
     queue_budget::QueueBudget,
-    request::{Proposed, REQUESTS_MAX, SubmitError, TURN_MAX},
+    request::{Deadline, Proposed, REQUESTS_MAX, SubmitError, TURN_MAX},
 };
+use crate::Clock;
 
 /// The number of slots that a node retains after a burst.
 const IDLE_SLOTS: usize = 8192;
@@ -33,8 +35,18 @@ pub(crate) struct Intake<T> {
     budget: Arc<QueueBudget>,
     /// The node's request timeout, if its clock follows its runtime.
     timeout: Option<Duration>,
+    clock: AssertUnwindSafe<Arc<dyn Clock>>,
+    #[cfg_attr(not(feature = "serde"), expect(dead_code, reason = "only typed requests use it"))]
+    pub(crate) entry_bytes_max: usize,
     /// The runtime of the event loop, from its first batch on.
     runtime: OnceLock<Option<Id>>,
+}
+
+/// The settings of a node that its callers need.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct NodeLimits {
+    pub(crate) request_timeout: Duration,
+    pub(crate) entry_bytes_max: usize,
 }
 
 fn current_runtime() -> Option<Id> {
@@ -115,6 +127,11 @@ impl<T> Intake<T> {
     pub(crate) fn guaranteed_timeout(&self) -> Option<Duration> {
         let runtime = (*self.runtime.get()?)?;
         self.timeout.filter(|_| current_runtime() == Some(runtime))
+    }
+
+    /// Returns the deadline that the node reaches after `time`.
+    pub(crate) fn deadline_after(&self, time: Duration) -> Deadline {
+        Deadline::Node(self.clock.now() + time)
     }
 
     /// Call this after queuing another request, so that no later command overtakes it.
@@ -206,7 +223,7 @@ pub(crate) struct Collector<T> {
 }
 
 impl<T> Collector<T> {
-    pub(crate) fn new(budget: Arc<QueueBudget>, timeout: Option<Duration>) -> Self {
+    pub(crate) fn new(budget: Arc<QueueBudget>, clock: Arc<dyn Clock>, limits: NodeLimits) -> Self {
         let state = Mutex::new(State {
             queued: VecDeque::new(),
             batches: VecDeque::new(),
@@ -218,7 +235,9 @@ impl<T> Collector<T> {
             state,
             is_open: AtomicBool::new(false),
             budget,
-            timeout,
+            timeout: clock.follows_runtime().then_some(limits.request_timeout),
+            clock: AssertUnwindSafe(clock),
+            entry_bytes_max: limits.entry_bytes_max,
             runtime: OnceLock::new(),
         });
         Self { intake, batch: VecDeque::new(), results: Vec::new(), wakers: Vec::new() }
@@ -348,6 +367,10 @@ mod tests {
 
     use super::*;
 
+    fn collector(budget: Arc<QueueBudget>) -> Collector<u8> {
+        Collector::new(budget, Arc::new(crate::MonotonicClock::new()), NodeLimits::default())
+    }
+
     fn submit<'a>(
         intake: &'a Intake<u8>,
         command: &'static str,
@@ -369,7 +392,7 @@ mod tests {
 
     #[test]
     fn a_batch_omits_canceled_commands_and_ends_at_another_request() {
-        let mut collector = Collector::new(Arc::new(QueueBudget::new(4)), None);
+        let mut collector = collector(Arc::new(QueueBudget::new(4)));
         let intake = collector.intake();
         let [_first, second, _third] = ["a", "b", "c"].map(|text| submit(&intake, text).unwrap());
         intake.end_batch();
@@ -382,7 +405,7 @@ mod tests {
 
     #[test]
     fn a_late_result_does_not_reach_the_next_caller() {
-        let mut collector = Collector::new(Arc::new(QueueBudget::new(4)), None);
+        let mut collector = collector(Arc::new(QueueBudget::new(4)));
         let intake = collector.intake();
         let first = submit(&intake, "a").unwrap();
         echo(&mut collector);
@@ -401,7 +424,7 @@ mod tests {
     #[test]
     fn stopping_keeps_results_and_returns_the_budget() {
         let budget = Arc::new(QueueBudget::new(4));
-        let mut collector = Collector::new(Arc::clone(&budget), None);
+        let mut collector = collector(Arc::clone(&budget));
         let intake = collector.intake();
         assert!(intake.reserve(1, Limit::Enforced, || Err(SubmitError::Busy)).is_err());
         let mut answered = submit(&intake, "a").unwrap();

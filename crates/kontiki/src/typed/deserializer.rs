@@ -110,6 +110,9 @@ pub(super) struct Deserializer<'de> {
     pub(super) has_positional_fields: bool,
     /// Whether the type has ignored a value. Unlike `doubts`, this is also set for a stream.
     pub(super) has_ignored: bool,
+    /// Only commands may be [`COMPACT`](super::structure::COMPACT).
+    pub(super) is_command: bool,
+    is_compact: bool,
 }
 
 impl<'de> Deserializer<'de> {
@@ -137,6 +140,8 @@ impl<'de> Deserializer<'de> {
             has_nested_options: false,
             has_positional_fields: false,
             has_ignored: false,
+            is_command: false,
+            is_compact: false,
         }
     }
 
@@ -420,6 +425,12 @@ impl<'de> de::Deserializer<'de> for &mut Deserializer<'de> {
     ) -> Result<V::Value, Error> {
         match name {
             super::structure::EXTENSION => self.visit(visitor, Expected::Nothing),
+            super::structure::COMPACT => {
+                let was_compact = std::mem::replace(&mut self.is_compact, self.is_command);
+                let result = visitor.visit_newtype_struct(&mut *self);
+                self.is_compact = was_compact;
+                result
+            }
             _ => self.nested(|it| visitor.visit_newtype_struct(it)),
         }
     }
@@ -440,7 +451,7 @@ impl<'de> de::Deserializer<'de> for &mut Deserializer<'de> {
     }
 
     fn is_human_readable(&self) -> bool {
-        true
+        !self.is_compact
     }
 }
 

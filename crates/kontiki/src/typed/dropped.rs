@@ -43,8 +43,9 @@ pub(super) struct Rules {
 #[inline]
 pub(super) fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8], rules: Rules) -> io::Result<T> {
     let mut deserializer = Deserializer::new(bytes, rules.levels_max);
-    let value = T::deserialize(&mut deserializer)?;
     let is_command = rules.tolerance == Tolerance::Command;
+    deserializer.is_command = is_command;
+    let value = T::deserialize(&mut deserializer)?;
     if deserializer.has_nested_options && is_command {
         return Err(invalid("the command is malformed"));
     }
@@ -64,6 +65,13 @@ fn check_doubts<T: Serialize + DeserializeOwned>(
     rules: Rules,
 ) -> io::Result<T> {
     let is_positional = deserializer.has_positional_fields && rules.tolerance != Tolerance::Command;
+    if deserializer.is_command {
+        // The comparison below uses the form that earlier releases wrote, which has no compact parts.
+        let mut serializer = Serializer::for_command(Vec::new(), rules.levels_max);
+        if value.serialize(&mut serializer).is_ok() && serializer.bytes == bytes {
+            return Ok(value);
+        }
+    }
     let encode = |value: &T| {
         let mut serializer = Serializer::new(Vec::new(), rules.levels_max);
         value.serialize(&mut serializer).map(|()| serializer.bytes)
@@ -80,6 +88,7 @@ fn check_doubts<T: Serialize + DeserializeOwned>(
     // A type reads a field if another value in its place causes an error or a different result.
     let is_read = |offset| {
         let mut deserializer = Deserializer::new(bytes, rules.levels_max);
+        deserializer.is_command = rules.tolerance == Tolerance::Command;
         deserializer.poison = Some(offset);
         let result = T::deserialize(&mut deserializer).and_then(|value| encode(&value));
         !result.is_ok_and(|it| structure::digest(&it) == structure::digest(&reencoded))

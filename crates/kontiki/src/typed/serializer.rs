@@ -11,7 +11,7 @@ use serde::{Serialize, ser};
 
 use super::{
     shapes::Shapes,
-    structure::{EXTENSION, NIL, SOME_NIL},
+    structure::{COMPACT, EXTENSION, NIL, SOME_NIL},
 };
 
 /// The size at which a streamed encoding is passed on.
@@ -73,6 +73,9 @@ pub(super) struct Serializer {
     level: usize,
     pub(super) deepest_level: usize,
     levels_max: usize,
+    /// Only commands may be [`COMPACT`], because the size of a response must not change.
+    pub(super) is_command: bool,
+    is_compact: bool,
 }
 
 impl Serializer {
@@ -90,7 +93,14 @@ impl Serializer {
             level: 0,
             deepest_level: 0,
             levels_max,
+            is_command: false,
+            is_compact: false,
         }
+    }
+
+    #[inline]
+    pub(super) fn for_command(bytes: Vec<u8>, levels_max: usize) -> Self {
+        Self { is_command: true, ..Self::new(bytes, levels_max) }
     }
 
     /// Writes only the start of each large collection, and its later elements that have a new
@@ -286,6 +296,12 @@ impl<'a> ser::Serializer for &'a mut Serializer {
         name: &'static str,
         value: &T,
     ) -> Result<(), Error> {
+        if name == COMPACT {
+            let was_compact = std::mem::replace(&mut self.is_compact, self.is_command);
+            let result = value.serialize(&mut *self);
+            self.is_compact = was_compact;
+            return result;
+        }
         if name != EXTENSION {
             return self.nested(value);
         }
@@ -355,7 +371,7 @@ impl<'a> ser::Serializer for &'a mut Serializer {
     /// Types such as `IpAddr` must use their readable form, because serde expects that inside
     /// tagged, untagged and flattened types.
     fn is_human_readable(&self) -> bool {
-        true
+        !self.is_compact
     }
 }
 

@@ -13,6 +13,10 @@ pub(super) const SOME_NIL: u8 = 0xc1;
 /// By convention, a newtype of this name is a MessagePack extension.
 pub(super) const EXTENSION: &str = "_ExtStruct";
 
+/// Within a newtype of this name, the format of commands is not human-readable. That lets a type
+/// choose another form for the log than for JSON. `kontiki-sqlite` repeats the name.
+pub(super) const COMPACT: &str = "_KontikiCompact";
+
 pub(super) const HEADER_BYTES_MAX: usize = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -49,6 +49,7 @@ pub enum SqlCommand<C> {
     #[non_exhaustive]
     Sql {
         /// The statements.
+        #[serde(deserialize_with = "super::bounded::statements")]
         statements: Vec<Statement>,
         /// The migration that they wait for, or 0.
         #[serde(default)]
@@ -169,7 +170,7 @@ impl<E: Extension> Transactional<Sqlite> for Sql<E> {
     fn query(db: &Connection, query: &Self::Query, _: u32) -> Result<Poll<Self::Answer>, Abort> {
         match query {
             SqlQuery::Sql { statement, unless, .. } => {
-                checks::check_parameters(statement).map_err(Abort::Invalid)?;
+                checks::check_statement(statement).map_err(Abort::Invalid)?;
                 let mut budget = Budget::QUERY;
                 let Output { columns, rows, .. } = statement.run(db, &mut budget)?;
                 let tag = tag(&columns, &rows);

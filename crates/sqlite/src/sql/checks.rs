@@ -3,18 +3,72 @@
 use std::collections::BTreeMap;
 
 use super::Statement;
-use crate::tokens::whole_tokens;
+use crate::tokens::{lazy_tokens, whole_tokens};
 
 /// The results of more statements would exceed the limit of a response.
 const STATEMENTS_MAX: usize = 65_536;
 
+/// SQLite's default limit. A member may lack a higher one that this node was built with.
+const PARAMETERS_MAX: usize = 32_766;
+
+/// A decoded parameter takes 32 bytes or more, however small it is in the log.
+const BATCH_PARAMETERS_MAX: usize = 1 << 20;
+
+/// SQLite needs about 100 bytes to compile each token. The most parameters need about 130,000.
+const TOKENS_MAX: usize = 500_000;
+
+/// Counts the parts of a batch.
+#[derive(Default)]
+pub(super) struct BatchSize {
+    statements: usize,
+    parameters: usize,
+}
+
+impl BatchSize {
+    /// Fails if `statement` makes the batch too large.
+    pub(super) fn add(&mut self, statement: &Statement) -> Result<(), String> {
+        self.statements += 1;
+        self.parameters += statement.params.len();
+        if STATEMENTS_MAX < self.statements {
+            return Err(format!(
+                "a batch can have at most {STATEMENTS_MAX} statements; split it, or insert several rows with each"
+            ));
+        }
+        if BATCH_PARAMETERS_MAX < self.parameters {
+            return Err(format!(
+                "a batch can have at most {BATCH_PARAMETERS_MAX} parameters; split it"
+            ));
+        }
+        Ok(())
+    }
+}
+
 pub(super) fn check_batch(statements: &[Statement]) -> Result<(), String> {
-    if STATEMENTS_MAX < statements.len() {
+    let mut size = BatchSize::default();
+    statements.iter().try_for_each(|statement| size.add(statement))?;
+    statements.iter().try_for_each(check_statement)
+}
+
+pub(super) fn check_statement(statement: &Statement) -> Result<(), String> {
+    check_parameter_count(statement.params.len())?;
+    // Each token has at least one byte.
+    if TOKENS_MAX < statement.sql.len() && lazy_tokens(&statement.sql).nth(TOKENS_MAX).is_some() {
         return Err(format!(
-            "a batch can have at most {STATEMENTS_MAX} statements; split it, or insert several rows with each"
+            "a statement can have at most {TOKENS_MAX} tokens; split it, or pass a list as one \
+             parameter for json_each()"
         ));
     }
-    statements.iter().try_for_each(check_parameters)
+    check_parameters(statement)
+}
+
+pub(super) fn check_parameter_count(count: usize) -> Result<(), String> {
+    if PARAMETERS_MAX < count {
+        return Err(format!(
+            "a statement can have at most {PARAMETERS_MAX} parameters; split it, or pass a list as \
+             one parameter for json_each()"
+        ));
+    }
+    Ok(())
 }
 
 /// SQLite takes `$2` for a name, and numbers the names in the order of their first use.

@@ -37,7 +37,7 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
     /// Applies one statement exactly once, and returns when a majority has synced it to disk. The result
     /// has the rows of a `RETURNING` clause.
     ///
-    /// The statement and its parameters must fit in one log entry, where blobs count as Base64. The
+    /// The statement and its parameters must fit in one log entry. The
     /// result may take 1 MiB, counting 16 more bytes for each value. Beyond that, the write is
     /// rolled back.
     ///

@@ -42,6 +42,7 @@ pub trait Params {
 
 impl<T: ToSql> Params for [T] {
     fn to_values(&self) -> rusqlite::Result<Vec<Value>> {
+        super::checks::check_parameter_count(self.len()).map_err(|reason| rejection(&reason))?;
         self.iter().map(|parameter| Value::of_parameter(parameter)).collect()
     }
 }
@@ -91,7 +92,7 @@ pub struct Statement {
     /// The text.
     pub sql: String,
     /// The values of its placeholders.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "super::bounded::parameters")]
     pub params: Vec<Value>,
 }
 

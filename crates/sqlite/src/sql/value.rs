@@ -12,6 +12,9 @@ use serde::{
     de::{self, MapAccess, Visitor},
 };
 
+/// Within a newtype of this name, the library's format for commands is not human-readable.
+pub(super) const COMPACT: &str = "_KontikiCompact";
+
 /// A parameter, or a column of a row.
 ///
 /// In JSON, it is `null`, a number, a string, `{"blob": "BASE64"}`, or `{"real": "inf"}` for a number
@@ -76,7 +79,20 @@ impl Serialize for Value {
             Self::Real(number) if number.is_finite() => serializer.serialize_f64(*number),
             Self::Real(number) => serializer.collect_map([("real", number.to_string())]),
             Self::Text(text) => serializer.serialize_str(text),
-            Self::Blob(bytes) => serializer.collect_map([("blob", STANDARD.encode(bytes))]),
+            Self::Blob(bytes) => serializer.serialize_newtype_struct(COMPACT, &Blob(bytes)),
+        }
+    }
+}
+
+struct Blob<'a>(&'a [u8]);
+
+/// Every release decodes both forms.
+impl Serialize for Blob<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() {
+            serializer.collect_map([("blob", STANDARD.encode(self.0))])
+        } else {
+            serializer.serialize_bytes(self.0)
         }
     }
 }

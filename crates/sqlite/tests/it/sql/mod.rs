@@ -12,4 +12,5 @@ mod porting;
 mod processes;
 mod rows;
 mod shared_port;
+mod sizes;
 mod statements;
