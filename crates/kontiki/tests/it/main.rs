@@ -13,6 +13,7 @@ mod contexts;
 mod corruption;
 mod custom_log;
 mod custom_transport;
+mod deadlines;
 mod disk_faults;
 mod divergence;
 mod early_apply;
