@@ -32,6 +32,8 @@ const FREE_BACKLOGS_MIN: u64 = 4;
 ///
 /// Open handles can still read the files. If the removal is dropped before [`sync`](Self::sync), the
 /// space is freed at once.
+///
+/// Do not use it for a file that was never synced, because XFS writes such a file before shortening it.
 #[derive(Debug)]
 pub struct FileRemoval<'a> {
     disk: &'a dyn Disk,

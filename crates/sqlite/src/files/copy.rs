@@ -1,11 +1,8 @@
 //! Exports and imports pass through a temporary copy of the database, which is verified.
 
-use std::{fs::File, io, path::Path};
+use std::{fs::File, io};
 
-use kontiki::{
-    FileRemoval, RealDisk,
-    db::{RowChanges, space_to_keep},
-};
+use kontiki::db::{RowChanges, space_to_keep};
 use rusqlite::{
     Connection, OpenFlags,
     backup::{Backup, StepResult},
@@ -57,7 +54,7 @@ impl TemporaryCopy {
     }
 }
 
-/// The export is a database file. `VACUUM INTO` would be smaller, but may renumber rowids.
+/// The export is a database file. `VACUUM INTO` would be smaller, but cannot run within a view.
 pub(crate) fn export(view: View, to: &mut dyn io::Write) -> io::Result<()> {
     let scan = view.begin_scan();
     let database = view.file();
@@ -79,17 +76,9 @@ pub(crate) fn export(view: View, to: &mut dyn io::Write) -> io::Result<()> {
         Some(pages) => pages.copy_erased(file, to)?,
         None => drop(io::copy(&mut { file }, to)?),
     }
-    // After a failure, dropping the copy or the next start removes it.
-    drop(remove_in_steps(closed));
+    // The copy was never synced. XFS would write it to the disk if it were freed in steps.
+    drop(closed);
     Ok(())
-}
-
-fn remove_in_steps(copy: NamedTempFile) -> io::Result<()> {
-    let path = copy.into_temp_path();
-    let dir = path.parent().map(Path::to_owned).unwrap_or_default();
-    let mut removal = FileRemoval::new(&RealDisk, &dir);
-    removal.remove(&path)?;
-    removal.sync()
 }
 
 /// Replaces the contents of `to` in one transaction, unless `check` fails on the way.
