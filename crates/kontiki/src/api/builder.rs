@@ -373,10 +373,10 @@ impl<S: StateMachine> Builder<S> {
     /// sorted order restores the file, and the others receive its data. [`start`](Self::start) returns
     /// once a majority of them has it. An empty node that finds a cluster joins it instead.
     ///
-    /// A node that has data fails to start with [`BackupError::OtherOrigin`](crate::backup::BackupError::OtherOrigin),
-    /// unless it had a file with the same contents when it was empty. Give every seed the file, so that
-    /// none serves the data of a rehearsal. Each start reads the whole file for this check. It is skipped
-    /// if the file is missing, or if version 0.1.5 or earlier has created the data directory. The setting
+    /// A node fails to start with [`BackupError::OtherOrigin`](crate::backup::BackupError::OtherOrigin)
+    /// if its cluster began with other contents, or with none. Give every seed a copy of the same file, so
+    /// that none serves the data of a rehearsal. Each start reads the whole file for this check. It is
+    /// skipped if the file is missing, or if version 0.1.5 or earlier has created the cluster. The setting
     /// can therefore stay.
     ///
     /// Remove it before you change the seeds. With this setting, every start waits until the

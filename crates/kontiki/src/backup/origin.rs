@@ -1,4 +1,4 @@
-//! The `origin` file, which records the backup or import that a data directory began with.
+//! The `origin` file, which records the backup or import that a node's data began with.
 //!
 //! Layout: `docs/internals/library-formats.md#origin`.
 
@@ -9,15 +9,25 @@ use std::{
 };
 
 use kontiki_disk::{Disk, DiskError, SmallFile};
+use kontiki_raft::Bytes;
 use sha2::{Digest as _, Sha256};
 
 use super::{Source, sqlite_wal::Wal};
 
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Identifies the contents of a node's backup or import. Empty for a node that had none.
+/// Identifies the contents of a backup or import. Empty if there was none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Origin(Vec<u8>);
+pub(crate) struct Origin(pub(crate) Bytes);
+
+/// The contents of the file.
+#[derive(Clone, Debug)]
+pub(crate) struct Recorded {
+    pub(crate) origin: Origin,
+    /// Whether the cluster is known to have this origin. Otherwise, it is only that of the file that
+    /// the node had when it joined.
+    pub(crate) is_of_cluster: bool,
+}
 
 impl Origin {
     /// Reads all of `source`. Returns `None` if its file is missing.
@@ -49,20 +59,33 @@ impl Origin {
             {
                 let mut hasher = Sha256::new();
                 wal.checkpoint(file, |page| hasher.update(page))?;
-                return Ok(Some(Self(hasher.finalize().to_vec())));
+                return Ok(Some(Self(hasher.finalize().to_vec().into())));
             }
         }
         Ok(Some(Self(digest(file)?)))
     }
+}
 
+impl Recorded {
     /// Returns `None` for a directory that was created by release 0.1.5 or earlier.
     pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, DiskError> {
-        Ok(file(dir).read(disk)?.map(Self))
+        let file = file(dir);
+        let Some(content) = file.read(disk)? else { return Ok(None) };
+        let [flag @ (0 | 1), digest @ ..] = &content[..] else {
+            return Err(DiskError::damaged(file.path(), 0, "invalid origin"));
+        };
+        Ok(Some(Self { origin: Origin(Bytes::copy_from_slice(digest)), is_of_cluster: *flag == 1 }))
+    }
+
+    /// Returns the origin that the member in `dir` can vouch for. An unreadable record must not stop it.
+    pub(crate) fn of_cluster(disk: &dyn Disk, dir: &Path) -> Option<Origin> {
+        let recorded = Self::read(disk, dir).ok()??;
+        recorded.is_of_cluster.then_some(recorded.origin)
     }
 
     /// The caller must hold the directory's lock, and must not have created its log yet.
     pub(crate) fn write(&self, disk: &dyn Disk, dir: &Path) -> Result<(), DiskError> {
-        file(dir).replace(disk, &self.0)
+        file(dir).replace(disk, &[&[u8::from(self.is_of_cluster)], &self.origin.0[..]].concat())
     }
 }
 
@@ -80,12 +103,12 @@ fn length(path: &Path) -> io::Result<Option<u64>> {
     }
 }
 
-fn digest(mut input: impl Read) -> io::Result<Vec<u8>> {
+fn digest(mut input: impl Read) -> io::Result<Bytes> {
     let mut hasher = Sha256::new();
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         match input.read(&mut buffer) {
-            Ok(0) => return Ok(hasher.finalize().to_vec()),
+            Ok(0) => return Ok(hasher.finalize().to_vec().into()),
             Ok(count) => hasher.update(&buffer[..count]),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),

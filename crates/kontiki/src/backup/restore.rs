@@ -19,7 +19,7 @@ use super::{
     BackupError, BackupInfo, StateKind,
     format::BackupReader,
     marker::{Marker, Stage},
-    origin::Origin,
+    origin::Recorded,
 };
 use crate::{
     LogStore, OpenedLog, RecoveredBuilder, StartError, StateMachine,
@@ -78,7 +78,7 @@ pub struct Restore {
     pub(crate) kind: StateKind,
     pub(crate) application: Arc<str>,
     /// What to record as the directory's origin.
-    pub(crate) origin: Option<Origin>,
+    pub(crate) origin: Option<Recorded>,
 }
 
 /// The storage of a node that is starting.
@@ -251,7 +251,7 @@ struct Attempt<'a> {
     meta: SnapshotMeta,
     /// The marker of an earlier attempt.
     found: Option<Marker>,
-    origin: Option<Origin>,
+    origin: Option<Recorded>,
 }
 
 impl Attempt<'_> {

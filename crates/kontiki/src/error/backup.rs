@@ -110,11 +110,12 @@ pub enum BackupError {
         /// The storage that contains data.
         what: &'static str,
     },
-    /// The node has data that did not begin with the file to restore or import. Nothing was modified.
+    /// The node or its cluster has data that did not begin with the file to restore or import. Nothing was modified.
     #[error(
-        "cannot restore or import {input}: {} already has data that did not begin with these \
-         contents. To keep the existing data, move the file away or remove the setting; to replace \
-         it, stop all nodes and move their data directories and databases away",
+        "cannot restore or import {input}: the node in {} or its cluster already has data that did \
+         not begin with these contents. To keep the existing data, move the file away or remove the \
+         setting; to replace it, stop all nodes, move their data directories and databases away, and \
+         give every seed the same file",
         dir.display()
     )]
     #[non_exhaustive]

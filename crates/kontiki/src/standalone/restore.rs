@@ -9,7 +9,10 @@ use kontiki_raft::{Membership, NodeId};
 use super::start::{blocking, random, setting};
 use crate::{
     Builder, LogFailure, Raft, StartError, StateMachine,
-    backup::{self, BackupError, ReadSeek, Restore, Source, StateKind, origin::Origin},
+    backup::{
+        self, BackupError, ReadSeek, Restore, Source, StateKind,
+        origin::{Origin, Recorded},
+    },
     node_logic::lifecycle::lineage::cluster_hash,
     targets,
 };
@@ -50,23 +53,27 @@ impl<S: StateMachine> Builder<S> {
     /// Fails unless the data directory began with the configured file, so that the operator does not
     /// take the data of a rehearsal for that of the file.
     async fn check_origin(&mut self) -> Result<(), StartError> {
-        let recorded = self.in_data_dir(|disk, dir| Ok(Origin::read(disk, dir))).await?;
+        let recorded = self.in_data_dir(|disk, dir| Ok(Recorded::read(disk, dir))).await?;
         let Some(recorded) = recorded.transpose() else { return Ok(()) };
         let Some(found) = self.origin_of_backup().await? else { return Ok(()) };
         // An unreadable record matters only while the file exists.
-        if recorded.map_err(|error| StartError::Log(error.into()))? == found {
+        if recorded.map_err(|error| StartError::Log(error.into()))?.origin == found {
             return Ok(());
         }
+        Err(self.other_origin())
+    }
+
+    pub(super) fn other_origin(&self) -> StartError {
         let input = match &self.backup {
             Some(Source::File { path, .. }) => path.display().to_string(),
             _ => "the backup".to_owned(),
         };
         let dir = self.data_dir.clone().expect("the settings were validated");
-        Err(BackupError::OtherOrigin { input, dir }.into())
+        BackupError::OtherOrigin { input, dir }.into()
     }
 
     /// Returns `None` without a backup, or if its file is missing.
-    async fn origin_of_backup(&mut self) -> Result<Option<Origin>, StartError> {
+    pub(super) async fn origin_of_backup(&mut self) -> Result<Option<Origin>, StartError> {
         let Some(mut source) = self.backup.take() else { return Ok(None) };
         let (origin, source) = blocking(move || (Origin::of(&mut source), source)).await?;
         self.backup = Some(source);
@@ -75,11 +82,17 @@ impl<S: StateMachine> Builder<S> {
 
     /// Records the origin of a new node that does not restore a backup itself. It then receives its data
     /// from the cluster, and must still restart with the same settings and file.
-    async fn record_origin(&mut self) -> Result<(), StartError> {
+    async fn record_origin(&mut self, of_cluster: Option<Origin>) -> Result<(), StartError> {
         if self.data_dir.is_none() || self.stored_identity().await?.is_some() {
             return Ok(());
         }
-        let origin = self.origin_of_backup().await?.unwrap_or_default();
+        let own = self.origin_of_backup().await?;
+        // The file may have arrived while the node was looking for its cluster.
+        if own.is_some() && of_cluster.is_some() && own != of_cluster {
+            return Err(self.other_origin());
+        }
+        let is_of_cluster = of_cluster.is_some();
+        let origin = Recorded { origin: of_cluster.or(own).unwrap_or_default(), is_of_cluster };
         if self.backup.take().is_some() {
             log_skipped();
         }
@@ -137,13 +150,22 @@ impl<S: StateMachine> Builder<S> {
     }
 
     /// Opens the backup, if this node restores one. Otherwise, records the origin of a new node.
-    pub(super) async fn take_restore(&mut self, id: NodeId) -> Result<Option<Restore>, StartError> {
+    /// `reported` is the one that its seeds have reported.
+    pub(super) async fn take_restore(
+        &mut self,
+        id: NodeId,
+        reported: Option<Origin>,
+    ) -> Result<Option<Restore>, StartError> {
         // With seeds, every other node, including a replacement of the first seed, gets a higher ID.
-        if self.backup.is_none() || (self.seeds.is_some() && id != NodeId(1)) {
-            self.record_origin().await?;
+        let is_founder = !self.bootstrap.is_empty() || (self.seeds.is_some() && id == NodeId(1));
+        if self.backup.is_none() || !is_founder {
+            self.record_origin(if is_founder { Some(Origin::default()) } else { reported }).await?;
             return Ok(None);
         }
-        let origin = Some(self.origin_of_backup().await?.unwrap_or_default());
+        // The contents of a pipe are unknown.
+        let found = self.origin_of_backup().await?;
+        let origin =
+            Some(Recorded { is_of_cluster: found.is_some(), origin: found.unwrap_or_default() });
         let application = Arc::clone(&self.application);
         let backup: Box<dyn ReadSeek> = match self.backup.take() {
             None => return Ok(None),

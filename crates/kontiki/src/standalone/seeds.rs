@@ -121,7 +121,7 @@ impl<S: StateMachine> Builder<S> {
     async fn search(
         &mut self,
         settings: Settings,
-        tcp: &ConfiguredTcp,
+        tcp: &mut ConfiguredTcp,
         fresh: StoreId,
     ) -> Result<IdentityRequest, StartError> {
         // Reporting that this node is empty could let the seeds bootstrap over the last copy.
@@ -140,7 +140,10 @@ impl<S: StateMachine> Builder<S> {
             Ok::<_, StartError>((lock, reservation))
         };
         let (_lock, reservation) = blocking(reserve).await??;
-        let request = tcp.search(Search::new(settings, reservation, random()?)).await;
+        let file = self.origin_of_backup().await?.map(|origin| origin.0);
+        let found = tcp.search(Search::new(settings, reservation, random()?), file).await;
+        let (request, origin) = found.ok_or_else(|| self.other_origin())?;
+        tcp.hints.origin = origin;
         tracing::info!(
             target: targets::START,
             id = %request.node, cluster = format!("{:016x}", request.cluster), "found the cluster",

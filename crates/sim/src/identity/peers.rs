@@ -365,7 +365,11 @@ impl World {
             incarnation: server.incarnation,
             address: Arc::clone(&host.address),
             state: State::Member { cluster: member.local.cluster, invitation },
-            details: Some(Details { id: member.local.id, active: member.summary().active }),
+            details: Some(Details {
+                id: member.local.id,
+                active: member.summary().active,
+                origin: None,
+            }),
         })
     }
 

@@ -220,7 +220,7 @@ mod tests {
             incarnation: 0,
             address: "".into(),
             state: State::Member { cluster: 1, invitation: None },
-            details: Some(Details { id: NodeId(peer), active }),
+            details: Some(Details { id: NodeId(peer), active, origin: None }),
         };
         Rejection {
             peer: NodeId(peer),

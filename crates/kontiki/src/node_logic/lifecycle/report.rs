@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kontiki_raft::{Membership, NodeId, StoreId};
+use kontiki_raft::{Bytes, Membership, NodeId, StoreId};
 
 /// The response to a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,6 +28,9 @@ pub struct Details {
     pub id: NodeId,
     /// See [`Summary::active`](super::history::Summary::active).
     pub active: Option<Arc<Membership>>,
+    /// The digest of the backup or import that the cluster began with. Empty if it began with none, and
+    /// `None` if the member does not know.
+    pub origin: Option<Bytes>,
 }
 
 /// The stage of a node's life.

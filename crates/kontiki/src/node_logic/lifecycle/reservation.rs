@@ -116,7 +116,7 @@ mod tests {
             incarnation: 0,
             address: "a:1".into(),
             state: State::Member { cluster: 5, invitation: Some(invitation) },
-            details: Some(Details { id: NodeId(1), active }),
+            details: Some(Details { id: NodeId(1), active, origin: None }),
         })];
         let seeds = vec!["a:1".to_owned(), "b:1".to_owned()];
         let settings =

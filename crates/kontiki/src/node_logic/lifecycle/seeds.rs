@@ -14,7 +14,7 @@
 use std::sync::Arc;
 
 use kontiki_log::IdentityRequest;
-use kontiki_raft::{Member, MemberRole, Membership, NodeId};
+use kontiki_raft::{Bytes, Member, MemberRole, Membership, NodeId};
 
 use super::{
     enroll::JoinRequest,
@@ -60,6 +60,22 @@ pub enum Next {
     },
     /// Run the next round after a delay. Contains the reason.
     Wait(String),
+}
+
+impl Next {
+    /// Returns the [origin](super::report::Details::origin) of the cluster that this step enters, if a
+    /// member has reported it in `results`.
+    pub(crate) fn origin(&self, results: &[Probed]) -> Option<Bytes> {
+        let entered = match self {
+            Self::Start(identity) => identity.cluster,
+            Self::Request { request, .. } => request.cluster,
+            Self::Confirm | Self::Wait(_) => return None,
+        };
+        let members = results.iter().flatten().filter(
+            |report| matches!(report.state, State::Member { cluster, .. } if cluster == entered),
+        );
+        members.filter_map(|report| report.details.as_ref()).find_map(|it| it.origin.clone())
+    }
 }
 
 /// The search of one process.

@@ -11,7 +11,10 @@ use kontiki_raft::Index;
 
 use crate::{
     FileLog, KnownStores, LogStore, OpenedLog, StartError, StateMachine,
-    backup::{Restore, Target},
+    backup::{
+        Restore, Target,
+        origin::{Origin, Recorded},
+    },
     machine::snapshots::Sessions,
     node_logic::{
         Start,
@@ -53,6 +56,8 @@ pub(super) struct Opened<S: StateMachine> {
     pub(super) guard: Arc<Guard>,
     pub(super) stored: StoredNode<S>,
     pub(super) start: Start,
+    /// The origin of the cluster, if it is known.
+    pub(super) origin: Option<Origin>,
 }
 
 /// The log handles for the worker threads.
@@ -103,6 +108,7 @@ impl Disks {
             }
         };
         let (mut known_stores, mut snapshots) = (KnownStores::in_memory(), None);
+        let origin = self.dir.as_ref().and_then(|dir| Recorded::of_cluster(&*self.disk, dir));
         let mut guard = Guard::default();
         if let Some(dir) = self.dir {
             self.disk.create_dir_all(&dir).map_err(|error| {
@@ -154,6 +160,7 @@ impl Disks {
             guard: Arc::new(guard),
             stored,
             start,
+            origin,
         })
     }
 }
@@ -168,6 +175,7 @@ impl<S: StateMachine> Opened<S> {
     ) -> impl Future<Output = Result<(), StartError>> + use<'a, S> {
         tcp.hints.initial = Arc::new(self.identity.genesis.clone());
         tcp.hints.token_to_join = token_to_join;
+        tcp.hints.origin = self.origin.clone().map(|origin| origin.0);
         tcp.hints.guard = Arc::clone(&self.guard);
         let id = self.identity.node;
         let last_index = self.stored.recovered.last.index;

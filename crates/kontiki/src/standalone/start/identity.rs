@@ -11,6 +11,7 @@ use kontiki_raft::{Member, Membership, NodeId, StoreId};
 
 use crate::{
     Builder, Discovered, SessionLimits, StartError, StateMachine, Transport,
+    backup::origin::Origin,
     node_logic::lifecycle::{lineage::cluster_hash, seeds::Settings},
     targets,
     transport::tcp::{ConfiguredTcp, Hints},
@@ -26,6 +27,14 @@ pub(super) enum Network {
 }
 
 impl Network {
+    /// Returns the origin of the cluster, if an empty node has learned it from its seeds.
+    pub(super) fn reported_origin(&self) -> Option<Origin> {
+        match self {
+            Self::Tcp(tcp) => tcp.hints.origin.clone().map(Origin),
+            Self::Custom(_) => None,
+        }
+    }
+
     pub(super) fn into_transport(self) -> Box<dyn Transport> {
         match self {
             Self::Tcp(tcp) => tcp,

@@ -61,7 +61,7 @@ pub(super) struct Ready<S: StateMachine> {
 impl<S: StateMachine> Ready<S> {
     pub(super) async fn start(self, transport: Box<dyn Transport>) -> Result<Raft<S>, StartError> {
         let Self { config, settings, clock, listen, opened, group, span, .. } = self;
-        let Opened { identity, log, known_stores, guard, stored, start } = opened;
+        let Opened { identity, log, known_stores, guard, stored, start, .. } = opened;
         let snapshots = stored.snapshots.clone();
         let identity =
             NodeIdentity { id: identity.node, cluster: identity.cluster, store: identity.store };

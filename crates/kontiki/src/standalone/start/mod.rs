@@ -78,7 +78,7 @@ impl<S: StateMachine> Builder<S> {
         let is_sole_founder = self.is_sole_founder(seeds.as_ref());
         let token_to_join = seeds.as_ref().map(|_| token);
         let (mut network, request, listen) = self.find_identity(seeds).await?;
-        let restore = self.take_restore(request.node).await?;
+        let restore = self.take_restore(request.node, network.reported_origin()).await?;
         self.config.id = request.node;
         let clock = self.clock.take().unwrap_or_else(|| Arc::new(MonotonicClock::new()));
         let can_save = self.data_dir.is_some();

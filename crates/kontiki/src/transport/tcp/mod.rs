@@ -128,6 +128,8 @@ pub(crate) struct Hints {
     pub(crate) initial: Arc<Membership>,
     /// The hash of the cluster token, if nodes may ask to join.
     pub(crate) token_to_join: Option<u64>,
+    /// See [`Details::origin`](crate::node_logic::lifecycle::report::Details::origin).
+    pub(crate) origin: Option<Bytes>,
     pub(crate) snapshot_buffer_bytes: Option<usize>,
 }
 
@@ -182,6 +184,7 @@ struct Shared {
     guard: Arc<Guard>,
     initial: Arc<Membership>,
     token_to_join: Option<u64>,
+    origin: Option<Bytes>,
     responses: Mutex<Responses>,
     /// The listener's address, for peers whose membership does not include this node.
     bound: String,
@@ -372,6 +375,7 @@ impl TcpLinks {
             guard: hints.guard,
             initial: hints.initial,
             token_to_join: hints.token_to_join,
+            origin: hints.origin,
             responses: Mutex::default(),
             bound: listener.address()?,
             incarnation,

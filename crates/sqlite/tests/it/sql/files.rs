@@ -1,14 +1,21 @@
 //! Imports, exports and restores.
 
-use std::{fs, path::Path, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use kontiki_sqlite::{
-    ExportError, export_backup,
+    Db, ExportError, export_backup,
     rusqlite::{self, Connection, functions::FunctionFlags},
     sql::Builder,
 };
 
-use crate::site::{Site, assert_fails, contents, dump, single, stop};
+use crate::{
+    app::soon,
+    site::{Site, assert_fails, contents, dump, single, stop},
+};
 
 const MIGRATIONS: [&str; 3] = [
     "CREATE TABLE posts (id INTEGER PRIMARY KEY, up REFERENCES posts, body, at DEFAULT CURRENT_TIMESTAMP)",
@@ -38,18 +45,9 @@ async fn an_import_founds_a_cluster_once_and_leaves_the_file_unchanged() {
     let expected = contents(&nodes).await;
     assert_eq!(files(), before);
 
-    for node in &nodes {
-        // A joint membership still needs the founder.
-        let is_complete = async || {
-            let membership = node.raft().status().await.unwrap().membership;
-            !membership.is_joint() && membership.voters().count() == 3
-        };
-        crate::app::soon(async { while !is_complete().await {} }).await;
-    }
     let founder = (0..3).min_by_key(|at| &site.seeds[*at]).unwrap();
-    nodes[founder].clone().shutdown().await.unwrap();
-    fs::remove_dir_all(site.path(&founder.to_string())).unwrap();
-    nodes[founder] = crate::app::soon(configure(site.node(founder)).start()).await.unwrap();
+    wipe(&site, &nodes, founder).await;
+    nodes[founder] = soon(configure(site.node(founder)).start()).await.unwrap();
     assert_eq!(contents(&nodes).await, expected);
 
     stop(nodes).await;
@@ -362,6 +360,101 @@ async fn an_import_or_a_restore_fails_on_the_directory_of_a_rehearsal() {
     assert_fails(node().import(&plain, 1).start().await, "did not begin with");
     assert_fails(node().restore(&backup).start().await, "did not begin with");
     node().start().await.unwrap();
+}
+
+/// Writes a database that has `rows` posts, and returns its path.
+fn write_posts(site: &Site, rows: usize) -> PathBuf {
+    let path = site.path(&format!("{rows}.db"));
+    let db = Connection::open(&path).unwrap();
+    db.execute_batch(MIGRATIONS[0]).unwrap();
+    db.execute_batch(&[INSERT, ";"].concat().repeat(rows)).unwrap();
+    path
+}
+
+/// Waits until the cluster has three voters and no other member.
+async fn until_complete(nodes: &[Db]) {
+    for node in nodes {
+        let is_complete = async || {
+            let membership = node.raft().status().await.unwrap().membership;
+            let sizes = [membership.voters().count(), membership.members.len()];
+            !membership.is_joint() && sizes == [3, 3]
+        };
+        soon(async { while !is_complete().await {} }).await;
+    }
+}
+
+async fn wipe(site: &Site, nodes: &[Db], at: usize) {
+    until_complete(nodes).await;
+    nodes[at].clone().shutdown().await.unwrap();
+    fs::remove_dir_all(site.path(&at.to_string())).unwrap();
+}
+
+#[tokio::test]
+async fn an_empty_seed_with_a_file_does_not_join_a_running_rehearsal() {
+    for began_empty in [true, false] {
+        let site = Site::new(3);
+        let [test, real] = [1, 2].map(|rows| write_posts(&site, rows));
+        let rehearsal = |node: Builder| match began_empty {
+            true => node.migrations([MIGRATIONS[0]]),
+            false => node.migrations([MIGRATIONS[0]]).import(&test, 1),
+        };
+        let nodes = site.start(rehearsal).await;
+        let backup = site.path("backup");
+        nodes[0].raft().backup(fs::File::create(&backup).unwrap()).await.unwrap();
+        // Only members that have learned the origin from the founder remain.
+        let founder = (0..3).min_by_key(|at| &site.seeds[*at]).unwrap();
+        wipe(&site, &nodes, founder).await;
+        let survivor = &nodes[(founder + 1) % 3];
+        let next_id = async || survivor.raft().status().await.unwrap().membership.next_id;
+        let before = next_id().await;
+
+        let node = || site.node(founder).migrations([MIGRATIONS[0]]);
+        assert_fails(soon(node().import(&real, 1).start()).await, "did not begin with");
+        assert_fails(soon(node().restore(&backup).start()).await, "did not begin with");
+        survivor.execute(INSERT, ()).await.unwrap();
+        assert_eq!(next_id().await, before, "the node has asked to join");
+        soon(rehearsal(site.node(founder)).start()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn members_that_joined_without_the_file_know_the_origin_of_their_cluster() {
+    let site = Site::new(3);
+    let [real, other] = [1, 2].map(|rows| write_posts(&site, rows));
+    let plain = |at| site.node(at).migrations([MIGRATIONS[0]]);
+    let mut nodes = site.start(|node| node.migrations([MIGRATIONS[0]]).import(&real, 1)).await;
+    wipe(&site, &nodes, 1).await;
+    nodes[1] = soon(plain(1).start()).await.unwrap();
+    wipe(&site, &nodes, 2).await;
+    nodes[2] = soon(plain(2).import(site.path("missing"), 1).start()).await.unwrap();
+
+    wipe(&site, &nodes, 0).await;
+    assert_fails(soon(plain(0).import(&other, 1).start()).await, "did not begin with");
+    nodes[0] = soon(plain(0).import(&real, 1).start()).await.unwrap();
+    until_complete(&nodes).await;
+    stop(nodes).await;
+    let nodes = site.start(|node| node.migrations([MIGRATIONS[0]]).import(&real, 1)).await;
+    assert_eq!(nodes[1].query_one::<i64>("SELECT count(*) FROM posts", ()).await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn any_file_joins_a_cluster_of_unknown_origin() {
+    let site = Site::new(3);
+    let files = [1, 2].map(|rows| write_posts(&site, rows));
+    let plain = |node: Builder| node.migrations([MIGRATIONS[0]]);
+    let nodes = site.start(plain).await;
+    contents(&nodes).await;
+    stop(nodes).await;
+    // An earlier release has no record.
+    for at in 0..3 {
+        fs::remove_file(site.path(&format!("{at}/raft/origin"))).unwrap();
+    }
+    let mut nodes = site.start(plain).await;
+    // The second node must not take the file of the first for the origin of the cluster.
+    for (at, file) in files.iter().enumerate() {
+        wipe(&site, &nodes, at).await;
+        nodes[at] = soon(plain(site.node(at)).import(file, 1).start()).await.unwrap();
+    }
 }
 
 #[cfg(feature = "tls")]

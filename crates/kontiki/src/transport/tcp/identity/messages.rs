@@ -95,11 +95,15 @@ pub(super) fn encode_report(report: &Report) -> Vec<u8> {
         put_membership(&mut buf, initial);
         put_membership(&mut buf, current);
     }
-    if let Some(Details { id, active }) = &report.details {
+    if let Some(Details { id, active, origin }) = &report.details {
         put(&mut buf, id.get());
         buf.push(u8::from(active.is_some()));
         if let Some(active) = active {
             put_membership(&mut buf, active);
+        }
+        buf.push(u8::from(origin.is_some()));
+        if let Some(origin) = origin {
+            put_bytes(&mut buf, origin);
         }
     }
     buf
@@ -131,7 +135,9 @@ pub(super) fn decode_report(mut reader: Reader) -> Result<Report, DecodeError> {
     if !reader.0.is_empty() {
         let id = NodeId(reader.number()?);
         let active = if reader.bool()? { Some(Arc::new(reader.membership()?)) } else { None };
-        details = Some(Details { id, active });
+        let has_origin = !reader.0.is_empty() && reader.bool()?;
+        let origin = if has_origin { Some(reader.bytes()?) } else { None };
+        details = Some(Details { id, active, origin });
     }
     Ok(Report { store, incarnation, address, state, details })
 }
@@ -221,11 +227,24 @@ mod tests {
                 Report { store, incarnation: 5, address: address.clone(), state, details: None };
             assert_round_trip(&report, &encode_report(&report), decode_report);
             for active in [None, Some(Arc::new(Membership::of_voters([(NodeId(6), "c:1")])))] {
-                let details = Some(Details { id: NodeId(6), active });
-                let detailed = Report { details, ..report.clone() };
-                let encoded = encode_report(&detailed);
-                assert!(encoded.starts_with(&encode_report(&report)), "0.1.3 reads only that part");
-                assert_eq!(decode_report(Reader(encoded.into())).unwrap(), detailed);
+                let with = |origin| {
+                    let details = Details { id: NodeId(6), active: active.clone(), origin };
+                    Report { details: Some(details), ..report.clone() }
+                };
+                // 0.1.5 sends and reads only this part.
+                let mut released = encode_report(&with(None));
+                released.pop();
+                assert!(
+                    released.starts_with(&encode_report(&report)),
+                    "0.1.3 reads only that part"
+                );
+                assert_eq!(decode_report(Reader(released.clone().into())).unwrap(), with(None));
+                for origin in [None, Some(Bytes::new()), Some(Bytes::from_static(&[7; 32]))] {
+                    let detailed = with(origin);
+                    let encoded = encode_report(&detailed);
+                    assert!(encoded.starts_with(&released));
+                    assert_eq!(decode_report(Reader(encoded.into())).unwrap(), detailed);
+                }
             }
         }
     }

@@ -69,7 +69,11 @@ impl Shared {
             incarnation: self.incarnation,
             address: self.own_address(),
             state: State::Member { cluster: self.local.cluster, invitation },
-            details: Some(Details { id: self.local.id, active: self.guard.summary().active }),
+            details: Some(Details {
+                id: self.local.id,
+                active: self.guard.summary().active,
+                origin: self.origin.clone(),
+            }),
         }
     }
 

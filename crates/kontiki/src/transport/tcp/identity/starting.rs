@@ -5,7 +5,7 @@ use std::{
     convert::Infallible, future::poll_fn, io::ErrorKind, sync::Arc, task::Poll, time::Duration,
 };
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use kontiki_log::IdentityRequest;
 use tokio::{
     sync::watch,
@@ -49,8 +49,13 @@ const NO_QUORUM: &str = "its cluster has not added this node in time, and may ha
 const CONNECTIONS_MAX: usize = 64;
 
 impl ConfiguredTcp {
-    /// Runs `search` until the node has an identity.
-    pub(crate) async fn search(&self, mut search: Search) -> IdentityRequest {
+    /// Runs `search` until the node has an identity. Also returns the [origin](Details::origin) of its
+    /// cluster. Returns `None`, before it joins, if that is known to differ from `file`.
+    pub(crate) async fn search(
+        &self,
+        mut search: Search,
+        file: Option<Bytes>,
+    ) -> Option<(IdentityRequest, Option<Bytes>)> {
         let report = watch::Sender::new(search.report());
         let seeds: Vec<String> = search.peers().cloned().collect();
         // Reused across rounds, because a DNS lookup may outlast a round.
@@ -59,14 +64,19 @@ impl ConfiguredTcp {
         let rounds = async {
             let mut last_logged = String::new();
             loop {
-                let next = search.on_round(&self.probe_all(&peers).await);
+                let results = self.probe_all(&peers).await;
+                let next = search.on_round(&results);
+                let origin = next.origin(&results);
+                if file.is_some() && origin.is_some() && file != origin {
+                    return None;
+                }
                 report.send_replace(search.report());
                 let why = match next {
-                    Next::Start(identity) => return identity,
+                    Next::Start(identity) => return Some((identity, origin)),
                     Next::Confirm => continue,
                     Next::Request { peer, request } => match self.join(&peers[peer], request).await
                     {
-                        Ok(identity) => return identity,
+                        Ok(identity) => return Some((identity, origin)),
                         Err(why) => format!("cannot join through the seed {}: {why}", seeds[peer]),
                     },
                     Next::Wait(why) => why,
@@ -92,7 +102,7 @@ impl ConfiguredTcp {
             incarnation,
             address: place.advertised.unwrap_or_default().into(),
             state: State::Member { cluster: record.cluster, invitation: None },
-            details: Some(Details { id: place.id, active: None }),
+            details: Some(Details { id: place.id, active: None, origin: None }),
         });
         let report = self.responding(own.subscribe(), probe(&recorded)).await;
         let cause = record.on_own_address(place.id, incarnation, &report.ok()?)?;
