@@ -161,9 +161,13 @@ impl Search {
         }
     }
 
-    /// Ends the open crossing once no later change can be much older than the requested time.
+    /// Whether no later change can be much older than the requested time.
+    const fn is_proven(&self) -> bool {
+        self.time <= self.floor.saturating_add(TOLERANCE_MILLIS)
+    }
+
     fn close_if_proven(&mut self) {
-        if self.time <= self.floor.saturating_add(TOLERANCE_MILLIS) {
+        if self.is_proven() {
             self.close();
         }
     }
@@ -182,7 +186,8 @@ impl Search {
             open.is_uncertain = true;
         } else if self.previous.is_some_and(|it| it.time == self.time) {
             let first = self.disputed_from.unwrap_or(self.here);
-            self.open = Some(Crossing { first, last: first, is_uncertain: false, by: self.time });
+            let is_uncertain = !self.is_proven();
+            self.open = Some(Crossing { first, last: first, is_uncertain, by: self.time });
         } else if self.disputed_from.is_some() && self.here.time == self.time {
             self.guesses.push(self.here);
         }
@@ -314,6 +319,12 @@ mod tests {
             search.end_range(1);
             assert_eq!(search.finish().is_ok(), is_certain, "{not_before}");
         }
+    }
+
+    #[test]
+    fn the_last_time_of_an_archive_needs_a_lower_bound_too() {
+        assert_eq!(search("10 12..60", 60), Err(vec![2]));
+        assert_eq!(search("10 55..60", 60), Ok(2));
     }
 
     #[test]
