@@ -49,11 +49,10 @@ async fn count_to(node: &Raft<List>, count: usize) {
 #[tokio::test]
 async fn a_sole_member_refuses_a_log_whose_last_block_was_zeroed_after_a_shutdown() {
     let cluster = Cluster::new(1);
+    // A start records the end too, so the last block must have only writes that follow it.
+    cluster.start(1).await.shutdown().await.unwrap();
     let node = cluster.start(1).await;
-    count_to(&node, 50).await;
-    node.shutdown().await.unwrap();
-    let node = cluster.start(1).await;
-    assert_eq!(node.propose("one more").await.unwrap().response, 51);
+    count_to(&node, 100).await;
     node.shutdown().await.unwrap();
 
     zero_last_block(&cluster, 1);
