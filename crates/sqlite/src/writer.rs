@@ -244,6 +244,7 @@ impl Writer {
         let bytes =
             || self.trusted(|db| db.query_one(BYTES, [], |row| row.get(0))).map(i64::unsigned_abs);
         self.write(|tx| {
+            self.guard().begin_rehearsal();
             let before = bytes()?;
             work(tx)?;
             self.trusted(Connection::cache_flush)?;

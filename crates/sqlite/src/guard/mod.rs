@@ -4,6 +4,7 @@ pub(crate) mod authorizer;
 pub(crate) mod clock;
 mod drops;
 pub(crate) mod foreign_keys;
+mod full_text;
 pub(crate) mod functions;
 mod state;
 
@@ -27,6 +28,7 @@ use self::{
     clock::{Clock, OWN_TRIGGERS},
     drops::Drops,
     foreign_keys::Cascade,
+    full_text::{Indexes, merging_indexes},
     functions::override_functions,
     state::{Findings, Observed, Residue, Schema, Transaction},
 };
@@ -62,6 +64,8 @@ pub(crate) struct Guard {
     rules: Cell<Rules>,
     step: Cell<Step>,
     transaction: Cell<Transaction>,
+    /// Whether the transaction only decides what is logged, so that any release may refuse more in it.
+    is_rehearsal: Cell<bool>,
     /// As of the start of the command. `None` after a change, and under the first rules.
     schema: RefCell<Option<Schema>>,
 }
@@ -93,6 +97,7 @@ impl Guard {
             rules: Cell::default(),
             step: Cell::new(Step::Command),
             transaction: Cell::default(),
+            is_rehearsal: Cell::new(false),
             schema: RefCell::default(),
         };
         let shared = Arc::clone(&guard.shared);
@@ -116,7 +121,8 @@ impl Guard {
             if shared.is_trusted.load(Relaxed) && table == RESET_TABLE {
                 return;
             }
-            let findings = &mut shared.observed().command;
+            let Observed { command: findings, full_text, .. } = &mut *shared.observed();
+            full_text.on_row_change(action, table, rowid);
             findings.has_last_rowid |= rowid == i64::MAX && action != Action::SQLITE_DELETE;
             findings.drops.on_row_change(table);
             if action != Action::SQLITE_DELETE {
@@ -142,6 +148,8 @@ impl Guard {
 
     pub(crate) fn reset(&self) {
         self.shared.observed().command = Findings::default();
+        self.shared.observed().full_text = Indexes::default();
+        self.is_rehearsal.set(false);
         self.clock.reset();
         if self.transaction.take().has_changed_schema {
             self.schema.take();
@@ -150,6 +158,11 @@ impl Guard {
         if self.rules() < Rules::THIRD {
             self.clock.forget_schema();
         }
+    }
+
+    /// Until the next [`reset`](Self::reset), also rejects the steps whose commit could fail.
+    pub(crate) fn begin_rehearsal(&self) {
+        self.is_rehearsal.set(true);
     }
 
     /// Call this between transactions. A rollback does not reset the planner's statistics, which decide
@@ -166,16 +179,18 @@ impl Guard {
         Ok(())
     }
 
-    /// Whether [`settle`](Self::settle) must run before the next command.
+    /// Whether the transaction must end before the next command: [`settle`](Self::settle) must run, or a
+    /// full-text index must merge while it still has its name.
     pub(crate) fn is_unsettled(&self) -> bool {
         let observed = self.shared.observed();
-        observed.connection.is_unsettled && Rules::THIRD <= observed.rules
+        (observed.connection.is_unsettled || observed.full_text.has_filled())
+            && Rules::THIRD <= observed.rules
     }
 
     /// Reads the schema and its statistics again after a command has changed them. What `ANALYZE` or
     /// `ALTER TABLE` leaves in memory differs from what a restarted node reads, and so would its plans.
     fn settle(&self, db: &Connection) -> rusqlite::Result<()> {
-        if !self.is_unsettled() {
+        if self.rules() < Rules::THIRD || !self.shared.observed().connection.is_unsettled {
             return Ok(());
         }
         if !db.is_autocommit() {
@@ -257,6 +272,7 @@ impl Guard {
             if rules < Rules::THIRD && self.has_virtual_tables() {
                 flush(tx)?;
             }
+            self.follow_full_text(tx)?;
             if tx.last_insert_rowid() != 0 {
                 tx.prepare_cached(RESET_ROWID)?.execute([])?;
             }
@@ -265,6 +281,18 @@ impl Guard {
             }
             Ok(())
         })
+    }
+
+    fn follow_full_text(&self, tx: &Connection) -> rusqlite::Result<()> {
+        let schema = self.schema.borrow();
+        let merging = merging_indexes(tx, schema.as_ref().map_or(&[], |schema| &schema.full_text))?;
+        let indexes = &mut self.shared.observed().full_text;
+        // The migrations of one upgrade are committed together.
+        if self.step.get() == Step::Command {
+            *indexes = Indexes::default();
+        }
+        indexes.on_step(merging);
+        Ok(())
     }
 
     /// Empties the statement cache if compiling a statement again could give another result, or if it
@@ -308,6 +336,13 @@ impl Guard {
         // If a full-text index cannot take the terms, that must abort the command that has added them.
         if (self.has_virtual_tables() || findings.has_named_table) && Rules::THIRD <= self.rules() {
             self.trusted(|| flush(tx))?;
+        }
+        if self.is_rehearsal.get() {
+            let indexes = &self.shared.observed().full_text;
+            match self.step.get() {
+                Step::Command => indexes.check_command()?,
+                _ => indexes.check_upgrade()?,
+            }
         }
         if findings.has_named_table && self.has_second_rules() {
             self.trusted(|| check_names(tx))?;

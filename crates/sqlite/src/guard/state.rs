@@ -6,7 +6,10 @@ use rusqlite::{
     hooks::{AuthAction, AuthContext},
 };
 
-use super::drops::{Drops, rowless_tables};
+use super::{
+    drops::{Drops, rowless_tables},
+    full_text::{Indexes, list_indexes},
+};
 
 const VIRTUAL_TABLES: &str = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND rootpage = 0";
 
@@ -15,6 +18,7 @@ const VIRTUAL_TABLES: &str = "SELECT 1 FROM sqlite_schema WHERE type = 'table' A
 pub(super) struct Observed {
     pub(super) rules: Rules,
     pub(super) command: Findings,
+    pub(super) full_text: Indexes,
     pub(super) connection: Residue,
 }
 
@@ -47,6 +51,8 @@ pub(super) struct Schema {
     /// The tables without rowids.
     pub(super) rowless: Vec<String>,
     pub(super) has_virtual_tables: bool,
+    /// The FTS3 and FTS4 tables that may have `automerge`.
+    pub(super) full_text: Vec<String>,
 }
 
 /// What commands may have left in the connection, even if they were rolled back.
@@ -69,7 +75,7 @@ pub(super) struct Residue {
 impl Observed {
     /// Records an action of a statement that is being compiled, whether or not it is allowed.
     pub(super) fn on_action(&mut self, context: &AuthContext<'_>) {
-        let Self { rules, command, connection } = self;
+        let Self { rules, command, full_text, connection } = self;
         let action = context.action;
         command.has_changed_tables |=
             matches!(action, AuthAction::CreateTable { .. } | AuthAction::AlterTable { .. });
@@ -78,6 +84,7 @@ impl Observed {
         command.has_unwatched_table |=
             Rules::THIRD <= *rules && matches!(action, AuthAction::DropTempTrigger { .. });
         command.drops.on_action(context);
+        full_text.on_action(action);
         connection.has_compiled_definition |= is_definition(action);
         connection.has_analyzed |= changes_statistics(action);
         connection.is_unsettled |= changes_schema(action) || changes_statistics(action);
@@ -93,7 +100,8 @@ impl Observed {
 impl Schema {
     pub(super) fn read(tx: &Connection) -> rusqlite::Result<Self> {
         let has_virtual_tables = tx.prepare(VIRTUAL_TABLES)?.exists([])?;
-        Ok(Self { rowless: rowless_tables(tx)?, has_virtual_tables })
+        let full_text = if has_virtual_tables { list_indexes(tx)? } else { Vec::new() };
+        Ok(Self { rowless: rowless_tables(tx)?, has_virtual_tables, full_text })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use kontiki::db::{Database as _, Persistent, Rules};
+use kontiki::db::{Database as _, Interrupt, Persistent, Rules, Step};
 use kontiki_sim::{Dice, Draws, Stream};
 use kontiki_sqlite::Sqlite;
 
@@ -79,6 +79,67 @@ fn a_full_text_index_can_be_dropped_in_the_batch_that_has_filled_it() {
     let responses =
         apply(&mut machine, &[fill, fill, fill, fill, "CREATE TABLE z (a)", "DROP TABLE f"]);
     assert_eq!(responses.unwrap(), ["None"; 6]);
+}
+
+const MERGING: &str =
+    "CREATE VIRTUAL TABLE f USING fts4(t); INSERT INTO f (f) VALUES ('automerge=2')";
+const FILL_INDEX: &str = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 4000)
+    INSERT INTO f SELECT hex(i * 7919) || 'abcdefghijklmnopqrstuvwxyz' FROM n";
+const RENAME_INDEX: &str = "ALTER TABLE f RENAME TO g";
+
+#[test]
+fn a_full_text_index_can_be_renamed_in_the_batch_that_has_filled_it() {
+    for last in [RENAME_INDEX, "ALTER TABLE items ADD b | DROP TABLE f"] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut machine = started(dir.path(), 1);
+        apply(&mut machine, &[&MERGING.replace(';', " |")]).unwrap();
+        assert_eq!(apply(&mut machine, &[FILL_INDEX, &insert("a"), last]).unwrap()[2], "None");
+    }
+}
+
+#[test]
+fn a_rehearsal_refuses_the_command_whose_commit_would_merge_a_missing_index() {
+    let plain = "CREATE VIRTUAL TABLE f USING fts4(t)";
+    let moved = format!("{MERGING}; ALTER TABLE f RENAME TO e");
+    // The schema, the commands, and whether the last of them is refused.
+    let cases: [(&str, &[&[&str]], bool); 9] = [
+        (MERGING, &[&[FILL_INDEX, RENAME_INDEX]], true),
+        (MERGING, &[&[FILL_INDEX, "CREATE TABLE a (b); ALTER TABLE a ADD c; DROP TABLE f"]], true),
+        ("", &[&[MERGING, FILL_INDEX, RENAME_INDEX]], true),
+        (&moved, &[&["ALTER TABLE e RENAME TO f", FILL_INDEX, RENAME_INDEX]], true),
+        (MERGING, &[&[FILL_INDEX], &[RENAME_INDEX]], false),
+        (MERGING, &[&["DROP TABLE f", MERGING, FILL_INDEX]], false),
+        (MERGING, &[&["ALTER TABLE f RENAME TO e", plain, FILL_INDEX, RENAME_INDEX]], false),
+        (plain, &[&[FILL_INDEX, RENAME_INDEX]], false),
+        ("CREATE VIRTUAL TABLE f USING fts5(t)", &[&[FILL_INDEX, RENAME_INDEX]], false),
+    ];
+    for (schema, commands, is_refused) in cases {
+        let dir = tempfile::tempdir().unwrap();
+        let mut database = Sqlite::open(dir.path().join("db")).unwrap();
+        database.set_rules(Rules::LATEST);
+        let run = |tx: &rusqlite::Connection, sql: &str| {
+            database.begin_step(tx, Step::Command, &Interrupt::default()).unwrap();
+            database.check(tx, tx.execute_batch(sql).err())
+        };
+        let commit = |sql: &str| {
+            database.write(|tx| {
+                run(tx, sql).unwrap();
+                Ok(Some(Vec::new()))
+            })
+        };
+        commit(schema).unwrap();
+        let commands: Vec<String> = commands.iter().map(|parts| parts.join(";")).collect();
+        let mut result = Ok(());
+        let rehearsed = database.rehearse(|tx| {
+            result = commands.iter().try_for_each(|sql| run(tx, sql));
+            Ok(())
+        });
+        rehearsed.unwrap();
+        // A logged command is not refused. Its commit shows whether the rehearsal is right.
+        assert_eq!(commands.iter().any(|sql| commit(sql).is_err()), is_refused, "{commands:?}");
+        let reason = result.err().map(|error| error.to_string());
+        assert_eq!(reason.map(|why| why.contains("automerge")), is_refused.then_some(true));
+    }
 }
 
 #[test]
