@@ -87,6 +87,15 @@ impl Clock {
         self.state().calls = None;
     }
 
+    /// Call this if the schema has moved `from` one version `to` another without any new call.
+    pub(super) fn keep_schema(&self, from: i64, to: i64) {
+        if let Some((version, _)) = &mut self.state().calls
+            && *version == from
+        {
+            *version = to;
+        }
+    }
+
     /// Creates temporary triggers for the `rowless` tables that call date functions, because SQLite's hook
     /// does not report their rows. A table on which that fails is scanned instead.
     pub(super) fn watch(&self, tx: &Connection, rowless: &[String]) -> rusqlite::Result<()> {
@@ -332,7 +341,7 @@ fn needs_time(error: &rusqlite::Error) -> bool {
 }
 
 /// Finds the calls of date functions in an index, or in a table's checks and generated columns.
-fn date_calls(sql: &str, is_index: bool) -> Vec<&str> {
+pub(super) fn date_calls(sql: &str, is_index: bool) -> Vec<&str> {
     let tokens = tokens(sql);
     let mut calls = Vec::new();
     // The end of the expression that is being read.

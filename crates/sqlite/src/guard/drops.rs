@@ -163,9 +163,14 @@ impl Drops {
 
 /// Lists the `WITHOUT ROWID` tables. Only they have the columns of an index.
 pub(crate) fn rowless_tables(tx: &Connection) -> rusqlite::Result<Vec<String>> {
-    const SQL: &str = "SELECT name FROM sqlite_schema AS tables
-        WHERE type = 'table' AND EXISTS (SELECT * FROM pragma_index_info(tables.name))";
-    tx.prepare(SQL)?.query_map([], |row| row.get(0))?.collect()
+    rowless_tables_after(tx, i64::MIN)
+}
+
+/// Like [`rowless_tables`], for the definitions that follow `rowid`.
+pub(super) fn rowless_tables_after(tx: &Connection, rowid: i64) -> rusqlite::Result<Vec<String>> {
+    const SQL: &str = "SELECT name FROM sqlite_schema AS tables WHERE ? < rowid AND type = 'table'
+        AND EXISTS (SELECT * FROM pragma_index_info(tables.name))";
+    tx.prepare(SQL)?.query_map([rowid], |row| row.get(0))?.collect()
 }
 
 fn is_rebuilt_empty(tx: &Connection, table: &str) -> rusqlite::Result<bool> {

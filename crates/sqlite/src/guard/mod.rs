@@ -1,5 +1,6 @@
 //! Rejects the SQL whose effects would differ between nodes, or depend on batch boundaries.
 
+mod additions;
 pub(crate) mod authorizer;
 pub(crate) mod clock;
 mod drops;
@@ -24,9 +25,10 @@ use rusqlite::{
 };
 
 use self::{
+    additions::Baseline,
     authorizer::denial,
     clock::{Clock, OWN_TRIGGERS},
-    drops::Drops,
+    drops::{Drops, rowless_tables_after},
     foreign_keys::Cascade,
     full_text::{Indexes, merging_indexes},
     functions::override_functions,
@@ -68,6 +70,10 @@ pub(crate) struct Guard {
     is_rehearsal: Cell<bool>,
     /// As of the start of the command. `None` after a change, and under the first rules.
     schema: RefCell<Option<Schema>>,
+    /// Set while the migrations of this transaction need not read the schema again.
+    baseline: Cell<Option<Baseline>>,
+    /// Whether the names and the foreign keys of the whole schema are known to pass their checks.
+    is_schema_checked: Cell<bool>,
 }
 
 #[derive(Default)]
@@ -99,6 +105,8 @@ impl Guard {
             transaction: Cell::default(),
             is_rehearsal: Cell::new(false),
             schema: RefCell::default(),
+            baseline: Cell::default(),
+            is_schema_checked: Cell::new(false),
         };
         let shared = Arc::clone(&guard.shared);
         connection.authorizer(Some(move |context: AuthContext<'_>| {
@@ -150,6 +158,8 @@ impl Guard {
         self.shared.observed().command = Findings::default();
         self.shared.observed().full_text = Indexes::default();
         self.is_rehearsal.set(false);
+        self.baseline.take();
+        self.is_schema_checked.set(false);
         self.clock.reset();
         if self.transaction.take().has_changed_schema {
             self.schema.take();
@@ -258,8 +268,12 @@ impl Guard {
         tx.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
         self.trusted(|| {
             self.forget_unrepeatable_statements(tx, has_definition)?;
-            if is_unsettled {
-                self.settle(tx)?;
+            let is_migration = step == Step::Migration && Rules::THIRD <= rules;
+            let baseline = self.baseline.take().filter(|_| is_migration);
+            match baseline {
+                _ if !is_unsettled => {}
+                Some(_) => tx.flush_prepared_statement_cache(),
+                None => self.settle(tx)?,
             }
             // A rollback brings them back, so the flag stays set.
             if has_temporary_triggers {
@@ -267,6 +281,9 @@ impl Guard {
             }
             if self.schema.borrow().is_none() {
                 self.schema.replace(Some(Schema::read(tx)?));
+            }
+            if is_migration && let Some(schema) = &*self.schema.borrow() {
+                self.baseline.set(Baseline::read(tx, schema)?);
             }
             // A full-text index would write an earlier command's terms later, and set the last rowid.
             if rules < Rules::THIRD && self.has_virtual_tables() {
@@ -314,6 +331,8 @@ impl Guard {
     /// Returns the result of the command that has just ended with `error`.
     pub(crate) fn check(&self, tx: &Connection, error: Option<Error>) -> rusqlite::Result<()> {
         let findings = std::mem::take(&mut self.shared.observed().command);
+        let baseline = self.baseline.take();
+        let was_checked = self.is_schema_checked.take();
         // The next rowid would be random, or AUTOINCREMENT would report a full disk.
         if findings.has_last_rowid {
             return Err(rejection(LAST_ROWID));
@@ -344,7 +363,48 @@ impl Guard {
                 _ => indexes.check_upgrade()?,
             }
         }
-        if findings.has_named_table && self.has_second_rules() {
+        let baseline = self.trusted(|| self.follow_additions(tx, baseline, &findings))?;
+        let is_checked = was_checked && baseline.is_some();
+        self.check_schema(tx, &findings, is_checked)?;
+        // An ignored insertion advances a sequence without changing a row.
+        if self.has_sequences(tx)?
+            && tx
+                .prepare_cached("SELECT 1 FROM sqlite_sequence WHERE seq = ?")?
+                .exists([i64::MAX])?
+        {
+            return Err(rejection(LAST_ROWID));
+        }
+        self.baseline.set(baseline);
+        self.is_schema_checked.set(is_checked || findings.has_changed_tables);
+        Ok(())
+    }
+
+    /// Returns the next baseline if the migration has only added plain definitions, and records those.
+    fn follow_additions(
+        &self,
+        tx: &Connection,
+        before: Option<Baseline>,
+        findings: &Findings,
+    ) -> rusqlite::Result<Option<Baseline>> {
+        let mut schema = self.schema.borrow_mut();
+        let Some((before, schema)) = before.zip(schema.as_mut()) else { return Ok(None) };
+        if findings.has_revised_schema || !before.has_plain_additions(tx)? {
+            return Ok(None);
+        }
+        let Some(after) = Baseline::read(tx, schema)? else { return Ok(None) };
+        schema.rowless.extend(rowless_tables_after(tx, before.last_rowid)?);
+        self.clock.keep_schema(before.version, after.version);
+        Ok(Some(after))
+    }
+
+    /// If it `is_checked`, the names and the foreign keys are known to pass.
+    fn check_schema(
+        &self,
+        tx: &Connection,
+        findings: &Findings,
+        is_checked: bool,
+    ) -> rusqlite::Result<()> {
+        if findings.has_named_table && self.has_second_rules() && !is_checked {
             self.trusted(|| check_names(tx))?;
         }
         let is_redefined = findings.has_changed_tables
@@ -360,15 +420,9 @@ impl Guard {
             || self.step.get() == Step::Adoption
         {
             self.transaction.set(Transaction { has_sequences: None, has_changed_schema: true });
-            self.check_foreign_keys(tx, &findings.drops)?;
-        }
-        // An ignored insertion advances a sequence without changing a row.
-        if self.has_sequences(tx)?
-            && tx
-                .prepare_cached("SELECT 1 FROM sqlite_sequence WHERE seq = ?")?
-                .exists([i64::MAX])?
-        {
-            return Err(rejection(LAST_ROWID));
+            if !is_checked {
+                self.check_foreign_keys(tx, &findings.drops)?;
+            }
         }
         Ok(())
     }

@@ -31,6 +31,8 @@ pub(super) struct Findings {
     pub(super) has_changed_tables: bool,
     pub(super) has_created_index: bool,
     pub(super) has_named_table: bool,
+    /// Whether it has changed the statistics, or the schema in another way than by adding to it.
+    pub(super) has_revised_schema: bool,
     /// Whether it may have dropped a trigger of the clock.
     pub(super) has_unwatched_table: bool,
     pub(super) drops: Drops,
@@ -81,6 +83,8 @@ impl Observed {
             matches!(action, AuthAction::CreateTable { .. } | AuthAction::AlterTable { .. });
         command.has_created_index |= matches!(action, AuthAction::CreateIndex { .. });
         command.has_named_table |= names_table(action);
+        command.has_revised_schema |=
+            (changes_schema(action) && !is_addition(action)) || changes_statistics(action);
         command.has_unwatched_table |=
             Rules::THIRD <= *rules && matches!(action, AuthAction::DropTempTrigger { .. });
         command.drops.on_action(context);
@@ -118,6 +122,14 @@ fn is_definition(action: AuthAction<'_>) -> bool {
     use AuthAction::{CreateIndex, DropTable, DropVtable};
     names_table(action)
         || matches!(action, CreateIndex { .. } | DropTable { .. } | DropVtable { .. })
+}
+
+fn is_addition(action: AuthAction<'_>) -> bool {
+    use AuthAction::{CreateIndex, CreateTable, CreateTrigger, CreateView};
+    matches!(
+        action,
+        CreateIndex { .. } | CreateTable { .. } | CreateTrigger { .. } | CreateView { .. }
+    )
 }
 
 fn changes_schema(action: AuthAction<'_>) -> bool {

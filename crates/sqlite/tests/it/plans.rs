@@ -1,10 +1,21 @@
 //! The order in which a command visits rows depends neither on restarts nor on batch boundaries.
 
-use std::path::Path;
+use std::{
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::UNIX_EPOCH,
+};
 
-use kontiki::db::{Database as _, Interrupt, Persistent, Rules, Step};
+use kontiki::{
+    Context, EntryId,
+    db::{Database as _, Interrupt, Persistent, Rules, Step},
+};
 use kontiki_sim::{Dice, Draws, Stream};
 use kontiki_sqlite::Sqlite;
+use rusqlite::{functions::FunctionFlags, types::Value};
 
 use crate::{
     adapter::apply,
@@ -178,4 +189,90 @@ fn a_watched_table_can_disappear_in_a_snapshot_or_under_earlier_rules() {
         database.set_rules(Rules::THIRD);
         run(&database, "CREATE TABLE other (a)");
     }
+}
+
+/// Runs each script as one `step` of a transaction. Returns the first error, or the rows of `probe`.
+fn run_steps(database: &mut Sqlite, step: Step, scripts: &[String], probe: &str) -> String {
+    database.set_rules(Rules::LATEST);
+    let context = Context::new(EntryId::ZERO, 1).with_time_and_seed(UNIX_EPOCH, [0; 32]);
+    let mut outcome = String::new();
+    let written = database.write(|tx| {
+        for (at, sql) in scripts.iter().enumerate() {
+            database.begin_step(tx, step, &Interrupt::default())?;
+            database.set_context(&context);
+            if let Err(error) = database.check(tx, tx.execute_batch(sql).err()) {
+                outcome = format!("{at}: {error}");
+                return Ok(None);
+            }
+        }
+        outcome = format!("{:?}", tx.query_one(probe, [], |row| row.get::<_, Value>(0)).unwrap());
+        Ok(None)
+    });
+    written.map(|()| outcome).unwrap()
+}
+
+/// The schema is checked and read again after each command, but not after each migration.
+#[test]
+fn migrations_that_only_add_definitions_have_the_results_of_commands() {
+    let first = format!(
+        "CREATE TABLE log (a); CREATE TABLE t (a, b, c); {};
+         CREATE TABLE days (k PRIMARY KEY, d CHECK (date(d))) WITHOUT ROWID",
+        FILL[0]
+    );
+    let harmless = [
+        "CREATE TABLE n# (id INTEGER PRIMARY KEY, a UNIQUE, up REFERENCES n0); INSERT INTO n# (a) VALUES (1)",
+        "CREATE TABLE n# (id INTEGER PRIMARY KEY AUTOINCREMENT); INSERT INTO n# DEFAULT VALUES",
+        "CREATE TABLE p# (id PRIMARY KEY); INSERT INTO p# VALUES (1)",
+        "CREATE INDEX a# ON t (a, c)",
+        "CREATE INDEX b# ON t (b, c DESC)",
+        "CREATE TRIGGER r# AFTER INSERT ON days BEGIN INSERT INTO log VALUES ('r#'); END",
+        "CREATE VIEW v# AS SELECT * FROM t",
+        "INSERT INTO log SELECT c FROM t WHERE a = 1 AND b = 1 LIMIT 1",
+        "INSERT INTO days VALUES (#, date('now'))",
+    ];
+    // Each is a series of steps.
+    let last = [
+        "ANALYZE | CREATE INDEX late ON t (b) | ANALYZE; INSERT INTO log SELECT tbl || ifnull(idx, '') FROM sqlite_stat1",
+        "ALTER TABLE t ADD d | CREATE TABLE u (a) | INSERT INTO log SELECT c FROM t WHERE a = 1 AND b = 1 LIMIT 1",
+        "CREATE TABLE u (a REFERENCES t DEFERRABLE INITIALLY DEFERRED)",
+        "CREATE TABLE u (a REFERENCES _Kontiki)",
+        "CREATE VIEW Pragma_Table_List AS SELECT 1",
+        "CREATE TABLE u (a CHECK (a < CURRENT_TIME))",
+        "CREATE TABLE u (k PRIMARY KEY, d) WITHOUT ROWID | CREATE INDEX i ON u (date(d)) | INSERT INTO u VALUES (1, 'now')",
+        "INSERT INTO days VALUES (-1, 'now')",
+        "CREATE TABLE u (k PRIMARY KEY) | CREATE TABLE w (k PRIMARY KEY REFERENCES u ON DELETE CASCADE) WITHOUT ROWID;
+         INSERT INTO u VALUES (1); INSERT INTO w VALUES (1) | DROP TABLE u",
+    ];
+    let dir = tempfile::tempdir().unwrap();
+    let mut database = Sqlite::open(dir.path().join("db")).unwrap();
+    for (seed, last) in (0..27).zip(last.iter().cycle()) {
+        let mut rng = Draws::new(Dice::new(seed), Stream::Client, 0);
+        let mut scripts =
+            vec![first.clone(), "CREATE TABLE n0 (id INTEGER PRIMARY KEY)".to_owned()];
+        scripts.extend((1..25).map(|at| rng.pick(&harmless).replace('#', &at.to_string())));
+        scripts.extend(last.split(" | ").map(str::to_owned));
+        let probe = "SELECT group_concat(a) FROM log";
+        let expected = run_steps(&mut database, Step::Command, &scripts, probe);
+        assert_eq!(run_steps(&mut database, Step::Migration, &scripts, probe), expected);
+        let is_last = expected.starts_with(&format!("{}:", scripts.len() - 1));
+        assert!(is_last || expected.starts_with("Text"), "{expected}");
+    }
+}
+
+#[test]
+fn migrations_that_only_add_definitions_do_not_check_the_earlier_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let checked = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&checked);
+    // The search for deferred keys calls this for each table.
+    let database = Sqlite::open_with(dir.path().join("db"), move |db| {
+        let counter = Arc::clone(&counter);
+        db.create_scalar_function("like", 2, FunctionFlags::SQLITE_UTF8, move |_| {
+            counter.fetch_add(1, Relaxed);
+            Ok(false)
+        })
+    });
+    let scripts: Vec<_> = (0..50).map(|at| format!("CREATE TABLE t{at} (a UNIQUE)")).collect();
+    assert_eq!(run_steps(&mut database.unwrap(), Step::Migration, &scripts, "SELECT NULL"), "Null");
+    assert!((1..50).contains(&checked.load(Relaxed)), "{checked:?}");
 }
