@@ -9,15 +9,18 @@ use std::{
 };
 
 use kontiki::{
-    Context, EntryId, Index, Raft, StateMachine as _,
+    Context, EntryId, Index, Raft, Retry, StateMachine as _,
     db::{Database as _, DatabaseError, ErrorClass, Interrupt, Persistent, Rules, Step},
 };
 use rusqlite::{Connection, functions::FunctionFlags, limits::Limit};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
     Error, Extension, Local, Sql,
-    migrations::{self, Scripts},
+    migrations::{
+        self, Scripts,
+        empty_copy::{Mistake, Schema},
+    },
 };
 use crate::{
     Abort, Db, Sqlite,
@@ -32,6 +35,9 @@ const VALUE_BYTES_MAX: i32 = 64 << 20;
 /// How long `start` waits for the cluster to migrate. In a rolling upgrade, only the last node sees that.
 const MIGRATION_WAIT: Duration = Duration::from_secs(5);
 const MIGRATION_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long `start` waits for the current schema instead, if a script does not compile on the stored one.
+const CONFIRMATION_WAIT: Duration = Duration::from_secs(30);
 
 const RAFT_DIR: &str = "raft";
 const DATABASE_FILE: &str = "data.sqlite";
@@ -184,6 +190,11 @@ impl<E: Extension> Builder<E> {
     /// Fails if a setting or the first migration is invalid, a migration was edited, or the directory or
     /// the address cannot be used. The first seed of a new, empty cluster also fails if a later migration does.
     ///
+    /// Also fails if a pending script does not compile on the cluster's schema, as for a syntax error or an
+    /// unknown name. Only a syntax error is found without a quorum. Scripts that are
+    /// [held](Self::hold_version) are not checked. If a script fails on the data, the node starts, and
+    /// reports that in its log and in [`Raft::database_status`].
+    ///
     /// # Cancel safety
     ///
     /// Dropping the future stops the node.
@@ -203,15 +214,20 @@ impl<E: Extension> Builder<E> {
             kontiki::Builder<Persistent<Sql<E>, Sqlite>>,
         ) -> kontiki::Builder<Persistent<Sql<E>, Sqlite>>,
     ) -> Result<Db<E>, Error> {
-        let Settings { scripts, initial, held_version, .. } = self.settings.clone();
-        let release = scripts.version().min(held_version);
-        let is_imported = matches!(initial, Initial::Import(..));
+        let Settings { scripts, initial, .. } = self.settings.clone();
+        let release = self.settings.release();
         let failure = Arc::new(OnceLock::new());
         let check = self.settings.clone().founding_check(release, Arc::clone(&failure));
         let settings = self.settings.clone();
-        let opened = tokio::task::spawn_blocking(move || settings.open()).await;
-        let machine = opened.map_err(|panic| DatabaseError::Io(io::Error::other(panic)))??;
-        let node = self.settings.node(machine);
+        let opened =
+            blocking(move || settings.open().map(|machine| (schema_of(&machine), machine)));
+        let (stored, machine) = opened.await??;
+        let wait = match self.settings.find_mistake(stored).await? {
+            Some(mistake) if mistake.is_in_syntax => return Err(mistake.into()),
+            Some(_) => CONFIRMATION_WAIT,
+            None => MIGRATION_WAIT,
+        };
+        let node = self.settings.clone().node(machine);
         let node = match initial {
             Initial::Empty => node.before_founding(check),
             Initial::Import(path, version) => node.import(path, version),
@@ -221,7 +237,7 @@ impl<E: Extension> Builder<E> {
             failure.get().cloned().map_or_else(|| Error::Start(error.into()), Error::from)
         })?;
         let node = Local { raft, release, names: scripts.names().into() };
-        if let Err(error) = settle(&node, scripts, is_imported).await {
+        if let Err(error) = settle(&node, &self.settings, wait).await {
             drop(node.raft.shutdown().await); // `error` has the cause
             return Err(error);
         }
@@ -232,9 +248,12 @@ impl<E: Extension> Builder<E> {
 /// Waits briefly until the node has its schema, and checks the migrations that it has received.
 async fn settle<E: Extension>(
     node: &Local<E>,
-    scripts: Scripts,
-    is_imported: bool,
+    settings: &Settings,
+    confirmation_wait: Duration,
 ) -> Result<(), Error> {
+    let started = Instant::now();
+    let scripts = settings.scripts.clone();
+    let is_imported = matches!(settings.initial, Initial::Import(..));
     // An import starts under the second rules, which every founder supports.
     let awaits_rules =
         || is_imported && !node.has_pending() && node.raft.database_status().rules < Rules::LATEST;
@@ -251,15 +270,60 @@ async fn settle<E: Extension>(
             .await
             .unwrap_or(Ok(()))
     };
+    let settled = async {
+        let current = current_schema(&node.raft, settings.release());
+        let schema = timeout_at(started + confirmation_wait, current).await.ok().flatten();
+        if let Some(mistake) = settings.find_mistake(schema).await? {
+            return Err(mistake.into());
+        }
+        timeout_at(started + MIGRATION_WAIT, migrated).await.unwrap_or(Ok(()))
+    };
     tokio::select! {
         biased;
         fault = node.raft.stopped() => Err(fault.into()),
-        checked = timeout(MIGRATION_WAIT, migrated) => checked.unwrap_or(Ok(())),
+        checked = settled => checked,
     }
+}
+
+/// Waits for the cluster's schema, unless that has reached `release`. A copy that is behind may lack a
+/// table that a statement has created, or a migration that the cluster has run.
+async fn current_schema<E: Extension>(raft: &Raft<Machine<E>>, release: u32) -> Option<Schema> {
+    while raft.database_status().version < release {
+        if raft.database_status().rules != Rules::FIRST {
+            match raft.read(schema_of).await {
+                Err(error) if error.retry() == Retry::Safe => {}
+                read => return read.ok().flatten(),
+            }
+        }
+        sleep(MIGRATION_CHECK_INTERVAL).await;
+    }
+    None
+}
+
+/// Returns `None` before the first migration, and if the copy is unreadable.
+fn schema_of<E: Extension>(machine: &Machine<E>) -> Option<Schema> {
+    let view = machine.view().ok().filter(|_| machine.status().rules != Rules::FIRST)?;
+    Schema::read(&view, machine.cluster_version()).ok()
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, DatabaseError> {
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|panic| DatabaseError::Io(io::Error::other(panic)))
 }
 
 fn check_unedited<E: Extension>(machine: &Machine<E>, scripts: &Scripts) -> Result<(), Error> {
     machine.view().map_or(Ok(()), |view| scripts.check_unedited(&view))
+}
+
+/// Which migrations fail on an empty database.
+#[derive(Clone, Copy)]
+enum Strictness {
+    /// Those that no cluster can have committed.
+    Commit,
+    /// Also those that are refused as a precaution.
+    Rehearsal,
 }
 
 /// A migration that has failed on an empty database.
@@ -275,7 +339,27 @@ impl From<Failure> for Error {
     }
 }
 
+impl From<Mistake> for Error {
+    fn from(Mistake { version, reason, .. }: Mistake) -> Self {
+        Self::Migration { version, reason }
+    }
+}
+
 impl Settings {
+    /// The version that this node offers.
+    fn release(&self) -> u32 {
+        self.scripts.version().min(self.held_version)
+    }
+
+    async fn find_mistake(&self, schema: Option<Schema>) -> Result<Option<Mistake>, DatabaseError> {
+        let release = self.release();
+        let Some(schema) = schema.filter(|schema| schema.version < release) else {
+            return Ok(None);
+        };
+        let Self { scripts, setup, .. } = self.clone();
+        blocking(move || schema.find_mistake(&scripts, release, &*setup)).await
+    }
+
     fn node<E: Extension>(self, machine: Machine<E>) -> kontiki::Builder<Machine<E>> {
         let node = Raft::joiner(machine).data_dir(self.dir.join(RAFT_DIR)).seeds(self.seeds);
         let node = node.listen(&self.address).advertise(self.address);
@@ -293,7 +377,8 @@ impl Settings {
         check_unedited(&machine, &self.scripts)?;
         // A cluster cannot stay below version 1, so a mistake in it must not reach the log.
         if self.initial == Initial::Empty && machine.durable_applied() == Some(Index::ZERO) {
-            let failure = self.try_migrations(1).map_err(DatabaseError::from)?;
+            let failure =
+                self.try_migrations(1, Strictness::Commit).map_err(DatabaseError::from)?;
             failure.map_or(Ok(()), Err)?;
         }
         Ok(machine.hold_version(self.held_version))
@@ -324,20 +409,20 @@ impl Settings {
         failure: Arc<OnceLock<Failure>>,
     ) -> impl FnOnce() -> Result<(), String> + Send + Sync {
         move || {
-            // `open` has tried the first one. After a local error, the cluster's own trial decides.
-            let tried = (1 < release).then(|| self.try_migrations(release));
-            let Some(Ok(Some(found))) = tried else { return Ok(()) };
+            // After a local error, the cluster's own trial decides.
+            let tried = self.try_migrations(release.max(1), Strictness::Rehearsal);
+            let Ok(Some(found)) = tried else { return Ok(()) };
             Err(failure.get_or_init(|| found).reason.clone())
         }
     }
 
     /// Runs the migrations up to `last` on a temporary database.
-    fn try_migrations(&self, last: u32) -> io::Result<Option<Failure>> {
+    fn try_migrations(&self, last: u32, strictness: Strictness) -> io::Result<Option<Failure>> {
         let dir = tempfile::tempdir_in(&self.dir)?;
         let mut database = self.open_database(dir.path().join("trial.sqlite"))?;
         database.set_rules(Rules::LATEST);
         let mut failure = None;
-        database.write(|tx| {
+        let mut run = |tx: &Connection| {
             for (version, sql) in self.scripts.numbered().take(last as usize) {
                 let mut seed = [0; 32];
                 seed[..4].copy_from_slice(&version.to_le_bytes());
@@ -360,8 +445,12 @@ impl Settings {
                     _ => {}
                 }
             }
-            Ok(None)
-        })?;
+            Ok(())
+        };
+        match strictness {
+            Strictness::Commit => database.write(|tx| run(tx).map(|()| None))?,
+            Strictness::Rehearsal => database.rehearse(run)?,
+        }
         Ok(failure)
     }
 }

@@ -2,7 +2,7 @@
 //! foreign keys. Old entries depend on what each rule set accepts.
 
 use kontiki::db::Rules;
-use rusqlite::{Connection, config::DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY};
+use rusqlite::{Connection, Error, config::DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, limits::Limit};
 
 use crate::{
     Abort,
@@ -14,15 +14,42 @@ pub(super) fn execute(tx: &Connection, script: &str, rules: Rules) -> Result<(),
     if rules < Rules::THIRD {
         return execute_enclosed(tx, script);
     }
-    let tokens = tokens(script);
-    let statements: Vec<&[&str]> = tokens.split_inclusive(|token| *token == ";").collect();
-    let mut kinds: Vec<Kind> = statements.iter().map(|statement| Kind::of(statement)).collect();
-    let suspends_keys = kinds.contains(&Kind::ForeignKeys(false));
-    for kind in kinds.iter_mut().filter(|kind| **kind == Kind::DeferKeys) {
-        // All keys are checked at the end of such a script. Otherwise, the authorizer gives the remedy.
-        *kind = if suspends_keys { Kind::Ignored } else { Kind::Other };
-    }
+    let Plan { suspends_keys, parts } = Plan::of(script);
     let run = |tx: &Connection| {
+        for Part { sql, has_keys } in parts {
+            if suspends_keys {
+                tx.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, has_keys)?;
+            }
+            execute_batch(tx, sql)?;
+        }
+        Ok(())
+    };
+    if suspends_keys { without_foreign_keys(tx, run) } else { run(tx) }
+}
+
+/// What the third and later rules run of a script.
+pub(super) struct Plan<'a> {
+    suspends_keys: bool,
+    pub(super) parts: Vec<Part<'a>>,
+}
+
+/// Consecutive statements.
+pub(super) struct Part<'a> {
+    pub(super) sql: &'a str,
+    has_keys: bool,
+}
+
+impl<'a> Plan<'a> {
+    pub(super) fn of(script: &'a str) -> Self {
+        let tokens = tokens(script);
+        let statements: Vec<&[&str]> = tokens.split_inclusive(|token| *token == ";").collect();
+        let mut kinds: Vec<Kind> = statements.iter().map(|statement| Kind::of(statement)).collect();
+        let suspends_keys = kinds.contains(&Kind::ForeignKeys(false));
+        for kind in kinds.iter_mut().filter(|kind| **kind == Kind::DeferKeys) {
+            // All keys are checked at the end of such a script. Otherwise, the authorizer gives the remedy.
+            *kind = if suspends_keys { Kind::Ignored } else { Kind::Other };
+        }
+        let mut parts = Vec::new();
         let mut has_keys = true;
         let mut at = 0;
         // The statements of a trigger's body stay together.
@@ -33,18 +60,35 @@ pub(super) fn execute(tx: &Connection, script: &str, rules: Rules) -> Result<(),
                 Kind::ForeignKeys(is_on) => has_keys = is_on,
                 Kind::Ignored | Kind::DeferKeys => {}
                 Kind::Other | Kind::Drop | Kind::Rename => {
-                    if suspends_keys {
-                        // Drizzle turns the keys on again after the first of several rebuilds.
-                        let is_rebuild = kinds[first..].starts_with(&[Kind::Drop, Kind::Rename]);
-                        tx.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, has_keys && !is_rebuild)?;
-                    }
-                    tx.execute_batch(span(script, &statements[first..at].concat()))?;
+                    // Drizzle turns the keys on again after the first of several rebuilds.
+                    let is_rebuild = kinds[first..].starts_with(&[Kind::Drop, Kind::Rename]);
+                    let sql = span(script, &statements[first..at].concat());
+                    parts.push(Part { sql, has_keys: has_keys && !is_rebuild });
                 }
             }
         }
-        Ok(())
-    };
-    if suspends_keys { without_foreign_keys(tx, run) } else { run(tx) }
+        Self { suspends_keys, parts }
+    }
+}
+
+/// Unless a text ends with a NUL, SQLite copies all that remains of it for each statement.
+pub(super) fn terminated(sql: &str) -> String {
+    format!("{sql}\0")
+}
+
+/// Has the results of [`Connection::execute_batch`], in linear time.
+fn execute_batch(tx: &Connection, sql: &str) -> rusqlite::Result<()> {
+    // SQLite applies this limit to each statement of a terminated text, and to the whole of another.
+    let bytes_max = tx.limit(Limit::SQLITE_LIMIT_SQL_LENGTH)?;
+    if usize::try_from(bytes_max).is_ok_and(|bytes_max| bytes_max < sql.len()) {
+        return tx.execute_batch(sql);
+    }
+    tx.execute_batch(&terminated(sql)).map_err(|mut error| {
+        if let Error::SqlInputError { sql, .. } = &mut error {
+            sql.pop();
+        }
+        error
+    })
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -114,7 +158,7 @@ fn execute_enclosed(tx: &Connection, script: &str) -> Result<(), Abort> {
     if strip(&mut body, &["begin", "begin transaction", "begin immediate"], First) {
         strip(&mut body, &["commit", "commit transaction"], Last);
     }
-    let execute = |tx: &Connection| Ok(tx.execute_batch(span(script, body))?);
+    let execute = |tx: &Connection| Ok(execute_batch(tx, span(script, body))?);
     if suspends_keys { without_foreign_keys(tx, execute) } else { execute(tx) }
 }
 
@@ -140,4 +184,48 @@ fn strip(tokens: &mut &[&str], forms: &[&str], end: End) -> bool {
         *tokens = rest;
     }
     is_listed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_terminated_text_has_the_same_results() {
+        let parts = [
+            "",
+            ";",
+            " ",
+            "-- a",
+            "/* a",
+            "/*",
+            "\0",
+            "'",
+            "nonsense",
+            "SELECT missing",
+            "SELECT $a(;)",
+            "CREATE TABLE t (a);",
+            "CREATE VIEW v AS SELECT 1",
+            "INSERT INTO t VALUES (1);",
+            "CREATE INDEX i ON t (a)",
+            "CREATE TRIGGER r AFTER INSERT ON t BEGIN SELECT 1;",
+            "END",
+        ];
+        type Run = fn(&Connection, &str) -> rusqlite::Result<()>;
+        let outcome = |run: Run, sql: &str| {
+            let db = Connection::open_in_memory().unwrap();
+            db.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, 180).unwrap();
+            let result = run(&db, sql).map_err(|error| error.to_string());
+            let select = "SELECT group_concat(sql) FROM sqlite_schema";
+            let schema: Option<String> = db.query_one(select, [], |row| row.get(0)).unwrap();
+            (result, schema, db.total_changes())
+        };
+        let combined = (0..parts.len().pow(3)).map(|number| {
+            [0, 1, 2].map(|digit| parts[number / parts.len().pow(digit) % parts.len()]).concat()
+        });
+        for sql in combined.chain(["SELECT 1;".repeat(20), "SELECT 1;".repeat(21)]) {
+            let expected = outcome(Connection::execute_batch, &sql);
+            assert_eq!(outcome(execute_batch, &sql), expected, "{sql:?}");
+        }
+    }
 }

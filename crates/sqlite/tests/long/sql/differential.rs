@@ -1,7 +1,11 @@
 //! Runs generated schemas, statements and migrations through `Db` and on plain SQLite.
 
 use kontiki_sim::{Dice, Draws, Stream};
-use kontiki_sqlite::{Db, rusqlite::Connection, sql::Batch};
+use kontiki_sqlite::{
+    Db,
+    rusqlite::Connection,
+    sql::{Batch, Error},
+};
 
 use crate::{
     app::{first, until},
@@ -40,6 +44,20 @@ async fn run(rng: &mut Draws) {
         }
         let sql = migration(rng);
         migrations.push(sql.replace(WITHOUT_KEYS, "PRAGMA foreign_keys=OFF;"));
+        // A script can repeat a name of an earlier one.
+        let is_duplicate = |error: rusqlite::Error| {
+            ["already exists", "duplicate column"]
+                .iter()
+                .any(|part| error.to_string().contains(part))
+        };
+        if plain.prepare(&sql).is_err_and(is_duplicate) {
+            nodes[2].clone().shutdown().await.unwrap();
+            let started = site.node(2).migrations(&migrations).start().await;
+            assert!(matches!(started, Err(Error::Migration { .. })), "{sql}: {started:?}");
+            migrations.pop();
+            nodes[2] = site.node(2).migrations(&migrations).start().await.unwrap();
+            continue;
+        }
         stop(nodes).await;
         nodes = site.start(|node| node.migrations(&migrations)).await;
         let status = || nodes[0].raft().database_status();

@@ -1,5 +1,7 @@
 //! The SQL migrations of a [`Db`](crate::Db), and the table that records them.
 
+pub(super) mod empty_copy;
+
 use kontiki::db::{Migrations, Rules};
 use rusqlite::Connection;
 
@@ -56,9 +58,13 @@ impl Scripts {
 
 pub(super) fn run(tx: &Connection, version: u32, sql: &str, rules: Rules) -> Result<(), Abort> {
     script::execute(tx, sql, rules)?;
-    tx.execute_batch(&format!(
-        "CREATE TABLE IF NOT EXISTS {MIGRATIONS} (version INTEGER PRIMARY KEY, sql TEXT NOT NULL)"
-    ))?;
+    create_record(tx)?;
     tx.execute(&format!("INSERT OR REPLACE INTO {MIGRATIONS} VALUES (?, ?)"), (version, sql))?;
     Ok(())
+}
+
+fn create_record(tx: &Connection) -> rusqlite::Result<()> {
+    tx.execute_batch(&format!(
+        "CREATE TABLE IF NOT EXISTS {MIGRATIONS} (version INTEGER PRIMARY KEY, sql TEXT NOT NULL)"
+    ))
 }
