@@ -21,11 +21,17 @@ mod math;
 pub mod sql;
 mod stack;
 mod tokens;
+mod understudy;
 mod views;
 mod wal;
 mod writer;
 
-use std::{error::Error, fmt, io, path::Path, sync::Arc};
+use std::{
+    error::Error,
+    fmt, io,
+    path::Path,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
 
 pub use kontiki;
 #[cfg(feature = "tls")]
@@ -48,6 +54,7 @@ use crate::{
         plain, verify,
     },
     stack::with_large_stack,
+    understudy::Understudy,
     writer::Writer,
 };
 pub use crate::{
@@ -151,6 +158,11 @@ impl Sqlite {
 
     fn writer(&self) -> io::Result<&Writer> {
         self.writer.as_ref().map_err(|evidence| corrupt(evidence.clone()))
+    }
+
+    fn understudy(&self) -> io::Result<Understudy> {
+        let file = Arc::clone(&self.file);
+        self.writer()?.understudy(|writer| Self { writer: Ok(writer), file })
     }
 
     /// Replaces a file whose pages cannot be overwritten.
@@ -368,6 +380,10 @@ impl Database for Sqlite {
 /// Whether the disk has less than twice the library's reserve.
 fn is_low(space: DiskSpace) -> bool {
     space.free < (128 << 20).min(space.capacity / 4)
+}
+
+fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Quotes an identifier.

@@ -96,6 +96,15 @@ impl Wal {
         }
     }
 
+    pub(crate) fn file_bytes(&self) -> io::Result<u64> {
+        Ok(self.file.metadata()?.len())
+    }
+
+    /// Cuts off the pages that a rollback has discarded. Nothing was committed since the file had `bytes`.
+    pub(crate) fn shorten(&self, bytes: u64) -> io::Result<()> {
+        if bytes < self.file_bytes()? { self.file.set_len(bytes) } else { Ok(()) }
+    }
+
     /// Views are created on the writer's thread, so the existing ones end while it waits here. One
     /// that `is_scanning` the database would outlast the usual timeout.
     pub(crate) fn after_commit(&self, writer: &Connection, is_scanning: bool) {

@@ -1,7 +1,7 @@
 //! The connection that applies commands, and those that depend on it.
 
 use std::{
-    cell::OnceCell,
+    cell::{Cell, OnceCell},
     io,
     sync::{Arc, OnceLock},
 };
@@ -12,11 +12,12 @@ use rusqlite::{
 };
 
 use crate::{
-    ROWS, View,
+    ROWS, Sqlite, View,
     errors::to_io,
     files::{copy::copy_pages, location::DatabaseFile},
     guard::Guard,
     stack::with_large_stack,
+    understudy::Understudy,
     views::Pool,
     wal::{self, Wal},
 };
@@ -57,6 +58,10 @@ pub(crate) struct Writer {
     views: Arc<Pool>,
     /// Empty while the file belongs to another program, and must stay unchanged.
     wal: Arc<OnceLock<Wal>>,
+    /// Kept until the schema or the rules change, which its guard would not notice.
+    understudy: Cell<Option<Understudy>>,
+    /// The size of the write-ahead log's file when a rehearsal began.
+    wal_bytes: Cell<Option<u64>>,
 }
 
 struct Guarded {
@@ -100,6 +105,8 @@ impl Writer {
             file: Arc::clone(file),
             views: Arc::new(Pool::new(Arc::clone(file))),
             wal,
+            understudy: Cell::default(),
+            wal_bytes: Cell::default(),
         }
     }
 
@@ -138,6 +145,19 @@ impl Writer {
         Ok(Self::new(twin, &self.file, Arc::clone(&self.wal)))
     }
 
+    pub(crate) fn understudy(&self, wrap: impl FnOnce(Self) -> Sqlite) -> io::Result<Understudy> {
+        let connect = || {
+            let connection = self.file.connect_writer(OpenFlags::empty())?;
+            Ok(Self::new(Guarded::new(connection, self.rules)?, &self.file, Arc::clone(&self.wal)))
+        };
+        let understudy = match self.understudy.take().filter(|kept| !kept.is_closed()) {
+            Some(kept) => kept,
+            None => Understudy::new(wrap(connect().map_err(to_io)?)),
+        };
+        self.understudy.set(Some(understudy.clone()));
+        Ok(understudy)
+    }
+
     pub(crate) fn perturb(&mut self) -> rusqlite::Result<()> {
         self.is_perturbed = true;
         let mut all = [Some(&self.original), self.third.get()].into_iter().flatten();
@@ -172,12 +192,17 @@ impl Writer {
         Ok(self.wal.get_or_init(|| wal))
     }
 
+    pub(crate) fn connection(&self) -> &Connection {
+        &self.current().connection
+    }
+
     pub(crate) fn guard(&self) -> &Guard {
         &self.current().guard
     }
 
     pub(crate) fn set_rules(&mut self, rules: Rules) {
         self.rules = rules;
+        self.understudy.take();
         // Its temporary triggers must not outlive a table that another connection drops.
         if !self.uses_third() {
             self.third.take();
@@ -197,7 +222,7 @@ impl Writer {
         guard.trusted(|| run(connection)).map_err(to_io)
     }
 
-    fn execute(&self, sql: &str) -> io::Result<()> {
+    pub(crate) fn execute(&self, sql: &str) -> io::Result<()> {
         self.trusted(|db| db.prepare_cached(sql)?.execute([])).map(drop)
     }
 
@@ -213,47 +238,87 @@ impl Writer {
         work: impl FnOnce(&Connection) -> io::Result<Option<RowChanges>>,
     ) -> io::Result<()> {
         let wal = self.claim()?;
-        self.connect_third().map_err(to_io)?;
+        self.begin()?;
         let Guarded { connection, guard } = self.current();
-        guard.reset();
-        guard.reload_statistics(connection).map_err(to_io)?;
-        self.execute(BEGIN)?;
         let result = work(connection).and_then(|changes| {
             let Some(changes) = changes else { return Ok(()) };
+            if guard.is_unsettled() {
+                self.understudy.take();
+            }
             self.trusted(|db| store_rows(db, changes))?;
             self.execute(COMMIT)?;
             guard.trusted(|| wal.after_commit(connection, self.views.is_scanned()));
             Ok(())
         });
-        // SQLite itself rolls back after some errors.
-        if connection.is_autocommit() {
-            return result;
-        }
-        let rolled_back = self.execute("ROLLBACK /* kontiki */");
-        result.and(rolled_back)
+        result.and(self.roll_back())
     }
 
-    /// The write-ahead log only needs room for the changed pages. A checkpoint needs room for the new
-    /// ones again.
+    fn begin(&self) -> io::Result<()> {
+        self.connect_third().map_err(to_io)?;
+        let Guarded { connection, guard } = self.current();
+        guard.reset();
+        guard.reload_statistics(connection).map_err(to_io)?;
+        self.execute(BEGIN)
+    }
+
+    fn roll_back(&self) -> io::Result<()> {
+        // SQLite itself rolls back after some errors.
+        if self.connection().is_autocommit() {
+            Ok(())
+        } else {
+            self.execute("ROLLBACK /* kontiki */")
+        }
+    }
+
     pub(crate) fn rehearse(
         &self,
         work: impl FnOnce(&Connection) -> io::Result<()>,
     ) -> io::Result<()> {
-        const BYTES: &str =
-            "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size";
-        let bytes =
-            || self.trusted(|db| db.query_one(BYTES, [], |row| row.get(0))).map(i64::unsigned_abs);
-        self.write(|tx| {
-            self.guard().begin_rehearsal();
-            let before = bytes()?;
-            work(tx)?;
-            self.trusted(Connection::cache_flush)?;
-            let growth = bytes()?.saturating_sub(before);
-            if self.file.space().is_some_and(|space| space.free < growth + space_to_keep(space)) {
-                return Err(io::ErrorKind::StorageFull.into());
-            }
-            Ok(None)
+        with_large_stack(|| {
+            let result = self.begin_rehearsal().and_then(|size_before| {
+                work(self.connection())?;
+                self.check_space(size_before)
+            });
+            result.and(self.end_rehearsal())
         })
+    }
+
+    /// Returns the size of the database.
+    pub(crate) fn begin_rehearsal(&self) -> io::Result<u64> {
+        self.wal_bytes.set(Some(self.claim()?.file_bytes()?));
+        self.begin()?;
+        self.guard().begin_rehearsal();
+        self.size()
+    }
+
+    /// Rolls back, and returns the space that the rehearsal has taken.
+    pub(crate) fn end_rehearsal(&self) -> io::Result<()> {
+        self.roll_back()?;
+        self.wal_bytes.take().map_or(Ok(()), |bytes| self.claim()?.shorten(bytes))
+    }
+
+    /// Fails unless the changes so far could be committed. The write-ahead log only needs room for the
+    /// changed pages. A checkpoint needs room for the new ones again.
+    pub(crate) fn check_space(&self, size_before: u64) -> io::Result<()> {
+        let size = self.size()?;
+        let lacks = |bytes: u64| {
+            self.file.space().is_some_and(|space| space.free < bytes + space_to_keep(space))
+        };
+        if !lacks(2 * size) {
+            return Ok(());
+        }
+        self.trusted(Connection::cache_flush)?;
+        if lacks(size.saturating_sub(size_before)) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        Ok(())
+    }
+
+    fn size(&self) -> io::Result<u64> {
+        const PRAGMAS: [&str; 2] =
+            ["PRAGMA page_count /* kontiki */", "PRAGMA page_size /* kontiki */"];
+        let read = |sql| self.trusted(|db| db.prepare_cached(sql)?.query_one([], |row| row.get(0)));
+        PRAGMAS.into_iter().map(|sql| read(sql).map(i64::unsigned_abs)).product()
     }
 
     pub(crate) fn rows(&self) -> io::Result<Rows> {
@@ -292,6 +357,7 @@ impl Writer {
         if self.trusted(page_size)? != page_size(from).map_err(to_io)? {
             return Ok(false);
         }
+        self.understudy.take();
         self.third.take(); // as in `set_rules`
         copy_pages(from, &mut self.original.connection, || Ok(())).map(|()| true)
     }

@@ -16,6 +16,10 @@ pub enum Abort<E, R = Never> {
     Reject(R),
     /// The caller receives an `Aborted` error with this message.
     Invalid(String),
+    /// The request does not fit the schema. If it is a query or is being
+    /// [rehearsed](super::Transactional::trial_timeout), it waits for the node's pending migrations, and
+    /// runs again. Otherwise, this is like [`Invalid`](Self::Invalid).
+    Outdated(String),
     /// An error of the database. The caller receives an `Aborted` error if it is the same on every
     /// node, such as a constraint violation. Otherwise, a command stops this node.
     Database(E),
@@ -47,6 +51,7 @@ impl<E, R> Abort<E, R> {
         match self {
             Self::Reject(response) => Abort::Reject(convert(response)),
             Self::Invalid(reason) => Abort::Invalid(reason),
+            Self::Outdated(reason) => Abort::Outdated(reason),
             Self::Database(error) => Abort::Database(error),
             Self::Input { reason, converted } => Abort::Input { reason, converted },
             Self::Other(error) => Abort::Other(error),

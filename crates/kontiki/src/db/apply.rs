@@ -146,7 +146,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         upto: EntryId,
     ) -> io::Result<End> {
         let lacks_adopted_data = self.lacks_adopted_data();
-        let Self { database, interrupt, outcomes, steps, .. } = self;
+        let Self { database, interrupt, outcomes, steps, rehearser, .. } = self;
         let State { version: before, rules, .. } = self.state;
         let version = before.max(FIRST_VERSION);
         // In a log from before the application opted in, migration 1 has no entry of its own.
@@ -182,6 +182,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
                         let index = entry.id.index;
                         accepted.push(entry);
                         if database.needs_commit() {
+                            rehearser.get::<A, D>().on_schema_change();
                             state.applied = index;
                             end = End::Early;
                             break;
@@ -209,6 +210,9 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
                 Self::run_command(&runner, version, &entry).map(drop)
             };
             let outcome = outcome.or_else(|error| blame(database, error, repeat, rerun))?;
+            if let Outcome::Returned(response) = &outcome {
+                rehearser.get::<A, D>().on_rejected(response);
+            }
             source.respond(&entry, TypedResponse(outcome.shortened_for(database.row_bytes_max())));
             *outcomes = outcomes.wrapping_add(mix(entry.id.index.get()));
             state = State { applied: entry.id.index, is_decided: true, ..state };

@@ -1,6 +1,7 @@
 //! The errors that keep a replicated database from opening, or stop its node.
 
 use std::{
+    any::Any,
     io,
     panic::{AssertUnwindSafe, catch_unwind},
 };
@@ -166,10 +167,15 @@ pub(crate) fn corruption(error: &io::Error) -> Option<&str> {
 
 /// Returns the message if `run` panics.
 pub(super) fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        text.or_else(|| panic.downcast_ref().copied()).unwrap_or("no message").to_owned()
-    })
+    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| panic_message(&*panic).to_owned())
+}
+
+/// Returns the text of a caught panic.
+#[doc(hidden)] // public for `kontiki-sqlite`
+#[must_use]
+pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    text.or_else(|| panic.downcast_ref().copied()).unwrap_or("no message")
 }
 
 /// Runs code of the engine, which may panic at a corrupt page.

@@ -14,6 +14,7 @@ use super::{
     inspector::{Inspector, diagnose},
     migrations::{Migrations, Steps},
     query_slots::Changes,
+    rehearsal::AnyRehearser,
     rows::{State, Stored, owner_row},
     snapshot,
     syncer::Syncer,
@@ -58,6 +59,7 @@ pub struct Persistent<A, D> {
     /// The highest version that this program supports.
     pub(super) release: u32,
     pub(super) steps: Steps,
+    pub(super) rehearser: AnyRehearser,
     application: PhantomData<fn() -> A>,
 }
 
@@ -145,6 +147,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
             awaits_founder: state.applied == Index::ZERO,
             release,
             steps,
+            rehearser: AnyRehearser::new::<A, D>(Arc::new(())),
             application: PhantomData,
         })
     }
@@ -311,6 +314,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         }
         imported?;
         self.state = state;
+        self.rehearser.get::<A, D>().on_schema_change();
         self.unreadable = None;
         self.awaits_founder = false;
         self.database.set_rules(state.rules);
@@ -428,15 +432,14 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
     }
 
     fn configure(mut builder: Builder<Self>) -> Builder<Self> {
-        let Self { versions, shared, .. } = &builder.machine;
+        let Self { versions, shared, rehearser, .. } = &builder.machine;
+        let rehearser = Arc::clone(rehearser.get::<A, D>());
         let mut client =
             Client::new(versions.negotiation.subscribe(), Some(Arc::clone(shared) as _));
         client.trial = Some(Box::new(protocol::Trial::<Self> {
             check: A::check_command,
-            timeout: A::trial_timeout,
-            run: |raft, attempt, timeout, deadline| {
-                Box::pin(raft.try_command(attempt, timeout, deadline))
-            },
+            timeout: Box::new(move |command| rehearser.timeout(command)),
+            run: |raft, attempt| Box::pin(raft.rehearse(attempt)),
         }));
         builder.extension = Some(Arc::new(client));
         builder.is_database = true;

@@ -119,6 +119,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
             self.run_migrations(tx, at, state, basis, &self.interrupt)?;
             Ok(Some(vec![state.row()]))
         })?;
+        self.rehearser.get::<A, D>().on_schema_change();
         let has_migrated = self.state.version < state.version;
         if has_migrated {
             self.shared.update(|coordinator| coordinator.comparisons.request(Scope::Schema));

@@ -27,13 +27,14 @@ mod migrate;
 mod migrations;
 mod query;
 mod query_slots;
+mod rehearsal;
 mod retry;
 mod rows;
 mod runner;
 mod snapshot;
 mod status;
 mod syncer;
-mod trial;
+mod vacuum;
 
 use std::{task::Poll, time::Duration};
 
@@ -41,13 +42,16 @@ pub use abort::{Abort, OtherError};
 pub use adapter::{Database, ErrorClass, ImportFn, RowChanges, Rows, Step, SyncFn, VerifyFn};
 pub use admin::MaintenanceError;
 pub use digest::Digest;
-pub use error::DatabaseError;
+pub use error::{DatabaseError, panic_message};
 pub use files::unpack_backup;
 pub use interrupt::Interrupt;
 pub use machine::Persistent;
 pub use migrations::Migrations;
+#[doc(hidden)]
+pub use rehearsal::{Rehearser, Stage};
 pub use snapshot::DatabaseSnapshot;
 pub use status::{Comparison, DatabaseStatus, Difference, MigrationFailure};
+pub use vacuum::{Vacuum, VacuumError};
 
 use crate::Context;
 pub use crate::{
@@ -138,10 +142,12 @@ pub trait Transactional<D: Database>: Protocol {
         Ok(())
     }
 
-    /// Returns a time limit if `command` might never end. The node that accepts it then runs it first
-    /// and rolls it back, and proposes it only if it has ended in time. Other commands wait meanwhile.
+    /// Returns a time limit if `command` might never end, or fill the disk. The node that accepts it
+    /// then rehearses it: it runs the command, rolls it back, and proposes it only if it has ended in
+    /// time and fits on the disk. That node applies no commands meanwhile.
     ///
-    /// A logged command is never interrupted. It can still be endless if the data changes after the trial.
+    /// A logged command is never interrupted. It can still be endless if the data changes after the
+    /// rehearsal.
     fn trial_timeout(command: &Self::Command) -> Option<Duration> {
         let _ = command;
         None

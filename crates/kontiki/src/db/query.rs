@@ -29,8 +29,35 @@ const SLOT_TIMEOUT: Duration = Duration::from_secs(1);
 struct Opened<V> {
     view: V,
     version: u32,
+    /// Whether this node has a migration that the view lacks.
+    is_outdated: bool,
     change: NextChange,
     is_inline: bool,
+}
+
+/// Why one run of a query has no result.
+enum Failure {
+    Final(QueryError),
+    /// It does not fit the schema of `version`, and a migration is pending.
+    Outdated {
+        version: u32,
+        reason: String,
+    },
+}
+
+impl From<QueryError> for Failure {
+    fn from(error: QueryError) -> Self {
+        Self::Final(error)
+    }
+}
+
+impl From<Failure> for QueryError {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Final(error) => error,
+            Failure::Outdated { reason, .. } => Self::Aborted(reason),
+        }
+    }
 }
 
 impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
@@ -52,7 +79,17 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
     /// This method is cancel safe. Dropping the future interrupts the query, if the database allows that.
     pub async fn query(&self, query: A::Query) -> Result<A::Answer, QueryError> {
         self.prepare_query(A::version_of_query(&query), deadline_after(DEFAULT_TIMEOUT)).await?;
-        self.query_stale(query).await
+        let query = Arc::new(query);
+        loop {
+            match self.answer(&query).await {
+                Err(Failure::Outdated { version, .. }) => {
+                    let migrated =
+                        self.wait_for_migration(version, deadline_after(DEFAULT_TIMEOUT));
+                    Box::pin(migrated).await.map_err(QueryError::of_wait)?;
+                }
+                result => return Ok(result?),
+            }
+        }
     }
 
     /// Like [`query`](Self::query), on this node's copy as it is. It needs no quorum, and **may miss
@@ -66,17 +103,20 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
     ///
     /// See [`query`](Self::query).
     pub async fn query_stale(&self, query: A::Query) -> Result<A::Answer, QueryError> {
-        self.check_query_size(&query)?;
-        let query = Arc::new(query);
+        Ok(self.answer(&Arc::new(query)).await?)
+    }
+
+    async fn answer(&self, query: &Arc<A::Query>) -> Result<A::Answer, Failure> {
+        self.check_query_size(&**query)?;
         let slots = &self.shared().slots;
         self.until_stopped(async {
             let mut slot = slots.first_run().await;
             loop {
-                slot = match self.run_query(&query, slot).await {
+                slot = match self.run_query(query, slot).await {
                     Ok((Poll::Ready(answer), _)) => return Ok(answer),
                     Ok((Poll::Pending, change)) => slots.rerun(&change).await,
                     // The node is overloaded, or its copy is being replaced.
-                    Err(error) if error.retry() == Retry::Safe => {
+                    Err(Failure::Final(error)) if error.retry() == Retry::Safe => {
                         sleep(RETRY_BACKOFF).await;
                         slots.first_run().await
                     }
@@ -99,7 +139,13 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
             let slot = timeout(SLOT_TIMEOUT, slots.first_run()).await;
             let mut slot = slot.map_err(|_| ReadError::Rejected(Rejection::Busy))?;
             loop {
-                let (answer, change) = self.run_query(&query, slot).await?;
+                let (answer, change) = match self.run_query(&query, slot).await {
+                    Err(Failure::Outdated { version, .. }) => {
+                        let migrated = Box::pin(self.wait_for_migration(version, deadline)).await;
+                        return migrated.map(|()| Poll::Pending).map_err(QueryError::of_wait);
+                    }
+                    result => result?,
+                };
                 if answer.is_ready() || deadline <= Instant::now() {
                     return Ok(answer);
                 }
@@ -125,14 +171,14 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
         }
     }
 
-    async fn until_stopped<T>(
+    async fn until_stopped<T, E: From<QueryError>>(
         &self,
-        work: impl Future<Output = Result<T, QueryError>>,
-    ) -> Result<T, QueryError> {
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
         tokio::select! {
             biased;
             result = work => result,
-            fault = self.stopped() => Err(ReadError::Stopped(fault).into()),
+            fault = self.stopped() => Err(QueryError::from(ReadError::Stopped(fault)).into()),
         }
     }
 
@@ -141,17 +187,22 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
         &self,
         query: &Arc<A::Query>,
         mut slot: Slot,
-    ) -> Result<(Poll<A::Answer>, NextChange), QueryError> {
-        let Opened { mut view, version, change, is_inline } = self.open_view().await?;
+    ) -> Result<(Poll<A::Answer>, NextChange), Failure> {
+        let Opened { mut view, version, is_outdated, change, is_inline } = self.open_view().await?;
         let abandoned = InterruptOnDrop::default();
         D::set_interrupt(&mut view, &abandoned.interrupt());
         let turn = slot.turn.take();
         let query = Arc::clone(query);
         let run = move || {
-            let read = |db: &D::Reader| A::query(db, &query, version).map_err(query_error::<D>);
+            let read = |db: &D::Reader| match A::query(db, &query, version) {
+                Err(Abort::Outdated(reason)) if is_outdated => {
+                    Err(Failure::Outdated { version, reason })
+                }
+                answer => Ok(answer.map_err(query_error::<D>)?),
+            };
             let answer = catch_panic(|| D::read(&view, read));
             drop((view, slot));
-            answer.unwrap_or(Err(ReadError::Panicked.into()))
+            answer.unwrap_or(Err(Failure::Final(ReadError::Panicked.into())))
         };
         let answer = if is_inline {
             run()
@@ -162,9 +213,12 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
                 None => None,
             };
             let joined = if let Some(joined) = early { joined } else { running.await };
-            joined.map_err(|_| ReadError::Stopped(self.fault()))?
+            joined.map_err(|_| QueryError::from(ReadError::Stopped(self.fault())))?
         };
-        if let Err(QueryError::Database(_) | QueryError::Read(ReadError::Panicked)) = answer {
+        if let Err(Failure::Final(
+            QueryError::Database(_) | QueryError::Read(ReadError::Panicked),
+        )) = answer
+        {
             self.suspect_corruption().await;
         }
         Ok((answer?, change))
@@ -179,6 +233,7 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
             Ok(Opened {
                 view: machine.view().map_err(|error| QueryError::Database(Arc::new(error)))?,
                 version: machine.cluster_version(),
+                is_outdated: machine.has_pending_migration(),
                 change: machine.changes.subscribe(),
                 is_inline: machine.inspector.is_inline,
             })
@@ -201,7 +256,9 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
 
 fn query_error<D: Database>(abort: Abort<D::Error>) -> QueryError {
     let class = match abort {
-        Abort::Invalid(reason) | Abort::Input { reason, .. } => ErrorClass::Command(reason),
+        Abort::Invalid(reason) | Abort::Outdated(reason) | Abort::Input { reason, .. } => {
+            ErrorClass::Command(reason)
+        }
         Abort::Other(error) => error.classify::<D>(),
         Abort::Database(error) => D::classify_query(error),
     };

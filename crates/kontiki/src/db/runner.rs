@@ -36,7 +36,7 @@ impl<D: Database> Runner<'_, D> {
                     .map_or(Ok(value), |reason| Err(Outcome::Aborted(reason))));
             }
             Err(Abort::Reject(response)) => Outcome::Returned(response),
-            Err(Abort::Invalid(reason)) => Outcome::Aborted(reason),
+            Err(Abort::Invalid(reason) | Abort::Outdated(reason)) => Outcome::Aborted(reason),
             Err(Abort::Other(error)) => Outcome::Aborted(reason_of(error.classify::<D>())?),
             Err(Abort::Input { reason, .. }) if Rules::SECOND <= self.rules => {
                 Outcome::Aborted(reason)

@@ -321,7 +321,7 @@ impl<A: Protocol, C: Connection<A>> Client<A, C> {
                         Outcome::Rejected(errors.join("; "))
                     }
                 }
-                Err(_) if is_running.load(Ordering::Relaxed) => {
+                Err(_) if request.operation.is_read() && is_running.load(Ordering::Relaxed) => {
                     return Err(ClientError::QueryTimeout(self.timeout));
                 }
                 Ok(Call::Unresponsive) | Err(_) => {
@@ -388,7 +388,7 @@ enum Call<O> {
     Unresponsive,
 }
 
-/// Gives the server `limit` to respond. A query gets more time for as long as its server is running it,
+/// Gives the server `limit` to respond. A request gets more time for as long as its server is running it,
 /// because another server would need just as long. `is_running` holds the result of the latest probe,
 /// for a caller that stops waiting.
 async fn call_server<A: Protocol, C: Connection<A>>(

@@ -67,6 +67,11 @@ pub(super) enum Operation<C, Q> {
         query: Q,
     },
     Admin(AdminOperation),
+    /// Asks whether the server is rehearsing this command.
+    Probe {
+        session: u64,
+        sequence: u64,
+    },
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -114,10 +119,10 @@ pub(super) enum Outcome<R, A> {
     Transferred {
         leader: u64,
     },
-    /// The response to a query with [`PROBE_ORIGIN`].
+    /// The response to a probe, or to a query with [`PROBE_ORIGIN`].
     Probed {
         origin: u64,
-        /// Whether the server has been running the same query for over a second.
+        /// Whether the server has been running the same request for over a second.
         is_running: bool,
     },
 }
@@ -125,7 +130,10 @@ pub(super) enum Outcome<R, A> {
 impl<C, Q> Operation<C, Q> {
     /// Whether a call has no effect, so that its outcome is never unknown.
     pub(super) fn is_read(&self) -> bool {
-        matches!(self, Self::Query { .. } | Self::Admin(AdminOperation::Overview))
+        matches!(
+            self,
+            Self::Query { .. } | Self::Probe { .. } | Self::Admin(AdminOperation::Overview)
+        )
     }
 }
 
@@ -141,8 +149,12 @@ impl<R, A> Outcome<R, A> {
 }
 
 impl<C, Q: Serialize + DeserializeOwned> Request<C, Q> {
-    /// Returns the probe for a query. It contains the same query, so it is routed and authorized alike.
+    /// Returns the probe for a command or a query. It contains the same session or query, so it is
+    /// routed and authorized alike.
     pub(super) fn probe(&self) -> Option<Self> {
+        if let Operation::Execute { session, sequence, .. } = self.operation {
+            return Some(Self::new(Operation::Probe { session, sequence }));
+        }
         let Operation::Query { version, query, .. } = &self.operation else { return None };
         let query = encoding::decode_response(&encoding::response(query)).ok()?;
         let probe = Operation::Query { origin: Some(PROBE_ORIGIN), version: *version, query };
@@ -182,9 +194,9 @@ impl<C, Q> Request<C, Q> {
     #[must_use]
     pub fn session(&self) -> Option<SessionId> {
         match self.operation {
-            Operation::Execute { session, .. } | Operation::Close { session, .. } => {
-                Some(SessionId(session))
-            }
+            Operation::Execute { session, .. }
+            | Operation::Close { session, .. }
+            | Operation::Probe { session, .. } => Some(SessionId(session)),
             Operation::Open | Operation::Query { .. } | Operation::Admin(_) => None,
         }
     }

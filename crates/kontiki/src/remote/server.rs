@@ -198,11 +198,20 @@ impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
                     )));
                 }
                 let number = Some((SessionId(session), sequence));
-                let command = self.admit(command, number, ready_by).await?.into();
+                let admitted = self.admit(command, number, ready_by);
+                let key = QueryKey::of_command(session, sequence);
+                let command = self.client().slow_queries.track(key, admitted).await?.into();
                 let command =
                     NumberedCommand::new(SessionId(session), sequence, lowest_unanswered, command);
                 outcome_of(self.propose_once(command.to_bytes(), ready_by).await?)
             }
+            Operation::Probe { session, sequence } => Ok(Outcome::Probed {
+                origin: self.session_tag(ready_by).await?,
+                is_running: self
+                    .client()
+                    .slow_queries
+                    .contains(QueryKey::of_command(session, sequence)),
+            }),
             Operation::Admin(_) => Ok(Outcome::Rejected(NOT_ADMIN.to_owned())),
             Operation::Query { .. } => unreachable!("the caller handles queries"),
         }

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::{Application, ExecuteError, FIRST_VERSION, Protocol, Typed, TypedMachine};
 use crate::{
     FeatureLevelTooLow, Raft, ReadError, Retry, SessionError, api::client_session::RETRY_BACKOFF,
-    with_causes,
+    db::MigrationFailure, with_causes,
 };
 
 /// Adds remote queries to an [`Application`].
@@ -126,16 +126,29 @@ pub enum QueryError {
          state again, and start a new feed"
     )]
     OtherCluster,
+    /// The query needs a migration that has failed.
+    #[error("the migration to version {} failed: {}", .0.version, .0.reason)]
+    Migration(MigrationFailure),
 }
 
 impl QueryError {
+    /// Converts the error of waiting for a version.
+    pub(crate) fn of_wait(error: ExecuteError) -> Self {
+        match error {
+            ExecuteError::Version(error) => Self::Version(error),
+            ExecuteError::Migration(failure) => Self::Migration(failure),
+            ExecuteError::Session(SessionError::Rejected(why)) => ReadError::Rejected(why).into(),
+            _ => ReadError::Rejected(Rejection::NoQuorum).into(),
+        }
+    }
+
     /// Returns whether repeating the query may help.
     #[must_use]
     pub fn retry(&self) -> Retry {
         match self {
             Self::Read(error) => error.retry(),
             Self::Version(_) => Retry::Safe,
-            Self::Aborted(_) | Self::Restored => Retry::No,
+            Self::Aborted(_) | Self::Restored | Self::Migration(_) => Retry::No,
             Self::Database(_) | Self::OtherCluster => Retry::Elsewhere,
         }
     }
@@ -156,11 +169,7 @@ impl<S: TypedMachine> Raft<S> {
             sleep(RETRY_BACKOFF).await;
         }
         let admitted = self.wait_until_admitted(deadline, |current| current.check_version(version));
-        admitted.await.map_err(|error| match error {
-            ExecuteError::Version(error) => QueryError::Version(error),
-            ExecuteError::Session(SessionError::Rejected(why)) => ReadError::Rejected(why).into(),
-            _ => ReadError::Rejected(Rejection::NoQuorum).into(),
-        })
+        admitted.await.map_err(QueryError::of_wait)
     }
 }
 

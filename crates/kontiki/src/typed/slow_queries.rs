@@ -1,5 +1,5 @@
-//! The remote queries that a node has been running for a while. Their clients ask for them, to tell a slow
-//! query from a lost message.
+//! The remote queries and rehearsals that a node has been running for a while. Their clients ask for them,
+//! to tell a slow request from a lost message.
 
 use std::{
     pin::pin,
@@ -11,6 +11,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 
 use super::{encoding, structure};
+use crate::machine::applied_hash::mix;
 
 /// Longer than a query waits for a change, and shorter than a client waits before its first probe.
 const SLOW_AFTER: Duration = Duration::from_millis(1_100);
@@ -22,6 +23,10 @@ pub(crate) struct QueryKey(u64);
 impl QueryKey {
     pub(crate) fn of<Q: Serialize + DeserializeOwned>(query: &Q) -> Self {
         Self(structure::digest(&encoding::response(query)))
+    }
+
+    pub(crate) fn of_command(session: u64, sequence: u64) -> Self {
+        Self(mix(mix(session) ^ sequence))
     }
 }
 

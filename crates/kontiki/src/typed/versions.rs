@@ -192,7 +192,7 @@ impl Negotiation {
     }
 
     /// Checks that a command that requires `version` may be proposed.
-    pub(super) fn admits(&self, version: u32) -> Result<(), ExecuteError> {
+    pub(crate) fn admits(&self, version: u32) -> Result<(), ExecuteError> {
         self.check_version(version)?;
         self.check_hold()
     }
@@ -213,7 +213,7 @@ impl Negotiation {
     }
 
     /// Checks that the cluster has reached `version`.
-    pub(super) fn check_version(&self, version: u32) -> Result<(), ExecuteError> {
+    pub(crate) fn check_version(&self, version: u32) -> Result<(), ExecuteError> {
         let no_quorum = SessionError::Rejected(Rejection::NoQuorum);
         // A joining node can only adopt an initial state that precedes all commands.
         let is_unrecorded = self.is_founder() && self.initial.is_some() && !self.has_founder();

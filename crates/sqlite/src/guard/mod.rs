@@ -328,6 +328,11 @@ impl Guard {
         Ok(())
     }
 
+    /// Returns why the last statement was not authorized.
+    pub(crate) fn take_denial(&self) -> Option<&'static str> {
+        self.shared.observed().command.denial.take()
+    }
+
     /// Returns the result of the command that has just ended with `error`.
     pub(crate) fn check(&self, tx: &Connection, error: Option<Error>) -> rusqlite::Result<()> {
         let findings = std::mem::take(&mut self.shared.observed().command);

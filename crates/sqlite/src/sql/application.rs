@@ -5,7 +5,6 @@ use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
     marker::PhantomData,
     task::Poll,
-    time::Duration,
 };
 
 use kontiki::{
@@ -15,11 +14,10 @@ use kontiki::{
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
-use super::{Extension, Output, Statement, Value, checks, statement::Budget};
+use super::{
+    Extension, Output, Statement, Value, checks, statement::Budget, transaction::Recording,
+};
 use crate::{Abort, Sqlite};
-
-/// A node applies no commands during a trial. A remote client's first call has two seconds.
-const TRIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The [`Protocol`] of a [`Db`](crate::Db) whose commands and queries in Rust are `E`.
 ///
@@ -57,6 +55,9 @@ pub enum SqlCommand<C> {
     },
     /// A command in Rust.
     Rust(C),
+    /// Only [`Db::transaction`](crate::Db::transaction) proposes this.
+    #[doc(hidden)]
+    Transaction(Recording),
 }
 
 /// The response to a [`SqlCommand`].
@@ -68,6 +69,9 @@ pub enum SqlResponse<R> {
     Sql(Vec<Output>),
     /// The response of a command in Rust.
     Rust(R),
+    /// A transaction has found other data than in its rehearsal, and has now had this many conflicts.
+    #[doc(hidden)]
+    Conflict(u32),
 }
 
 /// A query of [`Sql`]. `Q` is that of its extension.
@@ -124,6 +128,7 @@ impl<E: Extension> Protocol for Sql<E> {
         1.max(match command {
             SqlCommand::Sql { version, .. } => *version,
             SqlCommand::Rust(command) => E::version_of(command),
+            SqlCommand::Transaction(_) => 0,
         })
     }
 
@@ -148,18 +153,20 @@ impl<E: Extension> Transactional<Sqlite> for Sql<E> {
     ) -> Result<Self::Response, Abort<Self::Response>> {
         match command {
             SqlCommand::Sql { statements, .. } => {
-                let has_third_rules = Rules::THIRD <= context.database_rules();
-                if !has_third_rules {
-                    statements.iter().try_for_each(Statement::check_words)?;
-                }
-                let mut budget = Budget::COMMAND;
-                let outputs = statements.iter().map(|statement| {
-                    if has_third_rules {
-                        statement.check_replicable(tx)?;
-                    }
-                    statement.run(tx, &mut budget)
-                });
-                Ok(SqlResponse::Sql(outputs.collect::<Result<_, _>>()?))
+                let rules = context.database_rules();
+                let run =
+                    if Rules::FOURTH <= rules { Statement::run_strictly } else { Statement::run };
+                let outputs =
+                    run_batch::<rusqlite::Error>(tx, &statements, rules, |statement, budget| {
+                        run(statement, tx, budget)
+                    });
+                Ok(SqlResponse::Sql(outputs?))
+            }
+            SqlCommand::Transaction(recording) if recording.replay(tx, context)? => {
+                Ok(SqlResponse::Sql(Vec::new()))
+            }
+            SqlCommand::Transaction(recording) => {
+                Err(Abort::Reject(SqlResponse::Conflict(recording.conflicts.saturating_add(1))))
             }
             SqlCommand::Rust(command) => E::apply(tx, command, context)
                 .map(SqlResponse::Rust)
@@ -172,7 +179,9 @@ impl<E: Extension> Transactional<Sqlite> for Sql<E> {
             SqlQuery::Sql { statement, unless, .. } => {
                 checks::check_statement(statement).map_err(Abort::Invalid)?;
                 let mut budget = Budget::QUERY;
-                let Output { columns, rows, .. } = statement.run(db, &mut budget)?;
+                let output = statement.run_strictly(db, &mut budget);
+                let Output { columns, rows, .. } =
+                    output.map_err(|error| statement.abort(db, error))?;
                 let tag = tag(&columns, &rows);
                 if unless.as_ref() == Some(&tag) {
                     return Ok(Poll::Pending);
@@ -184,18 +193,44 @@ impl<E: Extension> Transactional<Sqlite> for Sql<E> {
     }
 
     fn needs_no_space(command: &Self::Command) -> bool {
-        matches!(command, SqlCommand::Sql { statements, .. } if statements.iter().all(Statement::is_deletion))
+        match command {
+            SqlCommand::Sql { statements, .. } => statements.iter().all(Statement::is_deletion),
+            SqlCommand::Transaction(recording) => {
+                recording.statements().all(|it| it.starts_with(&["select", "delete"]))
+            }
+            SqlCommand::Rust(_) => false,
+        }
     }
 
     fn check_command(command: &Self::Command) -> Result<(), String> {
-        let SqlCommand::Sql { statements, .. } = command else { return Ok(()) };
-        checks::check_batch(statements)
+        match command {
+            SqlCommand::Sql { statements, .. } => checks::check_batch(statements),
+            SqlCommand::Transaction(_) => {
+                Err("only `Db::transaction` on a node can run a transaction".to_owned())
+            }
+            SqlCommand::Rust(_) => Ok(()),
+        }
     }
+}
 
-    fn trial_timeout(command: &Self::Command) -> Option<Duration> {
-        let SqlCommand::Sql { statements, .. } = command else { return None };
-        statements.iter().any(Statement::may_recurse).then_some(TRIAL_TIMEOUT)
+/// Checks each statement as `rules` require, and passes it to `run`.
+pub(super) fn run_batch<E: From<rusqlite::Error>>(
+    tx: &Connection,
+    statements: &[Statement],
+    rules: Rules,
+    run: impl Fn(&Statement, &mut Budget) -> Result<Output, E>,
+) -> Result<Vec<Output>, E> {
+    if rules < Rules::THIRD {
+        statements.iter().try_for_each(Statement::check_words)?;
     }
+    let mut budget = Budget::COMMAND;
+    let outputs = statements.iter().map(|statement| {
+        if Rules::THIRD <= rules {
+            statement.check_replicable(tx)?;
+        }
+        run(statement, &mut budget)
+    });
+    outputs.collect()
 }
 
 fn tag(columns: &[String], rows: &[Vec<Value>]) -> String {

@@ -10,7 +10,10 @@ use std::{
 
 use kontiki::{
     Context, EntryId, Index, Raft, Retry, StateMachine as _,
-    db::{Database as _, DatabaseError, ErrorClass, Interrupt, Persistent, Rules, Step},
+    db::{
+        Database as _, DatabaseError, DatabaseStatus, ErrorClass, Interrupt, Persistent, Rules,
+        Step,
+    },
 };
 use rusqlite::{Connection, functions::FunctionFlags, limits::Limit};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -21,6 +24,8 @@ use super::{
         self, Scripts,
         empty_copy::{Mistake, Schema},
     },
+    rehearsal::{self, Rehearsals},
+    transaction,
 };
 use crate::{
     Abort, Db, Sqlite,
@@ -60,6 +65,8 @@ struct Settings {
     initial: Initial,
     setup: Arc<Setup>,
     held_version: u32,
+    held_rules: Rules,
+    write_timeout: Duration,
     #[cfg(feature = "tls")]
     secret: Option<crate::Secret>,
     trusts_network: bool,
@@ -95,6 +102,8 @@ impl Db {
             initial: Initial::Empty,
             setup: Arc::new(|_| Ok(())),
             held_version: u32::MAX,
+            held_rules: Rules::LATEST,
+            write_timeout: rehearsal::DEFAULT_TIMEOUT,
             #[cfg(feature = "tls")]
             secret: None,
             trusts_network: false,
@@ -177,6 +186,21 @@ impl<E: Extension> Builder<E> {
         self
     }
 
+    /// Postpones the library's rules after `rules`. See [`Persistent::hold_rules`].
+    pub fn hold_rules(mut self, rules: Rules) -> Self {
+        self.settings.held_rules = rules;
+        self
+    }
+
+    /// Sets how long a write or a transaction may run when this node rehearses it. The default is ten
+    /// seconds, and the most is one hour. The node applies no writes and starts no queries meanwhile, and
+    /// every node then needs as long again.
+    #[doc(alias("statement_timeout", "rehearsal"))]
+    pub fn write_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.write_timeout = timeout.min(Duration::from_hours(1));
+        self
+    }
+
     /// Adds the commands and queries that [`extension!`](crate::extension) has declared as `X`.
     pub fn extension<X: Extension>(self) -> Builder<X> {
         Builder { settings: self.settings, extension: PhantomData }
@@ -214,7 +238,7 @@ impl<E: Extension> Builder<E> {
             kontiki::Builder<Persistent<Sql<E>, Sqlite>>,
         ) -> kontiki::Builder<Persistent<Sql<E>, Sqlite>>,
     ) -> Result<Db<E>, Error> {
-        let Settings { scripts, initial, .. } = self.settings.clone();
+        let initial = self.settings.initial.clone();
         let release = self.settings.release();
         let failure = Arc::new(OnceLock::new());
         let check = self.settings.clone().founding_check(release, Arc::clone(&failure));
@@ -227,7 +251,8 @@ impl<E: Extension> Builder<E> {
             Some(_) => CONFIRMATION_WAIT,
             None => MIGRATION_WAIT,
         };
-        let node = self.settings.clone().node(machine);
+        let rehearsals = Arc::new(Rehearsals::new(self.settings.write_timeout));
+        let node = self.settings.clone().node(machine.with_rehearser(Arc::clone(&rehearsals) as _));
         let node = match initial {
             Initial::Empty => node.before_founding(check),
             Initial::Import(path, version) => node.import(path, version),
@@ -236,7 +261,7 @@ impl<E: Extension> Builder<E> {
         let raft = Box::pin(configure(node).start()).await.map_err(|error| {
             failure.get().cloned().map_or_else(|| Error::Start(error.into()), Error::from)
         })?;
-        let node = Local { raft, release, names: scripts.names().into() };
+        let node = Local { raft, transactions: Arc::new(transaction::Queue::new(rehearsals)) };
         if let Err(error) = settle(&node, &self.settings, wait).await {
             drop(node.raft.shutdown().await); // `error` has the cause
             return Err(error);
@@ -254,15 +279,18 @@ async fn settle<E: Extension>(
     let started = Instant::now();
     let scripts = settings.scripts.clone();
     let is_imported = matches!(settings.initial, Initial::Import(..));
-    // An import starts under the second rules, which every founder supports.
-    let awaits_rules =
-        || is_imported && !node.has_pending() && node.raft.database_status().rules < Rules::LATEST;
-    let migrated = async {
+    let (release, last) = (settings.release(), scripts.version());
+    let is_unsettled = |status: DatabaseStatus| {
+        // Without a member, the attempt was only interrupted.
+        let has_failed = status.migration_failure.is_some_and(|failure| failure.node.is_some());
         // Every cluster of this application switches its rules with its first migration.
-        while node.raft.database_status().rules == Rules::FIRST
-            || matches!(node.pending_version(), Some(Ok(_)))
-            || awaits_rules()
-        {
+        status.rules == Rules::FIRST
+            || (status.version < release && !has_failed)
+            // An import starts under the second rules, which every founder supports.
+            || (is_imported && last <= status.version && status.rules < settings.held_rules)
+    };
+    let migrated = async {
+        while is_unsettled(node.raft.database_status()) {
             sleep(MIGRATION_CHECK_INTERVAL).await;
         }
         node.raft
@@ -381,7 +409,7 @@ impl Settings {
                 self.try_migrations(1, Strictness::Commit).map_err(DatabaseError::from)?;
             failure.map_or(Ok(()), Err)?;
         }
-        Ok(machine.hold_version(self.held_version))
+        Ok(machine.hold_version(self.held_version).hold_rules(self.held_rules))
     }
 
     fn open_database(&self, path: PathBuf) -> io::Result<Sqlite> {

@@ -17,6 +17,9 @@ const BATCH_PARAMETERS_MAX: usize = 1 << 20;
 /// SQLite needs about 100 bytes to compile each token. The most parameters need about 130,000.
 const TOKENS_MAX: usize = 500_000;
 
+/// Bounds the memory of a transaction until the size of its entry is checked.
+const TRANSACTION_BYTES_MAX: usize = 64 << 20;
+
 /// Counts the parts of a batch.
 #[derive(Default)]
 pub(super) struct BatchSize {
@@ -66,6 +69,16 @@ pub(super) fn check_parameter_count(count: usize) -> Result<(), String> {
         return Err(format!(
             "a statement can have at most {PARAMETERS_MAX} parameters; split it, or pass a list as \
              one parameter for json_each()"
+        ));
+    }
+    Ok(())
+}
+
+/// Bounds the memory of a transaction that has run `count` statements with `bytes` so far.
+pub(super) fn check_transaction(count: usize, bytes: usize) -> Result<(), String> {
+    if STATEMENTS_MAX < count || TRANSACTION_BYTES_MAX < bytes {
+        return Err(format!(
+            "a transaction can have at most {STATEMENTS_MAX} statements, and must fit in one log entry; split it"
         ));
     }
     Ok(())

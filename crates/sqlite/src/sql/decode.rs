@@ -36,12 +36,20 @@ use super::Value;
 /// `id.to_string()`, or as a blob with `id.as_bytes()`. `Uuid` decodes from both, but SQLite does not
 /// consider them equal, so use one form for a column.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct DecodeError(String);
+#[error("{message}")]
+pub struct DecodeError {
+    message: String,
+    /// The field of a struct for which the row has no column.
+    pub(super) missing_field: Option<&'static str>,
+}
 
 impl de::Error for DecodeError {
     fn custom<T: std::fmt::Display>(message: T) -> Self {
-        Self(message.to_string())
+        Self { message: message.to_string(), missing_field: None }
+    }
+
+    fn missing_field(field: &'static str) -> Self {
+        Self { message: format!("missing field `{field}`"), missing_field: Some(field) }
     }
 }
 
@@ -136,7 +144,8 @@ impl<'a> Row<'a> {
 
     fn only_column(&self) -> Decoded<Column<'a>> {
         let count = self.values.len();
-        let wrong = || DecodeError(format!("the row has {count} columns; use a tuple or a struct"));
+        let wrong =
+            || DecodeError::custom(format!("the row has {count} columns; use a tuple or a struct"));
         self.columns().next().filter(|_| count == 1).ok_or_else(wrong)
     }
 }
@@ -243,7 +252,7 @@ struct Column<'a> {
 impl<'de> Column<'de> {
     fn fail(self, error: &dyn std::error::Error) -> DecodeError {
         self.failed.set(Some(self.at));
-        DecodeError(format!("column {}: {error}", self.name))
+        DecodeError::custom(format!("column {}: {error}", self.name))
     }
 
     /// Decodes a list, a tuple, a map or a struct.

@@ -2,7 +2,7 @@
 
 use kontiki::{
     ExecuteError, Fault, Retry, StartError,
-    db::{Constraint, DatabaseError, QueryError},
+    db::{Constraint, DatabaseError, MigrationFailure, QueryError},
     remote::ClientError,
 };
 
@@ -25,6 +25,23 @@ pub enum Error {
     /// One row was expected, but the result has this many.
     #[error("expected one row, but the result has {0}")]
     RowCount(usize),
+    /// Other writes have changed what a transaction had read, this many times, until its timeout. It had
+    /// no effect.
+    #[error(
+        "the transaction has conflicted with other writes {0} times; read fewer rows, or use a \
+         `sql::Command`"
+    )]
+    Conflict(u32),
+    /// The closure of a transaction has panicked with this message. It had no effect.
+    #[error("the transaction panicked: {0}")]
+    Panicked(String),
+    /// The cluster did not adopt [`Rules::FOURTH`](kontiki::db::Rules::FOURTH) before the timeout. The
+    /// transaction has not run.
+    #[error(
+        "transactions need kontiki 0.2.0 on all members, without `hold_rules` or `hold_version`; if \
+         all are upgraded, check their logs for a lost quorum or a failed migration"
+    )]
+    Rules,
     /// A migration has failed, and was rolled back.
     #[error("the migration to version {version} failed: {reason}")]
     Migration {
@@ -77,6 +94,12 @@ impl Error {
         ExecuteError::Aborted(reason.clone()).constraint()
     }
 
+    /// Returns the column that `sql` has lacked for a field, if a migration may add it to its `*`.
+    pub(super) fn column_for(&self, sql: &str) -> Option<&'static str> {
+        let Self::Decode(error) = self else { return None };
+        error.missing_field.filter(|_| sql.contains('*'))
+    }
+
     /// Returns whether it is safe to repeat the request. After [`Retry::AtRisk`], it may have been applied.
     #[must_use]
     pub fn retry(&self) -> Retry {
@@ -84,6 +107,7 @@ impl Error {
             Self::Execute(error) => error.retry(),
             Self::Query(error) => error.retry(),
             Self::Remote(error) => error.retry(),
+            Self::Conflict(_) | Self::Rules => Retry::Safe,
             Self::Unexpected => Retry::AtRisk,
             _ => Retry::No,
         }
@@ -98,20 +122,24 @@ impl From<DecodeError> for Error {
 
 impl From<ExecuteError> for Error {
     fn from(error: ExecuteError) -> Self {
-        if let ExecuteError::Aborted(reason) = error {
-            Self::Aborted(reason)
-        } else {
-            Self::Execute(error)
+        match error {
+            ExecuteError::Aborted(reason) => Self::Aborted(reason),
+            ExecuteError::Migration(MigrationFailure { version, reason, .. }) => {
+                Self::Migration { version, reason }
+            }
+            error => Self::Execute(error),
         }
     }
 }
 
 impl From<QueryError> for Error {
     fn from(error: QueryError) -> Self {
-        if let QueryError::Aborted(reason) = error {
-            Self::Aborted(reason)
-        } else {
-            Self::Query(error)
+        match error {
+            QueryError::Aborted(reason) => Self::Aborted(reason),
+            QueryError::Migration(MigrationFailure { version, reason, .. }) => {
+                Self::Migration { version, reason }
+            }
+            error => Self::Query(error),
         }
     }
 }

@@ -1,10 +1,10 @@
 //! The handle through which an application uses its replicated database.
 
-use std::{fmt, marker::PhantomData, path::PathBuf, slice, sync::Arc};
+use std::{fmt, marker::PhantomData, path::PathBuf, sync::Arc};
 
 use kontiki::{
     Raft,
-    db::{Persistent, QueryError},
+    db::Persistent,
     remote::{Client, Connection},
 };
 use serde::de::DeserializeOwned;
@@ -25,7 +25,7 @@ use crate::{ExportError, Sqlite};
 pub struct Db<E = (), L = Local<E>> {
     pub(super) link: L,
     /// The migration that statements wait for.
-    version: u32,
+    pub(super) version: u32,
     extension: PhantomData<fn() -> E>,
 }
 
@@ -41,6 +41,9 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
     /// result may take 1 MiB, counting 16 more bytes for each value. Beyond that, the write is
     /// rolled back.
     ///
+    /// The accepting node first rehearses the write, unless its cost is provably small. It is refused if it
+    /// exceeds the [timeout](super::Builder::write_timeout), or would not fit on the disk.
+    ///
     /// # Errors
     ///
     /// [`Error::Aborted`] had no effect. For other errors, see [`Error::retry`].
@@ -54,20 +57,15 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
     /// A statement can call `last_insert_rowid()` after an earlier one of the batch has inserted a row. A
     /// batch has at most 65,536 statements.
     ///
-    /// A write with `WITH` and `UNION` is first tried on the node that accepts it, and is rejected
-    /// if it takes over one second. That trial does not catch a huge join, or recursion inside a
-    /// view or a trigger.
-    ///
     /// # Errors
     ///
     /// If one statement is aborted, none has any effect.
     pub async fn batch(&self, batch: Batch) -> Result<Vec<Output>, Error> {
         let statements = batch.0.into_iter().collect::<Result<Vec<_>, _>>()?;
         checks::check_batch(&statements).map_err(Error::Aborted)?;
-        let version = self.link.required_version(&statements).await?.max(self.version);
-        match self.link.execute(SqlCommand::Sql { statements, version }).await? {
+        match self.link.execute(SqlCommand::Sql { statements, version: self.version }).await? {
             SqlResponse::Sql(outputs) => Ok(outputs),
-            SqlResponse::Rust(_) => Err(Error::Unexpected),
+            _ => Err(Error::Unexpected),
         }
     }
 
@@ -84,7 +82,7 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
         sql: &str,
         params: impl Params,
     ) -> Result<Vec<T>, Error> {
-        self.select(Statement::new(sql, &params)?, None).await?.0.all()
+        self.select(Statement::new(sql, &params)?, None, Output::all).await?.0
     }
 
     /// Like [`query`](Self::query), for exactly one row.
@@ -97,7 +95,7 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
         sql: &str,
         params: impl Params,
     ) -> Result<T, Error> {
-        self.select(Statement::new(sql, &params)?, None).await?.0.one()
+        self.select(Statement::new(sql, &params)?, None, Output::one).await?.0
     }
 
     /// Like [`query`](Self::query), for at most one row.
@@ -110,7 +108,7 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
         sql: &str,
         params: impl Params,
     ) -> Result<Option<T>, Error> {
-        self.select(Statement::new(sql, &params)?, None).await?.0.optional()
+        self.select(Statement::new(sql, &params)?, None, Output::optional).await?.0
     }
 
     /// Returns a query that yields its result, and again whenever that has changed.
@@ -131,7 +129,7 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
     pub async fn call<C: CommandOf<E>>(&self, command: C) -> Result<C::Response, Error> {
         match self.link.execute(SqlCommand::Rust(command.wrap())).await? {
             SqlResponse::Rust(response) => C::response(response).ok_or(Error::Unexpected),
-            SqlResponse::Sql(_) => Err(Error::Unexpected),
+            _ => Err(Error::Unexpected),
         }
     }
 
@@ -146,22 +144,35 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
 
     /// Returns a handle whose statements wait until the cluster has run `version` migrations. Use it if
     /// they would succeed on an earlier schema, but with a wrong result.
-    ///
-    /// A remote client must use it for a new table, column or index. Otherwise, SQLite can take a new
-    /// column in double quotes for a string.
     #[must_use]
     pub fn after_migration(&self, version: u32) -> Self {
         Self { version, ..self.clone() }
     }
 
-    async fn select(
+    /// Returns the decoded result, and its tag.
+    async fn select<T>(
         &self,
         statement: Statement,
         unless: Option<String>,
-    ) -> Result<(Output, String), Error> {
-        let version =
-            self.link.required_version(slice::from_ref(&statement)).await?.max(self.version);
-        output_of(self.link.query(SqlQuery::Sql { statement, version, unless }).await?)
+        decode: fn(&Output) -> Result<T, Error>,
+    ) -> Result<(Result<T, Error>, String), Error> {
+        let run = async |statement, unless| {
+            let query = SqlQuery::Sql { statement, version: self.version, unless };
+            output_of(self.link.query(query).await?)
+        };
+        let repeated = statement.sql.contains('*').then(|| statement.clone());
+        let (output, tag) = run(statement, unless).await?;
+        let (error, statement) = match (decode(&output), repeated) {
+            (Err(error), Some(statement)) => (error, statement),
+            (decoded, _) => return Ok((decoded, tag)),
+        };
+        let Some(column) = error.column_for(&statement.sql) else { return Ok((Err(error), tag)) };
+        // Naming the column makes the server wait for a pending migration.
+        match run(statement.selecting(column), None).await {
+            Ok(_) => run(statement, None).await.map(|(output, tag)| (decode(&output), tag)),
+            Err(Error::Aborted(_)) => Ok((Err(error), tag)),
+            Err(error) => Err(error),
+        }
     }
 }
 
@@ -178,10 +189,6 @@ impl<E: Extension> Db<E> {
         params: impl Params,
     ) -> Result<Vec<T>, Error> {
         let statement = Statement::new(sql, &params)?;
-        if self.link.has_pending() {
-            let check = self.link.schema_check(slice::from_ref(&statement));
-            self.raft().read_stale(check).await.map_err(QueryError::from)??;
-        }
         let answer =
             self.raft().query_stale(SqlQuery::Sql { statement, version: 0, unless: None }).await?;
         output_of(answer)?.0.all()
@@ -271,8 +278,9 @@ impl<E: Extension, L: Link<E>> Watch<E, L> {
     ///
     /// This method is cancel safe.
     pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Vec<T>, Error> {
-        let (output, tag) = self.db.select(self.statement.clone(), self.tag.clone()).await?;
+        let (rows, tag) =
+            self.db.select(self.statement.clone(), self.tag.clone(), Output::all).await?;
         self.tag = Some(tag);
-        output.all()
+        rows
     }
 }

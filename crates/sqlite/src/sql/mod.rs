@@ -7,6 +7,7 @@ mod application;
 mod bounded;
 mod builder;
 mod checks;
+mod cost;
 mod decode;
 mod error;
 mod extension;
@@ -14,9 +15,12 @@ mod feed;
 pub(crate) mod handle;
 mod link;
 mod migrations;
-mod pending;
+mod names;
+mod rehearsal;
 mod script;
 mod statement;
+#[doc(hidden)] // public for the simulator
+pub mod transaction;
 mod value;
 
 pub use application::{Sql, SqlAnswer, SqlCommand, SqlQuery, SqlResponse};
@@ -28,4 +32,6 @@ pub use feed::{Feed, LocalFeed};
 pub use handle::Watch;
 pub use link::{Link, Local, Remote};
 pub use statement::{Batch, Output, Params, Statement};
+#[doc(inline)]
+pub use transaction::Transaction;
 pub use value::Value;

@@ -106,12 +106,18 @@ impl Statement {
         self.sql.trim()
     }
 
-    /// SQLite does not require the keyword `RECURSIVE`.
-    pub(super) fn may_recurse(&self) -> bool {
-        let tokens = tokens(self.text());
-        ["with", "union"]
-            .iter()
-            .all(|word| tokens.iter().any(|token| token.eq_ignore_ascii_case(word)))
+    pub(super) fn parameter_bytes(&self) -> usize {
+        let bytes = |value: &Value| match value {
+            Value::Text(text) => text.len(),
+            Value::Blob(bytes) => bytes.len(),
+            _ => 0,
+        };
+        self.params.iter().map(|value| VALUE_BYTES + bytes(value)).sum()
+    }
+
+    /// Whether it only reads or writes rows.
+    pub(super) fn keeps_schema(&self) -> bool {
+        self.starts_with(&["select", "values", "with", "insert", "replace", "update", "delete"])
     }
 
     pub(super) fn is_deletion(&self) -> bool {
@@ -188,15 +194,26 @@ impl Statement {
         }
     }
 
+    /// Takes an unknown name in double quotes for a string, as entries before the fourth rules do.
     pub(super) fn run(&self, db: &Connection, budget: &mut Budget) -> rusqlite::Result<Output> {
+        self.run_as(self.text(), db, budget)
+    }
+
+    /// Runs `sql`, which differs from the statement's text only in its quotes.
+    pub(super) fn run_as(
+        &self,
+        sql: &str,
+        db: &Connection,
+        budget: &mut Budget,
+    ) -> rusqlite::Result<Output> {
         self.check_single(db)?;
         let total_before = db.total_changes();
         // The library's own statements are cached under this marker, and are not authorized again.
         let mut output = if CACHED_BYTES_MAX < self.sql.len() || self.sql.contains("/* kontiki */")
         {
-            self.collect(&mut db.prepare(self.text())?, budget)?
+            self.collect(&mut db.prepare(sql)?, budget)?
         } else {
-            self.collect(&mut *db.prepare_cached(self.text())?, budget)?
+            self.collect(&mut *db.prepare_cached(sql)?, budget)?
         };
         // Otherwise, the count is still that of an earlier statement.
         if db.total_changes() != total_before
@@ -244,8 +261,13 @@ fn only_in_query(name: &str) -> rusqlite::Error {
     rejection(&format!("{name} can only be used in a query"))
 }
 
+/// Compiles the first statement of `sql`.
+pub(super) fn compile(db: &Connection, sql: &str) -> rusqlite::Result<()> {
+    rusqlite::Batch::new(db, sql).next().map(drop)
+}
+
 fn compiles(db: &Connection, sql: &str) -> rusqlite::Result<bool> {
-    let compiled = rusqlite::Batch::new(db, sql).next().map(|_| true);
+    let compiled = compile(db, sql).map(|()| true);
     compiled.or_else(|error| if is_deterministic(&error) { Ok(false) } else { Err(error) })
 }
 
@@ -272,7 +294,6 @@ impl Budget {
 
 /// Statements that take effect together, or not at all. See [`Db::batch`](crate::Db::batch).
 #[derive(Debug, Default)]
-#[doc(alias = "transaction")]
 pub struct Batch(pub(super) Vec<Result<Statement, Error>>);
 
 impl Batch {

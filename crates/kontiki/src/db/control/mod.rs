@@ -18,7 +18,7 @@ use tokio::sync::{Notify, watch};
 use self::{comparison::Comparisons, repair::Repair, upgrade::Upgrade};
 use super::{
     DatabaseStatus, Persistent, Rules, SpaceProbe, digest::Scope, error::corruption,
-    query_slots::QuerySlots, rows::State, syncer::lock,
+    query_slots::QuerySlots, rehearsal, rows::State, syncer::lock,
 };
 use crate::{
     runtime::handle_parts::Adapter,
@@ -72,8 +72,7 @@ pub(super) struct Shared {
     pub(super) status: watch::Sender<DatabaseStatus>,
     pub(super) space: SpaceProbe,
     pub(super) slots: QuerySlots,
-    /// Held while a command is tried.
-    pub(super) trial: tokio::sync::Mutex<()>,
+    pub(super) rehearsals: rehearsal::Queue,
     proposer: Notify,
     repairer: Notify,
     closed: Notify,
@@ -96,7 +95,7 @@ impl Shared {
             status: watch::Sender::default(),
             space,
             slots: QuerySlots::new(),
-            trial: tokio::sync::Mutex::default(),
+            rehearsals: rehearsal::Queue::default(),
             proposer: Notify::new(),
             repairer: Notify::new(),
             closed: Notify::new(),

@@ -22,6 +22,11 @@ impl ApplyStall {
         self.is_stalled
     }
 
+    /// Forgets how long the entries have been waiting.
+    pub(crate) fn excuse(&mut self) {
+        self.waiting = None;
+    }
+
     /// Returns whether the state machine is stalled.
     pub(crate) fn observe(&mut self, now: Timestamp, applied: Index, has_work: bool) -> bool {
         self.waiting.take_if(|(index, _)| *index != applied || !has_work);

@@ -98,6 +98,11 @@ impl<S: StateMachine, W> Node<S, W> {
         self.applying.replay_until.is_some()
     }
 
+    /// Starts the time after which waiting entries count as a stall again.
+    pub(crate) fn excuse_stall(&mut self) {
+        self.applying.apply_stall.excuse();
+    }
+
     /// See [`Raft::abandon_state`](crate::Raft::abandon_state).
     pub(crate) fn abandon_state(&mut self, now: Timestamp, upto: Index) {
         // An entry that was applied early may not be in the durable log yet.

@@ -5,7 +5,7 @@ pub(super) mod empty_copy;
 use kontiki::db::{Migrations, Rules};
 use rusqlite::Connection;
 
-use super::{Error, pending::Names, script};
+use super::{Error, script};
 use crate::{Abort, MIGRATIONS, Sqlite};
 
 /// The scripts, of which the first leads to version 1.
@@ -25,10 +25,6 @@ impl Scripts {
 
     pub(super) fn version(&self) -> u32 {
         self.numbered().last().map_or(1, |(version, _)| version)
-    }
-
-    pub(super) fn names(&self) -> Vec<Names> {
-        self.numbered().map(|(_, sql)| Names::of(sql)).collect()
     }
 
     pub(super) fn to_migrations(&self) -> Migrations<Sqlite> {

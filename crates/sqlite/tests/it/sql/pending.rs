@@ -14,8 +14,15 @@ const FIRST: &str = r#"CREATE TABLE notes (id INTEGER PRIMARY KEY, title);
     CREATE TABLE users (deleted_at);
     CREATE VIEW drafts AS SELECT * FROM notes WHERE title = "draft";
     INSERT INTO notes (title) VALUES ('a'), ('b'), ('draft')"#;
-const SECOND: &str = "ALTER TABLE notes ADD COLUMN Deleted_At; INSERT INTO users VALUES (1); CREATE UNIQUE INDEX titles ON notes (title)";
-const PURGE: &str = r#"DELETE FROM "notes" WHERE "title" != "kept" AND "deleted_at" IS NOT NULL"#;
+const SECOND: &str =
+    "ALTER TABLE notes ADD COLUMN Deleted_At; ALTER TABLE notes ADD added DEFAULT 7;
+    INSERT INTO users VALUES (1); CREATE UNIQUE INDEX titles ON notes (title)";
+const PURGE: &str = r#"DELETE FROM "notes" WHERE "title" != 'kept' AND "deleted_at" IS NOT NULL"#;
+
+#[derive(Debug, serde::Deserialize)]
+struct Note {
+    added: i64,
+}
 
 async fn count(db: &Db) -> i64 {
     db.query_one("SELECT count(*) FROM notes", ()).await.unwrap()
@@ -34,12 +41,19 @@ async fn a_rolling_upgrade_takes_no_new_column_for_a_string() {
     assert_fails(db.query_stale::<String>(select, ()).await, "no such column: deleted_at");
 
     let mut own_table = Batch::new();
-    own_table.push("CREATE TABLE tags (tag)", ()).push(r#"INSERT INTO tags VALUES ("new")"#, ());
+    own_table
+        .push("CREATE TABLE tags (tag)", ())
+        .push(r#"INSERT INTO tags ("tag") VALUES ('new')"#, ());
     let mut after_own_table = Batch::new();
     after_own_table.push("CREATE TABLE other (a)", ()).push(PURGE, ());
     let upsert = "INSERT INTO notes (title) VALUES ('a') ON CONFLICT (title) DO NOTHING";
+    let client = super::rehearsal::remote(&db);
+    let everything = "SELECT * FROM notes WHERE id = ?; -- one";
     let waiting = async {
         tokio::join!(
+            client.execute(PURGE, ()),
+            client.query_one::<Note>(everything, [1]),
+            db.query_one::<Note>(everything, [1]),
             db.execute(PURGE, ()),
             db.batch(after_own_table),
             db.execute(upsert, ()),
@@ -47,8 +61,8 @@ async fn a_rolling_upgrade_takes_no_new_column_for_a_string() {
         )
     };
     let others = async {
-        // These need nothing new, although they have strings in double quotes.
-        db.execute(r#"UPDATE notes SET title = "c" WHERE id IN (SELECT id FROM drafts)"#, ())
+        // These need nothing new, although the view has a string in double quotes.
+        db.execute(r#"UPDATE notes SET "title" = 'c' WHERE id IN (SELECT id FROM drafts)"#, ())
             .await
             .unwrap();
         db.batch(own_table).await.unwrap();
@@ -56,12 +70,13 @@ async fn a_rolling_upgrade_takes_no_new_column_for_a_string() {
         let [second, third] = nodes.try_into().unwrap();
         [upgrade(1, second).await, upgrade(2, third).await]
     };
-    let ((purged, batch, upserted, selected), others) =
+    let ((sent, fetched, note, purged, batch, upserted, selected), others) =
         soon(Box::pin(async { tokio::join!(waiting, others) })).await;
     assert_eq!(
         [purged.unwrap().changes, batch.unwrap()[1].changes, upserted.unwrap().changes],
         [0; 3]
     );
+    assert_eq!((sent.unwrap().changes, fetched.unwrap().added, note.unwrap().added), (0, 7, 7));
     assert_eq!(selected.unwrap(), [None]);
     assert_eq!(count(&db).await, 3);
     contents(&others).await;
@@ -70,6 +85,7 @@ async fn a_rolling_upgrade_takes_no_new_column_for_a_string() {
 #[tokio::test]
 async fn a_held_or_failed_migration_keeps_its_columns_from_statements() {
     let (site, db) = single(FIRST).await;
+    assert_fails(db.query::<Note>("SELECT * FROM notes", ()).await, "missing field `added`");
     db.shutdown().await.unwrap();
     let db = site.node(0).migrations([FIRST, SECOND]).hold_version(1).start().await.unwrap();
     assert!(timeout(Duration::from_millis(200), db.execute(PURGE, ())).await.is_err());
@@ -83,6 +99,8 @@ async fn a_held_or_failed_migration_keeps_its_columns_from_statements() {
     until(async || db.raft().database_status().migration_failure.is_some()).await;
     assert_fails(db.execute(PURGE, ()).await, "version 2 failed: UNIQUE");
     assert_eq!(count(&db).await, 4);
+    db.execute("DELETE FROM notes WHERE id = 4", ()).await.unwrap();
+    assert_eq!(db.execute(PURGE, ()).await.unwrap().changes, 0);
 }
 
 #[tokio::test]

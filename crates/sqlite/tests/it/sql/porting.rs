@@ -167,7 +167,8 @@ async fn reading_the_time_evaluates_only_the_written_rows() {
         calls.load(Relaxed)
     };
     assert_eq!(count_calls("INSERT INTO log VALUES (CURRENT_TIMESTAMP), (date('now'))").await, 0);
-    assert_eq!(count_calls("INSERT INTO days VALUES (0, 'a', date('now'))").await, 2);
+    // Two calls when it is applied, and in each of at most two rehearsals.
+    assert!((4..=6).contains(&count_calls("INSERT INTO days VALUES (0, 'a', date('now'))").await));
     for change in [
         "SELECT 1",
         "ALTER TABLE days RENAME part TO piece",

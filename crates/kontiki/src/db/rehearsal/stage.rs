@@ -1,0 +1,125 @@
+//! Lets an adapter rehearse a command that takes shape only while it runs, such as a transaction.
+
+use std::{fmt, io, sync::Arc, time::Duration};
+
+use tokio::time::Instant;
+
+use super::{AnyRehearser, Rehearser, run::Verdict};
+use crate::{
+    Context, ExecuteError, Raft,
+    db::{Database, Interrupt, Persistent, Transactional},
+    typed::{protocol, stamp::Stamp},
+};
+
+/// A state machine that applies nothing for now.
+#[doc(hidden)] // public for `kontiki-sqlite`
+pub struct Stage<'a, A, D>(&'a Persistent<A, D>);
+
+impl<A: Transactional<D>, D: Database> Stage<'_, A, D> {
+    /// Returns the database, unless this node's copy cannot be used.
+    pub fn database(&self) -> Result<&D, ExecuteError> {
+        let usable = self.0.check_readable().map(|()| &self.0.database);
+        usable
+            .map_err(|_| Verdict::Unavailable(crate::Rejection::NoState).into_error(Duration::ZERO))
+    }
+
+    /// Returns the context of the next entry, without a time and a seed.
+    #[must_use]
+    pub fn context(&self) -> Context {
+        Context::new(self.0.next_entry(), self.0.cluster_version()).with_rules(self.0.state.rules)
+    }
+
+    /// Returns whether this node has a migration that the cluster has not run.
+    #[must_use]
+    pub fn has_pending_migration(&self) -> bool {
+        self.0.has_pending_migration()
+    }
+
+    /// Returns an interrupt that protects the disk's reserve.
+    #[must_use]
+    pub fn interrupt(&self) -> Interrupt {
+        self.0.interrupt.clone().with_space_limit(&self.0.shared.space, self.0.free_min())
+    }
+
+    /// Describes the local `error` of a command that has run with `interrupt`, and a limit of `timeout`.
+    #[must_use]
+    pub fn refusal(
+        &self,
+        error: io::Error,
+        interrupt: &Interrupt,
+        timeout: Duration,
+    ) -> ExecuteError {
+        self.0.verdict_of(error, interrupt).into_error(timeout)
+    }
+}
+
+impl<A, D> fmt::Debug for Stage<'_, A, D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl<A: Transactional<D>, D: Database> Persistent<A, D> {
+    /// Replaces [`Transactional::trial_timeout`].
+    #[doc(hidden)] // public for `kontiki-sqlite`
+    #[must_use]
+    pub fn with_rehearser(mut self, rehearser: Arc<dyn Rehearser<A, D>>) -> Self {
+        self.rehearser = AnyRehearser::new(rehearser);
+        self
+    }
+
+    /// Returns what [`Raft::on_stage`] passes to its function.
+    #[doc(hidden)] // public for the simulator
+    #[must_use]
+    pub fn stage(&self) -> Stage<'_, A, D> {
+        Stage(self)
+    }
+}
+
+impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
+    /// Runs `work` after a read barrier. It must leave the database unchanged, and end within twice
+    /// `timeout`.
+    #[doc(hidden)] // public for `kontiki-sqlite`
+    pub async fn on_stage<T: Send + 'static>(
+        &self,
+        timeout: Duration,
+        deadline: Instant,
+        work: impl FnOnce(&Stage<'_, A, D>) -> T + Send + 'static,
+    ) -> Result<T, ExecuteError> {
+        self.catch_up(deadline).await?;
+        self.occupy(timeout, |machine| work(&machine.stage())).await
+    }
+
+    /// Applies a command that was rehearsed with the time and the seed of `context`, exactly once.
+    #[doc(hidden)] // public for `kontiki-sqlite`
+    pub async fn execute_rehearsed(
+        &self,
+        command: A::Command,
+        context: &Context,
+        deadline: Instant,
+    ) -> Result<A::Response, ExecuteError> {
+        let (entry, version) = Persistent::<A, D>::encode_rehearsed(&command, context)
+            .map_err(|error| ExecuteError::Invalid(Arc::new(error)))?;
+        drop(command);
+        self.wait_until_admitted(deadline, |current| current.admits(version)).await?;
+        self.execute_entry(entry, deadline).await
+    }
+}
+
+impl<A: Transactional<D>, D: Database> Persistent<A, D> {
+    /// Returns the entry that [`Raft::execute_rehearsed`] proposes, and the version that it requires.
+    #[doc(hidden)] // public for the simulator
+    pub fn encode_rehearsed(command: &A::Command, context: &Context) -> io::Result<(Vec<u8>, u32)> {
+        let (encoded, version) = protocol::encode::<A>(command)?;
+        let stamped = context.stamp().map(|stamp| stamp.attach(&encoded).into());
+        Ok((stamped.unwrap_or(encoded), version))
+    }
+}
+
+impl Context {
+    /// Adds the current time and a new seed.
+    #[doc(hidden)] // public for `kontiki-sqlite`
+    pub fn stamped_now(self) -> io::Result<Self> {
+        Ok(self.with_stamp(Some(Stamp::now()?)))
+    }
+}

@@ -1,0 +1,244 @@
+//! Transactions that read, decide and write in a closure.
+//!
+//! The accepting node rehearses the closure, and records its statements with their results. Every node
+//! then runs the statements again, and aborts the entry if a result differs.
+
+mod contention;
+mod order;
+mod queue;
+mod recording;
+mod round;
+
+use std::{
+    cell::RefCell,
+    fmt, io,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use kontiki::db::{Interrupt, Rules};
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep};
+
+pub(super) use self::{contention::Contention, queue::Queue};
+use self::{queue::Verdict, recording::Reading};
+pub use self::{
+    recording::Recording,
+    round::{Body, End, rehearse},
+};
+use super::{Error, Extension, Output, Params, Statement, checks};
+use crate::{
+    Db,
+    errors::{is_deterministic, to_io},
+    lock,
+    understudy::Understudy,
+};
+
+const RULES_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+impl<X: Extension> Db<X> {
+    /// Runs `body` as one strictly serializable transaction, and applies its writes exactly once. If it
+    /// returns an error, they are discarded.
+    ///
+    /// `body` runs on a thread of this node, and need not be deterministic. It **runs again** if another
+    /// write changes what it has read, or if it needs a pending migration. Only the last run counts, so
+    /// keep effects such as sending a message outside of it. The node applies no writes meanwhile, so
+    /// `body` must not wait for the network or for this `Db`.
+    ///
+    /// ```rust
+    /// use kontiki_sqlite::{Db, sql::Error};
+    ///
+    /// async fn take_job(db: &Db, worker: i64) -> Result<Option<i64>, Error> {
+    ///     db.transaction(move |tx| {
+    ///         let job = tx.query_optional("SELECT id FROM jobs WHERE worker IS NULL ORDER BY id LIMIT 1", ())?;
+    ///         tx.execute("UPDATE jobs SET worker = ? WHERE id = ?", (worker, job))?;
+    ///         Ok(job)
+    ///     })
+    ///     .await
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `body`, or one that is converted from [`Error`]. That includes a panic, a run
+    /// that exceeds the [timeout](super::Builder::write_timeout), and [`Error::Conflict`].
+    /// [`Error::retry`] reports whether the transaction may have been applied.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the transaction is applied at most once.
+    #[doc(alias("begin", "commit"))]
+    pub async fn transaction<T, E>(
+        &self,
+        mut body: impl FnMut(&Transaction) -> Result<T, E> + Send + 'static,
+    ) -> Result<T, E>
+    where
+        T: Send + 'static,
+        E: From<Error> + Send + 'static,
+    {
+        let deadline = Instant::now() + self.link.patience();
+        // A member of an earlier release would stop at the entry.
+        while self.raft().database_status().rules < Rules::FOURTH {
+            if deadline <= Instant::now() {
+                return Err(Error::Rules.into());
+            }
+            tokio::select! {
+                fault = self.raft().stopped() => return Err(Error::from(fault).into()),
+                () = sleep(RULES_CHECK_INTERVAL) => {}
+            }
+        }
+        if 1 < self.version {
+            let migrated = self.raft().wait_for_migration(self.version - 1, deadline);
+            migrated.await.map_err(Error::from)?;
+        }
+        let latest = Arc::new(Mutex::new(None));
+        let slot = Arc::clone(&latest);
+        let body = Body::new(move |tx| {
+            let result = body(tx);
+            lock(&slot).insert(result).is_ok()
+        });
+        while let Verdict::Outdated(version) =
+            self.link.transactions.run(self.raft(), body.clone(), deadline).await?
+        {
+            self.raft().wait_for_migration(version, deadline).await.map_err(Error::from)?;
+        }
+        lock(&latest).take().expect("the closure has returned")
+    }
+}
+
+/// Runs the statements of [`Db::transaction`]. They see the transaction's earlier writes, and share one
+/// time for `CURRENT_TIMESTAMP`.
+///
+/// A failed statement is undone, as in SQLite, and the transaction can continue.
+///
+/// Each query is repeated on every node, so keep it cheap. Rows that `ORDER BY` and `LIMIT` leave in an
+/// unspecified order are sorted by their columns. A `LIMIT` in a subquery needs an `ORDER BY`, and so
+/// does an aggregate such as `group_concat`.
+pub struct Transaction {
+    database: Understudy,
+    interrupt: Interrupt,
+    state: RefCell<State>,
+}
+
+struct State {
+    recording: Recording,
+    /// The key of the digests.
+    key: [u8; 16],
+    bytes: usize,
+    has_written: bool,
+    /// Whether a statement has not fit the schema.
+    is_outdated: bool,
+    /// A failure of this node, which ends the transaction even if the closure ignores it.
+    failure: Option<io::Error>,
+}
+
+impl State {
+    fn new(key: [u8; 16]) -> Self {
+        let recording = Recording::default();
+        Self { recording, key, bytes: 0, has_written: false, is_outdated: false, failure: None }
+    }
+}
+
+impl Transaction {
+    /// Runs a statement, and returns the number of rows that it has inserted, updated or deleted. To get
+    /// the key of a new row, use [`query_one`](Self::query_one) with a `RETURNING` clause.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite rejects the statement, or the transaction has reached a limit.
+    pub fn execute(&self, sql: &str, params: impl Params) -> Result<u64, Error> {
+        Ok(self.run(Statement::new(sql, &params)?, Reading::Changes)?.changes)
+    }
+
+    /// Like [`Db::query`]. The statement may also write.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`execute`](Self::execute), or if a row does not match `T`.
+    pub fn query<T: DeserializeOwned>(
+        &self,
+        sql: &str,
+        params: impl Params,
+    ) -> Result<Vec<T>, Error> {
+        self.select(sql, &params, Output::all)
+    }
+
+    /// Like [`query`](Self::query), for exactly one row.
+    ///
+    /// # Errors
+    ///
+    /// Also fails with [`Error::RowCount`].
+    pub fn query_one<T: DeserializeOwned>(
+        &self,
+        sql: &str,
+        params: impl Params,
+    ) -> Result<T, Error> {
+        self.select(sql, &params, Output::one)
+    }
+
+    /// Like [`query`](Self::query), for at most one row.
+    ///
+    /// # Errors
+    ///
+    /// Also fails with [`Error::RowCount`].
+    pub fn query_optional<T: DeserializeOwned>(
+        &self,
+        sql: &str,
+        params: impl Params,
+    ) -> Result<Option<T>, Error> {
+        self.select(sql, &params, Output::optional)
+    }
+
+    fn select<T>(
+        &self,
+        sql: &str,
+        params: &impl Params,
+        decode: fn(&Output) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        order::check(sql).map_err(Error::Aborted)?;
+        let decoded = decode(&self.run(Statement::new(sql, params)?, Reading::Rows)?);
+        decoded.inspect_err(|error| {
+            self.state.borrow_mut().is_outdated |= error.column_for(sql).is_some();
+        })
+    }
+
+    fn run(&self, statement: Statement, reading: Reading) -> Result<Output, Error> {
+        let state = &mut *self.state.borrow_mut();
+        state.bytes += statement.sql.len() + statement.parameter_bytes();
+        checks::check_transaction(state.recording.len() + 1, state.bytes)
+            .and_then(|()| checks::check_statement(&statement))
+            .map_err(Error::Aborted)?;
+        if state.failure.is_none() {
+            let result = self.database.with(|database| {
+                self.interrupt.check()?;
+                let writer = database.writer()?;
+                let tx = writer.connection();
+                let (statement, reading) = order::fix(tx, statement, reading);
+                let total_before = tx.total_changes();
+                let result = recording::run(tx, &statement);
+                state.has_written |= tx.total_changes() != total_before
+                    || (result.is_ok() && !statement.keeps_schema());
+                let result = match result {
+                    Err(error) if !is_deterministic(&error) => return Err(to_io(error)),
+                    result => result,
+                };
+                state.is_outdated |=
+                    result.as_ref().is_err_and(|error| statement.needs_other_schema(tx, error));
+                state.recording.push(statement, reading, &result, &state.key);
+                let denial = writer.guard().take_denial();
+                Ok(result.map_err(|error| denial.map_or_else(|| error.to_string(), str::to_owned)))
+            });
+            match result {
+                Ok(result) => return result.map_err(Error::Aborted),
+                Err(error) => state.failure = Some(error),
+            }
+        }
+        Err(Error::Aborted("the transaction was interrupted".to_owned()))
+    }
+}
+
+impl fmt::Debug for Transaction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Transaction").finish_non_exhaustive()
+    }
+}
