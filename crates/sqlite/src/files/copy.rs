@@ -100,3 +100,48 @@ pub(crate) fn copy_pages(
         }
     }
 }
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::{fs, io, path::Path, sync::Arc};
+
+    use kontiki::{Disk as _, DiskFile, RealDisk, db::Database as _};
+
+    use crate::Sqlite;
+
+    /// On XFS, shortening a file that was never synced writes it to the disk.
+    #[test]
+    fn the_temporary_copy_of_an_export_is_freed_at_once() {
+        /// Opens the copy. Freeing it in steps would keep a second handle until this one is closed.
+        struct Reader<'a>(&'a Path, Option<Arc<dyn DiskFile>>);
+
+        fn is_copy_in(dir: &Path, path: &Path) -> bool {
+            path.starts_with(dir) && path.to_string_lossy().contains("-kontiki-copy-")
+        }
+
+        impl io::Write for Reader<'_> {
+            fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+                if self.1.is_none() {
+                    let mut paths = fs::read_dir(self.0)?.map(|entry| entry.unwrap().path());
+                    self.1 =
+                        Some(RealDisk.open(&paths.find(|path| is_copy_in(self.0, path)).unwrap())?);
+                }
+                Ok(bytes.len())
+            }
+
+            fn flush(&mut self) -> io::Result<()> {
+                Ok(())
+            }
+        }
+
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path().canonicalize().unwrap();
+        let database = Sqlite::open(dir.join("db")).unwrap();
+        database.write(|_| Ok(Some(vec![(vec![1], Some(vec![0; 2 << 20]))]))).unwrap();
+        let mut reader = Reader(&dir, None);
+        Sqlite::export(database.view().unwrap(), &mut reader).unwrap();
+        let handles = fs::read_dir("/proc/self/fd").unwrap();
+        let targets = handles.filter_map(|handle| fs::read_link(handle.ok()?.path()).ok());
+        assert_eq!(targets.filter(|path| is_copy_in(&dir, path)).count(), 1);
+    }
+}

@@ -14,7 +14,7 @@ const PARAMETERS_MAX: usize = 32_766;
 /// A decoded parameter takes 32 bytes or more, however small it is in the log.
 const BATCH_PARAMETERS_MAX: usize = 1 << 20;
 
-/// SQLite needs about 100 bytes to compile each token. The most parameters need about 130,000.
+/// SQLite needs up to about 120 bytes to compile each token. The most parameters need about 130,000.
 const TOKENS_MAX: usize = 500_000;
 
 /// Bounds the memory of a transaction until the size of its entry is checked.

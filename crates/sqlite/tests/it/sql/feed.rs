@@ -1,6 +1,6 @@
 //! Change feeds on a local node.
 
-use std::{fs::File, pin::pin};
+use std::fs::File;
 
 use kontiki::Retry;
 use kontiki_sqlite::{Db, sql::Builder};
@@ -53,7 +53,7 @@ async fn a_local_feed_has_its_origin_before_the_first_event() {
     until(async || {
         tokio::select! {
             biased;
-            _ = pin!(feed.next(TransfersAfter(0))) => panic!("the feed has an event"),
+            _ = feed.next(TransfersAfter(0)) => panic!("the feed has an event"),
             () = async {} => {}
         }
         feed.origin().is_some()
