@@ -2,6 +2,7 @@
 
 use std::{io, time::Duration};
 
+use kontiki_raft::NodeId;
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -76,8 +77,11 @@ impl<A: Transactional<D>, D: Vacuum> Raft<Persistent<A, D>> {
     /// Dropping the future interrupts the work, and leaves the contents unchanged.
     #[doc(alias("compact", "shrink", "defragment"))]
     pub async fn vacuum_database(&self) -> Result<(), VacuumError> {
-        // It fails at once on a follower. A leader without a successor can only pause.
-        drop(self.transfer_leadership(None).await);
+        let id = self.identity().id;
+        if self.read_stale(move |machine| machine.has_successor(id)).await? {
+            // It fails at once on a follower. A leader whose transfer fails can only pause.
+            drop(self.transfer_leadership(None).await);
+        }
         let abandoned = InterruptOnDrop::default();
         let interrupt = abandoned.interrupt();
         let compact = move |machine: &Persistent<A, D>| {
@@ -107,6 +111,13 @@ impl<A: Transactional<D>, D: Vacuum> Raft<Persistent<A, D>> {
 }
 
 impl<A: Transactional<D>, D: Database> Persistent<A, D> {
+    /// Whether a member other than `id` could lead.
+    fn has_successor(&self, id: NodeId) -> bool {
+        let membership = &self.membership;
+        let mut others = membership.members.iter().filter(|member| member.id != id);
+        others.any(|member| membership.is_voter(member.id) && !member.is_witness())
+    }
+
     fn maintain<T>(&self, work: impl FnOnce(&D) -> io::Result<T>) -> Result<T, VacuumError> {
         catch_engine_panic(|| work(&self.database)).map_err(|error| {
             if error.kind() == io::ErrorKind::StorageFull {
