@@ -5,4 +5,5 @@ pub(crate) mod copy;
 mod erase;
 pub(crate) mod location;
 pub(crate) mod plain;
+mod vacuum;
 pub(crate) mod verify;

@@ -21,6 +21,7 @@ mod script;
 mod statement;
 #[doc(hidden)] // public for the simulator
 pub mod transaction;
+mod vacuum;
 mod value;
 
 pub use application::{Sql, SqlAnswer, SqlCommand, SqlQuery, SqlResponse};

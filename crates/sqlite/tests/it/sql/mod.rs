@@ -16,3 +16,4 @@ mod shared_port;
 mod sizes;
 mod statements;
 mod transactions;
+mod vacuum;
