@@ -54,7 +54,9 @@ impl Vacuum for Sqlite {
             writer.trusted(|db| {
                 guard.set_rules(db, guard.rules());
                 Ok(())
-            })
+            })?;
+            // The connection for transactions cannot do that, so it is closed.
+            self.understudy().map(|understudy| understudy.end(false))
         })
     }
 

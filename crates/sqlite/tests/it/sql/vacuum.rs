@@ -6,7 +6,10 @@ use std::{
 };
 
 use kontiki::db::{Database as _, Persistent};
-use kontiki_sqlite::{Db, Sqlite, sql::Batch};
+use kontiki_sqlite::{
+    Db, Sqlite,
+    sql::{Batch, Error},
+};
 
 use crate::{
     app::{soon, until},
@@ -54,6 +57,12 @@ fn bytes(site: &Site, node: usize) -> u64 {
     files.filter(fs::Metadata::is_file).map(|file| file.len()).sum()
 }
 
+async fn add_word(db: &Db) {
+    let added = db.transaction(|tx| tx.execute("INSERT INTO words VALUES ('word')", ()).map(drop));
+    let added: Result<(), Error> = added.await;
+    added.unwrap();
+}
+
 async fn dump(db: &Db) -> Vec<String> {
     Sqlite::dump(&db.raft().read(Persistent::view).await.unwrap().unwrap()).unwrap()
 }
@@ -67,7 +76,7 @@ async fn a_vacuumed_leader_shrinks_under_load_and_stays_equal_to_its_peers() {
     until(async || nodes.iter().any(is_leader)).await;
     let at = nodes.iter().position(is_leader).unwrap_or(0);
     let db = &nodes[at];
-    db.query::<i64>("SELECT 1", ()).await.unwrap();
+    add_word(db).await;
     assert!(5_000_000 < bytes(&site, at));
 
     let is_done = AtomicBool::new(false);
@@ -84,6 +93,7 @@ async fn a_vacuumed_leader_shrinks_under_load_and_stays_equal_to_its_peers() {
     soon(async { tokio::join!(load(db), load(&nodes[(at + 1) % 3]), vacuum) }).await;
     assert!(bytes(&site, at) < 500_000, "{}", bytes(&site, at));
 
+    add_word(db).await;
     let mut batch = Batch::new();
     for sql in OBSERVE {
         batch.push(sql, ());
