@@ -29,6 +29,15 @@ pub(super) fn statements<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<State
     list(from, |statement| size.add(statement))
 }
 
+/// Decodes the statements of a transaction, each with its result. A node refuses those of a client, but
+/// only once they are decoded.
+pub(super) fn steps<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+    from: D,
+) -> Result<Vec<(Statement, T)>, D::Error> {
+    let mut size = BatchSize::default();
+    list(from, |(statement, _)| size.add(statement))
+}
+
 /// Passes each element to `admit`, unless it comes from the log.
 fn list<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     from: D,

@@ -85,7 +85,7 @@ pub(super) fn check_transaction(count: usize, bytes: usize) -> Result<(), String
 }
 
 /// SQLite takes `$2` for a name, and numbers the names in the order of their first use.
-pub(super) fn check_parameters(statement: &Statement) -> Result<(), String> {
+fn check_parameters(statement: &Statement) -> Result<(), String> {
     if !statement.sql.contains('$') {
         return Ok(());
     }

@@ -19,6 +19,7 @@ const KEY_STREAM: u64 = u64::MAX - 1;
 #[doc(hidden)] // public for the simulator
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Recording {
+    #[serde(deserialize_with = "crate::sql::bounded::steps")]
     steps: Vec<(Statement, Seen)>,
     /// How often the transaction has been repeated.
     pub(in crate::sql) conflicts: u32,

@@ -87,7 +87,10 @@ fn decoding_a_request_stops_at_the_limits() {
     };
     let too_long = statement(PARAMETERS_MAX + 1, "[]");
     let query = format!(r#"{{"sql": {{"statement": {too_long}}}}}"#);
+    let steps = r#"[{"sql": ""}, {"changes": 0}],"#.repeat(65_537);
+    let transaction = format!(r#"{{"transaction": {{"steps": [{steps} []]}}}}"#);
     for (error, expected) in [
+        (serde_json::from_str::<SqlCommand<()>>(&transaction).unwrap_err().to_string(), "65536"),
         (serde_json::from_str::<SqlQuery<()>>(&query).unwrap_err().to_string(), "32766 parameters"),
         (command_error(too_long + ","), "32766 parameters"),
         (command_error(r#"{"sql": ""},"#.repeat(65_537)), "65536 statements"),
