@@ -69,10 +69,11 @@ mod overlay;
 mod store;
 mod table;
 mod verify;
+mod waiting;
 
 use std::{
     error::Error,
-    fmt, io,
+    fmt, io, iter,
     ops::Deref,
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
@@ -100,6 +101,7 @@ use crate::{
     errors::{abort_reason, corrupt, rejection, to_io},
     store::Store,
     table::Catalog,
+    waiting::Wait,
 };
 
 /// Rolls back a command or a migration, or ends a query. `R` is the command's response.
@@ -107,6 +109,9 @@ pub type Abort<R = Never> = db::Abort<redb::Error, R>;
 
 /// The table of the library's rows.
 const ROWS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("_kontiki");
+
+/// The suffix of the file that an outvoted node keeps.
+const OUTVOTED: &str = ".outvoted";
 
 /// The settings of a [`Redb`].
 #[derive(Clone, Debug)]
@@ -136,6 +141,7 @@ pub struct Redb {
     catalog: Arc<Catalog>,
     path: PathBuf,
     options: Options,
+    wait: Option<Wait>,
 }
 
 /// A read transaction.
@@ -195,6 +201,7 @@ impl Redb {
             catalog: Arc::new(Catalog::new(tables)?),
             path: path.to_owned(),
             options,
+            wait: None,
         };
         let disk = redb.options.disk();
         disk.create_dir_all(dir_of(path))?;
@@ -251,6 +258,7 @@ impl Redb {
         let store = Store::open(&self.path, &self.options)?;
         // The lock on the database shows that no other process is importing.
         store::remove_if_present(self.options.disk(), &store::staging_path(&self.path))?;
+        store.set_wait(self.wait.as_ref());
         Ok(self.store.get_or_init(|| Arc::new(store)))
     }
 
@@ -277,6 +285,27 @@ impl Redb {
         }
         store_rows(&tx, changes).map_err(to_io)?;
         tx.commit().map_err(to_io)
+    }
+
+    /// redb cannot continue after a failed write, so an import fills another file.
+    fn replace(
+        &mut self,
+        from: &mut dyn io::Read,
+        changes: RowChanges,
+        old_name: Option<PathBuf>,
+    ) -> io::Result<()> {
+        let store = Store::create(&self.path, &self.options, old_name, |tx| {
+            export::read(from, &self.catalog, tx)?;
+            store_rows(tx, changes).map_err(to_io)
+        })?;
+        store.set_wait(self.wait.as_ref());
+        self.store = Arc::new(Arc::new(store).into());
+        self.corruption = None;
+        Ok(())
+    }
+
+    fn unused_name(&self, suffix: &str) -> Option<PathBuf> {
+        store::unused_name(self.options.disk(), &self.path, suffix)
     }
 
     fn check_readable(&self) -> io::Result<()> {
@@ -312,6 +341,13 @@ impl Database for Redb {
         self.claim()?.rehearse(&self.path, &self.options, self.space_probe(), |copy| {
             self.run(copy.begin_write().map_err(to_io)?, |tx| work(tx).map(|()| Some(Vec::new())))
         })
+    }
+
+    fn set_space_wait(&mut self, wait: Wait) {
+        if let Some(store) = self.store.get() {
+            store.set_wait(Some(&wait));
+        }
+        self.wait = Some(wait);
     }
 
     fn set_rules(&mut self, rules: Rules) {
@@ -424,17 +460,25 @@ impl Database for Redb {
         export::write(&view, &view.catalog, to)
     }
 
-    /// redb cannot continue after a failed write, so the import fills another file.
     fn import(&mut self, from: &mut dyn io::Read, changes: RowChanges) -> io::Result<()> {
         // Nothing shows that an unreadable file was this node's own.
-        let old_name = self.corruption.as_ref().map(|_| store::with_suffix(&self.path, ".corrupt"));
-        let store = Store::create(&self.path, &self.options, old_name, |tx| {
-            export::read(from, &self.catalog, tx)?;
-            store_rows(tx, changes).map_err(to_io)
-        })?;
-        self.store = Arc::new(Arc::new(store).into());
-        self.corruption = None;
-        Ok(())
+        let numbered = (1..1_000).map(|number| format!(".corrupt-{number}"));
+        let mut suffixes = iter::once(".corrupt".to_owned()).chain(numbered);
+        let old_name = self
+            .corruption
+            .as_ref()
+            .and_then(|_| suffixes.find_map(|suffix| self.unused_name(&suffix)));
+        self.replace(from, changes, old_name)
+    }
+
+    fn can_keep(&self) -> bool {
+        self.unused_name(OUTVOTED).is_some()
+    }
+
+    fn import_and_keep(&mut self, from: &mut dyn io::Read, changes: RowChanges) -> io::Result<()> {
+        // The kept file needs the latest commits, even if a view keeps it from being closed.
+        self.store.get().map_or(Ok(()), |store| store.sync()).map_err(io::Error::other)?;
+        self.replace(from, changes, Some(store::with_suffix(&self.path, OUTVOTED)))
     }
 
     /// The snapshot and the new file.

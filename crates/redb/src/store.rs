@@ -5,7 +5,7 @@ use std::{
     io,
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
-    sync::{Arc, PoisonError, RwLock},
+    sync::{Arc, OnceLock, PoisonError, RwLock},
 };
 
 use kontiki::{
@@ -14,7 +14,14 @@ use kontiki::{
 };
 use redb::{Database, ReadOnlyDatabase, StorageBackend, WriteTransaction, backends::FileBackend};
 
-use crate::{Options, backend::DiskBackend, errors::to_io, overlay::Overlay, verify};
+use crate::{
+    Options,
+    backend::DiskBackend,
+    errors::to_io,
+    overlay::Overlay,
+    verify,
+    waiting::{Wait, Waiting},
+};
 
 /// A file that is open for writing.
 pub(crate) struct Store {
@@ -23,31 +30,46 @@ pub(crate) struct Store {
     file: Arc<dyn StorageBackend>,
     /// A durable commit excludes verifications.
     durable_commit: RwLock<()>,
+    wait: Arc<OnceLock<Wait>>,
 }
 
 impl Store {
     pub(crate) fn open(path: &Path, options: &Options) -> io::Result<Self> {
         let mut builder = redb::Builder::new();
         builder.set_cache_size(options.cache_bytes);
+        let wait = Arc::default();
         let (file, database): (Arc<dyn StorageBackend>, _) = if let Some(disk) = &options.disk {
             let file = disk.open(path)?;
             (
                 Arc::new(DiskBackend(Arc::clone(&file))),
-                builder.create_with_backend(DiskBackend(file)),
+                builder.create_with_backend(Waiting {
+                    backend: DiskBackend(file),
+                    wait: Arc::clone(&wait),
+                }),
             )
         } else {
             // On Windows, only a duplicate of the handle can read the locked file.
             let file = File::options().read(true).write(true).open(path)?;
             (
                 Arc::new(FileBackend::new(file.try_clone()?)),
-                builder.create_with_backend(FileBackend::new(file)),
+                builder.create_with_backend(Waiting {
+                    backend: FileBackend::new(file),
+                    wait: Arc::clone(&wait),
+                }),
             )
         };
         Ok(Self {
             database: Some(database.map_err(to_io)?),
             file,
             durable_commit: RwLock::default(),
+            wait,
         })
+    }
+
+    pub(crate) fn set_wait(&self, wait: Option<&Wait>) {
+        if let Some(wait) = wait {
+            self.wait.get_or_init(|| Arc::clone(wait));
+        }
     }
 
     /// Fills a new file, and then gives it the name `path`. The old file is kept as `old_name`, if that
@@ -167,6 +189,12 @@ pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(suffix);
     path.with_file_name(name)
+}
+
+/// Returns `path` with `suffix`, unless that file exists or may exist.
+pub(crate) fn unused_name(disk: &dyn Disk, path: &Path, suffix: &str) -> Option<PathBuf> {
+    let name = with_suffix(path, suffix);
+    disk.open(&name).is_err_and(|error| error.kind() == io::ErrorKind::NotFound).then_some(name)
 }
 
 pub(crate) fn remove_if_present(disk: &dyn Disk, path: &Path) -> io::Result<()> {

@@ -40,6 +40,10 @@ pub(crate) fn is_misuse(error: &Error) -> bool {
     )
 }
 
+pub(crate) fn is_out_of_memory(error: &Error) -> bool {
+    matches!(extended_code(error), Some(ffi::SQLITE_NOMEM | ffi::SQLITE_IOERR_NOMEM))
+}
+
 /// Whether `SQLITE_FULL` is among the causes of `error`.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     let first: &(dyn std::error::Error + 'static) = error;
@@ -77,6 +81,8 @@ pub(crate) fn to_io(error: Error) -> io::Error {
     }
     let kind = match error.sqlite_error_code() {
         Some(ErrorCode::DiskFull) => io::ErrorKind::StorageFull,
+        // The index of the write-ahead log could not grow.
+        _ if extended_code(&error) == Some(ffi::SQLITE_IOERR_SHMSIZE) => io::ErrorKind::StorageFull,
         Some(ErrorCode::NotADatabase | ErrorCode::DatabaseCorrupt) if !is_deterministic(&error) => {
             return corrupt(error.to_string());
         }

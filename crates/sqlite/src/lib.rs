@@ -12,12 +12,14 @@
 //! This crate accepts rusqlite 0.43 and 0.44, so a program can also depend on sqlx, diesel or
 //! `rusqlite_migration`. Those crates cannot write to the replicated database.
 
+mod describe;
 mod digest;
 mod dump;
 mod errors;
 mod files;
 mod guard;
 mod math;
+mod panics;
 pub mod sql;
 mod stack;
 mod tokens;
@@ -28,7 +30,7 @@ mod writer;
 
 use std::{
     error::Error,
-    fmt, io,
+    fmt, io, panic,
     path::Path,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
@@ -47,10 +49,13 @@ pub use rusqlite;
 use rusqlite::{Connection, OpenFlags, ffi};
 
 use crate::{
-    errors::{corrupt, corruption, extended_code, is_deterministic, is_full, is_misuse, to_io},
+    errors::{
+        corrupt, corruption, extended_code, is_deterministic, is_full, is_misuse, is_out_of_memory,
+        to_io,
+    },
     files::{
         copy::{self, TemporaryCopy},
-        location::DatabaseFile,
+        location::{DatabaseFile, OldFile},
         plain, verify,
     },
     stack::with_large_stack,
@@ -96,6 +101,10 @@ const INTERRUPT_STEPS: i32 = 1_000;
 /// `last_insert_rowid()` is 0 at the start of each command. The mathematical functions `ceil`, `ceiling`,
 /// `floor`, `trunc` and `sqrt` are available, unless you register your own. Commands can use these, and set
 /// `sqlite_sequence`, once the cluster has [`Rules::THIRD`].
+///
+/// Under [`Rules::FOURTH`], a panic in a function or a collation is a panic of its command. rusqlite
+/// hides those, so this crate adds to the process's panic hook. In a program without symbols, a panic
+/// that the command catches itself counts too.
 ///
 /// SQLite runs on a stack of 64 MiB on Unix with x86-64 or AArch64. On other platforms, set
 /// `RUST_MIN_STACK=67108864`, or a long `LIKE` pattern can overflow the stack.
@@ -165,12 +174,13 @@ impl Sqlite {
         self.writer()?.understudy(|writer| Self { writer: Ok(writer), file })
     }
 
-    /// Replaces a file whose pages cannot be overwritten.
-    fn replace_file(&mut self, copy: TemporaryCopy) -> io::Result<()> {
-        self.file.begin_replacement(copy.close()?)?;
+    /// Replaces a file whose pages cannot be overwritten, or must be kept.
+    fn replace_file(&mut self, copy: TemporaryCopy, old_file: OldFile) -> io::Result<()> {
+        self.file.begin_replacement(copy.close()?, old_file)?;
         let old = std::mem::replace(&mut self.writer, Err("its replacement has failed".to_owned()));
         // Nothing shows that an unreadable file was this node's own.
-        let kept = old.map(drop).or_else(|_| self.file.quarantine());
+        let is_unreadable = old.map(drop).is_err() && old_file == OldFile::Deleted;
+        let kept = if is_unreadable { self.file.quarantine() } else { Ok(()) };
         let opened = kept
             .and_then(|()| self.file.finish_replacement())
             .and_then(|()| Writer::open(&self.file));
@@ -221,6 +231,22 @@ impl Database for Sqlite {
         (discarded.is_ok() && is_full(&result.err()?)).then(|| reason.to_owned())
     }
 
+    fn release_space(&self) -> bool {
+        let connection = self.file.connect(OpenFlags::empty());
+        // The transaction proves that the failed one has ended, and keeps other writers out.
+        let usable = self.write(|_| {
+            if let Ok(connection) = &connection {
+                drop(wal::cut_uncommitted(&self.file, connection)); // a retry reuses the space
+            }
+            Ok(None)
+        });
+        usable.is_ok()
+    }
+
+    fn watch_panics<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+        panics::watch(run)
+    }
+
     fn set_rules(&mut self, rules: Rules) {
         if let Ok(writer) = &mut self.writer {
             writer.set_rules(rules);
@@ -239,6 +265,7 @@ impl Database for Sqlite {
 
     fn check(&self, tx: &Connection, error: Option<rusqlite::Error>) -> rusqlite::Result<()> {
         let Ok(writer) = &self.writer else { unreachable!("only the writer starts transactions") };
+        error.iter().for_each(panics::on_error);
         writer.guard().check(tx, error)
     }
 
@@ -259,6 +286,10 @@ impl Database for Sqlite {
     fn classify_query(error: rusqlite::Error) -> ErrorClass {
         if extended_code(&error) == Some(ffi::SQLITE_READONLY) {
             ErrorClass::Command("a query cannot write; use a command".to_owned())
+        } else if is_out_of_memory(&error) {
+            // It would exhaust the memory of the next member too.
+            let remedy = "read fewer rows or smaller values, or add an index";
+            ErrorClass::Command(format!("it has run out of memory; {remedy}"))
         } else if is_misuse(&error) {
             ErrorClass::Command(error.to_string())
         } else {
@@ -297,7 +328,8 @@ impl Database for Sqlite {
     }
 
     fn read<T>(view: &View, query: impl FnOnce(&Connection) -> T) -> T {
-        with_large_stack(|| query(view))
+        let answer = panics::watch(|| with_large_stack(|| query(view)));
+        answer.unwrap_or_else(|message| panic::resume_unwind(Box::new(message)))
     }
 
     fn set_interrupt(view: &mut View, interrupt: &Interrupt) {
@@ -329,8 +361,17 @@ impl Database for Sqlite {
         match self.writer.as_mut().map_or(Ok(false), |writer| writer.overwrite(copy.connection())) {
             Ok(true) => Ok(()),
             Err(error) if corruption(&error).is_none() => Err(error),
-            Ok(false) | Err(_) => self.replace_file(copy),
+            Ok(false) | Err(_) => self.replace_file(copy, OldFile::Deleted),
         }
+    }
+
+    fn can_keep(&self) -> bool {
+        self.file.can_keep()
+    }
+
+    fn import_and_keep(&mut self, from: &mut dyn io::Read, changes: RowChanges) -> io::Result<()> {
+        let copy = with_large_stack(|| TemporaryCopy::receive(&self.file, from, changes))?;
+        self.replace_file(copy, OldFile::Kept)
     }
 
     fn importer(&self, path: &Path) -> ImportFn {

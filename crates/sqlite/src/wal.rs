@@ -67,11 +67,7 @@ impl Wal {
         let connection = database.connect(OpenFlags::empty()).map_err(to_io)?;
         connection.execute_batch("PRAGMA synchronous = normal").map_err(to_io)?;
         connection.busy_timeout(Duration::from_millis(VIEW_TIMEOUT)).map_err(to_io)?;
-        // SQLite resolves symbolic links before it derives the WAL's name.
-        let mut path =
-            connection.path().map_or_else(|| database.path.clone().into(), OsString::from);
-        path.push("-wal");
-        let file = OpenOptions::new().write(true).open(path)?;
+        let file = open_file(database, &connection)?;
         let background = Mutex::new(Background { connection, copied: 0 });
         Ok(Self { file, background, restart_timeout: AtomicU64::new(0) })
     }
@@ -121,6 +117,30 @@ impl Wal {
             drop(writer.busy_timeout(LOCK_TIMEOUT));
         }
     }
+}
+
+/// Frees the frames of transactions that were rolled back. The caller must hold the write lock.
+///
+/// A checkpoint cannot do that on a full disk, because it first needs space for the committed frames.
+pub(crate) fn cut_uncommitted(database: &DatabaseFile, connection: &Connection) -> io::Result<()> {
+    const HEADER_BYTES: u64 = 32;
+    const FRAME_HEADER_BYTES: u64 = 24;
+    let page_bytes: u32 = connection
+        .pragma_query_value(Some("main"), "page_size", |row| row.get(0))
+        .map_err(to_io)?;
+    // Before SQLite 3.51, this mode is a passive checkpoint. The length is negative if it is unknown.
+    let frames = checkpoint(connection, "NOOP").map_err(to_io)?.length;
+    let Ok(frames) = u64::try_from(frames) else { return Ok(()) };
+    let committed = HEADER_BYTES + frames * (FRAME_HEADER_BYTES + u64::from(page_bytes));
+    let file = open_file(database, connection)?;
+    if committed < file.metadata()?.len() { file.set_len(committed) } else { Ok(()) }
+}
+
+fn open_file(database: &DatabaseFile, connection: &Connection) -> io::Result<File> {
+    // SQLite resolves symbolic links before it derives the WAL's name.
+    let mut path = connection.path().map_or_else(|| database.path.clone().into(), OsString::from);
+    path.push("-wal");
+    OpenOptions::new().write(true).open(path)
 }
 
 impl Background {

@@ -83,6 +83,29 @@ pub trait Database: Send + 'static {
         None
     }
 
+    /// Called after a transaction has failed for lack of space. Gives back the space that it has taken.
+    ///
+    /// Returns whether the database is usable, with all of its commits. The node then repeats the entry
+    /// until it fits. Otherwise, it stops.
+    fn release_space(&self) -> bool {
+        false
+    }
+
+    /// Called once, for an engine that cannot continue after a failed write. When a write to the
+    /// database's file finds the disk full, call `wait`. Repeat the write if that returns `true`.
+    fn set_space_wait(&mut self, wait: Arc<dyn Fn() -> bool + Send + Sync>) {
+        drop(wait);
+    }
+
+    /// Runs a command or a migration, from [`begin_step`](Self::begin_step) to [`check`](Self::check).
+    ///
+    /// # Errors
+    ///
+    /// Returns the message of a panic that the engine has caught in a callback of the application.
+    fn watch_panics<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+        Ok(run())
+    }
+
     /// Sets the rules for the next transactions. Anything that changes the result of a command must
     /// depend on them, so that old entries replay unchanged. Do not change the database here.
     fn set_rules(&mut self, rules: Rules) {
@@ -216,6 +239,23 @@ pub trait Database: Send + 'static {
     ///
     /// Fails if `from` fails or is invalid, or the disk is full. The old contents must stay usable.
     fn import(&mut self, from: &mut dyn io::Read, changes: RowChanges) -> io::Result<()>;
+
+    /// Returns whether [`import_and_keep`](Self::import_and_keep) is supported, and would overwrite no
+    /// file that it has kept before. Otherwise, an outvoted node only reports its differences.
+    fn can_keep(&self) -> bool {
+        false
+    }
+
+    /// Like [`import`](Self::import), and keeps the old contents in a file with the suffix `.outvoted`.
+    ///
+    /// # Errors
+    ///
+    /// See [`import`](Self::import). The default always fails.
+    fn import_and_keep(&mut self, from: &mut dyn io::Read, changes: RowChanges) -> io::Result<()> {
+        let _ = from;
+        drop(changes);
+        Err(io::Error::new(io::ErrorKind::Unsupported, "the adapter cannot keep a database"))
+    }
 
     /// Returns a function that copies the unreplicated database at `path`, without changing it. The copy
     /// is an [export](Self::export) without any of the library's rows. The function fails if the contents

@@ -26,7 +26,12 @@ pub enum MaintenanceError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     /// No other voter is known to have a usable copy. This node's copy is unchanged.
-    #[error("cannot replace the database: no other voter is serving; check `Raft::health`")]
+    ///
+    /// An outvoted node also needs a leader from the majority that has outvoted it.
+    #[error(
+        "cannot replace the database: no other voter is serving, or the leader's copy is in doubt; \
+         check `Raft::health`, or transfer the leadership"
+    )]
     NoSource,
     /// The disk has no room for a second copy. This node's copy is unchanged.
     #[error("cannot replace the database: a second copy does not fit on the disk; free space")]
@@ -58,6 +63,9 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
     /// A member that takes ten seconds and four times as long as this one is reported as missing.
     ///
     /// Statistics and the internal tables of full-text indexes are not compared.
+    ///
+    /// A member that a majority has [outvoted](crate::guides::databases#copies-that-differ) then
+    /// repairs itself.
     ///
     /// # Errors
     ///

@@ -34,6 +34,9 @@ pub(super) trait Source<R> {
 
     fn respond(&mut self, command: &Fresh, response: R);
 
+    /// Gives the callers of the remaining commands an unknown outcome instead of their responses.
+    fn withhold_responses(&mut self, is_withheld: bool);
+
     /// Returns the changes to the session table since the last call.
     fn take_rows(&mut self, rules: Rules) -> RowChanges;
 }
@@ -45,6 +48,10 @@ impl<R> Source<R> for SessionBatch<'_, R> {
 
     fn respond(&mut self, command: &Fresh, response: R) {
         SessionBatch::respond(self, command, response);
+    }
+
+    fn withhold_responses(&mut self, is_withheld: bool) {
+        self.is_withholding = is_withheld;
     }
 
     fn take_rows(&mut self, rules: Rules) -> RowChanges {
@@ -69,6 +76,9 @@ impl<R> Source<R> for PlainBatch<'_, R> {
     fn respond(&mut self, _: &Fresh, response: R) {
         (self.respond)(response);
     }
+
+    /// A node always has sessions.
+    fn withhold_responses(&mut self, _: bool) {}
 
     fn take_rows(&mut self, _: Rules) -> RowChanges {
         Vec::new()
@@ -131,10 +141,15 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
             )?;
         }
         loop {
+            source.withhold_responses(self.shared.check_serving().is_err());
             match self.apply_transaction(source, upto)? {
                 End::Batch => return Ok(()),
                 End::Aborted | End::Early => {}
-                End::Control(at, control) => self.apply_control(at, control)?,
+                End::Control(at, control) => {
+                    self.apply_control(at, control)?;
+                    self.last_control = at.index;
+                    self.follow_verdict()?;
+                }
             }
         }
     }
@@ -161,6 +176,8 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
                 && let Some(entry) = source.next()
             {
                 if let Some(control) = Control::parse(&entry.data) {
+                    // The proposer would repeat the entry.
+                    source.withhold_responses(false);
                     source.respond(&entry, TypedResponse(Outcome::Missing));
                     state.applied = Index(entry.id.index.get().saturating_sub(1));
                     end = End::Control(entry.id, control);
@@ -214,10 +231,10 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
                 rehearser.get::<A, D>().on_rejected(response);
             }
             source.respond(&entry, TypedResponse(outcome.shortened_for(database.row_bytes_max())));
-            *outcomes = outcomes.wrapping_add(mix(entry.id.index.get()));
             state = State { applied: entry.id.index, is_decided: true, ..state };
             end = End::Aborted;
             database.write(|tx| repeat(database, tx).map(|()| Some(rows(source, state))))?;
+            *outcomes = outcomes.wrapping_add(mix(entry.id.index.get()));
         }
         self.on_commit(state, !accepted.is_empty())?;
         Ok(end)

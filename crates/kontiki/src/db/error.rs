@@ -69,7 +69,7 @@ pub enum DatabaseError {
          node with an empty one if the other members have a quorum"
     )]
     Corrupt,
-    /// The database's disk is full.
+    /// The database's disk is full. A running node waits for space instead, unless a sync has failed.
     #[error(
         "the database's disk is full; free space and restart this node. If one entry fills the disk \
          of every member, see {ENTRY_PROCEDURE}"
@@ -102,6 +102,11 @@ pub enum DatabaseError {
         "the database is corrupt: {0}; if no other member has an intact copy, restore a backup"
     )]
     CorruptFile(String),
+    /// A comparison has outvoted this node's copy. The node keeps running, and replaces it.
+    #[error(
+        "this node's database differs from the majority's, and is being replaced; use another node"
+    )]
+    Outvoted,
     /// Another member has [adopted](super::Persistent::adopt) data that is not in the log.
     #[error("the cluster was founded on an existing database; this node needs a copy from a peer")]
     NeedsCopy,
@@ -148,6 +153,8 @@ impl From<DatabaseError> for io::Error {
     fn from(error: DatabaseError) -> Self {
         let kind = match &error {
             DatabaseError::Full(source) | DatabaseError::Io(source) => source.kind(),
+            // A snapshot that fails with `InvalidData` counts as a state that cannot be encoded.
+            DatabaseError::Outvoted => io::ErrorKind::Other,
             _ => io::ErrorKind::InvalidData,
         };
         if matches!(error, DatabaseError::CorruptFile(_) | DatabaseError::NeedsCopy) {

@@ -8,21 +8,27 @@ use super::{
     Database, DatabaseError, DatabaseSnapshot, DatabaseStatus, ErrorClass, Interrupt, Rules, Step,
     Transactional, TypedMachine,
     apply::PlainBatch,
-    control::{Shared, record::Control, task},
+    control::{Coordinator, Shared, record::Control, task, verdict::Verdict},
     digest::Scope,
     error::{catch_engine_panic, corruption},
     inspector::{Inspector, diagnose},
     migrations::{Migrations, Steps},
     query_slots::Changes,
     rehearsal::AnyRehearser,
-    rows::{State, Stored, owner_row},
+    rows::{State, Stored, outvoted_row, owner_row},
     snapshot,
     syncer::Syncer,
 };
 use crate::{
     Batch, Builder, Command, SessionBatch, SessionRows, StateHash, StateMachine, TypedResponse,
     backup::space::reserve_bytes,
-    typed::{FIRST_VERSION, encoding::invalid, execute::Client, protocol, tracker::VersionTracker},
+    typed::{
+        FIRST_VERSION,
+        encoding::{Record, invalid},
+        execute::Client,
+        protocol,
+        tracker::VersionTracker,
+    },
 };
 
 /// Identifies the hash of the commands' outcomes.
@@ -41,6 +47,8 @@ pub struct Persistent<A, D> {
     pub(super) database: D,
     /// The last committed state.
     pub(super) state: State,
+    /// The last control entry that was applied. It may follow `state`, because it needs no commit.
+    pub(super) last_control: Index,
     owner: Option<StoreId>,
     /// The corruption that has hidden the state since the start. Only a snapshot ends that.
     unreadable: Option<String>,
@@ -122,7 +130,12 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         shared.update(|coordinator| {
             coordinator.upgrade.describe_migrations(A::TIME_AND_RANDOMNESS_SINCE, fingerprints);
             coordinator.comparisons.set_engine(D::engine_version());
+            if let Some(majority) = stored.outvoted_by {
+                coordinator.repair.on_verdict(Verdict::Outvoted(majority), true);
+            }
         });
+        let waiting = Arc::clone(&shared);
+        database.set_space_wait(Arc::new(move || waiting.space_wait.wait()));
         if let Some(evidence) = &unreadable {
             tracing::error!(
                 evidence,
@@ -135,6 +148,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
             syncer,
             database,
             state,
+            last_control: Index::ZERO,
             owner: stored.owner,
             unreadable,
             versions,
@@ -271,8 +285,9 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     ///
     /// # Errors
     ///
-    /// Fails if the database is unreadable.
+    /// Fails if the database is unreadable, or a comparison has outvoted it.
     pub fn view(&self) -> io::Result<D::View> {
+        self.shared.check_serving()?;
         self.check_readable()?;
         catch_engine_panic(|| self.database.view()).inspect_err(|error| self.shared.on_error(error))
     }
@@ -301,12 +316,34 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         self.unreadable.clone().map_or(Ok(()), |evidence| Err(DatabaseError::CorruptFile(evidence)))
     }
 
+    /// Acts on the digests that have just been logged. The verdict is stored, because a restart must not
+    /// make a wrong copy serve again.
+    pub(super) fn follow_verdict(&mut self) -> io::Result<()> {
+        let verdict =
+            self.shared.with(|coordinator| coordinator.comparisons.take_verdict(&self.membership));
+        let Some(verdict) = verdict else { return Ok(()) };
+        let can_keep = self.database.can_keep();
+        let row = self.shared.update(|Coordinator { repair, .. }| {
+            repair.on_verdict(verdict, can_keep).then(|| outvoted_row(repair.outvoted_by()))
+        });
+        let Some(row) = row else { return Ok(()) };
+        self.changes.announce(); // waiting queries must move to another node
+        self.database.write(|_| Ok(Some(vec![row])))?;
+        self.sync()
+    }
+
     fn import(&mut self, at: EntryId, from: &mut dyn io::Read) -> Result<(), DatabaseError> {
         let state = State { applied: at.index, ..snapshot::read_header::<D>(from)? };
         check_supported(state, self.release)?;
         self.inspector.cancel();
         self.syncer.replace(None);
-        let imported = self.database.import(from, vec![state.row(), owner_row(self.owner)]);
+        // A sender whose disk was full may still have the row of a verdict that has ended.
+        let rows = vec![state.row(), owner_row(self.owner), outvoted_row(None)];
+        let imported = if self.shared.check_serving().is_err() && self.database.can_keep() {
+            self.database.import_and_keep(from, rows)
+        } else {
+            self.database.import(from, rows)
+        };
         self.syncer.replace(Some(self.database.syncer()));
         if imported.as_ref().is_err_and(|error| corruption(error).is_some()) {
             // The snapshot is corrupt, so the node needs another one.
@@ -365,7 +402,20 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
         let upto = batch.upto();
         batch.response_bytes_max = self.database.row_bytes_max();
         self.interrupt = Interrupt::new(batch.cancellation.clone());
-        Ok(self.apply_all(&mut batch, upto)?)
+        // Without threads, nothing could free space during a wait.
+        if !self.syncer.is_manual {
+            self.shared.space_wait.set_interrupt(Some(self.interrupt.clone()));
+        }
+        let applied = self.apply_all(&mut batch, upto);
+        // A failed sync may have lost commits.
+        if matches!(applied, Err(DatabaseError::Full(_)))
+            && self.syncer.failure().is_none()
+            && self.database.release_space()
+        {
+            self.database.set_rules(self.state.rules); // a migration may have changed them
+            batch.postpone_after(self.state.applied.max(self.last_control));
+        }
+        Ok(applied?)
     }
 
     fn load_sessions(&mut self) -> io::Result<Option<SessionRows>> {
@@ -406,6 +456,11 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
             || protocol::needs_no_space::<A>(command, A::needs_no_space)
     }
 
+    fn describe(command: &Bytes) -> Option<String> {
+        let Record::Command(_, value) = Record::parse(command)? else { return None };
+        A::describe(&protocol::decode::<A>(EntryId::ZERO, value).ok()?)
+    }
+
     fn is_storage_full(&self) -> bool {
         self.database.space().is_some_and(|space| space.free < reserve_bytes(space))
     }
@@ -421,6 +476,8 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
 
     /// Files differ between nodes, and responses between releases, so neither can be hashed.
     fn state_hash(&self) -> Option<StateHash> {
+        // An outvoted node must not stop before its repair, or outvote another.
+        self.shared.check_serving().ok()?;
         Some(StateHash::new(HASH_SCHEME, self.versions.version.into()).with_changes(self.outcomes))
     }
 

@@ -5,6 +5,8 @@
 //!               With later rules than the first, the version is FFFFFFFF, so that Kontiki 0.1.3 asks
 //!               for an upgrade. The row then continues with: version (4) │ rules (4)
 //!   "owner"     store ID (8)
+//!   "outvoted"  index of the comparison (8) │ node ID (8) of each member of the majority
+//!               It exists until the repair, and is in no snapshot.
 //!   16 bytes    a row of the session table
 //! ```
 //!
@@ -13,13 +15,14 @@
 use std::io;
 
 use kontiki_disk::ByteReader;
-use kontiki_raft::{Index, StoreId};
+use kontiki_raft::{Index, NodeId, StoreId};
 
-use super::{DatabaseError, Rows, Rules};
+use super::{DatabaseError, Rows, Rules, control::verdict::Majority};
 use crate::SessionRows;
 
 const STATE: &[u8] = b"state";
 const OWNER: &[u8] = b"owner";
+const OUTVOTED: &[u8] = b"outvoted";
 const FORMAT: u8 = 1;
 const EXTENDED: u32 = u32::MAX;
 const SESSION_KEY_BYTES: usize = 16;
@@ -81,11 +84,20 @@ pub(super) fn owner_row(owner: Option<StoreId>) -> RowChange {
     (OWNER.to_vec(), owner.map(|it| it.0.to_le_bytes().to_vec()))
 }
 
+pub(super) fn outvoted_row(majority: Option<&Majority>) -> RowChange {
+    let encode = |Majority { at, members }: &Majority| {
+        let members = members.iter().map(|id| id.get());
+        [at.get()].into_iter().chain(members).flat_map(u64::to_le_bytes).collect()
+    };
+    (OUTVOTED.to_vec(), majority.map(encode))
+}
+
 /// The decoded rows.
 #[derive(Default)]
 pub(super) struct Stored {
     pub(super) state: Option<State>,
     pub(super) owner: Option<StoreId>,
+    pub(super) outvoted_by: Option<Majority>,
     pub(super) sessions: SessionRows,
 }
 
@@ -101,6 +113,12 @@ impl Stored {
                 OWNER => {
                     let owner = ByteReader::new(&value).u64().ok_or(DatabaseError::Corrupt)?;
                     stored.owner = Some(StoreId(owner));
+                }
+                OUTVOTED => {
+                    let mut reader = ByteReader::new(&value);
+                    let at = Index(reader.u64().ok_or(DatabaseError::Corrupt)?);
+                    let members = std::iter::from_fn(|| reader.u64()).map(NodeId).collect();
+                    stored.outvoted_by = Some(Majority { at, members });
                 }
                 _ if key.len() == SESSION_KEY_BYTES => stored.sessions.push((key, value)),
                 _ => return Err(DatabaseError::Corrupt),

@@ -23,6 +23,20 @@ impl<D: Database> Runner<'_, D> {
         context: &Context,
         work: impl FnOnce(&D::Transaction) -> Result<T, Abort<D::Error, R>>,
     ) -> io::Result<Result<T, Outcome<R>>> {
+        let run = || self.run_step(step, context, work);
+        if self.rules < Rules::FOURTH {
+            return run();
+        }
+        D::watch_panics(run)
+            .map_err(|message| DatabaseError::Panicked { at: context.at, message })?
+    }
+
+    fn run_step<T, R>(
+        &self,
+        step: Step,
+        context: &Context,
+        work: impl FnOnce(&D::Transaction) -> Result<T, Abort<D::Error, R>>,
+    ) -> io::Result<Result<T, Outcome<R>>> {
         self.database.begin_step(self.tx, step, self.interrupt)?;
         self.database.set_context(context);
         let at = context.at;

@@ -208,6 +208,17 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
+    /// Names a command in the log messages that identify an entry which cannot be applied. Keep it
+    /// short, and leave out the users' data.
+    #[must_use]
+    fn describe(command: &Bytes) -> Option<String>
+    where
+        Self: Sized,
+    {
+        let _ = command;
+        None
+    }
+
     /// Returns whether no other proposal, on any node, can consist of the same bytes. That holds for
     /// a command with a random request ID.
     ///

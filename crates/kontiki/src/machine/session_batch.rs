@@ -2,7 +2,7 @@
 
 use std::{fmt, io};
 
-use kontiki_raft::{Bytes, Entry, EntryId, Payload};
+use kontiki_raft::{Bytes, Entry, EntryId, Index, Payload};
 
 use crate::{
     Command, SessionChanges, SessionId, SessionStep,
@@ -26,11 +26,16 @@ pub struct SessionBatch<'a, R> {
     pub(crate) cancellation: &'a Cancellation,
     /// The size of the largest response that the state machine can store.
     pub(crate) response_bytes_max: usize,
+    /// Whether the state is wrong, so that no caller may see a reply.
+    pub(crate) is_withholding: bool,
 }
 
 /// What a [`SessionBatch`] has produced.
 pub(crate) struct BatchOutcome<R> {
-    pub(crate) replies: Vec<(EntryId, Reply<R>)>,
+    /// `None` for a reply that is withheld.
+    pub(crate) replies: Vec<(EntryId, Option<Reply<R>>)>,
+    /// Set if the batch has failed for lack of space, and can continue after this entry.
+    pub(crate) postponed_after: Option<Index>,
     /// The number of entries whose session changes were handed over.
     pub(crate) completed: usize,
 }
@@ -65,6 +70,7 @@ impl<'a, R> SessionBatch<'a, R> {
             outcome,
             cancellation,
             response_bytes_max: usize::MAX,
+            is_withholding: false,
         }
     }
 
@@ -120,7 +126,7 @@ impl<'a, R> SessionBatch<'a, R> {
                 return Some(Fresh { id, data: command, number: Some((session, sequence)) });
             }
             let reply = self.sessions.reply(step);
-            self.outcome.replies.push((id, reply));
+            self.reply(id, reply);
         }
         None
     }
@@ -129,7 +135,18 @@ impl<'a, R> SessionBatch<'a, R> {
         if let Some((session, sequence)) = fresh.number {
             self.sessions.record_within(session, sequence, &response, self.response_bytes_max);
         }
-        self.outcome.replies.push((fresh.id, Reply::Response(response)));
+        self.reply(fresh.id, Reply::Response(response));
+    }
+
+    fn reply(&mut self, at: EntryId, reply: Reply<R>) {
+        self.outcome.replies.push((at, (!self.is_withholding).then_some(reply)));
+    }
+
+    /// Makes the node wait for space after this batch has failed, and then repeat its entries after
+    /// `applied`. The stored session rows must be those of that entry.
+    #[cfg(feature = "serde")]
+    pub(crate) fn postpone_after(&mut self, applied: Index) {
+        self.outcome.postponed_after = Some(applied);
     }
 
     pub(crate) fn finish(mut self) -> SessionChanges {

@@ -65,6 +65,8 @@ pub(crate) enum Gate {
     Founding,
     /// The members are trying a migration, so commands wait.
     Migrating,
+    /// This node's copy is wrong, so commands wait for its replacement.
+    Outvoted,
 }
 
 /// What the negotiation task knows beyond the log.
@@ -209,6 +211,7 @@ impl Negotiation {
                 Err(SessionError::Rejected(Rejection::NoQuorum).into())
             }
             Gate::Migrating => Err(SessionError::Rejected(Rejection::Busy).into()),
+            Gate::Outvoted => Err(SessionError::Rejected(Rejection::NoState).into()),
         }
     }
 

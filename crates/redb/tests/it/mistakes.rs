@@ -18,8 +18,8 @@ use kontiki_disk::sim::SimDisk;
 use kontiki_redb::{
     Abort, Options, Redb,
     redb::{
-        ReadTransaction, ReadableTable as _, ReadableTableMetadata as _, TableDefinition,
-        WriteTransaction,
+        self, ReadTransaction, ReadableDatabase as _, ReadableTable as _,
+        ReadableTableMetadata as _, TableDefinition, WriteTransaction,
     },
 };
 
@@ -130,6 +130,26 @@ async fn a_changed_byte_reaches_no_backup_and_is_repaired() {
         Err(error) => assert!(with_causes(&error).contains("corrupt"), "{error:?}"),
     }
     while raft.query(()).await.unwrap() != "balsa" {}
+}
+
+#[tokio::test]
+async fn an_outvoted_copy_is_replaced_and_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = cluster(3, dir.path(), Options::default()).await;
+    cluster.node(3).execute("balsa".into()).await.unwrap();
+    cluster.stop(3).await;
+    let db = redb::Database::open(dir.path().join("3")).unwrap();
+    let tx = db.begin_write().unwrap();
+    tx.open_table(TEXTS).unwrap().insert(0, "salsa").unwrap();
+    tx.commit().unwrap();
+    drop(db);
+    cluster.restart(3).await;
+    cluster.node(3).compare_databases().await.unwrap();
+    assert_eq!(cluster.node(3).query(()).await.unwrap(), "balsa");
+    cluster.stop(3).await;
+    let kept = redb::Database::open(dir.path().join("3.outvoted")).unwrap();
+    let texts = kept.begin_read().unwrap().open_table(TEXTS).unwrap();
+    assert_eq!(texts.first().unwrap().unwrap().1.value(), "salsa");
 }
 
 struct Appender(Arc<dyn DiskFile>);

@@ -17,8 +17,20 @@ const CACHED_STATEMENTS: usize = 128;
 /// The suffix of a complete copy that is about to become the database.
 const REPLACEMENT: &str = "-kontiki-next";
 
+/// The same for a copy whose predecessor is kept as [`OUTVOTED`].
+const KEEPING_REPLACEMENT: &str = "-kontiki-next-keep";
+
+const OUTVOTED: &str = ".outvoted";
+
 /// The suffixes of the files that belong to a database.
 const SUFFIXES: [&str; 6] = ["", "-wal", "-shm", "-journal", ".corrupt", ".corrupt-wal"];
+
+/// What happens to a database that is replaced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OldFile {
+    Deleted,
+    Kept,
+}
 
 /// Makes the files of the database `name` in `dir` private, and the entries `others`.
 pub(crate) fn make_private(dir: &Path, name: &str, others: &[&str]) {
@@ -140,20 +152,44 @@ impl DatabaseFile {
 
     /// Durably decides that `copy` replaces the database. The database and its write-ahead log cannot
     /// be replaced in one step, so [`finish_replacement`](Self::finish_replacement) also runs at startup.
-    pub(crate) fn begin_replacement(&self, copy: NamedTempFile) -> io::Result<()> {
+    pub(crate) fn begin_replacement(&self, copy: NamedTempFile, old: OldFile) -> io::Result<()> {
         RealDisk.open(copy.path())?.sync_data()?;
-        copy.persist(self.sibling(REPLACEMENT))?;
+        let suffix = if old == OldFile::Kept { KEEPING_REPLACEMENT } else { REPLACEMENT };
+        copy.persist(self.sibling(suffix))?;
         RealDisk.sync_dir(self.dir()).map_err(io::Error::other)
     }
 
-    /// Keeps the old files under another name.
+    /// Keeps the files of a database that is too corrupt to open.
     pub(crate) fn quarantine(&self) -> io::Result<()> {
-        if_present(fs::rename(self.sibling("-wal"), self.sibling(".corrupt-wal")))?;
-        fs::rename(&self.path, self.sibling(".corrupt"))
+        // The first file that was kept is the most likely to have rows that no other member has.
+        let mut names = (1_u32..u32::MAX).map(|number| format!(".corrupt-{number}"));
+        let mut suffix = ".corrupt".to_owned();
+        while self.sibling(&suffix).try_exists()?
+            && let Some(next) = names.next()
+        {
+            suffix = next;
+        }
+        self.rename_to(&suffix)
+    }
+
+    /// Whether a replacement can keep the database without overwriting an earlier one.
+    pub(crate) fn can_keep(&self) -> bool {
+        self.sibling(OUTVOTED).try_exists().is_ok_and(|exists| !exists)
+    }
+
+    fn rename_to(&self, suffix: &str) -> io::Result<()> {
+        if_present(fs::rename(self.sibling("-wal"), self.sibling(&format!("{suffix}-wal"))))?;
+        if_present(fs::rename(&self.path, self.sibling(suffix)))
     }
 
     pub(crate) fn finish_replacement(&self) -> io::Result<()> {
-        let replacement = self.sibling(REPLACEMENT);
+        let mut replacement = self.sibling(KEEPING_REPLACEMENT);
+        if replacement.try_exists()? {
+            // An interrupted attempt may have renamed either file, or both.
+            self.rename_to(OUTVOTED)?;
+        } else {
+            replacement = self.sibling(REPLACEMENT);
+        }
         if !replacement.try_exists()? {
             return Ok(());
         }
@@ -220,6 +256,42 @@ mod tests {
         for version in [3_044_006, 3_050_007, 3_051_003, 3_053_000] {
             assert!(!has_wal_reset_bug(version), "{version}");
         }
+    }
+
+    #[test]
+    fn a_replacement_that_keeps_the_old_files_completes_after_a_crash_at_any_step() {
+        let renames = [("-wal", ".outvoted-wal"), ("", ".outvoted")];
+        for done in 0..=renames.len() {
+            let dir = tempfile::tempdir().unwrap();
+            let file = DatabaseFile::new(&dir.path().join("db"), Box::new(|_| Ok(()))).unwrap();
+            let copy = file.new_copy().unwrap();
+            fs::write(copy.path(), "new").unwrap();
+            fs::write(&file.path, "old").unwrap();
+            fs::write(file.sibling("-wal"), "frames").unwrap();
+            assert!(file.can_keep());
+            file.begin_replacement(copy, OldFile::Kept).unwrap();
+            for (from, to) in &renames[..done] {
+                fs::rename(file.sibling(from), file.sibling(to)).unwrap();
+            }
+            file.finish_replacement().unwrap();
+            file.finish_replacement().unwrap();
+            let read = |suffix| fs::read_to_string(file.sibling(suffix)).unwrap_or_default();
+            let contents = ["", "-wal", ".outvoted", ".outvoted-wal"].map(read);
+            assert_eq!(contents, ["new", "", "old", "frames"]);
+            assert!(!file.can_keep());
+        }
+    }
+
+    #[test]
+    fn a_second_corrupt_file_does_not_overwrite_the_first() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = DatabaseFile::new(&dir.path().join("db"), Box::new(|_| Ok(()))).unwrap();
+        for contents in ["first", "second"] {
+            fs::write(&file.path, contents).unwrap();
+            file.quarantine().unwrap();
+        }
+        let read = |suffix| fs::read_to_string(file.sibling(suffix)).unwrap();
+        assert_eq!([".corrupt", ".corrupt-1"].map(read), ["first", "second"]);
     }
 
     #[test]

@@ -138,6 +138,11 @@ impl<E: Extension> Protocol for Sql<E> {
             SqlQuery::Rust(query) => E::version_of_query(query),
         })
     }
+
+    fn describe(command: &Self::Command) -> Option<String> {
+        let SqlCommand::Sql { statements, .. } = command else { return None };
+        Some(crate::describe::statements(statements))
+    }
 }
 
 impl<E: Extension> Transactional<Sqlite> for Sql<E> {

@@ -1,6 +1,6 @@
 //! Reports of failed migrations and of copies that differ, and their repair.
 
-use std::{path::Path, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
 use kontiki::{
     db::{Constraint, MaintenanceError, Rules},
@@ -9,7 +9,9 @@ use kontiki::{
 use kontiki_sqlite::rusqlite::Connection;
 
 use crate::{
-    app::{Machine, cluster, count, dump, insert, open, release, single, soon, until, zero_root},
+    app::{
+        Machine, cluster, count, dump, first, insert, open, release, single, soon, until, zero_root,
+    },
     remote::client,
 };
 
@@ -26,7 +28,7 @@ async fn until_reported(cluster: &Cluster<Machine>, expected: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_leader_that_was_edited_is_named_and_replaced() {
+async fn an_outvoted_leader_repairs_itself_once_and_keeps_its_file() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = cluster(dir.path(), 2).await;
     let id = cluster.leader().await;
@@ -35,7 +37,22 @@ async fn a_leader_that_was_edited_is_named_and_replaced() {
     let before = dump(&raft).await;
     assert!(raft.compare_databases().await.unwrap().is_equal());
 
-    shell(dir.path(), id, "UPDATE items SET name = 'b'; ANALYZE");
+    shell(dir.path(), id, "UPDATE items SET name = 'lost'; ANALYZE");
+    soon(raft.compare_databases()).await.unwrap();
+    let lost = "SELECT count(*) FROM items WHERE name = 'lost'";
+    assert_ne!(raft.query_stale(lost.into()).await.ok(), Some(1));
+    assert_eq!(dump(&raft).await, before);
+    assert_eq!(raft.database_status().corruption, None);
+    until_reported(&cluster, &[]).await;
+    let kept = dir.path().join(format!("{id}.db.outvoted"));
+    let kept_rows = || first(&Connection::open(&kept).unwrap(), lost).unwrap();
+    assert_eq!(kept_rows(), Some(1));
+
+    // Another copy would not remove a cause that recurs.
+    cluster.stop(id).await;
+    cluster.restart(id).await;
+    let raft = cluster.node(id);
+    shell(dir.path(), id, "UPDATE items SET name = 'b'");
     assert!(!raft.compare_databases().await.unwrap().is_equal());
     until_reported(&cluster, &[&format!("n{id} differs in the rows of the table items")]).await;
     assert_eq!(raft.query(count()).await.unwrap(), 1, "a difference is only reported");
@@ -43,11 +60,29 @@ async fn a_leader_that_was_edited_is_named_and_replaced() {
     soon(raft.replace_database()).await.unwrap();
     assert_eq!(dump(&raft).await, before);
     until_reported(&cluster, &[]).await;
+    assert_eq!(kept_rows(), Some(1));
 
     for other in (1..=3).filter(|other| *other != id) {
         cluster.stop(other).await;
     }
     assert!(matches!(raft.replace_database().await, Err(MaintenanceError::NoSource)));
+}
+
+#[tokio::test]
+async fn a_majority_for_each_table_outvotes_no_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = cluster(dir.path(), 2).await;
+    cluster.node(1).execute("CREATE TABLE other (a)".into()).await.unwrap();
+    for (id, table) in [(1, "items"), (2, "other")] {
+        cluster.node(id).query(count()).await.unwrap();
+        shell(dir.path(), id, &format!("INSERT INTO {table} DEFAULT VALUES"));
+    }
+    for (id, rows) in [(1, 1), (2, 0), (3, 0)] {
+        let raft = cluster.node(id);
+        assert_eq!(raft.compare_databases().await.unwrap().differences.len(), 2);
+        assert_eq!(raft.query(count()).await.unwrap(), rows);
+        assert_eq!(raft.database_status().corruption, None);
+    }
 }
 
 #[tokio::test]
@@ -60,6 +95,8 @@ async fn copies_are_compared_after_a_migration_and_periodically() {
     let held = move |id| upgraded(id).hold_version(1);
     let mut cluster = Cluster::configured(3, held, |builder| builder).await;
     cluster.node(2).execute(insert("a")).await.unwrap();
+    // A repair would end the reports.
+    fs::write(dir.path().join("2.db.outvoted"), "").unwrap();
     shell(dir.path(), 2, "CREATE TABLE extra (a); DELETE FROM items");
     for id in 1..=3 {
         cluster.restart_as(id, &release).await.unwrap();
@@ -158,10 +195,10 @@ async fn a_report_of_corruption_ends_with_its_cause() {
     let raft = start().await.unwrap();
     raft.execute(insert("balsa")).await.unwrap();
     raft.shutdown().await.unwrap();
-    let mut bytes = std::fs::read(dir.path().join("1.db")).unwrap();
+    let mut bytes = fs::read(dir.path().join("1.db")).unwrap();
     let in_index = bytes.windows(5).rposition(|found| found == b"balsa").unwrap();
     bytes[in_index] = b's';
-    std::fs::write(dir.path().join("1.db"), bytes).unwrap();
+    fs::write(dir.path().join("1.db"), bytes).unwrap();
 
     let raft = start().await.unwrap();
     assert!(!raft.compare_databases().await.unwrap().is_equal());

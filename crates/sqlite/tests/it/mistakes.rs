@@ -3,15 +3,19 @@
 use std::{fs, io::Cursor, path::Path};
 
 use kontiki::{
-    ExecuteError, Index, Raft,
+    ExecuteError, Index, Raft, ReadError,
     db::{Persistent, QueryError},
     testing::{Cluster, Release},
     with_causes,
 };
 use kontiki_sqlite::{Sqlite, rusqlite::Connection};
 
-use crate::app::{
-    Machine, Sql, cluster, count, dump, insert, open, release, single, soon, until, zero_root,
+use crate::{
+    app::{
+        Machine, Sql, cluster, count, dump, first, insert, open, ran_in_child, release, single,
+        soon, until, zero_root,
+    },
+    rules::register_panicking_callbacks,
 };
 
 async fn node(dir: &Path) -> Raft<Machine> {
@@ -127,10 +131,7 @@ async fn the_report_of_a_panic_names_the_entry_and_the_remedy() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_large_update_needs_no_temporary_directory() {
-    if crate::app::ran_in_child(
-        "needs_no_temporary_directory",
-        &[("SQLITE_TMPDIR", "/proc/self/fd")],
-    ) {
+    if ran_in_child("needs_no_temporary_directory", &[("SQLITE_TMPDIR", "/proc/self/fd")]) {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -345,4 +346,35 @@ async fn a_corrupt_node_fetches_a_copy() {
         until(async || cluster.node(3).query("SELECT * FROM other".into()).await.is_ok()).await;
         assert_eq!(dump(&cluster.node(3)).await, dump(&cluster.node(1)).await, "{table}");
     }
+}
+
+#[tokio::test]
+async fn a_panic_in_a_function_or_a_collation_fails_only_its_query() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = Sqlite::open_with(dir.path().join("db"), register_panicking_callbacks).unwrap();
+    let machine = Persistent::new(Sql, database).unwrap();
+    let raft = single(dir.path().join("log"), machine).start().await.unwrap();
+    for sql in ["SELECT 'bad' < 'a' COLLATE fragile", "SELECT fragile()"] {
+        let result = raft.query(sql.into()).await;
+        assert!(matches!(result, Err(QueryError::Read(ReadError::Panicked))), "{result:?}");
+    }
+    assert_eq!(raft.query("SELECT 'b' < 'a' COLLATE fragile".into()).await.unwrap(), 0);
+    assert_eq!(run(&raft, &insert("a")).await, Some(1));
+}
+
+#[tokio::test]
+async fn a_query_that_exhausts_memory_is_aborted() {
+    // The limit holds for the whole process.
+    if ran_in_child("a_query_that_exhausts_memory_is_aborted", &[]) {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let raft = node(dir.path()).await;
+    first(&Connection::open_in_memory().unwrap(), "PRAGMA hard_heap_limit = 50000000").unwrap();
+    let result = raft.query("SELECT length(randomblob(100000000))".into()).await;
+    assert!(
+        matches!(&result, Err(QueryError::Aborted(why)) if why.contains("memory")),
+        "{result:?}"
+    );
+    assert_eq!(raft.query(count()).await.unwrap(), 0);
 }

@@ -192,6 +192,8 @@ async fn the_default_metrics_report_tables_that_differ() {
     ];
     assert_eq!(database_metrics(raft.clone()).await, healthy);
 
+    // A repair would end the reports.
+    std::fs::write(dir.path().join("2.db.outvoted"), "").unwrap();
     let edit = "INSERT INTO \"a\"\"\\\n\" VALUES (1); INSERT INTO items (name) VALUES ('a')";
     rusqlite::Connection::open(dir.path().join("2.db")).unwrap().execute_batch(edit).unwrap();
     assert!(!raft.compare_databases().await.unwrap().is_equal());

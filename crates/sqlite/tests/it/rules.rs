@@ -1,16 +1,19 @@
 //! The entries of earlier releases replay with their original results, up to the switch of the rules.
 
-use std::io;
+use std::{io, panic};
 
 use kontiki::{
     Batch, Bytes, Command, EntryId, Membership, NodeId, StateMachine as _,
     db::{Database as _, DatabaseError, Persistent, Rules},
 };
-use kontiki_sqlite::Sqlite;
+use kontiki_sqlite::{
+    Sqlite,
+    rusqlite::{self, Connection, functions::FunctionFlags},
+};
 
 use crate::{
     adapter::apply,
-    app::{Machine, Sql, count, insert, open},
+    app::{Machine, Sql, count, insert, open, ran_in_child},
 };
 
 const RAISE_TO_2: &[u8] = b"\xc1\x03\x02\0\0\0";
@@ -124,4 +127,62 @@ fn a_switch_that_another_entry_has_displaced_has_no_effect() {
         apply_raw(&mut machine, &entry).unwrap();
         assert_eq!(machine.status().rules, rules);
     }
+}
+
+pub(crate) fn register_panicking_callbacks(db: &Connection) -> rusqlite::Result<()> {
+    let flags = FunctionFlags::SQLITE_UTF8;
+    db.create_scalar_function("fragile", 0, flags, |_| -> rusqlite::Result<i64> {
+        panic!("planted")
+    })?;
+    // That is how the panic of a worker thread arrives.
+    db.create_scalar_function("resumed", 0, flags, |_| -> rusqlite::Result<i64> {
+        panic::resume_unwind(Box::new("planted"))
+    })?;
+    db.create_collation("fragile", |one, other| {
+        assert!(one != "bad", "planted");
+        one.cmp(other)
+    })
+}
+
+#[test]
+fn a_panic_in_a_function_or_a_collation_is_one_of_its_command_under_the_fourth_rules() {
+    let schema = "CREATE TABLE t (a UNIQUE COLLATE fragile) | INSERT INTO t VALUES ('a'), ('b')";
+    let duplicates = "INSERT INTO t VALUES ('bad'), ('bad') | SELECT count(*) FROM t";
+    for (sql, before) in [
+        ("SELECT fragile()", "aborted: unwinding panic"),
+        ("SELECT resumed()", "aborted: unwinding panic"),
+        ("try SELECT fragile()", "None"),
+        (duplicates, "Some(4)"),
+    ] {
+        for rules in [Rules::THIRD, Rules::FOURTH] {
+            let dir = tempfile::tempdir().unwrap();
+            let database = Sqlite::open_with(dir.path().join("db"), register_panicking_callbacks);
+            let mut machine: Machine = Persistent::new(Sql, database.unwrap()).unwrap();
+            switch_to(&mut machine, rules);
+            assert_eq!(apply(&mut machine, &[schema, "rust caught panic"]).unwrap()[1], "Some(0)");
+            match apply(&mut machine, &[sql]).map_err(DatabaseError::from) {
+                Ok(responses) if rules == Rules::THIRD => assert_eq!(responses, [before]),
+                Err(DatabaseError::Panicked { .. }) if rules == Rules::FOURTH => {
+                    let rows = apply(&mut machine, &["SELECT count(*) FROM t"]).unwrap();
+                    assert_eq!(rows, ["Some(2)"]);
+                }
+                result => panic!("{sql} under the rules {rules}: {result:?}"),
+            }
+        }
+    }
+}
+
+#[test]
+fn a_new_panic_hook_does_not_hide_the_panic_of_a_collation() {
+    if ran_in_child("a_new_panic_hook_does_not_hide", &[]) {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let database = Sqlite::open_with(dir.path().join("db"), register_panicking_callbacks);
+    let mut machine: Machine = Persistent::new(Sql, database.unwrap()).unwrap();
+    switch_to(&mut machine, Rules::FOURTH);
+    apply(&mut machine, &[&count()]).unwrap();
+    panic::set_hook(Box::new(|_| {}));
+    let error = apply(&mut machine, &["SELECT 'bad' < 'a' COLLATE fragile"]).unwrap_err();
+    assert!(error.to_string().contains("planted"), "{error}");
 }

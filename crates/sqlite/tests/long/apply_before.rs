@@ -105,6 +105,7 @@ async fn recover_from(statement: &'static str, running: usize) {
 
     // Step 1: restart the members until each one that fails has named the entry.
     let limit = find_entry(&mut cluster, running).await;
+    let diagnosis = statement.split(['(', ',']).next().unwrap();
 
     // Steps 2 to 4: set the limit, check the applied indexes, and take a backup.
     cluster.nodes.clear();
@@ -118,6 +119,7 @@ async fn recover_from(statement: &'static str, running: usize) {
     let backup = cluster.download(0);
     assert_eq!(kontiki::backup::verify(&backup[..]).unwrap().last.index.get(), limit - 1);
     assert!(cluster.log(0).contains("all entries below `apply_before` are applied"));
+    until(async || cluster.log(0).contains(diagnosis)).await;
     assert!(running == 3 || cluster.log(0).contains("has not reported its applied index"));
 
     // Step 5: restore it, with the running members as seeds.

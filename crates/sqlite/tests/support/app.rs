@@ -88,6 +88,7 @@ fn run_code(tx: &Connection, name: &str) -> Result<i64, Abort<Option<i64>>> {
         "wrapped disk error" => {
             Err(Error::ToSqlConversionFailure(std::io::Error::from_raw_os_error(5).into()))?;
         }
+        "caught panic" => drop(std::panic::catch_unwind(|| panic!("caught"))),
         "hang" => loop {
             std::thread::park();
         },

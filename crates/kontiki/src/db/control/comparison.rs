@@ -1,16 +1,19 @@
 //! Schedules comparisons of the members' databases, and evaluates their digests, without I/O.
 //!
-//! Every member scans its database as of a `Compare` entry, and logs one hash per table. The result is
-//! only reported: a majority does not prove which rows are right.
+//! Every member scans its database as of a `Compare` entry, and logs one hash per table. Each
+//! difference is reported, but only a [verdict](super::verdict) has consequences.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use kontiki_raft::{Index, NodeId, Timestamp};
+use kontiki_raft::{Index, Membership, NodeId, Timestamp};
 
-use super::record::Note;
+use super::{
+    record::Note,
+    verdict::{Ballot, Verdict, judge},
+};
 use crate::db::{
     Comparison, Difference,
     digest::{Scope, Tables},
@@ -51,7 +54,11 @@ struct Round {
     id: u64,
     verifies: bool,
     digests: BTreeMap<u64, Scanned>,
+    /// The releases that came with `digests`.
+    engines: BTreeMap<u64, Option<String>>,
     own: Option<Scanned>,
+    /// A new digest clears this again.
+    is_judged: bool,
     /// Set once this node has finished its scan.
     deadline: Option<Timestamp>,
     has_ended: bool,
@@ -88,7 +95,11 @@ impl Comparisons {
         self.engine = engine;
     }
 
+    /// Records the release that came with the latest digest of `from`.
     pub(in crate::db) fn on_engine(&mut self, from: u64, engine: Option<String>) {
+        for round in self.rounds.values_mut().filter(|round| round.digests.contains_key(&from)) {
+            round.engines.entry(from).or_insert_with(|| engine.clone());
+        }
         if let Some(engine) = engine.filter(|_| self.members.contains(&from)) {
             self.engines.insert(NodeId(from), engine);
         }
@@ -147,8 +158,25 @@ impl Comparisons {
     pub(in crate::db) fn on_digest(&mut self, round: u64, from: u64, tables: Scanned) {
         if let Some(round) = self.round(round) {
             round.digests.insert(from, tables);
+            round.engines.remove(&from);
             round.is_evaluated = false;
+            round.is_judged = false;
         }
+    }
+
+    /// Returns what the digests since the last call prove about this node's copy.
+    pub(in crate::db) fn take_verdict(&mut self, membership: &Membership) -> Option<Verdict> {
+        let round = self.rounds.get_mut(&Scope::Contents)?;
+        let tables = round.own.as_ref()?.as_ref().ok()?;
+        if std::mem::replace(&mut round.is_judged, true) {
+            return None;
+        }
+        let ballots = round.digests.iter().filter_map(|(id, scanned)| {
+            let engine = round.engines.get(id)?.as_deref();
+            Some((NodeId(*id), Ballot { tables: scanned.as_ref().ok()?, engine }))
+        });
+        let own = Ballot { tables, engine: self.engine.as_deref() };
+        judge(Index(round.id), own, &ballots.collect::<Vec<_>>(), membership)
     }
 
     fn round(&mut self, id: u64) -> Option<&mut Round> {

@@ -7,22 +7,35 @@ mod comparison;
 pub(crate) mod record;
 mod repair;
 mod report;
+mod space_wait;
 pub(super) mod task;
 mod upgrade;
+pub(super) mod verdict;
 
-use std::{collections::BTreeSet, io, sync::Mutex, time::UNIX_EPOCH};
+use std::{
+    collections::BTreeSet,
+    io,
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::UNIX_EPOCH,
+};
 
 use kontiki_raft::{Bytes, Index, Membership, NodeId, Timestamp};
 use tokio::sync::{Notify, watch};
 
-use self::{comparison::Comparisons, repair::Repair, upgrade::Upgrade};
+use self::{comparison::Comparisons, repair::Repair, space_wait::SpaceWait, upgrade::Upgrade};
 use super::{
-    DatabaseStatus, Persistent, Rules, SpaceProbe, digest::Scope, error::corruption,
+    DatabaseError, DatabaseStatus, Persistent, Rules, SpaceProbe, digest::Scope, error::corruption,
     query_slots::QuerySlots, rehearsal, rows::State, syncer::lock,
 };
 use crate::{
     runtime::handle_parts::Adapter,
-    typed::{stamp::Stamp, versions::Negotiation},
+    typed::{
+        stamp::Stamp,
+        versions::{Gate, Negotiation},
+    },
 };
 
 pub(super) struct Coordinator {
@@ -38,6 +51,10 @@ impl Coordinator {
         let members: BTreeSet<u64> = members.map(|member| member.id.get()).collect();
         self.upgrade.on_members(at, members.clone());
         self.comparisons.on_members(members);
+        // After a restart or a change of the members, the majority may be another.
+        if self.repair.outvoted_by().is_some() {
+            self.comparisons.request(Scope::Contents);
+        }
     }
 
     pub(super) fn on_restore(&mut self, state: State) {
@@ -57,7 +74,7 @@ impl Coordinator {
             migration_waits_for: self.upgrade.awaited_members(),
             differences: self.comparisons.differences(),
             comparison: self.comparisons.latest().cloned(),
-            corruption: self.repair.corruption().map(str::to_owned),
+            corruption: self.repair.evidence(),
             engine_versions: self.comparisons.engines().clone(),
         }
     }
@@ -71,8 +88,11 @@ pub(super) struct Shared {
     /// Also changes with each restored snapshot and each failed repair.
     pub(super) status: watch::Sender<DatabaseStatus>,
     pub(super) space: SpaceProbe,
+    pub(super) space_wait: SpaceWait,
     pub(super) slots: QuerySlots,
     pub(super) rehearsals: rehearsal::Queue,
+    /// Follows the coordinator, so that requests need no lock.
+    is_outvoted: AtomicBool,
     proposer: Notify,
     repairer: Notify,
     closed: Notify,
@@ -94,8 +114,10 @@ impl Shared {
             negotiation,
             status: watch::Sender::default(),
             space,
+            space_wait: SpaceWait::default(),
             slots: QuerySlots::new(),
             rehearsals: rehearsal::Queue::default(),
+            is_outvoted: AtomicBool::new(false),
             proposer: Notify::new(),
             repairer: Notify::new(),
             closed: Notify::new(),
@@ -116,14 +138,21 @@ impl Shared {
     pub(super) fn with<T>(&self, access: impl FnOnce(&mut Coordinator) -> T) -> T {
         let mut coordinator = lock(&self.coordinator);
         let result = access(&mut coordinator);
+        let is_outvoted = coordinator.repair.outvoted_by().is_some();
+        self.is_outvoted.store(is_outvoted, Ordering::Release);
         let status = coordinator.status();
         self.status.send_if_modified(|current| std::mem::replace(current, status) != *current);
-        let gate = coordinator.upgrade.gate();
+        let gate = if is_outvoted { Gate::Outvoted } else { coordinator.upgrade.gate() };
         self.negotiation.send_if_modified(|current| {
             current.forbids_stamps = coordinator.upgrade.rules() < Rules::SECOND;
             std::mem::replace(&mut current.gate, gate) != gate
         });
         result
+    }
+
+    /// Fails while this node must serve nothing from its copy, because a comparison has outvoted it.
+    pub(super) fn check_serving(&self) -> Result<(), DatabaseError> {
+        if self.is_outvoted.load(Ordering::Acquire) { Err(DatabaseError::Outvoted) } else { Ok(()) }
     }
 
     /// Called for every transaction, so it usually wakes nothing.
@@ -141,8 +170,9 @@ impl Shared {
         }
     }
 
-    /// Ends the task.
+    /// Ends the task, and any wait for space.
     pub(super) fn close(&self) {
+        self.space_wait.set_interrupt(None);
         self.closed.notify_one();
     }
 }

@@ -5,6 +5,7 @@
 
 use kontiki_raft::{Apply, Index, SnapshotMeta};
 
+use super::ApplyJob;
 use crate::targets;
 
 #[derive(Debug)]
@@ -58,6 +59,24 @@ impl ApplyLimit {
                 (meta.last.index < self.index).then_some(Apply::Snapshot(meta))
             }
         }
+    }
+
+    /// Returns a job that names the excluded entry, if `what` contains it.
+    pub(crate) fn announce<S>(&self, what: &Apply) -> Option<ApplyJob<S>> {
+        let index = self.index;
+        let is_contained = match what {
+            Apply::Entries(entries) => entries.iter().any(|entry| entry.id.index == index),
+            Apply::Stored(range) => range.contains(&index),
+            Apply::Snapshot(_) => false,
+        };
+        let announce = move |command: Option<&str>| {
+            tracing::warn!(
+                target: targets::APPLY,
+                apply_before = %index, command,
+                "this is the first entry that `apply_before` excludes",
+            );
+        };
+        is_contained.then(|| ApplyJob::Announce(index, Box::new(announce)))
     }
 
     pub(crate) fn on_snapshot_received(&mut self, meta: &SnapshotMeta) {

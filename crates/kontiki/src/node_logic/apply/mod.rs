@@ -1,7 +1,8 @@
 //! Applies committed entries, reads and snapshots to the state machine.
 //!
 //! The [`Applier`] groups committed entries into as few batches as possible and reports each
-//! batch's responses in one event. Closure reads and snapshot captures run between batches.
+//! batch's responses in one event. Closure reads and snapshot captures run between batches. If a
+//! snapshot or a database's entry does not fit on the disk, the later jobs wait, except for reads.
 
 pub(super) mod comparison;
 pub(super) mod early;
@@ -18,7 +19,8 @@ use kontiki_raft::{
 
 use crate::{
     AppliedHash, Batch, Command, Fault, LogFailure, LogReader, ReadError, RequestId, SessionBatch,
-    SessionStep, SessionTable, StateMachine,
+    SessionCommand, SessionStep, SessionTable, StateMachine,
+    error::ENTRY_PROCEDURE,
     machine::{
         applied_hash::HashWindow,
         cancellation::Cancellation,
@@ -26,7 +28,7 @@ use crate::{
         snapshots::{Frozen, Reply, Sessions, is_no_space},
         state_lost::StateLost,
     },
-    targets,
+    targets, with_causes,
 };
 
 /// A read closure. It receives the state machine, or the error that prevented the read.
@@ -56,6 +58,9 @@ pub enum ApplyJob<S> {
     Freeze,
     /// Hash the state now, before the end of the current window.
     Hash,
+    /// Pass the [description](StateMachine::describe) of this entry to a closure, once the earlier
+    /// jobs are done.
+    Announce(Index, Box<dyn FnOnce(Option<&str>) + Send>),
 }
 
 impl<S> fmt::Debug for ApplyJob<S> {
@@ -67,6 +72,7 @@ impl<S> fmt::Debug for ApplyJob<S> {
             Self::Membership(at, _) => f.debug_tuple("Membership").field(at).finish(),
             Self::Freeze => f.write_str("Freeze"),
             Self::Hash => f.write_str("Hash"),
+            Self::Announce(index, _) => f.debug_tuple("Announce").field(index).finish(),
         }
     }
 }
@@ -105,7 +111,7 @@ pub enum ApplyEvent<R> {
     NotFrozen(io::Error),
     /// The state is unusable. Entries are skipped until a snapshot has replaced it.
     StateLost(Fault),
-    /// The entries of these requests were skipped, so they get no response.
+    /// The entries of these requests were skipped or applied to a wrong state, so they get no response.
     Skipped(Vec<RequestId>),
     /// The state machine failed and accepts no more jobs.
     Failed(Fault),
@@ -142,11 +148,10 @@ pub struct ApplierParts<S: StateMachine> {
 /// The size at which a batch ends, which bounds the latency of responses.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// The initial delay before retrying a snapshot restore on a full disk. It doubles with each
-/// failure.
+/// The initial delay before a retry on a full disk. It doubles with each failure.
 const SPACE_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The maximum delay between retries of a snapshot restore.
+/// The maximum delay between those retries.
 const SPACE_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// Owns the state machine and executes its jobs.
@@ -159,10 +164,14 @@ pub struct Applier<S: StateMachine> {
     waiters: VecDeque<(Index, RequestId)>,
     /// The responses to those requests.
     responses: Vec<(RequestId, EntryId, Reply<S::Response>)>,
+    /// The requests whose responses the state machine has withheld.
+    withheld: Vec<RequestId>,
     window: HashWindow,
     frozen: Option<Frozen<S::Snapshot>>,
     stalled: Option<Stalled>,
-    /// Jobs deferred until the stalled snapshot is restored.
+    /// The entry that was last reported as not fitting.
+    reported_full: Index,
+    /// Jobs deferred until the stall ends.
     deferred: VecDeque<ApplyJob<S>>,
     watches: Vec<WatchFn<S>>,
     /// The durable index in the latest event.
@@ -175,12 +184,29 @@ pub struct Applier<S: StateMachine> {
     cancellation: Cancellation,
 }
 
-/// A snapshot restore that is waiting for disk space. The file stays open, because a newer snapshot
-/// may replace it.
+/// Work that is waiting for disk space.
 struct Stalled {
-    meta: SnapshotMeta,
-    source: SnapshotSource,
+    work: Postponed,
     backoff: Duration,
+}
+
+enum Postponed {
+    /// The file stays open, because a newer snapshot may replace it.
+    Snapshot(SnapshotMeta, SnapshotSource),
+    /// The first entry does not fit.
+    Entries(Vec<Entry>),
+}
+
+/// Why a batch has ended early. The position shows how much of it is applied.
+enum Interruption {
+    Failed(Fault),
+    NoSpace(io::Error),
+}
+
+impl From<Fault> for Interruption {
+    fn from(fault: Fault) -> Self {
+        Self::Failed(fault)
+    }
 }
 
 type Events<S> = Vec<ApplyEvent<<S as StateMachine>::Response>>;
@@ -206,8 +232,10 @@ impl<S: StateMachine> Applier<S> {
             bytes: 0,
             waiters: VecDeque::new(),
             responses: Vec::new(),
+            withheld: Vec::new(),
             frozen: None,
             stalled: None,
+            reported_full: Index::ZERO,
             deferred: VecDeque::new(),
             watches: Vec::new(),
             needs_maintenance: false,
@@ -251,7 +279,7 @@ impl<S: StateMachine> Applier<S> {
         self.stalled.is_some() || self.parts.machine.is_storage_full()
     }
 
-    /// Returns the delay before the next [`retry`](Self::retry) if a snapshot restore is waiting
+    /// Returns the delay before the next [`retry`](Self::retry) if a snapshot or an entry is waiting
     /// for disk space. Until it succeeds, reads use the old state and other jobs are deferred.
     pub fn retry_after(&self) -> Option<Duration> {
         self.stalled.as_ref().map(|stalled| stalled.backoff)
@@ -265,6 +293,12 @@ impl<S: StateMachine> Applier<S> {
     /// Processes one job. Entries are buffered, so call [`flush`](Self::flush) once the job queue
     /// is empty.
     pub fn step(&mut self, job: ApplyJob<S>, events: &mut Events<S>) {
+        let has_entries =
+            matches!(job, ApplyJob::Apply { what: Apply::Entries(_) | Apply::Stored(_), .. });
+        if !self.has_failed && !has_entries {
+            let done = self.apply_collected(events);
+            self.note_end(done, events);
+        }
         if self.has_failed {
             return;
         }
@@ -291,16 +325,20 @@ impl<S: StateMachine> Applier<S> {
         self.note_end(done, events);
     }
 
-    /// Retries a snapshot restore that failed on a full disk, then runs the deferred jobs.
+    /// Retries the work that has failed on a full disk, then runs the deferred jobs.
     pub fn retry(&mut self, events: &mut Events<S>) {
-        let Some(mut stalled) = self.stalled.take() else { return };
-        stalled.backoff = SPACE_BACKOFF_MAX.min(stalled.backoff * 2);
-        let done = self.install(stalled, events);
+        let Some(Stalled { work, backoff }) = self.stalled.take() else { return };
+        let backoff = SPACE_BACKOFF_MAX.min(backoff * 2);
+        let done = match work {
+            Postponed::Snapshot(meta, source) => self.install(meta, source, backoff, events),
+            Postponed::Entries(entries) => self.apply_entries(entries, Some(backoff), events),
+        };
         self.note_end(done, events);
-        while self.stalled.is_none()
-            && let Some(job) = self.deferred.pop_front()
-        {
-            self.step(job, events);
+        if self.stalled.is_none() {
+            // After another stall, the remaining jobs are deferred again in their order.
+            for job in std::mem::take(&mut self.deferred) {
+                self.step(job, events);
+            }
         }
     }
 
@@ -318,6 +356,7 @@ impl<S: StateMachine> Applier<S> {
         }
         self.parts.position.has_state = false;
         let waiting = self.waiters.drain(..).map(|(_, id)| id);
+        let waiting = waiting.chain(self.withheld.drain(..));
         events.push(ApplyEvent::Skipped(
             waiting.chain(self.responses.drain(..).map(|(id, ..)| id)).collect(),
         ));
@@ -342,7 +381,6 @@ impl<S: StateMachine> Applier<S> {
                 }
             }
             ApplyJob::Read(read) => {
-                self.apply_collected(events)?;
                 read(if self.parts.position.has_state {
                     Ok(&self.parts.machine)
                 } else {
@@ -351,7 +389,6 @@ impl<S: StateMachine> Applier<S> {
                 Ok(())
             }
             ApplyJob::Watch(mut watch) => {
-                self.apply_collected(events)?;
                 // Canceled watches must not accumulate while the state is idle.
                 if self.watches.len() == self.watches.capacity() {
                     self.run_watches();
@@ -363,7 +400,6 @@ impl<S: StateMachine> Applier<S> {
                 Ok(())
             }
             ApplyJob::Membership(at, membership) => {
-                self.apply_collected(events)?;
                 if self.parts.position.membership.is_none() {
                     self.parts.machine.membership_changed(at, &membership);
                     self.parts.position.membership = Some(membership);
@@ -371,7 +407,6 @@ impl<S: StateMachine> Applier<S> {
                 Ok(())
             }
             ApplyJob::Freeze => {
-                self.apply_collected(events)?;
                 match self.freeze() {
                     Ok(frozen) => self.frozen = Some(frozen),
                     Err(error) => events.push(ApplyEvent::NotFrozen(error)),
@@ -379,9 +414,17 @@ impl<S: StateMachine> Applier<S> {
                 Ok(())
             }
             ApplyJob::Hash => {
-                self.apply_collected(events)?;
                 if self.parts.position.has_state {
                     events.push(ApplyEvent::Hashed(self.hash()));
+                }
+                Ok(())
+            }
+            ApplyJob::Announce(index, announce) => {
+                // A node without a state skips its entries.
+                if self.parts.position.has_state {
+                    let entries =
+                        self.parts.log.read(index..=index, BATCH_BYTES).unwrap_or_default();
+                    announce(entries.first().and_then(describe::<S>).as_deref());
                 }
                 Ok(())
             }
@@ -395,6 +438,11 @@ impl<S: StateMachine> Applier<S> {
     ) -> Result<(), Fault> {
         let (mut next, last) = range.into_inner();
         while next <= last && self.parts.position.has_state {
+            if self.stalled.is_some() {
+                let what = Apply::Stored(next..=last);
+                self.deferred.push_back(ApplyJob::Apply { what, waiters: Vec::new() });
+                break;
+            }
             let entries = self.parts.log.read(next..=last, BATCH_BYTES);
             let entries = entries.map_err(|error| Fault::Log(error.into()))?;
             let Some(read) = entries.last().map(|entry| entry.id.index) else {
@@ -419,26 +467,77 @@ impl<S: StateMachine> Applier<S> {
 
     fn apply_collected(&mut self, events: &mut Events<S>) -> Result<(), Fault> {
         let entries = std::mem::take(&mut self.entries);
-        let bytes = u64::try_from(std::mem::take(&mut self.bytes)).unwrap_or(u64::MAX);
-        let Some(last) = entries.last() else { return Ok(()) };
-        let upto = last.id.index;
+        self.bytes = 0;
         if let Some(damaged) = entries.iter().find(|entry| !entry.is_intact()) {
             return Err(Fault::DamagedEntry { at: damaged.id });
         }
+        self.apply_entries(entries, None, events)
+    }
+
+    /// A retry has the `backoff` that follows its failure.
+    fn apply_entries(
+        &mut self,
+        mut entries: Vec<Entry>,
+        backoff: Option<Duration>,
+        events: &mut Events<S>,
+    ) -> Result<(), Fault> {
         self.responses.reserve(self.waiters.len());
-        let mut rest = &entries[..];
-        while let Some(first) = rest.first() {
+        // On a full disk, single entries show which one does not fit, and let the earlier ones complete.
+        let mut count_max = if backoff.is_some() { 1 } else { usize::MAX };
+        let mut done = 0;
+        let mut no_space = None;
+        while no_space.is_none()
+            && let rest @ [first, ..] = &entries[done..]
+        {
             let remaining = self.window.remaining(first.id.index);
-            let (window, after) = rest.split_at(remaining.min(rest.len()));
-            if let Err(fault) = self.apply_window(window) {
-                return self.lose_state(fault, events);
+            let mut window = &rest[..remaining.min(rest.len()).min(count_max)];
+            match self.apply_window(window) {
+                Ok(()) => {}
+                Err(Interruption::Failed(fault)) => return self.lose_state(fault, events),
+                Err(Interruption::NoSpace(error)) => {
+                    let applied = self.parts.position.applied.index;
+                    let count = window.partition_point(|entry| entry.id.index <= applied);
+                    no_space = (window.len() == 1 && count == 0).then_some(error);
+                    window = &window[..count];
+                    count_max = 1;
+                }
             }
+            self.window.add(window);
             if window.len() == remaining {
                 events.push(ApplyEvent::Hashed(self.hash()));
                 self.begin_window();
             }
-            rest = after;
+            done += window.len();
         }
+        self.report_applied(&entries[..done], events);
+        if let Some(error) = no_space {
+            self.report_full(&entries[done], &error);
+            let backoff = backoff.filter(|_| done == 0).unwrap_or(SPACE_BACKOFF);
+            self.stalled =
+                Some(Stalled { work: Postponed::Entries(entries.split_off(done)), backoff });
+        }
+        Ok(())
+    }
+
+    fn report_full(&mut self, entry: &Entry, error: &io::Error) {
+        let index = entry.id.index;
+        if std::mem::replace(&mut self.reported_full, index) != index {
+            // The outer error has the remedy for a node that has stopped.
+            let cause = std::error::Error::source(error).map(with_causes);
+            tracing::error!(
+                target: targets::APPLY,
+                %index, command = describe::<S>(entry), cause,
+                "this entry has failed or has not finished, because it does not fit on the disk; \
+                 free space for the database and its temporary files, and this node continues. If \
+                 it fits on no member, see {ENTRY_PROCEDURE}",
+            );
+        }
+    }
+
+    fn report_applied(&mut self, entries: &[Entry], events: &mut Events<S>) {
+        let Some(last) = entries.last() else { return };
+        let upto = last.id.index;
+        let bytes = entries.iter().map(|entry| entry.byte_len() as u64).sum();
         self.report_maintenance(events);
         let size = self.parts.machine.snapshot_size_hint();
         if std::mem::replace(&mut self.reported_size, size) != size {
@@ -447,8 +546,10 @@ impl<S: StateMachine> Applier<S> {
         let durable = self.report_durable();
         let responses = std::mem::take(&mut self.responses);
         events.push(ApplyEvent::Applied { upto, durable, bytes, responses });
+        if !self.withheld.is_empty() {
+            events.push(ApplyEvent::Skipped(std::mem::take(&mut self.withheld)));
+        }
         self.run_watches();
-        Ok(())
     }
 
     fn report_maintenance(&mut self, events: &mut Events<S>) {
@@ -465,7 +566,7 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// Applies entries of one window.
-    fn apply_window(&mut self, entries: &[Entry]) -> Result<(), Fault> {
+    fn apply_window(&mut self, entries: &[Entry]) -> Result<(), Interruption> {
         // Apply commands in one batch, up to the next entry that needs separate handling.
         let is_batched = self.has_persistent_sessions();
         let mut rest = entries;
@@ -490,9 +591,7 @@ impl<S: StateMachine> Applier<S> {
             }
             rest = after;
         }
-        self.apply(rest)?;
-        self.window.add(entries);
-        Ok(())
+        self.apply(rest)
     }
 
     fn hash(&self) -> AppliedHash {
@@ -507,7 +606,7 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// Applies the commands in these entries as one batch.
-    fn apply(&mut self, entries: &[Entry]) -> Result<(), Fault> {
+    fn apply(&mut self, entries: &[Entry]) -> Result<(), Interruption> {
         let Some(last) = entries.last() else { return Ok(()) };
         if self.has_persistent_sessions() {
             return self.apply_with_sessions(entries, last.id);
@@ -530,7 +629,7 @@ impl<S: StateMachine> Applier<S> {
         });
         drop(waiters);
         (self.waiters, self.responses) = (all, responses);
-        applied
+        Ok(applied?)
     }
 
     pub(crate) fn has_persistent_sessions(&self) -> bool {
@@ -538,29 +637,50 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// Lets a persistent state machine commit the entries and their session rows together.
-    fn apply_with_sessions(&mut self, entries: &[Entry], upto: EntryId) -> Result<(), Fault> {
+    fn apply_with_sessions(
+        &mut self,
+        entries: &[Entry],
+        upto: EntryId,
+    ) -> Result<(), Interruption> {
         let ApplierParts { machine, sessions: Some(sessions), position, .. } = &mut self.parts
         else {
-            return Err(Fault::SessionsOff { at: upto });
+            return Err(Fault::SessionsOff { at: upto }.into());
         };
-        let mut outcome = BatchOutcome { replies: Vec::new(), completed: 0 };
+        let mut outcome = BatchOutcome { replies: Vec::new(), postponed_after: None, completed: 0 };
         let batch = SessionBatch::new(entries, upto, sessions, &mut outcome, &self.cancellation);
         let mut applied = machine.apply_with_sessions(batch);
         if applied.is_ok() && outcome.completed != entries.len() {
             applied = Err(io::Error::other("`apply_with_sessions` did not run the whole batch"));
         }
-        applied.map_err(|source| Fault::Machine { upto, source: Arc::new(source) })?;
-        position.applied = upto;
+        let fault = |source| Fault::Machine { upto, source: Arc::new(source) };
+        let result = match (applied, outcome.postponed_after) {
+            (Ok(()), _) => {
+                position.applied = upto;
+                Ok(())
+            }
+            (Err(error), None) => return Err(fault(error).into()),
+            (Err(error), Some(index)) => {
+                // The table and the replies include the entries that were rolled back.
+                sessions.load(machine).map_err(fault)?;
+                outcome.replies.retain(|(at, _)| at.index <= index);
+                let last = entries.iter().rfind(|entry| entry.id.index <= index);
+                position.applied = last.map_or(position.applied, |entry| entry.id);
+                Err(Interruption::NoSpace(error))
+            }
+        };
         outcome.replies.into_iter().for_each(|(at, reply)| self.reply(at, reply));
-        Ok(())
+        result
     }
 
-    /// Passes `reply` to the local request that waits for entry `at`, if any.
+    /// Passes `reply` to the local request that waits for entry `at`, if any. `None` is a withheld one.
     #[inline]
-    fn reply(&mut self, at: EntryId, reply: Reply<S::Response>) {
+    fn reply(&mut self, at: EntryId, reply: Option<Reply<S::Response>>) {
         while self.waiters.pop_front_if(|(index, _)| *index < at.index).is_some() {}
         if let Some((_, id)) = self.waiters.pop_front_if(|(index, _)| *index == at.index) {
-            self.responses.push((id, at, reply));
+            match reply {
+                Some(reply) => self.responses.push((id, at, reply)),
+                None => self.withheld.push(id),
+            }
         }
     }
 
@@ -611,25 +731,29 @@ impl<S: StateMachine> Applier<S> {
                 reply
             }
         };
-        self.reply(at, reply);
+        self.reply(at, Some(reply));
         Ok(())
     }
 
     /// Replaces the entire state with a snapshot received from the leader.
     fn restore(&mut self, meta: SnapshotMeta, events: &mut Events<S>) -> Result<(), Fault> {
-        self.apply_collected(events)?;
         let at = meta.last;
         let source = match &self.parts.snapshots {
             None => Err(io::Error::other("the node has no data directory for snapshots")),
             Some(snapshots) => snapshots.source(at).map_err(io::Error::from),
         };
         let source = source.map_err(|error| Fault::Restore { at, source: Arc::new(error) })?;
-        self.install(Stalled { meta, source, backoff: SPACE_BACKOFF }, events)
+        self.install(meta, source, SPACE_BACKOFF, events)
     }
 
     /// Installs the snapshot. If the disk is full, the old state is kept until space is available.
-    fn install(&mut self, stalled: Stalled, events: &mut Events<S>) -> Result<(), Fault> {
-        let Stalled { meta, source, backoff } = stalled;
+    fn install(
+        &mut self,
+        meta: SnapshotMeta,
+        source: SnapshotSource,
+        backoff: Duration,
+        events: &mut Events<S>,
+    ) -> Result<(), Fault> {
         let (at, parts) = (meta.last, &mut self.parts);
         let sessions = parts.sessions.as_mut();
         let open = || source.reader().without_caching();
@@ -641,7 +765,7 @@ impl<S: StateMachine> Applier<S> {
                     %at, ?backoff, %error,
                     "cannot restore snapshot: disk full; will retry"
                 );
-                self.stalled = Some(Stalled { meta, source, backoff });
+                self.stalled = Some(Stalled { work: Postponed::Snapshot(meta, source), backoff });
                 return Ok(());
             }
             Err(error) => {
@@ -692,6 +816,17 @@ impl<S: StateMachine> Applier<S> {
     fn report_durable(&mut self) -> Index {
         self.reported_durable = self.parts.machine.durable_applied().unwrap_or(Index::ZERO);
         self.reported_durable
+    }
+}
+
+fn describe<S: StateMachine>(entry: &Entry) -> Option<String> {
+    match &entry.payload {
+        Payload::Command(command) => S::describe(command),
+        Payload::Session(content) => match SessionCommand::decode(content)? {
+            SessionCommand::Command { command, .. } => S::describe(&command),
+            SessionCommand::Open | SessionCommand::Close { .. } => None,
+        },
+        Payload::Blank | Payload::Membership(_) => None,
     }
 }
 

@@ -4,6 +4,8 @@
 //! start, and is not applied. The node therefore replays those entries one at a time, and logs each
 //! before it runs. Entries that arrive after the start are applied in batches as usual.
 
+use std::sync::{Arc, Mutex, PoisonError};
+
 use kontiki_raft::{Apply, Index};
 
 use super::ApplyJob;
@@ -18,13 +20,15 @@ pub(crate) struct TracedReplay {
     first: Index,
     /// Less than `first` if there is nothing to replay.
     last: Index,
+    /// The entry that has started last, and its description.
+    announced: Arc<Mutex<Option<(Index, String)>>>,
 }
 
 impl TracedReplay {
     /// Traces the entries after `applied`, up to `last`.
     pub(crate) fn new(applied: Index, last: Index) -> Self {
         let last = last.min(Index(applied.get().saturating_add(ENTRIES_MAX)));
-        Self { first: applied.next(), last }
+        Self { first: applied.next(), last, announced: Arc::default() }
     }
 
     /// Submits a job of its own for each traced entry of `what`, and one for the remainder.
@@ -40,9 +44,12 @@ impl TracedReplay {
             submit(self.announce(index));
             submit(ApplyJob::Apply { what, waiters: waiters.drain(..count).collect() });
             if index == self.last {
-                submit(ApplyJob::Read(Box::new(move |_| {
-                    tracing::info!(target: targets::APPLY, %index, "finished replaying single entries");
-                })));
+                submit(ApplyJob::Announce(
+                    index,
+                    Box::new(move |_| {
+                        tracing::info!(target: targets::APPLY, %index, "finished replaying single entries");
+                    }),
+                ));
             }
         };
         let remainder = match what {
@@ -69,23 +76,26 @@ impl TracedReplay {
         }
     }
 
-    /// A read ends the previous batch, and runs on the state machine's thread just before the entry.
+    /// The job ends the previous batch, and runs on the state machine's thread just before the entry.
     fn announce<S>(&self, index: Index) -> ApplyJob<S> {
-        let Self { first, last } = *self;
-        ApplyJob::Read(Box::new(move |machine| {
-            if machine.is_err() {
-                return; // a node without a state skips its entries
-            }
-            if index == first {
-                tracing::info!(
-                    target: targets::APPLY,
-                    %first, %last,
-                    "replaying entries one at a time; if the same entry ends the process at every \
-                     start, see {ENTRY_PROCEDURE}",
-                );
-            }
-            tracing::info!(target: targets::APPLY, %index, "replaying an entry");
-        }))
+        let Self { first, last, .. } = *self;
+        let announced = Arc::clone(&self.announced);
+        ApplyJob::Announce(
+            index,
+            Box::new(move |command| {
+                *announced.lock().unwrap_or_else(PoisonError::into_inner) =
+                    command.map(|command| (index, command.to_owned()));
+                if index == first {
+                    tracing::info!(
+                        target: targets::APPLY,
+                        %first, %last,
+                        "replaying entries one at a time; if the same entry ends the process at every \
+                         start, see {ENTRY_PROCEDURE}",
+                    );
+                }
+                tracing::info!(target: targets::APPLY, %index, command, "replaying an entry");
+            }),
+        )
     }
 
     /// Logs that the state machine is stuck in, or has failed at, an entry after `applied` and up to
@@ -93,9 +103,11 @@ impl TracedReplay {
     pub(crate) fn report_suspects(&self, applied: Index, upto: Index) {
         let first = applied.next();
         if first <= self.last || first == upto {
+            let announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let command = announced.filter(|(index, _)| *index == first).map(|(_, text)| text);
             tracing::warn!(
                 target: targets::APPLY,
-                index = %first,
+                index = %first, command,
                 "this entry has failed or has not finished; if it does so on every member, see \
                  {ENTRY_PROCEDURE}",
             );

@@ -130,6 +130,7 @@ impl<S: StateMachine, W> Node<S, W> {
             }
             ApplyEvent::Restored { meta, durable } => {
                 self.applying.is_state_lost = false;
+                self.outvoted_by = None;
                 self.scheduler.on_restored(&meta);
                 self.report_space(now);
                 self.note_applied(now, meta.last.index, durable);
@@ -251,6 +252,7 @@ impl<S: StateMachine, W> Node<S, W> {
     #[inline]
     pub(super) fn dispatch(&mut self, mut what: Apply, mut waiters: Vec<(Index, RequestId)>) {
         if let Some(limit) = &self.applying.apply_limit {
+            self.actions.extend(limit.announce(&what).map(NodeAction::Apply));
             let Some(admitted) = limit.admit(what) else { return };
             what = admitted;
             waiters.retain(|(index, _)| *index < limit.index());

@@ -283,6 +283,13 @@ impl<S: StateMachine, W> Node<S, W> {
         {
             return self.respond(id, at, reply);
         }
+        let answer = match answer {
+            // This also fails backups and the checks of readiness.
+            Answer::ReadReady { .. } if self.outvoted_by.is_some() => {
+                Answer::Rejected(Rejection::NoState)
+            }
+            answer => answer,
+        };
         match (self.callers.waiters.remove(id), answer) {
             (None, _) => {}
             (Some(Waiter::SessionMaintenance), _) => {

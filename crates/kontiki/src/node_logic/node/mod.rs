@@ -22,7 +22,7 @@ mod snapshots;
 mod stopping;
 mod stored_reads;
 
-use std::{fmt, time::Duration};
+use std::{collections::BTreeSet, fmt, time::Duration};
 
 use kontiki_raft::{
     Contradiction, Extension, Input, NodeId, RaftCore, SoftState, Status, Timestamp,
@@ -69,6 +69,8 @@ pub struct Node<S: StateMachine, W> {
     comparing: Comparing,
     stopping: Stopping,
     scheduler: SnapshotScheduler<W>,
+    /// The members whose states are right, while this node's is known to be wrong.
+    outvoted_by: Option<BTreeSet<NodeId>>,
     soft_state: SoftState,
     /// The replica has received input since the last poll.
     is_poll_due: bool,
@@ -98,6 +100,7 @@ impl<S: StateMachine, W> Node<S, W> {
             callers: Callers::new(),
             applying: Applying::new(&replica, applied_index, is_in_memory),
             purging: Purging::new(is_in_memory),
+            outvoted_by: None,
             stored_reads: StoredReads::default(),
             comparing: Comparing::new(replica.id()),
             stopping: Stopping::default(),
@@ -179,6 +182,11 @@ impl<S: StateMachine, W> Node<S, W> {
     /// Handles an event from a peer, the transport or an operator.
     pub fn handle(&mut self, now: Timestamp, mut event: Event) {
         self.is_poll_due = true;
+        if let Event::SnapshotReceived { from, meta } = &event
+            && self.outvoted_by.as_ref().is_some_and(|majority| !majority.contains(from))
+        {
+            return self.discard_snapshot(meta);
+        }
         if let Event::StorageSpace { is_full } = &mut event {
             *is_full = self.note_disk_space(*is_full);
         }

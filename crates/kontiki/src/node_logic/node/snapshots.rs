@@ -1,7 +1,7 @@
 //! Connects the [`SnapshotScheduler`](crate::node_logic::snapshots::scheduler::SnapshotScheduler) to the driver.
 
 use super::{Node, NodeAction};
-use std::io;
+use std::{collections::BTreeSet, io};
 
 use kontiki_raft::{Index, NodeId, Session, SnapshotMeta, Timestamp};
 
@@ -31,12 +31,34 @@ impl<S: StateMachine, W> Node<S, W> {
         session: Session,
         at_least: Index,
     ) {
+        if self.outvoted_by.is_some() {
+            return self.scheduler.refuse(to, session);
+        }
         // A full leader needs its reserve for deletions.
         let at_least = match self.purging.is_disk_full() {
             true => at_least,
             false => self.scheduler.avoid_tried(now, to, at_least),
         };
         self.scheduler.send(to, session, at_least);
+    }
+
+    /// While a `majority` is set, this node confirms no reads and sends no snapshots. It accepts only
+    /// the snapshots of those members.
+    pub(crate) fn set_outvoted_by(&mut self, majority: Option<BTreeSet<NodeId>>) {
+        if majority.is_some() {
+            self.scheduler.take_received();
+            self.scheduler.forget(self.applying.applied_index());
+        }
+        self.outvoted_by = majority;
+    }
+
+    /// Its file would otherwise stand in for another member's snapshot of the same entries.
+    pub(super) fn discard_snapshot(&mut self, meta: &SnapshotMeta) {
+        // The removal would include an accepted snapshot that is not installed yet.
+        if !self.scheduler.has_unsettled() {
+            self.scheduler.forget(meta.last.index);
+            self.actions.push(NodeAction::RemoveSnapshots(meta.last.index));
+        }
     }
 
     /// Records that `follower` could not write the snapshot that was sent to it.

@@ -264,6 +264,11 @@ impl<R> SnapshotScheduler<R> {
         }
     }
 
+    /// Leaves a follower's need for a snapshot unmet.
+    pub(crate) fn refuse(&mut self, to: NodeId, session: Session) {
+        self.orders.push(SnapshotOrder::NotSent { to, session });
+    }
+
     /// Cancels a follower's request. Returns `true` if its transfer had not started yet.
     pub(crate) fn cancel(&mut self, to: NodeId, session: Session) -> bool {
         let before = self.wanted.len();

@@ -5,7 +5,9 @@
 
 pub(crate) mod differential;
 mod faults;
+mod full_disk;
 pub(crate) mod node;
+mod outvoted;
 mod stuck_entry;
 mod world;
 

@@ -1,6 +1,13 @@
 //! One process: the production driver and workers, with an application whose migrations a test chooses.
 
-use std::{cell::RefCell, io, path::Path, sync::Arc, task::Poll, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    io,
+    path::Path,
+    sync::Arc,
+    task::Poll,
+    time::Duration,
+};
 
 use kontiki::{
     AppliedHash, Compaction, Config, Context, Envelope, Extension, IdentityRequest, Index,
@@ -15,7 +22,11 @@ use kontiki::{
 use kontiki_log::{Log, Snapshots};
 use kontiki_raft::Apply;
 use kontiki_sim::stepped::{Output, SimNode, default_options};
-use kontiki_sqlite::{Abort, Sqlite, rusqlite::Connection, without_foreign_keys};
+use kontiki_sqlite::{
+    Abort, Sqlite,
+    rusqlite::{self, Connection, ffi, functions::FunctionFlags},
+    without_foreign_keys,
+};
 
 use crate::app::Sql;
 
@@ -25,6 +36,8 @@ pub(crate) const WITHOUT_KEYS: &str = "/* without keys */";
 thread_local! {
     /// The migrations of the node that is running.
     static MIGRATIONS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+    /// Whether the disk of that node is full.
+    static IS_FULL: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Like [`Sql`], and replaces `$version` in commands.
@@ -79,6 +92,8 @@ pub(super) struct Process {
     pub(super) node: SimNode<Machine>,
     pub(super) snapshots: Snapshots,
     pub(super) outbox: Vec<Packet>,
+    /// Whether the SQL function `needs_space()` fails as on a full disk.
+    pub(super) is_full: bool,
     jobs: Vec<ApplyJob<Machine>>,
     migrations: Vec<String>,
 }
@@ -104,8 +119,7 @@ impl Process {
         let (log, opened) =
             Log::open(Arc::new(disk.clone()), Path::new("/"), &request, options).unwrap();
         let snapshots = Snapshots::open(Arc::new(disk.clone()), Path::new("/")).unwrap();
-        // A small cache exposes the pages that are corrupted while the node runs.
-        let database = Sqlite::open_with(path, |db| db.execute_batch("PRAGMA cache_size = 2"));
+        let database = Sqlite::open_with(path, set_up);
         let machine = Persistent::new(Scripted, database.unwrap())
             .unwrap()
             .with_manual_sync()
@@ -135,7 +149,7 @@ impl Process {
             SimNode::new(driver, Applier::new(parts), log, 1 << 10, Some(snapshots.clone()));
         node.has_strict_log_limit = true;
         let migrations = release.migrations.clone();
-        Self { node, snapshots, outbox: Vec::new(), jobs: Vec::new(), migrations }
+        Self { node, snapshots, outbox: Vec::new(), is_full: false, jobs: Vec::new(), migrations }
     }
 
     pub(super) fn machine(&self) -> &Machine {
@@ -145,7 +159,7 @@ impl Process {
     /// Runs the node and its workers. The state machine falls behind unless it `applies`. It never
     /// finishes the job that contains the entry `stuck_at`.
     pub(super) fn turn(&mut self, now: Timestamp, applies: bool, stuck_at: Option<Index>) {
-        let Self { node, snapshots, outbox, jobs, migrations } = self;
+        let Self { node, snapshots, outbox, is_full, jobs, migrations } = self;
         let mut log_jobs = Vec::new();
         let mut reads = Vec::new();
         node.turn(now, &mut |output| match output {
@@ -182,12 +196,24 @@ impl Process {
         }
         let is_stuck = |job| stuck_at.is_some_and(|index| contains(job, index));
         let runnable = jobs.iter().position(is_stuck).unwrap_or(jobs.len());
-        if applies && 0 < runnable {
+        if applies && (0 < runnable || node.workers.retry_at().is_some()) {
+            IS_FULL.set(*is_full);
             MIGRATIONS.set(migrations.clone());
             node.workers.run_apply(now, jobs.drain(..runnable));
         }
         node.deliver_events(now);
     }
+}
+
+fn set_up(db: &Connection) -> rusqlite::Result<()> {
+    db.create_scalar_function("needs_space", 0, FunctionFlags::SQLITE_UTF8, |_| {
+        if IS_FULL.get() {
+            return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_FULL), None));
+        }
+        Ok(1)
+    })?;
+    // A small cache exposes the pages that are corrupted while the node runs.
+    db.execute_batch("PRAGMA cache_size = 2")
 }
 
 fn contains(job: &ApplyJob<Machine>, index: Index) -> bool {

@@ -43,6 +43,9 @@ pub(super) struct World {
     pub(super) stuck_at: BTreeMap<u64, Index>,
     /// The limit with which nodes start.
     pub(super) apply_before: Option<Index>,
+    /// The nodes whose files a scenario has edited. No other copy may differ.
+    pub(super) edited: Vec<u64>,
+    pub(super) loses_snapshots: bool,
     pub(super) loss_percent: u64,
     pub(super) snapshots: u64,
     pub(super) clients: Vec<Pin<Box<dyn Future<Output = ()>>>>,
@@ -91,6 +94,8 @@ impl World {
             stalled: None,
             stuck_at: BTreeMap::new(),
             apply_before: None,
+            edited: Vec::new(),
+            loses_snapshots: false,
             loss_percent: 0,
             snapshots: 0,
             clients: Vec::new(),
@@ -241,7 +246,9 @@ impl World {
                 let delay = if is_slow { self.rng.millis(0..=500) } else { Duration::ZERO };
                 self.packets.push((now + delay, id, packet));
             }
-            assert_eq!(process.machine().status().differences, [], "a false alarm, or divergence");
+            let mut differences = process.machine().status().differences;
+            differences.retain(|difference| !self.edited.contains(&difference.node.get()));
+            assert_eq!(differences, [], "a false alarm, or divergence");
         }
     }
 
@@ -284,7 +291,8 @@ impl World {
 
     fn transfer(&mut self, from: u64, transfer: &SnapshotTransfer) -> Option<()> {
         let now = self.now;
-        let source = self.processes[&from].snapshots.source(transfer.last).ok()?;
+        let source = self.processes[&from].snapshots.source(transfer.last).ok();
+        let source = source.filter(|_| !self.loses_snapshots)?;
         let receiver = self.reach(from, transfer.to)?;
         if let Receiving::Wanted(mut file) = receiver.snapshots.receive(source.info()).unwrap() {
             for number in file.next_chunk()..source.info().chunk_count {
