@@ -35,9 +35,13 @@ const SCHEMA: &str = "
     CREATE VIEW endless AS WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n)
         SELECT x FROM n";
 const INSERT: &str = "INSERT INTO notes VALUES (?)";
-const HANG: &str = "INSERT INTO results SELECT max(slowly(x)) FROM endless";
-const FULL_DISK: &str = "INSERT INTO results SELECT zeroblob(100000) FROM notes a, notes b";
-const ABORT: &str = "INSERT INTO results VALUES (crash())";
+
+// These pass their rehearsal, as if the data changed afterwards.
+const HANG: &str = "INSERT INTO results SELECT max(slowly(x))
+    FROM (SELECT x FROM endless LIMIT iif(is_repeated(random()), -1, 1))";
+const FULL_DISK: &str = "INSERT INTO results SELECT zeroblob(100000) FROM notes a, notes b
+    LIMIT iif(is_repeated(random()), -1, 1)";
+const ABORT: &str = "INSERT INTO results SELECT crash() WHERE is_repeated(random())";
 
 /// Makes the program a node. It holds the HTTP port, the peer port, and the ports of the seeds.
 const NODE_PORTS: &str = "KONTIKI_TEST_NODE_PORTS";
@@ -105,7 +109,6 @@ async fn recover_from(statement: &'static str, running: usize) {
 
     // Step 1: restart the members until each one that fails has named the entry.
     let limit = find_entry(&mut cluster, running).await;
-    let diagnosis = statement.split(['(', ',']).next().unwrap();
 
     // Steps 2 to 4: set the limit, check the applied indexes, and take a backup.
     cluster.nodes.clear();
@@ -119,7 +122,10 @@ async fn recover_from(statement: &'static str, running: usize) {
     let backup = cluster.download(0);
     assert_eq!(kontiki::backup::verify(&backup[..]).unwrap().last.index.get(), limit - 1);
     assert!(cluster.log(0).contains("all entries below `apply_before` are applied"));
-    until(async || cluster.log(0).contains(diagnosis)).await;
+    let (diagnosis, _) = statement.split_once('(').unwrap();
+    let is_named =
+        |line: &str| line.contains("`apply_before` excludes") && line.contains(diagnosis);
+    until(async || cluster.log(0).lines().any(is_named)).await;
     assert!(running == 3 || cluster.log(0).contains("has not reported its applied index"));
 
     // Step 5: restore it, with the running members as seeds.
@@ -302,6 +308,10 @@ fn set_up(db: &Connection) -> rusqlite::Result<()> {
     })?;
     db.create_scalar_function("crash", 0, flags, |_| -> rusqlite::Result<i64> {
         process::abort()
+    })?;
+    // The rehearsal has the same random numbers as the entry. All nodes share the parent directory.
+    db.create_scalar_function("is_repeated", 1, FunctionFlags::SQLITE_UTF8, |call| {
+        Ok(File::create_new(format!("../seen{}", call.get::<i64>(0)?)).is_err())
     })?;
     db.pragma_update(None, "max_page_count", 2000)
 }
