@@ -1,0 +1,1 @@
+CREATE TABLE transfers (id INTEGER PRIMARY KEY, payer, payee, amount, at DEFAULT CURRENT_TIMESTAMP);
