@@ -6,9 +6,9 @@ const STATEMENTS_MAX: usize = 8;
 const STATEMENT_BYTES_MAX: usize = 500;
 
 /// Literals are left out like parameters, because a program may have formatted its values into the text.
-pub(crate) fn statements(statements: &[Statement]) -> String {
-    let described = statements.iter().take(STATEMENTS_MAX).map(|statement| text(&statement.sql));
+pub(crate) fn statements<'a>(statements: impl ExactSizeIterator<Item = &'a Statement>) -> String {
     let rest = (STATEMENTS_MAX < statements.len()).then(|| "…".to_owned());
+    let described = statements.take(STATEMENTS_MAX).map(|statement| text(&statement.sql));
     described.chain(rest).collect::<Vec<_>>().join("; ")
 }
 

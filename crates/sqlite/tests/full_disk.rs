@@ -1,4 +1,4 @@
-//! One member's disk is too small for an entry that the others have committed.
+//! A member's disk is too small for a write, or for an entry that the others have committed.
 //!
 //! It requires root on Linux, because that disk is a tmpfs. A plain `cargo test` skips this target.
 
@@ -15,8 +15,8 @@ use kontiki_redb::{
     Redb,
     redb::{ReadTransaction, ReadableTableMetadata as _, TableDefinition, WriteTransaction},
 };
-use kontiki_sqlite::{Sqlite, rusqlite::Connection};
-use kontiki_test_support::eventually;
+use kontiki_sqlite::{Db, Sqlite, rusqlite::Connection, sql::Error};
+use kontiki_test_support::{eventually, free_ports};
 use tempfile::TempDir;
 
 const BLOBS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("blobs");
@@ -167,4 +167,34 @@ where
     assert_eq!(count.await, 303);
     assert_eq!(raft.execute(1).await.unwrap(), 304);
     assert!(raft.compare_databases().await.unwrap().is_equal());
+}
+
+#[tokio::test]
+async fn a_write_that_does_not_fit_costs_one_request() {
+    const FILL: &str = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ?)
+        INSERT INTO blobs SELECT zeroblob(10000) FROM n";
+    let disk = SmallDisk::new();
+    disk.mount("remount,size=256m");
+    let address = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let node = Db::builder(disk.0.path(), &address, [&address]);
+    let db = node.migrations(["CREATE TABLE blobs (bytes)"]).start().await.unwrap();
+    let assert_refused =
+        |error: Error| assert!(error.to_string().contains("the disk is full"), "{error}");
+    // The second one fits in the write-ahead log, but not again in the file.
+    for rows in [1_000_000, 13_000] {
+        let free = disk.free();
+        assert_refused(db.execute(FILL, [rows]).await.unwrap_err());
+        assert_refused(db.transaction(move |tx| tx.execute(FILL, [rows])).await.unwrap_err());
+        assert!(free < disk.free() + (8 << 20), "the rehearsal has kept its space");
+    }
+    while db.execute(FILL, [1_000]).await.is_ok() && 80 << 20 < disk.free() {}
+    let update = "UPDATE blobs SET bytes = zeroblob(20000)";
+    assert_refused(db.execute(update, ()).await.unwrap_err());
+    db.execute("INSERT INTO blobs VALUES (1)", ()).await.unwrap();
+
+    // Another program takes most of the reserve.
+    let filler = vec![0; usize::try_from(disk.free()).unwrap() - (12 << 20)];
+    std::fs::write(disk.0.path().join("filler"), filler).unwrap();
+    assert!(5_000 < db.execute("DELETE FROM blobs WHERE 1 < rowid", ()).await.unwrap().changes);
+    db.shutdown().await.unwrap();
 }

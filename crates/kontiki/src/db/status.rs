@@ -25,7 +25,11 @@ pub struct DatabaseStatus {
     pub differences: Vec<Difference>,
     /// The latest comparison of all rows.
     pub comparison: Option<Comparison>,
-    /// The evidence that this node's copy is corrupt. `None` once it was replaced.
+    /// The evidence that this node's copy is corrupt, or that a majority has outvoted it. `None` once it
+    /// was replaced.
+    ///
+    /// An outvoted node serves nothing until it has a copy of the majority. Its old file is kept with the
+    /// suffix `.outvoted`.
     ///
     /// A node finds corruption when it reads a corrupt page, and when it verifies its file for a
     /// snapshot, a backup or a comparison. SQLite has no checksums, so only a comparison finds a

@@ -21,7 +21,7 @@ impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
 
     /// Like [`protocol::encode`], for a command that must fit in a log entry.
     #[inline]
-    pub(super) fn encode_entry(
+    pub(crate) fn encode_entry(
         &self,
         command: &A::Command,
     ) -> Result<(Vec<u8>, u32), ExecuteError> {

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Extension, Output, Statement, Value, checks, statement::Budget, transaction::Recording,
 };
-use crate::{Abort, Sqlite};
+use crate::{Abort, Sqlite, describe};
 
 /// The [`Protocol`] of a [`Db`](crate::Db) whose commands and queries in Rust are `E`.
 ///
@@ -140,8 +140,13 @@ impl<E: Extension> Protocol for Sql<E> {
     }
 
     fn describe(command: &Self::Command) -> Option<String> {
-        let SqlCommand::Sql { statements, .. } = command else { return None };
-        Some(crate::describe::statements(statements))
+        match command {
+            SqlCommand::Sql { statements, .. } => Some(describe::statements(statements.iter())),
+            SqlCommand::Transaction(recording) => {
+                Some(describe::statements(recording.statements()))
+            }
+            SqlCommand::Rust(_) => None,
+        }
     }
 }
 

@@ -49,6 +49,8 @@ const DATABASE_FILE: &str = "data.sqlite";
 
 type Machine<E> = Persistent<Sql<E>, Sqlite>;
 
+type Connect<E> = Box<dyn FnOnce(Raft<Machine<E>>) -> Db<E> + Send>;
+
 /// The settings of a node. Created by [`Db::builder`].
 #[must_use]
 pub struct Builder<E = ()> {
@@ -242,17 +244,15 @@ impl<E: Extension> Builder<E> {
         let release = self.settings.release();
         let failure = Arc::new(OnceLock::new());
         let check = self.settings.clone().founding_check(release, Arc::clone(&failure));
-        let settings = self.settings.clone();
-        let opened =
-            blocking(move || settings.open().map(|machine| (schema_of(&machine), machine)));
-        let (stored, machine) = opened.await??;
+        let builder = Self { settings: self.settings.clone(), extension: PhantomData };
+        let opened = blocking(move || builder.open().map(|parts| (schema_of(&parts.0), parts)));
+        let (stored, (machine, connect)) = opened.await??;
         let wait = match self.settings.find_mistake(stored).await? {
             Some(mistake) if mistake.is_in_syntax => return Err(mistake.into()),
             Some(_) => CONFIRMATION_WAIT,
             None => MIGRATION_WAIT,
         };
-        let rehearsals = Arc::new(Rehearsals::new(self.settings.write_timeout));
-        let node = self.settings.clone().node(machine.with_rehearser(Arc::clone(&rehearsals) as _));
+        let node = self.settings.clone().node(machine);
         let node = match initial {
             Initial::Empty => node.before_founding(check),
             Initial::Import(path, version) => node.import(path, version),
@@ -261,12 +261,23 @@ impl<E: Extension> Builder<E> {
         let raft = Box::pin(configure(node).start()).await.map_err(|error| {
             failure.get().cloned().map_or_else(|| Error::Start(error.into()), Error::from)
         })?;
-        let node = Local { raft, transactions: Arc::new(transaction::Queue::new(rehearsals)) };
-        if let Err(error) = settle(&node, &self.settings, wait).await {
-            drop(node.raft.shutdown().await); // `error` has the cause
+        let db = connect(raft);
+        if let Err(error) = settle(&db.link, &self.settings, wait).await {
+            drop(db.shutdown().await); // `error` has the cause
             return Err(error);
         }
-        Ok(Db::new(node))
+        Ok(db)
+    }
+
+    /// Returns the state machine, and a function that makes a handle from the node that runs it.
+    #[doc(hidden)] // public for the simulator
+    pub fn open(self) -> Result<(Machine<E>, Connect<E>), Error> {
+        let rehearsals = Arc::new(Rehearsals::new(self.settings.write_timeout));
+        let machine = self.settings.open()?.with_rehearser(Arc::clone(&rehearsals) as _);
+        let connect = |raft| {
+            Db::new(Local { raft, transactions: Arc::new(transaction::Queue::new(rehearsals)) })
+        };
+        Ok((machine, Box::new(connect)))
     }
 }
 

@@ -19,8 +19,7 @@ mod names;
 mod rehearsal;
 mod script;
 mod statement;
-#[doc(hidden)] // public for the simulator
-pub mod transaction;
+mod transaction;
 mod vacuum;
 mod value;
 
@@ -33,6 +32,5 @@ pub use feed::{Feed, LocalFeed};
 pub use handle::Watch;
 pub use link::{Link, Local, Remote};
 pub use statement::{Batch, Output, Params, Statement};
-#[doc(inline)]
 pub use transaction::Transaction;
 pub use value::Value;

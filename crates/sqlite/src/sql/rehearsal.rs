@@ -3,7 +3,7 @@
 use std::{
     collections::HashMap,
     sync::{Mutex, PoisonError, RwLock},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use kontiki::{
@@ -11,6 +11,7 @@ use kontiki::{
     db::{Rehearser, Rules, Transactional as _},
 };
 use rusqlite::Connection;
+use tokio::time::Instant;
 
 use super::{
     Extension, Sql, SqlCommand, SqlResponse, Statement, application::run_batch, cost::Cost,

@@ -15,5 +15,6 @@ mod simulation;
 mod site;
 mod sql {
     mod differential;
+    mod load;
     mod time;
 }

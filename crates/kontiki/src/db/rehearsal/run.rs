@@ -122,7 +122,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         mode: Mode,
         work: impl FnOnce(&D::Transaction, u64) -> Verdict,
     ) -> Verdict {
-        if self.check_readable().is_err() {
+        if !self.can_rehearse() {
             return Verdict::Unavailable(Rejection::NoState);
         }
         let free_min = self.free_min();
@@ -139,6 +139,10 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
             (Verdict::Passed, Err(error)) => self.verdict_of(error, &self.interrupt),
             (verdict, _) => verdict,
         }
+    }
+
+    pub(super) fn can_rehearse(&self) -> bool {
+        self.check_readable().and(self.shared.check_serving()).is_ok()
     }
 
     pub(super) fn free_min(&self) -> u64 {

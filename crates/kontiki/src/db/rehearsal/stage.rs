@@ -4,11 +4,11 @@ use std::{fmt, io, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{AnyRehearser, Rehearser, run::Verdict};
+use super::{AnyRehearser, Rehearser};
 use crate::{
-    Context, ExecuteError, Raft,
+    Context, ExecuteError, Raft, Rejection, SessionError,
     db::{Database, Interrupt, Persistent, Transactional},
-    typed::{protocol, stamp::Stamp},
+    typed::stamp::Stamp,
 };
 
 /// A state machine that applies nothing for now.
@@ -18,15 +18,14 @@ pub struct Stage<'a, A, D>(&'a Persistent<A, D>);
 impl<A: Transactional<D>, D: Database> Stage<'_, A, D> {
     /// Returns the database, unless this node's copy cannot be used.
     pub fn database(&self) -> Result<&D, ExecuteError> {
-        let usable = self.0.check_readable().map(|()| &self.0.database);
-        usable
-            .map_err(|_| Verdict::Unavailable(crate::Rejection::NoState).into_error(Duration::ZERO))
+        let usable = self.0.can_rehearse().then_some(&self.0.database);
+        Ok(usable.ok_or(SessionError::Rejected(Rejection::NoState))?)
     }
 
-    /// Returns the context of the next entry, without a time and a seed.
-    #[must_use]
-    pub fn context(&self) -> Context {
-        Context::new(self.0.next_entry(), self.0.cluster_version()).with_rules(self.0.state.rules)
+    /// Returns the context of the next entry, with the current time and a new seed.
+    pub fn context(&self) -> io::Result<Context> {
+        let context = Context::new(self.0.next_entry(), self.0.cluster_version());
+        Ok(context.with_rules(self.0.state.rules).with_stamp(Some(Stamp::now()?)))
     }
 
     /// Returns whether this node has a migration that the cluster has not run.
@@ -67,13 +66,6 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         self.rehearser = AnyRehearser::new(rehearser);
         self
     }
-
-    /// Returns what [`Raft::on_stage`] passes to its function.
-    #[doc(hidden)] // public for the simulator
-    #[must_use]
-    pub fn stage(&self) -> Stage<'_, A, D> {
-        Stage(self)
-    }
 }
 
 impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
@@ -87,7 +79,7 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
         work: impl FnOnce(&Stage<'_, A, D>) -> T + Send + 'static,
     ) -> Result<T, ExecuteError> {
         self.catch_up(deadline).await?;
-        self.occupy(timeout, |machine| work(&machine.stage())).await
+        self.occupy(timeout, |machine| work(&Stage(machine))).await
     }
 
     /// Applies a command that was rehearsed with the time and the seed of `context`, exactly once.
@@ -98,28 +90,11 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
         context: &Context,
         deadline: Instant,
     ) -> Result<A::Response, ExecuteError> {
-        let (entry, version) = Persistent::<A, D>::encode_rehearsed(&command, context)
-            .map_err(|error| ExecuteError::Invalid(Arc::new(error)))?;
+        let (encoded, version) = self.encode_entry(&command)?;
         drop(command);
+        let stamped = context.stamp().map(|stamp| stamp.attach(&encoded).into());
+        let entry = stamped.unwrap_or(encoded);
         self.wait_until_admitted(deadline, |current| current.admits(version)).await?;
         self.execute_entry(entry, deadline).await
-    }
-}
-
-impl<A: Transactional<D>, D: Database> Persistent<A, D> {
-    /// Returns the entry that [`Raft::execute_rehearsed`] proposes, and the version that it requires.
-    #[doc(hidden)] // public for the simulator
-    pub fn encode_rehearsed(command: &A::Command, context: &Context) -> io::Result<(Vec<u8>, u32)> {
-        let (encoded, version) = protocol::encode::<A>(command)?;
-        let stamped = context.stamp().map(|stamp| stamp.attach(&encoded).into());
-        Ok((stamped.unwrap_or(encoded), version))
-    }
-}
-
-impl Context {
-    /// Adds the current time and a new seed.
-    #[doc(hidden)] // public for `kontiki-sqlite`
-    pub fn stamped_now(self) -> io::Result<Self> {
-        Ok(self.with_stamp(Some(Stamp::now()?)))
     }
 }

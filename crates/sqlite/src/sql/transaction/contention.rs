@@ -4,7 +4,9 @@
 //! Every node sees the conflicts in the log, and yields to a transaction that has lost more often than
 //! any of its own.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// A transaction that has lost fewer races gets no help.
 const CONFLICTS_MIN: u32 = 2;

@@ -20,17 +20,17 @@ use kontiki::db::{Interrupt, Rules};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
-pub(super) use self::{contention::Contention, queue::Queue};
-use self::{queue::Verdict, recording::Reading};
-pub use self::{
-    recording::Recording,
-    round::{Body, End, rehearse},
+pub(super) use self::{contention::Contention, queue::Queue, recording::Recording};
+use self::{
+    queue::Verdict,
+    recording::Reading,
+    round::{Body, End},
 };
 use super::{Error, Extension, Output, Params, Statement, checks};
 use crate::{
     Db,
     errors::{is_deterministic, to_io},
-    lock,
+    lock, panics,
     understudy::Understudy,
 };
 
@@ -218,6 +218,7 @@ impl Transaction {
                 let result = recording::run(tx, &statement);
                 state.has_written |= tx.total_changes() != total_before
                     || (result.is_ok() && !statement.keeps_schema());
+                result.as_ref().err().into_iter().for_each(panics::on_error);
                 let result = match result {
                     Err(error) if !is_deterministic(&error) => return Err(to_io(error)),
                     result => result,

@@ -109,7 +109,7 @@ impl Queue {
     fn pause(&self) -> Option<Duration> {
         let state = lock(&self.state);
         let own = state.waiting.iter().map(|job| job.conflicts).max()?;
-        lock(&self.rehearsals.contention).pause(std::time::Instant::now(), own, state.last_round)
+        lock(&self.rehearsals.contention).pause(Instant::now(), own, state.last_round)
     }
 
     /// Returns the jobs of the next round. After `None`, the task must end.
@@ -136,9 +136,8 @@ impl Queue {
         let limit = self.timeout();
         let deadline = jobs.iter().map(|job| job.deadline).min().unwrap_or_else(Instant::now);
         let bodies = jobs.iter().map(|job| job.body.clone()).collect();
-        let rehearsed = raft.on_stage(limit, deadline, move |stage| {
-            round::rehearse(stage, bodies, limit, &mut Context::stamped_now)
-        });
+        let rehearsed =
+            raft.on_stage(limit, deadline, move |stage| round::rehearse(stage, bodies, limit));
         let mut ends = match rehearsed.await.flatten() {
             Ok(ends) => ends.into_iter(),
             // The others get a round of their own, until their deadline.

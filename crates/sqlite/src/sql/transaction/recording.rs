@@ -16,8 +16,8 @@ use crate::{
 const KEY_STREAM: u64 = u64::MAX - 1;
 
 /// The statements of a transaction, with what its closure has learned from each.
-#[doc(hidden)] // public for the simulator
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[expect(unnameable_types, reason = "only this crate can make a valid one")]
 pub struct Recording {
     #[serde(deserialize_with = "crate::sql::bounded::steps")]
     steps: Vec<(Statement, Seen)>,
@@ -88,7 +88,7 @@ impl Recording {
         self.steps.push((statement, seen));
     }
 
-    pub(in crate::sql) fn statements(&self) -> impl Iterator<Item = &Statement> {
+    pub(in crate::sql) fn statements(&self) -> impl ExactSizeIterator<Item = &Statement> {
         self.steps.iter().map(|(statement, _)| statement)
     }
 

@@ -31,15 +31,13 @@ const UNDO: &str = "ROLLBACK TO closure /* kontiki */";
 const RELEASE: &str = "RELEASE closure /* kontiki */";
 
 /// The closure of a transaction. It returns whether to commit.
-#[doc(hidden)] // public for the simulator
 #[derive(Clone)]
-pub struct Body(Arc<Mutex<BodyFn>>);
+pub(super) struct Body(Arc<Mutex<BodyFn>>);
 
 type BodyFn = dyn FnMut(&Transaction) -> bool + Send;
 
 impl Body {
-    /// Wraps a closure.
-    pub fn new(body: impl FnMut(&Transaction) -> bool + Send + 'static) -> Self {
+    pub(super) fn new(body: impl FnMut(&Transaction) -> bool + Send + 'static) -> Self {
         Self(Arc::new(Mutex::new(body)))
     }
 }
@@ -51,10 +49,8 @@ impl fmt::Debug for Body {
 }
 
 /// What follows from one run of a closure.
-#[doc(hidden)] // public for the simulator
 #[derive(Debug)]
-#[expect(clippy::exhaustive_enums, reason = "only this crate and the simulator use it")]
-pub enum End {
+pub(super) enum End {
     /// Propose this, after the earlier ones of the round.
     Write(Recording, Context),
     /// It logs nothing, and has seen only committed data.
@@ -83,20 +79,18 @@ struct Progress {
     running: Option<Interrupt>,
 }
 
-/// Returns the ends of the first few `bodies`, and at least one. `stamp` adds a time and a seed.
-#[doc(hidden)] // public for the simulator
-pub fn rehearse<A: Transactional<Sqlite>>(
+/// Returns the ends of the first few `bodies`, and at least one.
+pub(super) fn rehearse<A: Transactional<Sqlite>>(
     stage: &Stage<'_, A, Sqlite>,
     bodies: Vec<Body>,
     timeout: Duration,
-    stamp: &mut dyn FnMut(Context) -> io::Result<Context>,
 ) -> Result<Vec<End>, ExecuteError> {
     let database = stage.database()?;
     let interrupt = stage.interrupt();
     let refusal =
         |error: io::Error, interrupt: &Interrupt| stage.refusal(error, interrupt, timeout);
     let start = || {
-        let stamped = bodies.into_iter().map(|body| Ok((body, stamp(stage.context())?)));
+        let stamped = bodies.into_iter().map(|body| Ok((body, stage.context()?)));
         let jobs = stamped.collect::<io::Result<_>>()?;
         supervise(&database.understudy()?, jobs, &interrupt, timeout)
     };
@@ -174,8 +168,12 @@ fn run_all(
         let state = State::new(key_of(&context));
         let tx =
             Transaction { database: understudy.clone(), interrupt, state: RefCell::new(state) };
-        let returned = catch_unwind(AssertUnwindSafe(|| lock(&body.0)(&tx)));
-        let result = returned.map_err(|panic| Error::Panicked(panic_message(&*panic).to_owned()));
+        // The outer one finds the panics of SQL functions, which the closure sees only as errors.
+        let returned = Sqlite::watch_panics(|| {
+            let returned = catch_unwind(AssertUnwindSafe(|| lock(&body.0)(&tx)));
+            returned.map_err(|panic| panic_message(&*panic).to_owned())
+        });
+        let result = returned.flatten().map_err(Error::Panicked);
         let Transaction { interrupt, state, .. } = tx;
         let mut run = Run { state: state.into_inner(), context, interrupt, result, is_speculative };
         let finished = understudy.with(|database| finish(database, &mut run, size_before));

@@ -15,7 +15,10 @@ use kontiki_test_support::{Process, example, free_ports, raw};
 use tokio::task::JoinSet;
 
 use super::bank::{Bank, Transfer, TransfersAfter};
-use crate::{app::{soon, until}, site::dump};
+use crate::{
+    app::{soon, until},
+    site::dump,
+};
 
 /// The arguments of node `at`.
 fn own_first(ports: &[u16], at: usize) -> impl Iterator<Item = String> {
@@ -140,14 +143,22 @@ async fn the_service_of_the_guide_runs_on_three_nodes() {
     fs::write(dir.path().join("cluster.secret"), "0123456789abcdef".repeat(4)).unwrap();
     let seeds: Vec<_> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let start = |at: usize| {
-        Process::start(example("ledger").arg(at.to_string()).arg(&seeds[at]).args(&seeds).current_dir(&dir))
+        Process::start(
+            example("ledger").arg(at.to_string()).arg(&seeds[at]).args(&seeds).current_dir(&dir),
+        )
     };
     let _nodes = [0, 1, 2].map(start);
     for (at, path, expected) in
         [(0, "1/2/30", "70"), (1, "1/2/71", "funds"), (2, "1/9/1", "funds"), (1, "1/2/70", "\n0")]
     {
-        until(async || raw::try_get(&seeds[at], "/").is_ok_and(|reply| reply.contains(" 404 "))).await;
-        let reply = raw::exchange(&seeds[at], &format!("POST /transfer/{path} HTTP/1.1\r\nhost: localhost"), &[]).unwrap();
+        until(async || raw::try_get(&seeds[at], "/").is_ok_and(|reply| reply.contains(" 404 ")))
+            .await;
+        let reply = raw::exchange(
+            &seeds[at],
+            &format!("POST /transfer/{path} HTTP/1.1\r\nhost: localhost"),
+            &[],
+        )
+        .unwrap();
         assert!(reply.ends_with(expected), "{reply}");
     }
 }

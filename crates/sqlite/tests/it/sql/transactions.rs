@@ -225,7 +225,11 @@ async fn a_transaction_without_writes_logs_nothing_and_sees_no_uncommitted_one()
 async fn a_panic_or_an_endless_closure_costs_one_request() {
     let site = Site::new(1);
     let node = site.node(0).migrations([SCHEMA]).write_timeout(Duration::from_millis(500));
+    let node = node.connection(|db| db.create_collation("broken", |_, _| panic!("no order")));
     let db = node.start().await.unwrap();
+    let compare = "UPDATE accounts SET balance = 'a' < 'b' COLLATE broken";
+    assert_fails(db.transaction(move |tx| tx.execute(compare, ())).await, "panicked: no order");
+    assert_fails(db.execute(compare, ()).await, "panicked: no order");
     let panicked = db.transaction(|tx| increment(tx).map(|value| assert_eq!(value, -1, "wrong")));
     assert!(matches!(panicked.await, Err(Error::Panicked(message)) if message.contains("wrong")));
 

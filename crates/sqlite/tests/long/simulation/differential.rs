@@ -61,7 +61,7 @@ async fn run(seed: u64, counts: &mut Counts) {
     let mut schema: Vec<_> = (0..TABLES).map(|table| create(&mut rng, table, "t")).collect();
     schema.push("CREATE VIRTUAL TABLE words USING fts5(text)".to_owned());
     let mut release = Release { migrations: vec![schema.join(";")], rules: Rules::LATEST };
-    let mut world = World::new(seed, 3, &release);
+    let mut world = <World>::new(seed, 3, &release);
     let path = world.path(1).parent().unwrap().with_file_name("plain");
     let plain = Connection::open(&path).unwrap();
     plain.execute_batch(&release.migrations[0]).unwrap();

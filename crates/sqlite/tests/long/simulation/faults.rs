@@ -82,7 +82,7 @@ async fn run(seed: u64) -> Summary {
         9 => 5,
         _ => 3,
     };
-    let mut world = World::new(seed, size, &first);
+    let mut world = <World>::new(seed, size, &first);
     let history = Shared::default();
     for _ in 0..2 {
         let writer = write(world.client(), Rc::clone(&history), world.rng.millis(100..=2_000));
@@ -139,7 +139,7 @@ async fn run(seed: u64) -> Summary {
 
 /// Founds a cluster of three, and gives the careless migration to the first `upgraded` nodes.
 async fn fail_migration(seed: u64, upgraded: u64) -> World {
-    let mut world = World::new(seed, 3, &release(&[SCHEMA], Rules::LATEST));
+    let mut world = <World>::new(seed, 3, &release(&[SCHEMA], Rules::LATEST));
     world.heal();
     world.converge().await;
     for id in 1..=upgraded {

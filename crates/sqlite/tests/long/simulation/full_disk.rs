@@ -31,7 +31,7 @@ fn a_node_that_has_waited_for_space_applies_each_command_once() {
 async fn run(seed: u64) {
     let size = if seed % 3 == 2 { 1 } else { 3 };
     let release = Release { migrations: vec![SCHEMA.to_owned()], rules: Rules::LATEST };
-    let mut world = World::new(seed, size, &release);
+    let mut world = <World>::new(seed, size, &release);
     let history = Rc::new(RefCell::new(History::default()));
     for first in 0..6 {
         let writer = write(world.client(), first, Rc::clone(&history));

@@ -9,6 +9,7 @@ mod full_disk;
 pub(crate) mod node;
 mod outvoted;
 mod stuck_entry;
+mod transactions;
 mod world;
 
 use std::{env, ops::Range};

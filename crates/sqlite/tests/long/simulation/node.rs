@@ -11,7 +11,8 @@ use std::{
 
 use kontiki::{
     AppliedHash, Compaction, Config, Context, Envelope, Extension, IdentityRequest, Index,
-    LogOptions, Membership, MemoryDisk, NodeId, NodeIdentity, SnapshotTransfer, StoreId, Timestamp,
+    LogOptions, Membership, MemoryDisk, NodeId, NodeIdentity, Raft, SnapshotTransfer, StoreId,
+    Timestamp,
     db::{Persistent, Protocol, Rules, Transactional},
     unstable::{
         Applier, ApplyJob, LogNext, SessionCodec, Sessions, SteppedNode,
@@ -43,7 +44,34 @@ thread_local! {
 /// Like [`Sql`], and replaces `$version` in commands.
 pub(super) struct Scripted;
 
-pub(super) type Machine = Persistent<Scripted, Sqlite>;
+pub(super) type Machine<A = Scripted> = Persistent<A, Sqlite>;
+
+pub(super) type Connect<A> = Box<dyn FnOnce(Raft<Machine<A>>) -> <A as App>::Handle + Send>;
+
+/// An application that a world can run.
+pub(super) trait App: Transactional<Sqlite> + Sized {
+    /// What its callers need in addition to the node.
+    type Handle;
+
+    fn open(path: &Path, release: &Release) -> (Machine<Self>, Connect<Self>);
+
+    /// Any query that succeeds.
+    fn probe() -> Self::Query;
+}
+
+impl App for Scripted {
+    type Handle = ();
+
+    fn open(path: &Path, release: &Release) -> (Machine, Connect<Self>) {
+        let machine = Persistent::new(Self, Sqlite::open_with(path, set_up).unwrap()).unwrap();
+        let version = release.migrations.len().try_into().unwrap();
+        (machine.hold_version(version).hold_rules(release.rules), Box::new(drop))
+    }
+
+    fn probe() -> String {
+        "SELECT 1".into()
+    }
+}
 
 impl Protocol for Scripted {
     type Command = String;
@@ -88,17 +116,18 @@ pub(super) enum Packet {
     Snapshot(SnapshotTransfer),
 }
 
-pub(super) struct Process {
-    pub(super) node: SimNode<Machine>,
+pub(super) struct Process<A: App> {
+    pub(super) node: SimNode<Machine<A>>,
+    pub(super) handle: A::Handle,
     pub(super) snapshots: Snapshots,
     pub(super) outbox: Vec<Packet>,
     /// Whether the SQL function `needs_space()` fails as on a full disk.
     pub(super) is_full: bool,
-    jobs: Vec<ApplyJob<Machine>>,
+    jobs: Vec<ApplyJob<Machine<A>>>,
     migrations: Vec<String>,
 }
 
-impl Process {
+impl<A: App> Process<A> {
     pub(super) fn start(
         config: Config,
         size: u64,
@@ -119,13 +148,8 @@ impl Process {
         let (log, opened) =
             Log::open(Arc::new(disk.clone()), Path::new("/"), &request, options).unwrap();
         let snapshots = Snapshots::open(Arc::new(disk.clone()), Path::new("/")).unwrap();
-        let database = Sqlite::open_with(path, set_up);
-        let machine = Persistent::new(Scripted, database.unwrap())
-            .unwrap()
-            .with_manual_sync()
-            .hold_version(release.migrations.len().try_into().unwrap())
-            .hold_rules(release.rules)
-            .compare_every(Some(Duration::from_secs(10)));
+        let (machine, connect) = A::open(path, release);
+        let machine = machine.with_manual_sync().compare_every(Some(Duration::from_secs(10)));
         let mut stored = StoredNode {
             id,
             is_witness: false,
@@ -149,17 +173,26 @@ impl Process {
             SimNode::new(driver, Applier::new(parts), log, 1 << 10, Some(snapshots.clone()));
         node.has_strict_log_limit = true;
         let migrations = release.migrations.clone();
-        Self { node, snapshots, outbox: Vec::new(), is_full: false, jobs: Vec::new(), migrations }
+        let handle = connect(node.raft().clone());
+        Self {
+            node,
+            handle,
+            snapshots,
+            outbox: Vec::new(),
+            is_full: false,
+            jobs: Vec::new(),
+            migrations,
+        }
     }
 
-    pub(super) fn machine(&self) -> &Machine {
+    pub(super) fn machine(&self) -> &Machine<A> {
         self.node.machine()
     }
 
     /// Runs the node and its workers. The state machine falls behind unless it `applies`. It never
     /// finishes the job that contains the entry `stuck_at`.
     pub(super) fn turn(&mut self, now: Timestamp, applies: bool, stuck_at: Option<Index>) {
-        let Self { node, snapshots, outbox, is_full, jobs, migrations } = self;
+        let Self { node, snapshots, outbox, is_full, jobs, migrations, .. } = self;
         let mut log_jobs = Vec::new();
         let mut reads = Vec::new();
         node.turn(now, &mut |output| match output {
@@ -216,7 +249,7 @@ fn set_up(db: &Connection) -> rusqlite::Result<()> {
     db.execute_batch("PRAGMA cache_size = 2")
 }
 
-fn contains(job: &ApplyJob<Machine>, index: Index) -> bool {
+fn contains<A>(job: &ApplyJob<Machine<A>>, index: Index) -> bool {
     match job {
         ApplyJob::Apply { what: Apply::Entries(entries), .. } => {
             entries.iter().any(|entry| entry.id.index == index)

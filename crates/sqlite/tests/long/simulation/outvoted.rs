@@ -55,7 +55,7 @@ fn a_verdict_ends_once_the_copy_agrees_again() {
 
 async fn start(seed: u64, size: u64) -> World {
     let release = Release { migrations: vec![SCHEMA.to_owned()], rules: Rules::LATEST };
-    let mut world = World::new(seed, size, &release);
+    let mut world = <World>::new(seed, size, &release);
     world.heal();
     world.converge().await;
     world

@@ -29,7 +29,7 @@ async fn run(seed: u64) {
     let schema = "CREATE TABLE events (id INTEGER PRIMARY KEY)".to_owned();
     let size = [3, 3, 1, 3, 5][usize::try_from(seed % 5).unwrap()];
     let mut world =
-        World::new(seed, size, &Release { migrations: vec![schema], rules: Rules::LATEST });
+        <World>::new(seed, size, &Release { migrations: vec![schema], rules: Rules::LATEST });
     let acknowledged = Acknowledged::default();
     for first in 0..4 {
         let writer = write(world.client(), first, Rc::clone(&acknowledged));

@@ -37,8 +37,7 @@ impl App for Sql {
 
     fn open(path: &Path, release: &Release) -> (Persistent<Self, Sqlite>, Connect<Self>) {
         let node = Db::builder(path.parent().unwrap(), "", [""]).migrations(&release.migrations);
-        let (machine, connect) = node.hold_rules(release.rules).open().unwrap();
-        (machine, Box::new(connect))
+        node.hold_rules(release.rules).open().unwrap()
     }
 
     fn probe() -> SqlQuery<kontiki::db::Never> {
@@ -84,7 +83,8 @@ async fn run(seed: u64) -> Summary {
     let size = if seed % 6 == 5 { 1 } else { 3 };
     // Transactions wait for the rules that come with the migration.
     let rules = if seed.is_multiple_of(3) { Rules::THIRD } else { Rules::LATEST };
-    let mut world = World::<Sql>::new(seed, size, &Release { migrations: vec![SCHEMA.into()], rules });
+    let mut world =
+        World::<Sql>::new(seed, size, &Release { migrations: vec![SCHEMA.into()], rules });
     let shared = Shared::default();
     for caller in 0..3 * size {
         let pause = world.rng.millis(0..=300);
@@ -92,7 +92,8 @@ async fn run(seed: u64) -> Summary {
     }
     let client = Db::remote(world.client());
     world.clients.push(Box::pin(take_notes(shared.clone(), client)));
-    let upgraded = Release { migrations: vec![SCHEMA.into(), MIGRATION.into()], rules: Rules::LATEST };
+    let upgraded =
+        Release { migrations: vec![SCHEMA.into(), MIGRATION.into()], rules: Rules::LATEST };
     (1..=size).for_each(|id| restart(&mut world, &shared, id));
     for step in 0..12 {
         let id = world.any_node();
@@ -110,7 +111,9 @@ async fn run(seed: u64) -> Summary {
     }
     world.heal();
     let before = shared.history.borrow().acknowledged.len();
-    world.run_until("progress", |_| before + 10 <= shared.history.borrow().acknowledged.len()).await;
+    world
+        .run_until("progress", |_| before + 10 <= shared.history.borrow().acknowledged.len())
+        .await;
     shared.history.borrow_mut().is_ending = true;
     world.run_until("the callers", |world| world.clients.is_empty()).await;
     world.converge().await;
@@ -119,7 +122,8 @@ async fn run(seed: u64) -> Summary {
     let steps = world.run("the steps", db.query::<(i64, i64)>("SELECT * FROM steps", ())).await;
     let steps: BTreeMap<i64, i64> = steps.unwrap().into_iter().collect();
     let counts = "SELECT (SELECT value FROM counter), (SELECT count(*) FROM notes)";
-    let (value, notes): (i64, usize) = world.run("the counts", db.query_one(counts, ())).await.unwrap();
+    let (value, notes): (i64, usize) =
+        world.run("the counts", db.query_one(counts, ())).await.unwrap();
     let history = shared.history.take();
     assert_eq!(steps.values().copied().collect::<BTreeSet<_>>(), (0..value).collect());
     assert_eq!((steps.len(), notes), (value.try_into().unwrap(), history.notes));

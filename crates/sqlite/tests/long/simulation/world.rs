@@ -22,18 +22,18 @@ use kontiki_sqlite::Sqlite;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use super::node::{Machine, Packet, Process, Release, Scripted};
+use super::node::{App, Machine, Packet, Process, Release, Scripted};
 
 const TICK: Duration = Duration::from_millis(10);
 
 /// Anything that takes longer has stopped making progress.
 const TIME_LIMIT: Duration = Duration::from_secs(5 * 60);
 
-pub(super) struct World {
+pub(super) struct World<A: App = Scripted> {
     pub(super) rng: Draws,
     pub(super) size: u64,
     pub(super) now: Timestamp,
-    pub(super) processes: BTreeMap<u64, Process>,
+    pub(super) processes: BTreeMap<u64, Process<A>>,
     pub(super) releases: BTreeMap<u64, Release>,
     /// The node that is partitioned from its peers, but not from clients.
     pub(super) isolated: Option<u64>,
@@ -52,22 +52,25 @@ pub(super) struct World {
     has_short_log: bool,
     disks: BTreeMap<u64, MemoryDisk>,
     packets: Vec<(Timestamp, u64, Packet)>,
-    servers: Arc<Mutex<Servers>>,
+    servers: Arc<Mutex<Servers<A>>>,
     dir: TempDir,
 }
 
-struct Servers {
-    running: BTreeMap<u64, Raft<Machine>>,
+struct Servers<A: App> {
+    running: BTreeMap<u64, Raft<Machine<A>>>,
     rng: Draws,
 }
 
 /// A client's connection, which loses some responses.
-pub(super) struct Link(u64, Arc<Mutex<Servers>>);
+pub(super) struct Link<A: App = Scripted>(u64, Arc<Mutex<Servers<A>>>);
 
-impl Connection<Scripted> for Link {
+impl<A: App> Connection<A> for Link<A>
+where
+    RequestOf<A>: Clone + Sync,
+{
     type Error = io::Error;
 
-    async fn call(&self, request: &RequestOf<Scripted>) -> io::Result<ResponseOf<Scripted>> {
+    async fn call(&self, request: &RequestOf<A>) -> io::Result<ResponseOf<A>> {
         let raft = self.1.lock().unwrap().running.get(&self.0).cloned();
         let response = raft.ok_or(io::ErrorKind::ConnectionRefused)?.serve(request.clone()).await;
         let fate = self.1.lock().unwrap().rng.below(100);
@@ -79,7 +82,7 @@ impl Connection<Scripted> for Link {
     }
 }
 
-impl World {
+impl<A: App> World<A> {
     /// No node is running yet.
     pub(super) fn new(seed: u64, size: u64, release: &Release) -> Self {
         let [mut rng, links] = [0, 1].map(|key| Draws::new(Dice::new(seed), Stream::Scenario, key));
@@ -114,11 +117,14 @@ impl World {
         self.rng.within(1..=self.size)
     }
 
-    pub(super) fn raft(&self, id: u64) -> Raft<Machine> {
+    pub(super) fn raft(&self, id: u64) -> Raft<Machine<A>> {
         self.processes[&id].node.raft().clone()
     }
 
-    pub(super) fn client(&mut self) -> Client<Scripted, Link> {
+    pub(super) fn client(&mut self) -> Client<A, Link<A>>
+    where
+        Link<A>: Connection<A>,
+    {
         let first = self.any_node();
         let links = (0..self.size)
             .map(|step| Link((first + step) % self.size + 1, Arc::clone(&self.servers)));
@@ -210,7 +216,7 @@ impl World {
         .await;
         let mut dumps = Vec::new();
         for id in 1..=self.size {
-            self.run("a query", self.raft(id).query("SELECT 1".into())).await.unwrap();
+            self.run("a query", self.raft(id).query(A::probe())).await.unwrap();
             dumps.push(Sqlite::dump(&self.processes[&id].machine().view().unwrap()).unwrap());
         }
         assert!(
@@ -253,7 +259,7 @@ impl World {
     }
 
     /// Returns the recipient, unless the packet is lost.
-    fn reach(&mut self, from: u64, to: NodeId) -> Option<&mut Process> {
+    fn reach(&mut self, from: u64, to: NodeId) -> Option<&mut Process<A>> {
         let is_lost = self.isolated.is_some_and(|id| id == from || id == to.get())
             || self.rng.percent(self.loss_percent);
         self.processes.get_mut(&to.get()).filter(|_| !is_lost && from != to.get())
