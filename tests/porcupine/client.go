@@ -31,6 +31,8 @@ var timeouts = []time.Duration{100 * time.Millisecond, 300 * time.Millisecond, 3
 type mistakes struct {
 	readsStale            bool
 	retriesWithoutSession bool
+	// The member logs the writes of such a transaction without what it has read.
+	swapsWithoutDigests, transfersWithoutDigests bool
 }
 
 type writeAttempt func(context.Context, *member) (string, error)
@@ -86,7 +88,13 @@ func (c *client) within(ctx context.Context, request func(context.Context) error
 
 func (c *client) read(ctx context.Context, m *member, key int) error {
 	operation := history.Operation{Kind: history.Read, Key: key, Node: m.name(), Call: c.cluster.history.Now()}
-	seen, err := c.cluster.system.read(ctx, m, key, c.readsStale)
+	var seen string
+	var err error
+	if operation.IsTransaction = c.choosesTransaction(); operation.IsTransaction {
+		seen, err = transact(ctx, m, object{"read": object{"key": key}}, false)
+	} else {
+		seen, err = c.cluster.system.read(ctx, m, key, c.readsStale)
+	}
 	c.record(operation, seen, err)
 	return err
 }
@@ -105,7 +113,8 @@ func (c *client) write(ctx context.Context, key int) error {
 		operation.Kind, operation.Expect = history.CompareAndSwap, c.known[key]
 		w.Expect = new(padded(operation.Expect))
 	}
-	send, attempts, err := c.prepare(ctx, w)
+	operation.IsTransaction = c.choosesTransaction()
+	send, attempts, err := c.prepare(ctx, w, operation.IsTransaction)
 	if err != nil {
 		return err
 	}
@@ -133,7 +142,12 @@ func (c *client) write(ctx context.Context, key int) error {
 }
 
 // prepare returns how to send a write, and how often. Every other client retries in a session.
-func (c *client) prepare(ctx context.Context, w write) (writeAttempt, int, error) {
+func (c *client) prepare(ctx context.Context, w write, isTransaction bool) (writeAttempt, int, error) {
+	if isTransaction {
+		return func(ctx context.Context, m *member) (string, error) {
+			return transact(ctx, m, object{"write": w}, c.swapsWithoutDigests && w.Expect != nil)
+		}, 1, nil
+	}
 	system := c.cluster.system
 	once := func(ctx context.Context, m *member) (string, error) { return system.write(ctx, m, w) }
 	codec, hasSessions := system.(commands)
@@ -156,6 +170,8 @@ func (c *client) prepare(ctx context.Context, w write) (writeAttempt, int, error
 func (c *client) record(operation history.Operation, seen string, err error) {
 	operation.Client, operation.Return = c.id, c.cluster.history.Now()
 	switch {
+	case err == nil && operation.Key >= keyCount:
+		operation.Outcome, operation.Seen = history.Answered, seen
 	case err == nil:
 		operation.Outcome, operation.Seen = history.Answered, unpadded(seen)
 		c.known[operation.Key] = operation.Seen

@@ -34,6 +34,14 @@ var controls = []control{
 	{"early-sync", mistakes{}, "early", fault{"power losses of all members", cutAllRepeatedly}, byEither},
 }
 
+// transactionControls run against `Db`. Concurrent requests suffice to expose them.
+var transactionControls = []control{
+	{"swaps-without-digests", mistakes{swapsWithoutDigests: true}, "", noFault, byPorcupine},
+	{"transfers-without-digests", mistakes{transfersWithoutDigests: true}, "", noFault, byPorcupine},
+}
+
+var noFault = fault{"none", func(c *cluster) { c.wait(3000, 3500) }}
+
 // repairControl loses data that the other members still have, so only checkLogs can notice it.
 var repairControl = control{"unsynced-snapshots", mistakes{}, "snapshots", fault{"power losses after a snapshot", cutUntilLogged}, byLogs}
 

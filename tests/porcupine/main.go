@@ -95,6 +95,9 @@ func selectRounds() (real, planted []round, err error) {
 		}
 	}
 	planted = append(planted, round{name: "control-typed-" + repairControl.name, newSystem: real[0].newSystem, control: &repairControl})
+	for _, c := range transactionControls {
+		planted = append(planted, round{name: "control-sql-" + c.name, newSystem: real[1].newSystem, control: &c})
+	}
 	real = append(real,
 		round{name: "typed-leases", hasLeases: true, newSystem: func() system { return typed{seeded: seeded{leased}} }},
 		round{name: "host-leases", hasLeases: true, newSystem: func() system { return host{library: leased} }},

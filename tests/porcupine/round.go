@@ -53,9 +53,13 @@ func (r round) run(out, preload string, seed uint64) (outcome, error) {
 	result.rounds, result.operations = 1, c.history.Counts()
 	for _, m := range c.all {
 		result.snapshots += logMarks{m: 0}.count(snapshotInstalled)
+		result.repetitions += logMarks{m: 0}.count(transactionRepeated)
 	}
 	if result.problem == nil && r.control == nil {
 		result.problem = result.checkRound()
+		if _, isDatabase := c.system.(*sql); isDatabase {
+			result.problem = errors.Join(result.problem, result.checkTransactions())
+		}
 	}
 	return result, nil
 }
@@ -103,6 +107,7 @@ func (r round) drive(c *cluster) {
 	})
 	readEverything(c)
 	if isDatabase {
+		settleBanks(c)
 		database.audit(c)
 	}
 	c.abortIfReported()
@@ -116,6 +121,12 @@ func withClients(c *cluster, planted mistakes, during func()) {
 	for id := range clientCount {
 		client := newClient(c, id, planted)
 		running.Go(func() { client.run(ctx) })
+	}
+	if _, isDatabase := c.system.(*sql); isDatabase {
+		for id := range tellerCount {
+			teller := newClient(c, clientCount+1+id, planted)
+			running.Go(func() { teller.runTeller(ctx) })
+		}
 	}
 	during()
 }

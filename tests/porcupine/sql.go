@@ -8,6 +8,8 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+
+	"kontiki/tests/porcupine/history"
 )
 
 // The ballast makes imports, migrations and snapshots last long enough to be interrupted. Its
@@ -17,12 +19,15 @@ const (
 
 	schema = `
 		CREATE TABLE registers (key INTEGER PRIMARY KEY, value TEXT NOT NULL);
-		CREATE TABLE ballast (id INTEGER PRIMARY KEY, version INTEGER NOT NULL, padding BLOB);`
+		CREATE TABLE ballast (id INTEGER PRIMARY KEY, version INTEGER NOT NULL, padding BLOB);
+		CREATE TABLE accounts (id INTEGER PRIMARY KEY, bank INTEGER NOT NULL, balance INTEGER NOT NULL);
+		CREATE TABLE ledger (bank INTEGER NOT NULL, name TEXT NOT NULL);`
 
 	importedRows = `
 		WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n LIMIT %d)
 		INSERT INTO ballast SELECT i, 1, randomblob(400) FROM n;
-		INSERT INTO registers SELECT id, '' FROM ballast WHERE id < %d;`
+		INSERT INTO registers SELECT id, '' FROM ballast WHERE id < %d;
+		INSERT INTO accounts SELECT id, id %% %d, %d FROM ballast WHERE id < %d;`
 
 	migrationStarts = "migration starts"
 	migrationEnds   = "migration ends"
@@ -60,7 +65,7 @@ func (s *sql) command(c *cluster, m *member) []string {
 func (s *sql) importFile(c *cluster) string {
 	path := filepath.Join(c.dir, "import.sqlite")
 	if _, err := os.Stat(path); err != nil {
-		script := schema + fmt.Sprintf(importedRows, ballastRows, keyCount)
+		script := schema + fmt.Sprintf(importedRows, ballastRows, keyCount, bankCount, history.InitialBalance, bankCount*history.Accounts)
 		if output, err := exec.Command(s.program, path, script).CombinedOutput(); err != nil {
 			abort(fmt.Errorf("cannot create %s: %w: %s", path, err, output))
 		}

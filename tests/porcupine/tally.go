@@ -19,6 +19,8 @@ type tally struct {
 	inImport int
 	// Reads that a leader has served without its followers.
 	leaseReads int
+	// Further runs of the closures of transactions.
+	repetitions int
 }
 
 func (t *tally) add(other tally) {
@@ -30,14 +32,20 @@ func (t *tally) add(other tally) {
 	t.ofAllMembers += other.ofAllMembers
 	t.inInstallation += other.inInstallation
 	t.leaseReads += other.leaseReads
+	t.repetitions += other.repetitions
 	t.inImport += other.inImport
 	t.inMigration += other.inMigration
 	t.atCheckpoint += other.atCheckpoint
 }
 
 func (t tally) String() string {
-	return fmt.Sprintf("%d checked operations, %d unknown and %d rejected writes, %d faults, %d power losses (%d of all members), %d installed snapshots",
+	text := fmt.Sprintf("%d checked operations, %d unknown and %d rejected writes, %d faults, %d power losses (%d of all members), %d installed snapshots",
 		t.operations.Answered(), t.operations.UnknownWrites, t.operations.RejectedWrites, t.faults, t.powerLosses, t.ofAllMembers, t.snapshots)
+	if counts := t.operations; counts.Transactions > 0 {
+		text += fmt.Sprintf(", %d transactions (%d swaps, %d paid and %d declined transfers, %d repetitions)",
+			counts.Transactions, counts.SwapsInTransactions, counts.Transfers, counts.DeclinedTransfers, t.repetitions)
+	}
+	return text
 }
 
 func atLeast(minimum, count int, what string) error {
@@ -59,6 +67,15 @@ func (t tally) checkRound() error {
 		atLeast(len(commonFaults), t.faults, "faults"),
 		atLeast(2, t.ofAllMembers, "power losses of all members"),
 		atLeast(1, t.snapshots, "installed snapshots"),
+	)
+}
+
+func (t tally) checkTransactions() error {
+	return errors.Join(
+		atLeast(50, t.operations.SwapsInTransactions, "successful swaps in transactions"),
+		atLeast(100, t.operations.Transfers, "paid transfers"),
+		atLeast(20, t.operations.DeclinedTransfers, "declined transfers"),
+		atLeast(20, t.repetitions, "repetitions of transactions"),
 	)
 }
 

@@ -43,6 +43,13 @@ var register = porcupine.Model{
 	},
 }
 
+func modelOf(key []porcupine.Operation) porcupine.Model {
+	if key[0].Input.(Operation).isOnBank() {
+		return bank
+	}
+	return register
+}
+
 // Check returns nil if Porcupine finds a linearization of each key within the time limit.
 // Otherwise, it writes Porcupine's visualization of one failed key to the file `picture`. A key with a
 // violation takes precedence over an undecided one.
@@ -53,7 +60,7 @@ func (h *History) Check(limit time.Duration, picture string) error {
 	}
 	var undecided []int
 	for _, key := range slices.Sorted(maps.Keys(keys)) {
-		switch porcupine.CheckOperationsTimeout(register, keys[key], limit) {
+		switch porcupine.CheckOperationsTimeout(modelOf(keys[key]), keys[key], limit) {
 		case porcupine.Ok:
 		case porcupine.Illegal:
 			return fail(key, ErrNotLinearizable)
@@ -72,6 +79,7 @@ func (h *History) Check(limit time.Duration, picture string) error {
 // An unknown write is among them if any client has seen its value, and then it must succeed. The
 // others are assumed to have had no effect. That only removes choices, so it cannot hide a violation.
 // It causes no false alarm either, because every operation reveals the value that it has replaced.
+// For an unknown transfer, see Settle.
 func (h *History) byKey() map[int][]porcupine.Operation {
 	isSeen := map[string]bool{}
 	var end time.Duration
@@ -84,9 +92,16 @@ func (h *History) byKey() map[int][]porcupine.Operation {
 	}
 	keys, openEnded := map[int][]porcupine.Operation{}, map[int]int{}
 	for _, operation := range h.operations {
+		if operation.isOnBank() && !h.isSettled {
+			continue
+		}
 		lane, returned := operation.Client, operation.Return
 		if operation.Outcome != Answered {
-			if operation.Outcome == Rejected || operation.Kind == Read || !isSeen[operation.Value] {
+			hasEffect := operation.Kind != Read && isSeen[operation.Value]
+			if operation.isOnBank() {
+				hasEffect = h.isPaid(operation)
+			}
+			if operation.Outcome == Rejected || !hasEffect {
 				continue
 			}
 			lane, returned = nextLane+openEnded[operation.Key], end
@@ -100,11 +115,11 @@ func (h *History) byKey() map[int][]porcupine.Operation {
 }
 
 func (h *History) visualize(operations []porcupine.Operation, limit time.Duration, picture string) error {
-	_, info := porcupine.CheckOperationsVerbose(register, operations, limit)
+	_, info := porcupine.CheckOperationsVerbose(modelOf(operations), operations, limit)
 	var annotations []porcupine.Annotation
 	for _, event := range h.events {
 		annotations = append(annotations, porcupine.Annotation{Tag: "Driver", Start: int64(event.at), Description: event.text})
 	}
 	info.AddAnnotations(annotations)
-	return porcupine.VisualizePath(register, info, picture)
+	return porcupine.VisualizePath(modelOf(operations), info, picture)
 }

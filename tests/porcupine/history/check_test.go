@@ -61,6 +61,40 @@ func TestVerdicts(t *testing.T) {
 	}
 }
 
+func TestBanks(t *testing.T) {
+	const full, once, twice = "1000 1000 1000", "600 1400 1000", "200 1800 1000"
+	pay := func(call, returned time.Duration, name string, outcome Outcome, seen string) Operation {
+		operation := write(call, returned, name, outcome, seen)
+		operation.Kind, operation.Payment = Transfer, Payment{From: 0, To: 1, Amount: 400}
+		return operation
+	}
+	audit := func(seen string) Operation {
+		return Operation{Kind: Audit, Call: 8, Return: 9, Outcome: Answered, Seen: seen}
+	}
+	for _, test := range []struct {
+		name       string
+		verdict    error
+		paid       []string
+		operations []Operation
+	}{
+		{"a transfer is paid", nil, []string{"a"}, []Operation{pay(1, 2, "a", Answered, full), audit(once)}},
+		{"half of it is paid", ErrNotLinearizable, []string{"a"}, []Operation{pay(1, 2, "a", Answered, full), audit("600 1000 1000")}},
+		{"an update is lost", ErrNotLinearizable, []string{"a", "b"}, []Operation{pay(1, 2, "a", Answered, full), pay(1, 2, "b", Answered, full), audit(once)}},
+		{"a rejected one is paid", ErrNotLinearizable, []string{"a"}, []Operation{pay(1, 2, "a", Rejected, ""), audit(once)}},
+		{"an unknown one is not paid", nil, nil, []Operation{pay(1, 2, "a", Unknown, ""), audit(full)}},
+		{"an unknown one is paid twice", ErrNotLinearizable, []string{"a", "a"}, []Operation{pay(1, 2, "a", Unknown, ""), audit(twice)}},
+		{"two unknown ones are paid, and the next is declined", nil, []string{"b", "a"}, []Operation{pay(1, 2, "a", Unknown, ""), pay(1, 2, "b", Unknown, ""), pay(3, 4, "c", Answered, twice), audit(twice)}},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			history := History{operations: test.operations}
+			history.Settle(test.paid)
+			if err := history.Check(time.Minute, filepath.Join(t.TempDir(), "picture.html")); !errors.Is(err, test.verdict) {
+				t.Fatalf("got %v, want %v", err, test.verdict)
+			}
+		})
+	}
+}
+
 // To reject the last read, Porcupine would have to try every subset of the concurrent ones.
 func TestATimeoutIsNoPass(t *testing.T) {
 	history := History{operations: []Operation{read(3, 4, "never written")}}

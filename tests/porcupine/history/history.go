@@ -1,4 +1,4 @@
-// Package history records operations on registers, and has Porcupine check them.
+// Package history records operations on registers and banks, and has Porcupine check them.
 package history
 
 import (
@@ -8,13 +8,15 @@ import (
 	"time"
 )
 
-// Kind is the type of an operation. Each returns the value that its register had before.
+// Kind is the type of an operation. Each returns the value that its register or bank had before.
 type Kind string
 
 const (
 	Read           Kind = "read"
 	Write          Kind = "write"
 	CompareAndSwap Kind = "cas"
+	Audit          Kind = "audit"
+	Transfer       Kind = "transfer"
 )
 
 // Outcome is what a client has learned about its operation.
@@ -43,6 +45,9 @@ type Operation struct {
 	Outcome Outcome       `json:"outcome"`
 	Seen    string        `json:"seen"`
 	Error   string        `json:"error,omitempty"`
+
+	Payment       Payment `json:"payment,omitzero"`
+	IsTransaction bool    `json:"is_transaction,omitempty"`
 }
 
 // event is a step of the driver, such as a fault. It does not affect the verdict.
@@ -57,6 +62,8 @@ type History struct {
 	mutex      sync.Mutex
 	operations []Operation
 	events     []event
+	paid       []string
+	isSettled  bool
 }
 
 func New() *History { return &History{start: time.Now()} }
@@ -79,25 +86,37 @@ func (h *History) Note(text string) {
 // Counts has the number of operations of each sort. Only the last two include unanswered ones.
 type Counts struct {
 	Reads, Writes, Swaps, FailedSwaps int
+	Transfers, DeclinedTransfers      int
+	// Subsets of the above.
+	Transactions, SwapsInTransactions int
 	UnknownWrites, RejectedWrites     int
 }
 
 // Answered is the number of responses that Porcupine has to explain.
-func (c Counts) Answered() int { return c.Reads + c.Writes + c.Swaps + c.FailedSwaps }
+func (c Counts) Answered() int {
+	return c.Reads + c.Writes + c.Swaps + c.FailedSwaps + c.Transfers + c.DeclinedTransfers
+}
 
 func (c *Counts) Add(other Counts) {
 	c.Reads += other.Reads
 	c.Writes += other.Writes
 	c.Swaps += other.Swaps
 	c.FailedSwaps += other.FailedSwaps
+	c.Transfers += other.Transfers
+	c.DeclinedTransfers += other.DeclinedTransfers
+	c.Transactions += other.Transactions
+	c.SwapsInTransactions += other.SwapsInTransactions
 	c.UnknownWrites += other.UnknownWrites
 	c.RejectedWrites += other.RejectedWrites
 }
 
 func (h *History) Counts() (counts Counts) {
 	for _, operation := range h.operations {
+		if operation.IsTransaction && operation.Outcome == Answered {
+			counts.Transactions++
+		}
 		switch {
-		case operation.Kind == Read:
+		case operation.Kind == Read || operation.Kind == Audit:
 			if operation.Outcome == Answered {
 				counts.Reads++
 			}
@@ -107,8 +126,15 @@ func (h *History) Counts() (counts Counts) {
 			counts.RejectedWrites++
 		case operation.Kind == Write:
 			counts.Writes++
+		case operation.Kind == Transfer && h.isPaid(operation):
+			counts.Transfers++
+		case operation.Kind == Transfer:
+			counts.DeclinedTransfers++
 		case operation.Seen == operation.Expect:
 			counts.Swaps++
+			if operation.IsTransaction {
+				counts.SwapsInTransactions++
+			}
 		default:
 			counts.FailedSwaps++
 		}

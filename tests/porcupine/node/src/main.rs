@@ -6,6 +6,7 @@
 mod host;
 mod settings;
 mod sql;
+mod transactions;
 mod typed;
 
 use std::{error::Error, fmt::Display};

@@ -11,7 +11,7 @@ use kontiki_sqlite::{
 use crate::{
     Failure, Refusal, library_routes, serve,
     settings::{Database, Settings},
-    unavailable,
+    transactions, unavailable,
 };
 
 pub async fn run(settings: &Settings, database: &Database) -> Result<(), Failure> {
@@ -22,8 +22,9 @@ pub async fn run(settings: &Settings, database: &Database) -> Result<(), Failure
         node = node.import(file, 1);
     }
     let db = node.start_with(|node| settings.configure(node)).await?;
-    let routes =
-        library_routes(db.raft()).route("/stale", post(query_stale).with_state(db.clone()));
+    let routes = library_routes(db.raft())
+        .route("/stale", post(query_stale).with_state(db.clone()))
+        .route("/transaction", post(transactions::handle).with_state(db.clone()));
     serve(settings, routes, db.raft().stopped()).await
 }
 
