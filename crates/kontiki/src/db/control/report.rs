@@ -20,7 +20,7 @@ impl Reporter {
             "kontiki_database_migration_waits_for",
             "Whether this node's next migration waits for this member."
         );
-        describe_gauge!("kontiki_database_is_corrupt", "Whether this node's copy is corrupt.");
+        describe_gauge!("kontiki_database_is_corrupt", "Whether this node's copy is corrupt or outvoted.");
         describe_gauge!(
             "kontiki_database_table_differs",
             "Whether this table of this member differs from the other copies."
@@ -76,7 +76,7 @@ impl Reporter {
         {
             tracing::error!(
                 %id,
-                "{difference}; remove the cause, then call `replace_database` on the node whose copy is wrong",
+                "{difference}; remove the cause. Unless that node repairs itself, call `replace_database` on the node whose copy is wrong",
             );
         }
         if before.comparison != status.comparison {
