@@ -50,13 +50,16 @@ pub use migrations::Migrations;
 #[doc(hidden)]
 pub use rehearsal::{Rehearser, Stage};
 pub use snapshot::DatabaseSnapshot;
-pub use status::{Comparison, DatabaseStatus, Difference, MigrationFailure};
+pub use status::{Comparison, DatabaseStatus, Difference};
 pub use vacuum::{Vacuum, VacuumError};
 
 use crate::Context;
 pub use crate::{
     backup::space::{SpaceProbe, space_to_keep},
-    typed::{Constraint, Never, Protocol, QueryError, Rng, TypedMachine, rules::Rules},
+    typed::{
+        Constraint, Never, Protocol, QueryError, Rng, TypedMachine,
+        migration_failure::MigrationFailure, rules::Rules,
+    },
 };
 
 /// An application that keeps its state in a database of type `D`.

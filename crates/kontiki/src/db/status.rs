@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt};
 
 use kontiki_raft::{Index, NodeId};
 
-use super::Rules;
+use super::{MigrationFailure, Rules};
 
 /// The state of a replicated database, as one node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,18 +43,6 @@ pub struct DatabaseStatus {
     /// The release of the engine, such as SQLite, that each member has last reported. The same command
     /// can have different results on different releases.
     pub engine_versions: BTreeMap<NodeId, String>,
-}
-
-/// A migration that was rolled back. The cluster keeps serving at its version, and tries again.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct MigrationFailure {
-    /// The version that the cluster has tried to reach.
-    pub version: u32,
-    /// A member on which the migration has failed. `None` if the attempt was not completed.
-    pub node: Option<NodeId>,
-    /// The cause.
-    pub reason: String,
 }
 
 /// The result of comparing the members' copies at one log position.

@@ -6,10 +6,13 @@ use kontiki_raft::Rejection;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Application, ExecuteError, FIRST_VERSION, Protocol, Typed, TypedMachine};
+use super::{
+    Application, ExecuteError, FIRST_VERSION, Protocol, Typed, TypedMachine,
+    migration_failure::MigrationFailure,
+};
 use crate::{
     FeatureLevelTooLow, Raft, ReadError, Retry, SessionError, api::client_session::RETRY_BACKOFF,
-    db::MigrationFailure, with_causes,
+    with_causes,
 };
 
 /// Adds remote queries to an [`Application`].

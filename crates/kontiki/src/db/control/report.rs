@@ -20,7 +20,10 @@ impl Reporter {
             "kontiki_database_migration_waits_for",
             "Whether this node's next migration waits for this member."
         );
-        describe_gauge!("kontiki_database_is_corrupt", "Whether this node's copy is corrupt or outvoted.");
+        describe_gauge!(
+            "kontiki_database_is_corrupt",
+            "Whether this node's copy is corrupt or outvoted."
+        );
         describe_gauge!(
             "kontiki_database_table_differs",
             "Whether this table of this member differs from the other copies."
