@@ -46,6 +46,8 @@ type cluster struct {
 	// Also has the former members.
 	all     []*member
 	problem atomic.Pointer[error]
+	// It grows while the clients write too little for an isolated member to need a snapshot.
+	extraIsolation time.Duration
 }
 
 // aborted ends the driver's part of a round. See `attempt`.

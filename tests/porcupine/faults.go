@@ -202,11 +202,14 @@ func cutCatchUp(c *cluster, step string) logMarks {
 	behind := c.follower()
 	c.isolate(behind)
 	c.wait(2500, 3000)
+	time.Sleep(c.extraIsolation)
 	marks := markLogs(behind)
 	c.setSlowDisks(true)
 	c.heal()
 	if c.watch(func() bool { return marks.count(step) > 0 }) {
 		c.wait(0, 30)
+	} else {
+		c.extraIsolation += time.Second
 	}
 	c.cutPower(behind)
 	return marks

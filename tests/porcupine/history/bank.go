@@ -49,6 +49,12 @@ var bank = porcupine.Model{
 
 func (o Operation) isOnBank() bool { return o.Kind == Transfer || o.Kind == Audit }
 
+func (o Operation) hasSeenFunds() bool {
+	var seen balances
+	_, err := fmt.Sscan(o.Seen, &seen[0], &seen[1], &seen[2])
+	return err == nil && seen[o.Payment.From] >= o.Payment.Amount
+}
+
 // Settle takes the Value of each transfer that has been paid, as read after the last operation. Balances
 // do not reveal which of the unknown transfers those are, so banks are only checked after this call.
 func (h *History) Settle(paid []string) {

@@ -126,7 +126,7 @@ func (h *History) Counts() (counts Counts) {
 			counts.RejectedWrites++
 		case operation.Kind == Write:
 			counts.Writes++
-		case operation.Kind == Transfer && h.isPaid(operation):
+		case operation.Kind == Transfer && operation.hasSeenFunds():
 			counts.Transfers++
 		case operation.Kind == Transfer:
 			counts.DeclinedTransfers++
