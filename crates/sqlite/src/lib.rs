@@ -272,7 +272,7 @@ impl Database for Sqlite {
     /// Reading the schema again within the transaction would leave a stale instance of each virtual table
     /// in it, which may write at the commit.
     fn needs_commit(&self) -> bool {
-        self.writer.as_ref().is_ok_and(|writer| writer.guard().is_unsettled())
+        self.writer.as_ref().is_ok_and(|writer| writer.guard().needs_commit())
     }
 
     fn classify(error: rusqlite::Error) -> ErrorClass {

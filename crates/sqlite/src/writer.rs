@@ -242,7 +242,7 @@ impl Writer {
         let Guarded { connection, guard } = self.current();
         let result = work(connection).and_then(|changes| {
             let Some(changes) = changes else { return Ok(()) };
-            if guard.is_unsettled() {
+            if guard.needs_commit() {
                 self.understudy.take();
             }
             self.trusted(|db| store_rows(db, changes))?;

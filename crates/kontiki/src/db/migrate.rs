@@ -92,6 +92,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     fn try_migration(&mut self, at: EntryId, target: Switch) -> Verdict {
         let state = self.state_after(at, target);
         let interrupt = self.interrupt.with_timeout(self.migration_timeout);
+        let _excused = self.shared.excuse.begin(self.migration_timeout);
         self.database.set_rules(state.rules);
         let tried = catch_engine_panic(|| {
             self.database

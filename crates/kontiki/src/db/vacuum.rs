@@ -1,9 +1,9 @@
 //! Returns the unused space of one node's database to its disk.
 
-use std::{io, pin::pin, time::Duration};
+use std::{io, time::Duration};
 
 use kontiki_raft::NodeId;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::{
     Database, Persistent, Transactional,
@@ -13,7 +13,6 @@ use super::{
 use crate::{
     Raft, ReadError,
     api::client_session::{DEFAULT_TIMEOUT, deadline_after},
-    runtime::request::Request,
 };
 
 /// How long the first attempt to release the space waits for views. Each further one doubles that.
@@ -22,9 +21,6 @@ const PATIENCE_MAX: Duration = Duration::from_secs(1);
 
 /// Commands get this multiple of an attempt's time before the next one.
 const PAUSE_FACTOR: u32 = 4;
-
-/// How often a rewrite tells the node that it has not stalled.
-const EXCUSE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A [`Database`] that can shrink its files. No commands are applied during its methods.
 pub trait Vacuum: Database {
@@ -89,6 +85,7 @@ impl<A: Transactional<D>, D: Vacuum> Raft<Persistent<A, D>> {
         let abandoned = InterruptOnDrop::default();
         let interrupt = abandoned.interrupt();
         let compact = move |machine: &Persistent<A, D>| {
+            let _excused = machine.shared.excuse.begin(Duration::MAX);
             let stopping = machine.interrupt.clone();
             let is_canceled = move || interrupt.is_set() || stopping.is_set();
             let compacted = machine.maintain(|database| database.compact(is_canceled));
@@ -96,13 +93,7 @@ impl<A: Transactional<D>, D: Vacuum> Raft<Persistent<A, D>> {
             let released = machine.maintain(|database| database.truncate_files(PATIENCE_MIN));
             compacted.and(released)
         };
-        let mut compacting = pin!(self.read_stale(compact));
-        let mut is_released = loop {
-            match timeout(EXCUSE_INTERVAL, &mut compacting).await {
-                Ok(result) => break result??,
-                Err(_) => self.send(Request::ExcuseStall).await,
-            }
-        };
+        let mut is_released = self.read_stale(compact).await??;
         let deadline = deadline_after(DEFAULT_TIMEOUT);
         let mut patience = PATIENCE_MIN;
         while !is_released {

@@ -191,7 +191,7 @@ impl Guard {
 
     /// Whether the transaction must end before the next command: [`settle`](Self::settle) must run, or a
     /// full-text index must merge while it still has its name.
-    pub(crate) fn is_unsettled(&self) -> bool {
+    pub(crate) fn needs_commit(&self) -> bool {
         let observed = self.shared.observed();
         (observed.connection.is_unsettled || observed.full_text.has_filled())
             && Rules::THIRD <= observed.rules

@@ -4,6 +4,7 @@
 //! propose, and repairs the node's copy.
 
 mod comparison;
+mod excuse;
 pub(crate) mod record;
 mod repair;
 mod report;
@@ -91,6 +92,7 @@ pub(super) struct Shared {
     pub(super) space_wait: SpaceWait,
     pub(super) slots: QuerySlots,
     pub(super) rehearsals: rehearsal::Queue,
+    pub(super) excuse: excuse::Excuse,
     /// Follows the coordinator, so that requests need no lock.
     is_outvoted: AtomicBool,
     proposer: Notify,
@@ -117,6 +119,7 @@ impl Shared {
             space_wait: SpaceWait::default(),
             slots: QuerySlots::new(),
             rehearsals: rehearsal::Queue::default(),
+            excuse: excuse::Excuse::default(),
             is_outvoted: AtomicBool::new(false),
             proposer: Notify::new(),
             repairer: Notify::new(),

@@ -32,6 +32,7 @@ pub(in crate::db) async fn run<A: Transactional<D>, D: Database>(
         biased;
         () = shared.closed.notified() => {}
         () = coordinate(&raft, &shared, identity) => {}
+        () = shared.excuse.run(&raft) => {}
         _ = repair::run(&raft, &shared, identity.id) => {}
     }
 }

@@ -19,7 +19,7 @@ mod stage;
 use std::{
     any::Any,
     collections::VecDeque,
-    sync::{Arc, Mutex, OnceLock},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -38,7 +38,6 @@ use super::{
 use crate::{
     Context, ExecuteError, Raft, ReadError, Rejection, Retry, SessionError, SessionId,
     api::client_session::RETRY_BACKOFF,
-    runtime::request::Request,
     typed::{FIRST_VERSION, encoding::invalid, protocol::Attempt},
 };
 
@@ -47,9 +46,6 @@ const BRIEF: Duration = Duration::from_millis(100);
 
 /// How long each stage waits for its turn, even after the caller's deadline.
 const PATIENCE_MIN: Duration = Duration::from_millis(500);
-
-/// How often a rehearsal tells the node that it has not stalled.
-const EXCUSE_INTERVAL: Duration = Duration::from_secs(1);
 
 const BUSY: SessionError = SessionError::Rejected(Rejection::Busy);
 
@@ -209,21 +205,11 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
         timeout: Duration,
         work: impl FnOnce(&Persistent<A, D>) -> T + Send + 'static,
     ) -> Result<T, ExecuteError> {
-        let started = Arc::new(OnceLock::new());
-        let start = Arc::clone(&started);
         let run = self.read_stale(move |machine| {
-            start.get_or_init(std::time::Instant::now);
+            let _excused = machine.shared.excuse.begin(timeout.saturating_mul(2));
             work(machine)
         });
-        let mut run = std::pin::pin!(run);
-        loop {
-            if let Ok(result) = tokio::time::timeout(EXCUSE_INTERVAL, &mut run).await {
-                return result.map_err(unsent);
-            }
-            if started.get().is_some_and(|start| start.elapsed() / 2 < timeout) {
-                self.send(Request::ExcuseStall).await;
-            }
-        }
+        run.await.map_err(unsent)
     }
 
     /// Waits until the cluster has left `version`.
