@@ -144,7 +144,8 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
             source.withhold_responses(self.shared.check_serving().is_err());
             match self.apply_transaction(source, upto)? {
                 End::Batch => return Ok(()),
-                End::Aborted | End::Early => {}
+                End::Aborted => {}
+                End::Early => self.rehearser.get::<A, D>().on_schema_change(),
                 End::Control(at, control) => {
                     self.apply_control(at, control)?;
                     self.last_control = at.index;
@@ -199,9 +200,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
                         let index = entry.id.index;
                         accepted.push(entry);
                         if database.needs_commit() {
-                            rehearser.get::<A, D>().on_schema_change();
-                            state.applied = index;
-                            end = End::Early;
+                            (state.applied, end) = (index, End::Early);
                             break;
                         }
                     }
@@ -227,9 +226,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
                 Self::run_command(&runner, version, &entry).map(drop)
             };
             let outcome = outcome.or_else(|error| blame(database, error, repeat, rerun))?;
-            if let Outcome::Returned(response) = &outcome {
-                rehearser.get::<A, D>().on_rejected(response);
-            }
+            rehearser.on_aborted::<A, D>(&outcome);
             source.respond(&entry, TypedResponse(outcome.shortened_for(database.row_bytes_max())));
             state = State { applied: entry.id.index, is_decided: true, ..state };
             end = End::Aborted;

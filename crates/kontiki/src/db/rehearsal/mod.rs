@@ -38,7 +38,7 @@ use super::{
 use crate::{
     Context, ExecuteError, Raft, ReadError, Rejection, Retry, SessionError, SessionId,
     api::client_session::RETRY_BACKOFF,
-    typed::{FIRST_VERSION, encoding::invalid, protocol::Attempt},
+    typed::{FIRST_VERSION, encoding::invalid, protocol::Attempt, response::Outcome},
 };
 
 /// The limit of a brief rehearsal, and the time after which no further one starts before the node applies.
@@ -91,6 +91,15 @@ impl AnyRehearser {
     pub(super) fn get<A: Transactional<D>, D: Database>(&self) -> &Arc<dyn Rehearser<A, D>> {
         self.0.downcast_ref().expect("it was created for this application")
     }
+
+    pub(super) fn on_aborted<A: Transactional<D>, D: Database>(
+        &self,
+        outcome: &Outcome<A::Response>,
+    ) {
+        if let Outcome::Returned(response) = outcome {
+            self.get::<A, D>().on_rejected(response);
+        }
+    }
 }
 
 /// The commands that wait for a node's rehearsals.
@@ -131,7 +140,7 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
             match self.run_stages(candidate, deadline).await {
                 Ok(Verdict::Passed) => return Ok(entry.into()),
                 Ok(Verdict::Outdated(version)) => {
-                    self.wait_for_migration(version, deadline).await?
+                    self.wait_for_migration(version, deadline).await?;
                 }
                 // A remote client takes an abort for final, but an earlier attempt may still be applied.
                 Ok(Verdict::Aborted(reason)) if number.is_some() => return Err(refusal(reason)),

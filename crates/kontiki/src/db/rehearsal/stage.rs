@@ -16,13 +16,21 @@ use crate::{
 pub struct Stage<'a, A, D>(&'a Persistent<A, D>);
 
 impl<A: Transactional<D>, D: Database> Stage<'_, A, D> {
-    /// Returns the database, unless this node's copy cannot be used.
+    /// Returns the database.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this node's copy is unreadable or outvoted.
     pub fn database(&self) -> Result<&D, ExecuteError> {
         let usable = self.0.can_rehearse().then_some(&self.0.database);
         Ok(usable.ok_or(SessionError::Rejected(Rejection::NoState))?)
     }
 
     /// Returns the context of the next entry, with the current time and a new seed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the operating system has no random source.
     pub fn context(&self) -> io::Result<Context> {
         let context = Context::new(self.0.next_entry(), self.0.cluster_version());
         Ok(context.with_rules(self.0.state.rules).with_stamp(Some(Stamp::now()?)))

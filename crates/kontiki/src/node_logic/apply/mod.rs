@@ -60,8 +60,10 @@ pub enum ApplyJob<S> {
     Hash,
     /// Pass the [description](StateMachine::describe) of this entry to a closure, once the earlier
     /// jobs are done.
-    Announce(Index, Box<dyn FnOnce(Option<&str>) + Send>),
+    Announce(Index, AnnounceFn),
 }
+
+type AnnounceFn = Box<dyn FnOnce(Option<&str>) + Send>;
 
 impl<S> fmt::Debug for ApplyJob<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
