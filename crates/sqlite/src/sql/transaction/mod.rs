@@ -68,6 +68,7 @@ impl<X: Extension> Db<X> {
     ///
     /// If the future is dropped, the transaction is applied at most once.
     #[doc(alias("begin", "commit"))]
+    #[expect(clippy::missing_panics_doc, reason = "a verdict follows a run of the closure")]
     pub async fn transaction<T, E>(
         &self,
         mut body: impl FnMut(&Transaction) -> Result<T, E> + Send + 'static,

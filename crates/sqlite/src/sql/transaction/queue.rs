@@ -160,7 +160,7 @@ impl Queue {
                 }
                 Some(End::Done) => drop(job.reply.send(Ok(Verdict::Done))),
                 Some(End::Outdated(version)) => {
-                    drop(job.reply.send(Ok(Verdict::Outdated(version))))
+                    drop(job.reply.send(Ok(Verdict::Outdated(version))));
                 }
                 Some(End::Refused(error)) => drop(job.reply.send(Err(error))),
                 Some(End::Conflict) => self.push(raft, Job { goes_first: true, ..job }),

@@ -79,6 +79,35 @@ fn transactions_are_strictly_serializable_and_apply_once() {
     assert!(0 < repeats);
 }
 
+#[test]
+fn no_node_starves_on_a_hot_row() {
+    seeds(2).for_each(|seed| simulate(seed, compete));
+}
+
+async fn compete(seed: u64) {
+    let release = Release { migrations: vec![SCHEMA.into()], rules: Rules::LATEST };
+    let mut world = World::<Sql>::new(seed, 3, &release);
+    world.heal();
+    world.converge().await;
+    let counts = Rc::new(RefCell::new([0; 3]));
+    for (at, id) in (1..=3).enumerate() {
+        let (db, counts) = (world.processes[&id].handle.clone(), Rc::clone(&counts));
+        world.clients.push(Box::pin(async move {
+            loop {
+                let increment = |tx: &Transaction| {
+                    let value: i64 = tx.query_one("SELECT value FROM counter", ())?;
+                    tx.execute("UPDATE counter SET value = ?", [value + 1])
+                };
+                db.transaction(increment).await.unwrap();
+                counts.borrow_mut()[at] += 1;
+            }
+        }));
+    }
+    world.run_for(Duration::from_secs(20)).await;
+    let counts = *counts.borrow();
+    assert!(counts.iter().all(|count| counts.iter().sum::<u32>() < 10 * count), "{counts:?}");
+}
+
 async fn run(seed: u64) -> Summary {
     let size = if seed % 6 == 5 { 1 } else { 3 };
     // Transactions wait for the rules that come with the migration.
