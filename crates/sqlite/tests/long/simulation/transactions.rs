@@ -103,9 +103,14 @@ async fn compete(seed: u64) {
             }
         }));
     }
-    world.run_for(Duration::from_secs(20)).await;
+    // One follower applies late, so it loses every race unless the others yield.
+    let leader = world.processes[&1].node.status().soft_state.leader.unwrap().get();
+    for step in 0..400 {
+        world.stalled = (step % 2 == 0).then_some(leader % 3 + 1);
+        world.run_for(Duration::from_millis([80, 10][step % 2])).await;
+    }
     let counts = *counts.borrow();
-    assert!(counts.iter().all(|count| counts.iter().sum::<u32>() < 10 * count), "{counts:?}");
+    assert!(counts.iter().all(|count| 2 <= *count), "{counts:?}");
 }
 
 async fn run(seed: u64) -> Summary {
