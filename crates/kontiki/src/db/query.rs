@@ -29,8 +29,6 @@ const SLOT_TIMEOUT: Duration = Duration::from_secs(1);
 struct Opened<V> {
     view: V,
     version: u32,
-    /// Whether this node has a migration that the view lacks.
-    is_outdated: bool,
     change: NextChange,
     is_inline: bool,
 }
@@ -38,7 +36,7 @@ struct Opened<V> {
 /// Why one run of a query has no result.
 enum Failure {
     Final(QueryError),
-    /// It does not fit the schema of `version`, and a migration is pending.
+    /// It does not fit the schema of `version`.
     Outdated {
         version: u32,
         reason: String,
@@ -82,10 +80,9 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
         let query = Arc::new(query);
         loop {
             match self.answer(&query).await {
-                Err(Failure::Outdated { version, .. }) => {
-                    let migrated =
-                        self.wait_for_migration(version, deadline_after(DEFAULT_TIMEOUT));
-                    Box::pin(migrated).await.map_err(QueryError::of_wait)?;
+                Err(Failure::Outdated { version, reason }) => {
+                    let deadline = deadline_after(DEFAULT_TIMEOUT);
+                    Box::pin(self.wait_for_schema(version, reason, false, deadline)).await?;
                 }
                 result => return Ok(result?),
             }
@@ -140,9 +137,9 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
             let mut slot = slot.map_err(|_| ReadError::Rejected(Rejection::Busy))?;
             loop {
                 let (answer, change) = match self.run_query(&query, slot).await {
-                    Err(Failure::Outdated { version, .. }) => {
-                        let migrated = Box::pin(self.wait_for_migration(version, deadline)).await;
-                        return migrated.map(|()| Poll::Pending).map_err(QueryError::of_wait);
+                    Err(Failure::Outdated { version, reason }) => {
+                        Box::pin(self.wait_for_schema(version, reason, true, deadline)).await?;
+                        return Ok(Poll::Pending);
                     }
                     result => result?,
                 };
@@ -171,6 +168,23 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
         }
     }
 
+    /// Waits for the migration after `version`. Without one, the query is aborted for `reason`.
+    async fn wait_for_schema(
+        &self,
+        version: u32,
+        reason: String,
+        is_remote: bool,
+        deadline: Instant,
+    ) -> Result<(), QueryError> {
+        let is_final = self.read_stale(move |machine| {
+            machine.cluster_version() == version && !machine.has_pending_migration(is_remote)
+        });
+        if is_final.await? {
+            return Err(QueryError::Aborted(reason));
+        }
+        self.wait_for_migration(version, deadline).await.map_err(QueryError::of_wait)
+    }
+
     async fn until_stopped<T, E: From<QueryError>>(
         &self,
         work: impl Future<Output = Result<T, E>>,
@@ -188,16 +202,14 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
         query: &Arc<A::Query>,
         mut slot: Slot,
     ) -> Result<(Poll<A::Answer>, NextChange), Failure> {
-        let Opened { mut view, version, is_outdated, change, is_inline } = self.open_view().await?;
+        let Opened { mut view, version, change, is_inline } = self.open_view().await?;
         let abandoned = InterruptOnDrop::default();
         D::set_interrupt(&mut view, &abandoned.interrupt());
         let turn = slot.turn.take();
         let query = Arc::clone(query);
         let run = move || {
             let read = |db: &D::Reader| match A::query(db, &query, version) {
-                Err(Abort::Outdated(reason)) if is_outdated => {
-                    Err(Failure::Outdated { version, reason })
-                }
+                Err(Abort::Outdated(reason)) => Err(Failure::Outdated { version, reason }),
                 answer => Ok(answer.map_err(query_error::<D>)?),
             };
             let answer = catch_panic(|| D::read(&view, read));
@@ -233,7 +245,6 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
             Ok(Opened {
                 view: machine.view().map_err(|error| QueryError::Database(Arc::new(error)))?,
                 version: machine.cluster_version(),
-                is_outdated: machine.has_pending_migration(),
                 change: machine.changes.subscribe(),
                 is_inline: machine.inspector.is_inline,
             })

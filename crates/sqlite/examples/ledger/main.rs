@@ -20,9 +20,9 @@ enum TransferError {
 async fn transfer(db: &Db, from: i64, to: i64, amount: u32) -> Result<i64, TransferError> {
     db.transaction(move |tx| {
         let add = "UPDATE accounts SET balance = balance + ? WHERE id = ? RETURNING balance";
-        let payee: Option<i64> = tx.query_optional(add, (amount, to))?;
         let payer: Option<i64> = tx.query_optional(add, (-i64::from(amount), from))?;
-        let (Some(_), Some(left @ 0..)) = (payee, payer) else {
+        let payee: Option<i64> = tx.query_optional(add, (amount, to))?;
+        let (Some(left @ 0..), Some(_)) = (payer, payee) else {
             return Err(TransferError::Declined); // discards both updates
         };
         let record = "INSERT INTO transfers (payer, payee, amount) VALUES (?, ?, ?)";

@@ -94,12 +94,6 @@ impl Error {
         ExecuteError::Aborted(reason.clone()).constraint()
     }
 
-    /// Returns the column that `sql` has lacked for a field, if a migration may add it to its `*`.
-    pub(super) fn column_for(&self, sql: &str) -> Option<&'static str> {
-        let Self::Decode(error) = self else { return None };
-        error.missing_field.filter(|_| sql.contains('*'))
-    }
-
     /// Returns whether it is safe to repeat the request. After [`Retry::AtRisk`], it may have been applied.
     #[must_use]
     pub fn retry(&self) -> Retry {

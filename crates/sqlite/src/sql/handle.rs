@@ -10,8 +10,8 @@ use kontiki::{
 use serde::de::DeserializeOwned;
 
 use super::{
-    Batch, CommandOf, Error, Extension, Link, Local, Output, Params, QueryOf, Remote, Sql,
-    SqlAnswer, SqlCommand, SqlQuery, SqlResponse, Statement, checks,
+    Batch, CommandOf, DecodeError, Error, Extension, Link, Local, Output, Params, QueryOf, Remote,
+    Sql, SqlAnswer, SqlCommand, SqlQuery, SqlResponse, Statement, checks, fields,
 };
 use crate::{ExportError, Sqlite};
 
@@ -82,7 +82,7 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
         sql: &str,
         params: impl Params,
     ) -> Result<Vec<T>, Error> {
-        self.select(Statement::new(sql, &params)?, None, Output::all).await?.0
+        self.select::<T, _>(Statement::new(sql, &params)?, None, Output::all).await?.0
     }
 
     /// Like [`query`](Self::query), for exactly one row.
@@ -95,7 +95,7 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
         sql: &str,
         params: impl Params,
     ) -> Result<T, Error> {
-        self.select(Statement::new(sql, &params)?, None, Output::one).await?.0
+        self.select::<T, _>(Statement::new(sql, &params)?, None, Output::one).await?.0
     }
 
     /// Like [`query`](Self::query), for at most one row.
@@ -108,7 +108,7 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
         sql: &str,
         params: impl Params,
     ) -> Result<Option<T>, Error> {
-        self.select(Statement::new(sql, &params)?, None, Output::optional).await?.0
+        self.select::<T, _>(Statement::new(sql, &params)?, None, Output::optional).await?.0
     }
 
     /// Returns a query that yields its result, and again whenever that has changed.
@@ -150,7 +150,7 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
     }
 
     /// Returns the decoded result, and its tag.
-    async fn select<T>(
+    async fn select<R: DeserializeOwned, T>(
         &self,
         statement: Statement,
         unless: Option<String>,
@@ -162,15 +162,19 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
         };
         let repeated = statement.sql.contains('*').then(|| statement.clone());
         let (output, tag) = run(statement, unless).await?;
-        let (error, statement) = match (decode(&output), repeated) {
-            (Err(error), Some(statement)) => (error, statement),
-            (decoded, _) => return Ok((decoded, tag)),
+        let Some(statement) = repeated else { return Ok((decode(&output), tag)) };
+        // A result may not be `Send`, so none is kept across a request.
+        let expected = fields::missing::<R>(&statement.sql, &output)
+            .find(|field| self.link.expects_column(field));
+        let column = match (expected, decode(&output)) {
+            (Some(column), _) => column,
+            (None, Err(Error::Decode(DecodeError { missing_field: Some(column), .. }))) => column,
+            (None, decoded) => return Ok((decoded, tag)),
         };
-        let Some(column) = error.column_for(&statement.sql) else { return Ok((Err(error), tag)) };
         // Naming the column makes the server wait for a pending migration.
         match run(statement.selecting(column), None).await {
             Ok(_) => run(statement, None).await.map(|(output, tag)| (decode(&output), tag)),
-            Err(Error::Aborted(_)) => Ok((Err(error), tag)),
+            Err(Error::Aborted(_)) => Ok((decode(&output), tag)),
             Err(error) => Err(error),
         }
     }
@@ -279,7 +283,7 @@ impl<E: Extension, L: Link<E>> Watch<E, L> {
     /// This method is cancel safe.
     pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Vec<T>, Error> {
         let (rows, tag) =
-            self.db.select(self.statement.clone(), self.tag.clone(), Output::all).await?;
+            self.db.select::<T, _>(self.statement.clone(), self.tag.clone(), Output::all).await?;
         self.tag = Some(tag);
         rows
     }

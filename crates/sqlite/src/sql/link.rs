@@ -28,6 +28,11 @@ pub trait Requests<E: Extension> {
         &self,
         query: SqlQuery<E::Query>,
     ) -> impl Future<Output = Result<SqlAnswer<E::Answer>, Error>> + Send;
+
+    /// Whether a migration that is known to be pending may add a column of this name.
+    fn expects_column(&self, _name: &str) -> bool {
+        false
+    }
 }
 
 /// A node in this process.
@@ -55,6 +60,10 @@ impl<E: Extension> Requests<E> for Local<E> {
 
     async fn query(&self, query: SqlQuery<E::Query>) -> Result<SqlAnswer<E::Answer>, Error> {
         Ok(self.raft.query(query).await?)
+    }
+
+    fn expects_column(&self, name: &str) -> bool {
+        self.transactions.scripts.may_add(self.raft.database_status().version, name)
     }
 }
 

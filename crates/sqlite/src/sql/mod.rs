@@ -12,6 +12,7 @@ mod decode;
 mod error;
 mod extension;
 mod feed;
+mod fields;
 pub(crate) mod handle;
 mod link;
 mod migrations;

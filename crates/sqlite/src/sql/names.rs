@@ -94,12 +94,8 @@ impl Statement {
         Self { sql, params: self.params.clone() }
     }
 
-    /// Returns `None` if the statement has no double quotes.
-    pub(super) fn in_backticks(&self) -> Option<String> {
-        let convert = |token: &str| {
-            is_quoted(token).then(|| format!("`{}`", unquoted(token).replace('`', "``")))
-        };
-        self.sql.contains('"').then(|| replaced(self.text(), convert))
+    fn in_backticks(&self) -> Option<String> {
+        in_backticks(self.text())
     }
 
     /// Keeps the `strict` text out of the `error` that it has caused.
@@ -123,6 +119,13 @@ impl Statement {
             |token: &&str| ["view", "trigger"].iter().any(|kind| kind.eq_ignore_ascii_case(token));
         self.starts_with(&["create"]) && whole_tokens(self.text()).get(1).is_some_and(is_kind)
     }
+}
+
+/// Returns `None` if `sql` has no double quotes.
+pub(super) fn in_backticks(sql: &str) -> Option<String> {
+    let convert =
+        |token: &str| is_quoted(token).then(|| format!("`{}`", unquoted(token).replace('`', "``")));
+    sql.contains('"').then(|| replaced(sql, convert))
 }
 
 /// A text without its closing quote must stay a syntax error.

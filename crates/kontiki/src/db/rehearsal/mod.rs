@@ -246,7 +246,7 @@ impl Verdict {
             Self::Aborted(reason) => ExecuteError::Aborted(reason),
             Self::TimedOut => refusal(format!(
                 "it did not finish within {timeout:?} when it was rehearsed, and would block every \
-                 node; check that it ends, or split it"
+                 node; check that it ends, split it, or raise the limit (`write_timeout` of a `Db`)"
             )),
             Self::NoSpace | Self::Full(_) => SessionError::Rejected(Rejection::NoSpace).into(),
             Self::Failed(reason) => refusal(format!("it failed when it was rehearsed: {reason}")),

@@ -182,7 +182,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         });
         match result {
             Ok(Ok(_)) => Verdict::Passed,
-            Ok(Err(_)) if is_outdated && self.has_pending_migration() => {
+            Ok(Err(_)) if is_outdated && self.has_pending_migration(candidate.number.is_some()) => {
                 Verdict::Outdated(self.cluster_version())
             }
             Ok(Err(Outcome::Aborted(reason))) => Verdict::Aborted(reason),
@@ -197,9 +197,10 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         EntryId { index: self.state.applied.next(), ..EntryId::ZERO }
     }
 
-    /// Includes the migrations that this node holds back.
-    pub(in crate::db) fn has_pending_migration(&self) -> bool {
+    /// Includes the migrations that this node holds back. A remote client may be as new as any member.
+    pub(in crate::db) fn has_pending_migration(&self, is_remote: bool) -> bool {
         self.cluster_version() < self.release
+            || (is_remote && self.shared.with(|coordinator| coordinator.upgrade.has_later_offer()))
     }
 
     /// Explains the local `error` of a command that has run with `interrupt`.

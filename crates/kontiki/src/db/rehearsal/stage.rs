@@ -39,7 +39,7 @@ impl<A: Transactional<D>, D: Database> Stage<'_, A, D> {
     /// Returns whether this node has a migration that the cluster has not run.
     #[must_use]
     pub fn has_pending_migration(&self) -> bool {
-        self.0.has_pending_migration()
+        self.0.has_pending_migration(false)
     }
 
     /// Returns an interrupt that protects the disk's reserve.

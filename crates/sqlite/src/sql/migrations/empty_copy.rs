@@ -19,7 +19,10 @@ use crate::{
     files::location::Setup,
     guard::authorizer::connection_denial,
     math,
-    sql::script::{self, Plan},
+    sql::{
+        names::in_backticks,
+        script::{self, Plan},
+    },
     stack::with_large_stack,
     tokens::tokens,
 };
@@ -82,7 +85,12 @@ impl Schema {
                 |(version, _): &(u32, &str)| (self.version + 1..=last).contains(version);
             for (version, sql) in scripts.numbered().filter(is_pending) {
                 let parts = Plan::of(sql).parts;
-                if let Err(failure) = parts.iter().try_for_each(|part| check(&copy, part.sql)) {
+                // A new cluster repeats old scripts, whose strings may be in double quotes.
+                let strict = |sql| in_backticks(sql).filter(|_| 0 < self.version);
+                let checked = parts.iter().try_for_each(|part| {
+                    check(&copy, strict(part.sql).as_deref().unwrap_or(part.sql))
+                });
+                if let Err(failure) = checked {
                     return failure.into_mistake(version);
                 }
                 create_record(&copy).ok()?;

@@ -6,7 +6,10 @@ use kontiki::db::{Migrations, Rules};
 use rusqlite::Connection;
 
 use super::{Error, script};
-use crate::{Abort, MIGRATIONS, Sqlite};
+use crate::{
+    Abort, MIGRATIONS, Sqlite,
+    tokens::{lazy_tokens, unquoted},
+};
 
 /// The scripts, of which the first leads to version 1.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +28,12 @@ impl Scripts {
 
     pub(super) fn version(&self) -> u32 {
         self.numbered().last().map_or(1, |(version, _)| version)
+    }
+
+    /// Whether a script after `version` may add a column of this name.
+    pub(super) fn may_add(&self, version: u32, column: &str) -> bool {
+        let mut pending = self.0.iter().skip(version as usize).flat_map(|sql| lazy_tokens(sql));
+        pending.any(|token| unquoted(token).eq_ignore_ascii_case(column))
     }
 
     pub(super) fn to_migrations(&self) -> Migrations<Sqlite> {

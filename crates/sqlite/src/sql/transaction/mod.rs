@@ -11,6 +11,7 @@ mod round;
 
 use std::{
     cell::RefCell,
+    collections::BTreeSet,
     fmt, io,
     sync::{Arc, Mutex},
     time::Duration,
@@ -26,7 +27,7 @@ use self::{
     recording::Reading,
     round::{Body, End},
 };
-use super::{Error, Extension, Output, Params, Statement, checks};
+use super::{Error, Extension, Output, Params, Statement, checks, fields};
 use crate::{
     Db,
     errors::{is_deterministic, to_io},
@@ -44,6 +45,9 @@ impl<X: Extension> Db<X> {
     /// write changes what it has read, or if it needs a pending migration. Only the last run counts, so
     /// keep effects such as sending a message outside of it. The node applies no writes meanwhile, so
     /// `body` must not wait for the network or for this `Db`.
+    ///
+    /// `body` owns its captures, so pass them to statements by reference. If nothing else determines its
+    /// error type, end it with `Ok::<_, sql::Error>(value)`.
     ///
     /// ```rust
     /// use kontiki_sqlite::{Db, sql::Error};
@@ -129,6 +133,8 @@ struct State {
     has_written: bool,
     /// Whether a statement has not fit the schema.
     is_outdated: bool,
+    /// The fields for which a `SELECT *` has had no column.
+    missing_fields: BTreeSet<&'static str>,
     /// A failure of this node, which ends the transaction even if the closure ignores it.
     failure: Option<io::Error>,
 }
@@ -136,7 +142,15 @@ struct State {
 impl State {
     fn new(key: [u8; 16]) -> Self {
         let recording = Recording::default();
-        Self { recording, key, bytes: 0, has_written: false, is_outdated: false, failure: None }
+        Self {
+            recording,
+            key,
+            bytes: 0,
+            has_written: false,
+            is_outdated: false,
+            missing_fields: BTreeSet::new(),
+            failure: None,
+        }
     }
 }
 
@@ -161,7 +175,7 @@ impl Transaction {
         sql: &str,
         params: impl Params,
     ) -> Result<Vec<T>, Error> {
-        self.select(sql, &params, Output::all)
+        self.select::<T, _>(sql, &params, Output::all)
     }
 
     /// Like [`query`](Self::query), for exactly one row.
@@ -174,7 +188,7 @@ impl Transaction {
         sql: &str,
         params: impl Params,
     ) -> Result<T, Error> {
-        self.select(sql, &params, Output::one)
+        self.select::<T, _>(sql, &params, Output::one)
     }
 
     /// Like [`query`](Self::query), for at most one row.
@@ -187,20 +201,19 @@ impl Transaction {
         sql: &str,
         params: impl Params,
     ) -> Result<Option<T>, Error> {
-        self.select(sql, &params, Output::optional)
+        self.select::<T, _>(sql, &params, Output::optional)
     }
 
-    fn select<T>(
+    fn select<R: DeserializeOwned, T>(
         &self,
         sql: &str,
         params: &impl Params,
         decode: fn(&Output) -> Result<T, Error>,
     ) -> Result<T, Error> {
         order::check(sql).map_err(Error::Aborted)?;
-        let decoded = decode(&self.run(Statement::new(sql, params)?, Reading::Rows)?);
-        decoded.inspect_err(|error| {
-            self.state.borrow_mut().is_outdated |= error.column_for(sql).is_some();
-        })
+        let output = self.run(Statement::new(sql, params)?, Reading::Rows)?;
+        self.state.borrow_mut().missing_fields.extend(fields::missing::<R>(sql, &output));
+        decode(&output)
     }
 
     fn run(&self, statement: Statement, reading: Reading) -> Result<Output, Error> {
@@ -228,7 +241,10 @@ impl Transaction {
                     result.as_ref().is_err_and(|error| statement.needs_other_schema(tx, error));
                 state.recording.push(statement, reading, &result, &state.key);
                 let denial = writer.guard().take_denial();
-                Ok(result.map_err(|error| denial.map_or_else(|| error.to_string(), str::to_owned)))
+                Ok(result.map_err(|error| {
+                    denial
+                        .map_or_else(|| error.to_string(), |why| why.replace("`Abort`", "an error"))
+                }))
             });
             match result {
                 Ok(result) => return result.map_err(Error::Aborted),

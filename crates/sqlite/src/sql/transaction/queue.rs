@@ -19,7 +19,9 @@ use tokio::{
 use super::{Body, End, Recording, round};
 use crate::{
     Sqlite, lock,
-    sql::{Error, Extension, Sql, SqlCommand, SqlResponse, rehearsal::Rehearsals},
+    sql::{
+        Error, Extension, Sql, SqlCommand, SqlResponse, migrations::Scripts, rehearsal::Rehearsals,
+    },
 };
 
 /// How long an entry that is being retried delays the next round.
@@ -32,6 +34,7 @@ type Node<E> = Raft<Persistent<Sql<E>, Sqlite>>;
 #[derive(Debug)]
 pub(in crate::sql) struct Queue {
     rehearsals: Arc<Rehearsals>,
+    pub(in crate::sql) scripts: Scripts,
     /// That of the node, because a caller's may end.
     runtime: Handle,
     state: Mutex<State>,
@@ -63,8 +66,8 @@ pub(super) enum Verdict {
 }
 
 impl Queue {
-    pub(in crate::sql) fn new(rehearsals: Arc<Rehearsals>) -> Self {
-        Self { rehearsals, runtime: Handle::current(), state: Mutex::default() }
+    pub(in crate::sql) fn new(rehearsals: Arc<Rehearsals>, scripts: Scripts) -> Self {
+        Self { rehearsals, scripts, runtime: Handle::current(), state: Mutex::default() }
     }
 
     pub(in crate::sql) fn timeout(&self) -> Duration {
@@ -136,8 +139,10 @@ impl Queue {
         let limit = self.timeout();
         let deadline = jobs.iter().map(|job| job.deadline).min().unwrap_or_else(Instant::now);
         let bodies = jobs.iter().map(|job| job.body.clone()).collect();
-        let rehearsed =
-            raft.on_stage(limit, deadline, move |stage| round::rehearse(stage, bodies, limit));
+        let queue = Arc::clone(self);
+        let rehearsed = raft.on_stage(limit, deadline, move |stage| {
+            round::rehearse(stage, bodies, limit, &queue.scripts)
+        });
         let mut ends = match rehearsed.await.flatten() {
             Ok(ends) => ends.into_iter(),
             // The others get a round of their own, until their deadline.

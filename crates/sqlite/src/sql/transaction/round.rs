@@ -18,7 +18,13 @@ use kontiki::{
 };
 
 use super::{Recording, State, Transaction, recording::key_of};
-use crate::{Sqlite, errors::to_io, lock, sql::Error, understudy::Understudy};
+use crate::{
+    Sqlite,
+    errors::to_io,
+    lock,
+    sql::{Error, migrations::Scripts},
+    understudy::Understudy,
+};
 
 /// No closure starts after this time, so that the node can apply.
 const ROUND_TIME: Duration = Duration::from_millis(100);
@@ -84,6 +90,7 @@ pub(super) fn rehearse<A: Transactional<Sqlite>>(
     stage: &Stage<'_, A, Sqlite>,
     bodies: Vec<Body>,
     timeout: Duration,
+    scripts: &Scripts,
 ) -> Result<Vec<End>, ExecuteError> {
     let database = stage.database()?;
     let interrupt = stage.interrupt();
@@ -98,11 +105,11 @@ pub(super) fn rehearse<A: Transactional<Sqlite>>(
     let limit = interrupt.with_timeout(timeout);
     let end = |run: Run| {
         let Run { state, context, interrupt, result, is_speculative } = run;
+        let is_outdated = (state.is_outdated && stage.has_pending_migration())
+            || state.missing_fields.iter().any(|field| scripts.may_add(context.version, field));
         match (state.failure, result) {
             (Some(error), _) => End::Refused(refusal(error, &interrupt).into()),
-            _ if state.is_outdated && stage.has_pending_migration() => {
-                End::Outdated(context.version)
-            }
+            _ if is_outdated => End::Outdated(context.version),
             (_, Ok(true)) if state.has_written => End::Write(state.recording, context),
             _ if is_speculative && !holds(database, &state.recording, &context, &limit) => {
                 End::Conflict

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use kontiki_sqlite::{Db, sql::Batch};
+use kontiki_sqlite::{
+    Db,
+    sql::{Batch, Transaction},
+};
 use tokio::time::timeout;
 
 use crate::{
@@ -22,6 +25,17 @@ const PURGE: &str = r#"DELETE FROM "notes" WHERE "title" != 'kept' AND "deleted_
 #[derive(Debug, serde::Deserialize)]
 struct Note {
     added: i64,
+}
+
+#[derive(Debug, serde::Deserialize)]
+struct Lenient {
+    added: Option<i64>,
+}
+
+#[derive(Debug, serde::Deserialize)]
+struct Unrelated {
+    #[serde(default)]
+    never_stored: i64,
 }
 
 async fn count(db: &Db) -> i64 {
@@ -47,13 +61,31 @@ async fn a_rolling_upgrade_takes_no_new_column_for_a_string() {
     let mut after_own_table = Batch::new();
     after_own_table.push("CREATE TABLE other (a)", ()).push(PURGE, ());
     let upsert = "INSERT INTO notes (title) VALUES ('a') ON CONFLICT (title) DO NOTHING";
+    // This client reaches only a node without the script.
+    let client = super::rehearsal::remote(&nodes[1]);
+    let offered = async || db.raft().database_status().migration_waits_for.len() == 2;
+    until(offered).await;
+    let patience = Duration::from_millis(1_500);
+    let (written, read) = tokio::join!(
+        timeout(patience, client.execute(PURGE, ())),
+        timeout(patience, client.query::<Option<String>>(select, ()))
+    );
+    assert!(written.is_err() && read.is_err(), "{written:?} {read:?}");
+    assert_fails(nodes[1].execute(PURGE, ()).await, "no such column");
+    drop(client);
     let client = super::rehearsal::remote(&db);
     let everything = "SELECT * FROM notes WHERE id = ?; -- one";
     let waiting = async {
         tokio::join!(
             client.execute(PURGE, ()),
             client.query_one::<Note>(everything, [1]),
-            db.query_one::<Note>(everything, [1]),
+            async {
+                let body = move |tx: &Transaction| tx.query_one::<Lenient>(everything, [1]);
+                let (queried, read) =
+                    tokio::join!(db.query_one::<Lenient>(everything, [1]), db.transaction(body));
+                assert_eq!([queried.unwrap().added, read.unwrap().added], [Some(7); 2]);
+                db.query_one::<Note>(everything, [1]).await
+            },
             db.execute(PURGE, ()),
             db.batch(after_own_table),
             db.execute(upsert, ()),
@@ -66,6 +98,7 @@ async fn a_rolling_upgrade_takes_no_new_column_for_a_string() {
             .await
             .unwrap();
         db.batch(own_table).await.unwrap();
+        assert_eq!(db.query_one::<Unrelated>(everything, [1]).await.unwrap().never_stored, 0);
         assert_eq!((count(&db).await, db.raft().database_status().version), (3, 1));
         let [second, third] = nodes.try_into().unwrap();
         [upgrade(1, second).await, upgrade(2, third).await]
@@ -137,4 +170,17 @@ async fn a_mistake_in_a_later_migration_stops_only_a_new_cluster() {
     std::fs::remove_dir_all(site.path("0")).unwrap();
     let replacement = soon(site.node(0).migrations(scripts).start()).await.unwrap();
     replacement.execute("INSERT INTO later VALUES (1, 2)", ()).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_pending_script_takes_no_unknown_name_for_a_string() {
+    let old = r#"INSERT INTO notes (title) VALUES ("old")"#;
+    let site = Site::new(1);
+    site.node(0).migrations([FIRST, old]).start().await.unwrap().shutdown().await.unwrap();
+    for script in [PURGE, r#"CREATE INDEX titles ON notes ("deleted_at")"#] {
+        let started = site.node(0).migrations([FIRST, old, script]).start().await;
+        assert_fails(started, "version 3 failed: no such column: deleted_at");
+    }
+    let db = site.node(0).migrations([FIRST, old, SECOND, PURGE]).start().await.unwrap();
+    assert_eq!((count(&db).await, db.raft().database_status().version), (4, 4));
 }

@@ -148,9 +148,13 @@ async fn the_service_of_the_guide_runs_on_three_nodes() {
         )
     };
     let _nodes = [0, 1, 2].map(start);
-    for (at, path, expected) in
-        [(0, "1/2/30", "70"), (1, "1/2/71", "funds"), (2, "1/9/1", "funds"), (1, "1/2/70", "\n0")]
-    {
+    for (at, path, expected) in [
+        (0, "1/2/30", "70"),
+        (1, "1/2/71", "funds"),
+        (2, "1/9/1", "funds"),
+        (0, "1/1/71", "funds"),
+        (1, "1/2/70", "\n0"),
+    ] {
         until(async || raw::try_get(&seeds[at], "/").is_ok_and(|reply| reply.contains(" 404 ")))
             .await;
         let reply = raw::exchange(

@@ -149,6 +149,11 @@ impl Upgrade {
         self.awaited.iter().copied().map(NodeId).collect()
     }
 
+    /// Whether any member has offered a later version than the cluster's.
+    pub(in crate::db) fn has_later_offer(&self) -> bool {
+        self.round.offers.values().any(|offer| self.version() < offer.version)
+    }
+
     /// Identifies this node's migrations from the current version to `version`.
     pub(in crate::db) fn fingerprint(&self, version: u32) -> Option<u64> {
         self.fingerprints.between(self.state.version, version)
