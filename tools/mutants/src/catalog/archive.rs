@@ -68,7 +68,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "archive: trust the time of changes that were dated late (regression)",
         krate: "server",
         patches: &[(
-            "close_if_proven",
+            "is_proven",
             "self.time <= self.floor.saturating_add(TOLERANCE_MILLIS)",
             "true",
         )],

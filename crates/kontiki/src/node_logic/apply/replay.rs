@@ -4,8 +4,6 @@
 //! start, and is not applied. The node therefore replays those entries one at a time, and logs each
 //! before it runs. Entries that arrive after the start are applied in batches as usual.
 
-use std::sync::{Arc, Mutex, PoisonError};
-
 use kontiki_raft::{Apply, Index};
 
 use super::ApplyJob;
@@ -20,15 +18,13 @@ pub(crate) struct TracedReplay {
     first: Index,
     /// Less than `first` if there is nothing to replay.
     last: Index,
-    /// The entry that has started last, and its description.
-    announced: Arc<Mutex<Option<(Index, String)>>>,
 }
 
 impl TracedReplay {
     /// Traces the entries after `applied`, up to `last`.
     pub(crate) fn new(applied: Index, last: Index) -> Self {
         let last = last.min(Index(applied.get().saturating_add(ENTRIES_MAX)));
-        Self { first: applied.next(), last, announced: Arc::default() }
+        Self { first: applied.next(), last }
     }
 
     /// Submits a job of its own for each traced entry of `what`, and one for the remainder.
@@ -78,13 +74,10 @@ impl TracedReplay {
 
     /// The job ends the previous batch, and runs on the state machine's thread just before the entry.
     fn announce<S>(&self, index: Index) -> ApplyJob<S> {
-        let Self { first, last, .. } = *self;
-        let announced = Arc::clone(&self.announced);
+        let Self { first, last } = *self;
         ApplyJob::Announce(
             index,
             Box::new(move |command| {
-                *announced.lock().unwrap_or_else(PoisonError::into_inner) =
-                    command.map(|command| (index, command.to_owned()));
                 if index == first {
                     tracing::info!(
                         target: targets::APPLY,
@@ -103,11 +96,9 @@ impl TracedReplay {
     pub(crate) fn report_suspects(&self, applied: Index, upto: Index) {
         let first = applied.next();
         if first <= self.last || first == upto {
-            let announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            let command = announced.filter(|(index, _)| *index == first).map(|(_, text)| text);
             tracing::warn!(
                 target: targets::APPLY,
-                index = %first, command,
+                index = %first,
                 "this entry has failed or has not finished; if it does so on every member, see \
                  {ENTRY_PROCEDURE}",
             );

@@ -1,8 +1,6 @@
 //! Writes and transactions per second of `Db`, on three nodes in one process with TCP and real files.
 //! The script `rates` also builds this file against a release, and the two builds alternate.
 
-#![allow(unexpected_cfgs, reason = "the manifest of a release may lack the feature")]
-
 #[path = "../load.rs"]
 mod load;
 

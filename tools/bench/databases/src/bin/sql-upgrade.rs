@@ -1,8 +1,6 @@
 //! Upgrades a cluster of `Db` from a release under local and remote writes, and adds a node that replays
 //! the log. `.ci/run upgrade` builds this file against both libraries, and runs each as the remote client.
 
-#![allow(unexpected_cfgs, reason = "the manifest of a release may lack the feature")]
-
 #[path = "../net.rs"]
 mod net;
 
