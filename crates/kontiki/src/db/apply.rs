@@ -17,7 +17,7 @@ use super::{
     runner::Runner,
 };
 use crate::{
-    Command, Context, SessionBatch, TypedResponse,
+    Command, Context, SessionBatch, SessionResponse as _, TypedResponse,
     machine::{applied_hash::mix, session_batch::Fresh},
     typed::{
         FIRST_VERSION,
@@ -87,7 +87,8 @@ impl<R> Source<R> for PlainBatch<'_, R> {
 
 /// The effect of a command on its transaction.
 pub(super) enum Effect<R> {
-    Skipped,
+    /// Nothing has run.
+    Skipped(TypedResponse<R>),
     Accepted(R),
     Aborted(Outcome<R>),
 }
@@ -193,7 +194,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
                     state.version = FIRST_VERSION;
                 }
                 match Self::run_command(&runner, version, &entry) {
-                    Ok(Effect::Skipped) => source.respond(&entry, TypedResponse(Outcome::Missing)),
+                    Ok(Effect::Skipped(response)) => source.respond(&entry, response),
                     Ok(Effect::Accepted(response)) => {
                         state.is_decided = true;
                         source.respond(&entry, TypedResponse(Outcome::Returned(response)));
@@ -253,7 +254,13 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     ) -> io::Result<Effect<A::Response>> {
         let command = match Record::parse(data) {
             // Every node skips it, whichever version it runs.
-            Some(Record::Command(required, _)) if version < required => return Ok(Effect::Skipped),
+            Some(Record::Command(required, _)) if version < required => {
+                return Ok(Effect::Skipped(TypedResponse::new(None)));
+            }
+            Some(Record::Refusal(response)) => {
+                let response = TypedResponse::from_bytes(&data.slice_ref(response));
+                return Ok(Effect::Skipped(response.unwrap_or(TypedResponse::new(None))));
+            }
             Some(Record::Command(_, value)) => protocol::decode::<A>(id, value)?,
             _ => A::convert_command(data).ok_or_else(|| foreign(&format!("the entry at {id}")))?,
         };

@@ -16,7 +16,7 @@ use crate::{
     api::client_session::{DEFAULT_TIMEOUT, deadline_after},
     db::{Database, Persistent, QueryError, Transactional, TypedMachine},
     node_logic::{Reply, lifecycle::lineage::SessionOrigin},
-    typed::{response, slow_queries::QueryKey, versions::Negotiation},
+    typed::{protocol::Purpose, response, slow_queries::QueryKey, versions::Negotiation},
 };
 
 /// How long a request waits until it can be proposed. A client abandons its first call after two
@@ -197,8 +197,8 @@ impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
                         A::VERSION
                     )));
                 }
-                let number = Some((SessionId(session), sequence));
-                let admitted = self.admit(command, number, ready_by);
+                let purpose = Purpose::Serve(SessionId(session), sequence);
+                let admitted = self.admit(command, purpose, ready_by);
                 let key = QueryKey::of_command(session, sequence);
                 let command = self.client().slow_queries.track(key, admitted).await?.into();
                 let command =

@@ -45,14 +45,23 @@ impl Statement {
         Ok(output)
     }
 
-    /// Like [`run_strictly`](Self::run_strictly), and also checks the body of a new view or trigger, which
-    /// SQLite resolves only when it is used. The definition differs from the statement's, so discard it.
+    /// Like [`run_strictly`](Self::run_strictly), and also checks a new view, trigger or column, which
+    /// SQLite resolves only later. The definition differs from the statement's, so discard it.
     pub(super) fn rehearse(&self, tx: &Connection, budget: &mut Budget) -> Result<Output, Abort> {
-        let strict = self.in_backticks().filter(|_| self.defines_view_or_trigger());
+        let strict = self.in_backticks().filter(|_| self.has_unresolved_names());
         let Some(strict) = strict else {
             return self.run_strictly(tx, budget).map_err(|error| self.abort(tx, error));
         };
-        let output = self.run_as(&strict, tx, budget).map_err(|error| self.abort(tx, error))?;
+        let output = self.run_as(&strict, tx, budget).map_err(|error| {
+            if self.has_unknown_name(&error) {
+                Abort::Outdated(with_advice(&error).to_string())
+            } else {
+                self.abort(tx, error)
+            }
+        })?;
+        if self.starts_with(&["alter"]) {
+            return Ok(output);
+        }
         for sql in uses_of_latest_definition(tx)? {
             match compile(tx, &sql) {
                 Err(error) if !is_deterministic(&error) => return Err(error.into()),
@@ -107,17 +116,21 @@ impl Statement {
     }
 
     fn has_unknown_name(&self, error: &Error) -> bool {
-        message(error).strip_prefix(UNKNOWN_COLUMN).is_some_and(|name| {
+        message(error).split_once(UNKNOWN_COLUMN).is_some_and(|(_, name)| {
             whole_tokens(self.text())
                 .iter()
                 .any(|token| is_quoted(token) && unquoted(token) == name)
         })
     }
 
-    fn defines_view_or_trigger(&self) -> bool {
+    /// Whether it has double quotes in a part that compiling it does not check.
+    pub(super) fn has_unresolved_names(&self) -> bool {
         let is_kind =
             |token: &&str| ["view", "trigger"].iter().any(|kind| kind.eq_ignore_ascii_case(token));
-        self.starts_with(&["create"]) && whole_tokens(self.text()).get(1).is_some_and(is_kind)
+        let defines_body = || {
+            self.starts_with(&["create"]) && whole_tokens(self.text()).get(1).is_some_and(is_kind)
+        };
+        self.sql.contains('"') && (self.starts_with(&["alter"]) || defines_body())
     }
 }
 

@@ -2,7 +2,10 @@
 
 use std::{
     collections::HashMap,
-    sync::{Mutex, PoisonError, RwLock},
+    sync::{
+        Mutex, PoisonError, RwLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -14,7 +17,7 @@ use rusqlite::Connection;
 use tokio::time::Instant;
 
 use super::{
-    Extension, Sql, SqlCommand, SqlResponse, Statement, application::run_batch, cost::Cost,
+    Extension, Output, Sql, SqlCommand, SqlResponse, Statement, application::run_batch, cost::Cost,
     transaction::Contention,
 };
 use crate::{Abort, Sqlite, lock};
@@ -29,6 +32,10 @@ const TEXT_BYTES_MAX: usize = 4 << 10;
 const ROWS_MAX: usize = 16;
 const PARAMETER_BYTES_MAX: usize = 1 << 20;
 
+/// After a write has changed more rows, the next ones are not rehearsed on top of it. It may never be
+/// applied, and they could cost far more without it.
+pub(super) const SHARED_CHANGES_MAX: u64 = 32;
+
 /// What a node's rehearsals have found.
 #[derive(Debug)]
 pub(super) struct Rehearsals {
@@ -36,11 +43,18 @@ pub(super) struct Rehearsals {
     /// The cost of the statements that have passed with the current schema.
     costs: RwLock<HashMap<String, Cost>>,
     pub(super) contention: Mutex<Contention>,
+    /// The rows that the last command has changed.
+    changes: AtomicU64,
 }
 
 impl Rehearsals {
     pub(super) fn new(timeout: Duration) -> Self {
-        Self { timeout, costs: RwLock::default(), contention: Mutex::default() }
+        Self {
+            timeout,
+            costs: RwLock::default(),
+            contention: Mutex::default(),
+            changes: AtomicU64::new(0),
+        }
     }
 
     fn is_small(&self, statements: &[Statement]) -> bool {
@@ -55,6 +69,21 @@ impl Rehearsals {
             bytes += statement.parameter_bytes();
         }
         rows <= ROWS_MAX && bytes <= PARAMETER_BYTES_MAX
+    }
+
+    fn run_statements(
+        &self,
+        tx: &Connection,
+        statements: &[Statement],
+        rules: Rules,
+    ) -> Result<Vec<Output>, Abort> {
+        let outputs =
+            run_batch(tx, statements, rules, |statement, budget| statement.rehearse(tx, budget))?;
+        // Earlier rules do not report a change of the schema, and the batch's own is not committed.
+        if Rules::THIRD <= rules && statements.iter().all(Statement::keeps_schema) {
+            statements.iter().for_each(|statement| self.learn(tx, statement));
+        }
+        Ok(outputs)
     }
 
     fn learn(&self, tx: &Connection, statement: &Statement) {
@@ -85,18 +114,20 @@ impl<E: Extension> Rehearser<Sql<E>, Sqlite> for Rehearsals {
         command: SqlCommand<E::Command>,
         context: &Context,
     ) -> Result<SqlResponse<E::Response>, Abort<SqlResponse<E::Response>>> {
-        let SqlCommand::Sql { statements, .. } = command else {
-            return Sql::<E>::apply(tx, command, context);
+        let before = tx.total_changes();
+        let response = match command {
+            SqlCommand::Sql { statements, .. } => self
+                .run_statements(tx, &statements, context.database_rules())
+                .map(SqlResponse::Sql)
+                .map_err(|abort| abort.map(|never| match never {})),
+            command => Sql::<E>::apply(tx, command, context),
         };
-        let rules = context.database_rules();
-        let outputs =
-            run_batch(tx, &statements, rules, |statement, budget| statement.rehearse(tx, budget));
-        let outputs = outputs.map_err(|abort| abort.map(|never| match never {}))?;
-        // Earlier rules do not report a change of the schema, and the batch's own is not committed.
-        if Rules::THIRD <= rules && statements.iter().all(Statement::keeps_schema) {
-            statements.iter().for_each(|statement| self.learn(tx, statement));
-        }
-        Ok(SqlResponse::Sql(outputs))
+        self.changes.store(tx.total_changes().wrapping_sub(before), Relaxed);
+        response
+    }
+
+    fn has_changed_little(&self) -> bool {
+        self.changes.load(Relaxed) <= SHARED_CHANGES_MAX
     }
 
     fn on_schema_change(&self) {

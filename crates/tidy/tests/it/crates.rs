@@ -157,7 +157,7 @@ fn only_the_disk_crate_touches_files() {
         "crates/sqlite/src/files/location.rs", // it syncs a replacement through a disk
         "crates/sqlite/src/wal.rs",            // SQLite opens its own files
         "crates/redb/src/backend.rs",          // it passes redb's syncs to a disk
-        "crates/redb/src/waiting.rs",          // forwards the syncs of redb
+        "crates/redb/src/waiting.rs",          // it passes them to that backend
         "crates/sim/",
         "crates/test-support/",
         "crates/tidy/",

@@ -161,7 +161,7 @@ impl Control {
             Record::Raise(version) => Some(Self::Raise(version)),
             Record::Founding(..) => Some(Self::Founding),
             Record::Statement(..) => Some(Self::Statement),
-            Record::Command(..) | Record::Snapshot(..) => None,
+            Record::Command(..) | Record::Refusal(_) | Record::Snapshot(..) => None,
         }
     }
 }

@@ -36,9 +36,14 @@ use super::{
     syncer::lock,
 };
 use crate::{
-    Context, ExecuteError, Raft, ReadError, Rejection, Retry, SessionError, SessionId,
+    Context, ExecuteError, Raft, ReadError, Rejection, Retry, SessionError,
     api::client_session::RETRY_BACKOFF,
-    typed::{FIRST_VERSION, encoding::invalid, protocol::Attempt, response::Outcome},
+    typed::{
+        FIRST_VERSION,
+        encoding::invalid,
+        protocol::{Attempt, Purpose},
+        response::Outcome,
+    },
 };
 
 /// The limit of a brief rehearsal, and the time after which no further one starts before the node applies.
@@ -65,6 +70,11 @@ pub trait Rehearser<A: Transactional<D>, D: Database>: Send + Sync {
         context: &Context,
     ) -> Result<A::Response, Abort<D::Error, A::Response>> {
         A::apply(tx, command, context)
+    }
+
+    /// Returns whether the next command may run on top of the last one, which might never be applied.
+    fn has_changed_little(&self) -> bool {
+        false
     }
 
     /// Called after an entry or a snapshot may have changed the schema or the query plans.
@@ -115,8 +125,7 @@ pub(super) struct Queue {
 #[derive(Clone)]
 struct Candidate {
     entry: Bytes,
-    /// Its session and sequence number, if it may be a retry.
-    number: Option<(SessionId, u64)>,
+    purpose: Purpose,
     timeout: Duration,
     /// Whether a read barrier has passed since it was submitted.
     is_current: bool,
@@ -126,25 +135,27 @@ struct Candidate {
 impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
     /// Returns the entry to propose.
     pub(super) async fn rehearse(&self, attempt: Attempt) -> Result<Vec<u8>, ExecuteError> {
-        let Attempt { command, number, timeout, deadline } = attempt;
+        let Attempt { command, purpose, timeout, deadline } = attempt;
+        let is_remote = matches!(purpose, Purpose::Serve(..));
         let caller = InterruptOnDrop::default();
         loop {
             let entry = Bytes::from(self.stamp(command.clone())?);
             let candidate = Candidate {
                 entry: entry.clone(),
-                number,
+                purpose,
                 timeout,
                 is_current: false,
                 caller: caller.interrupt(),
             };
             match self.run_stages(candidate, deadline).await {
                 Ok(Verdict::Passed) => return Ok(entry.into()),
+                Ok(Verdict::Replaced(refusal)) => return Ok(refusal),
                 Ok(Verdict::Outdated(version)) => {
                     self.wait_for_migration(version, deadline).await?;
                 }
                 // A remote client takes an abort for final, but an earlier attempt may still be applied.
-                Ok(Verdict::Aborted(reason)) if number.is_some() => return Err(refusal(reason)),
-                Ok(Verdict::NoSpace | Verdict::Full(_)) if number.is_some() => {
+                Ok(Verdict::Aborted(reason)) if is_remote => return Err(refusal(reason)),
+                Ok(Verdict::NoSpace | Verdict::Full(_)) if is_remote => {
                     return Err(refusal(NO_SPACE));
                 }
                 Ok(verdict) => return Err(verdict.into_error(timeout)),
@@ -173,7 +184,7 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
         let _turn = within(deadline, shared.rehearsals.slow_turn.lock()).await?;
         self.catch_up(deadline).await?;
         // The deadline of a remote request only covers the wait for its turn.
-        let is_remote = current.number.is_some();
+        let is_remote = matches!(current.purpose, Purpose::Serve(..));
         let run = self.occupy(current.timeout, move |machine| machine.rehearse_slow(&current));
         if is_remote { run.await } else { within(deadline, run).await? }
     }
@@ -251,7 +262,7 @@ impl Verdict {
             Self::NoSpace | Self::Full(_) => SessionError::Rejected(Rejection::NoSpace).into(),
             Self::Failed(reason) => refusal(format!("it failed when it was rehearsed: {reason}")),
             Self::Unavailable(why) => SessionError::Rejected(why).into(),
-            Self::Passed | Self::Outdated(_) => BUSY.into(),
+            Self::Passed | Self::Replaced(_) | Self::Rejected(_) | Self::Outdated(_) => BUSY.into(),
         }
     }
 }

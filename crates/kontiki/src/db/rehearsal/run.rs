@@ -6,19 +6,27 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kontiki_raft::EntryId;
+use kontiki_raft::{Bytes, EntryId};
 
 use super::{BRIEF, Candidate};
 use crate::{
-    Command, Rejection, SessionTable,
+    Command, Rejection, SessionResponse as _, SessionTable, TypedResponse,
     db::{
-        Abort, Database, DatabaseError, Interrupt, Persistent, Step, Transactional,
+        Abort, Database, DatabaseError, Interrupt, Persistent, Rules, Step, Transactional,
         error::catch_engine_panic, rows::Stored, runner::Runner, space_to_keep, syncer::lock,
     },
     machine::session_batch::Fresh,
-    typed::{encoding::Record, protocol, response::Outcome, stamp::context_of},
+    typed::{
+        encoding::{REFUSAL, Record, header},
+        protocol::{self, Purpose},
+        response::Outcome,
+        stamp::context_of,
+    },
     with_causes,
 };
+
+/// A larger response might not fit in an entry.
+const REFUSAL_BYTES_MAX: usize = 64 << 10;
 
 /// How the rehearsal of a command has ended.
 #[derive(Clone, Debug)]
@@ -28,6 +36,10 @@ pub(super) enum Verdict {
     /// It does not fit the schema of this version, and a migration is pending.
     Outdated(u32),
     Aborted(String),
+    /// The application has rejected it with this encoded response.
+    Rejected(Bytes),
+    /// This record of its abort must be logged in its place.
+    Replaced(Vec<u8>),
     TimedOut,
     NoSpace,
     /// The database has reported a full disk, but the disk has room.
@@ -69,7 +81,9 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
                         break; // its changes would mislead the next ones
                     }
                     passed.push(reply);
-                    next = (!self.database.needs_commit()).then(|| take(false)).flatten();
+                    let can_share = !self.database.needs_commit()
+                        && self.rehearser.get::<A, D>().has_changed_little();
+                    next = can_share.then(|| take(false)).flatten();
                 }
                 Verdict::Passed
             });
@@ -95,14 +109,34 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         };
         match run(Mode::Rehearse) {
             Verdict::Passed => Verdict::Passed,
-            // Logging an abort makes it final for every attempt, but only a rehearsal may find this one.
-            Verdict::Aborted(_) if matches!(run(Mode::Apply), Verdict::Aborted(_)) => {
-                Verdict::Passed
+            Verdict::Aborted(reason) if candidate.purpose == Purpose::Execute => {
+                Verdict::Aborted(reason)
+            }
+            Verdict::Rejected(response) => {
+                self.replacement(candidate, &response).unwrap_or(Verdict::Passed)
+            }
+            Verdict::Aborted(reason) => {
+                let response = TypedResponse::<A::Response>(Outcome::Aborted(reason.clone()));
+                self.replacement(candidate, &response.to_bytes()).unwrap_or_else(|| {
+                    // The command can stand for its abort, unless only a rehearsal finds that.
+                    let is_logged = matches!(run(Mode::Apply), Verdict::Aborted(_))
+                        || self.is_settled(candidate);
+                    if is_logged { Verdict::Passed } else { Verdict::Aborted(reason) }
+                })
             }
             Verdict::Full(error) if self.is_to_blame(candidate, &error, timeout) => Verdict::Passed,
             _ if self.is_settled(candidate) => Verdict::Passed,
             verdict => verdict,
         }
+    }
+
+    /// Logging an abort makes it final for every attempt. The command itself might get further on other
+    /// data, into statements that have never run.
+    fn replacement(&self, candidate: &Candidate, response: &[u8]) -> Option<Verdict> {
+        let is_possible = Rules::FOURTH <= self.state.rules
+            && candidate.purpose != Purpose::Verbatim
+            && response.len() <= candidate.entry.len().max(REFUSAL_BYTES_MAX);
+        is_possible.then(|| Verdict::Replaced([&header(REFUSAL, 0), response].concat()))
     }
 
     /// Whether every node would abort the command for `error`.
@@ -172,6 +206,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         let context = context_of(self.next_entry(), self.cluster_version(), &candidate.entry)
             .with_rules(state.rules);
         let runner = Runner { database, tx, rules: state.rules, interrupt: &interrupt };
+        let is_remote = matches!(candidate.purpose, Purpose::Serve(..));
         let mut is_outdated = false;
         let result = runner.run(Step::Command, &context, |tx| {
             let result = match mode {
@@ -182,13 +217,11 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         });
         match result {
             Ok(Ok(_)) => Verdict::Passed,
-            Ok(Err(_)) if is_outdated && self.has_pending_migration(candidate.number.is_some()) => {
+            Ok(Err(_)) if is_outdated && self.has_pending_migration(is_remote) => {
                 Verdict::Outdated(self.cluster_version())
             }
             Ok(Err(Outcome::Aborted(reason))) => Verdict::Aborted(reason),
-            // On a copy that is behind, a rejection says nothing about the command's cost.
-            Ok(Err(_)) if !candidate.is_current => Verdict::Aborted(String::new()),
-            Ok(Err(_)) => Verdict::Passed,
+            Ok(Err(outcome)) => Verdict::Rejected(TypedResponse(outcome).to_bytes()),
             Err(error) => self.verdict_of(error, &interrupt),
         }
     }
@@ -227,10 +260,9 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
 
     /// Whether the session table would answer the command without running it. This reads all sessions.
     fn is_settled(&self, candidate: &Candidate) -> bool {
-        candidate.number.is_some_and(|(session, sequence)| {
-            let stored = self.database.rows().ok().and_then(|rows| Stored::decode(rows).ok());
-            let table = stored.and_then(|stored| SessionTable::from_rows(stored.sessions));
-            table.is_some_and(|table| !table.would_run(session, sequence))
-        })
+        let Purpose::Serve(session, sequence) = candidate.purpose else { return false };
+        let stored = self.database.rows().ok().and_then(|rows| Stored::decode(rows).ok());
+        let table = stored.and_then(|stored| SessionTable::from_rows(stored.sessions));
+        table.is_some_and(|table| !table.would_run(session, sequence))
     }
 }

@@ -25,14 +25,15 @@ pub(super) use self::{contention::Contention, queue::Queue, recording::Recording
 use self::{
     queue::Verdict,
     recording::Reading,
-    round::{Body, End},
+    round::{Body, End, RELEASE, SAVE, UNDO},
 };
-use super::{Error, Extension, Output, Params, Statement, checks, fields};
+use super::{Error, Extension, Output, Params, Statement, checks, fields, statement::Budget};
 use crate::{
-    Db,
-    errors::{is_deterministic, to_io},
+    Abort, Db,
+    errors::{extended_code, is_deterministic, to_io},
     lock, panics,
     understudy::Understudy,
+    writer::Writer,
 };
 
 const RULES_CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -116,9 +117,9 @@ impl<X: Extension> Db<X> {
 ///
 /// A failed statement is undone, as in SQLite, and the transaction can continue.
 ///
-/// Each query is repeated on every node, so keep it cheap. Rows that `ORDER BY` and `LIMIT` leave in an
-/// unspecified order are sorted by their columns. A `LIMIT` in a subquery needs an `ORDER BY`, and so
-/// does an aggregate such as `group_concat`.
+/// Each query is repeated on every node, so keep it cheap. Rows that the query's `ORDER BY` leaves in an
+/// unspecified order are sorted by their columns. A `LIMIT` needs an `ORDER BY` unless it only counts rows,
+/// and so do functions such as `group_concat` and `row_number`.
 pub struct Transaction {
     database: Understudy,
     interrupt: Interrupt,
@@ -131,6 +132,10 @@ struct State {
     key: [u8; 16],
     bytes: usize,
     has_written: bool,
+    /// The rows that its statements have changed.
+    changes: u64,
+    /// The error of a statement that could not be undone.
+    abort: Option<String>,
     /// Whether a statement has not fit the schema.
     is_outdated: bool,
     /// The fields for which a `SELECT *` has had no column.
@@ -147,10 +152,53 @@ impl State {
             key,
             bytes: 0,
             has_written: false,
+            changes: 0,
+            abort: None,
             is_outdated: false,
             missing_fields: BTreeSet::new(),
             failure: None,
         }
+    }
+
+    /// The outer error is a failure of this node.
+    fn run(
+        &mut self,
+        writer: &Writer,
+        statement: Statement,
+        reading: Reading,
+    ) -> io::Result<Result<Output, String>> {
+        let tx = writer.connection();
+        if statement.has_unresolved_names() {
+            writer.execute(SAVE)?;
+            let rehearsed = statement.rehearse(tx, &mut { Budget::QUERY });
+            writer.execute(UNDO)?;
+            writer.execute(RELEASE)?;
+            if let Err(Abort::Outdated(reason)) = rehearsed {
+                self.is_outdated = true;
+                return Ok(Err(reason));
+            }
+        }
+        let (statement, reading) = order::fix(tx, statement, reading);
+        let total_before = tx.total_changes();
+        let result = recording::run(tx, &statement);
+        let changes = tx.total_changes().wrapping_sub(total_before);
+        self.changes += changes;
+        self.has_written |= 0 < changes || (result.is_ok() && !statement.keeps_schema());
+        if let Err(error) = &result {
+            panics::on_error(error);
+            self.is_outdated |= statement.needs_other_schema(tx, error);
+            // SQLite has finished a write whose rows this library refuses.
+            if 0 < changes && extended_code(error).is_none() {
+                self.abort = Some(error.to_string());
+            }
+        }
+        let result = match result {
+            Err(error) if !is_deterministic(&error) => return Err(to_io(error)),
+            result => result,
+        };
+        self.recording.push(statement, reading, &result, &self.key);
+        let denial = writer.guard().take_denial().map(|why| why.replace("`Abort`", "an error"));
+        Ok(result.map_err(|error| denial.unwrap_or_else(|| error.to_string())))
     }
 }
 
@@ -221,30 +269,12 @@ impl Transaction {
         state.bytes += statement.sql.len() + statement.parameter_bytes();
         checks::check_transaction(state.recording.len() + 1, state.bytes)
             .and_then(|()| checks::check_statement(&statement))
+            .and_then(|()| order::check_source(&statement))
             .map_err(Error::Aborted)?;
         if state.failure.is_none() {
             let result = self.database.with(|database| {
                 self.interrupt.check()?;
-                let writer = database.writer()?;
-                let tx = writer.connection();
-                let (statement, reading) = order::fix(tx, statement, reading);
-                let total_before = tx.total_changes();
-                let result = recording::run(tx, &statement);
-                state.has_written |= tx.total_changes() != total_before
-                    || (result.is_ok() && !statement.keeps_schema());
-                result.as_ref().err().into_iter().for_each(panics::on_error);
-                let result = match result {
-                    Err(error) if !is_deterministic(&error) => return Err(to_io(error)),
-                    result => result,
-                };
-                state.is_outdated |=
-                    result.as_ref().is_err_and(|error| statement.needs_other_schema(tx, error));
-                state.recording.push(statement, reading, &result, &state.key);
-                let denial = writer.guard().take_denial();
-                Ok(result.map_err(|error| {
-                    denial
-                        .map_or_else(|| error.to_string(), |why| why.replace("`Abort`", "an error"))
-                }))
+                state.run(database.writer()?, statement, reading)
             });
             match result {
                 Ok(result) => return result.map_err(Error::Aborted),

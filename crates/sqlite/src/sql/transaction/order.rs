@@ -1,14 +1,14 @@
 //! Keeps the result of a query from depending on its plan, which can differ between releases of SQLite.
 //! The nodes would otherwise disagree about a conflict.
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, mem::replace};
 
 use rusqlite::Connection;
 
 use super::recording::Reading;
 use crate::{
     sql::Statement,
-    tokens::{span, tokens},
+    tokens::{span, unquoted, whole_tokens},
 };
 
 /// The aggregates whose results show the order of their rows.
@@ -21,43 +21,102 @@ const ORDERED_AGGREGATES: [&str; 6] = [
     "jsonb_group_object",
 ];
 
-/// The tokens within a pair of parentheses, without those of inner pairs.
+/// The window functions that do.
+const ORDERED_WINDOWS: [&str; 7] =
+    ["row_number", "ntile", "lag", "lead", "first_value", "last_value", "nth_value"];
+
+/// The tables whose rows depend on a node's connection.
+const LOCAL_TABLES: [&str; 3] = ["pragma_data_version", "sqlite_temp_master", "sqlite_temp_schema"];
+
+/// The tokens of a statement or within a pair of parentheses, without those of inner pairs.
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "each records other tokens")]
 struct Level<'a> {
-    /// The token before the parenthesis.
+    /// The token before the parenthesis, or the function of a window.
     opener: &'a str,
+    is_window: bool,
+    /// Whether all of its rows are equal, as in `SELECT 1 FROM …`.
+    is_constant: bool,
+    is_compound: bool,
     has_order: bool,
     has_limit: bool,
 }
 
-/// Refuses a query whose inner parts depend on an order that it does not specify.
-pub(super) fn check(sql: &str) -> Result<(), String> {
-    let tokens = tokens(sql);
-    let mut levels: Vec<Level<'_>> = Vec::new();
-    for (at, token) in tokens.iter().enumerate() {
-        if *token == "(" {
-            let opener = at.checked_sub(1).map_or("", |before| tokens[before]);
-            levels.push(Level { opener, ..Level::default() });
+impl Level<'_> {
+    fn check(&self, has_window: bool) -> Result<(), String> {
+        let is_listed = |names: &[&str]| names.iter().any(|name| is(self.opener, name));
+        let shows_order = (is_listed(&ORDERED_AGGREGATES) && !has_window)
+            || (is_listed(&ORDERED_WINDOWS) && self.is_window);
+        let only_counts = (self.is_constant && !self.is_compound) || is(self.opener, "exists");
+        if self.has_order || !(shows_order || (self.has_limit && !only_counts)) {
+            return Ok(());
         }
-        let Some(level) = levels.last_mut() else { continue };
+        let part = if shows_order { self.opener } else { "a LIMIT" };
+        Err(format!(
+            "in a transaction, {part} needs an ORDER BY, so that all nodes get the same rows"
+        ))
+    }
+}
+
+/// Refuses a query that picks among rows in an order that it does not specify.
+pub(super) fn check(sql: &str) -> Result<(), String> {
+    let tokens = whole_tokens(sql);
+    let mut outer = Vec::new();
+    let mut level = Level::default();
+    let mut function = "";
+    for (at, token) in tokens.iter().enumerate() {
         level.has_order |= is(token, "order");
         level.has_limit |= is(token, "limit");
-        let Some(level) = levels.pop_if(|_| *token == ")").filter(|level| !level.has_order) else {
-            continue;
-        };
-        // A window has its own order.
-        let is_window = tokens.get(at + 1).is_some_and(|next| is(next, "over"));
-        let part = match ORDERED_AGGREGATES.iter().find(|name| is(level.opener, name)) {
-            Some(name) if !is_window => name,
-            _ if level.has_limit && !is(level.opener, "exists") => "a subquery with LIMIT",
-            _ => continue,
-        };
-        return Err(format!("in a transaction, {part} needs an ORDER BY within its parentheses"));
+        if is(token, "select") {
+            level.is_constant = is_constant(&tokens[at + 1..]);
+        }
+        if *token == "(" {
+            let before = at.checked_sub(1).map_or("", |before| tokens[before]);
+            let is_window = is(before, "over");
+            let opener = if is_window { function } else { before };
+            outer.push(replace(&mut level, Level { opener, is_window, ..Level::default() }));
+        } else if let Some(enclosing) = outer.pop_if(|_| *token == ")") {
+            level.check(tokens.get(at + 1).is_some_and(|next| is(next, "over")))?;
+            function = replace(&mut level, enclosing).opener;
+        }
+        level.is_compound |= ["union", "except", "intersect"].iter().any(|word| is(token, word));
+    }
+    level.check(false)
+}
+
+/// Whether the tokens after a `SELECT` list only a number.
+fn is_constant(tokens: &[&str]) -> bool {
+    let is_number = |token: &str| token.bytes().all(|byte| byte.is_ascii_digit());
+    match tokens {
+        [number, alias, _, from, ..] if is(alias, "as") => is_number(number) && is(from, "from"),
+        [number, from, ..] => is_number(number) && is(from, "from"),
+        _ => false,
+    }
+}
+
+/// Refuses a statement that may read what differs between the nodes.
+pub(super) fn check_source(statement: &Statement) -> Result<(), String> {
+    let sql = statement.text().to_ascii_lowercase();
+    if !sql.contains("sqlite_") && !sql.contains("data_version") {
+        return Ok(());
+    }
+    let names: Vec<_> = whole_tokens(&sql).into_iter().map(unquoted).collect();
+    let has = |wanted: &[&str]| names.iter().any(|name| wanted.contains(&&**name));
+    let has_all_columns = names.windows(2).any(|pair| pair[1] == "*" && pair[0] != "(");
+    let has_pages =
+        has(&["sqlite_master", "sqlite_schema"]) && (has(&["rootpage"]) || has_all_columns);
+    let has_pragma = has(&["pragma"]) && has(&["data_version"]);
+    if has_pages || has_pragma || has(&LOCAL_TABLES) {
+        return Err(
+            "a transaction cannot read `rootpage`, `data_version` or the temporary schema, \
+            which differ between nodes; name other columns, or use a query"
+                .to_owned(),
+        );
     }
     Ok(())
 }
 
-/// If the order of a query's rows matters, sorts those that are otherwise equal by all columns.
+/// If a query has an order, sorts the rows that it leaves equal by all columns.
 pub(super) fn fix(tx: &Connection, statement: Statement, reading: Reading) -> (Statement, Reading) {
     match (reading == Reading::Rows).then(|| with_total_order(tx, statement.text())).flatten() {
         Some(sql) => (Statement { sql, ..statement }, Reading::OrderedRows),
@@ -65,9 +124,9 @@ pub(super) fn fix(tx: &Connection, statement: Statement, reading: Reading) -> (S
     }
 }
 
-/// Returns `None` if `sql` has neither an order nor a limit, or is no valid query.
+/// Returns `None` if `sql` has no order, or is no valid query.
 fn with_total_order(tx: &Connection, sql: &str) -> Option<String> {
-    let tokens = tokens(sql);
+    let tokens = whole_tokens(sql);
     let end = tokens.iter().position(|token| *token == ";").unwrap_or(tokens.len());
     let mut depth = 0_i64;
     let (mut has_order, mut limit) = (false, None);
@@ -76,15 +135,14 @@ fn with_total_order(tx: &Connection, sql: &str) -> Option<String> {
         has_order |= depth == 0 && is(token, "order");
         limit = limit.or((depth == 0 && is(token, "limit")).then_some(at));
     }
-    if !has_order && limit.is_none() || sql.contains('\0') {
+    if !has_order || sql.contains('\0') {
         return None;
     }
     let prepared = tx.prepare_cached(span(sql, &tokens[..end])).ok()?;
     let (head, tail) = tokens.split_at(limit.unwrap_or(end));
     let mut sorted = span(sql, head).to_owned();
     for column in 1..=prepared.column_count() {
-        let separator = if has_order || 1 < column { "," } else { " ORDER BY" };
-        write!(sorted, "{separator} {column} COLLATE BINARY").ok()?;
+        write!(sorted, ", {column} COLLATE BINARY").ok()?;
     }
     prepared.readonly().then(|| format!("{sorted} {}", span(sql, tail)))
 }

@@ -135,7 +135,8 @@ impl Queue {
         (!jobs.is_empty()).then_some(jobs)
     }
 
-    async fn run_round<E: Extension>(self: &Arc<Self>, raft: &Node<E>, jobs: Vec<Job>) {
+    async fn run_round<E: Extension>(self: &Arc<Self>, raft: &Node<E>, mut jobs: Vec<Job>) {
+        let started = Instant::now();
         let limit = self.timeout();
         let deadline = jobs.iter().map(|job| job.deadline).min().unwrap_or_else(Instant::now);
         let bodies = jobs.iter().map(|job| job.body.clone()).collect();
@@ -157,6 +158,12 @@ impl Queue {
                 return;
             }
         };
+        // A slow closure must not use up the time of those behind it.
+        if limit <= started.elapsed() {
+            let mut state = lock(&self.state);
+            let behind = jobs.iter_mut().skip(ends.len()).chain(&mut state.waiting);
+            behind.for_each(|job| job.deadline += limit);
+        }
         let mut commits = Vec::new();
         for job in jobs {
             match ends.next() {

@@ -22,7 +22,7 @@ use crate::{
     Sqlite,
     errors::to_io,
     lock,
-    sql::{Error, migrations::Scripts},
+    sql::{Error, migrations::Scripts, rehearsal::SHARED_CHANGES_MAX},
     understudy::Understudy,
 };
 
@@ -32,9 +32,9 @@ const ROUND_TIME: Duration = Duration::from_millis(100);
 /// How often the waiting thread checks the interrupt. A closure has this long to notice it.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-const SAVE: &str = "SAVEPOINT closure /* kontiki */";
-const UNDO: &str = "ROLLBACK TO closure /* kontiki */";
-const RELEASE: &str = "RELEASE closure /* kontiki */";
+pub(super) const SAVE: &str = "SAVEPOINT closure /* kontiki */";
+pub(super) const UNDO: &str = "ROLLBACK TO closure /* kontiki */";
+pub(super) const RELEASE: &str = "RELEASE closure /* kontiki */";
 
 /// The closure of a transaction. It returns whether to commit.
 #[derive(Clone)]
@@ -227,6 +227,9 @@ fn finish(database: &Sqlite, run: &mut Run, size_before: u64) -> io::Result<bool
         }
         _ => {}
     }
+    if let Some(reason) = run.state.abort.take().filter(|_| run.commits()) {
+        run.result = Err(Error::Aborted(reason));
+    }
     // A conflict clause can roll back the whole transaction.
     if writer.connection().is_autocommit() {
         return Ok(false);
@@ -237,7 +240,8 @@ fn finish(database: &Sqlite, run: &mut Run, size_before: u64) -> io::Result<bool
         writer.execute(UNDO)?;
     }
     writer.execute(RELEASE)?;
-    Ok(!database.needs_commit() && !run.state.is_outdated)
+    let has_changed_little = !run.commits() || run.state.changes <= SHARED_CHANGES_MAX;
+    Ok(has_changed_little && !database.needs_commit() && !run.state.is_outdated)
 }
 
 /// Whether the committed data gives each statement its recorded result.

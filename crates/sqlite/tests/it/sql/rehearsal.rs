@@ -16,7 +16,7 @@ use kontiki::{
 use kontiki_sqlite::{
     Abort, Db,
     rusqlite::{self, functions::FunctionFlags},
-    sql::{Batch, Builder, Command, Error, Remote, Sql},
+    sql::{Batch, Builder, Command, Error, Extension, Remote, Sql},
 };
 
 use crate::{
@@ -37,17 +37,18 @@ fn impatient(node: Builder) -> Builder {
     node.migrations([SCHEMA]).write_timeout(Duration::from_millis(300))
 }
 
-async fn last_index(db: &Db<impl kontiki_sqlite::sql::Extension>) -> u64 {
+async fn last_index(db: &Db<impl Extension>) -> u64 {
     db.raft().status().await.unwrap().last.index.get()
 }
 
-pub(super) struct InProcess(Db);
+pub(super) struct InProcess<E: Extension = ()>(Db<E>);
 
-impl Connection<Sql> for InProcess {
+impl<E: Extension> Connection<Sql<E>> for InProcess<E> {
     type Error = Infallible;
 
-    async fn call(&self, request: &RequestOf<Sql>) -> Result<ResponseOf<Sql>, Infallible> {
-        Ok(self.0.raft().serve(request.clone()).await)
+    async fn call(&self, request: &RequestOf<Sql<E>>) -> Result<ResponseOf<Sql<E>>, Infallible> {
+        let request = serde_json::to_string(request).unwrap();
+        Ok(self.0.raft().serve(serde_json::from_str(&request).unwrap()).await)
     }
 }
 
@@ -197,6 +198,7 @@ async fn a_name_in_double_quotes_is_never_a_string() {
         let advice = "no such column: deletedAt; correct the name, or write a string in single";
         for sql in [
             PURGE,
+            r#"ALTER TABLE notes ADD is_gone AS ("deletedAt" IS NOT NULL)"#,
             r#"CREATE INDEX deleted ON notes ("deletedAt")"#,
             r#"CREATE VIEW trash AS SELECT id FROM notes WHERE "deletedAt" IS NOT NULL"#,
             &format!("CREATE TRIGGER purge AFTER UPDATE ON totals BEGIN {PURGE}; END"),
@@ -238,4 +240,25 @@ async fn a_name_that_is_dropped_after_the_rehearsal_is_no_string() {
     let applied = db.raft().execute_prepared(&rehearsed).await;
     assert_fails(applied.map_err(Error::from), "no such column: deleted_at");
     assert!(before < last_index(&db).await);
+}
+
+#[tokio::test]
+async fn a_command_that_aborts_in_its_rehearsal_runs_no_further() {
+    let site = Site::new(1);
+    let calls = Arc::default();
+    let node = counting(site.node(0), &calls, "calls").migrations([SCHEMA]);
+    let db = node.extension::<Runs>().start().await.unwrap();
+    let client = Db::remote(Client::new([InProcess(db.clone())]));
+    // The condition of each changes after its two rehearsals, as if another write had come first.
+    let batch = || {
+        let mut batch = Batch::new();
+        batch.push("INSERT INTO notes (id) SELECT 1 WHERE calls() < 2", ()).push(INSERT, [1]);
+        batch
+    };
+    assert!(db.batch(batch()).await.unwrap_err().constraint().is_some());
+    calls.store(0, Relaxed);
+    assert!(client.batch(batch()).await.unwrap_err().constraint().is_some());
+    calls.store(0, Relaxed);
+    let rejected = db.call(Run("INSERT INTO totals SELECT 1 WHERE 2 <= calls()".into()));
+    assert_eq!(rejected.await.unwrap(), 0);
 }

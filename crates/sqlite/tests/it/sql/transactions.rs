@@ -167,9 +167,12 @@ async fn the_order_of_a_scan_decides_no_conflict() {
     let nodes: [Db; 2] = nodes.unwrap().into();
     for sql in [
         "SELECT id FROM t",
-        "SELECT id FROM t LIMIT 1;",
+        "SELECT 1 AS found FROM t LIMIT 1;",
+        "SELECT count(*) FROM (SELECT 1 FROM t LIMIT 2)",
+        "SELECT row_number() OVER (ORDER BY id) + count(*) OVER () FROM t",
         "SELECT id FROM t ORDER BY rank -- ties",
-        "SELECT id FROM t UNION ALL SELECT 9 LIMIT 1 OFFSET 1",
+        "SELECT id FROM t ORDER BY rank LIMIT 1",
+        "SELECT id FROM t UNION ALL SELECT 9 ORDER BY 1 LIMIT 1 OFFSET 1",
         "SELECT EXISTS (SELECT 1 FROM t LIMIT 1)",
         "SELECT length(group_concat(id ORDER BY id)) FROM t",
         "UPDATE t SET rank = rank RETURNING id",
@@ -181,7 +184,13 @@ async fn the_order_of_a_scan_decides_no_conflict() {
         nodes[0].transaction(body).await.unwrap();
         contents(&nodes).await;
     }
-    for sql in ["SELECT group_concat(id) FROM t", "SELECT (SELECT id FROM t LIMIT 1)"] {
+    for sql in [
+        "SELECT group_concat(id) FROM t",
+        "SELECT (SELECT id FROM t LIMIT 1)",
+        "SELECT id FROM t LIMIT 1",
+        "SELECT id FROM t UNION ALL SELECT 1 FROM t LIMIT 1",
+        "SELECT id, row_number() OVER () FROM t",
+    ] {
         let refused = nodes[0].transaction(move |tx| tx.query::<String>(sql, ())).await;
         assert_fails(refused, "needs an ORDER BY");
     }
@@ -263,6 +272,12 @@ async fn a_transaction_obeys_the_rules_of_a_command() {
     let (_site, db) = single(SCHEMA).await;
     for (sql, reason) in [
         ("COMMIT", "already a transaction"),
+        ("SELECT * FROM sqlite_master", "differ between nodes"),
+        ("PRAGMA data_version", "differ between nodes"),
+        (
+            r#"CREATE VIEW gone AS SELECT id FROM notes WHERE "typo" IS NOT NULL"#,
+            "no such column: typo",
+        ),
         ("DELETE FROM _kontiki", "belongs to the library"),
         (r#"DELETE FROM accounts WHERE "typo" IS NOT NULL"#, "no such column: typo"),
         ("INSERT INTO notes (id) VALUES (9223372036854775807)", "largest rowid"),
@@ -283,6 +298,15 @@ async fn a_transaction_obeys_the_rules_of_a_command() {
     let read =
         db.transaction(|tx| tx.query::<(i64, i64)>("SELECT * FROM accounts ORDER BY id", ()));
     assert_eq!(read.await.unwrap(), [(1, 5), (2, 5)]);
+
+    let allowed = db.transaction(|tx| {
+        tx.execute(r#"CREATE VIEW "ids" AS SELECT "id" FROM notes"#, ())?;
+        tx.query_one::<i64>("SELECT count(*) FROM sqlite_master WHERE name = :limit", ["ids"])
+    });
+    assert_eq!(allowed.await.unwrap(), 1);
+    let large = "UPDATE accounts SET owner = 0 RETURNING zeroblob(9000000)";
+    let ignoring = db.transaction(move |tx| Ok::<_, Error>(tx.execute(large, ()).is_err()));
+    assert_fails(ignoring.await, "exceeds 16 MiB");
 
     let forged = serde_json::json!({"transaction": {"steps": [], "conflicts": 0}});
     let error = db.raft().execute(serde_json::from_value(forged).unwrap()).await.unwrap_err();
@@ -307,4 +331,23 @@ async fn a_transaction_waits_for_the_fourth_rules_and_for_its_migration() {
     let db = restart(0, db, &scripts).await;
     let update = db.transaction(|tx| tx.execute("UPDATE accounts SET owner = 1", ()));
     assert_eq!(tokio::join!(update, restart(1, second, &scripts)).0.unwrap(), 2);
+}
+
+#[tokio::test]
+async fn no_write_is_rehearsed_on_top_of_a_large_one() {
+    let site = Site::new(1);
+    let rows = "CREATE TABLE t AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000) SELECT i FROM n";
+    let node = site.node(0).migrations([SCHEMA, rows]).write_timeout(Duration::from_millis(300));
+    let db = node.start().await.unwrap();
+    db.transaction(increment).await.unwrap();
+    let join = "UPDATE accounts SET balance = (SELECT count(*) FROM t a, t b, t c, t d)";
+    // Its entry is too large for the log.
+    let doomed = db.transaction(|tx| {
+        tx.execute("DELETE FROM t", ())?;
+        (0..3).try_for_each(|_| tx.execute("SELECT length(?)", ["a".repeat(3 << 20)]).map(drop))
+    });
+    let (doomed, joined) =
+        soon(async { tokio::join!(doomed, db.transaction(move |tx| tx.execute(join, ()))) }).await;
+    assert!(doomed.is_err());
+    assert_fails(joined, "did not finish");
 }
