@@ -4,10 +4,12 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+        mpsc,
     },
     time::Duration,
 };
 
+use futures_util::future::join_all;
 use kontiki::Problem;
 use kontiki_http::{Access, router};
 use kontiki_sqlite::{
@@ -98,4 +100,19 @@ async fn a_long_rehearsal_is_no_stall_and_its_client_waits_for_it() {
     assert_eq!(refused.as_ref().unwrap_err().retry(), kontiki::Retry::No);
     assert_fails(refused, "did not finish within 8s");
     assert_eq!(runs.load(Relaxed), 2, "a brief rehearsal, and a slow one");
+}
+
+#[tokio::test]
+async fn endless_closures_do_not_use_up_the_time_of_another() {
+    let (_site, db) = crate::site::single(SCHEMA).await;
+    let releases = [(); 3].map(|()| mpsc::channel::<()>()).map(|(release, released)| {
+        let stuck = db.transaction(move |_| Ok::<_, Error>(released.recv().is_err()));
+        (release, stuck)
+    });
+    let (_releases, stuck): (Vec<_>, Vec<_>) = releases.into_iter().unzip();
+    let (stuck, last) = tokio::join!(join_all(stuck), db.transaction(increment));
+    for refused in stuck {
+        assert_fails(refused, "did not finish within 10s");
+    }
+    assert_eq!(last.unwrap(), 0);
 }
