@@ -119,7 +119,8 @@ impl<X: Extension> Db<X> {
 ///
 /// Each query is repeated on every node, so keep it cheap. Rows that the query's `ORDER BY` leaves in an
 /// unspecified order are sorted by their columns. A `LIMIT` needs an `ORDER BY` unless it only counts rows,
-/// and so do functions such as `group_concat` and `row_number`.
+/// and so do functions such as `group_concat` and `row_number`. A query is also refused if a subquery or a
+/// view gives another result when SQLite scans backward.
 pub struct Transaction {
     database: Understudy,
     interrupt: Interrupt,
@@ -134,7 +135,7 @@ struct State {
     has_written: bool,
     /// The rows that its statements have changed.
     changes: u64,
-    /// The error of a statement that could not be undone.
+    /// The error of a statement that cannot be undone or repeated.
     abort: Option<String>,
     /// Whether a statement has not fit the schema.
     is_outdated: bool,
@@ -196,6 +197,12 @@ impl State {
             Err(error) if !is_deterministic(&error) => return Err(to_io(error)),
             result => result,
         };
+        if reading != Reading::Changes
+            && order::depends_on_scans(writer, &statement, reading, &result)?
+        {
+            // The closure must not act on a result that no entry checks.
+            return Ok(Err(self.abort.insert(order::AMBIGUOUS.to_owned()).clone()));
+        }
         self.recording.push(statement, reading, &result, &self.key);
         let denial = writer.guard().take_denial().map(|why| why.replace("`Abort`", "an error"));
         Ok(result.map_err(|error| denial.unwrap_or_else(|| error.to_string())))

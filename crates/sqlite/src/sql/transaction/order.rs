@@ -1,14 +1,16 @@
 //! Keeps the result of a query from depending on its plan, which can differ between releases of SQLite.
 //! The nodes would otherwise disagree about a conflict.
 
-use std::{fmt::Write as _, mem::replace};
+use std::{fmt::Write as _, io, mem::replace};
 
 use rusqlite::Connection;
 
-use super::recording::Reading;
+use super::recording::{self, Reading};
 use crate::{
-    sql::Statement,
+    errors::{is_deterministic, to_io},
+    sql::{Output, Statement},
     tokens::{span, unquoted, whole_tokens},
+    writer::Writer,
 };
 
 /// The aggregates whose results show the order of their rows.
@@ -20,6 +22,9 @@ const ORDERED_AGGREGATES: [&str; 6] = [
     "jsonb_group_array",
     "jsonb_group_object",
 ];
+
+pub(super) const AMBIGUOUS: &str = "a subquery or a view picks among rows in an unspecified order, so \
+    the nodes could get different results; give it an ORDER BY without ties";
 
 /// The window functions that do.
 const ORDERED_WINDOWS: [&str; 7] =
@@ -121,6 +126,43 @@ pub(super) fn fix(tx: &Connection, statement: Statement, reading: Reading) -> (S
     match (reading == Reading::Rows).then(|| with_total_order(tx, statement.text())).flatten() {
         Some(sql) => (Statement { sql, ..statement }, Reading::OrderedRows),
         None => (statement, reading),
+    }
+}
+
+/// Whether a subquery or a view makes the `result` of a query depend on the direction of its scans.
+pub(super) fn depends_on_scans(
+    writer: &Writer,
+    statement: &Statement,
+    reading: Reading,
+    result: &rusqlite::Result<Output>,
+) -> io::Result<bool> {
+    const REVERSE: &str = "reverse_unordered_selects";
+    const VIEWS: &str = "SELECT name, sql FROM sqlite_schema WHERE type = 'view' /* kontiki */";
+    let views: Vec<(String, String)> = writer
+        .trusted(|db| db.prepare_cached(VIEWS)?.query_map([], |row| row.try_into())?.collect())?;
+    let names: Vec<_> = whole_tokens(statement.text()).into_iter().map(unquoted).collect();
+    let has_view = views.iter().any(|(view, _)| names.iter().any(|name| is(name, view)));
+    let has_subquery = names.iter().skip(1).any(|name| is(name, "select"));
+    // Another run would use up values that the entry's later statements get.
+    let mut texts = views.iter().filter(|_| has_view).map(|(_, sql)| sql).chain([&statement.sql]);
+    if !(has_view || has_subquery) || texts.any(|sql| sql.to_ascii_lowercase().contains("random")) {
+        return Ok(false);
+    }
+    if !writer.connection().prepare(statement.text()).is_ok_and(|prepared| prepared.readonly()) {
+        return Ok(false);
+    }
+    let reverse = || {
+        writer.trusted(|db| {
+            let is_reversed: bool = db.pragma_query_value(None, REVERSE, |row| row.get(0))?;
+            db.pragma_update(None, REVERSE, !is_reversed)
+        })
+    };
+    reverse()?;
+    let other = recording::run(writer.connection(), statement);
+    reverse()?;
+    match other {
+        Err(error) if !is_deterministic(&error) => Err(to_io(error)),
+        other => Ok(reading.differs(result, &other)),
     }
 }
 

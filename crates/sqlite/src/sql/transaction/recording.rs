@@ -51,6 +51,14 @@ pub(super) fn run(tx: &Connection, statement: &Statement) -> rusqlite::Result<Ou
 }
 
 impl Reading {
+    pub(super) fn differs(
+        self,
+        one: &rusqlite::Result<Output>,
+        other: &rusqlite::Result<Output>,
+    ) -> bool {
+        self.summarize(one, &[0; 16]) != self.summarize(other, &[0; 16])
+    }
+
     fn summarize(self, result: &rusqlite::Result<Output>, key: &[u8; 16]) -> Seen {
         let output = match result {
             Ok(output) => output,

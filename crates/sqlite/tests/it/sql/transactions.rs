@@ -159,7 +159,8 @@ async fn a_closure_runs_again_only_if_what_it_has_seen_changes() {
 #[tokio::test]
 async fn the_order_of_a_scan_decides_no_conflict() {
     let site = Site::new(2);
-    let schema = "CREATE TABLE t (id INTEGER PRIMARY KEY, rank); INSERT INTO t VALUES (1, 0), (2, 0), (3, 0)";
+    let schema = "CREATE TABLE t (id INTEGER PRIMARY KEY, rank); INSERT INTO t VALUES (1, 0), (2, 0), (3, 0);
+        CREATE VIEW joined AS SELECT group_concat(id) FROM t";
     let start = |at, pragma: &'static str| {
         site.node(at).migrations([schema]).connection(move |db| db.execute_batch(pragma)).start()
     };
@@ -168,6 +169,7 @@ async fn the_order_of_a_scan_decides_no_conflict() {
     for sql in [
         "SELECT id FROM t",
         "SELECT 1 AS found FROM t LIMIT 1;",
+        "SELECT (SELECT rank FROM t WHERE id = outside.id) FROM t outside",
         "SELECT count(*) FROM (SELECT 1 FROM t LIMIT 2)",
         "SELECT row_number() OVER (ORDER BY id) + count(*) OVER () FROM t",
         "SELECT id FROM t ORDER BY rank -- ties",
@@ -188,11 +190,13 @@ async fn the_order_of_a_scan_decides_no_conflict() {
         "SELECT group_concat(id) FROM t",
         "SELECT (SELECT id FROM t LIMIT 1)",
         "SELECT id FROM t LIMIT 1",
+        "SELECT (SELECT id FROM t WHERE 0 <= rank)",
+        "SELECT * FROM joined",
         "SELECT id FROM t UNION ALL SELECT 1 FROM t LIMIT 1",
         "SELECT id, row_number() OVER () FROM t",
     ] {
         let refused = nodes[0].transaction(move |tx| tx.query::<String>(sql, ())).await;
-        assert_fails(refused, "needs an ORDER BY");
+        assert_fails(refused, "an ORDER BY");
     }
 }
 
@@ -231,9 +235,9 @@ async fn a_transaction_without_writes_logs_nothing_and_sees_no_uncommitted_one()
 }
 
 #[tokio::test]
-async fn a_panic_or_an_endless_closure_costs_one_request() {
+async fn a_panic_costs_one_request() {
     let site = Site::new(1);
-    let node = site.node(0).migrations([SCHEMA]).write_timeout(Duration::from_millis(500));
+    let node = site.node(0).migrations([SCHEMA]);
     let node = node.connection(|db| db.create_collation("broken", |_, _| panic!("no order")));
     let db = node.start().await.unwrap();
     let compare = "UPDATE accounts SET balance = 'a' < 'b' COLLATE broken";
@@ -241,7 +245,14 @@ async fn a_panic_or_an_endless_closure_costs_one_request() {
     assert_fails(db.execute(compare, ()).await, "panicked: no order");
     let panicked = db.transaction(|tx| increment(tx).map(|value| assert_eq!(value, -1, "wrong")));
     assert!(matches!(panicked.await, Err(Error::Panicked(message)) if message.contains("wrong")));
+    assert_eq!(db.query::<i64>(BALANCES, ()).await.unwrap(), [100, 0]);
+}
 
+#[tokio::test]
+async fn an_endless_closure_costs_one_request() {
+    let site = Site::new(1);
+    let node = site.node(0).migrations([SCHEMA]).write_timeout(Duration::from_secs(1));
+    let db = node.start().await.unwrap();
     let (release, released) = mpsc::channel::<()>();
     let (report, reported) = tokio::sync::oneshot::channel();
     let report = Mutex::new(Some(report));
@@ -259,8 +270,8 @@ async fn a_panic_or_an_endless_closure_costs_one_request() {
         tokio::join!(db.transaction(increment), stuck, ignoring, db.transaction(increment))
     })
     .await;
-    assert_fails(stuck, "did not finish within 500ms");
-    assert_fails(ignoring, "did not finish within 500ms");
+    assert_fails(stuck, "did not finish within 1s");
+    assert_fails(ignoring, "did not finish within 1s");
     assert_eq!(first.unwrap() + last.unwrap(), 1);
     drop(release);
     assert!(reported.await.unwrap());

@@ -42,7 +42,7 @@ async fn run(rng: &mut Draws) {
         for db in nodes.iter().cycle().take(15) {
             compare_batch(db, &plain, rng).await;
         }
-        let sql = migration(rng);
+        let sql = with_single_quotes(&migration(rng));
         migrations.push(sql.replace(WITHOUT_KEYS, "PRAGMA foreign_keys=OFF;"));
         // A script can repeat a name of an earlier one.
         let is_duplicate = |error: rusqlite::Error| {
@@ -73,8 +73,14 @@ async fn run(rng: &mut Draws) {
     }
 }
 
+/// Unlike plain SQLite, a `Db` takes no text in double quotes for a string.
+fn with_single_quotes(sql: &str) -> String {
+    sql.replace("\"quoted\"", "'quoted'")
+}
+
 async fn compare_batch(db: &Db, plain: &Connection, rng: &mut Draws) {
-    let statements: Vec<_> = (0..=rng.below(2)).map(|_| statement(rng)).collect();
+    let statements: Vec<_> =
+        (0..=rng.below(2)).map(|_| with_single_quotes(&statement(rng))).collect();
     let mut batch = Batch::new();
     for sql in &statements {
         batch.push(sql, ());
