@@ -127,7 +127,6 @@ mod standalone;
 pub mod state;
 mod state_kind;
 pub mod storage;
-mod targets;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod transport;
@@ -157,14 +156,3 @@ pub use typed::{Application, Context, ExecuteError, Typed};
 pub use {
     clock::*, groups::*, health::*, protocol::*, session::*, state::*, storage::*, transport::*,
 };
-
-/// An alias of [`unstable`].
-#[doc(hidden)]
-#[deprecated(since = "0.1.5", note = "use `kontiki::unstable`")]
-pub mod host {
-    pub use crate::node_logic::*;
-}
-
-/// An alias of [`unstable`].
-#[doc(hidden)]
-pub use {unstable as host_parts, unstable::HttpRejection};

@@ -77,7 +77,7 @@ async fn every_log_line_includes_the_group() {
     let is_own = |line: &&str| line.contains(" kontiki") && !line.contains("proposal{");
     let own: Vec<&str> = text.lines().filter(is_own).collect();
     for named in ["orders", "users"].map(|group| format!("kontiki{{group=\"{group}\"}}")) {
-        for part in ["kontiki::node", "kontiki::tcp::accept", "kontiki::tcp::lane"] {
+        for part in ["kontiki::runtime::driver", "tcp::accept", "tcp::lane"] {
             let is_there = |line: &&str| line.contains(&named) && line.contains(part);
             assert!(own.iter().any(is_there), "{named} {part}: {text}");
         }

@@ -24,7 +24,6 @@ use super::{
 use crate::{
     LogStore, OpenedLog, RecoveredBuilder, StartError, StateMachine,
     machine::snapshots::{self, Sessions, is_no_space},
-    targets,
 };
 
 const DIR_NOT_EMPTY: BackupError = BackupError::NotEmpty { what: "the data directory" };
@@ -226,7 +225,6 @@ impl Restore {
         let origin = self.origin.take();
         let log = Attempt { input, marker, meta, found, origin }.run(target, install)?;
         tracing::info!(
-            target: targets::START,
             %last, source = format!("{source:016x}"), cluster = format!("{cluster:016x}"),
             "restored a backup into a new cluster",
         );

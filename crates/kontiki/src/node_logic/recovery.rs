@@ -20,7 +20,6 @@ use crate::{
         snapshots::{Sessions, is_no_space, restore},
         state_lost::StateLost,
     },
-    targets,
 };
 
 /// The state machine's status after recovery.
@@ -82,21 +81,20 @@ pub fn recover<S: StateMachine>(
                 .and_then(|mut reader| restore(machine, sessions, &mut reader, meta));
             match restored {
                 Ok(()) => {
-                    tracing::info!(target: targets::RECOVERY, %at, "restored from a snapshot");
+                    tracing::info!(%at, "restored from a snapshot");
                     applied = at;
                 }
                 // The leader will send the snapshot again, and the restore then waits for space.
                 // Meanwhile this node's log and vote still count toward a quorum.
                 Err(error) if is_no_space(&error) && !is_in_memory && !is_alone(id, recovered) => {
                     tracing::error!(
-                        target: targets::RECOVERY,
                         %at,
                         %error,
                         "cannot restore snapshot: disk full"
                     );
                 }
                 Err(error) if StateLost::of(&error).is_some() && !is_alone(id, recovered) => {
-                    tracing::error!(target: targets::RECOVERY, %at, %error, "cannot restore snapshot");
+                    tracing::error!(%at, %error, "cannot restore snapshot");
                 }
                 Err(source) => return Err(StartError::Snapshot { at, source }),
             }
@@ -132,7 +130,6 @@ fn newest_usable(
     for damaged in snapshots.damaged() {
         let path = damaged.path.display();
         tracing::error!(
-            target: targets::RECOVERY,
             %path,
             what = damaged.what,
             "quarantined a corrupt snapshot"
@@ -142,7 +139,6 @@ fn newest_usable(
         // The snapshot was received, but the node crashed before resetting the log to it.
         if !is_covered(recovered, &meta) {
             tracing::info!(
-                target: targets::RECOVERY,
                 at = %meta.last,
                 "removing a snapshot that was never installed"
             );

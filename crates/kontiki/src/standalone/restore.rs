@@ -14,7 +14,6 @@ use crate::{
         origin::{Origin, Recorded},
     },
     node_logic::lifecycle::lineage::cluster_hash,
-    targets,
 };
 
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(20);
@@ -195,7 +194,6 @@ impl<S: StateMachine> Builder<S> {
 
 fn log_skipped() {
     tracing::info!(
-        target: targets::START,
         "the cluster already exists, so this node ignores the file to restore or import",
     );
 }
@@ -214,7 +212,7 @@ pub(super) async fn wait_for_voters<S: StateMachine>(raft: &Raft<S>, seeds: usiz
             return;
         }
         if !std::mem::replace(&mut has_logged, true) {
-            tracing::info!(target: targets::START, "waiting for the seeds to receive the restored data");
+            tracing::info!("waiting for the seeds to receive the restored data");
         }
         tokio::time::sleep(MEMBERSHIP_INTERVAL).await;
     }

@@ -14,7 +14,6 @@ use crate::{
         reservation::Reservation,
         seeds::{Search, Settings},
     },
-    targets,
     transport::tcp::{ADDRESS_BYTES_MAX, ConfiguredTcp},
 };
 
@@ -145,7 +144,6 @@ impl<S: StateMachine> Builder<S> {
         let (request, origin) = found.ok_or_else(|| self.other_origin())?;
         tcp.hints.origin = origin;
         tracing::info!(
-            target: targets::START,
             id = %request.node, cluster = format!("{:016x}", request.cluster), "found the cluster",
         );
         Ok(request)

@@ -9,7 +9,7 @@ use kontiki_log::{
 use kontiki_raft::{Entry, EntryId, HardState, Index, Recovered, WriteBatch};
 
 use super::permissions;
-use crate::{LogFailure, targets};
+use crate::LogFailure;
 
 /// Pluggable storage for the Raft log. See [`Builder::log_store`](crate::Builder::log_store).
 #[doc(alias("WAL", "Storage"))]
@@ -213,7 +213,6 @@ impl LogStore for FileLog {
         let (log, opened) = Log::open(self.disk, &self.dir, request, self.options)?;
         let report = &opened.report;
         tracing::info!(
-            target: targets::LOG_STORE,
             dir = %self.dir.display(),
             is_new = report.is_new,
             segments = report.segments,
@@ -224,7 +223,6 @@ impl LogStore for FileLog {
         );
         if let Some(DamageReport { path, offset, what, entries, set_aside, .. }) = &report.damage {
             tracing::error!(
-                target: targets::LOG_STORE,
                 file = %path.display(),
                 offset,
                 what,

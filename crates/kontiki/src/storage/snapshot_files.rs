@@ -5,7 +5,7 @@ use std::io;
 use kontiki_log::{Receiving, SnapshotInfo, SnapshotReceiver};
 use kontiki_raft::{Bytes, EntryId};
 
-use crate::{Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore, targets};
+use crate::{Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore};
 
 /// A [`SnapshotStore`] backed by the `snapshot` subdirectory of the data directory.
 #[derive(Debug)]
@@ -51,7 +51,6 @@ impl SnapshotSource for Source {
             // A corrupt file must not be offered repeatedly.
             if let Err(error) = self.snapshots.verify(self.offer.meta.last) {
                 tracing::error!(
-                    target: targets::SNAPSHOT_FILES,
                     at = %self.offer.meta.last, %error, "cannot send snapshot",
                 );
             }

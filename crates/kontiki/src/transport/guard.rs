@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use crate::{
     node_logic::lifecycle::{history::Summary, record::Record},
-    targets, with_causes,
+    with_causes,
 };
 
 /// The delay after a failed write.
@@ -128,7 +128,7 @@ impl Guard {
             Err(error) => {
                 if !std::mem::replace(&mut file.has_warned, true) {
                     let error = with_causes(&error);
-                    tracing::warn!(target: targets::START, error, "cannot write the lineage file; retrying");
+                    tracing::warn!(error, "cannot write the lineage file; retrying");
                 }
                 return false;
             }

@@ -15,7 +15,6 @@ use crate::{
     backup::{BackupError, BackupInfo, PreparedBackup, StateKind, space::SpaceGuard},
     machine::snapshots::is_no_space,
     runtime::request::Request,
-    targets,
 };
 
 /// Enough for a database to sync, and for the node to remove the snapshot that this supersedes.
@@ -147,7 +146,6 @@ impl<S: StateMachine> Raft<S> {
         for member in &status.membership.members {
             if !member.is_witness() && is_unknown(member.id) {
                 tracing::warn!(
-                    target: targets::APPLY,
                     member = %member.id, apply_before = %limit,
                     "this member has not reported its applied index; if it has applied the excluded \
                      entry, the backup may lack writes that it has acknowledged",

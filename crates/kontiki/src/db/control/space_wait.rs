@@ -8,7 +8,6 @@ use std::{
 use crate::{
     db::{Interrupt, syncer::lock},
     error::ENTRY_PROCEDURE,
-    targets,
 };
 
 /// A failed write costs little, and the node must notice its shutdown.
@@ -48,7 +47,6 @@ impl SpaceWait {
         }
         if state.failed_at.replace(Instant::now()).is_none_or(|at| REPORT_INTERVAL < at.elapsed()) {
             tracing::error!(
-                target: targets::APPLY,
                 "the database's disk is full; free space, and this node continues. If one entry \
                  fills the disk of every member, see {ENTRY_PROCEDURE}",
             );

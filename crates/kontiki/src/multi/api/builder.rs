@@ -38,7 +38,6 @@ use crate::{
     runtime::{event_loop::Runnable, handle_parts::Phase, mailbox::Mailbox},
     standalone::start::setting,
     storage::permissions,
-    targets,
     transport::tcp::Connector,
 };
 
@@ -480,7 +479,6 @@ impl HostBuilder {
                 error => (&dir, 0, error.to_string()),
             };
             tracing::error!(
-                target: targets::HOST_BUILDER,
                 file = %path.display(), offset, what, affected_groups = opened.damaged.len(),
                 "shared log corruption detected; the affected replicas are repaired from their peers",
             );

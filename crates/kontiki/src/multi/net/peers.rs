@@ -13,10 +13,7 @@ use super::{
     backlog::Backlog,
     wire::{GroupMessage, Header, Heartbeat, Item, Load, Route},
 };
-use crate::{
-    multi::{HostLane, Network, PeerStatus, replica::placement},
-    targets,
-};
+use crate::multi::{HostLane, Network, PeerStatus, replica::placement};
 
 /// A frame is sent as soon as it reaches this size.
 const FRAME_BYTES: usize = 256 << 10;
@@ -274,7 +271,6 @@ impl Peers {
         if record.store != header.store {
             if peer.presented_store.replace(header.store).is_none() {
                 tracing::error!(
-                    target: targets::HOST_PEERS,
                     peer = host.0,
                     "rejecting a host whose data directory was wiped or replaced; start it with \
                      its original directory, or under a new host ID",
@@ -527,10 +523,9 @@ impl Peer {
             return;
         }
         if is_healthy {
-            tracing::info!(target: targets::HOST_PEERS, peer = host.0, "host is reachable");
+            tracing::info!(peer = host.0, "host is reachable");
         } else {
             tracing::warn!(
-                target: targets::HOST_PEERS,
                 peer = host.0,
                 "host is unreachable, has restarted or has a stalled disk"
             );

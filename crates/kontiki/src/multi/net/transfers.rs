@@ -37,7 +37,6 @@ use crate::{
         },
     },
     runtime::mailbox::Mailbox,
-    targets,
     transport::Notice,
     with_causes,
 };
@@ -354,7 +353,7 @@ impl Transfers {
         let Some(Outgoing { route, host, order, .. }) = self.outgoing.remove(&id) else { return };
         if let Err(error) = result {
             let (group, error) = (route.group.0, with_causes(error));
-            tracing::warn!(target: targets::HOST_TRANSFERS, group, peer = host.0, error, "snapshot transfer failed; will retry");
+            tracing::warn!(group, peer = host.0, error, "snapshot transfer failed; will retry");
         }
         if result.is_err_and(TransferError::is_refused_by_disk) {
             self.notices.push((route.group, Notice::SnapshotRefused(order.to)));
@@ -461,7 +460,7 @@ impl Transfers {
             }
             Err(error) => {
                 let (group, error) = (route.group.0, with_causes(&error));
-                tracing::warn!(target: targets::HOST_TRANSFERS, group, peer = key.0.0, error, "cannot receive snapshot");
+                tracing::warn!(group, peer = key.0.0, error, "cannot receive snapshot");
             }
         }
     }

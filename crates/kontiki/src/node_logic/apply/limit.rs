@@ -6,7 +6,6 @@
 use kontiki_raft::{Apply, Index, SnapshotMeta};
 
 use super::ApplyJob;
-use crate::targets;
 
 #[derive(Debug)]
 pub(crate) struct ApplyLimit {
@@ -21,13 +20,11 @@ impl ApplyLimit {
     pub(crate) fn new(index: Index, applied: Index) -> Self {
         if applied < index {
             tracing::warn!(
-                target: targets::APPLY,
                 apply_before = %index, %applied,
                 "`apply_before` is set: this node votes and replicates, but applies only earlier entries",
             );
         } else {
             tracing::error!(
-                target: targets::APPLY,
                 apply_before = %index, %applied,
                 "this node has already applied the entry that `apply_before` excludes; it applies no \
                  further entries and creates no backups until you remove the setting",
@@ -71,7 +68,6 @@ impl ApplyLimit {
         };
         let announce = move |command: Option<&str>| {
             tracing::warn!(
-                target: targets::APPLY,
                 apply_before = %index, command,
                 "this is the first entry that `apply_before` excludes",
             );
@@ -83,7 +79,6 @@ impl ApplyLimit {
         if self.index <= meta.last.index {
             self.exceeding_snapshot = Some(meta.last.index);
             tracing::error!(
-                target: targets::APPLY,
                 apply_before = %self.index, at = %meta.last,
                 "not installing a snapshot, because it contains the entry that `apply_before` \
                  excludes; another member has applied that entry",
@@ -96,7 +91,6 @@ impl ApplyLimit {
         if !self.is_reached && self.index <= applied.next() {
             self.is_reached = true;
             tracing::warn!(
-                target: targets::APPLY,
                 apply_before = %self.index, %applied,
                 "all entries below `apply_before` are applied; requests time out until you restore \
                  a backup or remove the setting",

@@ -28,7 +28,7 @@ use crate::{
         snapshots::{Frozen, Reply, Sessions, is_no_space},
         state_lost::StateLost,
     },
-    targets, with_causes,
+    with_causes,
 };
 
 /// A read closure. It receives the state machine, or the error that prevented the read.
@@ -527,7 +527,6 @@ impl<S: StateMachine> Applier<S> {
             // The outer error has the remedy for a node that has stopped.
             let cause = std::error::Error::source(error).map(with_causes);
             tracing::error!(
-                target: targets::APPLY,
                 %index, command = describe::<S>(entry), cause,
                 "this entry has failed or has not finished, because it does not fit on the disk; \
                  free space for the database and its temporary files, and this node continues. If \
@@ -763,7 +762,6 @@ impl<S: StateMachine> Applier<S> {
             Ok(()) => {}
             Err(error) if is_no_space(&error) => {
                 tracing::warn!(
-                    target: targets::APPLY,
                     %at, ?backoff, %error,
                     "cannot restore snapshot: disk full; will retry"
                 );

@@ -7,7 +7,7 @@
 use kontiki_raft::{Apply, Index};
 
 use super::ApplyJob;
-use crate::{RequestId, error::ENTRY_PROCEDURE, targets};
+use crate::{RequestId, error::ENTRY_PROCEDURE};
 
 /// Bounds the messages and the delay of a node that rebuilds its database from a long log. The
 /// replayed entries stay applied, so that each further start gets closer to a faulty one.
@@ -43,7 +43,7 @@ impl TracedReplay {
                 submit(ApplyJob::Announce(
                     index,
                     Box::new(move |_| {
-                        tracing::info!(target: targets::APPLY, %index, "finished replaying single entries");
+                        tracing::info!(%index, "finished replaying single entries");
                     }),
                 ));
             }
@@ -80,13 +80,12 @@ impl TracedReplay {
             Box::new(move |command| {
                 if index == first {
                     tracing::info!(
-                        target: targets::APPLY,
                         %first, %last,
                         "replaying entries one at a time; if the same entry ends the process at every \
                          start, see {ENTRY_PROCEDURE}",
                     );
                 }
-                tracing::info!(target: targets::APPLY, %index, command, "replaying an entry");
+                tracing::info!(%index, command, "replaying an entry");
             }),
         )
     }
@@ -97,14 +96,12 @@ impl TracedReplay {
         let first = applied.next();
         if first <= self.last || first == upto {
             tracing::warn!(
-                target: targets::APPLY,
                 index = %first,
                 "this entry has failed or has not finished; if it does so on every member, see \
                  {ENTRY_PROCEDURE}",
             );
         } else {
             tracing::warn!(
-                target: targets::APPLY,
                 %first, last = %upto,
                 "one of these entries has failed or has not finished, and a restart logs which; if \
                  it does so on every member, see {ENTRY_PROCEDURE}",

@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use kontiki_raft::{Index, Timestamp};
 
-use crate::targets;
-
 /// Requests start to time out after about this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -33,7 +31,7 @@ impl ApplyStall {
         let is_stalled =
             has_work && self.waiting.get_or_insert((applied, now)).1 + STALL_TIMEOUT <= now;
         if !std::mem::replace(&mut self.is_stalled, is_stalled) && is_stalled {
-            tracing::warn!(target: targets::APPLY, %applied, "the state machine has not finished the next entries for several seconds");
+            tracing::warn!(%applied, "the state machine has not finished the next entries for several seconds");
         }
         is_stalled
     }

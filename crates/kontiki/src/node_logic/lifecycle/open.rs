@@ -11,7 +11,6 @@ use kontiki_raft::{Config, Index, NodeId, Recovered, Reporting, RestoreError, Ti
 use crate::{
     Compaction, DurableLog, LogReader, Replica, StartError, StateMachine,
     node_logic::{ApplierParts, Node, NodeSettings, Sessions, Start, recover},
-    targets,
 };
 
 /// Everything that a node has kept from its earlier runs.
@@ -172,7 +171,6 @@ fn log_corruption(id: NodeId, recovered: &Recovered) {
     if let Some(damaged) = &recovered.damaged {
         let (first, last) = (damaged.start(), damaged.end());
         tracing::error!(
-            target: targets::START,
             %id, %first, %last,
             "log is corrupt; this node will not vote or campaign until the leader has replicated \
              these entries again",
@@ -184,7 +182,6 @@ fn log_needs_snapshot(id: NodeId, recovered: &Recovered) {
     let Recovered { applied, log_start, .. } = recovered;
     if *applied < log_start.index {
         tracing::error!(
-            target: targets::START,
             %id, %applied, %log_start,
             "the state machine is missing entries that were purged from the log; waiting for a \
              snapshot from the leader",

@@ -17,7 +17,6 @@ use super::{
 use crate::{
     Fence, Replica, StartError,
     codec::{DecodeError, Reader, put, put_bytes},
-    targets,
 };
 
 /// The contents of the file.
@@ -156,7 +155,7 @@ impl Record {
         }
         if let Some(from) = self.scope.as_ref().filter(|_| self.scope != scope.current) {
             let to = scope.current.as_deref().unwrap_or_default();
-            tracing::warn!(target: targets::START, from, to, "changing the scope of the data directory");
+            tracing::warn!(from, to, "changing the scope of the data directory");
         }
         self.scope.clone_from(&scope.current);
         Ok(())

@@ -17,8 +17,6 @@ use std::{sync::Arc, time::Duration};
 use kontiki_log::{SnapshotInfo, Snapshots};
 use kontiki_raft::{Index, Timestamp};
 
-use crate::targets;
-
 /// A required purge uses a snapshot if a persistent state machine flushes nothing for this long.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -269,7 +267,7 @@ pub fn discard_diverged(snapshots: &Snapshots, is_persistent: bool) {
     if let Some(SnapshotInfo { meta, .. }) = snapshots.newest().filter(|_| !is_persistent)
         && let Err(error) = snapshots.withdraw(meta.last, "the node has diverged")
     {
-        tracing::error!(target: targets::RECOVERY, at = %meta.last, %error, "cannot quarantine snapshot");
+        tracing::error!(at = %meta.last, %error, "cannot quarantine snapshot");
     }
     remove_snapshots(snapshots);
 }
@@ -290,14 +288,13 @@ pub fn remove_fallback(snapshots: &Snapshots, newest: Index) {
     let Some(last) = with_fallback.rfind(|last| last.index == newest) else { return };
     if let Err(error) = snapshots.verify_uncached(last) {
         tracing::warn!(
-            target: targets::NODE_EVENTS,
             %newest,
             %error,
             "keeping the fallback snapshot on a full disk: cannot verify the newest one"
         );
         return;
     }
-    tracing::info!(target: targets::NODE_EVENTS, "removing the fallback snapshot to free space");
+    tracing::info!("removing the fallback snapshot to free space");
     remove_snapshots_upto(snapshots, newest.prev());
 }
 
@@ -307,7 +304,6 @@ pub fn remove_snapshots_upto(snapshots: &Snapshots, upto: Index) {
     for SnapshotInfo { meta, .. } in all.filter(|info| info.meta.last.index <= upto) {
         if let Err(error) = snapshots.remove(meta.last) {
             tracing::error!(
-                target: targets::RECOVERY,
                 at = %meta.last,
                 %error,
                 "cannot remove snapshot"

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, error::Error, ops::RangeInclusive};
 use kontiki_log::LogError;
 use kontiki_raft::{Body, Entry, Envelope, Index, NodeId, Session, Status, Unavailable};
 
-use crate::{LogFailure, LogReader, targets, with_causes};
+use crate::{LogFailure, LogReader, with_causes};
 
 /// A range of entries to read, and the message that will carry them.
 #[derive(Debug)]
@@ -36,7 +36,6 @@ impl StoredRead {
                 let (to, why) = (envelope.to, unavailable(&*error));
                 let error = with_causes(&*error);
                 tracing::warn!(
-                    target: targets::STORED_READ,
                     %to,
                     ?range,
                     ?why,

@@ -15,7 +15,7 @@ use super::{
     queue::Waiting,
     reserve::{LogReserve, SpacePressure},
 };
-use crate::{LogFailure, LogWriter, Upkeep, targets};
+use crate::{LogFailure, LogWriter, Upkeep};
 
 /// A job for the log. The protocol's limit on in-flight entries bounds the queue.
 #[derive(Debug)]
@@ -384,11 +384,7 @@ impl<L: LogWriter> LogWorker<L> {
                 self.waiting.purge = Some(upto);
                 if self.failed_purge.replace(upto) != Some(upto) {
                     let error = crate::with_causes(&*error);
-                    tracing::warn!(
-                        target: targets::LOG_WORKER,
-                        error,
-                        "cannot purge the log; will retry"
-                    );
+                    tracing::warn!(error, "cannot purge the log; will retry");
                 }
             }
             Err(error) => return Err(Failed(None, error)),
@@ -420,7 +416,7 @@ pub fn upkeep_step(upkeep: &mut dyn Upkeep) -> UpkeepNext {
         Err(error) => {
             let is_full = is_no_space(&*error);
             let error = crate::with_causes(&*error);
-            tracing::warn!(target: targets::LOG_WORKER, error, "cannot preallocate a log segment");
+            tracing::warn!(error, "cannot preallocate a log segment");
             if is_full { UpkeepNext::Retry } else { UpkeepNext::Wait }
         }
     }
@@ -430,7 +426,7 @@ pub fn upkeep_step(upkeep: &mut dyn Upkeep) -> UpkeepNext {
 /// after its next write.
 pub(crate) fn warn_end_not_recorded(error: &(dyn Error + 'static)) {
     let error = crate::with_causes(error);
-    tracing::warn!(target: targets::LOG_WORKER, error, "cannot record the end of the log");
+    tracing::warn!(error, "cannot record the end of the log");
 }
 
 /// Whether the error was caused by a full disk, so that a retry may succeed.

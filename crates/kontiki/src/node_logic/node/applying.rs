@@ -9,7 +9,7 @@ use crate::node_logic::{
     apply::{early::EarlyApply, limit::ApplyLimit, replay::TracedReplay, stall::ApplyStall},
 };
 
-use crate::{Answer, DurableLog, Event, Fault, Replica, RequestId, StateMachine, targets};
+use crate::{Answer, DurableLog, Event, Fault, Replica, RequestId, StateMachine};
 
 /// What the node knows about its state machine.
 #[derive(Debug)]
@@ -168,7 +168,6 @@ impl<S: StateMachine, W> Node<S, W> {
             return self.fail(fault);
         }
         tracing::error!(
-            target: targets::APPLY,
             %id, error = crate::with_causes(&fault),
             "the state is unusable; waiting for a snapshot from the leader",
         );

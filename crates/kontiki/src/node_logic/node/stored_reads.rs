@@ -8,7 +8,7 @@ use crate::node_logic::{
     StoredEvent, StoredRead, lifecycle::retention::PurgeUrgency, log::stored_read::ReadFailures,
 };
 
-use crate::{Event, StateMachine, targets};
+use crate::{Event, StateMachine};
 
 /// The maximum number of concurrent reads of uncached entries. Each follower needs only a few.
 /// Reads beyond the limit are retried later.
@@ -58,7 +58,6 @@ impl<S: StateMachine, W> Node<S, W> {
         if is_unreadable && self.settings.can_save {
             let upto = self.applying.applied_index();
             tracing::warn!(
-                target: targets::STORED_READ,
                 %follower, %upto,
                 "old log entries are unreadable; purging the log and sending a snapshot instead",
             );

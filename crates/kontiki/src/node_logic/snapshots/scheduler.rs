@@ -14,7 +14,7 @@ use std::{io, sync::Arc, time::Duration};
 use kontiki_raft::{EntryId, Index, NodeId, Session, SnapshotMeta, Timestamp};
 
 use super::refresh::Refresh;
-use crate::{SnapshotError, targets};
+use crate::SnapshotError;
 
 /// An instruction from the scheduler:
 ///
@@ -366,7 +366,6 @@ impl<R> SnapshotScheduler<R> {
         self.uncovered_bytes = self.uncovered_bytes.saturating_add(self.writing_bytes);
         if self.is_log_full() {
             tracing::error!(
-                target: targets::NODE_EVENTS,
                 %error,
                 "rejecting writes: the log cannot be purged without a snapshot; deploy a release \
                  that can encode the state, or restart with a higher `snapshot_after_bytes`",

@@ -13,7 +13,6 @@ use crate::{
         lifecycle::history::{self, Comparison},
     },
     runtime::request::Request,
-    targets,
     transport::{Delivery, Notice},
 };
 
@@ -39,7 +38,6 @@ impl<S: StateMachine> Driver<S> {
             }
             LogEvent::Space { is_full: true } => {
                 tracing::error!(
-                    target: targets::NODE_EVENTS,
                     %id,
                     "disk is full, or the state machine has reached a limit; rejecting writes \
                      that need space until space is freed",
@@ -47,7 +45,6 @@ impl<S: StateMachine> Driver<S> {
             }
             LogEvent::Space { is_full: false } => {
                 tracing::info!(
-                    target: targets::NODE_EVENTS,
                     %id, "space is available again",
                 );
             }
@@ -67,7 +64,6 @@ impl<S: StateMachine> Driver<S> {
             }
             ApplyEvent::Restored { meta, .. } => {
                 tracing::info!(
-                    target: targets::NODE_EVENTS,
                     id = %self.identity.id, index = %meta.last.index, "snapshot installed",
                 );
                 self.record(|meters| meters.on_restored());
@@ -89,12 +85,10 @@ impl<S: StateMachine> Driver<S> {
         let id = self.identity.id;
         match result {
             Ok(meta) => tracing::info!(
-                target: targets::NODE_EVENTS,
                 %id, index = %meta.last.index, "snapshot created",
             ),
             Err(error) => {
                 tracing::error!(
-                    target: targets::NODE_EVENTS,
                     %id, error = with_causes(error), "cannot create snapshot",
                 );
             }
@@ -167,7 +161,6 @@ impl<S: StateMachine> Driver<S> {
             Notice::SnapshotReceived { from, meta } => {
                 let id = self.identity.id;
                 tracing::info!(
-                    target: targets::NODE_EVENTS,
                     %id, %from, index = %meta.last.index, "snapshot received",
                 );
                 self.record(|meters| meters.on_snapshot_received(from));
@@ -176,7 +169,6 @@ impl<S: StateMachine> Driver<S> {
             Notice::SnapshotSent { to, session, sent } => {
                 let (id, at) = (self.identity.id, sent.map(tracing::field::display));
                 tracing::info!(
-                    target: targets::NODE_EVENTS,
                     %id, %to, at, "snapshot transfer ended",
                 );
                 self.record(|meters| meters.on_snapshot_sent(to, sent.is_some()));

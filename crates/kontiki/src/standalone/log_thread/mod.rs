@@ -28,7 +28,6 @@ use crate::{
         upkeep_step,
     },
     runtime::worker::DirectoryGuard,
-    targets,
 };
 
 /// Bytes written between maintenance runs. A fraction of the first segment, even if tiny commands
@@ -261,7 +260,7 @@ impl<E: From<LogEvent>> LogJobs<E> {
 
 fn wake(upkeep: Option<&SyncSender<()>>) {
     if let Some(Err(TrySendError::Disconnected(()))) = upkeep.map(|upkeep| upkeep.try_send(())) {
-        tracing::debug!(target: targets::LOG_THREAD, "log maintenance thread has exited");
+        tracing::debug!("log maintenance thread has exited");
     }
 }
 

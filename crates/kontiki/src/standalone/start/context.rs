@@ -9,7 +9,6 @@ use tracing::{Instrument as _, Span};
 use super::setting;
 use crate::{
     Inbox, Raft, StartError, StateMachine, Status, node_logic::lifecycle::enroll::Enrollment,
-    targets,
 };
 
 /// Every membership entry and every response to a probe contains all contexts.
@@ -71,7 +70,7 @@ impl OwnContext {
             if let Err(error) = inbox.enroll(update).await {
                 failures = failures.saturating_add(1);
                 if failures == QUIET_FAILURES {
-                    tracing::warn!(target: targets::START, %error, "cannot record this node's context; retrying");
+                    tracing::warn!(%error, "cannot record this node's context; retrying");
                 }
             }
             tokio::time::sleep(RETRY_DELAY).await;

@@ -13,7 +13,6 @@ use crate::{
     Builder, Discovered, SessionLimits, StartError, StateMachine, Transport,
     backup::origin::Origin,
     node_logic::lifecycle::{lineage::cluster_hash, seeds::Settings},
-    targets,
     transport::tcp::{ConfiguredTcp, Hints},
 };
 
@@ -143,7 +142,6 @@ impl<S: StateMachine> Builder<S> {
         let found = transport.discover(peers, address, JOIN_TIMEOUT);
         let Discovered { cluster, id, membership } = found.await.map_err(StartError::Join)?;
         tracing::info!(
-            target: targets::START,
             %id, raft_cluster_id = format!("{cluster:016x}"), "joining cluster",
         );
         let genesis = Membership::clone(&membership);

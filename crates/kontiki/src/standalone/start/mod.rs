@@ -20,7 +20,6 @@ use crate::{
         SessionPolicy,
         lifecycle::{lineage::hash, open::node_settings, reservation::twins, seeds::Settings},
     },
-    targets,
     transport::{group_span, isolation::with_isolation},
 };
 
@@ -158,7 +157,6 @@ impl<S: StateMachine> Builder<S> {
         match log.snapshot_disk() {
             Some(disk) => (self.disk, self.data_dir) = (disk, Some("kontiki".into())),
             None => tracing::warn!(
-                target: targets::START,
                 "this node cannot create or receive snapshots, so its log may grow without bound; \
                  set `data_dir`, or implement `LogStore::snapshot_disk`",
             ),
@@ -170,7 +168,6 @@ impl<S: StateMachine> Builder<S> {
 fn warn_if_outgrown(is_sole_founder: bool, membership: &Membership) {
     if is_sole_founder && 1 < membership.members.len() {
         tracing::warn!(
-            target: targets::START,
             "`bootstrap` or `seeds` lists only this node, but the cluster has grown. After a loss of its \
              disk, it would bootstrap a new cluster and accept writes until a peer fences it; \
              list three seeds instead, or use `join`",
@@ -181,7 +178,6 @@ fn warn_if_outgrown(is_sole_founder: bool, membership: &Membership) {
 fn warn_of_twins(membership: &Membership) {
     if let Some((one, other)) = twins(membership) {
         tracing::warn!(
-            target: targets::START,
             %one, %other,
             "two members have the same store ID, because they were cloned from an image on which a \
              node had run. Under version 0.1.3, a reimaged node would return as its old voter and \

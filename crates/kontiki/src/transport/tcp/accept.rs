@@ -43,7 +43,6 @@ use crate::{
     },
     error::with_causes,
     node_logic::lifecycle::lineage::Conflict,
-    targets,
     transport::current_group,
 };
 
@@ -131,7 +130,7 @@ pub(super) async fn run(listener: Listener, shared: Arc<Shared>) {
             }
             Err(error) => {
                 // Most likely out of file descriptors. Back off until some are released.
-                tracing::warn!(target: targets::TCP_ACCEPT, %error, "cannot accept a connection");
+                tracing::warn!(%error, "cannot accept a connection");
                 sleep(Duration::from_millis(100)).await;
             }
         }
@@ -222,7 +221,7 @@ async fn run_channel(
 ) {
     let shared = &Arc::clone(&accepted.shared);
     let (from, channel) = (accepted.hello.from, accepted.hello.channel);
-    tracing::debug!(target: targets::TCP_ACCEPT, peer = %from, %channel, %address, "accepted");
+    tracing::debug!(peer = %from, %channel, %address, "accepted");
     shared.table().wake_lanes(from);
     let Registration { last_active_ms, replaced, .. } = registration;
     let end = tokio::select! {
@@ -251,7 +250,6 @@ async fn run_channel(
         End::Frame(_) | End::Decode(_) | End::Lineage(_) => {
             let error = with_causes(&end);
             tracing::error!(
-                target: targets::TCP_ACCEPT,
                 peer = %from, %channel, %address, error, "connection closed",
             );
         }
@@ -259,7 +257,6 @@ async fn run_channel(
         End::Eof | End::Replaced | End::Closed | End::RolledBack | End::Io(_) => {
             let error = with_causes(&end);
             tracing::debug!(
-                target: targets::TCP_ACCEPT,
                 peer = %from, %channel, %address, error, "connection closed",
             );
         }
@@ -353,7 +350,6 @@ async fn welcome(
                 Introduction::Bound { .. } => "the member at that address already has data",
             };
             tracing::info!(
-                target: targets::TCP_ACCEPT,
                 %address, result, "a node without data has asked for its identity",
             );
             handshake::introduce(stream, &introduction).await?;

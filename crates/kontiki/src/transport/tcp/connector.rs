@@ -134,7 +134,6 @@ impl Connector {
         #[cfg(feature = "tls")]
         if matches!(self.security(), Security::Secret(secret) if secret.allows_plain_text()) {
             tracing::warn!(
-                target: crate::targets::TCP,
                 "peers without the secret can connect in plaintext; remove `allow_plain_text` once \
                  every member has the secret",
             );

@@ -18,7 +18,6 @@ use crate::{
     codec::Reader,
     error::with_causes,
     node_logic::lifecycle::join::{Listing, Policy, Response, Step, Wait, decide, overlap},
-    targets,
 };
 
 /// The identity that a joining node learns from its peers.
@@ -170,10 +169,7 @@ pub(super) async fn discover_any(
         }
         let text = with_causes(&error);
         if text != last_logged {
-            tracing::info!(
-                target: targets::TCP_DISCOVER,
-                error = text, "cluster discovery failed; retrying",
-            );
+            tracing::info!(error = text, "cluster discovery failed; retrying",);
             last_logged = text;
         }
         sleep(ROUND_BACKOFF).await;

@@ -41,7 +41,6 @@ use crate::{
     codec::{self, frame},
     message_bytes,
     node_logic::lifecycle::{history::History, lineage::Lineage},
-    targets,
 };
 
 /// The event loop's end of a lane's queue.
@@ -297,7 +296,6 @@ impl LaneTask {
         if !std::mem::replace(&mut self.has_warned, true) {
             let (peer, address, lane) = (self.peer, &self.address, self.lane);
             tracing::warn!(
-                target: targets::TCP_LANE,
                 %peer, %address, %lane,
                 "cannot connect to peer; using its inbound connections instead. Check that its \
                  peer port is reachable, because other members may need to connect to it",
@@ -317,7 +315,7 @@ impl LaneTask {
     ) -> Result<(), LaneClosed> {
         self.backoff.reset();
         let (peer, lane) = (self.peer, self.lane);
-        tracing::debug!(target: targets::TCP_LANE, %peer, %lane, "connected");
+        tracing::debug!(%peer, %lane, "connected");
         self.last_error.clear();
         self.gauge.is_connected.store(true, Ordering::Relaxed);
         // The connection must also be able to end during a write that is blocked.
@@ -334,7 +332,6 @@ impl LaneTask {
         match end {
             Ok(()) => return Err(LaneClosed),
             Err(error) => tracing::debug!(
-                target: targets::TCP_LANE,
                 %peer, %lane, %error, "connection lost",
             ),
         }
@@ -438,7 +435,6 @@ impl LaneTask {
         if self.shared.local.message_bytes_max < bytes {
             let peer = self.peer;
             tracing::error!(
-                target: targets::TCP_LANE,
                 %peer, bytes, "dropping a message that exceeds the size limit",
             );
             self.out.truncate(start);
@@ -466,24 +462,20 @@ impl LaneTask {
         let (address, lane) = (&self.address, self.lane);
         if text == self.last_error || self.shared.is_replacement(error) {
             tracing::debug!(
-                target: targets::TCP_LANE,
                 %peer, %address, %lane, error = text, "cannot connect to peer",
             );
         } else if let HandshakeError::Io(error) = error
             && error.kind() != io::ErrorKind::PermissionDenied
         {
             tracing::info!(
-                target: targets::TCP_LANE,
                 %peer, %address, %lane, error = text, "cannot connect to peer; retrying",
             );
         } else if error.is_wrong_node() {
             tracing::warn!(
-                target: targets::TCP_LANE,
                 %peer, %address, %lane, error = text, "the address leads to another member; retrying",
             );
         } else {
             tracing::error!(
-                target: targets::TCP_LANE,
                 %peer, %address, %lane, error = text, "peer handshake failed",
             );
         }

@@ -47,7 +47,6 @@ use crate::{
     codec::{encode_extension, encode_hashes},
     error::with_causes,
     node_logic::lifecycle::dispute::Responses,
-    targets,
     transport::{StoreCheck, current_group, guard::Guard},
 };
 use handshake::{Channel, EXTENSION_LEVEL, HASHES_LEVEL, HandshakeError, Hello, Refusal};
@@ -302,20 +301,11 @@ impl Shared {
         }
         // Only the dialer knows whether it had a reason to expect another member here.
         if error.is_wrong_node() || !refused.insert((from, text.clone())) {
-            tracing::debug!(
-                target: targets::TCP, address, error = text,
-                "rejected peer connection"
-            );
+            tracing::debug!(address, error = text, "rejected peer connection");
         } else if error.is_disconnect() {
-            tracing::info!(
-                target: targets::TCP,
-                address, error = text, "connection closed during the peer handshake",
-            );
+            tracing::info!(address, error = text, "connection closed during the peer handshake",);
         } else {
-            tracing::error!(
-                target: targets::TCP, address, error = text,
-                "rejected peer connection"
-            );
+            tracing::error!(address, error = text, "rejected peer connection");
         }
     }
 }
@@ -408,7 +398,7 @@ impl Links for TcpLinks {
         let table = self.shared.table();
         let Some(lane) = table.lane(to, Lane::of(&message)) else {
             tracing::debug!(
-                target: targets::TCP, peer = %to,
+                peer = %to,
                 "dropping a message for an unknown peer"
             );
             self.shared.inbox.not_sent(to, message);

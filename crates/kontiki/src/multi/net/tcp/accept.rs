@@ -23,7 +23,6 @@ use crate::{
     HostId,
     codec::frame::take_frame,
     multi::FrameSink,
-    targets,
     transport::tcp::{
         Arrival, Listener,
         keepalive::{Keepalive, PING, PING_INTERVAL},
@@ -77,7 +76,7 @@ pub(super) async fn run(shared: Arc<Shared>, listener: Listener, sink: FrameSink
         };
         let error = error.to_string();
         if error != last_error {
-            tracing::warn!(target: targets::TCP_ACCEPT, error, "cannot accept a host connection");
+            tracing::warn!(error, "cannot accept a host connection");
             last_error = error;
         }
     }
@@ -132,7 +131,7 @@ async fn read_frames(
             }
             Err(error) => {
                 let peer = from.0;
-                return tracing::warn!(target: targets::TCP_ACCEPT, peer, %error, "closing connection");
+                return tracing::warn!(peer, %error, "closing connection");
             }
         }
     }

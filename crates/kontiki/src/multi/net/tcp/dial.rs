@@ -24,7 +24,6 @@ use crate::{
     HostId,
     codec::frame::put_frame,
     multi::{FrameSink, HostLane},
-    targets,
     transport::tcp::{
         Endpoint,
         keepalive::{self, Keepalive, PING_INTERVAL},
@@ -85,7 +84,7 @@ impl Dialer {
             let error = error.to_string();
             if self.lane == HostLane::Control && error != last_error {
                 let peer = self.host.0;
-                tracing::warn!(target: targets::TCP, peer, address, error, "no connection to host");
+                tracing::warn!(peer, address, error, "no connection to host");
                 last_error = error;
             }
             if let Some(delay) = outage.take_delay(Instant::now()) {

@@ -7,7 +7,7 @@ use super::{
     RETRANSMISSIONS_MAX, Refusal, TransferError, WINDOW,
     messages::{ReceiverMessage, SenderMessage},
 };
-use crate::{Bytes, codec::frame::FrameError, targets};
+use crate::{Bytes, codec::frame::FrameError};
 
 /// An incoming snapshot transfer on one connection.
 #[derive(Debug)]
@@ -201,11 +201,7 @@ impl IncomingTransfer {
         let number = self.expected;
         let next_min = number.saturating_add(1);
         self.skipping = Some(Skipping { next_min, is_after_corrupt_frame: false });
-        tracing::warn!(
-            target: targets::TRANSFER_INCOMING,
-            number,
-            "received a corrupt snapshot chunk; requesting it again"
-        );
+        tracing::warn!(number, "received a corrupt snapshot chunk; requesting it again");
         Ok(ReceiverMessage::Again { number }.frame())
     }
 }

@@ -18,7 +18,6 @@ use super::receive;
 use crate::{
     Lane,
     error::with_causes,
-    targets,
     transport::tcp::{Shared, handshake::Channel, lane::dial, stream::Stream},
 };
 
@@ -82,7 +81,6 @@ pub(in crate::transport::tcp) fn start_fetch(shared: &Arc<Shared>, peer: NodeId)
             Err(error) => {
                 let error = with_causes(&error);
                 tracing::info!(
-                    target: targets::TCP_BULK_INVITE,
                     %peer, error, "cannot fetch snapshot",
                 );
             }

@@ -18,7 +18,6 @@ use crate::{
     node_logic::transfer::{
         IncomingTransfer, Offered, Refusal, SinkJob, TransferError, last_frame,
     },
-    targets,
     transport::tcp::{
         Shared,
         stream::{Reader, Stream, Writer, split},
@@ -41,7 +40,6 @@ pub(in crate::transport::tcp) async fn receive(
         }
         Err(error) => {
             tracing::info!(
-                target: targets::TCP_BULK_RECEIVE,
                 peer = %from, error = with_causes(&error), "cannot receive snapshot",
             );
             match &error {
@@ -71,7 +69,6 @@ async fn run_connection(
     let Offered { term, offer, .. } = Offered::decode(first)?;
     let (meta, chunk_count) = (offer.meta.clone(), offer.chunk_count);
     tracing::info!(
-        target: targets::TCP_BULK_RECEIVE,
         peer = %from, index = %meta.last.index, %term, "received a snapshot offer",
     );
     let refused = TransferError::Refused;

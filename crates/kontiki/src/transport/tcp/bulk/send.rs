@@ -15,7 +15,6 @@ use crate::{
     Backlog, SnapshotSource, SnapshotTransfer,
     error::with_causes,
     node_logic::transfer::{OutgoingTransfer, TransferError},
-    targets,
     transport::tcp::{
         Shared,
         handshake::Channel,
@@ -62,7 +61,6 @@ async fn send_all(shared: &Shared, order: SnapshotTransfer, unsent: &Unsent) -> 
         Ok(Ok(source)) => source,
         Ok(Err(error)) => {
             tracing::error!(
-                target: targets::TCP_BULK_SEND,
                 peer = %to, %last, %error, "cannot send snapshot",
             );
             return None;
@@ -88,13 +86,11 @@ async fn send_all(shared: &Shared, order: SnapshotTransfer, unsent: &Unsent) -> 
         let error = with_causes(&error);
         if !resumes {
             tracing::warn!(
-                target: targets::TCP_BULK_SEND,
                 peer = %to, %last, error, "snapshot transfer failed",
             );
             return None;
         }
         tracing::debug!(
-            target: targets::TCP_BULK_SEND,
             peer = %to, %last, error, "resuming snapshot transfer on a new connection",
         );
     }

@@ -31,7 +31,7 @@ use crate::{
         record::Record,
         report::{Details, Invitation, Report, State},
     },
-    targets, with_causes,
+    with_causes,
 };
 
 /// Time limit for a probe or a claim.
@@ -108,7 +108,6 @@ impl Shared {
             self.inbox.enroll(enrollment.clone()).await.map_err(|error| error.to_string())?;
         let grant = enrollment.grant(membership);
         tracing::info!(
-            target: targets::TCP_ACCEPT,
             id = %grant.id, address = &*request.address, "added a node that asked to join",
         );
         Ok(grant)
@@ -124,7 +123,7 @@ impl Shared {
                 && error.to_string() != last_error
             {
                 last_error = error.to_string();
-                tracing::warn!(target: targets::TCP, %error, "cannot record this node's new address; retrying");
+                tracing::warn!(%error, "cannot record this node's new address; retrying");
             }
             tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
         }
@@ -134,7 +133,7 @@ impl Shared {
         match self.consult(|record, place| record.on_claim(place, claim)) {
             Some(cause) => self.fence(cause),
             // The rejected connection that precedes every claim has been logged.
-            None => tracing::debug!(target: targets::TCP_ACCEPT, ?claim, "ignoring a claim"),
+            None => tracing::debug!(?claim, "ignoring a claim"),
         }
     }
 
@@ -202,7 +201,7 @@ impl Shared {
         let refuser = addresses.of_refuser();
         if let Err(error) = exchange(&refuser, &request, PROBE_TIMEOUT).await {
             let error = with_causes(&error);
-            tracing::debug!(target: targets::TCP_LANE, %peer, error, "cannot deliver a claim");
+            tracing::debug!(%peer, error, "cannot deliver a claim");
         }
     }
 

@@ -26,7 +26,6 @@ use crate::{
         report::{Details, Report, State},
         seeds::{Next, Probed, Search},
     },
-    targets,
     transport::tcp::{
         Arrival, ConfiguredTcp, Connector,
         addresses::PeerAddresses,
@@ -82,7 +81,7 @@ impl ConfiguredTcp {
                     Next::Wait(why) => why,
                 };
                 if why != last_logged {
-                    tracing::info!(target: targets::TCP_DISCOVER, why, "this node has no data and is waiting for its cluster");
+                    tracing::info!(why, "this node has no data and is waiting for its cluster");
                     last_logged = why;
                 }
                 sleep(ROUND_BACKOFF).await;
