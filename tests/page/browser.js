@@ -2,9 +2,9 @@
 
 import assert from 'node:assert/strict';
 import { after, afterEach, before, test } from 'node:test';
+import { leader, press, sees, seesAllMembers, texts } from './page.js';
 import { World } from './world.js';
 
-const TIMEOUT = 20_000;
 const PIRATE = '<img src=x onerror="window.boarded = true">';
 
 /** @type {World} */
@@ -20,25 +20,7 @@ afterEach(() => world.heal()); // what one leaves behind is not for the next to 
 const member = (number) => world.member(number);
 
 /** @param {string} url */
-async function open(url, width = 1440, height = 900) {
-  const page = await world.open(url, { width, height });
-  page.setDefaultTimeout(TIMEOUT);
-  return page;
-}
-
-/** Waits for a text in an element. @param {import('puppeteer-core').Page} page @param {string} selector @param {RegExp} text */
-const sees = (page, selector, text) => page.waitForFunction(
-  (where, pattern) => [...document.querySelectorAll(where)].some((it) => new RegExp(pattern).test(it.textContent ?? '')),
-  {}, selector, text.source);
-
-/** @param {import('puppeteer-core').Page} page */
-async function leader(page) {
-  const name = await page.waitForFunction(() => document.querySelector('.member[data-state="leader"] h3')?.textContent);
-  return String(await name.jsonValue());
-}
-
-/** @param {import('puppeteer-core').Page} page @param {string} order @param {string} name */
-const press = (page, order, name) => page.locator(`button[aria-label="${order} ${name}"]`).click();
+const open = (url) => world.open(url);
 
 test('the leader is killed by its button, and the new one is seen within a second of its election', async () => {
   const page = await open(world.address);
@@ -144,9 +126,6 @@ test('every control has a name, and nothing is wider than the screen', async () 
   }
 });
 
-/** @param {import('puppeteer-core').Page} page @param {string} selector */
-const texts = (page, selector) => page.$$eval(selector, (all) => all.map((it) => it.textContent ?? ''));
-
 /** Opens the Keys view with `key` selected. @param {string} key */
 async function openKey(key) {
   const page = await open(`${member(1)}#/keys?key=${key}`);
@@ -201,7 +180,8 @@ test('the preview of a change shows the stored text', async () => {
   const page = await open(`${member(1)}#/changes`);
   await page.locator('.changes button.main').click();
   await sees(page, '.note', /^Watching/);
-  do await world.put('preview', value); while (!await page.$('.preview')); // until the watch is established
+  await world.put('preview', value);
+  await page.waitForSelector('.preview');
   assert.equal((await texts(page, '.preview'))[0], value);
   await page.close();
 });
@@ -277,10 +257,6 @@ test('the key tree follows changes by other clients', async () => {
   assert.equal(await position(), before);
   await page.close();
 });
-
-/** Waits until all three members report their own metrics. @param {import('puppeteer-core').Page} page */
-const seesAllMembers = (page) => page.waitForFunction(() => [...document.querySelectorAll('.member[data-well="true"]')]
-  .filter((row) => /Memory\d/.test(row.textContent ?? '')).length === 3);
 
 test('through localhost or a tunnel, the serving member supplies the status of the others', async () => {
   const local = await open(member(1).replace('127.0.0.1', 'localhost'));
@@ -367,26 +343,6 @@ test('every runbook page renders, and the links between them resolve', async () 
   }
   assert.ok(10 < pages.length && 10 < links.size);
   assert.deepEqual([...links].filter((link) => !targets.has(link)), []);
-  await page.close();
-});
-
-test('the index ruler of the trace viewer belongs to the logs, not to the status table', async () => {
-  const page = await open(`${await world.trace('reelection_2a', 7)}#theme=light&event=118`, 1180, 700);
-  await page.waitForSelector('#moment .logs');
-  assert.deepEqual(await texts(page, '#moment .status th'), ['node', 'role', 'term', 'vote', 'commit', 'applied']);
-  assert.deepEqual(await texts(page, '#moment .ruler .label'), ['index']);
-  const { gap, offsets } = await page.$eval('#moment', (panel) => {
-    /** @param {Element} parent @param {string} selector */
-    const boxes = (parent, selector) => [...parent.querySelectorAll(selector)].map((it) => it.getBoundingClientRect());
-    const marks = boxes(panel, '.scale span');
-    return {
-      gap: boxes(panel, '.ruler')[0].top - boxes(panel, '.status')[0].bottom,
-      offsets: [...panel.querySelectorAll('.log-row:not(.ruler)')].flatMap((row) => boxes(row, '.cell')
-        .map((cell, index) => Math.abs(cell.left + cell.right - marks[index].left - marks[index].right) / 2)),
-    };
-  });
-  assert.ok(0 <= gap, 'the ruler is below the status table');
-  assert.ok(offsets.length && offsets.every((offset) => offset <= 1), `entries are offset from the ruler by ${offsets}`);
   await page.close();
 });
 

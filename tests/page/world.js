@@ -5,12 +5,14 @@
 import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
+import { mkdtempSync, rmSync } from 'node:fs';
 import { connect, createServer } from 'node:net';
 import { resolve } from 'node:path';
-import { pathToFileURL } from 'node:url';
 import puppeteer from 'puppeteer-core';
 
 const { KONTIKI = 'kontiki', CHROMIUM = 'chromium', PORT = '2379', WORK = '.' } = process.env;
+
+const TIMEOUT = 20_000;
 
 const BROWSER_FLAGS = [
   '--disable-background-networking', '--disable-component-update', '--disable-sync', '--disable-quic',
@@ -20,13 +22,26 @@ const BROWSER_FLAGS = [
 /** @param {string} text */
 const toBase64 = (text) => Buffer.from(text).toString('base64');
 
+export const launch = () => puppeteer.launch({ executablePath: CHROMIUM, args: BROWSER_FLAGS });
+
+/** Runs `kontiki` to its end. @param {string[]} args */
+export async function kontiki(...args) {
+  const [code] = await once(spawn(KONTIKI, args, { stdio: ['ignore', 'ignore', 'inherit'] }), 'exit');
+  assert.equal(code, 0, `kontiki ${args.join(' ')}`);
+}
+
+/** The path of a temporary file. @param {string} name */
+export const scratch = (name) => resolve(WORK, name);
+
 export class World {
   /**
    * @param {import('node:child_process').ChildProcess} dev
    * @param {string} address of the page of `dev`
    * @param {import('puppeteer-core').Browser} browser
+   * @param {string} dataDir
    */
-  constructor(dev, address, browser) {
+  constructor(dev, address, browser, dataDir) {
+    this.dataDir = dataDir;
     this.dev = dev;
     this.address = address;
     this.browser = browser;
@@ -34,8 +49,10 @@ export class World {
     this.complaints = [];
   }
 
-  static async start() {
-    const flags = ['dev', '--base-port', PORT, '--data-dir', `${WORK}/data`];
+  /** @param {string[]} options of `kontiki dev` */
+  static async start(...options) {
+    const dataDir = mkdtempSync(`${WORK}/data-`);
+    const flags = ['dev', '--base-port', PORT, '--data-dir', dataDir, ...options];
     const dev = spawn(KONTIKI, flags, { stdio: ['ignore', 'pipe', 'inherit'] });
     let said = '';
     let address = '';
@@ -48,21 +65,46 @@ export class World {
       });
     });
     assert.ok(address, said);
-    const browser = await puppeteer.launch({ executablePath: CHROMIUM, args: BROWSER_FLAGS });
-    return new World(dev, address, browser);
+    return new World(dev, address, await launch(), dataDir);
   }
 
   /** As a person at a second terminal. @param {string[]} order */
-  async order(...order) {
-    const child = spawn(KONTIKI, ['dev', ...order, '--data-dir', `${WORK}/data`], { stdio: 'inherit' });
-    const [code] = await once(child, 'exit');
-    assert.equal(code, 0, `kontiki dev ${order.join(' ')}`);
+  order(...order) {
+    return kontiki('dev', ...order, '--data-dir', this.dataDir);
   }
 
   async end() {
     await this.browser.close();
     this.dev.kill('SIGTERM');
     if (this.dev.exitCode === null) await once(this.dev, 'exit');
+    rmSync(this.dataDir, { recursive: true });
+  }
+
+  /**
+   * Runs a separate cluster of one member, until the result is disposed of.
+   * @param {string} name
+   */
+  async serve(name) {
+    const url = this.member(4);
+    const peer = `http://127.0.0.1:${Number(new URL(url).port) + 1}`;
+    const server = spawn(KONTIKI, ['serve', '--name', name, '--data-dir', `${this.dataDir}/${name}`,
+      '--listen-client-urls', url.slice(0, -1), '--listen-peer-urls', peer], { stdio: 'ignore' });
+    const exit = once(server, 'exit');
+    while (!await fetch(`${url}readyz`).then(({ ok }) => ok, () => false)) assert.equal(server.exitCode, null);
+    return {
+      url,
+      async [Symbol.asyncDispose]() {
+        server.kill('SIGKILL');
+        await exit;
+      },
+    };
+  }
+
+  /** Closes the pages that a test has left open. */
+  async closePages() {
+    for (const context of this.browser.browserContexts()) {
+      if (context !== this.browser.defaultBrowserContext()) await context.close();
+    }
   }
 
   /** Brings back every server that is in trouble. */
@@ -81,17 +123,35 @@ export class World {
   /**
    * Opens a page in a window of its own: one that is hidden listens to nobody.
    * @param {string} url
-   * @param {{width: number, height: number}} size
+   * @param {{width: number, height: number}} [size]
    */
-  async open(url, size, isDark = false) {
-    const page = await (await this.browser.createBrowserContext()).newPage();
+  async open(url, size = { width: 1440, height: 900 }, isDark = false) {
+    const page = await this.newPage(await this.browser.createBrowserContext());
+    await page.setViewport(size);
+    await page.emulateMediaFeatures([{ name: 'prefers-color-scheme', value: isDark ? 'dark' : 'light' }]);
+    await page.goto(url);
+    return page;
+  }
+
+  /**
+   * Opens a tab in front of `other`. The two share the browser's connections.
+   * @param {import('puppeteer-core').Page} other
+   * @param {string} url
+   */
+  async openTab(other, url) {
+    const page = await this.newPage(other.browserContext());
+    await page.goto(url);
+    return page;
+  }
+
+  /** @param {import('puppeteer-core').BrowserContext} context */
+  async newPage(context) {
+    const page = await context.newPage();
+    page.setDefaultTimeout(TIMEOUT);
     page.on('pageerror', (error) => this.complaints.push(String(error)));
     page.on('console', (message) => {
       if (/Content Security Policy|Trusted/.test(message.text())) this.complaints.push(message.text());
     });
-    await page.setViewport(size);
-    await page.emulateMediaFeatures([{ name: 'prefers-color-scheme', value: isDark ? 'dark' : 'light' }]);
-    await page.goto(url);
     return page;
   }
 
@@ -116,10 +176,10 @@ export class World {
    * @param {unknown} body
    * @returns {Promise<any>}
    */
-  async call(path, body, token = '') {
+  async call(path, body, token = '', number = 1) {
     const request = { method: 'POST', body: JSON.stringify(body), headers: token ? { authorization: token } : {} };
     for (const end = Date.now() + 20_000; ;) {
-      const response = await fetch(`${this.member(1)}v3/${path}`, request);
+      const response = await fetch(`${this.member(number)}v3/${path}`, request);
       const text = await response.text();
       if (response.status === 503 && Date.now() < end) continue;
       assert.equal(response.status, 200, text);
@@ -141,18 +201,6 @@ export class World {
   /** @param {string} key */
   delete(key) {
     return this.call('kv/deleterange', { key: toBase64(key) });
-  }
-
-  /**
-   * Runs a lab of the simulator, and returns the URL of its trace viewer.
-   * @param {string} lab
-   * @param {number} seed
-   */
-  async trace(lab, seed) {
-    const path = resolve(WORK, 'trace.html');
-    const [code] = await once(spawn(KONTIKI, ['labs', lab, '--seed', String(seed), '--picture', path], { stdio: 'ignore' }), 'exit');
-    assert.equal(code, 0, lab);
-    return pathToFileURL(path).href;
   }
 
   /**

@@ -1,6 +1,5 @@
 // The alerts of the Cluster view: what is wrong, what to do, and where the runbook explains it.
 
-import { session } from './api.js';
 import { codeBlock } from './code.js';
 import { el } from './dom.js';
 import { list } from './figures.js';
@@ -67,11 +66,18 @@ const MEMBER_ALERTS = {
   }),
 };
 
+/** @param {string} name @returns {Alert} */
+const downWithoutLeader = (name) => ({
+  title: `${name} is down or unreachable.`,
+  advice: 'Restart it with its existing data directory.',
+  runbook: 'troubleshooting/disaster-recovery/symptoms',
+});
+
 /**
  * @param {Verdict} verdict
  * @returns {Alert[]}
  */
-function activeAlerts({ members, leader, voters, up, limit, isBlind }) {
+function activeAlerts({ members, leader, voters, up, isQuorumLost, limit, isBlind }) {
   if (isBlind) return [];
   /** @type {Alert[]} */
   const alerts = [];
@@ -91,12 +97,19 @@ function activeAlerts({ members, leader, voters, up, limit, isBlind }) {
       advice: 'It still leads, or has writes that the other data nodes lack. Restart or reconnect it. A rebuild discards those writes.',
       runbook: 'operations/two-sites/double-failures',
     });
-  } else if (up < quorum && !leader) {
-    const missing = members.filter((it) => it.listed.role === 'voter' && !it.isWell).map((it) => it.listed.name);
+  } else if (isQuorumLost && up < quorum) {
+    const missing = members.filter(({ listed, state, isWell }) => listed.role === 'voter' && !isWell && state !== 'no-leader');
     alerts.push({
-      title: `Quorum is lost: ${up} of ${voters} voters ${up === 1 ? 'is' : 'are'} reachable, and writes require ${quorum}.`,
-      advice: `Restart ${list(missing, 'or')}. Use disaster recovery only if a quorum cannot be restored.`,
+      title: `Quorum is lost: ${up} of ${voters} voters ${up === 1 ? 'is' : 'are'} available, and writes require ${quorum}.`,
+      advice: `Restart or reconnect ${list(missing.map(({ listed }) => listed.name))}, with the existing data. `
+        + 'No member can be replaced without a quorum. Use disaster recovery only if a quorum cannot be restored.',
       runbook: 'troubleshooting/disaster-recovery/symptoms',
+    });
+  } else if (isQuorumLost) {
+    alerts.push({
+      title: `Quorum is lost: ${up} of ${voters} voters are running, but cannot elect a leader.`,
+      advice: 'Check that the members can reach each other on the peer port.',
+      runbook: 'troubleshooting/network/a-member-is-unreachable-or-partitioned',
     });
   }
   for (const { line, peer, listed, state } of members) {
@@ -106,7 +119,9 @@ function activeAlerts({ members, leader, voters, up, limit, isBlind }) {
     // The command may be pasted into a shell, so an unusual name is replaced by the member ID.
     const argument = /^\w[\w.-]*$/.test(listed.name) ? listed.name : quote(listed.id ?? listed.name);
     for (const [kind, create] of Object.entries(MEMBER_ALERTS)) {
-      if (kind === state || faults.includes(kind)) alerts.push(create(listed.name, argument));
+      if (kind !== state && !faults.includes(kind)) continue;
+      // A replacement needs a leader.
+      alerts.push(kind === 'down' && !leader ? downWithoutLeader(listed.name) : create(listed.name, argument));
     }
   }
   // A member that is not well, or has a fault, has a more specific alert.
@@ -125,8 +140,10 @@ function activeAlerts({ members, leader, voters, up, limit, isBlind }) {
 const quote = (word) => (/^[\w.:/-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 
 export class Alerts {
-  constructor() {
-    /** The displayed alerts by title. @type {Map<string, {item: HTMLElement, command: string}>} */
+  /** @param {string} user the user name for commands, if any */
+  constructor(user) {
+    this.user = user;
+    /** The displayed alerts by title. @type {Map<string, {item: HTMLElement, text: string}>} */
     this.shown = new Map();
     this.list = el('ul', { class: 'troubles', 'aria-live': 'polite' });
     this.empty = el('p', { class: 'empty' }, 'No active alerts.');
@@ -138,7 +155,7 @@ export class Alerts {
   show(verdict) {
     const alerts = activeAlerts(verdict);
     const endpoint = verdict.members.find((it) => it.line && it.listed.urls?.length)?.listed.urls?.[0];
-    const flags = (endpoint ? ` --endpoints ${quote(endpoint)}` : '') + (session.user ? ` --user ${quote(session.user)}` : '');
+    const flags = (endpoint ? ` --endpoints ${quote(endpoint)}` : '') + (this.user ? ` --user ${quote(this.user)}` : '');
     for (const [title, { item }] of this.shown) {
       if (alerts.some((alert) => alert.title === title)) continue;
       item.remove();
@@ -147,13 +164,14 @@ export class Alerts {
     for (const alert of alerts) {
       const command = alert.command ? `kontiki ${alert.command}${flags}` : '';
       const old = this.shown.get(alert.title);
-      if (old?.command === command) continue;
+      const text = alert.advice + command;
+      if (old?.text === text) continue;
       const item = el('li', {}, shape('damaged'), el('div', {},
         el('strong', {}, alert.title), el('p', {}, alert.advice), command && codeBlock(command),
         el('a', { href: `#/runbook/${alert.runbook}` }, 'Open the runbook')));
       if (old) old.item.replaceWith(item);
       else this.list.append(item);
-      this.shown.set(alert.title, { item, command });
+      this.shown.set(alert.title, { item, text });
     }
     this.empty.textContent = verdict.isBlind ? 'Alerts are unavailable until a member responds.' : 'No active alerts.';
     this.empty.hidden = 0 < alerts.length;

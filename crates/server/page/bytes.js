@@ -47,8 +47,11 @@ export function truncate(bytes, max) {
   return bytes.slice(0, end);
 }
 
-/** Characters that are not drawn, look like a space without being one, or reorder the text. */
-export const INVISIBLE = /(?! )[\p{Cc}\p{Cf}\p{Co}\p{Cn}\p{Z}\p{Default_Ignorable_Code_Point}\u2800]/gu;
+/**
+ * Captures characters that are not drawn, look like a space without being one, or reorder the text.
+ * An emoji matches without a capture, because its joiners and selectors are visible as its shape.
+ */
+export const INVISIBLE = /(?=\p{Emoji})\p{RGI_Emoji}|(?! )([\p{Cc}\p{Cf}\p{Co}\p{Cn}\p{Z}\p{Default_Ignorable_Code_Point}\u2800])/gv;
 
 /** Leading, trailing and repeated spaces. */
 const AMBIGUOUS_SPACES = /^ +| {2,}| $/g;
@@ -65,8 +68,10 @@ export function showKey(bytes) {
   const text = asText(bytes);
   if (text === null) return bytes.replace(/[^\x20-\x5b\x5d-\x7e]/g, escapeBytes).replace(AMBIGUOUS_SPACES, escapeBytes);
   // Text that is not normalized looks the same as its normalized form.
-  const hidden = text === text.normalize() ? INVISIBLE : /[^\x20-\x7e]/gu;
-  return text.replace(/\\/g, '\\\\').replace(hidden, (it) => escapeBytes(fromText(it))).replace(AMBIGUOUS_SPACES, escapeBytes);
+  const hidden = text === text.normalize() ? INVISIBLE : /([^\x20-\x7e])/gu;
+  return text.replace(/\\/g, '\\\\')
+    .replace(hidden, (match, character) => (character ? escapeBytes(fromText(character)) : match))
+    .replace(AMBIGUOUS_SPACES, escapeBytes);
 }
 
 /**

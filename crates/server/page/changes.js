@@ -1,16 +1,22 @@
 // What changes, as it happens, or what has changed between two revisions.
 
-import { ConnectionError } from './api.js';
+import { messageOf } from './api.js';
 import { asText, readKey, showKey, truncate } from './bytes.js';
 import { markInvisible } from './code.js';
-import { el } from './dom.js';
+import { el, fill } from './dom.js';
 import { count, things } from './figures.js';
+import { Watch } from './watch.js';
 
 /** @typedef {import('./store.js').Store} Store */
 /** @typedef {import('./store.js').Event} Event */
 
-/** Older ones leave the page: it is no archive. */
-const EVENTS_MAX = 500;
+/** @typedef {{revision: number, kind: string, key: string, preview: string}} Change */
+
+/** The number of changes on a page. */
+const PAGE = 500;
+
+/** Limits the memory of a watch that runs for long. */
+const CHANGES_MAX = 100_000;
 
 const PREVIEW = 200;
 
@@ -18,21 +24,32 @@ export class Changes {
   /** @param {Store} store */
   constructor(store) {
     this.store = store;
-    this.ended = new AbortController();
+    /** @type {Watch | null} */
+    this.watch = null;
+    /** The oldest first. @type {Change[]} */
+    this.changes = [];
+    /** The number of older changes that were discarded. */
+    this.dropped = 0;
+    /** The end of the page in `changes`, or null while the page follows the newest change. @type {number | null} */
+    this.end = null;
+    /** The rows of the page. @type {Map<Change, HTMLElement>} */
+    this.rows = new Map();
     this.prefix = el('input', { id: 'watch-prefix', type: 'search', autocomplete: 'off', spellcheck: 'false', placeholder: 'all keys' });
     this.from = el('input', { id: 'watch-from', inputmode: 'numeric', pattern: '[0-9]*', placeholder: 'now', autocomplete: 'off' });
     this.to = el('input', { id: 'watch-to', inputmode: 'numeric', pattern: '[0-9]*', placeholder: 'no limit', autocomplete: 'off' });
     this.status = el('p', { class: 'note', role: 'status' });
     this.events = el('ol', { class: 'events', 'aria-label': 'Changes, newest first' });
     this.toggle = el('button', { class: 'main' }, 'Watch');
-    this.seen = 0;
-    this.isOn = false;
+    this.newer = el('button', { type: 'button', onclick: () => this.turn(PAGE) }, 'Newer');
+    this.older = el('button', { type: 'button', onclick: () => this.turn(-PAGE) }, 'Older');
+    this.position = el('span', { class: 'empty' });
+    this.pages = el('nav', { class: 'buttons pages', 'aria-label': 'Pages of changes' }, this.newer, this.older, this.position);
     this.element = el('div', { class: 'changes' },
       el('form', {
         class: 'find wide',
         onsubmit: (/** @type {SubmitEvent} */ event) => {
           event.preventDefault();
-          if (this.isOn) this.stop();
+          if (this.watch?.isActive) this.watch.stop();
           else this.start();
         },
       },
@@ -40,85 +57,106 @@ export class Changes {
       el('div', { class: 'short' }, el('label', { for: 'watch-from' }, 'From revision'), this.from),
       el('div', { class: 'short' }, el('label', { for: 'watch-to' }, 'To revision'), this.to),
       this.toggle),
-      this.status, this.events);
-    this.tell();
+      this.status, this.pages, this.events);
+    this.to.addEventListener('input', () => this.to.setCustomValidity(''));
+    this.from.addEventListener('input', () => this.to.setCustomValidity(''));
+    this.draw();
   }
 
-  async start() {
-    this.stop();
-    const { signal } = this.ended = new AbortController();
-    const [from, to] = [Number(this.from.value), Number(this.to.value)];
-    if (to && to < (from || 1)) {
-      this.tell('The end revision must not be lower than the start revision.', true);
+  start() {
+    const from = Number(this.from.value);
+    const to = Number(this.to.value);
+    if (to && to < from) {
+      this.to.setCustomValidity('The end revision must not be lower than the start revision.');
+      this.to.reportValidity();
       return;
     }
-    this.isOn = true;
-    this.seen = 0;
-    this.events.replaceChildren();
-    this.tell();
-    let next = to && !from ? 1 : from;
-    while (!signal.aborted) {
-      try {
-        await this.store.watch(readKey(this.prefix.value), next, signal, (events, revision) => {
-          const wanted = events.filter((event) => !to || event.entry.changed <= to);
-          this.add(wanted);
-          // From here it goes on after a lost connection, so that nothing is missed.
-          next = Math.max(next, revision + 1);
-          if (to && (wanted.length < events.length || (events.length && to <= revision))) this.finish(to);
-          else this.tell();
-        });
-      } catch (error) {
-        if (signal.aborted) return;
-        const text = error instanceof Error ? error.message : String(error);
-        const isLost = error instanceof ConnectionError;
-        this.tell(isLost ? 'Connection lost. The watch will resume from its last revision after reconnecting.' : `The watch failed: ${text}.`, true);
-        if (!isLost) {
-          this.stop();
-          return;
-        }
-      }
-      await new Promise((wake) => { setTimeout(wake, 700); });
-    }
+    this.changes = [];
+    this.dropped = 0;
+    this.end = null;
+    this.watch = new Watch(this.store, { prefix: readKey(this.prefix.value), from, to }, (events) => this.add(events));
+    this.draw();
+    this.update();
   }
 
-  stop() {
-    this.ended.abort();
-    this.isOn = false;
-    this.toggle.textContent = 'Watch';
-  }
-
-  /** @param {number} to */
-  finish(to) {
-    this.stop();
-    this.tell(`${things(this.seen, 'change')} up to revision ${count(to)}.`);
-  }
-
-  /** @param {string} [text] */
-  tell(text, isFault = false) {
-    this.toggle.textContent = this.isOn ? 'Stop' : 'Watch';
-    this.status.dataset.fault = String(isFault);
-    this.status.textContent = text
-      ?? (this.isOn ? `Watching. ${things(this.seen, 'change')} so far.` : 'No active watch. Leave both revisions empty to watch for new changes.');
+  update() {
+    this.watch?.update();
   }
 
   /** @param {Event[]} events */
   add(events) {
-    this.seen += events.length;
-    const rows = events.slice(-EVENTS_MAX).reverse().map(({ isPut, entry, before }) => {
-      const kind = !isPut ? 'deleted' : before ? 'updated' : 'created';
-      return el('li', { 'data-kind': kind },
-        el('span', { class: 'revision' }, count(entry.changed)), el('span', { class: 'kind' }, kind),
-        el('a', { class: 'mono key-name', href: `#/keys?key=${encodeURIComponent(showKey(entry.key))}` }, showKey(entry.key) || '(empty)'),
-        el('span', { class: 'mono preview' }, isPut ? preview(entry.value) : ''));
-    });
-    this.events.prepend(...rows);
-    while (EVENTS_MAX < this.events.childElementCount) this.events.lastElementChild?.remove();
+    for (const { isPut, entry } of events) {
+      const kind = !isPut ? 'deleted' : entry.version === 1 ? 'created' : 'updated';
+      this.changes.push({ revision: entry.changed, kind, key: entry.key, preview: preview(entry.value) });
+    }
+    const { length } = this.changes.splice(0, this.changes.length - CHANGES_MAX);
+    this.dropped += length;
+    if (this.end !== null) this.end = Math.max(1, this.end - length);
+    this.draw();
   }
+
+  /** @param {number} by */
+  turn(by) {
+    const end = (this.end ?? this.changes.length) + by;
+    this.end = end < this.changes.length ? end : null;
+    this.draw();
+  }
+
+  draw() {
+    const { watch, changes, dropped } = this;
+    fill(this.toggle, watch?.isActive ? 'Stop' : 'Watch');
+    for (const input of [this.prefix, this.from, this.to]) input.readOnly = watch?.isActive ?? false;
+    const discarded = dropped ? ` The oldest ${count(dropped)} were discarded; to see them, list the changes up to revision ${changes[0]?.revision}.` : '';
+    fill(this.status, describe(watch, things(dropped + changes.length, 'change')) + discarded);
+    this.status.dataset.fault = String(watch?.state === 'failed' || watch?.state === 'paused');
+
+    const end = this.end ?? changes.length;
+    const start = Math.max(0, end - PAGE);
+    this.pages.hidden = changes.length <= PAGE;
+    this.newer.disabled = end === changes.length;
+    this.older.disabled = start === 0;
+    fill(this.position, `Changes ${count(dropped + start + 1)} to ${count(dropped + end)}, newest first`);
+    this.drawRows(changes.slice(start, end));
+  }
+
+  /** Rows that remain are not touched, so that they keep the focus and the selection. @param {Change[]} page */
+  drawRows(page) {
+    const rows = new Map(page.map((change) => [change, this.rows.get(change) ?? row(change)]));
+    for (const [change, element] of this.rows) if (!rows.has(change)) element.remove();
+    /** @type {HTMLElement | null} */
+    let below = null;
+    for (const element of rows.values()) {
+      if (!element.parentNode) this.events.insertBefore(element, below);
+      below = element;
+    }
+    this.rows = rows;
+  }
+}
+
+/** @param {Watch | null} watch @param {string} changes how many it has received */
+function describe(watch, changes) {
+  if (!watch) return 'No active watch. Leave both revisions empty to watch for new changes.';
+  return {
+    connecting: `Connecting. ${changes} so far.`,
+    watching: `Watching. ${changes} so far.`,
+    paused: `Paused after ${changes}. The watch resumes where it left off when the member is available again.`,
+    stopped: `Stopped after ${changes}.`,
+    finished: `Finished. ${changes} up to revision ${count(watch.to)}.`,
+    failed: `The watch failed after ${changes}: ${messageOf(watch.error)}.`,
+  }[watch.state];
+}
+
+/** @param {Change} change */
+function row({ revision, kind, key, preview }) {
+  return el('li', { 'data-kind': kind },
+    el('span', { class: 'revision' }, count(revision)), el('span', { class: 'kind' }, kind),
+    el('a', { class: 'mono key-name', href: `#/keys?key=${encodeURIComponent(showKey(key))}` }, showKey(key) || '(empty)'),
+    el('span', { class: 'mono preview' }, markInvisible(preview)));
 }
 
 /** The start of a value on one line. @param {string} value */
 function preview(value) {
   const part = truncate(value, PREVIEW);
   const shown = asText(part)?.replace(/\r?\n[ \t]*/g, ' ↵ ') ?? showKey(part);
-  return markInvisible(part.length < value.length ? `${shown} …` : shown);
+  return part.length < value.length ? `${shown} …` : shown;
 }

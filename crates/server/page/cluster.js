@@ -1,7 +1,7 @@
 // What all members say of themselves, as it comes: one stream from each that this browser can reach.
 // The member that served the page relays the status of the others if the browser cannot reach them.
 
-import { ApiError, follow, session } from './api.js';
+import { ApiError, messageOf } from './api.js';
 
 /**
  * A line of `/page/status`.
@@ -99,6 +99,8 @@ export class Source {
     this.error = '';
     /** Why the relay cannot obtain the status of a member that may be healthy. */
     this.obstacle = '';
+    /** What the relay or `kontiki dev` knows of a member that sends nothing. @type {'down' | 'silent' | null} */
+    this.absence = null;
     this.needsLogin = false;
     this.isOpen = false;
     /** @type {{at: number, requests: number, latency: number | null}[]} */
@@ -121,6 +123,7 @@ export class Source {
     this.heardAt = now;
     this.error = '';
     this.obstacle = '';
+    this.absence = null;
     this.needsLogin = false;
     const elapsed = now - this.countedAt;
     if (this.counted && elapsed < 950) return;
@@ -145,11 +148,13 @@ export class Source {
  */
 export class Cluster extends EventTarget {
   /**
+   * @param {import('./session.js').Session} session
    * @param {string} home where this page is from
    * @param {boolean} isMember whether a member is there
    */
-  constructor(home, isMember) {
+  constructor(session, home, isMember) {
     super();
+    this.session = session;
     this.home = home;
     this.isMember = isMember;
     /** @type {Map<string, Source>} */
@@ -161,11 +166,36 @@ export class Cluster extends EventTarget {
     /** Relayed members by ID. @type {Map<string, Source>} */
     this.relayed = new Map();
     this.usesRelay = false;
+    /** Since when no member has reported a leader. @type {number | null} */
+    this.leaderlessSince = null;
     // The content security policy lists the members that existed when the page was loaded.
     document.addEventListener('securitypolicyviolation', ({ effectiveDirective, blockedURI }) => {
       if (effectiveDirective !== 'connect-src') return;
       for (const [base, source] of this.sources) if (`${blockedURI}/`.startsWith(base)) source.ended.abort();
-    });
+    }, { signal: session.signal });
+  }
+
+  /** Whether the first responses since the start are still awaited. */
+  get isConnecting() {
+    const sources = [...this.sources.values()];
+    const own = this.sources.get(this.home);
+    const isAwaited = !sources.length || (own ? [own] : sources).some(({ line, error }) => !line && !error);
+    return !this.isListening || (isAwaited && performance.now() - this.startedAt < SILENCE_MS);
+  }
+
+  /**
+   * Whether the cluster rejects the session. A rejection by another member is not enough, because a
+   * member that has restarted rejects older tokens that the others still accept.
+   */
+  get needsLogin() {
+    const sources = [...this.sources.values()];
+    if (this.sources.get(this.home)?.needsLogin) return true;
+    return !this.isConnecting && sources.some(({ needsLogin }) => needsLogin) && !sources.some(({ isUp }) => isUp);
+  }
+
+  /** Fires `change`. */
+  changed() {
+    this.dispatchEvent(new Event('change'));
   }
 
   /** Listens to its server, and from then on to all that this one names. */
@@ -180,13 +210,14 @@ export class Cluster extends EventTarget {
   stop() {
     this.isListening = false;
     this.relayed.clear();
+    this.leaderlessSince = null;
     for (const source of this.sources.values()) {
       source.ended.abort();
       source.line = null; // what happens meanwhile is not seen, and not told
+      source.error = '';
     }
   }
 
-  /** Listens anew, as somebody else. */
   restart() {
     this.stop();
     this.start();
@@ -194,34 +225,34 @@ export class Cluster extends EventTarget {
 
   /** @param {string} base */
   add(base) {
-    if (this.sources.has(base)) return;
+    const known = this.sources.get(base);
+    if (known) return known;
     const source = new Source(base);
     this.sources.set(base, source);
     if (this.isListening) this.listen(source);
+    return source;
   }
 
   /** @param {Source} source */
   async listen(source) {
     source.ended = new AbortController();
-    const { signal } = source.ended;
+    const signal = AbortSignal.any([source.ended.signal, this.session.signal]);
     while (!signal.aborted) {
       try {
-        const token = session.token;
         const query = this.usesRelay && source.base === this.home ? '?relay' : '';
-        await follow(`${source.base}page/status${query}`, undefined, signal, (line) => {
+        await this.session.follow(`${source.base}page/status${query}`, undefined, signal, (line) => {
           if (line.relayed) this.takeRelayed(line);
           else this.take(source, line);
         });
-        if (token !== session.token) continue;
         source.error = 'the connection was closed';
       } catch (error) {
         if (signal.aborted) break;
-        source.error = error instanceof Error ? error.message : String(error);
+        source.error = messageOf(error);
         source.needsLogin = error instanceof ApiError && error.needsLogin;
       }
       source.isOpen = false;
       if (source.base === this.home) this.relayed.clear();
-      this.dispatchEvent(new Event('change'));
+      this.changed();
       await new Promise((wake) => {
         setTimeout(wake, source.needsLogin ? 5 * RETRY_MS : RETRY_MS);
       });
@@ -239,8 +270,9 @@ export class Cluster extends EventTarget {
       source.isOpen = false;
       source.error = failure.kind === 'unreachable' ? failure.message : '';
       source.obstacle = isDown ? '' : failure.kind === 'unauthorized' ? `${failure.message}; log in again` : failure.message;
+      source.absence = !isDown ? null : failure.kind === 'timeout' ? 'silent' : 'down';
       if (!isDown) source.line = null;
-      this.dispatchEvent(new Event('change'));
+      this.changed();
     }
   }
 
@@ -284,10 +316,12 @@ export class Cluster extends EventTarget {
       this.members = newest.members;
       for (const member of newest.members) this.find(member);
     }
+    const hasLeader = this.lines().some(({ leader }) => leader !== null);
+    this.leaderlessSince = hasLeader ? null : this.leaderlessSince ?? performance.now();
     this.enableRelay();
     // A member may report both directly and through the relay.
     if (this.sourceOf(line.node) === source) this.dispatchEvent(new CustomEvent('line', { detail: { before, line } }));
-    this.dispatchEvent(new Event('change'));
+    this.changed();
   }
 
   /** The line of whoever knows best: the leader of the newest term, or else who has heard of it. */

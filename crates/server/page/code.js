@@ -40,8 +40,8 @@ export function markInvisible(text) {
   const fragment = document.createDocumentFragment();
   let start = 0;
   let markers = 0;
-  for (const { 0: character, index } of text.matchAll(INVISIBLE)) {
-    if (character === '\n' || character === '\t') continue;
+  for (const { 1: character, index } of text.matchAll(INVISIBLE)) {
+    if (!character || character === '\n' || character === '\t') continue;
     if (MARKERS_MAX < ++markers) break;
     const hex = (character.codePointAt(0) ?? 0).toString(16).toUpperCase().padStart(4, '0');
     fragment.append(text.slice(start, index),

@@ -1,6 +1,6 @@
 // What only the page of `kontiki dev` has: the servers as processes, and buttons that give them trouble.
 
-import { ConnectionError, ask } from './api.js';
+import { ConnectionError, messageOf } from './api.js';
 import { el, fill } from './dom.js';
 
 /** @typedef {import('./cluster.js').Cluster} Cluster */
@@ -27,13 +27,9 @@ const ACTIONS = [
 ];
 
 export class Dev {
-  /**
-   * @param {Cluster} cluster
-   * @param {() => void} changed
-   */
-  constructor(cluster, changed) {
+  /** @param {Cluster} cluster */
+  constructor(cluster) {
     this.cluster = cluster;
-    this.changed = changed;
     /** @type {Seat[]} */
     this.seats = [];
     /** Why the last order was not carried out, or why there can be none. */
@@ -42,6 +38,7 @@ export class Dev {
   }
 
   async look() {
+    if (this.cluster.session.signal.aborted) return;
     if (!document.hidden) await this.send('servers');
     setTimeout(() => this.look(), LOOK_MS);
   }
@@ -49,16 +46,16 @@ export class Dev {
   /** @param {string} path @param {unknown} [body] */
   async send(path, body) {
     try {
-      this.seats = await ask(new URL(path, this.cluster.home).href, body);
+      this.seats = await this.cluster.session.ask(new URL(path, this.cluster.home).href, body);
       if (body !== undefined || this.error.startsWith('kontiki dev')) this.error = '';
-      for (const { endpoint } of this.seats) {
-        this.cluster.add(new URL('/', endpoint.includes('://') ? endpoint : `http://${endpoint}`).href);
+      for (const { endpoint, is_running, troubles } of this.seats) {
+        const source = this.cluster.add(new URL('/', endpoint.includes('://') ? endpoint : `http://${endpoint}`).href);
+        source.absence = !is_running ? 'down' : troubles.includes('paused') ? 'silent' : null;
       }
     } catch (error) {
-      const text = error instanceof Error ? error.message : String(error);
-      this.error = error instanceof ConnectionError ? 'kontiki dev has exited, and the cluster has stopped.' : text;
+      this.error = error instanceof ConnectionError ? 'kontiki dev has exited, and the cluster has stopped.' : messageOf(error);
     }
-    this.changed();
+    this.cluster.changed();
   }
 
   /** @param {string} endpoint a URL of a member */

@@ -73,3 +73,25 @@ export function fill(element, ...children) {
     child === is[at] || (typeof child === 'string' && is[at] instanceof Text && is[at].data === child));
   if (!isSame) element.replaceChildren(...now);
 }
+
+/**
+ * Asks before a destructive action. The dialog belongs to `parent`, and so is removed with its view.
+ * @param {Element} parent
+ * @param {{title: string, accept: string, decline: string}} labels
+ * @param {Child[]} children
+ * @returns {Promise<boolean>}
+ */
+export function confirm(parent, { title, accept, decline }, ...children) {
+  const dialog = el('dialog', { 'aria-label': title }, el('h2', {}, title), ...children,
+    el('div', { class: 'buttons' },
+      el('button', { type: 'button', class: 'danger', onclick: () => dialog.close(accept) }, accept),
+      el('button', { type: 'button', autofocus: true, onclick: () => dialog.close() }, decline)));
+  parent.append(dialog);
+  dialog.showModal();
+  return new Promise((resolve) => {
+    dialog.addEventListener('close', () => {
+      dialog.remove();
+      resolve(dialog.returnValue === accept);
+    });
+  });
+}

@@ -3,7 +3,7 @@
 import { Alerts } from './alerts.js';
 import { dress, el, fill } from './dom.js';
 import { bytes, count, duration, list, things, time } from './figures.js';
-import { judge } from './judge.js';
+import { isAway, judge } from './judge.js';
 import { Plot } from './plot.js';
 import { shape } from './shapes.js';
 import { Story } from './story.js';
@@ -16,7 +16,7 @@ import { PLACES, Scale, Strip } from './strip.js';
 export class Glance {
   /**
    * @param {Cluster} cluster
-   * @param {() => import('./dev.js').Dev | null} dev
+   * @param {import('./dev.js').Dev | null} dev
    */
   constructor(cluster, dev) {
     this.dev = dev;
@@ -27,7 +27,7 @@ export class Glance {
     this.rows = new Map();
     this.headline = el('h1');
     this.summary = el('p', { class: 'summary' });
-    this.alerts = new Alerts();
+    this.alerts = new Alerts(cluster.session.user);
     this.badge = el('button', { type: 'button', class: 'badge', hidden: true, onclick: () => this.alerts.element.scrollIntoView() });
     this.notice = el('p', { class: 'notice', role: 'status', hidden: true });
     this.range = el('span', { class: 'range' });
@@ -74,8 +74,8 @@ export class Glance {
       const row = this.rows.get(node) ?? new Row();
       this.rows.set(node, row);
       row.show(member, this.scale, member === leader);
-      this.dev()?.show(member, row.orders);
-      dress(this.element, { 'data-dev': this.dev() !== null });
+      this.dev?.show(member, row.orders);
+      dress(this.element, { 'data-dev': this.dev !== null });
     }
     for (const node of this.rows.keys()) {
       if (!members.some((member) => member.listed.node === node)) this.rows.delete(node);
@@ -85,10 +85,9 @@ export class Glance {
 
   /** Says why less is seen than could be, and what helps. @param {Member[]} members */
   tellBlind(members) {
-    const { cluster } = this;
-    const dev = this.dev();
+    const { cluster, dev } = this;
     const missing = members.filter(({ line, source }) => !line && source?.obstacle);
-    const strange = [...cluster.sources.values()].find((it) => !it.line && it.base.startsWith('https:') && it.error);
+    const strange = [...cluster.sources.values()].find((it) => !it.line && !it.absence && it.base.startsWith('https:') && it.error);
     /** @param {string} url */
     const link = (url) => el('a', { href: url }, url);
     /** @type {import('./dom.js').Child[]} */
@@ -111,25 +110,27 @@ export class Glance {
  * @param {Verdict} verdict
  * @param {Cluster} cluster
  */
-function headline({ members, leader, term, isBlind }, cluster) {
-  const hasFailed = [...cluster.sources.values()].some((source) => source.error);
-  if (isBlind) return hasFailed ? 'Cluster unreachable' : 'Connecting';
+function headline({ members, leader, term, unknown, isQuorumLost, isBlind }, cluster) {
+  if (isBlind) return cluster.isConnecting ? 'Connecting' : 'Cluster unreachable';
+  if (isQuorumLost) return 'No quorum';
   if (leader) return `Leader: ${leader.listed.name}`;
-  if (members.some((member) => member.state === 'candidate')) return `Election in term ${count(term)}`;
+  if (!unknown.length && members.some((member) => member.state === 'candidate')) return `Election in term ${count(term)}`;
   return 'No leader';
 }
 
 /** @param {Verdict} verdict */
-function summary({ members, leader, term, voters, up, unknown, tolerated, limit, isBlind }) {
+function summary({ members, leader, term, voters, up, isQuorumLost, unknown, tolerated, limit, isBlind }) {
   if (isBlind) return members.length ? 'Showing the last known state while reconnecting.' : 'Waiting for a member to respond.';
   const since = leader?.line?.leader_for_ms ?? null;
   const lead = leader ? `Term ${count(term)}${since === null ? '' : `, elected ${duration(since)} ago`}. ` : '';
-  if (unknown.length && leader) return `${lead}The status of ${list(unknown)} is unknown.`;
+  const away = members.filter(({ state }) => isAway(state)).map(({ listed }) => listed.name);
+  if (isQuorumLost && away.length) return `${list(away)} ${away.length === 1 ? 'is' : 'are'} down or unreachable. Writes are unavailable.`;
+  if (unknown.length) return `${lead}The status of ${list(unknown)} is unknown.`;
   // The page may notice a failed member before the leader does.
   const spare = Math.min(up - Math.floor(voters / 2) - 1, tolerated ?? Infinity);
   const cause = limit ? `: ${limit.member.listed.name} ${limit.description}` : '';
   const all = voters === 1 ? 'The only voter is up' : voters === 2 ? 'Both voters are up' : `All ${things(voters, 'voter')} are up`;
-  const tolerance = spare < 0 ? 'Writes are unavailable' : `The cluster ${spare ? `can tolerate ${things(spare, 'failure')}` : 'cannot tolerate a failure'}`;
+  const tolerance = spare < 0 || !leader ? 'Writes are unavailable' : `The cluster ${spare ? `can tolerate ${things(spare, 'failure')}` : 'cannot tolerate a failure'}`;
   return `${lead}${up === voters ? all : `${up} of ${voters} voters ${up === 1 ? 'is' : 'are'} up`}. ${tolerance}${cause}.`;
 }
 

@@ -31,6 +31,7 @@
  * @property {number} term
  * @property {number} voters
  * @property {number} up voters that take part
+ * @property {boolean} isQuorumLost too many voters are away, or they have failed to elect a leader
  * @property {string[]} unknown voters that neither this page nor the leader hears
  * @property {number | null} tolerated failures according to the leader, or null if it does not report them
  * @property {{member: Member, description: string} | null} limit the member and problem that limit them
@@ -57,6 +58,9 @@ const WORDS = {
 
 /** Whether nothing is heard of a member. @param {State} state */
 export const isAway = (state) => state === 'down' || state === 'silent';
+
+/** An election that lasts for this many election timeouts is not going to succeed. */
+const ELECTION_TIMEOUTS_MAX = 10;
 
 const WELL = new Set(['leader', 'follower', 'learner', 'leaving', 'seen', 'candidate', 'starting']);
 
@@ -98,7 +102,13 @@ export function judge(cluster) {
   const tolerated = health?.tolerated ?? null;
   const limiting = members.find((member) => member.listed.node === health?.limit?.node);
   const limit = limiting && health?.limit ? { member: limiting, description: health.limit.description } : null;
-  return { members, leader, term, voters: voters.length, up: up.length, unknown, tolerated, limit, isBlind };
+  const present = voters.filter((member) => !isAway(member.state));
+  const leaderlessMs = cluster.leaderlessSince === null ? 0 : performance.now() - cluster.leaderlessSince;
+  // Voters that this page cannot see may have a quorum of their own. A witness alone cannot.
+  const isStuck = ELECTION_TIMEOUTS_MAX * (lines[0]?.election_timeout_ms ?? Infinity) < leaderlessMs
+    && !voters.some(({ state, listed }) => state === 'unknown' && !listed.is_witness);
+  const isQuorumLost = !isBlind && !leader && (2 * present.length <= voters.length || isStuck);
+  return { members, leader, term, voters: voters.length, up: up.length, isQuorumLost, unknown, tolerated, limit, isBlind };
 }
 
 /**
@@ -115,6 +125,7 @@ function stateOf(listed, { line, peer, isHeard, isSilent, source, leaderNode }) 
       if (peer?.is_full) return 'full';
       return listed.role === 'learner' ? 'learner' : 'seen';
     }
+    if (source?.absence) return source.absence;
     // Nobody is there, or a process or a machine that hangs.
     if (isSilent || source?.line) return source?.error ? 'down' : 'silent';
     return listed.node === leaderNode ? 'seen' : 'unknown';

@@ -13,10 +13,11 @@ export class Keys {
    * @param {() => boolean} canWrite
    */
   constructor(store, canWrite) {
-    this.tree = new Tree(store, (key) => this.value.show(key));
-    this.value = new Value(store, canWrite, (key) => {
-      this.tree.chosen = key;
-      this.tree.refresh(Infinity);
+    /** @type {Tree} */
+    this.tree = new Tree(store, () => this.value.key, (key) => this.value.open(key));
+    this.value = new Value(store, canWrite, {
+      onSelect: () => this.tree.draw(),
+      onWrite: () => this.tree.refresh(Infinity),
     });
     this.prefix = el('input', {
       id: 'prefix', type: 'search', autocomplete: 'off', spellcheck: 'false', placeholder: 'all keys',
@@ -35,13 +36,18 @@ export class Keys {
         el('form', { class: 'find', onsubmit: (/** @type {Event} */ event) => event.preventDefault() },
           el('label', { for: 'prefix' }, 'Key prefix'), this.prefix,
           el('div', { class: 'buttons' }, this.add,
-            el('button', { type: 'button', onclick: () => this.search() }, 'Refresh'))),
+            el('button', { type: 'button', onclick: () => this.refresh() }, 'Refresh'))),
         this.tree.element),
       this.value.element);
   }
 
   search() {
     return this.tree.show(readKey(this.prefix.value));
+  }
+
+  refresh() {
+    this.search();
+    this.value.refresh();
   }
 
   /** The view has come into sight. @param {URLSearchParams} asked */
@@ -51,12 +57,18 @@ export class Keys {
     if (prefix !== null) this.prefix.value = prefix;
     if (!this.wasShown || prefix !== null) this.search();
     this.wasShown = true;
-    if (key !== null) this.value.show(readKey(key));
+    if (key !== null) this.value.open(readKey(key));
   }
 
-  /** @param {number} revision the latest known revision of the store */
-  update(revision) {
-    if (this.element.isConnected) this.tree.follow(revision);
+  /**
+   * @param {number} revision the latest known revision of the store
+   * @param {boolean} isWorking whether reads can succeed
+   */
+  update(revision, isWorking) {
+    if (this.element.isConnected && isWorking) {
+      this.tree.follow(revision);
+      this.value.follow(revision);
+    }
     this.add.hidden = !this.canWrite();
     this.value.update();
   }

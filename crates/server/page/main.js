@@ -1,116 +1,109 @@
-// The page as a whole: its views, and the server that it talks to.
+// The page as a whole: the current session, and the view that the address names.
 
-import { session } from './api.js';
-import { Changes } from './changes.js';
-import { Cluster } from './cluster.js';
-import { Dev } from './dev.js';
 import { dress, el, fill } from './dom.js';
-import { Glance } from './glance.js';
-import { Keys } from './keys.js';
-import { logOut, loginForm } from './login.js';
+import { loginForm } from './login.js';
 import { Runbook } from './runbook.js';
-import { Store } from './store.js';
+import { Session } from './session.js';
+import { Workspace } from './workspace.js';
 
 /** Whether `kontiki dev` has served this page, and not a member. */
 const isDev = document.querySelector('meta[name="served-by"]')?.getAttribute('content') === 'dev';
 const home = new URL('.', location.href.split('#')[0]).href;
-const cluster = new Cluster(home, !isDev);
-/** The server that is asked for keys: the own one, or on the page of `dev` one that answers. */
-let asked = home;
-function base() {
-  if (isDev && !cluster.sources.get(asked)?.isUp) {
-    asked = [...cluster.sources.values()].find((source) => source.isUp)?.base ?? asked;
-  }
-  return asked;
-}
-const own = () => cluster.sources.get(base()) ?? null;
-const store = new Store(base);
-const canWrite = () => own()?.line?.can_write ?? false;
 
-/** @type {Dev | null} */
-let dev = null;
-const glance = new Glance(cluster, () => dev);
-const keys = new Keys(store, canWrite);
-const changes = new Changes(store);
-const runbook = new Runbook(home);
-
-/** @type {{path: string, name: string, element: HTMLElement, enter?: (rest: string, asked: URLSearchParams) => void}[]} */
-const views = [
-  { path: '', name: 'Cluster', element: glance.element },
-  { path: 'keys', name: 'Keys', element: keys.element, enter: (_, asked) => keys.enter(asked) },
-  { path: 'changes', name: 'Changes', element: changes.element },
-  { path: 'runbook', name: 'Runbook', element: runbook.element, enter: (rest) => runbook.enter(rest) },
-];
+const VIEWS = { '': 'Cluster', keys: 'Keys', changes: 'Changes', runbook: 'Runbook' };
+const LOGIN_REQUIRED = 'This cluster requires authentication.';
 
 /** @param {string} id */
 const place = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
-const [main, nav, connection] = [place('main'), place('views'), place('connection')];
-const links = views.map(({ path, name }) => el('a', { href: `#/${path}` }, name));
-fill(nav, ...links);
+const main = place('main');
+const connection = place('connection');
+const links = new Map(Object.entries(VIEWS).map(([path, name]) => [path, el('a', { href: `#/${path}` }, name)]));
+fill(place('views'), ...links.values());
+const logOut = el('button', { type: 'button', class: 'quiet', onclick: () => begin(new Session(), LOGIN_REQUIRED) }, 'Log out');
 
-const login = loginForm(base, () => {
-  cluster.restart();
+/** The runbook is public, so it outlives the sessions. */
+const runbook = new Runbook(home);
+/** The login form, while it replaces the views. @type {HTMLElement | null} */
+let login = null;
+let isPlanned = false;
+let workspace = open(new Session(), []);
+
+/** @param {Session} session @param {Iterable<string>} known */
+function open(session, known) {
+  return new Workspace(session, { home, isDev, known }, { onChange: plan, onRejected: requireLogin });
+}
+
+/**
+ * Ends the current session, and discards all its data and streams. Every change of user goes through here.
+ * @param {Session} session the next one
+ * @param {string} [loginReason] shows the login form, with this text
+ */
+function begin(session, loginReason) {
+  const previous = workspace;
+  previous.session.end();
+  // The address may name one of the previous user's keys.
+  if (previous.session.user) history.replaceState(null, '', location.href.replace(/(#[^?]*)\?.*/, '$1'));
+  workspace = open(session, previous.cluster.sources.keys());
+  login = loginReason ? loginForm(workspace.gateway, loginReason, begin) : null;
   show();
-});
-const leave = el('button', { type: 'button', class: 'quiet', onclick: () => {
-  logOut();
-  changes.stop();
-  location.reload(); // what this user has seen goes with him
-} }, 'Log out');
+  update();
+}
 
-/** Whether somebody has to log in before there is anything to see. */
-const isLocked = () => [...cluster.sources.values()].some((source) => source.needsLogin)
-  && ![...cluster.sources.values()].some((source) => source.isUp);
+function requireLogin() {
+  if (!login) begin(new Session(), workspace.session.user ? 'Your session has ended. Log in again.' : LOGIN_REQUIRED);
+}
 
 /** Shows the view that the address names. */
 function show() {
-  const [path = '', query = ''] = location.hash.replace(/^#\/?/, '').split('?');
-  const [name = '', ...rest] = path.split('/');
-  const view = views.find((it) => it.path === name) ?? views[0];
-  if (!view) return;
-  views.forEach((it, at) => dress(links[at] ?? nav, { 'aria-current': it === view ? 'page' : null }));
-  document.title = view.path ? `${view.name} · Kontiki` : 'Kontiki';
-  if (isLocked() && view.path !== 'runbook') {
+  const [route = '', query = ''] = location.hash.replace(/^#\/?/, '').split('?');
+  const [first = '', ...rest] = route.split('/');
+  const path = links.has(first) ? first : '';
+  for (const [target, link] of links) dress(link, { 'aria-current': target === path ? 'page' : null });
+  document.title = path ? `${links.get(path)?.textContent} · Kontiki` : 'Kontiki';
+  const { warning, keys, changes, glance } = workspace;
+  if (path === 'runbook') {
+    fill(main, runbook.element);
+    runbook.enter(rest.join('/'));
+  } else if (login) {
     fill(main, login);
-    return;
+  } else if (path === 'keys') {
+    fill(main, warning, keys.element);
+    keys.enter(new URLSearchParams(query));
+  } else if (path === 'changes') {
+    fill(main, warning, changes.element);
+  } else {
+    fill(main, glance.element);
   }
-  fill(main, view.element);
-  view.enter?.(rest.join('/'), new URLSearchParams(query));
 }
 
-/** Many changes come at once, and one picture shows them all. */
-let isPlanned = false;
-let wasLocked = false;
+/** Ends the session at once if it was rejected. Other changes come in bursts, and share one frame. */
 function plan() {
+  const { cluster, gateway } = workspace;
+  if (cluster.needsLogin) requireLogin();
+  else if (login && gateway.serving?.isUp) begin(new Session()); // authentication was disabled
   if (isPlanned) return;
   isPlanned = true;
   requestAnimationFrame(() => {
     isPlanned = false;
-    glance.update();
-    const source = own();
-    keys.update(source?.line?.store.revision ?? 0);
-    const isUp = source?.isUp && source.line;
-    fill(connection, ...(isUp ? [`${source.line?.name}${session.user ? ` as ${session.user}` : ''}`]
-      : [isLocked() ? 'Not logged in' : source?.error ? 'Disconnected' : 'Connecting']),
-    session.token && leave);
-    connection.dataset.lost = String(!isUp && !isLocked() && Boolean(source?.error));
-    if (isLocked() !== wasLocked) {
-      wasLocked = isLocked();
-      if (wasLocked) logOut();
-      show();
-    }
+    update();
   });
 }
 
-cluster.addEventListener('change', plan);
-setInterval(plan, 1000);
-window.addEventListener('hashchange', show);
+function update() {
+  workspace.update();
+  const { session: { user }, gateway: { serving }, cluster } = workspace;
+  const name = serving?.isUp ? serving.line?.name : undefined;
+  const isLost = !login && name === undefined && !cluster.isConnecting;
+  const state = login ? 'Not logged in' : isLost ? 'Disconnected' : 'Connecting';
+  fill(connection, name === undefined ? state : `${name}${user ? ` as ${user}` : ''}`, user !== '' && logOut);
+  connection.dataset.lost = String(isLost);
+}
 
-// A page that nobody sees costs no server anything.
-document.addEventListener('visibilitychange', () => {
-  if (document.hidden) cluster.stop();
-  else cluster.restart();
+// The fragment of the address selects the view, so this link must not change it.
+document.querySelector('.skip')?.addEventListener('click', (event) => {
+  event.preventDefault();
+  main.focus();
 });
-if (isDev) dev = new Dev(cluster, plan);
-if (!document.hidden) cluster.start();
+window.addEventListener('hashchange', show);
+setInterval(plan, 1000);
 show();

@@ -2,6 +2,7 @@
 
 import { el, fill } from './dom.js';
 import { elements } from './markdown.js';
+import { Task } from './task.js';
 
 /** Lists the embedded pages. */
 const INDEX = 'operations.md';
@@ -17,24 +18,41 @@ export class Runbook {
     this.files = new Map();
     /** The paths that the index lists. @type {string[]} */
     this.pages = [];
-    this.route = '';
+    /** @type {Task<{route: string, path: string, markdown: string}>} */
+    this.opening = new Task(() => this.draw());
+    this.prefetch().catch(() => {}); // a missing page is requested again when it is opened
+  }
+
+  /** Loads all pages now, because the server may be down when they are needed. */
+  async prefetch() {
+    await this.loadIndex();
+    for (const path of this.pages) await this.load(path);
+  }
+
+  async loadIndex() {
+    const index = await this.load(INDEX);
+    if (!this.pages.length) this.drawContents(index);
   }
 
   /** @param {string} route `SECTION/PAGE`, optionally followed by `/HEADING` */
-  async enter(route) {
-    this.route = route;
-    const [section, page, anchor] = route.split('/');
-    let path = `manual/${section}/${page}.md`;
-    let markdown;
-    try {
-      if (!this.pages.length) this.drawContents(await this.load(INDEX));
-      if (!this.pages.includes(path)) path = INDEX;
-      markdown = await this.load(path);
-    } catch {
-      if (route === this.route) fill(this.text, el('p', { class: 'empty' }, 'Cannot load the runbook from this server. The same pages are in the docs directory of the source code.'));
+  enter(route) {
+    this.opening.run(async () => {
+      await this.loadIndex();
+      const [section, page] = route.split('/');
+      const path = this.pages.find((known) => known === `manual/${section}/${page}.md`) ?? INDEX;
+      return { route, path, markdown: await this.load(path) };
+    });
+  }
+
+  draw() {
+    const { value, isPending } = this.opening;
+    if (!value) {
+      fill(this.text, el('p', { class: 'empty' }, isPending ? 'Loading…'
+        : 'Cannot load the runbook from this server. The same pages are in the docs directory of the source code.'));
       return;
     }
-    if (route !== this.route) return;
+    const { route, path, markdown } = value;
+    const [section, page, anchor] = route.split('/');
     fill(this.text, ...elements(markdown, (href) => this.resolve(href, path)));
     for (const link of this.contents.querySelectorAll('a')) {
       link.ariaCurrent = link.hash === `#/runbook/${section}/${page}` ? 'page' : null;
@@ -51,7 +69,7 @@ export class Runbook {
   async load(path) {
     const known = this.files.get(path);
     if (known !== undefined) return known;
-    const response = await fetch(new URL(path, this.base));
+    const response = await fetch(new URL(path, this.base), { priority: 'low' });
     if (!response.ok) throw new Error(response.statusText);
     const text = await response.text();
     this.files.set(path, text);

@@ -1,7 +1,8 @@
 // Keys and values of the cluster, a page at a time.
 
-import { ApiError, ask, follow } from './api.js';
+import { ApiError, isDenied } from './api.js';
 import { endOf, fromBase64, toBase64 } from './bytes.js';
+import { Task } from './task.js';
 
 /**
  * A key with its value at some revision.
@@ -14,7 +15,9 @@ import { endOf, fromBase64, toBase64 } from './bytes.js';
  * @property {string} lease its id, or nothing
  */
 
-/** @typedef {{isPut: boolean, entry: Entry, before: Entry | null}} Event */
+/** @typedef {{isPut: boolean, entry: Entry}} Event */
+
+/** @typedef {{start: string, end: string}} Range excludes `end`, which is `\0` if there is no limit */
 
 /** How many keys are asked for at a time. */
 const PAGE = 200;
@@ -35,41 +38,72 @@ function entry(kv) {
 }
 
 export class Store {
-  /** @param {() => string} base where the server is that is asked */
-  constructor(base) {
-    this.base = base;
+  /** @param {import('./gateway.js').Gateway} gateway */
+  constructor(gateway) {
+    this.gateway = gateway;
+    /** What the user may read, in order, once a listing has been denied. @type {Range[] | null} */
+    this.readable = null;
   }
 
   /**
-   * @param {string} path
-   * @param {unknown} body
-   */
-  call(path, body) {
-    return ask(`${this.base()}v3/${path}`, body);
-  }
-
-  /**
-   * Keys from `from` on that begin with `prefix`, without their values.
+   * A page of the keys from `from` on that begin with `prefix` and that the user may read.
    * @param {string} prefix
    * @param {string} from
    */
   async keys(prefix, from) {
-    const answer = await this.call('kv/range', {
-      key: toBase64(from || '\0'), range_end: toBase64(endOf(prefix)), limit: PAGE, keys_only: true,
-    });
-    /** @type {string[]} */
-    const keys = (answer.kvs ?? []).map((/** @type {{key: string}} */ kv) => fromBase64(kv.key));
-    return { keys, isMore: answer.more === true, revision: Number(answer.header?.revision ?? 0) };
+    const wanted = { start: from || '\0', end: endOf(prefix) };
+    try {
+      return await this.#list(wanted);
+    } catch (error) {
+      if (!isDenied(error)) throw error;
+      // The server rejects a range unless the user may read all of it.
+      this.readable = await this.#permissions();
+      return this.#list(wanted);
+    }
+  }
+
+  /** @param {Range} wanted */
+  async #list(wanted) {
+    const page = { keys: /** @type {string[]} */ ([]), isMore: false, revision: Infinity };
+    let { start } = wanted;
+    for (const range of this.readable ?? [wanted]) {
+      if (start < range.start) start = range.start;
+      const end = isBefore(range.end, wanted.end) && range.end !== '\0' ? range.end : wanted.end;
+      if (!isBefore(start, end)) continue;
+      const answer = await this.gateway.call('kv/range', { key: toBase64(start), range_end: toBase64(end), limit: PAGE, keys_only: true });
+      for (const { key } of answer.kvs ?? []) page.keys.push(fromBase64(key));
+      page.revision = Math.min(page.revision, Number(answer.header?.revision ?? 0));
+      page.isMore = answer.more === true;
+      if (page.isMore || end === wanted.end) break;
+      start = end; // ranges may overlap
+    }
+    return page;
+  }
+
+  /** The ranges that the user's roles may read, in order. */
+  async #permissions() {
+    const { roles = [] } = await this.gateway.call('auth/user/get', { name: this.gateway.session.user });
+    /** @type {Range[]} */
+    const ranges = [];
+    for (const role of roles) {
+      const { perm = [] } = await this.gateway.call('auth/role/get', { role });
+      for (const { permType, key = '', range_end } of perm) {
+        const start = fromBase64(key);
+        if (permType !== 'WRITE') ranges.push({ start, end: range_end ? fromBase64(range_end) : `${start}\0` });
+      }
+    }
+    return ranges.sort((left, right) => (left.start < right.start ? -1 : 1));
   }
 
   /**
    * A key as it is, or as it was at a revision.
    * @param {string} key
-   * @param {number} [revision]
+   * @param {AbortSignal} signal
+   * @param {{revision?: number, keys_only?: boolean}} [options]
    * @returns {Promise<Entry | null>}
    */
-  async get(key, revision = 0) {
-    const answer = await this.call('kv/range', { key: toBase64(key), revision });
+  async get(key, signal, options) {
+    const answer = await this.gateway.call('kv/range', { key: toBase64(key), ...options }, signal);
     return answer.kvs?.length ? entry(answer.kvs[0]) : null;
   }
 
@@ -81,7 +115,7 @@ export class Store {
    * @param {Entry | null} last
    */
   async put(key, value, last) {
-    const answer = await this.call('kv/txn', {
+    const answer = await this.gateway.call('kv/txn', {
       compare: [{ key: toBase64(key), target: 'MOD', mod_revision: last?.changed ?? 0 }],
       success: [{ request_put: { key: toBase64(key), value: toBase64(value), lease: last?.lease || 0 } }],
     });
@@ -93,7 +127,7 @@ export class Store {
    * @param {Entry} last
    */
   async delete(last) {
-    const answer = await this.call('kv/txn', {
+    const answer = await this.gateway.call('kv/txn', {
       compare: [{ key: toBase64(last.key), target: 'MOD', mod_revision: last.changed }],
       success: [{ request_delete_range: { key: toBase64(last.key) } }],
     });
@@ -105,37 +139,37 @@ export class Store {
    * @param {string} id
    */
   async timeLeft(id) {
-    const answer = await this.call('lease/timetolive', { ID: id });
+    const answer = await this.gateway.call('lease/timetolive', { ID: id });
     return { left: Number(answer.TTL ?? 0), granted: Number(answer.grantedTTL ?? 0) };
   }
 
   /**
-   * Hands over events of keys that begin with `prefix`, from a revision on if one is given. Returns when
-   * the server ends it.
+   * Watches the keys that begin with `prefix`. Returns when the server ends the stream.
    * @param {string} prefix
-   * @param {number} from
+   * @param {number} from the first revision, or 0 for the next one
    * @param {AbortSignal} signal
-   * @param {(events: Event[], revision: number) => void} take gets none when the watch has begun
+   * @param {(events: Event[], revision: number) => void} take all events up to `revision` have been
+   *   passed. It is also called without events, when the watch starts and when it has caught up.
    */
   async watch(prefix, from, signal, take) {
-    const create_request = {
-      key: toBase64(prefix || '\0'), range_end: toBase64(endOf(prefix)), start_revision: from, prev_kv: true,
-    };
-    await follow(`${this.base()}v3/watch`, { create_request }, signal, ({ result }) => {
+    const create_request = { key: toBase64(prefix || '\0'), range_end: toBase64(endOf(prefix)), start_revision: from };
+    await this.gateway.stream('watch', [{ create_request }, { progress_request: {} }], signal, ({ result }) => {
       if (result.canceled) {
         const compacted = Number(result.compact_revision ?? 0);
         throw new ApiError(compacted
           ? `revisions before ${compacted} have been compacted; start at revision ${compacted} or later`
           : result.cancel_reason ?? 'the server canceled the watch', 0);
       }
-      take((result.events ?? []).map((/** @type {any} */ event) => ({
-        isPut: event.type !== 'DELETE',
-        entry: entry(event.kv),
-        before: event.prev_kv ? entry(event.prev_kv) : null,
-      })), Number(result.header?.revision ?? 0));
+      /** @type {Event[]} */
+      const events = (result.events ?? []).map((/** @type {any} */ event) => ({ isPut: event.type !== 'DELETE', entry: entry(event.kv) }));
+      // The first response has the current revision, although the history is still to come.
+      take(events, result.created && from ? from - 1 : events.at(-1)?.entry.changed ?? Number(result.header?.revision ?? 0));
     });
   }
 }
+
+/** Whether `key` comes before the end of a range. @param {string} key @param {string} end */
+const isBefore = (key, end) => end === '\0' || key < end;
 
 /**
  * The part of a key up to its next slash. One at the beginning belongs to what follows.
@@ -165,33 +199,18 @@ export class Folder {
     this.isDone = false;
     /** When the range after the last child was read. */
     this.revision = 0;
-    this.error = '';
     /** Where the next page begins. */
     this.next = prefix;
-    /** @type {Promise<void> | null} */
-    this.loading = null;
+    /** @type {Task<void>} */
+    this.reading = new Task();
   }
 
   /** Reads the next page, if there is one. A folder in it costs no more than that, however much it holds. */
   more() {
-    this.loading ??= this.read().finally(() => {
-      this.loading = null;
+    if (this.reading.isPending || this.isDone) return this.reading.settled;
+    return this.reading.run(async () => {
+      this.merge(this.next, await this.store.keys(this.prefix, this.next));
     });
-    return this.loading;
-  }
-
-  async read() {
-    if (this.isDone) return;
-    let page;
-    try {
-      page = await this.store.keys(this.prefix, this.next);
-      this.error = '';
-    } catch (error) {
-      const why = error instanceof Error ? error.message : String(error);
-      this.error = /permission denied/.test(why) ? 'Permission denied; enter a longer key prefix' : `${why}; click to retry`;
-      return;
-    }
-    this.merge(this.next, page);
   }
 
   /**
@@ -212,10 +231,7 @@ export class Folder {
       }
     };
     // After a failure the children remain outdated, so the tree tries again.
-    this.loading ??= read().catch(() => {}).finally(() => {
-      this.loading = null;
-    });
-    return this.loading;
+    return this.reading.isPending ? this.reading.settled : this.reading.run(read);
   }
 
   /**

@@ -1,5 +1,6 @@
 // The keys as a tree. Only the rows that are seen are in the page, and only what comes near is read.
 
+import { isTransient, messageOf } from './api.js';
 import { showKey } from './bytes.js';
 import { dress, el, fill } from './dom.js';
 import { Folder } from './store.js';
@@ -19,9 +20,10 @@ const REFRESH_MS = 500;
 export class Tree {
   /**
    * @param {Store} store
+   * @param {() => string | null} chosen the key that is open
    * @param {(key: string) => void} choose
    */
-  constructor(store, choose) {
+  constructor(store, chosen, choose) {
     this.store = store;
     this.choose = choose;
     this.root = new Folder(store, '');
@@ -29,7 +31,7 @@ export class Tree {
     this.rows = [];
     /** The row that the keyboard is at. */
     this.at = 0;
-    this.chosen = '';
+    this.chosen = chosen;
     /** The earliest time for the next refresh. */
     this.refreshAt = 0;
     this.space = el('div', { class: 'space', role: 'none' });
@@ -49,6 +51,7 @@ export class Tree {
 
   /** Shows the keys that begin with `prefix`. @param {string} prefix */
   async show(prefix) {
+    this.store.readable = null; // the user's permissions may have changed
     this.root = new Folder(this.store, prefix);
     this.root.isOpen = true;
     this.rows = [];
@@ -68,9 +71,17 @@ export class Tree {
     const start = performance.now();
     if (start < this.refreshAt) return;
     this.refreshAt = Infinity;
-    const hasRead = await this.refresh(revision);
+    const hasRead = this.retry() || await this.refresh(revision);
     const end = performance.now();
     this.refreshAt = hasRead ? end + Math.max(REFRESH_MS, end - start) : 0;
+  }
+
+  /** Requests the pages again that an outage has kept from loading. Returns whether there were any. */
+  retry() {
+    const failed = this.rows.filter(({ child, parent }) => !child && isTransient(parent.reading.error));
+    for (const { parent } of failed) parent.reading.reset();
+    if (failed.length) this.draw();
+    return 0 < failed.length;
   }
 
   /**
@@ -88,7 +99,7 @@ export class Tree {
     }
     let hasRead = false;
     for (const [folder, children] of folders) {
-      await folder.loading;
+      await folder.reading.settled;
       const indexes = children.map((child) => folder.children.indexOf(child)).filter((at) => 0 <= at);
       const showsEnd = folder.isDone && folder.children.at(-1) === children.at(-1);
       if (!children.some((child) => child.revision < revision) && !(showsEnd && folder.revision < revision)) continue;
@@ -143,19 +154,24 @@ export class Tree {
     for (let at = first; at < last; at += 1) {
       const row = this.rows[at];
       if (!row) continue;
-      if (!row.child && !row.parent.error) this.fetch(row.parent);
+      if (!row.child && row.parent.reading.state !== 'failed') this.fetch(row.parent);
       shown.push(this.drawn(row, at));
     }
-    if (!this.rows.length) shown.push(el('p', { class: 'empty none' }, this.root.prefix ? 'No keys match this prefix.' : 'The store is empty.'));
+    if (!this.rows.length) shown.push(el('p', { class: 'empty none' }, this.emptyText()));
     // One that is the same stays: it may be where a button of the mouse was pressed.
     fill(this.space, ...shown);
     const isThere = first <= this.at && this.at < last;
     dress(this.element, { 'aria-activedescendant': isThere ? `row-${this.at}` : null });
   }
 
+  emptyText() {
+    if (this.store.readable) return 'No keys that you may read.';
+    return this.root.prefix ? 'No keys match this prefix.' : 'The store is empty.';
+  }
+
   /** @param {Folder} folder */
   fetch(folder) {
-    if (folder.loading) return;
+    if (folder.reading.isPending) return;
     folder.more().then(() => this.lay());
   }
 
@@ -169,13 +185,14 @@ export class Tree {
   /** @param {Row} row @param {number} at */
   made({ depth, parent, child }, at) {
     const folder = child?.folder ?? null;
-    const text = child ? showKey(child.name) || '(exact match)' : parent.error || 'Loading…';
+    const error = parent.reading.state === 'failed' && `Cannot list keys: ${messageOf(parent.reading.error)}; click to retry`;
+    const text = child ? showKey(child.name) || '(exact match)' : error || 'Loading…';
     const made = el('div', {
       class: 'row', id: `row-${at}`, role: 'treeitem', 'aria-level': depth + 1,
       'aria-expanded': folder ? String(folder.isOpen) : null,
-      'aria-selected': String(child !== null && !folder && child.path === this.chosen),
-      'data-at': at === this.at, 'data-kind': folder ? 'folder' : child ? 'key' : parent.error ? 'error' : 'reading',
-      'data-unnamed': child?.name === '', title: child ? showKey(child.path) : null,
+      'aria-selected': String(child !== null && !folder && child.path === this.chosen()),
+      'data-at': at === this.at, 'data-kind': folder ? 'folder' : child ? 'key' : error ? 'error' : 'reading',
+      'data-unnamed': child?.name === '', title: child ? showKey(child.path) : error,
     }, text);
     made.style.top = `${at * ROW_HEIGHT}px`;
     made.style.paddingLeft = `${depth * 16 + 24}px`;
@@ -187,11 +204,10 @@ export class Tree {
     const row = this.rows[at];
     if (!row) return;
     if (!row.child) {
-      row.parent.error = '';
+      if (!row.parent.reading.isPending) row.parent.reading.reset();
     } else if (row.child.folder) {
       row.child.folder.isOpen = !row.child.folder.isOpen;
     } else {
-      this.chosen = row.child.path;
       this.choose(row.child.path);
     }
     this.lay();

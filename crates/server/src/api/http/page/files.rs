@@ -72,6 +72,7 @@ const FILES: &[(&str, &str)] = files![
     "dom.js",
     "editor.js",
     "figures.js",
+    "gateway.js",
     "glance.js",
     "json.js",
     "judge.js",
@@ -81,12 +82,16 @@ const FILES: &[(&str, &str)] = files![
     "markdown.js",
     "plot.js",
     "runbook.js",
+    "session.js",
     "shapes.js",
     "store.js",
     "story.js",
     "strip.js",
+    "task.js",
     "tree.js",
     "value.js",
+    "watch.js",
+    "workspace.js",
 ];
 
 /// Returns the web UI asset at `path`, which has no leading slash.
