@@ -271,7 +271,21 @@ function drawRows(ctx, view, first, last) {
 }
 
 /**
- * @param {View} view
+ * All text that the timeline draws for an event, including the state in its node's header.
+ * @param {Pick<View, "run" | "layout">} view
+ * @param {number} i
+ */
+export function drawnWords(view, i) {
+  const event = view.run.events[i];
+  const sign = event.event === "failure" ? "✕" : (signOf(event) ?? "");
+  const spans = view.run.spans.get(event.node) ?? [];
+  const span = spans[lastUpTo(spans, i)];
+  const state = span?.event === i ? stateTexts(span)[0] : "";
+  return [seconds(event.at), `${sign} ${rowWords(view, i)}${lossWords(view, i)}`, state];
+}
+
+/**
+ * @param {Pick<View, "run">} view
  * @param {number} i
  */
 function rowWords({ run }, i) {
@@ -281,7 +295,7 @@ function rowWords({ run }, i) {
 
 /**
  * To whom a message is lost, of those to whom it is sent.
- * @param {View} view
+ * @param {Pick<View, "run" | "layout">} view
  * @param {number} i
  */
 function lossWords({ run, layout }, i) {
@@ -420,6 +434,11 @@ const SIGNS = {
   commit: "✓",
 };
 
+/** @param {TraceEvent} event */
+function signOf(event) {
+  return event.event === "role" && event.role === "leader" ? "★" : SIGNS[event.event];
+}
+
 /**
  * @param {CanvasRenderingContext2D} ctx
  * @param {TraceEvent} event
@@ -427,7 +446,7 @@ const SIGNS = {
  * @param {number} y
  */
 function drawSign(ctx, event, x, y) {
-  const sign = event.event === "role" && event.role === "leader" ? "★" : SIGNS[event.event];
+  const sign = signOf(event);
   if (!sign) {
     ctx.fillStyle = colours.quiet;
     ctx.beginPath();
@@ -447,6 +466,16 @@ export function stateWord({ life, role }) {
   if (life === "new") return "not started";
   if (life === "gone") return "disk lost";
   return life === "up" ? role : life;
+}
+
+/**
+ * The texts for a node's header, the longest first.
+ * @param {{ life: string, role: string, term: number }} span
+ */
+function stateTexts(span) {
+  if (span.life !== "up") return [stateWord(span)];
+  const texts = [`${span.role}, term ${span.term}`, `term ${span.term}`, `${span.term}`];
+  return texts.map((text) => (span.role === "leader" ? `★ ${text}` : text));
 }
 
 /**
@@ -474,9 +503,7 @@ function drawHeader(ctx, { run, width }, event) {
     const isLeader = span.life === "up" && span.role === "leader";
     ctx.font = isLeader ? BOLD : FONT;
     ctx.fillStyle = isLeader ? colours[`term-${span.term % HUES}`] : colours.quiet;
-    const word = stateWord(span);
-    const texts = span.life === "up" ? [`${word}, term ${span.term}`, `term ${span.term}`, `${span.term}`] : [word];
-    const marked = texts.map((text) => (isLeader ? `★ ${text}` : text));
+    const marked = stateTexts(span);
     // Where many stand side by side there is room for the term at most.
     const room = (width - TIMES) / run.nodes.length - 4;
     const fitting = marked.find((text) => ctx.measureText(text).width < room);

@@ -8,6 +8,7 @@
  * @typedef {object} NodeState
  * @property {"new" | "up" | "paused" | "down" | "gone"} life
  * @property {string} role
+ * @property {boolean} isRoleInferred from a write, before the trace has reported it
  * @property {number} term
  * @property {number | null} vote
  * @property {number | null} leader
@@ -39,6 +40,7 @@ const termOf = (id) => Number(id.slice(id.indexOf("@") + 1));
 const newNode = () => ({
   life: "new",
   role: "",
+  isRoleInferred: false,
   term: 0,
   vote: null,
   leader: null,
@@ -61,6 +63,7 @@ function openLog(node, event) {
   const runs = /** @type {string[]} */ (event.runs);
   node.life = "up";
   node.role = "follower";
+  node.isRoleInferred = false;
   node.term = event.term;
   node.vote = event.vote;
   node.leader = null;
@@ -94,6 +97,13 @@ function writeLog(node, event) {
     node.durable = Math.min(node.durable, event.first - 1);
   }
   if (event.term !== undefined) {
+    if (node.term < event.term) {
+      // The trace reports the new role after this write, but the old one has ended with its term.
+      const role = event.vote === event.node ? "candidate" : "follower";
+      node.isRoleInferred ||= role !== node.role;
+      node.role = role;
+      node.leader = null;
+    }
     node.term = event.term;
     node.vote = event.vote;
   }
@@ -117,6 +127,7 @@ const CHANGES = {
   },
   role: (node, event) => {
     node.role = event.role;
+    node.isRoleInferred = false;
     node.leader = event.leader;
     if (node.term !== event.term) node.vote = null;
     node.term = event.term;
@@ -292,10 +303,12 @@ export class Run {
     if (event.event === "write" && node.term === event.term && node.vote === event.vote) {
       event.term = undefined; // written once more, beside something else
     }
+    const { isRoleInferred } = node;
     change(node, event);
     const spans = /** @type {Span[]} */ (this.spans.get(event.node));
     const { life, role, term, away } = spans[spans.length - 1];
-    if (event.event === "role" && role === event.role && term === event.term && !event.leader) {
+    const isKnown = role === event.role && term === event.term && !isRoleInferred;
+    if (event.event === "role" && isKnown && !event.leader) {
       this.isRoutine[i] = 1; // as its log has said, or it has lost sight of its leader
     }
     if (life !== node.life || role !== node.role || term !== node.term) {
@@ -400,6 +413,20 @@ export function lastUpTo(items, event) {
     else high = middle;
   }
   return low - 1;
+}
+
+/**
+ * Splits the file that `--trace` writes into its runs. Throws if it is not such a file.
+ * @param {string} text
+ */
+export function splitRuns(text) {
+  const traces = text.trim().split(/\r?\n(?=\{"run":)/);
+  for (const trace of traces) {
+    const [head] = parse(trace);
+    if (typeof head?.run !== "string") throw new Error("it does not start with the header of a run");
+    if (head.version !== 1) throw new Error(`its format version ${head.version} is not supported`);
+  }
+  return traces;
 }
 
 /**

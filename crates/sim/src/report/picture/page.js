@@ -1,8 +1,8 @@
 // The page: which run is shown, which event is looked at, and what keys and pointers do.
 
-import { HEADER, draw, drawOverview, laneAt, readColours, remarkLines } from "./draw.js";
+import { HEADER, draw, drawOverview, drawnWords, laneAt, readColours, remarkLines } from "./draw.js";
 import { Layout } from "./layout.js";
-import { Run } from "./model.js";
+import { Run, splitRuns } from "./model.js";
 import { momentWords, showMoment } from "./panel.js";
 import { seconds, sentence } from "./words.js";
 
@@ -39,8 +39,12 @@ const verdict = byId("verdict", HTMLButtonElement);
 const runs = byId("runs", HTMLSelectElement);
 const legend = byId("legend", HTMLDialogElement);
 const problem = byId("problem", HTMLElement);
+const file = byId("file", HTMLInputElement);
 
-const traces = [...document.querySelectorAll('script[type="application/x-ndjson"]')];
+/** The text of each run, from this page or from a file that was opened. */
+let traces = [...document.querySelectorAll('script[type="application/x-ndjson"]')].map(
+  (script) => script.textContent ?? "",
+);
 const asked = new URLSearchParams(location.hash.slice(1));
 
 let run = new Run("");
@@ -155,23 +159,39 @@ function jump(events, by) {
 }
 
 function find() {
-  const wanted = search.value.trim().toLowerCase();
-  found = wanted ? [...layout.shown].filter((event) => haystack(event).includes(wanted)) : [];
+  const wanted = searchable(search.value);
+  /** @param {string[]} labels */
+  const isMatch = (labels) => labels.some((label) => searchable(label).includes(wanted));
+  found = wanted ? [...layout.shown].filter((event) => isMatch(timelineLabels(event))) : [];
+  // The side panel also shows the results of events that the timeline leaves out.
+  if (wanted && !found.length) {
+    found = [...run.events.keys()].filter((event) => isMatch(panelLabels(event)));
+  }
   foundSet = new Set(found);
   tellMatches();
   redraw();
 }
 
+/** @param {string} text */
+function searchable(text) {
+  return text.trim().replace(/\s+/g, " ").toLowerCase();
+}
+
 /** @param {number} i */
-function haystack(i) {
+function timelineLabels(i) {
   const event = run.events[i];
-  let text = sentence(event);
-  if (event.event === "write" && event.terms) {
-    event.terms.forEach((/** @type {number} */ term, /** @type {number} */ at) => {
-      text += ` ${run.contents.get(`${event.first + at}@${term}`) ?? ""}`;
-    });
-  }
-  return text.toLowerCase();
+  const terms = /** @type {number[]} */ ((event.event === "write" && event.terms) || []);
+  const entries = terms.map((term, at) => `${event.first + at}@${term}`);
+  const contents = entries.map((entry) => `${entry} ${run.contents.get(entry) ?? ""}`);
+  return [sentence(event), ...drawnWords({ run, layout }, i), ...contents];
+}
+
+/** @param {number} i */
+function panelLabels(i) {
+  const { time, text } = momentWords(run, i);
+  const { node } = run.events[i];
+  const disk = node && run.at(i).get(node)?.disk;
+  return [...timelineLabels(i), time, text, disk ? `disk: ${disk}` : ""];
 }
 
 function tellMatches() {
@@ -188,7 +208,7 @@ function magnify(by) {
 
 /** @param {number} index */
 function show(index) {
-  run = new Run(traces[index]?.textContent ?? "");
+  run = new Run(traces[index] ?? "");
   selected = -1;
   scroller.scrollTop = 0;
   search.value = "";
@@ -341,8 +361,9 @@ byId("theme", HTMLButtonElement).addEventListener("click", () => {
 
 /** The runs of this page by name, with a sign at those that failed. */
 function listRuns() {
+  runs.replaceChildren();
   for (const trace of traces) {
-    const text = (trace.textContent ?? "").trim();
+    const text = trace.trim();
     const head = JSON.parse(text.slice(0, text.indexOf("\n") >>> 0) || "{}");
     const lastLine = text.slice(text.lastIndexOf("\n") + 1);
     const hasFailed = lastLine.includes('"event":"failure"');
@@ -351,6 +372,28 @@ function listRuns() {
   }
   runs.hidden = traces.length < 2;
 }
+
+/** Replaces the runs with those of a trace file. @param {File | undefined} chosen */
+async function openTrace(chosen) {
+  if (!chosen) return;
+  try {
+    const opened = splitRuns(await chosen.text());
+    for (const trace of opened) new Run(trace); // throws for malformed events, before anything is replaced
+    traces = opened;
+  } catch (error) {
+    const cause = error instanceof Error ? error.message : error;
+    problem.textContent = `Cannot open ${chosen.name}: ${cause}. Choose a file that --trace has written.`;
+    problem.hidden = false;
+    return;
+  }
+  listRuns();
+  show(runs.selectedIndex);
+}
+byId("open", HTMLButtonElement).addEventListener("click", () => file.click());
+file.addEventListener("change", async () => {
+  await openTrace(file.files?.[0]);
+  file.value = ""; // the same file can be opened again
+});
 
 // Inside of another page there is less room, and somebody there explains what is looked at.
 document.documentElement.classList.toggle("framed", window.parent !== window);
