@@ -108,6 +108,19 @@ test('a limited user finds exactly the keys that it may read', async () => {
   await sees(page, '.tree', /^No keys that you may read/);
 });
 
+test('a key disappears from the page after its permission is revoked', async () => {
+  const perm = { key: btoa('lent') };
+  await put('lent', 'borrowed');
+  await call('auth/role/grant', { name: 'app', perm });
+  const page = await world.open(`${world.member(1)}#/keys?key=lent`);
+  await logIn(page, APP);
+  await sees(page, 'pre.content', /^borrowed$/);
+  await call('auth/role/revoke', { role: 'app', ...perm });
+  await put('lent', 'returned');
+  await sees(page, '.value', /^lentCannot read the key: permission denied\.$/);
+  await page.waitForFunction(() => ![...document.querySelectorAll('.row')].some((row) => row.textContent === 'lent'));
+});
+
 test('a denied watch reports the cause without the gRPC prefix', async () => {
   const page = await world.open(world.member(1));
   await logIn(page, APP);

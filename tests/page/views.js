@@ -132,6 +132,30 @@ test('an update at the compaction revision is labeled as an update', async () =>
   assert.deepEqual(await texts(page, '.kind'), ['updated']);
 });
 
+test('a quiet watch resumes after a compaction of other changes', async () => {
+  const page = await world.open(world.member(1));
+  await watch(page, { prefix: 'quiet/' });
+  await sees(page, '.changes .note', /^Watching/);
+  await page.evaluate(() => {
+    const { fetch } = window;
+    window.fetch = (url, request) => {
+      if (String(url).endsWith('/v3/watch')) window.resumedAt = JSON.parse(request.body.split('\n')[0]).create_request.start_revision;
+      return fetch(url, request);
+    };
+  });
+  await world.put('other', '');
+  const revision = await putAt('other', '');
+  // The first renewal learns the revision, and the second one shows that it has.
+  await page.waitForFunction(() => window.resumedAt);
+  await world.put('other', '');
+  await page.waitForFunction((compacted) => compacted <= window.resumedAt, {}, revision);
+  await world.call('kv/compaction', { revision });
+  await world.openTab(page, 'about:blank');
+  await world.put('quiet/key', 'while hidden');
+  await page.bringToFront();
+  await sees(page, '.preview', /^while hidden$/);
+});
+
 test('composed emoji are shown as they are, but a stray joiner is not', async () => {
   const emoji = '👩‍💻❤️1️⃣🏴󠁧󠁢󠁳󠁣󠁴󠁿';
   const key = `emoji/${emoji}a\u200d`;

@@ -1,6 +1,6 @@
 // One key: its value as text, JSON or hex, what it was before, and how to change it.
 
-import { ApiError, isTransient, messageOf } from './api.js';
+import { ApiError, isDenied, isTransient, messageOf } from './api.js';
 import { asHex, asText, fromText, readKey, showKey, truncate } from './bytes.js';
 import { markInvisible } from './code.js';
 import { diff } from './diff.js';
@@ -96,15 +96,15 @@ export class Value {
   }
 
   /**
-   * Repeats a read that an outage has failed, and checks whether the value is still current. It is not
-   * replaced, because the user may be reading it.
+   * Repeats a read that an outage has failed, and checks whether the value is still current and
+   * permitted. An outdated value is not replaced, because the user may be reading it.
    * @param {number} revision the latest known revision of the store
    */
   follow(revision) {
     const { key, reading, checking, checked } = this;
     const at = performance.now();
     if (key === null || this.editor || this.writing.isPending || at < checked.at + CHECK_MS) return;
-    if (isTransient(reading.error)) {
+    if (isTransient(reading.error) || isDenied(checking.error)) {
       this.checked = { revision: 0, at };
       this.load(key);
     } else if (reading.state === 'done' && !checking.isPending && !checking.value

@@ -8,12 +8,19 @@ import { Task } from './task.js';
 
 const RETRY_MS = 700;
 
+/**
+ * A stream without events is renewed at this interval while other keys change. Otherwise, compaction
+ * would pass the revision from which it resumes.
+ */
+const RENEW_MS = 5000;
+
 export class Watch {
   /** @type {Task<void>} */
   #stream = new Task(() => this.#onStream());
   /** The member of the stream, and whether it had reached the last revision when the stream was opened. */
   #route = '';
   #retryAt = 0;
+  #renewAt = Infinity;
 
   /**
    * @param {import('./store.js').Store} store
@@ -53,11 +60,19 @@ export class Watch {
       this.#close(gateway.cluster.isConnecting ? 'connecting' : 'paused');
       return;
     }
+    const latest = serving.line.store.revision;
+    const now = performance.now();
     // A stream reports its progress only once. If no event marks the end of the range, a new stream does.
-    const route = `${serving.base} ${0 < this.to && this.to <= serving.line.store.revision}`;
-    if (this.#stream.isPending ? route === this.#route : performance.now() < this.#retryAt) return;
+    const route = `${serving.base} ${0 < this.to && this.to <= latest}`;
+    const isStale = this.#renewAt < now && this.next <= latest;
+    if (this.#stream.isPending ? route === this.#route && !isStale : now < this.#retryAt) return;
     this.#route = route;
-    this.#stream.run((signal) => this.store.watch(this.prefix, this.next, signal, (events, revision) => this.#take(events, revision)));
+    this.#renewAt = Infinity;
+    this.#stream.run((signal) => this.store.watch(this.prefix, this.next, signal, (events, revision) => {
+      // A stream that is still reading history must not be interrupted.
+      if (latest <= revision) this.#renewAt = performance.now() + RENEW_MS;
+      this.#take(events, revision);
+    }));
   }
 
   /** @param {Event[]} events @param {number} revision */
@@ -70,7 +85,7 @@ export class Watch {
 
   #onStream() {
     const { state, error } = this.#stream;
-    if (state === 'idle') return;
+    if (state === 'idle' || (state === 'pending' && this.state === 'watching')) return;
     this.state = state === 'failed' && !isTransient(error) ? 'failed' : 'connecting';
     this.#retryAt = performance.now() + RETRY_MS;
     this.onChange([]);
