@@ -74,10 +74,9 @@ pub use error::{EtcdDataError, RecoverError, RepairError, ServerFault, ShutdownE
 pub use kontiki::unstable::lifecycle::join;
 pub use kontiki::with_causes;
 pub use kontiki_tls as tls;
-/// For `kontiki serve`, which configures its allocator before it reads its flags. It is not a stable
-/// API.
+/// For `kontiki serve`, which configures its allocator. It is not a stable API.
 #[doc(hidden)]
-pub use memory::detection::detected_hard_limit;
+pub use memory::{allocator::register_allocator, detection::detected_hard_limit};
 pub use proto::API_VERSION;
 pub use server::{
     RunningServer, Server,

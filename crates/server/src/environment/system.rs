@@ -1,7 +1,7 @@
 //! The production environment: tokio and the operating system.
 
 use std::{
-    fs, hint,
+    fs,
     num::NonZero,
     os::unix::fs::FileExt as _,
     sync::Arc,
@@ -14,8 +14,9 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::{runtime::Handle, task, time};
 
 use super::{BoxFuture, Completion, Env, Environment, blocking::BlockingPool};
+use crate::memory::allocator;
 
-/// A tenth of the time for which mimalloc retains freed memory.
+/// A tenth of the time for which the allocator of `kontiki serve` retains freed memory.
 const ALLOCATOR_WAIT: Duration = Duration::from_millis(100);
 
 /// Enough to reach the memory in `/proc/self/status`, even after a long list of groups.
@@ -85,10 +86,7 @@ impl Environment for System {
 
     fn wait_for_allocator(&self) {
         thread::sleep(ALLOCATOR_WAIT);
-        // mimalloc purges when a thread exits that has allocated something.
-        if let Ok(thread) = thread::Builder::new().spawn(|| drop(hint::black_box(Box::new(0)))) {
-            drop(thread.join());
-        }
+        allocator::purge();
     }
 }
 
@@ -101,9 +99,7 @@ fn unreclaimable_bytes(status: &str) -> Option<u64> {
     };
     // Locked pages stay resident after they are freed, unless the allocator unmaps them. The size of
     // the process is then only its peak.
-    if field("RssAnon:") <= field("VmLck:")
-        && std::env::var_os("MIMALLOC_DISALLOW_ARENA_ALLOC").is_none()
-    {
+    if field("RssAnon:") <= field("VmLck:") && !allocator::unmaps_freed_memory() {
         return None;
     }
     let others: u64 = ["RssShmem:", "VmSwap:", "VmPTE:"].into_iter().filter_map(field).sum();

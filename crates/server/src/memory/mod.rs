@@ -17,13 +17,14 @@
 //!
 //! - Without a measurement, the upper bounds apply, and the holes that deleted keys leave are not
 //!   counted. This is the case on macOS, in an embedded server with an explicit limit and without
-//!   `owns_process`, and with `--memory-mlock` from 2 GiB or beside `MIMALLOC_PURGE_DELAY`.
+//!   `owns_process`, and with `--memory-mlock` above 1 GiB.
 //! - The kernel's socket buffers and the connections to `--listen-metrics-urls` are not charged.
 //! - A hash or the first scan of a backup delays compaction. If the data is replaced meanwhile, the
 //!   member can be blocked although its peers have the same limit.
 //! - After a resize, open connections keep their limits. The limits per user, the Raft and store
 //!   queues and the allocator's settings change only at the next start.
 
+pub(crate) mod allocator;
 pub(crate) mod clients;
 mod data;
 mod deletion;
