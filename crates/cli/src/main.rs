@@ -78,9 +78,6 @@ fn parse_and_run() -> Result<(), Failure> {
     let mut settings = None;
     if args.first().is_some_and(|command| command == "serve") {
         platform::disable_huge_pages();
-        serve::shorten_retention(|| {
-            serve::Settings::preview(program, &args[1..], &serve::environment())
-        });
         let gathered = serve::Settings::gather(program, &args[1..], &serve::environment());
         let gathered = settings.insert(gathered.map_err(Failure::usage)?);
         args.splice(1.., gathered.arguments());

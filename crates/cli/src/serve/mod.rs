@@ -46,7 +46,6 @@ use crate::{
 
 pub(crate) use args::ServeArgs;
 pub(crate) use check::check_if_requested;
-pub(crate) use free_memory::shorten_retention;
 pub(crate) use preflight::{PreflightArgs, preflight};
 pub(crate) use settings::{Settings, environment};
 
@@ -71,6 +70,8 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
         }
         password => password?,
     };
+    let retention = free_memory::start(options.memory_limit_bytes, args.locks_memory())
+        .map_err(Failure::new)?;
     if args.locks_memory() {
         memory_lock::lock();
     }
@@ -78,7 +79,7 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
     let audit = if args.witness { None } else { args.audit.start(&config.name)? };
     options.audit_log = audit.as_ref().map(|(log, _)| log.clone());
     metrics::install();
-    let runtime = runtime::build(args.threads()).map_err(Failure::new)?;
+    let runtime = runtime::build(args.threads(), retention).map_err(Failure::new)?;
     let outcome = runtime.block_on(async {
         let parent = args.stops_with_stdin().then(Faults::default);
         options.faults.clone_from(&parent);
@@ -125,7 +126,6 @@ async fn start<T>(
         }
     };
     supervisor::notify_ready();
-    tokio::spawn(free_memory::purge_periodically());
     Ok(Some(server))
 }
 

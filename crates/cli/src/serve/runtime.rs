@@ -13,7 +13,7 @@ use std::{
 
 use tokio::runtime::{Builder, Runtime};
 
-use super::free_memory;
+use super::free_memory::Retention;
 use crate::platform;
 
 /// More threads gain little, because writes are ordered and applied by one thread each.
@@ -29,12 +29,12 @@ const SHORT_KEEP_ALIVE: Duration = Duration::from_millis(250);
 
 /// Builds a runtime with `threads` workers. Its blocking threads have a lower priority, so that long
 /// reads do not delay the log, the state machine or the network.
-pub(super) fn build(threads: Option<usize>) -> io::Result<Runtime> {
+pub(super) fn build(threads: Option<usize>, retention: Retention) -> io::Result<Runtime> {
     let cpus = thread::available_parallelism().map_or(1, NonZero::get);
     let threads = threads.unwrap_or_else(|| default_threads(cpus));
     let mut builder =
         if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
-    if !free_memory::is_retention_short() {
+    if retention == Retention::Long {
         return start(builder, threads);
     }
     builder.thread_keep_alive(SHORT_KEEP_ALIVE);
@@ -93,7 +93,7 @@ mod tests {
     fn only_blocking_threads_have_a_lower_priority() {
         let niceness = || rustix::process::nice(0).unwrap();
         for threads in [1, 3] {
-            let runtime = build(Some(threads)).unwrap();
+            let runtime = build(Some(threads), Retention::Long).unwrap();
             let worker = runtime.block_on(runtime.spawn(async move { niceness() })).unwrap();
             let blocking = runtime.block_on(runtime.spawn_blocking(niceness)).unwrap();
             assert_eq!([worker, blocking], [niceness(), (niceness() + BLOCKING_NICENESS).min(19)]);

@@ -144,20 +144,6 @@ impl Settings {
         if self.rejections.is_empty() { Ok(()) } else { Err(self.rejections.join("\n")) }
     }
 
-    /// Like [`gather`](Self::gather), but returns no settings instead of failing, or of reading a
-    /// configuration from a pipe, which can be read only once.
-    pub(crate) fn preview(program: Program, args: &[OsString], variables: &Variables) -> Self {
-        let command = ServeArgs::augment_args(Command::new("serve"));
-        let mut given = Self::default();
-        given.read_flags(&command, program, args);
-        given.read_variables(&command, variables);
-        let file = given.value("config-file").filter(|path| !path.is_empty());
-        if file.is_some_and(|path| !PathBuf::from(path).is_file()) {
-            return Self::default();
-        }
-        Self::gather(program, args, variables).unwrap_or_default()
-    }
-
     /// The arguments of `serve`.
     pub(crate) fn arguments(&self) -> Vec<OsString> {
         self.unknown.iter().cloned().chain(self.known.iter().map(Setting::argument)).collect()
