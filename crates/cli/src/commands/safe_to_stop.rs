@@ -28,9 +28,6 @@ Examples:
 /// The backoff between two checks of `--wait`.
 const BACKOFF: Duration = Duration::from_millis(500);
 
-const OLDER_MEMBER: &str =
-    "A member runs an older version, so some links and disks could not be checked.";
-
 #[derive(Args, Debug)]
 pub(crate) struct SafeToStopArgs {
     /// Name or ID of the member (default: every member)
@@ -167,7 +164,6 @@ fn address(endpoint: &str) -> &str {
 
 fn report(answer: &Answer, format: Format, stdout: &mut dyn io::Write) -> Result<(), Failure> {
     let subject = answer.member.as_deref().unwrap_or("any one member");
-    let has_older_member = answer.assessment.as_ref().is_some_and(|it| it.has_older_member);
     let (verdict, reason, result) = match &answer.verdict {
         Verdict::Safe => ("safe", None, Ok(())),
         Verdict::Unsafe(why) => {
@@ -185,14 +181,10 @@ fn report(answer: &Answer, format: Format, stdout: &mut dyn io::Write) -> Result
             "verdict": verdict,
             "reason": reason,
             "tolerated_failures": answer.assessment.as_ref().and_then(|it| it.tolerated_failures),
-            "has_older_member": has_older_member,
         });
         writeln!(stdout, "{object}")?;
     } else if result.is_ok() {
         writeln!(stdout, "It is safe to stop {subject}.")?;
-        if has_older_member {
-            writeln!(stdout, "{OLDER_MEMBER}")?;
-        }
     }
     result
 }

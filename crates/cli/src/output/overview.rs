@@ -22,7 +22,7 @@ const GAP: &str = "  ";
 #[derive(Debug)]
 pub(crate) struct Observed<'a> {
     pub(crate) status: &'a StatusResponse,
-    /// `None` if the request has failed, as it does with an older version.
+    /// `None` if the request has failed, as it does with etcd.
     pub(crate) health: Option<HealthResponse>,
 }
 
@@ -164,8 +164,7 @@ impl Overview<'_> {
         let reported = own_view.or(self.health()).and_then(|view| view.member(id));
         let slowness = reported.and_then(|member| member.slowness.as_ref());
         let reported = reported.map_or(&[][..], |member| &member.problems);
-        let assessed = reported.iter().filter(|it| !it.is_unassessed());
-        let mut problems: Vec<String> = assessed.chain(slowness).map(describe).collect();
+        let mut problems: Vec<String> = reported.iter().chain(slowness).map(describe).collect();
         if !reported.iter().any(HealthProblem::is_unreachable) {
             let silence = match self.redundancy.witness(id) {
                 Some(witness) if self.redundancy.is_leader && !witness.is_active => {
@@ -199,14 +198,11 @@ impl Overview<'_> {
             leader => format!("its leader is {}", self.short_name(leader)),
         }];
         if let Some(view) = &member.health {
-            // The server cannot tell whether it reaches a member of an older version.
-            let is_missing = |it: &HealthProblem| it.is_unreachable() || it.is_unassessed();
             let others = view.members.iter().filter(|peer| peer.id != member.id());
-            let reached = others.clone().filter(|peer| !peer.problems.iter().any(is_missing));
-            let lost = others.filter(|it| it.problems.iter().any(HealthProblem::is_unreachable));
-            let reached: Vec<String> = reached.map(|peer| self.short_name(peer.id)).collect();
-            let lost: Vec<String> = lost.map(|peer| self.short_name(peer.id)).collect();
-            for (verb, names) in [("reaches", reached), ("cannot reach", lost)] {
+            let (lost, reached): (Vec<_>, Vec<_>) =
+                others.partition(|peer| peer.problems.iter().any(HealthProblem::is_unreachable));
+            for (verb, group) in [("reaches", reached), ("cannot reach", lost)] {
+                let names: Vec<_> = group.iter().map(|peer| self.short_name(peer.id)).collect();
                 peers.extend((!names.is_empty()).then(|| format!("{verb} {}", names.join(", "))));
             }
         }

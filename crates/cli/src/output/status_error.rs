@@ -4,8 +4,6 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StatusError<'a> {
     LogCorrupt,
-    StoreLost,
-    DiskFull,
     /// An alarm of any member, such as `NOSPACE`.
     Alarm {
         member: u64,
@@ -20,12 +18,7 @@ impl<'a> StatusError<'a> {
             let (member, name) = rest.trim_end().split_once(" alarm:")?;
             Some(Self::Alarm { member: member.parse().ok()?, name })
         });
-        let phrases = [
-            ("of the log are damaged", Self::LogCorrupt),
-            ("the store was lost", Self::StoreLost),
-            ("disk full or quota exceeded", Self::DiskFull),
-        ];
-        let known = phrases.into_iter().find(|(phrase, _)| error.contains(phrase));
-        alarm.or(known.map(|(_, known)| known)).unwrap_or(Self::Other)
+        let is_log_corrupt = error.contains("of the log are damaged");
+        alarm.unwrap_or(if is_log_corrupt { Self::LogCorrupt } else { Self::Other })
     }
 }

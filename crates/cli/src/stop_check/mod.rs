@@ -1,10 +1,7 @@
 //! Decides whether a member can stop without interrupting the cluster, for `safe-to-stop` and for the
 //! Helm chart's hook.
 //!
-//! The servers decide that from their health reports. Version 0.1.2 sends no reports, so while a
-//! data node runs it, [`probing`] checks each voter directly.
-
-mod probing;
+//! The servers decide that from their health reports.
 
 use std::time::Duration;
 
@@ -20,6 +17,9 @@ use crate::{
     client::{Connection, describe},
     failure::Failure,
 };
+
+const NO_REPORTS: &str = "a member reports no health, so it runs etcd, or Kontiki 0.1.2 or earlier; \
+    upgrade Kontiki to 0.1.5 first, with the `safe-to-stop` of that release";
 
 /// A member that has responded.
 #[derive(Debug)]
@@ -44,8 +44,6 @@ pub(crate) struct Assessment {
     pub(crate) members: Vec<Assessed>,
     /// How many voters may fail now, or -1 without a usable quorum, if the servers report it.
     pub(crate) tolerated_failures: Option<i64>,
-    /// Whether a member runs a version that does not report its links and its disk.
-    pub(crate) has_older_member: bool,
 }
 
 #[derive(Debug)]
@@ -81,15 +79,9 @@ impl Server {
         self.status.leader != 0 && self.status.leader == self.id()
     }
 
-    /// Returns `None` if the server's version does not report health.
-    async fn health(&self, timeout: Duration) -> Result<Option<HealthResponse>, Failure> {
-        let request = async {
-            match self.connection().health(StatusRequest {}).await {
-                Err(status) if status.code() == Code::Unimplemented => Ok(None),
-                response => response.map(Some),
-            }
-        };
-        timed(timeout, request).await
+    async fn health(&self, timeout: Duration) -> Result<HealthResponse, Failure> {
+        let request = async { if_complete(self.connection().health(StatusRequest {}).await) };
+        timed(timeout, request).await?.ok_or_else(|| Failure::new(NO_REPORTS))
     }
 }
 
@@ -106,20 +98,16 @@ pub(crate) async fn assess(servers: &[Server], timeout: Duration) -> Result<Asse
     // The leader of the latest term knows the most. Any other member sees fewer usable voters.
     let rank = |it: &&Server| (it.status.leader != 0, it.status.raft_term, it.is_leader());
     let best = servers.iter().max_by_key(rank).ok_or_else(|| Failure::new("no member responds"))?;
-    match best.health(timeout).await? {
-        Some(health) if !best.is_leader() || !health.members.iter().any(is_older_data_voter) => {
-            Ok(from_reports(&health))
-        }
-        _ if best.is_leader() => probing::assess(best, servers, timeout).await,
-        _ => Err(Failure::new(
-            "no leader responds, and this member's version does not report the cluster's health",
-        )),
-    }
+    Ok(from_reports(&best.health(timeout).await?))
 }
 
-/// Whether the leader knows only that the member has recently replicated its log.
-fn is_older_data_voter(member: &MemberHealth) -> bool {
-    member.is_voter && !member.is_witness && member.is_partly_known && member.problems.is_empty()
+/// Returns `None` if a member sends no reports. Its disk and links are then unknown.
+fn if_complete(response: Result<HealthResponse, Status>) -> Result<Option<HealthResponse>, Status> {
+    match response {
+        Err(status) if status.code() == Code::Unimplemented => Ok(None),
+        Ok(health) if health.members.iter().any(|member| member.is_partly_known) => Ok(None),
+        response => response.map(Some),
+    }
 }
 
 fn from_reports(health: &HealthResponse) -> Assessment {
@@ -143,9 +131,6 @@ fn from_reports(health: &HealthResponse) -> Assessment {
     Assessment {
         members: health.members.iter().map(assessed).collect(),
         tolerated_failures: health.tolerated_failures,
-        has_older_member: health.members.iter().any(|member| {
-            member.is_partly_known || member.problems.iter().any(|it| it.is_unassessed())
-        }),
     }
 }
 
@@ -166,5 +151,21 @@ async fn timed<T>(
     match time::timeout(timeout, request).await {
         Ok(response) => response.map_err(|status| Failure::new(describe(&status))),
         Err(_) => Err(Failure::new(format!("request timed out after {timeout:?}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_is_assessed_only_if_every_member_reports_its_health() {
+        let mut health = HealthResponse::default();
+        health.members = vec![MemberHealth::default(); 3];
+        assert!(if_complete(Ok(health.clone())).unwrap().is_some());
+        health.members[2].is_partly_known = true;
+        assert_eq!(if_complete(Ok(health)).unwrap(), None);
+        assert_eq!(if_complete(Err(Status::unimplemented(""))).unwrap(), None);
+        assert!(if_complete(Err(Status::permission_denied(""))).is_err());
     }
 }

@@ -379,13 +379,8 @@ fn assert_sound_during_upgrade_from(released: &std::path::Path) {
                 until_result(&endpoint, "safe-to-stop", SAFE, "").await;
                 servers.stop(index).await;
                 until_result(&endpoint, "put key value", 0, "OK").await;
-                let needed = async || (piped(&endpoint, &line).await.code != SAFE).then_some(());
-                // An older witness counts until it has been silent for an election timeout.
-                if index == WITNESS {
-                    until("the survivor to be needed", needed).await;
-                } else {
-                    assert!(needed().await.is_some(), "the only copy is safe to stop");
-                }
+                let needed = piped(&endpoint, &line).await;
+                assert_ne!(needed.code, SAFE, "{needed:?}");
                 servers.set_program(index, binary().as_ref());
                 servers.start(index);
                 until_result(&endpoint, "move-leader n1", 0, "").await;
