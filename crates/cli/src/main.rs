@@ -133,7 +133,6 @@ fn run(command: Command) -> Result<(), Failure> {
             completion::run(&args, &root::command(Program::current()), &mut stdout)
         }
         Command::Pod(args) => one_thread()?.block_on(pod::run(*args)),
-        Command::LabelPods(args) => one_thread()?.block_on(pod::label::run(args)),
         Command::Version => {
             writeln!(stdout, "kontiki {VERSION}")?;
             serve::check_if_requested()

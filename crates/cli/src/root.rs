@@ -83,9 +83,6 @@ pub(crate) enum Command {
     /// Manage the member of a pod of the Helm chart
     #[command(hide = true)]
     Pod(Box<pod::PodArgs>),
-    /// Label the running pods of the Helm chart before an upgrade
-    #[command(hide = true)]
-    LabelPods(pod::label::LabelArgs),
     #[command(flatten)]
     Client(Box<ClientCommand>),
 }

@@ -174,11 +174,6 @@ service:
   type: ClusterIP
   annotations: {}
 
-# In a subchart, a Job labels the running pods before each upgrade. Only pods from chart 0.1.2 need
-# it, and it requires an image of 0.1.3 or later.
-labelHook:
-  enabled: true
-
 # Node drains evict one member at a time.
 podDisruptionBudget:
   enabled: true

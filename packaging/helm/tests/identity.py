@@ -1,6 +1,7 @@
 """Tests with several clusters, which must not mistake each other's pods or volumes for their own."""
 
 import json
+import os
 import re
 import shutil
 import signal
@@ -194,7 +195,9 @@ def assert_own_selectors(release: Release) -> None:
 def aliases(kubelet: Kubelet) -> None:
     say("two clusters in one parent chart, installed with the released chart")
     plane = kubelet.plane
-    plane.helm("install", "app", parent_chart("released-parent", released_chart()))
+    # That chart's hook before a rollback runs a command that only the released binary has.
+    hook = f"labelHook.enabled={json.dumps(bool(os.environ.get('KONTIKI_RELEASED')))}"
+    plane.helm("install", "app", parent_chart("released-parent", released_chart()), f"--set=kontiki.{hook},events.{hook}")
     first = Release(kubelet, "app-kontiki")
     releases = [first, WitnessRelease(kubelet, "events")]
     for release, password in zip(releases, (PASSWORD, None), strict=True):

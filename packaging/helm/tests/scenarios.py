@@ -101,6 +101,8 @@ def rendering(kubelet: Kubelet) -> None:
     for rule in rules:
         assert set(re.findall(r'job="(.*?)"', rule["expr"])) == {job}, rule
 
+    # `--reuse-values` carries this key over from the released chart.
+    run("helm", "template", CHART, IMAGE, "--set", f"{OPEN},labelHook.enabled=true")
     run("helm", "template", CHART, IMAGE, "--set", f"{OPEN},witness=null,tls.enabled=true")
     values = f"{WITNESS},witness.nodeSelector.site=third,fullnameOverride={'a' * 44}"
     manifests = run("helm", "template", package, IMAGE, "--values", every_option, "--set", values)
@@ -122,7 +124,7 @@ def hooks(kubelet: Kubelet) -> None:
     applied = kubelet.plane.kubectl("apply", "--dry-run=server", "--output=json", "--filename=-", stdin=manifests)
     items = json.loads(applied)["items"]
     pods = [item["spec"]["template"] for item in items if item["kind"] == "Job"]
-    assert len(pods) == 4
+    assert len(pods) == 2
     for pod in pods:
         metadata = pod["metadata"]
         assert metadata["labels"].get("team") == "platform", metadata

@@ -342,21 +342,6 @@ impl Api {
     }
 }
 
-/// Sets a label of a pod, if the pod exists.
-pub(super) async fn label_pod(
-    namespace: &str,
-    pod: &str,
-    key: &str,
-    value: &str,
-) -> Result<(), ApiError> {
-    let patch = json!({"metadata": {"labels": {key: value}}});
-    let path = format!("/api/v1/namespaces/{namespace}/pods/{pod}");
-    match request::<Value>(Method::PATCH, &path, Some(patch)).await {
-        Err(error) if error.status != Some(StatusCode::NOT_FOUND) => Err(error),
-        _ => Ok(()),
-    }
-}
-
 /// A malformed number of founders counts as 0, so that no pod bootstraps.
 fn parse_record(data: &BTreeMap<String, String>) -> Record {
     let volumes = data

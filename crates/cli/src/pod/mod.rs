@@ -5,7 +5,6 @@
 
 mod cluster;
 mod kubernetes;
-pub(crate) mod label;
 mod names;
 mod plan;
 mod pre_stop;

@@ -168,38 +168,6 @@ operator's own setting wins, under any of its names. */}}
 {{- end }}
 {{- end -}}
 
-{{/* The metadata of a hook's pod. Takes the root context and the hook's own labels. */}}
-{{- define "kontiki.hookPodMetadata" -}}
-{{- $root := index . 0 -}}
-{{- $labels := merge (dict) (index . 1) ($root.Values.podLabels | default dict) -}}
-{{- /* The chart's Services, budget and anti-affinity must not select the pod. */ -}}
-{{- range include "kontiki.selector" $root | fromYaml | keys -}}
-{{- $_ := unset $labels . -}}
-{{- end -}}
-{{- /* The sidecar of a service mesh would keep the Job from finishing. */ -}}
-labels:
-  {{- set $labels "sidecar.istio.io/inject" "false" | toYaml | nindent 2 }}
-annotations:
-  linkerd.io/inject: disabled
-{{- end -}}
-
-{{/* The settings of a hook's pod. */}}
-{{- define "kontiki.hookPod" -}}
-restartPolicy: Never
-enableServiceLinks: false
-securityContext:
-  {{- toYaml .Values.podSecurityContext | nindent 2 }}
-{{- with .Values.nodeAffinity }}
-affinity:
-  nodeAffinity: {{ toJson . }}
-{{- end }}
-{{- range $key, $value := pick .Values "imagePullSecrets" "nodeSelector" "tolerations" }}
-{{- with $value }}
-{{ $key }}: {{ toJson . }}
-{{- end }}
-{{- end }}
-{{- end -}}
-
 {{- define "kontiki.credentialMounts" -}}
 {{- if .Values.tls.enabled }}
 - {name: client-tls, mountPath: /etc/kontiki/client, readOnly: true}

@@ -26,14 +26,34 @@ activeDeadlineSeconds: 900
 ttlSecondsAfterFinished: 3600
 template:
   metadata:
-    {{- include "kontiki.hookPodMetadata" (list . (dict "kontiki/check" (include "kontiki.name" .))) | nindent 4 }}
+    {{- $labels := merge (dict "kontiki/check" (include "kontiki.name" .)) (.Values.podLabels | default dict) }}
+    {{- /* The chart's Services, budget and anti-affinity must not select the pod. */}}
+    {{- range include "kontiki.selector" . | fromYaml | keys }}
+    {{- $_ := unset $labels . }}
+    {{- end }}
+    {{- /* The sidecar of a service mesh would keep the Job from finishing. */}}
+    labels:
+      {{- set $labels "sidecar.istio.io/inject" "false" | toYaml | nindent 6 }}
+    annotations:
+      linkerd.io/inject: disabled
   spec:
-    {{- include "kontiki.hookPod" . | nindent 4 }}
+    restartPolicy: Never
+    enableServiceLinks: false
+    securityContext:
+      {{- toYaml .Values.podSecurityContext | nindent 6 }}
+    {{- with .Values.nodeAffinity }}
+    affinity:
+      nodeAffinity: {{ toJson . }}
+    {{- end }}
+    {{- range $key, $value := pick .Values "imagePullSecrets" "nodeSelector" "tolerations" }}
+    {{- with $value }}
+    {{ $key }}: {{ toJson . }}
+    {{- end }}
+    {{- end }}
     automountServiceAccountToken: false
     containers:
       - name: check
         {{- include "kontiki.container" . | nindent 8 }}
-        # An image older than 0.1.3 ignores the variable, and only prints its version.
         command: [kontiki, version]
         terminationMessagePolicy: FallbackToLogsOnError
         env:

@@ -10,26 +10,6 @@
 {{- fail "the settings in archive have no effect; set archive.url or archive.existingClaim" }}
 {{- end }}
 {{- end }}
-{{- /* The hooks of pods from chart 0.1.2 cannot handle these changes. */}}
-{{- range include "kontiki.runningTemplate" . | fromJson | dig "spec" "containers" list }}
-{{- if eq .name "reconciler" }}
-{{- $variables := list }}
-{{- range .env }}
-{{- $variables = append $variables .name }}
-{{- end }}
-{{- if and $.Values.tls.client.requireCertificate (has "KONTIKI_CACERT" $variables) (not (has "KONTIKI_CERT" $variables)) }}
-{{- fail "cannot require client certificates: the running pods present none, and would stall the rollout; upgrade to this chart without tls.client.requireCertificate first" }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kontiki.name" .) }}
-{{- $isOld := eq (dig "metadata" "labels" "app.kubernetes.io/version" "" $running) "0.1.2" }}
-{{- range dig "spec" "template" "spec" "containers" list $running }}
-{{- $isOld = or $isOld (hasSuffix ":0.1.2" .image) }}
-{{- end }}
-{{- if and (eq (int .Values.replicas) 1) $isOld }}
-{{- fail "cannot scale down to one member: the running pods would stop without leaving the cluster; upgrade to this chart and its image without changing replicas first" }}
-{{- end }}
 {{- /* `--reuse-values` from an earlier chart has no `witness`, hence the parentheses. */}}
 {{- if (.Values.witness).enabled }}
 {{- if lt 44 (len (include "kontiki.name" .)) }}
