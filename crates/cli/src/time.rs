@@ -1,31 +1,22 @@
-//! Points in time on the command line, in the forms that people paste.
+//! Points in time on the command line.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    cmp::Ordering,
+    time::{SystemTime, UNIX_EPOCH},
+};
 
-use chrono::{DateTime, NaiveDateTime, Utc};
-
-use crate::duration;
+use chrono::{DateTime, Utc};
 
 const EXPECTED: &str = "expected a time with a zone, such as 2026-03-01T09:30:00Z or \
-    `2026-03-01 10:30 +01`, a Unix time, or a relative time such as `10m ago`";
+    `2026-03-01 10:30 +01`, a Unix time in seconds, or a relative time such as `10m ago`";
 
-/// The names of UTC. Other abbreviations are ambiguous.
-const UTC_NAMES: [&str; 3] = ["UTC", "GMT", "Z"];
+const UNKNOWN: &str = "the format is unknown, or the date does not exist";
 
-/// Dates and times, once the zone is removed. Those with a weekday come from `date` and systemd.
-const FORMATS: [&str; 11] = [
-    "%Y-%m-%dT%H:%M:%S%.f",
-    "%Y-%m-%dT%H:%M",
-    "%Y-%m-%d %H:%M:%S%.f",
-    "%Y-%m-%d %H:%M",
-    "%Y%m%dT%H%M%S",
-    "%a %Y-%m-%d %H:%M:%S",
-    "%a %b %e %H:%M:%S %Y",
-    "%a %b %e %I:%M:%S %p %Y",
-    "%a %e %b %H:%M:%S %Y",
-    "%a %e %b %Y %H:%M:%S",
-    "%a %e %b %Y %I:%M:%S %p",
-];
+/// RFC 3339, once its `T` is a space. The seconds and the minutes of the offset are optional.
+const FORMATS: [&str; 2] = ["%F %T%.f %#z", "%F %R %#z"];
+
+/// The digits of a Unix time in seconds, from 2001 to 2286.
+const UNIX_DIGITS: usize = 10;
 
 /// A parsed time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,132 +27,117 @@ pub(crate) struct Time {
 }
 
 /// Parses a time, for clap.
-pub(crate) fn parse(text: &str) -> Result<Time, &'static str> {
-    parse_at(text, SystemTime::now()).ok_or(EXPECTED)
+pub(crate) fn parse(text: &str) -> Result<Time, String> {
+    parse_at(text.trim(), SystemTime::now()).map_err(|cause| format!("{cause}; {EXPECTED}"))
 }
 
-fn parse_at(text: &str, now: SystemTime) -> Option<Time> {
-    // Listings print `revision 7 (TIME)`.
-    let listed = text.trim().strip_suffix(')').and_then(|it| it.split_once('('));
-    let listed = listed.filter(|(start, _)| start.is_empty() || start.starts_with("revision "));
-    let text = listed.map_or(text, |(_, time)| time).trim();
-    if let Some(age) = text.strip_suffix("ago").or_else(|| text.strip_prefix('-')) {
-        let at = now.checked_sub(parse_age(age)?).filter(|it| SystemTime::UNIX_EPOCH <= *it)?;
-        return Some(Time { at, is_relative: true });
-    }
-    let standard = text.parse::<DateTime<Utc>>().ok();
-    let standard = standard.or_else(|| Some(DateTime::parse_from_rfc2822(text).ok()?.to_utc()));
-    let at = standard.or_else(|| parse_civil(text)).map(Into::into).or_else(|| parse_unix(text))?;
-    Some(Time { at, is_relative: false })
-}
-
-/// Accepts `1h30m` and `90 minutes`, but no number without a unit.
-fn parse_age(text: &str) -> Option<Duration> {
-    let text = text.trim();
-    let (number, unit) = text.split_at(text.find(|it: char| !it.is_ascii_digit())?);
-    let seconds = match unit.trim() {
-        "sec" | "secs" | "second" | "seconds" => 1,
-        "min" | "mins" | "minute" | "minutes" => 60,
-        "hour" | "hours" => 3600,
-        "d" | "day" | "days" => 86_400,
-        _ => return duration::parse(text).ok().filter(|_| text.ends_with(char::is_alphabetic)),
+fn parse_at(text: &str, now: SystemTime) -> Result<Time, String> {
+    let Some(age) = text.strip_suffix("ago").or_else(|| text.strip_prefix('-')) else {
+        return Ok(Time { at: parse_absolute(text)?.into(), is_relative: false });
     };
-    Some(Duration::from_secs(number.parse::<u64>().ok()?.checked_mul(seconds)?))
+    let age = humantime::parse_duration(age.trim()).map_err(|error| error.to_string())?;
+    let at = now.checked_sub(age).filter(|at| UNIX_EPOCH <= *at).ok_or("it is before 1970")?;
+    Ok(Time { at, is_relative: true })
 }
 
-/// Seconds, milliseconds, microseconds or nanoseconds, which their number of digits tells apart. A
-/// shorter number is probably a revision or a date.
-fn parse_unix(text: &str) -> Option<SystemTime> {
-    let text = text.strip_prefix('@').unwrap_or(text);
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let digits = [whole, fraction].concat();
-    let has_unit =
-        whole.len() == 10 || (fraction.is_empty() && [13, 16, 19].contains(&whole.len()));
-    if !has_unit || !digits.bytes().all(|it| it.is_ascii_digit()) {
-        return None;
+fn parse_absolute(text: &str) -> Result<DateTime<Utc>, &'static str> {
+    // chrono would take 01-03-26 for a date in the year 1.
+    if text.split_once(['-', '/', '.']).is_some_and(|(first, _)| first.len() <= 2) {
+        return Err("the order of day and month is ambiguous");
     }
-    let nanos = format!("{digits:0<19.19}").parse().ok()?;
-    SystemTime::UNIX_EPOCH.checked_add(Duration::from_nanos(nanos))
+    let number = text.strip_prefix('@').unwrap_or(text);
+    let whole = number.split_once('.').map_or(number, |(whole, _)| whole);
+    if whole.parse::<u128>().is_ok() {
+        return match whole.len().cmp(&UNIX_DIGITS) {
+            Ordering::Less => Err("the number is too small, and may be a revision or a date"),
+            Ordering::Greater => Err("the number is too large, and may be in milliseconds"),
+            Ordering::Equal => {
+                DateTime::parse_from_str(number, "%s%.f").map(Into::into).map_err(|_| UNKNOWN)
+            }
+        };
+    }
+    let without_zone = text.trim_end_matches(char::is_alphabetic);
+    parse_zoned(text).ok_or_else(|| {
+        if parse_zoned(&format!("{text}Z")).or(parse_zoned(&format!("{text} 0:00Z"))).is_some() {
+            "it has no time zone"
+        } else if parse_zoned(&format!("{without_zone}Z")).is_some() {
+            "the abbreviation of a time zone is ambiguous"
+        } else {
+            UNKNOWN
+        }
+    })
 }
 
-fn parse_civil(text: &str) -> Option<DateTime<Utc>> {
-    // `date -Ins` has a decimal comma, and Go names the zone after its offset.
-    let text = &text.replace(',', ".").replace("+0000 UTC", "UTC");
-    let with_offset = FORMATS.iter().find_map(|format| {
-        let parse =
-            |separator| DateTime::parse_from_str(text, &format!("{format}{separator}%#z")).ok();
-        parse("").or_else(|| parse(" "))
-    });
-    with_offset.map(|it| it.to_utc()).or_else(|| {
-        let (before, after) = UTC_NAMES.iter().find_map(|name| text.split_once(name))?;
-        let local = format!("{} {}", before.trim(), after.trim());
-        let parse = |format| NaiveDateTime::parse_from_str(local.trim(), format).ok();
-        FORMATS.into_iter().find_map(parse).map(|it| it.and_utc())
-    })
+fn parse_zoned(text: &str) -> Option<DateTime<Utc>> {
+    let text = text.to_uppercase().replace("UTC", "Z").replace("GMT", "Z").replacen('T', " ", 1);
+    let time = FORMATS.iter().find_map(|format| DateTime::parse_from_str(&text, format).ok());
+    time.map(|time| time.to_utc())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     /// 2026-03-01T09:30:00Z.
     const SECONDS: u64 = 1_772_357_400;
 
-    fn seconds(text: &str) -> Option<f64> {
-        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(SECONDS + 600);
-        let base = SystemTime::UNIX_EPOCH + Duration::from_secs(SECONDS);
-        Some(parse_at(text, now)?.at.duration_since(base).unwrap().as_secs_f64())
+    fn seconds(text: &str) -> Result<f64, String> {
+        let base = UNIX_EPOCH + Duration::from_secs(SECONDS);
+        let time = parse_at(text, base + Duration::from_hours(48))?;
+        Ok(time.at.duration_since(base).unwrap().as_secs_f64())
     }
 
     #[test]
     fn unambiguous_forms_are_accepted() {
         for text in [
             "2026-03-01T09:30:00Z",
+            "2026-03-01t09:30:00.000z",
             "2026-03-01T09:30Z",
             "2026-03-01 09:30 UTC",
+            "2026-3-1 9:30 GMT",
             "2026-03-01 09:30:00+00",
             "2026-03-01 10:30 +01",
+            "2026-03-01 15:00:00 +0530",
             "2026-03-01T04:30-05:00",
-            "20260301T093000Z",
-            "Sun 2026-03-01 09:30:00 UTC",
-            "2026-03-01 09:30:00.000 +0000 UTC",
-            "2026-03-01T09:30:00,000000000+00:00",
             "1772357400",
             "@1772357400",
-            "1772357400000",
-            "Sun Mar  1 09:30:00 UTC 2026",
-            "Sun Mar  1 09:30:00 AM UTC 2026",
-            "Sun 01 Mar 2026 09:30:00 AM UTC",
-            "Sun  1 Mar 09:30:00 UTC 2026",
-            "Sun, 01 Mar 2026 09:30:00 +0000",
-            "revision 4711 (2026-03-01T09:30:00.000Z)",
-            " (2026-03-01T09:30:00Z)\n",
-            "10m ago",
-            "10 minutes ago",
-            "-600s",
+            "2d ago",
+            "2 days ago",
+            "2880 minutes ago",
+            "47h60m ago",
+            "47.5h 30 min ago",
+            "-172800s",
         ] {
-            assert_eq!(seconds(text), Some(0.0), "{text}");
+            assert_eq!(seconds(text), Ok(0.0), "{text}");
         }
-        assert_eq!(seconds("1772357400.25"), Some(0.25));
+        assert_eq!(seconds("1772357400.25"), Ok(0.25));
     }
 
     #[test]
-    fn ambiguous_forms_are_rejected() {
-        for text in [
-            "",
-            "2026-03-01",
-            "2026-03-01 09:30:00",
-            "Sun Mar  1 09:30:00 IST 2026",
-            "Mon Mar  1 09:30:00 UTC 2026",
-            "03/01/2026 09:30 UTC",
-            "4711",
-            "20260301",
-            "10 ago",
-            "-10",
-            "99999999999999999 days ago",
-            "revision 1 (2026-03-01T09:30:00Z) to revision 9 (2026-03-01T09:40:00Z)",
+    fn a_rejection_names_its_cause() {
+        for (text, cause) in [
+            ("2026-03-01", "no time zone"),
+            ("2026-03-01 09:30", "no time zone"),
+            ("2026-03-01T09:30:00", "no time zone"),
+            ("2026-03-01 09:30:00 IST", "abbreviation"),
+            ("03/01/2026 09:30 UTC", "day and month"),
+            ("01.03.2026", "day and month"),
+            ("01-03-26 09:30Z", "day and month"),
+            ("1772357400000", "milliseconds"),
+            ("1772357400000000000", "milliseconds"),
+            ("4711", "revision"),
+            ("20260301", "date"),
+            ("10 ago", "unit"),
+            ("-10", "unit"),
+            ("100 years ago", "before 1970"),
+            ("2026-02-30T09:30:00Z", "does not exist"),
+            ("2026-03-01 10:30 UTC+1", "format"),
+            ("", "format"),
         ] {
-            assert_eq!(seconds(text), None, "{text}");
+            let error = seconds(text).unwrap_err();
+            assert!(error.contains(cause), "{text}: {error}");
         }
     }
 }

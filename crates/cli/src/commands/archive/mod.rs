@@ -81,7 +81,7 @@ struct PointArgs {
     #[arg(long, value_parser = clap::value_parser!(i64).range(1..))]
     revision: Option<i64>,
 
-    /// Include the changes up to this time, such as 2026-03-01T09:30:00Z, a Unix time or `10m ago`
+    /// Include the changes up to this time, such as 2026-03-01T09:30:00Z, Unix seconds or `10m ago`
     #[arg(long, conflicts_with = "revision", allow_hyphen_values = true, value_parser = time::parse)]
     time: Option<Time>,
 

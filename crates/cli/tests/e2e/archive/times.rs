@@ -184,7 +184,7 @@ fn a_time_after_a_start_on_an_empty_disk_needs_a_timeline() {
         fs::remove_dir_all(servers.data_dir(0)).unwrap();
         servers.start_all().await;
         until_archived(&servers).await;
-        let time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_micros();
+        let time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs_f64();
         run_all(&servers, "put b 1");
         let new = until_archived(&servers).await;
         assert_eq!(timelines(&servers).len(), 2);
