@@ -18,7 +18,7 @@ use crate::{
     client::{ClientArgs, Connection},
     duration,
     failure::Failure,
-    output::Format,
+    output::{self, Format},
 };
 
 const EXAMPLES: &str = "\
@@ -242,15 +242,9 @@ fn number(value: f64) -> String {
     }
 }
 
+#[expect(clippy::cast_possible_truncation, reason = "the cast saturates, and is only displayed")]
 fn bytes(value: f64) -> String {
-    let units = ["B", "kB", "MB", "GB"];
-    let (mut value, mut unit) = (value, 0);
-    while 999.5 <= value && unit + 1 < units.len() {
-        value /= 1e3;
-        unit += 1;
-    }
-    let digits = usize::from(value < 10.0 && 0 < unit);
-    format!("{value:.digits$} {}", units[unit])
+    output::size(value.round() as i64)
 }
 
 fn short(time: Duration) -> String {

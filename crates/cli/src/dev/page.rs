@@ -64,7 +64,7 @@ pub(super) async fn listen(port: u16) -> io::Result<(TcpListener, Address)> {
     let port = listener.local_addr()?.port();
     let mut random = [0; 16];
     File::open("/dev/urandom")?.read_exact(&mut random)?;
-    let token = random.iter().map(|byte| format!("{byte:02x}")).collect();
+    let token = data_encoding::HEXLOWER.encode(&random);
     Ok((listener, Address { port, token }))
 }
 

@@ -32,7 +32,7 @@ pub(crate) use endpoint::Health;
 pub(crate) use json::OnePermission;
 pub(crate) use overview::{Observed, Overview};
 pub(crate) use status_error::StatusError;
-pub(crate) use text::{member_name, quoted, visible};
+pub(crate) use text::{member_name, quoted, size, visible};
 
 /// The name of an event's type.
 fn event_name(event: &Event) -> &'static str {
@@ -232,7 +232,7 @@ impl Output<'_> {
         let BackupSummary { hash, revision, total_keys, total_size, version, .. } = summary;
         match self.format {
             Format::Simple => {
-                let size = text::size(i64::try_from(*total_size).unwrap_or(i64::MAX));
+                let size = size(i64::try_from(*total_size).unwrap_or(i64::MAX));
                 writeln!(self.stdout, "{hash:x}, {revision}, {total_keys}, {size}, {version}")
             }
             Format::Json => json::line(

@@ -1,12 +1,16 @@
 //! What `status` shows on a terminal: a table of the members, and the cluster's failure tolerance.
 
-use std::io::{self, Write};
+use std::{
+    borrow::Cow,
+    io::{self, Write},
+};
 
 use console::{Alignment, measure_text_width, pad_str};
 use kontiki_server::proto::{
     etcdserverpb::{Member, StatusResponse},
     kontikipb::{HealthProblem, HealthResponse, RedundancyResponse},
 };
+use textwrap::{Options, WordSplitter};
 
 use super::{StatusError, member_name, text, visible};
 
@@ -264,26 +268,10 @@ fn write_wrapped(out: &mut dyn Write, text: &str) -> io::Result<()> {
     writeln!(out, "{}", wrap(text, WIDTH - GAP.len()).join(&format!("\n{GAP}")))
 }
 
-/// Breaks `text` at spaces, and within a word only if that is wider than a line.
-fn wrap(text: &str, width: usize) -> Vec<String> {
-    let mut lines = Vec::new();
-    let mut line = String::new();
-    for word in text.split(' ') {
-        if width <= measure_text_width(&line) + measure_text_width(word) && !line.is_empty() {
-            lines.push(std::mem::take(&mut line));
-        } else if !line.is_empty() {
-            line.push(' ');
-        }
-        for character in word.chars() {
-            line.push(character);
-            if width < measure_text_width(&line) {
-                line.pop();
-                lines.push(std::mem::replace(&mut line, character.into()));
-            }
-        }
-    }
-    lines.push(line);
-    lines
+/// Breaks `text` at spaces, and within a word only if that is wider than a line. Names and flags
+/// contain hyphens.
+fn wrap(text: &str, width: usize) -> Vec<Cow<'_, str>> {
+    textwrap::wrap(text, Options::new(width).word_splitter(WordSplitter::NoHyphenation))
 }
 
 #[cfg(test)]

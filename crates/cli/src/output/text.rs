@@ -13,7 +13,7 @@ pub(super) fn alarm_name(alarm: AlarmType) -> &'static str {
 }
 
 /// Formats a size as etcdctl does: in powers of 1,000, with at least two digits, as in `20 kB`.
-pub(super) fn size(bytes: i64) -> String {
+pub(crate) fn size(bytes: i64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     let mut tenths = i128::from(bytes.max(0)) * 10;
     if tenths < 100 {

@@ -62,7 +62,7 @@ impl Sum {
     }
 
     fn text(self) -> String {
-        self.context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+        data_encoding::HEXLOWER.encode(self.context.finish().as_ref())
     }
 }
 
